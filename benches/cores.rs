@@ -8,7 +8,9 @@ const TIMES: u64 = 100;
 
 fn cores(criterion: &mut Criterion) {
     for (name, scenario) in scenarios::SCENARIOS {
-        criterion.bench_function(&format!("{name} x {TIMES}"), |bench| bench.iter(|| scenario(TIMES)));
+        criterion.bench_function(&format!("{name} x {TIMES}"), |bench| {
+            bench.iter(|| scenario(TIMES))
+        });
     }
 }
 

@@ -16,30 +16,62 @@ use ringfort::proto::kv::causal::{Actor, token};
 use ringfort::proto::kv::key::{IndexKey, Key};
 use ringfort::proto::kv::map::KeyedAdds;
 use ringfort::proto::kv::object::apply::{Outcome, apply};
-use ringfort::proto::kv::object::{Action, Basis, Condition, Memory, NewVersion, Object, Update, merge};
+use ringfort::proto::kv::object::{
+    Action, Basis, Condition, Memory, NewVersion, Object, Update, merge,
+};
 use ringfort::proto::message::{Request, RequestFrame, Sealed, WireKey};
 
 /// One piece of work, done so many times.
 pub type Scenario = fn(u64);
 
-pub const SCENARIOS: [(&str, Scenario); 5] =
-    [("request", request), ("write", write), ("read", read), ("message", message), ("merge", merge_both)];
+pub const SCENARIOS: [(&str, Scenario); 5] = [
+    ("request", request),
+    ("write", write),
+    ("read", read),
+    ("message", message),
+    ("merge", merge_both),
+];
 
 const VALUE: [u8; 1024] = [7; 1024];
 
 fn place() -> IndexKey {
-    IndexKey::new(BucketId(1), &Key::new(b"site-7/pump-3".to_vec()).expect("a key"))
+    IndexKey::new(
+        BucketId(1),
+        &Key::new(b"site-7/pump-3".to_vec()).expect("a key"),
+    )
 }
 
 /// The object after one more write.
 fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
     let body = Blob(VALUE.to_vec().into());
-    let action = Action::Put { content_type: "application/octet-stream".to_owned(), body, ttl_ms: None };
-    let (kind, condition, op) = (BucketKind::Lww, Condition::None, OpId(u128::from(node << 32 | counter)));
+    let action = Action::Put {
+        content_type: "application/octet-stream".to_owned(),
+        body,
+        ttl_ms: None,
+    };
+    let (kind, condition, op) = (
+        BucketKind::Lww,
+        Condition::None,
+        OpId(u128::from(node << 32 | counter)),
+    );
     let op_until_ms = Some(counter + 9);
-    let update = Update { kind, action, basis: Basis::Current, condition, op, keyed: false, op_until_ms };
-    let actor = Actor { node: NodeId(node), incarnation: Incarnation(9) };
-    let memory = Memory { now_ms: counter, just_begun: false };
+    let update = Update {
+        kind,
+        action,
+        basis: Basis::Current,
+        condition,
+        op,
+        keyed: false,
+        op_until_ms,
+    };
+    let actor = Actor {
+        node: NodeId(node),
+        incarnation: Incarnation(9),
+    };
+    let memory = Memory {
+        now_ms: counter,
+        just_begun: false,
+    };
     let version = NewVersion {
         actor,
         counter,
@@ -84,7 +116,10 @@ fn read(times: u64) {
     let bytes = written(None, 1, 1).encode(&place);
     for _ in 0..times {
         let object = Object::decode(&place, &bytes).expect("an object");
-        black_box((token::encode(&secret, &place, &object.context), object.etag(1)));
+        black_box((
+            token::encode(&secret, &place, &object.context),
+            object.etag(1),
+        ));
     }
 }
 
@@ -93,10 +128,26 @@ fn message(times: u64) {
     let (place, object, mut frames) = (place(), written(None, 1, 1), Decoder::default());
     frames.trust();
     for id in 0..times {
-        let request = Request::Merge { key: WireKey::from(&place), object: Sealed::of(&place, &object), round: 0 };
-        let question = RequestFrame { epoch: 1, view: 9, steady_ms: id, left_ms: 5000, floor: 0, stamp: id, request };
+        let request = Request::Merge {
+            key: WireKey::from(&place),
+            object: Sealed::of(&place, &object),
+            round: 0,
+        };
+        let question = RequestFrame {
+            epoch: 1,
+            view: 9,
+            steady_ms: id,
+            left_ms: 5000,
+            floor: 0,
+            stamp: id,
+            request,
+        };
         let sent = wire::encode(Kind::Question, id, &question.encode()).expect("a frame");
-        let frame = frames.next(&mut sent.as_slice()).ok().flatten().expect("a whole frame");
+        let frame = frames
+            .next(&mut sent.as_slice())
+            .ok()
+            .flatten()
+            .expect("a whole frame");
         black_box(RequestFrame::decode(&frame.body).expect("a question"));
     }
 }

@@ -3,7 +3,8 @@
 fn main() {
     println!("cargo::rerun-if-changed=src/build.rs");
     // Rust links other targets with GNU ld, which refuses the option.
-    let links_with_lld = std::env::var("TARGET").is_ok_and(|target| target == "x86_64-unknown-linux-gnu");
+    let links_with_lld =
+        std::env::var("TARGET").is_ok_and(|target| target == "x86_64-unknown-linux-gnu");
     if links_with_lld && std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {
         // Each crate has its own copies of generic functions. Folding equal ones keeps fewer pages in memory.
         println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");

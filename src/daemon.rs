@@ -63,7 +63,9 @@ const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs the command line and returns the exit status.
 pub fn main() -> u8 {
     if std::env::args_os().skip(1).eq([ringfort_engine::COMMAND]) {
-        return ringfort_engine::run().map_or(Exit::Io, |()| Exit::Ok).code();
+        return ringfort_engine::run()
+            .map_or(Exit::Io, |()| Exit::Ok)
+            .code();
     }
 
     ringfort_runtime::drill::age::begin();
@@ -76,7 +78,9 @@ pub fn main() -> u8 {
     if let [command, archive, keys] = words.as_slice()
         && command == replace::COMMAND
     {
-        return exit_code(replace::run(Path::new(archive), Path::new(keys)).map(|()| Exit::Ok.code()));
+        return exit_code(
+            replace::run(Path::new(archive), Path::new(keys)).map(|()| Exit::Ok.code()),
+        );
     }
     launch::takeover::delegate(&words);
 
@@ -85,7 +89,11 @@ pub fn main() -> u8 {
         Err(usage) => {
             // Help and version are successes. Everything else is a usage error.
             let _gone = usage.print();
-            return if usage.use_stderr() { Exit::Usage.code() } else { Exit::Ok.code() };
+            return if usage.use_stderr() {
+                Exit::Usage.code()
+            } else {
+                Exit::Ok.code()
+            };
         }
     };
 
@@ -139,7 +147,11 @@ fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
     let is_top_level = supervisor_pid.is_none() && std::env::var_os(node_rescue::RESCUE).is_none();
     run_process(run_args, supervisor_pid).map_err(|failure| {
         record_failure(&failure);
-        if is_top_level { report_refused_start(run_args, failure) } else { failure }
+        if is_top_level {
+            report_refused_start(run_args, failure)
+        } else {
+            failure
+        }
     })
 }
 
@@ -148,8 +160,16 @@ fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
 fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
     let Failure { exit, message, .. } = failure;
     output::error(&message);
-    if let Ok(runtime) = runtime::Builder::new_current_thread().enable_io().enable_time().build() {
-        runtime.block_on(refused_start::tell(&run_args.data_despite(), exit, &message));
+    if let Ok(runtime) = runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build()
+    {
+        runtime.block_on(refused_start::tell(
+            &run_args.data_despite(),
+            exit,
+            &message,
+        ));
     }
     Failure::new(exit, "")
 }
@@ -172,7 +192,10 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
     }
 
     let launcher = parent_pid_from_env(launch::LAUNCHER_PID_ENV);
-    if let Some(parent_pid) = supervisor_pid.or(launcher).or_else(|| parent_pid_from_env(supervisor::DIE_WITH)) {
+    if let Some(parent_pid) = supervisor_pid
+        .or(launcher)
+        .or_else(|| parent_pid_from_env(supervisor::DIE_WITH))
+    {
         let alive = supervisor::die_with(parent_pid)
             .map_err(|error| Failure::io("tying this process to its parent", &error))?;
         if !alive {
@@ -194,9 +217,15 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
     }
 
     launch::check_owner(&config.data())?;
-    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    config
+        .warnings
+        .iter()
+        .for_each(|warning| tracing::warn!("{warning}"));
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-    let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build();
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     let ended = runtime.block_on(async {
         match launcher {
@@ -208,7 +237,8 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
     ended.map_err(|error| {
         let mut failure = Failure::io("starting the worker", &error);
         if error.raw_os_error() == Some(rustix::io::Errno::PERM.raw_os_error()) {
-            failure.message += "; a seccomp profile may refuse `clone3`, as that of Docker before 20.10.10 does";
+            failure.message +=
+                "; a seccomp profile may refuse `clone3`, as that of Docker before 20.10.10 does";
         }
         failure
     })
@@ -218,8 +248,12 @@ fn resume_launcher(arguments: Vec<OsString>, state: LauncherState) -> Result<u8,
     let logs = Logs::new();
     logs.listen(&state.log);
 
-    let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build();
-    let ended = runtime.and_then(|runtime| runtime.block_on(launch::resume(arguments, state, &logs)));
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build();
+    let ended =
+        runtime.and_then(|runtime| runtime.block_on(launch::resume(arguments, state, &logs)));
     ended.map_err(|error| Failure::io("starting the worker", &error))
 }
 
@@ -235,7 +269,8 @@ fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8
         .on_thread_park(allocator::join_give_back)
         .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
-    blocking::begin(runtime.handle().clone()).map_err(|error| Failure::io("starting a thread", &error))?;
+    blocking::begin(runtime.handle().clone())
+        .map_err(|error| Failure::io("starting a thread", &error))?;
 
     let served = runtime.block_on(serve(run_args, config, &logs, panics));
     let ended = ringfort_base::time::mono();
@@ -249,7 +284,10 @@ fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8
 
 /// A short-lived `ringfort run` that sends a crash report to other nodes.
 fn run_crash_sender(data: &Path) -> Result<u8, Failure> {
-    let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build();
+    let runtime = runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     Ok(runtime.block_on(crash_sender::run(data)).code())
 }
@@ -259,7 +297,10 @@ fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
     let remedies = [
-        (io::ErrorKind::ReadOnlyFilesystem, "its disk can only be read: repair or remount it first"),
+        (
+            io::ErrorKind::ReadOnlyFilesystem,
+            "its disk can only be read: repair or remount it first",
+        ),
         (
             io::ErrorKind::WouldBlock,
             "the system gives this service no further threads or processes: raise TasksMax, the pids limit of its \
@@ -273,10 +314,15 @@ fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
     ];
 
     let remedy = |error: &io::Error| {
-        let known_remedy = remedies.iter().find(|(of, _)| *of == error.kind()).map(|(_, remedy)| (*remedy).to_owned());
+        let known_remedy = remedies
+            .iter()
+            .find(|(of, _)| *of == error.kind())
+            .map(|(_, remedy)| (*remedy).to_owned());
         known_remedy.or_else(|| file_size::behind(error, file_size::limit()))
     };
-    errors.find_map(remedy).map_or_else(String::new, |remedy| format!("; {remedy}"))
+    errors
+        .find_map(remedy)
+        .map_or_else(String::new, |remedy| format!("; {remedy}"))
 }
 
 /// Ends the process when a journal can no longer be trusted. The supervisor restarts it.
@@ -298,20 +344,29 @@ pub fn route_sets() -> Vec<RouteSet> {
 fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
     let token_file = config.data().join(JOIN_FILE);
     let run_args = match &run_args.join {
-        None if token_file.exists() => {
-            &RunArguments { join: Some(format!("@{}", token_file.display())), ..run_args.clone() }
-        }
+        None if token_file.exists() => &RunArguments {
+            join: Some(format!("@{}", token_file.display())),
+            ..run_args.clone()
+        },
         _ => run_args,
     };
     match run_args.join_token() {
-        Err(failure) if failure.exit == Exit::NoInput && config.data().join("identity/node.json").exists() => Ok(None),
+        Err(failure)
+            if failure.exit == Exit::NoInput
+                && config.data().join("identity/node.json").exists() =>
+        {
+            Ok(None)
+        }
         given => given,
     }
 }
 
 /// `None` if the node was stopped during its join. A join waits for the cluster without limit, and the next start
 /// continues it.
-async fn open_node(options: NodeOptions, stop: &mut StopSignals) -> Result<Option<OpenNode>, Failure> {
+async fn open_node(
+    options: NodeOptions,
+    stop: &mut StopSignals,
+) -> Result<Option<OpenNode>, Failure> {
     let is_torn = data_dir::is_torn_copy(&options.data);
     let is_joining = match identity::read(&options.data.join("identity")) {
         Ok(Some(known)) => known.joined && !known.born,
@@ -366,12 +421,20 @@ async fn serve(
     panics: mpsc::Receiver<PanicRecord>,
 ) -> Result<Exit, Failure> {
     request_queue::begin();
-    pulse::begin().and_then(|()| heartbeat::start()).map_err(|error| Failure::io("starting a thread", &error))?;
+    pulse::begin()
+        .and_then(|()| heartbeat::start())
+        .map_err(|error| Failure::io("starting a thread", &error))?;
     // Listen before anything is opened, so that a signal during a long replay causes a clean stop after it.
     let mut signals = Signals::listen()?;
 
     let options = node_options(run_args, config)?;
-    let Some(OpenNode { node, dir, way, said }) = open_node(options, &mut signals.stop).await? else {
+    let Some(OpenNode {
+        node,
+        dir,
+        way,
+        said,
+    }) = open_node(options, &mut signals.stop).await?
+    else {
         return Ok(Exit::Ok);
     };
     // The join token is used up.
@@ -392,9 +455,15 @@ async fn serve(
             node.stopping.begin();
             return close(node, membership_task, None, peers).await.and(ended);
         }
-        (listen(run_args, config, logs, &node).await?, membership_task)
+        (
+            listen(run_args, config, logs, &node).await?,
+            membership_task,
+        )
     } else {
-        (listen(run_args, config, logs, &node).await?, join_cluster(&node, way, said))
+        (
+            listen(run_args, config, logs, &node).await?,
+            join_cluster(&node, way, said),
+        )
     };
 
     supervisor::service::is_ready();
@@ -410,13 +479,19 @@ async fn serve(
     background::keep_services(&node);
     let timeline_task = worker::vital("timeline", node.timeline.clone().run());
     worker::vital("crashes", node.crash_reports.clone().run(panics));
-    let reloading = worker::vital("reload", reloader.watch(signals.hangup, node.configuration.reload_requests()));
+    let reloading = worker::vital(
+        "reload",
+        reloader.watch(signals.hangup, node.configuration.reload_requests()),
+    );
 
     let mut listener_copies = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
     let served = served::assemble(node.clone(), route_sets());
     node.app.set_api(ringfort_http::nested::api(served.clone()));
-    let serving = worker::vital("serve", listeners.serve(served, Some(node.clone()), stopped));
+    let serving = worker::vital(
+        "serve",
+        listeners.serve(served, Some(node.clone()), stopped),
+    );
 
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
@@ -437,7 +512,8 @@ async fn serve(
     let _ended = serving.await;
     node.app_workers.finish_jobs().await;
     node.objects.finish_calls().await;
-    let _timed_out = tokio::time::timeout(LAST_WRITE_TIMEOUT, node.crash_reports.save_last_repeats()).await;
+    let _timed_out =
+        tokio::time::timeout(LAST_WRITE_TIMEOUT, node.crash_reports.save_last_repeats()).await;
     node.restarts.wait_for_peers_to_catch_up().await;
 
     close(node, membership_task, Some(timeline_task), peers).await?;
@@ -461,13 +537,28 @@ async fn listen(
     node: &Node,
 ) -> Result<(Reloader, Listeners), Failure> {
     let reloader = Reloader::start(run_args, config, node, log_filter_setter(logs));
-    let reloader = reloader.map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
-    let listeners = server::bind(&config.listen(), reloader.tls(), Some(&config.control_socket())).await;
-    let listeners =
-        listeners.map_err(|error| Failure::new(Exit::Unavailable, format!("{error}; nothing was started")))?;
+    let reloader = reloader
+        .map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
+    let listeners = server::bind(
+        &config.listen(),
+        reloader.tls(),
+        Some(&config.control_socket()),
+    )
+    .await;
+    let listeners = listeners.map_err(|error| {
+        Failure::new(Exit::Unavailable, format!("{error}; nothing was started"))
+    })?;
 
-    let addresses: Vec<String> = listeners.addresses().iter().map(ToString::to_string).collect();
-    tracing::info!(?addresses, authority = node.authority.now().fingerprint, "serving");
+    let addresses: Vec<String> = listeners
+        .addresses()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    tracing::info!(
+        ?addresses,
+        authority = node.authority.now().fingerprint,
+        "serving"
+    );
     node.addresses.set(addresses);
     Ok((reloader, listeners))
 }
@@ -489,7 +580,9 @@ async fn close(
     }
 
     let closing = blocking::run(move || node.close());
-    closing.await.map_err(|error| Failure::new(Exit::Internal, format!("closing the store: {error}")))?;
+    closing
+        .await
+        .map_err(|error| Failure::new(Exit::Internal, format!("closing the store: {error}")))?;
     tracing::info!("stopped in order");
     Ok(())
 }
@@ -507,10 +600,16 @@ struct StopSignals {
 
 impl Signals {
     fn listen() -> Result<Self, Failure> {
-        let signal = |kind| unix::signal(kind).map_err(|error| Failure::io("listening for signals", &error));
-        let stop =
-            StopSignals { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? };
-        Ok(Self { stop, hangup: signal(SignalKind::hangup())? })
+        let signal =
+            |kind| unix::signal(kind).map_err(|error| Failure::io("listening for signals", &error));
+        let stop = StopSignals {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        };
+        Ok(Self {
+            stop,
+            hangup: signal(SignalKind::hangup())?,
+        })
     }
 }
 

@@ -79,18 +79,26 @@ pub fn codecs(bytes: &[u8]) {
     let _row = ringfort_proto::files::Row::decode(bytes);
     let _decoded = object_record::decode(bytes);
     let _parsed = IndexKey::parse(bytes);
-    let Ok(key) = Key::new(b"EDDF".to_vec()) else { return };
+    let Ok(key) = Key::new(b"EDDF".to_vec()) else {
+        return;
+    };
     let index_key = IndexKey::new(BucketId(1), &key);
     let _unsealed = Object::decode(&index_key, bytes);
     // With the checksum that it would have, so that the content is reached.
     let crc = checksum::crc32c(&[index_key.as_bytes(), bytes]).to_le_bytes();
     if let Ok(object) = Object::decode(&index_key, &[bytes, &crc].concat()) {
-        assert_eq!(Object::decode(&index_key, &object.encode(&index_key)), Ok(object.clone()));
+        assert_eq!(
+            Object::decode(&index_key, &object.encode(&index_key)),
+            Ok(object.clone())
+        );
         let _seen = (object.etag(0), object.live(u64::MAX).count());
     }
     let secret = Redacted::new(HmacKey::new(&[7; 32]));
     let text = String::from_utf8_lossy(bytes);
-    assert!(token::decode(&secret, &index_key, &text).is_err(), "nobody can guess this secret");
+    assert!(
+        token::decode(&secret, &index_key, &text).is_err(),
+        "nobody can guess this secret"
+    );
     if let Ok(token) = JoinToken::parse(&text) {
         assert_eq!(JoinToken::parse(&token.reveal()), Ok(token));
     }
@@ -109,16 +117,31 @@ pub fn config(bytes: &[u8]) {
 /// refused changes nothing, and the state is read from a snapshot as it was.
 pub fn control_command(bytes: &[u8]) {
     const CONTEXT: &[u8] = b"fuzz";
-    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [1; 32] };
+    let birth = ClusterIdentity {
+        cluster: ClusterId(1),
+        node: NodeId(1),
+        at_ms: 1,
+        context_secret: [1; 32],
+    };
     let mut state = State::default();
     assert_eq!(state.apply(Command::Begin(birth)), Ok(Applied::Made));
     for one in pieces(bytes) {
-        let Ok(command) = Command::from_bytes(one) else { continue };
-        assert_eq!(Command::from_bytes(&command.to_bytes()), Ok(command.clone()));
-        assert!(!command.in_words().is_empty() || matches!(command, Command::Ordered { .. } | Command::Audited { .. }));
+        let Ok(command) = Command::from_bytes(one) else {
+            continue;
+        };
+        assert_eq!(
+            Command::from_bytes(&command.to_bytes()),
+            Ok(command.clone())
+        );
+        assert!(
+            !command.in_words().is_empty()
+                || matches!(command, Command::Ordered { .. } | Command::Audited { .. })
+        );
         let before = state.clone();
         match state.apply(command) {
-            Ok(Applied::Unchanged | Applied::AdmittedBefore(_)) | Err(_) => assert!(state == before),
+            Ok(Applied::Unchanged | Applied::AdmittedBefore(_)) | Err(_) => {
+                assert!(state == before)
+            }
             Ok(_) => {}
         }
     }
@@ -140,19 +163,34 @@ fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Messages between memberships, each behind its length in two bytes: its first byte says from whom and how much later, the
 /// rest is what is behind a good head. No more is sent than is due, and the clock goes on.
 pub fn member_message(bytes: &[u8]) {
-    let setup = Setup { cluster: ClusterId(0), node: NodeId(1), start: 7, seed: 1 };
+    let setup = Setup {
+        cluster: ClusterId(0),
+        node: NodeId(1),
+        start: 7,
+        seed: 1,
+    };
     let mut now_ms = 0;
     let mut member = Membership::new(setup, now_ms);
-    [2, 3, 4].into_iter().for_each(|node| member.know(NodeId(node), now_ms));
+    [2, 3, 4]
+        .into_iter()
+        .for_each(|node| member.know(NodeId(node), now_ms));
     for one in pieces(bytes) {
-        let Some((first, rest)) = one.split_first() else { continue };
+        let Some((first, rest)) = one.split_first() else {
+            continue;
+        };
         now_ms += u64::from(first >> 2) * 50;
         let from = NodeId(u64::from(first & 3) + 1);
         let message = [&[1][..], &[0; 16], rest].concat();
-        let _ignored = (member.handle_message(from, &message, now_ms), member.handle_message(from, rest, now_ms));
+        let _ignored = (
+            member.handle_message(from, &message, now_ms),
+            member.handle_message(from, rest, now_ms),
+        );
         member.handle_timeout(now_ms);
         let sent = std::iter::from_fn(|| member.poll_effect()).count();
-        assert!(sent <= MEMBER_MESSAGES_WAITING_MAX && member.poll_timeout().is_some_and(|due| due > now_ms));
+        assert!(
+            sent <= MEMBER_MESSAGES_WAITING_MAX
+                && member.poll_timeout().is_some_and(|due| due > now_ms)
+        );
         assert_eq!(member.view().count(), 3);
     }
 }
@@ -166,9 +204,13 @@ pub fn control(bytes: &[u8]) {
     );
     let _not_sealed = snapshot::decode(bytes);
     // With the checksum that it would have, so that the content is reached.
-    let sealed = |context: &[u8]| [bytes, &checksum::crc32c(&[context, bytes]).to_le_bytes()].concat();
+    let sealed =
+        |context: &[u8]| [bytes, &checksum::crc32c(&[context, bytes]).to_le_bytes()].concat();
     if let Some(question) = RequestFrame::unseal(&sealed(message::QUESTION)) {
-        assert_eq!(RequestFrame::unseal(&question.seal()), Some(question.clone()));
+        assert_eq!(
+            RequestFrame::unseal(&question.seal()),
+            Some(question.clone())
+        );
         match question.ask {
             Request::Append { lines, .. } => lines.into_iter().for_each(|line| drop(line.entry())),
             Request::Piece { membership, .. } => drop(membership.stored()),
@@ -227,7 +269,9 @@ pub fn records(bytes: &[u8]) {
 /// A public key, and a pattern of a fleet, which is written as it was read.
 pub fn fleets(bytes: &[u8]) {
     for key in keys::read_public(bytes).unwrap_or_default() {
-        assert!(keys::read_public(keys::write_public(&key).as_bytes()).is_ok_and(|read| read == [key]));
+        assert!(
+            keys::read_public(keys::write_public(&key).as_bytes()).is_ok_and(|read| read == [key])
+        );
     }
     if let Ok(pattern) = Pattern::parse(&String::from_utf8_lossy(bytes)) {
         let _used = (pattern.area("meter-7"), pattern.could_enter(&pattern));
@@ -248,16 +292,37 @@ pub fn names(bytes: &[u8]) {
         const NOW_MS: u64 = 1_800_000_000_000;
         assert!(schedule.next(NOW_MS).is_none_or(|tick_ms| tick_ms > NOW_MS));
     }
-    let _times = (entry::parse_hour(&text), ringfort_proto::documents::parse_time("at", &text));
-    if let Some(period) = ringfort_proto::typed_time::Period::parse_or_ago(&text, 1_800_000_000_000) {
+    let _times = (
+        entry::parse_hour(&text),
+        ringfort_proto::documents::parse_time("at", &text),
+    );
+    if let Some(period) = ringfort_proto::typed_time::Period::parse_or_ago(&text, 1_800_000_000_000)
+    {
         assert!(period.first_ms <= period.last_ms);
     }
-    let _commas = (index::Type::NumberWithComma.value(&text), index::numbers::amount(&text));
+    let _commas = (
+        index::Type::NumberWithComma.value(&text),
+        index::numbers::amount(&text),
+    );
     let _sizes = ringfort_base::size::parse_limit(&text);
-    let _address = ringfort_base::redact::removed_parameters(&ringfort_base::redact::secret_parameters(&text)).len();
-    let _ids = (EventId::parse(&text), invite::Code::parse(&text), invite::split_line(&text));
-    let _positions = (index::Type::Number.value(&text), index::Type::Text.value(&text), index::key_of(bytes));
-    let _records = (Change::decode(bytes), presence::Row::decode(bytes), Frame::<Call>::decode(bytes));
+    let _address =
+        ringfort_base::redact::removed_parameters(&ringfort_base::redact::secret_parameters(&text))
+            .len();
+    let _ids = (
+        EventId::parse(&text),
+        invite::Code::parse(&text),
+        invite::split_line(&text),
+    );
+    let _positions = (
+        index::Type::Number.value(&text),
+        index::Type::Text.value(&text),
+        index::key_of(bytes),
+    );
+    let _records = (
+        Change::decode(bytes),
+        presence::Row::decode(bytes),
+        Frame::<Call>::decode(bytes),
+    );
 }
 
 /// A path in the first line, then a routing table, which is written as it was read.
@@ -265,10 +330,17 @@ pub fn routes(bytes: &[u8]) {
     let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
     let path = parts.next().unwrap_or_default();
     let table = parts.next().unwrap_or_default();
-    let Ok(table) = Table::parse(table) else { return };
-    assert_eq!(Table::parse(table.text().as_bytes()).map(|read| read.text()), Ok(table.text()));
+    let Ok(table) = Table::parse(table) else {
+        return;
+    };
+    assert_eq!(
+        Table::parse(table.text().as_bytes()).map(|read| read.text()),
+        Ok(table.text())
+    );
     let sent = String::from_utf8_lossy(path);
-    let _target = table.find(&ringfort_proto::documents::routes::decoded(&sent)).map(|(_, rule)| rule.target(&sent));
+    let _target = table
+        .find(&ringfort_proto::documents::routes::decoded(&sent))
+        .map(|(_, rule)| rule.target(&sent));
 }
 
 /// What comes on a connection: a simple request is taken from its front, and anything else stays for the HTTP library.
@@ -298,14 +370,21 @@ pub fn frame(bytes: &[u8]) {
                         Err(error) => return (frames, Some(error)),
                     }
                 }
-                assert!(decoder.held() <= limits::FRAME_STEP_BYTES.max(2 * came), "memory by what came");
+                assert!(
+                    decoder.held() <= limits::FRAME_STEP_BYTES.max(2 * came),
+                    "memory by what came"
+                );
             }
             (frames, decoder.end().err())
         };
         let whole = read(bytes.len().max(1));
         assert_eq!(read(1), whole);
-        let written: Vec<u8> =
-            whole.0.iter().filter_map(|frame| wire::encode(frame.kind, frame.id, &frame.body)).flatten().collect();
+        let written: Vec<u8> = whole
+            .0
+            .iter()
+            .filter_map(|frame| wire::encode(frame.kind, frame.id, &frame.body))
+            .flatten()
+            .collect();
         assert!(bytes.starts_with(&written));
     }
     let _words = (Hello::decode(bytes), Refusal::decode(bytes));
@@ -318,7 +397,12 @@ pub fn framing(bytes: &[u8]) {
     Framing::default().inspect(&mut whole);
     let mut framing = Framing::default();
     single.chunks_mut(1).for_each(|byte| framing.inspect(byte));
-    let changed = |of: &[u8]| of.iter().zip(bytes).filter(|(now, before)| now != before).count();
+    let changed = |of: &[u8]| {
+        of.iter()
+            .zip(bytes)
+            .filter(|(now, before)| now != before)
+            .count()
+    };
     assert!(changed(&whole) <= 1 && changed(&single) <= 1);
     // A byte that is NUL already needs no spoiling.
     assert!(bytes.contains(&0) || changed(&whole) == changed(&single));
@@ -342,16 +426,25 @@ pub fn import_ndjson(bytes: &[u8]) {
 pub fn journal(bytes: &[u8]) {
     const TAG: u64 = 0x7269_6e67;
     let _decoded = format::decode_group(TAG, bytes);
-    let Some((changes, content)) =
-        bytes.split_at_checked(bytes.first().map_or(0, |first| usize::from(first % 32) * 3 + 1))
-    else {
+    let Some((changes, content)) = bytes.split_at_checked(
+        bytes
+            .first()
+            .map_or(0, |first| usize::from(first % 32) * 3 + 1),
+    ) else {
         return;
     };
     let mut written = Vec::new();
     let mut starts = Vec::new();
-    let mut at = Position { segment: 1, offset: 0, group: 1, chain: [0; 16] };
+    let mut at = Position {
+        segment: 1,
+        offset: 0,
+        group: 1,
+        chain: [0; 16],
+    };
     for part in content.chunks(97) {
-        let records: Vec<&[u8]> = part.chunks(usize::from(part.first().copied().unwrap_or(1)).max(1)).collect();
+        let records: Vec<&[u8]> = part
+            .chunks(usize::from(part.first().copied().unwrap_or(1)).max(1))
+            .collect();
         starts.push(written.len());
         let (group, behind) = format::encode_group(TAG, at, 0, records);
         written.extend(group);
@@ -364,7 +457,9 @@ pub fn journal(bytes: &[u8]) {
         }
     }
     for start in starts {
-        let (Some(before), Some(after)) = (written.get(start..), damaged.get(start..)) else { return };
+        let (Some(before), Some(after)) = (written.get(start..), damaged.get(start..)) else {
+            return;
+        };
         if let Some(group) = format::decode_group(TAG, after) {
             let original = format::decode_group(TAG, before).map(|group| group.records);
             assert_eq!(Some(group.records), original, "damage is noticed");
@@ -375,14 +470,19 @@ pub fn journal(bytes: &[u8]) {
 /// A request's path and query in the first line, then its fields.
 pub fn request(bytes: &[u8]) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
-    let Ok(uri) = Uri::try_from(lines.next().unwrap_or_default()) else { return };
+    let Ok(uri) = Uri::try_from(lines.next().unwrap_or_default()) else {
+        return;
+    };
     let mut headers = HeaderMap::new();
     for line in lines.take(100) {
-        let Some(colon) = line.iter().position(|byte| *byte == b':') else { continue };
+        let Some(colon) = line.iter().position(|byte| *byte == b':') else {
+            continue;
+        };
         let (name, value) = line.split_at_checked(colon).unwrap_or_default();
-        if let (Ok(name), Ok(value)) =
-            (HeaderName::from_bytes(name), HeaderValue::from_bytes(value.get(1..).unwrap_or_default()))
-        {
+        if let (Ok(name), Ok(value)) = (
+            HeaderName::from_bytes(name),
+            HeaderValue::from_bytes(value.get(1..).unwrap_or_default()),
+        ) {
             headers.append(name, value);
         }
     }

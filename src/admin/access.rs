@@ -106,14 +106,21 @@ impl Access {
                 name: token.name.as_str().into(),
                 scopes: token.rights.scopes.as_slice().into(),
                 // An empty slice needs no allocation.
-                only: if token.rights.only.is_empty() { Arc::default() } else { token.rights.only.as_slice().into() },
+                only: if token.rights.only.is_empty() {
+                    Arc::default()
+                } else {
+                    token.rights.only.as_slice().into()
+                },
                 via: Via::Token,
                 from,
                 session: None,
                 token: Some(*id),
                 device: None,
                 outer_token: None,
-                share: token.rights.is_for_devices().then(|| self.permits.shares.of(Owner::Token(*id))),
+                share: token
+                    .rights
+                    .is_for_devices()
+                    .then(|| self.permits.shares.of(Owner::Token(*id))),
             }),
         }
     }
@@ -141,8 +148,15 @@ impl Access {
             made_ms,
             expires_ms: ttl_ms.map(|ttl| made_ms.saturating_add(ttl)),
         };
-        let applied = self.control.submit(caller, Command::AddToken(token)).await?;
-        let id = if let Applied::TokenAdded(id) = applied { id } else { 0 };
+        let applied = self
+            .control
+            .submit(caller, Command::AddToken(token))
+            .await?;
+        let id = if let Applied::TokenAdded(id) = applied {
+            id
+        } else {
+            0
+        };
         Ok((id, Redacted::new(secret)))
     }
 
@@ -150,12 +164,22 @@ impl Access {
     pub async fn remove_token(&self, caller: &Caller, which: &str) -> Result<(), NodeError> {
         let state = self.control.state();
         let by_name = || state.tokens.iter().find(|(_, token)| token.name == which);
-        let by_number = which.parse().ok().and_then(|id| state.tokens.get_key_value(&id));
+        let by_number = which
+            .parse()
+            .ok()
+            .and_then(|id| state.tokens.get_key_value(&id));
         let found = by_number.or_else(by_name);
-        let (id, token) = found.ok_or_else(|| NodeError::NotFound { what: "token", name: which.to_owned() })?;
+        let (id, token) = found.ok_or_else(|| NodeError::NotFound {
+            what: "token",
+            name: which.to_owned(),
+        })?;
         let what = format!("removes token {id}, `{}`", token.name);
-        self.control.submit_with_text(caller, what, Command::RemoveToken { id: *id }).await?;
-        Invites::new(&self.control.group).remove_revoked(caller).await;
+        self.control
+            .submit_with_text(caller, what, Command::RemoveToken { id: *id })
+            .await?;
+        Invites::new(&self.control.group)
+            .remove_revoked(caller)
+            .await;
         Ok(())
     }
 

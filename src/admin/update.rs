@@ -84,7 +84,10 @@ pub struct Expected {
 }
 
 fn io_error(source: io::Error) -> NodeError {
-    NodeError::Io { doing: RECEIVING, source }
+    NodeError::Io {
+        doing: RECEIVING,
+        source,
+    }
 }
 
 /// Receives releases, and does this machine's part of an update.
@@ -122,12 +125,19 @@ impl Updates {
     }
 
     /// Receives a signed release and offers it to all machines. The rollout starts at once unless `waits` is set.
-    pub async fn offer_release(&self, caller: &Caller, pieces: Pieces, waits: bool) -> Result<UpdateView, NodeError> {
+    pub async fn offer_release(
+        &self,
+        caller: &Caller,
+        pieces: Pieces,
+        waits: bool,
+    ) -> Result<UpdateView, NodeError> {
         let _alone = self.receiving.lock().await;
         self.receive(pieces).await?;
         let preview = self.verify_received(None).await?;
         if waits {
-            return self.await_confirmation(caller, preview, Origin::Upload).await;
+            return self
+                .await_confirmation(caller, preview, Origin::Upload)
+                .await;
         }
         self.begin(caller, preview).await
     }
@@ -140,7 +150,10 @@ impl Updates {
         waits: bool,
     ) -> Result<Option<UpdateView>, NodeError> {
         let (updates, caller) = (Arc::clone(self), caller.clone());
-        worker::complete(RECEIVING, async move { updates.fetch_and_offer(&caller, channel, waits).await }).await
+        worker::complete(RECEIVING, async move {
+            updates.fetch_and_offer(&caller, channel, waits).await
+        })
+        .await
     }
 
     async fn fetch_and_offer(
@@ -150,43 +163,80 @@ impl Updates {
         waits: bool,
     ) -> Result<Option<UpdateView>, NodeError> {
         self.control.state().check_not_copy()?;
-        let missing =
-            || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
-        let vendor = self.configuration.now().vendor.clone().ok_or_else(missing)?;
-        let download = move |data: &Path| vendor.fetch_newest_release(release::own(), channel, Some(data));
+        let missing = || {
+            NodeError::Unsuitable(
+                "`update_url` names no vendor on this machine; nothing was changed".to_owned(),
+            )
+        };
+        let vendor = self
+            .configuration
+            .now()
+            .vendor
+            .clone()
+            .ok_or_else(missing)?;
+        let download =
+            move |data: &Path| vendor.fetch_newest_release(release::own(), channel, Some(data));
 
-        let Some(preview) = self.download(Box::new(download), None).await? else { return Ok(None) };
+        let Some(preview) = self.download(Box::new(download), None).await? else {
+            return Ok(None);
+        };
         if waits {
-            return self.await_confirmation(caller, preview, Origin::List).await.map(Some);
+            return self
+                .await_confirmation(caller, preview, Origin::List)
+                .await
+                .map(Some);
         }
         self.begin(caller, preview).await.map(Some)
     }
 
     /// Downloads and verifies a release, and stores it on this machine.
-    pub async fn download(&self, download: Download, expected: Option<Expected>) -> Result<Option<Preview>, NodeError> {
+    pub async fn download(
+        &self,
+        download: Download,
+        expected: Option<Expected>,
+    ) -> Result<Option<Preview>, NodeError> {
         let data = self.disk.dir().to_owned();
         // Download into a separate file, so that a slow vendor does not block an upload.
-        let fetched = worker::block(RECEIVING, move || download(&data).map_err(NodeError::Unsuitable));
-        let Some(mut file) = fetched.await? else { return Ok(None) };
+        let fetched = worker::block(RECEIVING, move || {
+            download(&data).map_err(NodeError::Unsuitable)
+        });
+        let Some(mut file) = fetched.await? else {
+            return Ok(None);
+        };
 
         let _alone = self.receiving.lock().await;
         let upload = self.incoming().await?.join("upload");
         let sha256 = expected.as_ref().and_then(|it| it.sha256);
         let copy = move || {
-            File::create(&upload).and_then(|mut copy| io::copy(&mut file, &mut copy)).map_err(io_error)?;
+            File::create(&upload)
+                .and_then(|mut copy| io::copy(&mut file, &mut copy))
+                .map_err(io_error)?;
             if sha256.is_some() && sha256 != Some(about(&upload).map_err(io_error)?.sha256) {
                 fs::remove_file(&upload).map_err(io_error)?;
-                return Err(NodeError::Unsuitable("the file does not have the SHA-256 of the offer".to_owned()));
+                return Err(NodeError::Unsuitable(
+                    "the file does not have the SHA-256 of the offer".to_owned(),
+                ));
             }
             Ok(())
         };
         worker::block(RECEIVING, copy).await?;
-        self.verify_received(expected.map(|it| it.release)).await.map(Some)
+        self.verify_received(expected.map(|it| it.release))
+            .await
+            .map(Some)
     }
 
     /// Begins the rollout of a release that this machine has stored.
-    pub async fn begin(&self, caller: &Caller, Preview { release, file }: Preview) -> Result<UpdateView, NodeError> {
-        let offer = UpdateCommand::Offer { release, file, at_ms: self.cluster.time_ms(), waits: false };
+    pub async fn begin(
+        &self,
+        caller: &Caller,
+        Preview { release, file }: Preview,
+    ) -> Result<UpdateView, NodeError> {
+        let offer = UpdateCommand::Offer {
+            release,
+            file,
+            at_ms: self.cluster.time_ms(),
+            waits: false,
+        };
         self.control.submit(caller, Command::Update(offer)).await?;
         Ok(self.view())
     }
@@ -199,12 +249,16 @@ impl Updates {
         origin: Origin,
     ) -> Result<UpdateView, NodeError> {
         let state = self.control.state();
-        let replaced = state.check_offer(&preview.release, preview.file).map_err(NodeError::Control)?;
+        let replaced = state
+            .check_offer(&preview.release, preview.file)
+            .map_err(NodeError::Control)?;
         let record = preview.audit_record_of_check(origin);
         drop(state);
 
         if replaced.is_some() {
-            self.control.record_audit(caller, record, preview.in_words()).await?;
+            self.control
+                .record_audit(caller, record, preview.in_words())
+                .await?;
         }
         Ok(self.view())
     }
@@ -214,21 +268,33 @@ impl Updates {
         control.group.catch_up().await?;
         let command = match (order, control.state().waiting_release()) {
             (Order::Raise, _) => {
-                control.require_level(caller, Level::of(release::own())).await?;
+                control
+                    .require_level(caller, Level::of(release::own()))
+                    .await?;
                 return Ok(self.view());
             }
             (Order::Resume, Some((preview, ..))) => return self.begin(caller, preview).await,
             (Order::Cancel | Order::RollBack, Some((preview, ..))) => {
                 control
-                    .record_audit(caller, preview.audit_record(AuditAction::CancelRelease), preview.cancellation_text())
+                    .record_audit(
+                        caller,
+                        preview.audit_record(AuditAction::CancelRelease),
+                        preview.cancellation_text(),
+                    )
                     .await?;
                 return Ok(self.view());
             }
-            (Order::Cancel, None) => return Err(NodeError::Control(Refused::Update("no release waits".to_owned()))),
+            (Order::Cancel, None) => {
+                return Err(NodeError::Control(Refused::Update(
+                    "no release waits".to_owned(),
+                )));
+            }
             (Order::Pause, Some(_)) => return Ok(self.view()),
             (Order::Pause, None) => UpdateCommand::Pause,
             (Order::Resume, None) => UpdateCommand::Resume,
-            (Order::RollBack, None) => UpdateCommand::RollBack { at_ms: WallTime::now().as_millis() },
+            (Order::RollBack, None) => UpdateCommand::RollBack {
+                at_ms: WallTime::now().as_millis(),
+            },
             (Order::Finish, _) => UpdateCommand::Finish,
         };
         control.submit(caller, Command::Update(command)).await?;
@@ -254,10 +320,14 @@ impl Updates {
         let incoming = slots::directory(self.disk.dir(), "incoming");
         worker::block(RECEIVING, move || {
             match fs::remove_dir_all(&incoming) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(error)),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(io_error(error));
+                }
                 _ => {}
             }
-            fs::create_dir(&incoming).map(|()| incoming).map_err(io_error)
+            fs::create_dir(&incoming)
+                .map(|()| incoming)
+                .map_err(io_error)
         })
         .await
     }
@@ -265,27 +335,38 @@ impl Updates {
     async fn receive(&self, mut pieces: Pieces) -> Result<(), NodeError> {
         let incoming = self.incoming().await?;
         let path = incoming.join("upload");
-        let mut file = worker::block(RECEIVING, move || File::create(path).map_err(io_error)).await?;
+        let mut file =
+            worker::block(RECEIVING, move || File::create(path).map_err(io_error)).await?;
         let mut bytes = 0;
         while let Some(piece) = pieces.recv().await {
             let piece = piece.map_err(io_error)?;
             bytes += piece.len() as u64;
             if bytes > RELEASE_FILE_BYTES_MAX {
                 let max = RELEASE_FILE_BYTES_MAX >> 20;
-                return Err(NodeError::Unsuitable(format!("a release has {max} MiB at most; nothing was changed")));
+                return Err(NodeError::Unsuitable(format!(
+                    "a release has {max} MiB at most; nothing was changed"
+                )));
             }
-            file = worker::block(RECEIVING, move || file.write_all(&piece).map(|()| file).map_err(io_error)).await?;
+            file = worker::block(RECEIVING, move || {
+                file.write_all(&piece).map(|()| file).map_err(io_error)
+            })
+            .await?;
         }
         Ok(())
     }
 
     async fn verify_received(&self, expected: Option<String>) -> Result<Preview, NodeError> {
         let upload = slots::directory(self.disk.dir(), "incoming").join("upload");
-        let strip = move || archive::strip_outer_gzip(&upload).and_then(|()| about(&upload)).map_err(io_error);
+        let strip = move || {
+            archive::strip_outer_gzip(&upload)
+                .and_then(|()| about(&upload))
+                .map_err(io_error)
+        };
         let file = worker::block(RECEIVING, strip).await?;
 
         let unpacked = self.unpack(expected, Some(file)).await?;
-        let release = unpacked.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
+        let release =
+            unpacked.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
         Ok(Preview { release, file })
     }
 
@@ -301,10 +382,18 @@ impl Updates {
         let keys = self.configuration.now().update_keys.clone();
         worker::block("unpacking a release", move || {
             let incoming = slots::directory(&data, "incoming");
-            let unpacked = archive::unpack(&incoming, &incoming.join("upload"), &release_keys::trusted(&keys));
-            let unpacked = unpacked.and_then(|release| match expected.filter(|expected| *expected != release) {
-                Some(expected) => Err(format!("the file is release {release}, but it was offered as {expected}")),
-                None => Ok(release),
+            let unpacked = archive::unpack(
+                &incoming,
+                &incoming.join("upload"),
+                &release_keys::trusted(&keys),
+            );
+            let unpacked = unpacked.and_then(|release| {
+                match expected.filter(|expected| *expected != release) {
+                    Some(expected) => Err(format!(
+                        "the file is release {release}, but it was offered as {expected}"
+                    )),
+                    None => Ok(release),
+                }
             });
             let Ok(release) = &unpacked else {
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
@@ -336,11 +425,14 @@ impl Updates {
     fn finding(&self, me: Subject) -> Option<Finding> {
         let state = self.control.state();
         let rollout = state.update.rollout.as_ref()?;
-        let Some(Progress::Failed { reason }) = rollout.machines.get(&self.cluster.who.node) else { return None };
+        let Some(Progress::Failed { reason }) = rollout.machines.get(&self.cluster.who.node) else {
+            return None;
+        };
         let release = &rollout.release;
         let own = release::own();
-        let cause =
-            format!("The update to {release} has stopped here: {reason}. The machine runs {own}. Stored data is safe.");
+        let cause = format!(
+            "The update to {release} has stopped here: {reason}. The machine runs {own}. Stored data is safe."
+        );
         let to_do = "Tell your vendor. `ringfort update resume` tries again, `ringfort update rollback` brings the old release \
                      back on all machines.";
         Some(Finding::new(Code::UpdateFailed, me, cause, to_do))
@@ -349,7 +441,10 @@ impl Updates {
 
 impl Subsystem for Updates {
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.finding(me).into_iter().chain(self.program.finding(me)).collect()
+        self.finding(me)
+            .into_iter()
+            .chain(self.program.finding(me))
+            .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
@@ -361,5 +456,8 @@ fn about(path: &Path) -> io::Result<ReleaseFile> {
     let mut file = File::open(path)?;
     let mut hash = digest_io::IoWrapper(Sha256::new());
     let bytes = io::copy(&mut file, &mut hash)?;
-    Ok(ReleaseFile { bytes, sha256: hash.0.finalize().into() })
+    Ok(ReleaseFile {
+        bytes,
+        sha256: hash.0.finalize().into(),
+    })
 }

@@ -17,7 +17,9 @@ use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
 use ringfort_admin::access::TokenView;
 use ringfort_admin::access::users::UserView;
-use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, SIGN_IN_LINK_TTL, TOKEN_AREAS_MAX};
+use ringfort_base::limits::{
+    PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, SIGN_IN_LINK_TTL, TOKEN_AREAS_MAX,
+};
 use ringfort_base::redact::Redacted;
 use ringfort_base::{listen, schema};
 use ringfort_http::path::Param;
@@ -37,7 +39,8 @@ const USER_PARAM: Param = Param::from_pattern("/v1/users/{name}");
 
 /// Matches a part of the data that a token can be limited to: `BUCKET`, `BUCKET/KEY_PREFIX`, `document:NAME` or
 /// `sink:NAME`.
-const TOKEN_AREA_PATTERN: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
+const TOKEN_AREA_PATTERN: &str =
+    "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
 
 /// The longest lifetime that a caller may request for a sign-in link.
 const SIGN_IN_LINK_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -151,10 +154,22 @@ pub struct CreateTokenRequest {
 
 impl CreateTokenRequest {
     fn rights(&self) -> Result<Rights, Problem> {
-        let field = if self.only.is_empty() { "scopes" } else { "only" };
-        let invalid =
-            |reason| Problem::unprocessable("out_of_range", format!("{field}: {reason}; nothing was changed"));
-        Rights::new(normalize_scopes(self.scopes.clone())?, self.only.iter().map(String::as_str)).map_err(invalid)
+        let field = if self.only.is_empty() {
+            "scopes"
+        } else {
+            "only"
+        };
+        let invalid = |reason| {
+            Problem::unprocessable(
+                "out_of_range",
+                format!("{field}: {reason}; nothing was changed"),
+            )
+        };
+        Rights::new(
+            normalize_scopes(self.scopes.clone())?,
+            self.only.iter().map(String::as_str),
+        )
+        .map_err(invalid)
     }
 }
 
@@ -163,7 +178,11 @@ impl CreateTokenRequest {
 pub struct PutUserRequest {
     #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
     pub password: Option<String>,
-    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "non_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     #[schemars(with = "Vec<Scope>")]
     #[schemars(length(min = 1))]
     pub scopes: Option<Vec<Scope>>,
@@ -200,7 +219,10 @@ fn normalize_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
     scopes.dedup();
     if scopes.is_empty() {
         let known: Vec<_> = Scope::ALL.iter().map(|scope| scope.name()).collect();
-        let detail = format!("scopes: name at least one of {}; nothing was changed", known.join(", "));
+        let detail = format!(
+            "scopes: name at least one of {}; nothing was changed",
+            known.join(", ")
+        );
         return Err(Problem::unprocessable("out_of_range", detail));
     }
     Ok(scopes)
@@ -208,16 +230,22 @@ fn normalize_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
 
 /// Parses and validates token and user requests without a node, for the fuzzer.
 pub fn fuzz_request_bodies(bytes: &[u8]) -> Result<(), Problem> {
-    let user =
-        body::from_json::<PutUserRequest>(bytes).and_then(|document| document.scopes.map(normalize_scopes).transpose());
+    let user = body::from_json::<PutUserRequest>(bytes)
+        .and_then(|document| document.scopes.map(normalize_scopes).transpose());
     let _password: Result<ChangePasswordRequest, _> = body::from_json(bytes);
     let token: CreateTokenRequest = body::from_json(bytes)?;
-    let _ttl_ms = token.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
+    let _ttl_ms = token
+        .ttl
+        .as_deref()
+        .map(|ttl| query::ttl_ms("ttl", ttl))
+        .transpose()?;
     token.rights().map(|_rights| ()).and(user.map(|_scopes| ()))
 }
 
 pub async fn list_tokens(State(node): State<Node>) -> Json<Tokens> {
-    Json(Tokens { tokens: node.access.tokens() })
+    Json(Tokens {
+        tokens: node.access.tokens(),
+    })
 }
 
 pub async fn add_token(
@@ -227,14 +255,32 @@ pub async fn add_token(
 ) -> Result<(StatusCode, Json<CreatedToken>), Problem> {
     let (parts, body) = request.into_parts();
     let document: CreateTokenRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
+    let ttl_ms = document
+        .ttl
+        .as_deref()
+        .map(|ttl| query::ttl_ms("ttl", ttl))
+        .transpose()?;
     let rights = document.rights()?;
     let scopes = rights.scopes.clone();
-    let only = rights.only.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let only = rights
+        .only
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>();
 
-    let (id, secret) = node.access.add_token(&caller, &document.name, rights.clone(), ttl_ms).await?;
+    let (id, secret) = node
+        .access
+        .add_token(&caller, &document.name, rights.clone(), ttl_ms)
+        .await?;
     let warnings = node.control.state().warnings_of_token(&rights);
-    let response = CreatedToken { id, name: document.name, scopes, only, token: secret.reveal().clone(), warnings };
+    let response = CreatedToken {
+        id,
+        name: document.name,
+        scopes,
+        only,
+        token: secret.reveal().clone(),
+        warnings,
+    };
     Ok((StatusCode::CREATED, Json(response)))
 }
 
@@ -243,12 +289,16 @@ pub async fn remove_token(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.access.remove_token(&caller, &TOKEN_PARAM.extract(&uri)?).await?;
+    node.access
+        .remove_token(&caller, &TOKEN_PARAM.extract(&uri)?)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn list_users(State(node): State<Node>) -> Json<Users> {
-    Json(Users { users: node.access.users() })
+    Json(Users {
+        users: node.access.users(),
+    })
 }
 
 /// `PUT /v1/users/{name}`. If `password` is omitted, the current one is kept, and a new user can sign in only with
@@ -268,7 +318,11 @@ pub async fn put_user(
     }
 
     let is_new = match (document.password.map(Redacted::new), scopes) {
-        (Some(password), Some(scopes)) => node.access.put_user(&caller, &name, password, scopes).await?,
+        (Some(password), Some(scopes)) => {
+            node.access
+                .put_user(&caller, &name, password, scopes)
+                .await?
+        }
         (None, Some(scopes)) => node.access.set_scopes(&caller, &name, scopes).await?,
         (Some(password), None) => {
             node.access.set_password(&caller, &name, password).await?;
@@ -284,8 +338,18 @@ pub async fn put_user(
         node.access.set_groups(&caller, &name, groups).await?;
     }
 
-    let scopes = node.control.state().users.get(&name).map(|user| user.scopes.clone()).unwrap_or_default();
-    let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
+    let scopes = node
+        .control
+        .state()
+        .users
+        .get(&name)
+        .map(|user| user.scopes.clone())
+        .unwrap_or_default();
+    let status = if is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
     Ok((status, Json(PutUserResponse { name, scopes })))
 }
 
@@ -294,7 +358,9 @@ pub async fn remove_user(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.access.remove_user(&caller, &USER_PARAM.extract(&uri)?).await?;
+    node.access
+        .remove_user(&caller, &USER_PARAM.extract(&uri)?)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -310,9 +376,15 @@ pub async fn change_own_password(
     let current = Redacted::new(document.current);
     let new = Redacted::new(document.new);
 
-    let session = node.access.change_own_password(&caller, current, new).await?;
-    let cookie =
-        cookie::set(&session, ringfort_http::peer::is_secure(Some(peer), &parts.headers), node.cluster.who.cluster);
+    let session = node
+        .access
+        .change_own_password(&caller, current, new)
+        .await?;
+    let cookie = cookie::set(
+        &session,
+        ringfort_http::peer::is_secure(Some(peer), &parts.headers),
+        node.cluster.who.cluster,
+    );
     Ok((StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response())
 }
 
@@ -323,11 +395,16 @@ pub async fn create_sign_in_link(
 ) -> Result<(StatusCode, Json<CreatedSignInLink>), Problem> {
     let (parts, body) = request.into_parts();
     let document: SignInLinkRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
+    let ttl_ms = document
+        .ttl
+        .as_deref()
+        .map(|ttl| query::ttl_ms("ttl", ttl))
+        .transpose()?;
     let ttl = ttl_ms.map_or(SIGN_IN_LINK_TTL, Duration::from_millis);
     if ttl > SIGN_IN_LINK_TTL_MAX {
         let hours = SIGN_IN_LINK_TTL_MAX.as_secs() / 3600;
-        let detail = format!("ttl: a sign-in link is good for {hours}h at most; nothing was changed");
+        let detail =
+            format!("ttl: a sign-in link is good for {hours}h at most; nothing was changed");
         return Err(Problem::unprocessable("out_of_range", detail));
     }
 
@@ -335,17 +412,34 @@ pub async fn create_sign_in_link(
     let path = format!("/sign-in/link/{}", link.code.reveal());
     let origin = host::origin(&node, &parts);
     // A link requested over loopback is meant for somebody on another machine, so prefer a non-loopback address.
-    let external =
-        node.addresses.first_to_open().filter(|url| listen::is_loopback(&origin) && !listen::is_loopback(url));
-    let url = node.configuration.now().web.console_url.clone().or(external).unwrap_or(origin) + &path;
-    let made = CreatedSignInLink { url, path, expires: link.expires.rfc3339() };
+    let external = node
+        .addresses
+        .first_to_open()
+        .filter(|url| listen::is_loopback(&origin) && !listen::is_loopback(url));
+    let url = node
+        .configuration
+        .now()
+        .web
+        .console_url
+        .clone()
+        .or(external)
+        .unwrap_or(origin)
+        + &path;
+    let made = CreatedSignInLink {
+        url,
+        path,
+        expires: link.expires.rfc3339(),
+    };
     Ok((StatusCode::CREATED, Json(made)))
 }
 
 pub async fn claim_code(State(node): State<Node>) -> Result<Json<ClaimCodeResponse>, Problem> {
     let code = node.access.claim_code()?;
     let url = node.addresses.first_to_open().unwrap_or_default() + "/";
-    Ok(Json(ClaimCodeResponse { code: code.as_ref().map(Redacted::reveal).cloned(), url }))
+    Ok(Json(ClaimCodeResponse {
+        code: code.as_ref().map(Redacted::reveal).cloned(),
+        url,
+    }))
 }
 
 fn describe_own_password() -> OperationSpec {
@@ -354,8 +448,20 @@ fn describe_own_password() -> OperationSpec {
         .json_body::<ChangePasswordRequest>(example)
         .without_statuses(&[404, 409])
         .with_responses(&[
-            (204, "The password was changed and all sessions ended; the response sets a new cookie", Content::Nothing),
-            (403, "The current password is wrong, or the request is cross-origin", Content::Problem),
-            (429, "Too many failed attempts; the password was not checked", Content::Problem),
+            (
+                204,
+                "The password was changed and all sessions ended; the response sets a new cookie",
+                Content::Nothing,
+            ),
+            (
+                403,
+                "The current password is wrong, or the request is cross-origin",
+                Content::Problem,
+            ),
+            (
+                429,
+                "Too many failed attempts; the password was not checked",
+                Content::Problem,
+            ),
         ])
 }

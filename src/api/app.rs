@@ -32,86 +32,192 @@ mod served;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/app", Need::Observe, "The app's versions and health", status)
-                .described(|| describe::ok::<AppStatus>("The app on every machine")),
+            Route::get(
+                "/v1/app",
+                Need::Observe,
+                "The app's versions and health",
+                status,
+            )
+            .described(|| describe::ok::<AppStatus>("The app on every machine")),
             Route::put("/v1/app", Need::Admin, "Apply a package", apply).described(|| {
                 describe_package("What was done. The same package again changes nothing")
                     .with_parameters(APPLY_PARAMETERS)
             }),
-            Route::delete("/v1/app", Need::Admin, "Stop the app; its data stays", remove).described(describe::removal),
-            Route::post("/v1/app/plan", Need::Admin, "What applying a package would do", plan)
-                .described(|| describe_package("The plan; nothing was changed")),
-            Route::post("/v1/app/rollback", Need::Admin, "Go back one version", roll_back)
-                .described(|| {
-                    describe::mutation().with_parameters(&[REVISION_PARAMETER]).with_responses(&[
+            Route::delete(
+                "/v1/app",
+                Need::Admin,
+                "Stop the app; its data stays",
+                remove,
+            )
+            .described(describe::removal),
+            Route::post(
+                "/v1/app/plan",
+                Need::Admin,
+                "What applying a package would do",
+                plan,
+            )
+            .described(|| describe_package("The plan; nothing was changed")),
+            Route::post(
+                "/v1/app/rollback",
+                Need::Admin,
+                "Go back one version",
+                roll_back,
+            )
+            .described(|| {
+                describe::mutation()
+                    .with_parameters(&[REVISION_PARAMETER])
+                    .with_responses(&[
                         (200, "The app afterwards", Content::json::<AppStatus>()),
                         (404, "There is no app", Content::Problem),
-                        (409, "No earlier version is kept, or the revision has changed", Content::Problem),
-                        (422, "The earlier package is no longer trusted, or has an older format", Content::Problem),
+                        (
+                            409,
+                            "No earlier version is kept, or the revision has changed",
+                            Content::Problem,
+                        ),
+                        (
+                            422,
+                            "The earlier package is no longer trusted, or has an older format",
+                            Content::Problem,
+                        ),
                     ])
-                })
-                .without_body(),
-            Route::post("/v1/app/start", Need::Admin, "Start the app after a restore", start)
-                .described(|| {
-                    describe::mutation()
-                        .with_responses(&[
-                            (200, "The app afterwards", Content::json::<AppStatus>()),
-                            (404, "There is no app", Content::Problem),
-                            (409, "Restored objects could overwrite values of the second site", Content::Problem),
-                        ])
-                        .with_parameters(START_PARAMETERS)
-                })
-                .without_body(),
-            Route::get("/v1/app/logs", Need::Data, "The app's log, which may quote devices", logs).described(|| {
-                describe::ok::<LogView>("The last lines of every machine").with_parameters(&[AFTER_PARAMETER])
+            })
+            .without_body(),
+            Route::post(
+                "/v1/app/start",
+                Need::Admin,
+                "Start the app after a restore",
+                start,
+            )
+            .described(|| {
+                describe::mutation()
+                    .with_responses(&[
+                        (200, "The app afterwards", Content::json::<AppStatus>()),
+                        (404, "There is no app", Content::Problem),
+                        (
+                            409,
+                            "Restored objects could overwrite values of the second site",
+                            Content::Problem,
+                        ),
+                    ])
+                    .with_parameters(START_PARAMETERS)
+            })
+            .without_body(),
+            Route::get(
+                "/v1/app/logs",
+                Need::Data,
+                "The app's log, which may quote devices",
+                logs,
+            )
+            .described(|| {
+                describe::ok::<LogView>("The last lines of every machine")
+                    .with_parameters(&[AFTER_PARAMETER])
             }),
-            Route::put(SERVER_PATH, Need::Admin, "Set the address of an app server", set_server).described(|| {
+            Route::put(
+                SERVER_PATH,
+                Need::Admin,
+                "Set the address of an app server",
+                set_server,
+            )
+            .described(|| {
                 describe::resource_mutation()
-                    .with_responses(&[(204, "Set", Content::Nothing), (404, "There is no app", Content::Problem)])
+                    .with_responses(&[
+                        (204, "Set", Content::Nothing),
+                        (404, "There is no app", Content::Problem),
+                    ])
                     .json_body::<Address>(json!({ "url": "http://127.0.0.1:8000/api" }))
             }),
-            Route::post("/v1/app/servers/{name}/test", Need::Admin, "Send HEAD to an app server's URL", test_server)
-                .described(|| {
-                    describe::resource_mutation().with_responses(&[
-                        (200, "The server has responded", Content::json::<TestResult>()),
-                        (404, "There is no app", Content::Problem),
-                        (422, "The server is not declared, has no address or cannot be reached", Content::Problem),
-                    ])
-                })
-                .without_body(),
-            Route::delete(SERVER_PATH, Need::Admin, "Remove a server's address", remove_server)
-                .described(describe::removal),
+            Route::post(
+                "/v1/app/servers/{name}/test",
+                Need::Admin,
+                "Send HEAD to an app server's URL",
+                test_server,
+            )
+            .described(|| {
+                describe::resource_mutation().with_responses(&[
+                    (
+                        200,
+                        "The server has responded",
+                        Content::json::<TestResult>(),
+                    ),
+                    (404, "There is no app", Content::Problem),
+                    (
+                        422,
+                        "The server is not declared, has no address or cannot be reached",
+                        Content::Problem,
+                    ),
+                ])
+            })
+            .without_body(),
+            Route::delete(
+                SERVER_PATH,
+                Need::Admin,
+                "Remove a server's address",
+                remove_server,
+            )
+            .described(describe::removal),
         ],
-        in_path: vec![parameter::path("name", "The server's name in app.toml", ParameterType::NAME, "erp")],
+        in_path: vec![parameter::path(
+            "name",
+            "The server's name in app.toml",
+            ParameterType::NAME,
+            "erp",
+        )],
     }
 }
 
 const SERVER_PATH: &str = "/v1/app/servers/{name}";
 
-const REVISION_PARAMETER: Parameter =
-    parameter::query("revision", "Only if the app still has this revision", ParameterType::AtLeast(0), "3");
-const AFTER_PARAMETER: Parameter =
-    parameter::query("after", "The `next` of the last response", ParameterType::Text, "1.7");
+const REVISION_PARAMETER: Parameter = parameter::query(
+    "revision",
+    "Only if the app still has this revision",
+    ParameterType::AtLeast(0),
+    "3",
+);
+const AFTER_PARAMETER: Parameter = parameter::query(
+    "after",
+    "The `next` of the last response",
+    ParameterType::Text,
+    "1.7",
+);
 const APPLY_PARAMETERS: &[Parameter] = &[
     REVISION_PARAMETER,
-    parameter::query("no_rollback", "Keep this version even if it fails", ParameterType::Flag, "false"),
+    parameter::query(
+        "no_rollback",
+        "Keep this version even if it fails",
+        ParameterType::Flag,
+        "false",
+    ),
 ];
 
 fn describe_package(done: &'static str) -> OperationSpec {
-    describe::mutation().body("application/gzip", describe::BYTES_SCHEMA, json!("")).with_responses(&[
-        (200, done, Content::json::<Plan>()),
-        (408, "The body came too slowly", Content::Problem),
-        (409, "The cluster has another app or revision, or an update or restore is unfinished", Content::Problem),
-        (413, "The package is larger than 8 MiB", Content::Problem),
-        (422, "The signature, the manifest or the code is refused", Content::Problem),
-    ])
+    describe::mutation()
+        .body("application/gzip", describe::BYTES_SCHEMA, json!(""))
+        .with_responses(&[
+            (200, done, Content::json::<Plan>()),
+            (408, "The body came too slowly", Content::Problem),
+            (
+                409,
+                "The cluster has another app or revision, or an update or restore is unfinished",
+                Content::Problem,
+            ),
+            (413, "The package is larger than 8 MiB", Content::Problem),
+            (
+                422,
+                "The signature, the manifest or the code is refused",
+                Content::Problem,
+            ),
+        ])
 }
 
 async fn status(State(node): State<Node>) -> Json<AppStatus> {
     Json(node.app.status().await)
 }
 
-async fn plan(State(node): State<Node>, headers: HeaderMap, body: Body) -> Result<Json<Plan>, Problem> {
+async fn plan(
+    State(node): State<Node>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Plan>, Problem> {
     let package = body::whole(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
     Ok(Json(node.deployments.plan(package.bytes.clone()).await?))
 }
@@ -124,9 +230,16 @@ async fn apply(
     body: Body,
 ) -> Result<Json<Plan>, Problem> {
     let query = parameter::parse(&uri, APPLY_PARAMETERS)?;
-    let options = ApplyOptions { revision: query.number("revision")?, rolls_back: !query.flag("no_rollback")? };
+    let options = ApplyOptions {
+        revision: query.number("revision")?,
+        rolls_back: !query.flag("no_rollback")?,
+    };
     let package = body::whole(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
-    Ok(Json(node.deployments.apply(&caller, package.bytes.clone(), options).await?))
+    Ok(Json(
+        node.deployments
+            .apply(&caller, package.bytes.clone(), options)
+            .await?,
+    ))
 }
 
 async fn roll_back(
@@ -151,18 +264,31 @@ async fn start(
     uri: Uri,
 ) -> Result<Json<AppStatus>, Problem> {
     let accepts_overwrite = parameter::parse(&uri, START_PARAMETERS)?.flag("accept_overwrite")?;
-    Ok(Json(node.deployments.start(&caller, accepts_overwrite).await?))
+    Ok(Json(
+        node.deployments.start(&caller, accepts_overwrite).await?,
+    ))
 }
 
-async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
+async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<StatusCode, Problem> {
     node.deployments.remove(&caller).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Problem> {
-    let after = log::parse_cursor(parameter::parse(&uri, &[AFTER_PARAMETER])?.text("after")?.unwrap_or_default());
-    let after =
-        after.ok_or_else(|| Problem::bad_request("bad_query", "`after` must be the `next` of an earlier response"))?;
+    let after = log::parse_cursor(
+        parameter::parse(&uri, &[AFTER_PARAMETER])?
+            .text("after")?
+            .unwrap_or_default(),
+    );
+    let after = after.ok_or_else(|| {
+        Problem::bad_request(
+            "bad_query",
+            "`after` must be the `next` of an earlier response",
+        )
+    })?;
     Ok(Json(node.app.log(after).await))
 }
 
@@ -174,7 +300,9 @@ async fn set_server(
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let address = body::document(&node, &headers, body).await?;
-    node.app_servers.set(&caller, &SERVER_PARAM.extract(&uri)?, Some(address)).await?;
+    node.app_servers
+        .set(&caller, &SERVER_PARAM.extract(&uri)?, Some(address))
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -183,7 +311,12 @@ async fn test_server(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TestResult>, Problem> {
-    Ok(Json(TestResult { status: node.app.test_server(&caller, &SERVER_PARAM.extract(&uri)?).await? }))
+    Ok(Json(TestResult {
+        status: node
+            .app
+            .test_server(&caller, &SERVER_PARAM.extract(&uri)?)
+            .await?,
+    }))
 }
 
 async fn remove_server(
@@ -191,6 +324,8 @@ async fn remove_server(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.app_servers.set(&caller, &SERVER_PARAM.extract(&uri)?, None).await?;
+    node.app_servers
+        .set(&caller, &SERVER_PARAM.extract(&uri)?, None)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -21,7 +21,13 @@ const AUDIT_PAGE_MAX: usize = 1000;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/audit", Need::Admin, "List audit entries, oldest first", list).described(describe_audit),
+            Route::get(
+                "/v1/audit",
+                Need::Admin,
+                "List audit entries, oldest first",
+                list,
+            )
+            .described(describe_audit),
         ],
         in_path: Vec::new(),
     }
@@ -30,7 +36,8 @@ pub(crate) fn routes() -> Routes {
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
-    let chain = chain.ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
+    let chain = chain
+        .ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
     let after = query.number("after")?.unwrap_or(0);
     let limit = crate::kv::parse_limit(&query, AUDIT_PAGE_MAX)?;
     Ok(Json(node.access.audit(chain, after, limit)))
@@ -43,10 +50,21 @@ const LIST_PARAMETERS: &[Parameter] = &[
         ParameterType::OneOf(&["all", "access", "sessions"]),
         "all",
     ),
-    parameter::query("after", "Only entries after this number", ParameterType::AtLeast(0), "0"),
-    parameter::query("limit", "Maximum entries per page", ParameterType::UpTo(AUDIT_PAGE_MAX), "100"),
+    parameter::query(
+        "after",
+        "Only entries after this number",
+        ParameterType::AtLeast(0),
+        "0",
+    ),
+    parameter::query(
+        "limit",
+        "Maximum entries per page",
+        ParameterType::UpTo(AUDIT_PAGE_MAX),
+        "100",
+    ),
 ];
 
 fn describe_audit() -> OperationSpec {
-    describe::ok::<AuditPage>("A page, oldest first, with hashes for verification").with_parameters(LIST_PARAMETERS)
+    describe::ok::<AuditPage>("A page, oldest first, with hashes for verification")
+        .with_parameters(LIST_PARAMETERS)
 }

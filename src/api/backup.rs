@@ -109,9 +109,28 @@ pub struct RestoreRequest {
 
 impl From<RestoreRequest> for RestoreOptions {
     fn from(request: RestoreRequest) -> Self {
-        let RestoreRequest { bucket, called, replace, promote, without, hold_app, without_app, key } = request;
+        let RestoreRequest {
+            bucket,
+            called,
+            replace,
+            promote,
+            without,
+            hold_app,
+            without_app,
+            key,
+        } = request;
         let key = key.map(Redacted::new);
-        Self { bucket, called, replace, promote, without_app, without, hold_app, key, encrypted_to: Vec::new() }
+        Self {
+            bucket,
+            called,
+            replace,
+            promote,
+            without_app,
+            without,
+            hold_app,
+            key,
+            encrypted_to: Vec::new(),
+        }
     }
 }
 
@@ -122,7 +141,11 @@ pub struct Promotion {
 }
 
 fn download_response(name: &str, chunks: Pieces) -> Response {
-    let media_type = if name.ends_with(backup::ENCRYPTED) { "application/octet-stream" } else { "application/gzip" };
+    let media_type = if name.ends_with(backup::ENCRYPTED) {
+        "application/octet-stream"
+    } else {
+        "application/gzip"
+    };
     attachment::stream(name, media_type, chunks)
 }
 
@@ -150,7 +173,10 @@ pub async fn download_stored(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = BACKUP_PARAM.extract(&uri)?;
-    Ok(download_response(&name, node.backups.read(&caller, &name).await?))
+    Ok(download_response(
+        &name,
+        node.backups.read(&caller, &name).await?,
+    ))
 }
 
 pub async fn restore(
@@ -178,7 +204,10 @@ pub async fn restore(
             .collect(),
     };
 
-    let restore = node.backups.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
+    let restore = node
+        .backups
+        .begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT))
+        .await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));
     }
@@ -192,11 +221,9 @@ async fn restore_listed(
 ) -> Result<Response, Problem> {
     let name = BACKUP_PARAM.extract(request.uri())?;
     let backups = Arc::clone(&node.backups);
-    run_restore(
-        &node,
-        request,
-        move |options, to| async move { backups.restore_listed(&caller, &name, options, to).await },
-    )
+    run_restore(&node, request, move |options, to| async move {
+        backups.restore_listed(&caller, &name, options, to).await
+    })
     .await
 }
 
@@ -219,20 +246,40 @@ where
     Ok(Json(quietly(restore).await?).into_response())
 }
 
-async fn promote(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<Promotion>, Problem> {
-    Ok(Json(Promotion { was_copy: node.backups.promote(&caller).await? }))
+async fn promote(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Promotion>, Problem> {
+    Ok(Json(Promotion {
+        was_copy: node.backups.promote(&caller).await?,
+    }))
 }
 
 const RESTORE_PARAMETERS: &[Parameter] = &[
-    parameter::query("bucket", "Restore only this bucket", ParameterType::TextUpTo(BUCKET_NAME_BYTES_MAX), "airports"),
+    parameter::query(
+        "bucket",
+        "Restore only this bucket",
+        ParameterType::TextUpTo(BUCKET_NAME_BYTES_MAX),
+        "airports",
+    ),
     parameter::query(
         "as",
         "Restore the bucket under this name",
         ParameterType::TextUpTo(BUCKET_NAME_BYTES_MAX),
         "airports-of-monday",
     ),
-    parameter::query("replace", "If the bucket exists, replace its content", ParameterType::Flag, "false"),
-    parameter::query("promote", "Replace the site at once, instead of becoming a copy", ParameterType::Flag, "false"),
+    parameter::query(
+        "replace",
+        "If the bucket exists, replace its content",
+        ParameterType::Flag,
+        "false",
+    ),
+    parameter::query(
+        "promote",
+        "Replace the site at once, instead of becoming a copy",
+        ParameterType::Flag,
+        "false",
+    ),
     parameter::query(
         "encrypted_to",
         "Comma-separated public keys, if the client has decrypted the backup. They become `backup_key` unless that is set",
@@ -245,7 +292,12 @@ const RESTORE_PARAMETERS: &[Parameter] = &[
         ParameterType::Text,
         "readings,bills",
     ),
-    parameter::query("hold_app", "Keep the app stopped until `POST /v1/app/start`", ParameterType::Flag, "false"),
+    parameter::query(
+        "hold_app",
+        "Keep the app stopped until `POST /v1/app/start`",
+        ParameterType::Flag,
+        "false",
+    ),
     parameter::query(
         "without_app",
         "Skip the app, for example if its signature is rejected",
@@ -256,11 +308,10 @@ const RESTORE_PARAMETERS: &[Parameter] = &[
 
 fn describe_restore() -> OperationSpec {
     let report = (200, "The restore report", Content::json::<RestoreReport>());
-    describe::resource_mutation().with_responses(&[report]).with_parameters(RESTORE_PARAMETERS).body(
-        "application/gzip",
-        describe::BYTES_SCHEMA,
-        json!(""),
-    )
+    describe::resource_mutation()
+        .with_responses(&[report])
+        .with_parameters(RESTORE_PARAMETERS)
+        .body("application/gzip", describe::BYTES_SCHEMA, json!(""))
 }
 
 pub(crate) fn describe_listed_restore() -> OperationSpec {

@@ -54,10 +54,15 @@ pub(crate) const BATCH_OPS_MAX: usize = 1000;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/batch", Need::AnyValues, "Run a batch of independent reads and writes", batch)
-                .counted_as(Operation::Batch)
-                .touching(Touches::Each)
-                .described(describe_batch),
+            Route::post(
+                "/v1/batch",
+                Need::AnyValues,
+                "Run a batch of independent reads and writes",
+                batch,
+            )
+            .counted_as(Operation::Batch)
+            .touching(Touches::Each)
+            .described(describe_batch),
         ],
         in_path: Vec::new(),
     }
@@ -81,7 +86,10 @@ struct Ops<'a> {
 impl<'a> Ops<'a> {
     fn check_count(&self) -> Result<&[Op<'a>], Problem> {
         if self.count > BATCH_OPS_MAX {
-            let detail = format!("{} operations; {BATCH_OPS_MAX} are possible; nothing was changed", self.count);
+            let detail = format!(
+                "{} operations; {BATCH_OPS_MAX} are possible; nothing was changed",
+                self.count
+            );
             return Err(Problem::unprocessable("too_many_operations", detail));
         }
         Ok(&self.kept)
@@ -108,7 +116,12 @@ impl<'de> Visitor<'de> for OpsVisitor {
         while kept.len() < BATCH_OPS_MAX {
             match ops.next_element()? {
                 Some(op) => kept.push(op),
-                None => return Ok(Ops { count: kept.len(), kept }),
+                None => {
+                    return Ok(Ops {
+                        count: kept.len(),
+                        kept,
+                    });
+                }
             }
         }
         let mut count = kept.len();
@@ -209,10 +222,20 @@ pub struct EncodedValue {
 }
 
 impl EncodedValue {
-    fn from_sibling(sibling: &Sibling, now_ms: u64, is_json: impl Fn(&str) -> bool) -> Option<Self> {
+    fn from_sibling(
+        sibling: &Sibling,
+        now_ms: u64,
+        is_json: impl Fn(&str) -> bool,
+    ) -> Option<Self> {
         let (content_type, body) = sibling.live(now_ms)?;
-        let json = if is_json(content_type) && sibling.coding().is_empty() { Some(&*body.0) } else { None };
-        let value = json.and_then(|json| embed::Json::of(json).portable()).map(RawValue::to_owned);
+        let json = if is_json(content_type) && sibling.coding().is_empty() {
+            Some(&*body.0)
+        } else {
+            None
+        };
+        let value = json
+            .and_then(|json| embed::Json::of(json).portable())
+            .map(RawValue::to_owned);
         Some(Self {
             value_b64: value.is_none().then(|| codec::base64(&body.0)),
             value,
@@ -233,8 +256,16 @@ impl EncodedValue {
         }
 
         let text = std::str::from_utf8(&sibling.live(now_ms)?.1.0).ok();
-        let value_b64 = if text.is_some() { None } else { reading.value_b64 };
-        Some(Self { value_b64, text: text.map(str::to_owned), ..reading })
+        let value_b64 = if text.is_some() {
+            None
+        } else {
+            reading.value_b64
+        };
+        Some(Self {
+            value_b64,
+            text: text.map(str::to_owned),
+            ..reading
+        })
     }
 }
 
@@ -252,17 +283,39 @@ pub async fn batch(
 
     if let Some(run) = parts.extensions.get::<Arc<JobRun>>() {
         let writes = ops.iter().filter(|op| !matches!(op.op, OpKind::Get));
-        run.add_written_bytes(writes.map(|op| WRITE_WEIGHT + written_bytes(op)).sum::<usize>() as u64);
+        run.add_written_bytes(
+            writes
+                .map(|op| WRITE_WEIGHT + written_bytes(op))
+                .sum::<usize>() as u64,
+        );
     }
 
-    let share_usage = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
-    let limit = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { RESPONSE_BYTES_MAX };
-    let budget = Mutex::new(ResponseBudget { limit, left: limit, share_usage });
-    let reads = Semaphore::new(if caller.share.is_some() { DEVICE_CONCURRENT_READS_MAX } else { ops.len() });
+    let share_usage = caller
+        .share
+        .as_ref()
+        .map(|share| share.overdraw(Pool::Answers, 0));
+    let limit = if caller.is_app() {
+        ringfort_apps::host::REPLY_BYTES_MAX
+    } else {
+        RESPONSE_BYTES_MAX
+    };
+    let budget = Mutex::new(ResponseBudget {
+        limit,
+        left: limit,
+        share_usage,
+    });
+    let reads = Semaphore::new(if caller.share.is_some() {
+        DEVICE_CONCURRENT_READS_MAX
+    } else {
+        ops.len()
+    });
 
     // Two operations may write the same key, so each has its own idempotency key.
-    let key_of =
-        |index: usize| idempotency.as_ref().map(|key| [key.as_slice(), format!("\0{index}").as_bytes()].concat());
+    let key_of = |index: usize| {
+        idempotency
+            .as_ref()
+            .map(|key| [key.as_slice(), format!("\0{index}").as_bytes()].concat())
+    };
     let run = |(index, op)| run_operation(&node, &caller, op, key_of(index), &reads, &budget);
     let results = join_all(ops.iter().enumerate().map(run)).await;
     Ok(Json(BatchResponse { results }))
@@ -303,13 +356,31 @@ async fn run_operation(
         Ok(_) => OK,
         Err(problem) => problem.code,
     };
-    let token = if caller.via == Via::Token { &*caller.name } else { "" };
-    let outcome = Outcome { token, ..Outcome::new(activity, ("bucket", &op.bucket), result) };
+    let token = if caller.via == Via::Token {
+        &*caller.name
+    } else {
+        ""
+    };
+    let outcome = Outcome {
+        token,
+        ..Outcome::new(activity, ("bucket", &op.bucket), result)
+    };
     count::record_batch_operation(node, caller, &outcome, done.as_ref().err());
 
     done.unwrap_or_else(|problem| {
-        let Problem { status, code, detail, outcome, .. } = problem;
-        OpResult::Refused { status: status.as_u16(), code, detail, outcome }
+        let Problem {
+            status,
+            code,
+            detail,
+            outcome,
+            ..
+        } = problem;
+        OpResult::Refused {
+            status: status.as_u16(),
+            code,
+            detail,
+            outcome,
+        }
     })
 }
 
@@ -328,37 +399,74 @@ fn parse_key(op: &Op<'_>) -> Result<Key, Problem> {
         (Some(key), None) => key.clone().into_bytes(),
         (None, Some(key)) => decode_base64(key)?,
         (Some(_), Some(_)) | (None, None) => {
-            return Err(Problem::unprocessable("bad_document", "one of `key` and `key_b64` is needed"));
+            return Err(Problem::unprocessable(
+                "bad_document",
+                "one of `key` and `key_b64` is needed",
+            ));
         }
     };
     Ok(Key::new(bytes).map_err(NodeError::from)?)
 }
 
 fn decode_base64(text: &str) -> Result<Vec<u8>, Problem> {
-    codec::from_base64(text).ok_or_else(|| Problem::unprocessable("bad_document", "a _b64 field is not base64"))
+    codec::from_base64(text)
+        .ok_or_else(|| Problem::unprocessable("bad_document", "a _b64 field is not base64"))
 }
 
 /// Reads one key. Fails if its values exceed the remaining budget of the response.
-async fn read(node: &Node, caller: &Caller, op: &Op<'_>, budget: &Mutex<ResponseBudget>) -> Result<OpResult, Problem> {
+async fn read(
+    node: &Node,
+    caller: &Caller,
+    op: &Op<'_>,
+    budget: &Mutex<ResponseBudget>,
+) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::ReadValues, op)?;
-    let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value");
-    let found = node.keys.get(&op.bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
+    let absent = || {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_such_key",
+            "this key has no value",
+        )
+    };
+    let found = node
+        .keys
+        .get(&op.bucket, &key, ReadOptions::default())
+        .await?
+        .ok_or_else(absent)?;
 
-    let bytes: usize =
-        found.object.live(found.now_ms).filter_map(|one| one.live(found.now_ms)).map(|(_, body)| body.0.len()).sum();
+    let bytes: usize = found
+        .object
+        .live(found.now_ms)
+        .filter_map(|one| one.live(found.now_ms))
+        .map(|(_, body)| body.0.len())
+        .sum();
     budget.lock().charge(bytes)?;
 
-    let value =
-        |sibling| EncodedValue::from_sibling(sibling, found.now_ms, |content_type| content_type == "application/json");
+    let value = |sibling| {
+        EncodedValue::from_sibling(sibling, found.now_ms, |content_type| {
+            content_type == "application/json"
+        })
+    };
     let values: Vec<EncodedValue> = found.object.live(found.now_ms).filter_map(value).collect();
     match <[EncodedValue; 1]>::try_from(values) {
         Ok([value]) => {
-            let value =
-                EncodedValue { context: Some(found.context), etag: Some(found.object.etag(found.now_ms)), ..value };
-            Ok(OpResult::Read { status: 200, value, unavailable_fields: found.unavailable })
+            let value = EncodedValue {
+                context: Some(found.context),
+                etag: Some(found.object.etag(found.now_ms)),
+                ..value
+            };
+            Ok(OpResult::Read {
+                status: 200,
+                value,
+                unavailable_fields: found.unavailable,
+            })
         }
         Err(none) if none.is_empty() => Err(absent()),
-        Err(siblings) => Ok(OpResult::Several { status: 300, siblings, context: found.context }),
+        Err(siblings) => Ok(OpResult::Several {
+            status: 300,
+            siblings,
+            context: found.context,
+        }),
     }
 }
 
@@ -377,8 +485,10 @@ struct ResponseBudget {
 impl ResponseBudget {
     fn charge(&mut self, bytes: usize) -> Result<(), Problem> {
         let left = self.left.checked_sub(bytes).ok_or_else(|| {
-            let detail =
-                format!("the values of one response have {} bytes at most; read this one separately", self.limit);
+            let detail = format!(
+                "the values of one response have {} bytes at most; read this one separately",
+                self.limit
+            );
             Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "answer_too_large", detail)
         })?;
         if let Some(usage) = &mut self.share_usage {
@@ -391,12 +501,23 @@ impl ResponseBudget {
 
 /// The size of a write's key and value.
 fn written_bytes(op: &Op<'_>) -> usize {
-    let decoded_bytes = |base64: &Option<String>| base64.as_ref().map_or(0, |text| text.len() / 4 * 3);
-    let key_bytes = op.key.as_ref().map_or(decoded_bytes(&op.key_b64), |key| key.len());
-    key_bytes + op.value.map_or(decoded_bytes(&op.value_b64), |json| json.get().len())
+    let decoded_bytes =
+        |base64: &Option<String>| base64.as_ref().map_or(0, |text| text.len() / 4 * 3);
+    let key_bytes = op
+        .key
+        .as_ref()
+        .map_or(decoded_bytes(&op.key_b64), |key| key.len());
+    key_bytes
+        + op.value
+            .map_or(decoded_bytes(&op.value_b64), |json| json.get().len())
 }
 
-async fn write(node: &Node, caller: &Caller, op: &Op<'_>, idempotency: Option<Vec<u8>>) -> Result<OpResult, Problem> {
+async fn write(
+    node: &Node,
+    caller: &Caller,
+    op: &Op<'_>,
+    idempotency: Option<Vec<u8>>,
+) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::WriteValues, op)?;
     let action = parse_action(op)?;
     caller.check_bounds(&action, &op.bucket, &key)?;
@@ -404,22 +525,41 @@ async fn write(node: &Node, caller: &Caller, op: &Op<'_>, idempotency: Option<Ve
         share.admit_write(written_bytes(op))?;
     }
 
-    let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
-    let options = WriteOptions { context: op.context.clone(), ttl_ms, idempotency, ..WriteOptions::default() };
+    let ttl_ms = op
+        .ttl
+        .as_deref()
+        .map(|ttl| query::ttl_ms("ttl", ttl))
+        .transpose()?;
+    let options = WriteOptions {
+        context: op.context.clone(),
+        ttl_ms,
+        idempotency,
+        ..WriteOptions::default()
+    };
     let receipt = node.keys.put(&op.bucket, key, action, options).await?;
-    Ok(OpResult::Written { status: 200, receipt })
+    Ok(OpResult::Written {
+        status: 200,
+        receipt,
+    })
 }
 
 fn parse_action(op: &Op<'_>) -> Result<Action, Problem> {
     match (op.op, op.value, &op.value_b64) {
         (OpKind::Delete, None, None) => Ok(Action::Delete),
-        (OpKind::Patch, Some(value), None) => {
-            crate::maps::parse_patch(op.content_type.as_deref().unwrap_or_default(), value.get().as_bytes())
+        (OpKind::Patch, Some(value), None) => crate::maps::parse_patch(
+            op.content_type.as_deref().unwrap_or_default(),
+            value.get().as_bytes(),
+        ),
+        (OpKind::Put, Some(value), None) => {
+            put_action("application/json", "", value.get().as_bytes().to_vec())
         }
-        (OpKind::Put, Some(value), None) => put_action("application/json", "", value.get().as_bytes().to_vec()),
         (OpKind::Put, None, Some(value)) => {
             let or_empty = |text: &'_ Option<String>| text.clone().unwrap_or_default();
-            put_action(&or_empty(&op.content_type), &or_empty(&op.content_encoding), decode_base64(value)?)
+            put_action(
+                &or_empty(&op.content_type),
+                &or_empty(&op.content_encoding),
+                decode_base64(value)?,
+            )
         }
         _ => Err(Problem::unprocessable(
             "bad_document",
@@ -430,22 +570,41 @@ fn parse_action(op: &Op<'_>) -> Result<Action, Problem> {
 
 fn put_action(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Problem> {
     if body.len() > VALUE_BYTES_MAX {
-        let detail = format!("the value has {} bytes; {VALUE_BYTES_MAX} are possible", body.len());
-        return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", detail));
+        let detail = format!(
+            "the value has {} bytes; {VALUE_BYTES_MAX} are possible",
+            body.len()
+        );
+        return Err(Problem::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "too_large",
+            detail,
+        ));
     }
 
     check_content_type(content_type).map_err(NodeError::from)?;
     let bad = |bad: coding::BadCoding| Problem::unprocessable("bad_document", bad.to_string());
     let content_type = coding::join(content_type, coding).map_err(bad)?;
-    Ok(Action::Put { content_type, body: Blob(body.into()), ttl_ms: None })
+    Ok(Action::Put {
+        content_type,
+        body: Blob(body.into()),
+        ttl_ms: None,
+    })
 }
 
 fn describe_batch() -> OperationSpec {
     let example = json!({ "ops": [{ "op": "put", "bucket": "airports", "key": "EDDF", "value": { "iata": "FRA" } }] });
     let responses = [
-        (200, "One result per operation, in request order", Content::json::<BatchResponse>()),
+        (
+            200,
+            "One result per operation, in request order",
+            Content::json::<BatchResponse>(),
+        ),
         (413, "The document is larger than 8 MiB", Content::Problem),
-        (422, "A field is unknown or of a wrong type, or there are too many operations", Content::Problem),
+        (
+            422,
+            "A field is unknown or of a wrong type, or there are too many operations",
+            Content::Problem,
+        ),
     ];
 
     describe::from_responses(&responses)
@@ -459,7 +618,10 @@ mod tests {
     use ringfort_http::body;
 
     fn document(count: usize, last: &str) -> String {
-        format!(r#"{{"ops":[{}{last}]}}"#, r#"{"op":"get","bucket":"b","key":"k"},"#.repeat(count - 1))
+        format!(
+            r#"{{"ops":[{}{last}]}}"#,
+            r#"{"op":"get","bucket":"b","key":"k"},"#.repeat(count - 1)
+        )
     }
 
     #[test]
@@ -468,7 +630,10 @@ mod tests {
         for count in [1, BATCH_OPS_MAX, BATCH_OPS_MAX + 1, 100 * BATCH_OPS_MAX] {
             let text = document(count, last);
             let batch: Batch = body::from_json(text.as_bytes()).unwrap();
-            assert_eq!((batch.ops.kept.len(), batch.ops.count), (count.min(BATCH_OPS_MAX), count));
+            assert_eq!(
+                (batch.ops.kept.len(), batch.ops.count),
+                (count.min(BATCH_OPS_MAX), count)
+            );
             assert_eq!(batch.ops.check_count().is_ok(), count <= BATCH_OPS_MAX);
         }
     }
@@ -481,17 +646,44 @@ mod tests {
         };
         let says = |text: &str, status, code, detail: &str| {
             let (was, its, words) = refused(text);
-            assert!((was, its) == (status, code) && words.contains(detail), "{was} {its} {words}");
+            assert!(
+                (was, its) == (status, code) && words.contains(detail),
+                "{was} {its} {words}"
+            );
         };
-        says(r#"{"ops":7}"#, 422, "bad_document", "`ops`: invalid type: integer `7`, expected a sequence");
-        says(&document(BATCH_OPS_MAX, r#"{"op":"get"}"#), 422, "bad_document", "missing field `bucket`");
-        says(&document(BATCH_OPS_MAX + 1, r#"{"op":"#), 400, "bad_json", "line 1 column ");
-        says(&document(BATCH_OPS_MAX + 1, "{}"), 422, "too_many_operations", "1001 operations; 1000 are possible");
+        says(
+            r#"{"ops":7}"#,
+            422,
+            "bad_document",
+            "`ops`: invalid type: integer `7`, expected a sequence",
+        );
+        says(
+            &document(BATCH_OPS_MAX, r#"{"op":"get"}"#),
+            422,
+            "bad_document",
+            "missing field `bucket`",
+        );
+        says(
+            &document(BATCH_OPS_MAX + 1, r#"{"op":"#),
+            400,
+            "bad_json",
+            "line 1 column ",
+        );
+        says(
+            &document(BATCH_OPS_MAX + 1, "{}"),
+            422,
+            "too_many_operations",
+            "1001 operations; 1000 are possible",
+        );
     }
 
     #[test]
     fn an_oversized_response_names_the_limit_of_its_caller() {
-        let mut budget = super::ResponseBudget { limit: 4711, left: 4711, share_usage: None };
+        let mut budget = super::ResponseBudget {
+            limit: 4711,
+            left: 4711,
+            share_usage: None,
+        };
 
         assert!(format!("{:?}", budget.charge(4712).unwrap_err()).contains("4711"));
     }

@@ -32,30 +32,57 @@ const BUCKET_PARAM: Param = Param::from_pattern("/v1/buckets/{name}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/buckets", Need::ReadData, "List buckets", list).touching(Touches::Each).described(|| {
-                describe::ok::<Buckets>("Buckets sorted by name; a limited token sees only those it may access")
-            }),
-            Route::get("/v1/buckets/{name}", Need::ReadData, "Get a bucket's definition", show)
-                .touching(Touches::Definition)
+            Route::get("/v1/buckets", Need::ReadData, "List buckets", list)
+                .touching(Touches::Each)
                 .described(|| {
-                    describe::from_responses(&[
-                        (200, "The bucket's definition", Content::json::<BucketView>()),
-                        (400, "The name is invalid", Content::Problem),
-                        (404, "There is no such bucket", Content::Problem),
-                    ])
-                }),
-            Route::put("/v1/buckets/{name}", Need::Data, "Create or update a bucket", create_or_update).described(
-                || {
-                    describe::create_or_update::<PutBucketRequest, BucketView>(
-                        json!({ "kind": "lww", "n": 3, "ttl": "30d" }),
+                    describe::ok::<Buckets>(
+                        "Buckets sorted by name; a limited token sees only those it may access",
                     )
-                    .optional_body()
-                },
-            ),
-            Route::delete("/v1/buckets/{name}", Need::Data, "Remove a bucket with all its data", remove)
-                .described(describe::removal),
+                }),
+            Route::get(
+                "/v1/buckets/{name}",
+                Need::ReadData,
+                "Get a bucket's definition",
+                show,
+            )
+            .touching(Touches::Definition)
+            .described(|| {
+                describe::from_responses(&[
+                    (
+                        200,
+                        "The bucket's definition",
+                        Content::json::<BucketView>(),
+                    ),
+                    (400, "The name is invalid", Content::Problem),
+                    (404, "There is no such bucket", Content::Problem),
+                ])
+            }),
+            Route::put(
+                "/v1/buckets/{name}",
+                Need::Data,
+                "Create or update a bucket",
+                create_or_update,
+            )
+            .described(|| {
+                describe::create_or_update::<PutBucketRequest, BucketView>(
+                    json!({ "kind": "lww", "n": 3, "ttl": "30d" }),
+                )
+                .optional_body()
+            }),
+            Route::delete(
+                "/v1/buckets/{name}",
+                Need::Data,
+                "Remove a bucket with all its data",
+                remove,
+            )
+            .described(describe::removal),
         ],
-        in_path: vec![parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports")],
+        in_path: vec![parameter::path(
+            "name",
+            "The bucket",
+            ParameterType::BUCKET_NAME,
+            "airports",
+        )],
     }
 }
 
@@ -102,7 +129,11 @@ pub struct PutBucketRequest {
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub w: Option<u8>,
     /// The time to live of values. Omit it to keep the current setting, or send null to remove it.
-    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "nullable",
+        skip_serializing_if = "Option::is_none"
+    )]
     #[schemars(transform = schema::duration)]
     pub ttl: Option<Option<String>>,
     pub class: Option<Class>,
@@ -132,7 +163,12 @@ fn view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
         weak: definition.is_weak(),
         columns: bucket.columns.clone(),
         partition_by: PartitionBy::of(bucket.id),
-        fields: state.schema(bucket.id).strong.iter().map(|name| (name.clone(), Consistency::Strong)).collect(),
+        fields: state
+            .schema(bucket.id)
+            .strong
+            .iter()
+            .map(|name| (name.clone(), Consistency::Strong))
+            .collect(),
     }
 }
 
@@ -140,7 +176,9 @@ fn view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Buckets> {
     let buckets = node.control.buckets();
     let accessible = buckets.iter().filter(|(name, _)| caller.reaches_into(name));
-    let all: Vec<_> = accessible.map(|(name, bucket)| view(&node, name, bucket)).collect();
+    let all: Vec<_> = accessible
+        .map(|(name, bucket)| view(&node, name, bucket))
+        .collect();
     Json(Buckets { buckets: all })
 }
 
@@ -160,7 +198,14 @@ pub async fn create_or_update(
     let options = parse_options(body::document(&node, &parts.headers, body).await?)?;
     let is_new = node.control.put_bucket(&caller, &name, options).await?;
     let bucket = node.control.find_bucket(&name).await?;
-    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&node, &name, &bucket))))
+    Ok((
+        if is_new {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
+        },
+        Json(view(&node, &name, &bucket)),
+    ))
 }
 
 /// Parses and validates a bucket definition without a node, for the fuzzer.
@@ -177,7 +222,10 @@ fn parse_options(document: PutBucketRequest) -> Result<BucketOptions, Problem> {
     };
 
     let strong_fields = document.fields.map(|all| {
-        all.into_iter().filter(|(_, consistency)| *consistency == Consistency::Strong).map(|(name, _)| name).collect()
+        all.into_iter()
+            .filter(|(_, consistency)| *consistency == Consistency::Strong)
+            .map(|(name, _)| name)
+            .collect()
     });
     Ok(BucketOptions {
         kind,
@@ -201,8 +249,9 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
         "file" => Ok(Kind::File),
         "queue" => Ok(Kind::Queue),
         "counter" | "set" | "flag" => {
-            let detail =
-                format!("a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed");
+            let detail = format!(
+                "a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed"
+            );
             // Keep this problem code: clients know it from the releases that had no maps.
             Err(Problem::unprocessable("kind_comes_later", detail))
         }
@@ -222,6 +271,8 @@ pub async fn remove(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let declared = node.deployments.declared_buckets().await?;
-    node.keys.remove_bucket(&caller, &BUCKET_PARAM.extract(&uri)?, &declared).await?;
+    node.keys
+        .remove_bucket(&caller, &BUCKET_PARAM.extract(&uri)?, &declared)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -37,52 +37,109 @@ const FETCH_PARAMETERS: &[Parameter] = &[parameter::query(
     "report.html",
 )];
 
-const SEND_PARAMETERS: &[Parameter] =
-    &[parameter::query("part", "Resend only this mail part", ParameterType::UpTo(999), "1")];
+const SEND_PARAMETERS: &[Parameter] = &[parameter::query(
+    "part",
+    "Resend only this mail part",
+    ParameterType::UpTo(999),
+    "1",
+)];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/debug/bundle", Need::Observe, "Create a support bundle", create).described(|| {
+            Route::post(
+                "/v1/debug/bundle",
+                Need::Observe,
+                "Create a support bundle",
+                create,
+            )
+            .described(|| {
                 let example = json!({ "small": false, "hide_names": true });
                 let responses = [
-                    (201, "The bundle, kept in memory until two newer ones exist", Content::json::<BundleView>()),
-                    (422, "A field is unknown, or the bundle would contain a secret", Content::Problem),
+                    (
+                        201,
+                        "The bundle, kept in memory until two newer ones exist",
+                        Content::json::<BundleView>(),
+                    ),
+                    (
+                        422,
+                        "A field is unknown, or the bundle would contain a secret",
+                        Content::Problem,
+                    ),
                 ];
 
-                describe::from_responses(&responses).json_body::<BundleOptions>(example).optional_body()
+                describe::from_responses(&responses)
+                    .json_body::<BundleOptions>(example)
+                    .optional_body()
             }),
-            Route::get("/v1/debug/bundles", Need::Observe, "List this node's recent support bundles", list)
-                .described(|| describe::ok::<Bundles>("Bundles, newest first")),
-            Route::get("/v1/debug/bundles/{id}", Need::Observe, "Download a support bundle or one of its files", fetch)
-                .described(|| {
-                    let responses = [
-                        (200, "The ZIP archive, or the text file that `file` selects", Content::Stored),
-                        (404, "The bundle is no longer available", Content::Problem),
-                    ];
-                    describe::from_responses(&responses).with_parameters(FETCH_PARAMETERS)
-                }),
-            Route::post("/v1/debug/bundles/{id}/send", Need::Operate, "Send a support bundle to the vendor", send)
-                .described(|| {
-                    let responses = [
-                        (204, "The bundle was delivered", Content::Nothing),
-                        (404, "The bundle is no longer available", Content::Problem),
-                        (422, "Sending from here is not allowed, or delivery failed", Content::Problem),
-                    ];
-                    describe::from_responses(&responses).with_parameters(SEND_PARAMETERS)
-                })
-                .without_body(),
-            Route::post("/v1/mail/test", Need::Operate, "Send a test mail to check alarm delivery", test_mail)
-                .described(|| {
-                    let responses = [
-                        (204, "The relay accepted the mail", Content::Nothing),
-                        (422, "Sending failed, or no relay is configured; see `detail`", Content::Problem),
-                    ];
-                    describe::from_responses(&responses)
-                })
-                .without_body(),
+            Route::get(
+                "/v1/debug/bundles",
+                Need::Observe,
+                "List this node's recent support bundles",
+                list,
+            )
+            .described(|| describe::ok::<Bundles>("Bundles, newest first")),
+            Route::get(
+                "/v1/debug/bundles/{id}",
+                Need::Observe,
+                "Download a support bundle or one of its files",
+                fetch,
+            )
+            .described(|| {
+                let responses = [
+                    (
+                        200,
+                        "The ZIP archive, or the text file that `file` selects",
+                        Content::Stored,
+                    ),
+                    (404, "The bundle is no longer available", Content::Problem),
+                ];
+                describe::from_responses(&responses).with_parameters(FETCH_PARAMETERS)
+            }),
+            Route::post(
+                "/v1/debug/bundles/{id}/send",
+                Need::Operate,
+                "Send a support bundle to the vendor",
+                send,
+            )
+            .described(|| {
+                let responses = [
+                    (204, "The bundle was delivered", Content::Nothing),
+                    (404, "The bundle is no longer available", Content::Problem),
+                    (
+                        422,
+                        "Sending from here is not allowed, or delivery failed",
+                        Content::Problem,
+                    ),
+                ];
+                describe::from_responses(&responses).with_parameters(SEND_PARAMETERS)
+            })
+            .without_body(),
+            Route::post(
+                "/v1/mail/test",
+                Need::Operate,
+                "Send a test mail to check alarm delivery",
+                test_mail,
+            )
+            .described(|| {
+                let responses = [
+                    (204, "The relay accepted the mail", Content::Nothing),
+                    (
+                        422,
+                        "Sending failed, or no relay is configured; see `detail`",
+                        Content::Problem,
+                    ),
+                ];
+                describe::from_responses(&responses)
+            })
+            .without_body(),
         ],
-        in_path: vec![parameter::path("id", "The `id` of the bundle", ParameterType::Text, "7")],
+        in_path: vec![parameter::path(
+            "id",
+            "The `id` of the bundle",
+            ParameterType::Text,
+            "7",
+        )],
     }
 }
 
@@ -116,7 +173,9 @@ pub async fn send(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let part = parameter::parse(&uri, SEND_PARAMETERS)?.number("part")?;
-    node.mailer.send_bundle(&caller, &BUNDLE_PARAM.extract(&uri)?, part).await?;
+    node.mailer
+        .send_bundle(&caller, &BUNDLE_PARAM.extract(&uri)?, part)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -126,8 +185,17 @@ pub async fn test_mail(State(node): State<Node>) -> Result<StatusCode, Problem> 
 }
 
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Bundles> {
-    let bundles: Vec<_> = node.bundles.list().iter().map(|bundle| bundle.view_for(&caller)).collect();
-    Json(Bundles { bundles, history: node.bundles.history().await, sends_to: node.mailer.bundle_destination() })
+    let bundles: Vec<_> = node
+        .bundles
+        .list()
+        .iter()
+        .map(|bundle| bundle.view_for(&caller))
+        .collect();
+    Json(Bundles {
+        bundles,
+        history: node.bundles.history().await,
+        sends_to: node.mailer.bundle_destination(),
+    })
 }
 
 /// `GET /v1/debug/bundles/{id}?file=`: the bundle, or one of its files as text.
@@ -140,7 +208,13 @@ pub async fn fetch(
     let bundle = node.bundles.get(&id)?;
     // Build the response first, so that the audit records only names of files that exist.
     let response = download_response(&bundle, &uri)?;
-    node.bundles.note_download(&caller, &id, parameter::parse(&uri, FETCH_PARAMETERS)?.text("file")?).await;
+    node.bundles
+        .note_download(
+            &caller,
+            &id,
+            parameter::parse(&uri, FETCH_PARAMETERS)?.text("file")?,
+        )
+        .await;
     Ok(response)
 }
 
@@ -149,7 +223,13 @@ pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, 
     let query = parameter::parse(uri, FETCH_PARAMETERS)?;
     Ok(match query.text("file")? {
         Some(name) => {
-            let missing = || Problem::new(StatusCode::NOT_FOUND, "not_found", "the bundle has no such file");
+            let missing = || {
+                Problem::new(
+                    StatusCode::NOT_FOUND,
+                    "not_found",
+                    "the bundle has no such file",
+                )
+            };
             let bytes = bundle.file(name).ok_or_else(missing)?;
             if name == "report.html" {
                 let headers = [
@@ -159,11 +239,18 @@ pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, 
                 ];
                 return Ok((headers, bytes).into_response());
             }
-            ([(header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned())], bytes).into_response()
+            (
+                [(header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned())],
+                bytes,
+            )
+                .into_response()
         }
         None => {
             let name = format!("attachment; filename=\"{}\"", bundle.name());
-            let headers = [(header::CONTENT_TYPE, "application/zip".to_owned()), (header::CONTENT_DISPOSITION, name)];
+            let headers = [
+                (header::CONTENT_TYPE, "application/zip".to_owned()),
+                (header::CONTENT_DISPOSITION, name),
+            ];
             (headers, bundle.bytes.clone()).into_response()
         }
     })

@@ -40,39 +40,83 @@ const WAIT_DEFAULT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(RESULT_PATH, Need::ReadValues, "Get a cached result, or a ticket to compute it", read)
-                .touching(Touches::Key)
-                .described(describe_read),
-            Route::put(RESULT_PATH, Need::WriteValues, "Store a computed result, using its ticket", write)
-                .touching(Touches::Key)
-                .described(describe_write),
-            Route::delete(RESULT_PATH, Need::WriteValues, "Release a ticket; without one, drop the result", remove)
-                .touching(Touches::Key)
-                .described(|| describe_route(&[TICKET_HEADER], &[(204, "Done", Content::Nothing), OUTCOME_UNKNOWN])),
+            Route::get(
+                RESULT_PATH,
+                Need::ReadValues,
+                "Get a cached result, or a ticket to compute it",
+                read,
+            )
+            .touching(Touches::Key)
+            .described(describe_read),
+            Route::put(
+                RESULT_PATH,
+                Need::WriteValues,
+                "Store a computed result, using its ticket",
+                write,
+            )
+            .touching(Touches::Key)
+            .described(describe_write),
+            Route::delete(
+                RESULT_PATH,
+                Need::WriteValues,
+                "Release a ticket; without one, drop the result",
+                remove,
+            )
+            .touching(Touches::Key)
+            .described(|| {
+                describe_route(
+                    &[TICKET_HEADER],
+                    &[(204, "Done", Content::Nothing), OUTCOME_UNKNOWN],
+                )
+            }),
         ],
-        in_path: vec![parameter::path("id", "The result's id: the rest of the path", ParameterType::KEY, "EDDF")],
+        in_path: vec![parameter::path(
+            "id",
+            "The result's id: the rest of the path",
+            ParameterType::KEY,
+            "EDDF",
+        )],
     }
 }
 
-const OUTCOME_UNKNOWN: describe::ResponseSpec = (504, "Whether the request took effect is unknown", Content::Problem);
+const OUTCOME_UNKNOWN: describe::ResponseSpec = (
+    504,
+    "Whether the request took effect is unknown",
+    Content::Problem,
+);
 
 /// Parses the query. GET, PUT and DELETE accept the same parameters, so that a client needs only one URL.
 fn parse_query(uri: &Uri) -> Result<Query, Problem> {
     Query::parse_with_list(
         uri,
-        READ_PARAMETERS.iter().chain([&TTL]).filter(|it| it.is_in_query()).map(|it| it.name),
+        READ_PARAMETERS
+            .iter()
+            .chain([&TTL])
+            .filter(|it| it.is_in_query())
+            .map(|it| it.name),
         "of",
     )
 }
 
 fn parse_source(given: &[u8]) -> Result<(String, Vec<u8>), Problem> {
     let mut parts = given.splitn(2, |byte| *byte == b'/');
-    let bucket =
-        parts.next().and_then(|name| std::str::from_utf8(name).ok()).filter(|name| check_bucket_name(name).is_ok());
-    let key = parts.next().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
-    let bad =
-        || Problem::bad_request("bad_parameter", "`of` is BUCKET/KEY, such as prices/EDDF; repeat it for each source");
-    bucket.zip(key).map(|(bucket, key)| (bucket.to_owned(), key.to_vec())).ok_or_else(bad)
+    let bucket = parts
+        .next()
+        .and_then(|name| std::str::from_utf8(name).ok())
+        .filter(|name| check_bucket_name(name).is_ok());
+    let key = parts
+        .next()
+        .filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
+    let bad = || {
+        Problem::bad_request(
+            "bad_parameter",
+            "`of` is BUCKET/KEY, such as prices/EDDF; repeat it for each source",
+        )
+    };
+    bucket
+        .zip(key)
+        .map(|(bucket, key)| (bucket.to_owned(), key.to_vec()))
+        .ok_or_else(bad)
 }
 
 fn lookup_response(lookup: &Lookup, request: &HeaderMap) -> Response {
@@ -81,17 +125,23 @@ fn lookup_response(lookup: &Lookup, request: &HeaderMap) -> Response {
         Lookup::Hit(_, etag) if etag::is_known(request, etag.as_bytes()) => {
             (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response()
         }
-        Lookup::Hit(found, etag) => {
-            ([(header::ETAG, etag)], value::non_executable_response(&found.content_type, &found.coding, &found.body))
-                .into_response()
+        Lookup::Hit(found, etag) => (
+            [(header::ETAG, etag)],
+            value::non_executable_response(&found.content_type, &found.coding, &found.body),
+        )
+            .into_response(),
+        Lookup::Miss(None) => {
+            miss("there is no current result, and this token may not store one").into_response()
         }
-        Lookup::Miss(None) => miss("there is no current result, and this token may not store one").into_response(),
         Lookup::Miss(Some(ticket)) => {
             let mut problem = miss(
                 "there is no current result; read the sources now, compute it, and PUT it here with the header \
                  Ringfort-Ticket",
             );
-            problem.members.get_or_insert_default().insert("ticket".to_owned(), ticket.as_str().into());
+            problem
+                .members
+                .get_or_insert_default()
+                .insert("ticket".to_owned(), ticket.as_str().into());
             ([(TICKET, ticket)], problem).into_response()
         }
         Lookup::Computing(_) => {
@@ -100,7 +150,11 @@ fn lookup_response(lookup: &Lookup, request: &HeaderMap) -> Response {
                 "still_computing",
                 "another caller is computing this result; try again",
             );
-            Problem { retry_after_s: Some(1), ..problem }.into_response()
+            Problem {
+                retry_after_s: Some(1),
+                ..problem
+            }
+            .into_response()
         }
     }
 }
@@ -113,29 +167,49 @@ async fn read(
 ) -> Result<Response, Problem> {
     let result_key = path::bucket_and_id(uri.path())?;
     let query = parse_query(&uri)?;
-    let wait = long_poll::wanted(&query, &headers)?.or(query.bytes("wait").is_none().then_some(WAIT_DEFAULT));
+    let wait = long_poll::wanted(&query, &headers)?
+        .or(query.bytes("wait").is_none().then_some(WAIT_DEFAULT));
     // Validate `ttl` already on the GET, so that the caller does not compute a result that the PUT would reject.
     query.ttl_ms("ttl")?;
-    let sources = query.all("of").map(parse_source).collect::<Result<_, _>>()?;
+    let sources = query
+        .all("of")
+        .map(parse_source)
+        .collect::<Result<_, _>>()?;
 
-    let request = node.cache.prepare_query(&caller, result_key, sources).await?;
+    let request = node
+        .cache
+        .prepare_query(&caller, result_key, sources)
+        .await?;
     let lookup = node.cache.look_up(&request).await?;
     let immediate = lookup_response(&lookup, &headers);
-    let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else { return Ok(immediate) };
+    let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else {
+        return Ok(immediate);
+    };
 
     // A nested request holds no request slot, and must end before its call does.
     if caller.is_app() {
-        return Ok(lookup_response(&node.cache.wait(&request, job, wait.min(APP_WAIT_MAX)).await?, &headers));
+        return Ok(lookup_response(
+            &node
+                .cache
+                .wait(&request, job, wait.min(APP_WAIT_MAX))
+                .await?,
+            &headers,
+        ));
     }
 
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), immediate, async move {
-        let lookup = tokio::select! {
-            lookup = node.cache.wait(&request, job, wait) => lookup?,
-            dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,
-        };
-        node.control.recheck_access(&caller)?;
-        Ok(lookup_response(&lookup, &headers))
-    }))
+    Ok(long_poll::answer(
+        &node.clone(),
+        &caller.clone(),
+        immediate,
+        async move {
+            let lookup = tokio::select! {
+                lookup = node.cache.wait(&request, job, wait) => lookup?,
+                dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,
+            };
+            node.control.recheck_access(&caller)?;
+            Ok(lookup_response(&lookup, &headers))
+        },
+    ))
 }
 
 async fn write(
@@ -149,28 +223,50 @@ async fn write(
     let ttl_ms = parse_query(&uri)?.ttl_ms("ttl")?;
     headers::reject_content_range(&headers)?;
     let Some(ticket) = headers::text(&headers, &TICKET)? else {
-        let detail = "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
-        return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "ticket_needed", detail));
+        let detail =
+            "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
+        return Err(Problem::new(
+            StatusCode::PRECONDITION_REQUIRED,
+            "ticket_needed",
+            detail,
+        ));
     };
 
-    let content_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default().to_owned();
+    let content_type = headers::text(&headers, &header::CONTENT_TYPE)?
+        .unwrap_or_default()
+        .to_owned();
     if content_type.len() > CONTENT_TYPE_BYTES_MAX {
-        let detail =
-            format!("the content type of a result has at most {CONTENT_TYPE_BYTES_MAX} bytes; nothing was changed");
+        let detail = format!(
+            "the content type of a result has at most {CONTENT_TYPE_BYTES_MAX} bytes; nothing was changed"
+        );
         return Err(Problem::bad_request("bad_header", detail));
     }
     check_content_type(&content_type).map_err(NodeError::from)?;
-    let coding = headers::text(&headers, &header::CONTENT_ENCODING)?.unwrap_or_default().to_owned();
+    let coding = headers::text(&headers, &header::CONTENT_ENCODING)?
+        .unwrap_or_default()
+        .to_owned();
 
-    let redeemed = node.cache.redeem_ticket(&caller, result_key, ticket).await?;
+    let redeemed = node
+        .cache
+        .redeem_ticket(&caller, result_key, ticket)
+        .await?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let stored = node
         .cache
-        .store(redeemed, CachedResult { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms)
+        .store(
+            redeemed,
+            CachedResult {
+                content_type,
+                coding,
+                body: Blob(sent.bytes.clone()),
+            },
+            ttl_ms,
+        )
         .await?;
-    let changed =
-        "a source has changed or the result was dropped since the ticket was issued; nothing was stored; try again";
-    stored.map(Json).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
+    let changed = "a source has changed or the result was dropped since the ticket was issued; nothing was stored; try again";
+    stored
+        .map(Json)
+        .ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
 }
 
 async fn remove(
@@ -182,22 +278,47 @@ async fn remove(
     let (bucket, id) = path::bucket_and_id(uri.path())?;
     let _validated = parse_query(&uri)?;
     match headers::text(&headers, &TICKET)? {
-        Some(ticket) => node.cache.release_ticket(node.cache.redeem_ticket(&caller, (bucket, id), ticket).await?).await,
+        Some(ticket) => {
+            node.cache
+                .release_ticket(
+                    node.cache
+                        .redeem_ticket(&caller, (bucket, id), ticket)
+                        .await?,
+                )
+                .await
+        }
         None => node.cache.drop_result(&caller, (bucket, id)).await?,
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
-const TICKET_HEADER: Parameter =
-    parameter::header("Ringfort-Ticket", "The ticket from the cache miss", ParameterType::TextUpTo(12 * 1024), "AQEG");
-const TTL: Parameter = parameter::query("ttl", "Time to live [default: the bucket's]", ParameterType::DURATION, "1h");
+const TICKET_HEADER: Parameter = parameter::header(
+    "Ringfort-Ticket",
+    "The ticket from the cache miss",
+    ParameterType::TextUpTo(12 * 1024),
+    "AQEG",
+);
+const TTL: Parameter = parameter::query(
+    "ttl",
+    "Time to live [default: the bucket's]",
+    ParameterType::DURATION,
+    "1h",
+);
 
 /// Describes a cache route, adding the error responses that all cache routes have.
 fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
-        (400, "The id, a parameter or a header is invalid", Content::Problem),
+        (
+            400,
+            "The id, a parameter or a header is invalid",
+            Content::Problem,
+        ),
         (404, "There is no such bucket", Content::Problem),
-        (409, "A bucket holds files, or an update is not finished", Content::Problem),
+        (
+            409,
+            "A bucket holds files, or an update is not finished",
+            Content::Problem,
+        ),
         (414, "The id is longer than 1 KiB", Content::Problem),
         (
             422,
@@ -205,7 +326,9 @@ fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]
             Content::Problem,
         ),
     ];
-    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
+    describe::from_responses(&refusals)
+        .with_responses(responses)
+        .with_parameters(parameters)
 }
 
 const READ_PARAMETERS: &[Parameter] = &[
@@ -234,28 +357,52 @@ const READ_PARAMETERS: &[Parameter] = &[
 
 fn describe_read() -> OperationSpec {
     let responses = [
-        (200, "The result; its sources are unchanged", Content::Stored),
-        (304, "The result still matches `If-None-Match`", Content::Nothing),
+        (
+            200,
+            "The result; its sources are unchanged",
+            Content::Stored,
+        ),
+        (
+            304,
+            "The result still matches `If-None-Match`",
+            Content::Nothing,
+        ),
         (
             404,
             "`cache_miss`, with `ticket` and the header `Ringfort-Ticket` if the caller may write; or there is no \
              such bucket",
             Content::Problem,
         ),
-        (503, "`still_computing`: the wait timed out; or the node is unavailable", Content::Problem),
+        (
+            503,
+            "`still_computing`: the wait timed out; or the node is unavailable",
+            Content::Problem,
+        ),
     ];
     describe_route(READ_PARAMETERS, &responses)
 }
 
 fn describe_write() -> OperationSpec {
     let responses = [
-        (200, "The result is stored on disk", Content::json::<Receipt>()),
+        (
+            200,
+            "The result is stored on disk",
+            Content::json::<Receipt>(),
+        ),
         (408, "Reading the request body timed out", Content::Problem),
-        (409, "`sources_changed`: nothing was stored", Content::Problem),
+        (
+            409,
+            "`sources_changed`: nothing was stored",
+            Content::Problem,
+        ),
         (413, "The result is larger than 1 MiB", Content::Problem),
         (428, "The ticket is missing", Content::Problem),
         OUTCOME_UNKNOWN,
-        (507, "The disk is full; nothing was stored", Content::Problem),
+        (
+            507,
+            "The disk is full; nothing was stored",
+            Content::Problem,
+        ),
     ];
     describe_route(&[TICKET_HEADER, TTL], &responses).value_body()
 }

@@ -29,9 +29,14 @@ const BUCKET_PARAM: Param = Param::from_pattern("/v1/changes/{bucket}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/changes/{bucket}", Need::ReadValues, "Stream a bucket's changes", changes)
-                .touching(Touches::Keys)
-                .described(describe_changes),
+            Route::get(
+                "/v1/changes/{bucket}",
+                Need::ReadValues,
+                "Stream a bucket's changes",
+                changes,
+            )
+            .touching(Touches::Keys)
+            .described(describe_changes),
         ],
         in_path: Vec::new(),
     }
@@ -54,13 +59,28 @@ async fn changes(
         ));
     }
 
-    let after = headers.get("last-event-id").and_then(|id| EventId::parse(id.to_str().ok()?));
-    let subscription = node.watches.subscribe(&caller, &bucket, prefix, after).await?;
-    change_stream::answer(node, caller, change_stream::Keys { subscription, with_values })
+    let after = headers
+        .get("last-event-id")
+        .and_then(|id| EventId::parse(id.to_str().ok()?));
+    let subscription = node
+        .watches
+        .subscribe(&caller, &bucket, prefix, after)
+        .await?;
+    change_stream::answer(
+        node,
+        caller,
+        change_stream::Keys {
+            subscription,
+            with_values,
+        },
+    )
 }
 
 fn value_response(found: Option<&Value>, request: &HeaderMap) -> Result<Response, Problem> {
-    found.map_or_else(|| Ok(value::no_such_key().into_response()), |value| value::read_response(value, request))
+    found.map_or_else(
+        || Ok(value::no_such_key().into_response()),
+        |value| value::read_response(value, request),
+    )
 }
 
 /// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. If the key cannot be watched, the request fails when
@@ -72,7 +92,10 @@ pub(crate) async fn long_poll_key(
     headers: HeaderMap,
     (wait, is_required): (Duration, bool),
 ) -> Result<Response, Problem> {
-    node.control.view_with_bucket(&bucket).await?.named(&bucket)?;
+    node.control
+        .view_with_bucket(&bucket)
+        .await?
+        .named(&bucket)?;
     let waiter = match node.watches.waiter(&caller, &bucket, &key).await {
         Err(error) if is_required => return Err(error.into()),
         waiter => waiter.ok(),
@@ -81,30 +104,44 @@ pub(crate) async fn long_poll_key(
     let found = node.keys.get_watched(&bucket, &key).await?;
     let immediate = value_response(found.as_ref(), &headers)?;
     let is_unchanged = immediate.status()
-        == if headers.contains_key(header::IF_NONE_MATCH) { StatusCode::NOT_MODIFIED } else { StatusCode::NOT_FOUND };
+        == if headers.contains_key(header::IF_NONE_MATCH) {
+            StatusCode::NOT_MODIFIED
+        } else {
+            StatusCode::NOT_FOUND
+        };
     let mut waiter = match waiter {
         Some(waiter) if is_unchanged => waiter,
         _ => return Ok(immediate),
     };
 
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), immediate, async move {
-        let read = async || node.keys.get_watched(&bucket, &key).await;
-        let found = tokio::select! {
-            changed = tokio::time::timeout(wait, waiter.changed(found.as_ref())) => match changed {
-                Ok(changed) => changed?,
-                Err(_elapsed) => read().await?,
-            },
-            // The node is stopping or redirecting its clients, which ends all long polls at once. Return the value
-            // already read, to avoid thousands of reads; each client reads again at another node.
-            dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
-        };
-        node.control.recheck_access(&caller)?;
-        value_response(found.as_ref(), &headers)
-    }))
+    Ok(long_poll::answer(
+        &node.clone(),
+        &caller.clone(),
+        immediate,
+        async move {
+            let read = async || node.keys.get_watched(&bucket, &key).await;
+            let found = tokio::select! {
+                changed = tokio::time::timeout(wait, waiter.changed(found.as_ref())) => match changed {
+                    Ok(changed) => changed?,
+                    Err(_elapsed) => read().await?,
+                },
+                // The node is stopping or redirecting its clients, which ends all long polls at once. Return the value
+                // already read, to avoid thousands of reads; each client reads again at another node.
+                dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
+            };
+            node.control.recheck_access(&caller)?;
+            value_response(found.as_ref(), &headers)
+        },
+    ))
 }
 
 const CHANGES_PARAMETERS: &[Parameter] = &[
-    parameter::query("prefix", "Only keys with this prefix", ParameterType::TextUpTo(KEY_BYTES_MAX), "ED"),
+    parameter::query(
+        "prefix",
+        "Only keys with this prefix",
+        ParameterType::TextUpTo(KEY_BYTES_MAX),
+        "ED",
+    ),
     parameter::query(
         "values",
         "Add each value up to 64 KiB, as `value`, `text` or `value_b64`",
@@ -126,7 +163,11 @@ fn describe_changes() -> OperationSpec {
     let responses = [
         (200, events, Content::Events),
         (404, "There is no such bucket", Content::Problem),
-        (409, "The bucket holds files, an update is not finished, or too many buckets are watched", Content::Problem),
+        (
+            409,
+            "The bucket holds files, an update is not finished, or too many buckets are watched",
+            Content::Problem,
+        ),
     ];
     describe::from_responses(&responses).with_parameters(CHANGES_PARAMETERS)
 }

@@ -191,10 +191,15 @@ pub async fn members(State(node): State<Node>) -> Json<Members> {
     Json(Members { members })
 }
 
-pub async fn find(State(node): State<Node>, request: Request) -> Result<Json<FindMembersResponse>, Problem> {
+pub async fn find(
+    State(node): State<Node>,
+    request: Request,
+) -> Result<Json<FindMembersResponse>, Problem> {
     let (parts, body) = request.into_parts();
     let FindMembersRequest { addresses } = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(FindMembersResponse { addresses: node.membership.find_members(&addresses).await? }))
+    Ok(Json(FindMembersResponse {
+        addresses: node.membership.find_members(&addresses).await?,
+    }))
 }
 
 /// `POST /v1/invites` creates an invite. Only this response contains its secret.
@@ -205,15 +210,29 @@ pub async fn create_invite(
 ) -> Result<(StatusCode, Json<Invitation>), Problem> {
     let (parts, body) = request.into_parts();
     let document: CreateInviteRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
+    let ttl = document
+        .ttl
+        .as_deref()
+        .map(|ttl| query::ttl_ms("ttl", ttl))
+        .transpose()?;
     let ttl = ttl.map_or(INVITE_TTL_DEFAULT, Duration::from_millis);
 
-    let invitation = node.joins.invite(&caller, ttl, document.replaces.as_deref(), document.gone_for_good).await?;
+    let invitation = node
+        .joins
+        .invite(
+            &caller,
+            ttl,
+            document.replaces.as_deref(),
+            document.gone_for_good,
+        )
+        .await?;
     Ok((StatusCode::CREATED, Json(invitation)))
 }
 
 pub async fn list_invites(State(node): State<Node>) -> Result<Json<Invites>, Problem> {
-    Ok(Json(Invites { invites: node.joins.invites().list().await? }))
+    Ok(Json(Invites {
+        invites: node.joins.invites().list().await?,
+    }))
 }
 
 pub async fn remove_invite(
@@ -221,7 +240,10 @@ pub async fn remove_invite(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.joins.invites().remove(&caller, &INVITE_PARAM.extract(&uri)?).await?;
+    node.joins
+        .invites()
+        .remove(&caller, &INVITE_PARAM.extract(&uri)?)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -230,7 +252,11 @@ pub async fn leave(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
-    Ok(Json(node.ring.leave(&caller, &MEMBER_PARAM.extract(&uri)?).await?))
+    Ok(Json(
+        node.ring
+            .leave(&caller, &MEMBER_PARAM.extract(&uri)?)
+            .await?,
+    ))
 }
 
 pub async fn remove(
@@ -240,7 +266,11 @@ pub async fn remove(
 ) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
     let removal: Removal = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(node.ring.remove(&caller, &MEMBER_PARAM.extract(&parts.uri)?, removal).await?))
+    Ok(Json(
+        node.ring
+            .remove(&caller, &MEMBER_PARAM.extract(&parts.uri)?, removal)
+            .await?,
+    ))
 }
 
 pub async fn replace(
@@ -249,8 +279,18 @@ pub async fn replace(
     request: Request,
 ) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
-    let ReplaceMemberRequest { by, gone_for_good } = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(node.ring.replace(&caller, &MEMBER_PARAM.extract(&parts.uri)?, by, gone_for_good).await?))
+    let ReplaceMemberRequest { by, gone_for_good } =
+        body::document(&node, &parts.headers, body).await?;
+    Ok(Json(
+        node.ring
+            .replace(
+                &caller,
+                &MEMBER_PARAM.extract(&parts.uri)?,
+                by,
+                gone_for_good,
+            )
+            .await?,
+    ))
 }
 
 pub async fn drain(
@@ -260,9 +300,21 @@ pub async fn drain(
 ) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
     let DrainRequest { reason, lasts } = body::document(&node, &parts.headers, body).await?;
-    let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
+    let lasts = lasts
+        .as_deref()
+        .map(|lasts| query::ttl_ms("for", lasts))
+        .transpose()?
+        .map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.extract(&parts.uri)?, Some((reason, lasts))).await?))
+    Ok(Json(
+        node.ring
+            .divert(
+                &caller,
+                &MEMBER_PARAM.extract(&parts.uri)?,
+                Some((reason, lasts)),
+            )
+            .await?,
+    ))
 }
 
 pub async fn undrain(
@@ -270,11 +322,22 @@ pub async fn undrain(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
-    Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.extract(&uri)?, None).await?))
+    Ok(Json(
+        node.ring
+            .divert(&caller, &MEMBER_PARAM.extract(&uri)?, None)
+            .await?,
+    ))
 }
 
 /// `GET /v1/members/{id}/inside`. Any node can report on any other. For a lost node, it returns the last recorded
 /// minutes.
-pub async fn show_internals(State(node): State<Node>, uri: Uri) -> Result<Json<InsideView>, Problem> {
-    Ok(Json(node.last_minutes.inside(&MEMBER_PARAM.extract(&uri)?).await?))
+pub async fn show_internals(
+    State(node): State<Node>,
+    uri: Uri,
+) -> Result<Json<InsideView>, Problem> {
+    Ok(Json(
+        node.last_minutes
+            .inside(&MEMBER_PARAM.extract(&uri)?)
+            .await?,
+    ))
 }

@@ -91,12 +91,17 @@ pub async fn show(State(node): State<Node>) -> Json<Configuration> {
     let response = Configuration {
         config: settings.config.clone(),
         certificate: settings.certificate.clone(),
-        authority: AuthorityView { fingerprint: node.authority.now().fingerprint.clone() },
+        authority: AuthorityView {
+            fingerprint: node.authority.now().fingerprint.clone(),
+        },
     };
     Json(response)
 }
 
-pub async fn reload(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<Reloaded>, Problem> {
+pub async fn reload(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Reloaded>, Problem> {
     Ok(Json(node.reloads.reload(&caller).await?))
 }
 
@@ -109,7 +114,11 @@ pub async fn ca_certificates(State(node): State<Node>) -> Response {
 
 /// Returns the newest CA certificate alone, because some trust stores import only the first certificate of a file.
 async fn newest_ca_certificate(State(node): State<Node>) -> Result<Response, Problem> {
-    Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], node.trust.newest().await?).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, "application/x-pem-file")],
+        node.trust.newest().await?,
+    )
+        .into_response())
 }
 
 async fn status(State(node): State<Node>) -> Json<AuthorityStatus> {
@@ -127,8 +136,16 @@ async fn run_ca_replacement_step(
 
 fn describe_ca_replacement_step() -> describe::OperationSpec {
     describe::mutation().with_responses(&[
-        (200, "The step has begun. It is complete if `waiting_for` is empty", Content::json::<AuthorityStatus>()),
-        (409, "The step is out of order, or a machine has not finished the previous step", Content::Problem),
+        (
+            200,
+            "The step has begun. It is complete if `waiting_for` is empty",
+            Content::json::<AuthorityStatus>(),
+        ),
+        (
+            409,
+            "The step is out of order, or a machine has not finished the previous step",
+            Content::Problem,
+        ),
         (500, "The new key cannot be stored", Content::Problem),
     ])
 }

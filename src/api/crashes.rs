@@ -23,8 +23,20 @@ const REPORT_PARAM: Param = Param::from_pattern("/v1/crashes/{id}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/crashes", Need::Observe, "List crash reports of all nodes", list).described(describe_list),
-            Route::get("/v1/crashes/{id}", Need::Observe, "Get a crash report", show).described(|| {
+            Route::get(
+                "/v1/crashes",
+                Need::Observe,
+                "List crash reports of all nodes",
+                list,
+            )
+            .described(describe_list),
+            Route::get(
+                "/v1/crashes/{id}",
+                Need::Observe,
+                "Get a crash report",
+                show,
+            )
+            .described(|| {
                 describe::from_responses(&[
                     (200, "The report", Content::json::<Report>()),
                     (400, "The id is invalid", Content::Problem),
@@ -32,7 +44,12 @@ pub(crate) fn routes() -> Routes {
                 ])
             }),
         ],
-        in_path: vec![parameter::path("id", "The `id` of the report", ParameterType::Text, "7")],
+        in_path: vec![parameter::path(
+            "id",
+            "The `id` of the report",
+            ParameterType::Text,
+            "7",
+        )],
     }
 }
 
@@ -42,7 +59,11 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView
 }
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {
-    Ok(Json(node.crash_reports.report(&REPORT_PARAM.extract(&uri)?).await?))
+    Ok(Json(
+        node.crash_reports
+            .report(&REPORT_PARAM.extract(&uri)?)
+            .await?,
+    ))
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[
@@ -52,16 +73,36 @@ const LIST_PARAMETERS: &[Parameter] = &[
         ParameterType::Other(|| json!({ "enum": Kind::ALL })),
         "panic",
     ),
-    parameter::query("node", "Only reports from the node with this number or name", ParameterType::Text, "n2"),
+    parameter::query(
+        "node",
+        "Only reports from the node with this number or name",
+        ParameterType::Text,
+        "n2",
+    ),
     parameter::query(
         "since",
         "Start time: a date, a timestamp, or a duration before now",
         ParameterType::Text,
         "2026-11-29",
     ),
-    parameter::query("until", "End time; a date includes that whole day", ParameterType::Text, "2026-11-29"),
-    parameter::query("text", "Only reports that contain this text, ignoring case", ParameterType::Text, "journal"),
-    parameter::query("regex", "Only reports with a line that matches this regex", ParameterType::Text, "sync(ed)?$"),
+    parameter::query(
+        "until",
+        "End time; a date includes that whole day",
+        ParameterType::Text,
+        "2026-11-29",
+    ),
+    parameter::query(
+        "text",
+        "Only reports that contain this text, ignoring case",
+        ParameterType::Text,
+        "journal",
+    ),
+    parameter::query(
+        "regex",
+        "Only reports with a line that matches this regex",
+        ParameterType::Text,
+        "sync(ed)?$",
+    ),
 ];
 
 fn describe_list() -> OperationSpec {

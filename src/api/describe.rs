@@ -10,7 +10,8 @@ pub(crate) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
 pub(crate) const ANY_SCHEMA: SchemaFn = |_| json_schema!({});
 pub(crate) const TEXT_SCHEMA: SchemaFn = |_| json_schema!({ "type": "string" });
-pub(crate) const BYTES_SCHEMA: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary" });
+pub(crate) const BYTES_SCHEMA: SchemaFn =
+    |_| json_schema!({ "type": "string", "format": "binary" });
 
 /// The kind of body that a response has.
 #[derive(Clone, Copy)]
@@ -44,7 +45,8 @@ impl Content {
 /// One documented response: its status code, description and kind of body.
 pub type ResponseSpec = (u16, &'static str, Content);
 
-const BODY_TIMEOUT_RESPONSE: ResponseSpec = (408, "Reading the request body timed out", Content::Problem);
+const BODY_TIMEOUT_RESPONSE: ResponseSpec =
+    (408, "Reading the request body timed out", Content::Problem);
 
 /// An OpenAPI operation, except for the parts that [`crate::openapi`] derives from the route's path and required scope.
 #[derive(Default)]
@@ -69,7 +71,8 @@ impl OperationSpec {
     }
 
     pub(crate) fn without_statuses(mut self, statuses: &[u16]) -> Self {
-        self.responses.retain(|(status, ..)| !statuses.contains(status));
+        self.responses
+            .retain(|(status, ..)| !statuses.contains(status));
         self
     }
 
@@ -84,7 +87,11 @@ impl OperationSpec {
             (400, "The body is not valid JSON", Content::Problem),
             BODY_TIMEOUT_RESPONSE,
             (413, "The document is larger than 64 KiB", Content::Problem),
-            (422, "A field is unknown or has the wrong type", Content::Problem),
+            (
+                422,
+                "A field is unknown or has the wrong type",
+                Content::Problem,
+            ),
         ];
         self.responses.splice(..0, refusals);
         self.body("application/json", schema::<T>(), example)
@@ -93,12 +100,16 @@ impl OperationSpec {
     /// Declares a request body that is stored as a value.
     pub(crate) fn value_body(self) -> Self {
         let value: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
-        self.body("application/octet-stream", value, json!("hello")).optional_body()
+        self.body("application/octet-stream", value, json!("hello"))
+            .optional_body()
     }
 
     /// Marks the request body as optional.
     pub(crate) fn optional_body(self) -> Self {
-        Self { is_body_optional: true, ..self }
+        Self {
+            is_body_optional: true,
+            ..self
+        }
     }
 }
 
@@ -114,28 +125,57 @@ pub(crate) fn ok<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
 /// The error responses that routes which write have in common: an unknown outcome and a full disk.
 pub(crate) fn mutation() -> OperationSpec {
     from_responses(&[
-        (504, "Whether the change took effect is unknown", Content::Problem),
-        (507, "The disk is full; nothing was changed", Content::Problem),
+        (
+            504,
+            "Whether the change took effect is unknown",
+            Content::Problem,
+        ),
+        (
+            507,
+            "The disk is full; nothing was changed",
+            Content::Problem,
+        ),
     ])
 }
 
 /// The error responses of a route that changes a named resource, such as a bucket or a user.
 pub(crate) fn resource_mutation() -> OperationSpec {
     mutation().with_responses(&[
-        (400, "The body is not JSON, or the name is invalid", Content::Problem),
-        (404, "The resource was removed concurrently", Content::Problem),
+        (
+            400,
+            "The body is not JSON, or the name is invalid",
+            Content::Problem,
+        ),
+        (
+            404,
+            "The resource was removed concurrently",
+            Content::Problem,
+        ),
         BODY_TIMEOUT_RESPONSE,
-        (409, "The request conflicts with the current state, or a limit is reached", Content::Problem),
-        (422, "A field or the name is unknown or out of range", Content::Problem),
+        (
+            409,
+            "The request conflicts with the current state, or a limit is reached",
+            Content::Problem,
+        ),
+        (
+            422,
+            "A field or the name is unknown or out of range",
+            Content::Problem,
+        ),
         (500, "Internal error", Content::Problem),
     ])
 }
 
 /// Describes a route that creates or updates a resource from a JSON `Request`, and responds with its `View`.
-pub(crate) fn create_or_update<Request: JsonSchema, View: JsonSchema>(example: Value) -> OperationSpec {
+pub(crate) fn create_or_update<Request: JsonSchema, View: JsonSchema>(
+    example: Value,
+) -> OperationSpec {
     let view = Content::json::<View>();
     resource_mutation()
-        .with_responses(&[(200, "Updated, or already up to date", view), (201, "Created", view)])
+        .with_responses(&[
+            (200, "Updated, or already up to date", view),
+            (201, "Created", view),
+        ])
         .json_body::<Request>(example)
 }
 

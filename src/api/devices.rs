@@ -17,8 +17,18 @@ use ringfort_proto::access::scope::Need;
 const PAGE_SIZE_DEFAULT: usize = 100;
 
 const PARAMETERS: &[Parameter] = &[
-    parameter::query("fleet", "Only devices of this fleet", ParameterType::BUCKET_NAME, "meters"),
-    parameter::query("search", "A part of the id, in any case", ParameterType::KEY, "meter-7"),
+    parameter::query(
+        "fleet",
+        "Only devices of this fleet",
+        ParameterType::BUCKET_NAME,
+        "meters",
+    ),
+    parameter::query(
+        "search",
+        "A part of the id, in any case",
+        ParameterType::KEY,
+        "meter-7",
+    ),
     parameter::query(
         "only",
         "Which devices",
@@ -31,25 +41,51 @@ const PARAMETERS: &[Parameter] = &[
         ParameterType::DURATION,
         "2h",
     ),
-    parameter::query("after", "`next` from the previous page", ParameterType::KEY, "meter-7"),
-    parameter::query("limit", "The size of a page; default 100", ParameterType::UpTo(PAGE_SIZE_MAX), "100"),
+    parameter::query(
+        "after",
+        "`next` from the previous page",
+        ParameterType::KEY,
+        "meter-7",
+    ),
+    parameter::query(
+        "limit",
+        "The size of a page; default 100",
+        ParameterType::UpTo(PAGE_SIZE_MAX),
+        "100",
+    ),
 ];
 
 pub(crate) fn routes() -> Routes {
-    let list = Route::get("/v1/devices", Need::ReadData, "List and search devices", list).described(|| {
-        describe::ok::<DeviceList>("A page of devices").with_parameters(PARAMETERS).with_responses(&[
-            (400, "A parameter is invalid", Content::Problem),
-            (404, "There is no such fleet", Content::Problem),
-        ])
+    let list = Route::get(
+        "/v1/devices",
+        Need::ReadData,
+        "List and search devices",
+        list,
+    )
+    .described(|| {
+        describe::ok::<DeviceList>("A page of devices")
+            .with_parameters(PARAMETERS)
+            .with_responses(&[
+                (400, "A parameter is invalid", Content::Problem),
+                (404, "There is no such fleet", Content::Problem),
+            ])
     });
-    Routes { endpoints: vec![list], in_path: Vec::new() }
+    Routes {
+        endpoints: vec![list],
+        in_path: Vec::new(),
+    }
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceList>, Problem> {
     let query = parameter::parse(&uri, PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(PAGE_SIZE_DEFAULT);
     if !(1..=PAGE_SIZE_MAX).contains(&limit) {
-        return Err(Problem::bad_request("bad_parameter", format!("`limit` is from 1 to {PAGE_SIZE_MAX}")));
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            format!("`limit` is from 1 to {PAGE_SIZE_MAX}"),
+        ));
     }
-    Ok(Json(node.devices.list(&devices::parse(&query, limit)?).await?))
+    Ok(Json(
+        node.devices.list(&devices::parse(&query, limit)?).await?,
+    ))
 }

@@ -14,6 +14,9 @@ pub(crate) fn call_without_router<F: Future<Output: IntoResponse> + Send + 'stat
     node: Node,
     mut request: Request,
 ) -> BoxFuture<'static, Response> {
-    let caller = request.extensions_mut().remove().unwrap_or_else(|| Caller::anonymous(None));
+    let caller = request
+        .extensions_mut()
+        .remove()
+        .unwrap_or_else(|| Caller::anonymous(None));
     Box::pin(handler(State(node), Extension(caller), request).map(IntoResponse::into_response))
 }

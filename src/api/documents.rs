@@ -47,38 +47,89 @@ const VERSION_PATH: &str = "/v1/documents/{name}/versions/{number}";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/documents", Need::ReadData, "List documents with current and staged versions", list)
-                .described(|| describe::ok::<Documents>("All documents, sorted by name")),
-            Route::get(DOCUMENT_PATH, Need::ReadValues, "Read a document as of now or a given time", read)
-                .touching(Touches::Document)
-                .described(describe_read),
-            Route::put(DOCUMENT_PATH, Need::Data, "Add a document version that takes effect now or later", write)
-                .touching(Touches::Document)
-                .described(|| describe_write().body("*/*", describe::ANY_SCHEMA, json!({ "cents_per_kwh": 31 }))),
-            Route::delete(DOCUMENT_PATH, Need::Data, "Remove a document, keeping its history", remove)
-                .touching(Touches::Document)
-                .described(describe_remove),
-            Route::get("/v1/documents/{name}/versions", Need::ReadData, "List a document's versions", versions)
-                .touching(Touches::Document)
-                .described(describe_versions),
-            Route::get(VERSION_PATH, Need::ReadData, "Read one version of a document", read_version)
-                .touching(Touches::Document)
-                .described(describe_version),
-            Route::delete(VERSION_PATH, Need::Data, "Cancel a staged version of a document", cancel)
-                .touching(Touches::Document)
-                .described(describe_cancel),
-            Route::get("/v1/documents/{name}/diff", Need::ReadData, "Compare two versions of a document", diff)
-                .touching(Touches::Document)
-                .described(describe_diff),
-            Route::post("/v1/seal/reset", Need::Admin, "Reset the document seal after a clock error", reset_seal)
-                .described(|| {
-                    describe::from_responses(&[
-                        (204, "The seal is reset to the present", Content::Nothing),
-                        (409, "An update is not finished", Content::Problem),
-                        (504, "Whether the request took effect is unknown", Content::Problem),
-                    ])
-                })
-                .without_body(),
+            Route::get(
+                "/v1/documents",
+                Need::ReadData,
+                "List documents with current and staged versions",
+                list,
+            )
+            .described(|| describe::ok::<Documents>("All documents, sorted by name")),
+            Route::get(
+                DOCUMENT_PATH,
+                Need::ReadValues,
+                "Read a document as of now or a given time",
+                read,
+            )
+            .touching(Touches::Document)
+            .described(describe_read),
+            Route::put(
+                DOCUMENT_PATH,
+                Need::Data,
+                "Add a document version that takes effect now or later",
+                write,
+            )
+            .touching(Touches::Document)
+            .described(|| {
+                describe_write().body("*/*", describe::ANY_SCHEMA, json!({ "cents_per_kwh": 31 }))
+            }),
+            Route::delete(
+                DOCUMENT_PATH,
+                Need::Data,
+                "Remove a document, keeping its history",
+                remove,
+            )
+            .touching(Touches::Document)
+            .described(describe_remove),
+            Route::get(
+                "/v1/documents/{name}/versions",
+                Need::ReadData,
+                "List a document's versions",
+                versions,
+            )
+            .touching(Touches::Document)
+            .described(describe_versions),
+            Route::get(
+                VERSION_PATH,
+                Need::ReadData,
+                "Read one version of a document",
+                read_version,
+            )
+            .touching(Touches::Document)
+            .described(describe_version),
+            Route::delete(
+                VERSION_PATH,
+                Need::Data,
+                "Cancel a staged version of a document",
+                cancel,
+            )
+            .touching(Touches::Document)
+            .described(describe_cancel),
+            Route::get(
+                "/v1/documents/{name}/diff",
+                Need::ReadData,
+                "Compare two versions of a document",
+                diff,
+            )
+            .touching(Touches::Document)
+            .described(describe_diff),
+            Route::post(
+                "/v1/seal/reset",
+                Need::Admin,
+                "Reset the document seal after a clock error",
+                reset_seal,
+            )
+            .described(|| {
+                describe::from_responses(&[
+                    (204, "The seal is reset to the present", Content::Nothing),
+                    (409, "An update is not finished", Content::Problem),
+                    (
+                        504,
+                        "Whether the request took effect is unknown",
+                        Content::Problem,
+                    ),
+                ])
+            })
+            .without_body(),
         ],
         in_path: vec![
             parameter::path("name", "The document", ParameterType::BUCKET_NAME, "tariff"),
@@ -104,16 +155,28 @@ pub struct DocumentReceipt {
 
 /// The document that the path addresses. `/v1/routes` addresses the document that holds the routing table.
 fn document_name(uri: &Uri) -> Result<String, Problem> {
-    if uri.path().starts_with("/v1/routes") { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.extract(uri) }
+    if uri.path().starts_with("/v1/routes") {
+        Ok(routes::NAME.to_owned())
+    } else {
+        DOCUMENT_PARAM.extract(uri)
+    }
 }
 
 fn version_number(uri: &Uri) -> Result<u64, Problem> {
     let last = uri.path().rsplit('/').next().unwrap_or_default();
-    last.parse().map_err(|_none| Problem::bad_request("bad_name", "a version is a number"))
+    last.parse()
+        .map_err(|_none| Problem::bad_request("bad_name", "a version is a number"))
 }
 
-pub(crate) fn parse_time_parameter(query: &Query, name: &'static str) -> Result<Option<u64>, Problem> {
-    Ok(query.text(name)?.map(|text| parse_time(name, text)).transpose().map_err(NodeError::from)?)
+pub(crate) fn parse_time_parameter(
+    query: &Query,
+    name: &'static str,
+) -> Result<Option<u64>, Problem> {
+    Ok(query
+        .text(name)?
+        .map(|text| parse_time(name, text))
+        .transpose()
+        .map_err(NodeError::from)?)
 }
 
 fn etag_of(number: u64) -> String {
@@ -121,7 +184,9 @@ fn etag_of(number: u64) -> String {
 }
 
 async fn list(State(node): State<Node>) -> Json<Documents> {
-    Json(Documents { documents: node.documents.views() })
+    Json(Documents {
+        documents: node.documents.views(),
+    })
 }
 
 pub(crate) async fn read(
@@ -135,7 +200,10 @@ pub(crate) async fn read(
     let at_ms = parse_time_parameter(&query, "at")?;
     let wait = long_poll::wanted(&query, &headers)?;
     if at_ms.is_some() && query.text("wait")?.is_some() {
-        return Err(Problem::bad_request("bad_parameter", "give `at` or `wait`, not both"));
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            "give `at` or `wait`, not both",
+        ));
     }
 
     let found = node.documents.in_force(&caller, &name, at_ms).await?;
@@ -143,7 +211,9 @@ pub(crate) async fn read(
     let is_final = found.is_final;
     let mut response = in_force_response(&node, &name, found, &headers).await?;
     if at_ms.is_some() {
-        response.headers_mut().insert(FINAL_HEADER, header_value(&is_final.to_string()));
+        response
+            .headers_mut()
+            .insert(FINAL_HEADER, header_value(&is_final.to_string()));
         return Ok(response);
     }
 
@@ -155,14 +225,30 @@ pub(crate) async fn read(
         Some(wait) if is_unchanged => wait,
         _ => return Ok(response),
     };
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), response, async move {
-        node.documents.changed(&caller, &name, seen, wait).await;
-        node.control.recheck_access(&caller)?;
-        in_force_response(&node, &name, node.documents.in_force(&caller, &name, None).await?, &headers).await
-    }))
+    Ok(long_poll::answer(
+        &node.clone(),
+        &caller.clone(),
+        response,
+        async move {
+            node.documents.changed(&caller, &name, seen, wait).await;
+            node.control.recheck_access(&caller)?;
+            in_force_response(
+                &node,
+                &name,
+                node.documents.in_force(&caller, &name, None).await?,
+                &headers,
+            )
+            .await
+        },
+    ))
 }
 
-async fn in_force_response(node: &Node, name: &str, found: InForce, request: &HeaderMap) -> Result<Response, Problem> {
+async fn in_force_response(
+    node: &Node,
+    name: &str,
+    found: InForce,
+    request: &HeaderMap,
+) -> Result<Response, Problem> {
     let mut response = match &found.version {
         Some(version) => version_response(node, version, request).await?,
         None => Problem::new(
@@ -173,22 +259,43 @@ async fn in_force_response(node: &Node, name: &str, found: InForce, request: &He
         .into_response(),
     };
     if let Some((number, from_ms)) = found.next {
-        response.headers_mut().insert(NEXT_HEADER, header_value(&format!("{number} at {}", tick_text(from_ms))));
+        response.headers_mut().insert(
+            NEXT_HEADER,
+            header_value(&format!("{number} at {}", tick_text(from_ms))),
+        );
     }
     Ok(response)
 }
 
-async fn version_response(node: &Node, version: &Version, request: &HeaderMap) -> Result<Response, Problem> {
+async fn version_response(
+    node: &Node,
+    version: &Version,
+    request: &HeaderMap,
+) -> Result<Response, Problem> {
     let etag = etag_of(version.number);
     let mut response = match &version.content {
-        None => return Err(Problem::new(StatusCode::NOT_FOUND, "no_version", "this version removes the document")),
-        Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
-        Some(content) => {
-            value::non_executable_response(&content.content_type, "", &node.documents.body(content).await?)
+        None => {
+            return Err(Problem::new(
+                StatusCode::NOT_FOUND,
+                "no_version",
+                "this version removes the document",
+            ));
         }
+        Some(_) if etag::is_known(request, etag.as_bytes()) => {
+            StatusCode::NOT_MODIFIED.into_response()
+        }
+        Some(content) => value::non_executable_response(
+            &content.content_type,
+            "",
+            &node.documents.body(content).await?,
+        ),
     };
-    response.headers_mut().insert(header::ETAG, header_value(&etag));
-    response.headers_mut().insert(FROM_HEADER, header_value(&tick_text(version.from_ms)));
+    response
+        .headers_mut()
+        .insert(header::ETAG, header_value(&etag));
+    response
+        .headers_mut()
+        .insert(FROM_HEADER, header_value(&tick_text(version.from_ms)));
     Ok(response)
 }
 
@@ -200,7 +307,10 @@ pub(crate) async fn read_version(
 ) -> Result<Response, Problem> {
     version_response(
         &node,
-        &node.documents.version(&caller, &document_name(&uri)?, version_number(&uri)?).await?,
+        &node
+            .documents
+            .version(&caller, &document_name(&uri)?, version_number(&uri)?)
+            .await?,
         &headers,
     )
     .await
@@ -215,16 +325,26 @@ fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Probl
             "a change takes `If-Match` with one version, such as \"42\", or `If-None-Match: *`",
         )
     };
-    let based_on = match (headers::text(headers, &header::IF_MATCH)?, headers::text(headers, &header::IF_NONE_MATCH)?) {
+    let based_on = match (
+        headers::text(headers, &header::IF_MATCH)?,
+        headers::text(headers, &header::IF_NONE_MATCH)?,
+    ) {
         (None, None) => None,
         // A proxy that compresses marks the ETag as weak.
-        (Some(etag), None) => {
-            Some(etag.trim().trim_start_matches("W/").trim_matches('"').parse().map_err(|_none| bad())?)
-        }
+        (Some(etag), None) => Some(
+            etag.trim()
+                .trim_start_matches("W/")
+                .trim_matches('"')
+                .parse()
+                .map_err(|_none| bad())?,
+        ),
         (None, Some("*")) => Some(0),
         (_, Some(_)) => return Err(bad()),
     };
-    Ok(Terms { from_ms: parse_time_parameter(query, "from")?, based_on })
+    Ok(Terms {
+        from_ms: parse_time_parameter(query, "from")?,
+        based_on,
+    })
 }
 
 pub(crate) async fn write(
@@ -238,7 +358,9 @@ pub(crate) async fn write(
     let query = parameter::parse(&uri, &[FROM_TIME, ALLOW_EMPTY_PARAMETER])?;
     caller.check(ringfort_features::documents::need_to_change(&name))?;
     headers::reject_content_range(&headers)?;
-    if headers::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
+    if headers::text(&headers, &header::CONTENT_ENCODING)?
+        .is_some_and(|coding| coding != "identity")
+    {
         return Err(Problem::bad_request(
             "bad_header",
             "send a document without Content-Encoding; nothing was changed",
@@ -248,26 +370,58 @@ pub(crate) async fn write(
     let terms = parse_change_terms(&query, &headers)?;
     let sent_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let sent = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
-    let content = content::check(&name, sent_type, &sent.bytes, query.text("empty")? == Some("yes"))?;
+    let content = content::check(
+        &name,
+        sent_type,
+        &sent.bytes,
+        query.text("empty")? == Some("yes"),
+    )?;
 
     let mut notes = Vec::new();
     if name == routes::NAME {
-        let missing = node.documents.missing_buckets(&node.documents.table_of(&content).await?);
+        let missing = node
+            .documents
+            .missing_buckets(&node.documents.table_of(&content).await?);
         notes.extend(
-            missing.iter().take(10).map(|bucket| format!("there is no bucket `{bucket}`; its rules answer 404")),
+            missing
+                .iter()
+                .take(10)
+                .map(|bucket| format!("there is no bucket `{bucket}`; its rules answer 404")),
         );
     }
 
-    let (number, is_new) = node.documents.put(&caller, &name, Some(content), terms).await?;
-    let from_ms = node.documents.version(&caller, &name, number).await?.from_ms;
+    let (number, is_new) = node
+        .documents
+        .put(&caller, &name, Some(content), terms)
+        .await?;
+    let from_ms = node
+        .documents
+        .version(&caller, &name, number)
+        .await?
+        .from_ms;
     let staged = node.documents.view(&caller, &name).await?.staged;
-    let later = staged.iter().filter(|other| parse_time("from", &other.from).is_ok_and(|other_ms| other_ms > from_ms));
-    notes.extend(
-        later.map(|other| format!("version {} is staged, and replaces this one at {}", other.version, other.from)),
-    );
+    let later = staged
+        .iter()
+        .filter(|other| parse_time("from", &other.from).is_ok_and(|other_ms| other_ms > from_ms));
+    notes.extend(later.map(|other| {
+        format!(
+            "version {} is staged, and replaces this one at {}",
+            other.version, other.from
+        )
+    }));
 
-    let receipt = DocumentReceipt { name, version: number, from: tick_text(from_ms), staged, notes };
-    let status = if is_new && number == 1 { StatusCode::CREATED } else { StatusCode::OK };
+    let receipt = DocumentReceipt {
+        name,
+        version: number,
+        from: tick_text(from_ms),
+        staged,
+        notes,
+    };
+    let status = if is_new && number == 1 {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
     Ok((status, [(header::ETAG, etag_of(number))], Json(receipt)).into_response())
 }
 
@@ -296,9 +450,21 @@ pub(crate) async fn versions(
     let query = parameter::parse(&uri, VERSIONS_PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(100);
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
-        return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            format!("limit is 1 to {LIST_PAGE_MAX}"),
+        ));
     }
-    Ok(Json(node.documents.versions(&caller, &document_name(&uri)?, query.number("before")?, limit).await?))
+    Ok(Json(
+        node.documents
+            .versions(
+                &caller,
+                &document_name(&uri)?,
+                query.number("before")?,
+                limit,
+            )
+            .await?,
+    ))
 }
 
 pub(crate) async fn cancel(
@@ -306,7 +472,9 @@ pub(crate) async fn cancel(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.documents.cancel(&caller, &document_name(&uri)?, version_number(&uri)?).await?;
+    node.documents
+        .cancel(&caller, &document_name(&uri)?, version_number(&uri)?)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -316,10 +484,21 @@ pub(crate) async fn diff(
     uri: Uri,
 ) -> Result<String, Problem> {
     let query = parameter::parse(&uri, DIFF_PARAMETERS)?;
-    Ok(node.documents.diff(&caller, &document_name(&uri)?, query.number("old")?, query.number("new")?).await?)
+    Ok(node
+        .documents
+        .diff(
+            &caller,
+            &document_name(&uri)?,
+            query.number("old")?,
+            query.number("new")?,
+        )
+        .await?)
 }
 
-async fn reset_seal(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
+async fn reset_seal(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<StatusCode, Problem> {
     node.documents.reset_seal(&caller).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -327,10 +506,20 @@ async fn reset_seal(State(node): State<Node>, Extension(caller): Extension<Calle
 fn describe_get(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
         (400, "A parameter is invalid", Content::Problem),
-        (404, "There is no such document or version", Content::Problem),
-        (422, "A time has no zone, or a parameter is out of range", Content::Problem),
+        (
+            404,
+            "There is no such document or version",
+            Content::Problem,
+        ),
+        (
+            422,
+            "A time has no zone, or a parameter is out of range",
+            Content::Problem,
+        ),
     ];
-    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
+    describe::from_responses(&refusals)
+        .with_responses(responses)
+        .with_parameters(parameters)
 }
 
 const READ_PARAMETERS: &[Parameter] = &[
@@ -346,7 +535,12 @@ const READ_PARAMETERS: &[Parameter] = &[
         ParameterType::DURATION,
         "1s",
     ),
-    parameter::header("If-None-Match", "The ETag that the client has", ParameterType::TextUpTo(64), "\"42\""),
+    parameter::header(
+        "If-None-Match",
+        "The ETag that the client has",
+        ParameterType::TextUpTo(64),
+        "\"42\"",
+    ),
 ];
 
 pub(crate) fn describe_read() -> OperationSpec {
@@ -355,7 +549,17 @@ pub(crate) fn describe_read() -> OperationSpec {
         "The document. `ETag` is its version, `Ringfort-From` its start, `Ringfort-Next` the next staged version",
         Content::Stored,
     );
-    describe_get(READ_PARAMETERS, &[found, (304, "The client's version is still in force", Content::Nothing)])
+    describe_get(
+        READ_PARAMETERS,
+        &[
+            found,
+            (
+                304,
+                "The client's version is still in force",
+                Content::Nothing,
+            ),
+        ],
+    )
 }
 
 pub(crate) fn describe_version() -> OperationSpec {
@@ -363,19 +567,38 @@ pub(crate) fn describe_version() -> OperationSpec {
 }
 
 const VERSIONS_PARAMETERS: &[Parameter] = &[
-    parameter::query("before", "`next` from the previous page", ParameterType::AtLeast(1), "42"),
-    parameter::query("limit", "Maximum versions per page", ParameterType::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query(
+        "before",
+        "`next` from the previous page",
+        ParameterType::AtLeast(1),
+        "42",
+    ),
+    parameter::query(
+        "limit",
+        "Maximum versions per page",
+        ParameterType::UpTo(LIST_PAGE_MAX),
+        "100",
+    ),
 ];
 
 pub(crate) fn describe_versions() -> OperationSpec {
     describe_get(
         VERSIONS_PARAMETERS,
-        &[(200, "A page of versions, highest number first", Content::json::<VersionsView>())],
+        &[(
+            200,
+            "A page of versions, highest number first",
+            Content::json::<VersionsView>(),
+        )],
     )
 }
 
 const DIFF_PARAMETERS: &[Parameter] = &[
-    parameter::query("old", "The base version [default: the one that `new` replaces]", ParameterType::AtLeast(1), "42"),
+    parameter::query(
+        "old",
+        "The base version [default: the one that `new` replaces]",
+        ParameterType::AtLeast(1),
+        "42",
+    ),
     parameter::query(
         "new",
         "The version to compare [default: the highest not cancelled]",
@@ -385,11 +608,22 @@ const DIFF_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(crate) fn describe_diff() -> OperationSpec {
-    describe_get(DIFF_PARAMETERS, &[(200, "A unified diff; empty if the versions are equal", Content::Text)])
+    describe_get(
+        DIFF_PARAMETERS,
+        &[(
+            200,
+            "A unified diff; empty if the versions are equal",
+            Content::Text,
+        )],
+    )
 }
 
 pub(crate) fn describe_cancel() -> OperationSpec {
-    describe::removal().with_responses(&[(409, "The version has already taken effect", Content::Problem)])
+    describe::removal().with_responses(&[(
+        409,
+        "The version has already taken effect",
+        Content::Problem,
+    )])
 }
 
 const FROM_TIME: Parameter = parameter::query(
@@ -412,19 +646,40 @@ const ALLOW_EMPTY_PARAMETER: Parameter = parameter::query(
 );
 
 pub(crate) fn describe_remove() -> OperationSpec {
-    describe::removal().with_parameters(&[FROM_TIME, IF_MATCH]).with_responses(&[
-        (409, "A limit is reached, an update is not finished, or the seal lies in the future", Content::Problem),
-        (412, "`If-Match` names another version", Content::Problem),
-        (422, "The name, the time or the body is not valid", Content::Problem),
-        (428, "A version is staged, so `If-Match` is needed", Content::Problem),
-    ])
+    describe::removal()
+        .with_parameters(&[FROM_TIME, IF_MATCH])
+        .with_responses(&[
+            (
+                409,
+                "A limit is reached, an update is not finished, or the seal lies in the future",
+                Content::Problem,
+            ),
+            (412, "`If-Match` names another version", Content::Problem),
+            (
+                422,
+                "The name, the time or the body is not valid",
+                Content::Problem,
+            ),
+            (
+                428,
+                "A version is staged, so `If-Match` is needed",
+                Content::Problem,
+            ),
+        ])
 }
 
 pub(crate) fn describe_write() -> OperationSpec {
-    describe_remove().with_parameters(&[ALLOW_EMPTY_PARAMETER]).without_statuses(&[204]).with_responses(&[
-        (200, "The new version, or the existing version with the same body", Content::json::<DocumentReceipt>()),
-        (201, "The first version", Content::json::<DocumentReceipt>()),
-        (408, "Reading the request body timed out", Content::Problem),
-        (413, "The body is too large", Content::Problem),
-    ])
+    describe_remove()
+        .with_parameters(&[ALLOW_EMPTY_PARAMETER])
+        .without_statuses(&[204])
+        .with_responses(&[
+            (
+                200,
+                "The new version, or the existing version with the same body",
+                Content::json::<DocumentReceipt>(),
+            ),
+            (201, "The first version", Content::json::<DocumentReceipt>()),
+            (408, "Reading the request body timed out", Content::Problem),
+            (413, "The body is too large", Content::Problem),
+        ])
 }

@@ -26,13 +26,20 @@ pub(crate) trait Describe {
 
 impl Describe for Route {
     fn described(self, describe: fn() -> OperationSpec) -> Endpoint {
-        Endpoint { route: self, describe, takes_body: true }
+        Endpoint {
+            route: self,
+            describe,
+            takes_body: true,
+        }
     }
 }
 
 impl Endpoint {
     pub(crate) fn without_body(self) -> Self {
-        Self { takes_body: false, ..self }
+        Self {
+            takes_body: false,
+            ..self
+        }
     }
 
     pub(crate) fn needs_body(&self) -> bool {

@@ -28,8 +28,13 @@ use ringfort_runtime::caller::Caller;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/events", Need::Observe, "Stream cluster events as this node sees them", events)
-                .described(describe_events),
+            Route::get(
+                "/v1/events",
+                Need::Observe,
+                "Stream cluster events as this node sees them",
+                events,
+            )
+            .described(describe_events),
         ],
         in_path: Vec::new(),
     }
@@ -60,18 +65,40 @@ pub async fn events(
     let follows = match query.text("follow")? {
         None | Some("true") => true,
         Some("false") => false,
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "`follow` is true or false")),
+        Some(_) => {
+            return Err(Problem::bad_request(
+                "bad_parameter",
+                "`follow` is true or false",
+            ));
+        }
     };
 
     let permit = node.permits.enter_events(&caller)?;
-    let after = headers.get("last-event-id").map(|id| id.to_str().ok().and_then(EventId::parse));
+    let after = headers
+        .get("last-event-id")
+        .map(|id| id.to_str().ok().and_then(EventId::parse));
     // Treat a malformed id like an unknown one, so that the client gets a `missed` event.
-    let after = after.map(|id| id.unwrap_or(EventId { node: node.cluster.who.node, start: 0, seq: u64::MAX }));
+    let after = after.map(|id| {
+        id.unwrap_or(EventId {
+            node: node.cluster.who.node,
+            start: 0,
+            seq: u64::MAX,
+        })
+    });
 
     let events = node.timeline.new_events();
     let beat = node.sampler.beat();
-    let stream =
-        EventStream { node, caller, after, events, beat, follows, begun: false, ended: false, _permit: permit };
+    let stream = EventStream {
+        node,
+        caller,
+        after,
+        events,
+        beat,
+        follows,
+        begun: false,
+        ended: false,
+        _permit: permit,
+    };
     let chunks = stream::unfold(stream, |mut stream| async {
         let chunk = stream.next().await?;
         Some((Ok::<Bytes, Infallible>(chunk.into()), stream))
@@ -94,13 +121,21 @@ impl EventStream {
         }
 
         self.ended = !self.follows;
-        if !self.node.access.is_still_allowed(&self.caller, Need::Observe) {
+        if !self
+            .node
+            .access
+            .is_still_allowed(&self.caller, Need::Observe)
+        {
             return None;
         }
 
         self.events.mark_unchanged();
         // The SSE comment `: beat` serves as a keep-alive.
-        let mut chunk = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RECONNECT_DELAY_MS}\n\n") };
+        let mut chunk = if self.begun {
+            ": beat\n\n".to_owned()
+        } else {
+            format!("retry: {RECONNECT_DELAY_MS}\n\n")
+        };
         self.begun = true;
         let following = self.node.timeline.events_after(self.after);
         self.after = Some(following.last);
@@ -113,11 +148,17 @@ fn append_events(following: &Following, chunk: &mut String) {
     if following.missed {
         let text = "events before these are not known here: they are no longer retained, or came from another node or \
             from before a restart; read /v1/members, /v1/ring and /v1/status for the current state";
-        chunk.push_str(&format!("event: missed\ndata: {}\n\n", json!({ "text": text })));
+        chunk.push_str(&format!(
+            "event: missed\ndata: {}\n\n",
+            json!({ "text": text })
+        ));
     }
     for event in &following.events {
         let data = serde_json::to_string(event).unwrap_or_default();
-        chunk.push_str(&format!("id: {}\nevent: {}\ndata: {data}\n\n", event.id, event.kind));
+        chunk.push_str(&format!(
+            "id: {}\nevent: {}\ndata: {data}\n\n",
+            event.id, event.kind
+        ));
     }
 }
 
@@ -146,7 +187,11 @@ fn describe_events() -> OperationSpec {
         seconds";
     let responses = [
         (200, description, Content::Events),
-        (503, "Too many streams are open, or the node is stopping", Content::Problem),
+        (
+            503,
+            "Too many streams are open, or the node is stopping",
+            Content::Problem,
+        ),
     ];
     describe::from_responses(&responses).with_parameters(EVENTS_PARAMETERS)
 }

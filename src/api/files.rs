@@ -40,27 +40,44 @@ const FILE_PATH: &str = "/v1/files/{bucket}/{*key}";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(FILE_PATH, Need::ReadValues, "Download a file, or a range of it", download::read)
-                .counted_as(Operation::Get)
-                .touching(Touches::Key)
-                .described(download::describe),
-            Route::put(FILE_PATH, Need::WriteValues, "Upload a file; responds when it is on disk", upload)
-                .with_file_body()
-                .touching(Touches::Key)
-                .described(describe_upload),
+            Route::get(
+                FILE_PATH,
+                Need::ReadValues,
+                "Download a file, or a range of it",
+                download::read,
+            )
+            .counted_as(Operation::Get)
+            .touching(Touches::Key)
+            .described(download::describe),
+            Route::put(
+                FILE_PATH,
+                Need::WriteValues,
+                "Upload a file; responds when it is on disk",
+                upload,
+            )
+            .with_file_body()
+            .touching(Touches::Key)
+            .described(describe_upload),
             Route::delete(FILE_PATH, Need::WriteValues, "Delete a file", remove)
                 .counted_as(Operation::Delete)
                 .touching(Touches::Key)
                 .described(describe_remove),
-            Route::get("/v1/files/{bucket}", Need::ReadValues, "List files in byte order", list)
-                .counted_as(Operation::List)
-                .touching(Touches::Keys)
-                .described(describe_list),
+            Route::get(
+                "/v1/files/{bucket}",
+                Need::ReadValues,
+                "List files in byte order",
+                list,
+            )
+            .counted_as(Operation::List)
+            .touching(Touches::Keys)
+            .described(describe_list),
         ],
         in_path: vec![parameter::path(
             "key",
             "Everything after the bucket's slash, percent-decoded once: 1 to 1000 bytes of any kind",
-            ParameterType::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX })),
+            ParameterType::Other(
+                || json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX }),
+            ),
             "meter.img",
         )],
     }
@@ -118,7 +135,10 @@ async fn resolve_bucket(node: &Node, name: &str) -> Result<Arc<FileBucket>, Prob
         // The default message suggests a command that would create a bucket of the wrong kind.
         let advice = format!("make it with `ringfort bucket create {name} --kind file`");
         let detail = format!("there is no bucket `{name}`; nothing was changed; {advice}");
-        Problem { detail, ..Problem::from(error) }
+        Problem {
+            detail,
+            ..Problem::from(error)
+        }
     })
 }
 
@@ -137,15 +157,22 @@ fn parse_if_match(headers: &HeaderMap) -> Precondition {
 pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
     let none_match = comma_separated(headers, "if-none-match");
     if none_match.iter().any(|etag| etag != "*") {
-        return Err(Problem::bad_request("bad_condition", "a write takes `If-None-Match: *` only"));
+        return Err(Problem::bad_request(
+            "bad_condition",
+            "a write takes `If-None-Match: *` only",
+        ));
     }
-    Ok(Precondition { if_absent: !none_match.is_empty(), ..parse_if_match(headers) })
+    Ok(Precondition {
+        if_absent: !none_match.is_empty(),
+        ..parse_if_match(headers)
+    })
 }
 
 /// Parses the expected digests of an upload from `?sha256=` and from the headers of RFC 9530, 3230 and 1864. A digest
 /// header without a supported algorithm is rejected.
 pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
-    let bad_digest = |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
+    let bad_digest =
+        |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
     let mut sha256 = Vec::new();
     if let Some(hex) = parameter::parse(uri, &[SHA256_PARAMETER])?.text("sha256")? {
         sha256.push(
@@ -153,55 +180,90 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
                 .ok_or_else(|| bad_digest("`sha256` must have 64 hexadecimal digits"))?,
         );
     }
-    for name in ["content-digest", "repr-digest"].into_iter().filter(|name| headers.contains_key(*name)) {
-        let read =
-            |member: &String| codec::from_base64(member.strip_prefix("sha-256=:")?.split_once(':')?.0)?.try_into().ok();
+    for name in ["content-digest", "repr-digest"]
+        .into_iter()
+        .filter(|name| headers.contains_key(*name))
+    {
+        let read = |member: &String| {
+            codec::from_base64(member.strip_prefix("sha-256=:")?.split_once(':')?.0)?
+                .try_into()
+                .ok()
+        };
         let digest = comma_separated(headers, name).iter().rev().find_map(read);
-        sha256.push(digest.ok_or_else(|| bad_digest(&format!("the header {name} must have `sha-256=:BASE64:`")))?);
+        sha256.push(digest.ok_or_else(|| {
+            bad_digest(&format!("the header {name} must have `sha-256=:BASE64:`"))
+        })?);
     }
 
     let legacy = comma_separated(headers, "digest");
     let values_of = |algorithm| {
         let pairs = legacy.iter().filter_map(|member| member.split_once('='));
         Vec::from_iter(
-            pairs.filter(|(name, _)| name.eq_ignore_ascii_case(algorithm)).map(|(_, value)| value.to_owned()),
+            pairs
+                .filter(|(name, _)| name.eq_ignore_ascii_case(algorithm))
+                .map(|(_, value)| value.to_owned()),
         )
     };
     let (legacy_sha256, legacy_md5) = (values_of("sha-256"), values_of("md5"));
-    let unreadable =
-        || bad_digest("the header digest must have `SHA-256=BASE64` or `MD5=BASE64`, and content-md5 only base64");
+    let unreadable = || {
+        bad_digest(
+            "the header digest must have `SHA-256=BASE64` or `MD5=BASE64`, and content-md5 only base64",
+        )
+    };
     if !legacy.is_empty() && legacy_sha256.is_empty() && legacy_md5.is_empty() {
         return Err(unreadable());
     }
     sha256.extend(decode_digests(&legacy_sha256).ok_or_else(unreadable)?);
-    let mut md5 =
-        decode_digests(&[legacy_md5, comma_separated(headers, "content-md5")].concat()).ok_or_else(unreadable)?;
+    let mut md5 = decode_digests(&[legacy_md5, comma_separated(headers, "content-md5")].concat())
+        .ok_or_else(unreadable)?;
 
     sha256.dedup();
     md5.dedup();
     if sha256.len() > 1 || md5.len() > 1 {
         return Err(bad_digest("the request names different digests"));
     }
-    Ok(UploadOptions { sha256: sha256.pop(), md5: md5.pop(), ..UploadOptions::default() })
+    Ok(UploadOptions {
+        sha256: sha256.pop(),
+        md5: md5.pop(),
+        ..UploadOptions::default()
+    })
 }
 
 fn decode_digests<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
-    base64.iter().map(|text| codec::from_base64(text)?.try_into().ok()).collect()
+    base64
+        .iter()
+        .map(|text| codec::from_base64(text)?.try_into().ok())
+        .collect()
 }
 
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     headers::reject_content_range(headers)?;
     // Reject encoded uploads: a client would decode the download, so ranges and digests would not match its bytes.
-    if comma_separated(headers, "content-encoding").iter().any(|coding| !coding.eq_ignore_ascii_case("identity")) {
-        let detail = "a file is stored as it is sent; leave Content-Encoding out; nothing was changed";
-        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "encoded_file", detail));
+    if comma_separated(headers, "content-encoding")
+        .iter()
+        .any(|coding| !coding.eq_ignore_ascii_case("identity"))
+    {
+        let detail =
+            "a file is stored as it is sent; leave Content-Encoding out; nothing was changed";
+        return Err(Problem::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "encoded_file",
+            detail,
+        ));
     }
 
     let content_type = Some(headers::content_type(headers)?).filter(|given| !given.is_empty());
-    if content_type.as_ref().is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/form-data")) {
+    if content_type
+        .as_ref()
+        .is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/form-data"))
+    {
         let detail = "a form would be stored with its wrapper; send the file as the body, as `curl -T` does; \
             nothing was changed";
-        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "encoded_file", detail));
+        return Err(Problem::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "encoded_file",
+            detail,
+        ));
     }
 
     Ok(UploadOptions {
@@ -221,15 +283,29 @@ async fn upload(
 
     // Validate before reading the body, so that a client that waits for `100 Continue` does not send it in vain.
     let idempotency = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
-    let options = UploadOptions { idempotency, ..upload_options(&parts.uri, &parts.headers)? };
+    let options = UploadOptions {
+        idempotency,
+        ..upload_options(&parts.uri, &parts.headers)?
+    };
     let file = resolve_file(&node, &parts.uri).await?;
-    let upload = node.files.begin_upload(&caller, file.clone(), options).await?;
+    let upload = node
+        .files
+        .begin_upload(&caller, file.clone(), options)
+        .await?;
 
     let old = node.file_changes.version_before(&caller, &file).await;
-    let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await?;
-    node.file_changes.record(&caller, &file, old, Some(&version)).await;
+    let version = upload
+        .receive(body::stream(body, UPLOAD_STALL_TIMEOUT))
+        .await?;
+    node.file_changes
+        .record(&caller, &file, old, Some(&version))
+        .await;
     record_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
-    Ok(([(header::ETAG, version.etag())], Json(FileView::from_version(&file, version))).into_response())
+    Ok((
+        [(header::ETAG, version.etag())],
+        Json(FileView::from_version(&file, version)),
+    )
+        .into_response())
 }
 
 /// Records an operator's change, such as new firmware, in the audit. Changes by programs and devices are too
@@ -238,7 +314,9 @@ async fn record_if_by_operator(node: &Node, caller: &Caller, change: ManualChang
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::bucket_and_id(uri.path())
     {
-        node.control.audit_manual_change(caller, change, &bucket, &key).await;
+        node.control
+            .audit_manual_change(caller, change, &bucket, &key)
+            .await;
     }
 }
 
@@ -252,7 +330,9 @@ async fn remove(
     let file = resolve_file(&node, &uri).await?;
     let old = node.file_changes.version_before(&caller, &file).await;
     let idempotency = headers::scoped_idempotency_key(&headers, Some(&caller))?;
-    node.files.delete(&file, precondition(&headers)?, idempotency.as_deref()).await?;
+    node.files
+        .delete(&file, precondition(&headers)?, idempotency.as_deref())
+        .await?;
 
     node.file_changes.record(&caller, &file, old, None).await;
     record_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
@@ -266,11 +346,23 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
 
     let (next, next_b64) = page.next.map(lists::text_or_base64).unwrap_or_default();
     let remark = OutcomeOverride::empty_if(page.files.is_empty());
-    let files = page.files.into_iter().map(|(file, version)| FileView::from_version(&file, version)).collect();
-    Ok((remark, Json(FileList { files, next, next_b64 })))
+    let files = page
+        .files
+        .into_iter()
+        .map(|(file, version)| FileView::from_version(&file, version))
+        .collect();
+    Ok((
+        remark,
+        Json(FileList {
+            files,
+            next,
+            next_b64,
+        }),
+    ))
 }
 
-const LIST_PARAMETERS: &[Parameter] = &[kv::PREFIX, kv::AFTER_KEY, kv::AFTER_KEY_B64, kv::PAGE_LIMIT];
+const LIST_PARAMETERS: &[Parameter] =
+    &[kv::PREFIX, kv::AFTER_KEY, kv::AFTER_KEY_B64, kv::PAGE_LIMIT];
 const EXAMPLE_ETAG: &str = "\"2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824\"";
 const SHA256_PARAMETER: Parameter = parameter::query(
     "sha256",
@@ -287,7 +379,11 @@ const IF_MATCH: Parameter = parameter::header(
 
 fn describe_bucket() -> OperationSpec {
     describe::from_responses(&[
-        (400, "The key, a parameter or a header is invalid", Content::Problem),
+        (
+            400,
+            "The key, a parameter or a header is invalid",
+            Content::Problem,
+        ),
         (404, "There is no such bucket", Content::Problem),
         (422, "The bucket is not of kind `file`", Content::Problem),
         (500, "What is stored is damaged", Content::Problem),
@@ -295,10 +391,16 @@ fn describe_bucket() -> OperationSpec {
 }
 
 fn describe_file() -> OperationSpec {
-    describe_bucket().with_parameters(&[IF_MATCH]).with_responses(&[
-        (412, "The condition does not hold; nothing was changed", Content::Problem),
-        (414, "The key is longer than 1 KiB", Content::Problem),
-    ])
+    describe_bucket()
+        .with_parameters(&[IF_MATCH])
+        .with_responses(&[
+            (
+                412,
+                "The condition does not hold; nothing was changed",
+                Content::Problem,
+            ),
+            (414, "The key is longer than 1 KiB", Content::Problem),
+        ])
 }
 
 fn describe_upload() -> OperationSpec {
@@ -312,7 +414,12 @@ fn describe_upload() -> OperationSpec {
             ParameterType::TextUpTo(4096),
             digest,
         ),
-        parameter::header("If-None-Match", "`*`: only if there is no such file", ParameterType::TextUpTo(16), "*"),
+        parameter::header(
+            "If-None-Match",
+            "`*`: only if there is no such file",
+            ParameterType::TextUpTo(16),
+            "*",
+        ),
     ];
 
     let described =
@@ -328,20 +435,28 @@ fn describe_upload() -> OperationSpec {
                 Content::Problem,
             ),
         ]);
-    described.body("application/octet-stream", describe::BYTES_SCHEMA, json!("hello")).optional_body()
+    described
+        .body(
+            "application/octet-stream",
+            describe::BYTES_SCHEMA,
+            json!("hello"),
+        )
+        .optional_body()
 }
 
 fn describe_remove() -> OperationSpec {
     describe_file()
         .with_parameters(&[kv::IDEMPOTENCY_KEY_HEADER])
         .with_responses(&describe::mutation().responses)
-        .with_responses(&[(204, "The file is deleted, or did not exist", Content::Nothing)])
+        .with_responses(&[(
+            204,
+            "The file is deleted, or did not exist",
+            Content::Nothing,
+        )])
 }
 
 fn describe_list() -> OperationSpec {
-    describe_bucket().with_parameters(LIST_PARAMETERS).with_responses(&[(
-        200,
-        "A page, in byte order",
-        Content::json::<FileList>(),
-    )])
+    describe_bucket()
+        .with_parameters(LIST_PARAMETERS)
+        .with_responses(&[(200, "A page, in byte order", Content::json::<FileList>())])
 }

@@ -29,8 +29,12 @@ const FLEET_PARAM: Param = Param::from_pattern(FLEET_PATH);
 const DEVICE_PARAM: Param = Param::from_pattern("/v1/fleets/{name}/devices/{id}");
 
 const FLEET_PATH: &str = "/v1/fleets/{name}";
-const AFTER_PARAMETER: Parameter =
-    parameter::query("after", "`next` from the previous page", ParameterType::TextUpTo(ID_BYTES_MAX), "meter-7");
+const AFTER_PARAMETER: Parameter = parameter::query(
+    "after",
+    "`next` from the previous page",
+    ParameterType::TextUpTo(ID_BYTES_MAX),
+    "meter-7",
+);
 const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
     MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
 
@@ -111,7 +115,9 @@ fn fleet_name(uri: &Uri) -> Result<String, Problem> {
 }
 
 async fn list(State(node): State<Node>) -> Json<Fleets> {
-    Json(Fleets { fleets: node.fleets.views() })
+    Json(Fleets {
+        fleets: node.fleets.views(),
+    })
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<FleetView>, Problem> {
@@ -125,8 +131,22 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<FleetView>), Problem> {
-    let is_new = node.fleets.put(&caller, &fleet_name(&uri)?, &body::document(&node, &headers, body).await?).await?;
-    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, show(State(node), uri).await?))
+    let is_new = node
+        .fleets
+        .put(
+            &caller,
+            &fleet_name(&uri)?,
+            &body::document(&node, &headers, body).await?,
+        )
+        .await?;
+    Ok((
+        if is_new {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
+        },
+        show(State(node), uri).await?,
+    ))
 }
 
 async fn remove(
@@ -146,23 +166,45 @@ async fn block_or_unblock(
     body: Body,
 ) -> Result<Json<FleetView>, Problem> {
     let DeviceIds { ids } = body::document(&node, &headers, body).await?;
-    node.fleets.set_blocked(&caller, &fleet_name(&uri)?, ids, uri.path().ends_with("/block")).await?;
+    node.fleets
+        .set_blocked(
+            &caller,
+            &fleet_name(&uri)?,
+            ids,
+            uri.path().ends_with("/block"),
+        )
+        .await?;
     show(State(node), uri).await
 }
 
 async fn list_blocked(State(node): State<Node>, uri: Uri) -> Result<Json<BlockedDevices>, Problem> {
     let query = parameter::parse(&uri, &[AFTER_PARAMETER])?;
-    let (ids, more) =
-        node.fleets.blocked(&fleet_name(&uri)?, query.text("after")?.unwrap_or_default(), IDS_AT_ONCE).await?;
+    let (ids, more) = node
+        .fleets
+        .blocked(
+            &fleet_name(&uri)?,
+            query.text("after")?.unwrap_or_default(),
+            IDS_AT_ONCE,
+        )
+        .await?;
     let next = if more { ids.last().cloned() } else { None };
     Ok(Json(BlockedDevices { ids, next }))
 }
 
 async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDetails>, Problem> {
-    let device = node.fleets.device(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?).await?;
+    let device = node
+        .fleets
+        .device(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
+        .await?;
     let (mut contact, unanswered) = node.devices.get(&device.fleet, &device.id).await;
-    node.devices.complete(std::slice::from_mut(&mut contact)).await;
-    Ok(Json(DeviceDetails { device, contact: Some(contact), unanswered }))
+    node.devices
+        .complete(std::slice::from_mut(&mut contact))
+        .await;
+    Ok(Json(DeviceDetails {
+        device,
+        contact: Some(contact),
+        unanswered,
+    }))
 }
 
 async fn forget_device(
@@ -170,7 +212,9 @@ async fn forget_device(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.devices.forget(&caller, &fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?).await?;
+    node.devices
+        .forget(&caller, &fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -183,5 +227,6 @@ fn describe_read<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
 }
 
 fn describe_block() -> OperationSpec {
-    describe::create_or_update::<DeviceIds, FleetView>(json!({ "ids": ["meter-7"] })).without_statuses(&[201])
+    describe::create_or_update::<DeviceIds, FleetView>(json!({ "ids": ["meter-7"] }))
+        .without_statuses(&[201])
 }

@@ -14,9 +14,15 @@ pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
 /// Identifies an operation across retries.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-pub(crate) fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Result<Option<&'h str>, Problem> {
+pub(crate) fn text<'h>(
+    headers: &'h HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'h str>, Problem> {
     let bad = || Problem::bad_request("bad_header", format!("the header {name} is not plain text"));
-    headers.get(name).map(|value| value.to_str().map_err(|_invalid| bad())).transpose()
+    headers
+        .get(name)
+        .map(|value| value.to_str().map_err(|_invalid| bad()))
+        .transpose()
 }
 
 /// Joins `Content-Type` and `Content-Encoding` into the form that is stored with a value.
@@ -24,12 +30,14 @@ pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     let content_type = text(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     check_content_type(content_type).map_err(NodeError::from)?;
     let coding = text(headers, &header::CONTENT_ENCODING)?.unwrap_or_default();
-    coding::join(content_type, coding).map_err(|bad| Problem::bad_request("bad_header", bad.to_string()))
+    coding::join(content_type, coding)
+        .map_err(|bad| Problem::bad_request("bad_header", bad.to_string()))
 }
 
 pub(crate) fn reject_content_range(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(header::CONTENT_RANGE) {
-        let detail = "a value is written whole: send all of it, without Content-Range; nothing was changed";
+        let detail =
+            "a value is written whole: send all of it, without Content-Range; nothing was changed";
         return Err(Problem::bad_request("partial_value", detail));
     }
     Ok(())
@@ -37,15 +45,22 @@ pub(crate) fn reject_content_range(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// Returns the `Idempotency-Key` prefixed with the caller's identity, so that different callers' keys never collide.
 /// The prefix includes the authentication method, because a user and a token may have the same name.
-pub(crate) fn scoped_idempotency_key(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Vec<u8>>, Problem> {
+pub(crate) fn scoped_idempotency_key(
+    headers: &HeaderMap,
+    caller: Option<&Caller>,
+) -> Result<Option<Vec<u8>>, Problem> {
     // `caller` comes from the request's extensions, where `http::gate` has inserted it.
-    let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else { return Ok(None) };
+    let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else {
+        return Ok(None);
+    };
     if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
         let detail = format!("an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
         return Err(Problem::bad_request("bad_idempotency_key", detail));
     }
 
-    Ok(Some([&caller.idempotency_scope(), &b"\0"[..], key.as_bytes()].concat()))
+    Ok(Some(
+        [&caller.idempotency_scope(), &b"\0"[..], key.as_bytes()].concat(),
+    ))
 }
 
 /// Converts text to a header value. The fallback should never apply, because `text` is validated or generated here.
@@ -56,6 +71,10 @@ pub(crate) fn header_value(text: &str) -> HeaderValue {
 
 /// Returns the items of a comma-separated header, from all its occurrences.
 pub(crate) fn comma_separated(headers: &HeaderMap, name: &str) -> Vec<String> {
-    let all = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    all.map(|member| String::from_utf8_lossy(member.trim_ascii()).into_owned()).collect()
+    let all = headers
+        .get_all(name)
+        .iter()
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    all.map(|member| String::from_utf8_lossy(member.trim_ascii()).into_owned())
+        .collect()
 }

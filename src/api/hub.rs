@@ -47,33 +47,88 @@ pub struct OfferCondition {
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/hub", Need::Observe, "Get the last check-in, and the vendor's requests and offers", show)
-                .described(|| describe::ok::<HubView>("The state of check-ins")),
-            Route::get("/v1/hub/summary", Need::Observe, "Get the summary that a check-in sends", summary)
-                .described(|| describe::ok::<Summary>("The summary as of now")),
-            Route::post("/v1/hub/check-in", Need::Operate, "Check in with the vendor now", check_in)
-                .described(|| {
-                    describe::from_responses(&[
-                        (200, "The state after the check-in", Content::json::<HubView>()),
-                        (409, "Neither `hub_url` nor `update_url` is set", Content::Problem),
-                        (422, "The check-in failed; see `detail`", Content::Problem),
-                    ])
-                })
-                .without_body(),
-            Route::post(SEND, Need::Operate, "Send a bundle for the hub's request", send).described(|| {
-                describe_decision().json_body::<SendBundleRequest>(json!({ "bundle": "n1-1780000000000" }))
+            Route::get(
+                "/v1/hub",
+                Need::Observe,
+                "Get the last check-in, and the vendor's requests and offers",
+                show,
+            )
+            .described(|| describe::ok::<HubView>("The state of check-ins")),
+            Route::get(
+                "/v1/hub/summary",
+                Need::Observe,
+                "Get the summary that a check-in sends",
+                summary,
+            )
+            .described(|| describe::ok::<Summary>("The summary as of now")),
+            Route::post(
+                "/v1/hub/check-in",
+                Need::Operate,
+                "Check in with the vendor now",
+                check_in,
+            )
+            .described(|| {
+                describe::from_responses(&[
+                    (
+                        200,
+                        "The state after the check-in",
+                        Content::json::<HubView>(),
+                    ),
+                    (
+                        409,
+                        "Neither `hub_url` nor `update_url` is set",
+                        Content::Problem,
+                    ),
+                    (422, "The check-in failed; see `detail`", Content::Problem),
+                ])
+            })
+            .without_body(),
+            Route::post(
+                SEND,
+                Need::Operate,
+                "Send a bundle for the hub's request",
+                send,
+            )
+            .described(|| {
+                describe_decision()
+                    .json_body::<SendBundleRequest>(json!({ "bundle": "n1-1780000000000" }))
             }),
-            Route::post(DECLINE, Need::Operate, "Decline the hub's request for a bundle", decline)
-                .described(describe_decision)
-                .without_body(),
-            Route::post(CHECK, Need::Admin, "Download and verify an offer, without installing it", check)
-                .described(describe_offer),
-            Route::post(INSTALL, Need::Admin, "Download, verify and install an offer", install)
-                .described(describe_offer),
+            Route::post(
+                DECLINE,
+                Need::Operate,
+                "Decline the hub's request for a bundle",
+                decline,
+            )
+            .described(describe_decision)
+            .without_body(),
+            Route::post(
+                CHECK,
+                Need::Admin,
+                "Download and verify an offer, without installing it",
+                check,
+            )
+            .described(describe_offer),
+            Route::post(
+                INSTALL,
+                Need::Admin,
+                "Download, verify and install an offer",
+                install,
+            )
+            .described(describe_offer),
         ],
         in_path: vec![
-            parameter::path("request", "The `id` of the request", ParameterType::Text, "20270104-093000"),
-            parameter::path("kind", "What is offered", ParameterType::OneOf(&["release", "app"]), "app"),
+            parameter::path(
+                "request",
+                "The `id` of the request",
+                ParameterType::Text,
+                "20270104-093000",
+            ),
+            parameter::path(
+                "kind",
+                "What is offered",
+                ParameterType::OneOf(&["release", "app"]),
+                "app",
+            ),
         ],
     }
 }
@@ -83,18 +138,36 @@ fn describe_decision() -> OperationSpec {
         (204, "The request is decided", Content::Nothing),
         (404, "There is no such request or bundle", Content::Problem),
         (409, "The request is no longer open", Content::Problem),
-        (422, "The upload failed, and the request stays open", Content::Problem),
+        (
+            422,
+            "The upload failed, and the request stays open",
+            Content::Problem,
+        ),
     ])
 }
 
 fn describe_offer() -> OperationSpec {
     let responses = [
-        (200, "The package's plan, or the state of the update", Content::json::<TakenOffer>()),
+        (
+            200,
+            "The package's plan, or the state of the update",
+            Content::json::<TakenOffer>(),
+        ),
         (404, "The vendor has no such offer", Content::Problem),
-        (409, "The offer has changed or is no upgrade, or another update is running", Content::Problem),
-        (422, "The vendor is unreachable, or its file was refused", Content::Problem),
+        (
+            409,
+            "The offer has changed or is no upgrade, or another update is running",
+            Content::Problem,
+        ),
+        (
+            422,
+            "The vendor is unreachable, or its file was refused",
+            Content::Problem,
+        ),
     ];
-    describe::from_responses(&responses).json_body::<OfferCondition>(json!({ "version": "1.1.0" })).optional_body()
+    describe::from_responses(&responses)
+        .json_body::<OfferCondition>(json!({ "version": "1.1.0" }))
+        .optional_body()
 }
 
 async fn show(State(node): State<Node>) -> Json<HubView> {
@@ -117,7 +190,9 @@ async fn send(
 ) -> Result<StatusCode, Problem> {
     let (parts, body) = request.into_parts();
     let SendBundleRequest { bundle } = body::document(&node, &parts.headers, body).await?;
-    node.hub.send(&caller, &REQUEST_PARAM.extract(&parts.uri)?, &bundle).await?;
+    node.hub
+        .send(&caller, &REQUEST_PARAM.extract(&parts.uri)?, &bundle)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -126,7 +201,9 @@ async fn decline(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.hub.decline(&caller, &REQUEST_PARAM.extract(&uri)?).await?;
+    node.hub
+        .decline(&caller, &REQUEST_PARAM.extract(&uri)?)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -146,13 +223,25 @@ async fn install(
     take_offer(&node, &caller, request, Step::Install).await
 }
 
-async fn take_offer(node: &Node, caller: &Caller, request: Request, step: Step) -> Result<Json<TakenOffer>, Problem> {
+async fn take_offer(
+    node: &Node,
+    caller: &Caller,
+    request: Request,
+    step: Step,
+) -> Result<Json<TakenOffer>, Problem> {
     let (parts, body) = request.into_parts();
     let kind = OfferKind::named(&KIND_PARAM.extract(&parts.uri)?);
-    let kind =
-        kind.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", "an offer is a `release` or an `app`"))?;
+    let kind = kind.ok_or_else(|| {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "not_found",
+            "an offer is a `release` or an `app`",
+        )
+    })?;
 
     let OfferCondition { version, sha256 } = body::document(node, &parts.headers, body).await?;
     let seen = (version.as_deref(), sha256.as_deref());
-    Ok(Json(Box::pin(node.hub.take_offer(caller, kind, step, seen)).await?))
+    Ok(Json(
+        Box::pin(node.hub.take_offer(caller, kind, step, seen)).await?,
+    ))
 }

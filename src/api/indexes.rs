@@ -31,18 +31,40 @@ const INDEX_PATH: &str = "/v1/buckets/{name}/indexes/{index}";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(INDEXES_PATH, Need::ReadData, "List a bucket's indexes", list)
-                .touching(Touches::Definition)
-                .described(describe_read::<Indexes>),
-            Route::get(INDEX_PATH, Need::ReadData, "Get an index and its build progress", show)
-                .touching(Touches::Definition)
-                .described(describe_read::<IndexView>),
-            Route::put(INDEX_PATH, Need::Data, "Create or replace an index; it is built in the background", define)
-                .described(|| {
-                    describe::create_or_update::<Definition, IndexView>(json!({ "field": "/country", "type": "text" }))
-                }),
-            Route::delete(INDEX_PATH, Need::Data, "Remove an index, keeping the values", remove)
-                .described(describe::removal),
+            Route::get(
+                INDEXES_PATH,
+                Need::ReadData,
+                "List a bucket's indexes",
+                list,
+            )
+            .touching(Touches::Definition)
+            .described(describe_read::<Indexes>),
+            Route::get(
+                INDEX_PATH,
+                Need::ReadData,
+                "Get an index and its build progress",
+                show,
+            )
+            .touching(Touches::Definition)
+            .described(describe_read::<IndexView>),
+            Route::put(
+                INDEX_PATH,
+                Need::Data,
+                "Create or replace an index; it is built in the background",
+                define,
+            )
+            .described(|| {
+                describe::create_or_update::<Definition, IndexView>(
+                    json!({ "field": "/country", "type": "text" }),
+                )
+            }),
+            Route::delete(
+                INDEX_PATH,
+                Need::Data,
+                "Remove an index, keeping the values",
+                remove,
+            )
+            .described(describe::removal),
         ],
         in_path: vec![
             parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports"),
@@ -61,7 +83,9 @@ fn bucket_and_index_names(uri: &Uri) -> Result<(String, String), Problem> {
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Indexes>, Problem> {
-    Ok(Json(Indexes { indexes: node.indexes.views(&BUCKET_PARAM.extract(&uri)?).await? }))
+    Ok(Json(Indexes {
+        indexes: node.indexes.views(&BUCKET_PARAM.extract(&uri)?).await?,
+    }))
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<IndexView>, Problem> {
@@ -78,9 +102,22 @@ async fn define(
 ) -> Result<(StatusCode, Json<IndexView>), Problem> {
     let (bucket, name) = bucket_and_index_names(&uri)?;
     let definition = body::document(&node, &headers, body).await?;
-    let Defined { is_new, warnings } = node.indexes.put(&caller, &bucket, &name, definition).await?;
-    let index = IndexView { warnings, ..node.indexes.view(&bucket, &name).await? };
-    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(index)))
+    let Defined { is_new, warnings } = node
+        .indexes
+        .put(&caller, &bucket, &name, definition)
+        .await?;
+    let index = IndexView {
+        warnings,
+        ..node.indexes.view(&bucket, &name).await?
+    };
+    Ok((
+        if is_new {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
+        },
+        Json(index),
+    ))
 }
 
 async fn remove(
@@ -95,7 +132,11 @@ async fn remove(
 
 fn describe_read<T: JsonSchema>() -> OperationSpec {
     describe::from_responses(&[
-        (200, "The definition of each index, and its build progress on each machine", Content::json::<T>()),
+        (
+            200,
+            "The definition of each index, and its build progress on each machine",
+            Content::json::<T>(),
+        ),
         (400, "A name is invalid", Content::Problem),
         (404, "There is no such bucket or index", Content::Problem),
     ])

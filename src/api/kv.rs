@@ -11,7 +11,8 @@ use serde_json::json;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::{
-    CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, content_type, header_value, reject_content_range, scoped_idempotency_key, text,
+    CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, content_type, header_value, reject_content_range,
+    scoped_idempotency_key, text,
 };
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::value::{AGE_MS, Siblings, no_such_key, read_response, sibling_response, siblings};
@@ -51,32 +52,57 @@ pub(crate) fn routes() -> Routes {
                     Box::pin(read(State(node), request).map(IntoResponse::into_response))
                 })
                 .described(describe_read),
-            Route::put(KEY_PATH, Need::WriteValues, "Store a value; responds once it is on disk", write)
-                .counted_as(Operation::Put)
-                .touching(Touches::Key)
-                .with_direct_handler(|node, request| {
-                    Box::pin(write(State(node), request).map(IntoResponse::into_response))
-                })
-                .described(describe_write),
-            Route::delete(KEY_PATH, Need::WriteValues, "Delete a value; responds once the deletion is on disk", remove)
-                .counted_as(Operation::Delete)
-                .touching(Touches::Key)
-                .with_direct_handler(|node, request| {
-                    Box::pin(remove(State(node), request).map(IntoResponse::into_response))
-                })
-                .described(describe_delete),
-            Route::get(EMPTY_KEY_PATH, Need::ReadValues, "An empty key is refused", read)
-                .counted_as(Operation::Get)
-                .touching(Touches::Nothing)
-                .described(OperationSpec::default),
-            Route::put(EMPTY_KEY_PATH, Need::WriteValues, "An empty key is refused", write)
-                .counted_as(Operation::Put)
-                .touching(Touches::Nothing)
-                .described(OperationSpec::default),
-            Route::delete(EMPTY_KEY_PATH, Need::WriteValues, "An empty key is refused", remove)
-                .counted_as(Operation::Delete)
-                .touching(Touches::Nothing)
-                .described(OperationSpec::default),
+            Route::put(
+                KEY_PATH,
+                Need::WriteValues,
+                "Store a value; responds once it is on disk",
+                write,
+            )
+            .counted_as(Operation::Put)
+            .touching(Touches::Key)
+            .with_direct_handler(|node, request| {
+                Box::pin(write(State(node), request).map(IntoResponse::into_response))
+            })
+            .described(describe_write),
+            Route::delete(
+                KEY_PATH,
+                Need::WriteValues,
+                "Delete a value; responds once the deletion is on disk",
+                remove,
+            )
+            .counted_as(Operation::Delete)
+            .touching(Touches::Key)
+            .with_direct_handler(|node, request| {
+                Box::pin(remove(State(node), request).map(IntoResponse::into_response))
+            })
+            .described(describe_delete),
+            Route::get(
+                EMPTY_KEY_PATH,
+                Need::ReadValues,
+                "An empty key is refused",
+                read,
+            )
+            .counted_as(Operation::Get)
+            .touching(Touches::Nothing)
+            .described(OperationSpec::default),
+            Route::put(
+                EMPTY_KEY_PATH,
+                Need::WriteValues,
+                "An empty key is refused",
+                write,
+            )
+            .counted_as(Operation::Put)
+            .touching(Touches::Nothing)
+            .described(OperationSpec::default),
+            Route::delete(
+                EMPTY_KEY_PATH,
+                Need::WriteValues,
+                "An empty key is refused",
+                remove,
+            )
+            .counted_as(Operation::Delete)
+            .touching(Touches::Nothing)
+            .described(OperationSpec::default),
         ],
         in_path: Vec::new(),
     }
@@ -89,9 +115,17 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         None | Some("quorum") => Consistency::Quorum,
         Some("all") => Consistency::All,
         Some("local") => Consistency::Local,
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "consistency is local, quorum or all")),
+        Some(_) => {
+            return Err(Problem::bad_request(
+                "bad_parameter",
+                "consistency is local, quorum or all",
+            ));
+        }
     };
-    let options = ReadOptions { r: query.number("r")?, consistency };
+    let options = ReadOptions {
+        r: query.number("r")?,
+        consistency,
+    };
 
     if let Some(wait) = long_poll::wanted(&query, request.headers())? {
         let is_plain = options == ReadOptions::default() && query.bytes("sibling").is_none();
@@ -100,18 +134,29 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         let caller = request.extensions().get::<Caller>().cloned();
         match caller {
             Some(caller) if is_plain => {
-                return Box::pin(changes::long_poll_key(node, caller, (bucket, key), headers, (wait, is_required)))
-                    .await;
+                return Box::pin(changes::long_poll_key(
+                    node,
+                    caller,
+                    (bucket, key),
+                    headers,
+                    (wait, is_required),
+                ))
+                .await;
             }
             _ if is_required => {
-                return Err(Problem::bad_request("bad_parameter", "`wait` goes with no other parameter"));
+                return Err(Problem::bad_request(
+                    "bad_parameter",
+                    "`wait` goes with no other parameter",
+                ));
             }
             _ => {}
         }
     }
 
     let found = node.keys.get(&bucket, &key, options).await?;
-    let Some(value) = found else { return Err(no_such_key()) };
+    let Some(value) = found else {
+        return Err(no_such_key());
+    };
     let mut response = match query.number::<usize>("sibling")? {
         Some(number) => sibling_response(&value, number)?,
         None => read_response(&value, request.headers())?,
@@ -119,7 +164,9 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
 
     if consistency == Consistency::Local && node.keys.key_owners(&bucket, &key)?.owners.len() == 1 {
         // A sole replica is never stale. With several replicas staleness is not measured, so the header is omitted.
-        response.headers_mut().insert(AGE_MS, HeaderValue::from_static("0"));
+        response
+            .headers_mut()
+            .insert(AGE_MS, HeaderValue::from_static("0"));
     }
     Ok(response)
 }
@@ -127,23 +174,35 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
 pub async fn write(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
-    let options =
-        parse_write_options(&parameter::parse(&parts.uri, WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
+    let options = parse_write_options(
+        &parameter::parse(&parts.uri, WRITE_PARAMETERS)?,
+        &parts.headers,
+        parts.extensions.get(),
+    )?;
     let content_type = content_type(&parts.headers)?;
     reject_content_range(&parts.headers)?;
 
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
-    let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
+    let action = Action::Put {
+        content_type,
+        body: Blob(whole.bytes.clone()),
+        ttl_ms: None,
+    };
     match node.keys.put(&bucket, key.clone(), action, options).await {
         Ok(receipt) => {
             let mut response = receipt_response(&receipt);
             if let Some(etag) = &receipt.etag {
-                response.headers_mut().insert(header::ETAG, header_value(etag));
+                response
+                    .headers_mut()
+                    .insert(header::ETAG, header_value(etag));
             }
             Ok(response)
         }
         Err(refused @ NodeError::Refused(Refusal::TooManySiblings))
-            if parts.extensions.get().is_some_and(|caller| may_read(caller, &bucket, &key)) =>
+            if parts
+                .extensions
+                .get()
+                .is_some_and(|caller| may_read(caller, &bucket, &key)) =>
         {
             Err(Box::pin(with_siblings(refused.into(), &node, &bucket, &key)).await)
         }
@@ -154,9 +213,13 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
 /// Serializes a write receipt like [`Json`], but preallocates: the buffer of `Json` would have to grow on every write.
 fn receipt_response(receipt: &Receipt) -> Response {
     let mut json = Vec::with_capacity(256 + receipt.context.len());
-    serde_json::to_writer(&mut json, receipt).unwrap_or_else(|error| unreachable!("a receipt is JSON: {error}"));
+    serde_json::to_writer(&mut json, receipt)
+        .unwrap_or_else(|error| unreachable!("a receipt is JSON: {error}"));
     let mut response = Response::new(Body::from(json));
-    response.headers_mut().insert(header::CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        const { HeaderValue::from_static("application/json") },
+    );
     response
 }
 
@@ -181,7 +244,9 @@ pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<R
         request.headers(),
         request.extensions().get(),
     )?;
-    Ok(Json(node.keys.put(&bucket, key, Action::Delete, options).await?))
+    Ok(Json(
+        node.keys.put(&bucket, key, Action::Delete, options).await?,
+    ))
 }
 
 pub(crate) fn parse_write_options(
@@ -191,11 +256,14 @@ pub(crate) fn parse_write_options(
 ) -> Result<WriteOptions, Problem> {
     let if_none_match = text(headers, &header::IF_NONE_MATCH)?;
     if if_none_match.is_some_and(|value| value.trim() != "*") {
-        return Err(Problem::bad_request("bad_condition", "a write takes `If-None-Match: *` only"));
+        return Err(Problem::bad_request(
+            "bad_condition",
+            "a write takes `If-None-Match: *` only",
+        ));
     }
 
-    let etags =
-        text(headers, &header::IF_MATCH)?.map(|list| list.split(',').map(|one| one.trim().to_owned()).collect());
+    let etags = text(headers, &header::IF_MATCH)?
+        .map(|list| list.split(',').map(|one| one.trim().to_owned()).collect());
     Ok(WriteOptions {
         context: text(headers, &CONTEXT)?.map(str::to_owned),
         if_absent: if_none_match.is_some(),
@@ -210,21 +278,35 @@ pub(crate) fn parse_write_options(
 /// Parses the key range and the page size of a list request.
 pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Problem> {
     let after = match (query.bytes("after"), query.text("after_b64")?) {
-        (Some(_), Some(_)) => return Err(Problem::bad_request("bad_parameter", "give after or after_b64, not both")),
-        (None, Some(text)) => {
-            codec::from_base64(text).ok_or_else(|| Problem::bad_request("bad_parameter", "after_b64 is not base64"))?
+        (Some(_), Some(_)) => {
+            return Err(Problem::bad_request(
+                "bad_parameter",
+                "give after or after_b64, not both",
+            ));
         }
+        (None, Some(text)) => codec::from_base64(text)
+            .ok_or_else(|| Problem::bad_request("bad_parameter", "after_b64 is not base64"))?,
         (after, None) => after.unwrap_or_default().to_vec(),
     };
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    Ok((Range { prefix, after, way: Way::Forward }, parse_limit(query, LIST_PAGE_MAX)?))
+    Ok((
+        Range {
+            prefix,
+            after,
+            way: Way::Forward,
+        },
+        parse_limit(query, LIST_PAGE_MAX)?,
+    ))
 }
 
 /// Parses the page size `limit`, which must be 1 to `max` and defaults to `max`.
 pub(crate) fn parse_limit(query: &Query, max: usize) -> Result<usize, Problem> {
     let limit = query.number("limit")?.unwrap_or(max);
     if !(1..=max).contains(&limit) {
-        return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {max}")));
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            format!("limit is 1 to {max}"),
+        ));
     }
     Ok(limit)
 }
@@ -270,8 +352,16 @@ fn describe_read() -> OperationSpec {
              strong fields that could not be read",
             Content::Stored,
         ),
-        (300, "Several concurrent values; `sibling` picks one", Content::json::<Siblings>()),
-        (304, "The value still matches `If-None-Match`", Content::Nothing),
+        (
+            300,
+            "Several concurrent values; `sibling` picks one",
+            Content::json::<Siblings>(),
+        ),
+        (
+            304,
+            "The value still matches `If-None-Match`",
+            Content::Nothing,
+        ),
         (400, "The key or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket or value", Content::Problem),
         (
@@ -281,17 +371,25 @@ fn describe_read() -> OperationSpec {
         ),
         (414, "The key is longer than 1 KiB", Content::Problem),
         (422, "A parameter is out of range", Content::Problem),
-        (500, "The stored data for this key is corrupt", Content::Problem),
+        (
+            500,
+            "The stored data for this key is corrupt",
+            Content::Problem,
+        ),
     ];
     ranges::describe(describe::from_responses(&responses).with_parameters(READ_PARAMETERS))
 }
 
 pub(crate) fn describe_write() -> OperationSpec {
-    describe_write_responses().with_parameters(WRITE_PARAMETERS).value_body()
+    describe_write_responses()
+        .with_parameters(WRITE_PARAMETERS)
+        .value_body()
 }
 
 fn describe_delete() -> OperationSpec {
-    describe_write_responses().with_parameters(WRITE_PARAMETERS).without_statuses(&[408])
+    describe_write_responses()
+        .with_parameters(WRITE_PARAMETERS)
+        .without_statuses(&[408])
 }
 
 pub(crate) const WRITE_QUORUM: Parameter = parameter::query(
@@ -300,8 +398,12 @@ pub(crate) const WRITE_QUORUM: Parameter = parameter::query(
     ParameterType::REPLICAS,
     "2",
 );
-pub(crate) const TTL: Parameter =
-    parameter::query("ttl", "Time to live, from 1ms to 3660d; not in a strong bucket", ParameterType::DURATION, "1h");
+pub(crate) const TTL: Parameter = parameter::query(
+    "ttl",
+    "Time to live, from 1ms to 3660d; not in a strong bucket",
+    ParameterType::DURATION,
+    "1h",
+);
 pub(crate) const CONTEXT_HEADER: Parameter = parameter::header(
     "Ringfort-Context",
     "The causal context of the read that this write is based on. A strong bucket ignores it",
@@ -311,7 +413,9 @@ pub(crate) const CONTEXT_HEADER: Parameter = parameter::header(
 pub(crate) const IDEMPOTENCY_KEY_HEADER: Parameter = parameter::header(
     "Idempotency-Key",
     "Identifies the operation; send the same key with every retry",
-    ParameterType::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX })),
+    ParameterType::Other(
+        || json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX }),
+    ),
     "order-1",
 );
 pub(crate) const WRITE_PARAMETERS: &[Parameter] = &[
@@ -337,8 +441,16 @@ pub(crate) const WRITE_PARAMETERS: &[Parameter] = &[
 
 pub(crate) fn describe_write_responses() -> OperationSpec {
     describe::from_responses(&[
-        (200, "The write is on disk. In a strong bucket, a PUT returns the new `ETag`", Content::json::<Receipt>()),
-        (400, "The key, the context or a header is invalid", Content::Problem),
+        (
+            200,
+            "The write is on disk. In a strong bucket, a PUT returns the new `ETag`",
+            Content::json::<Receipt>(),
+        ),
+        (
+            400,
+            "The key, the context or a header is invalid",
+            Content::Problem,
+        ),
         (404, "There is no such bucket", Content::Problem),
         (408, "Reading the request body timed out", Content::Problem),
         (
@@ -347,31 +459,71 @@ pub(crate) fn describe_write_responses() -> OperationSpec {
              siblings",
             Content::Problem,
         ),
-        (412, "The precondition failed; nothing was changed", Content::Problem),
-        (413, "The value exceeds 1 MiB, or the key's siblings together are too large", Content::Problem),
+        (
+            412,
+            "The precondition failed; nothing was changed",
+            Content::Problem,
+        ),
+        (
+            413,
+            "The value exceeds 1 MiB, or the key's siblings together are too large",
+            Content::Problem,
+        ),
         (414, "The key is longer than 1 KiB", Content::Problem),
         (
             422,
             "A parameter is out of range, or a condition, a `ttl` or the value does not suit the kind of the bucket",
             Content::Problem,
         ),
-        (428, "A deletion needs the context of a read", Content::Problem),
-        (429, "Too many idempotency keys for this key", Content::Problem),
-        (500, "The stored data for this key is corrupt", Content::Problem),
-        (504, "Whether the write is stored is unknown; it may still take effect later", Content::Problem),
-        (507, "The disk is full; nothing was stored", Content::Problem),
+        (
+            428,
+            "A deletion needs the context of a read",
+            Content::Problem,
+        ),
+        (
+            429,
+            "Too many idempotency keys for this key",
+            Content::Problem,
+        ),
+        (
+            500,
+            "The stored data for this key is corrupt",
+            Content::Problem,
+        ),
+        (
+            504,
+            "Whether the write is stored is unknown; it may still take effect later",
+            Content::Problem,
+        ),
+        (
+            507,
+            "The disk is full; nothing was stored",
+            Content::Problem,
+        ),
     ])
 }
 
-pub(crate) const PREFIX: Parameter =
-    parameter::query("prefix", "Only keys with this prefix", ParameterType::TextUpTo(1024), "ED");
-pub(crate) const AFTER_KEY: Parameter =
-    parameter::query("after", "Only keys after this one, in byte order", ParameterType::TextUpTo(1024), "EDDF");
+pub(crate) const PREFIX: Parameter = parameter::query(
+    "prefix",
+    "Only keys with this prefix",
+    ParameterType::TextUpTo(1024),
+    "ED",
+);
+pub(crate) const AFTER_KEY: Parameter = parameter::query(
+    "after",
+    "Only keys after this one, in byte order",
+    ParameterType::TextUpTo(1024),
+    "EDDF",
+);
 pub(crate) const AFTER_KEY_B64: Parameter = parameter::query(
     "after_b64",
     "`after` in base64, for keys that are not UTF-8; cannot be combined with `after`",
     ParameterType::Other(|| json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" })),
     "RURE",
 );
-pub(crate) const PAGE_LIMIT: Parameter =
-    parameter::query("limit", "Maximum keys per page", ParameterType::UpTo(LIST_PAGE_MAX), "100");
+pub(crate) const PAGE_LIMIT: Parameter = parameter::query(
+    "limit",
+    "Maximum keys per page",
+    ParameterType::UpTo(LIST_PAGE_MAX),
+    "100",
+);

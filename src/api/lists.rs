@@ -37,10 +37,15 @@ mod page;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/kv/{bucket}", Need::ReadValues, "List keys in byte order, or find them by an index", list)
-                .counted_as(Operation::List)
-                .touching(Touches::Keys)
-                .described(describe_list),
+            Route::get(
+                "/v1/kv/{bucket}",
+                Need::ReadValues,
+                "List keys in byte order, or find them by an index",
+                list,
+            )
+            .counted_as(Operation::List)
+            .touching(Touches::Keys)
+            .described(describe_list),
         ],
         in_path: Vec::new(),
     }
@@ -80,12 +85,17 @@ pub struct ListRow {
 
 /// Returns `(text, None)` if the bytes are UTF-8, and otherwise `(None, base64)`.
 pub(crate) fn text_or_base64(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
-    String::from_utf8(bytes)
-        .map_or_else(|bytes| (None, Some(codec::base64(bytes.as_bytes()))), |text| (Some(text), None))
+    String::from_utf8(bytes).map_or_else(
+        |bytes| (None, Some(codec::base64(bytes.as_bytes()))),
+        |text| (Some(text), None),
+    )
 }
 
 fn build_row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> ListRow {
-    let mut values = object.iter().flat_map(|it| &it.siblings).filter_map(|it| EncodedValue::for_listing(it, now_ms));
+    let mut values = object
+        .iter()
+        .flat_map(|it| &it.siblings)
+        .filter_map(|it| EncodedValue::for_listing(it, now_ms));
     let (value, siblings) = match (values.next(), values.next()) {
         (Some(first), Some(second)) => (None, [first, second].into_iter().chain(values).collect()),
         (only, _) => (only, Vec::new()),
@@ -93,9 +103,22 @@ fn build_row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_m
 
     let (key, key_b64) = text_or_base64(key);
     let etag = object.map(|it| it.etag(now_ms));
-    let expires_ms = object.and_then(|it| it.live(now_ms).filter_map(|sibling| sibling.expires_ms).min());
+    let expires_ms = object.and_then(|it| {
+        it.live(now_ms)
+            .filter_map(|sibling| sibling.expires_ms)
+            .min()
+    });
     let expires_in_ms = expires_ms.map(|at_ms| at_ms.saturating_sub(now_ms));
-    ListRow { key, key_b64, size, at: time::rfc3339(at_ms), etag, expires_in_ms, value, siblings }
+    ListRow {
+        key,
+        key_b64,
+        size,
+        at: time::rfc3339(at_ms),
+        etag,
+        expires_in_ms,
+        value,
+        siblings,
+    }
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
@@ -104,8 +127,14 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     // Take the time before the read, so that no value expires between being read and being rendered.
     let now_ms = WallTime::now().as_millis();
     let (rows, (next, next_b64)) = if let Some(index) = query.text("index")? {
-        let mut found = node.indexes.query(&bucket, &parse_index_query(index, &query)?).await?;
-        let next = found.next.take().map(|position| codec::base64url(&position));
+        let mut found = node
+            .indexes
+            .query(&bucket, &parse_index_query(index, &query)?)
+            .await?;
+        let next = found
+            .next
+            .take()
+            .map(|position| codec::base64url(&position));
         (found.rows, (next, None))
     } else {
         let mut found = list_by_key(&node, &bucket, &query).await?;
@@ -114,16 +143,29 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     };
 
     // An empty page after a cursor is normal (the end of a list, or a poll for new keys), so it is counted separately.
-    let has_cursor = ["after", "after_b64"].iter().any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
+    let has_cursor = ["after", "after_b64"]
+        .iter()
+        .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
     let index = query.text("index")?;
     let remark = OutcomeOverride {
         activity: index.map(|_| "queries"),
-        result: rows.is_empty().then_some(if has_cursor { NOTHING_NEW } else { EMPTY }),
-        detail: index.map(|name| format!("(index `{name}`)")).unwrap_or_default(),
+        result: rows
+            .is_empty()
+            .then_some(if has_cursor { NOTHING_NEW } else { EMPTY }),
+        detail: index
+            .map(|name| format!("(index `{name}`)"))
+            .unwrap_or_default(),
     };
 
     let json = page::write(rows, (next, next_b64), now_ms);
-    Ok((Extension(remark), [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], json))
+    Ok((
+        Extension(remark),
+        [(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        )],
+        json,
+    ))
 }
 
 async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {
@@ -136,19 +178,42 @@ async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, 
 
     let (mut range, limit) = kv::parse_range_and_limit(query)?;
     if query.flag("reverse")? {
-        let after = if range.after.is_empty() { vec![u8::MAX; KEY_BYTES_MAX + 1] } else { range.after };
-        range = Range { after, way: Way::Back, ..range };
+        let after = if range.after.is_empty() {
+            vec![u8::MAX; KEY_BYTES_MAX + 1]
+        } else {
+            range.after
+        };
+        range = Range {
+            after,
+            way: Way::Back,
+            ..range
+        };
     }
 
     let [from, before] = ["from", "before"].map(|name| query.bytes(name).map(<[u8]>::to_vec));
-    Ok(node.keys.list_between(bucket, range, Bounds { from, before }, limit, query.flag("values")?).await?)
+    Ok(node
+        .keys
+        .list_between(
+            bucket,
+            range,
+            Bounds { from, before },
+            limit,
+            query.flag("values")?,
+        )
+        .await?)
 }
 
 fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem> {
-    let bad_cursor =
-        || Problem::bad_request("bad_parameter", "with an `index`, `after` is the `next` of the page before");
-    let cursor =
-        |text| codec::from_base64url(text).filter(|it| it.len() <= POSITION_BYTES_MAX && index::key_of(it).is_some());
+    let bad_cursor = || {
+        Problem::bad_request(
+            "bad_parameter",
+            "with an `index`, `after` is the `next` of the page before",
+        )
+    };
+    let cursor = |text| {
+        codec::from_base64url(text)
+            .filter(|it| it.len() <= POSITION_BYTES_MAX && index::key_of(it).is_some())
+    };
     let after = query
         .text("after")?
         .filter(|text| !text.is_empty())
@@ -190,7 +255,12 @@ const PARAMETERS: &[Parameter] = &[
         ParameterType::TextUpTo(KEY_BYTES_MAX),
         "EDDZ",
     ),
-    parameter::query("reverse", "List in descending order", ParameterType::TRUE_OR_FALSE, "false"),
+    parameter::query(
+        "reverse",
+        "List in descending order",
+        ParameterType::TRUE_OR_FALSE,
+        "false",
+    ),
     parameter::query(
         "values",
         "Include values; a page then ends after 4 MiB of them",
@@ -203,7 +273,12 @@ const PARAMETERS: &[Parameter] = &[
         ParameterType::TextUpTo(KEY_BYTES_MAX),
         "country",
     ),
-    parameter::query("equals", "With `index`: only this value", ParameterType::TextUpTo(KEY_BYTES_MAX), "DE"),
+    parameter::query(
+        "equals",
+        "With `index`: only this value",
+        ParameterType::TextUpTo(KEY_BYTES_MAX),
+        "DE",
+    ),
     parameter::query(
         "starts",
         "With a text `index`: only values with this prefix",
@@ -213,12 +288,16 @@ const PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_list() -> OperationSpec {
-    describe::ok::<ListPage>("A page of keys, in byte order or index order").with_parameters(PARAMETERS).with_responses(
-        &[
+    describe::ok::<ListPage>("A page of keys, in byte order or index order")
+        .with_parameters(PARAMETERS)
+        .with_responses(&[
             (404, "There is no such bucket or index", Content::Problem),
             (409, "The bucket holds files", Content::Problem),
-            (422, "The index is numeric, but a condition is not a number", Content::Problem),
+            (
+                422,
+                "The index is numeric, but a condition is not a number",
+                Content::Problem,
+            ),
             (500, "The stored data is corrupt", Content::Problem),
-        ],
-    )
+        ])
 }

@@ -21,7 +21,9 @@ use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
 use ringfort_base::schema;
 use ringfort_diagnostics::crashes::view::SilentNode;
-use ringfort_diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery, SilentView};
+use ringfort_diagnostics::logs::merged::{
+    Follower, LevelOrderError, LogPage, LogQuery, SilentView,
+};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, logs, query, sse};
@@ -38,23 +40,42 @@ const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/logs", Need::Observe, "Read or follow the log of all nodes, in causal order", show)
-                .described(describe_logs),
-            Route::post("/v1/log-level", Need::Operate, "Change a module's log level temporarily", set_level)
-                .described(|| {
-                    let example = json!({ "target": "ringfort::store", "level": "debug", "for": "10m" });
-                    let responses = [
-                        (
-                            200,
-                            "The new level; `refused` lists nodes that did not apply it",
-                            Content::json::<SetLogLevelResponse>(),
-                        ),
-                        (400, "The body is not JSON, or the node is invalid", Content::Problem),
-                        (422, "The target, level or duration is out of range", Content::Problem),
-                    ];
+            Route::get(
+                "/v1/logs",
+                Need::Observe,
+                "Read or follow the log of all nodes, in causal order",
+                show,
+            )
+            .described(describe_logs),
+            Route::post(
+                "/v1/log-level",
+                Need::Operate,
+                "Change a module's log level temporarily",
+                set_level,
+            )
+            .described(|| {
+                let example =
+                    json!({ "target": "ringfort::store", "level": "debug", "for": "10m" });
+                let responses = [
+                    (
+                        200,
+                        "The new level; `refused` lists nodes that did not apply it",
+                        Content::json::<SetLogLevelResponse>(),
+                    ),
+                    (
+                        400,
+                        "The body is not JSON, or the node is invalid",
+                        Content::Problem,
+                    ),
+                    (
+                        422,
+                        "The target, level or duration is out of range",
+                        Content::Problem,
+                    ),
+                ];
 
-                    describe::from_responses(&responses).json_body::<SetLogLevelRequest>(example)
-                }),
+                describe::from_responses(&responses).json_body::<SetLogLevelRequest>(example)
+            }),
         ],
         in_path: Vec::new(),
     }
@@ -119,12 +140,30 @@ pub async fn show(
     Ok(Json(page).into_response())
 }
 
-fn follow(node: Node, caller: Caller, headers: &HeaderMap, log_query: LogQuery) -> Result<Response, Problem> {
+fn follow(
+    node: Node,
+    caller: Caller,
+    headers: &HeaderMap,
+    log_query: LogQuery,
+) -> Result<Response, Problem> {
     Filter::new(log_query.search.clone(), log_query.after, log_query.before).map_err(bad_search)?;
-    let last = headers.get("last-event-id").and_then(|id| Key::parse(id.to_str().ok()?));
+    let last = headers
+        .get("last-event-id")
+        .and_then(|id| Key::parse(id.to_str().ok()?));
     let permit = node.permits.enter_events(&caller)?;
-    let follower = Follower::new(LogQuery { after: last.or(log_query.after), before: None, ..log_query });
-    let stream = LogStream { node, caller, follower, begun: false, silent: Vec::new(), _permit: permit };
+    let follower = Follower::new(LogQuery {
+        after: last.or(log_query.after),
+        before: None,
+        ..log_query
+    });
+    let stream = LogStream {
+        node,
+        caller,
+        follower,
+        begun: false,
+        silent: Vec::new(),
+        _permit: permit,
+    };
 
     let chunks = stream::unfold(stream, |mut stream| async {
         let chunk = stream.next().await?;
@@ -141,13 +180,21 @@ impl LogStream {
                 () = self.node.stopping.begun() => return None,
             }
         }
-        if !self.node.access.is_still_allowed(&self.caller, Need::Observe) {
+        if !self
+            .node
+            .access
+            .is_still_allowed(&self.caller, Need::Observe)
+        {
             return None;
         }
 
         let page = self.follower.next(&self.node.log_search).await;
         // The SSE comment `: beat` serves as a keep-alive.
-        let mut chunk = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RECONNECT_DELAY_MS}\n\n") };
+        let mut chunk = if self.begun {
+            ": beat\n\n".to_owned()
+        } else {
+            format!("retry: {RECONNECT_DELAY_MS}\n\n")
+        };
         self.begun = true;
         self.append_events(&page, &mut chunk);
         Some(chunk)
@@ -156,12 +203,17 @@ impl LogStream {
     fn append_events(&mut self, page: &LogPage, chunk: &mut String) {
         if page.silent != self.silent {
             self.silent.clone_from(&page.silent);
-            let data = json!(UnresponsiveNodesEvent { silent: page.silent.clone() });
+            let data = json!(UnresponsiveNodesEvent {
+                silent: page.silent.clone()
+            });
             chunk.push_str(&format!("event: silent\ndata: {data}\n\n"));
         }
         for line in &page.lines {
             let data = serde_json::to_string(line).unwrap_or_default();
-            chunk.push_str(&format!("id: {}\nevent: line\ndata: {data}\n\n", line.record.key()));
+            chunk.push_str(&format!(
+                "id: {}\nevent: line\ndata: {data}\n\n",
+                line.record.key()
+            ));
         }
     }
 }
@@ -174,7 +226,10 @@ pub async fn set_level(
     let (parts, body) = request.into_parts();
     let document: SetLogLevelRequest = body::document(&node, &parts.headers, body).await?;
     let level = Level::parse(&document.level).ok_or_else(|| {
-        Problem::unprocessable("out_of_range", "level: one of error, warn, info, debug and trace; nothing was changed")
+        Problem::unprocessable(
+            "out_of_range",
+            "level: one of error, warn, info, debug and trace; nothing was changed",
+        )
     })?;
     let for_ms = query::ttl_ms("for", &document.lasts)?;
     let node_name = match &document.node {
@@ -184,20 +239,46 @@ pub async fn set_level(
     };
     let target_node = logs::named(&node, node_name.as_deref())?;
 
-    tracing::info!(caller = &*caller.name, part = document.target, level = level.name(), "a level is to be changed");
-    let refused = node.log_search.set_level(&caller, target_node, &document.target, level, for_ms).await;
+    tracing::info!(
+        caller = &*caller.name,
+        part = document.target,
+        level = level.name(),
+        "a level is to be changed"
+    );
+    let refused = node
+        .log_search
+        .set_level(&caller, target_node, &document.target, level, for_ms)
+        .await;
     let refused = refused.map_err(|error| match error {
         LevelOrderError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
         LevelOrderError::Node(error) => error.into(),
     })?;
 
-    let refused = refused.into_iter().map(|(node, reason)| SilentNode { node, reason }).collect();
-    Ok(Json(SetLogLevelResponse { target: document.target, level, for_ms, refused }))
+    let refused = refused
+        .into_iter()
+        .map(|(node, reason)| SilentNode { node, reason })
+        .collect();
+    Ok(Json(SetLogLevelResponse {
+        target: document.target,
+        level,
+        for_ms,
+        refused,
+    }))
 }
 
 const SHOW_PARAMETERS: &[Parameter] = &[
-    parameter::query("node", "Only this node, by number or name [default: all]", ParameterType::TextUpTo(64), "2"),
-    parameter::query("level", "The minimum severity", ParameterType::Other(|| json!({ "enum": Level::ALL })), "warn"),
+    parameter::query(
+        "node",
+        "Only this node, by number or name [default: all]",
+        ParameterType::TextUpTo(64),
+        "2",
+    ),
+    parameter::query(
+        "level",
+        "The minimum severity",
+        ParameterType::Other(|| json!({ "enum": Level::ALL })),
+        "warn",
+    ),
     parameter::query(
         "target",
         "Only this module and its submodules",
@@ -216,7 +297,12 @@ const SHOW_PARAMETERS: &[Parameter] = &[
         ParameterType::TextUpTo(LOG_SEARCH_BYTES_MAX),
         "no (lease|leader)",
     ),
-    parameter::query("since", "Start time: a timestamp, or a duration before now", ParameterType::TextUpTo(32), "10m"),
+    parameter::query(
+        "since",
+        "Start time: a timestamp, or a duration before now",
+        ParameterType::TextUpTo(32),
+        "10m",
+    ),
     parameter::query(
         "until",
         "End time, in the format of `since`",
@@ -235,7 +321,12 @@ const SHOW_PARAMETERS: &[Parameter] = &[
         ParameterType::TextUpTo(64),
         "019ac2d56b000001.3.17",
     ),
-    parameter::query("limit", "Maximum lines per page", ParameterType::UpTo(LOG_PAGE_LINES_MAX), "100"),
+    parameter::query(
+        "limit",
+        "Maximum lines per page",
+        ParameterType::UpTo(LOG_PAGE_LINES_MAX),
+        "100",
+    ),
     parameter::query(
         "follow",
         "If true, stream new lines as server-sent events",
@@ -259,7 +350,11 @@ fn describe_logs() -> OperationSpec {
              that list",
             Content::JsonOrEvents(describe::schema::<LogPage>()),
         ),
-        (503, "Too many streams are open, or the node is stopping", Content::Problem),
+        (
+            503,
+            "Too many streams are open, or the node is stopping",
+            Content::Problem,
+        ),
     ];
     describe::from_responses(&responses).with_parameters(SHOW_PARAMETERS)
 }

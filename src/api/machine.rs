@@ -74,11 +74,19 @@ async fn upload(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<CertificateView>, Problem> {
-    let UploadCertificateRequest { certificate, key } = body::document(&node, &headers, body).await?;
-    Ok(Json(node.uploads.put(&caller, certificate.as_bytes(), key.as_bytes()).await?))
+    let UploadCertificateRequest { certificate, key } =
+        body::document(&node, &headers, body).await?;
+    Ok(Json(
+        node.uploads
+            .put(&caller, certificate.as_bytes(), key.as_bytes())
+            .await?,
+    ))
 }
 
-async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
+async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<StatusCode, Problem> {
     node.uploads.remove(&caller).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -88,6 +96,11 @@ async fn restart(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.restarts.restart_node(&caller, node.control.node_named(&MEMBER_PARAM.extract(&uri)?)?).await?;
+    node.restarts
+        .restart_node(
+            &caller,
+            node.control.node_named(&MEMBER_PARAM.extract(&uri)?)?,
+        )
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }

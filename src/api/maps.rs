@@ -29,23 +29,38 @@ use crate::headers;
 use crate::kv::{self, EMPTY_KEY_PATH, KEY_PATH};
 use crate::parameter::{self, Parameter};
 
-const PARAMETERS: &[Parameter] = &[kv::WRITE_QUORUM, kv::TTL, kv::CONTEXT_HEADER, kv::IDEMPOTENCY_KEY_HEADER];
+const PARAMETERS: &[Parameter] = &[
+    kv::WRITE_QUORUM,
+    kv::TTL,
+    kv::CONTEXT_HEADER,
+    kv::IDEMPOTENCY_KEY_HEADER,
+];
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::patch(KEY_PATH, Need::WriteValues, "Change fields of a record in a map bucket", patch)
-                .counted_as(Operation::Put)
-                .touching(Touches::Key)
-                .with_direct_handler(|node, request| {
-                    Box::pin(patch(State(node), request).map(IntoResponse::into_response))
-                })
-                .described(describe_patch),
-            Route::patch(EMPTY_KEY_PATH, Need::WriteValues, "An empty key is refused", patch)
-                .counted_as(Operation::Put)
-                .touching(Touches::Nothing)
-                .described(OperationSpec::default),
+            Route::patch(
+                KEY_PATH,
+                Need::WriteValues,
+                "Change fields of a record in a map bucket",
+                patch,
+            )
+            .counted_as(Operation::Put)
+            .touching(Touches::Key)
+            .with_direct_handler(|node, request| {
+                Box::pin(patch(State(node), request).map(IntoResponse::into_response))
+            })
+            .described(describe_patch),
+            Route::patch(
+                EMPTY_KEY_PATH,
+                Need::WriteValues,
+                "An empty key is refused",
+                patch,
+            )
+            .counted_as(Operation::Put)
+            .touching(Touches::Nothing)
+            .described(OperationSpec::default),
         ],
         in_path: Vec::new(),
     }
@@ -54,11 +69,18 @@ pub(crate) fn routes() -> Routes {
 /// Parses a patch according to its content type. An unknown type is read as field operations, because `curl -d` sends
 /// the content type of a form.
 pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
-    let patch = match content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
+    let patch = match content_type
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
+        .as_str()
+    {
         MERGE_PATCH => Patch::of_merge_patch(body),
-        "application/json-patch+json" => {
-            Err(format!("JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH}"))
-        }
+        "application/json-patch+json" => Err(format!(
+            "JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH}"
+        )),
         _ => Patch::of_operations(body),
     };
     Ok(Action::Patch(patch.map_err(NodeError::BadPatch)?))
@@ -67,11 +89,17 @@ pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Pro
 async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
-    let options =
-        kv::parse_write_options(&parameter::parse(&parts.uri, PARAMETERS)?, &parts.headers, parts.extensions.get())?;
+    let options = kv::parse_write_options(
+        &parameter::parse(&parts.uri, PARAMETERS)?,
+        &parts.headers,
+        parts.extensions.get(),
+    )?;
 
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
-    let action = parse_patch(headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
+    let action = parse_patch(
+        headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(),
+        &whole.bytes,
+    )?;
     if let Some(caller) = parts.extensions.get::<Caller>() {
         caller.check_bounds(&action, &bucket, &key)?;
     }
@@ -79,7 +107,8 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
 }
 
 fn describe_patch() -> OperationSpec {
-    let operations = json!({ "visits": { "add": 1 }, "tags": { "put": ["vip"] }, "name": { "set": "Ann" } });
+    let operations =
+        json!({ "visits": { "add": 1 }, "tags": { "put": ["vip"] }, "name": { "set": "Ann" } });
     let described = kv::describe_write_responses()
         .with_parameters(PARAMETERS)
         .without_statuses(&[412, 428, 429])
@@ -105,7 +134,10 @@ fn describe_patch() -> OperationSpec {
 }
 
 #[derive(JsonSchema)]
-#[expect(dead_code, reason = "`Patch::of_operations` reads this form, and names the field of each mistake")]
+#[expect(
+    dead_code,
+    reason = "`Patch::of_operations` reads this form, and names the field of each mistake"
+)]
 struct RecordPatch(BTreeMap<String, FieldOperation>);
 
 #[derive(Default, JsonSchema)]

@@ -59,6 +59,9 @@ async fn outcomes(State(node): State<Node>) -> Result<Json<OutcomesView>, Proble
     Ok(Json(node.trends.view().await?))
 }
 
-async fn request_load(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<LoadView> {
+async fn request_load(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Json<LoadView> {
     Json(node.trends.load(&caller).await)
 }

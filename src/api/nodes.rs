@@ -32,9 +32,14 @@ const CACHE_MAX_AGE: Duration = Duration::from_secs(5);
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/nodes", Need::AnyValues, "List the nodes that a device may use, best first", nodes)
-                .touching(Touches::Nothing)
-                .described(describe_nodes),
+            Route::get(
+                "/v1/nodes",
+                Need::AnyValues,
+                "List the nodes that a device may use, best first",
+                nodes,
+            )
+            .touching(Touches::Nothing)
+            .described(describe_nodes),
         ],
         in_path: Vec::new(),
     }
@@ -53,17 +58,29 @@ pub async fn nodes(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let query = parameter::parse(&uri, NODES_PARAMETERS)?;
-    let body = json!(Nodes { nodes: node.membership.nodes_for(caller.from, query.text("zone")?) }).to_string();
-    let etag = format!("\"{}\"", codec::hex(&checksum::sha256_16(&[body.as_bytes()])));
+    let body = json!(Nodes {
+        nodes: node.membership.nodes_for(caller.from, query.text("zone")?)
+    })
+    .to_string();
+    let etag = format!(
+        "\"{}\"",
+        codec::hex(&checksum::sha256_16(&[body.as_bytes()]))
+    );
     let mut response = if etag::is_known(&headers, etag.as_bytes()) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     };
-    for (name, value) in
-        [(header::CACHE_CONTROL, format!("private, max-age={}", CACHE_MAX_AGE.as_secs())), (header::ETAG, etag)]
-    {
-        response.headers_mut().extend(HeaderValue::try_from(value).ok().map(|value| (name, value)));
+    for (name, value) in [
+        (
+            header::CACHE_CONTROL,
+            format!("private, max-age={}", CACHE_MAX_AGE.as_secs()),
+        ),
+        (header::ETAG, etag),
+    ] {
+        response
+            .headers_mut()
+            .extend(HeaderValue::try_from(value).ok().map(|value| (name, value)));
     }
     Ok(response)
 }
@@ -88,7 +105,13 @@ fn describe_nodes() -> OperationSpec {
         for each device. Cache the list for `Cache-Control: max-age`, and revalidate it with its `ETag`. A drained or \
         stopping node closes a device's connection after responding, and sends `Ringfort-Nodes`: up to four \
         comma-separated URLs, best first. Send the next request to the first that responds";
-    let responses =
-        [(200, listed, Content::json::<Nodes>()), (304, "The list still matches `If-None-Match`", Content::Nothing)];
+    let responses = [
+        (200, listed, Content::json::<Nodes>()),
+        (
+            304,
+            "The list still matches `If-None-Match`",
+            Content::Nothing,
+        ),
+    ];
     describe::from_responses(&responses).with_parameters(NODES_PARAMETERS)
 }

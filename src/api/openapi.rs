@@ -38,9 +38,13 @@ struct Schemas {
 
 impl Schemas {
     fn new() -> Self {
-        let mut settings = SchemaSettings::draft2020_12().with_transform(RecursiveTransform(simplify));
+        let mut settings =
+            SchemaSettings::draft2020_12().with_transform(RecursiveTransform(simplify));
         settings.definitions_path = "/components/schemas".into();
-        Self { requests: settings.clone().for_deserialize().into(), responses: settings.for_serialize().into() }
+        Self {
+            requests: settings.clone().for_deserialize().into(),
+            responses: settings.for_serialize().into(),
+        }
     }
 
     /// Returns all schemas by name. A type used in both directions gets its request schema, which responses satisfy
@@ -60,16 +64,25 @@ fn simplify(schema: &mut Schema) {
 
     // A generated client would send the default, which is not always the same as leaving the field out.
     schema.remove("default");
-    if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
+    if schema
+        .get("format")
+        .and_then(Value::as_str)
+        .is_some_and(|format| format.starts_with("uint"))
+    {
         schema.remove("format");
     }
 
     let variants_of = |one: &Value| {
-        one.get("const").map(|value| vec![value.clone()]).or_else(|| one.get("enum")?.as_array().cloned())
+        one.get("const")
+            .map(|value| vec![value.clone()])
+            .or_else(|| one.get("enum")?.as_array().cloned())
     };
-    if let Some(variants) =
-        schema.get("oneOf").and_then(|all| all.as_array()?.iter().map(variants_of).collect::<Option<Vec<_>>>())
-    {
+    if let Some(variants) = schema.get("oneOf").and_then(|all| {
+        all.as_array()?
+            .iter()
+            .map(variants_of)
+            .collect::<Option<Vec<_>>>()
+    }) {
         *schema = json_schema!({ "type": "string", "enum": variants.concat() });
     }
 }
@@ -78,17 +91,35 @@ pub(crate) fn build(files: &[Routes]) -> OpenApiDocument {
     let mut schemas = Schemas::new();
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
     for file in files {
-        for endpoint in file.endpoints.iter().filter(|it| !is_empty_key_path(it.route.path)) {
-            let Endpoint { route, describe, .. } = endpoint;
+        for endpoint in file
+            .endpoints
+            .iter()
+            .filter(|it| !is_empty_key_path(it.route.path))
+        {
+            let Endpoint {
+                route, describe, ..
+            } = endpoint;
             let path = route.path.replace("{*", "{");
-            let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-            let in_path =
-                names.filter_map(|name| file.in_path.iter().chain(COMMON_PATH_PARAMETERS).find(|it| it.name == name));
+            let names = path
+                .split('/')
+                .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+            let in_path = names.filter_map(|name| {
+                file.in_path
+                    .iter()
+                    .chain(COMMON_PATH_PARAMETERS)
+                    .find(|it| it.name == name)
+            });
             let mut described = describe();
-            debug_assert!(!endpoint.needs_body() || !described.bodies.is_empty(), "{path} describes no body");
+            debug_assert!(
+                !endpoint.needs_body() || !described.bodies.is_empty(),
+                "{path} describes no body"
+            );
             described.parameters.splice(..0, in_path.copied());
             let operation = operation(&mut schemas, route, &path, described);
-            paths.entry(path).or_default().insert(route.method.to_ascii_lowercase(), operation);
+            paths
+                .entry(path)
+                .or_default()
+                .insert(route.method.to_ascii_lowercase(), operation);
         }
     }
 
@@ -99,25 +130,41 @@ pub(crate) fn build(files: &[Routes]) -> OpenApiDocument {
             document (RFC 9457) that has a stable code and states whether anything was changed.",
         "license": { "name": "Apache-2.0 OR MIT" },
     });
-    let session = "A console session. CLUSTER is the cluster's id. Over plain HTTP the name lacks `__Host-`";
+    let session =
+        "A console session. CLUSTER is the cluster's id. Over plain HTTP the name lacks `__Host-`";
     let bearer = "A token from `ringfort token create`, or the JWT of a device in a fleet";
     let schemes = json!({
         "bearer": { "type": "http", "scheme": "bearer", "description": bearer },
         "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort-CLUSTER", "description": session },
     });
     let components = json!({ "securitySchemes": schemes, "schemas": schemas.into_definitions() });
-    OpenApiDocument { openapi: "3.1.0", info, servers: json!([{ "url": "/" }]), paths, components }
+    OpenApiDocument {
+        openapi: "3.1.0",
+        info,
+        servers: json!([{ "url": "/" }]),
+        paths,
+        components,
+    }
 }
 
 fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: OperationSpec) -> Value {
     let has_query = described.parameters.iter().any(Parameter::is_in_query);
-    let bad_query = has_query.then_some((400, "A parameter is unknown, invalid or repeated", Content::Problem));
+    let bad_query = has_query.then_some((
+        400,
+        "A parameter is unknown, invalid or repeated",
+        Content::Problem,
+    ));
     let mut responses = Map::new();
     // The operation's own responses come last, so they override the generic ones.
-    for (status, text, content) in
-        bad_query.into_iter().chain(common_error_responses(route.need)).chain(described.responses)
+    for (status, text, content) in bad_query
+        .into_iter()
+        .chain(common_error_responses(route.need))
+        .chain(described.responses)
     {
-        responses.insert(status.to_string(), response(&mut schemas.responses, text, content));
+        responses.insert(
+            status.to_string(),
+            response(&mut schemas.responses, text, content),
+        );
     }
 
     let mut operation = json!({
@@ -131,20 +178,27 @@ fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: Operat
 
     let mut content = Map::new();
     for (media, schema, example) in described.bodies {
-        content.insert(media.to_owned(), json!({ "schema": schema(&mut schemas.requests), "example": example }));
+        content.insert(
+            media.to_owned(),
+            json!({ "schema": schema(&mut schemas.requests), "example": example }),
+        );
     }
     if let Some(members) = operation.as_object_mut()
         && !content.is_empty()
     {
-        members
-            .insert("requestBody".to_owned(), json!({ "required": !described.is_body_optional, "content": content }));
+        members.insert(
+            "requestBody".to_owned(),
+            json!({ "required": !described.is_body_optional, "content": content }),
+        );
     }
     operation
 }
 
 /// Builds an id such as `put_v1_kv_bucket_key`.
 fn operation_id(method: &str, path: &str) -> String {
-    let words = path.split(['/', '{', '}', '.']).filter(|word| !word.is_empty());
+    let words = path
+        .split(['/', '{', '}', '.'])
+        .filter(|word| !word.is_empty());
     words.fold(method.to_ascii_lowercase(), |id, word| id + "_" + word)
 }
 
@@ -187,13 +241,29 @@ fn event_schema() -> Value {
 /// The error responses that any route with this access requirement can return.
 fn common_error_responses(need: Need) -> Vec<(u16, &'static str, Content)> {
     let mut refusals = vec![
-        (421, "Over plain HTTP: `Host` does not name this node; nothing was done", Content::Problem),
-        (431, "The headers exceed 16 KiB or 100 fields; over HTTP/2 this response has no body", Content::Problem),
+        (
+            421,
+            "Over plain HTTP: `Host` does not name this node; nothing was done",
+            Content::Problem,
+        ),
+        (
+            431,
+            "The headers exceed 16 KiB or 100 fields; over HTTP/2 this response has no body",
+            Content::Problem,
+        ),
     ];
     if need != Need::Nothing {
         refusals.push((401, "The token is missing or invalid", Content::Problem));
-        refusals.push((429, "The device has exceeded its fleet's rate limit", Content::Problem));
-        refusals.push((403, "The token lacks the required scope, or is limited to other data", Content::Problem));
+        refusals.push((
+            429,
+            "The device has exceeded its fleet's rate limit",
+            Content::Problem,
+        ));
+        refusals.push((
+            403,
+            "The token lacks the required scope, or is limited to other data",
+            Content::Problem,
+        ));
         let unavailable = if matches!(need, Need::Operate | Need::Admin) {
             "The node is overloaded or stopping, or cannot reach the control group to verify the caller's access \
              (`no_contact`); nothing was changed"
@@ -224,8 +294,12 @@ fn limited_token_text(route: &Route) -> &'static str {
         _ if route.need == Need::Nothing => "",
         Touches::Everything => " Closed to tokens that are limited to a part of the data.",
         Touches::Bucket => " A token that is limited to a part of the data needs the whole bucket.",
-        Touches::Keys => " A token that is limited to a part of the data has to give a `prefix` within it.",
-        Touches::Document => " A token that is limited to a part of the data needs `document:NAME`.",
+        Touches::Keys => {
+            " A token that is limited to a part of the data has to give a `prefix` within it."
+        }
+        Touches::Document => {
+            " A token that is limited to a part of the data needs `document:NAME`."
+        }
         Touches::Sink => " A token that is limited to a part of the data needs `sink:NAME`.",
         Touches::Nothing | Touches::Key | Touches::Id | Touches::Definition | Touches::Each => "",
     }

@@ -11,8 +11,18 @@ use ringfort_http::query::Query;
 
 /// Path parameters that any route may use without declaring them.
 pub(crate) const COMMON_PATH_PARAMETERS: &[Parameter] = &[
-    path("bucket", "The bucket", ParameterType::BUCKET_NAME, "airports"),
-    path("key", "The rest of the path, percent-decoded once: 1 to 1024 arbitrary bytes", ParameterType::KEY, "EDDF"),
+    path(
+        "bucket",
+        "The bucket",
+        ParameterType::BUCKET_NAME,
+        "airports",
+    ),
+    path(
+        "key",
+        "The rest of the path, percent-decoded once: 1 to 1024 arbitrary bytes",
+        ParameterType::KEY,
+        "EDDF",
+    ),
 ];
 
 /// The type and constraints of a parameter, as declared in the OpenAPI document.
@@ -75,7 +85,14 @@ pub(crate) const fn query(
     form: ParameterType,
     example: &'static str,
 ) -> Parameter {
-    Parameter { name, location: "query", text, form, example, is_required: false }
+    Parameter {
+        name,
+        location: "query",
+        text,
+        form,
+        example,
+        is_required: false,
+    }
 }
 
 pub(crate) const fn header(
@@ -84,7 +101,10 @@ pub(crate) const fn header(
     form: ParameterType,
     example: &'static str,
 ) -> Parameter {
-    Parameter { location: "header", ..query(name, text, form, example) }
+    Parameter {
+        location: "header",
+        ..query(name, text, form, example)
+    }
 }
 
 pub(crate) const fn path(
@@ -93,12 +113,19 @@ pub(crate) const fn path(
     form: ParameterType,
     example: &'static str,
 ) -> Parameter {
-    Parameter { location: "path", ..query(name, text, form, example) }.required()
+    Parameter {
+        location: "path",
+        ..query(name, text, form, example)
+    }
+    .required()
 }
 
 impl Parameter {
     pub(crate) const fn required(self) -> Self {
-        Self { is_required: true, ..self }
+        Self {
+            is_required: true,
+            ..self
+        }
     }
 
     pub(crate) fn is_in_query(&self) -> bool {
@@ -106,7 +133,14 @@ impl Parameter {
     }
 
     pub(crate) fn openapi_object(&self) -> Value {
-        let Self { name, location, text, form, example, is_required } = *self;
+        let Self {
+            name,
+            location,
+            text,
+            form,
+            example,
+            is_required,
+        } = *self;
         let schema = form.schema();
         let is_text = schema.get("type").is_none_or(|it| it == "string");
         let example = match serde_json::from_str::<Value>(example) {
@@ -127,5 +161,9 @@ impl Parameter {
 
 /// Parses the query string, and rejects any parameter that is not in `known`. Values are not validated here.
 pub(crate) fn parse(uri: &Uri, known: &[Parameter]) -> Result<Query, Problem> {
-    Query::parse_with_list(uri, known.iter().filter(|it| it.is_in_query()).map(|it| it.name), "")
+    Query::parse_with_list(
+        uri,
+        known.iter().filter(|it| it.is_in_query()).map(|it| it.name),
+        "",
+    )
 }

@@ -37,32 +37,67 @@ const ID_PATH: &str = "/v1/presence/{bucket}/{*id}";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::put(ID_PATH, Need::WriteValues, "Mark an id as present, or renew its TTL", renew)
-                .without_write_quota()
-                .touching(Touches::Key)
-                .described(describe_renew),
-            Route::delete(ID_PATH, Need::WriteValues, "Mark an id as absent immediately", mark_absent)
-                .without_write_quota()
-                .touching(Touches::Key)
-                .described(|| {
-                    describe_route(&[], &[(204, "The id is no longer present", Content::Nothing), OUTCOME_UNKNOWN])
-                }),
-            Route::get(ID_PATH, Need::ReadValues, "Check whether an id is present, and on which machine", show)
-                .touching(Touches::Key)
-                .described(|| {
-                    describe_route(
-                        &[],
-                        &[
-                            (200, "The id is present", Content::json::<Present>()),
-                            (404, "The id is not present, or there is no such bucket", Content::Problem),
-                        ],
-                    )
-                }),
-            Route::get("/v1/presence/{bucket}", Need::ReadValues, "Count and list the present ids", list)
-                .touching(Touches::Keys)
-                .described(describe_list),
+            Route::put(
+                ID_PATH,
+                Need::WriteValues,
+                "Mark an id as present, or renew its TTL",
+                renew,
+            )
+            .without_write_quota()
+            .touching(Touches::Key)
+            .described(describe_renew),
+            Route::delete(
+                ID_PATH,
+                Need::WriteValues,
+                "Mark an id as absent immediately",
+                mark_absent,
+            )
+            .without_write_quota()
+            .touching(Touches::Key)
+            .described(|| {
+                describe_route(
+                    &[],
+                    &[
+                        (204, "The id is no longer present", Content::Nothing),
+                        OUTCOME_UNKNOWN,
+                    ],
+                )
+            }),
+            Route::get(
+                ID_PATH,
+                Need::ReadValues,
+                "Check whether an id is present, and on which machine",
+                show,
+            )
+            .touching(Touches::Key)
+            .described(|| {
+                describe_route(
+                    &[],
+                    &[
+                        (200, "The id is present", Content::json::<Present>()),
+                        (
+                            404,
+                            "The id is not present, or there is no such bucket",
+                            Content::Problem,
+                        ),
+                    ],
+                )
+            }),
+            Route::get(
+                "/v1/presence/{bucket}",
+                Need::ReadValues,
+                "Count and list the present ids",
+                list,
+            )
+            .touching(Touches::Keys)
+            .described(describe_list),
         ],
-        in_path: vec![parameter::path("id", "The id: the rest of the path", ParameterType::KEY, "EDDF")],
+        in_path: vec![parameter::path(
+            "id",
+            "The id: the rest of the path",
+            ParameterType::KEY,
+            "EDDF",
+        )],
     }
 }
 
@@ -74,7 +109,11 @@ pub struct PresenceReceipt {
     pub written: bool,
 }
 
-const OUTCOME_UNKNOWN: describe::ResponseSpec = (504, "Whether the request took effect is unknown", Content::Problem);
+const OUTCOME_UNKNOWN: describe::ResponseSpec = (
+    504,
+    "Whether the request took effect is unknown",
+    Content::Problem,
+);
 
 fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
@@ -84,7 +123,13 @@ fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
             format!("an id is UTF-8 text of 1 to {ID_BYTES_MAX} bytes; nothing was changed"),
         )
     };
-    Ok((bucket, key.as_text().filter(|id| id.len() <= ID_BYTES_MAX).ok_or_else(bad)?.to_owned()))
+    Ok((
+        bucket,
+        key.as_text()
+            .filter(|id| id.len() <= ID_BYTES_MAX)
+            .ok_or_else(bad)?
+            .to_owned(),
+    ))
 }
 
 async fn renew(
@@ -95,7 +140,9 @@ async fn renew(
     body: Body,
 ) -> Result<Json<PresenceReceipt>, Problem> {
     let (bucket, id) = bucket_and_id(&uri)?;
-    let ttl_ms = parameter::parse(&uri, RENEW_PARAMETERS)?.ttl_ms("ttl")?.unwrap_or(TTL_MS_DEFAULT);
+    let ttl_ms = parameter::parse(&uri, RENEW_PARAMETERS)?
+        .ttl_ms("ttl")?
+        .unwrap_or(TTL_MS_DEFAULT);
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     if std::str::from_utf8(&sent.bytes).is_err() {
         return Err(Problem::unprocessable(
@@ -104,7 +151,10 @@ async fn renew(
         ));
     }
 
-    let written = node.presence.renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone())).await?;
+    let written = node
+        .presence
+        .renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone()))
+        .await?;
     Ok(Json(PresenceReceipt {
         id,
         ttl: units::short_duration(ttl_ms),
@@ -123,8 +173,18 @@ async fn mark_absent(State(node): State<Node>, uri: Uri) -> Result<StatusCode, P
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
     let (bucket, id) = bucket_and_id(&uri)?;
     let _no_parameters = Query::parse(&uri, &[])?;
-    let absent = || Problem::new(StatusCode::NOT_FOUND, "not_present", "this id is not present");
-    node.presence.get(&bucket, &id).await?.map(Json).ok_or_else(absent)
+    let absent = || {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "not_present",
+            "this id is not present",
+        )
+    };
+    node.presence
+        .get(&bucket, &id)
+        .await?
+        .map(Json)
+        .ok_or_else(absent)
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
@@ -134,7 +194,12 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let limit = match query.text("count")? {
         None | Some("false") => limit,
         Some("true" | "") => 0,
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "`count` is true or false")),
+        Some(_) => {
+            return Err(Problem::bad_request(
+                "bad_parameter",
+                "`count` is true or false",
+            ));
+        }
     };
     let prefix = query.text("prefix")?.unwrap_or_default();
     let after = query.text("after")?.unwrap_or_default();
@@ -151,7 +216,9 @@ fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]
         (409, "The bucket holds files", Content::Problem),
         (414, "The id is longer than 1 KiB", Content::Problem),
     ];
-    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
+    describe::from_responses(&refusals)
+        .with_responses(responses)
+        .with_parameters(parameters)
 }
 
 const RENEW_PARAMETERS: &[Parameter] = &[parameter::query(
@@ -169,27 +236,63 @@ fn describe_renew() -> OperationSpec {
             Content::json::<PresenceReceipt>(),
         ),
         (408, "Reading the request body timed out", Content::Problem),
-        (409, "The bucket holds files, a limit is reached, or an update is not finished", Content::Problem),
+        (
+            409,
+            "The bucket holds files, a limit is reached, or an update is not finished",
+            Content::Problem,
+        ),
         (413, "The value is larger than 1 KiB", Content::Problem),
-        (422, "The TTL is out of range, or the value is not UTF-8", Content::Problem),
+        (
+            422,
+            "The TTL is out of range, or the value is not UTF-8",
+            Content::Problem,
+        ),
         OUTCOME_UNKNOWN,
         (507, "The disk is full", Content::Problem),
     ];
     describe_route(RENEW_PARAMETERS, &responses)
-        .body("application/json", describe::ANY_SCHEMA, json!({ "firmware": "2.1" }))
+        .body(
+            "application/json",
+            describe::ANY_SCHEMA,
+            json!({ "firmware": "2.1" }),
+        )
         .optional_body()
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[
-    parameter::query("prefix", "Only ids with this prefix", ParameterType::TextUpTo(ID_BYTES_MAX), "site-7/"),
-    parameter::query("after", "`next` from the previous page", ParameterType::TextUpTo(ID_BYTES_MAX), "site-7/meter-1"),
-    parameter::query("limit", "Maximum ids per page", ParameterType::UpTo(LIST_PAGE_MAX), "100"),
-    parameter::query("count", "Return only the count", ParameterType::TRUE_OR_FALSE, "true"),
+    parameter::query(
+        "prefix",
+        "Only ids with this prefix",
+        ParameterType::TextUpTo(ID_BYTES_MAX),
+        "site-7/",
+    ),
+    parameter::query(
+        "after",
+        "`next` from the previous page",
+        ParameterType::TextUpTo(ID_BYTES_MAX),
+        "site-7/meter-1",
+    ),
+    parameter::query(
+        "limit",
+        "Maximum ids per page",
+        ParameterType::UpTo(LIST_PAGE_MAX),
+        "100",
+    ),
+    parameter::query(
+        "count",
+        "Return only the count",
+        ParameterType::TRUE_OR_FALSE,
+        "true",
+    ),
 ];
 
 fn describe_list() -> OperationSpec {
     describe_route(
         LIST_PARAMETERS,
-        &[(200, "The count for the prefix, and a page in byte order", Content::json::<Listing>())],
+        &[(
+            200,
+            "The count for the prefix, and a page in byte order",
+            Content::json::<Listing>(),
+        )],
     )
 }

@@ -53,8 +53,14 @@ const QUEUE_PARAM: Param = Param::from_pattern("/v1/queue/{queue}");
 
 const DEFAULT_LEASE_MS: u64 = 60_000;
 
-fn worker_route<T>(path: &'static str, summary: &'static str, handler: impl Handler<T, Node>) -> Route {
-    Route::post(path, Need::WriteValues, summary, handler).without_write_quota().touching(Touches::Each)
+fn worker_route<T>(
+    path: &'static str,
+    summary: &'static str,
+    handler: impl Handler<T, Node>,
+) -> Route {
+    Route::post(path, Need::WriteValues, summary, handler)
+        .without_write_quota()
+        .touching(Touches::Each)
 }
 
 pub(crate) fn routes() -> Routes {
@@ -106,8 +112,12 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-const PATH_PARAMETERS: &[Parameter] =
-    &[parameter::path("queue", "A bucket of kind `queue`", ParameterType::BUCKET_NAME, "commands")];
+const PATH_PARAMETERS: &[Parameter] = &[parameter::path(
+    "queue",
+    "A bucket of kind `queue`",
+    ParameterType::BUCKET_NAME,
+    "commands",
+)];
 const GROUP: Parameter = parameter::query(
     "group",
     "Jobs of one group keep their order",
@@ -116,22 +126,52 @@ const GROUP: Parameter = parameter::query(
 );
 const PUT_PARAMETERS: &[Parameter] = &[
     GROUP,
-    parameter::query("delay", "The job waits this long", ParameterType::DURATION, "1s"),
-    parameter::query("ttl", "The job dies this long after the put", ParameterType::DURATION, "1m"),
-    parameter::query("tries", "The maximum number of tries; default 5", ParameterType::UpTo(TRIES_MAX as usize), "5"),
-    parameter::query("backoff", "The first retry delay, which then doubles; default 1s", ParameterType::DURATION, "1s"),
+    parameter::query(
+        "delay",
+        "The job waits this long",
+        ParameterType::DURATION,
+        "1s",
+    ),
+    parameter::query(
+        "ttl",
+        "The job dies this long after the put",
+        ParameterType::DURATION,
+        "1m",
+    ),
+    parameter::query(
+        "tries",
+        "The maximum number of tries; default 5",
+        ParameterType::UpTo(TRIES_MAX as usize),
+        "5",
+    ),
+    parameter::query(
+        "backoff",
+        "The first retry delay, which then doubles; default 1s",
+        ParameterType::DURATION,
+        "1s",
+    ),
     kv::IDEMPOTENCY_KEY_HEADER,
 ];
 const TAKE_PARAMETERS: &[Parameter] = &[
     GROUP,
-    parameter::query("wait", "Waits for a job, up to 5m", ParameterType::DURATION, "100ms"),
+    parameter::query(
+        "wait",
+        "Waits for a job, up to 5m",
+        ParameterType::DURATION,
+        "100ms",
+    ),
     parameter::query(
         "lease",
         "The job goes to another worker after this time; default 60s",
         ParameterType::DURATION,
         "60s",
     ),
-    parameter::query("limit", "The maximum number of jobs; default 1", ParameterType::UpTo(JOBS_PER_TAKE_MAX), "1"),
+    parameter::query(
+        "limit",
+        "The maximum number of jobs; default 1",
+        ParameterType::UpTo(JOBS_PER_TAKE_MAX),
+        "1",
+    ),
 ];
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -220,14 +260,23 @@ impl JobReport for JobFailure {
         let delay_ms = duration_ms("delay", self.delay.as_deref())?;
         Ok((
             self.receipt,
-            Report::Fail { error: self.error.unwrap_or_default(), delay_ms, retry: self.retry != Some(false) },
+            Report::Fail {
+                error: self.error.unwrap_or_default(),
+                delay_ms,
+                retry: self.retry != Some(false),
+            },
         ))
     }
 }
 
 impl JobReport for LeaseExtension {
     fn into_report(self) -> Result<(String, Report), Problem> {
-        Ok((self.receipt, Report::Extend { lease_ms: duration_ms("lease", self.lease.as_deref())? }))
+        Ok((
+            self.receipt,
+            Report::Extend {
+                lease_ms: duration_ms("lease", self.lease.as_deref())?,
+            },
+        ))
     }
 }
 
@@ -236,7 +285,11 @@ fn with_error_responses(described: OperationSpec) -> OperationSpec {
         (400, "The request cannot be read", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket is not a queue", Content::Problem),
-        (422, "A parameter or field is out of range", Content::Problem),
+        (
+            422,
+            "A parameter or field is out of range",
+            Content::Problem,
+        ),
         (500, "The stored group is damaged", Content::Problem),
     ])
 }
@@ -250,7 +303,11 @@ fn describe_report<R: JobReport>() -> OperationSpec {
         .json_body::<R>(json!({ "receipt": "5d41402abc4b2a76.ZG9vci03.b9719d911017c592" }))
         .with_responses(&[
             (204, "A majority has the report on disk", Content::Nothing),
-            (409, "The receipt is no longer valid, or the bucket is not a queue", Content::Problem),
+            (
+                409,
+                "The receipt is no longer valid, or the bucket is not a queue",
+                Content::Problem,
+            ),
         ])
 }
 
@@ -282,13 +339,20 @@ async fn put(
         tries: query.number("tries")?,
         backoff: duration("backoff")?,
         since: None,
-        device: caller.share.as_ref().filter(|share| share.is_of_device()).map(|share| Tag(share.number().get())),
+        device: caller
+            .share
+            .as_ref()
+            .filter(|share| share.is_of_device())
+            .map(|share| Tag(share.number().get())),
     };
 
     check_access(&caller, Need::WriteValues, &name, options.group.as_deref())?;
     let content_type = headers::content_type(&parts.headers)?;
     if !coding::split(&content_type).1.is_empty() {
-        return Err(Problem::bad_request("bad_header", "a job takes no Content-Encoding; nothing was changed"));
+        return Err(Problem::bad_request(
+            "bad_header",
+            "a job takes no Content-Encoding; nothing was changed",
+        ));
     }
     headers::reject_content_range(&parts.headers)?;
     let once = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
@@ -296,11 +360,23 @@ async fn put(
     let sent = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
     if let Some(group) = &options.group {
         options::check_group(group).map_err(NodeError::from)?;
-        node.queues.charge_row_rewrite(&caller, &name, group, None).await?;
+        node.queues
+            .charge_row_rewrite(&caller, &name, group, None)
+            .await?;
     }
 
     let run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
-    Ok(Json(node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref(), run).await?))
+    Ok(Json(
+        node.queues
+            .put(
+                &name,
+                &options,
+                (content_type, &sent.bytes),
+                once.as_deref(),
+                run,
+            )
+            .await?,
+    ))
 }
 
 /// Returns the queue, after checking that the caller may both read and write `group`.
@@ -329,7 +405,9 @@ async fn take_jobs(
     let options = TakeOptions {
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(DEFAULT_LEASE_MS),
-        limit: query.bytes("limit").map_or(Ok(1), |_| kv::parse_limit(&query, JOBS_PER_TAKE_MAX))?,
+        limit: query
+            .bytes("limit")
+            .map_or(Ok(1), |_| kv::parse_limit(&query, JOBS_PER_TAKE_MAX))?,
         wait: wait.unwrap_or_default(),
         began: time::mono(),
         is_for_app: false,
@@ -337,24 +415,51 @@ async fn take_jobs(
 
     let queue = authorize_worker(&node, &caller, &name, options.group.as_deref()).await?;
     // Reject a body, because silently ignoring a `group` in it would hand out jobs of other groups.
-    if !body::small(body, 16).await.is_ok_and(|sent| matches!(sent.trim_ascii(), b"" | b"{}")) {
-        return Err(Problem::bad_request("bad_parameter", "a take has no body; give its options in the query"));
+    if !body::small(body, 16)
+        .await
+        .is_ok_and(|sent| matches!(sent.trim_ascii(), b"" | b"{}"))
+    {
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            "a take has no body; give its options in the query",
+        ));
     }
 
-    let jobs = node.queues.take(&queue, &options).await.map_err(|error| with_advice(error, TAKE_ADVICE))?;
+    let jobs = node
+        .queues
+        .take(&queue, &options)
+        .await
+        .map_err(|error| with_advice(error, TAKE_ADVICE))?;
     let respond = |jobs: Vec<_>| {
-        (OutcomeOverride::nothing_new_if(jobs.is_empty()), Json(Jobs { jobs, next: None })).into_response()
+        (
+            OutcomeOverride::nothing_new_if(jobs.is_empty()),
+            Json(Jobs { jobs, next: None }),
+        )
+            .into_response()
     };
     let wait = match wait {
         Some(wait) if jobs.is_empty() => wait,
         _ => return Ok(respond(jobs)),
     };
 
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), respond(jobs), async move {
-        let end = async { tokio::time::timeout(wait, node.watches.dismissed(&caller)).await.unwrap_or(Ok(())) };
-        let jobs = node.queues.wait_for_jobs(&caller, &queue, &options, end).await;
-        jobs.map(respond).map_err(|error| with_advice(error, TAKE_ADVICE))
-    }))
+    Ok(long_poll::answer(
+        &node.clone(),
+        &caller.clone(),
+        respond(jobs),
+        async move {
+            let end = async {
+                tokio::time::timeout(wait, node.watches.dismissed(&caller))
+                    .await
+                    .unwrap_or(Ok(()))
+            };
+            let jobs = node
+                .queues
+                .wait_for_jobs(&caller, &queue, &options, end)
+                .await;
+            jobs.map(respond)
+                .map_err(|error| with_advice(error, TAKE_ADVICE))
+        },
+    ))
 }
 
 const TAKE_ADVICE: &str = "take again";
@@ -363,7 +468,9 @@ const TAKE_ADVICE: &str = "take again";
 fn with_advice(error: impl Into<Problem>, advice: &str) -> Problem {
     let mut problem = error.into();
     if problem.status == StatusCode::GATEWAY_TIMEOUT {
-        problem.detail = format!("too few machines confirmed this in time; it may or may not take effect; {advice}");
+        problem.detail = format!(
+            "too few machines confirmed this in time; it may or may not take effect; {advice}"
+        );
     }
     problem
 }
@@ -379,19 +486,35 @@ async fn report<R: JobReport>(
     parameter::parse(&parts.uri, &[])?;
 
     // `body::document` is not used here, because it would reject an error message that contains a NUL.
-    let mut sent = body::from_json::<R>(&body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?.bytes)?;
+    let mut sent = body::from_json::<R>(
+        &body::whole(&node, &parts.headers, body, JOB_BYTES_MAX)
+            .await?
+            .bytes,
+    )?;
     let next = sent.take_next();
     let (receipt, report) = sent.into_report()?;
-    let invalid_receipt =
-        || Problem::unprocessable("out_of_range", "receipt: give the `receipt` of a take; nothing was changed");
+    let invalid_receipt = || {
+        Problem::unprocessable(
+            "out_of_range",
+            "receipt: give the `receipt` of a take; nothing was changed",
+        )
+    };
     let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt)?;
 
     let queue = authorize_worker(&node, &caller, &name, receipt.id.group()).await?;
     node.queues
-        .charge_row_rewrite(&caller, &name, &receipt.id.key, (report == Report::Done).then_some(receipt.take))
+        .charge_row_rewrite(
+            &caller,
+            &name,
+            &receipt.id.key,
+            (report == Report::Done).then_some(receipt.take),
+        )
         .await?;
     let Some(NextJob { group, lease }) = next else {
-        node.queues.report(&queue, &receipt, report).await.map_err(|error| with_advice(error, "repeat the report"))?;
+        node.queues
+            .report(&queue, &receipt, report)
+            .await
+            .map_err(|error| with_advice(error, "repeat the report"))?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
 
@@ -399,10 +522,26 @@ async fn report<R: JobReport>(
         check_access(&caller, need, &name, group.as_deref())?;
     }
     let lease_ms = duration_ms("lease", lease.as_deref())?.unwrap_or(DEFAULT_LEASE_MS);
-    let options = TakeOptions { group, lease_ms, limit: 1, wait: Duration::ZERO, began, is_for_app: false };
-    let taken = node.queues.report_and_take(&queue, &receipt, report, &options).await;
-    Ok(match taken.map_err(|error| with_advice(error, "repeat the report without `next`"))? {
-        Some(job) => Json(Jobs { jobs: vec![job], next: None }).into_response(),
-        None => StatusCode::NO_CONTENT.into_response(),
-    })
+    let options = TakeOptions {
+        group,
+        lease_ms,
+        limit: 1,
+        wait: Duration::ZERO,
+        began,
+        is_for_app: false,
+    };
+    let taken = node
+        .queues
+        .report_and_take(&queue, &receipt, report, &options)
+        .await;
+    Ok(
+        match taken.map_err(|error| with_advice(error, "repeat the report without `next`"))? {
+            Some(job) => Json(Jobs {
+                jobs: vec![job],
+                next: None,
+            })
+            .into_response(),
+            None => StatusCode::NO_CONTENT.into_response(),
+        },
+    )
 }

@@ -22,7 +22,9 @@ pub(crate) fn apply_to_response(
     request: &HeaderMap,
     etag: &HeaderValue,
 ) -> Response {
-    let Some((_, body)) = value.live(now_ms) else { return response };
+    let Some((_, body)) = value.live(now_ms) else {
+        return response;
+    };
     let size = body.0.len() as u64;
     if size >= ACCEPT_RANGES_BYTES_MIN {
         range::advertise(&mut response);
@@ -44,9 +46,13 @@ pub(crate) fn satisfies_if_match(request: &HeaderMap, etag: &HeaderValue) -> boo
     let named = crate::headers::comma_separated(request, "if-match");
 
     // A compressing proxy weakens the ETag. A weak match is enough unless the request is for a range.
-    let matches_weakly =
-        |named: &str| !request.contains_key("range") && named.strip_prefix("W/").is_some_and(|tag| etag == tag);
-    named.is_empty() || named.iter().any(|named| named == "*" || etag == named || matches_weakly(named))
+    let matches_weakly = |named: &str| {
+        !request.contains_key("range") && named.strip_prefix("W/").is_some_and(|tag| etag == tag)
+    };
+    named.is_empty()
+        || named
+            .iter()
+            .any(|named| named == "*" || etag == named || matches_weakly(named))
 }
 
 const PARAMETERS: &[Parameter] = &[
@@ -74,6 +80,10 @@ pub(crate) fn describe(read: OperationSpec) -> OperationSpec {
     read.with_parameters(PARAMETERS).with_responses(&[
         (206, "The bytes that `Content-Range` names", Content::Stored),
         (412, "`If-Match` names another version", Content::Problem),
-        (416, "The range starts past the end of the value; `Content-Range` has the size", Content::Problem),
+        (
+            416,
+            "The range starts past the end of the value; `Content-Range` has the size",
+            Content::Problem,
+        ),
     ])
 }

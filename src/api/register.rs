@@ -49,35 +49,60 @@ const REFUSED_STATE_PATH: &str = "/v1/register/{bucket}/{id}/refused/{kept}";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(ID_PATH, Need::ReadValues, "Get the current and next holder of an id", look_up)
-                .counted_as(Operation::Get)
-                .touching(Touches::Id)
-                .with_direct_handler(|node, request| {
-                    Box::pin(look_up(State(node), request).map(IntoResponse::into_response))
-                })
-                .described(described::look_up),
-            Route::post(ID_PATH, Need::WriteValues, "Take an id, and get its state and a fence", take_id)
-                .counted_as(Operation::Put)
-                .touching(Touches::Id)
-                .described(described::take_id)
-                .without_body(),
-            Route::put(ID_PATH, Need::WriteValues, "Save the state of an id under its fence", save)
-                .counted_as(Operation::Put)
-                .touching(Touches::Id)
-                .described(described::save),
+            Route::get(
+                ID_PATH,
+                Need::ReadValues,
+                "Get the current and next holder of an id",
+                look_up,
+            )
+            .counted_as(Operation::Get)
+            .touching(Touches::Id)
+            .with_direct_handler(|node, request| {
+                Box::pin(look_up(State(node), request).map(IntoResponse::into_response))
+            })
+            .described(described::look_up),
+            Route::post(
+                ID_PATH,
+                Need::WriteValues,
+                "Take an id, and get its state and a fence",
+                take_id,
+            )
+            .counted_as(Operation::Put)
+            .touching(Touches::Id)
+            .described(described::take_id)
+            .without_body(),
+            Route::put(
+                ID_PATH,
+                Need::WriteValues,
+                "Save the state of an id under its fence",
+                save,
+            )
+            .counted_as(Operation::Put)
+            .touching(Touches::Id)
+            .described(described::save),
             Route::delete(ID_PATH, Need::WriteValues, "Release an id", release)
                 .without_write_quota()
                 .counted_as(Operation::Delete)
                 .touching(Touches::Id)
                 .described(described::release),
-            Route::get("/v1/register/{bucket}/{id}/state", Need::ReadValues, "Read the state of an id", read_state)
-                .counted_as(Operation::Get)
-                .touching(Touches::Id)
-                .described(described::read_state),
-            Route::get("/v1/register/{bucket}", Need::ReadValues, "List ids with their holders", list)
-                .counted_as(Operation::List)
-                .touching(Touches::Keys)
-                .described(described::list),
+            Route::get(
+                "/v1/register/{bucket}/{id}/state",
+                Need::ReadValues,
+                "Read the state of an id",
+                read_state,
+            )
+            .counted_as(Operation::Get)
+            .touching(Touches::Id)
+            .described(described::read_state),
+            Route::get(
+                "/v1/register/{bucket}",
+                Need::ReadValues,
+                "List ids with their holders",
+                list,
+            )
+            .counted_as(Operation::List)
+            .touching(Touches::Keys)
+            .described(described::list),
             Route::get(
                 "/v1/register/{bucket}/{id}/refused",
                 Need::ReadValues,
@@ -94,12 +119,22 @@ pub(crate) fn routes() -> Routes {
             )
             .touching(Touches::Bucket)
             .described(described::list_refused_states),
-            Route::get(REFUSED_STATE_PATH, Need::ReadValues, "Read a refused state", refused_state)
-                .touching(Touches::Id)
-                .described(described::refused_state),
-            Route::delete(REFUSED_STATE_PATH, Need::Data, "Discard a refused state", discard)
-                .touching(Touches::Id)
-                .described(described::empty_write_operation),
+            Route::get(
+                REFUSED_STATE_PATH,
+                Need::ReadValues,
+                "Read a refused state",
+                refused_state,
+            )
+            .touching(Touches::Id)
+            .described(described::refused_state),
+            Route::delete(
+                REFUSED_STATE_PATH,
+                Need::Data,
+                "Discard a refused state",
+                discard,
+            )
+            .touching(Touches::Id)
+            .described(described::empty_write_operation),
             Route::post(
                 "/v1/register/{bucket}/{id}/restore",
                 Need::Operate,
@@ -167,9 +202,18 @@ fn parse_target(uri: &Uri) -> Result<(String, Key), Problem> {
 fn parse_fence(headers: &HeaderMap) -> Result<u64, Problem> {
     let Some(text) = headers::text(headers, &FENCE)? else {
         let detail = "send the header Ringfort-Fence that the take returned; nothing was changed";
-        return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "fence_needed", detail));
+        return Err(Problem::new(
+            StatusCode::PRECONDITION_REQUIRED,
+            "fence_needed",
+            detail,
+        ));
     };
-    let bad = || Problem::bad_request("bad_header", "Ringfort-Fence is a whole number from 1; nothing was changed");
+    let bad = || {
+        Problem::bad_request(
+            "bad_header",
+            "Ringfort-Fence is a whole number from 1; nothing was changed",
+        )
+    };
     text.parse().ok().filter(|fence| *fence > 0).ok_or_else(bad)
 }
 
@@ -180,18 +224,26 @@ fn state_response(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Res
         value::non_executable_response(content_type, coding, &state.body)
     });
     response.headers_mut().insert(FENCE, fence.into());
-    response.headers_mut().extend(etag.map(|etag| (header::ETAG, headers::header_value(etag))));
+    response
+        .headers_mut()
+        .extend(etag.map(|etag| (header::ETAG, headers::header_value(etag))));
     response
 }
 
 fn already_held_response(view: IdView) -> Response {
-    let detail =
-        "another program holds this id; send the device there, or ask again when that program has fallen silent";
-    let address = view.holder.as_ref().map(|it| headers::header_value(it.url.as_ref().unwrap_or(&it.name)));
+    let detail = "another program holds this id; send the device there, or ask again when that program has fallen silent";
+    let address = view
+        .holder
+        .as_ref()
+        .map(|it| headers::header_value(it.url.as_ref().unwrap_or(&it.name)));
     let silent_ms = view.holder.as_ref().and_then(|it| it.silent_ms);
     let members = json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
-    let mut response = Problem::new(StatusCode::CONFLICT, "held", detail).with_members(members).into_response();
-    response.headers_mut().extend(address.map(|address| (HOLDER, address)));
+    let mut response = Problem::new(StatusCode::CONFLICT, "held", detail)
+        .with_members(members)
+        .into_response();
+    response
+        .headers_mut()
+        .extend(address.map(|address| (HOLDER, address)));
     response
 }
 
@@ -201,19 +253,29 @@ async fn take_id(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
-    let session =
-        Life::parse("as", parameter::parse(&uri, described::TAKE_PARAMETERS)?.text("as")?.unwrap_or_default())?;
+    let session = Life::parse(
+        "as",
+        parameter::parse(&uri, described::TAKE_PARAMETERS)?
+            .text("as")?
+            .unwrap_or_default(),
+    )?;
 
     // The response contains the id's state, so taking an id also requires read access.
     caller.check(Need::ReadValues)?;
     if !caller.may_at(Need::ReadValues, &name, &id) {
-        return Err(caller.out_of_reach("to take an id is to read its state too").into());
+        return Err(caller
+            .out_of_reach("to take an id is to read its state too")
+            .into());
     }
 
-    Ok(match node.registers.take(&caller, &name, &id, &session).await? {
-        Take::Taken { fence, etag, state } => state_response(state.as_ref(), fence, Some(&etag)),
-        Take::Held(view) => already_held_response(*view),
-    })
+    Ok(
+        match node.registers.take(&caller, &name, &id, &session).await? {
+            Take::Taken { fence, etag, state } => {
+                state_response(state.as_ref(), fence, Some(&etag))
+            }
+            Take::Held(view) => already_held_response(*view),
+        },
+    )
 }
 
 async fn save(
@@ -228,28 +290,48 @@ async fn save(
     let Some(etags) = headers::text(&headers, &header::IF_MATCH)? else {
         let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; \
             nothing was changed";
-        return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "etag_needed", detail));
+        return Err(Problem::new(
+            StatusCode::PRECONDITION_REQUIRED,
+            "etag_needed",
+            detail,
+        ));
     };
     let etags: Vec<String> = etags.split(',').map(|one| one.trim().to_owned()).collect();
 
     let content_type = headers::content_type(&headers)?;
     headers::reject_content_range(&headers)?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
-    let state = Stored { content_type, body: Blob(sent.bytes.clone()) };
+    let state = Stored {
+        content_type,
+        body: Blob(sent.bytes.clone()),
+    };
 
-    let (etag, mut response) = match node.registers.save(&caller, &name, &id, fence, &etags, state).await? {
+    let (etag, mut response) = match node
+        .registers
+        .save(&caller, &name, &id, fence, &etags, state)
+        .await?
+    {
         Save::Saved { etag } => (
             headers::header_value(&etag),
-            Json(RegisterReceipt { outcome: "ok".to_owned(), fence, etag }).into_response(),
+            Json(RegisterReceipt {
+                outcome: "ok".to_owned(),
+                fence,
+                etag,
+            })
+            .into_response(),
         ),
         Save::Changed { etag } => {
             let detail = "another save under this fence came first; nothing was changed";
             let problem = Problem::new(StatusCode::PRECONDITION_FAILED, "condition_failed", detail);
-            (headers::header_value(&etag), problem.with_members(json!({ "etag": etag })).into_response())
+            (
+                headers::header_value(&etag),
+                problem
+                    .with_members(json!({ "etag": etag }))
+                    .into_response(),
+            )
         }
         Save::Fenced { fence, kept } => {
-            let detail =
-                "this fence no longer holds the id, so forget the id; the state is kept among the refused ones";
+            let detail = "this fence no longer holds the id, so forget the id; the state is kept among the refused ones";
             return Err(Problem::new(StatusCode::CONFLICT, "fenced", detail)
                 .with_members(json!({ "fence": fence, "kept": kept })));
         }
@@ -259,19 +341,33 @@ async fn save(
     Ok(response)
 }
 
-async fn release(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Result<StatusCode, Problem> {
+async fn release(
+    State(node): State<Node>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<StatusCode, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
     let drops_state = match parameter::parse(&uri, described::RELEASE_PARAMETERS)?.text("state")? {
         None | Some("keep") => false,
         Some("drop") => true,
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "`state` is keep or drop; nothing was changed")),
+        Some(_) => {
+            return Err(Problem::bad_request(
+                "bad_parameter",
+                "`state` is keep or drop; nothing was changed",
+            ));
+        }
     };
 
-    match node.registers.let_go(&name, &id, parse_fence(&headers)?, drops_state).await? {
+    match node
+        .registers
+        .let_go(&name, &id, parse_fence(&headers)?, drops_state)
+        .await?
+    {
         Release::Done => Ok(StatusCode::NO_CONTENT),
         Release::Fenced { fence } => {
             let detail = "this fence no longer holds the id; nothing was changed";
-            Err(Problem::new(StatusCode::CONFLICT, "fenced", detail).with_members(json!({ "fence": fence })))
+            Err(Problem::new(StatusCode::CONFLICT, "fenced", detail)
+                .with_members(json!({ "fence": fence })))
         }
     }
 }
@@ -284,34 +380,67 @@ async fn look_up(State(node): State<Node>, request: Request) -> Result<Json<IdVi
 async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = parse_target(&uri)?;
     let (view, state) = node.registers.look_up(&name, &id).await?;
-    let state = state.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_state", "this id has no state"))?;
-    Ok(state_response(Some(&state), view.fence, view.etag.as_deref()))
+    let state = state
+        .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_state", "this id has no state"))?;
+    Ok(state_response(
+        Some(&state),
+        view.fence,
+        view.etag.as_deref(),
+    ))
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, Problem> {
     let query = parameter::parse(&uri, described::LIST_PARAMETERS)?;
     let (range, limit) = kv::parse_range_and_limit(&query)?;
-    let filter = Filter { prefix: range.prefix, after: range.after, by: query.text("by")?.map(str::to_owned), limit };
-    let (ids, next) = node.registers.list(&BUCKET_PARAM.extract(&uri)?, filter).await?;
+    let filter = Filter {
+        prefix: range.prefix,
+        after: range.after,
+        by: query.text("by")?.map(str::to_owned),
+        limit,
+    };
+    let (ids, next) = node
+        .registers
+        .list(&BUCKET_PARAM.extract(&uri)?, filter)
+        .await?;
     let (next, next_b64) = next.map(lists::text_or_base64).unwrap_or_default();
-    Ok(Json(RegisterIds { ids, next, next_b64 }))
+    Ok(Json(RegisterIds {
+        ids,
+        next,
+        next_b64,
+    }))
 }
 
 /// Lists the refused states of one id or of the whole register, depending on the path.
-async fn list_refused_states(State(node): State<Node>, uri: Uri) -> Result<Json<RefusedStates>, Problem> {
+async fn list_refused_states(
+    State(node): State<Node>,
+    uri: Uri,
+) -> Result<Json<RefusedStates>, Problem> {
     let name = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, described::REFUSED_PARAMETERS)?;
-    let id = uri.path().starts_with(path::REGISTER_PREFIX).then(|| path::register_and_id(uri.path())).transpose()?;
+    let id = uri
+        .path()
+        .starts_with(path::REGISTER_PREFIX)
+        .then(|| path::register_and_id(uri.path()))
+        .transpose()?;
     let after = query.text("after")?.unwrap_or_default();
     let limit = kv::parse_limit(&query, REFUSED_PAGE_MAX)?;
 
-    let (states, next) = node.registers.refused(&name, id.as_ref().map(|(_, id)| id), after, limit).await?;
-    Ok(Json(RefusedStates { refused: states, next }))
+    let (states, next) = node
+        .registers
+        .refused(&name, id.as_ref().map(|(_, id)| id), after, limit)
+        .await?;
+    Ok(Json(RefusedStates {
+        refused: states,
+        next,
+    }))
 }
 
 async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = parse_target(&uri)?;
-    let (view, state) = node.registers.refused_state(&name, &id, &REFUSED_STATE_PARAM.extract(&uri)?).await?;
+    let (view, state) = node
+        .registers
+        .refused_state(&name, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
+        .await?;
     Ok(state_response(Some(&state), view.fence, None))
 }
 
@@ -321,7 +450,9 @@ async fn discard(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let (name, id) = parse_target(&uri)?;
-    node.registers.discard(&caller, &name, &id, &REFUSED_STATE_PARAM.extract(&uri)?).await?;
+    node.registers
+        .discard(&caller, &name, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -333,9 +464,22 @@ async fn restore(
 ) -> Result<StatusCode, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
-    let missing = || Problem::bad_request("bad_parameter", "`kept` names the refused state; nothing was changed");
+    let missing = || {
+        Problem::bad_request(
+            "bad_parameter",
+            "`kept` names the refused state; nothing was changed",
+        )
+    };
     let if_match = headers::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
-    node.registers.restore(&caller, &name, &id, query.text("kept")?.ok_or_else(missing)?, if_match).await?;
+    node.registers
+        .restore(
+            &caller,
+            &name,
+            &id,
+            query.text("kept")?.ok_or_else(missing)?,
+            if_match,
+        )
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -60,28 +60,77 @@ pub enum RescueView {
 pub async fn show(State(node): State<Node>) -> Json<Well> {
     let who = &node.cluster.who;
     let release = release::own();
-    Json(Well { state: RescueState::Well, node: who.node, name: who.name.clone(), release: release.to_owned() })
+    Json(Well {
+        state: RescueState::Well,
+        node: who.node,
+        name: who.name.clone(),
+        release: release.to_owned(),
+    })
 }
 
 /// The API routes of the rescue console.
 fn rescue_routes() -> Vec<Route<Rescue>> {
     vec![
         Route::get("/healthz", Need::Nothing, "Liveness probe", healthz),
-        Route::get("/readyz", Need::Nothing, "Readiness probe; always 503 in rescue mode", readyz),
-        Route::get("/v1/rescue", Need::Observe, "Get the rescue diagnosis", overview),
-        Route::post("/v1/rescue/again", Need::Operate, "Start the worker process now", restart_worker),
-        Route::post("/v1/rescue/back", Need::Admin, "Go back to the previous release", roll_back),
-        Route::get("/v1/crashes", Need::Observe, "List this machine's crash reports", crashes),
-        Route::get("/v1/crashes/{id}", Need::Observe, "Get a crash report", crash),
-        Route::post("/v1/debug/bundle", Need::Observe, "Create a support bundle for this machine", make_bundle),
-        Route::get("/v1/debug/bundles/{id}", Need::Observe, "Download a support bundle or its files", fetch_bundle),
+        Route::get(
+            "/readyz",
+            Need::Nothing,
+            "Readiness probe; always 503 in rescue mode",
+            readyz,
+        ),
+        Route::get(
+            "/v1/rescue",
+            Need::Observe,
+            "Get the rescue diagnosis",
+            overview,
+        ),
+        Route::post(
+            "/v1/rescue/again",
+            Need::Operate,
+            "Start the worker process now",
+            restart_worker,
+        ),
+        Route::post(
+            "/v1/rescue/back",
+            Need::Admin,
+            "Go back to the previous release",
+            roll_back,
+        ),
+        Route::get(
+            "/v1/crashes",
+            Need::Observe,
+            "List this machine's crash reports",
+            crashes,
+        ),
+        Route::get(
+            "/v1/crashes/{id}",
+            Need::Observe,
+            "Get a crash report",
+            crash,
+        ),
+        Route::post(
+            "/v1/debug/bundle",
+            Need::Observe,
+            "Create a support bundle for this machine",
+            make_bundle,
+        ),
+        Route::get(
+            "/v1/debug/bundles/{id}",
+            Need::Observe,
+            "Download a support bundle or its files",
+            fetch_bundle,
+        ),
     ]
 }
 
 /// The API that the rescue console serves.
 pub fn route_set() -> RouteSet {
     static ROUTE_TABLE: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
-    RouteSet { rows: ROUTE_TABLE.get_or_init(rescue_routes), layers: |_, router| router, refuse: rescue::as_document }
+    RouteSet {
+        rows: ROUTE_TABLE.get_or_init(rescue_routes),
+        layers: |_, router| router,
+        refuse: rescue::as_document,
+    }
 }
 
 /// `GET /healthz` succeeds even in rescue mode. A failure would make a watchdog restart the process, which would only
@@ -117,7 +166,10 @@ async fn crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, P
     Ok(Json(rescue.crash(&REPORT_PARAM.extract(&uri)?).await?))
 }
 
-async fn make_bundle(State(rescue): State<Rescue>, body: Bytes) -> Result<(StatusCode, Json<BundleView>), Problem> {
+async fn make_bundle(
+    State(rescue): State<Rescue>,
+    body: Bytes,
+) -> Result<(StatusCode, Json<BundleView>), Problem> {
     let bundle = rescue.make_bundle(bundle::parse_options(&body)?).await?;
     Ok((StatusCode::CREATED, Json(bundle.view.clone())))
 }

@@ -49,47 +49,105 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 describe::from_responses(&[
-                    (200, "The key's replicas, including those that timed out", Content::json::<KeyLocation>()),
+                    (
+                        200,
+                        "The key's replicas, including those that timed out",
+                        Content::json::<KeyLocation>(),
+                    ),
                     (400, "The key or a parameter is invalid", Content::Problem),
                     (404, "There is no such bucket", Content::Problem),
                     (414, "The key is longer than 1 KiB", Content::Problem),
                 ])
             }),
-            Route::get(LOCATE_EMPTY_KEY_PATH, Need::Observe, "An empty key is refused", key_location)
-                .described(OperationSpec::default),
-            Route::get("/v1/ring", Need::Observe, "Get partition ownership and handoff progress", ring)
-                .described(|| describe::ok::<RingView>("The layout as this node knows it")),
-            Route::get("/v1/convergence", Need::Observe, "Check whether replicas and nodes agree", convergence)
-                .described(|| {
-                    describe::ok::<Convergence>(
-                        "How far the replicas match, as this node knows it, and each node's own report",
-                    )
-                }),
-            Route::post("/v1/ring/pause", Need::Operate, "Pause handoff on all nodes for a time", pause)
-                .described(describe_pause),
+            Route::get(
+                LOCATE_EMPTY_KEY_PATH,
+                Need::Observe,
+                "An empty key is refused",
+                key_location,
+            )
+            .described(OperationSpec::default),
+            Route::get(
+                "/v1/ring",
+                Need::Observe,
+                "Get partition ownership and handoff progress",
+                ring,
+            )
+            .described(|| describe::ok::<RingView>("The layout as this node knows it")),
+            Route::get(
+                "/v1/convergence",
+                Need::Observe,
+                "Check whether replicas and nodes agree",
+                convergence,
+            )
+            .described(|| {
+                describe::ok::<Convergence>(
+                    "How far the replicas match, as this node knows it, and each node's own report",
+                )
+            }),
+            Route::post(
+                "/v1/ring/pause",
+                Need::Operate,
+                "Pause handoff on all nodes for a time",
+                pause,
+            )
+            .described(describe_pause),
             Route::post("/v1/ring/resume", Need::Operate, "Resume handoff", resume)
-                .described(|| describe::mutation().with_responses(&[(204, "Handoff is not paused", Content::Nothing)]))
-                .without_body(),
-            Route::get("/v1/plan", Need::Observe, "Get the staged plan of partition moves", plans)
-                .described(|| describe::ok::<PlansView>("The staged plan; `plan` is null if there is none")),
-            Route::post("/v1/plan", Need::Operate, "Stage a plan for all nodes", stage_plan)
                 .described(|| {
-                    describe::topology_change::<PlansView>(201, "The staged plan, with its version")
-                        .without_statuses(&[400, 404])
+                    describe::mutation().with_responses(&[(
+                        204,
+                        "Handoff is not paused",
+                        Content::Nothing,
+                    )])
                 })
                 .without_body(),
-            Route::delete("/v1/plan", Need::Operate, "Discard the staged plan", clear_plan)
-                .described(|| describe::mutation().with_responses(&[(204, "No plan is staged now", Content::Nothing)])),
-            Route::post("/v1/plan/commit", Need::Operate, "Commit the staged plan by its version", commit_plan)
-                .described(|| {
-                    let example = json!({ "version": 3, "accept_loss": [] });
-                    describe::topology_change::<CommitPlanResponse>(
-                        200,
-                        "The plan is committed, and the layout change has begun",
-                    )
-                    .without_statuses(&[404])
-                    .json_body::<CommitPlanRequest>(example)
-                }),
+            Route::get(
+                "/v1/plan",
+                Need::Observe,
+                "Get the staged plan of partition moves",
+                plans,
+            )
+            .described(|| {
+                describe::ok::<PlansView>("The staged plan; `plan` is null if there is none")
+            }),
+            Route::post(
+                "/v1/plan",
+                Need::Operate,
+                "Stage a plan for all nodes",
+                stage_plan,
+            )
+            .described(|| {
+                describe::topology_change::<PlansView>(201, "The staged plan, with its version")
+                    .without_statuses(&[400, 404])
+            })
+            .without_body(),
+            Route::delete(
+                "/v1/plan",
+                Need::Operate,
+                "Discard the staged plan",
+                clear_plan,
+            )
+            .described(|| {
+                describe::mutation().with_responses(&[(
+                    204,
+                    "No plan is staged now",
+                    Content::Nothing,
+                )])
+            }),
+            Route::post(
+                "/v1/plan/commit",
+                Need::Operate,
+                "Commit the staged plan by its version",
+                commit_plan,
+            )
+            .described(|| {
+                let example = json!({ "version": 3, "accept_loss": [] });
+                describe::topology_change::<CommitPlanResponse>(
+                    200,
+                    "The plan is committed, and the layout change has begun",
+                )
+                .without_statuses(&[404])
+                .json_body::<CommitPlanRequest>(example)
+            }),
         ],
         in_path: Vec::new(),
     }
@@ -135,13 +193,25 @@ pub async fn pause(
 ) -> Result<StatusCode, Problem> {
     let (parts, body) = request.into_parts();
     let PauseRequest { reason, lasts } = body::document(&node, &parts.headers, body).await?;
-    let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
+    let lasts = lasts
+        .as_deref()
+        .map(|lasts| query::ttl_ms("for", lasts))
+        .transpose()?
+        .map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    node.handoff.set_pause(&caller, Some((reason, lasts.unwrap_or(HANDOFF_PAUSE_DEFAULT)))).await?;
+    node.handoff
+        .set_pause(
+            &caller,
+            Some((reason, lasts.unwrap_or(HANDOFF_PAUSE_DEFAULT))),
+        )
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn resume(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
+pub async fn resume(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<StatusCode, Problem> {
     node.handoff.set_pause(&caller, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -154,10 +224,16 @@ pub async fn stage_plan(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<(StatusCode, Json<PlansView>), Problem> {
-    Ok((StatusCode::CREATED, Json(node.ring.stage_plan(&caller).await?)))
+    Ok((
+        StatusCode::CREATED,
+        Json(node.ring.stage_plan(&caller).await?),
+    ))
 }
 
-pub async fn clear_plan(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
+pub async fn clear_plan(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<StatusCode, Problem> {
     node.ring.clear_plan(&caller).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -168,12 +244,21 @@ pub async fn commit_plan(
     request: Request,
 ) -> Result<Json<CommitPlanResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let CommitPlanRequest { version, accept_loss } = body::document(&node, &parts.headers, body).await?;
+    let CommitPlanRequest {
+        version,
+        accept_loss,
+    } = body::document(&node, &parts.headers, body).await?;
     let layout = node.ring.commit_plan(&caller, version, accept_loss).await?;
-    Ok(Json(CommitPlanResponse { committed: version, layout }))
+    Ok(Json(CommitPlanResponse {
+        committed: version,
+        layout,
+    }))
 }
 
-pub async fn key_location(State(node): State<Node>, uri: Uri) -> Result<Json<KeyLocation>, Problem> {
+pub async fn key_location(
+    State(node): State<Node>,
+    uri: Uri,
+) -> Result<Json<KeyLocation>, Problem> {
     let (bucket, key) = path::parse_where_path(uri.path())?;
     Query::parse(&uri, &[])?;
     Ok(Json(node.ring.key_location(&bucket, &key).await?))
@@ -182,5 +267,8 @@ pub async fn key_location(State(node): State<Node>, uri: Uri) -> Result<Json<Key
 fn describe_pause() -> OperationSpec {
     let example = json!({ "reason": "the line is needed for a backup", "for": "1h" });
     let done = (204, "Handoff is paused", Content::Nothing);
-    describe::mutation().with_responses(&[done]).json_body::<PauseRequest>(example).optional_body()
+    describe::mutation()
+        .with_responses(&[done])
+        .json_body::<PauseRequest>(example)
+        .optional_body()
 }

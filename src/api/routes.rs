@@ -8,10 +8,11 @@ use serde_json::Value;
 use crate::endpoint::{Describe, Routes};
 use crate::openapi::OpenApiDocument;
 use crate::{
-    admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, devices,
-    documents, events, files, fleets, hub, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi,
-    presence, queues, register, rescue, ring, routing as route_table, s3_backups, settings, shared, sinks, site,
-    sources, status, tasks, timeline, topics, transfer, update,
+    admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes,
+    describe, devices, documents, events, files, fleets, hub, indexes, kv, lists, logs, machine,
+    maps, monitoring, nodes, openapi, presence, queues, register, rescue, ring,
+    routing as route_table, s3_backups, settings, shared, sinks, site, sources, status, tasks,
+    timeline, topics, transfer, update,
 };
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -77,8 +78,13 @@ fn all_routes() -> Vec<Routes> {
 fn openapi_routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/openapi.json", Need::Nothing, "Get this OpenAPI document", serve_openapi)
-                .described(|| describe::ok::<OpenApiDocument>("The OpenAPI document")),
+            Route::get(
+                "/v1/openapi.json",
+                Need::Nothing,
+                "Get this OpenAPI document",
+                serve_openapi,
+            )
+            .described(|| describe::ok::<OpenApiDocument>("The OpenAPI document")),
         ],
         in_path: Vec::new(),
     }
@@ -87,9 +93,19 @@ fn openapi_routes() -> Routes {
 /// The API that a node serves to devices and programs.
 pub fn route_set() -> RouteSet {
     static ROUTE_TABLE: OnceLock<Vec<Route>> = OnceLock::new();
-    let rows = ROUTE_TABLE
-        .get_or_init(|| all_routes().into_iter().flat_map(|file| file.endpoints).map(|it| it.route).collect());
-    RouteSet { rows, layers: |_, router| router, refuse: route::refuse_as_json, under: "/v1/" }
+    let rows = ROUTE_TABLE.get_or_init(|| {
+        all_routes()
+            .into_iter()
+            .flat_map(|file| file.endpoints)
+            .map(|it| it.route)
+            .collect()
+    });
+    RouteSet {
+        rows,
+        layers: |_, router| router,
+        refuse: route::refuse_as_json,
+        under: "/v1/",
+    }
 }
 
 /// The OpenAPI document.

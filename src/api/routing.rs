@@ -69,20 +69,55 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Each)
             .described(describe_redirect)
             .without_body(),
-            Route::get("/v1/routes", Need::ReadRoutes, "Get the routing table", documents::read)
-                .described(documents::describe_read),
-            Route::put("/v1/routes", Need::Routes, "Replace the routing table, now or later", documents::write)
-                .described(describe_write),
-            Route::get("/v1/routes/try", Need::ReadRoutes, "Test which routing rule matches a path", try_path)
-                .described(describe_try_path),
-            Route::get("/v1/routes/versions", Need::ReadRoutes, "List routing table versions", documents::versions)
-                .described(documents::describe_versions),
-            Route::get(VERSION_PATH, Need::ReadRoutes, "Get one version of the routing table", documents::read_version)
-                .described(documents::describe_version),
-            Route::delete(VERSION_PATH, Need::Routes, "Cancel a staged routing table", documents::cancel)
-                .described(documents::describe_cancel),
-            Route::get("/v1/routes/diff", Need::ReadRoutes, "Compare two routing table versions", documents::diff)
-                .described(documents::describe_diff),
+            Route::get(
+                "/v1/routes",
+                Need::ReadRoutes,
+                "Get the routing table",
+                documents::read,
+            )
+            .described(documents::describe_read),
+            Route::put(
+                "/v1/routes",
+                Need::Routes,
+                "Replace the routing table, now or later",
+                documents::write,
+            )
+            .described(describe_write),
+            Route::get(
+                "/v1/routes/try",
+                Need::ReadRoutes,
+                "Test which routing rule matches a path",
+                try_path,
+            )
+            .described(describe_try_path),
+            Route::get(
+                "/v1/routes/versions",
+                Need::ReadRoutes,
+                "List routing table versions",
+                documents::versions,
+            )
+            .described(documents::describe_versions),
+            Route::get(
+                VERSION_PATH,
+                Need::ReadRoutes,
+                "Get one version of the routing table",
+                documents::read_version,
+            )
+            .described(documents::describe_version),
+            Route::delete(
+                VERSION_PATH,
+                Need::Routes,
+                "Cancel a staged routing table",
+                documents::cancel,
+            )
+            .described(documents::describe_cancel),
+            Route::get(
+                "/v1/routes/diff",
+                Need::ReadRoutes,
+                "Compare two routing table versions",
+                documents::diff,
+            )
+            .described(documents::describe_diff),
         ],
         in_path: vec![
             parameter::path("number", "The version", ParameterType::AtLeast(1), "43"),
@@ -124,58 +159,121 @@ async fn route_device_request(
 ) -> Result<Response, Problem> {
     let raw_path = uri.path().strip_prefix("/d").unwrap_or_default();
     let path = path::decode(raw_path)?;
-    let no_table = || Problem::new(StatusCode::NOT_FOUND, "no_route", "this cluster has no routing table in force");
+    let no_table = || {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_route",
+            "this cluster has no routing table in force",
+        )
+    };
     let (version, table) = node.documents.current_table().await?.ok_or_else(no_table)?;
 
     let resolve = async {
         match resolve_target(&table, &path, raw_path)? {
             Target::Redirect(url) => {
-                let url = uri.query().map_or_else(|| url.clone(), |query| format!("{url}?{query}"));
-                let location = header::HeaderValue::from_bytes(url.as_bytes())
-                    .map_err(|_invalid| Problem::bad_request("bad_parameter", "the query is not plain text"))?;
-                Ok((StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, location)]).into_response())
+                let url = uri
+                    .query()
+                    .map_or_else(|| url.clone(), |query| format!("{url}?{query}"));
+                let location =
+                    header::HeaderValue::from_bytes(url.as_bytes()).map_err(|_invalid| {
+                        Problem::bad_request("bad_parameter", "the query is not plain text")
+                    })?;
+                Ok((
+                    StatusCode::TEMPORARY_REDIRECT,
+                    [(header::LOCATION, location)],
+                )
+                    .into_response())
             }
             Target::Value { .. } if !method.is_safe() => Err(Problem::unprocessable(
                 "unsuitable",
                 "this path leads to a bucket, which a route only reads; write to it below /v1/kv or /v1/files",
             )),
-            Target::Value { bucket, key } if !caller.reaches(Need::ReadValues, &bucket, fleet::Target::Key(&key)) => {
+            Target::Value { bucket, key }
+                if !caller.reaches(Need::ReadValues, &bucket, fleet::Target::Key(&key)) =>
+            {
                 Err(caller.out_of_reach("this path leads outside").into())
             }
             Target::Value { bucket, key } => {
                 let key = Key::new(key).map_err(NodeError::from)?;
-                if node.control.view_with_bucket(&bucket).await?.of_any_kind(&bucket)?.definition.kind == Kind::File {
+                if node
+                    .control
+                    .view_with_bucket(&bucket)
+                    .await?
+                    .of_any_kind(&bucket)?
+                    .definition
+                    .kind
+                    == Kind::File
+                {
                     let file = node.files.bucket(&bucket).await?.file(key);
-                    return Box::pin(FileRequest { node: node.clone(), caller, file, method, headers }.respond_now())
-                        .await;
+                    return Box::pin(
+                        FileRequest {
+                            node: node.clone(),
+                            caller,
+                            file,
+                            method,
+                            headers,
+                        }
+                        .respond_now(),
+                    )
+                    .await;
                 }
 
                 ringfort_http::reach::check_rows(&node, &caller, Need::ReadValues, &bucket)?;
-                let value =
-                    node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(value::no_such_key)?;
+                let value = node
+                    .keys
+                    .get(&bucket, &key, ReadOptions::default())
+                    .await?
+                    .ok_or_else(value::no_such_key)?;
 
                 // Hash the bucket and key into the ETag: two keys can have the same ETag, and the next table may route
                 // this path to the other key.
                 let value_etag = value.object.etag(value.now_ms);
-                let hash = checksum::sha256_16(&[value_etag.as_bytes(), bucket.as_bytes(), b"/", key.as_bytes()]);
-                value::read_response_with_etag(&value, &headers, &format!("\"{}\"", codec::hex(&hash)))
+                let hash = checksum::sha256_16(&[
+                    value_etag.as_bytes(),
+                    bucket.as_bytes(),
+                    b"/",
+                    key.as_bytes(),
+                ]);
+                value::read_response_with_etag(
+                    &value,
+                    &headers,
+                    &format!("\"{}\"", codec::hex(&hash)),
+                )
             }
         }
     };
 
-    let detail = table.find(&path).map(|(_, rule)| format!("(target {})", rule.public_target())).unwrap_or_default();
-    let mut response =
-        (Extension(OutcomeOverride { detail, ..OutcomeOverride::default() }), resolve.await).into_response();
-    response.headers_mut().insert(TABLE_VERSION_HEADER, version.into());
+    let detail = table
+        .find(&path)
+        .map(|(_, rule)| format!("(target {})", rule.public_target()))
+        .unwrap_or_default();
+    let mut response = (
+        Extension(OutcomeOverride {
+            detail,
+            ..OutcomeOverride::default()
+        }),
+        resolve.await,
+    )
+        .into_response();
+    response
+        .headers_mut()
+        .insert(TABLE_VERSION_HEADER, version.into());
     Ok(response)
 }
 
 fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, Problem> {
     let (_, rule) = table.find(path).ok_or_else(|| {
-        Problem::new(StatusCode::NOT_FOUND, "no_route", "no rule of the routing table fits this path")
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_route",
+            "no rule of the routing table fits this path",
+        )
     })?;
     rule.target(raw_path).ok_or_else(|| {
-        Problem::bad_request("bad_path", "a path that is redirected may not have `.` or `..` as a segment")
+        Problem::bad_request(
+            "bad_path",
+            "a path that is redirected may not have `.` or `..` as a segment",
+        )
     })
 }
 
@@ -187,27 +285,58 @@ async fn try_path(
     let query = parameter::parse(&uri, TRY_PATH_PARAMETERS)?;
     let path = query.text("path")?.unwrap_or("/");
     if !path.starts_with('/') {
-        return Err(Problem::bad_request("bad_parameter", "`path` is what follows /d, such as /stations/EDDF"));
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            "`path` is what follows /d, such as /stations/EDDF",
+        ));
     }
 
-    let version =
-        node.documents.in_force(&caller, routes::NAME, documents::parse_time_parameter(&query, "at")?).await?.version;
-    let table = match version.as_ref().and_then(|version| version.content.as_ref()) {
+    let version = node
+        .documents
+        .in_force(
+            &caller,
+            routes::NAME,
+            documents::parse_time_parameter(&query, "at")?,
+        )
+        .await?
+        .version;
+    let table = match version
+        .as_ref()
+        .and_then(|version| version.content.as_ref())
+    {
         Some(content) => node.documents.table_of(content).await?,
         None => Table::default(),
     };
 
     let decoded = routes::decoded(path);
     let rule = table.find(&decoded);
-    let (location, bucket, key) = match rule.map(|_| resolve_target(&table, &decoded, path)).transpose()? {
+    let (location, bucket, key) = match rule
+        .map(|_| resolve_target(&table, &decoded, path))
+        .transpose()?
+    {
         Some(Target::Redirect(url)) => (Some(url), None, None),
-        Some(Target::Value { bucket, key }) => (None, Some(bucket), Some(String::from_utf8_lossy(&key).into_owned())),
+        Some(Target::Value { bucket, key }) => (
+            None,
+            Some(bucket),
+            Some(String::from_utf8_lossy(&key).into_owned()),
+        ),
         None => (None, None, None),
     };
 
-    let rule = rule.map(|(number, rule)| MatchedRule { number, path: rule.path.clone(), to: rule.to.clone() });
+    let rule = rule.map(|(number, rule)| MatchedRule {
+        number,
+        path: rule.path.clone(),
+        to: rule.to.clone(),
+    });
     let version = version.map(|version| version.number);
-    Ok(Json(RouteTestResult { path: path.to_owned(), version, rule, location, bucket, key }))
+    Ok(Json(RouteTestResult {
+        path: path.to_owned(),
+        version,
+        rule,
+        location,
+        bucket,
+        key,
+    }))
 }
 
 fn describe_write() -> OperationSpec {
@@ -217,27 +346,60 @@ fn describe_write() -> OperationSpec {
 
 fn describe_routed_read() -> OperationSpec {
     ranges::describe(OperationSpec::default()).with_responses(&[
-        (200, "The value or file from the rule's bucket. `Ringfort-Routes` names the table's version", Content::Stored),
-        (300, "Several concurrent values", Content::json::<Siblings>()),
-        (304, "The value still matches `If-None-Match`", Content::Nothing),
-        (307, "`Location` is the rule's URL with the request's path and query", Content::Nothing),
+        (
+            200,
+            "The value or file from the rule's bucket. `Ringfort-Routes` names the table's version",
+            Content::Stored,
+        ),
+        (
+            300,
+            "Several concurrent values",
+            Content::json::<Siblings>(),
+        ),
+        (
+            304,
+            "The value still matches `If-None-Match`",
+            Content::Nothing,
+        ),
+        (
+            307,
+            "`Location` is the rule's URL with the request's path and query",
+            Content::Nothing,
+        ),
         (400, "The path is invalid", Content::Problem),
-        (404, "No rule matches, or there is no such bucket or value", Content::Problem),
+        (
+            404,
+            "No rule matches, or there is no such bucket or value",
+            Content::Problem,
+        ),
         (414, "The key is longer than 1 KiB", Content::Problem),
     ])
 }
 
 fn describe_redirect() -> OperationSpec {
     describe::from_responses(&[
-        (307, "Send the same request to `Location`. The body is not read", Content::Nothing),
+        (
+            307,
+            "Send the same request to `Location`. The body is not read",
+            Content::Nothing,
+        ),
         (400, "The path is invalid", Content::Problem),
         (404, "No rule matches", Content::Problem),
-        (422, "The rule's target is a bucket, which routes can only read", Content::Problem),
+        (
+            422,
+            "The rule's target is a bucket, which routes can only read",
+            Content::Problem,
+        ),
     ])
 }
 
 const TRY_PATH_PARAMETERS: &[Parameter] = &[
-    parameter::query("path", "The decoded path after /d", ParameterType::Text, "/stations/EDDF"),
+    parameter::query(
+        "path",
+        "The decoded path after /d",
+        ParameterType::Text,
+        "/stations/EDDF",
+    ),
     parameter::query(
         "at",
         "Use the table in force at this time [default: now]",
@@ -248,7 +410,11 @@ const TRY_PATH_PARAMETERS: &[Parameter] = &[
 
 fn describe_try_path() -> OperationSpec {
     let responses = [
-        (200, "The matching rule and its target; null if no rule matches", Content::json::<RouteTestResult>()),
+        (
+            200,
+            "The matching rule and its target; null if no rule matches",
+            Content::json::<RouteTestResult>(),
+        ),
         (422, "The time has no zone", Content::Problem),
     ];
     describe::from_responses(&responses).with_parameters(TRY_PATH_PARAMETERS)

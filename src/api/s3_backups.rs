@@ -22,19 +22,41 @@ use ringfort_runtime::caller::Caller;
 
 const BACKUP_PARAM: Param = Param::from_pattern("/v1/s3-backups/{name}");
 
-const S3_ERROR_RESPONSE: ResponseSpec = (502, "S3 is unreachable or refuses the request", Content::Problem);
+const S3_ERROR_RESPONSE: ResponseSpec = (
+    502,
+    "S3 is unreachable or refuses the request",
+    Content::Problem,
+);
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/s3-backups", Need::Admin, "List backups in S3, from any cluster", list).described(|| {
-                describe::ok::<S3Backups>("Backups, newest first; `backups` is null if S3 is not configured")
-                    .with_responses(&[S3_ERROR_RESPONSE])
+            Route::get(
+                "/v1/s3-backups",
+                Need::Admin,
+                "List backups in S3, from any cluster",
+                list,
+            )
+            .described(|| {
+                describe::ok::<S3Backups>(
+                    "Backups, newest first; `backups` is null if S3 is not configured",
+                )
+                .with_responses(&[S3_ERROR_RESPONSE])
             }),
-            Route::post("/v1/s3-backups/{name}/restore", Need::Admin, "Restore a backup from S3", restore)
-                .described(|| describe_listed_restore().with_responses(&[S3_ERROR_RESPONSE])),
+            Route::post(
+                "/v1/s3-backups/{name}/restore",
+                Need::Admin,
+                "Restore a backup from S3",
+                restore,
+            )
+            .described(|| describe_listed_restore().with_responses(&[S3_ERROR_RESPONSE])),
         ],
-        in_path: vec![parameter::path("name", "The name from the list of backups", ParameterType::Text, "backup.gz")],
+        in_path: vec![parameter::path(
+            "name",
+            "The name from the list of backups",
+            ParameterType::Text,
+            "backup.gz",
+        )],
     }
 }
 
@@ -49,8 +71,17 @@ pub struct S3Backups {
 }
 
 async fn list(State(node): State<Node>) -> Result<Json<S3Backups>, Problem> {
-    let (backups, notes) = node.s3_backups.list().await?.map(|listing| (listing.backups, listing.notes)).unzip();
-    Ok(Json(S3Backups { backups, failure: node.s3_backups.failure(), notes: notes.unwrap_or_default() }))
+    let (backups, notes) = node
+        .s3_backups
+        .list()
+        .await?
+        .map(|listing| (listing.backups, listing.notes))
+        .unzip();
+    Ok(Json(S3Backups {
+        backups,
+        failure: node.s3_backups.failure(),
+        notes: notes.unwrap_or_default(),
+    }))
 }
 
 async fn restore(
@@ -60,6 +91,8 @@ async fn restore(
 ) -> Result<Response, Problem> {
     let name = BACKUP_PARAM.extract(request.uri())?;
     let backups = Arc::clone(&node.s3_backups);
-    run_restore(&node, request, move |options, to| async move { backups.restore(&caller, &name, options, to).await })
-        .await
+    run_restore(&node, request, move |options, to| async move {
+        backups.restore(&caller, &name, options, to).await
+    })
+    .await
 }

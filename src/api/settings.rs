@@ -29,19 +29,50 @@ const SETTING_PATH: &str = "/v1/settings/{name}";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/contacts", Need::Observe, "List the addresses that the cluster may contact", contacts)
-                .described(|| describe::ok::<ContactList>("The addresses reported by all reachable machines")),
-            Route::get("/v1/settings", Need::Observe, "List cluster settings, without secrets", list)
-                .described(|| describe::ok::<SettingsView>("All settings, and the machines that override them")),
+            Route::get(
+                "/v1/contacts",
+                Need::Observe,
+                "List the addresses that the cluster may contact",
+                contacts,
+            )
+            .described(|| {
+                describe::ok::<ContactList>("The addresses reported by all reachable machines")
+            }),
+            Route::get(
+                "/v1/settings",
+                Need::Observe,
+                "List cluster settings, without secrets",
+                list,
+            )
+            .described(|| {
+                describe::ok::<SettingsView>("All settings, and the machines that override them")
+            }),
             Route::get(SETTING_PATH, Need::Observe, "Get a setting", show)
                 .described(|| describe_response::<SettingView>("The setting")),
-            Route::put(SETTING_PATH, Need::Admin, "Change a setting on all machines at once", set)
-                .described(|| describe_change().json_body::<PutSettingRequest>(json!({ "value": "7" }))),
-            Route::delete(SETTING_PATH, Need::Admin, "Reset a setting to its default", unset)
-                .described(describe_change),
-            Route::post("/v1/settings/{name}/test", Need::Operate, "Test a group of settings on every machine", test)
-                .described(|| describe_response::<SettingsTestResult>("The result of each machine"))
-                .without_body(),
+            Route::put(
+                SETTING_PATH,
+                Need::Admin,
+                "Change a setting on all machines at once",
+                set,
+            )
+            .described(|| {
+                describe_change().json_body::<PutSettingRequest>(json!({ "value": "7" }))
+            }),
+            Route::delete(
+                SETTING_PATH,
+                Need::Admin,
+                "Reset a setting to its default",
+                unset,
+            )
+            .described(describe_change),
+            Route::post(
+                "/v1/settings/{name}/test",
+                Need::Operate,
+                "Test a group of settings on every machine",
+                test,
+            )
+            .described(|| describe_response::<SettingsTestResult>("The result of each machine"))
+            .without_body(),
         ],
         in_path: vec![parameter::path(
             "name",
@@ -82,7 +113,11 @@ async fn list(State(node): State<Node>) -> Json<SettingsView> {
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<SettingView>, Problem> {
     node.control.catch_up_if_possible().await;
-    Ok(Json(node.configuration.view_of(&SETTING_PARAM.extract(&uri)?).await?))
+    Ok(Json(
+        node.configuration
+            .view_of(&SETTING_PARAM.extract(&uri)?)
+            .await?,
+    ))
 }
 
 async fn set(
@@ -108,7 +143,13 @@ fn to_config_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
-        Value::Array(items) => Some(items.iter().map(Value::as_str).collect::<Option<Vec<_>>>()?.join(",")),
+        Value::Array(items) => Some(
+            items
+                .iter()
+                .map(Value::as_str)
+                .collect::<Option<Vec<_>>>()?
+                .join(","),
+        ),
         Value::Null | Value::Object(_) => None,
     }
 }
@@ -122,7 +163,12 @@ async fn unset(
 }
 
 /// Sets the setting that the path names. An empty `value` resets it to its default.
-async fn apply_setting(node: &Node, caller: &Caller, uri: &Uri, value: &str) -> Result<Json<SettingChanged>, Problem> {
+async fn apply_setting(
+    node: &Node,
+    caller: &Caller,
+    uri: &Uri,
+    value: &str,
+) -> Result<Json<SettingChanged>, Problem> {
     let key = SETTING_PARAM.extract(uri)?;
     let changed = node.configuration.set(caller, &[(&key, value)]).await?;
     Ok(Json(SettingChanged {
@@ -137,7 +183,10 @@ async fn test(
     uri: Uri,
 ) -> Result<Json<SettingsTestResult>, Problem> {
     let machines = Box::pin(node.trials.on_all(&caller, &SETTING_PARAM.extract(&uri)?)).await?;
-    Ok(Json(SettingsTestResult { ok: machines.iter().all(|trial| trial.ok), machines }))
+    Ok(Json(SettingsTestResult {
+        ok: machines.iter().all(|trial| trial.ok),
+        machines,
+    }))
 }
 
 fn describe_response<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
@@ -149,6 +198,8 @@ fn describe_response<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
 }
 
 fn describe_change() -> OperationSpec {
-    let own = describe_response::<SettingChanged>("The setting now applies on all machines that do not override it");
+    let own = describe_response::<SettingChanged>(
+        "The setting now applies on all machines that do not override it",
+    );
     describe::resource_mutation().with_responses(&own.responses)
 }

@@ -20,7 +20,9 @@ pub(crate) fn routes() -> Routes {
                 "List shared state, its cost and what depends on it",
                 list_shared_state,
             )
-            .described(|| describe::ok::<SharedView>("Each item of shared state, with this node's part of it")),
+            .described(|| {
+                describe::ok::<SharedView>("Each item of shared state, with this node's part of it")
+            }),
         ],
         in_path: Vec::new(),
     }

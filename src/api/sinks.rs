@@ -17,7 +17,9 @@ use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
 use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
-use ringfort_features::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
+use ringfort_features::sinks::{
+    BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define,
+};
 use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -47,21 +49,46 @@ const ID_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/sinks", Need::Observe, "List sinks with their backlog", list)
-                .described(|| describe::ok::<Sinks>("All sinks, sorted by name")),
+            Route::get(
+                "/v1/sinks",
+                Need::Observe,
+                "List sinks with their backlog",
+                list,
+            )
+            .described(|| describe::ok::<Sinks>("All sinks, sorted by name")),
             Route::get("/v1/sinks/{name}", Need::Observe, "Get a sink", show)
                 .touching(Touches::Sink)
                 .described(described::show),
-            Route::put("/v1/sinks/{name}", Need::Operate, "Create or replace a sink; needs `data` too", define)
-                .described(described::define),
-            Route::delete("/v1/sinks/{name}", Need::Operate, "Remove a sink; needs `data` too", remove)
-                .described(described::remove),
-            Route::post("/v1/sinks/{name}/pause", Need::Operate, "Pause a sink; its changes queue up", apply_action)
-                .described(described::apply_action)
-                .without_body(),
-            Route::post("/v1/sinks/{name}/resume", Need::Operate, "Resume a paused sink", apply_action)
-                .described(described::apply_action)
-                .without_body(),
+            Route::put(
+                "/v1/sinks/{name}",
+                Need::Operate,
+                "Create or replace a sink; needs `data` too",
+                define,
+            )
+            .described(described::define),
+            Route::delete(
+                "/v1/sinks/{name}",
+                Need::Operate,
+                "Remove a sink; needs `data` too",
+                remove,
+            )
+            .described(described::remove),
+            Route::post(
+                "/v1/sinks/{name}/pause",
+                Need::Operate,
+                "Pause a sink; its changes queue up",
+                apply_action,
+            )
+            .described(described::apply_action)
+            .without_body(),
+            Route::post(
+                "/v1/sinks/{name}/resume",
+                Need::Operate,
+                "Resume a paused sink",
+                apply_action,
+            )
+            .described(described::apply_action)
+            .without_body(),
             Route::post(
                 "/v1/sinks/{name}/copy",
                 Need::Operate,
@@ -70,16 +97,31 @@ pub(crate) fn routes() -> Routes {
             )
             .described(described::apply_action)
             .without_body(),
-            Route::post("/v1/sinks/{name}/next", Need::Data, "Fetch the next batch from a pull sink", next_batch)
-                .touching(Touches::Sink)
-                .described(described::next_batch)
-                .without_body(),
-            Route::post("/v1/sinks/{name}/done", Need::Data, "Acknowledge a batch from a pull sink", acknowledge_batch)
-                .touching(Touches::Sink)
-                .described(described::acknowledge_batch),
-            Route::get("/v1/sinks/{name}/balance", Need::Observe, "Get a sink's hourly counts and checksums", balance)
-                .touching(Touches::Sink)
-                .described(described::balance),
+            Route::post(
+                "/v1/sinks/{name}/next",
+                Need::Data,
+                "Fetch the next batch from a pull sink",
+                next_batch,
+            )
+            .touching(Touches::Sink)
+            .described(described::next_batch)
+            .without_body(),
+            Route::post(
+                "/v1/sinks/{name}/done",
+                Need::Data,
+                "Acknowledge a batch from a pull sink",
+                acknowledge_batch,
+            )
+            .touching(Touches::Sink)
+            .described(described::acknowledge_batch),
+            Route::get(
+                "/v1/sinks/{name}/balance",
+                Need::Observe,
+                "Get a sink's hourly counts and checksums",
+                balance,
+            )
+            .touching(Touches::Sink)
+            .described(described::balance),
             Route::get(
                 "/v1/sinks/{name}/ids",
                 Need::Observe,
@@ -88,15 +130,41 @@ pub(crate) fn routes() -> Routes {
             )
             .touching(Touches::Sink)
             .described(described::list_delivered_ids),
-            Route::post("/v1/sinks/{name}/resend", Need::Operate, "Resend delivered events; needs `data` too", resend)
-                .described(described::resend),
-            Route::get("/v1/sinks/{name}/parked", Need::Data, "List a sink's parked events", list_parked)
-                .described(described::list_parked),
-            Route::get("/v1/sinks/{name}/waiting", Need::Data, "List a sink's undelivered events", list_waiting)
-                .described(described::list_waiting),
-            Route::post("/v1/sinks/{name}/park", Need::Operate, "Park waiting events", park).described(described::park),
-            Route::post("/v1/sinks/{name}/parked/retry", Need::Operate, "Retry parked events", retry_or_drop)
-                .described(described::retry_or_drop),
+            Route::post(
+                "/v1/sinks/{name}/resend",
+                Need::Operate,
+                "Resend delivered events; needs `data` too",
+                resend,
+            )
+            .described(described::resend),
+            Route::get(
+                "/v1/sinks/{name}/parked",
+                Need::Data,
+                "List a sink's parked events",
+                list_parked,
+            )
+            .described(described::list_parked),
+            Route::get(
+                "/v1/sinks/{name}/waiting",
+                Need::Data,
+                "List a sink's undelivered events",
+                list_waiting,
+            )
+            .described(described::list_waiting),
+            Route::post(
+                "/v1/sinks/{name}/park",
+                Need::Operate,
+                "Park waiting events",
+                park,
+            )
+            .described(described::park),
+            Route::post(
+                "/v1/sinks/{name}/parked/retry",
+                Need::Operate,
+                "Retry parked events",
+                retry_or_drop,
+            )
+            .described(described::retry_or_drop),
             Route::post(
                 "/v1/sinks/{name}/parked/drop",
                 Need::Operate,
@@ -105,7 +173,12 @@ pub(crate) fn routes() -> Routes {
             )
             .described(described::retry_or_drop),
         ],
-        in_path: vec![parameter::path("name", "The sink", ParameterType::BUCKET_NAME, "erp")],
+        in_path: vec![parameter::path(
+            "name",
+            "The sink",
+            ParameterType::BUCKET_NAME,
+            "erp",
+        )],
     }
 }
 
@@ -177,23 +250,39 @@ fn sink_name(uri: &Uri) -> Result<String, Problem> {
 fn parse_limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
     let limit = query.number("limit")?.unwrap_or(default);
     if !(1..=max).contains(&limit) {
-        return Err(Problem::unprocessable("out_of_range", format!("limit: from 1 to {max}")));
+        return Err(Problem::unprocessable(
+            "out_of_range",
+            format!("limit: from 1 to {max}"),
+        ));
     }
     Ok(limit)
 }
 
 /// Reads a JSON body that may list ids, and so has a higher size limit than other bodies.
-async fn read_large_json<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, body: Body) -> Result<T, Problem> {
-    body::from_json(&body::whole(node, headers, body, ID_LIST_BYTES_MAX).await?.bytes)
+async fn read_large_json<T: DeserializeOwned>(
+    node: &Node,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<T, Problem> {
+    body::from_json(
+        &body::whole(node, headers, body, ID_LIST_BYTES_MAX)
+            .await?
+            .bytes,
+    )
 }
 
 /// The error for a body that does not give exactly one of the alternatives in `choices`.
 fn choice_error(choices: &str) -> Problem {
-    Problem::unprocessable("bad_document", format!("give either {choices}; nothing was changed"))
+    Problem::unprocessable(
+        "bad_document",
+        format!("give either {choices}; nothing was changed"),
+    )
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sinks> {
-    Json(Sinks { sinks: node.sinks.views(may_define(&caller)).await })
+    Json(Sinks {
+        sinks: node.sinks.views(may_define(&caller)).await,
+    })
 }
 
 async fn show(
@@ -201,7 +290,11 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SinkView>, Problem> {
-    Ok(Json(node.sinks.view(&sink_name(&uri)?, may_define(&caller)).await?))
+    Ok(Json(
+        node.sinks
+            .view(&sink_name(&uri)?, may_define(&caller))
+            .await?,
+    ))
 }
 
 async fn define(
@@ -214,8 +307,18 @@ async fn define(
     let name = sink_name(&uri)?;
     let document = body::document(&node, &headers, body).await?;
     let defined = node.sinks.put(&caller, &name, document).await?;
-    let status = if defined.is_new { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(SinkView { secret: defined.secret, ..node.sinks.view(&name, true).await? })))
+    let status = if defined.is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    Ok((
+        status,
+        Json(SinkView {
+            secret: defined.secret,
+            ..node.sinks.view(&name, true).await?
+        }),
+    ))
 }
 
 async fn remove(
@@ -226,7 +329,9 @@ async fn remove(
     let accept_loss = parameter::parse(&uri, described::REMOVE_PARAMETERS)?.flag("accept_loss")?;
     let name = sink_name(&uri)?;
     check_data(&node, &caller, &name).await?;
-    node.sinks.act(&caller, &name, SinkAction::Remove { accept_loss }).await?;
+    node.sinks
+        .act(&caller, &name, SinkAction::Remove { accept_loss })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -239,7 +344,9 @@ async fn apply_action(
     let action = match ACTION_PARAM.extract(&uri)?.as_str() {
         "pause" => SinkAction::Pause,
         "resume" => SinkAction::Resume,
-        _ => check_data(&node, &caller, &name).await.map(|()| SinkAction::Copy)?,
+        _ => check_data(&node, &caller, &name)
+            .await
+            .map(|()| SinkAction::Copy)?,
     };
     node.sinks.act(&caller, &name, action).await?;
     Ok(Json(node.sinks.view(&name, may_define(&caller)).await?))
@@ -255,20 +362,54 @@ async fn next_batch(
     let query = parameter::parse(&uri, described::NEXT_PARAMETERS)?;
     let wait = long_poll::wanted(&query, &headers)?;
     let limit = parse_limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
-    let lease =
-        Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT)).filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
-    let lease =
-        Duration::from_millis(lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?);
+    let lease = Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT))
+        .filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
+    let lease = Duration::from_millis(
+        lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?,
+    );
 
-    let immediate = node.sinks.next(&caller, &name, Pull { limit, wait: Duration::ZERO, lease }).await?;
-    let wait = if immediate.batch.is_none() { wait } else { None };
-    let immediate = (OutcomeOverride::nothing_new_if(immediate.batch.is_none()), Json(immediate)).into_response();
-    let Some(wait) = wait else { return Ok(immediate) };
+    let immediate = node
+        .sinks
+        .next(
+            &caller,
+            &name,
+            Pull {
+                limit,
+                wait: Duration::ZERO,
+                lease,
+            },
+        )
+        .await?;
+    let wait = if immediate.batch.is_none() {
+        wait
+    } else {
+        None
+    };
+    let immediate = (
+        OutcomeOverride::nothing_new_if(immediate.batch.is_none()),
+        Json(immediate),
+    )
+        .into_response();
+    let Some(wait) = wait else {
+        return Ok(immediate);
+    };
 
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), immediate, async move {
-        let later = node.sinks.next(&caller, &name, Pull { limit, wait, lease }).await?;
-        Ok((OutcomeOverride::nothing_new_if(later.batch.is_none()), Json(later)).into_response())
-    }))
+    Ok(long_poll::answer(
+        &node.clone(),
+        &caller.clone(),
+        immediate,
+        async move {
+            let later = node
+                .sinks
+                .next(&caller, &name, Pull { limit, wait, lease })
+                .await?;
+            Ok((
+                OutcomeOverride::nothing_new_if(later.batch.is_none()),
+                Json(later),
+            )
+                .into_response())
+        },
+    ))
 }
 
 async fn acknowledge_batch(
@@ -279,7 +420,9 @@ async fn acknowledge_batch(
 ) -> Result<StatusCode, Problem> {
     let name = sink_name(&uri)?;
     let SinkConfirmation { batch, refused } = read_large_json(&node, &headers, body).await?;
-    node.sinks.done(&name, &batch, refused.unwrap_or_default()).await?;
+    node.sinks
+        .done(&name, &batch, refused.unwrap_or_default())
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -287,17 +430,32 @@ async fn acknowledge_batch(
 async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::BALANCE_PARAMETERS)?;
-    let (from_ms, to_ms) = span(query.text("from")?, query.text("to")?, WallTime::now().as_millis())?;
-    Ok(Json(SinkBalance { hours: node.sinks.balance(&name, from_ms, to_ms).await? }))
+    let (from_ms, to_ms) = span(
+        query.text("from")?,
+        query.text("to")?,
+        WallTime::now().as_millis(),
+    )?;
+    Ok(Json(SinkBalance {
+        hours: node.sinks.balance(&name, from_ms, to_ms).await?,
+    }))
 }
 
 async fn list_delivered_ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
-    let missing = || Problem::bad_request("bad_parameter", "`hour` is missing; write it as 2026-12-01T14");
+    let missing = || {
+        Problem::bad_request(
+            "bad_parameter",
+            "`hour` is missing; write it as 2026-12-01T14",
+        )
+    };
     let hour = query.text("hour")?.ok_or_else(missing)?;
     let limit = parse_limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
-    Ok(Json(node.sinks.ids(&name, hour, query.text("after")?, limit).await?))
+    Ok(Json(
+        node.sinks
+            .ids(&name, hour, query.text("after")?, limit)
+            .await?,
+    ))
 }
 
 async fn resend(
@@ -310,31 +468,64 @@ async fn resend(
     let name = sink_name(&uri)?;
     check_data(&node, &caller, &name).await?;
     let selection = match read_large_json(&node, &headers, body).await? {
-        ResendRequest { from: None, to: None, ids: Some(ids) } => Selection::Ids(ids),
-        ResendRequest { from: Some(from), to, ids: None } => {
+        ResendRequest {
+            from: None,
+            to: None,
+            ids: Some(ids),
+        } => Selection::Ids(ids),
+        ResendRequest {
+            from: Some(from),
+            to,
+            ids: None,
+        } => {
             let (from_ms, to_ms) = span(Some(&from), to.as_deref(), WallTime::now().as_millis())?;
             Selection::Between { from_ms, to_ms }
         }
         ResendRequest { .. } => return Err(choice_error("`ids`, or `from` and perhaps `to`")),
     };
-    Ok(Json(node.sinks.order(&caller, &name, Order::Resend, selection).await?))
+    Ok(Json(
+        node.sinks
+            .order(&caller, &name, Order::Resend, selection)
+            .await?,
+    ))
 }
 
 /// Returns a page of events, and the cursor for the next page.
-async fn event_page(node: &Node, uri: &Uri, listing: Listing) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
+async fn event_page(
+    node: &Node,
+    uri: &Uri,
+    listing: Listing,
+) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
     let query = parameter::parse(uri, described::PAGE_PARAMETERS)?;
     let limit = parse_limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
-    let events = node.sinks.list(&sink_name(uri)?, listing, query.text("after")?, limit).await?;
-    let next = if events.len() == limit { events.last().map(|last| last.id.clone()) } else { None };
+    let events = node
+        .sinks
+        .list(&sink_name(uri)?, listing, query.text("after")?, limit)
+        .await?;
+    let next = if events.len() == limit {
+        events.last().map(|last| last.id.clone())
+    } else {
+        None
+    };
     Ok((events, next))
 }
 
-async fn list_parked(State(node): State<Node>, uri: Uri) -> Result<Json<ParkedEventsPage>, Problem> {
-    event_page(&node, &uri, Listing::Parked).await.map(|(parked, next)| Json(ParkedEventsPage { parked, next }))
+async fn list_parked(
+    State(node): State<Node>,
+    uri: Uri,
+) -> Result<Json<ParkedEventsPage>, Problem> {
+    event_page(&node, &uri, Listing::Parked)
+        .await
+        .map(|(parked, next)| Json(ParkedEventsPage { parked, next }))
 }
 
-async fn list_waiting(State(node): State<Node>, uri: Uri) -> Result<Json<WaitingEventsPage>, Problem> {
-    event_page(&node, &uri, Listing::Waiting).await.map(|(waiting, next)| Json(WaitingEventsPage { waiting, next }))
+async fn list_waiting(
+    State(node): State<Node>,
+    uri: Uri,
+) -> Result<Json<WaitingEventsPage>, Problem> {
+    event_page(&node, &uri, Listing::Waiting)
+        .await
+        .map(|(waiting, next)| Json(WaitingEventsPage { waiting, next }))
 }
 
 async fn park(
@@ -346,7 +537,11 @@ async fn park(
 ) -> Result<Json<Affected>, Problem> {
     let name = sink_name(&uri)?;
     let ParkRequest { ids } = read_large_json(&node, &headers, body).await?;
-    Ok(Json(node.sinks.order(&caller, &name, Order::Park, Selection::Ids(ids)).await?))
+    Ok(Json(
+        node.sinks
+            .order(&caller, &name, Order::Park, Selection::Ids(ids))
+            .await?,
+    ))
 }
 
 /// Retries or drops parked events.
@@ -360,12 +555,22 @@ async fn retry_or_drop(
     let name = sink_name(&uri)?;
     let order = match PARKED_ACTION_PARAM.extract(&uri)?.as_str() {
         "retry" => Order::Retry,
-        _ => check_data(&node, &caller, &name).await.map(|()| Order::Drop)?,
+        _ => check_data(&node, &caller, &name)
+            .await
+            .map(|()| Order::Drop)?,
     };
     let selection = match read_large_json(&node, &headers, body).await? {
-        ParkedSelection { ids: Some(ids), all: false } => Selection::Ids(ids),
-        ParkedSelection { ids: None, all: true } => Selection::All,
+        ParkedSelection {
+            ids: Some(ids),
+            all: false,
+        } => Selection::Ids(ids),
+        ParkedSelection {
+            ids: None,
+            all: true,
+        } => Selection::All,
         ParkedSelection { .. } => return Err(choice_error("`ids` or `\"all\": true`")),
     };
-    Ok(Json(node.sinks.order(&caller, &name, order, selection).await?))
+    Ok(Json(
+        node.sinks.order(&caller, &name, order, selection).await?,
+    ))
 }

@@ -20,13 +20,25 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::site::exchange;
 use ringfort_runtime::caller::Caller;
 
-const SITE_RESPONSE: describe::ResponseSpec = (200, "The link and the open invite", Content::json::<SiteView>());
+const SITE_RESPONSE: describe::ResponseSpec = (
+    200,
+    "The link and the open invite",
+    Content::json::<SiteView>(),
+);
 const NO_LINK: describe::ResponseSpec = (404, "There is no second site", Content::Problem);
-const PEER_FAILED: describe::ResponseSpec = (502, "The other site refused or is unreachable", Content::Problem);
+const PEER_FAILED: describe::ResponseSpec = (
+    502,
+    "The other site refused or is unreachable",
+    Content::Problem,
+);
 const OCTET_STREAM: &str = "application/octet-stream";
 
-const REMOVE_PARAMETERS: &[Parameter] =
-    &[parameter::query("accept_loss", "Remove the link even if changes are waiting", ParameterType::Flag, "true")];
+const REMOVE_PARAMETERS: &[Parameter] = &[parameter::query(
+    "accept_loss",
+    "Remove the link even if changes are waiting",
+    ParameterType::Flag,
+    "true",
+)];
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -98,7 +110,14 @@ async fn invite(
     body: Body,
 ) -> Result<(StatusCode, Json<Invited>), Problem> {
     let request = body::document(&node, &headers, body).await?;
-    Ok((StatusCode::CREATED, Json(node.site.invite(&caller, request, &node.authority.now()).await?)))
+    Ok((
+        StatusCode::CREATED,
+        Json(
+            node.site
+                .invite(&caller, request, &node.authority.now())
+                .await?,
+        ),
+    ))
 }
 
 async fn link(
@@ -107,16 +126,24 @@ async fn link(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SiteView>), Problem> {
-    node.site.link(&caller, body::document(&node, &headers, body).await?).await?;
+    node.site
+        .link(&caller, body::document(&node, &headers, body).await?)
+        .await?;
     Ok((StatusCode::CREATED, Json(node.site.view().await)))
 }
 
-async fn resend_all(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<SiteView>, Problem> {
+async fn resend_all(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<SiteView>, Problem> {
     node.site.copy(&caller).await?;
     Ok(Json(node.site.view().await))
 }
 
-async fn compare(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<Comparison>, Problem> {
+async fn compare(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Json<Comparison>, Problem> {
     Ok(Json(node.site.compare(&caller).await?))
 }
 
@@ -127,6 +154,13 @@ async fn serve_peer(
     body: Body,
 ) -> Result<Response, Problem> {
     let call = body::whole_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
-    let reply = node.site.answer(peer::bearer(&headers).unwrap_or_default(), caller.from, &call.bytes).await?;
+    let reply = node
+        .site
+        .answer(
+            peer::bearer(&headers).unwrap_or_default(),
+            caller.from,
+            &call.bytes,
+        )
+        .await?;
     Ok(([(header::CONTENT_TYPE, OCTET_STREAM)], reply).into_response())
 }

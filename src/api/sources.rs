@@ -86,7 +86,9 @@ fn source_name(uri: &Uri) -> Result<String, Problem> {
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
-    Json(Sources { sources: node.sources.views(1, may_define(&caller)) })
+    Json(Sources {
+        sources: node.sources.views(1, may_define(&caller)),
+    })
 }
 
 async fn show(
@@ -94,7 +96,11 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
-    Ok(Json(node.sources.view(&source_name(&uri)?, may_define(&caller)).await?))
+    Ok(Json(
+        node.sources
+            .view(&source_name(&uri)?, may_define(&caller))
+            .await?,
+    ))
 }
 
 async fn define(
@@ -106,7 +112,11 @@ async fn define(
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
     let name = source_name(&uri)?;
     let document = body::document(&node, &headers, body).await?;
-    let status = if node.sources.put(&caller, &name, document).await? { StatusCode::CREATED } else { StatusCode::OK };
+    let status = if node.sources.put(&caller, &name, document).await? {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
     Ok((status, Json(node.sources.view(&name, true).await?)))
 }
 
@@ -115,7 +125,9 @@ async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.sources.act(&caller, &source_name(&uri)?, TaskAction::Remove).await?;
+    node.sources
+        .act(&caller, &source_name(&uri)?, TaskAction::Remove)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -125,7 +137,13 @@ async fn apply_action(
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
     let name = source_name(&uri)?;
-    node.sources.act(&caller, &name, TaskAction::named(&ACTION_PARAM.extract(&uri)?)?).await?;
+    node.sources
+        .act(
+            &caller,
+            &name,
+            TaskAction::named(&ACTION_PARAM.extract(&uri)?)?,
+        )
+        .await?;
     Ok(Json(node.sources.view(&name, may_define(&caller)).await?))
 }
 
@@ -143,5 +161,7 @@ async fn approve(
 }
 
 fn describe_action() -> OperationSpec {
-    describe::removal().without_statuses(&[204]).with_responses(&[SOURCE_RESPONSE])
+    describe::removal()
+        .without_statuses(&[204])
+        .with_responses(&[SOURCE_RESPONSE])
 }

@@ -19,23 +19,52 @@ use ringfort_proto::access::scope::Need;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/healthz", Need::Nothing, "Liveness probe", healthz)
-                .described(|| describe::from_responses(&[(200, "The process is alive", Content::Text)])),
-            Route::get("/readyz", Need::Nothing, "Readiness probe; 503 while the node drains", readyz).described(
-                || {
-                    describe::from_responses(&[
-                        (200, "The node accepts requests", Content::Text),
-                        (503, "The node is draining or not ready; use another", Content::Problem),
-                    ])
-                },
-            ),
-            Route::get("/metrics", Need::Metrics, "Get Prometheus metrics; no token needed on loopback", metrics)
-                .described(|| {
-                    describe::from_responses(&[(200, "Metrics in the Prometheus text format", Content::Text)])
-                }),
-            Route::get("/v1/status", Need::Observe, "Get this node's status", status)
-                .described(|| describe::ok::<Status>("The node's status")),
-            Route::get("/v1/doctor", Need::Observe, "Read and verify all stored data", doctor).described(|| {
+            Route::get("/healthz", Need::Nothing, "Liveness probe", healthz).described(|| {
+                describe::from_responses(&[(200, "The process is alive", Content::Text)])
+            }),
+            Route::get(
+                "/readyz",
+                Need::Nothing,
+                "Readiness probe; 503 while the node drains",
+                readyz,
+            )
+            .described(|| {
+                describe::from_responses(&[
+                    (200, "The node accepts requests", Content::Text),
+                    (
+                        503,
+                        "The node is draining or not ready; use another",
+                        Content::Problem,
+                    ),
+                ])
+            }),
+            Route::get(
+                "/metrics",
+                Need::Metrics,
+                "Get Prometheus metrics; no token needed on loopback",
+                metrics,
+            )
+            .described(|| {
+                describe::from_responses(&[(
+                    200,
+                    "Metrics in the Prometheus text format",
+                    Content::Text,
+                )])
+            }),
+            Route::get(
+                "/v1/status",
+                Need::Observe,
+                "Get this node's status",
+                status,
+            )
+            .described(|| describe::ok::<Status>("The node's status")),
+            Route::get(
+                "/v1/doctor",
+                Need::Observe,
+                "Read and verify all stored data",
+                doctor,
+            )
+            .described(|| {
                 describe::from_responses(&[
                     (200, "The findings", Content::json::<Examination>()),
                     (500, "The check could not be completed", Content::Problem),
@@ -59,7 +88,14 @@ pub async fn readyz(State(node): State<Node>) -> Result<&'static str, Problem> {
 pub async fn metrics(State(node): State<Node>) -> Response {
     let verdict = node.verdicts.prometheus().await;
     let text = node.status.metrics() + &node.trends.prometheus() + &verdict;
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
+    (
+        [(
+            header::CONTENT_TYPE,
+            "text/plain; version=0.0.4; charset=utf-8",
+        )],
+        text,
+    )
+        .into_response()
 }
 
 pub async fn status(State(node): State<Node>) -> Json<Status> {

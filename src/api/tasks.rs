@@ -49,60 +49,133 @@ const TASK_WAIT_MS_MAX: u64 = 60_000;
 /// The maximum length of the URL that a program advertises, so that the list of all programs fits into one message.
 const PROGRAM_URL_BYTES_MAX: usize = 256;
 
-const FENCED: describe::ResponseSpec =
-    (409, "`fenced`: the attempt has ended, so stop its work; `fence` is the latest fence", Content::Problem);
+const FENCED: describe::ResponseSpec = (
+    409,
+    "`fenced`: the attempt has ended, so stop its work; `fence` is the latest fence",
+    Content::Problem,
+);
 
 const RUNS_PARAMETERS: &[Parameter] = &[
-    parameter::query("before", "`next` from the previous page", ParameterType::Text, "000000000000002a"),
-    parameter::query("limit", "Maximum rows per page", ParameterType::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query(
+        "before",
+        "`next` from the previous page",
+        ParameterType::Text,
+        "000000000000002a",
+    ),
+    parameter::query(
+        "limit",
+        "Maximum rows per page",
+        ParameterType::UpTo(LIST_PAGE_MAX),
+        "100",
+    ),
 ];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/tasks", Need::Observe, "List tasks with their next and last run", list)
-                .described(|| describe::ok::<Tasks>("All tasks, sorted by name")),
+            Route::get(
+                "/v1/tasks",
+                Need::Observe,
+                "List tasks with their next and last run",
+                list,
+            )
+            .described(|| describe::ok::<Tasks>("All tasks, sorted by name")),
             Route::get("/v1/tasks/{name}", Need::Observe, "Get a task", show)
                 .described(|| task_route(&[(200, "The task", Content::json::<TaskView>())])),
-            Route::put("/v1/tasks/{name}", Need::Operate, "Create or replace a task", define).described(|| {
+            Route::put(
+                "/v1/tasks/{name}",
+                Need::Operate,
+                "Create or replace a task",
+                define,
+            )
+            .described(|| {
                 describe::create_or_update::<Document, TaskView>(
                     json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" }),
                 )
             }),
-            Route::delete("/v1/tasks/{name}", Need::Operate, "Remove a task", remove).described(describe::removal),
-            Route::get("/v1/tasks/{name}/runs", Need::Observe, "List a task's runs", runs).described(|| {
-                task_route(&[(200, "A page of runs, newest first", Content::json::<RunsView>())])
-                    .with_parameters(RUNS_PARAMETERS)
+            Route::delete("/v1/tasks/{name}", Need::Operate, "Remove a task", remove)
+                .described(describe::removal),
+            Route::get(
+                "/v1/tasks/{name}/runs",
+                Need::Observe,
+                "List a task's runs",
+                runs,
+            )
+            .described(|| {
+                task_route(&[(
+                    200,
+                    "A page of runs, newest first",
+                    Content::json::<RunsView>(),
+                )])
+                .with_parameters(RUNS_PARAMETERS)
             }),
-            Route::post("/v1/tasks/{name}/run", Need::Operate, "Run a task now", apply_action)
-                .described(describe_action)
-                .without_body(),
-            Route::post("/v1/tasks/{name}/pause", Need::Operate, "Pause a task; no new runs start", apply_action)
-                .described(describe_action)
-                .without_body(),
-            Route::post("/v1/tasks/{name}/resume", Need::Operate, "Resume a paused task", apply_action)
-                .described(describe_action)
-                .without_body(),
-            Route::post("/v1/tasks/{name}/take", Need::Data, "Lease a task's next attempt, as a worker", lease_attempt)
-                .described(describe_take)
-                .without_body(),
-            Route::post("/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a task attempt", renew_lease)
-                .described(|| {
-                    task_route_with_body::<TaskHeartbeat>(
-                        json!({ "fence": 7 }),
-                        &[(200, "The lease was renewed", Content::json::<LeaseView>()), FENCED],
-                    )
-                }),
-            Route::post("/v1/tasks/{name}/done", Need::Data, "Report the result of a task attempt", report_result)
-                .described(|| {
-                    let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
-                    task_route_with_body::<TaskReport>(
-                        example,
-                        &[(204, "The result is recorded", Content::Nothing), FENCED],
-                    )
-                }),
+            Route::post(
+                "/v1/tasks/{name}/run",
+                Need::Operate,
+                "Run a task now",
+                apply_action,
+            )
+            .described(describe_action)
+            .without_body(),
+            Route::post(
+                "/v1/tasks/{name}/pause",
+                Need::Operate,
+                "Pause a task; no new runs start",
+                apply_action,
+            )
+            .described(describe_action)
+            .without_body(),
+            Route::post(
+                "/v1/tasks/{name}/resume",
+                Need::Operate,
+                "Resume a paused task",
+                apply_action,
+            )
+            .described(describe_action)
+            .without_body(),
+            Route::post(
+                "/v1/tasks/{name}/take",
+                Need::Data,
+                "Lease a task's next attempt, as a worker",
+                lease_attempt,
+            )
+            .described(describe_take)
+            .without_body(),
+            Route::post(
+                "/v1/tasks/{name}/beat",
+                Need::Data,
+                "Renew the lease of a task attempt",
+                renew_lease,
+            )
+            .described(|| {
+                task_route_with_body::<TaskHeartbeat>(
+                    json!({ "fence": 7 }),
+                    &[
+                        (200, "The lease was renewed", Content::json::<LeaseView>()),
+                        FENCED,
+                    ],
+                )
+            }),
+            Route::post(
+                "/v1/tasks/{name}/done",
+                Need::Data,
+                "Report the result of a task attempt",
+                report_result,
+            )
+            .described(|| {
+                let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
+                task_route_with_body::<TaskReport>(
+                    example,
+                    &[(204, "The result is recorded", Content::Nothing), FENCED],
+                )
+            }),
         ],
-        in_path: vec![parameter::path("name", "The task", ParameterType::BUCKET_NAME, "nightly")],
+        in_path: vec![parameter::path(
+            "name",
+            "The task",
+            ParameterType::BUCKET_NAME,
+            "nightly",
+        )],
     }
 }
 
@@ -192,12 +265,26 @@ fn name_in_path(uri: &Uri) -> Result<String, Problem> {
     TASK_PARAM.extract(uri)
 }
 
-fn lease_response(Lease { tick_ms, fence, try_number, good_for_ms }: Lease) -> Json<LeaseView> {
-    Json(LeaseView { tick: tick_text(tick_ms), fence, try_number, good_for_ms })
+fn lease_response(
+    Lease {
+        tick_ms,
+        fence,
+        try_number,
+        good_for_ms,
+    }: Lease,
+) -> Json<LeaseView> {
+    Json(LeaseView {
+        tick: tick_text(tick_ms),
+        fence,
+        try_number,
+        good_for_ms,
+    })
 }
 
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Tasks> {
-    Json(Tasks { tasks: node.tasks.views(caller.may(Need::Operate)) })
+    Json(Tasks {
+        tasks: node.tasks.views(caller.may(Need::Operate)),
+    })
 }
 
 pub async fn show(
@@ -205,7 +292,11 @@ pub async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
-    Ok(Json(node.tasks.view(&name_in_path(&uri)?, caller.may(Need::Operate)).await?))
+    Ok(Json(
+        node.tasks
+            .view(&name_in_path(&uri)?, caller.may(Need::Operate))
+            .await?,
+    ))
 }
 
 pub async fn define(
@@ -216,8 +307,22 @@ pub async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<TaskView>), Problem> {
     let name = name_in_path(&uri)?;
-    let is_new = node.tasks.put(&caller, &name, &body::document(&node, &headers, body).await?).await?;
-    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.tasks.view(&name, true).await?)))
+    let is_new = node
+        .tasks
+        .put(
+            &caller,
+            &name,
+            &body::document(&node, &headers, body).await?,
+        )
+        .await?;
+    Ok((
+        if is_new {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
+        },
+        Json(node.tasks.view(&name, true).await?),
+    ))
 }
 
 pub async fn remove(
@@ -225,7 +330,9 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.tasks.act(&caller, &name_in_path(&uri)?, TaskAction::Remove).await?;
+    node.tasks
+        .act(&caller, &name_in_path(&uri)?, TaskAction::Remove)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -236,7 +343,13 @@ pub async fn apply_action(
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
     let name = name_in_path(&uri)?;
-    node.tasks.act(&caller, &name, TaskAction::named(&ACTION_PARAM.extract(&uri)?)?).await?;
+    node.tasks
+        .act(
+            &caller,
+            &name,
+            TaskAction::named(&ACTION_PARAM.extract(&uri)?)?,
+        )
+        .await?;
     Ok(Json(node.tasks.view(&name, true).await?))
 }
 
@@ -248,9 +361,22 @@ pub async fn runs(
     let query = parameter::parse(&uri, RUNS_PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(100);
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
-        return Err(TaskError::invalid("limit", format!("{limit} is not between 1 and {LIST_PAGE_MAX}")).into());
+        return Err(TaskError::invalid(
+            "limit",
+            format!("{limit} is not between 1 and {LIST_PAGE_MAX}"),
+        )
+        .into());
     }
-    Ok(Json(node.tasks.runs(&name_in_path(&uri)?, query.text("before")?, limit, caller.may(Need::Data)).await?))
+    Ok(Json(
+        node.tasks
+            .runs(
+                &name_in_path(&uri)?,
+                query.text("before")?,
+                limit,
+                caller.may(Need::Data),
+            )
+            .await?,
+    ))
 }
 
 pub async fn lease_attempt(
@@ -261,7 +387,11 @@ pub async fn lease_attempt(
     let name = name_in_path(&uri)?;
     let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
     let life = Life::parse("as", query.text("as")?.unwrap_or_default())?;
-    let wait_ms = duration_ms("wait", query.text("wait")?.unwrap_or("0s"), 0..=TASK_WAIT_MS_MAX)?;
+    let wait_ms = duration_ms(
+        "wait",
+        query.text("wait")?.unwrap_or("0s"),
+        0..=TASK_WAIT_MS_MAX,
+    )?;
     match query.text("create")? {
         Some("always") => node.tasks.ensure_always(&caller, &name).await?,
         Some(_) => return Err(TaskError::invalid("create", "can only be `always`").into()),
@@ -273,7 +403,10 @@ pub async fn lease_attempt(
         error = node.control.wait_for_access_loss(&caller) => return Err(error.into()),
         taken = node.tasks.take(&name, life, Duration::from_millis(wait_ms)) => taken?,
     };
-    Ok(taken.map_or_else(|| StatusCode::NO_CONTENT.into_response(), |taken| lease_response(taken).into_response()))
+    Ok(taken.map_or_else(
+        || StatusCode::NO_CONTENT.into_response(),
+        |taken| lease_response(taken).into_response(),
+    ))
 }
 
 pub async fn renew_lease(
@@ -283,7 +416,9 @@ pub async fn renew_lease(
     body: Body,
 ) -> Result<Json<LeaseView>, Problem> {
     let TaskHeartbeat { fence } = body::document(&node, &headers, body).await?;
-    Ok(lease_response(node.tasks.beat(&name_in_path(&uri)?, fence).await?))
+    Ok(lease_response(
+        node.tasks.beat(&name_in_path(&uri)?, fence).await?,
+    ))
 }
 
 pub async fn report_result(
@@ -292,15 +427,31 @@ pub async fn report_result(
     headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, Problem> {
-    let TaskReport { fence, outcome, note } = body::document(&node, &headers, body).await?;
-    let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown].into_iter().find(|known| known.name() == outcome);
-    let outcome = outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
-    node.tasks.end_try(&name_in_path(&uri)?, fence, outcome, &note.unwrap_or_default()).await?;
+    let TaskReport {
+        fence,
+        outcome,
+        note,
+    } = body::document(&node, &headers, body).await?;
+    let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown]
+        .into_iter()
+        .find(|known| known.name() == outcome);
+    let outcome =
+        outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
+    node.tasks
+        .end_try(
+            &name_in_path(&uri)?,
+            fence,
+            outcome,
+            &note.unwrap_or_default(),
+        )
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn programs(State(node): State<Node>) -> Result<Json<Programs>, Problem> {
-    Ok(Json(Programs { programs: node.tasks.programs().await? }))
+    Ok(Json(Programs {
+        programs: node.tasks.programs().await?,
+    }))
 }
 
 pub async fn program_heartbeat(
@@ -309,37 +460,64 @@ pub async fn program_heartbeat(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<ProgramLease>, Problem> {
-    let ProgramHeartbeat { life, patience, url } = body::document(&node, &headers, body).await?;
+    let ProgramHeartbeat {
+        life,
+        patience,
+        url,
+    } = body::document(&node, &headers, body).await?;
     let name = name_in_path(&uri)?;
     let is_new = life.is_none();
-    let patience_ms = patience.map(|text| duration_ms("patience", &text, TIMEOUT_MS)).transpose()?;
+    let patience_ms = patience
+        .map(|text| duration_ms("patience", &text, TIMEOUT_MS))
+        .transpose()?;
 
     let life = match life {
         Some(text) => Life::parse("life", &text)?,
         None => {
-            let random =
-                rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?;
+            let random = rng::nonzero_u64().map_err(|source| NodeError::Io {
+                doing: "asking for randomness",
+                source,
+            })?;
             Life::new(&name, patience_ms.unwrap_or(TIMEOUT_MS_DEFAULT), random)?
         }
     };
 
     if life.name != name || patience_ms.is_some_and(|ms| ms != life.patience_ms) {
-        return Err(TaskError::invalid("life", "keeps the name and the patience that it began with").into());
+        return Err(TaskError::invalid(
+            "life",
+            "keeps the name and the patience that it began with",
+        )
+        .into());
     }
-    if url.as_ref().is_some_and(|url| url.len() > PROGRAM_URL_BYTES_MAX || url.contains(char::is_control)) {
-        return Err(TaskError::invalid("url", format!("is one line of at most {PROGRAM_URL_BYTES_MAX} bytes")).into());
+    if url
+        .as_ref()
+        .is_some_and(|url| url.len() > PROGRAM_URL_BYTES_MAX || url.contains(char::is_control))
+    {
+        return Err(TaskError::invalid(
+            "url",
+            format!("is one line of at most {PROGRAM_URL_BYTES_MAX} bytes"),
+        )
+        .into());
     }
 
     let text = life.to_string();
     let (good_for_ms, fences) = node.tasks.beat_program(life, url, is_new).await?;
-    Ok(Json(ProgramLease { life: text, good_for_ms, fences }))
+    Ok(Json(ProgramLease {
+        life: text,
+        good_for_ms,
+        fences,
+    }))
 }
 
 fn task_route(responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
         (400, "The request is malformed", Content::Problem),
         (404, "There is no such task", Content::Problem),
-        (422, "A field or parameter is unknown or out of range", Content::Problem),
+        (
+            422,
+            "A field or parameter is unknown or out of range",
+            Content::Problem,
+        ),
     ];
     describe::from_responses(&refusals).with_responses(responses)
 }
@@ -356,9 +534,19 @@ fn describe_action() -> OperationSpec {
 }
 
 const TAKE_PARAMETERS: &[Parameter] = &[
-    parameter::query("as", "The program's session (`life`)", ParameterType::Text, "3f9c0a1b2c3d4e5f.10000.worker")
-        .required(),
-    parameter::query("wait", "How long to wait for an attempt, at most 60s", ParameterType::DURATION, "1s"),
+    parameter::query(
+        "as",
+        "The program's session (`life`)",
+        ParameterType::Text,
+        "3f9c0a1b2c3d4e5f.10000.worker",
+    )
+    .required(),
+    parameter::query(
+        "wait",
+        "How long to wait for an attempt, at most 60s",
+        ParameterType::DURATION,
+        "1s",
+    ),
     parameter::query(
         "create",
         "Create an always-running task if none exists",
@@ -369,13 +557,26 @@ const TAKE_PARAMETERS: &[Parameter] = &[
 
 fn describe_take() -> OperationSpec {
     let responses = [
-        (200, "The caller holds the attempt's lease", Content::json::<LeaseView>()),
+        (
+            200,
+            "The caller holds the attempt's lease",
+            Content::json::<LeaseView>(),
+        ),
         (204, "No attempt is due; poll again", Content::Nothing),
-        (409, "The task is not for workers, or another process has the program's name", Content::Problem),
+        (
+            409,
+            "The task is not for workers, or another process has the program's name",
+            Content::Problem,
+        ),
     ];
     describe_change(&responses).with_parameters(TAKE_PARAMETERS)
 }
 
-fn task_route_with_body<T: JsonSchema>(example: Value, responses: &[describe::ResponseSpec]) -> OperationSpec {
-    describe::resource_mutation().with_responses(&task_route(responses).responses).json_body::<T>(example)
+fn task_route_with_body<T: JsonSchema>(
+    example: Value,
+    responses: &[describe::ResponseSpec],
+) -> OperationSpec {
+    describe::resource_mutation()
+        .with_responses(&task_route(responses).responses)
+        .json_body::<T>(example)
 }

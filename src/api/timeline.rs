@@ -24,10 +24,22 @@ use ringfort_proto::typed_time::Period;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/timeline", Need::Observe, "List cluster changes with their causes", timeline)
-                .described(describe_timeline),
-            Route::get("/v1/alarms", Need::Observe, "List the active alarms of all nodes", alarms)
-                .described(|| describe::ok::<AllAlarms>("The alarms, each with the nodes that report it")),
+            Route::get(
+                "/v1/timeline",
+                Need::Observe,
+                "List cluster changes with their causes",
+                timeline,
+            )
+            .described(describe_timeline),
+            Route::get(
+                "/v1/alarms",
+                Need::Observe,
+                "List the active alarms of all nodes",
+                alarms,
+            )
+            .described(|| {
+                describe::ok::<AllAlarms>("The alarms, each with the nodes that report it")
+            }),
         ],
         in_path: Vec::new(),
     }
@@ -42,13 +54,19 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
     let every = Filter::default();
     let limit = query.number("limit")?.unwrap_or(TIMELINE_PAGE);
     if limit == 0 || limit > TIMELINE_PAGE_MAX {
-        return Err(Problem::bad_request("bad_parameter", format!("`limit` is 1 to {TIMELINE_PAGE_MAX}")));
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            format!("`limit` is 1 to {TIMELINE_PAGE_MAX}"),
+        ));
     }
 
     let kind = query.text("kind")?.map(str::to_owned);
     if let Some(unknown) = kind.as_ref().filter(|kind| Kind::named(kind).is_none()) {
         let kinds = KINDS.map(Kind::name).join(", ");
-        let detail = format!("`kind` {} is unknown; the kinds are {kinds}", unknown.escape_default());
+        let detail = format!(
+            "`kind` {} is unknown; the kinds are {kinds}",
+            unknown.escape_default()
+        );
         return Err(Problem::bad_request("bad_parameter", detail));
     }
 
@@ -64,18 +82,39 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
 }
 
 fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
-    let read = query.text(name)?.filter(|text| !text.is_empty()).map(Filter::period).transpose();
+    let read = query
+        .text(name)?
+        .filter(|text| !text.is_empty())
+        .map(Filter::period)
+        .transpose();
     read.map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))
 }
 
 const TIMELINE_PARAMETERS: &[Parameter] = &[
-    parameter::query("since", "Start time: a timestamp, or a duration before now", ParameterType::Text, "2h"),
-    parameter::query("until", "End time: a timestamp, or a duration before now", ParameterType::Text, "1h"),
-    parameter::query("node", "Only entries about this node, or reported by it alone", ParameterType::AtLeast(0), "1"),
+    parameter::query(
+        "since",
+        "Start time: a timestamp, or a duration before now",
+        ParameterType::Text,
+        "2h",
+    ),
+    parameter::query(
+        "until",
+        "End time: a timestamp, or a duration before now",
+        ParameterType::Text,
+        "1h",
+    ),
+    parameter::query(
+        "node",
+        "Only entries about this node, or reported by it alone",
+        ParameterType::AtLeast(0),
+        "1",
+    ),
     parameter::query(
         "kind",
         "Only entries of this kind",
-        ParameterType::Other(|| json!({ "enum": KINDS.iter().map(|kind| kind.name()).collect::<Vec<_>>() })),
+        ParameterType::Other(
+            || json!({ "enum": KINDS.iter().map(|kind| kind.name()).collect::<Vec<_>>() }),
+        ),
         "alarm_raised",
     ),
     parameter::query(
@@ -87,5 +126,6 @@ const TIMELINE_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_timeline() -> OperationSpec {
-    describe::ok::<TimelineView>("Changes with their causes, oldest first").with_parameters(TIMELINE_PARAMETERS)
+    describe::ok::<TimelineView>("Changes with their causes, oldest first")
+        .with_parameters(TIMELINE_PARAMETERS)
 }

@@ -31,10 +31,15 @@ const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::NAME_BYTES_MAX;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/kv/{bucket}", Need::WriteValues, "Append a value under a new time-ordered key", append)
-                .counted_as(Operation::Put)
-                .touching(Touches::Keys)
-                .described(describe_append),
+            Route::post(
+                "/v1/kv/{bucket}",
+                Need::WriteValues,
+                "Append a value under a new time-ordered key",
+                append,
+            )
+            .counted_as(Operation::Put)
+            .touching(Touches::Keys)
+            .described(describe_append),
         ],
         in_path: Vec::new(),
     }
@@ -54,26 +59,45 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     let query = parameter::parse(&parts.uri, APPEND_PARAMETERS)?;
     let prefix = query.text("prefix")?.unwrap_or_default();
     if prefix.len() > PREFIX_BYTES_MAX {
-        return Err(Problem::bad_request("bad_parameter", format!("`prefix` has at most {PREFIX_BYTES_MAX} bytes")));
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            format!("`prefix` has at most {PREFIX_BYTES_MAX} bytes"),
+        ));
     }
 
     let options = kv::parse_write_options(&query, &parts.headers, parts.extensions.get())?;
     if options.if_absent || options.if_match.is_some() || options.context.is_some() {
-        let detail = "an append makes a new key, so it takes no If-Match, If-None-Match or Ringfort-Context";
+        let detail =
+            "an append makes a new key, so it takes no If-Match, If-None-Match or Ringfort-Context";
         return Err(Problem::bad_request("bad_condition", detail));
     }
 
     let content_type = headers::content_type(&parts.headers)?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
-    let name = match parts.headers.get(headers::IDEMPOTENCY_KEY).zip(options.idempotency.as_ref()) {
+    let name = match parts
+        .headers
+        .get(headers::IDEMPOTENCY_KEY)
+        .zip(options.idempotency.as_ref())
+    {
         Some((key, operation)) => topic::name_of_retries(key.as_bytes(), operation),
         None => node.topics.next_name().await?,
     };
 
     let key = format!("{prefix}{name}");
-    let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
-    let receipt =
-        node.keys.put(&bucket, Key::new(key.clone().into_bytes()).map_err(NodeError::from)?, action, options).await?;
+    let action = Action::Put {
+        content_type,
+        body: Blob(whole.bytes.clone()),
+        ttl_ms: None,
+    };
+    let receipt = node
+        .keys
+        .put(
+            &bucket,
+            Key::new(key.clone().into_bytes()).map_err(NodeError::from)?,
+            action,
+            options,
+        )
+        .await?;
     Ok((StatusCode::CREATED, Json(AppendResponse { key, receipt })).into_response())
 }
 
@@ -90,7 +114,11 @@ const APPEND_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_append() -> OperationSpec {
-    let stored = (201, "The value is stored on disk under `key`", Content::json::<AppendResponse>());
+    let stored = (
+        201,
+        "The value is stored on disk under `key`",
+        Content::json::<AppendResponse>(),
+    );
     kv::describe_write_responses()
         .without_statuses(&[200, 412, 414, 428])
         .with_responses(&[stored])

@@ -36,14 +36,29 @@ const BUCKET_PARAM: Param = Param::from_pattern("/v1/buckets/{name}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/buckets/{name}/import", Need::Data, "Import CSV, XLSX or NDJSON; safe to retry", import)
-                .touching(Touches::Bucket)
-                .described(describe_import),
-            Route::get("/v1/buckets/{name}/export", Need::ReadData, "Export as NDJSON or CSV, in key order", export)
-                .touching(Touches::Keys)
-                .described(describe_export),
+            Route::post(
+                "/v1/buckets/{name}/import",
+                Need::Data,
+                "Import CSV, XLSX or NDJSON; safe to retry",
+                import,
+            )
+            .touching(Touches::Bucket)
+            .described(describe_import),
+            Route::get(
+                "/v1/buckets/{name}/export",
+                Need::ReadData,
+                "Export as NDJSON or CSV, in key order",
+                export,
+            )
+            .touching(Touches::Keys)
+            .described(describe_export),
         ],
-        in_path: vec![parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports")],
+        in_path: vec![parameter::path(
+            "name",
+            "The bucket",
+            ParameterType::BUCKET_NAME,
+            "airports",
+        )],
     }
 }
 
@@ -62,13 +77,23 @@ pub async fn import(
     let existing = match query.text("existing")? {
         None | Some("replace") => ExistingRow::Replace,
         Some("keep") => ExistingRow::Keep,
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "existing is replace or keep")),
+        Some(_) => {
+            return Err(Problem::bad_request(
+                "bad_parameter",
+                "existing is replace or keep",
+            ));
+        }
     };
 
     let content_type = parse_content_type(&parts.headers);
     if content_type.essence == "multipart/form-data" {
-        let detail = "this is a form; send the file itself: `curl --data-binary @FILE`; nothing was changed";
-        return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_a_file", detail));
+        let detail =
+            "this is a form; send the file itself: `curl --data-binary @FILE`; nothing was changed";
+        return Err(Problem::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "not_a_file",
+            detail,
+        ));
     }
 
     let by_type = match content_type.essence.as_str() {
@@ -81,7 +106,12 @@ pub async fn import(
         // The node recognises a workbook by its content.
         Some("csv" | "xlsx") => Some(Format::Csv),
         Some("ndjson") => Some(Format::Ndjson),
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "format is csv, xlsx or ndjson")),
+        Some(_) => {
+            return Err(Problem::bad_request(
+                "bad_parameter",
+                "format is csv, xlsx or ndjson",
+            ));
+        }
     };
     let format = named.or(by_type).ok_or_else(|| {
         let detail = "say `?format=csv`, `?format=xlsx` or `?format=ndjson`, or send text/csv or application/x-ndjson";
@@ -93,7 +123,10 @@ pub async fn import(
         key: query.text("key")?.map(str::to_owned),
         encoding: parse_encoding(query.text("encoding")?.or(content_type.charset.as_deref()))?,
         separator: parse_separator(&query)?,
-        sheet: query.text("sheet")?.filter(|sheet| !sheet.is_empty()).map(str::to_owned),
+        sheet: query
+            .text("sheet")?
+            .filter(|sheet| !sheet.is_empty())
+            .map(str::to_owned),
         skip_lines: parse_skip_lines(&query)?,
         table: TableOptions {
             no_header: query.text("no_header")?.map(str::to_owned),
@@ -102,14 +135,21 @@ pub async fn import(
     };
 
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
-    let import = node.imports.begin(&caller, &name, ImportOptions { shape, existing }, body).await?;
+    let import = node
+        .imports
+        .begin(&caller, &name, ImportOptions { shape, existing }, body)
+        .await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| import.run(to)));
     }
 
     let report = import.run_without_progress().await?;
     // 207 is still a success for clients that check only for 2xx, but lets others detect rejected rows.
-    let status = if report.rejected == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
+    let status = if report.rejected == 0 {
+        StatusCode::OK
+    } else {
+        StatusCode::MULTI_STATUS
+    };
     Ok((status, Json(report)).into_response())
 }
 
@@ -118,7 +158,10 @@ fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
         None => Ok(None),
         Some("csv") => Ok(Some(Format::Csv)),
         Some("ndjson") => Ok(Some(Format::Ndjson)),
-        Some(_) => Err(Problem::bad_request("bad_parameter", "format is csv or ndjson")),
+        Some(_) => Err(Problem::bad_request(
+            "bad_parameter",
+            "format is csv or ndjson",
+        )),
     }
 }
 
@@ -126,10 +169,14 @@ fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
 pub fn parse_encoding(name: Option<&str>) -> Result<Option<Encoding>, Problem> {
     let unknown = |name: &str| {
         let examples = "such as utf-8, windows-1252, iso-8859-2 or cp850";
-        Problem::bad_request("bad_parameter", format!("`{name}` is no encoding {examples}; nothing was changed"))
+        Problem::bad_request(
+            "bad_parameter",
+            format!("`{name}` is no encoding {examples}; nothing was changed"),
+        )
     };
     let name = name.filter(|name| !name.trim().is_empty());
-    name.map(|name| Encoding::from_name(name).ok_or_else(|| unknown(name))).transpose()
+    name.map(|name| Encoding::from_name(name).ok_or_else(|| unknown(name)))
+        .transpose()
 }
 
 fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
@@ -138,14 +185,25 @@ fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
         Some("tab") => Ok(Some(b'\t')),
         Some(text) => match text.as_bytes() {
             [one] if one.is_ascii_punctuation() && *one != b'"' || *one == b'\t' => Ok(Some(*one)),
-            _ => Err(Problem::bad_request("bad_parameter", "separator is one character such as `;`, or `tab`")),
+            _ => Err(Problem::bad_request(
+                "bad_parameter",
+                "separator is one character such as `;`, or `tab`",
+            )),
         },
     }
 }
 
 fn parse_skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
-    let wrong = |_| Problem::bad_request("bad_parameter", "skip_lines is the number of lines above the header");
-    query.text("skip_lines")?.map(|text| text.parse().map_err(wrong)).transpose()
+    let wrong = |_| {
+        Problem::bad_request(
+            "bad_parameter",
+            "skip_lines is the number of lines above the header",
+        )
+    };
+    query
+        .text("skip_lines")?
+        .map(|text| text.parse().map_err(wrong))
+        .transpose()
 }
 
 /// The parsed `Content-Type` of a request.
@@ -155,12 +213,18 @@ struct ContentType {
 }
 
 fn parse_content_type(headers: &HeaderMap) -> ContentType {
-    let text = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let text = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
     let mut parts = text.split(';').map(str::trim);
     let essence = parts.next().unwrap_or_default().to_ascii_lowercase();
     let mut named = parts.filter_map(|part| part.split_once('='));
     let charset = named.find(|(name, _)| name.eq_ignore_ascii_case("charset"));
-    ContentType { essence, charset: charset.map(|(_, value)| value.trim_matches('"').to_owned()) }
+    ContentType {
+        essence,
+        charset: charset.map(|(_, value)| value.trim_matches('"').to_owned()),
+    }
 }
 
 pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
@@ -173,8 +237,14 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     };
     let separator = parse_separator(&query)?.unwrap_or(b',');
     let form = match export_format(&query)? {
-        Some(Format::Csv) => export::ExportFormat::Csv(CsvStyle { separator, for_spreadsheet }),
-        None if for_spreadsheet => export::ExportFormat::Csv(CsvStyle { separator, for_spreadsheet }),
+        Some(Format::Csv) => export::ExportFormat::Csv(CsvStyle {
+            separator,
+            for_spreadsheet,
+        }),
+        None if for_spreadsheet => export::ExportFormat::Csv(CsvStyle {
+            separator,
+            for_spreadsheet,
+        }),
         Some(Format::Ndjson) | None => export::ExportFormat::Ndjson,
     };
 
@@ -192,7 +262,10 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(content_type)),
-        (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+        (
+            header::X_CONTENT_TYPE_OPTIONS,
+            HeaderValue::from_static("nosniff"),
+        ),
     ];
     Ok((headers, body).into_response())
 }
@@ -222,7 +295,12 @@ const IMPORT_PARAMETERS: &[Parameter] = &[
         ParameterType::TextUpTo(64),
         "windows-1252",
     ),
-    parameter::query("separator", "The column separator: one character, or `tab`", ParameterType::TextUpTo(3), "tab"),
+    parameter::query(
+        "separator",
+        "The column separator: one character, or `tab`",
+        ParameterType::TextUpTo(3),
+        "tab",
+    ),
     parameter::query(
         "sheet",
         "The sheet of a workbook; by default the first visible one with data",
@@ -252,21 +330,43 @@ const IMPORT_PARAMETERS: &[Parameter] = &[
 fn describe_import() -> OperationSpec {
     let responses = [
         (200, "All rows are stored", Content::json::<ImportReport>()),
-        (207, "Some rows are stored, and some were rejected", Content::json::<ImportReport>()),
-        (415, "The body is a multipart form instead of the file itself", Content::Problem),
+        (
+            207,
+            "Some rows are stored, and some were rejected",
+            Content::json::<ImportReport>(),
+        ),
+        (
+            415,
+            "The body is a multipart form instead of the file itself",
+            Content::Problem,
+        ),
     ];
     describe::resource_mutation()
         .with_responses(&responses)
         .with_parameters(IMPORT_PARAMETERS)
-        .body(NDJSON, describe::TEXT_SCHEMA, json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n"))
+        .body(
+            NDJSON,
+            describe::TEXT_SCHEMA,
+            json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n"),
+        )
         .body(CSV, describe::TEXT_SCHEMA, json!("icao,iata\nEDDF,FRA\n"))
         .body(XLSX, describe::BYTES_SCHEMA, json!(""))
         .optional_body()
 }
 
 const EXPORT_PARAMETERS: &[Parameter] = &[
-    parameter::query("format", "The output format", ParameterType::OneOf(&["ndjson", "csv"]), "ndjson"),
-    parameter::query("prefix", "Only keys with this prefix", ParameterType::TextUpTo(KEY_BYTES_MAX), "ED"),
+    parameter::query(
+        "format",
+        "The output format",
+        ParameterType::OneOf(&["ndjson", "csv"]),
+        "ndjson",
+    ),
+    parameter::query(
+        "prefix",
+        "Only keys with this prefix",
+        ParameterType::TextUpTo(KEY_BYTES_MAX),
+        "ED",
+    ),
     parameter::query(
         "for",
         "Write CSV whose cells a spreadsheet does not reinterpret",
@@ -283,10 +383,18 @@ const EXPORT_PARAMETERS: &[Parameter] = &[
 
 fn describe_export() -> OperationSpec {
     let responses = [
-        (200, "All rows in key order; a response without its final chunk is incomplete", Content::Rows),
+        (
+            200,
+            "All rows in key order; a response without its final chunk is incomplete",
+            Content::Rows,
+        ),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket holds files", Content::Problem),
-        (422, "A value cannot be written as a CSV row", Content::Problem),
+        (
+            422,
+            "A value cannot be written as a CSV row",
+            Content::Problem,
+        ),
     ];
     describe::from_responses(&responses).with_parameters(EXPORT_PARAMETERS)
 }

@@ -23,14 +23,25 @@ use ringfort_runtime::vendor::Channel;
 
 const ACTION_PARAM: Param = Param::from_pattern("/v1/update/{order}");
 
-const ACTION_PARAMETERS: &[Parameter] =
-    &[parameter::query("pre_releases", "For `fetch`: include pre-releases", ParameterType::Flag, "false")];
+const ACTION_PARAMETERS: &[Parameter] = &[parameter::query(
+    "pre_releases",
+    "For `fetch`: include pre-releases",
+    ParameterType::Flag,
+    "false",
+)];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/update", Need::Observe, "Get each machine's release and the update status", show)
-                .described(|| describe::ok::<UpdateView>("The status; `update` is null before the first update")),
+            Route::get(
+                "/v1/update",
+                Need::Observe,
+                "Get each machine's release and the update status",
+                show,
+            )
+            .described(|| {
+                describe::ok::<UpdateView>("The status; `update` is null before the first update")
+            }),
             Route::post(
                 "/v1/update",
                 Need::Admin,
@@ -38,22 +49,41 @@ pub(crate) fn routes() -> Routes {
                 upload_release,
             )
             .described(describe_upload),
-            Route::post("/v1/update/{order}", Need::Admin, "Control the update, or fetch a release", apply_action)
-                .described(|| {
-                    describe::from_responses(&[
-                        (200, "The current update status", Content::json::<UpdateView>()),
-                        (404, "There is no such action", Content::Problem),
-                        (409, "The action is not possible in the update's current state", Content::Problem),
-                        (422, "The vendor is unreachable, or its release was rejected", Content::Problem),
-                    ])
-                    .with_parameters(ACTION_PARAMETERS)
-                })
-                .without_body(),
+            Route::post(
+                "/v1/update/{order}",
+                Need::Admin,
+                "Control the update, or fetch a release",
+                apply_action,
+            )
+            .described(|| {
+                describe::from_responses(&[
+                    (
+                        200,
+                        "The current update status",
+                        Content::json::<UpdateView>(),
+                    ),
+                    (404, "There is no such action", Content::Problem),
+                    (
+                        409,
+                        "The action is not possible in the update's current state",
+                        Content::Problem,
+                    ),
+                    (
+                        422,
+                        "The vendor is unreachable, or its release was rejected",
+                        Content::Problem,
+                    ),
+                ])
+                .with_parameters(ACTION_PARAMETERS)
+            })
+            .without_body(),
         ],
         in_path: vec![parameter::path(
             "order",
             "The action to perform",
-            ParameterType::OneOf(&["fetch", "pause", "resume", "cancel", "rollback", "finish", "raise"]),
+            ParameterType::OneOf(&[
+                "fetch", "pause", "resume", "cancel", "rollback", "finish", "raise",
+            ]),
             "pause",
         )],
     }
@@ -71,7 +101,10 @@ pub async fn upload_release(
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
     let waits = is_set(parameter::parse(&parts.uri, UPLOAD_PARAMETERS)?.text("wait")?);
-    let offered = node.updates.offer_release(&caller, body::stream(body, IMPORT_STALL_TIMEOUT), waits).await?;
+    let offered = node
+        .updates
+        .offer_release(&caller, body::stream(body, IMPORT_STALL_TIMEOUT), waits)
+        .await?;
     Ok((StatusCode::ACCEPTED, Json(offered)))
 }
 
@@ -84,37 +117,59 @@ pub async fn apply_action(
     let name = ACTION_PARAM.extract(&uri)?;
     if name == "fetch" {
         let pre_releases = is_set(parameter::parse(&uri, ACTION_PARAMETERS)?.text("pre_releases")?);
-        let channel = if pre_releases { Channel::PreReleases } else { Channel::Stable };
+        let channel = if pre_releases {
+            Channel::PreReleases
+        } else {
+            Channel::Stable
+        };
         let offered = node.updates.fetch_release(&caller, channel, false).await?;
         return Ok(Json(offered.unwrap_or_else(|| node.updates.view())));
     }
 
-    let detail =
-        "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
-    let order = Order::named(&name).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", detail))?;
+    let detail = "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
+    let order = Order::named(&name)
+        .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", detail))?;
     Ok(Json(node.hub.order_update(&caller, order).await?))
 }
 
 /// Parses a query flag leniently. Any value, even an empty one, means true,
 /// except for the usual spellings of false.
 fn is_set(flag: Option<&str>) -> bool {
-    flag.is_some_and(|value| !["false", "0", "no", "off"].iter().any(|unset| value.eq_ignore_ascii_case(unset)))
+    flag.is_some_and(|value| {
+        !["false", "0", "no", "off"]
+            .iter()
+            .any(|unset| value.eq_ignore_ascii_case(unset))
+    })
 }
 
-const UPLOAD_PARAMETERS: &[Parameter] =
-    &[parameter::query("wait", "Stage the release, and start only on `resume`", ParameterType::Flag, "true")];
+const UPLOAD_PARAMETERS: &[Parameter] = &[parameter::query(
+    "wait",
+    "Stage the release, and start only on `resume`",
+    ParameterType::Flag,
+    "true",
+)];
 
 fn describe_upload() -> OperationSpec {
     let responses = [
-        (202, "Accepted; the machines receive the release and restart one by one", Content::json::<UpdateView>()),
-        (409, "The release is not an update for this cluster, or another update is running", Content::Problem),
-        (422, "The body is not a release that this machine accepts", Content::Problem),
+        (
+            202,
+            "Accepted; the machines receive the release and restart one by one",
+            Content::json::<UpdateView>(),
+        ),
+        (
+            409,
+            "The release is not an update for this cluster, or another update is running",
+            Content::Problem,
+        ),
+        (
+            422,
+            "The body is not a release that this machine accepts",
+            Content::Problem,
+        ),
     ];
-    describe::from_responses(&responses).with_parameters(UPLOAD_PARAMETERS).body(
-        "application/gzip",
-        describe::BYTES_SCHEMA,
-        json!(""),
-    )
+    describe::from_responses(&responses)
+        .with_parameters(UPLOAD_PARAMETERS)
+        .body("application/gzip", describe::BYTES_SCHEMA, json!(""))
 }
 
 #[cfg(test)]
@@ -123,7 +178,10 @@ mod tests {
 
     #[test]
     fn the_usual_spellings_of_false_do_not_set_a_flag() {
-        assert_eq!([None, Some("false"), Some("False"), Some("0")].map(is_set), [false; 4]);
+        assert_eq!(
+            [None, Some("false"), Some("False"), Some("0")].map(is_set),
+            [false; 4]
+        );
         assert_eq!([Some("true"), Some("1"), Some("")].map(is_set), [true; 3]);
     }
 }

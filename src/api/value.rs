@@ -28,7 +28,8 @@ pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
 /// reader's clock may differ.
 const EXPIRES_IN_MS: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
 /// The record's strong fields that could not be read, and so are missing from the response.
-pub(crate) const UNAVAILABLE_FIELDS: HeaderName = HeaderName::from_static("ringfort-unavailable-fields");
+pub(crate) const UNAVAILABLE_FIELDS: HeaderName =
+    HeaderName::from_static("ringfort-unavailable-fields");
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Siblings {
@@ -50,13 +51,23 @@ pub struct SiblingView {
 }
 
 pub(crate) fn no_such_key() -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value")
+    Problem::new(
+        StatusCode::NOT_FOUND,
+        "no_such_key",
+        "this key has no value",
+    )
 }
 
 pub(crate) fn sibling_response(value: &Value, number: usize) -> Result<Response, Problem> {
-    let sibling = value.object.live(value.now_ms).nth(number).ok_or_else(no_such_key)?;
+    let sibling = value
+        .object
+        .live(value.now_ms)
+        .nth(number)
+        .ok_or_else(no_such_key)?;
     let mut response = raw_response(sibling, value.now_ms);
-    response.headers_mut().insert(CONTEXT, header_value(&value.context));
+    response
+        .headers_mut()
+        .insert(CONTEXT, header_value(&value.context));
     Ok(response)
 }
 
@@ -64,7 +75,11 @@ pub(crate) fn read_response(value: &Value, request: &HeaderMap) -> Result<Respon
     read_response_with_etag(value, request, &value.object.etag(value.now_ms))
 }
 
-pub(crate) fn read_response_with_etag(value: &Value, request: &HeaderMap, etag: &str) -> Result<Response, Problem> {
+pub(crate) fn read_response_with_etag(
+    value: &Value,
+    request: &HeaderMap,
+    etag: &str,
+) -> Result<Response, Problem> {
     let mut live = value.object.live(value.now_ms);
     let first = live.next();
     let several = live.next().is_some();
@@ -78,12 +93,19 @@ pub(crate) fn read_response_with_etag(value: &Value, request: &HeaderMap, etag: 
         Some(_) if !ranges::satisfies_if_match(request, &etag) => {
             Problem::from(NodeError::from(Refusal::ConditionFailed)).into_response()
         }
-        Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
-        Some(only) if !several => {
-            ranges::apply_to_response(raw_response(only, value.now_ms), only, value.now_ms, request, &etag)
+        Some(_) if etag::is_known(request, etag.as_bytes()) => {
+            StatusCode::NOT_MODIFIED.into_response()
         }
+        Some(only) if !several => ranges::apply_to_response(
+            raw_response(only, value.now_ms),
+            only,
+            value.now_ms,
+            request,
+            &etag,
+        ),
         Some(_) => {
-            let mut response = (StatusCode::MULTIPLE_CHOICES, Json(siblings(value))).into_response();
+            let mut response =
+                (StatusCode::MULTIPLE_CHOICES, Json(siblings(value))).into_response();
             forbid_execution(response.headers_mut());
             response
         }
@@ -94,11 +116,19 @@ pub(crate) fn read_response_with_etag(value: &Value, request: &HeaderMap, etag: 
     if first.is_some() {
         headers.insert(header::ETAG, etag);
     }
-    if let Some(ends_ms) = value.object.live(value.now_ms).filter_map(|sibling| sibling.expires_ms).min() {
+    if let Some(ends_ms) = value
+        .object
+        .live(value.now_ms)
+        .filter_map(|sibling| sibling.expires_ms)
+        .min()
+    {
         headers.insert(EXPIRES_IN_MS, ends_ms.saturating_sub(value.now_ms).into());
     }
     if !value.unavailable.is_empty() {
-        headers.insert(UNAVAILABLE_FIELDS, header_value(&value.unavailable.join(", ")));
+        headers.insert(
+            UNAVAILABLE_FIELDS,
+            header_value(&value.unavailable.join(", ")),
+        );
     }
     Ok(response)
 }
@@ -106,8 +136,9 @@ pub(crate) fn read_response_with_etag(value: &Value, request: &HeaderMap, etag: 
 /// The concurrent values and the context that replaces them all.
 pub(crate) fn siblings(value: &Value) -> Siblings {
     let one = |(number, sibling): (usize, &Sibling)| {
-        let (content_type, body) =
-            sibling.live(value.now_ms).unwrap_or_else(|| unreachable!("only live ones are listed"));
+        let (content_type, body) = sibling
+            .live(value.now_ms)
+            .unwrap_or_else(|| unreachable!("only live ones are listed"));
         SiblingView {
             sibling: number,
             content_type: content_type.to_owned(),
@@ -117,13 +148,23 @@ pub(crate) fn siblings(value: &Value) -> Siblings {
             content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
         }
     };
-    let siblings = value.object.live(value.now_ms).enumerate().map(one).collect();
-    Siblings { siblings, context: value.context.clone() }
+    let siblings = value
+        .object
+        .live(value.now_ms)
+        .enumerate()
+        .map(one)
+        .collect();
+    Siblings {
+        siblings,
+        context: value.context.clone(),
+    }
 }
 
 /// Serves a value as it was stored, in a form that no browser executes.
 pub(crate) fn raw_response(sibling: &Sibling, now_ms: u64) -> Response {
-    let (content_type, body) = sibling.live(now_ms).unwrap_or_else(|| unreachable!("only live ones are served"));
+    let (content_type, body) = sibling
+        .live(now_ms)
+        .unwrap_or_else(|| unreachable!("only live ones are served"));
     non_executable_response(content_type, sibling.coding(), body)
 }
 
@@ -146,7 +187,10 @@ pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &B
     headers.insert(header::CONTENT_TYPE, served);
     if executable {
         headers.insert(ORIGINAL_CONTENT_TYPE, header_value(content_type));
-        headers.insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+        headers.insert(
+            header::CONTENT_DISPOSITION,
+            HeaderValue::from_static("attachment"),
+        );
     }
 
     forbid_execution(headers);
@@ -154,30 +198,66 @@ pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &B
 }
 
 pub(crate) fn forbid_execution(headers: &mut HeaderMap) {
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
-    headers.insert(header::CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("default-src 'none'; sandbox") });
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        const { HeaderValue::from_static("nosniff") },
+    );
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        const { HeaderValue::from_static("default-src 'none'; sandbox") },
+    );
 }
 
 /// Whether a content type is malformed or one that a browser might execute. Such values are served as downloads.
 pub(crate) fn is_executable(content_type: &str) -> bool {
-    if matches!(content_type, "application/json" | "application/octet-stream" | "text/plain") {
+    if matches!(
+        content_type,
+        "application/json" | "application/octet-stream" | "text/plain"
+    ) {
         return false;
     }
 
     // Check every type in a comma-separated list, because a browser uses the last one. Later items without a slash are
     // skipped: they can be parts of a quoted parameter, such as a video's codecs.
     let mut members = content_type.split(',');
-    members.next().into_iter().chain(members.filter(|member| member.contains('/'))).any(is_executable_type)
+    members
+        .next()
+        .into_iter()
+        .chain(members.filter(|member| member.contains('/')))
+        .any(is_executable_type)
 }
 
 fn is_executable_type(content_type: &str) -> bool {
-    let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    let Some((kind, name)) = essence.split_once('/') else { return !essence.is_empty() };
+    let essence = content_type
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
+    let Some((kind, name)) = essence.split_once('/') else {
+        return !essence.is_empty();
+    };
     let token = |c: char| c.is_ascii_alphanumeric() || "!#$&^_.+-".contains(c);
-    let malformed = kind.is_empty() || name.is_empty() || !kind.chars().all(token) || !name.chars().all(token);
-    let scriptable =
-        ["html", "xml", "svg", "xsl", "javascript", "ecmascript", "jscript", "livescript", "vbscript", "wasm"];
-    let embedding_types = ["application/pdf", "application/x-shockwave-flash", "text/css", "text/cache-manifest"];
+    let malformed =
+        kind.is_empty() || name.is_empty() || !kind.chars().all(token) || !name.chars().all(token);
+    let scriptable = [
+        "html",
+        "xml",
+        "svg",
+        "xsl",
+        "javascript",
+        "ecmascript",
+        "jscript",
+        "livescript",
+        "vbscript",
+        "wasm",
+    ];
+    let embedding_types = [
+        "application/pdf",
+        "application/x-shockwave-flash",
+        "text/css",
+        "text/cache-manifest",
+    ];
     malformed
         || scriptable.iter().any(|word| name.contains(word))
         || embedding_types.contains(&essence.as_str())
@@ -211,7 +291,14 @@ mod tests {
         ] {
             assert!(is_executable(runs), "{runs}");
         }
-        for shows in ["", "application/json", "application/senml+json", "audio/ogg", "image/png", "text/plain;x=<b>"] {
+        for shows in [
+            "",
+            "application/json",
+            "application/senml+json",
+            "audio/ogg",
+            "image/png",
+            "text/plain;x=<b>",
+        ] {
             assert!(!is_executable(shows), "{shows}");
         }
     }

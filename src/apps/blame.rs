@@ -47,24 +47,38 @@ impl Obstacle {
             return Some(Self::Server(failure.clone()));
         }
         let status = response.status().as_u16();
-        if !matches!(status, 404 | 429 | 503 | 504 | 507) || response.headers().contains_key(FROM_SERVER_HEADER) {
+        if !matches!(status, 404 | 429 | 503 | 504 | 507)
+            || response.headers().contains_key(FROM_SERVER_HEADER)
+        {
             return None;
         }
 
         // A 404 is an obstacle only if the whole bucket is missing. An app can access only the buckets in its manifest,
         // so an admin must have removed the bucket, for example to restore it.
         let problem = serde_json::from_slice::<Problem>(response.body());
-        if status == 404 && !problem.as_ref().is_ok_and(|problem| problem.code == "no_such_bucket") {
+        if status == 404
+            && !problem
+                .as_ref()
+                .is_ok_and(|problem| problem.code == "no_such_bucket")
+        {
             return None;
         }
 
         let detail = problem.map(|problem| without_outcome(problem.detail));
-        Some(Self::Refusal { status, detail: detail.unwrap_or_else(|_no_problem| response.status().to_string()) })
+        Some(Self::Refusal {
+            status,
+            detail: detail.unwrap_or_else(|_no_problem| response.status().to_string()),
+        })
     }
 }
 
 impl Attempt {
     pub(crate) fn new(run: Arc<JobRun>) -> Self {
-        Self { run, refusal: OnceLock::new(), shared_process: false.into(), was_killed: false.into() }
+        Self {
+            run,
+            refusal: OnceLock::new(),
+            shared_process: false.into(),
+            was_killed: false.into(),
+        }
     }
 }

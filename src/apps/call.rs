@@ -55,8 +55,15 @@ impl Role {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WebCaller {
-    User { id: String, name: String, scopes: Vec<Scope>, groups: BTreeSet<String> },
-    Visitor { address: IpAddr },
+    User {
+        id: String,
+        name: String,
+        scopes: Vec<Scope>,
+        groups: BTreeSet<String>,
+    },
+    Visitor {
+        address: IpAddr,
+    },
 }
 
 impl WebCaller {
@@ -64,7 +71,12 @@ impl WebCaller {
     pub fn user(state: &State, name: &str) -> Option<Self> {
         let user = state.users.get(name)?;
         let groups = state.groups_of(name).clone();
-        Some(Self::User { id: user.id(name), name: name.to_owned(), scopes: user.scopes.clone(), groups })
+        Some(Self::User {
+            id: user.id(name),
+            name: name.to_owned(),
+            scopes: user.scopes.clone(),
+            groups,
+        })
     }
 }
 
@@ -173,13 +185,27 @@ impl Work {
     }
 
     /// Selects the queue for this work of `sender`.
-    pub(crate) fn queue<'q, Q>(&self, sender: Option<u64>, queues: &'q BTreeMap<Role, Q>) -> Option<&'q Q> {
-        let is_of_visitor = self.role() == Role::Methods && sender.is_some_and(is_number_of_visitor);
-        queues.get(&Role::VisitorMethods).filter(|_| is_of_visitor).or_else(|| queues.get(&self.role()))
+    pub(crate) fn queue<'q, Q>(
+        &self,
+        sender: Option<u64>,
+        queues: &'q BTreeMap<Role, Q>,
+    ) -> Option<&'q Q> {
+        let is_of_visitor =
+            self.role() == Role::Methods && sender.is_some_and(is_number_of_visitor);
+        queues
+            .get(&Role::VisitorMethods)
+            .filter(|_| is_of_visitor)
+            .or_else(|| queues.get(&self.role()))
     }
 
     pub(crate) fn is_speculative(&self) -> bool {
-        matches!(self, Self::Method { is_speculative: true, .. })
+        matches!(
+            self,
+            Self::Method {
+                is_speculative: true,
+                ..
+            }
+        )
     }
 
     pub(crate) fn is_timer(&self) -> bool {
@@ -199,7 +225,11 @@ impl Work {
     }
 
     pub(crate) fn attempt(&self) -> Option<&Attempt> {
-        if let Self::Job { attempt, .. } = self { attempt.as_deref() } else { None }
+        if let Self::Job { attempt, .. } = self {
+            attempt.as_deref()
+        } else {
+            None
+        }
     }
 
     /// The name of the JavaScript export that runs: `fetch`, `Class.method`, or a job's function.
@@ -224,7 +254,15 @@ impl Call {
     pub(crate) fn to_engine_message(&self, call: u64) -> ToEngine<'_> {
         let sender = self.sender;
         match &self.work {
-            Work::Fetch { method, url, headers, body, device, identity, .. } => {
+            Work::Fetch {
+                method,
+                url,
+                headers,
+                body,
+                device,
+                identity,
+                ..
+            } => {
                 let device = device.as_ref().map(|device| (&*device.fleet, &*device.id));
                 ToEngine::Fetch {
                     call,
@@ -236,7 +274,11 @@ impl Call {
                     content: Content { headers, body },
                 }
             }
-            Work::Method { input, .. } | Work::Job { input, .. } => ToEngine::Invoke { call, sender, input },
+            Work::Method { input, .. } | Work::Job { input, .. } => ToEngine::Invoke {
+                call,
+                sender,
+                input,
+            },
         }
     }
 }

@@ -37,13 +37,22 @@ struct Occurrences {
 
 impl Uses {
     /// Records a nested request. It allocates only for the first use of a resource.
-    pub(crate) fn record(&mut self, manifest: &Manifest, export: &str, (method, path): (&str, &str)) {
+    pub(crate) fn record(
+        &mut self,
+        manifest: &Manifest,
+        export: &str,
+        (method, path): (&str, &str),
+    ) {
         let mut segments = path.split(['/', '?']).skip(2);
-        let server = path.strip_prefix(SERVER_PATH_PREFIX).and_then(|target| target.split(' ').next());
+        let server = path
+            .strip_prefix(SERVER_PATH_PREFIX)
+            .and_then(|target| target.split(' ').next());
         let (kind, name) = match (server, segments.next(), segments.next()) {
             (Some(name), ..) if manifest.servers.contains_key(name) => (Server, name),
             (None, Some("app"), _) => (Class, ""),
-            (None, Some("documents"), Some(name)) if manifest.documents.contains_key(name) => (Document, name),
+            (None, Some("documents"), Some(name)) if manifest.documents.contains_key(name) => {
+                (Document, name)
+            }
             (None, _, Some(name)) if manifest.buckets.contains_key(name) => (Bucket, name),
             _ => return,
         };
@@ -62,19 +71,33 @@ impl Uses {
         let mut used = self.0.get_mut(export).into_iter().flatten();
         match used.find(|it| it.resource.kind == kind && it.resource.name == name) {
             Some(known) => known.has_read |= has_read,
-            None => self.0.entry(export.to_owned()).or_default().push(Use { resource: kind.named(name), has_read }),
+            None => self.0.entry(export.to_owned()).or_default().push(Use {
+                resource: kind.named(name),
+                has_read,
+            }),
         }
     }
 
     /// Each export with the buckets and queues that it has only written.
     pub(crate) fn fills(&self) -> BTreeSet<(Resource, Resource)> {
-        let all = self.0.iter().flat_map(|(export, used)| used.iter().map(move |it| (export, it)));
+        let all = self
+            .0
+            .iter()
+            .flat_map(|(export, used)| used.iter().map(move |it| (export, it)));
         let written = all.filter(|(_, it)| it.resource.kind == Bucket && !it.has_read);
-        written.map(|(export, it)| (Export.named(export), it.resource.clone())).collect()
+        written
+            .map(|(export, it)| (Export.named(export), it.resource.clone()))
+            .collect()
     }
 
     pub(crate) fn documents_of(&self, export: &str) -> impl Iterator<Item = Resource> {
-        self.0.get(export).into_iter().flatten().map(|it| &it.resource).filter(|it| it.kind == Document).cloned()
+        self.0
+            .get(export)
+            .into_iter()
+            .flatten()
+            .map(|it| &it.resource)
+            .filter(|it| it.kind == Document)
+            .cloned()
     }
 
     /// The recorded uses, and those that follow from the manifest and the app's methods.
@@ -85,21 +108,44 @@ impl Uses {
     ) -> BTreeSet<(Resource, Resource)> {
         let mut uses = BTreeSet::from([(Resource::APP, Export.named(HANDLER))]);
         for (export, used) in &self.0 {
-            uses.extend(used.iter().map(|it| (Export.named(export), it.resource.clone())));
+            uses.extend(
+                used.iter()
+                    .map(|it| (Export.named(export), it.resource.clone())),
+            );
         }
 
         for export in methods {
-            let Some((class, method)) = export.split_once('.') else { continue };
-            let user = if method == "wake" { Class.named(class) } else { Resource::OBJECTS };
+            let Some((class, method)) = export.split_once('.') else {
+                continue;
+            };
+            let user = if method == "wake" {
+                Class.named(class)
+            } else {
+                Resource::OBJECTS
+            };
             uses.insert((user, Export.named(export)));
-            uses.extend(manifest.objects.get(class).map(|it| (Export.named(export), Bucket.named(&it.bucket))));
+            uses.extend(
+                manifest
+                    .objects
+                    .get(class)
+                    .map(|it| (Export.named(export), Bucket.named(&it.bucket))),
+            );
         }
 
         for (name, queue) in &manifest.queues {
-            uses.extend(queue.worker_settings().map(|it| (Bucket.named(name), Export.named(&it.export))));
+            uses.extend(
+                queue
+                    .worker_settings()
+                    .map(|it| (Bucket.named(name), Export.named(&it.export))),
+            );
         }
         for (name, task) in &manifest.tasks {
-            uses.extend(task.call.as_deref().and_then(export_of).map(|it| (Task.named(name), Export.named(it))));
+            uses.extend(
+                task.call
+                    .as_deref()
+                    .and_then(export_of)
+                    .map(|it| (Task.named(name), Export.named(it))),
+            );
         }
         for (name, sink) in &manifest.sinks {
             uses.extend(export_of(&sink.to).map(|it| (Sink.named(name), Export.named(it))));
@@ -115,7 +161,11 @@ impl RecentErrors {
 
         let key = (component, text);
         if self.0.len() < ERRORS_MAX || self.0.contains_key(&key) {
-            let seen = self.0.entry(key).or_insert_with(|| Occurrences { count: 0, first: WallTime::now(), last: now });
+            let seen = self.0.entry(key).or_insert_with(|| Occurrences {
+                count: 0,
+                first: WallTime::now(),
+                last: now,
+            });
             seen.count += 1;
             seen.last = now;
         }
@@ -124,18 +174,26 @@ impl RecentErrors {
     /// The handler or method with the most frequent error of the last minutes, and when that error first occurred.
     pub(crate) fn worst_call(&self) -> Option<(&Resource, WallTime)> {
         let current = self.0.iter().filter(|((export, _), it)| {
-            (export.name == HANDLER || export.name.contains('.')) && it.last.elapsed() < ERROR_MEMORY / 3
+            (export.name == HANDLER || export.name.contains('.'))
+                && it.last.elapsed() < ERROR_MEMORY / 3
         });
-        current.max_by_key(|(_, it)| it.count).map(|((export, _), it)| (export, it.first))
+        current
+            .max_by_key(|(_, it)| it.count)
+            .map(|((export, _), it)| (export, it.first))
     }
 
     pub(crate) fn list(&self) -> impl Iterator<Item = RecentError> {
-        let recent = self.0.iter().filter(|(_, it)| it.last.elapsed() < ERROR_MEMORY);
-        recent.map(|((component, text), Occurrences { count, last, .. })| RecentError {
-            resources: vec![component.clone()],
-            reason: text.clone(),
-            count: *count,
-            age_s: last.elapsed().as_secs(),
-        })
+        let recent = self
+            .0
+            .iter()
+            .filter(|(_, it)| it.last.elapsed() < ERROR_MEMORY);
+        recent.map(
+            |((component, text), Occurrences { count, last, .. })| RecentError {
+                resources: vec![component.clone()],
+                reason: text.clone(),
+                count: *count,
+                age_s: last.elapsed().as_secs(),
+            },
+        )
     }
 }

@@ -23,7 +23,9 @@ use ringfort_base::{codec, release};
 use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
-use ringfort_proto::app::{AppCommand, AppRequest, DeclaredBuckets, PackageId, Rollback, export_of};
+use ringfort_proto::app::{
+    AppCommand, AppRequest, DeclaredBuckets, PackageId, Rollback, export_of,
+};
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
@@ -72,11 +74,22 @@ impl Review {
     /// Why this package must not install by itself. A rollback restores only code, so nothing else may change.
     pub fn why_admin_is_needed(&self) -> Option<&'static str> {
         let reasons = [
-            (!self.plan.new_rights.is_empty(), "it gives the app new rights"),
-            (self.changes_setup, "it changes the site's set-up, which no rollback restores"),
-            (self.plan.raises_format || !self.has_way_back, "it could not be rolled back"),
+            (
+                !self.plan.new_rights.is_empty(),
+                "it gives the app new rights",
+            ),
+            (
+                self.changes_setup,
+                "it changes the site's set-up, which no rollback restores",
+            ),
+            (
+                self.plan.raises_format || !self.has_way_back,
+                "it could not be rolled back",
+            ),
         ];
-        reasons.into_iter().find_map(|(applies, why)| applies.then_some(why))
+        reasons
+            .into_iter()
+            .find_map(|(applies, why)| applies.then_some(why))
     }
 }
 
@@ -105,7 +118,12 @@ pub struct Deployments {
 }
 
 impl Deployments {
-    pub fn new(runtime: &Runtime, host: Arc<Host>, sources: Arc<Sources>, sinks: Arc<SinkService>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        host: Arc<Host>,
+        sources: Arc<Sources>,
+        sinks: Arc<SinkService>,
+    ) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
@@ -132,11 +150,15 @@ impl Deployments {
         let _guard = self.deploy_lock.lock().await;
         let offered = self.host.packages.open(bytes.clone()).await?;
         if !offered.is_signed {
-            return Err(unsuitable_error("no trusted key has signed this package, and an offer always needs one"));
+            return Err(unsuitable_error(
+                "no trusted key has signed this package, and an offer always needs one",
+            ));
         }
         if offered.manifest.version != version {
             let signed = &offered.manifest.version;
-            return Err(unsuitable_error(format!("the package has version {signed}, but it was offered as {version}")));
+            return Err(unsuitable_error(format!(
+                "the package has version {signed}, but it was offered as {version}"
+            )));
         }
 
         let (package, plan, steps) = Box::pin(self.prepare(bytes)).await?;
@@ -146,7 +168,8 @@ impl Deployments {
         Ok(Review {
             plan,
             package: package.bytes.clone(),
-            has_way_back: package.source.is_some() && running.is_some_and(|running| package.can_fall_back_to(&running)),
+            has_way_back: package.source.is_some()
+                && running.is_some_and(|running| package.can_fall_back_to(&running)),
             changes_setup: !steps.is_empty(),
         })
     }
@@ -158,9 +181,16 @@ impl Deployments {
         }
 
         let request = Question::PlannedPackage(sha256.to_owned());
-        let (answers, _) = self.cluster.ask_all::<Option<String>>(request, PACKAGE_FETCH_TIMEOUT, async { None }).await;
-        let found = answers.into_iter().flatten().find_map(|text| codec::from_base64(&text));
-        let why = "no machine that responds still has that package; upload it, or check its offer, again";
+        let (answers, _) = self
+            .cluster
+            .ask_all::<Option<String>>(request, PACKAGE_FETCH_TIMEOUT, async { None })
+            .await;
+        let found = answers
+            .into_iter()
+            .flatten()
+            .find_map(|text| codec::from_base64(&text));
+        let why =
+            "no machine that responds still has that package; upload it, or check its offer, again";
         Ok(found.ok_or_else(|| Reason::Conflict.because(why))?.into())
     }
 
@@ -170,11 +200,20 @@ impl Deployments {
     }
 
     fn planned_here(&self, sha256: &str) -> Option<Bytes> {
-        self.planned.lock().clone().filter(|(planned, _)| planned == sha256).map(|(_, bytes)| bytes)
+        self.planned
+            .lock()
+            .clone()
+            .filter(|(planned, _)| planned == sha256)
+            .map(|(_, bytes)| bytes)
     }
 
     /// Deploys a package, and waits for the nodes to switch to it. The plan's notes name any node that has not.
-    pub async fn apply(&self, caller: &Caller, bytes: Bytes, options: ApplyOptions) -> Result<Plan, NodeError> {
+    pub async fn apply(
+        &self,
+        caller: &Caller,
+        bytes: Bytes,
+        options: ApplyOptions,
+    ) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
         if options.revision.is_some_and(|seen| seen != plan.revision) && !plan.changes.is_empty() {
@@ -193,7 +232,10 @@ impl Deployments {
         Box::pin(self.host.packages.declare_buckets(&package)).await?;
 
         let version = package.deployment_record(self.cluster.time_ms());
-        let has_way_back = self.host.package().is_none_or(|running| package.can_fall_back_to(&running));
+        let has_way_back = self
+            .host
+            .package()
+            .is_none_or(|running| package.can_fall_back_to(&running));
         let activate = Command::App(AppCommand::Activate {
             revision: plan.revision,
             version,
@@ -201,28 +243,52 @@ impl Deployments {
             fleet_keys: setup::fleet_keys(&package).map_err(unsuitable_error)?,
             paused: BTreeSet::new(),
         });
-        for (done, command) in steps.into_iter().map(|step| step.command).chain([activate]).enumerate() {
+        for (done, command) in steps
+            .into_iter()
+            .map(|step| step.command)
+            .chain([activate])
+            .enumerate()
+        {
             let note = Box::pin(self.execute_command(caller, command)).await;
-            plan.notes.extend(
-                note.map_err(|error| if done == 0 { error } else { NodeError::DeploymentStopped(Box::new(error)) })?,
-            );
+            plan.notes.extend(note.map_err(|error| {
+                if done == 0 {
+                    error
+                } else {
+                    NodeError::DeploymentStopped(Box::new(error))
+                }
+            })?);
         }
 
-        self.planned.lock().take_if(|(planned, _)| *planned == plan.sha256);
+        self.planned
+            .lock()
+            .take_if(|(planned, _)| *planned == plan.sha256);
         worker::spawn("app-prune", Arc::clone(&self.host.packages).prune());
 
         let (machines, unanswered) = self.host.machine_statuses(&self.control.state()).await;
-        let outdated = machines.iter().filter(|machine| machine.sha256.as_ref() != Some(&plan.sha256));
-        let outdated = outdated.map(|it| (&it.machine, it.problem.as_deref().unwrap_or("see `ringfort app status`")));
+        let outdated = machines
+            .iter()
+            .filter(|machine| machine.sha256.as_ref() != Some(&plan.sha256));
+        let outdated = outdated.map(|it| {
+            (
+                &it.machine,
+                it.problem.as_deref().unwrap_or("see `ringfort app status`"),
+            )
+        });
         let missing = outdated.chain(unanswered.iter().map(|it| (&it.machine, it.why.as_str())));
         plan.notes.extend(
-            missing.map(|(machine, why)| format!("{machine} does not run this version yet: {why}")).collect::<Vec<_>>(),
+            missing
+                .map(|(machine, why)| format!("{machine} does not run this version yet: {why}"))
+                .collect::<Vec<_>>(),
         );
         Ok(plan)
     }
 
     /// Rolls back to the previous version. With `revision`, a retried request cannot roll back a second time.
-    pub async fn roll_back(&self, caller: &Caller, revision: Option<u64>) -> Result<AppStatus, NodeError> {
+    pub async fn roll_back(
+        &self,
+        caller: &Caller,
+        revision: Option<u64>,
+    ) -> Result<AppStatus, NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
         let previous = state.previous_app()?;
@@ -231,7 +297,9 @@ impl Deployments {
         let earlier = self.host.packages.open_stored(previous.package).await?;
         // Use the cluster's active package, which this node may not be running yet.
         let current = self.active_package(&state).await?;
-        if current.as_ref().is_some_and(|it| report_class_changes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
+        if current.as_ref().is_some_and(|it| {
+            report_class_changes(&earlier.manifest, &it.manifest, &mut Vec::new())
+        }) {
             return Err(unsuitable_error(
                 "the version before refuses migrated objects; apply a fix, or that package if you must",
             ));
@@ -240,11 +308,26 @@ impl Deployments {
         Box::pin(self.record_outputs(caller, &earlier)).await?;
         Box::pin(self.host.packages.declare_buckets(&earlier)).await?;
         let opened = current.and_then(|it| opened_path(&it.manifest, &earlier.manifest));
-        let opened = opened.map(|opened| format!(", which {opened}")).unwrap_or_default();
-        let why = format!("from {} to {} by hand{opened}", state.current_app()?.version, previous.version);
+        let opened = opened
+            .map(|opened| format!(", which {opened}"))
+            .unwrap_or_default();
+        let why = format!(
+            "from {} to {} by hand{opened}",
+            state.current_app()?.version,
+            previous.version
+        );
         let revision = revision.unwrap_or(state.sections.app.revision);
-        let rollback = Rollback { why, at_ms: self.cluster.time_ms(), is_automatic: false };
-        self.control.submit(caller, Command::App(AppCommand::RollBack { revision, rollback })).await?;
+        let rollback = Rollback {
+            why,
+            at_ms: self.cluster.time_ms(),
+            is_automatic: false,
+        };
+        self.control
+            .submit(
+                caller,
+                Command::App(AppCommand::RollBack { revision, rollback }),
+            )
+            .await?;
         Ok(self.host.status().await)
     }
 
@@ -257,11 +340,17 @@ impl Deployments {
         }
 
         let package = Box::pin(self.active_package(&state)).await?;
-        Ok(package.map(|package| package.manifest.declared_buckets()).unwrap_or_default())
+        Ok(package
+            .map(|package| package.manifest.declared_buckets())
+            .unwrap_or_default())
     }
 
     /// Starts an app that a restore has put on hold.
-    pub async fn start(&self, caller: &Caller, accepts_overwrite: bool) -> Result<AppStatus, NodeError> {
+    pub async fn start(
+        &self,
+        caller: &Caller,
+        accepts_overwrite: bool,
+    ) -> Result<AppStatus, NodeError> {
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
         if self.host.is_held() {
@@ -273,7 +362,9 @@ impl Deployments {
                 );
                 return Err(Reason::Conflict.because(why).into());
             }
-            self.control.submit(caller, Command::App(AppCommand::Hold(false))).await?;
+            self.control
+                .submit(caller, Command::App(AppCommand::Hold(false)))
+                .await?;
         }
         Ok(self.host.status().await)
     }
@@ -282,7 +373,11 @@ impl Deployments {
     pub fn endangered_bucket(&self) -> Option<String> {
         let state = self.control.state();
         let terms = &state.site_link()?.terms;
-        terms.buckets.iter().find(|bucket| state.may_overwrite_other_site(terms, bucket)).cloned()
+        terms
+            .buckets
+            .iter()
+            .find(|bucket| state.may_overwrite_other_site(terms, bucket))
+            .cloned()
     }
 
     /// Before a version switch, records the buckets that stored objects may write to in only one of the two versions.
@@ -298,7 +393,9 @@ impl Deployments {
 
         let differing = &before ^ &next.manifest.output_buckets();
         if !differing.is_subset(&state.sections.app_site.outputs) {
-            self.control.submit(caller, Command::App(AppCommand::AddOutputs(differing))).await?;
+            self.control
+                .submit(caller, Command::App(AppCommand::AddOutputs(differing)))
+                .await?;
         }
         Ok(())
     }
@@ -307,7 +404,14 @@ impl Deployments {
         self.control.group.catch_up().await?;
         let state = self.control.state();
         state.current_app()?;
-        self.control.submit(caller, Command::App(AppCommand::Remove { revision: state.sections.app.revision })).await?;
+        self.control
+            .submit(
+                caller,
+                Command::App(AppCommand::Remove {
+                    revision: state.sections.app.revision,
+                }),
+            )
+            .await?;
         self.host.machine_statuses(&self.control.state()).await;
         Ok(())
     }
@@ -320,7 +424,9 @@ impl Deployments {
         let state = self.control.state();
         state.check_app_name(&manifest.name)?;
         if state.is_being_restored() {
-            return Err(Reason::Conflict.because("a backup is being restored; finish that first").into());
+            return Err(Reason::Conflict
+                .because("a backup is being restored; finish that first")
+                .into());
         }
 
         let previous = self.active_package(&state).await;
@@ -330,14 +436,22 @@ impl Deployments {
             Some(id) => self.stored_package(id).await.ok(),
             None => None,
         };
-        let Setup { steps, mut notes, .. } =
-            Setup::plan(&package, rolled_back.as_deref().or(known), &state, self.cluster.time_ms())
-                .map_err(unsuitable_error)?;
+        let Setup {
+            steps, mut notes, ..
+        } = Setup::plan(
+            &package,
+            rolled_back.as_deref().or(known),
+            &state,
+            self.cluster.time_ms(),
+        )
+        .map_err(unsuitable_error)?;
         steps
             .iter()
             .try_for_each(|step| self.check_allowed_targets(manifest, &step.command))
             .map_err(unsuitable_error)?;
-        host::try_loading(&package).await.map_err(unsuitable_error)?;
+        host::try_loading(&package)
+            .await
+            .map_err(unsuitable_error)?;
 
         if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
@@ -347,23 +461,37 @@ impl Deployments {
                 .push("its devices may call every path of the staff, because app.toml has no `web.devices`".to_owned());
         }
         if let Some(opened) = known.and_then(|known| opened_path(manifest, &known.manifest)) {
-            notes.push(format!("this version is not rolled back by itself, because a rollback {opened}"));
+            notes.push(format!(
+                "this version is not rolled back by itself, because a rollback {opened}"
+            ));
         }
         notes.extend(notes_on_older_runtimes(&state));
         if manifest.web.is_some() && self.configuration.now().web.port.is_none() {
             notes.push("its pages are off until `ringfort config set web_port 7443`".to_owned());
         }
-        for name in manifest.secrets.keys().filter(|name| !state.sections.app_secrets.contains_key(*name)) {
-            notes.push(format!("calls that read secret `{name}` fail until `ringfort app secrets set {name}`"));
+        for name in manifest
+            .secrets
+            .keys()
+            .filter(|name| !state.sections.app_secrets.contains_key(*name))
+        {
+            notes.push(format!(
+                "calls that read secret `{name}` fail until `ringfort app secrets set {name}`"
+            ));
         }
         if let Err(error) = &previous {
-            notes.push(format!("the version in force is not compared: {}", without_outcome(error)));
+            notes.push(format!(
+                "the version in force is not compared: {}",
+                without_outcome(error)
+            ));
         }
         if !package.is_signed {
-            notes.push("no trusted key has signed this package; `app_unsigned` allows it".to_owned());
+            notes.push(
+                "no trusted key has signed this package; `app_unsigned` allows it".to_owned(),
+            );
         }
 
-        let raises_format = known.is_some_and(|known| report_class_changes(&known.manifest, manifest, &mut notes));
+        let raises_format =
+            known.is_some_and(|known| report_class_changes(&known.manifest, manifest, &mut notes));
         let plan = Plan {
             raises_format,
             name: manifest.name.clone(),
@@ -383,8 +511,14 @@ impl Deployments {
 
     /// The cluster's active package. Callers only compare it with another, so its signature need not be trusted.
     async fn active_package(&self, state: &State) -> Result<Option<Arc<Package>>, NodeError> {
-        let Some(current) = state.sections.app.current() else { return Ok(None) };
-        if let Some(running) = self.host.package().filter(|running| running.id == current.package) {
+        let Some(current) = state.sections.app.current() else {
+            return Ok(None);
+        };
+        if let Some(running) = self
+            .host
+            .package()
+            .filter(|running| running.id == current.package)
+        {
             return Ok(Some(running));
         }
 
@@ -395,7 +529,14 @@ impl Deployments {
     async fn stored_package(&self, id: PackageId) -> Result<Arc<Package>, NodeError> {
         let bytes = self.host.packages.read(id).await?;
         let open = move || {
-            Package::open(bytes, &TrustPolicy { keys: Vec::new(), allows_unsigned: true }).map_err(unsuitable_error)
+            Package::open(
+                bytes,
+                &TrustPolicy {
+                    keys: Vec::new(),
+                    allows_unsigned: true,
+                },
+            )
+            .map_err(unsuitable_error)
         };
         Ok(Arc::new(worker::block("reading a package", open).await?))
     }
@@ -409,14 +550,27 @@ impl Deployments {
                 .filter(|url| export_of(url).is_none())
                 .map(|url| Endpoint::new(url, &self.configuration.now().may_call))
                 .transpose();
-            allowed.map(drop).map_err(|why| manifest.error_at(&path, why))
+            allowed
+                .map(drop)
+                .map_err(|why| manifest.error_at(&path, why))
         };
 
-        if let Command::Source(SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. }) = command {
-            self.sources.check(name, &put.definition).map_err(|why| manifest.error_at(&["sources", name], why))
-        } else if let Command::Task(TaskCommand::Put { name, definition, .. }) = command {
+        if let Command::Source(
+            SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. },
+        ) = command
+        {
+            self.sources
+                .check(name, &put.definition)
+                .map_err(|why| manifest.error_at(&["sources", name], why))
+        } else if let Command::Task(TaskCommand::Put {
+            name, definition, ..
+        }) = command
+        {
             check_url(["tasks", name, "call"], &definition.call)
-        } else if let Command::Sink(SinkCommand::Put { name, definition, .. }) = command {
+        } else if let Command::Sink(SinkCommand::Put {
+            name, definition, ..
+        }) = command
+        {
             check_url(["sinks", name, "to"], &definition.url)
         } else {
             Ok(())
@@ -428,18 +582,37 @@ impl Deployments {
     async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         self.host.packages.put(caller, package).await?;
         let request = Question::App(AppRequest::Stage(package.id));
-        let (responses, _) = self.cluster.ask_all::<Result<(), String>>(request, STAGE_TIMEOUT, async { Ok(()) }).await;
-        responses.into_iter().collect::<Result<_, _>>().map_err(unsuitable_error)
+        let (responses, _) = self
+            .cluster
+            .ask_all::<Result<(), String>>(request, STAGE_TIMEOUT, async { Ok(()) })
+            .await;
+        responses
+            .into_iter()
+            .collect::<Result<_, _>>()
+            .map_err(unsuitable_error)
     }
 
     /// Executes one command of a deployment. Returns a note for the admin if the command generated a sink secret.
-    async fn execute_command(&self, caller: &Caller, command: Command) -> Result<Option<String>, NodeError> {
+    async fn execute_command(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<Option<String>, NodeError> {
         self.control.recheck_access(caller)?;
-        if let Command::Sink(SinkCommand::Put { name, buckets, definition, .. }) = &command {
-            let defined = self.sinks.put(caller, name, definition.document(buckets.clone())).await?;
-            return Ok(defined
-                .secret
-                .map(|secret| format!("sink `{name}` signs with the secret {secret}, which is shown only now")));
+        if let Command::Sink(SinkCommand::Put {
+            name,
+            buckets,
+            definition,
+            ..
+        }) = &command
+        {
+            let defined = self
+                .sinks
+                .put(caller, name, definition.document(buckets.clone()))
+                .await?;
+            return Ok(defined.secret.map(|secret| {
+                format!("sink `{name}` signs with the secret {secret}, which is shown only now")
+            }));
         }
         self.control.submit(caller, command).await.map(|_| None)
     }
@@ -449,7 +622,11 @@ impl Deployments {
 fn report_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
     let mut rises = false;
     for (name, ObjectClass { bucket, format }) in &old.objects {
-        let next = new.objects.values().find(|class| class.bucket == *bucket).map(|class| class.format);
+        let next = new
+            .objects
+            .values()
+            .find(|class| class.bucket == *bucket)
+            .map(|class| class.format);
         rises |= next > Some(*format);
         notes.push(match next {
             Some(next) if next == *format => continue,
@@ -472,11 +649,25 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
     };
 
     let jobs = package.manifest.job_names();
-    let dropped =
-        current.jobs.difference(&jobs).map(|name| format!("pauses `{name}`, which app.toml no longer declares"));
-    let resumed = state.sections.app.paused.intersection(&jobs).map(|name| format!("resumes `{name}`"));
-    let new = if current.version == *version { "another package of the same version" } else { version };
-    dropped.chain(resumed).chain([format!("replaces version {} by {new}", current.version)]).collect()
+    let dropped = current
+        .jobs
+        .difference(&jobs)
+        .map(|name| format!("pauses `{name}`, which app.toml no longer declares"));
+    let resumed = state
+        .sections
+        .app
+        .paused
+        .intersection(&jobs)
+        .map(|name| format!("resumes `{name}`"));
+    let new = if current.version == *version {
+        "another package of the same version"
+    } else {
+        version
+    };
+    dropped
+        .chain(resumed)
+        .chain([format!("replaces version {} by {new}", current.version)])
+        .collect()
 }
 
 /// The permissions of `package` that the active version lacks.
@@ -487,39 +678,73 @@ fn new_rights(active: Option<&Package>, package: &Package) -> Vec<String> {
         rights.retain(|right| !known.contains(right));
 
         let paths = paths_opened_to_devices(&active.manifest, &package.manifest);
-        rights.extend(paths.iter().map(|path| format!("let devices call `{path}`")));
+        rights.extend(
+            paths
+                .iter()
+                .map(|path| format!("let devices call `{path}`")),
+        );
     }
     rights.into_iter().collect()
 }
 
 /// Describes each permission that the package's code gets, for display in a plan.
 fn rights_of(package: &Package) -> BTreeSet<String> {
-    let Manifest { buckets, documents, fleets, servers, secrets, web, .. } = &package.manifest;
+    let Manifest {
+        buckets,
+        documents,
+        fleets,
+        servers,
+        secrets,
+        web,
+        ..
+    } = &package.manifest;
     let mut rights = BTreeSet::new();
     if let Some(web) = web {
         rights.insert("show web pages to signed-in users".to_owned());
-        rights.extend(web.public.iter().map(|path| format!("serve `{path}` to anybody, without a sign-in")));
         rights.extend(
-            web.content_security_policy.iter().map(|_| format!("give its pages the policy `{}`", web.policy())),
+            web.public
+                .iter()
+                .map(|path| format!("serve `{path}` to anybody, without a sign-in")),
+        );
+        rights.extend(
+            web.content_security_policy
+                .iter()
+                .map(|_| format!("give its pages the policy `{}`", web.policy())),
         );
     }
     if package.source.is_none() {
         return rights;
     }
 
-    let buckets = buckets.keys().map(|name| format!("read and write bucket `{name}`"));
-    let documents = documents.keys().map(|name| format!("read and write document `{name}`"));
-    let fleets = fleets.keys().map(|name| format!("answer the devices of fleet `{name}`"));
+    let buckets = buckets
+        .keys()
+        .map(|name| format!("read and write bucket `{name}`"));
+    let documents = documents
+        .keys()
+        .map(|name| format!("read and write document `{name}`"));
+    let fleets = fleets
+        .keys()
+        .map(|name| format!("answer the devices of fleet `{name}`"));
     let servers = servers.keys().map(|name| format!("call server `{name}`"));
     let secrets = secrets.keys().map(|name| format!("read secret `{name}`"));
-    rights.extend(buckets.chain(documents).chain(fleets).chain(servers).chain(secrets));
+    rights.extend(
+        buckets
+            .chain(documents)
+            .chain(fleets)
+            .chain(servers)
+            .chain(secrets),
+    );
     rights
 }
 
 /// Warns of older releases that run the app now, or would after a rollback.
 fn notes_on_older_runtimes(state: &State) -> Vec<String> {
     let mut notes = Vec::new();
-    if let Some(old) = state.update.open_releases().find(|name| release::is_newer(release::own(), name)) {
+    if let Some(old) = state
+        .update
+        .open_releases()
+        .find(|name| release::is_newer(release::own(), name))
+    {
         notes.push(format!(
             "the cluster can still go back to release {old}; if this version needs a newer runtime, run `ringfort app \
              rollback` before `ringfort update rollback`"
@@ -527,7 +752,8 @@ fn notes_on_older_runtimes(state: &State) -> Vec<String> {
     }
 
     let mut members = state.members.keys().filter_map(|node| state.member(*node));
-    if let Some(old) = members.find(|it| release::is_one(&it.release) && release::is_newer(release::own(), &it.release))
+    if let Some(old) = members
+        .find(|it| release::is_one(&it.release) && release::is_newer(release::own(), &it.release))
     {
         notes.push(format!(
             "machine {} still runs release {}; if this version needs a newer runtime, it fails there",

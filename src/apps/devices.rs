@@ -91,7 +91,14 @@ pub struct Devices {
 }
 
 impl Filter {
-    pub const ALL: [Self; 6] = [Self::All, Self::Active, Self::Quiet, Self::Alarm, Self::Refused, Self::Blocked];
+    pub const ALL: [Self; 6] = [
+        Self::All,
+        Self::Active,
+        Self::Quiet,
+        Self::Alarm,
+        Self::Refused,
+        Self::Blocked,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -106,15 +113,28 @@ impl Filter {
 }
 
 impl Devices {
-    pub fn new(runtime: &Runtime, last_seen: Arc<LastSeen>, presence: Arc<Presence>, objects: Arc<Objects>) -> Self {
-        Self { control: runtime.control.clone(), last_seen, presence, objects }
+    pub fn new(
+        runtime: &Runtime,
+        last_seen: Arc<LastSeen>,
+        presence: Arc<Presence>,
+        objects: Arc<Objects>,
+    ) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            last_seen,
+            presence,
+            objects,
+        }
     }
 
     pub async fn list(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {
         if let Some(fleet) = &query.fleet {
             self.control.state().fleet(fleet)?;
         }
-        let (list, counts) = tokio::join!(self.search(query), self.last_seen.count(query.fleet.as_deref(), ASK_WITHIN));
+        let (list, counts) = tokio::join!(
+            self.search(query),
+            self.last_seen.count(query.fleet.as_deref(), ASK_WITHIN)
+        );
         let mut list = DeviceList { counts, ..list? };
 
         self.complete(&mut list.devices).await;
@@ -127,7 +147,9 @@ impl Devices {
         for rows in rows.chunks_mut(CONCURRENT_READS) {
             join_all(rows.iter_mut().map(|row| async move {
                 let read = tokio::time::timeout_at(deadline, self.add_details(row)).await;
-                row.error = read.map_or(Some("the read timed out".to_owned()), |it| it.err().map(|it| it.to_string()));
+                row.error = read.map_or(Some("the read timed out".to_owned()), |it| {
+                    it.err().map(|it| it.to_string())
+                });
             }))
             .await;
         }
@@ -136,7 +158,15 @@ impl Devices {
     /// One device without its alarms and presence, and the machines that did not respond.
     pub async fn get(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
         let (contacts, unanswered) = self.last_seen.lookup(&[id.to_owned()]).await;
-        (self.row(id, Some(fleet), contacts.get(id).and_then(|it| it.get(fleet)).copied(), ACTIVE_S), unanswered)
+        (
+            self.row(
+                id,
+                Some(fleet),
+                contacts.get(id).and_then(|it| it.get(fleet)).copied(),
+                ACTIVE_S,
+            ),
+            unanswered,
+        )
     }
 
     /// Removes a device from the list, until its next request. Its data, its token and a block stay.
@@ -147,12 +177,24 @@ impl Devices {
         // A machine that is down would list the device again when it returns.
         require_all(&unanswered)?;
         if row.last_contact.is_none() {
-            return Err(NodeError::NotFound { what: "listed device", name: id.to_owned() });
+            return Err(NodeError::NotFound {
+                what: "listed device",
+                name: id.to_owned(),
+            });
         }
 
-        let text = format!("removes device {} of fleet `{fleet}` from the list", private(id));
+        let text = format!(
+            "removes device {} of fleet `{fleet}` from the list",
+            private(id)
+        );
         self.control.require_level(caller, Level::FOUR).await?;
-        self.control.record_audit(caller, AuditAction::DeleteData.on(ResourceKind::Fleet, fleet), text).await?;
+        self.control
+            .record_audit(
+                caller,
+                AuditAction::DeleteData.on(ResourceKind::Fleet, fleet),
+                text,
+            )
+            .await?;
         require_all(&self.last_seen.forget(fleet, id).await)
     }
 
@@ -166,7 +208,11 @@ impl Devices {
             is_active: match query.filter {
                 Filter::Quiet => Some(false),
                 Filter::Active if query.active_s.is_none() => Some(true),
-                Filter::All | Filter::Active | Filter::Alarm | Filter::Refused | Filter::Blocked => None,
+                Filter::All
+                | Filter::Active
+                | Filter::Alarm
+                | Filter::Refused
+                | Filter::Blocked => None,
             },
             only_refused: query.filter == Filter::Refused,
         };
@@ -180,7 +226,10 @@ impl Devices {
             for id in &ids {
                 let rows = self.matching_rows(query, id, &contacts.remove(id).unwrap_or_default());
                 if !rows.is_empty() && list.devices.len() >= query.limit {
-                    return Ok(DeviceList { next: Some(search.after), ..list });
+                    return Ok(DeviceList {
+                        next: Some(search.after),
+                        ..list
+                    });
                 }
                 list.devices.extend(rows);
                 search.after.clone_from(id);
@@ -190,7 +239,10 @@ impl Devices {
                 return Ok(list);
             }
             if began.elapsed() >= PAGE_TIME {
-                return Ok(DeviceList { next: Some(search.after), ..list });
+                return Ok(DeviceList {
+                    next: Some(search.after),
+                    ..list
+                });
             }
         }
     }
@@ -203,8 +255,13 @@ impl Devices {
         list: &mut DeviceList,
     ) -> Result<Vec<String>, NodeError> {
         let first_of = |ids: &BTreeSet<String>| -> Vec<String> {
-            let later = ids.range::<str, _>((Bound::Excluded(search.after.as_str()), Bound::Unbounded));
-            later.filter(|id| last_seen::id_matches(search, id)).take(FOUND_MAX).cloned().collect()
+            let later =
+                ids.range::<str, _>((Bound::Excluded(search.after.as_str()), Bound::Unbounded));
+            later
+                .filter(|id| last_seen::id_matches(search, id))
+                .take(FOUND_MAX)
+                .cloned()
+                .collect()
         };
 
         match filter {
@@ -215,7 +272,14 @@ impl Devices {
             }
             Filter::Blocked => {
                 let state = self.control.state();
-                Ok(first_of(&state.sections.fleets.values().flat_map(|fleet| first_of(&fleet.blocked)).collect()))
+                Ok(first_of(
+                    &state
+                        .sections
+                        .fleets
+                        .values()
+                        .flat_map(|fleet| first_of(&fleet.blocked))
+                        .collect(),
+                ))
             }
             Filter::All | Filter::Active | Filter::Quiet | Filter::Refused => {
                 let (ids, unanswered) = self.last_seen.find(search).await?;
@@ -225,7 +289,12 @@ impl Devices {
         }
     }
 
-    fn matching_rows(&self, query: &DeviceQuery, id: &str, by_fleet: &BTreeMap<String, Contact>) -> Vec<DeviceRow> {
+    fn matching_rows(
+        &self,
+        query: &DeviceQuery,
+        id: &str,
+        by_fleet: &BTreeMap<String, Contact>,
+    ) -> Vec<DeviceRow> {
         let active_s = query.active_s.unwrap_or(ACTIVE_S);
         if query.filter == Filter::Alarm && by_fleet.is_empty() && query.fleet.is_none() {
             return vec![self.row(id, None, None, active_s)];
@@ -239,7 +308,9 @@ impl Devices {
                 (Filter::Blocked, _) => fleet.blocked.contains(id),
                 (_, None) => false,
                 (Filter::All | Filter::Alarm, Some(_)) => true,
-                (Filter::Active, Some(contact)) => table::is_within(active_s, contact.admitted_at_s(), now_s),
+                (Filter::Active, Some(contact)) => {
+                    table::is_within(active_s, contact.admitted_at_s(), now_s)
+                }
                 (Filter::Quiet, Some(contact)) => !table::is_within(active_s, contact.at_s, now_s),
                 (Filter::Refused, Some(contact)) => contact.refusal.is_some(),
             };
@@ -250,17 +321,40 @@ impl Devices {
         rows
     }
 
-    fn row(&self, id: &str, fleet: Option<&str>, contact: Option<Contact>, active_s: u32) -> DeviceRow {
-        let is_blocked =
-            fleet.is_some_and(|name| self.control.state().fleet(name).is_ok_and(|it| it.blocked.contains(id)));
+    fn row(
+        &self,
+        id: &str,
+        fleet: Option<&str>,
+        contact: Option<Contact>,
+        active_s: u32,
+    ) -> DeviceRow {
+        let is_blocked = fleet.is_some_and(|name| {
+            self.control
+                .state()
+                .fleet(name)
+                .is_ok_and(|it| it.blocked.contains(id))
+        });
         let state = match contact {
             _ if is_blocked => "blocked",
             None => "not_seen",
-            Some(Contact { refusal: Some(Refusal::Token), .. }) => "token_refused",
-            Some(Contact { at_s, .. }) if !table::is_within(active_s, at_s, self.last_seen.now_s()) => "quiet",
+            Some(Contact {
+                refusal: Some(Refusal::Token),
+                ..
+            }) => "token_refused",
+            Some(Contact { at_s, .. })
+                if !table::is_within(active_s, at_s, self.last_seen.now_s()) =>
+            {
+                "quiet"
+            }
             // It was unblocked since, and has not come back yet.
-            Some(Contact { refusal: Some(Refusal::Blocked), .. }) => "quiet",
-            Some(Contact { refusal: Some(Refusal::RateLimit), .. }) => "rate_limited",
+            Some(Contact {
+                refusal: Some(Refusal::Blocked),
+                ..
+            }) => "quiet",
+            Some(Contact {
+                refusal: Some(Refusal::RateLimit),
+                ..
+            }) => "rate_limited",
             Some(_) => "active",
         };
 
@@ -277,10 +371,15 @@ impl Devices {
     async fn add_details(&self, row: &mut DeviceRow) -> Result<(), NodeError> {
         // Nothing ties a class to a fleet, so look for the id in each.
         for class in self.objects.classes() {
-            row.alarms.extend(self.objects.stored_row(&class, &row.id).await?.alarms);
+            row.alarms
+                .extend(self.objects.stored_row(&class, &row.id).await?.alarms);
         }
 
-        let Some(fleet) = row.fleet.as_ref().filter(|_| matches!(row.state.as_str(), "active" | "quiet")) else {
+        let Some(fleet) = row
+            .fleet
+            .as_ref()
+            .filter(|_| matches!(row.state.as_str(), "active" | "quiet"))
+        else {
             return Ok(());
         };
         let definition = self.control.state().fleet(fleet)?.definition.clone();
@@ -290,7 +389,11 @@ impl Devices {
             if pattern.has_id()
                 && pattern.is_one_key()
                 && buckets.contains(&area.bucket)
-                && self.presence.get(&area.bucket, &area.prefix).await?.is_some_and(|it| it.state == "present")
+                && self
+                    .presence
+                    .get(&area.bucket, &area.prefix)
+                    .await?
+                    .is_some_and(|it| it.state == "present")
             {
                 "online".clone_into(&mut row.state);
             }
@@ -300,14 +403,23 @@ impl Devices {
 }
 
 fn require_all(unanswered: &[Unanswered]) -> Result<(), NodeError> {
-    let Some(silent) = unanswered.first() else { return Ok(()) };
+    let Some(silent) = unanswered.first() else {
+        return Ok(());
+    };
     let machine = format!("machine `{}`", silent.machine);
-    Err(NodeError::PeerUnavailable { machine, why: "it may list the device too" })
+    Err(NodeError::PeerUnavailable {
+        machine,
+        why: "it may list the device too",
+    })
 }
 
 impl DeviceList {
     fn add_unanswered(&mut self, mut machines: Vec<Unanswered>) {
-        machines.retain(|it| self.unanswered.iter().all(|known| known.machine != it.machine));
+        machines.retain(|it| {
+            self.unanswered
+                .iter()
+                .all(|known| known.machine != it.machine)
+        });
         self.unanswered.extend(machines);
     }
 }

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use crate::log::Entry;
 use crate::package::Package;
 use crate::source::Frame;
-use ringfort_engine::wire::{CALL_CPU_MAX, CALL_TIMEOUT, Cause, HEAP_BYTES_MAX, JOB_CPU_MAX, Snapshot, ThrownError};
+use ringfort_engine::wire::{
+    CALL_CPU_MAX, CALL_TIMEOUT, Cause, HEAP_BYTES_MAX, JOB_CPU_MAX, Snapshot, ThrownError,
+};
 use ringfort_observe::crash::repeats::RepeatCounter;
 
 /// Two failures count as the same if this many of their innermost stack frames match.
@@ -58,23 +60,45 @@ impl Failure {
     /// A key for grouping failures of the same kind at the same source location. It omits the error message, which
     /// varies with the data. A thrown value without a stack has only its redacted text to tell it from others.
     pub(crate) fn grouping_key(&self, package: &Package) -> String {
-        let Self::Call(cause, thrown) = self else { return self.describe(|_| String::new()) };
+        let Self::Call(cause, thrown) = self else {
+            return self.describe(|_| String::new());
+        };
         if matches!(cause, Cause::OutOfCpu | Cause::OutOfMemory) {
             // The interrupt can hit a loop at any instruction, so compare only the line of the innermost frame.
-            return format!("{cause:?} {:?}", thrown.stack.lines().find_map(Frame::parse).map(|frame| frame.line));
+            return format!(
+                "{cause:?} {:?}",
+                thrown
+                    .stack
+                    .lines()
+                    .find_map(Frame::parse)
+                    .map(|frame| frame.line)
+            );
         }
 
         let origin = |error: &ThrownError| match &package.source {
             Some(source) if error.stack.is_empty() => source.redacted_error(error),
             _ => {
-                let frames = error.stack.lines().filter(|line| Frame::parse(line).is_some());
-                frames.take(FRAMES_COMPARED).filter_map(|frame| frame.rsplit(' ').next()).collect()
+                let frames = error
+                    .stack
+                    .lines()
+                    .filter(|line| Frame::parse(line).is_some());
+                frames
+                    .take(FRAMES_COMPARED)
+                    .filter_map(|frame| frame.rsplit(' ').next())
+                    .collect()
             }
         };
-        let locations: String = [thrown].into_iter().chain(thrown.causes.first()).map(origin).collect();
+        let locations: String = [thrown]
+            .into_iter()
+            .chain(thrown.causes.first())
+            .map(origin)
+            .collect();
         // The prelude, Ringfort's own JavaScript in the engine, validates a method's changes after the method has
         // returned. Such a stack has no app frames, so compare the prelude's frames.
-        let prelude_frames = thrown.stack.lines().filter(|line| locations.is_empty() && line.contains("ringfort/"));
+        let prelude_frames = thrown
+            .stack
+            .lines()
+            .filter(|line| locations.is_empty() && line.contains("ringfort/"));
         format!(
             "{cause:?} {locations} {:?} {}",
             thrown.export,
@@ -86,12 +110,23 @@ impl Failure {
         match self {
             Self::Process(how) | Self::Signal(how, _) | Self::Killed(how) => how.clone(),
             Self::Call(Cause::Threw, thrown) => {
-                format!("{} threw {}", thrown.export.as_deref().unwrap_or("it"), error(thrown))
+                format!(
+                    "{} threw {}",
+                    thrown.export.as_deref().unwrap_or("it"),
+                    error(thrown)
+                )
             }
-            Self::Call(Cause::Status500, thrown) if *thrown == ThrownError::default() => "it answered 500".to_owned(),
-            Self::Call(Cause::Status500, thrown) => format!("it answered 500 after {}", error(thrown)),
+            Self::Call(Cause::Status500, thrown) if *thrown == ThrownError::default() => {
+                "it answered 500".to_owned()
+            }
+            Self::Call(Cause::Status500, thrown) => {
+                format!("it answered 500 after {}", error(thrown))
+            }
             Self::Call(Cause::Unhandled, thrown) => {
-                format!("a timer or a promise without `await` threw {}", error(thrown))
+                format!(
+                    "a timer or a promise without `await` threw {}",
+                    error(thrown)
+                )
             }
             Self::Call(Cause::OutOfCpu, _) => {
                 format!(
@@ -100,21 +135,37 @@ impl Failure {
                     JOB_CPU_MAX.as_secs()
                 )
             }
-            Self::Call(Cause::OutOfMemory, _) => format!("it used more than {} MiB of memory", HEAP_BYTES_MAX >> 20),
-            Self::Call(Cause::OutOfTime, _) => format!("a call did not end within {} s", CALL_TIMEOUT.as_secs()),
+            Self::Call(Cause::OutOfMemory, _) => {
+                format!("it used more than {} MiB of memory", HEAP_BYTES_MAX >> 20)
+            }
+            Self::Call(Cause::OutOfTime, _) => {
+                format!("a call did not end within {} s", CALL_TIMEOUT.as_secs())
+            }
         }
     }
 
     pub(crate) fn into_native_stack(self) -> Option<NativeStack> {
-        if let Self::Signal(_, stack) = self { Some(stack) } else { None }
+        if let Self::Signal(_, stack) = self {
+            Some(stack)
+        } else {
+            None
+        }
     }
 
     fn stack(&self) -> &str {
-        if let Self::Call(_, thrown) = self { &thrown.stack } else { "" }
+        if let Self::Call(_, thrown) = self {
+            &thrown.stack
+        } else {
+            ""
+        }
     }
 
     fn causes(&self) -> &[ThrownError] {
-        if let Self::Call(_, thrown) = self { &thrown.causes } else { &[] }
+        if let Self::Call(_, thrown) = self {
+            &thrown.causes
+        } else {
+            &[]
+        }
     }
 
     pub(crate) fn full_text(&self, package: &Package) -> String {
@@ -128,17 +179,33 @@ impl Failure {
 
         let mut text = format!("{}\n{}", self.describe(error), self.stack());
         for cause in self.causes() {
-            text = format!("{}\nCaused by {}\n{}", text.trim_end(), error(cause), cause.stack);
+            text = format!(
+                "{}\nCaused by {}\n{}",
+                text.trim_end(),
+                error(cause),
+                cause.stack
+            );
         }
-        package.source.as_ref().map(|source| source.map_stack_traces(text.trim_end())).unwrap_or(text)
+        package
+            .source
+            .as_ref()
+            .map(|source| source.map_stack_traces(text.trim_end()))
+            .unwrap_or(text)
     }
 
     /// The error and its innermost source location. The text is not redacted, so it is only for callers who may read
     /// data.
     pub(crate) fn summary_line(&self, package: &Package) -> String {
         let text = self.full_text(package);
-        let location = text.lines().map(str::trim).find(|line| line.starts_with("at ") && !line.contains("ringfort/"));
-        let parts = text.lines().take(1).chain(location).map(|part| ringfort_engine::wire::truncate(part, 300));
+        let location = text
+            .lines()
+            .map(str::trim)
+            .find(|line| line.starts_with("at ") && !line.contains("ringfort/"));
+        let parts = text
+            .lines()
+            .take(1)
+            .chain(location)
+            .map(|part| ringfort_engine::wire::truncate(part, 300));
         parts.collect::<Vec<_>>().join(", ")
     }
 
@@ -146,20 +213,51 @@ impl Failure {
     /// it on a blocking thread.
     pub(crate) fn redacted(&self, package: &Package, log: &[Entry]) -> RedactedFailure {
         let source = package.source.as_ref();
-        let backtrace = source.map(|source| source.redacted_frames(self.stack())).unwrap_or_default();
-        let app_frame = backtrace.iter().find(|frame| !frame.contains("node_modules/")).or(backtrace.first());
-        let location = app_frame.map(|frame| format!(", at {frame}")).unwrap_or_default();
-        let what = self.describe(|thrown| source.map(|source| source.redacted_error(thrown)).unwrap_or_default());
+        let backtrace = source
+            .map(|source| source.redacted_frames(self.stack()))
+            .unwrap_or_default();
+        let app_frame = backtrace
+            .iter()
+            .find(|frame| !frame.contains("node_modules/"))
+            .or(backtrace.first());
+        let location = app_frame
+            .map(|frame| format!(", at {frame}"))
+            .unwrap_or_default();
+        let what = self.describe(|thrown| {
+            source
+                .map(|source| source.redacted_error(thrown))
+                .unwrap_or_default()
+        });
 
-        let mut reason = format!("app {} {}: {what}{location}", package.manifest.name, package.manifest.version);
-        for (cause, source) in self.causes().iter().filter_map(|cause| Some((cause, source?))) {
-            let location = source.redacted_frames(&cause.stack).first().map(|frame| format!(", at {frame}"));
-            reason += &format!("; caused by {}{}", source.redacted_error(cause), location.unwrap_or_default());
+        let mut reason = format!(
+            "app {} {}: {what}{location}",
+            package.manifest.name, package.manifest.version
+        );
+        for (cause, source) in self
+            .causes()
+            .iter()
+            .filter_map(|cause| Some((cause, source?)))
+        {
+            let location = source
+                .redacted_frames(&cause.stack)
+                .first()
+                .map(|frame| format!(", at {frame}"));
+            reason += &format!(
+                "; caused by {}{}",
+                source.redacted_error(cause),
+                location.unwrap_or_default()
+            );
         }
 
         let log = log.iter().map(|entry| entry.redacted(source)).collect();
         let version = package.manifest.version.clone();
-        RedactedFailure { version, reason, backtrace, log, repeats: RepeatCounter::default() }
+        RedactedFailure {
+            version,
+            reason,
+            backtrace,
+            log,
+            repeats: RepeatCounter::default(),
+        }
     }
 }
 

@@ -101,13 +101,30 @@ impl RunningApp {
     ) -> Result<impl Future<Output = Outcome> + use<>, CallError> {
         let queue = work.queue(sender, &self.calls).ok_or(CallError::NoApp)?;
         let (reply, replied) = oneshot::channel();
-        queue.try_send(Call { work, sender, began: time::mono(), reply }).map_err(|_full| CallError::Busy)?;
+        queue
+            .try_send(Call {
+                work,
+                sender,
+                began: time::mono(),
+                reply,
+            })
+            .map_err(|_full| CallError::Busy)?;
         Ok(async { replied.await.unwrap_or(Err(CallError::Unknown)) })
     }
 
     /// Checks that the caller may call the app, and returns the maximum body size in bytes.
-    pub(crate) fn admit(&self, caller: &Caller, web: Option<&WebCaller>, path: &str) -> Result<usize, CallError> {
-        let manifest = &self.version.as_ref().ok_or(CallError::NotRunning)?.package.manifest;
+    pub(crate) fn admit(
+        &self,
+        caller: &Caller,
+        web: Option<&WebCaller>,
+        path: &str,
+    ) -> Result<usize, CallError> {
+        let manifest = &self
+            .version
+            .as_ref()
+            .ok_or(CallError::NotRunning)?
+            .package
+            .manifest;
         self.calls.get(&Role::Handlers).ok_or(CallError::NoApp)?;
 
         // The version may have changed since the web port has admitted the request.
@@ -115,18 +132,28 @@ impl RunningApp {
             let is_user = matches!(web, WebCaller::User { .. });
             return match &manifest.web {
                 Some(section) if is_user || section.is_public(path) => Ok(manifest.body_bytes_max),
-                Some(_) | None => Err(NodeError::Forbidden("the app no longer serves this path".to_owned()).into()),
+                Some(_) | None => Err(NodeError::Forbidden(
+                    "the app no longer serves this path".to_owned(),
+                )
+                .into()),
             };
         }
 
         // Console sessions are refused, because any page that an admin opens could otherwise call the app.
-        let is_program = || caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session;
-        if !caller.device.as_ref().map_or_else(is_program, |device| manifest.fleets.contains_key(&device.fleet)) {
-            let why =
-                "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
+        let is_program =
+            || caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session;
+        if !caller.device.as_ref().map_or_else(is_program, |device| {
+            manifest.fleets.contains_key(&device.fleet)
+        }) {
+            let why = "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
             return Err(NodeError::Forbidden(why.to_owned()).into());
         }
-        if caller.device.is_some() && manifest.web.as_ref().is_some_and(|web| !web.admits_devices(path)) {
+        if caller.device.is_some()
+            && manifest
+                .web
+                .as_ref()
+                .is_some_and(|web| !web.admits_devices(path))
+        {
             let why = "a device may call only the paths in `web.devices` of the app's app.toml";
             return Err(NodeError::Forbidden(why.to_owned()).into());
         }
@@ -173,7 +200,9 @@ impl Host {
         if self.is_held() {
             return Err(CallError::NotRunning);
         }
-        self.current.borrow().admit(caller, head.extensions.get(), head.uri.path())
+        self.current
+            .borrow()
+            .admit(caller, head.extensions.get(), head.uri.path())
     }
 
     /// Whether a restore has put the app on hold until an admin starts it. A held app is still loaded, so that its
@@ -193,14 +222,21 @@ impl Host {
             return Err(CallError::NotRunning);
         }
         state.sections.app.current().ok_or(CallError::NoApp)?;
-        self.wait_for_revision(state.sections.app.revision, QUEUE_TIMEOUT).await;
+        self.wait_for_revision(state.sections.app.revision, QUEUE_TIMEOUT)
+            .await;
         Ok(())
     }
 
     /// Waits until this node has switched to `revision` or failed to, but no longer than `within`.
     pub(crate) async fn wait_for_revision(&self, revision: u64, within: Duration) {
-        let _too_late =
-            timeout(within, self.current.subscribe().wait_for(|current| current.revision >= revision)).await.is_err();
+        let _too_late = timeout(
+            within,
+            self.current
+                .subscribe()
+                .wait_for(|current| current.revision >= revision),
+        )
+        .await
+        .is_err();
     }
 
     /// Queues a request for the app's `fetch` handler. A handler that has started keeps running even if the returned
@@ -214,18 +250,28 @@ impl Host {
         claims: &str,
     ) -> Result<impl Future<Output = Result<Response<Bytes>, CallError>> + use<>, CallError> {
         let web = head.extensions.get::<WebCaller>();
-        let identity = web.map_or_else(|| claims.to_owned(), |web| serde_json::json!(web).to_string());
+        let identity = web.map_or_else(
+            || claims.to_owned(),
+            |web| serde_json::json!(web).to_string(),
+        );
         let (role, pool) = match web {
             Some(WebCaller::Visitor { .. }) => (Role::Visitors, &self.visitor_permits),
             Some(WebCaller::User { .. }) | None => (Role::Handlers, &self.permits),
         };
 
         let headers = messages::headers_for_engine(&head.headers);
-        let device_permit = caller.share.as_ref().map(|share| share.take(Pool::AppCalls, 1)).transpose()?;
-        let permits =
-            u32::try_from((url.len() + headers.len() + identity.len() + body.len()).div_ceil(BYTES_PER_PERMIT))
-                .unwrap_or(u32::MAX);
-        let permits = Arc::clone(pool).try_acquire_many_owned(permits).map_err(|_full| CallError::Busy)?;
+        let device_permit = caller
+            .share
+            .as_ref()
+            .map(|share| share.take(Pool::AppCalls, 1))
+            .transpose()?;
+        let permits = u32::try_from(
+            (url.len() + headers.len() + identity.len() + body.len()).div_ceil(BYTES_PER_PERMIT),
+        )
+        .unwrap_or(u32::MAX);
+        let permits = Arc::clone(pool)
+            .try_acquire_many_owned(permits)
+            .map_err(|_full| CallError::Busy)?;
 
         let work = Work::Fetch {
             method: head.method.clone(),
@@ -237,14 +283,23 @@ impl Host {
             role,
             share: caller.share.clone(),
             // Below format level 4, a retry may reach a release that gives all tokens the same idempotency keys.
-            token: caller.token_identity().filter(|_| self.control.state().level() >= Level::FOUR),
+            token: caller
+                .token_identity()
+                .filter(|_| self.control.state().level() >= Level::FOUR),
             _permits: (permits, device_permit),
         };
 
         let current = self.current.borrow();
         current.admit(caller, web, head.uri.path())?;
-        let outcome = current.enqueue(work, caller.share.as_ref().map(|share| share.number().get()))?;
-        Ok(async { timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, outcome).await.unwrap_or(Err(CallError::Unknown)) })
+        let outcome = current.enqueue(
+            work,
+            caller.share.as_ref().map(|share| share.number().get()),
+        )?;
+        Ok(async {
+            timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, outcome)
+                .await
+                .unwrap_or(Err(CallError::Unknown))
+        })
     }
 
     /// The next failure that needs a crash report. `None` when the node stops.
@@ -261,9 +316,17 @@ impl Host {
             let mut record = version.record.lock();
             let reported = record.failures.entry(key).or_default();
             reported.reason.clone_from(&public.reason);
-            Ok((RedactedFailure { repeats: reported.repeats.clone(), ..public }, failure.into_native_stack()))
+            Ok((
+                RedactedFailure {
+                    repeats: reported.repeats.clone(),
+                    ..public
+                },
+                failure.into_native_stack(),
+            ))
         };
-        worker::block("describing a failure of the app", describe).await.ok()
+        worker::block("describing a failure of the app", describe)
+            .await
+            .ok()
     }
 
     /// Follows deployments and monitors the app, until the stopping node has finished its last request.
@@ -283,16 +346,24 @@ impl Host {
         let mut settings = self.packages.configuration.watch();
         loop {
             let state = self.control.state();
-            let RunningApp { revision, problem, .. } = self.current.borrow().clone();
+            let RunningApp {
+                revision, problem, ..
+            } = self.current.borrow().clone();
             let is_due = problem.is_some_and(|(_, tried)| tried.elapsed() >= LOAD_RETRY_DELAY);
-            if (revision != state.sections.app.revision || is_due) && !state.awaits_first_buckets() {
+            if (revision != state.sections.app.revision || is_due) && !state.awaits_first_buckets()
+            {
                 self.switch_to(&state.sections.app).await;
                 self.publish_engine_health();
             }
 
             // A version that was deployed below format level 4 has no record of its buckets.
-            let is_active =
-                |package: &Arc<Package>| state.sections.app.current().is_some_and(|it| it.package == package.id);
+            let is_active = |package: &Arc<Package>| {
+                state
+                    .sections
+                    .app
+                    .current()
+                    .is_some_and(|it| it.package == package.id)
+            };
             if let Some(package) = self.package().filter(is_active)
                 && let Err(error) = self.packages.declare_buckets(&package).await
             {
@@ -311,42 +382,82 @@ impl Host {
 
     fn publish_engine_health(&self) {
         let current = self.current.borrow();
-        let lacks_process = current.version.as_ref().is_some_and(|it| !it.record.lock().failing_starts.is_empty());
-        self.cluster.set_impaired(Impairment::Engine, current.problem.is_some() || lacks_process);
+        let lacks_process = current
+            .version
+            .as_ref()
+            .is_some_and(|it| !it.record.lock().failing_starts.is_empty());
+        self.cluster.set_impaired(
+            Impairment::Engine,
+            current.problem.is_some() || lacks_process,
+        );
     }
 
     /// Verifies the running package's signature again after the settings have changed. Otherwise a site that has
     /// removed the signing key would notice only at its next restart.
     async fn check_trust(&self) {
-        let Some(package) = self.package() else { return };
-        let refusal = self.packages.open(package.bytes.clone()).await.err().map(without_outcome);
+        let Some(package) = self.package() else {
+            return;
+        };
+        let refusal = self
+            .packages
+            .open(package.bytes.clone())
+            .await
+            .err()
+            .map(without_outcome);
         // Notify only on a real change, because queue workers treat every notification as a new version.
-        self.current.send_if_modified(|current| std::mem::replace(&mut current.refusal, refusal) != current.refusal);
+        self.current.send_if_modified(|current| {
+            std::mem::replace(&mut current.refusal, refusal) != current.refusal
+        });
     }
 
     async fn switch_to(&self, app: &App) {
         let revision = app.revision;
         let Some(wanted) = app.current() else {
             self.shared.alarms.lock().clear();
-            return drop(self.current.send_replace(RunningApp { revision, ..RunningApp::default() }));
+            return drop(self.current.send_replace(RunningApp {
+                revision,
+                ..RunningApp::default()
+            }));
         };
 
         let started = async {
             let (version, calls) = self.start(wanted.package).await?;
-            let pages = self.load_pages(&version.package, app).await.map_err(without_outcome)?;
+            let pages = self
+                .load_pages(&version.package, app)
+                .await
+                .map_err(without_outcome)?;
             Ok::<_, String>((version, calls, pages))
         }
         .await;
         self.current.send_modify(|current| match started {
             Ok((version, calls, pages)) => {
                 tracing::info!(app = wanted.name, version = wanted.version, "the app runs");
-                let before = current.version.as_ref().map(|old| old.record.lock().total).unwrap_or_default();
-                *current =
-                    RunningApp { revision, version: Some(version), calls, pages, before, ..RunningApp::default() };
+                let before = current
+                    .version
+                    .as_ref()
+                    .map(|old| old.record.lock().total)
+                    .unwrap_or_default();
+                *current = RunningApp {
+                    revision,
+                    version: Some(version),
+                    calls,
+                    pages,
+                    before,
+                    ..RunningApp::default()
+                };
             }
             Err(why) => {
-                if current.problem.as_ref().is_none_or(|(known, _)| *known != why) {
-                    tracing::warn!(app = wanted.name, version = wanted.version, why, "the app cannot be started");
+                if current
+                    .problem
+                    .as_ref()
+                    .is_none_or(|(known, _)| *known != why)
+                {
+                    tracing::warn!(
+                        app = wanted.name,
+                        version = wanted.version,
+                        why,
+                        "the app cannot be started"
+                    );
                 }
                 current.revision = revision;
                 current.problem = Some((why, time::mono()));
@@ -356,28 +467,54 @@ impl Host {
     }
 
     async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<Queues>), String> {
-        let version =
-            Version::new(self.packages.open_stored(id).await.map_err(without_outcome)?, Arc::clone(&self.shared));
-        let calls = version.start().await.map_err(|failure| load_error_message(&failure, &version.package))?;
+        let version = Version::new(
+            self.packages
+                .open_stored(id)
+                .await
+                .map_err(without_outcome)?,
+            Arc::clone(&self.shared),
+        );
+        let calls = version
+            .start()
+            .await
+            .map_err(|failure| load_error_message(&failure, &version.package))?;
         Ok((version, Arc::new(calls)))
     }
 
-    async fn load_pages(&self, package: &Arc<Package>, app: &App) -> Result<Option<Arc<Pages>>, NodeError> {
-        let Some(current) = prepare_pages(Arc::clone(package)).await? else { return Ok(None) };
+    async fn load_pages(
+        &self,
+        package: &Arc<Package>,
+        app: &App,
+    ) -> Result<Option<Arc<Pages>>, NodeError> {
+        let Some(current) = prepare_pages(Arc::clone(package)).await? else {
+            return Ok(None);
+        };
 
         // After a rollback, only this node's memory knows the version that it has replaced.
         let before = self.current.borrow().pages.clone();
-        let known = before.iter().flat_map(|pages| [&pages.current].into_iter().chain(&pages.earlier));
+        let known = before
+            .iter()
+            .flat_map(|pages| [&pages.current].into_iter().chain(&pages.earlier));
         let mut earlier = Vec::from_iter(known.filter(|it| it.package != package.id).cloned());
         earlier.truncate(EARLIER_VERSIONS_MAX);
 
-        if let Some(previous) = app.previous().filter(|it| earlier.iter().all(|known| known.package != it.package)) {
-            match timeout(PREVIOUS_PACKAGE_TIMEOUT, self.packages.open_stored(previous.package)).await {
+        if let Some(previous) = app
+            .previous()
+            .filter(|it| earlier.iter().all(|known| known.package != it.package))
+        {
+            match timeout(
+                PREVIOUS_PACKAGE_TIMEOUT,
+                self.packages.open_stored(previous.package),
+            )
+            .await
+            {
                 Ok(Ok(previous)) => {
                     earlier.truncate(EARLIER_VERSIONS_MAX - 1);
                     earlier.extend(prepare_pages(previous).await?);
                 }
-                Ok(Err(_)) | Err(_) => tracing::info!("the pages of the app's previous version are not available"),
+                Ok(Err(_)) | Err(_) => {
+                    tracing::info!("the pages of the app's previous version are not available")
+                }
             }
         }
         Ok(Some(Arc::new(Pages { current, earlier })))
@@ -386,19 +523,30 @@ impl Host {
     async fn monitor_health(&self) {
         let mut changes = self.current.subscribe();
         let mut period_began = time::mono();
-        while changes.wait_for(|current| !current.calls.is_empty()).await.is_ok() {
+        while changes
+            .wait_for(|current| !current.calls.is_empty())
+            .await
+            .is_ok()
+        {
             tick::next(HEALTH_CHECK_INTERVAL).await;
             self.publish_engine_health();
 
             if period_began.elapsed() >= ALARM_PERIOD {
                 period_began = time::mono();
                 self.current.send_modify(|current| {
-                    let recent = current.version.as_ref().map(|it| std::mem::take(&mut it.record.lock().recent));
+                    let recent = current
+                        .version
+                        .as_ref()
+                        .map(|it| std::mem::take(&mut it.record.lock().recent));
                     current.last_period = recent.unwrap_or_default();
                 });
             }
 
-            if let Err(error) = self.roll_back_if_failing().await.and(self.publish_alarms().await) {
+            if let Err(error) = self
+                .roll_back_if_failing()
+                .await
+                .and(self.publish_alarms().await)
+            {
                 tracing::debug!(%error, "a control command for the app failed and will be retried");
             }
         }
@@ -409,14 +557,24 @@ impl Host {
         let state = self.control.state();
         let app = &state.sections.app;
         let at_ms = self.cluster.time_ms();
-        let RunningApp { revision, version: Some(version), before, problem: None, .. } = self.current.borrow().clone()
+        let RunningApp {
+            revision,
+            version: Some(version),
+            before,
+            problem: None,
+            ..
+        } = self.current.borrow().clone()
         else {
             return Ok(());
         };
 
         let mut tallies = version.record.lock().total;
-        let verdict =
-            |tallies: &Tallies| tallies.iter().zip(&before).find_map(|(now, before)| now.failure_reason(before));
+        let verdict = |tallies: &Tallies| {
+            tallies
+                .iter()
+                .zip(&before)
+                .find_map(|(now, before)| now.failure_reason(before))
+        };
         if revision != app.revision || !app.is_on_trial_at(at_ms) || verdict(&tallies).is_none() {
             return Ok(());
         }
@@ -426,38 +584,77 @@ impl Host {
                 return Ok(());
             }
             let request = Question::App(AppRequest::Tally { revision });
-            let (all, _) = self.cluster.ask_all(request, HEALTH_CHECK_INTERVAL, async { Tallies::default() }).await;
+            let (all, _) = self
+                .cluster
+                .ask_all(request, HEALTH_CHECK_INTERVAL, async { Tallies::default() })
+                .await;
             for others in &all {
-                tallies.iter_mut().zip(others).for_each(|(own, other)| own.add_senders_of(other));
+                tallies
+                    .iter_mut()
+                    .zip(others)
+                    .for_each(|(own, other)| own.add_senders_of(other));
             }
         }
-        let Some(verdict) = verdict(&tallies) else { return Ok(()) };
+        let Some(verdict) = verdict(&tallies) else {
+            return Ok(());
+        };
 
         // This fails if the previous version is no longer trusted.
-        let previous = self.packages.open_stored(state.previous_app()?.package).await?;
+        let previous = self
+            .packages
+            .open_stored(state.previous_app()?.package)
+            .await?;
         if !version.package.can_fall_back_to(&previous) {
             return Ok(());
         }
 
-        let commonest = version.record.lock().failures.values().map(ReportedFailure::count_and_reason).max();
+        let commonest = version
+            .record
+            .lock()
+            .failures
+            .values()
+            .map(ReportedFailure::count_and_reason)
+            .max();
         let (_, commonest) = commonest.unwrap_or_default();
-        let main_cause = commonest
-            .split_once(": ")
-            .map(|(_, what)| format!("; most often {}", ringfort_engine::wire::truncate(what, 300)));
+        let main_cause = commonest.split_once(": ").map(|(_, what)| {
+            format!(
+                "; most often {}",
+                ringfort_engine::wire::truncate(what, 300)
+            )
+        });
         let from = &state.current_app()?.version;
         let to = &state.previous_app()?.version;
-        let why = format!("from {from} to {to}, because {verdict}{}", main_cause.unwrap_or_default());
+        let why = format!(
+            "from {from} to {to}, because {verdict}{}",
+            main_cause.unwrap_or_default()
+        );
 
-        let machine = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
-        let rollback = Rollback { why, at_ms, is_automatic: true };
-        self.control.submit(&machine, Command::App(AppCommand::RollBack { revision, rollback })).await.map(drop)
+        let machine = Caller {
+            name: self.cluster.who.name.as_str().into(),
+            ..Caller::local()
+        };
+        let rollback = Rollback {
+            why,
+            at_ms,
+            is_automatic: true,
+        };
+        self.control
+            .submit(
+                &machine,
+                Command::App(AppCommand::RollBack { revision, rollback }),
+            )
+            .await
+            .map(drop)
     }
 
     /// The alarm changes that the app has made on this node and that are not yet in the control state.
     pub(crate) fn unpublished_alarms(&self, app: &App) -> BTreeMap<String, AppAlarmState> {
         let now_ms = self.cluster.time_ms();
         let mut own = self.shared.alarms.lock();
-        own.retain(|name, _| app.current().is_some_and(|current| current.alarms.contains(name)));
+        own.retain(|name, _| {
+            app.current()
+                .is_some_and(|current| current.alarms.contains(name))
+        });
         own.iter()
             .filter(|(name, own)| app.should_publish_alarm(name, **own, now_ms))
             .map(|(name, own)| (name.clone(), *own))
@@ -467,7 +664,10 @@ impl Host {
     async fn publish_alarms(&self) -> Result<(), NodeError> {
         let unshared = self.unpublished_alarms(&self.control.state().sections.app);
         if !unshared.is_empty() {
-            self.control.group.propose(Command::App(AppCommand::SetAlarms(unshared))).await?;
+            self.control
+                .group
+                .propose(Command::App(AppCommand::SetAlarms(unshared)))
+                .await?;
         }
         Ok(())
     }
@@ -475,7 +675,8 @@ impl Host {
 
 async fn prepare_pages(package: Arc<Package>) -> Result<Option<Arc<VersionFiles>>, NodeError> {
     let doing = "preparing the app's pages";
-    let prepare = move || VersionFiles::prepare(&package).map_err(|source| NodeError::Io { doing, source });
+    let prepare =
+        move || VersionFiles::prepare(&package).map_err(|source| NodeError::Io { doing, source });
     Ok(worker::block(doing, prepare).await?.map(Arc::new))
 }
 
@@ -485,8 +686,15 @@ pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
         return Ok(());
     }
     let standalone = Arc::new(HostServices::without_node());
-    let started = Process::start(&Version::new(Arc::clone(package), standalone), Role::Handlers).await;
-    started.map_err(|failure| load_error_message(&failure, package))?.drain().await;
+    let started = Process::start(
+        &Version::new(Arc::clone(package), standalone),
+        Role::Handlers,
+    )
+    .await;
+    started
+        .map_err(|failure| load_error_message(&failure, package))?
+        .drain()
+        .await;
     Ok(())
 }
 
@@ -501,5 +709,12 @@ pub(crate) fn load_error_message(failure: &Failure, package: &Package) -> String
     } else {
         ""
     };
-    format!("the app does not load: {}{advice}", text.lines().take(3).map(str::trim).collect::<Vec<_>>().join(", "))
+    format!(
+        "the app does not load: {}{advice}",
+        text.lines()
+            .take(3)
+            .map(str::trim)
+            .collect::<Vec<_>>()
+            .join(", ")
+    )
 }

@@ -18,14 +18,18 @@ impl From<CallError> for JobError {
     fn from(error: CallError) -> Self {
         match error {
             CallError::NoApp | CallError::NotRunning => Self::NotBegun("the app does not run"),
-            CallError::Busy | CallError::Barred | CallError::Refused(_) => Self::NotBegun("the app has too many calls"),
-            CallError::Deferred => Self::NotBegun("the app waits for its data, or for the address of a server"),
+            CallError::Busy | CallError::Barred | CallError::Refused(_) => {
+                Self::NotBegun("the app has too many calls")
+            }
+            CallError::Deferred => {
+                Self::NotBegun("the app waits for its data, or for the address of a server")
+            }
             CallError::Failed(_) | CallError::Unconfirmed(_) | CallError::Store { status: 500 } => {
                 Self::Failed("the app failed, and `ringfort app logs` says why")
             }
-            CallError::Store { .. } => {
-                Self::Failed("the app could not reach its data or a server; see `ringfort app logs`")
-            }
+            CallError::Store { .. } => Self::Failed(
+                "the app could not reach its data or a server; see `ringfort app logs`",
+            ),
             CallError::Interrupted | CallError::Unknown => Self::Unknown("the app's process ended"),
         }
     }
@@ -36,17 +40,44 @@ impl AppJobs for Host {
         Box::pin(async move {
             self.wait_until_running().await?;
             let current = self.current.borrow().clone();
-            let package = Arc::clone(&current.version.as_ref().ok_or(CallError::NotRunning)?.package);
+            let package = Arc::clone(
+                &current
+                    .version
+                    .as_ref()
+                    .ok_or(CallError::NotRunning)?
+                    .package,
+            );
 
             let is_task = job.lease.is_some();
-            let export = export_for(&package, &job).ok_or(JobError::NotBegun("app.toml names no such export"))?;
-            let input = format!(r#"{{"export":"{export}","is_task":{is_task},"input":{}}}"#, job.input);
-            let role = if is_task { Role::Tasks } else { Role::Consumers };
-            let outcome = current.enqueue(Work::Job { role, export, input, lease: job.lease, attempt: None }, None)?;
+            let export = export_for(&package, &job)
+                .ok_or(JobError::NotBegun("app.toml names no such export"))?;
+            let input = format!(
+                r#"{{"export":"{export}","is_task":{is_task},"input":{}}}"#,
+                job.input
+            );
+            let role = if is_task {
+                Role::Tasks
+            } else {
+                Role::Consumers
+            };
+            let outcome = current.enqueue(
+                Work::Job {
+                    role,
+                    export,
+                    input,
+                    lease: job.lease,
+                    attempt: None,
+                },
+                None,
+            )?;
             drop(current);
 
             let output = String::from_utf8_lossy(outcome.await?.body()).into_owned();
-            Ok(if is_task { redacted_task_result(package, &output).await } else { output })
+            Ok(if is_task {
+                redacted_task_result(package, &output).await
+            } else {
+                output
+            })
         })
     }
 }
@@ -57,12 +88,22 @@ fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
     let manifest = &package.manifest;
     let is_named = |export: &&str| *export == job.export;
     let (declared, named) = match job.lease {
-        Some(_) => {
-            (manifest.tasks.get(job.name).and_then(|task| task.call.as_ref()), manifest.task_exports().find(is_named))
-        }
-        None => (manifest.sinks.get(job.name).map(|sink| &sink.to), manifest.consumer_exports().find(is_named)),
+        Some(_) => (
+            manifest
+                .tasks
+                .get(job.name)
+                .and_then(|task| task.call.as_ref()),
+            manifest.task_exports().find(is_named),
+        ),
+        None => (
+            manifest.sinks.get(job.name).map(|sink| &sink.to),
+            manifest.consumer_exports().find(is_named),
+        ),
     };
-    declared.and_then(|target| export_of(target)).or(named).map(str::to_owned)
+    declared
+        .and_then(|target| export_of(target))
+        .or(named)
+        .map(str::to_owned)
 }
 
 /// Turns a task's return value into a status message for its run history. Run histories are included in support
@@ -71,8 +112,18 @@ async fn redacted_task_result(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
         Ok(Value::Number(number)) => number.to_string(),
         Ok(Value::String(text)) => {
-            let literal = move || Ok(package.source.as_ref().and_then(|it| it.find_literal(&text)).map(str::to_owned));
-            worker::block("checking a note", literal).await.ok().flatten().unwrap_or_else(|| WITHHELD.to_owned())
+            let literal = move || {
+                Ok(package
+                    .source
+                    .as_ref()
+                    .and_then(|it| it.find_literal(&text))
+                    .map(str::to_owned))
+            };
+            worker::block("checking a note", literal)
+                .await
+                .ok()
+                .flatten()
+                .unwrap_or_else(|| WITHHELD.to_owned())
         }
         _ => String::new(),
     }

@@ -45,9 +45,23 @@ pub fn fuzz_engine_output(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let map = first.starts_with('{').then(|| first.into());
     if let Ok(source) = source::Source::new("app.js", text.into(), map) {
-        let thrown = ThrownError { class: first.into(), message: rest.into(), ..ThrownError::default() };
-        let _any = (source.map_stack_traces(text), source.redacted_frames(text), source.redacted_error(&thrown));
+        let thrown = ThrownError {
+            class: first.into(),
+            message: rest.into(),
+            ..ThrownError::default()
+        };
+        let _any = (
+            source.map_stack_traces(text),
+            source.redacted_frames(text),
+            source.redacted_error(&thrown),
+        );
     }
-    let content = || Content { headers: rest, body: &[] };
-    let _any = (messages::request_from_engine("GET", first, content()), messages::response_from_engine(200, content()));
+    let content = || Content {
+        headers: rest,
+        body: &[],
+    };
+    let _any = (
+        messages::request_from_engine("GET", first, content()),
+        messages::response_from_engine(200, content()),
+    );
 }

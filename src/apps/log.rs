@@ -62,7 +62,9 @@ pub type Cursor = BTreeMap<u64, u64>;
 
 pub fn parse_cursor(text: &str) -> Option<Cursor> {
     let parse = |(node, number): (&str, &str)| node.parse().ok().zip(number.parse().ok());
-    text.split_terminator('_').map(|pair| parse(pair.split_once('.')?)).collect()
+    text.split_terminator('_')
+        .map(|pair| parse(pair.split_once('.')?))
+        .collect()
 }
 
 #[derive(Default)]
@@ -84,22 +86,41 @@ impl Entry {
     }
 
     pub(crate) fn redacted(&self, source: Option<&Source>) -> String {
-        let parts: Vec<_> =
-            self.parts.iter().map(|part| source.and_then(|it| it.find_literal(part)).unwrap_or(WITHHELD)).collect();
+        let parts: Vec<_> = self
+            .parts
+            .iter()
+            .map(|part| {
+                source
+                    .and_then(|it| it.find_literal(part))
+                    .unwrap_or(WITHHELD)
+            })
+            .collect();
         format!("{} {} {}", self.at.rfc3339(), self.level, parts.join(" "))
     }
 }
 
 impl Log {
     pub(crate) fn add(&self, version: &str, level: &str, parts: impl Iterator<Item = String>) {
-        let level = ["debug", "warn", "error"].into_iter().find(|known| *known == level).unwrap_or("info");
+        let level = ["debug", "warn", "error"]
+            .into_iter()
+            .find(|known| *known == level)
+            .unwrap_or("info");
         let parts = parts.take(ARGUMENTS_MAX).collect();
         let at = WallTime::now();
 
         let mut lines = self.0.lock();
         // The first sequence number comes from the clock, so that numbers keep rising across a restart.
-        let number = lines.entries.back().map_or(at.as_millis() * 1000, |last| last.number + 1);
-        let entry = Entry { number, at, version: version.to_owned(), level, parts };
+        let number = lines
+            .entries
+            .back()
+            .map_or(at.as_millis() * 1000, |last| last.number + 1);
+        let entry = Entry {
+            number,
+            at,
+            version: version.to_owned(),
+            level,
+            parts,
+        };
         lines.bytes += entry.bytes();
         lines.entries.push_back(entry);
 
@@ -110,7 +131,11 @@ impl Log {
 
     pub(crate) fn recent_entries(&self) -> Vec<Entry> {
         let entries = &self.0.lock().entries;
-        entries.iter().skip(entries.len().saturating_sub(REPORTED_LINES_MAX)).cloned().collect()
+        entries
+            .iter()
+            .skip(entries.len().saturating_sub(REPORTED_LINES_MAX))
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> Page {
@@ -122,8 +147,14 @@ impl Log {
             level: entry.level.to_owned(),
             text: entry.parts.join(" "),
         };
-        let new = entries.iter().filter(|entry| Some(&entry.number) > after.get(&node));
-        Page { node, last: entries.back().map_or(0, |last| last.number), lines: new.map(line).collect() }
+        let new = entries
+            .iter()
+            .filter(|entry| Some(&entry.number) > after.get(&node));
+        Page {
+            node,
+            last: entries.back().map_or(0, |last| last.number),
+            lines: new.map(line).collect(),
+        }
     }
 }
 
@@ -132,7 +163,14 @@ impl LogView {
         cursor.extend(pages.iter().map(|page| (page.node, page.last)));
         let mut lines: Vec<_> = pages.into_iter().flat_map(|page| page.lines).collect();
         sort::by(&mut lines, |one, other| one.at.cmp(&other.at));
-        let next: Vec<_> = cursor.iter().map(|(node, number)| format!("{node}.{number}")).collect();
-        Self { lines, next: next.join("_"), unanswered }
+        let next: Vec<_> = cursor
+            .iter()
+            .map(|(node, number)| format!("{node}.{number}"))
+            .collect();
+        Self {
+            lines,
+            next: next.join("_"),
+            unanswered,
+        }
     }
 }

@@ -16,7 +16,8 @@ use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::app::{
-    ALARMS_MAX, DeclaredBuckets, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of, is_export_name,
+    ALARMS_MAX, DeclaredBuckets, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of,
+    is_export_name,
 };
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_proto::kv::index;
@@ -33,7 +34,8 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 const VERSION_BYTES_MAX: usize = 64;
 const ALARM_TEXT_BYTES_MAX: usize = 500;
 const CLASSES_MAX: usize = 16;
-pub(crate) const NAME_RULE: &str = "a name has 1 to 63 of a-z 0-9 . _ - and begins with a letter or digit";
+pub(crate) const NAME_RULE: &str =
+    "a name has 1 to 63 of a-z 0-9 . _ - and begins with a letter or digit";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -132,12 +134,20 @@ impl Queue {
 
     /// The settings for the export that handles dead jobs, if the queue names one.
     pub(crate) fn dead_job_settings(&self) -> Option<WorkerSettings> {
-        Some(WorkerSettings { export: export_of(self.dead.as_ref()?)?.to_owned(), at_once: 4, timeout_ms: 30_000 })
+        Some(WorkerSettings {
+            export: export_of(self.dead.as_ref()?)?.to_owned(),
+            at_once: 4,
+            timeout_ms: 30_000,
+        })
     }
 
     pub(crate) fn worker_settings(&self) -> Option<WorkerSettings> {
         let export = export_of(self.to.as_ref()?)?.to_owned();
-        Some(WorkerSettings { export, at_once: self.at_once.unwrap_or(4), timeout_ms: self.timeout_ms()? })
+        Some(WorkerSettings {
+            export,
+            at_once: self.at_once.unwrap_or(4),
+            timeout_ms: self.timeout_ms()?,
+        })
     }
 }
 
@@ -156,7 +166,8 @@ pub(crate) struct SiteValue {
 /// Decodes a text file in the encodings that editors use, and normalizes its line endings to LF.
 pub fn decode_text(name: &str, bytes: &[u8]) -> Result<String, String> {
     let mut text = String::new();
-    let read = TextReader::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
+    let read =
+        TextReader::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
     read.map_err(|error| format!("{name}: {}; save it as UTF-8 text", message::cause(error)))?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
@@ -164,24 +175,38 @@ pub fn decode_text(name: &str, bytes: &[u8]) -> Result<String, String> {
 impl Manifest {
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() > FILE_BYTES_MAX {
-            return Err(format!("{FILE_NAME} has more than {} KiB", FILE_BYTES_MAX >> 10));
+            return Err(format!(
+                "{FILE_NAME} has more than {} KiB",
+                FILE_BYTES_MAX >> 10
+            ));
         }
 
         let text = decode_text(FILE_NAME, bytes)?;
         let document = Document::parse(text.as_str()).map_err(|error| {
             let line = line_at(&text, error.span().map_or(0, |span| span.start));
-            let is_pasted = text.lines().nth(line - 1).is_some_and(|it| it.contains(['\u{a0}', '“', '”', '„']));
-            let hint = if is_pasted { "; this line has a no-break space or typographic quotes" } else { "" };
+            let is_pasted = text
+                .lines()
+                .nth(line - 1)
+                .is_some_and(|it| it.contains(['\u{a0}', '“', '”', '„']));
+            let hint = if is_pasted {
+                "; this line has a no-break space or typographic quotes"
+            } else {
+                ""
+            };
             format!("{FILE_NAME}:{line}: {}{hint}", error.message())
         })?;
 
-        let read: Self = serde_path_to_error::deserialize(toml_to_json(document.as_item())).map_err(|error| {
-            let keys = error
-                .path()
-                .iter()
-                .filter_map(|step| if let Segment::Map { key } = step { Some(key.as_str()) } else { None });
-            error_with_location(&text, &keys.collect::<Vec<_>>(), error.inner())
-        })?;
+        let read: Self = serde_path_to_error::deserialize(toml_to_json(document.as_item()))
+            .map_err(|error| {
+                let keys = error.path().iter().filter_map(|step| {
+                    if let Segment::Map { key } = step {
+                        Some(key.as_str())
+                    } else {
+                        None
+                    }
+                });
+                error_with_location(&text, &keys.collect::<Vec<_>>(), error.inner())
+            })?;
 
         let mut manifest = Self { text, ..read };
         manifest.body_bytes_max = manifest.body_limit()?;
@@ -202,7 +227,10 @@ impl Manifest {
 
     pub fn declared_buckets(&self) -> DeclaredBuckets {
         let all = self.buckets.keys().cloned().collect();
-        DeclaredBuckets { all, of_objects: self.object_buckets().map(str::to_owned).collect() }
+        DeclaredBuckets {
+            all,
+            of_objects: self.object_buckets().map(str::to_owned).collect(),
+        }
     }
 
     pub fn text(&self) -> &str {
@@ -216,47 +244,72 @@ impl Manifest {
 
     /// The files that the manifest refers to, each with the path of the entry that names it.
     pub fn files(&self) -> impl Iterator<Item = (&str, [&str; 3])> {
-        let keys = self
-            .fleets
-            .iter()
-            .flat_map(|(name, fleet)| fleet.keys.iter().map(move |file| (&**file, ["fleets", name, "keys"])));
+        let keys = self.fleets.iter().flat_map(|(name, fleet)| {
+            fleet
+                .keys
+                .iter()
+                .map(move |file| (&**file, ["fleets", name, "keys"]))
+        });
         keys.chain(
-            self.documents.iter().filter_map(|(name, it)| Some((it.first.as_deref()?, ["documents", name, "first"]))),
+            self.documents.iter().filter_map(|(name, it)| {
+                Some((it.first.as_deref()?, ["documents", name, "first"]))
+            }),
         )
     }
 
     /// The names of the declared tasks and sources and, with the prefix [`SINK_JOB_PREFIX`], of the sinks that the app
     /// consumes.
     pub(crate) fn job_names(&self) -> BTreeSet<String> {
-        let consumers = self.sinks.iter().filter(|(_, sink)| export_of(&sink.to).is_some());
+        let consumers = self
+            .sinks
+            .iter()
+            .filter(|(_, sink)| export_of(&sink.to).is_some());
         let consumers = consumers.map(|(name, _)| format!("{SINK_JOB_PREFIX}{name}"));
-        self.tasks.keys().chain(self.sources.keys()).cloned().chain(consumers).collect()
+        self.tasks
+            .keys()
+            .chain(self.sources.keys())
+            .cloned()
+            .chain(consumers)
+            .collect()
     }
 
     pub(crate) fn job_exports(&self) -> impl Iterator<Item = &str> {
-        self.task_exports().chain(self.consumer_exports()).chain(self.worker_exports())
+        self.task_exports()
+            .chain(self.consumer_exports())
+            .chain(self.worker_exports())
     }
 
     pub(crate) fn worker_exports(&self) -> impl Iterator<Item = &str> {
-        self.queues.values().flat_map(|queue| [&queue.to, &queue.dead]).filter_map(|to| export_of(to.as_ref()?))
+        self.queues
+            .values()
+            .flat_map(|queue| [&queue.to, &queue.dead])
+            .filter_map(|to| export_of(to.as_ref()?))
     }
 
     pub(crate) fn is_queue(&self, bucket: &str) -> bool {
-        self.buckets.get(bucket).is_some_and(|it| it.kind == Some(Kind::Queue))
+        self.buckets
+            .get(bucket)
+            .is_some_and(|it| it.kind == Some(Kind::Queue))
     }
 
     pub(crate) fn holds_files(&self, bucket: &str) -> bool {
-        self.buckets.get(bucket).is_some_and(|it| it.kind == Some(Kind::File))
+        self.buckets
+            .get(bucket)
+            .is_some_and(|it| it.kind == Some(Kind::File))
     }
 
     /// Whether `ctx.live` may stream this bucket. The rows of objects and jobs are private.
     pub(crate) fn allows_live(&self, bucket: &str) -> bool {
-        self.buckets.get(bucket).is_some_and(|it| !matches!(it.kind, Some(Kind::File | Kind::Queue)))
+        self.buckets
+            .get(bucket)
+            .is_some_and(|it| !matches!(it.kind, Some(Kind::File | Kind::Queue)))
             && self.object_buckets().all(|it| it != bucket)
     }
 
     pub(crate) fn task_exports(&self) -> impl Iterator<Item = &str> {
-        self.tasks.values().filter_map(|task| export_of(task.call.as_ref()?))
+        self.tasks
+            .values()
+            .filter_map(|task| export_of(task.call.as_ref()?))
     }
 
     pub(crate) fn consumer_exports(&self) -> impl Iterator<Item = &str> {
@@ -266,40 +319,72 @@ impl Manifest {
     /// Whether a stored object's method may write to this bucket with `me.put`. Buckets that can reject a value
     /// permanently are excluded, because an undeliverable put would block the stored object.
     pub(crate) fn accepts_puts(&self, bucket: &str) -> bool {
-        self.buckets
-            .get(bucket)
-            .is_some_and(|it| matches!(it.kind, None | Some(Kind::Lww | Kind::Siblings | Kind::Strong)))
-            && self.objects.values().all(|class| class.bucket != bucket)
-            && self.sources.values().all(|source| source.bucket != bucket || source.mode != Some(Mode::Mirror))
+        self.buckets.get(bucket).is_some_and(|it| {
+            matches!(
+                it.kind,
+                None | Some(Kind::Lww | Kind::Siblings | Kind::Strong)
+            )
+        }) && self.objects.values().all(|class| class.bucket != bucket)
+            && self
+                .sources
+                .values()
+                .all(|source| source.bucket != bucket || source.mode != Some(Mode::Mirror))
     }
 
     /// The buckets that a stored object's method may write to with `me.put` or `me.enqueue`.
     pub(crate) fn output_buckets(&self) -> BTreeSet<String> {
-        self.buckets.keys().filter(|name| self.accepts_puts(name) || self.is_queue(name)).cloned().collect()
+        self.buckets
+            .keys()
+            .filter(|name| self.accepts_puts(name) || self.is_queue(name))
+            .cloned()
+            .collect()
     }
 
     fn check_web_and_secrets(&self) -> Result<(), String> {
         if self.secrets.len() > SECRETS_MAX {
             return Err(self.error_at(&["secrets"], format!("an app has at most {SECRETS_MAX}")));
         }
-        if let Some(name) = self.secrets.keys().find(|name| check_bucket_name(name).is_err()) {
+        if let Some(name) = self
+            .secrets
+            .keys()
+            .find(|name| check_bucket_name(name).is_err())
+        {
             return Err(self.error_at(&["secrets", name], NAME_RULE));
         }
-        self.web.iter().try_for_each(|web| web.check().map_err(|why| self.error_at(&["web"], why)))
+        self.web
+            .iter()
+            .try_for_each(|web| web.check().map_err(|why| self.error_at(&["web"], why)))
     }
 
     fn check_classes(&self) -> Result<(), String> {
         for (number, (name, ObjectClass { bucket, format })) in self.objects.iter().enumerate() {
-            let is_shared = self.objects.values().take(number).any(|other| other.bucket == *bucket)
+            let is_shared = self
+                .objects
+                .values()
+                .take(number)
+                .any(|other| other.bucket == *bucket)
                 || self.sources.values().any(|source| source.bucket == *bucket);
-            let has_index = |index| self.indexes.get(bucket).is_some_and(|all| all.contains_key(index));
+            let has_index = |index| {
+                self.indexes
+                    .get(bucket)
+                    .is_some_and(|all| all.contains_key(index))
+            };
             let mistakes = [
                 (number >= CLASSES_MAX, "an app has at most 16 classes"),
-                (!is_export_name(name), "a class is named like its export, with letters, digits and _"),
-                (check_bucket_name(bucket).is_err(), "bucket: a name has 1 to 63 of a-z 0-9 . _ -"),
+                (
+                    !is_export_name(name),
+                    "a class is named like its export, with letters, digits and _",
+                ),
+                (
+                    check_bucket_name(bucket).is_err(),
+                    "bucket: a name has 1 to 63 of a-z 0-9 . _ -",
+                ),
                 (is_shared, "bucket: a class needs a bucket of its own"),
                 (
-                    self.buckets.get(bucket).and_then(|it| it.kind).is_some_and(|kind| kind != Kind::Strong),
+                    self.buckets
+                        .get(bucket)
+                        .and_then(|it| it.kind)
+                        .is_some_and(|kind| kind != Kind::Strong),
                     "bucket: its kind must be `strong`",
                 ),
                 (
@@ -316,27 +401,62 @@ impl Manifest {
     }
 
     fn add_buckets_of_classes(&mut self) {
-        let alarms = index::Definition { field: format!("/{ALARMS_INDEX}"), of_type: index::Type::Text };
+        let alarms = index::Definition {
+            field: format!("/{ALARMS_INDEX}"),
+            of_type: index::Type::Text,
+        };
         for ObjectClass { bucket, .. } in self.objects.values() {
             self.buckets.entry(bucket.clone()).or_default().kind = Some(Kind::Strong);
-            let indexes = [(due::FIELD.to_owned(), due::index()), (ALARMS_INDEX.to_owned(), alarms.clone())];
-            self.indexes.entry(bucket.clone()).or_default().extend(indexes);
+            let indexes = [
+                (due::FIELD.to_owned(), due::index()),
+                (ALARMS_INDEX.to_owned(), alarms.clone()),
+            ];
+            self.indexes
+                .entry(bucket.clone())
+                .or_default()
+                .extend(indexes);
         }
     }
 
     fn add_buckets_of_queues(&mut self) -> Result<(), String> {
         let mut workers = 0_usize;
         for (name, queue) in &self.queues {
-            let kind = *self.buckets.entry(name.clone()).or_default().kind.get_or_insert(Kind::Queue);
+            let kind = *self
+                .buckets
+                .entry(name.clone())
+                .or_default()
+                .kind
+                .get_or_insert(Kind::Queue);
             workers = workers.saturating_add(queue.worker_settings().map_or(0, |it| it.at_once));
             let mistakes = [
                 (check_bucket_name(name).is_err(), NAME_RULE),
-                (kind != Kind::Queue, "a bucket of another kind has this name"),
-                (queue.to.as_ref().is_some_and(|to| export_of(to).is_none()), "to: write app:EXPORT"),
-                (queue.dead.as_ref().is_some_and(|to| export_of(to).is_none()), "dead: write app:EXPORT"),
-                (queue.to.is_none() && (queue.at_once.is_some() || queue.timeout.is_some()), "missing field `to`"),
-                (queue.at_once.is_some_and(|it| !(1..=64).contains(&it)), "at_once: give 1 to 64"),
-                (workers > 256, "at_once: all queues together have at most 256"),
+                (
+                    kind != Kind::Queue,
+                    "a bucket of another kind has this name",
+                ),
+                (
+                    queue.to.as_ref().is_some_and(|to| export_of(to).is_none()),
+                    "to: write app:EXPORT",
+                ),
+                (
+                    queue
+                        .dead
+                        .as_ref()
+                        .is_some_and(|to| export_of(to).is_none()),
+                    "dead: write app:EXPORT",
+                ),
+                (
+                    queue.to.is_none() && (queue.at_once.is_some() || queue.timeout.is_some()),
+                    "missing field `to`",
+                ),
+                (
+                    queue.at_once.is_some_and(|it| !(1..=64).contains(&it)),
+                    "at_once: give 1 to 64",
+                ),
+                (
+                    workers > 256,
+                    "at_once: all queues together have at most 256",
+                ),
                 (queue.timeout_ms().is_none(), "timeout: give 1s to 24h"),
             ];
             if let Some((_, why)) = mistakes.iter().find(|(applies, _)| *applies) {
@@ -347,64 +467,143 @@ impl Manifest {
     }
 
     fn body_limit(&self) -> Result<usize, String> {
-        let Some(text) = &self.body_limit else { return Ok(BODY_BYTES_DEFAULT) };
+        let Some(text) = &self.body_limit else {
+            return Ok(BODY_BYTES_DEFAULT);
+        };
         let bytes = size::parse(text)
             .ok()
             .and_then(|bytes| usize::try_from(bytes).ok())
             .filter(|bytes| *bytes <= BODY_BYTES_MAX);
-        bytes.ok_or_else(|| self.error_at(&["body_limit"], "give a size of at most 1MiB, such as \"256KiB\""))
+        bytes.ok_or_else(|| {
+            self.error_at(
+                &["body_limit"],
+                "give a size of at most 1MiB, such as \"256KiB\"",
+            )
+        })
     }
 
     /// Validates the rules that the cluster's control commands do not check themselves.
     fn check(&self) -> Result<(), String> {
-        let require =
-            |holds: bool, path: &[&str], why: &str| if holds { Ok(()) } else { Err(self.error_at(path, why)) };
-        require(!self.name.is_empty(), &["name"], "begin the file with a line such as name = \"metering\"")?;
+        let require = |holds: bool, path: &[&str], why: &str| {
+            if holds {
+                Ok(())
+            } else {
+                Err(self.error_at(path, why))
+            }
+        };
+        require(
+            !self.name.is_empty(),
+            &["name"],
+            "begin the file with a line such as name = \"metering\"",
+        )?;
         require(check_bucket_name(&self.name).is_ok(), &["name"], NAME_RULE)?;
         let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
-            && self.version.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));
-        require(is_version, &["version"], "give one such as \"1.0.0\", of at most 64 letters, digits and . + - _")?;
+            && self
+                .version
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));
+        require(
+            is_version,
+            &["version"],
+            "give one such as \"1.0.0\", of at most 64 letters, digits and . + - _",
+        )?;
 
         for (file, path) in self.files() {
             let is_inside = file.split('/').all(|part| !["", ".", ".."].contains(&part));
-            require(is_inside, &path, "name a file below the app's directory, such as \"keys/factory.pem\"")?;
+            require(
+                is_inside,
+                &path,
+                "name a file below the app's directory, such as \"keys/factory.pem\"",
+            )?;
         }
 
         let require_declared = |bucket: &str, path: &[&str]| {
-            require(self.buckets.contains_key(bucket), path, &format!("declare the bucket too: [buckets.{bucket}]"))
+            require(
+                self.buckets.contains_key(bucket),
+                path,
+                &format!("declare the bucket too: [buckets.{bucket}]"),
+            )
         };
         let no_secret = "a package reaches every site, so it holds no secret; set it at the site";
-        self.indexes.keys().try_for_each(|bucket| require_declared(bucket, &["indexes", bucket]))?;
+        self.indexes
+            .keys()
+            .try_for_each(|bucket| require_declared(bucket, &["indexes", bucket]))?;
         for (name, source) in &self.sources {
-            require(!source.bucket.is_empty(), &["sources", name], "missing field `bucket`")?;
+            require(
+                !source.bucket.is_empty(),
+                &["sources", name],
+                "missing field `bucket`",
+            )?;
             require_declared(&source.bucket, &["sources", name, "bucket"])?;
-            require(source.secret.is_none(), &["sources", name, "secret"], no_secret)?;
+            require(
+                source.secret.is_none(),
+                &["sources", name, "secret"],
+                no_secret,
+            )?;
         }
 
         for (name, task) in &self.tasks {
-            let is_valid = task.call.as_ref().is_none_or(|call| call.contains("://") || export_of(call).is_some());
-            require(is_valid, &["tasks", name, "call"], "write app:EXPORT, or a URL")?;
+            let is_valid = task
+                .call
+                .as_ref()
+                .is_none_or(|call| call.contains("://") || export_of(call).is_some());
+            require(
+                is_valid,
+                &["tasks", name, "call"],
+                "write app:EXPORT, or a URL",
+            )?;
         }
         for (name, sink) in &self.sinks {
-            sink.buckets.iter().try_for_each(|bucket| require_declared(bucket, &["sinks", name, "buckets"]))?;
+            sink.buckets
+                .iter()
+                .try_for_each(|bucket| require_declared(bucket, &["sinks", name, "buckets"]))?;
             require(sink.secret.is_none(), &["sinks", name, "secret"], no_secret)?;
-            require(sink.authorization.is_none(), &["sinks", name, "authorization"], no_secret)?;
+            require(
+                sink.authorization.is_none(),
+                &["sinks", name, "authorization"],
+                no_secret,
+            )?;
         }
 
-        self.documents
-            .keys()
-            .try_for_each(|name| require(check_bucket_name(name).is_ok(), &["documents", name], NAME_RULE))?;
-        require(self.servers.len() <= SERVERS_MAX, &["servers"], &format!("an app has at most {SERVERS_MAX}"))?;
-        self.servers
-            .keys()
-            .try_for_each(|name| require(check_bucket_name(name).is_ok(), &["servers", name], NAME_RULE))?;
+        self.documents.keys().try_for_each(|name| {
+            require(
+                check_bucket_name(name).is_ok(),
+                &["documents", name],
+                NAME_RULE,
+            )
+        })?;
+        require(
+            self.servers.len() <= SERVERS_MAX,
+            &["servers"],
+            &format!("an app has at most {SERVERS_MAX}"),
+        )?;
+        self.servers.keys().try_for_each(|name| {
+            require(
+                check_bucket_name(name).is_ok(),
+                &["servers", name],
+                NAME_RULE,
+            )
+        })?;
 
-        require(self.alarms.len() <= ALARMS_MAX, &["alarms"], &format!("an app has at most {ALARMS_MAX}"))?;
+        require(
+            self.alarms.len() <= ALARMS_MAX,
+            &["alarms"],
+            &format!("an app has at most {ALARMS_MAX}"),
+        )?;
         for (name, Alarm { text, to_do }) in &self.alarms {
-            require(check_bucket_name(name).is_ok(), &["alarms", name], NAME_RULE)?;
+            require(
+                check_bucket_name(name).is_ok(),
+                &["alarms", name],
+                NAME_RULE,
+            )?;
             for (field, text) in [("text", text), ("to_do", to_do)] {
-                let is_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
-                require(is_line, &["alarms", name, field], "write one line of at most 500 bytes")?;
+                let is_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len())
+                    && !text.contains(char::is_control);
+                require(
+                    is_line,
+                    &["alarms", name, field],
+                    "write one line of at most 500 bytes",
+                )?;
             }
         }
         Ok(())
@@ -418,22 +617,40 @@ fn error_with_location(text: &str, path: &[&str], why: impl Display) -> String {
     let document = Document::parse(text).ok();
     let mut item = document.as_ref().map(Document::as_item);
     let mut offset = 0;
-    for name in path.iter().copied().chain(why.split([':', ' ']).next().map(|field| field.trim_matches('`'))) {
-        let Some((key, inner)) = item.and_then(|item| item.as_table_like()?.get_key_value(name)) else { break };
+    for name in path.iter().copied().chain(
+        why.split([':', ' '])
+            .next()
+            .map(|field| field.trim_matches('`')),
+    ) {
+        let Some((key, inner)) = item.and_then(|item| item.as_table_like()?.get_key_value(name))
+        else {
+            break;
+        };
         offset = key.span().map_or(offset, |span| span.start);
         item = Some(inner);
     }
-    format!("{FILE_NAME}:{}: {}: {why}", line_at(text, offset), path.join("."))
+    format!(
+        "{FILE_NAME}:{}: {}: {why}",
+        line_at(text, offset),
+        path.join(".")
+    )
 }
 
 fn line_at(text: &str, offset: usize) -> usize {
-    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
+    text.bytes()
+        .take(offset)
+        .filter(|byte| *byte == b'\n')
+        .count()
+        + 1
 }
 
 fn toml_to_json(item: &Item) -> Value {
     use toml_edit::Value::{Array, Boolean, Datetime, Float, InlineTable, Integer, String};
     if let Some(table) = item.as_table_like() {
-        return table.iter().map(|(key, item)| (key, toml_to_json(item))).collect();
+        return table
+            .iter()
+            .map(|(key, item)| (key, toml_to_json(item)))
+            .collect();
     }
     match item.as_value() {
         Some(String(text)) => text.value().as_str().into(),
@@ -441,7 +658,10 @@ fn toml_to_json(item: &Item) -> Value {
         Some(Float(number)) => (*number.value()).into(),
         Some(Boolean(flag)) => (*flag.value()).into(),
         Some(Datetime(time)) => time.value().to_string().into(),
-        Some(Array(values)) => values.iter().map(|value| toml_to_json(&Item::Value(value.clone()))).collect(),
+        Some(Array(values)) => values
+            .iter()
+            .map(|value| toml_to_json(&Item::Value(value.clone())))
+            .collect(),
         // This is an array of tables, which no manifest entry accepts.
         Some(InlineTable(_)) | None => "[[…]]".into(),
     }

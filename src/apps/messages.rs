@@ -23,7 +23,10 @@ pub(crate) struct ServerFailure {
 const HEADERS_MAX: usize = 128;
 
 fn is_credential(name: &str) -> bool {
-    matches!(name, "authorization" | "proxy-authorization" | "cookie" | "set-cookie")
+    matches!(
+        name,
+        "authorization" | "proxy-authorization" | "cookie" | "set-cookie"
+    )
 }
 
 /// Whether a header frames the message, or affects the connection or the whole origin.
@@ -40,14 +43,22 @@ fn is_reserved_for_node(name: &str) -> bool {
             | "upgrade"
     ) || matches!(
         name,
-        "alt-svc" | "clear-site-data" | "nel" | "report-to" | "service-worker-allowed" | "strict-transport-security"
+        "alt-svc"
+            | "clear-site-data"
+            | "nel"
+            | "report-to"
+            | "service-worker-allowed"
+            | "strict-transport-security"
     ) || name == "ringfort-nodes"
         || name.starts_with("access-control-")
 }
 
 pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     let mut text = String::with_capacity(256);
-    for (name, value) in headers.iter().filter(|(name, _)| !is_credential(name.as_str()) && **name != served::HEADER) {
+    for (name, value) in headers
+        .iter()
+        .filter(|(name, _)| !is_credential(name.as_str()) && **name != served::HEADER)
+    {
         text.push_str(name.as_str());
         text.push('\n');
         text.extend(value.as_bytes().iter().copied().map(char::from));
@@ -68,8 +79,13 @@ pub(crate) fn headers_from_engine(text: &str, is_for_server: bool) -> Option<Hea
         }
 
         let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
-        let value: Vec<u8> = lines.next()?.chars().map(|c| u8::try_from(c).ok()).collect::<Option<_>>()?;
-        if (is_for_server || !is_credential(name.as_str())) && !is_reserved_for_node(name.as_str()) {
+        let value: Vec<u8> = lines
+            .next()?
+            .chars()
+            .map(|c| u8::try_from(c).ok())
+            .collect::<Option<_>>()?;
+        if (is_for_server || !is_credential(name.as_str())) && !is_reserved_for_node(name.as_str())
+        {
             headers.append(name, HeaderValue::try_from(value).ok()?);
         }
     }
@@ -82,7 +98,11 @@ pub(crate) fn response_from_engine(status: u16, content: Content<'_>) -> Option<
         return None;
     }
 
-    let body = if matches!(status, 204 | 205 | 304) { &[] } else { content.body };
+    let body = if matches!(status, 204 | 205 | 304) {
+        &[]
+    } else {
+        content.body
+    };
     let mut response = Response::new(Bytes::copy_from_slice(body));
     *response.status_mut() = StatusCode::from_u16(status).ok()?;
     *response.headers_mut() = headers_from_engine(content.headers, false)?;
@@ -90,8 +110,16 @@ pub(crate) fn response_from_engine(status: u16, content: Content<'_>) -> Option<
 }
 
 /// Builds a nested request of the app. Returns `None` unless it is a valid request for a path under `/v1/`.
-pub(crate) fn request_from_engine(method: &str, path: &str, content: Content<'_>) -> Option<Request<Bytes>> {
-    let mut request = Request::builder().method(method).uri(path).body(Bytes::copy_from_slice(content.body)).ok()?;
+pub(crate) fn request_from_engine(
+    method: &str,
+    path: &str,
+    content: Content<'_>,
+) -> Option<Request<Bytes>> {
+    let mut request = Request::builder()
+        .method(method)
+        .uri(path)
+        .body(Bytes::copy_from_slice(content.body))
+        .ok()?;
     *request.headers_mut() = headers_from_engine(content.headers, false)?;
     (path.starts_with("/v1/") && !path.contains('#')).then_some(request)
 }
@@ -105,10 +133,14 @@ pub(crate) fn invalid_request() -> Response<Bytes> {
 }
 
 pub(crate) fn problem_response(status: u16, code: &str, detail: &str) -> Response<Bytes> {
-    let problem = serde_json::json!({ "status": status, "code": code, "detail": detail }).to_string();
+    let problem =
+        serde_json::json!({ "status": status, "code": code, "detail": detail }).to_string();
     response_from_engine(
         status,
-        Content { headers: "content-type\napplication/problem+json\n", body: problem.as_bytes() },
+        Content {
+            headers: "content-type\napplication/problem+json\n",
+            body: problem.as_bytes(),
+        },
     )
     .unwrap_or_default()
 }

@@ -31,8 +31,17 @@ impl ObjectStats {
     }
 
     pub(crate) fn timers(&self) -> AppTimerStats {
-        let lag_ms = self.finders.lock().values().map(|finder| finder.lag_ms()).max().unwrap_or(0);
-        AppTimerStats { lag_ms, ..*self.timers.lock() }
+        let lag_ms = self
+            .finders
+            .lock()
+            .values()
+            .map(|finder| finder.lag_ms())
+            .max()
+            .unwrap_or(0);
+        AppTimerStats {
+            lag_ms,
+            ..*self.timers.lock()
+        }
     }
 
     pub(crate) fn record_failure(&self, call: &ObjectCall, error: &str, at_ms: u64) {
@@ -41,12 +50,19 @@ impl ObjectStats {
         failures.push_front((
             call.class.clone(),
             call.id.clone(),
-            ObjectFailure { at: time::rfc3339(at_ms), error: error.to_owned() },
+            ObjectFailure {
+                at: time::rfc3339(at_ms),
+                error: error.to_owned(),
+            },
         ));
         failures.truncate(FAILURES_MAX);
     }
 
     pub(crate) fn last_failure(&self, class: &str, id: &str) -> Option<ObjectFailure> {
-        self.failures.lock().iter().find(|it| it.0 == class && it.1 == id).map(|it| it.2.clone())
+        self.failures
+            .lock()
+            .iter()
+            .find(|it| it.0 == class && it.1 == id)
+            .map(|it| it.2.clone())
     }
 }

@@ -118,7 +118,13 @@ fn busy() -> ObjectError {
 }
 
 impl Objects {
-    pub fn new(runtime: &Runtime, keys: Keys, indexes: Arc<Indexes>, job_queues: Arc<Queues>, host: Arc<Host>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        keys: Keys,
+        indexes: Arc<Indexes>,
+        job_queues: Arc<Queues>,
+        host: Arc<Host>,
+    ) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
@@ -169,12 +175,17 @@ impl Objects {
         mut job: Option<RunningJob>,
     ) -> Result<CallOutput, NodeError> {
         if self.host.is_held() {
-            return Err(unavailable("the app is held until an admin runs `ringfort app start`").into());
+            return Err(
+                unavailable("the app is held until an admin runs `ringfort app start`").into(),
+            );
         }
 
         let mut permits = 1;
         if let Trigger::Call { argument, once, .. } = &trigger {
-            if once.as_ref().is_some_and(|once| !(1..=ONCE_KEY_BYTES_MAX).contains(&once.len())) {
+            if once
+                .as_ref()
+                .is_some_and(|once| !(1..=ONCE_KEY_BYTES_MAX).contains(&once.len()))
+            {
                 return Err(NodeError::OutOfRange {
                     field: "once",
                     reason: format!("it has 1 to {ONCE_KEY_BYTES_MAX} bytes"),
@@ -182,24 +193,41 @@ impl Objects {
             }
             // A queue worker outside the app identifies its job by passing the job's id as the `once` key.
             if !caller.is_app() {
-                job = once.as_deref().and_then(JobId::parse).map(|id| RunningJob { queue: None, id });
+                job = once
+                    .as_deref()
+                    .and_then(JobId::parse)
+                    .map(|id| RunningJob { queue: None, id });
             }
             permits += argument.as_ref().map_or(0, String::len) / BYTES_PER_PERMIT;
         }
 
         let sender = caller.share.as_ref().map(|share| share.number().get());
-        let pool = if sender.is_some_and(is_number_of_visitor) { &self.visitor_permits } else { &self.permits };
-        let _permits = pool.try_acquire_many(permits.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
+        let pool = if sender.is_some_and(is_number_of_visitor) {
+            &self.visitor_permits
+        } else {
+            &self.permits
+        };
+        let _permits = pool
+            .try_acquire_many(permits.try_into().unwrap_or(u32::MAX))
+            .map_err(|_full| busy())?;
 
         let key = self.resolve_and_authorize(caller, &class, &id).await?.key;
         let once_scope = self.once_scope(caller, &trigger, job.as_ref());
-        let call = Arc::new(ObjectCall { class, id, trigger, sender, once_scope });
+        let call = Arc::new(ObjectCall {
+            class,
+            id,
+            trigger,
+            sender,
+            once_scope,
+        });
         let mut answer = self.route(&key, &call).await;
 
         // The object's undelivered puts may be waiting for this very job to free space in its queue, so refusing the
         // job could deadlock. Retry with the job attached, and on this node, because a forwarded call cannot carry it.
         if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&answer, job)
-            && Box::pin(self.job_queues.may_block_puts(&job)).await.map_err(unavailable)?
+            && Box::pin(self.job_queues.may_block_puts(&job))
+                .await
+                .map_err(unavailable)?
         {
             answer = self.run_here(key, call, Some(job)).await;
         }
@@ -207,14 +235,30 @@ impl Objects {
     }
 
     /// `None` if the call's `once` key stands for any caller and argument.
-    fn once_scope(&self, caller: &Caller, trigger: &Trigger, job: Option<&RunningJob>) -> Option<OnceScope> {
-        let Trigger::Call { argument, once: Some(once), .. } = trigger else { return None };
+    fn once_scope(
+        &self,
+        caller: &Caller,
+        trigger: &Trigger,
+        job: Option<&RunningJob>,
+    ) -> Option<OnceScope> {
+        let Trigger::Call {
+            argument,
+            once: Some(once),
+            ..
+        } = trigger
+        else {
+            return None;
+        };
         // Another try of a job may come from another worker, and with another time in its argument.
-        let is_of_job = job.is_some_and(|job| !caller.is_app() || once.contains(&job.id.to_string()));
+        let is_of_job =
+            job.is_some_and(|job| !caller.is_app() || once.contains(&job.id.to_string()));
         if is_of_job || self.control.state().level() < Level::FOUR {
             return None;
         }
-        Some(OnceScope::new(&caller.idempotency_scope(), argument.as_deref()))
+        Some(OnceScope::new(
+            &caller.idempotency_scope(),
+            argument.as_deref(),
+        ))
     }
 
     /// Like [`Self::call`], for a job of the app.
@@ -228,21 +272,43 @@ impl Objects {
     ) -> Result<String, NodeError> {
         // With another argument, any key but the job's own reaches the object, which refuses it.
         let (once, argument) = match &trigger {
-            Trigger::Call { method, once: Some(once), argument } => {
-                let of_key = argument.as_ref().filter(|_| !once.contains(&run.job.id.to_string()));
-                (Some([&class, &id, method, once].into_iter().chain(of_key).cloned().collect()), argument.clone())
+            Trigger::Call {
+                method,
+                once: Some(once),
+                argument,
+            } => {
+                let of_key = argument
+                    .as_ref()
+                    .filter(|_| !once.contains(&run.job.id.to_string()));
+                (
+                    Some(
+                        [&class, &id, method, once]
+                            .into_iter()
+                            .chain(of_key)
+                            .cloned()
+                            .collect(),
+                    ),
+                    argument.clone(),
+                )
             }
             Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => (None, None),
         };
         let call = async {
-            let called = self.execute(caller, class, id, trigger, Some(run.job.clone())).await?;
+            let called = self
+                .execute(caller, class, id, trigger, Some(run.job.clone()))
+                .await?;
             run.add_written_bytes(called.put_bytes);
             Ok(called.result)
         };
         run.call(once, argument.as_deref(), Box::pin(call)).await
     }
 
-    async fn resolve_and_authorize(&self, caller: &Caller, class: &str, id: &str) -> Result<ResolvedObject, NodeError> {
+    async fn resolve_and_authorize(
+        &self,
+        caller: &Caller,
+        class: &str,
+        id: &str,
+    ) -> Result<ResolvedObject, NodeError> {
         Key::new(id.into())?;
         let object = if let Ok(object) = self.resolve(class, id) {
             object
@@ -262,17 +328,44 @@ impl Objects {
 
     fn resolve(&self, class: &str, id: &str) -> Result<ResolvedObject, ObjectError> {
         let current = self.host.current.borrow().clone();
-        let package = Arc::clone(&current.version.as_ref().ok_or(ObjectError::NotRunning)?.package);
-        let missing =
-            || ObjectError::NotFound(format!("app.toml declares no class `{}`", truncate(class, 64).escape_debug()));
+        let package = Arc::clone(
+            &current
+                .version
+                .as_ref()
+                .ok_or(ObjectError::NotRunning)?
+                .package,
+        );
+        let missing = || {
+            ObjectError::NotFound(format!(
+                "app.toml declares no class `{}`",
+                truncate(class, 64).escape_debug()
+            ))
+        };
         let declared = package.manifest.objects.get(class).ok_or_else(missing)?;
 
         let view = self.control.view();
         view.check_open(&declared.bucket).map_err(unavailable)?;
-        let bucket = view.named(&declared.bucket).ok().filter(|bucket| bucket.definition.kind == Kind::Strong);
-        let gone = || unavailable(format!("the bucket `{}` is gone; restore it from a backup", declared.bucket));
-        let key = IndexKey::new(bucket.ok_or_else(gone)?.id, &Key::new(id.into()).map_err(unavailable)?);
-        Ok(ResolvedObject { key, bucket: declared.bucket.clone(), format: declared.format, current, package })
+        let bucket = view
+            .named(&declared.bucket)
+            .ok()
+            .filter(|bucket| bucket.definition.kind == Kind::Strong);
+        let gone = || {
+            unavailable(format!(
+                "the bucket `{}` is gone; restore it from a backup",
+                declared.bucket
+            ))
+        };
+        let key = IndexKey::new(
+            bucket.ok_or_else(gone)?.id,
+            &Key::new(id.into()).map_err(unavailable)?,
+        );
+        Ok(ResolvedObject {
+            key,
+            bucket: declared.bucket.clone(),
+            format: declared.format,
+            current,
+            package,
+        })
     }
 
     async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectResponse {
@@ -292,8 +385,8 @@ impl Objects {
             };
             match answer {
                 Err(ObjectError::NotRunning) => {}
-                Err(ObjectError::Refused(Refusal::NewerFormat(_))) if Box::pin(self.may_be_outdated(package)).await => {
-                }
+                Err(ObjectError::Refused(Refusal::NewerFormat(_)))
+                    if Box::pin(self.may_be_outdated(package)).await => {}
                 Err(ObjectError::DiskFull) => refusal = ObjectError::DiskFull,
                 answer => return answer,
             }
@@ -305,7 +398,14 @@ impl Objects {
     /// before this node has switched.
     async fn may_be_outdated(&self, package: Option<PackageId>) -> bool {
         self.control.group.catch_up().await.is_err()
-            || self.control.state().sections.app.current().map(|it| it.package) != package
+            || self
+                .control
+                .state()
+                .sections
+                .app
+                .current()
+                .map(|it| it.package)
+                != package
     }
 
     async fn forward(&self, owner: NodeId, call: &ObjectCall) -> ObjectResponse {
@@ -315,11 +415,18 @@ impl Objects {
             None => Request::Call(revision, Box::new(call.clone())),
         };
         let body = self.cluster.frame(request, CATCH_UP_TIMEOUT).encode();
-        let mut answer = self.cluster.ask(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
+        let mut answer =
+            self.cluster
+                .ask(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
         loop {
-            match timeout(POLL_INTERVAL, &mut answer).await.map(|frame| frame.map(|frame| frame.response)) {
+            match timeout(POLL_INTERVAL, &mut answer)
+                .await
+                .map(|frame| frame.map(|frame| frame.response))
+            {
                 Ok(Ok(Response::Called(answer))) => return *answer,
-                Ok(Ok(Response::Refused(_)) | Err(NotAnswered::NotSent)) => return Err(ObjectError::NotRunning),
+                Ok(Ok(Response::Refused(_)) | Err(NotAnswered::NotSent)) => {
+                    return Err(ObjectError::NotRunning);
+                }
                 Err(_not_yet) if self.keys.strong().reaches(owner) => {}
                 _ => return Err(ObjectError::Unknown),
             }
@@ -328,14 +435,22 @@ impl Objects {
 
     /// Runs a call that a node at this app revision has forwarded. It waits for that revision first, so that a new
     /// handler never calls an old version of a method.
-    pub async fn handle_forwarded_call(self: &Arc<Self>, revision: u64, call: ObjectCall) -> Response {
-        self.host.wait_for_revision(revision, CATCH_UP_TIMEOUT).await;
+    pub async fn handle_forwarded_call(
+        self: &Arc<Self>,
+        revision: u64,
+        call: ObjectCall,
+    ) -> Response {
+        self.host
+            .wait_for_revision(revision, CATCH_UP_TIMEOUT)
+            .await;
 
         // If this process was just frozen, the sender has probably timed out already.
         let is_ready = !self.stopping.has_begun() && !pulse::just_stood_still();
         let object = self.resolve(&call.class, &call.id).ok();
         let key = object
-            .filter(|it| is_ready && it.current.revision >= revision && it.current.problem.is_none())
+            .filter(|it| {
+                is_ready && it.current.revision >= revision && it.current.problem.is_none()
+            })
             .map(|it| it.key);
         Response::Called(Box::new(match key {
             Some(key) => self.run_here(key, Arc::new(call), None).await,
@@ -360,7 +475,11 @@ impl Objects {
     ) -> ObjectResponse {
         let mut visitor_permit = None;
         if call.sender.is_some_and(is_number_of_visitor) {
-            let acquired = timeout(VISITOR_TIMEOUT, Arc::clone(&self.visitor_calls).acquire_owned()).await;
+            let acquired = timeout(
+                VISITOR_TIMEOUT,
+                Arc::clone(&self.visitor_calls).acquire_owned(),
+            )
+            .await;
             visitor_permit = Some(acquired.map_err(|_elapsed| busy())?);
         }
 
@@ -374,7 +493,10 @@ impl Objects {
         worker::spawn_for_request("object", async move {
             let _visitor_permit = visitor_permit;
             let began = time::mono();
-            match timeout(QUEUE_TIMEOUT, async { (queue.lock(call.sender).await, objects.turns.acquire().await) }).await
+            match timeout(QUEUE_TIMEOUT, async {
+                (queue.lock(call.sender).await, objects.turns.acquire().await)
+            })
+            .await
             {
                 Ok(_turn) if !reply.is_closed() => objects.run_turn(&call, job, began, reply).await,
                 _ => drop(reply.send(Err(busy()))),
@@ -382,7 +504,10 @@ impl Objects {
 
             let mut queues = objects.queues.lock();
             drop(queue);
-            if queues.get(&key).is_some_and(|queue| Arc::strong_count(queue) == 1) {
+            if queues
+                .get(&key)
+                .is_some_and(|queue| Arc::strong_count(queue) == 1)
+            {
                 queues.remove(&key);
             }
         });

@@ -33,9 +33,18 @@ impl Outages {
             None => drop(all.remove(server)),
             Some(why) if is_of_job => {
                 let last = time::mono();
-                let first =
-                    all.get(server).filter(|known| known.last.elapsed() < ALARM_LASTS).map_or(last, |it| it.first);
-                all.insert(server.to_owned(), Outage { first, last, why: why.to_owned() });
+                let first = all
+                    .get(server)
+                    .filter(|known| known.last.elapsed() < ALARM_LASTS)
+                    .map_or(last, |it| it.first);
+                all.insert(
+                    server.to_owned(),
+                    Outage {
+                        first,
+                        last,
+                        why: why.to_owned(),
+                    },
+                );
             }
             Some(_) => {}
         }
@@ -43,12 +52,15 @@ impl Outages {
 
     pub(crate) fn finding(&self, me: Subject) -> Option<Finding> {
         let all = self.0.lock();
-        let (server, outage) =
-            all.iter().find(|(_, it)| it.last - it.first >= ALARM_AFTER && it.last.elapsed() < ALARM_LASTS)?;
+        let (server, outage) = all
+            .iter()
+            .find(|(_, it)| it.last - it.first >= ALARM_AFTER && it.last.elapsed() < ALARM_LASTS)?;
 
         let cause = format!("The app's jobs wait for {}.", outage.why);
-        let to_do =
-            "Check that server and its address. The jobs keep their order and their tries, and go on by themselves.";
-        Some(Finding::new(Code::AppBehind, me, cause, to_do).about([ResourceKind::Server.named(server)]))
+        let to_do = "Check that server and its address. The jobs keep their order and their tries, and go on by themselves.";
+        Some(
+            Finding::new(Code::AppBehind, me, cause, to_do)
+                .about([ResourceKind::Server.named(server)]),
+        )
     }
 }

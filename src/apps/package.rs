@@ -71,8 +71,13 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
 
     let Some(key) = key else { return Ok(packed) };
     let mut signed = Cursor::new(Vec::new());
-    copy_and_sign_tar(&mut Cursor::new(packed), &mut signed, &[key], Some(SIGNATURE_CONTEXT))
-        .map_err(io::Error::other)?;
+    copy_and_sign_tar(
+        &mut Cursor::new(packed),
+        &mut signed,
+        &[key],
+        Some(SIGNATURE_CONTEXT),
+    )
+    .map_err(io::Error::other)?;
     Ok(signed.into_inner())
 }
 
@@ -86,7 +91,9 @@ impl Package {
     /// Sets the file name that stack traces show if the code has no source map.
     #[must_use]
     pub fn with_source_name(mut self, file: &str) -> Self {
-        self.source.iter_mut().for_each(|source| file.clone_into(&mut source.name));
+        self.source
+            .iter_mut()
+            .for_each(|source| file.clone_into(&mut source.name));
         self
     }
 
@@ -96,32 +103,66 @@ impl Package {
         let is_signed = check_signature(&bytes, trust)?;
 
         let mut files = read_tar_entries(&archive).map_err(|_no_tar| NOT_A_PACKAGE_MESSAGE)?;
-        let manifest = Manifest::parse(&files.remove(manifest::FILE_NAME).ok_or(NOT_A_PACKAGE_MESSAGE)?)?;
-        if let Some((file, path)) = manifest.files().find(|(file, _)| !files.contains_key(&archive_path(file))) {
+        let manifest = Manifest::parse(
+            &files
+                .remove(manifest::FILE_NAME)
+                .ok_or(NOT_A_PACKAGE_MESSAGE)?,
+        )?;
+        if let Some((file, path)) = manifest
+            .files()
+            .find(|(file, _)| !files.contains_key(&archive_path(file)))
+        {
             return Err(manifest.error_at(&path, format!("the package lacks {file}")));
         }
 
         let name = manifest.main.as_deref().unwrap_or(CODE_FILE);
-        let source =
-            files.remove(CODE_FILE).map(|code| Source::new(name, code, files.remove(SOURCE_MAP_FILE))).transpose()?;
-        if source.is_none() && (!manifest.objects.is_empty() || manifest.job_exports().next().is_some()) {
+        let source = files
+            .remove(CODE_FILE)
+            .map(|code| Source::new(name, code, files.remove(SOURCE_MAP_FILE)))
+            .transpose()?;
+        if source.is_none()
+            && (!manifest.objects.is_empty() || manifest.job_exports().next().is_some())
+        {
             return Err(manifest.error_at(&["main"], "objects and `app:` need code"));
         }
 
         let web_files = files
-            .extract_if(.., |path, _| path.split_once('/').is_some_and(|(first, _)| first == WEB_DIRECTORY))
-            .map(|(mut path, content)| (path.split_off(WEB_DIRECTORY.len()), content.into_boxed_slice().into()))
+            .extract_if(.., |path, _| {
+                path.split_once('/')
+                    .is_some_and(|(first, _)| first == WEB_DIRECTORY)
+            })
+            .map(|(mut path, content)| {
+                (
+                    path.split_off(WEB_DIRECTORY.len()),
+                    content.into_boxed_slice().into(),
+                )
+            })
             .collect();
-        Ok(Self { id: checksum::sha256(&[&bytes]), bytes, manifest, is_signed, source, web_files, files })
+        Ok(Self {
+            id: checksum::sha256(&[&bytes]),
+            bytes,
+            manifest,
+            is_signed,
+            source,
+            web_files,
+            files,
+        })
     }
 
     /// A file that the manifest names.
     pub(crate) fn file(&self, name: &str) -> &[u8] {
-        self.files.get(&archive_path(name)).map_or(&[], Vec::as_slice)
+        self.files
+            .get(&archive_path(name))
+            .map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn deployment_record(&self, at_ms: u64) -> Box<DeployedVersion> {
-        let Manifest { name, version, alarms, .. } = &self.manifest;
+        let Manifest {
+            name,
+            version,
+            alarms,
+            ..
+        } = &self.manifest;
         let alarms = alarms.keys().cloned().collect();
         Box::new(DeployedVersion {
             name: name.clone(),
@@ -141,18 +182,23 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
             .to_owned());
     }
     if !bytes.starts_with(GZIP_MAGIC) {
-        return Err(compressed::advice(&bytes)
-            .map_or_else(|| NOT_A_PACKAGE_MESSAGE.to_owned(), |advice| format!("{NOT_A_PACKAGE_MESSAGE}: {advice}")));
+        return Err(compressed::advice(&bytes).map_or_else(
+            || NOT_A_PACKAGE_MESSAGE.to_owned(),
+            |advice| format!("{NOT_A_PACKAGE_MESSAGE}: {advice}"),
+        ));
     }
 
     for _ in 0..LAYERS_MAX {
         if bytes.len() > PACKAGE_BYTES_MAX {
             return Err(TOO_LARGE_MESSAGE.to_owned());
         }
-        let content = compressed::gunzip(&bytes, UNPACKED_BYTES_MAX).map_err(|error| match error {
-            GunzipError::TooLarge => TOO_LARGE_MESSAGE,
-            GunzipError::Damaged(_) => "this package is damaged or incomplete; download or copy it again",
-        })?;
+        let content =
+            compressed::gunzip(&bytes, UNPACKED_BYTES_MAX).map_err(|error| match error {
+                GunzipError::TooLarge => TOO_LARGE_MESSAGE,
+                GunzipError::Damaged(_) => {
+                    "this package is damaged or incomplete; download or copy it again"
+                }
+            })?;
         if !content.starts_with(GZIP_MAGIC) {
             return Ok((bytes, content));
         }
@@ -166,7 +212,9 @@ fn check_signature(bytes: &[u8], trust: &TrustPolicy) -> Result<bool, String> {
     let signature = signature::verify(Cursor::new(bytes), &trust.keys, SIGNATURE_CONTEXT);
     let why = match signature.map_err(|error| error.to_string())? {
         SignatureStatus::Trusted => return Ok(true),
-        SignatureStatus::Untrusted | SignatureStatus::Missing if trust.allows_unsigned => return Ok(false),
+        SignatureStatus::Untrusted | SignatureStatus::Missing if trust.allows_unsigned => {
+            return Ok(false);
+        }
         SignatureStatus::Untrusted => {
             "the package was altered, or signed with a key that this machine does not trust; its owner adds the \
              vendor's key with `ringfort config add update_keys FILE`"
@@ -185,7 +233,12 @@ fn read_tar_entries(archive: &[u8]) -> io::Result<Entries> {
         if entry.header().entry_type().is_file() {
             let mut bytes = Vec::new();
             entry.read_to_end(&mut bytes)?;
-            entries.insert(String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned(), bytes);
+            entries.insert(
+                String::from_utf8_lossy(&entry.path_bytes())
+                    .trim_start_matches("./")
+                    .to_owned(),
+                bytes,
+            );
         }
     }
     Ok(entries)

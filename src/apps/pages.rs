@@ -81,34 +81,64 @@ impl Pages {
         let assets = &self.current.assets;
 
         let suffix = if name.ends_with('/') { INDEX } else { ".html" };
-        if let Some(asset) = assets.get(&*name).or_else(|| assets.get(&format!("{name}{suffix}"))) {
-            return Lookup { target: Target::File(asset), is_public: is_public || asset.is_public };
+        if let Some(asset) = assets
+            .get(&*name)
+            .or_else(|| assets.get(&format!("{name}{suffix}")))
+        {
+            return Lookup {
+                target: Target::File(asset),
+                is_public: is_public || asset.is_public,
+            };
         }
         if let Some(index) = assets.get(&format!("{name}/{INDEX}")) {
-            return Lookup { target: Target::Directory, is_public: is_public || index.is_public };
+            return Lookup {
+                target: Target::Directory,
+                is_public: is_public || index.is_public,
+            };
         }
 
         if let Some(page) = assets.get("/404.html").filter(|_| is_navigation) {
-            return Lookup { target: Target::NotFound(page), is_public: is_public && page.is_public };
+            return Lookup {
+                target: Target::NotFound(page),
+                is_public: is_public && page.is_public,
+            };
         }
 
         // A public path must reveal neither a private index, nor a file that was private in its own version.
         let found = if is_navigation {
             let mut directories = name.rmatch_indices('/').map(|(at, _)| name.split_at(at).0);
-            directories
-                .find_map(|directory| [SHELL, INDEX].iter().find_map(|it| assets.get(&format!("{directory}/{it}"))))
+            directories.find_map(|directory| {
+                [SHELL, INDEX]
+                    .iter()
+                    .find_map(|it| assets.get(&format!("{directory}/{it}")))
+            })
         } else {
-            self.earlier.iter().find_map(|version| version.assets.get(&*name)).filter(|it| it.is_part_of_page())
+            self.earlier
+                .iter()
+                .find_map(|version| version.assets.get(&*name))
+                .filter(|it| it.is_part_of_page())
         };
-        let target = found.map_or(Target::Missing, if is_navigation { Target::Fallback } else { Target::File });
-        Lookup { target, is_public: is_public && found.is_none_or(|asset| asset.is_public) }
+        let target = found.map_or(
+            Target::Missing,
+            if is_navigation {
+                Target::Fallback
+            } else {
+                Target::File
+            },
+        );
+        Lookup {
+            target,
+            is_public: is_public && found.is_none_or(|asset| asset.is_public),
+        }
     }
 }
 
 impl VersionFiles {
     /// Hashes and compresses the files, so call it on a blocking thread. `None` if the package has no pages.
     pub(crate) fn prepare(package: &Package) -> io::Result<Option<Self>> {
-        let Some(section) = package.manifest.web.clone() else { return Ok(None) };
+        let Some(section) = package.manifest.web.clone() else {
+            return Ok(None);
+        };
 
         let mut assets = BTreeMap::new();
         for (path, body) in &package.web_files {
@@ -120,7 +150,12 @@ impl VersionFiles {
             };
             assets.insert(path.clone(), asset);
         }
-        Ok(Some(Self { package: package.id, policy: header_value(section.policy())?, section, assets }))
+        Ok(Some(Self {
+            package: package.id,
+            policy: header_value(section.policy())?,
+            section,
+            assets,
+        }))
     }
 }
 
@@ -136,13 +171,18 @@ impl Asset {
             "font/",
             "application/font",
         ];
-        types.iter().any(|prefix| self.content_type.as_bytes().starts_with(prefix.as_bytes()))
+        types
+            .iter()
+            .any(|prefix| self.content_type.as_bytes().starts_with(prefix.as_bytes()))
     }
 }
 
 impl Representation {
     fn of(body: Bytes) -> io::Result<Self> {
-        Ok(Self { etag: header_value(format!("\"{}\"", codec::hex(&checksum::sha256(&[&body]))))?, body })
+        Ok(Self {
+            etag: header_value(format!("\"{}\"", codec::hex(&checksum::sha256(&[&body]))))?,
+            body,
+        })
     }
 }
 
@@ -151,10 +191,15 @@ fn header_value(text: String) -> io::Result<HeaderValue> {
 }
 
 fn content_type(path: &str, body: &[u8]) -> String {
-    let media_type = mime_guess::from_path(path).first_raw().unwrap_or("application/octet-stream");
+    let media_type = mime_guess::from_path(path)
+        .first_raw()
+        .unwrap_or("application/octet-stream");
     // A file in another encoding declares that itself.
     let is_utf8_text = media_type.starts_with("text/") && std::str::from_utf8(body).is_ok();
-    format!("{media_type}{}", if is_utf8_text { "; charset=utf-8" } else { "" })
+    format!(
+        "{media_type}{}",
+        if is_utf8_text { "; charset=utf-8" } else { "" }
+    )
 }
 
 /// `None` if gzip saves less than a tenth.

@@ -42,16 +42,27 @@ pub struct AppSecret {
 }
 
 /// Sets or removes a secret. The manifest need not declare it yet, so that a site can prepare for the next version.
-pub async fn set(control: &Control, caller: &Caller, name: &str, value: Option<Secret>) -> Result<(), NodeError> {
+pub async fn set(
+    control: &Control,
+    caller: &Caller,
+    name: &str,
+    value: Option<Secret>,
+) -> Result<(), NodeError> {
     if value.is_some() && check_bucket_name(name).is_err() {
         return Err(unsuitable_error(NAME_RULE));
     }
-    let command = AppCommand::SetSecret { name: name.to_owned(), value };
+    let command = AppCommand::SetSecret {
+        name: name.to_owned(),
+        value,
+    };
 
     // A request that is refused anyway must not raise the format level.
     control.group.catch_up().await?;
     State::clone(&control.state()).apply_to_app(command.clone())?;
-    control.submit(caller, Command::App(command)).await.map(drop)
+    control
+        .submit(caller, Command::App(command))
+        .await
+        .map(drop)
 }
 
 /// A secret without what editors and browsers add: carriage returns, and white space at both ends.
@@ -61,10 +72,17 @@ pub fn from_typed(text: &str) -> String {
 
 pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret> {
     let values = &state.sections.app_secrets;
-    let names = BTreeSet::from_iter(manifest.into_iter().flat_map(|it| it.secrets.keys()).chain(values.keys()));
+    let names = BTreeSet::from_iter(
+        manifest
+            .into_iter()
+            .flat_map(|it| it.secrets.keys())
+            .chain(values.keys()),
+    );
     let view = |name: &String| AppSecret {
         name: name.clone(),
-        about: manifest.and_then(|it| it.secrets.get(name)).map(|declared| declared.about.clone()),
+        about: manifest
+            .and_then(|it| it.secrets.get(name))
+            .map(|declared| declared.about.clone()),
         is_set: values.contains_key(name),
     };
     names.into_iter().map(view).collect()
@@ -82,28 +100,45 @@ pub(crate) struct Mask {
 
 impl Mask {
     pub(crate) fn add(&mut self, current: &SecretValues) {
-        self.values.retain(|known| !current.values().any(|it| it == known));
+        self.values
+            .retain(|known| !current.values().any(|it| it == known));
         self.values.extend(current.values().cloned());
-        self.values.drain(..self.values.len().saturating_sub(MASKED_VALUES_MAX));
+        self.values
+            .drain(..self.values.len().saturating_sub(MASKED_VALUES_MAX));
 
-        let lines = self.values.iter().flat_map(|it| it.reveal().lines()).filter(|it| it.len() >= MASKED_BYTES_MIN);
-        let in_json = |line: &str| line.replace('\\', "\\\\").replace('"', "\\\"").replace('\t', "\\t");
+        let lines = self
+            .values
+            .iter()
+            .flat_map(|it| it.reveal().lines())
+            .filter(|it| it.len() >= MASKED_BYTES_MIN);
+        let in_json = |line: &str| {
+            line.replace('\\', "\\\\")
+                .replace('"', "\\\"")
+                .replace('\t', "\\t")
+        };
         self.patterns = Vec::from_iter(lines.flat_map(|line| [in_json(line), line.to_owned()]));
-        self.patterns.sort_by_key(|pattern| std::cmp::Reverse(pattern.len()));
+        self.patterns
+            .sort_by_key(|pattern| std::cmp::Reverse(pattern.len()));
     }
 
     pub(crate) fn apply(&self, text: &str) -> String {
         self.patterns.iter().fold(text.to_owned(), |text, pattern| {
             // The engine cuts a long text at its end, and `console.log` cuts each nested string before an ellipsis.
             let text = text.replace(pattern, MASK);
-            Vec::from_iter(text.split(ELLIPSIS).map(|part| mask_cut_secret(part, pattern))).join(ELLIPSIS)
+            Vec::from_iter(
+                text.split(ELLIPSIS)
+                    .map(|part| mask_cut_secret(part, pattern)),
+            )
+            .join(ELLIPSIS)
         })
     }
 }
 
 fn mask_cut_secret(text: &str, pattern: &str) -> String {
     let lengths = MASKED_PREFIX_BYTES_MIN..=pattern.len().min(text.len());
-    let rest = lengths.rev().find_map(|length| text.strip_suffix(pattern.get(..length)?));
+    let rest = lengths
+        .rev()
+        .find_map(|length| text.strip_suffix(pattern.get(..length)?));
     rest.map_or_else(|| text.to_owned(), |rest| format!("{rest}{MASK}"))
 }
 
@@ -112,18 +147,33 @@ mod tests {
     use super::{Arc, Mask, Secret, SecretValues};
 
     fn secrets<const N: usize>(values: [(&str, &str); N]) -> SecretValues {
-        Arc::new(values.map(|(name, value)| (name.to_owned(), Secret::new(value.to_owned()))).into())
+        Arc::new(
+            values
+                .map(|(name, value)| (name.to_owned(), Secret::new(value.to_owned())))
+                .into(),
+        )
     }
 
     #[test]
     fn nested_escaped_and_cut_secrets_are_masked() {
         let mut mask = Mask::default();
-        mask.add(&secrets([("account", "acme"), ("key", "acme-12345\t67890")]));
+        mask.add(&secrets([
+            ("account", "acme"),
+            ("key", "acme-12345\t67890"),
+        ]));
 
-        for text in ["is acme", "is acme-12345\t67890", "is acme-12345\\t67890", "is acme-1234"] {
+        for text in [
+            "is acme",
+            "is acme-12345\t67890",
+            "is acme-12345\\t67890",
+            "is acme-1234",
+        ] {
             assert_eq!(mask.apply(text), "is [secret]", "{text}");
         }
-        assert_eq!(mask.apply("{ a: acme-1234…, b: [1, …] }"), "{ a: [secret]…, b: [1, …] }");
+        assert_eq!(
+            mask.apply("{ a: acme-1234…, b: [1, …] }"),
+            "{ a: [secret]…, b: [1, …] }"
+        );
     }
 
     #[test]
@@ -132,6 +182,9 @@ mod tests {
         mask.add(&secrets([("key", "the old value")]));
         mask.add(&secrets([("key", "the new value")]));
 
-        assert_eq!(mask.apply("the old value, the new value"), "[secret], [secret]");
+        assert_eq!(
+            mask.apply("the old value, the new value"),
+            "[secret], [secret]"
+        );
     }
 }

@@ -18,9 +18,16 @@ pub enum ServedBody {
 }
 
 /// Replaces [`HEADER`] by a [`ServedBody`]. `None` if the manifest does not allow what it names.
-pub(crate) fn resolve(mut response: Response<Bytes>, manifest: &Manifest) -> Option<Response<Bytes>> {
+pub(crate) fn resolve(
+    mut response: Response<Bytes>,
+    manifest: &Manifest,
+) -> Option<Response<Bytes>> {
     // A middleware that turns the response into a refusal may keep its headers.
-    let Some(order) = response.headers_mut().remove(HEADER).filter(|_| response.status() == StatusCode::OK) else {
+    let Some(order) = response
+        .headers_mut()
+        .remove(HEADER)
+        .filter(|_| response.status() == StatusCode::OK)
+    else {
         return Some(response);
     };
 
@@ -28,8 +35,14 @@ pub(crate) fn resolve(mut response: Response<Bytes>, manifest: &Manifest) -> Opt
     let (bucket, key) = rest.split_once('/')?;
     let key = Vec::from_iter(percent_decode_str(key));
     let body = match kind {
-        "live" if manifest.allows_live(bucket) => ServedBody::Live { bucket: bucket.to_owned(), prefix: key },
-        "file" if manifest.holds_files(bucket) => ServedBody::File { bucket: bucket.to_owned(), key },
+        "live" if manifest.allows_live(bucket) => ServedBody::Live {
+            bucket: bucket.to_owned(),
+            prefix: key,
+        },
+        "file" if manifest.holds_files(bucket) => ServedBody::File {
+            bucket: bucket.to_owned(),
+            key,
+        },
         _ => return None,
     };
 

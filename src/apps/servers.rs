@@ -96,44 +96,83 @@ impl Servers {
 
     /// Sets or removes a server's address. The manifest need not declare the server yet, so that an admin can prepare
     /// for the next version.
-    pub async fn set(&self, caller: &Caller, name: &str, address: Option<Address>) -> Result<(), NodeError> {
-        check_bucket_name(name).map_err(|_other| crate::unsuitable_error(crate::manifest::NAME_RULE))?;
-        let server = address.map(|address| self.validate_address(address)).transpose()?;
+    pub async fn set(
+        &self,
+        caller: &Caller,
+        name: &str,
+        address: Option<Address>,
+    ) -> Result<(), NodeError> {
+        check_bucket_name(name)
+            .map_err(|_other| crate::unsuitable_error(crate::manifest::NAME_RULE))?;
+        let server = address
+            .map(|address| self.validate_address(address))
+            .transpose()?;
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
 
         let old = self.control.state().sections.app.servers.get(name).cloned();
-        let text = server.as_ref().map(|new| describe_change(name, old.as_ref(), new));
-        let command = AppCommand::SetServer { name: name.to_owned(), server };
+        let text = server
+            .as_ref()
+            .map(|new| describe_change(name, old.as_ref(), new));
+        let command = AppCommand::SetServer {
+            name: name.to_owned(),
+            server,
+        };
         let text = text.unwrap_or_else(|| command.in_words());
-        self.control.submit_with_text(caller, text, Command::App(command)).await.map(drop)
+        self.control
+            .submit_with_text(caller, text, Command::App(command))
+            .await
+            .map(drop)
     }
 
-    fn validate_address(&self, Address { url, header, secret }: Address) -> Result<Server, NodeError> {
-        let invalid_field = |field, reason: &str| NodeError::OutOfRange { field, reason: reason.to_owned() };
+    fn validate_address(
+        &self,
+        Address {
+            url,
+            header,
+            secret,
+        }: Address,
+    ) -> Result<Server, NodeError> {
+        let invalid_field = |field, reason: &str| NodeError::OutOfRange {
+            field,
+            reason: reason.to_owned(),
+        };
         let url = url.trim().to_owned();
         if url.len() > ADDRESS_FIELD_BYTES_MAX || url.contains(['?', '#']) {
             return Err(invalid_field("url", "it has at most 4 KiB, and no query"));
         }
-        Endpoint::new(&url, &self.configuration.now().may_call).map_err(|why| invalid_field("url", &why))?;
+        Endpoint::new(&url, &self.configuration.now().may_call)
+            .map_err(|why| invalid_field("url", &why))?;
 
         if header.is_some() && secret.is_none() {
             return Err(invalid_field("header", "give the secret with it"));
         }
-        let header = header.as_deref().unwrap_or("authorization").trim().to_ascii_lowercase();
-        let is_allowed =
-            messages::headers_from_engine(&format!("{header}\n-\n"), true).is_some_and(|it| it.contains_key(&header));
+        let header = header
+            .as_deref()
+            .unwrap_or("authorization")
+            .trim()
+            .to_ascii_lowercase();
+        let is_allowed = messages::headers_from_engine(&format!("{header}\n-\n"), true)
+            .is_some_and(|it| it.contains_key(&header));
         if !is_allowed || header == "host" || header.len() > ADDRESS_FIELD_BYTES_MAX {
             return Err(invalid_field("header", "write a name such as X-Api-Key"));
         }
 
         let secret = secret.as_ref().map(|secret| secret.reveal().trim());
         if secret.is_some_and(|it| {
-            it.len() > ADDRESS_FIELD_BYTES_MAX || !it.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+            it.len() > ADDRESS_FIELD_BYTES_MAX
+                || !it.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         }) {
-            return Err(invalid_field("secret", "it is one line of at most 4 KiB in ASCII"));
+            return Err(invalid_field(
+                "secret",
+                "it is one line of at most 4 KiB in ASCII",
+            ));
         }
-        Ok(Server { url, header, secret: secret.map(|secret| Secret::new(secret.to_owned())) })
+        Ok(Server {
+            url,
+            header,
+            secret: secret.map(|secret| Secret::new(secret.to_owned())),
+        })
     }
 
     pub(crate) fn fetch(
@@ -154,8 +193,17 @@ impl Servers {
                     // The refusal's own text may quote the path, which may come from a device.
                     let why = match refused.0 {
                         400 => "the app's request is invalid",
-                        _ if self.control.state().is_restored_copy() => "this cluster is a restored copy",
-                        _ if self.control.state().sections.app.servers.contains_key(server) => {
+                        _ if self.control.state().is_restored_copy() => {
+                            "this cluster is a restored copy"
+                        }
+                        _ if self
+                            .control
+                            .state()
+                            .sections
+                            .app
+                            .servers
+                            .contains_key(server) =>
+                        {
                             "the setting `may_call` does not allow its address"
                         }
                         _ => "it has no address",
@@ -167,7 +215,11 @@ impl Servers {
         };
 
         let servers = Arc::clone(self);
-        let time_limit = if role.runs_jobs() { JOB_TIMEOUT } else { HANDLER_TIMEOUT };
+        let time_limit = if role.runs_jobs() {
+            JOB_TIMEOUT
+        } else {
+            HANDLER_TIMEOUT
+        };
         Box::pin(async move {
             let began = time::mono();
             let server = outgoing.server.clone();
@@ -178,12 +230,17 @@ impl Servers {
             // A response that cannot be read would be the same at the next try.
             let outage = match &result {
                 Ok(response) if OUTAGE_STATUSES.contains(&response.status().as_u16()) => {
-                    Some(format!("server `{server}`: it responded with the status {}", response.status().as_u16()))
+                    Some(format!(
+                        "server `{server}`: it responded with the status {}",
+                        response.status().as_u16()
+                    ))
                 }
                 Ok(_) => None,
                 Err((.., why)) => Some(format!("server `{server}`: {why}")),
             };
-            servers.outages.record(&server, outage.as_deref(), role == Role::Workers);
+            servers
+                .outages
+                .record(&server, outage.as_deref(), role == Role::Workers);
 
             let result = result.and_then(readable);
             servers.record_outcome(&server, &result, Some(began.elapsed()));
@@ -197,16 +254,34 @@ impl Servers {
     }
 
     /// Sends `HEAD` to a server's base URL, with its secret, and returns the status.
-    pub(crate) async fn test(&self, caller: &Caller, manifest: &Manifest, name: &str) -> Result<u16, NodeError> {
+    pub(crate) async fn test(
+        &self,
+        caller: &Caller,
+        manifest: &Manifest,
+        name: &str,
+    ) -> Result<u16, NodeError> {
         let failed = |(.., why): FetchError| NodeError::Unsuitable(why);
-        let content = Content { headers: "", body: &[] };
-        let request = self.prepare(manifest, "HEAD", &format!("{name} "), content).map_err(failed)?;
+        let content = Content {
+            headers: "",
+            body: &[],
+        };
+        let request = self
+            .prepare(manifest, "HEAD", &format!("{name} "), content)
+            .map_err(failed)?;
 
         let record = AuditAction::Inspect.on(ResourceKind::Server, &request.server);
-        self.control.record_audit(caller, record, format!("tests the app's server `{}`", request.server)).await?;
+        self.control
+            .record_audit(
+                caller,
+                record,
+                format!("tests the app's server `{}`", request.server),
+            )
+            .await?;
 
         let response = timeout(HANDLER_TIMEOUT, self.exchange(request)).await;
-        let response = response.unwrap_or_else(|_late| Err(timed_out(HANDLER_TIMEOUT))).map_err(failed)?;
+        let response = response
+            .unwrap_or_else(|_late| Err(timed_out(HANDLER_TIMEOUT)))
+            .map_err(failed)?;
         Ok(response.status().as_u16())
     }
 
@@ -215,7 +290,12 @@ impl Servers {
     }
 
     /// `took` is `None` if the call was refused before any attempt to send it.
-    fn record_outcome(&self, server: &str, result: &Result<Response<Bytes>, FetchError>, took: Option<Duration>) {
+    fn record_outcome(
+        &self,
+        server: &str,
+        result: &Result<Response<Bytes>, FetchError>,
+        took: Option<Duration>,
+    ) {
         let error = match result.as_ref().map(|response| response.status().as_u16()) {
             Err((.., why)) => Some(why.clone()),
             Ok(status @ (401 | 403 | 407 | 408 | 429 | 500..)) => {
@@ -224,7 +304,10 @@ impl Servers {
             Ok(_) => None,
         };
         if let Some(why) = error {
-            self.errors.lock().record(ResourceKind::Server.named(server), format!("server `{server}`: {why}"));
+            self.errors.lock().record(
+                ResourceKind::Server.named(server),
+                format!("server `{server}`: {why}"),
+            );
         }
 
         let status = result.as_ref().map(Response::status);
@@ -235,7 +318,14 @@ impl Servers {
             Err((_, code, _)) => (*code, ""),
         };
         let took = took.unwrap_or_default();
-        self.outcomes.add(&Outcome { detail, took, ..Outcome::new("outgoing calls", (SERVER, server), result) }, 1);
+        self.outcomes.add(
+            &Outcome {
+                detail,
+                took,
+                ..Outcome::new("outgoing calls", (SERVER, server), result)
+            },
+            1,
+        );
     }
 
     fn prepare(
@@ -253,34 +343,77 @@ impl Servers {
                     .to_owned(),
             )
         };
-        let (name, path) = target.split_once(' ').filter(|(_, path)| stays_under_base_url(path)).ok_or_else(invalid)?;
+        let (name, path) = target
+            .split_once(' ')
+            .filter(|(_, path)| stays_under_base_url(path))
+            .ok_or_else(invalid)?;
         if !manifest.servers.contains_key(name) {
-            return Err((403, "forbidden", "an app reaches only the servers in its app.toml".to_owned()));
+            return Err((
+                403,
+                "forbidden",
+                "an app reaches only the servers in its app.toml".to_owned(),
+            ));
         }
 
-        self.configuration.now().calls.check_allowed().map_err(unavailable)?;
-        let unset = || unavailable(format!("server `{name}` has no address; see `ringfort app server --help`"));
-        let Server { url, header, secret } =
-            self.control.state().sections.app.servers.get(name).cloned().ok_or_else(unset)?;
-        let base = if path.starts_with('/') { url.trim_end_matches('/') } else { &url };
-        let endpoint =
-            Endpoint::new(&format!("{base}{path}"), &self.configuration.now().may_call).map_err(unavailable)?;
+        self.configuration
+            .now()
+            .calls
+            .check_allowed()
+            .map_err(unavailable)?;
+        let unset = || {
+            unavailable(format!(
+                "server `{name}` has no address; see `ringfort app server --help`"
+            ))
+        };
+        let Server {
+            url,
+            header,
+            secret,
+        } = self
+            .control
+            .state()
+            .sections
+            .app
+            .servers
+            .get(name)
+            .cloned()
+            .ok_or_else(unset)?;
+        let base = if path.starts_with('/') {
+            url.trim_end_matches('/')
+        } else {
+            &url
+        };
+        let endpoint = Endpoint::new(&format!("{base}{path}"), &self.configuration.now().may_call)
+            .map_err(unavailable)?;
 
-        let mut headers = messages::headers_from_engine(content.headers, true).ok_or_else(invalid)?;
+        let mut headers =
+            messages::headers_from_engine(content.headers, true).ok_or_else(invalid)?;
         headers.remove("host");
         headers.insert("accept-encoding", HeaderValue::from_static("identity"));
-        let as_text =
-            |(name, value): (&HeaderName, &HeaderValue)| Some((name.to_string(), value.to_str().ok()?.to_owned()));
-        let mut headers: Vec<_> = headers.iter().map(as_text).collect::<Option<_>>().ok_or_else(invalid)?;
+        let as_text = |(name, value): (&HeaderName, &HeaderValue)| {
+            Some((name.to_string(), value.to_str().ok()?.to_owned()))
+        };
+        let mut headers: Vec<_> = headers
+            .iter()
+            .map(as_text)
+            .collect::<Option<_>>()
+            .ok_or_else(invalid)?;
         if let Some(secret) = secret.as_ref().map(Secret::reveal) {
-            let scheme = if header == "authorization" && !secret.contains(' ') { "Bearer " } else { "" };
+            let scheme = if header == "authorization" && !secret.contains(' ') {
+                "Bearer "
+            } else {
+                ""
+            };
             headers.retain(|(name, _)| *name != header);
             headers.push((header, format!("{scheme}{secret}")));
         }
 
         // A TRACE response would echo the secret back to the app.
-        let method =
-            method.parse().ok().filter(|it| ![Method::TRACE, Method::CONNECT].contains(it)).ok_or_else(invalid)?;
+        let method = method
+            .parse()
+            .ok()
+            .filter(|it| ![Method::TRACE, Method::CONNECT].contains(it))
+            .ok_or_else(invalid)?;
         Ok(OutgoingRequest {
             server: name.to_owned(),
             endpoint,
@@ -292,13 +425,35 @@ impl Servers {
 
     async fn exchange(
         &self,
-        OutgoingRequest { mut endpoint, method, headers, body, .. }: OutgoingRequest,
+        OutgoingRequest {
+            mut endpoint,
+            method,
+            headers,
+            body,
+            ..
+        }: OutgoingRequest,
     ) -> Result<Response<Bytes>, FetchError> {
-        let stream = self.configuration.now().calls.connect(&mut endpoint).await.map_err(unavailable)?;
-        let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();
-        let mut upstream = endpoint.exchange(stream, method, &headers, body).await.map_err(|error| {
-            if error.may_have_arrived { incomplete_response(error.text) } else { unavailable(error.text) }
-        })?;
+        let stream = self
+            .configuration
+            .now()
+            .calls
+            .connect(&mut endpoint)
+            .await
+            .map_err(unavailable)?;
+        let headers: Vec<_> = headers
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.clone()))
+            .collect();
+        let mut upstream = endpoint
+            .exchange(stream, method, &headers, body)
+            .await
+            .map_err(|error| {
+                if error.may_have_arrived {
+                    incomplete_response(error.text)
+                } else {
+                    unavailable(error.text)
+                }
+            })?;
 
         let mut body = Vec::new();
         while body.len() <= BODY_BYTES_MAX
@@ -308,7 +463,9 @@ impl Servers {
         }
 
         let mut response = Response::from_parts(upstream.head.clone(), body.into());
-        response.headers_mut().insert(FROM_SERVER_HEADER, HeaderValue::from_static("1"));
+        response
+            .headers_mut()
+            .insert(FROM_SERVER_HEADER, HeaderValue::from_static("1"));
         Ok(response)
     }
 }
@@ -318,23 +475,42 @@ fn readable(response: Response<Bytes>) -> Result<Response<Bytes>, FetchError> {
     let (mut head, body) = response.into_parts();
     match content_coding::decode(&mut head.headers, body, BODY_BYTES_MAX) {
         Ok(body) => Ok(Response::from_parts(head, body)),
-        Err(CodingError::TooLarge) => Err(incomplete_response("the server's response has more than 2 MiB".to_owned())),
-        Err(error) => Err(incomplete_response(format!("the server's response cannot be read: {error}"))),
+        Err(CodingError::TooLarge) => Err(incomplete_response(
+            "the server's response has more than 2 MiB".to_owned(),
+        )),
+        Err(error) => Err(incomplete_response(format!(
+            "the server's response cannot be read: {error}"
+        ))),
     }
 }
 
 /// The audit text for a new address. A path may be a secret, so the text only says that there is one, or that it changes.
 fn describe_change(name: &str, old: Option<&Server>, new: &Server) -> String {
-    let path = |server: &Server| server.url.splitn(4, '/').nth(3).unwrap_or_default().trim_end_matches('/').to_owned();
+    let path = |server: &Server| {
+        server
+            .url
+            .splitn(4, '/')
+            .nth(3)
+            .unwrap_or_default()
+            .trim_end_matches('/')
+            .to_owned()
+    };
     let rest = if path(new).is_empty() { "" } else { "/…" };
-    let path_change = if old.is_some_and(|old| path(old) != path(new)) { " (the path changes)" } else { "" };
+    let path_change = if old.is_some_and(|old| path(old) != path(new)) {
+        " (the path changes)"
+    } else {
+        ""
+    };
 
     let secret = match (old.and_then(|old| old.secret.as_ref()), &new.secret) {
         (_, Some(_)) => ", and its secret",
         (Some(_), None) => ", and removes its secret",
         (None, None) => "",
     };
-    format!("sets the app's server `{name}` to {}{rest}{path_change}{secret}", new.origin())
+    format!(
+        "sets the app's server `{name}` to {}{rest}{path_change}{secret}",
+        new.origin()
+    )
 }
 
 fn unavailable(why: String) -> FetchError {
@@ -342,7 +518,10 @@ fn unavailable(why: String) -> FetchError {
 }
 
 fn timed_out(limit: Duration) -> FetchError {
-    incomplete_response(format!("the server did not answer in {} s", limit.as_secs()))
+    incomplete_response(format!(
+        "the server did not answer in {} s",
+        limit.as_secs()
+    ))
 }
 
 fn incomplete_response(why: String) -> FetchError {
@@ -351,11 +530,20 @@ fn incomplete_response(why: String) -> FetchError {
 
 /// Whether appending `path` to a base URL keeps the URL's host and path prefix, however the server decodes it.
 fn stays_under_base_url(path: &str) -> bool {
-    let plain = path.split('?').next().unwrap_or_default().to_ascii_lowercase();
-    let plain = plain.replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
+    let plain = path
+        .split('?')
+        .next()
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    let plain = plain
+        .replace("%2e", ".")
+        .replace("%2f", "/")
+        .replace("%5c", "/");
     (plain.is_empty() || path.starts_with('/'))
         && plain.split(['/', '\\', ';']).all(|segment| segment != "..")
-        && path.bytes().all(|byte| byte.is_ascii_graphic() && !b"#<>\"`".contains(&byte))
+        && path
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && !b"#<>\"`".contains(&byte))
 }
 
 #[cfg(test)]

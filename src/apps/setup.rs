@@ -54,30 +54,58 @@ impl<'p> Setup<'p> {
     ) -> Result<Self, String> {
         let manifest = &package.manifest;
         let mut site = SiteValues::new(state, previous.map(|it| &it.manifest));
-        let mut setup = Self { package, state: state.clone(), at_ms, steps: Vec::new(), notes: Vec::new() };
+        let mut setup = Self {
+            package,
+            state: state.clone(),
+            at_ms,
+            steps: Vec::new(),
+            notes: Vec::new(),
+        };
         // A step that needs a higher level raises it. `app pack` plans against an empty state, which has none.
         setup.state.sections.format = Level::NEWEST.format();
 
         for (name, bucket) in &manifest.buckets {
-            let ttl = bucket.ttl.as_deref().filter(|_| !site.keeps_ttl(name, bucket));
-            setup.add_step(&["buckets", name], setup.bucket_command(name, bucket, site.bucket(name, bucket), ttl))?;
-            if let Some(wanted) = bucket.partition_by.filter(|by| state.check_partition_by(name, *by).is_err()) {
+            let ttl = bucket
+                .ttl
+                .as_deref()
+                .filter(|_| !site.keeps_ttl(name, bucket));
+            setup.add_step(
+                &["buckets", name],
+                setup.bucket_command(name, bucket, site.bucket(name, bucket), ttl),
+            )?;
+            if let Some(wanted) = bucket
+                .partition_by
+                .filter(|by| state.check_partition_by(name, *by).is_err())
+            {
                 let by = wanted.name();
                 setup
                     .notes
                     .push(format!("bucket `{name}` exists, so it is not partitioned by {by}; only its speed differs"));
             }
         }
-        for (bucket, (name, index)) in
-            manifest.indexes.iter().flat_map(|(bucket, all)| std::iter::repeat(bucket).zip(all))
+        for (bucket, (name, index)) in manifest
+            .indexes
+            .iter()
+            .flat_map(|(bucket, all)| std::iter::repeat(bucket).zip(all))
         {
-            let put = SchemaCommand::PutIndex { bucket: bucket.clone(), name: name.clone(), index: index.clone() };
+            let put = SchemaCommand::PutIndex {
+                bucket: bucket.clone(),
+                name: name.clone(),
+                index: index.clone(),
+            };
             setup.try_command(&["indexes", bucket, name], Command::Schema(put))?;
         }
 
-        for (name, file) in manifest.documents.iter().filter_map(|(name, it)| Some((name, it.first.as_ref()?))) {
+        for (name, file) in manifest
+            .documents
+            .iter()
+            .filter_map(|(name, it)| Some((name, it.first.as_ref()?)))
+        {
             if !state.sections.documents.all.contains_key(name) {
-                setup.add_step(&["documents", name, "first"], setup.document_command(name, file))?;
+                setup.add_step(
+                    &["documents", name, "first"],
+                    setup.document_command(name, file),
+                )?;
             }
         }
 
@@ -85,8 +113,13 @@ impl<'p> Setup<'p> {
         for (name, sink) in &manifest.sinks {
             let sink = site.sink(name, sink);
             let buckets = sink.buckets.clone();
-            let put =
-                |definition| SinkCommand::Put { name: name.clone(), buckets, definition, secret: None, paused: false };
+            let put = |definition| SinkCommand::Put {
+                name: name.clone(),
+                buckets,
+                definition,
+                secret: None,
+                paused: false,
+            };
             setup.add_step(&["sinks", name], sink.parse().map(put).map(Command::Sink))?;
         }
 
@@ -96,7 +129,8 @@ impl<'p> Setup<'p> {
 
         for (name, source) in &manifest.sources {
             let source = site.source(name, source);
-            let takes_over = state.source(name).is_err() && state.buckets.contains_key(&source.bucket);
+            let takes_over =
+                state.source(name).is_err() && state.buckets.contains_key(&source.bucket);
             let put = source.parse().and_then(|definition| {
                 if takes_over && definition.mode == Mode::Mirror {
                     setup.notes.push(format!(
@@ -106,8 +140,10 @@ impl<'p> Setup<'p> {
                 }
                 Ok(Put { definition, task: source.task(name)?, secret: None, paused: false, at_ms })
             });
-            setup
-                .add_step(&["sources", name], put.map(|put| Command::Source(SourceCommand::put(name.clone(), put))))?;
+            setup.add_step(
+                &["sources", name],
+                put.map(|put| Command::Source(SourceCommand::put(name.clone(), put))),
+            )?;
         }
 
         for (name, task) in &manifest.tasks {
@@ -117,12 +153,18 @@ impl<'p> Setup<'p> {
                 fence_floor: 0,
                 at_ms,
             };
-            setup.add_step(&["tasks", name], site.task(name, task).parse().map(put).map(Command::Task))?;
+            setup.add_step(
+                &["tasks", name],
+                site.task(name, task).parse().map(put).map(Command::Task),
+            )?;
         }
 
         setup.notes.append(&mut site.notes);
         setup.warn_of_reused_buckets(state);
-        let unset = manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name));
+        let unset = manifest
+            .servers
+            .keys()
+            .filter(|name| !state.sections.app.servers.contains_key(*name));
         setup.notes.extend(unset.map(|name| {
             format!("server `{name}` has no address; an admin sets it with `ringfort app server {name} URL`")
         }));
@@ -132,7 +174,11 @@ impl<'p> Setup<'p> {
     fn warn_of_reused_buckets(&mut self, before: &State) {
         for (name, class) in &self.package.manifest.objects {
             let bucket = &class.bucket;
-            if before.buckets.get(bucket).is_some_and(|it| !before.schema(it.id).indexes.contains_key(ALARMS_INDEX)) {
+            if before
+                .buckets
+                .get(bucket)
+                .is_some_and(|it| !before.schema(it.id).indexes.contains_key(ALARMS_INDEX))
+            {
                 self.notes.push(format!(
                     "class `{name}` takes the existing bucket `{bucket}`; calls fail for each key whose value is \
                      no object"
@@ -141,18 +187,31 @@ impl<'p> Setup<'p> {
         }
     }
 
-    fn add_step(&mut self, path: &[&str], command: Result<Command, impl Display>) -> Result<(), String> {
-        self.try_command(path, command.map_err(|why| self.package.manifest.error_at(path, why))?)
+    fn add_step(
+        &mut self,
+        path: &[&str],
+        command: Result<Command, impl Display>,
+    ) -> Result<(), String> {
+        self.try_command(
+            path,
+            command.map_err(|why| self.package.manifest.error_at(path, why))?,
+        )
     }
 
     /// Applies a command to the copy of the state, and adds it as a step if it changes anything. `path` is the manifest
     /// entry to name in an error.
     fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
         let description = command.in_words_at(&self.state);
-        if self.state.apply(command.clone()).map_err(|why| self.package.manifest.error_at(path, why))?
+        if self
+            .state
+            .apply(command.clone())
+            .map_err(|why| self.package.manifest.error_at(path, why))?
             != Applied::Unchanged
         {
-            self.steps.push(Step { command, description });
+            self.steps.push(Step {
+                command,
+                description,
+            });
         }
         Ok(())
     }
@@ -164,29 +223,53 @@ impl<'p> Setup<'p> {
         [n, r, w]: [Option<u8>; 3],
         ttl: Option<&str>,
     ) -> Result<Command, String> {
-        if restore::is_marker(name) || self.state.unfinished_restores().any(|restore| restore.closed.contains(name)) {
+        if restore::is_marker(name)
+            || self
+                .state
+                .unfinished_restores()
+                .any(|restore| restore.closed.contains(name))
+        {
             return Err("this bucket belongs to a restore; finish that first".to_owned());
         }
 
         let ttl_ms = match ttl {
             None => None,
             Some("none") => Some(None),
-            Some(ttl) => Some(Some(units::parse_duration_ms(ttl).map_err(|why| format!("ttl: {why}"))?)),
+            Some(ttl) => Some(Some(
+                units::parse_duration_ms(ttl).map_err(|why| format!("ttl: {why}"))?,
+            )),
         };
-        let strong =
-            bucket.fields.iter().filter(|(_, how)| **how == Consistency::Strong).map(|(field, _)| field.clone());
+        let strong = bucket
+            .fields
+            .iter()
+            .filter(|(_, how)| **how == Consistency::Strong)
+            .map(|(field, _)| field.clone());
         let class = bucket.class;
 
         // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep their current
         // values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
         let known = self.state.buckets.get(name).map(|known| &known.definition);
-        let partition_by = if known.is_none() { bucket.partition_by } else { None };
-        let options =
-            BucketOptions { kind, n, r, w, ttl_ms, class, strong_fields: Some(strong.collect()), partition_by };
+        let partition_by = if known.is_none() {
+            bucket.partition_by
+        } else {
+            None
+        };
+        let options = BucketOptions {
+            kind,
+            n,
+            r,
+            w,
+            ttl_ms,
+            class,
+            strong_fields: Some(strong.collect()),
+            partition_by,
+        };
         let definition = with_options(known.cloned().unwrap_or_default(), &options);
 
-        if known.is_some_and(|known| definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)) {
+        if known.is_some_and(|known| {
+            definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)
+        }) {
             let ttl = ttl.unwrap_or_default();
             return Err(format!(
                 "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first, with \
@@ -197,32 +280,66 @@ impl<'p> Setup<'p> {
     }
 
     fn document_command(&self, name: &str, file: &str) -> Result<Command, String> {
-        let content_type = if file.to_ascii_lowercase().ends_with(".json") { "application/json" } else { "" };
+        let content_type = if file.to_ascii_lowercase().ends_with(".json") {
+            "application/json"
+        } else {
+            ""
+        };
         let content = content::check(name, content_type, self.package.file(file), true)
             .map_err(|why| format!("{file}: {why}"))?;
         let author = format!("app {}", self.package.manifest.name);
-        let draft = Draft { content: Some(content), from_ms: None, based_on: Some(0), author, at_ms: self.at_ms };
-        Ok(Command::Document(DocumentCommand::Put { name: name.to_owned(), draft: Box::new(draft) }))
+        let draft = Draft {
+            content: Some(content),
+            from_ms: None,
+            based_on: Some(0),
+            author,
+            at_ms: self.at_ms,
+        };
+        Ok(Command::Document(DocumentCommand::Put {
+            name: name.to_owned(),
+            draft: Box::new(draft),
+        }))
     }
 
     /// Plans a fleet. An admin's additions and removals of keys are kept, and keys that the vendor has dropped from the
     /// manifest are removed.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), String> {
         let path = ["fleets", name];
-        let known = self.state.fleet(name).ok().map(|known| known.definition.clone());
+        let known = self
+            .state
+            .fleet(name)
+            .ok()
+            .map(|known| known.definition.clone());
         let declared = declared_fleet_keys(self.package, name)?;
-        let earlier = self.state.sections.app.fleet_keys.get(name).cloned().unwrap_or_default();
+        let earlier = self
+            .state
+            .sections
+            .app
+            .fleet_keys
+            .get(name)
+            .cloned()
+            .unwrap_or_default();
 
-        let mut keys = known.as_ref().map(|known| known.keys.clone()).unwrap_or_default();
-        for key in keys.extract_if(.., |key| !declared.contains(key) && earlier.contains(&key.fingerprint())) {
+        let mut keys = known
+            .as_ref()
+            .map(|known| known.keys.clone())
+            .unwrap_or_default();
+        for key in keys.extract_if(.., |key| {
+            !declared.contains(key) && earlier.contains(&key.fingerprint())
+        }) {
             self.notes.push(format!(
                 "applying it takes the key {} from fleet `{name}`, and no rollback brings it back",
                 key.fingerprint()
             ));
         }
-        for key in keys.iter().filter(|key| !declared.is_empty() && !declared.contains(key)) {
-            self.notes
-                .push(format!("fleet `{name}` also has the key {}, which app.toml does not name", key.fingerprint()));
+        for key in keys
+            .iter()
+            .filter(|key| !declared.is_empty() && !declared.contains(key))
+        {
+            self.notes.push(format!(
+                "fleet `{name}` also has the key {}, which app.toml does not name",
+                key.fingerprint()
+            ));
         }
 
         for key in declared {
@@ -231,40 +348,74 @@ impl<'p> Setup<'p> {
             }
             let fingerprint = key.fingerprint();
             if known.is_some() && earlier.contains(&fingerprint) {
-                self.notes.push(format!("fleet `{name}` stays without the key {fingerprint}, which an admin removed"));
+                self.notes.push(format!(
+                    "fleet `{name}` stays without the key {fingerprint}, which an admin removed"
+                ));
             } else {
                 keys.push(key);
             }
         }
         if keys.is_empty() {
-            self.notes
-                .push(format!("fleet `{name}` has no key, so none of its devices gets in until an admin adds one"));
+            self.notes.push(format!(
+                "fleet `{name}` has no key, so none of its devices gets in until an admin adds one"
+            ));
         }
 
         let rate = fleet.rate.or(known.map(|known| known.rate));
-        let put = manage::Document { keys: Vec::new(), rate, ..fleet.clone() }.parse().map(|mut definition| {
+        let put = manage::Document {
+            keys: Vec::new(),
+            rate,
+            ..fleet.clone()
+        }
+        .parse()
+        .map(|mut definition| {
             definition.keys = keys;
-            Command::Fleet(FleetCommand::Put { name: name.to_owned(), definition })
+            Command::Fleet(FleetCommand::Put {
+                name: name.to_owned(),
+                definition,
+            })
         });
         self.add_step(&path, put)?;
 
-        let Some(bytes_per_hour) = fleet.volume else { return Ok(()) };
-        self.try_command(&path, Command::Fleet(FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour }))
+        let Some(bytes_per_hour) = fleet.volume else {
+            return Ok(());
+        };
+        self.try_command(
+            &path,
+            Command::Fleet(FleetCommand::SetVolume {
+                name: name.to_owned(),
+                bytes_per_hour,
+            }),
+        )
     }
 }
 
 pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, String> {
     let of = |fleet: &String| {
-        Ok((fleet.clone(), declared_fleet_keys(package, fleet)?.iter().map(PublicKey::fingerprint).collect()))
+        Ok((
+            fleet.clone(),
+            declared_fleet_keys(package, fleet)?
+                .iter()
+                .map(PublicKey::fingerprint)
+                .collect(),
+        ))
     };
     package.manifest.fleets.keys().map(of).collect()
 }
 
 fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, String> {
-    let files = package.manifest.fleets.get(fleet).into_iter().flat_map(|fleet| &fleet.keys);
+    let files = package
+        .manifest
+        .fleets
+        .get(fleet)
+        .into_iter()
+        .flat_map(|fleet| &fleet.keys);
     let read = |file: &String| {
-        keys::read_public(package.file(file))
-            .map_err(|why| package.manifest.error_at(&["fleets", fleet, "keys"], format!("{file}: {why}")))
+        keys::read_public(package.file(file)).map_err(|why| {
+            package
+                .manifest
+                .error_at(&["fleets", fleet, "keys"], format!("{file}: {why}"))
+        })
     };
     Ok(files.map(read).collect::<Result<Vec<_>, _>>()?.concat())
 }

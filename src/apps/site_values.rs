@@ -31,7 +31,11 @@ struct Three<T> {
 
 impl<T> Three<T> {
     fn of<D>([site, old, new]: [D; 3], value: impl Fn(D) -> T) -> Self {
-        Self { site: value(site), old: value(old), new: value(new) }
+        Self {
+            site: value(site),
+            old: value(old),
+            new: value(new),
+        }
     }
 }
 
@@ -44,10 +48,19 @@ struct Schedule {
 
 impl<'s> SiteValues<'s> {
     pub(crate) fn new(state: &'s State, previous: Option<&'s Manifest>) -> Self {
-        Self { state, previous, notes: Vec::new() }
+        Self {
+            state,
+            previous,
+            notes: Vec::new(),
+        }
     }
 
-    fn keeps<T: PartialEq>(&mut self, owner: &str, field: &str, Three { site, old, new }: Three<T>) -> bool {
+    fn keeps<T: PartialEq>(
+        &mut self,
+        owner: &str,
+        field: &str,
+        Three { site, old, new }: Three<T>,
+    ) -> bool {
         let is_kept = site != old && site != new && (old == new || field == ADDRESS);
         if is_kept {
             self.note(owner, field);
@@ -56,13 +69,18 @@ impl<'s> SiteValues<'s> {
     }
 
     fn note(&mut self, owner: &str, field: &str) {
-        self.notes.push(format!("{owner} keeps this site's {field}, which differs from app.toml"));
+        self.notes.push(format!(
+            "{owner} keeps this site's {field}, which differs from app.toml"
+        ));
     }
 
     /// An export of the app is no address: the vendor decides about that.
     fn keeps_address(&mut self, owner: &str, addresses: Three<&str>) -> bool {
         let Three { site, old, new } = addresses;
-        [site, old, new].iter().all(|address| export_of(address).is_none()) && self.keeps(owner, ADDRESS, addresses)
+        [site, old, new]
+            .iter()
+            .all(|address| export_of(address).is_none())
+            && self.keeps(owner, ADDRESS, addresses)
     }
 
     /// Sets a field of the merged definition to the site's value, if that stays.
@@ -79,10 +97,20 @@ impl<'s> SiteValues<'s> {
     }
 
     /// Repeats the site's additions and removals in the new manifest's list.
-    fn merge_list(&mut self, (owner, field): (&str, &str), site: &[String], old: &[String], merged: &mut Vec<String>) {
+    fn merge_list(
+        &mut self,
+        (owner, field): (&str, &str),
+        site: &[String],
+        old: &[String],
+        merged: &mut Vec<String>,
+    ) {
         let new = merged.clone();
         merged.retain(|item| site.contains(item) || !old.contains(item));
-        merged.extend(site.iter().filter(|item| !old.contains(item) && !new.contains(item)).cloned());
+        merged.extend(
+            site.iter()
+                .filter(|item| !old.contains(item) && !new.contains(item))
+                .cloned(),
+        );
         if *merged != new {
             self.note(owner, field);
         }
@@ -91,14 +119,31 @@ impl<'s> SiteValues<'s> {
     /// A time zone belongs to a cron expression, so it stays as long as the schedule is one.
     fn merge_schedule(&mut self, owner: &str, schedules: Three<Schedule>) -> Option<Schedule> {
         let Three { site, old, new } = schedules;
-        let [at_site, old_times, new_times] = [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
-        if self.keeps(owner, "schedule", Three { site: at_site, old: old_times, new: new_times }) {
+        let [at_site, old_times, new_times] =
+            [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
+        if self.keeps(
+            owner,
+            "schedule",
+            Three {
+                site: at_site,
+                old: old_times,
+                new: new_times,
+            },
+        ) {
             return Some(site);
         }
 
-        let zones = Three { site: &site.zone, old: &old.zone, new: &new.zone };
-        let keeps_zone = site.cron.is_some() && new.cron.is_some() && self.keeps(owner, "time zone", zones);
-        keeps_zone.then_some(Schedule { zone: site.zone, ..new })
+        let zones = Three {
+            site: &site.zone,
+            old: &old.zone,
+            new: &new.zone,
+        };
+        let keeps_zone =
+            site.cron.is_some() && new.cron.is_some() && self.keeps(owner, "time zone", zones);
+        keeps_zone.then_some(Schedule {
+            zone: site.zone,
+            ..new
+        })
     }
 
     /// Whether the site's own TTL stays.
@@ -108,40 +153,101 @@ impl<'s> SiteValues<'s> {
             "none" => Some(None),
             ttl => units::parse_duration_ms(ttl).ok().map(Some),
         };
-        let old = self.previous.and_then(|it| it.buckets.get(name)).and_then(ttl_of);
-        let site = self.state.buckets.get(name).map(|known| known.definition.ttl_ms);
-        let (Some(site), Some(old), Some(new)) = (site, old, ttl_of(declared)) else { return false };
+        let old = self
+            .previous
+            .and_then(|it| it.buckets.get(name))
+            .and_then(ttl_of);
+        let site = self
+            .state
+            .buckets
+            .get(name)
+            .map(|known| known.definition.ttl_ms);
+        let (Some(site), Some(old), Some(new)) = (site, old, ttl_of(declared)) else {
+            return false;
+        };
         self.keeps(&format!("bucket `{name}`"), "TTL", Three { site, old, new })
     }
 
     pub(crate) fn bucket(&mut self, name: &str, declared: &Bucket) -> [Option<u8>; 3] {
         let new = [declared.n, declared.r, declared.w];
-        let old = self.previous.and_then(|it| it.buckets.get(name)).map(|it| [it.n, it.r, it.w]);
-        let (Some(old), Some(known)) = (old, self.state.buckets.get(name)) else { return new };
+        let old = self
+            .previous
+            .and_then(|it| it.buckets.get(name))
+            .map(|it| [it.n, it.r, it.w]);
+        let (Some(old), Some(known)) = (old, self.state.buckets.get(name)) else {
+            return new;
+        };
 
         // A number that the manifest leaves out stays in any case.
         let numbers = [known.definition.n, known.definition.r, known.definition.w];
         let mut site = old;
-        site.iter_mut().zip(numbers).for_each(|(declared, number)| *declared = declared.and(Some(number)));
-        if self.keeps(&format!("bucket `{name}`"), "quorums", Three { site, old, new }) { site } else { new }
+        site.iter_mut()
+            .zip(numbers)
+            .for_each(|(declared, number)| *declared = declared.and(Some(number)));
+        if self.keeps(
+            &format!("bucket `{name}`"),
+            "quorums",
+            Three { site, old, new },
+        ) {
+            site
+        } else {
+            new
+        }
     }
 
     pub(crate) fn fleet(&mut self, name: &str, declared: &manage::Document) -> manage::Document {
         let mut merged = declared.clone();
         let old = self.previous.and_then(|it| it.fleets.get(name));
-        let (Some(old), Ok(known)) = (old, self.state.fleet(name)) else { return merged };
+        let (Some(old), Ok(known)) = (old, self.state.fleet(name)) else {
+            return merged;
+        };
 
         let owner = format!("fleet `{name}`");
         let site = old.rate.and(Some(known.definition.rate));
-        merged.rate.take_if(|new| self.keeps(&owner, "rate", Three { site, old: old.rate, new: Some(*new) }));
+        merged.rate.take_if(|new| {
+            self.keeps(
+                &owner,
+                "rate",
+                Three {
+                    site,
+                    old: old.rate,
+                    new: Some(*new),
+                },
+            )
+        });
         let site = old.volume.and(Some(self.state.fleet_volume(name)));
-        merged.volume.take_if(|new| self.keeps(&owner, "volume", Three { site, old: old.volume, new: Some(*new) }));
+        merged.volume.take_if(|new| {
+            self.keeps(
+                &owner,
+                "volume",
+                Three {
+                    site,
+                    old: old.volume,
+                    new: Some(*new),
+                },
+            )
+        });
 
         for (field, site, old, merged) in [
-            ("list of `read` patterns", &known.definition.read, &old.read, &mut merged.read),
-            ("list of `write` patterns", &known.definition.write, &old.write, &mut merged.write),
+            (
+                "list of `read` patterns",
+                &known.definition.read,
+                &old.read,
+                &mut merged.read,
+            ),
+            (
+                "list of `write` patterns",
+                &known.definition.write,
+                &old.write,
+                &mut merged.write,
+            ),
         ] {
-            self.merge_list((&owner, field), &Vec::from_iter(site.iter().map(ToString::to_string)), old, merged);
+            self.merge_list(
+                (&owner, field),
+                &Vec::from_iter(site.iter().map(ToString::to_string)),
+                old,
+                merged,
+            );
         }
         merged
     }
@@ -152,105 +258,213 @@ impl<'s> SiteValues<'s> {
         declared: &sources::definition::Document,
     ) -> sources::definition::Document {
         // A round trip spells defaults and durations as the site's definition does.
-        let normal = |it: &sources::definition::Document| Some(it.parse().ok()?.document(&it.task(name).ok()?));
-        let old = self.previous.and_then(|it| it.sources.get(name)).and_then(normal);
-        let site = self.state.source(name).ok().map(|(source, task)| source.definition.document(&task.definition));
-        let (Some(site), Some(old), Some(new)) = (site, old, normal(declared)) else { return declared.clone() };
+        let normal = |it: &sources::definition::Document| {
+            Some(it.parse().ok()?.document(&it.task(name).ok()?))
+        };
+        let old = self
+            .previous
+            .and_then(|it| it.sources.get(name))
+            .and_then(normal);
+        let site = self
+            .state
+            .source(name)
+            .ok()
+            .map(|(source, task)| source.definition.document(&task.definition));
+        let (Some(site), Some(old), Some(new)) = (site, old, normal(declared)) else {
+            return declared.clone();
+        };
 
         let owner = format!("source `{name}`");
         let mut merged = declared.clone();
-        let keeps_address = self.keeps_address(&owner, Three { site: &site.from, old: &old.from, new: &new.from });
+        let keeps_address = self.keeps_address(
+            &owner,
+            Three {
+                site: &site.from,
+                old: &old.from,
+                new: &new.from,
+            },
+        );
         if keeps_address {
             merged.from.clone_from(&site.from);
         }
 
         // These belong to the file. If its address stays, so do the site's changes of them, whatever the new manifest says.
         let of_file = [&site, &old, if keeps_address { &old } else { &new }];
-        self.merge((&owner, "`bucket`"), of_file, &mut merged.bucket, |it| &it.bucket);
+        self.merge((&owner, "`bucket`"), of_file, &mut merged.bucket, |it| {
+            &it.bucket
+        });
         self.merge((&owner, "`key`"), of_file, &mut merged.key, |it| &it.key);
-        self.merge((&owner, "`format`"), of_file, &mut merged.format, |it| &it.format);
-        self.merge((&owner, "`encoding`"), of_file, &mut merged.encoding, |it| &it.encoding);
-        self.merge((&owner, "`separator`"), of_file, &mut merged.separator, |it| &it.separator);
-        self.merge((&owner, "`sheet`"), of_file, &mut merged.sheet, |it| &it.sheet);
-        self.merge((&owner, "`skip_lines`"), of_file, &mut merged.skip_lines, |it| &it.skip_lines);
-        self.merge((&owner, "`no_header`"), of_file, &mut merged.no_header, |it| &it.no_header);
-        self.merge((&owner, "`skip_footer`"), of_file, &mut merged.skip_footer, |it| &it.skip_footer);
+        self.merge((&owner, "`format`"), of_file, &mut merged.format, |it| {
+            &it.format
+        });
+        self.merge(
+            (&owner, "`encoding`"),
+            of_file,
+            &mut merged.encoding,
+            |it| &it.encoding,
+        );
+        self.merge(
+            (&owner, "`separator`"),
+            of_file,
+            &mut merged.separator,
+            |it| &it.separator,
+        );
+        self.merge((&owner, "`sheet`"), of_file, &mut merged.sheet, |it| {
+            &it.sheet
+        });
+        self.merge(
+            (&owner, "`skip_lines`"),
+            of_file,
+            &mut merged.skip_lines,
+            |it| &it.skip_lines,
+        );
+        self.merge(
+            (&owner, "`no_header`"),
+            of_file,
+            &mut merged.no_header,
+            |it| &it.no_header,
+        );
+        self.merge(
+            (&owner, "`skip_footer`"),
+            of_file,
+            &mut merged.skip_footer,
+            |it| &it.skip_footer,
+        );
 
         let all = [&site, &old, &new];
-        let schedules =
-            Three::of(all.map(Clone::clone), |sources::definition::Document { every, cron, zone, .. }| Schedule {
+        let schedules = Three::of(
+            all.map(Clone::clone),
+            |sources::definition::Document {
+                 every, cron, zone, ..
+             }| Schedule {
                 every,
                 cron,
                 zone,
                 always: false,
-            });
+            },
+        );
         if let Some(kept) = self.merge_schedule(&owner, schedules) {
             (merged.every, merged.cron, merged.zone) = (kept.every, kept.cron, kept.zone);
         }
         self.merge((&owner, "`mode`"), all, &mut merged.mode, |it| &it.mode);
-        self.merge((&owner, "`max_removed`"), all, &mut merged.max_removed, |it| &it.max_removed);
+        self.merge(
+            (&owner, "`max_removed`"),
+            all,
+            &mut merged.max_removed,
+            |it| &it.max_removed,
+        );
         merged
     }
 
-    pub(crate) fn task(&mut self, name: &str, declared: &tasks::definition::Document) -> tasks::definition::Document {
+    pub(crate) fn task(
+        &mut self,
+        name: &str,
+        declared: &tasks::definition::Document,
+    ) -> tasks::definition::Document {
         let normal = |it: &tasks::definition::Document| Some(it.parse().ok()?.document());
-        let old = self.previous.and_then(|it| it.tasks.get(name)).and_then(normal);
-        let site = self.state.tasks.all.get(name).map(|task| task.definition.document());
-        let (Some(site), Some(old), Some(new)) = (site, old, normal(declared)) else { return declared.clone() };
+        let old = self
+            .previous
+            .and_then(|it| it.tasks.get(name))
+            .and_then(normal);
+        let site = self
+            .state
+            .tasks
+            .all
+            .get(name)
+            .map(|task| task.definition.document());
+        let (Some(site), Some(old), Some(new)) = (site, old, normal(declared)) else {
+            return declared.clone();
+        };
 
         let owner = format!("task `{name}`");
         let mut merged = declared.clone();
         let all = [&site, &old, &new];
-        if self.keeps_address(&owner, Three::of(all, |it| it.call.as_deref().unwrap_or_default())) {
+        if self.keeps_address(
+            &owner,
+            Three::of(all, |it| it.call.as_deref().unwrap_or_default()),
+        ) {
             merged.call.clone_from(&site.call);
         }
 
         self.merge((&owner, "`late`"), all, &mut merged.late, |it| &it.late);
-        self.merge((&owner, "`overlap`"), all, &mut merged.overlap, |it| &it.overlap);
+        self.merge((&owner, "`overlap`"), all, &mut merged.overlap, |it| {
+            &it.overlap
+        });
         self.merge((&owner, "`tries`"), all, &mut merged.tries, |it| &it.tries);
         self.merge((&owner, "`limit`"), all, &mut merged.limit, |it| &it.limit);
 
-        let schedules =
-            Three::of([site, old, new], |tasks::definition::Document { every, cron, zone, always, .. }| Schedule {
+        let schedules = Three::of(
+            [site, old, new],
+            |tasks::definition::Document {
+                 every,
+                 cron,
+                 zone,
+                 always,
+                 ..
+             }| Schedule {
                 every,
                 cron,
                 zone,
                 always,
-            });
+            },
+        );
         if let Some(kept) = self.merge_schedule(&owner, schedules) {
-            (merged.every, merged.cron, merged.zone, merged.always) = (kept.every, kept.cron, kept.zone, kept.always);
+            (merged.every, merged.cron, merged.zone, merged.always) =
+                (kept.every, kept.cron, kept.zone, kept.always);
         }
         merged
     }
 
     /// Existing buckets and a longer `keep` always stay, because dropping them would delete logged changes.
     pub(crate) fn sink(&mut self, name: &str, declared: &sink::Document) -> sink::Document {
-        let Ok(known) = self.state.sink(name) else { return declared.clone() };
+        let Ok(known) = self.state.sink(name) else {
+            return declared.clone();
+        };
         let site = known.document();
         let mut merged = declared.clone();
-        merged.buckets.splice(..0, site.buckets.iter().filter(|it| !declared.buckets.contains(it)).cloned());
+        merged.buckets.splice(
+            ..0,
+            site.buckets
+                .iter()
+                .filter(|it| !declared.buckets.contains(it))
+                .cloned(),
+        );
 
         // The caller reports a definition that is invalid.
-        let Ok(new) = declared.parse() else { return merged };
+        let Ok(new) = declared.parse() else {
+            return merged;
+        };
         if new.keep_ms < known.definition.keep_ms {
             merged.keep = site.keep;
         }
 
-        let Some(previous) = self.previous.and_then(|it| it.sinks.get(name)) else { return merged };
-        let Ok(old) = previous.parse() else { return merged };
+        let Some(previous) = self.previous.and_then(|it| it.sinks.get(name)) else {
+            return merged;
+        };
+        let Ok(old) = previous.parse() else {
+            return merged;
+        };
         let owner = format!("sink `{name}`");
         let all = [&known.definition, &old, &new];
-        if self.keeps_address(&owner, Three::of(all, |it| it.url.as_deref().unwrap_or_default())) {
+        if self.keeps_address(
+            &owner,
+            Three::of(all, |it| it.url.as_deref().unwrap_or_default()),
+        ) {
             merged.to = site.to;
         }
-        self.merge((&owner, "`single`"), all, &mut merged.single, |it| &it.single);
+        self.merge((&owner, "`single`"), all, &mut merged.single, |it| {
+            &it.single
+        });
         if self.keeps(&owner, "`behind`", Three::of(all, |it| it.behind_ms)) {
             merged.behind = site.behind;
         }
 
-        let is_taken_out = |bucket: &mut String| previous.buckets.contains(bucket) && !site.buckets.contains(bucket);
+        let is_taken_out = |bucket: &mut String| {
+            previous.buckets.contains(bucket) && !site.buckets.contains(bucket)
+        };
         // A bucket that was removed has left the sink by itself, and the manifest creates it again.
-        let is_kept_out = |bucket: &mut String| is_taken_out(bucket) && self.state.buckets.contains_key(bucket);
+        let is_kept_out =
+            |bucket: &mut String| is_taken_out(bucket) && self.state.buckets.contains_key(bucket);
         if merged.buckets.extract_if(.., is_kept_out).count() > 0 {
             self.note(&owner, "list of buckets");
         }

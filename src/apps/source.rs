@@ -70,31 +70,53 @@ impl<'s> Frame<'s> {
     pub(crate) fn parse(text: &'s str) -> Option<Self> {
         let text = text.strip_prefix("    at ")?.trim_end_matches(')');
         let (function, location) = text.rsplit_once(" (").unwrap_or(("", text));
-        let (line, column) = location.strip_prefix(CODE_FILE)?.strip_prefix(':')?.split_once(':')?;
-        Some(Self { function, line: line.parse().ok()?, column: column.parse().ok()? })
+        let (line, column) = location
+            .strip_prefix(CODE_FILE)?
+            .strip_prefix(':')?
+            .split_once(':')?;
+        Some(Self {
+            function,
+            line: line.parse().ok()?,
+            column: column.parse().ok()?,
+        })
     }
 }
 
 impl Source {
     pub(crate) fn new(name: &str, code: Vec<u8>, map: Option<Vec<u8>>) -> Result<Self, String> {
-        let code = String::from_utf8(code).map_err(|_binary| format!("{name} is not UTF-8 text"))?;
+        let code =
+            String::from_utf8(code).map_err(|_binary| format!("{name} is not UTF-8 text"))?;
         let map = map
             .map(|map| sourcemap::decode_slice(&map))
             .transpose()
             .map_err(|error| format!("{SOURCE_MAP_FILE}: {error}"))?;
-        let line_starts = [0].into_iter().chain(code.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        Ok(Self { line_starts, name: name.to_owned(), code, map })
+        let line_starts = [0]
+            .into_iter()
+            .chain(code.match_indices('\n').map(|(at, _)| at + 1))
+            .collect();
+        Ok(Self {
+            line_starts,
+            name: name.to_owned(),
+            code,
+            map,
+        })
     }
 
     /// Formats a frame's position in the vendor's files. QuickJS counts lines and columns from 1, and source maps from
     /// 0.
     fn location(&self, Frame { line, column, .. }: &Frame<'_>) -> String {
-        let Some(map) = &self.map else { return format!("{}:{line}:{column}", self.name) };
+        let Some(map) = &self.map else {
+            return format!("{}:{line}:{column}", self.name);
+        };
         let index = line.saturating_sub(1);
         match map.lookup_token(index, self.utf16_column(index, column.saturating_sub(1))) {
             Some(token) => {
                 let file = token.get_source().unwrap_or(CODE_FILE);
-                format!("{file}:{}:{}", u64::from(token.get_src_line()) + 1, u64::from(token.get_src_col()) + 1)
+                format!(
+                    "{file}:{}:{}",
+                    u64::from(token.get_src_line()) + 1,
+                    u64::from(token.get_src_col()) + 1
+                )
             }
             None => format!("the bundled code:{line}:{column}"),
         }
@@ -102,7 +124,10 @@ impl Source {
 
     /// Converts a column from bytes, which QuickJS counts, to UTF-16 units, which source maps count.
     fn utf16_column(&self, line: u32, bytes: u32) -> u32 {
-        let rest = self.line_starts.get(line as usize).and_then(|start| self.code.get(*start..));
+        let rest = self
+            .line_starts
+            .get(line as usize)
+            .and_then(|start| self.code.get(*start..));
         match ringfort_engine::wire::truncate(rest.unwrap_or_default(), bytes as usize) {
             before if before.is_ascii() => bytes,
             before => before.encode_utf16().count().try_into().unwrap_or(bytes),
@@ -124,10 +149,14 @@ impl Source {
         }
 
         let lines = text.lines().filter(|line| {
-            !(line.starts_with("    at ") && (line.contains("(ringfort/") || line.ends_with("(native)")))
+            !(line.starts_with("    at ")
+                && (line.contains("(ringfort/") || line.ends_with("(native)")))
         });
         let translate = |line: &str| {
-            Frame::parse(line).map_or_else(|| line.to_owned(), |frame| format!("    at {}", self.format_frame(&frame)))
+            Frame::parse(line).map_or_else(
+                || line.to_owned(),
+                |frame| format!("    at {}", self.format_frame(&frame)),
+            )
         };
         lines.map(translate).collect::<Vec<_>>().join("\n")
     }
@@ -135,17 +164,30 @@ impl Source {
     /// The app's stack frames, redacted for a crash report. A function's name can come from data, so it is kept only if
     /// it appears in the code.
     pub(crate) fn redacted_frames(&self, stack: &str) -> Vec<String> {
-        let frames =
-            stack.lines().filter_map(Frame::parse).filter(|frame| frame.line as usize <= self.line_starts.len());
+        let frames = stack
+            .lines()
+            .filter_map(Frame::parse)
+            .filter(|frame| frame.line as usize <= self.line_starts.len());
         frames
             .map(|frame| {
-                self.format_frame(&Frame { function: self.find_identifier(frame.function).unwrap_or(""), ..frame })
+                self.format_frame(&Frame {
+                    function: self.find_identifier(frame.function).unwrap_or(""),
+                    ..frame
+                })
             })
             .collect()
     }
 
     /// Formats an exception as `Class: message`, redacted for a crash report.
-    pub(crate) fn redacted_error(&self, ThrownError { class, message, stack, .. }: &ThrownError) -> String {
+    pub(crate) fn redacted_error(
+        &self,
+        ThrownError {
+            class,
+            message,
+            stack,
+            ..
+        }: &ThrownError,
+    ) -> String {
         let class = BUILT_IN_ERRORS
             .into_iter()
             .find(|known| known == class)
@@ -153,27 +195,46 @@ impl Source {
             .or_else(|| self.find_identifier(class));
         let known = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
             let variable = message.strip_prefix(before)?.strip_suffix(after)?;
-            let in_code = || self.find_identifier(variable).or_else(|| self.find_literal(variable));
-            let shown = if variable.is_empty() { "" } else { in_code().unwrap_or(WITHHELD) };
+            let in_code = || {
+                self.find_identifier(variable)
+                    .or_else(|| self.find_literal(variable))
+            };
+            let shown = if variable.is_empty() {
+                ""
+            } else {
+                in_code().unwrap_or(WITHHELD)
+            };
             Some(format!("{before}{shown}{after}"))
         });
 
         // The problem code of a `RingfortError` comes from the node and is safe to show. Its detail may quote a key.
         let is_code = |code: &&str| {
-            class == Some("RingfortError") && code.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+            class == Some("RingfortError")
+                && code
+                    .bytes()
+                    .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         };
-        let code = message.split_once(": ").map(|(code, _)| code).filter(is_code);
+        let code = message
+            .split_once(": ")
+            .map(|(code, _)| code)
+            .filter(is_code);
         let known = known.or_else(|| Some(format!("{}: {WITHHELD}", code?)));
 
         let is_status = |text: &str| text.parse::<http::StatusCode>().is_ok();
-        let known = known
-            .or_else(|| message.strip_prefix(RETURNED_STATUS_PREFIX).is_some_and(is_status).then(|| message.clone()));
+        let known = known.or_else(|| {
+            message
+                .strip_prefix(RETURNED_STATUS_PREFIX)
+                .is_some_and(is_status)
+                .then(|| message.clone())
+        });
         let known = known.or_else(|| self.find_message_template(stack, message));
         let known = known.or_else(|| self.redacted_object(message).filter(|_| stack.is_empty()));
         format!(
             "{}: {}",
             class.unwrap_or("a value"),
-            self.find_literal(message).or(known.as_deref()).unwrap_or(WITHHELD)
+            self.find_literal(message)
+                .or(known.as_deref())
+                .unwrap_or(WITHHELD)
         )
     }
 
@@ -183,7 +244,11 @@ impl Source {
 
         let object: serde_json::Map<_, _> = serde_json::from_str(json).ok()?;
         let members = object.iter().take(MEMBERS_MAX).filter_map(|(name, value)| {
-            Some(format!("{}: \"{}\"", self.find_identifier(name)?, self.find_literal(value.as_str()?)?))
+            Some(format!(
+                "{}: \"{}\"",
+                self.find_identifier(name)?,
+                self.find_literal(value.as_str()?)?
+            ))
         });
         let members: Vec<_> = members.collect();
         (!members.is_empty()).then(|| format!("{{{}}}", members.join(", ")))
@@ -193,10 +258,14 @@ impl Source {
     /// of one function, whose line numbers a fingerprint ignores.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
         // The first frame of a class of errors is its constructor.
-        stack.lines().filter_map(Frame::parse).take(2).find_map(|frame| {
-            let line_start = self.line_starts.get(frame.line.checked_sub(1)? as usize)?;
-            template::near(&self.code, line_start + frame.column as usize, message)
-        })
+        stack
+            .lines()
+            .filter_map(Frame::parse)
+            .take(2)
+            .find_map(|frame| {
+                let line_start = self.line_starts.get(frame.line.checked_sub(1)? as usize)?;
+                template::near(&self.code, line_start + frame.column as usize, message)
+            })
     }
 
     /// Returns `text` if it is a complete string literal in the app's code or the prelude. A mere substring could be a
@@ -204,7 +273,8 @@ impl Source {
     pub(crate) fn find_literal<'t>(&self, text: &'t str) -> Option<&'t str> {
         let quoted = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
         let mut all = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
-        (!text.is_empty() && all.any(|code| quoted.iter().any(|quoted| code.contains(quoted)))).then_some(text)
+        (!text.is_empty() && all.any(|code| quoted.iter().any(|quoted| code.contains(quoted))))
+            .then_some(text)
     }
 
     /// Returns `name` if it appears in the code as a complete identifier.
@@ -214,7 +284,8 @@ impl Source {
             !self.code.split_at(at).0.ends_with(is_letter)
                 && !self.code.split_at(at + name.len()).1.starts_with(is_letter)
         };
-        let is_identifier = name.starts_with(|c: char| !c.is_numeric()) && name.chars().all(is_letter);
+        let is_identifier =
+            name.starts_with(|c: char| !c.is_numeric()) && name.chars().all(is_letter);
         (is_identifier && self.code.match_indices(name).any(is_whole)).then_some(name)
     }
 }
@@ -232,11 +303,19 @@ mod tests {
 
     #[test]
     fn only_whole_strings_and_names_of_the_code_become_public() {
-        let source =
-            Source::new("main.js", b"function bill(r) { r.total; throw 'meter 4711 is gone' }".to_vec(), None).unwrap();
+        let source = Source::new(
+            "main.js",
+            b"function bill(r) { r.total; throw 'meter 4711 is gone' }".to_vec(),
+            None,
+        )
+        .unwrap();
         for (class, message, public) in [
             ("Error", "meter 4711 is gone", "Error: meter 4711 is gone"),
-            ("RingfortError", "not_found: no key 4711", "RingfortError: not_found: [withheld]"),
+            (
+                "RingfortError",
+                "not_found: no key 4711",
+                "RingfortError: not_found: [withheld]",
+            ),
             ("Error", "depot: 4711", "Error: [withheld]"),
             (
                 "SyntaxError",
@@ -244,8 +323,16 @@ mod tests {
                 "SyntaxError: the request's body is not JSON: [withheld]",
             ),
             ("4711", "4711", "a value: [withheld]"),
-            ("TypeError", "cannot read property 'total' of null", "TypeError: cannot read property 'total' of null"),
-            ("TypeError", "cannot read property 'tot' of null", "TypeError: cannot read property '[withheld]' of null"),
+            (
+                "TypeError",
+                "cannot read property 'total' of null",
+                "TypeError: cannot read property 'total' of null",
+            ),
+            (
+                "TypeError",
+                "cannot read property 'tot' of null",
+                "TypeError: cannot read property '[withheld]' of null",
+            ),
         ] {
             assert_eq!(
                 source.redacted_error(&ThrownError {
@@ -257,6 +344,9 @@ mod tests {
             );
         }
         let stack = "    at bill (app.js:1:20)\n    at secret (app.js:1:2)\n    at x (app.js:4711:1)\n    at parse (native)\nsecret";
-        assert_eq!(source.redacted_frames(stack), ["bill (main.js:1:20)", "main.js:1:2"]);
+        assert_eq!(
+            source.redacted_frames(stack),
+            ["bill (main.js:1:20)", "main.js:1:2"]
+        );
     }
 }

@@ -12,7 +12,10 @@ use crate::log::{Cursor, LogView};
 use crate::package::Package;
 use crate::secrets;
 use crate::setup::Setup;
-use crate::view::{AppClass, AppFailure, AppMachineStatus, AppPages, AppServer, AppStatus, AppVersion, HandlerStats};
+use crate::view::{
+    AppClass, AppFailure, AppMachineStatus, AppPages, AppServer, AppStatus, AppVersion,
+    HandlerStats,
+};
 use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -49,22 +52,50 @@ pub(crate) fn alarm_subject(alarm: &str) -> Subject {
 }
 
 /// The steps that an admin must still take before the whole app runs, in order.
-fn remaining_admin_steps(state: &State, Package { manifest, .. }: &Package, has_web_port: bool) -> Vec<String> {
+fn remaining_admin_steps(
+    state: &State,
+    Package { manifest, .. }: &Package,
+    has_web_port: bool,
+) -> Vec<String> {
     let mut steps = Vec::new();
-    for name in manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name)) {
-        steps.push(format!("give server `{name}` its address: `ringfort app server {name} URL`"));
+    for name in manifest
+        .servers
+        .keys()
+        .filter(|name| !state.sections.app.servers.contains_key(*name))
+    {
+        steps.push(format!(
+            "give server `{name}` its address: `ringfort app server {name} URL`"
+        ));
     }
-    for name in manifest.secrets.keys().filter(|name| !state.sections.app_secrets.contains_key(*name)) {
-        steps.push(format!("set secret `{name}`: `ringfort app secrets set {name}`"));
+    for name in manifest
+        .secrets
+        .keys()
+        .filter(|name| !state.sections.app_secrets.contains_key(*name))
+    {
+        steps.push(format!(
+            "set secret `{name}`: `ringfort app secrets set {name}`"
+        ));
     }
     if manifest.web.is_some() && !has_web_port {
         steps.push("give its pages a port: `ringfort config set web_port 7443`".to_owned());
     }
-    for name in manifest.sources.keys().filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused)) {
-        steps.push(format!("resume source `{name}`: `ringfort source resume {name}`"));
+    for name in manifest
+        .sources
+        .keys()
+        .filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused))
+    {
+        steps.push(format!(
+            "resume source `{name}`: `ringfort source resume {name}`"
+        ));
     }
-    for name in manifest.sinks.keys().filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)) {
-        steps.push(format!("resume sink `{name}`: `ringfort sink resume {name}`"));
+    for name in manifest
+        .sinks
+        .keys()
+        .filter(|name| state.sink(name).is_ok_and(|sink| sink.paused))
+    {
+        steps.push(format!(
+            "resume sink `{name}`: `ringfort sink resume {name}`"
+        ));
     }
     if state.sections.app_site.is_held {
         steps.push("start the app, which a restore holds: `ringfort app start`".to_owned());
@@ -74,12 +105,21 @@ fn remaining_admin_steps(state: &State, Package { manifest, .. }: &Package, has_
 
 fn servers_of(app: &App, package: Option<&Package>) -> Vec<AppServer> {
     let declared = package.map(|package| &package.manifest.servers);
-    let names: BTreeSet<_> = declared.into_iter().flat_map(BTreeMap::keys).chain(app.servers.keys()).collect();
+    let names: BTreeSet<_> = declared
+        .into_iter()
+        .flat_map(BTreeMap::keys)
+        .chain(app.servers.keys())
+        .collect();
     let view = |name: &String| AppServer {
         name: name.clone(),
-        about: declared.and_then(|all| all.get(name)).map(|server| server.about.clone()),
+        about: declared
+            .and_then(|all| all.get(name))
+            .map(|server| server.about.clone()),
         origin: app.servers.get(name).map(Server::origin),
-        has_secret: app.servers.get(name).is_some_and(|server| server.secret.is_some()),
+        has_secret: app
+            .servers
+            .get(name)
+            .is_some_and(|server| server.secret.is_some()),
     };
     names.into_iter().map(view).collect()
 }
@@ -90,7 +130,11 @@ impl Host {
         let state = self.control.state();
         let app = &state.sections.app;
         let Some(current) = app.current() else {
-            return AppStatus { revision: app.revision, secrets: secrets::list(&state, None), ..AppStatus::default() };
+            return AppStatus {
+                revision: app.revision,
+                secrets: secrets::list(&state, None),
+                ..AppStatus::default()
+            };
         };
 
         let (mut machines, unanswered) = self.machine_statuses(&state).await;
@@ -105,12 +149,20 @@ impl Host {
         let has_web_port = self.packages.configuration.now().web.port.is_some();
         let pages = package.as_ref().and_then(|package| {
             let public = package.manifest.web.as_ref()?.public.clone();
-            Some(AppPages { url: self.addresses.web_url(), files: package.web_files.len(), public })
+            Some(AppPages {
+                url: self.addresses.web_url(),
+                files: package.web_files.len(),
+                public,
+            })
         });
 
         AppStatus {
             classes: classes
-                .map(|(name, it)| AppClass { name: name.clone(), bucket: it.bucket.clone(), format: it.format })
+                .map(|(name, it)| AppClass {
+                    name: name.clone(),
+                    bucket: it.bucket.clone(),
+                    format: it.format,
+                })
                 .collect(),
             servers: servers_of(app, package.as_deref()),
             secrets: secrets::list(&state, package.as_ref().map(|package| &package.manifest)),
@@ -118,7 +170,9 @@ impl Host {
             name: Some(current.name.clone()),
             revision: app.revision,
             versions: app.versions.iter().rev().map(view).collect(),
-            on_trial_until: app.is_on_trial_at(self.cluster.time_ms()).then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
+            on_trial_until: app
+                .is_on_trial_at(self.cluster.time_ms())
+                .then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
             rolled_back: app.rolled_back.as_ref().map(|it| it.why.clone()),
             held: self.is_held(),
             to_do: package
@@ -139,50 +193,93 @@ impl Host {
         }
 
         let cluster = &self.cluster;
-        let own = async { self.shared.log.page(cluster.who.node.0, &cluster.who.name, &after) };
-        let (pages, unanswered) = cluster.ask_all(Question::App(AppRequest::Log(after.clone())), ASK_WITHIN, own).await;
+        let own = async {
+            self.shared
+                .log
+                .page(cluster.who.node.0, &cluster.who.name, &after)
+        };
+        let (pages, unanswered) = cluster
+            .ask_all(
+                Question::App(AppRequest::Log(after.clone())),
+                ASK_WITHIN,
+                own,
+            )
+            .await;
         LogView::merge(after, pages, unanswered)
     }
 
     pub async fn handle_peer_request(&self, request: AppRequest) -> DiagnosisResponse {
         let who = &self.cluster.who;
         match request {
-            AppRequest::Status { revision } => answer(&self.local_status_at_revision(revision).await),
+            AppRequest::Status { revision } => {
+                answer(&self.local_status_at_revision(revision).await)
+            }
             AppRequest::Log(after) => answer(&self.shared.log.page(who.node.0, &who.name, &after)),
             AppRequest::Tally { revision } => {
                 let current = self.current.borrow().clone();
-                let version =
-                    if current.revision == revision && current.problem.is_none() { current.version } else { None };
-                answer(&version.map(|version| version.record.lock().total).unwrap_or_default())
+                let version = if current.revision == revision && current.problem.is_none() {
+                    current.version
+                } else {
+                    None
+                };
+                answer(
+                    &version
+                        .map(|version| version.record.lock().total)
+                        .unwrap_or_default(),
+                )
             }
             AppRequest::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
             AppRequest::Stage(id) => {
                 let staged = async {
-                    crate::host::try_loading(&self.packages.open_stored(id).await.map_err(without_outcome)?).await
+                    crate::host::try_loading(
+                        &self
+                            .packages
+                            .open_stored(id)
+                            .await
+                            .map_err(without_outcome)?,
+                    )
+                    .await
                 };
-                answer(&staged.await.map_err(|why| format!("on {}: {why}", who.name)))
+                answer(
+                    &staged
+                        .await
+                        .map_err(|why| format!("on {}: {why}", who.name)),
+                )
             }
         }
     }
 
     /// Collects the status of all nodes. Each node first waits briefly to reach the app revision in `state`.
-    pub(crate) async fn machine_statuses(&self, state: &State) -> (Vec<AppMachineStatus>, Vec<Unanswered>) {
+    pub(crate) async fn machine_statuses(
+        &self,
+        state: &State,
+    ) -> (Vec<AppMachineStatus>, Vec<Unanswered>) {
         let revision = state.sections.app.revision;
         let request = Question::App(AppRequest::Status { revision });
-        self.cluster.ask_all(request, SWITCH_TIMEOUT + ASK_WITHIN, self.local_status_at_revision(revision)).await
+        self.cluster
+            .ask_all(
+                request,
+                SWITCH_TIMEOUT + ASK_WITHIN,
+                self.local_status_at_revision(revision),
+            )
+            .await
     }
 
     /// Calls one of the app's servers from this node, and returns the status of its response.
     pub async fn test_server(&self, caller: &Caller, name: &str) -> Result<u16, NodeError> {
         self.control.state().current_app()?;
         let running = self.package().zip(self.shared.servers.as_ref());
-        let (package, servers) =
-            running.ok_or_else(|| crate::unsuitable_error("the app does not run on this machine"))?;
+        let (package, servers) = running
+            .ok_or_else(|| crate::unsuitable_error("the app does not run on this machine"))?;
         servers.test(caller, &package.manifest, name).await
     }
 
     pub fn package(&self) -> Option<Arc<Package>> {
-        self.current.borrow().version.as_ref().map(|version| Arc::clone(&version.package))
+        self.current
+            .borrow()
+            .version
+            .as_ref()
+            .map(|version| Arc::clone(&version.package))
     }
 
     async fn local_status_at_revision(&self, revision: u64) -> AppMachineStatus {
@@ -191,18 +288,31 @@ impl Host {
     }
 
     fn local_status(&self) -> AppMachineStatus {
-        let RunningApp { version, problem, .. } = self.current.borrow().clone();
+        let RunningApp {
+            version, problem, ..
+        } = self.current.borrow().clone();
         let machine = self.cluster.who.name.clone();
         let problem = problem.map(|(why, _)| why);
         let Some(version) = version else {
-            return AppMachineStatus { machine, problem, ..AppMachineStatus::default() };
+            return AppMachineStatus {
+                machine,
+                problem,
+                ..AppMachineStatus::default()
+            };
         };
 
         let record = version.record.lock();
         let mut total = HandlerStats::default();
         record.exports.values().for_each(|export| total.add(export));
-        let described = record.failures.values().filter(|it| !it.reason.is_empty()).map(|it| it.count_and_reason());
-        let unreported = record.unreported.iter().map(|(reason, count)| (*count, reason.clone()));
+        let described = record
+            .failures
+            .values()
+            .filter(|it| !it.reason.is_empty())
+            .map(|it| it.count_and_reason());
+        let unreported = record
+            .unreported
+            .iter()
+            .map(|(reason, count)| (*count, reason.clone()));
         AppMachineStatus {
             machine,
             version: Some(version.package.manifest.version.clone()),
@@ -213,31 +323,62 @@ impl Host {
             failures: total.failures,
             restarts: record.restarts,
             time_us: total.time_us,
-            exports: record.exports.iter().map(|(name, it)| HandlerStats { name: name.clone(), ..*it }).collect(),
+            exports: record
+                .exports
+                .iter()
+                .map(|(name, it)| HandlerStats {
+                    name: name.clone(),
+                    ..*it
+                })
+                .collect(),
             timers: self.objects.timers(),
-            causes: described.chain(unreported).map(|(count, reason)| AppFailure { count, reason }).collect(),
+            causes: described
+                .chain(unreported)
+                .map(|(count, reason)| AppFailure { count, reason })
+                .collect(),
         }
     }
 
     fn differences_from_manifest(&self, state: &State, current: &DeployedVersion) -> Vec<String> {
-        let Some(package) = self.package().filter(|package| package.id == current.package) else {
-            return vec!["unknown, because this machine does not run the version in force".to_owned()];
+        let Some(package) = self
+            .package()
+            .filter(|package| package.id == current.package)
+        else {
+            return vec![
+                "unknown, because this machine does not run the version in force".to_owned(),
+            ];
         };
 
-        let paused = current.jobs.iter().filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused));
-        let paused =
-            paused.chain(package.manifest.sinks.keys().filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)));
+        let paused = current
+            .jobs
+            .iter()
+            .filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused));
+        let paused = paused.chain(
+            package
+                .manifest
+                .sinks
+                .keys()
+                .filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)),
+        );
         let mut differences: Vec<_> = paused.map(|name| format!("`{name}` is paused")).collect();
 
-        let lost = package.manifest.buckets.keys().filter(|name| !state.buckets.contains_key(*name));
+        let lost = package
+            .manifest
+            .buckets
+            .keys()
+            .filter(|name| !state.buckets.contains_key(*name));
         differences.extend(lost.map(|name| {
             format!("bucket `{name}` is missing; restore it from a backup: `ringfort restore FILE --bucket {name}`")
         }));
 
         match Setup::plan(&package, Some(&package), state, self.cluster.time_ms()) {
             Ok(Setup { steps, notes, .. }) => {
-                differences
-                    .extend(steps.iter().map(|step| format!("applying it again {}", step.description)).chain(notes));
+                differences.extend(
+                    steps
+                        .iter()
+                        .map(|step| format!("applying it again {}", step.description))
+                        .chain(notes),
+                );
             }
             Err(why) => differences.push(why),
         }
@@ -248,34 +389,80 @@ impl Host {
     pub(crate) fn raised_alarms(&self, app: &App) -> Vec<String> {
         let mut all = app.alarms.clone();
         all.extend(self.unpublished_alarms(app));
-        all.into_iter().filter(|(_, switch)| switch.is_on).map(|(name, _)| name).collect()
+        all.into_iter()
+            .filter(|(_, switch)| switch.is_on)
+            .map(|(name, _)| name)
+            .collect()
     }
 }
 
 impl Subsystem for Host {
     fn gauges(&self) -> Vec<Gauge> {
-        let AppMachineStatus { pids, calls, failures, restarts, time_us, .. } = self.local_status();
+        let AppMachineStatus {
+            pids,
+            calls,
+            failures,
+            restarts,
+            time_us,
+            ..
+        } = self.local_status();
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
-            gauge("ringfort_app_processes", "Processes of the app that take calls.", pids.len() as u64),
-            gauge("ringfort_app_calls_total", "Calls of the app's running version.", calls),
-            gauge("ringfort_app_failures_total", "Calls that threw, answered 500 or broke a limit.", failures),
-            gauge("ringfort_app_restarts_total", "Processes that died or broke a limit.", restarts),
-            gauge("ringfort_app_call_microseconds_total", "Total time of calls, including their waits.", time_us),
+            gauge(
+                "ringfort_app_processes",
+                "Processes of the app that take calls.",
+                pids.len() as u64,
+            ),
+            gauge(
+                "ringfort_app_calls_total",
+                "Calls of the app's running version.",
+                calls,
+            ),
+            gauge(
+                "ringfort_app_failures_total",
+                "Calls that threw, answered 500 or broke a limit.",
+                failures,
+            ),
+            gauge(
+                "ringfort_app_restarts_total",
+                "Processes that died or broke a limit.",
+                restarts,
+            ),
+            gauge(
+                "ringfort_app_call_microseconds_total",
+                "Total time of calls, including their waits.",
+                time_us,
+            ),
         ]
     }
 
     fn dependencies(&self) -> Dependencies {
         let version = self.current.borrow().version.clone();
-        version.map(|version| version.dependencies()).unwrap_or_default()
+        version
+            .map(|version| version.dependencies())
+            .unwrap_or_default()
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let RunningApp { version, problem, last_period, refusal, .. } = self.current.borrow().clone();
+        let RunningApp {
+            version,
+            problem,
+            last_period,
+            refusal,
+            ..
+        } = self.current.borrow().clone();
         if let Some((why, _)) = problem {
             let cause = format!("It cannot start the app's version in force: {why}.");
-            let finding = Finding::new(Code::AppFailing, me, cause, "Remove that cause; it tries again by itself.");
-            return vec![Finding { doubt_ms: ALARM_GRACE_MS, ..finding }];
+            let finding = Finding::new(
+                Code::AppFailing,
+                me,
+                cause,
+                "Remove that cause; it tries again by itself.",
+            );
+            return vec![Finding {
+                doubt_ms: ALARM_GRACE_MS,
+                ..finding
+            }];
         }
 
         if let Some(why) = refusal {
@@ -288,35 +475,58 @@ impl Subsystem for Host {
             )];
         }
 
-        let Some(record) = version.as_ref().map(|version| version.record.lock()) else { return Vec::new() };
+        let Some(record) = version.as_ref().map(|version| version.record.lock()) else {
+            return Vec::new();
+        };
         let state = self.control.state();
-        if let Some(name) = record.missing_secrets.iter().find(|it| !state.sections.app_secrets.contains_key(*it)) {
+        if let Some(name) = record
+            .missing_secrets
+            .iter()
+            .find(|it| !state.sections.app_secrets.contains_key(*it))
+        {
             let cause = format!("The app needs the secret `{name}`, which this site has not set.");
-            let to_do = format!("Set it on the console's page App, or with `ringfort app secrets set {name}`.");
+            let to_do = format!(
+                "Set it on the console's page App, or with `ringfort app secrets set {name}`."
+            );
             return vec![Finding::new(Code::AppFailing, me, cause, to_do)];
         }
 
         // Both periods come first, because the current one may be only seconds old.
         let tallies = [record.recent.plus(&last_period), record.recent, last_period];
-        if let Some(why) = tallies.iter().find_map(|tally| tally.failure_reason(&Tally::default())) {
+        if let Some(why) = tallies
+            .iter()
+            .find_map(|tally| tally.failure_reason(&Tally::default()))
+        {
             let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
-            let finding =
-                Finding::new(Code::AppFailing, me, format!("The app fails: in the last minutes {why}."), to_do);
-            let Some((export, since)) = record.errors.worst_call() else { return vec![finding] };
+            let finding = Finding::new(
+                Code::AppFailing,
+                me,
+                format!("The app fails: in the last minutes {why}."),
+                to_do,
+            );
+            let Some((export, since)) = record.errors.worst_call() else {
+                return vec![finding];
+            };
 
-            let mut finding = finding.about([export.clone()]).about(record.uses.documents_of(&export.name));
+            let mut finding = finding
+                .about([export.clone()])
+                .about(record.uses.documents_of(&export.name));
             finding.facts.onsets_ms.push(since.as_millis());
             return vec![finding];
         }
 
-        if let Some(outage) = self.shared.servers.as_ref().and_then(|servers| servers.outages.finding(me)) {
+        if let Some(outage) = self
+            .shared
+            .servers
+            .as_ref()
+            .and_then(|servers| servers.outages.finding(me))
+        {
             return vec![outage];
         }
 
-        let failing = record
-            .failed_in_a_row
-            .iter()
-            .find(|(_, (count, last))| *count >= JOB_FAILURES_ALARM_MIN && last.elapsed() < JOB_FAILURE_ALARM_DURATION);
+        let failing = record.failed_in_a_row.iter().find(|(_, (count, last))| {
+            *count >= JOB_FAILURES_ALARM_MIN && last.elapsed() < JOB_FAILURE_ALARM_DURATION
+        });
         Vec::from_iter(failing.map(|(export, _)| {
             let cause =
                 format!("The app fails: `{export}` has failed its last {JOB_FAILURES_ALARM_MIN} tries of jobs.");
@@ -328,12 +538,22 @@ impl Subsystem for Host {
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let Some(package) = self.package() else { return Vec::new() };
+        let Some(package) = self.package() else {
+            return Vec::new();
+        };
         let finding = |name: &String| {
             let alarm = package.manifest.alarms.get(name)?;
 
-            let cause = format!("App {}, alarm `{name}`: {}", package.manifest.name, alarm.text);
-            Some(Finding::new(Code::AppAlarm, alarm_subject(name), cause, &alarm.to_do))
+            let cause = format!(
+                "App {}, alarm `{name}`: {}",
+                package.manifest.name, alarm.text
+            );
+            Some(Finding::new(
+                Code::AppAlarm,
+                alarm_subject(name),
+                cause,
+                &alarm.to_do,
+            ))
         };
 
         let app = &self.control.state().sections.app;
@@ -344,11 +564,18 @@ impl Subsystem for Host {
         });
 
         let held = self.is_held().then(|| {
-            let cause = "A restore holds the app: it answers no device, and runs no timer or job.".to_owned();
-            let to_do = "Take the steps that its page or `ringfort app status` lists, then start it.";
+            let cause = "A restore holds the app: it answers no device, and runs no timer or job."
+                .to_owned();
+            let to_do =
+                "Take the steps that its page or `ringfort app status` lists, then start it.";
             Finding::new(Code::AppBehind, Subject::App(0), cause, to_do)
         });
-        self.raised_alarms(app).iter().filter_map(finding).chain(rolled_back).chain(held).collect()
+        self.raised_alarms(app)
+            .iter()
+            .filter_map(finding)
+            .chain(rolled_back)
+            .chain(held)
+            .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
@@ -357,10 +584,14 @@ impl Subsystem for Host {
             let entries = self.shared.log.recent_entries();
             let public = move || {
                 let source = package.as_ref().and_then(|package| package.source.as_ref());
-                Ok(entries.iter().map(|entry| entry.redacted(source)).collect::<Vec<_>>())
+                Ok(entries
+                    .iter()
+                    .map(|entry| entry.redacted(source))
+                    .collect::<Vec<_>>())
             };
-            let log =
-                worker::block("reading the app's log", public).await.unwrap_or_else(|error| vec![error.to_string()]);
+            let log = worker::block("reading the app's log", public)
+                .await
+                .unwrap_or_else(|error| vec![error.to_string()]);
             json!({ "app": self.status().await, "log": log })
         }))
     }

@@ -60,8 +60,16 @@ impl PackageStore {
             return Ok(());
         }
 
-        let declare = AppCommand::Declare { package: package.id, buckets: package.manifest.declared_buckets() };
-        Ok(self.control.group.propose(Command::App(declare)).await.map(drop)?)
+        let declare = AppCommand::Declare {
+            package: package.id,
+            buckets: package.manifest.declared_buckets(),
+        };
+        Ok(self
+            .control
+            .group
+            .propose(Command::App(declare))
+            .await
+            .map(drop)?)
     }
 
     /// Opens a package if this machine's owner trusts it.
@@ -72,7 +80,9 @@ impl PackageStore {
                 keys: release_keys::trusted(&settings.update_keys),
                 allows_unsigned: settings.app_unsigned,
             };
-            Package::open(bytes, &trust).map(Arc::new).map_err(unsuitable_error)
+            Package::open(bytes, &trust)
+                .map(Arc::new)
+                .map_err(unsuitable_error)
         })
         .await
     }
@@ -83,7 +93,9 @@ impl PackageStore {
 
     pub(crate) async fn put(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         if self.bucket().is_err() {
-            self.control.submit(caller, Command::App(AppCommand::Prepare)).await?;
+            self.control
+                .submit(caller, Command::App(AppCommand::Prepare))
+                .await?;
         }
 
         let options = UploadOptions {
@@ -91,7 +103,10 @@ impl PackageStore {
             sha256: Some(package.id),
             ..UploadOptions::default()
         };
-        let upload = self.files.begin_upload(caller, self.file(package.id)?, options).await?;
+        let upload = self
+            .files
+            .begin_upload(caller, self.file(package.id)?, options)
+            .await?;
         let (sender, chunks) = mpsc::channel(1);
         let _has_room = sender.try_send(Ok(package.bytes.clone()));
         drop(sender);
@@ -102,8 +117,14 @@ impl PackageStore {
     }
 
     fn bucket(&self) -> Result<Arc<FileBucket>, NodeError> {
-        let id = self.control.state().buckets.get(BUCKET).map(|bucket| bucket.id);
-        id.and_then(|id| self.files.bucket_by_id(BUCKET, id)).ok_or_else(package_lost)
+        let id = self
+            .control
+            .state()
+            .buckets
+            .get(BUCKET)
+            .map(|bucket| bucket.id);
+        id.and_then(|id| self.files.bucket_by_id(BUCKET, id))
+            .ok_or_else(package_lost)
     }
 
     fn file(&self, id: PackageId) -> Result<FileRef, NodeError> {
@@ -116,13 +137,21 @@ impl PackageStore {
         }
 
         let file = self.file(id)?;
-        let version = self.files.current_version(&file).await?.ok_or_else(package_lost)?;
+        let version = self
+            .files
+            .current_version(&file)
+            .await?
+            .ok_or_else(package_lost)?;
         let mut download = self.files.download(file, version.clone(), 0..version.size);
         let mut bytes = Vec::new();
         while let Some(chunk) = download.next().await? {
             bytes.extend_from_slice(&chunk);
         }
-        if checksum::sha256(&[&bytes]) == id { Ok(bytes.into()) } else { Err(package_lost()) }
+        if checksum::sha256(&[&bytes]) == id {
+            Ok(bytes.into())
+        } else {
+            Err(package_lost())
+        }
     }
 
     /// Writes a package to the local cache. A failure is only logged, because a full disk must not keep the app from
@@ -130,10 +159,14 @@ impl PackageStore {
     async fn add_to_cache(&self, id: PackageId, bytes: Bytes) {
         let dir = self.cache.clone();
         let doing = "caching a package";
-        let write =
-            move || data_dir::make(&dir).and_then(|()| data_dir::write_whole(&dir.join(codec::hex(&id)), &bytes));
-        if let Err(error) =
-            worker::block(doing, move || write().map_err(|source| NodeError::Io { doing, source })).await
+        let write = move || {
+            data_dir::make(&dir)
+                .and_then(|()| data_dir::write_whole(&dir.join(codec::hex(&id)), &bytes))
+        };
+        if let Err(error) = worker::block(doing, move || {
+            write().map_err(|source| NodeError::Io { doing, source })
+        })
+        .await
         {
             tracing::warn!(%error, "the next start of the app needs a quorum");
         }
@@ -142,7 +175,12 @@ impl PackageStore {
     /// Returns a predicate that decides from a package's file name and modification time whether it can be deleted.
     fn unused_predicate(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
         let sections = &self.control.state().sections;
-        let used = sections.app.versions.iter().map(|it| &it.package).chain(&sections.rolled_back_package);
+        let used = sections
+            .app
+            .versions
+            .iter()
+            .map(|it| &it.package)
+            .chain(&sections.rolled_back_package);
         let used: Vec<_> = used.map(|package| codec::hex(package)).collect();
         move |name, at_ms| {
             used.iter().all(|used| used.as_bytes() != name)
@@ -156,22 +194,38 @@ impl PackageStore {
         let prune = move || -> io::Result<()> {
             for entry in std::fs::read_dir(dir)? {
                 let entry = entry?;
-                let at_ms = entry.metadata()?.modified()?.duration_since(std::time::UNIX_EPOCH).map_or(0, time::millis);
+                let at_ms = entry
+                    .metadata()?
+                    .modified()?
+                    .duration_since(std::time::UNIX_EPOCH)
+                    .map_or(0, time::millis);
                 if is_unused(entry.file_name().as_encoded_bytes(), at_ms) {
                     std::fs::remove_file(entry.path())?;
                 }
             }
             Ok(())
         };
-        let _next_deployment_tries_again = worker::block("pruning packages", move || Ok(prune())).await;
+        let _next_deployment_tries_again =
+            worker::block("pruning packages", move || Ok(prune())).await;
     }
 
     /// Deletes the packages that no rollback can reach.
     pub(crate) async fn prune(self: Arc<Self>) -> Result<(), NodeError> {
-        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-        for (file, version) in self.files.list(&self.bucket()?, all, PRUNE_BATCH_SIZE).await?.files {
+        let all = Range {
+            prefix: Vec::new(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
+        for (file, version) in self
+            .files
+            .list(&self.bucket()?, all, PRUNE_BATCH_SIZE)
+            .await?
+            .files
+        {
             if self.unused_predicate()(file.key().as_bytes(), version.at_ms) {
-                self.files.delete(&file, Precondition::default(), None).await?;
+                self.files
+                    .delete(&file, Precondition::default(), None)
+                    .await?;
             }
         }
         Ok(())
@@ -186,7 +240,11 @@ impl AppPackages for PackageStore {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>> {
         let path = self.cache.join(codec::hex(&id));
         Box::pin(async move {
-            let cached = move || Ok(std::fs::read(path).ok().filter(|bytes| checksum::sha256(&[bytes]) == id));
+            let cached = move || {
+                Ok(std::fs::read(path)
+                    .ok()
+                    .filter(|bytes| checksum::sha256(&[bytes]) == id))
+            };
             if let Some(bytes) = worker::block("reading a package", cached).await? {
                 return Ok(bytes.into());
             }
@@ -203,7 +261,13 @@ impl AppPackages for PackageStore {
                 "the app in this backup is refused: {why}; or restore all else with `--without-app`"
             ))
         };
-        Box::pin(async move { self.open(package).await.map(drop).map_err(without_outcome).map_err(refused) })
+        Box::pin(async move {
+            self.open(package)
+                .await
+                .map(drop)
+                .map_err(without_outcome)
+                .map_err(refused)
+        })
     }
 
     fn restore<'a>(
@@ -228,7 +292,10 @@ impl AppPackages for PackageStore {
                 fleet_keys: crate::setup::fleet_keys(&package).map_err(unsuitable_error)?,
                 paused,
             };
-            self.control.submit(caller, Command::App(activate)).await.map(|_| true)
+            self.control
+                .submit(caller, Command::App(activate))
+                .await
+                .map(|_| true)
         })
     }
 }

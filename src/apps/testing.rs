@@ -26,7 +26,10 @@ pub struct TestResult {
 
 /// Lists the tests in `file`, a package that combines the app's manifest with the code of one test file.
 pub async fn list_tests(file: &Arc<Package>) -> Result<BTreeSet<String>, String> {
-    let shared = HostServices { runs_tests: true, ..HostServices::without_node() };
+    let shared = HostServices {
+        runs_tests: true,
+        ..HostServices::without_node()
+    };
     let version = Version::new(Arc::clone(file), Arc::new(shared));
 
     Process::start(&version, Role::Consumers)
@@ -40,8 +43,12 @@ pub async fn list_tests(file: &Arc<Package>) -> Result<BTreeSet<String>, String>
 /// Runs one test. `api` serves the test's requests.
 pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
     let (failures, mut failed) = mpsc::channel(1);
-    let shared =
-        Arc::new(HostServices { runs_tests: true, api: Some(api).into(), failures, ..HostServices::without_node() });
+    let shared = Arc::new(HostServices {
+        runs_tests: true,
+        api: Some(api).into(),
+        failures,
+        ..HostServices::without_node()
+    });
     let version = Version::new(Arc::clone(file), Arc::clone(&shared));
 
     let (reply, replied) = oneshot::channel();
@@ -54,7 +61,14 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
     };
     let run = async {
         let process = Process::start(&version, Role::Consumers).await?;
-        process.run_once(Call { work, sender: None, began: time::mono(), reply }).await;
+        process
+            .run_once(Call {
+                work,
+                sender: None,
+                began: time::mono(),
+                reply,
+            })
+            .await;
         Ok(())
     };
 
@@ -70,9 +84,19 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
         },
         () = sleep(TEST_TIMEOUT) => Some(format!("it did not end within {} s", TEST_TIMEOUT.as_secs())),
     };
-    TestResult { failure, log: shared.log.recent_entries().iter().map(Entry::text).collect() }
+    TestResult {
+        failure,
+        log: shared
+            .log
+            .recent_entries()
+            .iter()
+            .map(Entry::text)
+            .collect(),
+    }
 }
 
 fn map_stack_traces(file: &Package, text: &str) -> String {
-    file.source.as_ref().map_or_else(|| text.to_owned(), |source| source.map_stack_traces(text))
+    file.source
+        .as_ref()
+        .map_or_else(|| text.to_owned(), |source| source.map_stack_traces(text))
 }

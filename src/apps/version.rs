@@ -38,7 +38,9 @@ use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppAlarmState;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::resource::{Resource, ResourceKind};
-use ringfort_runtime::admission::share::{WRITE_WEIGHT, is_number_of_browser, is_number_of_visitor};
+use ringfort_runtime::admission::share::{
+    WRITE_WEIGHT, is_number_of_browser, is_number_of_visitor,
+};
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::{outcomes, worker};
 
@@ -126,10 +128,15 @@ impl VersionStats {
 
         // A timer, or a job's call of a method, may work on a visitor's input too.
         let sender = call.and_then(|call| call.sender).filter(|_| !is_timer);
-        let may_be_of_visitor = self.has_visitors && role != Role::Handlers && sender.is_none_or(is_number_of_visitor);
+        let may_be_of_visitor =
+            self.has_visitors && role != Role::Handlers && sender.is_none_or(is_number_of_visitor);
 
-        let for_rollback = (!may_be_of_visitor).then_some(if is_timer { timer_tally } else { call_tally });
-        for_rollback.into_iter().chain([&mut self.recent]).filter(move |_| !role.runs_jobs())
+        let for_rollback =
+            (!may_be_of_visitor).then_some(if is_timer { timer_tally } else { call_tally });
+        for_rollback
+            .into_iter()
+            .chain([&mut self.recent])
+            .filter(move |_| !role.runs_jobs())
     }
 }
 
@@ -137,10 +144,23 @@ impl Version {
     pub(crate) fn new(package: Arc<Package>, shared: Arc<HostServices>) -> Arc<Self> {
         let manifest = &package.manifest;
         let name = format!("{APP_PREFIX}{}", manifest.name);
-        let documents = manifest.documents.keys().map(|name| format!("{}{name}", rights::DOCUMENT));
+        let documents = manifest
+            .documents
+            .keys()
+            .map(|name| format!("{}{name}", rights::DOCUMENT));
         // An empty list of areas would grant access to all data, so always add one area that matches no bucket.
-        let areas = manifest.buckets.keys().cloned().chain(documents).chain([name.clone()]);
-        let only = areas.map(|bucket| Area { bucket, prefix: String::new() }).collect();
+        let areas = manifest
+            .buckets
+            .keys()
+            .cloned()
+            .chain(documents)
+            .chain([name.clone()]);
+        let only = areas
+            .map(|bucket| Area {
+                bucket,
+                prefix: String::new(),
+            })
+            .collect();
 
         let caller = Caller {
             name: name.into(),
@@ -149,10 +169,16 @@ impl Version {
             via: Via::Token,
             ..Caller::anonymous(None)
         };
-        let has_visitors = manifest.web.as_ref().is_some_and(|web| web.has_public_calls());
+        let has_visitors = manifest
+            .web
+            .as_ref()
+            .is_some_and(|web| web.has_public_calls());
         Arc::new(Self {
             package,
-            record: Mutex::new(VersionStats { has_visitors, ..VersionStats::default() }),
+            record: Mutex::new(VersionStats {
+                has_visitors,
+                ..VersionStats::default()
+            }),
             caller,
             shared,
             queues: Mutex::default(),
@@ -167,23 +193,41 @@ impl Version {
     pub(crate) async fn start(self: &Arc<Self>) -> Result<Queues, Failure> {
         let manifest = &self.package.manifest;
         // One role uses at most half of the cores, so that the rest stay free for the store.
-        let pool_size =
-            std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
-        let has_visitors = manifest.web.as_ref().is_some_and(|web| web.has_public_calls());
+        let pool_size = std::thread::available_parallelism()
+            .map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
+        let has_visitors = manifest
+            .web
+            .as_ref()
+            .is_some_and(|web| web.has_public_calls());
         let roles = [
             (Role::Handlers, pool_size, self.package.source.is_some()),
-            (Role::Visitors, 1, has_visitors && self.package.source.is_some()),
+            (
+                Role::Visitors,
+                1,
+                has_visitors && self.package.source.is_some(),
+            ),
             (Role::Methods, pool_size, !manifest.objects.is_empty()),
-            (Role::VisitorMethods, 1, has_visitors && !manifest.objects.is_empty()),
+            (
+                Role::VisitorMethods,
+                1,
+                has_visitors && !manifest.objects.is_empty(),
+            ),
             (Role::Tasks, 1, manifest.task_exports().next().is_some()),
-            (Role::Consumers, 1, manifest.consumer_exports().next().is_some()),
+            (
+                Role::Consumers,
+                1,
+                manifest.consumer_exports().next().is_some(),
+            ),
             (Role::Workers, 1, manifest.worker_exports().next().is_some()),
         ];
 
         let mut queues = Queues::new();
         for (role, processes, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
             let mut first = Some(Process::start(self, role).await?);
-            self.record.lock().pids.extend(first.as_ref().map(Process::pid));
+            self.record
+                .lock()
+                .pids
+                .extend(first.as_ref().map(Process::pid));
 
             let (calls, queue) = mpsc::channel(QUEUE_CALLS_MAX);
             self.queues.lock().insert(role, calls.downgrade());
@@ -199,11 +243,20 @@ impl Version {
         Ok(queues)
     }
 
-    async fn supervise_process(self: Arc<Self>, role: Role, queue: Arc<Queue>, mut ready: Option<Process>) {
+    async fn supervise_process(
+        self: Arc<Self>,
+        role: Role,
+        queue: Arc<Queue>,
+        mut ready: Option<Process>,
+    ) {
         let mut draining = Vec::<JoinHandle<()>>::new();
         loop {
             let began = time::mono();
-            let started = if let Some(ready) = ready.take() { Ok(ready) } else { Process::start(&self, role).await };
+            let started = if let Some(ready) = ready.take() {
+                Ok(ready)
+            } else {
+                Process::start(&self, role).await
+            };
             let mut process = match started {
                 Ok(process) => process,
                 Err(failure) => {
@@ -224,7 +277,8 @@ impl Version {
             // Tasks and consumers have no such fallback.
             let is_replaceable = || {
                 role != Role::Workers
-                    || draining.iter().filter(|drain| !drain.is_finished()).count() < EXTRA_PROCESSES_MAX
+                    || draining.iter().filter(|drain| !drain.is_finished()).count()
+                        < EXTRA_PROCESSES_MAX
             };
             let needs_successor = process.serve(&queue, is_replaceable).await;
             self.record.lock().pids.remove(&pid);
@@ -247,15 +301,27 @@ impl Version {
     }
 
     /// Runs a job in a process of its own, where a crash or a timeout can only be its fault.
-    pub(crate) async fn run_isolated(self: &Arc<Self>, work: Work) -> Result<oneshot::Receiver<Outcome>, CallError> {
+    pub(crate) async fn run_isolated(
+        self: &Arc<Self>,
+        work: Work,
+    ) -> Result<oneshot::Receiver<Outcome>, CallError> {
         let permit = timeout(QUEUE_TIMEOUT, Arc::clone(&self.isolated).acquire_owned())
             .await
             .map_err(|_late| CallError::Busy)?;
-        let process = Process::start(self, work.role()).await.map_err(|_start_failure| CallError::NotRunning)?;
+        let process = Process::start(self, work.role())
+            .await
+            .map_err(|_start_failure| CallError::NotRunning)?;
 
         let (reply, replied) = oneshot::channel();
         worker::spawn("app-alone", async move {
-            process.run_once(Call { work, sender: None, began: time::mono(), reply }).await;
+            process
+                .run_once(Call {
+                    work,
+                    sender: None,
+                    began: time::mono(),
+                    reply,
+                })
+                .await;
             drop(permit);
         });
         Ok(replied)
@@ -264,7 +330,11 @@ impl Version {
     pub(crate) fn encode_load_message(&self, role: Role) -> Vec<u8> {
         let manifest = &self.package.manifest;
         let alarms: Vec<_> = manifest.alarms.keys().collect();
-        let classes: BTreeMap<_, _> = manifest.objects.iter().map(|(name, class)| (name, class.format)).collect();
+        let classes: BTreeMap<_, _> = manifest
+            .objects
+            .iter()
+            .map(|(name, class)| (name, class.format))
+            .collect();
         let about = json!({
             "name": manifest.name,
             "version": manifest.version,
@@ -301,7 +371,9 @@ impl Version {
         path: &str,
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let job_over = || messages::problem_response(504, "job_over", "this try has lost its turn or its time");
+        let job_over = || {
+            messages::problem_response(504, "job_over", "this try has lost its turn or its time")
+        };
         let Work::Job { lease, .. } = &call.work else {
             return self.route_nested_request(&call.work, method, path, content);
         };
@@ -310,8 +382,16 @@ impl Version {
         }
 
         let response = self.route_nested_request(&call.work, method, path, content);
-        let Some(mut lease) = lease.clone() else { return response };
-        Box::pin(async move { if lease.wait_until_valid().await.is_ok() { response.await } else { job_over() } })
+        let Some(mut lease) = lease.clone() else {
+            return response;
+        };
+        Box::pin(async move {
+            if lease.wait_until_valid().await.is_ok() {
+                response.await
+            } else {
+                job_over()
+            }
+        })
     }
 
     /// Routes a nested request to the API or to an external server. It is not sent until the future is polled.
@@ -329,24 +409,41 @@ impl Version {
             return invalid();
         }
 
-        self.record.lock().uses.record(&self.package.manifest, work.export(), (method, path));
+        self.record
+            .lock()
+            .uses
+            .record(&self.package.manifest, work.export(), (method, path));
         if let Some((target, servers)) = server_target.zip(self.shared.servers.as_ref()) {
-            return servers.fetch(&self.package.manifest, work.role(), (method, target), content);
+            return servers.fetch(
+                &self.package.manifest,
+                work.role(),
+                (method, target),
+                content,
+            );
         }
 
-        let Some((mut request, api)) =
-            messages::request_from_engine(method, path, content).zip(self.shared.api.read().clone())
+        let Some((mut request, api)) = messages::request_from_engine(method, path, content)
+            .zip(self.shared.api.read().clone())
         else {
             return invalid();
         };
 
-        let (share, outer_token) =
-            if let Work::Fetch { share, token, .. } = work { (share.clone(), *token) } else { (None, None) };
-        request.extensions_mut().insert(NestedCaller(Caller { share, outer_token, ..self.caller.clone() }));
+        let (share, outer_token) = if let Work::Fetch { share, token, .. } = work {
+            (share.clone(), *token)
+        } else {
+            (None, None)
+        };
+        request.extensions_mut().insert(NestedCaller(Caller {
+            share,
+            outer_token,
+            ..self.caller.clone()
+        }));
         if let Some(attempt) = work.attempt() {
             // A batch may only read, so its handler counts the writes.
             if method != "GET" && request.uri().path() != "/v1/batch" {
-                attempt.run.add_written_bytes((WRITE_WEIGHT + path.len() + request.body().len()) as u64);
+                attempt
+                    .run
+                    .add_written_bytes((WRITE_WEIGHT + path.len() + request.body().len()) as u64);
             }
             request.extensions_mut().insert(Arc::clone(&attempt.run));
         }
@@ -367,7 +464,10 @@ impl Version {
 
     /// Refuses the calls of a device that has exceeded a limit for [`DEVICE_BAN_DURATION`], unless it only timed out.
     fn bar_sender(&self, call: &Call, failure: &Failure) {
-        let Some(device) = call.sender.filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _))) else {
+        let Some(device) = call
+            .sender
+            .filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _)))
+        else {
             return;
         };
         let mut barred = self.barred.lock();
@@ -376,19 +476,25 @@ impl Version {
     }
 
     pub(crate) fn is_barred(&self, device: u64, now: Instant) -> bool {
-        self.barred.lock().get(&device).is_some_and(|since| now < *since + DEVICE_BAN_DURATION)
+        self.barred
+            .lock()
+            .get(&device)
+            .is_some_and(|since| now < *since + DEVICE_BAN_DURATION)
     }
 
     fn may_speculate(&self, now: Instant) -> bool {
-        self.speculation_failed.lock().is_none_or(|since| now >= since + SPECULATION_PAUSE)
+        self.speculation_failed
+            .lock()
+            .is_none_or(|since| now >= since + SPECULATION_PAUSE)
     }
 
     /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or an external server
     /// could not serve one of the call's requests; a failure then does not count towards a rollback.
     pub(crate) fn finish_call(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
-        if let (Ok(response), Ok(version)) =
-            (&mut outcome, HeaderValue::from_bytes(self.package.manifest.version.as_bytes()))
-        {
+        if let (Ok(response), Ok(version)) = (
+            &mut outcome,
+            HeaderValue::from_bytes(self.package.manifest.version.as_bytes()),
+        ) {
             response.headers_mut().insert(APP_VERSION_HEADER, version);
         }
 
@@ -398,13 +504,20 @@ impl Version {
         };
         // An uncaught error of a nested request does not count towards a rollback, but the call did not succeed.
         let result = match outcome {
-            Err(CallError::Store { status: 429 }) if call.sender.is_some_and(is_number_of_visitor) => VISITOR_REFUSED,
+            Err(CallError::Store { status: 429 })
+                if call.sender.is_some_and(is_number_of_visitor) =>
+            {
+                VISITOR_REFUSED
+            }
             Ok(_) if !has_failed => OK,
             Ok(_) | Err(_) => "failed",
         };
         let took = call.began.elapsed();
-        let counted = outcomes::Outcome::new(call.work.activity(), (EXPORT, call.work.export()), result);
-        self.shared.outcomes.add(&outcomes::Outcome { took, ..counted }, 1);
+        let counted =
+            outcomes::Outcome::new(call.work.activity(), (EXPORT, call.work.export()), result);
+        self.shared
+            .outcomes
+            .add(&outcomes::Outcome { took, ..counted }, 1);
 
         let mut record = self.record.lock();
         record
@@ -414,7 +527,11 @@ impl Version {
         if has_failed && !met_obstacle && call.sender.is_some_and(is_number_of_browser) {
             record.recent.blame_no_device();
         }
-        record.exports.entry(call.work.export().to_owned()).or_default().record_call(has_failed, took);
+        record
+            .exports
+            .entry(call.work.export().to_owned())
+            .or_default()
+            .record_call(has_failed, took);
 
         // Skip status 500, which comes from a failed method whose own process reports the failure. Also skip abandoned
         // jobs, because all their requests are refused.
@@ -429,12 +546,17 @@ impl Version {
             ));
         }
 
-        let awaits_restore =
-            matches!(outcome, Err(CallError::Store { status: 503 })) && (self.shared.has_closed_buckets)();
+        let awaits_restore = matches!(outcome, Err(CallError::Store { status: 503 }))
+            && (self.shared.has_closed_buckets)();
         if call.work.role() == Role::Workers && !awaits_restore {
             let export = call.work.export();
-            let before = record.failed_in_a_row.remove(export).map_or(0, |(count, _)| count);
-            record.failed_in_a_row.extend(has_failed.then(|| (export.to_owned(), (before + 1, time::mono()))));
+            let before = record
+                .failed_in_a_row
+                .remove(export)
+                .map_or(0, |(count, _)| count);
+            record
+                .failed_in_a_row
+                .extend(has_failed.then(|| (export.to_owned(), (before + 1, time::mono()))));
         }
 
         drop(record);
@@ -460,7 +582,12 @@ impl Version {
         record.recent.count_death(None);
     }
 
-    pub(crate) fn record_process_death(self: &Arc<Self>, role: Role, failure: Failure, call: Option<&Call>) {
+    pub(crate) fn record_process_death(
+        self: &Arc<Self>,
+        role: Role,
+        failure: Failure,
+        call: Option<&Call>,
+    ) {
         if matches!(failure, Failure::Killed(_)) {
             return self.record_machine_fault(failure);
         }
@@ -468,7 +595,9 @@ impl Version {
         self.record_failure(failure);
         let mut record = self.record.lock();
         record.restarts += 1;
-        record.tallies(role, call).for_each(|tally| tally.count_death(call.and_then(|call| call.sender)));
+        record
+            .tallies(role, call)
+            .for_each(|tally| tally.count_death(call.and_then(|call| call.sender)));
     }
 
     /// Logs each failure, and reports the first of its kind.
@@ -477,14 +606,19 @@ impl Version {
             // The app has just logged the error itself.
             Failure::Call(Cause::Status500, _) => "the app failed: it answered 500".to_owned(),
             Failure::Call(..) | Failure::Process(_) | Failure::Signal(..) | Failure::Killed(_) => {
-                format!("the app failed: {}", wire::truncate(&failure.full_text(&self.package), 2 * TEXT_BYTES_MAX))
+                format!(
+                    "the app failed: {}",
+                    wire::truncate(&failure.full_text(&self.package), 2 * TEXT_BYTES_MAX)
+                )
             }
         };
 
         let identity = failure.grouping_key(&self.package);
         let mut record = self.record.lock();
         let component = match &failure {
-            Failure::Call(_, thrown) => ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HANDLER)),
+            Failure::Call(_, thrown) => {
+                ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HANDLER))
+            }
             Failure::Process(_) | Failure::Signal(..) | Failure::Killed(_) => Resource::APP,
         };
         record.errors.record(component, identity.clone());
@@ -493,31 +627,56 @@ impl Version {
         if let Some(reported) = failures.get(&identity) {
             reported.repeats.add((self.shared.time_ms)());
         } else if failures.len() < CRASH_REPORTS_MAX
-            && self.shared.failures.try_send((Arc::clone(self), failure, self.shared.log.recent_entries())).is_ok()
+            && self
+                .shared
+                .failures
+                .try_send((Arc::clone(self), failure, self.shared.log.recent_entries()))
+                .is_ok()
         {
             failures.insert(identity, ReportedFailure::default());
         }
-        self.shared.log.add(&self.package.manifest.version, "error", [text].into_iter());
+        self.shared
+            .log
+            .add(&self.package.manifest.version, "error", [text].into_iter());
     }
 
     pub(crate) fn dependencies(&self) -> Dependencies {
         let record = self.record.lock();
         let redact = |error: RecentError| match record.failures.get(&error.reason) {
-            Some(ReportedFailure { reason, .. }) => {
-                (!reason.is_empty()).then(|| RecentError { reason: reason.clone(), ..error })
-            }
-            None => record.unreported.contains_key(&error.reason).then_some(error),
+            Some(ReportedFailure { reason, .. }) => (!reason.is_empty()).then(|| RecentError {
+                reason: reason.clone(),
+                ..error
+            }),
+            None => record
+                .unreported
+                .contains_key(&error.reason)
+                .then_some(error),
         };
 
         let mut errors = Vec::from_iter(record.errors.list().filter_map(redact));
-        errors.extend(self.shared.servers.iter().flat_map(|servers| servers.recent_errors()));
-        let uses = record.uses.with_declared(&self.package.manifest, record.exports.keys());
-        Dependencies { uses, fills: record.uses.fills(), errors, obstacles: Vec::new() }
+        errors.extend(
+            self.shared
+                .servers
+                .iter()
+                .flat_map(|servers| servers.recent_errors()),
+        );
+        let uses = record
+            .uses
+            .with_declared(&self.package.manifest, record.exports.keys());
+        Dependencies {
+            uses,
+            fills: record.uses.fills(),
+            errors,
+            obstacles: Vec::new(),
+        }
     }
 
     /// Counts a call that has got the stored result of its `once` key.
     pub(crate) fn record_repeated_call(&self, export: &str) {
-        self.shared.outcomes.add(&outcomes::Outcome::new(METHOD_CALLS, (EXPORT, export), "duplicate"), 1);
+        self.shared.outcomes.add(
+            &outcomes::Outcome::new(METHOD_CALLS, (EXPORT, export), "duplicate"),
+            1,
+        );
     }
 
     /// Returns the reason for the call's failure.
@@ -527,25 +686,39 @@ impl Version {
 
         let mut record = self.record.lock();
         record.missing_secrets.insert(name.to_owned());
-        record.errors.record(ResourceKind::Export.named(export), reason.clone());
+        record
+            .errors
+            .record(ResourceKind::Export.named(export), reason.clone());
         record.count_unreported(reason.clone());
         reason
     }
 
     pub(crate) fn record_put(&self, export: &str, bucket: &str) {
-        self.record.lock().uses.record_put(&self.package.manifest, export, bucket);
+        self.record
+            .lock()
+            .uses
+            .record_put(&self.package.manifest, export, bucket);
     }
 
     pub(crate) fn log(&self, level: &str, parts: &[&str]) {
-        let Some(source) = &self.package.source else { return };
-        let parts = parts.iter().map(|part| source.map_stack_traces(wire::truncate(part, TEXT_BYTES_MAX)));
-        self.shared.log.add(&self.package.manifest.version, level, parts);
+        let Some(source) = &self.package.source else {
+            return;
+        };
+        let parts = parts
+            .iter()
+            .map(|part| source.map_stack_traces(wire::truncate(part, TEXT_BYTES_MAX)));
+        self.shared
+            .log
+            .add(&self.package.manifest.version, level, parts);
     }
 
     pub(crate) fn set_alarm(&self, name: &str, is_on: bool) {
         if self.package.manifest.alarms.contains_key(name) {
             let at_ms = (self.shared.time_ms)();
-            self.shared.alarms.lock().insert(name.to_owned(), AppAlarmState { is_on, at_ms });
+            self.shared
+                .alarms
+                .lock()
+                .insert(name.to_owned(), AppAlarmState { is_on, at_ms });
         }
     }
 }
@@ -553,7 +726,9 @@ impl Version {
 /// Refuses every call in the queue, until the queue is closed.
 async fn refuse_all(queue: &Queue) {
     loop {
-        let Some(call) = queue.lock().await.recv().await else { return };
+        let Some(call) = queue.lock().await.recv().await else {
+            return;
+        };
         call.refuse(CallError::NotRunning);
     }
 }

@@ -138,7 +138,13 @@ pub struct ObjectFailure {
 impl HandlerStats {
     pub(crate) fn record_call(&mut self, has_failed: bool, took: Duration) {
         let time_us = took.as_micros().try_into().unwrap_or(0);
-        self.add(&Self { name: String::new(), calls: 1, failures: has_failed.into(), time_us, longest_us: time_us });
+        self.add(&Self {
+            name: String::new(),
+            calls: 1,
+            failures: has_failed.into(),
+            time_us,
+            longest_us: time_us,
+        });
     }
 
     pub(crate) fn add(&mut self, more: &Self) {
@@ -158,7 +164,9 @@ impl AppStatus {
     pub fn exports(&self) -> Vec<HandlerStats> {
         let mut all = BTreeMap::<_, HandlerStats>::new();
         for export in self.machines.iter().flat_map(|machine| &machine.exports) {
-            all.entry(&export.name).and_modify(|sum| sum.add(export)).or_insert_with(|| export.clone());
+            all.entry(&export.name)
+                .and_modify(|sum| sum.add(export))
+                .or_insert_with(|| export.clone());
         }
         all.into_values().collect()
     }

@@ -62,7 +62,8 @@ impl LiveGrant {
             caller: request.extensions.get().cloned(),
             path: request.uri.path().to_owned(),
             bucket,
-            expires: time::mono() + Duration::from_secs(STREAM_LIFETIME_S - draw() % STREAM_SPREAD_S),
+            expires: time::mono()
+                + Duration::from_secs(STREAM_LIFETIME_S - draw() % STREAM_SPREAD_S),
         }
     }
 
@@ -86,13 +87,23 @@ impl Web {
 
     /// The pages of the version that runs on this node.
     pub fn pages(&self) -> Option<Arc<Pages>> {
-        self.host.current.borrow().pages.clone().filter(|_| !self.host.is_held())
+        self.host
+            .current
+            .borrow()
+            .pages
+            .clone()
+            .filter(|_| !self.host.is_held())
     }
 
     /// Like [`Self::pages`], but first waits for a version that is loading. Another node may already serve its pages.
     pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
         // Unlike a device's call, this does not ask the leader: anybody can send the request.
-        self.control.state().sections.app.current().ok_or(CallError::NoApp)?;
+        self.control
+            .state()
+            .sections
+            .app
+            .current()
+            .ok_or(CallError::NoApp)?;
         self.host.wait_until_running().await?;
 
         let current = self.host.current.borrow();
@@ -117,7 +128,11 @@ impl Web {
 
         let mut waited = Duration::ZERO;
         while let Err(wait_s) = share.admit_request(RATE, volume) {
-            let _open = share.take(Pool::Requests, 1).ok().filter(|_| waited < RATE_WAIT_MAX).ok_or(wait_s)?;
+            let _open = share
+                .take(Pool::Requests, 1)
+                .ok()
+                .filter(|_| waited < RATE_WAIT_MAX)
+                .ok_or(wait_s)?;
             tokio::time::sleep(RATE_RETRY_DELAY).await;
             waited += RATE_RETRY_DELAY;
         }
@@ -135,13 +150,19 @@ impl Web {
         if self.control.check_membership().is_err() {
             return false;
         }
-        if time::mono() >= grant.expires || (grant.is_of_browser() && self.addresses.web.borrow().port.is_none()) {
+        if time::mono() >= grant.expires
+            || (grant.is_of_browser() && self.addresses.web.borrow().port.is_none())
+        {
             return false;
         }
 
         let app = self.host.current.borrow();
-        app.admit(caller, grant.caller.as_ref(), &grant.path).is_ok()
-            && app.version.as_ref().is_some_and(|version| version.package.manifest.allows_live(&grant.bucket))
+        app.admit(caller, grant.caller.as_ref(), &grant.path)
+            .is_ok()
+            && app
+                .version
+                .as_ref()
+                .is_some_and(|version| version.package.manifest.allows_live(&grant.bucket))
     }
 
     pub fn count_file(&self) {
@@ -156,16 +177,41 @@ impl Web {
 impl Subsystem for Web {
     fn gauges(&self) -> Vec<Gauge> {
         [
-            ("ringfort_web_files_total", "Requests for files of the app's pages that were served.", &self.files_served),
-            ("ringfort_web_refusals_total", "Requests that the web port refused before the app.", &self.refusals),
+            (
+                "ringfort_web_files_total",
+                "Requests for files of the app's pages that were served.",
+                &self.files_served,
+            ),
+            (
+                "ringfort_web_refusals_total",
+                "Requests that the web port refused before the app.",
+                &self.refusals,
+            ),
         ]
-        .map(|(name, help, value)| Gauge { name, help, value: value.load(Ordering::Relaxed) })
+        .map(|(name, help, value)| Gauge {
+            name,
+            help,
+            value: value.load(Ordering::Relaxed),
+        })
         .into()
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let to_do = "Free that port, or set another `web_port`. The machine tries again by itself.";
-        let finding = |why| Finding::new(Code::WebPortFailing, me, format!("The app's pages are off: {why}."), to_do);
-        self.addresses.web.borrow().problem.iter().map(finding).collect()
+        let finding = |why| {
+            Finding::new(
+                Code::WebPortFailing,
+                me,
+                format!("The app's pages are off: {why}."),
+                to_do,
+            )
+        };
+        self.addresses
+            .web
+            .borrow()
+            .problem
+            .iter()
+            .map(finding)
+            .collect()
     }
 }

@@ -69,11 +69,18 @@ fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u
     match outcome {
         Ok(()) => Report::Done,
         Err(AttemptError::Failed(error)) => Report::Charge { error },
-        Err(AttemptError::Interrupted(reason)) => Report::Defer { reason: reason.to_owned(), delay_ms: least_ms },
+        Err(AttemptError::Interrupted(reason)) => Report::Defer {
+            reason: reason.to_owned(),
+            delay_ms: least_ms,
+        },
         Err(AttemptError::Refused(reason)) => {
             // A refusal does not raise the job's try count, so the back-off grows with the job's age instead.
-            let age_ms = time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
-            Report::Defer { reason, delay_ms: (age_ms / 10).clamp(least_ms, most_ms) }
+            let age_ms =
+                time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
+            Report::Defer {
+                reason,
+                delay_ms: (age_ms / 10).clamp(least_ms, most_ms),
+            }
         }
     }
 }
@@ -97,13 +104,20 @@ impl Workers {
         let mut started = BTreeMap::<_, JoinHandle<()>>::new();
         let mut dead_job_tasks = BTreeMap::<_, JoinHandle<()>>::new();
         loop {
-            for (name, queue) in self.host.package().iter().flat_map(|package| &package.manifest.queues) {
+            for (name, queue) in self
+                .host
+                .package()
+                .iter()
+                .flat_map(|package| &package.manifest.queues)
+            {
                 if queue.dead_job_settings().is_some() {
                     let this = Arc::clone(&self);
                     let name = name.clone();
                     let entry = dead_job_tasks.entry(name.clone());
                     entry.or_insert_with(|| {
-                        worker::keep("dead jobs", move || Arc::clone(&this).watch_dead_jobs(name.clone()))
+                        worker::keep("dead jobs", move || {
+                            Arc::clone(&this).watch_dead_jobs(name.clone())
+                        })
                     });
                 }
 
@@ -112,7 +126,9 @@ impl Workers {
                     let name = name.clone();
                     let entry = started.entry((name.clone(), index));
                     entry.or_insert_with(|| {
-                        worker::keep("queue worker", move || Arc::clone(&this).run_worker(name.clone(), index))
+                        worker::keep("queue worker", move || {
+                            Arc::clone(&this).run_worker(name.clone(), index)
+                        })
                     });
                 }
             }
@@ -126,15 +142,22 @@ impl Workers {
 
     /// Lets running jobs report before this node stops.
     pub async fn finish_jobs(&self) {
-        let _leases_expire_on_timeout = timeout(STOP_TIMEOUT + RETRY_DELAY, self.busy.write()).await;
+        let _leases_expire_on_timeout =
+            timeout(STOP_TIMEOUT + RETRY_DELAY, self.busy.write()).await;
     }
 
     fn worker_settings(&self, name: &str) -> Option<WorkerSettings> {
-        self.host.package()?.manifest.queues.get(name)?.worker_settings()
+        self.host
+            .package()?
+            .manifest
+            .queues
+            .get(name)?
+            .worker_settings()
     }
 
     fn is_wanted(&self, name: &str, index: usize) -> bool {
-        self.worker_settings(name).is_some_and(|it| index < it.at_once)
+        self.worker_settings(name)
+            .is_some_and(|it| index < it.at_once)
     }
 
     async fn run_worker(self: Arc<Self>, name: String, index: usize) {
@@ -162,11 +185,19 @@ impl Workers {
     /// Whether this node should take no jobs for now, for example because the app is on hold or has failed to load.
     fn is_on_standby(&self) -> bool {
         let has_problem = self.host.current.borrow().problem.is_some();
-        has_problem || self.control.state().is_app_held() || self.cluster.sends_away() || self.cluster.yields_work()
+        has_problem
+            || self.control.state().is_app_held()
+            || self.cluster.sends_away()
+            || self.cluster.yields_work()
     }
 
     /// Waits for a job, and works for as long as each report returns another.
-    async fn process_jobs(&self, name: &str, index: usize, end: impl Future<Output = ()>) -> Result<(), NodeError> {
+    async fn process_jobs(
+        &self,
+        name: &str,
+        index: usize,
+        end: impl Future<Output = ()>,
+    ) -> Result<(), NodeError> {
         if self.is_on_standby() {
             return Err(NodeError::Busy);
         }
@@ -177,7 +208,12 @@ impl Workers {
         if jobs.is_empty() {
             jobs = self
                 .queues
-                .wait_for_jobs(&Caller::local(), &queue, &options, futures_util::FutureExt::map(end, Ok))
+                .wait_for_jobs(
+                    &Caller::local(),
+                    &queue,
+                    &options,
+                    futures_util::FutureExt::map(end, Ok),
+                )
                 .await?;
         }
 
@@ -198,13 +234,26 @@ impl Workers {
         queue: &Queue,
         (mut job, asked): TakenJob,
     ) -> Result<Option<TakenJob>, NodeError> {
-        let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
+        let receipt = job
+            .receipt
+            .take()
+            .and_then(|it| Receipt::parse(&it))
+            .ok_or(NodeError::Unknown)?;
         let latest_start = asked + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
-        if let Some(wait) = job.device.and_then(|device| self.queues.hold_for_debt(&receipt.id, device)) {
+        if let Some(wait) = job
+            .device
+            .and_then(|device| self.queues.hold_for_debt(&receipt.id, device))
+        {
             let reason = "its device has used up its volume".to_owned();
-            let report = Report::Defer { reason, delay_ms: time::millis(wait) };
-            return self.report(queue, &receipt, report, Instant::now() + LEASE_DURATION).await.map(|()| None);
+            let report = Report::Defer {
+                reason,
+                delay_ms: time::millis(wait),
+            };
+            return self
+                .report(queue, &receipt, report, Instant::now() + LEASE_DURATION)
+                .await
+                .map(|()| None);
         }
 
         let run = attempt::new_job_run(name, &job)?;
@@ -213,7 +262,8 @@ impl Workers {
             if self.is_on_standby() {
                 return Err(AttemptError::Interrupted("the machine left it to others"));
             }
-            self.run_attempt(name, Self::worker_settings, &job, &run, latest_start).await
+            self.run_attempt(name, Self::worker_settings, &job, &run, latest_start)
+                .await
         };
         let outcome = tokio::select! {
             outcome = call => outcome,
@@ -231,22 +281,37 @@ impl Workers {
         if outcome.is_err()
             && let Some(progress) = run.unsaved_progress()
         {
-            self.report(queue, &receipt, Report::Save(progress), Instant::now() + LEASE_DURATION).await?;
+            self.report(
+                queue,
+                &receipt,
+                Report::Save(progress),
+                Instant::now() + LEASE_DURATION,
+            )
+            .await?;
         }
 
         let report = outcome_to_report(outcome, &job, self.cluster.time_ms());
         let is_deferred = matches!(report, Report::Defer { .. });
         let is_open = self.control.view().check_open(name).is_ok();
-        if !is_deferred && is_open && self.is_wanted(name, index) && !self.is_on_standby() && !self.stopping.has_begun()
+        if !is_deferred
+            && is_open
+            && self.is_wanted(name, index)
+            && !self.is_on_standby()
+            && !self.stopping.has_begun()
         {
             let options = take_options();
             // A failed attempt may have leased a job, so the retries below only report.
-            if let Ok(next) = self.queues.report_and_take(queue, &receipt, report.clone(), &options).await {
+            if let Ok(next) = self
+                .queues
+                .report_and_take(queue, &receipt, report.clone(), &options)
+                .await
+            {
                 return Ok(next.map(|job| (job, options.began)));
             }
         }
 
-        self.report(queue, &receipt, report, Instant::now() + LEASE_DURATION).await?;
+        self.report(queue, &receipt, report, Instant::now() + LEASE_DURATION)
+            .await?;
         if is_deferred {
             sleep(PAUSE_AFTER_DEFERRAL).await;
         }
@@ -254,19 +319,31 @@ impl Workers {
     }
 
     /// Retries a report until the queue accepts or finally rejects it, or until the deadline.
-    async fn report(&self, queue: &Queue, receipt: &Receipt, report: Report, until: Instant) -> Result<(), NodeError> {
+    async fn report(
+        &self,
+        queue: &Queue,
+        receipt: &Receipt,
+        report: Report,
+        until: Instant,
+    ) -> Result<(), NodeError> {
         let repeat = async {
             loop {
                 match self.queues.report(queue, receipt, report.clone()).await {
                     ended @ (Ok(())
-                    | Err(NodeError::StaleReceipt | NodeError::NoSuchBucket { .. } | NodeError::BucketGone)) => {
+                    | Err(
+                        NodeError::StaleReceipt
+                        | NodeError::NoSuchBucket { .. }
+                        | NodeError::BucketGone,
+                    )) => {
                         return ended;
                     }
                     Err(_) => sleep(RETRY_DELAY).await,
                 }
             }
         };
-        timeout_at(until, repeat).await.unwrap_or(Err(NodeError::Unknown))
+        timeout_at(until, repeat)
+            .await
+            .unwrap_or(Err(NodeError::Unknown))
     }
 
     /// Keeps extending a job's lease. Returns when the lease is lost or about to expire.
@@ -274,8 +351,13 @@ impl Workers {
         let mut extended = Instant::now();
         loop {
             sleep(LEASE_DURATION / 4).await;
-            let until = std::mem::replace(&mut extended, Instant::now()) + LEASE_DURATION - RETRY_DELAY;
-            if self.report(queue, receipt, Report::Extend { lease_ms: None }, until).await.is_err() {
+            let until =
+                std::mem::replace(&mut extended, Instant::now()) + LEASE_DURATION - RETRY_DELAY;
+            if self
+                .report(queue, receipt, Report::Extend { lease_ms: None }, until)
+                .await
+                .is_err()
+            {
                 return;
             }
         }

@@ -32,12 +32,15 @@ pub trait AppPackages: Send + Sync {
 }
 
 pub(super) fn save(mut writer: Writer, package: &[u8]) -> io::Result<Writer> {
-    package.chunks(LINE_BYTES).try_for_each(|chunk| writer.write_part(&Part::App(codec::base64(chunk))))?;
+    package
+        .chunks(LINE_BYTES)
+        .try_for_each(|chunk| writer.write_part(&Part::App(codec::base64(chunk))))?;
     Ok(writer)
 }
 
 pub(super) fn append_chunk(package: &mut Vec<u8>, line: &str) -> Result<(), NodeError> {
-    let chunk = codec::from_base64(line).filter(|chunk| package.len() + chunk.len() <= PACKAGE_BYTES_MAX);
+    let chunk =
+        codec::from_base64(line).filter(|chunk| package.len() + chunk.len() <= PACKAGE_BYTES_MAX);
     package.extend(chunk.ok_or_else(|| refusal_error("the app in this backup is damaged"))?);
     Ok(())
 }

@@ -14,7 +14,9 @@ use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::replace::staging_bucket;
-use ringfort_proto::control::restore::{Attempt, Obstacle, RestoreCommand, Start, Unfinished, quoted};
+use ringfort_proto::control::restore::{
+    Attempt, Obstacle, RestoreCommand, Start, Unfinished, quoted,
+};
 use ringfort_proto::control::{Applied, Bucket, Command};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::bucket::Definition;
@@ -39,15 +41,23 @@ pub(super) struct Attempts(Mutex<BTreeSet<u64>>);
 impl Backups {
     /// Whether no node is working on a restore any more, as far as this node knows.
     pub(crate) fn is_interrupted(&self, restore: &Unfinished) -> bool {
-        let Some(Attempt { node, number }) = restore.attempt else { return true };
+        let Some(Attempt { node, number }) = restore.attempt else {
+            return true;
+        };
         if node == self.cluster.who.node {
             return !self.attempts.0.lock().contains(&number);
         }
 
         let peer_status = self.cluster.peer_status();
-        let runner = peer_status.get(&node).filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
+        let runner = peer_status
+            .get(&node)
+            .filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
         runner.is_none_or(|peer| {
-            peer.news.as_ref().is_some_and(|news| news.alarms.iter().any(|code| code == Code::RestoreUnfinished))
+            peer.news.as_ref().is_some_and(|news| {
+                news.alarms
+                    .iter()
+                    .any(|code| code == Code::RestoreUnfinished)
+            })
         })
     }
 }
@@ -88,7 +98,10 @@ impl Claim {
         let start = plan(backups, &marker, backup_time, &targets).await?;
         backups.control.recheck_access(caller)?;
 
-        let attempt = Attempt { node: backups.cluster.who.node, number: draw() };
+        let attempt = Attempt {
+            node: backups.cluster.who.node,
+            number: draw(),
+        };
         backups.attempts.0.lock().insert(attempt.number);
         let mut claim = Self {
             backups: Arc::clone(backups),
@@ -101,44 +114,86 @@ impl Claim {
         };
 
         let earlier = match start {
-            Start::Unrecorded if claim.replaced.is_some() => return Err(refusal_error(Obstacle::TooManyBuckets)),
+            Start::Unrecorded if claim.replaced.is_some() => {
+                return Err(refusal_error(Obstacle::TooManyBuckets));
+            }
             Start::Unrecorded => {
-                return backups.control.record_audit(caller, AuditAction::Restore, audit_text).await.map(|_| claim);
+                return backups
+                    .control
+                    .record_audit(caller, AuditAction::Restore, audit_text)
+                    .await
+                    .map(|_| claim);
             }
             Start::Again(earlier) => earlier,
             Start::New => {
-                let create = Command::PutBucket { name: marker.clone(), definition: Definition::default() };
+                let create = Command::PutBucket {
+                    name: marker.clone(),
+                    definition: Definition::default(),
+                };
                 if backups
                     .control
-                    .submit_with_record(caller, AuditAction::Internal, "prepares a restore".to_owned(), create)
+                    .submit_with_record(
+                        caller,
+                        AuditAction::Internal,
+                        "prepares a restore".to_owned(),
+                        create,
+                    )
                     .await?
                     != Applied::Made
                 {
-                    return Err(refusal_error("the same restore has just been started elsewhere"));
+                    return Err(refusal_error(
+                        "the same restore has just been started elsewhere",
+                    ));
                 }
-                Unfinished { marker: marker.clone(), attempt: None, closed: BTreeSet::new(), opened_from: None }
+                Unfinished {
+                    marker: marker.clone(),
+                    attempt: None,
+                    closed: BTreeSet::new(),
+                    opened_from: None,
+                }
             }
         };
-        claim.leftovers.extend(earlier.closed.iter().filter(|name| Some(*name) != earlier.replaced()).cloned());
+        claim.leftovers.extend(
+            earlier
+                .closed
+                .iter()
+                .filter(|name| Some(*name) != earlier.replaced())
+                .cloned(),
+        );
         claim.is_resumed = earlier.opened_from.is_some();
 
         targets.retain(|name| claim.must_fill(name));
         targets.extend(claim.leftovers.iter().chain(&claim.replaced).cloned());
-        let record = Unfinished { attempt: Some(attempt), closed: targets, ..earlier.clone() };
+        let record = Unfinished {
+            attempt: Some(attempt),
+            closed: targets,
+            ..earlier.clone()
+        };
         backups
             .control
-            .submit_with_record(caller, AuditAction::Restore, audit_text, record.clone().replacing(&earlier))
+            .submit_with_record(
+                caller,
+                AuditAction::Restore,
+                audit_text,
+                record.clone().replacing(&earlier),
+            )
             .await?;
 
         // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
         backups.control.group.catch_up().await?;
         let state = backups.control.state();
-        let is_taken = |name: &&String| state.buckets.contains_key(*name) && Some(*name) != record.replaced();
+        let is_taken =
+            |name: &&String| state.buckets.contains_key(*name) && Some(*name) != record.replaced();
         if let Some(name) = record.closed.difference(&claim.leftovers).find(is_taken) {
             let undo = record.retaining(|name| claim.leftovers.contains(name));
             backups
                 .control
-                .submit_with_record(caller, AuditAction::Internal, "gives up a restore".to_owned(), undo)
+                .submit_with_record(
+                    caller,
+                    AuditAction::Internal,
+                    "gives up a restore".to_owned(),
+                    undo,
+                )
                 .await?;
             return Err(refusal_error(Obstacle::Taken(name.clone())));
         }
@@ -150,15 +205,21 @@ impl Claim {
     /// would be lost, even if it came after the restore.
     pub(super) async fn check_closed_everywhere(&self) -> Result<(), NodeError> {
         let view = self.backups.control.view();
-        let Some(name) = &self.replaced else { return Ok(()) };
+        let Some(name) = &self.replaced else {
+            return Ok(());
+        };
         let numbers = view.state.buckets.get(name).ok_or_else(superseded)?.numbers;
 
         let deadline = time::mono() + CLOSE_TIMEOUT;
         let mut unaware: Vec<_> = view.state.layout.nodes.keys().copied().collect();
-        unaware.retain(|node| *node != self.backups.cluster.who.node && view.state.member(*node).is_some());
+        unaware.retain(|node| {
+            *node != self.backups.cluster.who.node && view.state.member(*node).is_some()
+        });
         while view.can_write_alone(numbers, &unaware) {
             if time::mono() >= deadline {
-                let names = unaware.iter().filter_map(|node| Some(&view.state.member(*node)?.name));
+                let names = unaware
+                    .iter()
+                    .filter_map(|node| Some(&view.state.member(*node)?.name));
                 return Err(refusal_error(format!(
                     "{} cannot be reached, and could go on acknowledging writes to `{name}`, so start or remove each \
                      such machine, or restore under another name with `--as`",
@@ -166,9 +227,20 @@ impl Claim {
                 )));
             }
 
-            let indexes = join_all(unaware.iter().map(|node| self.backups.cluster.view_index_of(*node))).await;
-            let is_behind = |(_, index): &(_, Option<u64>)| index.is_none_or(|index| index < view.index);
-            unaware = unaware.into_iter().zip(indexes).filter(is_behind).map(|(node, _)| node).collect();
+            let indexes = join_all(
+                unaware
+                    .iter()
+                    .map(|node| self.backups.cluster.view_index_of(*node)),
+            )
+            .await;
+            let is_behind =
+                |(_, index): &(_, Option<u64>)| index.is_none_or(|index| index < view.index);
+            unaware = unaware
+                .into_iter()
+                .zip(indexes)
+                .filter(is_behind)
+                .map(|(node, _)| node)
+                .collect();
             if !unaware.is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -187,35 +259,81 @@ impl Claim {
     }
 
     /// Creates the buckets empty. Each gets a new id, so that delayed writes of an earlier attempt cannot reach it.
-    pub(super) async fn create_buckets(&self, heads: Vec<BucketHeader>) -> Result<Vec<Bucket>, NodeError> {
-        let Self { backups, caller, .. } = self;
+    pub(super) async fn create_buckets(
+        &self,
+        heads: Vec<BucketHeader>,
+    ) -> Result<Vec<Bucket>, NodeError> {
+        let Self {
+            backups, caller, ..
+        } = self;
         for name in &self.leftovers {
             self.check_current(Some(name)).await?;
             if backups.control.local_bucket(name).is_ok() {
-                backups.control.submit(caller, Command::RemoveBucket { name: name.clone() }).await?;
+                backups
+                    .control
+                    .submit(caller, Command::RemoveBucket { name: name.clone() })
+                    .await?;
             }
         }
 
         let mut buckets = Vec::new();
-        for BucketHeader { name, definition, columns, fence_floor, strong_fields, partition_by, indexes, .. } in heads {
+        for BucketHeader {
+            name,
+            definition,
+            columns,
+            fence_floor,
+            strong_fields,
+            partition_by,
+            indexes,
+            ..
+        } in heads
+        {
             self.check_current(Some(&name)).await?;
             let options = BucketOptions {
                 strong_fields: Some(strong_fields),
                 partition_by: Some(partition_by),
                 ..BucketOptions::default()
             };
-            backups.control.submit(caller, options.command(&name, definition)).await?;
+            backups
+                .control
+                .submit(caller, options.command(&name, definition))
+                .await?;
 
             for (index_name, index) in indexes {
-                let create = SchemaCommand::PutIndex { bucket: name.clone(), name: index_name, index };
-                backups.control.submit(caller, Command::Schema(create)).await?;
+                let create = SchemaCommand::PutIndex {
+                    bucket: name.clone(),
+                    name: index_name,
+                    index,
+                };
+                backups
+                    .control
+                    .submit(caller, Command::Schema(create))
+                    .await?;
             }
             if let Some(saved) = fence_floor {
                 let floor = register::floor_after_restore(saved, backups.cluster.time_ms());
-                backups.control.submit(caller, Command::RaiseFences { register: name.clone(), floor }).await?;
+                backups
+                    .control
+                    .submit(
+                        caller,
+                        Command::RaiseFences {
+                            register: name.clone(),
+                            floor,
+                        },
+                    )
+                    .await?;
             }
             if !columns.is_empty() {
-                backups.control.submit(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
+                backups
+                    .control
+                    .submit(
+                        caller,
+                        Command::SetColumns {
+                            bucket: name.clone(),
+                            columns,
+                        },
+                    )
+                    .await?;
             }
             buckets.push(backups.control.find_bucket(&name).await?);
         }
@@ -229,20 +347,34 @@ impl Claim {
         filled: &BTreeMap<String, Bucket>,
     ) -> Result<(), NodeError> {
         self.check_current(None).await?;
-        filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
+        filled
+            .values()
+            .try_for_each(|bucket| self.check_writable(bucket))?;
 
         let old = self.record()?;
-        let mut new = Unfinished { opened_from: Some(backup_time.to_owned()), ..old.clone() };
+        let mut new = Unfinished {
+            opened_from: Some(backup_time.to_owned()),
+            ..old.clone()
+        };
         new.closed.retain(|name| !filled.contains_key(name));
         // No closed bucket is left if an admin has removed the remaining ones.
         if new.closed.is_empty() {
             return self.finish(filled).await;
         }
 
-        let audit_text = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
+        let audit_text = format!(
+            "opens {} of {} buckets of the restore",
+            filled.len(),
+            old.closed.len()
+        );
         self.backups
             .control
-            .submit_with_record(&self.caller, AuditAction::Internal, audit_text, new.replacing(&old))
+            .submit_with_record(
+                &self.caller,
+                AuditAction::Internal,
+                audit_text,
+                new.replacing(&old),
+            )
             .await
             .map(drop)
     }
@@ -250,55 +382,96 @@ impl Claim {
     /// Opens the last buckets, and ends the restore.
     pub(super) async fn finish(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
         self.check_current(None).await?;
-        filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
-        let Some(name) = self.marker.clone() else { return Ok(()) };
+        filled
+            .values()
+            .try_for_each(|bucket| self.check_writable(bucket))?;
+        let Some(name) = self.marker.clone() else {
+            return Ok(());
+        };
 
         if self.replaced.is_some() {
             let replace = RestoreCommand::ReplaceBucket(Box::new(self.record()?));
-            return self.backups.control.submit(&self.caller, Command::Restore(replace)).await.map(drop);
+            return self
+                .backups
+                .control
+                .submit(&self.caller, Command::Restore(replace))
+                .await
+                .map(drop);
         }
 
         let audit_text = "finishes the restore".to_owned();
         self.backups
             .control
-            .submit_with_record(&self.caller, AuditAction::Internal, audit_text, Command::RemoveBucket { name })
+            .submit_with_record(
+                &self.caller,
+                AuditAction::Internal,
+                audit_text,
+                Command::RemoveBucket { name },
+            )
             .await
             .map(drop)
     }
 
     /// Gives up a restore in place, so that the replaced bucket opens with its old content. Returns whether it did.
     pub(super) async fn reopen_replaced(&self) -> bool {
-        let Some(replaced) = &self.replaced else { return false };
+        let Some(replaced) = &self.replaced else {
+            return false;
+        };
         let give_up = async {
             self.backups.control.group.catch_up().await?;
             self.record()?;
-            self.backups.keys.remove_bucket(&self.caller, &staging_bucket(replaced), &Default::default()).await
+            self.backups
+                .keys
+                .remove_bucket(&self.caller, &staging_bucket(replaced), &Default::default())
+                .await
         };
         give_up.await.is_ok()
     }
 
     /// The record of this restore in the control state. Fails unless this is still the latest attempt.
     fn record(&self) -> Result<Unfinished, NodeError> {
-        let record = self.marker.as_ref().and_then(|marker| self.backups.control.state().unfinished_restore(marker));
-        record.filter(|record| record.attempt == Some(self.attempt)).ok_or_else(superseded)
+        let record = self
+            .marker
+            .as_ref()
+            .and_then(|marker| self.backups.control.state().unfinished_restore(marker));
+        record
+            .filter(|record| record.attempt == Some(self.attempt))
+            .ok_or_else(superseded)
     }
 
     /// Fails when the bucket is gone, or the caller has lost its access.
     pub(super) fn check_writable(&self, bucket: &Bucket) -> Result<(), NodeError> {
         self.backups.control.recheck_access(&self.caller)?;
-        self.backups.control.view().bucket(bucket.id).map(drop).ok_or_else(superseded)
+        self.backups
+            .control
+            .view()
+            .bucket(bucket.id)
+            .map(drop)
+            .ok_or_else(superseded)
     }
 
     /// Fails unless this is still the latest attempt, and `bucket` is still closed.
     async fn check_current(&self, bucket: Option<&String>) -> Result<(), NodeError> {
         self.backups.control.recheck_access(&self.caller)?;
-        let Some(marker) = &self.marker else { return Ok(()) };
+        let Some(marker) = &self.marker else {
+            return Ok(());
+        };
 
         self.backups.control.group.catch_up().await?;
-        let is_current = self.backups.control.state().unfinished_restore(marker).is_some_and(|record| {
-            record.attempt == Some(self.attempt) && bucket.is_none_or(|name| record.closed.contains(name))
-        });
-        if is_current { Ok(()) } else { Err(superseded()) }
+        let is_current = self
+            .backups
+            .control
+            .state()
+            .unfinished_restore(marker)
+            .is_some_and(|record| {
+                record.attempt == Some(self.attempt)
+                    && bucket.is_none_or(|name| record.closed.contains(name))
+            });
+        if is_current {
+            Ok(())
+        } else {
+            Err(superseded())
+        }
     }
 }
 
@@ -316,13 +489,21 @@ async fn plan(
     let deadline = time::mono() + TAKEOVER_WAIT;
     loop {
         backups.control.group.catch_up().await?;
-        let start = backups.control.state().plan_restore(marker, backup_time, targets).map_err(refusal_error)?;
-        let Start::Again(earlier) = &start else { return Ok(start) };
+        let start = backups
+            .control
+            .state()
+            .plan_restore(marker, backup_time, targets)
+            .map_err(refusal_error)?;
+        let Start::Again(earlier) = &start else {
+            return Ok(start);
+        };
         if backups.is_interrupted(earlier) {
             return Ok(start);
         }
         if time::mono() >= deadline {
-            return Err(refusal_error("the same restore is still running; wait for it to finish"));
+            return Err(refusal_error(
+                "the same restore is still running; wait for it to finish",
+            ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -77,12 +77,20 @@ struct Knowledge {
 impl Knowledge {
     fn is_recent(&self, every: Duration, now_ms: u64) -> bool {
         let newest_ms = self.survey.and_then(|survey| survey.newest_ms);
-        newest_ms.is_some_and(|at_ms| !Schedule { dir: (), every, keep: 1 }.is_too_old(at_ms, now_ms))
+        newest_ms.is_some_and(|at_ms| {
+            !Schedule {
+                dir: (),
+                every,
+                keep: 1,
+            }
+            .is_too_old(at_ms, now_ms)
+        })
     }
 
     fn judge(&self, is_on: bool, every: Duration, now_ms: u64) -> Verdict {
         // A backup that starts after the alarm was raised may fail again, so only its end clears the alarm.
-        let is_underway = self.verdict != Verdict::Missing && self.survey.is_none_or(|survey| survey.is_running);
+        let is_underway =
+            self.verdict != Verdict::Missing && self.survey.is_none_or(|survey| survey.is_running);
 
         if !is_on {
             Verdict::Off
@@ -98,18 +106,30 @@ impl Knowledge {
     }
 
     fn needs_survey(&self, every: Duration, now_ms: u64) -> bool {
-        let period = if self.is_recent(every, now_ms) { SURVEY_EVERY } else { SURVEY_EVERY_WITHOUT_BACKUP };
-        self.survey.is_none_or(|survey| survey.at_ms.abs_diff(now_ms) >= millis(period))
+        let period = if self.is_recent(every, now_ms) {
+            SURVEY_EVERY
+        } else {
+            SURVEY_EVERY_WITHOUT_BACKUP
+        };
+        self.survey
+            .is_none_or(|survey| survey.at_ms.abs_diff(now_ms) >= millis(period))
     }
 
     /// When the node at `place` in the order of turns makes a default backup, if its turn is at `turn_ms`. `None` if it
     /// makes none. Without a recent backup the nodes do not wait for their turns, but still start one after the other.
     fn default_backup_ms(&self, place: u64, turn_ms: u64) -> Option<u64> {
-        let survey = self.survey.filter(|survey| self.has_data && !survey.is_configured)?;
+        let survey = self
+            .survey
+            .filter(|survey| self.has_data && !survey.is_configured)?;
         let after_delays = |count: u64| self.needed_since_ms + count * millis(FIRST_BACKUP_AFTER);
 
-        let is_urgent = matches!(self.verdict, Verdict::Pending | Verdict::Missing) && !survey.is_running;
-        let at_ms = if is_urgent { turn_ms.min(after_delays(place + 1)) } else { turn_ms };
+        let is_urgent =
+            matches!(self.verdict, Verdict::Pending | Verdict::Missing) && !survey.is_running;
+        let at_ms = if is_urgent {
+            turn_ms.min(after_delays(place + 1))
+        } else {
+            turn_ms
+        };
         Some(at_ms.max(after_delays(1)))
     }
 }
@@ -125,8 +145,16 @@ pub(super) struct Coverage {
 impl Coverage {
     pub fn new() -> Self {
         let now_ms = WallTime::now().as_millis();
-        let knowledge = Knowledge { needed_since_ms: now_ms, checked_ms: now_ms, ..Knowledge::default() };
-        Self { knowledge: Mutex::new(knowledge), uploaded_ms: AtomicU64::new(0), backup_needed: Notify::new() }
+        let knowledge = Knowledge {
+            needed_since_ms: now_ms,
+            checked_ms: now_ms,
+            ..Knowledge::default()
+        };
+        Self {
+            knowledge: Mutex::new(knowledge),
+            uploaded_ms: AtomicU64::new(0),
+            backup_needed: Notify::new(),
+        }
     }
 
     pub fn verdict(&self) -> Verdict {
@@ -140,7 +168,10 @@ impl Coverage {
 
     /// Whether any machine has a `backup_dir` or uploads to S3, which replaces the default backups of all.
     pub fn is_configured(&self) -> bool {
-        self.knowledge.lock().survey.is_some_and(|survey| survey.is_configured)
+        self.knowledge
+            .lock()
+            .survey
+            .is_some_and(|survey| survey.is_configured)
     }
 
     /// See [`Knowledge::default_backup_ms`].
@@ -174,7 +205,10 @@ impl Backups {
         loop {
             let every = self.configuration.now().backup_every;
             let knowledge = self.update_verdict();
-            if self.is_on() && knowledge.has_data && knowledge.needs_survey(every, WallTime::now().as_millis()) {
+            if self.is_on()
+                && knowledge.has_data
+                && knowledge.needs_survey(every, WallTime::now().as_millis())
+            {
                 Box::pin(self.cluster_status()).await;
             }
             tick::next(CHECK_EVERY).await;
@@ -199,7 +233,9 @@ impl Backups {
         knowledge.verdict = knowledge.judge(is_on, every, now_ms);
 
         let is_needed = knowledge.verdict == Verdict::Missing
-            || knowledge.default_backup_ms(place, u64::MAX).is_some_and(|at_ms| at_ms <= now_ms);
+            || knowledge
+                .default_backup_ms(place, u64::MAX)
+                .is_some_and(|at_ms| at_ms <= now_ms);
         if !std::mem::replace(&mut knowledge.has_woken, is_needed) && is_needed {
             self.coverage.backup_needed.notify_one();
         }
@@ -208,7 +244,11 @@ impl Backups {
 
     /// The newest of the times of backups, without 0 and without those in the future.
     pub(super) fn newest(&self, times: impl IntoIterator<Item = u64>, now_ms: u64) -> Option<u64> {
-        let schedule = Schedule { dir: (), every: self.configuration.now().backup_every, keep: 1 };
+        let schedule = Schedule {
+            dir: (),
+            every: self.configuration.now().backup_every,
+            keep: 1,
+        };
         schedule.newest(times.into_iter().filter(|at_ms| *at_ms > 0), now_ms)
     }
 
@@ -216,14 +256,21 @@ impl Backups {
     pub(super) fn record_survey(&self, machines: &[MachineBackups], is_complete: bool) {
         let now_ms = WallTime::now().as_millis();
         let mut knowledge = self.coverage.knowledge.lock();
-        let earlier = knowledge.survey.filter(|_| !is_complete).unwrap_or_default();
-        let times = machines.iter().filter_map(MachineBackups::newest_ms).chain(earlier.newest_ms);
+        let earlier = knowledge
+            .survey
+            .filter(|_| !is_complete)
+            .unwrap_or_default();
+        let times = machines
+            .iter()
+            .filter_map(MachineBackups::newest_ms)
+            .chain(earlier.newest_ms);
         knowledge.survey = Some(Survey {
             at_ms: now_ms,
             newest_ms: self.newest(times, now_ms),
             is_running: machines.iter().any(|machine| !machine.running.is_empty()),
             is_on: machines.iter().any(|machine| machine.mode() != OFF),
-            is_configured: earlier.is_configured || machines.iter().any(|machine| machine.mode() == CONFIGURED),
+            is_configured: earlier.is_configured
+                || machines.iter().any(|machine| machine.mode() == CONFIGURED),
         });
         drop(knowledge);
         self.update_verdict();
@@ -234,25 +281,50 @@ impl Backups {
         let now_ms = WallTime::now().as_millis();
         let knowledge = *self.coverage.knowledge.lock();
         let survey = knowledge.survey.unwrap_or_default();
-        let age = survey.newest_ms.map(|at_ms| units::lasting(now_ms.saturating_sub(at_ms)));
+        let age = survey
+            .newest_ms
+            .map(|at_ms| units::lasting(now_ms.saturating_sub(at_ms)));
 
         let is_on = self.is_on() || survey.is_on;
-        let (state, text) = match (knowledge.judge(is_on, self.configuration.now().backup_every, now_ms), age) {
-            (Verdict::Off, _) if self.control.state().is_restored_copy() => {
-                ("off", "a restored copy writes no backup outside its data directory until it is promoted".to_owned())
-            }
-            (Verdict::Off, _) => ("off", "automatic backups are off; `backup_dir` turns them on".to_owned()),
+        let (state, text) = match (
+            knowledge.judge(is_on, self.configuration.now().backup_every, now_ms),
+            age,
+        ) {
+            (Verdict::Off, _) if self.control.state().is_restored_copy() => (
+                "off",
+                "a restored copy writes no backup outside its data directory until it is promoted"
+                    .to_owned(),
+            ),
+            (Verdict::Off, _) => (
+                "off",
+                "automatic backups are off; `backup_dir` turns them on".to_owned(),
+            ),
             (Verdict::Empty, _) => ("empty", "the cluster has no data to back up yet".to_owned()),
-            (Verdict::Recent, age) => {
-                ("recent", format!("the newest automatic backup began {} ago", age.unwrap_or_default()))
-            }
-            (Verdict::Pending, _) => ("pending", "an automatic backup is running or due within minutes".to_owned()),
-            (Verdict::Missing, None) => ("missing", "the cluster has data and no automatic backup".to_owned()),
-            (Verdict::Missing, Some(age)) => {
-                ("missing", format!("the cluster has no recent automatic backup: the newest began {age} ago"))
-            }
+            (Verdict::Recent, age) => (
+                "recent",
+                format!(
+                    "the newest automatic backup began {} ago",
+                    age.unwrap_or_default()
+                ),
+            ),
+            (Verdict::Pending, _) => (
+                "pending",
+                "an automatic backup is running or due within minutes".to_owned(),
+            ),
+            (Verdict::Missing, None) => (
+                "missing",
+                "the cluster has data and no automatic backup".to_owned(),
+            ),
+            (Verdict::Missing, Some(age)) => (
+                "missing",
+                format!("the cluster has no recent automatic backup: the newest began {age} ago"),
+            ),
         };
-        CoverageView { state: state.to_owned(), newest: survey.newest_ms.map(time::rfc3339), text }
+        CoverageView {
+            state: state.to_owned(),
+            newest: survey.newest_ms.map(time::rfc3339),
+            text,
+        }
     }
 }
 
@@ -267,25 +339,74 @@ mod tests {
     const START: u64 = 100 * DAY;
 
     fn with_data(survey: Survey, verdict: Verdict) -> Knowledge {
-        Knowledge { needed_since_ms: START, has_data: true, survey: Some(survey), verdict, ..Knowledge::default() }
+        Knowledge {
+            needed_since_ms: START,
+            has_data: true,
+            survey: Some(survey),
+            verdict,
+            ..Knowledge::default()
+        }
     }
 
     #[test]
     fn a_backup_is_missing_only_after_the_machines_had_time_to_make_one() {
-        let judge =
-            |knowledge: Knowledge, after_ms| knowledge.judge(true, Duration::from_millis(DAY), START + after_ms);
+        let judge = |knowledge: Knowledge, after_ms| {
+            knowledge.judge(true, Duration::from_millis(DAY), START + after_ms)
+        };
         let none = with_data(Survey::default(), Verdict::Pending);
-        assert_eq!([29, 31].map(|minutes| judge(none, minutes * MINUTE)), [Verdict::Pending, Verdict::Missing]);
-        assert_eq!(judge(Knowledge { has_data: false, ..none }, DAY), Verdict::Empty);
-        assert_eq!(judge(Knowledge { survey: None, ..none }, DAY), Verdict::Pending);
-        assert_eq!(none.judge(false, Duration::from_millis(DAY), START + DAY), Verdict::Off);
+        assert_eq!(
+            [29, 31].map(|minutes| judge(none, minutes * MINUTE)),
+            [Verdict::Pending, Verdict::Missing]
+        );
+        assert_eq!(
+            judge(
+                Knowledge {
+                    has_data: false,
+                    ..none
+                },
+                DAY
+            ),
+            Verdict::Empty
+        );
+        assert_eq!(
+            judge(
+                Knowledge {
+                    survey: None,
+                    ..none
+                },
+                DAY
+            ),
+            Verdict::Pending
+        );
+        assert_eq!(
+            none.judge(false, Duration::from_millis(DAY), START + DAY),
+            Verdict::Off
+        );
 
-        let running = Survey { is_running: true, ..Survey::default() };
-        assert_eq!(judge(with_data(running, Verdict::Pending), DAY), Verdict::Pending);
-        assert_eq!(judge(with_data(running, Verdict::Missing), DAY), Verdict::Missing);
+        let running = Survey {
+            is_running: true,
+            ..Survey::default()
+        };
+        assert_eq!(
+            judge(with_data(running, Verdict::Pending), DAY),
+            Verdict::Pending
+        );
+        assert_eq!(
+            judge(with_data(running, Verdict::Missing), DAY),
+            Verdict::Missing
+        );
 
-        let one = with_data(Survey { newest_ms: Some(START), ..Survey::default() }, Verdict::Recent);
-        assert_eq!([2, 3].map(|days| judge(one, days * DAY)), [Verdict::Recent, Verdict::Missing]);
+        let one = with_data(
+            Survey {
+                newest_ms: Some(START),
+                ..Survey::default()
+            },
+            Verdict::Recent,
+        );
+        assert_eq!(
+            [2, 3].map(|days| judge(one, days * DAY)),
+            [Verdict::Recent, Verdict::Missing]
+        );
     }
 
     #[test]
@@ -293,15 +414,36 @@ mod tests {
         let turn_ms = START + DAY;
         let none = with_data(Survey::default(), Verdict::Pending);
         assert_eq!(none.default_backup_ms(0, 0), Some(START + 5 * MINUTE));
-        assert_eq!(none.default_backup_ms(2, turn_ms), Some(START + 15 * MINUTE));
+        assert_eq!(
+            none.default_backup_ms(2, turn_ms),
+            Some(START + 15 * MINUTE)
+        );
 
-        let running = with_data(Survey { is_running: true, ..Survey::default() }, Verdict::Pending);
+        let running = with_data(
+            Survey {
+                is_running: true,
+                ..Survey::default()
+            },
+            Verdict::Pending,
+        );
         for covered in [running, with_data(Survey::default(), Verdict::Recent)] {
             assert_eq!(covered.default_backup_ms(2, turn_ms), Some(turn_ms));
         }
 
-        let configured = with_data(Survey { is_configured: true, ..Survey::default() }, Verdict::Missing);
-        for needs_none in [configured, Knowledge { has_data: false, ..none }] {
+        let configured = with_data(
+            Survey {
+                is_configured: true,
+                ..Survey::default()
+            },
+            Verdict::Missing,
+        );
+        for needs_none in [
+            configured,
+            Knowledge {
+                has_data: false,
+                ..none
+            },
+        ] {
             assert_eq!(needs_none.default_backup_ms(0, 0), None);
         }
     }

@@ -49,18 +49,27 @@ impl Usage {
     /// What must be deleted before `bytes` more fit.
     fn shortfall(self, bytes: u64) -> u64 {
         let over_limit = self.used.saturating_add(bytes).saturating_sub(self.limit);
-        over_limit.max(self.reserved.saturating_add(bytes).saturating_sub(self.free))
+        over_limit.max(
+            self.reserved
+                .saturating_add(bytes)
+                .saturating_sub(self.free),
+        )
     }
 
     /// What a new file may take once `freed` bytes are deleted: by the share, and by the disk.
     fn room_after(self, freed: u64) -> (u64, u64) {
-        (self.limit.saturating_add(freed).saturating_sub(self.used), (self.free + freed).saturating_sub(self.reserved))
+        (
+            self.limit.saturating_add(freed).saturating_sub(self.used),
+            (self.free + freed).saturating_sub(self.reserved),
+        )
     }
 
     /// How many backups to delete, so that the others keep to the share and leave room for writes. `sizes` begins with
     /// the most dispensable one.
     fn count_to_reclaim(self, sizes: &[u64]) -> usize {
-        let Some((best, others)) = sizes.split_last() else { return 0 };
+        let Some((best, others)) = sizes.split_last() else {
+            return 0;
+        };
         let free_without_others = self.free + others.iter().sum::<u64>();
 
         // If something else has filled the disk, losing the backups would not let a single write through.
@@ -122,7 +131,9 @@ impl DefaultDir {
 
     /// Whether the last measurement of the disk calls for [`Self::reclaim`]. This call does not block.
     pub fn is_disk_short(&self) -> bool {
-        self.disk.space().is_some_and(|space| space.free < self.reserved_bytes)
+        self.disk
+            .space()
+            .is_some_and(|space| space.free < self.reserved_bytes)
     }
 
     /// What a new backup may take, if all but the best one are deleted for it.
@@ -142,7 +153,10 @@ impl DefaultDir {
         if sizes.iter().sum::<u64>() < shortfall {
             return Ok(false);
         }
-        paths.iter().take(count_to_free(&sizes, shortfall)).try_for_each(|path| files::remove(path))?;
+        paths
+            .iter()
+            .take(count_to_free(&sizes, shortfall))
+            .try_for_each(|path| files::remove(path))?;
         Ok(true)
     }
 
@@ -164,8 +178,11 @@ impl DefaultDir {
 
     /// Deletes the backups that began before `at_ms`.
     pub fn remove_older_than(&self, at_ms: u64) -> io::Result<()> {
-        let old = files::list(&self.path)?.into_iter().filter(|(made_ms, _)| *made_ms < at_ms);
-        old.map(|(_, file)| self.path.join(file.name)).try_for_each(|path| files::remove(&path))
+        let old = files::list(&self.path)?
+            .into_iter()
+            .filter(|(made_ms, _)| *made_ms < at_ms);
+        old.map(|(_, file)| self.path.join(file.name))
+            .try_for_each(|path| files::remove(&path))
     }
 
     /// The error for a backup of `needed` bytes, when there is room for only `available`.
@@ -174,10 +191,18 @@ impl DefaultDir {
         let (by_share, by_disk) = usage.room_after(self.dispensable()?.1.iter().sum());
         if by_disk < by_share {
             let advice = "free some space, leave buckets out with `backup_without`, or set `backup_dir` or S3";
-            return Ok(room::no_room(needed, available, "the disk can spare", advice));
+            return Ok(room::no_room(
+                needed,
+                available,
+                "the disk can spare",
+                advice,
+            ));
         }
 
-        let subject = format!("beside the newest backup, `backup_space` ({}) leaves", units::size(usage.limit));
+        let subject = format!(
+            "beside the newest backup, `backup_space` ({}) leaves",
+            units::size(usage.limit)
+        );
         let advice = "raise it, leave buckets out with `backup_without`, or set `backup_dir` or S3";
         Ok(room::no_room(needed, available, &subject, advice))
     }
@@ -197,11 +222,18 @@ impl DefaultDir {
         let mut all = Vec::new();
         for (at_ms, file) in files::list(&self.path)? {
             let path = self.path.join(file.name);
-            all.push(((files::has_values(&path), at_ms <= now_ms, at_ms), path, file.bytes));
+            all.push((
+                (files::has_values(&path), at_ms <= now_ms, at_ms),
+                path,
+                file.bytes,
+            ));
         }
 
         sort::by_key(&mut all, |(rank, ..)| *rank);
-        Ok(all.into_iter().map(|(_, path, bytes)| (path, bytes)).unzip())
+        Ok(all
+            .into_iter()
+            .map(|(_, path, bytes)| (path, bytes))
+            .unzip())
     }
 }
 
@@ -214,13 +246,28 @@ mod tests {
     #[test]
     fn writes_win_over_the_best_backup_and_that_wins_over_the_share() {
         let count = |free, limit| {
-            let usage =
-                Usage { used: 30 * MIB, limit: limit * MIB, free: free * MIB, reserved: 320 * MIB, reserve: 256 * MIB };
+            let usage = Usage {
+                used: 30 * MIB,
+                limit: limit * MIB,
+                free: free * MIB,
+                reserved: 320 * MIB,
+                reserve: 256 * MIB,
+            };
             usage.count_to_reclaim(&[10 * MIB; 3])
         };
 
-        assert_eq!([30, 29, 19, 1].map(|limit| count(1000, limit)), [0, 1, 2, 2]);
-        assert_eq!([320, 319, 305, 268, 267, 230].map(|free| count(free, 100)), [0, 1, 2, 2, 3, 3]);
-        assert_eq!(count(200, 100), 0, "deleting them all would not get the disk above its reserve");
+        assert_eq!(
+            [30, 29, 19, 1].map(|limit| count(1000, limit)),
+            [0, 1, 2, 2]
+        );
+        assert_eq!(
+            [320, 319, 305, 268, 267, 230].map(|free| count(free, 100)),
+            [0, 1, 2, 2, 3, 3]
+        );
+        assert_eq!(
+            count(200, 100),
+            0,
+            "deleting them all would not get the disk above its reserve"
+        );
     }
 }

@@ -37,8 +37,13 @@ pub(super) fn encrypt_stream(keys: &[AgeKey], mut plain: Pieces) -> io::Result<P
         let last_chunk = async {
             while let Some(chunk) = plain.recv().await.transpose()? {
                 let write = move || Ok(writer.write_all(&chunk).map(|()| writer));
-                writer = worker::block("encrypting a backup", write).await.map_err(io::Error::other)??;
-                sender.send(Ok(take())).await.map_err(|_gone| io::ErrorKind::BrokenPipe)?;
+                writer = worker::block("encrypting a backup", write)
+                    .await
+                    .map_err(io::Error::other)??;
+                sender
+                    .send(Ok(take()))
+                    .await
+                    .map_err(|_gone| io::ErrorKind::BrokenPipe)?;
             }
             writer.finish().map(|_| take())
         };
@@ -61,7 +66,10 @@ pub fn decrypting_reader<'r>(
     key_file: Option<&[u8]>,
 ) -> Result<Decrypted<'r>, String> {
     let mut head = Vec::new();
-    file.by_ref().take(age_key::MAGIC.len() as u64).read_to_end(&mut head).map_err(|error| error.to_string())?;
+    file.by_ref()
+        .take(age_key::MAGIC.len() as u64)
+        .read_to_end(&mut head)
+        .map_err(|error| error.to_string())?;
     if head.starts_with(b"-----BEGIN AGE") {
         return Err("this file has age's text form; open it with `age --decrypt` first".to_owned());
     }
@@ -69,11 +77,17 @@ pub fn decrypting_reader<'r>(
     let is_encrypted = head == age_key::MAGIC;
     let whole = Cursor::new(head).chain(file);
     match key_file {
-        _ if !is_encrypted => Ok(Decrypted { reader: Box::new(whole), public_keys: Vec::new() }),
+        _ if !is_encrypted => Ok(Decrypted {
+            reader: Box::new(whole),
+            public_keys: Vec::new(),
+        }),
         Some(key_file) => Ok(Decrypted {
             reader: Box::new(age_key::decrypt(key_file, whole)?),
             public_keys: age_key::public_keys(key_file),
         }),
-        None => Err("this backup is encrypted; give the file with its private key (`--key FILE`)".to_owned()),
+        None => Err(
+            "this backup is encrypted; give the file with its private key (`--key FILE`)"
+                .to_owned(),
+        ),
     }
 }

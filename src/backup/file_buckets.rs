@@ -53,7 +53,9 @@ impl FileHead {
     fn new(key: &Key, version: &Version) -> Self {
         let encoded = || SavedKey::KeyB64(codec::base64(key.as_bytes()));
         Self {
-            key: key.as_text().map_or_else(encoded, |text| SavedKey::Key(text.to_owned())),
+            key: key
+                .as_text()
+                .map_or_else(encoded, |text| SavedKey::Key(text.to_owned())),
             size: version.size,
             sha256: codec::hex(&version.sha256),
             content_type: version.content_type.clone(),
@@ -93,16 +95,28 @@ pub(super) async fn save(
     (name, id): (&str, BucketId),
     output: &Output<'_>,
 ) -> Result<Writer, NodeError> {
-    let bucket = &files.bucket_by_id(name, id).ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?;
+    let bucket = &files
+        .bucket_by_id(name, id)
+        .ok_or_else(|| NodeError::NoSuchBucket {
+            name: name.to_owned(),
+        })?;
     writer.write_part(&head).map_err(backup_io_error)?;
 
     let mut next = Some(Vec::new());
     while let Some(after) = next {
-        let range = Range { prefix: Vec::new(), after, way: Way::Forward };
+        let range = Range {
+            prefix: Vec::new(),
+            after,
+            way: Way::Forward,
+        };
         let mut retries = PageRetries::default();
         let page = loop {
             let listed = match snapshot {
-                Some(snapshot) => files.list_at(snapshot, bucket, range.clone(), LIST_PAGE_MAX).await,
+                Some(snapshot) => {
+                    files
+                        .list_at(snapshot, bucket, range.clone(), LIST_PAGE_MAX)
+                        .await
+                }
                 None => files.list(bucket, range.clone(), LIST_PAGE_MAX).await,
             };
             match listed {
@@ -130,22 +144,30 @@ async fn save_file(
     let mut wanted = Some(listed);
     let mut is_pinned = false;
     while let Some(version) = wanted.take() {
-        writer.write_part(&Part::File(FileHead::new(file.key(), &version))).map_err(backup_io_error)?;
-        let mut download = files.download(file.clone(), version.clone(), 0..version.size).with_snapshot(snapshot);
+        writer
+            .write_part(&Part::File(FileHead::new(file.key(), &version)))
+            .map_err(backup_io_error)?;
+        let mut download = files
+            .download(file.clone(), version.clone(), 0..version.size)
+            .with_snapshot(snapshot);
         let mut retries = PageRetries::default();
 
         loop {
             let began = time::mono();
             match download.next().await {
                 Ok(Some(bytes)) => {
-                    let write = move |writer: &mut Writer| writer.write_part(&Part::Bytes(codec::base64(&bytes)));
+                    let write = move |writer: &mut Writer| {
+                        writer.write_part(&Part::Bytes(codec::base64(&bytes)))
+                    };
                     writer = output.write(writer, began, write).await?;
                     retries = PageRetries::default();
                 }
                 Ok(None) => break,
                 // Without the pin, a client that replaces the file in a loop would make every backup fail.
                 Err(NodeError::FileChanged) if !is_pinned => {
-                    writer.write_part(&Part::Abandoned {}).map_err(backup_io_error)?;
+                    writer
+                        .write_part(&Part::Abandoned {})
+                        .map_err(backup_io_error)?;
                     wanted = files.pin(file).await?;
                     is_pinned = true;
                     break;
@@ -179,7 +201,10 @@ impl Verifier {
     }
 
     pub(super) fn end_file(&mut self) -> Result<(), NodeError> {
-        let is_intact = self.0.take().is_none_or(|(options, digest)| options.sha256 == Some(digest.sum()));
+        let is_intact = self
+            .0
+            .take()
+            .is_none_or(|(options, digest)| options.sha256 == Some(digest.sum()));
         if is_intact { Ok(()) } else { Err(damaged()) }
     }
 }
@@ -195,12 +220,25 @@ pub(super) struct Uploader {
 
 impl Uploader {
     pub(super) fn new(files: Arc<Files>) -> Self {
-        Self { files, body: None, uploads: VecDeque::new(), stored: 0 }
+        Self {
+            files,
+            body: None,
+            uploads: VecDeque::new(),
+            stored: 0,
+        }
     }
 
-    pub(super) fn handle_part(&mut self, bucket: &Arc<FileBucket>, part: &Part) -> Result<(), NodeError> {
+    pub(super) fn handle_part(
+        &mut self,
+        bucket: &Arc<FileBucket>,
+        part: &Part,
+    ) -> Result<(), NodeError> {
         if let Part::Bytes(text) = part {
-            let sent = self.body.as_ref().ok_or_else(damaged)?.blocking_send(Ok(decode(text)?.into()));
+            let sent = self
+                .body
+                .as_ref()
+                .ok_or_else(damaged)?
+                .blocking_send(Ok(decode(text)?.into()));
             // The send fails only if the upload has ended early. Wait for the upload to get its error.
             return sent.or_else(|_ended| self.drain_to(0));
         }
@@ -219,15 +257,19 @@ impl Uploader {
             let file = bucket.file(key);
             self.body = Some(body);
 
-            self.uploads.push_back(worker::spawn("file-restore", async move {
-                let mut retries = Retries::default();
-                loop {
-                    match files.begin_upload(&Caller::local(), file.clone(), options.clone()).await {
-                        Ok(upload) => return upload.receive(chunks).await,
-                        Err(error) => retries.wait_or_give_up(error).await?,
+            self.uploads
+                .push_back(worker::spawn("file-restore", async move {
+                    let mut retries = Retries::default();
+                    loop {
+                        match files
+                            .begin_upload(&Caller::local(), file.clone(), options.clone())
+                            .await
+                        {
+                            Ok(upload) => return upload.receive(chunks).await,
+                            Err(error) => retries.wait_or_give_up(error).await?,
+                        }
                     }
-                }
-            }));
+                }));
         }
         Ok(())
     }
@@ -240,8 +282,13 @@ impl Uploader {
 
     /// Waits for the oldest uploads until at most `pending_max` remain.
     fn drain_to(&mut self, pending_max: usize) -> Result<(), NodeError> {
-        for upload in self.uploads.drain(..self.uploads.len().saturating_sub(pending_max)) {
-            Handle::current().block_on(upload).unwrap_or(Err(NodeError::Unknown))?;
+        for upload in self
+            .uploads
+            .drain(..self.uploads.len().saturating_sub(pending_max))
+        {
+            Handle::current()
+                .block_on(upload)
+                .unwrap_or(Err(NodeError::Unknown))?;
             self.stored += 1;
         }
         Ok(())

@@ -30,7 +30,10 @@ struct Sidecar {
 impl Sidecar {
     /// The path of a backup's sidecar file. `None` for a backup that is not encrypted.
     fn path(backup: &Path) -> Option<PathBuf> {
-        backup.to_string_lossy().ends_with(backup::ENCRYPTED).then(|| backup.with_added_extension("json"))
+        backup
+            .to_string_lossy()
+            .ends_with(backup::ENCRYPTED)
+            .then(|| backup.with_added_extension("json"))
     }
 
     fn read(backup: &Path) -> Option<Self> {
@@ -64,9 +67,19 @@ fn sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(String, u
 pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
     let dated = |(name, bytes): (String, u64)| {
         let at_ms = backup::time_of(&name)?;
-        Some((at_ms, BackupFile { name, bytes, at: time::rfc3339(at_ms) }))
+        Some((
+            at_ms,
+            BackupFile {
+                name,
+                bytes,
+                at: time::rfc3339(at_ms),
+            },
+        ))
     };
-    let mut files: Vec<_> = sizes(dir, |name| backup::time_of(name).is_some())?.into_iter().filter_map(dated).collect();
+    let mut files: Vec<_> = sizes(dir, |name| backup::time_of(name).is_some())?
+        .into_iter()
+        .filter_map(dated)
+        .collect();
 
     sort::by(&mut files, |(a, _), (b, _)| b.cmp(a));
     Ok(files)
@@ -74,14 +87,20 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
 
 /// The size of the backups in a directory, with their sidecars and partial files.
 pub(super) fn total_bytes(dir: &Path) -> io::Result<u64> {
-    Ok(sizes(dir, |name| name.starts_with("ringfort-"))?.iter().map(|(_, bytes)| bytes).sum())
+    Ok(sizes(dir, |name| name.starts_with("ringfort-"))?
+        .iter()
+        .map(|(_, bytes)| bytes)
+        .sum())
 }
 
 /// Deletes what interrupted backups have left. No other node may use the directory.
 pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
-    let is_partial =
-        |name: &str| name.starts_with("ringfort-") && Path::new(name).extension().is_some_and(|it| it == PARTIAL);
-    sizes(dir, is_partial)?.iter().try_for_each(|(name, _)| remove(&dir.join(name)))
+    let is_partial = |name: &str| {
+        name.starts_with("ringfort-") && Path::new(name).extension().is_some_and(|it| it == PARTIAL)
+    };
+    sizes(dir, is_partial)?
+        .iter()
+        .try_for_each(|(name, _)| remove(&dir.join(name)))
 }
 
 /// Deletes a backup and its sidecar. Either may be gone already.
@@ -96,16 +115,22 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 
 /// The times of the backups that this node made of this cluster.
 pub(super) fn own_backup_times(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
-    Ok(own_files(dir, who)?.into_iter().map(|(at_ms, _)| at_ms).collect())
+    Ok(own_files(dir, who)?
+        .into_iter()
+        .map(|(at_ms, _)| at_ms)
+        .collect())
 }
 
 /// The times and paths of this node's backups of this cluster, the newest first. Each file or its sidecar is read,
 /// because the name does not include the cluster.
 fn own_files(dir: &Path, who: &Who) -> io::Result<Vec<(u64, PathBuf)>> {
-    let named =
-        list(dir)?.into_iter().filter(|(at_ms, it)| backup::plain_name(&it.name) == backup::name_of(&who.name, *at_ms));
+    let named = list(dir)?
+        .into_iter()
+        .filter(|(at_ms, it)| backup::plain_name(&it.name) == backup::name_of(&who.name, *at_ms));
     let paths = named.map(|(at_ms, file)| (at_ms, dir.join(file.name)));
-    Ok(paths.filter(|(_, path)| cluster_of(path) == Some(who.cluster.to_string())).collect())
+    Ok(paths
+        .filter(|(_, path)| cluster_of(path) == Some(who.cluster.to_string()))
+        .collect())
 }
 
 /// Creates a file for a backup. A missing parent directory is created only inside the data directory. Elsewhere it may
@@ -123,14 +148,27 @@ pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
     }
 
     // A backup contains password hashes.
-    fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+    fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)
 }
 
 /// Renames a complete backup to its final name, and removes those that the schedule no longer keeps.
-pub(super) fn publish(schedule: &Schedule, who: &Who, partial_path: &Path, new_backup: &NewBackup) -> io::Result<()> {
+pub(super) fn publish(
+    schedule: &Schedule,
+    who: &Who,
+    partial_path: &Path,
+    new_backup: &NewBackup,
+) -> io::Result<()> {
     let path = schedule.dir.join(&new_backup.name);
     if let Some(sidecar_path) = Sidecar::path(&path) {
-        let sidecar = Sidecar { cluster: who.cluster.to_string(), has_values: new_backup.has_values.get().is_some() };
+        let sidecar = Sidecar {
+            cluster: who.cluster.to_string(),
+            has_values: new_backup.has_values.get().is_some(),
+        };
         let mut file = create(&sidecar_path, false)?;
         file.write_all(&serde_json::to_vec(&sidecar)?)?;
         file.sync_all()?;
@@ -139,37 +177,56 @@ pub(super) fn publish(schedule: &Schedule, who: &Who, partial_path: &Path, new_b
     fs::rename(partial_path, &path)?;
     // The rename must be durable before an old backup is deleted. Some network file systems cannot sync a directory.
     match File::open(&schedule.dir)?.sync_all() {
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {}
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
+            ) => {}
         synced => synced?,
     }
 
     let new = backup::time_of(&new_backup.name).and_then(|at_ms| read_summary(at_ms, &path));
-    let new = new.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the new file cannot be read"))?;
+    let new = new
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the new file cannot be read"))?;
     prune_superseded(schedule, who, new)
 }
 
 /// Applies a lowered `backup_keep` before the next backup, which may need the freed space.
 pub(super) fn prune(schedule: &Schedule, who: &Who, now_ms: u64) -> io::Result<()> {
     let own = own_files(&schedule.dir, who)?;
-    let newest = own.iter().filter(|(at_ms, _)| *at_ms <= now_ms).find_map(|(at_ms, path)| read_summary(*at_ms, path));
+    let newest = own
+        .iter()
+        .filter(|(at_ms, _)| *at_ms <= now_ms)
+        .find_map(|(at_ms, path)| read_summary(*at_ms, path));
     newest.map_or(Ok(()), |newest| prune_superseded(schedule, who, newest))
 }
 
 /// The size of this node's newest backup, or 0.
 pub(super) fn newest_bytes(dir: &Path, who: &Who) -> io::Result<u64> {
-    own_files(dir, who)?.first().map_or(Ok(0), |(_, path)| Ok(path.metadata()?.len()))
+    own_files(dir, who)?
+        .first()
+        .map_or(Ok(0), |(_, path)| Ok(path.metadata()?.len()))
 }
 
 fn read_summary(at_ms: u64, path: &Path) -> Option<Saved> {
-    Some(Saved { at_ms, has_values: has_values(path)? })
+    Some(Saved {
+        at_ms,
+        has_values: has_values(path)?,
+    })
 }
 
 /// Deletes this node's backups that the schedule no longer keeps, now that `new` exists.
 fn prune_superseded(schedule: &Schedule, who: &Who, new: Saved) -> io::Result<()> {
     let own = own_files(&schedule.dir, who)?;
-    let pushed_out =
-        schedule.pushed_out(own.iter().filter_map(|(at_ms, path)| read_summary(*at_ms, path)).collect(), new);
-    own.iter().filter(|(at_ms, _)| pushed_out.contains(at_ms)).try_for_each(|(_, path)| remove(path))
+    let pushed_out = schedule.pushed_out(
+        own.iter()
+            .filter_map(|(at_ms, path)| read_summary(*at_ms, path))
+            .collect(),
+        new,
+    );
+    own.iter()
+        .filter(|(at_ms, _)| pushed_out.contains(at_ms))
+        .try_for_each(|(_, path)| remove(path))
 }
 
 fn cluster_of(path: &Path) -> Option<String> {
@@ -178,8 +235,14 @@ fn cluster_of(path: &Path) -> Option<String> {
     }
 
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
-    let Line::Part(first) = reader.next_line().ok()?? else { return None };
-    if let Part::Backup(head) = *first { Some(head.cluster) } else { None }
+    let Line::Part(first) = reader.next_line().ok()?? else {
+        return None;
+    };
+    if let Part::Backup(head) = *first {
+        Some(head.cluster)
+    } else {
+        None
+    }
 }
 
 /// Whether the backup contains any value or file content. `None` if it cannot be read.

@@ -179,7 +179,11 @@ pub struct Writer {
 impl Default for Writer {
     fn default() -> Self {
         // Stronger compression would cost a serving node more than it saves on disk.
-        Self { gzip: GzEncoder::new(Vec::new(), Compression::fast()), lines: 0, sum: Running::default() }
+        Self {
+            gzip: GzEncoder::new(Vec::new(), Compression::fast()),
+            lines: 0,
+            sum: Running::default(),
+        }
     }
 }
 
@@ -208,7 +212,10 @@ impl Writer {
 
     /// Writes the last line and returns the remaining bytes.
     pub fn finish(mut self) -> io::Result<Vec<u8>> {
-        let end = Trailer { lines: self.lines, sha256: codec::hex(&self.sum.sum()) };
+        let end = Trailer {
+            lines: self.lines,
+            sha256: codec::hex(&self.sum.sum()),
+        };
         self.write_part(&Part::End(end))?;
         self.gzip.finish()
     }
@@ -241,17 +248,30 @@ pub struct Reader<'r> {
 
 fn describe_read_error(error: io::Error) -> String {
     let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
-    if is_truncated { "the file ends too early".to_owned() } else { format!("the file is damaged: {error}") }
+    if is_truncated {
+        "the file ends too early".to_owned()
+    } else {
+        format!("the file is damaged: {error}")
+    }
 }
 
 impl<'r> Reader<'r> {
     /// Also accepts a backup that was unpacked or compressed again.
     pub fn open(from: impl Read + 'r) -> Result<Self, String> {
         let plain = compressed::unpacked(from).map_err(|error| {
-            if error.kind() == io::ErrorKind::InvalidData { error.to_string() } else { describe_read_error(error) }
+            if error.kind() == io::ErrorKind::InvalidData {
+                error.to_string()
+            } else {
+                describe_read_error(error)
+            }
         })?;
         let from = BufReader::with_capacity(READ_BUFFER_BYTES, plain);
-        Ok(Self { from, line: Vec::new(), position: Position::default(), sum: Some(Running::default()) })
+        Ok(Self {
+            from,
+            line: Vec::new(),
+            position: Position::default(),
+            sum: Some(Running::default()),
+        })
     }
 
     /// The number of the line that was read last, from 1.
@@ -267,7 +287,8 @@ impl<'r> Reader<'r> {
     /// verified.
     pub(super) fn skip_to(&mut self, position: Position) -> Result<(), String> {
         let skipped = position.bytes.saturating_sub(self.position.bytes);
-        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink()).map_err(describe_read_error)?;
+        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink())
+            .map_err(describe_read_error)?;
         self.position = position;
         self.sum = None;
         Ok(())
@@ -276,16 +297,31 @@ impl<'r> Reader<'r> {
     /// Returns `None` after the last line, once the checksum has matched.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, String> {
         self.line.clear();
-        (&mut self.from).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line).map_err(describe_read_error)?;
+        (&mut self.from)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut self.line)
+            .map_err(describe_read_error)?;
         if self.line.last() != Some(&b'\n') {
             let is_long = self.line.len() as u64 == LINE_BYTES_MAX;
-            let message = if is_long { "the file is damaged: a line has no end" } else { "the file ends too early" };
+            let message = if is_long {
+                "the file is damaged: a line has no end"
+            } else {
+                "the file ends too early"
+            };
             return Err(message.to_owned());
         }
 
-        let Position { bytes, lines, digest } = self.position;
+        let Position {
+            bytes,
+            lines,
+            digest,
+        } = self.position;
         let digest = xxhash_rust::xxh3::xxh3_64(&self.line).wrapping_add(digest.rotate_left(1));
-        self.position = Position { bytes: bytes + self.line.len() as u64, lines: lines + 1, digest };
+        self.position = Position {
+            bytes: bytes + self.line.len() as u64,
+            lines: lines + 1,
+            digest,
+        };
 
         // An unpacked backup may have been copied as text on Windows. A CR or byte order mark here is never part of the
         // JSON.
@@ -303,8 +339,12 @@ impl<'r> Reader<'r> {
             return Ok(Some(Line::Value(self.line.trim_ascii_end())));
         }
 
-        let part: Part = serde_json::from_slice(&self.line)
-            .map_err(|error| format!("line {} is damaged, or of a newer release: {error}", lines + 1))?;
+        let part: Part = serde_json::from_slice(&self.line).map_err(|error| {
+            format!(
+                "line {} is damaged, or of a newer release: {error}",
+                lines + 1
+            )
+        })?;
         let Part::End(end) = &part else {
             if let Some(sum) = &mut self.sum {
                 sum.add(&self.line);
@@ -312,7 +352,12 @@ impl<'r> Reader<'r> {
             return Ok(Some(Line::Part(Box::new(part))));
         };
 
-        if end.lines != lines || self.sum.as_ref().is_none_or(|sum| codec::hex(&sum.sum()) != end.sha256) {
+        if end.lines != lines
+            || self
+                .sum
+                .as_ref()
+                .is_none_or(|sum| codec::hex(&sum.sum()) != end.sha256)
+        {
             return Err("the file is damaged: its checksum is not that of its lines".to_owned());
         }
         match self.from.fill_buf().map_err(describe_read_error)? {

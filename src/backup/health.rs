@@ -33,12 +33,19 @@ impl Subsystem for Backups {
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let findings = [self.missing_backup_finding(), self.restored_copy_finding(), self.recovered_buckets_finding()];
+        let findings = [
+            self.missing_backup_finding(),
+            self.restored_copy_finding(),
+            self.recovered_buckets_finding(),
+        ];
         findings.into_iter().flatten().collect()
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.failed_backup_finding(me).into_iter().chain(self.interrupted_restore_finding()).collect()
+        self.failed_backup_finding(me)
+            .into_iter()
+            .chain(self.interrupted_restore_finding())
+            .collect()
     }
 }
 
@@ -49,7 +56,10 @@ impl Backups {
         }
 
         let cause = match self.coverage.newest_ms() {
-            Some(at_ms) => format!("The cluster's newest automatic backup is from {}.", time::rfc3339(at_ms)),
+            Some(at_ms) => format!(
+                "The cluster's newest automatic backup is from {}.",
+                time::rfc3339(at_ms)
+            ),
             None => "The cluster has data and no automatic backup.".to_owned(),
         };
         let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand. If \

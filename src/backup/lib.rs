@@ -124,7 +124,10 @@ pub struct BackupFile {
 }
 
 fn backup_io_error(source: io::Error) -> NodeError {
-    NodeError::Io { doing: ACTIVITY, source }
+    NodeError::Io {
+        doing: ACTIVITY,
+        source,
+    }
 }
 
 fn refusal_error(what: impl std::fmt::Display) -> NodeError {
@@ -167,9 +170,15 @@ impl Backups {
 
     /// Writes the start of a backup: the header, users and settings, fleets and the app's package.
     async fn begin_file(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
-        let has_archives = state.visible_buckets().any(|(_, bucket)| state.archives_of(bucket.id).is_some());
+        let has_archives = state
+            .visible_buckets()
+            .any(|(_, bucket)| state.archives_of(bucket.id).is_some());
         let head = BackupHeader {
-            format: if has_archives { format::FORMAT } else { format::FORMAT_WITHOUT_ARCHIVES },
+            format: if has_archives {
+                format::FORMAT
+            } else {
+                format::FORMAT_WITHOUT_ARCHIVES
+            },
             release: release::own().to_owned(),
             cluster: self.cluster.who.cluster.to_string(),
             node: self.cluster.who.name.clone(),
@@ -180,11 +189,18 @@ impl Backups {
             .write_part(&Part::Backup(head))
             .and_then(|()| writer.write_part(&Part::Access(configuration_to_save(state))))
             .map_err(backup_io_error)?;
-        manage::saved(state).try_for_each(|fleet| writer.write_part(&Part::Fleet(fleet))).map_err(backup_io_error)?;
+        manage::saved(state)
+            .try_for_each(|fleet| writer.write_part(&Part::Fleet(fleet)))
+            .map_err(backup_io_error)?;
 
-        let Some(current) = state.sections.app.current() else { return Ok(writer) };
+        let Some(current) = state.sections.app.current() else {
+            return Ok(writer);
+        };
         let package = self.packages.read(current.package).await?;
-        worker::block(ACTIVITY, move || app::save(writer, &package).map_err(backup_io_error)).await
+        worker::block(ACTIVITY, move || {
+            app::save(writer, &package).map_err(backup_io_error)
+        })
+        .await
     }
 
     /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
@@ -193,7 +209,8 @@ impl Backups {
     }
 
     async fn start_automatic_backup(&self) -> Result<NewBackup, NodeError> {
-        self.start_backup_excluding(&Caller::local(), self.excluded_buckets()).await
+        self.start_backup_excluding(&Caller::local(), self.excluded_buckets())
+            .await
     }
 
     /// The buckets whose values automatic backups omit.
@@ -204,7 +221,8 @@ impl Backups {
         // The app's objects are never omitted. Without their state they would restart their counters, and overwrite the
         // values that they wrote earlier.
         let is_optional = |bucket: &Bucket| {
-            !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || bucket.definition.kind != Kind::Strong
+            !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
+                || bucket.definition.kind != Kind::Strong
         };
         names.retain(|name| state.buckets.get(name).is_some_and(is_optional));
         names
@@ -212,19 +230,29 @@ impl Backups {
 
     /// The size of an automatic backup before compression, as an estimate.
     fn estimated_backup_bytes(&self) -> u64 {
-        let buckets = plan::buckets(&self.control.view(), &self.store, self.cluster.who.node, &self.excluded_buckets());
+        let buckets = plan::buckets(
+            &self.control.view(),
+            &self.store,
+            self.cluster.who.node,
+            &self.excluded_buckets(),
+        );
         buckets.iter().map(|planned| planned.size.bytes).sum()
     }
 
     /// Starts a backup that omits the values of the buckets in `without`. Encrypts it if `backup_keys` is set.
-    async fn start_backup_excluding(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
+    async fn start_backup_excluding(
+        &self,
+        caller: &Caller,
+        without: BTreeSet<String>,
+    ) -> Result<NewBackup, NodeError> {
         let mut backup = Box::pin(self.stream(caller, without)).await?;
 
         // Refresh the settings, because an encryption key may have been set on another machine a moment ago.
         self.configuration.change_machine(|_| {});
         let keys = &self.configuration.now().backup_keys;
         if !keys.is_empty() {
-            backup.pieces = encryption::encrypt_stream(keys, backup.pieces).map_err(backup_io_error)?;
+            backup.pieces =
+                encryption::encrypt_stream(keys, backup.pieces).map_err(backup_io_error)?;
             backup.name += ringfort_proto::kv::backup::ENCRYPTED;
         }
         Ok(backup)
@@ -239,7 +267,9 @@ impl Backups {
     /// Takes a snapshot if the cluster has an app or a queue. Other clusters need none.
     async fn snapshot(&self) -> Result<Option<Arc<Snapshot>>, NodeError> {
         let state = self.control.state();
-        let has_queue = state.visible_buckets().any(|(_, bucket)| bucket.definition.kind == Kind::Queue);
+        let has_queue = state
+            .visible_buckets()
+            .any(|(_, bucket)| bucket.definition.kind == Kind::Queue);
         if !has_queue && state.sections.app.current().is_none() {
             return Ok(None);
         }
@@ -248,33 +278,64 @@ impl Backups {
     }
 
     /// Spawns the task that writes the backup, and returns its unencrypted output.
-    async fn stream(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
-        let name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, WallTime::now().as_millis());
+    async fn stream(
+        &self,
+        caller: &Caller,
+        without: BTreeSet<String>,
+    ) -> Result<NewBackup, NodeError> {
+        let name = ringfort_proto::kv::backup::name_of(
+            &self.cluster.who.name,
+            WallTime::now().as_millis(),
+        );
         let permit = Arc::new(self.permits.long_job()?);
 
         // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still
         // runs.
         if self.control.group.catch_up().await.is_ok() {
-            let omissions: String = without.iter().map(|name| format!(", without bucket `{name}`")).collect();
-            self.control.record_audit(caller, AuditAction::Inspect, format!("makes a backup{omissions}")).await?;
+            let omissions: String = without
+                .iter()
+                .map(|name| format!(", without bucket `{name}`"))
+                .collect();
+            self.control
+                .record_audit(
+                    caller,
+                    AuditAction::Inspect,
+                    format!("makes a backup{omissions}"),
+                )
+                .await?;
         }
 
         let at_ms = self.cluster.time_ms();
         let snapshot = Box::pin(self.snapshot()).await?;
-        let view = snapshot.as_ref().map_or_else(|| self.control.view(), |snapshot| Arc::clone(&snapshot.view));
+        let view = snapshot.as_ref().map_or_else(
+            || self.control.view(),
+            |snapshot| Arc::clone(&snapshot.view),
+        );
         let state = Arc::clone(&view.state);
         if state.is_being_restored() {
-            let mut closed = state.unfinished_restores().flat_map(|restore| restore.closed);
+            let mut closed = state
+                .unfinished_restores()
+                .flat_map(|restore| restore.closed);
             closed.try_for_each(|name| view.check_open(&name))?;
         }
         let writer = self.begin_file(&state, at_ms).await?;
 
         let buckets = plan::buckets(&view, &self.store, self.cluster.who.node, &without);
-        let job = self.jobs.start(name.clone(), Step::Saving, buckets.iter().map(PlannedBucket::weight).sum());
+        let job = self.jobs.start(
+            name.clone(),
+            Step::Saving,
+            buckets.iter().map(PlannedBucket::weight).sum(),
+        );
         let has_values = Arc::new(OnceLock::new());
         let raw_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
         let (to, pieces) = mpsc::channel(BUFFERED_CHUNKS_MAX);
-        let backup = NewBackup { name, pieces, has_values: has_values.clone(), _job: job.clone(), raw_bytes };
+        let backup = NewBackup {
+            name,
+            pieces,
+            has_values: has_values.clone(),
+            _job: job.clone(),
+            raw_bytes,
+        };
 
         let keys = self.keys.clone();
         let documents = Arc::clone(&self.documents);
@@ -282,33 +343,61 @@ impl Backups {
         let pace = Throttle::new(Arc::clone(&self.permits), Arc::clone(&self.store));
         let files = Arc::clone(&self.files);
         worker::feed("backup", to.clone(), async move {
-            let rows_of = |bucket| export::backup_lines(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit));
-            let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
-            for planned @ PlannedBucket { bucket, head: BucketHeader { name, left_out, .. }, .. } in &buckets {
+            let rows_of = |bucket| {
+                export::backup_lines(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit))
+            };
+            let mut saved =
+                save_documents(writer, &documents, &state.sections.documents, &to).await;
+            for planned @ PlannedBucket {
+                bucket,
+                head: BucketHeader { name, left_out, .. },
+                ..
+            } in &buckets
+            {
                 let Ok(mut writer) = saved else { break };
                 let head = Part::Bucket(planned.head.clone());
                 if *left_out {
-                    saved = writer.write_part(&head).map(|()| writer).map_err(backup_io_error);
+                    saved = writer
+                        .write_part(&head)
+                        .map(|()| writer)
+                        .map_err(backup_io_error);
                     continue;
                 }
 
                 let row_weight = planned.row_weight();
-                let output = Output { to: &to, pace: &pace, has_values: &has_values, job: &job, row_weight };
+                let output = Output {
+                    to: &to,
+                    pace: &pace,
+                    has_values: &has_values,
+                    job: &job,
+                    row_weight,
+                };
                 let stamp_floor = Some(state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
                 saved = if bucket.definition.kind == Kind::File {
-                    Box::pin(file_buckets::save(writer, head, &files, snapshot.as_ref(), (name, bucket.id), &output))
-                        .await
+                    Box::pin(file_buckets::save(
+                        writer,
+                        head,
+                        &files,
+                        snapshot.as_ref(),
+                        (name, bucket.id),
+                        &output,
+                    ))
+                    .await
                 } else {
                     save_bucket(writer, head, rows_of(bucket), stamp_floor, &output).await
                 };
                 if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
                     let Ok(writer) = saved else { break };
-                    let head = Part::Refused { register: name.clone() };
+                    let head = Part::Refused {
+                        register: name.clone(),
+                    };
                     saved = save_bucket(writer, head, rows_of(refused), None, &output).await;
                 }
                 if let Some(archives) = state.archives_of(bucket.id) {
                     let Ok(writer) = saved else { break };
-                    saved = save_bucket(writer, Part::Archives {}, rows_of(archives), None, &output).await;
+                    saved =
+                        save_bucket(writer, Part::Archives {}, rows_of(archives), None, &output)
+                            .await;
                 }
             }
 
@@ -346,10 +435,15 @@ impl Output<'_> {
         write_chunk: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<Writer, NodeError> {
         let lines_before = writer.line_count();
-        writer =
-            worker::block(ACTIVITY, move || write_chunk(&mut writer).map(|()| writer).map_err(backup_io_error)).await?;
+        writer = worker::block(ACTIVITY, move || {
+            write_chunk(&mut writer)
+                .map(|()| writer)
+                .map_err(backup_io_error)
+        })
+        .await?;
         self.has_values.get_or_init(|| ());
-        self.job.advance((writer.line_count() - lines_before) * self.row_weight);
+        self.job
+            .advance((writer.line_count() - lines_before) * self.row_weight);
 
         let compressed = writer.take_compressed();
         let took = began.elapsed();
@@ -376,12 +470,18 @@ async fn save_bucket(
         let (chunk, rest) = lines.next().await?;
         let Some(chunk) = chunk else {
             if let Some(Stamp(highest)) = stamp_floor.and(stamp_floor.max(rest.highest_stamp())) {
-                writer.write_part(&Part::Versions { highest_ms: highest >> 16 }).map_err(backup_io_error)?;
+                writer
+                    .write_part(&Part::Versions {
+                        highest_ms: highest >> 16,
+                    })
+                    .map_err(backup_io_error)?;
             }
             return Ok(writer);
         };
         lines = rest;
-        writer = output.write(writer, began, move |writer| writer.write_lines(&chunk)).await?;
+        writer = output
+            .write(writer, began, move |writer| writer.write_lines(&chunk))
+            .await?;
     }
 }
 
@@ -434,7 +534,9 @@ async fn save_documents(
     for (name, document) in &documents.all {
         for version in &document.versions {
             writer
-                .write_part(&Part::Version(service.saved(name, version, documents.sealed_ms).await?))
+                .write_part(&Part::Version(
+                    service.saved(name, version, documents.sealed_ms).await?,
+                ))
                 .map_err(backup_io_error)?;
             let ready = writer.take_compressed();
             if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
@@ -447,7 +549,11 @@ async fn save_documents(
 
 /// Collects the users, tokens, settings, tasks, sources and sinks that a backup saves.
 fn configuration_to_save(state: &State) -> SavedConfiguration {
-    let tasks = state.tasks.all.iter().filter(|(name, _)| !state.sections.sources.contains_key(*name));
+    let tasks = state
+        .tasks
+        .all
+        .iter()
+        .filter(|(name, _)| !state.sections.sources.contains_key(*name));
     SavedConfiguration {
         users: (*state.users).clone(),
         user_groups: (*state.sections.user_groups).clone(),
@@ -457,7 +563,12 @@ fn configuration_to_save(state: &State) -> SavedConfiguration {
         sinks: saved::documents(state),
         settings: shared::for_backup(state),
         tasks: tasks
-            .map(|(name, task)| (name.clone(), SavedTask::of(task, state.sections.app.paused.contains(name))))
+            .map(|(name, task)| {
+                (
+                    name.clone(),
+                    SavedTask::of(task, state.sections.app.paused.contains(name)),
+                )
+            })
             .collect(),
         sources: state
             .sources()

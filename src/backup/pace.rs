@@ -24,7 +24,11 @@ pub(super) struct Throttle {
 
 impl Throttle {
     pub fn new(permits: Arc<Permits>, store: Arc<DiskStore>) -> Self {
-        Self { last_activity: Mutex::new((store.journal().durable(), None)), permits, store }
+        Self {
+            last_activity: Mutex::new((store.journal().durable(), None)),
+            permits,
+            store,
+        }
     }
 
     /// While the node serves requests or stores writes, pauses for as long as the last chunk took.

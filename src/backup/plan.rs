@@ -38,21 +38,43 @@ impl PlannedBucket {
 /// The buckets to save. Queues, app objects and small buckets come first, because a restore needs them first. File
 /// buckets precede other large buckets, because a file that is deleted before it is saved is much slower to read from
 /// the snapshot.
-pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTreeSet<String>) -> Vec<PlannedBucket> {
+pub(super) fn buckets(
+    view: &View,
+    store: &DiskStore,
+    me: NodeId,
+    without: &BTreeSet<String>,
+) -> Vec<PlannedBucket> {
     let mut all = Vec::new();
 
     // Skip a bucket that is being filled, because a partial one would later look complete.
     let is_complete = |name| view.check_open(name).is_ok() || view.state.is_being_replaced(name);
-    for (name, bucket) in view.state.visible_buckets().filter(|&(name, _)| is_complete(name)) {
+    for (name, bucket) in view
+        .state
+        .visible_buckets()
+        .filter(|&(name, _)| is_complete(name))
+    {
         let head = bucket_header(&view.state, name, bucket, without.contains(name));
         let stored = view.state.chunks_of(bucket.id).unwrap_or(bucket);
-        let size = if head.left_out { BucketSize::default() } else { estimate_size(&view.state, store, me, stored) };
-        all.push(PlannedBucket { head, bucket: bucket.clone(), size });
+        let size = if head.left_out {
+            BucketSize::default()
+        } else {
+            estimate_size(&view.state, store, me, stored)
+        };
+        all.push(PlannedBucket {
+            head,
+            bucket: bucket.clone(),
+            size,
+        });
     }
 
     sort::by_key(&mut all, |planned| {
-        let is_large = planned.weight() > SMALL_BUCKET_WEIGHT_MAX && !planned.head.holds_jobs_or_objects();
-        (is_large, planned.head.definition.kind != Kind::File, if is_large { planned.weight() } else { 0 })
+        let is_large =
+            planned.weight() > SMALL_BUCKET_WEIGHT_MAX && !planned.head.holds_jobs_or_objects();
+        (
+            is_large,
+            planned.head.definition.kind != Kind::File,
+            if is_large { planned.weight() } else { 0 },
+        )
     });
     all
 }
@@ -60,21 +82,30 @@ pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTre
 /// Whether the cluster has a document, or a key in one of this node's partitions.
 pub(super) fn has_data(state: &State, store: &DiskStore, me: NodeId) -> bool {
     !state.sections.documents.all.is_empty()
-        || state.visible_buckets().any(|(_, bucket)| estimate_size(state, store, me, bucket).keys > 0)
+        || state
+            .visible_buckets()
+            .any(|(_, bucket)| estimate_size(state, store, me, bucket).keys > 0)
 }
 
 /// Estimates the bucket's cluster-wide size from the partitions that this node owns and has counted.
 fn estimate_size(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> BucketSize {
-    let owned = state.layout.assignments().filter(|(_, it)| it.reads(bucket.numbers).owners.contains(&me));
+    let owned = state
+        .layout
+        .assignments()
+        .filter(|(_, it)| it.reads(bucket.numbers).owners.contains(&me));
     let mut size = BucketSize::default();
     let mut counted = 0;
-    for totals in owned.filter_map(|(partition, _)| store.summaries().bucket(partition, bucket.id)) {
+    for totals in owned.filter_map(|(partition, _)| store.summaries().bucket(partition, bucket.id))
+    {
         size.add(totals.size);
         counted += 1;
     }
 
     let extrapolate = |part: u64| part * PARTITIONS as u64 / counted.max(1);
-    BucketSize { keys: extrapolate(size.keys), bytes: extrapolate(size.bytes) }
+    BucketSize {
+        keys: extrapolate(size.keys),
+        bytes: extrapolate(size.bytes),
+    }
 }
 
 fn bucket_header(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> BucketHeader {
@@ -87,7 +118,11 @@ fn bucket_header(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> 
         strong_fields: strong,
         partition_by: PartitionBy::of(bucket.id),
         // Creating a queue also creates its indexes, so they are not saved.
-        indexes: if bucket.definition.kind == Kind::Queue { Default::default() } else { indexes },
+        indexes: if bucket.definition.kind == Kind::Queue {
+            Default::default()
+        } else {
+            indexes
+        },
         left_out,
     }
 }

@@ -45,8 +45,14 @@ impl BackupProgress {
             Step::Checking => "checking the backup",
             Step::Restoring => "restoring",
         };
-        let percent = self.percent.map(|percent| format!(": {percent} %")).unwrap_or_default();
-        let left = self.seconds_left.map(|left| format!(", about {} left", units::duration(left))).unwrap_or_default();
+        let percent = self
+            .percent
+            .map(|percent| format!(": {percent} %"))
+            .unwrap_or_default();
+        let left = self
+            .seconds_left
+            .map(|left| format!(", about {} left", units::duration(left)))
+            .unwrap_or_default();
         format!("{step}{percent}{left}")
     }
 }
@@ -69,7 +75,12 @@ struct StepProgress {
 
 impl StepProgress {
     fn start_of(step: Step, total: u64) -> Self {
-        Self { step, since: time::mono(), done: 0, total }
+        Self {
+            step,
+            since: time::mono(),
+            done: 0,
+            total,
+        }
     }
 }
 
@@ -100,14 +111,25 @@ impl Job {
     }
 
     fn view(&self) -> BackupProgress {
-        let StepProgress { step, since, done, total } = *self.position.lock();
+        let StepProgress {
+            step,
+            since,
+            done,
+            total,
+        } = *self.position.lock();
         let elapsed_ms = time::millis(since.elapsed());
-        let whole_ms = self.extrapolate(elapsed_ms).filter(|_| since.elapsed() >= ESTIMATE_AFTER);
+        let whole_ms = self
+            .extrapolate(elapsed_ms)
+            .filter(|_| since.elapsed() >= ESTIMATE_AFTER);
         BackupProgress {
             name: self.name.clone(),
             step,
-            percent: done.saturating_mul(100).checked_div(total).map(|percent| percent.min(99)),
-            seconds_left: whole_ms.map(|whole_ms| whole_ms.saturating_sub(elapsed_ms).div_ceil(1000)),
+            percent: done
+                .saturating_mul(100)
+                .checked_div(total)
+                .map(|percent| percent.min(99)),
+            seconds_left: whole_ms
+                .map(|whole_ms| whole_ms.saturating_sub(elapsed_ms).div_ceil(1000)),
             open: self.open.lock().clone(),
         }
     }
@@ -118,7 +140,11 @@ pub(super) struct Jobs(Mutex<Vec<Weak<Job>>>);
 
 impl Jobs {
     pub fn start(&self, name: String, step: Step, total: u64) -> Arc<Job> {
-        let job = Arc::new(Job { name, position: StepProgress::start_of(step, total).into(), open: Mutex::default() });
+        let job = Arc::new(Job {
+            name,
+            position: StepProgress::start_of(step, total).into(),
+            open: Mutex::default(),
+        });
         let mut all = self.0.lock();
         all.retain(|job| job.strong_count() > 0);
         all.push(Arc::downgrade(&job));
@@ -126,6 +152,11 @@ impl Jobs {
     }
 
     pub fn running(&self) -> Vec<BackupProgress> {
-        self.0.lock().iter().filter_map(Weak::upgrade).map(|job| job.view()).collect()
+        self.0
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|job| job.view())
+            .collect()
     }
 }

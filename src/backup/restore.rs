@@ -117,7 +117,10 @@ struct SavedApp {
 impl RestoreOptions {
     /// Parses a list of bucket names, separated by commas or spaces, for the `without` option.
     pub fn parse_bucket_names(list: &str) -> BTreeSet<String> {
-        list.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
+        list.split([',', ' '])
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned)
+            .collect()
     }
 
     /// The bucket that is restored; `None` for a whole backup.
@@ -127,32 +130,47 @@ impl RestoreOptions {
 
     fn check(&self) -> Result<(), NodeError> {
         if self.bucket.is_some() && !self.without.is_empty() {
-            return Err(refusal_error("only the restore of a whole backup can leave buckets out"));
+            return Err(refusal_error(
+                "only the restore of a whole backup can leave buckets out",
+            ));
         }
 
         if self.bucket.is_some() && self.promote {
-            return Err(refusal_error("only the restore of a whole backup makes a copy that can be promoted"));
+            return Err(refusal_error(
+                "only the restore of a whole backup makes a copy that can be promoted",
+            ));
         }
         if self.bucket.is_none() && self.replace {
-            return Err(refusal_error("only one bucket (`--bucket`) can be replaced"));
+            return Err(refusal_error(
+                "only one bucket (`--bucket`) can be replaced",
+            ));
         }
         self.check_encrypted_to()?;
 
-        let Some(called) = &self.called else { return Ok(()) };
+        let Some(called) = &self.called else {
+            return Ok(());
+        };
         if self.bucket.is_none() {
-            return Err(refusal_error("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
+            return Err(refusal_error(
+                "a new name (`--as`) needs the bucket that gets it (`--bucket`)",
+            ));
         }
         if restore::is_marker(called) {
             return Err(refusal_error("this name is reserved for restores"));
         }
-        check_bucket_name(called).map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
+        check_bucket_name(called)
+            .map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
     }
 
     /// Refuses to set objects back under a running app, because they may number their puts.
     fn check_objects_are_held(&self, state: &State) -> Result<(), NodeError> {
         let is_held = self.hold_app || state.sections.app_site.is_held;
-        let objects = self.target().filter(|name| !is_held && state.holds_objects(name));
-        let Some((objects, output)) = objects.zip(state.bucket_open_to_puts()) else { return Ok(()) };
+        let objects = self
+            .target()
+            .filter(|name| !is_held && state.holds_objects(name));
+        let Some((objects, output)) = objects.zip(state.bucket_open_to_puts()) else {
+            return Ok(());
+        };
 
         Err(refusal_error(format!(
             "the objects in `{objects}` would count on from the backup, so their puts could overwrite newer values, as \
@@ -166,7 +184,8 @@ impl RestoreOptions {
     }
 
     fn includes_bucket(&self, bucket: &str) -> bool {
-        !crate::migrate::is_stray(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
+        !crate::migrate::is_stray(bucket)
+            && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
     }
 
     /// The name under which a bucket is restored.
@@ -183,8 +202,13 @@ impl Backups {
         options: RestoreOptions,
         body: Pieces,
     ) -> Result<Restore, NodeError> {
-        let job = self.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, 0);
-        self.begin_restore_with_job(job, caller, options, body).await
+        let job = self.jobs.start(
+            options.target().unwrap_or_default().to_owned(),
+            Step::Receiving,
+            0,
+        );
+        self.begin_restore_with_job(job, caller, options, body)
+            .await
     }
 
     pub(super) async fn begin_restore_with_job(
@@ -227,26 +251,52 @@ impl Backups {
         options: RestoreOptions,
         file: File,
     ) -> Result<Restore, NodeError> {
-        let file = Upload { file, key: options.key.clone() };
+        let file = Upload {
+            file,
+            key: options.key.clone(),
+        };
         let permit = self.permits.long_job()?;
         let read_options = options.clone();
-        let read = move || Contents::read_and_verify(&file, &read_options, &job).map(|contents| (file, contents, job));
+        let read = move || {
+            Contents::read_and_verify(&file, &read_options, &job)
+                .map(|contents| (file, contents, job))
+        };
         let (file, mut contents, job) = worker::block("reading a backup", read).await?;
 
         self.control.group.catch_up().await?;
         options.check_objects_are_held(&self.control.state())?;
         let (options, replaced) = options.staged(&self.control.state());
         if let Some(name) = &replaced {
-            for section in contents.buckets.iter_mut().filter(|it| options.includes_bucket(&it.head.name)) {
+            for section in contents
+                .buckets
+                .iter_mut()
+                .filter(|it| options.includes_bucket(&it.head.name))
+            {
                 in_place::adopt_definition(&self.control.state(), name, &mut section.head)?;
             }
         }
 
-        let wanted: Vec<_> = contents.selected_buckets(&options).into_iter().map(|section| section.head).collect();
-        let unknown = options.without.iter().find(|name| wanted.iter().all(|head| head.name != **name));
-        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()).or(unknown) {
+        let wanted: Vec<_> = contents
+            .selected_buckets(&options)
+            .into_iter()
+            .map(|section| section.head)
+            .collect();
+        let unknown = options
+            .without
+            .iter()
+            .find(|name| wanted.iter().all(|head| head.name != **name));
+        if let Some(bucket) = options
+            .bucket
+            .as_ref()
+            .filter(|_| wanted.is_empty())
+            .or(unknown)
+        {
             let saved = restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
-            let flag = if wanted.is_empty() && options.bucket.is_some() { "--bucket" } else { "--without" };
+            let flag = if wanted.is_empty() && options.bucket.is_some() {
+                "--bucket"
+            } else {
+                "--without"
+            };
             return Err(refusal_error(format!(
                 "there is no bucket `{bucket}` in this backup (`{flag}`); it has {saved}"
             )));
@@ -268,18 +318,33 @@ impl Backups {
         }
         if options.bucket.is_none() && !has_definitions {
             let fits = manage::check_restore(&self.control.state(), &contents.fleets);
-            fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
+            fits.map_err(|why| {
+                NodeError::Unsuitable(format!(
+                    "a fleet of this backup does not fit in here: {why}"
+                ))
+            })?;
         }
 
         let names = wanted.into_iter().map(|head| head.name).collect();
         let marker = restore::marker_of(options.target());
-        let has_archives = contents.head.as_ref().is_some_and(|head| head.format > FORMAT_WITHOUT_ARCHIVES);
+        let has_archives = contents
+            .head
+            .as_ref()
+            .is_some_and(|head| head.format > FORMAT_WITHOUT_ARCHIVES);
         if replaced.is_some() || has_archives || (options.makes_copy() && !has_definitions) {
             // The level cannot be lowered, so a restore that is refused anyway must not raise it.
             self.check_restorable(&options).await?;
             self.control.require_level(caller, Level::FOUR).await?;
         }
-        let claim = Claim::acquire(self, caller, &contents.created_at(), marker, names, replaced).await?;
+        let claim = Claim::acquire(
+            self,
+            caller,
+            &contents.created_at(),
+            marker,
+            names,
+            replaced,
+        )
+        .await?;
         Ok(Restore {
             backups: Arc::clone(self),
             caller: caller.clone(),
@@ -296,7 +361,9 @@ impl Backups {
     /// derive fencing tokens and versions.
     async fn check_clock(&self) -> Result<(), NodeError> {
         let agreed = self.cluster.wait_for_time().await?;
-        if agreed.doubt_ms + agreed.now_ms.abs_diff(WallTime::now().as_millis()) > time::millis(CLOCK_SKEW_MAX) {
+        if agreed.doubt_ms + agreed.now_ms.abs_diff(WallTime::now().as_millis())
+            > time::millis(CLOCK_SKEW_MAX)
+        {
             return Err(NodeError::ClockDisputed);
         }
         Ok(())
@@ -306,8 +373,14 @@ impl Backups {
 impl Restore {
     /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped. After
     /// `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are open but lack rows.
-    pub async fn run(mut self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
-        let mut report = RestoreReport { made: self.contents.created_at(), ..RestoreReport::default() };
+    pub async fn run(
+        mut self,
+        to: mpsc::Sender<ImportProgress>,
+    ) -> Result<RestoreReport, NodeError> {
+        let mut report = RestoreReport {
+            made: self.contents.created_at(),
+            ..RestoreReport::default()
+        };
         let targets = match Box::pin(self.prepare(&mut report)).await {
             Ok(targets) => targets,
             Err(error) => return Err(self.stop(error).await),
@@ -316,9 +389,13 @@ impl Restore {
         // The thread owns `self`, so the restore keeps its claim on the buckets even if the request is dropped.
         worker::block("restoring a backup", move || {
             let stored = self.store_and_open(targets, to, &mut report);
-            let rows = stored.map_err(|error| tokio::runtime::Handle::current().block_on(self.stop(error)))?;
+            let rows = stored
+                .map_err(|error| tokio::runtime::Handle::current().block_on(self.stop(error)))?;
             if rows.rejected > 0 {
-                return Err(NodeError::RestoreIncomplete { count: rows.rejected, named: rejected_rows(&rows) });
+                return Err(NodeError::RestoreIncomplete {
+                    count: rows.rejected,
+                    named: rejected_rows(&rows),
+                });
             }
 
             report.stored += rows.stored + rows.unchanged;
@@ -332,7 +409,11 @@ impl Restore {
     /// Ends a failed attempt, and returns the error for its caller.
     async fn stop(&self, error: NodeError) -> NodeError {
         // A line number would not help the user of a restore.
-        let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
+        let error = if let NodeError::Interrupted { source, .. } = error {
+            source
+        } else {
+            Box::new(error)
+        };
         if self.claim.reopen_replaced().await {
             NodeError::ReplaceStopped(error)
         } else {
@@ -343,8 +424,17 @@ impl Restore {
     /// Restores all that precedes the values, and creates the empty buckets.
     async fn prepare(&mut self, report: &mut RestoreReport) -> Result<Vec<Target>, NodeError> {
         let now_ms = self.backups.cluster.time_ms();
-        self.contents.advance_fences(now_ms, self.options.bucket.is_none());
-        let Self { backups, caller, options, contents, claim, file, .. } = &*self;
+        self.contents
+            .advance_fences(now_ms, self.options.bucket.is_none());
+        let Self {
+            backups,
+            caller,
+            options,
+            contents,
+            claim,
+            file,
+            ..
+        } = &*self;
 
         claim.check_closed_everywhere().await?;
 
@@ -354,22 +444,31 @@ impl Restore {
         } else if self.restores_definitions() {
             backups.mark_copy(caller, contents).await?;
         }
-        backups.keep_encrypted(caller, contents, options, report).await?;
+        backups
+            .keep_encrypted(caller, contents, options, report)
+            .await?;
 
         if self.restores_definitions() {
-            backups.control.submit(caller, Command::RaiseFloors { at_ms: now_ms }).await?;
+            backups
+                .control
+                .submit(caller, Command::RaiseFloors { at_ms: now_ms })
+                .await?;
 
             // Restore tokens early, because devices retry after a 503 but give up after a 401. If the buckets are not
             // closed, tokens come after the values instead, so that devices cannot read half-filled buckets.
             if claim.is_exclusive() {
                 backups.restore_access(caller, contents, report).await?;
             }
-            backups.restore_documents(caller, Arc::clone(file), report).await?;
+            backups
+                .restore_documents(caller, Arc::clone(file), report)
+                .await?;
         } else if backups.control.state().sections.app.current().is_some() {
             if options.hold_app && claim.replaced.is_none() {
                 backups.hold_app(caller, report).await?;
             }
-            report.kept.extend(claim.is_resumed.then(|| "the app".to_owned()));
+            report
+                .kept
+                .extend(claim.is_resumed.then(|| "the app".to_owned()));
         }
         self.create_buckets().await
     }
@@ -381,21 +480,48 @@ impl Restore {
     }
 
     async fn create_buckets(&self) -> Result<Vec<Target>, NodeError> {
-        let Self { backups, caller, options, contents, claim, .. } = self;
+        let Self {
+            backups,
+            caller,
+            options,
+            contents,
+            claim,
+            ..
+        } = self;
         let mut sections = contents.selected_buckets(options);
         sections.retain(|section| claim.must_fill(&section.head.name));
-        let buckets = claim.create_buckets(sections.iter().map(|section| section.head.clone()).collect()).await?;
+        let buckets = claim
+            .create_buckets(
+                sections
+                    .iter()
+                    .map(|section| section.head.clone())
+                    .collect(),
+            )
+            .await?;
 
         let inherited = claim.replaced.as_ref().and_then(|name| {
-            Some((staging_bucket(name), in_place::inherited_stamp_floor_ms(&backups.control.state(), name)?))
+            Some((
+                staging_bucket(name),
+                in_place::inherited_stamp_floor_ms(&backups.control.state(), name)?,
+            ))
         });
-        for (bucket, floor_ms) in contents.stamp_floors(options, backups.cluster.time_ms()).into_iter().chain(inherited)
+        for (bucket, floor_ms) in contents
+            .stamp_floors(options, backups.cluster.time_ms())
+            .into_iter()
+            .chain(inherited)
         {
             if claim.must_fill(&bucket) {
-                backups.control.submit(caller, Command::RaiseStamps { bucket, floor_ms }).await?;
+                backups
+                    .control
+                    .submit(caller, Command::RaiseStamps { bucket, floor_ms })
+                    .await?;
             }
         }
-        Ok(sections.into_iter().zip(buckets).map(|(section, bucket)| Target { section, bucket }).collect())
+        Ok(sections
+            .into_iter()
+            .zip(buckets)
+            .map(|(section, bucket)| Target { section, bucket })
+            .collect())
     }
 
     /// Stores the buckets stage by stage, and opens each stage to clients when it is complete. Blocks.
@@ -405,13 +531,27 @@ impl Restore {
         to: mpsc::Sender<ImportProgress>,
         report: &mut RestoreReport,
     ) -> Result<ImportReport, NodeError> {
-        let Self { backups, caller, contents, claim, job, .. } = self;
+        let Self {
+            backups,
+            caller,
+            contents,
+            claim,
+            job,
+            ..
+        } = self;
         let runtime = tokio::runtime::Handle::current();
         let mut cursor = Cursor::new(&self.file);
         job.begin_step(Step::Restoring, targets.iter().map(Target::weight).sum());
 
-        let rows = targets.iter().map(|it| it.section.lines.end.lines - it.section.lines.start.lines).sum();
-        let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
+        let rows = targets
+            .iter()
+            .map(|it| it.section.lines.end.lines - it.section.lines.start.lines)
+            .sum();
+        let existing = if claim.is_exclusive() {
+            ExistingRow::Replace
+        } else {
+            ExistingRow::Keep
+        };
         let client = to.clone();
         let mut storing = targets.first().map(|first| {
             ImportWriter::new(
@@ -425,19 +565,36 @@ impl Restore {
 
         let is_full_restore = self.options.bucket.is_none();
         let opens_early = is_full_restore && claim.is_exclusive();
-        let stages = if opens_early { stages::group_into_stages(targets) } else { vec![targets] };
+        let stages = if opens_early {
+            stages::group_into_stages(targets)
+        } else {
+            vec![targets]
+        };
 
         let mut last_filled = Default::default();
         for (number, stage) in stages.iter().enumerate() {
             for target in stage {
-                report.stored +=
-                    cursor.store_bucket(backups, claim, job, storing.as_mut().ok_or(NodeError::Unknown)?, target)?;
+                report.stored += cursor.store_bucket(
+                    backups,
+                    claim,
+                    job,
+                    storing.as_mut().ok_or(NodeError::Unknown)?,
+                    target,
+                )?;
             }
-            let filled = stage.iter().map(|it| (it.section.head.name.clone(), it.bucket.clone())).collect();
+            let filled = stage
+                .iter()
+                .map(|it| (it.section.head.name.clone(), it.bucket.clone()))
+                .collect();
 
             // Attach the sinks after the values are stored, or each value would be logged as a change.
             if is_full_restore {
-                let feeds = runtime.block_on(backups.restore_sinks(caller, &contents.access.sinks, &filled, report))?;
+                let feeds = runtime.block_on(backups.restore_sinks(
+                    caller,
+                    &contents.access.sinks,
+                    &filled,
+                    report,
+                ))?;
                 if !feeds.is_disjoint(&contents.undelivered_feeds) {
                     cursor.store_undelivered(backups, &contents.undelivered, &feeds)?;
                 }
@@ -461,13 +618,17 @@ impl Restore {
             (Some(_), None) if client.is_closed() => return Err(NodeError::Unknown),
             (Some(name), None) => {
                 // The app has run on the old content until now.
-                if self.options.hold_app && backups.control.state().sections.app.current().is_some() {
+                if self.options.hold_app && backups.control.state().sections.app.current().is_some()
+                {
                     runtime.block_on(backups.hold_app(caller, report))?;
                 }
                 runtime.block_on(Box::pin(self.switch(name, &last_filled, report)))?;
             }
             (Some(_), Some(first)) => {
-                let why = format!("{} keys cannot be stored, the first in {first}", rows.rejected);
+                let why = format!(
+                    "{} keys cannot be stored, the first in {first}",
+                    rows.rejected
+                );
                 return Err(NodeError::Unsuitable(why));
             }
         }
@@ -476,8 +637,20 @@ impl Restore {
 
     /// Restores the tasks, sources, settings and app, and the users and tokens if they were not restored earlier.
     async fn restore_definitions(&self, report: &mut RestoreReport) -> Result<(), NodeError> {
-        let Self { backups, caller, options, contents, .. } = self;
-        let SavedConfiguration { tasks, sources, settings, app_outputs, .. } = &contents.access;
+        let Self {
+            backups,
+            caller,
+            options,
+            contents,
+            ..
+        } = self;
+        let SavedConfiguration {
+            tasks,
+            sources,
+            settings,
+            app_outputs,
+            ..
+        } = &contents.access;
         if !self.claim.is_exclusive() {
             backups.restore_access(caller, contents, report).await?;
         }
@@ -488,25 +661,43 @@ impl Restore {
             }
             backups.control.recheck_access(caller)?;
             if backups.control.state().source(name).is_err() {
-                report.note_removed_secrets(&format!("task {name}"), task.definition.call.as_deref().unwrap_or(""));
+                report.note_removed_secrets(
+                    &format!("task {name}"),
+                    task.definition.call.as_deref().unwrap_or(""),
+                );
                 backups.tasks.restore(caller, name, task).await?;
             }
         }
         for (name, source) in sources {
-            backups.restore_source(caller, name.clone(), source, report).await?;
+            backups
+                .restore_source(caller, name.clone(), source, report)
+                .await?;
         }
 
-        report.kept.extend(backups.configuration.restore(caller, settings).await?);
+        report
+            .kept
+            .extend(backups.configuration.restore(caller, settings).await?);
         if contents.app.is_empty() {
             return Ok(());
         }
 
-        let paused = tasks.iter().filter(|(_, task)| task.paused_by_app).map(|(name, _)| name.clone()).collect();
-        let app = SavedApp { package: contents.app.clone(), paused, outputs: app_outputs.clone() };
+        let paused = tasks
+            .iter()
+            .filter(|(_, task)| task.paused_by_app)
+            .map(|(name, _)| name.clone())
+            .collect();
+        let app = SavedApp {
+            package: contents.app.clone(),
+            paused,
+            outputs: app_outputs.clone(),
+        };
         backups.restore_app(caller, app, options, report).await
     }
 }
 
 fn rejected_rows(rows: &ImportReport) -> Vec<String> {
-    rows.errors.iter().map(|RowError { line, reason, .. }| format!("line {line}, {reason}")).collect()
+    rows.errors
+        .iter()
+        .map(|RowError { line, reason, .. }| format!("line {line}, {reason}"))
+        .collect()
 }

@@ -27,11 +27,16 @@ pub(super) struct SpaceBudget {
 
 impl SpaceBudget {
     pub fn new(dir: &Path, disk: &DataDisk, store: &DiskStore) -> Self {
-        Self { dir: dir.to_owned(), data_dir: disk.dir().to_owned(), reserved_bytes: Self::reserved_bytes(disk, store) }
+        Self {
+            dir: dir.to_owned(),
+            data_dir: disk.dir().to_owned(),
+            reserved_bytes: Self::reserved_bytes(disk, store),
+        }
     }
 
     pub fn reserved_bytes(disk: &DataDisk, store: &DiskStore) -> u64 {
-        disk.reserve().saturating_add(JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX))
+        disk.reserve()
+            .saturating_add(JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX))
     }
 
     /// Bytes that a backup may still write. Blocks.
@@ -47,7 +52,11 @@ impl SpaceBudget {
         // Subvolumes of btrfs and datasets of ZFS are devices of their own, but report the free space of their pool.
         let is_shared = self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev()
             || backup_space.free.abs_diff(data_space.free) < JOURNAL_HEADROOM_BYTES;
-        Ok(if is_shared { backup_space.free.saturating_sub(self.reserved_bytes) } else { backup_space.free })
+        Ok(if is_shared {
+            backup_space.free.saturating_sub(self.reserved_bytes)
+        } else {
+            backup_space.free
+        })
     }
 }
 
@@ -93,7 +102,9 @@ impl Room {
                 let advice = "lower `backup_keep`, leave buckets out with `backup_without`, or use another disk or S3";
                 no_room(needed, available, "the disk can spare", advice)
             }
-            Self::Default(dir) => dir.out_of_space(needed, available).unwrap_or_else(|unreadable| unreadable),
+            Self::Default(dir) => dir
+                .out_of_space(needed, available)
+                .unwrap_or_else(|unreadable| unreadable),
         }
     }
 }
@@ -105,6 +116,9 @@ pub(super) fn no_room(needed: u64, available: u64, limit: &str, advice: &str) ->
     } else {
         String::new()
     };
-    let text = format!("there is no room: {needs}{limit} {}; {advice}", units::size(available));
+    let text = format!(
+        "there is no room: {needs}{limit} {}; {advice}",
+        units::size(available)
+    );
     io::Error::new(io::ErrorKind::StorageFull, text)
 }

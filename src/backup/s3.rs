@@ -78,11 +78,18 @@ struct Status {
 
 impl Status {
     fn new() -> Self {
-        Self { announcement: Announcement::default(), failure: None, good_at: SteadyTime::now() }
+        Self {
+            announcement: Announcement::default(),
+            failure: None,
+            good_at: SteadyTime::now(),
+        }
     }
 
     fn record_success(&mut self) {
-        *self = Self { announcement: std::mem::take(&mut self.announcement), ..Self::new() };
+        *self = Self {
+            announcement: std::mem::take(&mut self.announcement),
+            ..Self::new()
+        };
     }
 }
 
@@ -118,15 +125,35 @@ impl BackupName {
         let at_ms = backup::time_of(name)?;
         let (origin, _) = name.split_once('-')?.1.rsplit_once('-')?;
         let cluster = origin.strip_suffix(EMPTY_SUFFIX).unwrap_or(origin);
-        let saved = Saved { at_ms, has_values: cluster == origin };
-        Some(Self { cluster: cluster.to_owned(), saved, is_encrypted: name.ends_with(ENCRYPTED) })
+        let saved = Saved {
+            at_ms,
+            has_values: cluster == origin,
+        };
+        Some(Self {
+            cluster: cluster.to_owned(),
+            saved,
+            is_encrypted: name.ends_with(ENCRYPTED),
+        })
     }
 }
 
 impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let origin = format!("{}{}", self.cluster, if self.saved.has_values { "" } else { EMPTY_SUFFIX });
-        write!(f, "{}{}", backup::name_of(&origin, self.saved.at_ms), if self.is_encrypted { ENCRYPTED } else { "" })
+        let origin = format!(
+            "{}{}",
+            self.cluster,
+            if self.saved.has_values {
+                ""
+            } else {
+                EMPTY_SUFFIX
+            }
+        );
+        write!(
+            f,
+            "{}{}",
+            backup::name_of(&origin, self.saved.at_ms),
+            if self.is_encrypted { ENCRYPTED } else { "" }
+        )
     }
 }
 
@@ -142,24 +169,59 @@ impl S3Backups {
     }
 
     fn client(&self, folder: S3Folder, retry_for: Duration) -> Client {
-        let Backups { cluster, configuration, .. } = &*self.backups;
-        Client { folder, cluster: Arc::clone(cluster), configuration: Arc::clone(configuration), retry_for }
+        let Backups {
+            cluster,
+            configuration,
+            ..
+        } = &*self.backups;
+        Client {
+            folder,
+            cluster: Arc::clone(cluster),
+            configuration: Arc::clone(configuration),
+            retry_for,
+        }
     }
 
     fn folder(&self) -> Option<S3Folder> {
-        self.backups.configuration.now().configured().s3_backups.clone().map(|schedule| schedule.dir)
+        self.backups
+            .configuration
+            .now()
+            .configured()
+            .s3_backups
+            .clone()
+            .map(|schedule| schedule.dir)
     }
 
     /// Lists the folder. `None` if S3 is not set up.
     pub async fn list(&self) -> Result<Option<S3Listing>, NodeError> {
-        let Some(schedule) = self.backups.configuration.now().configured().s3_backups.clone() else { return Ok(None) };
+        let Some(schedule) = self
+            .backups
+            .configuration
+            .now()
+            .configured()
+            .s3_backups
+            .clone()
+        else {
+            return Ok(None);
+        };
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
         let mut listing = with_timeout(LIST_TIMEOUT, client.list()).await?;
-        sort::by_key(&mut listing.objects, |object| Reverse(backup::time_of(&object.name)));
+        sort::by_key(&mut listing.objects, |object| {
+            Reverse(backup::time_of(&object.name))
+        });
         let notes = Box::pin(self.notes(&client, &schedule, &mut listing)).await;
 
-        let view = |Object { name, bytes, is_hidden, .. }| {
-            let BackupName { cluster, saved, is_encrypted } = BackupName::parse(&name)?;
+        let view = |Object {
+                        name,
+                        bytes,
+                        is_hidden,
+                        ..
+                    }| {
+            let BackupName {
+                cluster,
+                saved,
+                is_encrypted,
+            } = BackupName::parse(&name)?;
             let of_this_cluster = cluster == self.backups.cluster.who.cluster.to_string();
             Some(S3Backup {
                 name,
@@ -171,7 +233,10 @@ impl S3Backups {
                 hidden: is_hidden,
             })
         };
-        Ok(Some(S3Listing { backups: listing.objects.into_iter().filter_map(view).collect(), notes }))
+        Ok(Some(S3Listing {
+            backups: listing.objects.into_iter().filter_map(view).collect(),
+            notes,
+        }))
     }
 
     /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `to` is dropped.
@@ -183,10 +248,21 @@ impl S3Backups {
         to: mpsc::Sender<ImportProgress>,
     ) -> Result<RestoreReport, NodeError> {
         let begin = async {
-            let folder = self.folder().ok_or_else(|| refusal_error("`backup_s3_url` is not set"))?;
-            let object = self.check_restore(&self.client(folder.clone(), SHORT_RETRY_PERIOD), name, &options).await?;
-            let job =
-                self.backups.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, object.bytes);
+            let folder = self
+                .folder()
+                .ok_or_else(|| refusal_error("`backup_s3_url` is not set"))?;
+            let object = self
+                .check_restore(
+                    &self.client(folder.clone(), SHORT_RETRY_PERIOD),
+                    name,
+                    &options,
+                )
+                .await?;
+            let job = self.backups.jobs.start(
+                options.target().unwrap_or_default().to_owned(),
+                Step::Receiving,
+                object.bytes,
+            );
 
             let mut download = self.client(folder, TRANSFER_RETRY_PERIOD).download(object);
             let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
@@ -200,14 +276,24 @@ impl S3Backups {
                 drop(chunks);
                 Ok(())
             };
-            let receive = Box::pin(self.backups.begin_restore_with_job(Arc::clone(&job), caller, options, body));
+            let receive = Box::pin(self.backups.begin_restore_with_job(
+                Arc::clone(&job),
+                caller,
+                options,
+                body,
+            ));
             tokio::try_join!(biased; feed, receive).map(|((), restore)| restore)
         };
         fetch_and_run(begin, to).await
     }
 
     /// Finds the object, and refuses at once what would otherwise fail after the download.
-    async fn check_restore(&self, client: &Client, name: &str, options: &RestoreOptions) -> Result<Object, NodeError> {
+    async fn check_restore(
+        &self,
+        client: &Client,
+        name: &str,
+        options: &RestoreOptions,
+    ) -> Result<Object, NodeError> {
         let Backups { disk, store, .. } = &*self.backups;
         self.backups.check_restorable(options).await?;
 
@@ -221,8 +307,11 @@ impl S3Backups {
         let key = options.key.clone();
         let budget = SpaceBudget::new(disk.dir(), disk, store);
         let available = worker::block("checking a backup", move || {
-            encryption::decrypting_reader(&*header, key.as_ref().map(|key| key.reveal().as_bytes()))
-                .map_err(refusal_error)?;
+            encryption::decrypting_reader(
+                &*header,
+                key.as_ref().map(|key| key.reveal().as_bytes()),
+            )
+            .map_err(refusal_error)?;
             budget.available().map_err(refusal_error)
         })
         .await?;
@@ -243,11 +332,17 @@ impl S3Backups {
         let status = self.status.lock();
         let now = SteadyTime::now();
 
-        let too_old = || format!("none was finished for {} minutes", now.since(status.good_at).as_secs() / 60);
-        status
-            .failure
-            .clone()
-            .or_else(|| schedule.is_too_old(status.good_at.as_millis(), now.as_millis()).then(too_old))
+        let too_old = || {
+            format!(
+                "none was finished for {} minutes",
+                now.since(status.good_at).as_secs() / 60
+            )
+        };
+        status.failure.clone().or_else(|| {
+            schedule
+                .is_too_old(status.good_at.as_millis(), now.as_millis())
+                .then(too_old)
+        })
     }
 }
 
@@ -264,10 +359,22 @@ async fn read_first_bytes(client: &Client, object: Object) -> Result<Vec<u8>, S3
 
 impl Subsystem for S3Backups {
     fn gauges(&self) -> Vec<Gauge> {
-        let total = |name, help, count: &AtomicU64| Gauge { name, help, value: count.load(Ordering::Relaxed) };
+        let total = |name, help, count: &AtomicU64| Gauge {
+            name,
+            help,
+            value: count.load(Ordering::Relaxed),
+        };
         vec![
-            total("ringfort_s3_backups_total", "Backups that this machine has uploaded.", &self.uploads),
-            total("ringfort_s3_backup_failures_total", "Failed backup uploads of this machine.", &self.failures),
+            total(
+                "ringfort_s3_backups_total",
+                "Backups that this machine has uploaded.",
+                &self.uploads,
+            ),
+            total(
+                "ringfort_s3_backup_failures_total",
+                "Failed backup uploads of this machine.",
+                &self.failures,
+            ),
             Gauge {
                 name: "ringfort_s3_backup_timestamp_seconds",
                 help: "When the cluster's newest backup in S3 began; 0 if this machine knows of none.",
@@ -277,10 +384,15 @@ impl Subsystem for S3Backups {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let remedy =
-            "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
-        let finding =
-            |why| Finding::new(Code::BackupFailed, me, format!("It could not upload a backup: {why}."), remedy);
+        let remedy = "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
+        let finding = |why| {
+            Finding::new(
+                Code::BackupFailed,
+                me,
+                format!("It could not upload a backup: {why}."),
+                remedy,
+            )
+        };
         Vec::from_iter(self.failure().map(finding))
     }
 

@@ -56,15 +56,23 @@ fn is_disk_error(error: &NodeError) -> bool {
 
 /// No delay after the first two failures, and one check more after each later one.
 fn retry_delay(failures: u32) -> Duration {
-    DUE_CHECK_INTERVAL.saturating_mul(failures.saturating_sub(2)).min(RETRY_DELAY_MAX)
+    DUE_CHECK_INTERVAL
+        .saturating_mul(failures.saturating_sub(2))
+        .min(RETRY_DELAY_MAX)
 }
 
 impl Backups {
     /// The backups in this node's directory, newest first. `None` if it has no schedule.
     pub async fn list(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
-        let Some(schedule) = self.schedule() else { return Ok(None) };
-        let read =
-            move || files::list(&schedule.dir).map_err(|source| NodeError::Io { doing: "listing backups", source });
+        let Some(schedule) = self.schedule() else {
+            return Ok(None);
+        };
+        let read = move || {
+            files::list(&schedule.dir).map_err(|source| NodeError::Io {
+                doing: "listing backups",
+                source,
+            })
+        };
         let files = worker::block("listing backups", read).await?;
         Ok(Some(files.into_iter().map(|(_, kept)| kept).collect()))
     }
@@ -77,9 +85,18 @@ impl Backups {
         // Without a majority the audit log cannot be written. Allow the download anyway, because that is when a backup
         // is needed most.
         if self.control.group.catch_up().await.is_ok() {
-            self.control.record_audit(caller, AuditAction::Inspect, format!("downloads the backup `{name}`")).await?;
+            self.control
+                .record_audit(
+                    caller,
+                    AuditAction::Inspect,
+                    format!("downloads the backup `{name}`"),
+                )
+                .await?;
         } else {
-            tracing::warn!(name, "a backup is downloaded while the audit takes no entries");
+            tracing::warn!(
+                name,
+                "a backup is downloaded while the audit takes no entries"
+            );
         }
 
         let (to, chunks) = mpsc::channel(1);
@@ -88,7 +105,10 @@ impl Backups {
                 let read = worker::block("reading a backup", move || {
                     let mut chunk = Vec::new();
                     let read = (&mut file).take(CHUNK_BYTES).read_to_end(&mut chunk);
-                    read.map(|_| (file, chunk)).map_err(|source| NodeError::Io { doing: "reading a backup", source })
+                    read.map(|_| (file, chunk)).map_err(|source| NodeError::Io {
+                        doing: "reading a backup",
+                        source,
+                    })
                 });
                 let chunk;
                 (file, chunk) = match read.await {
@@ -110,7 +130,8 @@ impl Backups {
     /// Makes backups when they are due and watches over them, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let dir = self.default_dir();
-        self.tidy(move || files::remove_partial_files(&dir.path).and_then(|()| dir.reclaim())).await;
+        self.tidy(move || files::remove_partial_files(&dir.path).and_then(|()| dir.reclaim()))
+            .await;
 
         tokio::select! {
             () = Box::pin(self.follow_schedule()) => {}
@@ -124,7 +145,12 @@ impl Backups {
         let mut tidied = (time::mono(), None);
         loop {
             let has_files = self.disk.reclaimable() > 0;
-            tick::next(if has_files { SPACE_CHECK_INTERVAL } else { 10 * SPACE_CHECK_INTERVAL }).await;
+            tick::next(if has_files {
+                SPACE_CHECK_INTERVAL
+            } else {
+                10 * SPACE_CHECK_INTERVAL
+            })
+            .await;
             if !has_files {
                 continue;
             }
@@ -132,16 +158,29 @@ impl Backups {
             let settings = self.configuration.now();
             let dir = self.default_dir();
             let inputs = Some((settings.backup_space, self.coverage.newest_ms()));
-            if !dir.is_disk_short() && tidied.0.elapsed() < DUE_CHECK_INTERVAL && tidied.1 == inputs {
+            if !dir.is_disk_short() && tidied.0.elapsed() < DUE_CHECK_INTERVAL && tidied.1 == inputs
+            {
                 continue;
             }
             tidied = (time::mono(), inputs);
 
-            let is_replaced = self.coverage.is_configured() && self.coverage.verdict() == Verdict::Recent;
-            let keep = settings.backups.as_ref().map(|it| it.keep).or(settings.s3_backups.as_ref().map(|it| it.keep));
-            let expiry_ms = self.coverage.newest_ms().zip(keep).filter(|_| is_replaced).map(|(newest_ms, keep)| {
-                newest_ms.saturating_sub(time::millis(settings.backup_every).saturating_mul(keep as u64))
-            });
+            let is_replaced =
+                self.coverage.is_configured() && self.coverage.verdict() == Verdict::Recent;
+            let keep = settings
+                .backups
+                .as_ref()
+                .map(|it| it.keep)
+                .or(settings.s3_backups.as_ref().map(|it| it.keep));
+            let expiry_ms = self
+                .coverage
+                .newest_ms()
+                .zip(keep)
+                .filter(|_| is_replaced)
+                .map(|(newest_ms, keep)| {
+                    newest_ms.saturating_sub(
+                        time::millis(settings.backup_every).saturating_mul(keep as u64),
+                    )
+                });
             self.tidy(move || {
                 expiry_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
                 dir.reclaim()
@@ -152,7 +191,14 @@ impl Backups {
 
     /// Runs `delete`, which returns how many default backups it has deleted for lack of space.
     async fn tidy(&self, delete: impl FnOnce() -> io::Result<usize> + Send + 'static) {
-        match worker::block(ACTIVITY, || delete().map_err(|source| NodeError::Io { doing: ACTIVITY, source })).await {
+        match worker::block(ACTIVITY, || {
+            delete().map_err(|source| NodeError::Io {
+                doing: ACTIVITY,
+                source,
+            })
+        })
+        .await
+        {
             Ok(0) => {}
             Ok(_) => self.coverage.expire_survey(),
             Err(error) => tracing::warn!(%error, "old default backups could not be deleted"),
@@ -165,9 +211,12 @@ impl Backups {
         while !self.stopping.has_begun() {
             let current = Arc::clone(&settings.borrow_and_update());
             let schedule = current.backups.clone();
-            let exclusions_changed = std::mem::replace(&mut without, current.backup_without.clone()) != without;
+            let exclusions_changed =
+                std::mem::replace(&mut without, current.backup_without.clone()) != without;
             let differs = |next: &Arc<Settings>| {
-                next.backups != schedule || next.backup_without != without || next.backup_space != current.backup_space
+                next.backups != schedule
+                    || next.backup_without != without
+                    || next.backup_space != current.backup_space
             };
 
             self.coverage.expire_survey();
@@ -205,16 +254,37 @@ impl Backups {
     /// This node's position in the order of turns, and the number of nodes.
     pub(super) fn turn(&self) -> (u64, u64) {
         let state = self.control.state();
-        let members: Vec<_> = state.members.keys().filter(|node| state.member(**node).is_some()).collect();
-        (members.iter().take_while(|node| ***node != self.cluster.who.node).count() as u64, members.len() as u64)
+        let members: Vec<_> = state
+            .members
+            .keys()
+            .filter(|node| state.member(**node).is_some())
+            .collect();
+        (
+            members
+                .iter()
+                .take_while(|node| ***node != self.cluster.who.node)
+                .count() as u64,
+            members.len() as u64,
+        )
     }
 
     /// When this machine's next backup is due, or `None` if it needs none. `own` has the times of its existing backups.
-    pub(super) fn next_backup_at_ms(&self, schedule: &Schedule, own: Vec<u64>, now_ms: u64) -> Option<u64> {
+    pub(super) fn next_backup_at_ms(
+        &self,
+        schedule: &Schedule,
+        own: Vec<u64>,
+        now_ms: u64,
+    ) -> Option<u64> {
         // The first node begins at once, and the others wait for their turns.
         let turn @ (place, _) = self.turn();
-        let waited_ms = time::millis(SteadyTime::from_millis(self.scheduled_ms.load(Ordering::Relaxed)).elapsed());
-        let never_ms = if place == 0 { 0 } else { now_ms.saturating_sub(waited_ms) };
+        let waited_ms = time::millis(
+            SteadyTime::from_millis(self.scheduled_ms.load(Ordering::Relaxed)).elapsed(),
+        );
+        let never_ms = if place == 0 {
+            0
+        } else {
+            now_ms.saturating_sub(waited_ms)
+        };
         let newest_ms = schedule.newest(own.into_iter(), now_ms);
         let turn_ms = schedule.next_ms(newest_ms.unwrap_or(never_ms), now_ms, turn);
 
@@ -223,9 +293,14 @@ impl Backups {
         }
         // The survey may not have seen this node's last backup yet.
         if newest_ms.is_some() && turn_ms > now_ms {
-            return self.coverage.default_backup_ms(place, turn_ms).map(|_| turn_ms);
+            return self
+                .coverage
+                .default_backup_ms(place, turn_ms)
+                .map(|_| turn_ms);
         }
-        self.coverage.default_backup_ms(place, turn_ms).map(|at_ms| at_ms.max(now_ms))
+        self.coverage
+            .default_backup_ms(place, turn_ms)
+            .map(|at_ms| at_ms.max(now_ms))
     }
 
     /// Makes a backup if one is due, and records any failure for the alarm.
@@ -234,7 +309,11 @@ impl Backups {
             return;
         }
         let failed = self.back_up_if_due(schedule, history).await.err();
-        history.failures = if failed.is_some() { history.failures + 1 } else { 0 };
+        history.failures = if failed.is_some() {
+            history.failures + 1
+        } else {
+            0
+        };
 
         // A disk error is found at little cost. Any other attempt may have read most of the data, and is audited.
         if failed.as_ref().is_some_and(|error| !is_disk_error(error)) {
@@ -243,7 +322,9 @@ impl Backups {
 
         // Ignore a first failure, because nodes that start together cannot reach each other yet. A disk error counts at
         // once.
-        let failed = failed.filter(|error| history.failures > 1 || is_disk_error(error)).map(|error| error.to_string());
+        let failed = failed
+            .filter(|error| history.failures > 1 || is_disk_error(error))
+            .map(|error| error.to_string());
         if let Some(why) = &failed {
             tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
         }
@@ -252,21 +333,40 @@ impl Backups {
 
     /// The directory and the reason, if this node's backup has failed or is overdue.
     pub(crate) fn scheduled_backup_failure(&self) -> Option<(PathBuf, String)> {
-        let Backups { failed, good_ms, .. } = self;
+        let Backups {
+            failed, good_ms, ..
+        } = self;
         let schedule = self.configuration.now().backups.clone()?;
         let failed = failed.lock().clone();
         let good_at = SteadyTime::from_millis(good_ms.load(Ordering::Relaxed));
         let now = SteadyTime::now();
 
-        let too_old = || format!("none was finished for {} minutes", now.since(good_at).as_secs() / 60);
-        let why = failed.or_else(|| schedule.is_too_old(good_at.as_millis(), now.as_millis()).then(too_old))?;
+        let too_old = || {
+            format!(
+                "none was finished for {} minutes",
+                now.since(good_at).as_secs() / 60
+            )
+        };
+        let why = failed.or_else(|| {
+            schedule
+                .is_too_old(good_at.as_millis(), now.as_millis())
+                .then(too_old)
+        })?;
         Some((schedule.dir.clone(), why))
     }
 
-    async fn back_up_if_due(&self, schedule: &Schedule, history: &mut AttemptHistory) -> Result<(), NodeError> {
-        let failed = |source| NodeError::Io { doing: ACTIVITY, source };
+    async fn back_up_if_due(
+        &self,
+        schedule: &Schedule,
+        history: &mut AttemptHistory,
+    ) -> Result<(), NodeError> {
+        let failed = |source| NodeError::Io {
+            doing: ACTIVITY,
+            source,
+        };
         if self.is_default_dir(&schedule.dir) && self.coverage.default_backup_ms(0, 0).is_none() {
-            self.good_ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed);
+            self.good_ms
+                .store(SteadyTime::now().as_millis(), Ordering::Relaxed);
             return Ok(());
         }
 
@@ -274,7 +374,12 @@ impl Backups {
         let who = self.cluster.who.clone();
         let dir = schedule.dir.clone();
         let owner = who.clone();
-        let list_files = move || Ok((files::list(&dir)?.len(), files::own_backup_times(&dir, &owner)?));
+        let list_files = move || {
+            Ok((
+                files::list(&dir)?.len(),
+                files::own_backup_times(&dir, &owner)?,
+            ))
+        };
         let (count, own) = worker::block(ACTIVITY, move || list_files().map_err(failed)).await?;
         let now_ms = WallTime::now().as_millis();
         let began = SteadyTime::now();
@@ -290,17 +395,28 @@ impl Backups {
             self.good_ms.store(began.as_millis(), Ordering::Relaxed);
             return Ok(());
         }
-        if self.next_backup_at_ms(schedule, own, now_ms).is_none_or(|at_ms| at_ms > now_ms) {
+        if self
+            .next_backup_at_ms(schedule, own, now_ms)
+            .is_none_or(|at_ms| at_ms > now_ms)
+        {
             return Ok(());
         }
 
         // The partial file has a fixed name, so that failed attempts do not fill the disk.
-        let partial_path = schedule.dir.join(format!("ringfort-{}-{}.{}", who.name, who.cluster, files::PARTIAL));
+        let partial_path = schedule.dir.join(format!(
+            "ringfort-{}-{}.{}",
+            who.name,
+            who.cluster,
+            files::PARTIAL
+        ));
         let (file, new_backup) = match self.write_backup(schedule, &partial_path, history).await {
             Ok(written) => written,
             Err(error) => {
                 // Free the space. If that fails too, the next attempt overwrites the file.
-                let _best_effort = worker::block(ACTIVITY, move || fs::remove_file(partial_path).map_err(failed)).await;
+                let _best_effort = worker::block(ACTIVITY, move || {
+                    fs::remove_file(partial_path).map_err(failed)
+                })
+                .await;
                 return Err(error);
             }
         };
@@ -308,7 +424,9 @@ impl Backups {
         let schedule = schedule.clone();
         let name = new_backup.name.clone();
         worker::block(ACTIVITY, move || {
-            file.sync_all().and_then(|()| files::publish(&schedule, &who, &partial_path, &new_backup)).map_err(failed)
+            file.sync_all()
+                .and_then(|()| files::publish(&schedule, &who, &partial_path, &new_backup))
+                .map_err(failed)
         })
         .await?;
 
@@ -332,11 +450,16 @@ impl Backups {
         partial_path: &Path,
         history: &mut AttemptHistory,
     ) -> Result<(File, NewBackup), NodeError> {
-        let failed = |source| NodeError::Io { doing: ACTIVITY, source };
+        let failed = |source| NodeError::Io {
+            doing: ACTIVITY,
+            source,
+        };
         let is_in_data_dir = self.is_in_data_dir(&schedule.dir);
         let partial_path = partial_path.to_owned();
-        let mut file =
-            worker::block(ACTIVITY, move || files::create(&partial_path, is_in_data_dir).map_err(failed)).await?;
+        let mut file = worker::block(ACTIVITY, move || {
+            files::create(&partial_path, is_in_data_dir).map_err(failed)
+        })
+        .await?;
 
         let room = self.room(&schedule.dir);
         let data_bytes = self.estimated_backup_bytes();
@@ -346,7 +469,16 @@ impl Backups {
             history.data_bytes = data_bytes;
             history.expected_since = time::mono();
         }
-        self.check_space(schedule, room.clone(), if is_outdated { Some(0) } else { history.expected_bytes }).await?;
+        self.check_space(
+            schedule,
+            room.clone(),
+            if is_outdated {
+                Some(0)
+            } else {
+                history.expected_bytes
+            },
+        )
+        .await?;
 
         let mut new_backup = self.start_automatic_backup().await?;
         let mut written = 0;
@@ -359,15 +491,19 @@ impl Backups {
             let room = room.clone();
             let write = move || {
                 if !room.make_room(bytes)? {
-                    return Ok(Err(room.out_of_space(needed, room.obtainable()?.saturating_add(written))));
+                    return Ok(Err(
+                        room.out_of_space(needed, room.obtainable()?.saturating_add(written))
+                    ));
                 }
                 file.write_all(&chunk).map(|()| Ok(file))
             };
 
-            file = worker::block(ACTIVITY, move || write().map_err(failed)).await?.map_err(|no_room| {
-                history.expected_bytes = Some(needed);
-                failed(no_room)
-            })?;
+            file = worker::block(ACTIVITY, move || write().map_err(failed))
+                .await?
+                .map_err(|no_room| {
+                    history.expected_bytes = Some(needed);
+                    failed(no_room)
+                })?;
             written += bytes;
         }
 
@@ -377,19 +513,35 @@ impl Backups {
 
     /// Fails unless a backup of `expected_bytes` fits, after pruning if necessary. `None` means the size of the newest
     /// backup.
-    async fn check_space(&self, schedule: &Schedule, room: Room, expected_bytes: Option<u64>) -> Result<(), NodeError> {
+    async fn check_space(
+        &self,
+        schedule: &Schedule,
+        room: Room,
+        expected_bytes: Option<u64>,
+    ) -> Result<(), NodeError> {
         let schedule = schedule.clone();
         let who = self.cluster.who.clone();
         let check = move || {
-            let needed = expected_bytes.map_or_else(|| files::newest_bytes(&schedule.dir, &who), Ok)?;
+            let needed =
+                expected_bytes.map_or_else(|| files::newest_bytes(&schedule.dir, &who), Ok)?;
             if room.obtainable()? <= needed {
                 files::prune(&schedule, &who, WallTime::now().as_millis())?;
             }
 
             let available = room.obtainable()?;
-            if available > needed { Ok(()) } else { Err(room.out_of_space(needed, available)) }
+            if available > needed {
+                Ok(())
+            } else {
+                Err(room.out_of_space(needed, available))
+            }
         };
-        worker::block(ACTIVITY, move || check().map_err(|source| NodeError::Io { doing: ACTIVITY, source })).await
+        worker::block(ACTIVITY, move || {
+            check().map_err(|source| NodeError::Io {
+                doing: ACTIVITY,
+                source,
+            })
+        })
+        .await
     }
 }
 
@@ -399,6 +551,9 @@ mod tests {
 
     #[test]
     fn a_backup_that_keeps_failing_is_retried_less_often() {
-        assert_eq!([1, 2, 3, 10, u32::MAX].map(|failures| retry_delay(failures).as_secs()), [0, 0, 60, 480, 900]);
+        assert_eq!(
+            [1, 2, 3, 10, u32::MAX].map(|failures| retry_delay(failures).as_secs()),
+            [0, 0, 60, 480, 900]
+        );
     }
 }

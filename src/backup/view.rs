@@ -74,11 +74,17 @@ impl BackupSpace {
 
 impl MachineBackups {
     pub(super) fn mode(&self) -> &str {
-        self.mode.as_deref().unwrap_or(if self.dir.is_some() { CONFIGURED } else { OFF })
+        self.mode
+            .as_deref()
+            .unwrap_or(if self.dir.is_some() { CONFIGURED } else { OFF })
     }
 
     pub(super) fn newest_ms(&self) -> Option<u64> {
-        let newest = if self.mode.is_some() { self.newest.as_ref()? } else { &self.backups.first()?.at };
+        let newest = if self.mode.is_some() {
+            self.newest.as_ref()?
+        } else {
+            &self.backups.first()?.at
+        };
         time::parse_rfc3339(newest)
     }
 }
@@ -106,7 +112,10 @@ impl LocalFiles {
         let is_default = schedule.is_some_and(|schedule| schedule.dir == default_dir.path);
         if is_default || !local.listed.is_empty() {
             let usage = default_dir.usage()?;
-            local.default_space = Some(BackupSpace { bytes: usage.used, bytes_max: usage.limit });
+            local.default_space = Some(BackupSpace {
+                bytes: usage.used,
+                bytes_max: usage.limit,
+            });
         }
 
         match schedule {
@@ -116,7 +125,9 @@ impl LocalFiles {
                 let is_own = |(at_ms, file): &(u64, BackupFile)| {
                     backup::plain_name(&file.name) == backup::name_of(&who.name, *at_ms)
                 };
-                local.listed.extend(files::list(dir)?.into_iter().filter(is_own));
+                local
+                    .listed
+                    .extend(files::list(dir)?.into_iter().filter(is_own));
                 local.scheduled = files::own_backup_times(dir, who)?;
             }
             None => {}
@@ -128,7 +139,10 @@ impl LocalFiles {
 
 impl Backups {
     pub async fn cluster_status(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
-        let (mut all, unanswered) = self.cluster.ask_all(Question::Backups, ASK_WITHIN, self.local_status()).await;
+        let (mut all, unanswered) = self
+            .cluster
+            .ask_all(Question::Backups, ASK_WITHIN, self.local_status())
+            .await;
         sort::by(&mut all, |one, other| one.machine.cmp(&other.machine));
         self.record_survey(&all, unanswered.is_empty());
         (all, unanswered)
@@ -136,7 +150,11 @@ impl Backups {
 
     pub async fn local_status(&self) -> MachineBackups {
         let who = self.cluster.who.clone();
-        let url = self.control.state().member(who.node).and_then(|member| member.url.clone());
+        let url = self
+            .control
+            .state()
+            .member(who.node)
+            .and_then(|member| member.url.clone());
         let schedule = self.schedule();
         let mode = match &schedule {
             Some(schedule) if self.is_default_dir(&schedule.dir) => DEFAULT,
@@ -146,7 +164,9 @@ impl Backups {
         let mut view = MachineBackups {
             machine: who.name.clone(),
             url,
-            dir: schedule.as_ref().map(|schedule| schedule.dir.display().to_string()),
+            dir: schedule
+                .as_ref()
+                .map(|schedule| schedule.dir.display().to_string()),
             failure: self.scheduled_backup_failure().map(|(_, why)| why),
             running: self.jobs.running(),
             without: self.excluded_buckets(),
@@ -155,18 +175,37 @@ impl Backups {
         };
 
         let (listed_schedule, default_dir) = (schedule.clone(), self.default_dir());
-        let read = move || Ok(LocalFiles::read(listed_schedule.as_ref(), &default_dir, &who));
-        let local = worker::block("listing backups", read).await.map_err(|error| error.to_string());
+        let read = move || {
+            Ok(LocalFiles::read(
+                listed_schedule.as_ref(),
+                &default_dir,
+                &who,
+            ))
+        };
+        let local = worker::block("listing backups", read)
+            .await
+            .map_err(|error| error.to_string());
         let local = local.and_then(|local| local.map_err(|error| error.to_string()));
 
         let now_ms = WallTime::now().as_millis();
         let mut times = vec![self.coverage.uploaded_ms.load(Ordering::Relaxed)];
         match local {
-            Ok(LocalFiles { listed, scheduled, by_default, default_space }) => {
+            Ok(LocalFiles {
+                listed,
+                scheduled,
+                by_default,
+                default_space,
+            }) => {
                 times.extend(scheduled.iter().chain(&by_default));
-                view.backups = listed.into_iter().map(|(_, file)| file).take(LISTED_BACKUPS_MAX).collect();
+                view.backups = listed
+                    .into_iter()
+                    .map(|(_, file)| file)
+                    .take(LISTED_BACKUPS_MAX)
+                    .collect();
                 view.default_space = default_space;
-                view.next = schedule.and_then(|it| self.next_backup_at_ms(&it, scheduled, now_ms)).map(time::rfc3339);
+                view.next = schedule
+                    .and_then(|it| self.next_backup_at_ms(&it, scheduled, now_ms))
+                    .map(time::rfc3339);
             }
             Err(why) => view.failure = Some(why),
         }
@@ -182,21 +221,38 @@ impl Backups {
         let room = self.room(&dir);
         let write = move || {
             let synced = files::create(&path, is_in_data_dir).and_then(|file| file.sync_all());
-            let space = synced.and_then(|()| fs::remove_file(&path)).and_then(|()| room.obtainable());
-            Ok(space.map(|bytes| if bytes >> 20 == 0 { Err(room.out_of_space(0, bytes)) } else { Ok(bytes >> 20) }))
+            let space = synced
+                .and_then(|()| fs::remove_file(&path))
+                .and_then(|()| room.obtainable());
+            Ok(space.map(|bytes| {
+                if bytes >> 20 == 0 {
+                    Err(room.out_of_space(0, bytes))
+                } else {
+                    Ok(bytes >> 20)
+                }
+            }))
         };
 
-        let space = worker::block("trying a setting", write).await.map_err(|error| error.to_string())?;
+        let space = worker::block("trying a setting", write)
+            .await
+            .map_err(|error| error.to_string())?;
         let space = space.map_err(|error| format!("it cannot write in {dir_text}: {error}"))?;
         let free_mib = space.map_err(|no_room| no_room.to_string())?;
-        Ok(format!("it can write in {dir_text}, where {free_mib} MiB are free; {}", self.describe_contents()))
+        Ok(format!(
+            "it can write in {dir_text}, where {free_mib} MiB are free; {}",
+            self.describe_contents()
+        ))
     }
 
     /// Describes whether backups are encrypted and which buckets they omit, for the result of a settings test.
     pub(super) fn describe_contents(&self) -> String {
         let settings = self.configuration.now();
         let left_out = self.excluded_buckets();
-        let not = if settings.backup_keys.is_empty() { "not " } else { "" };
+        let not = if settings.backup_keys.is_empty() {
+            "not "
+        } else {
+            ""
+        };
 
         let mut text = format!("backups are {not}encrypted");
         if !left_out.is_empty() {

@@ -1,5 +1,8 @@
 //! The program's allocator, and how to return its free memory to the operating system (ADR 9).
-#![expect(unsafe_code, reason = "calls into the allocator that the whole program is linked with")]
+#![expect(
+    unsafe_code,
+    reason = "calls into the allocator that the whole program is linked with"
+)]
 
 use std::cell::Cell;
 use std::ffi::CStr;
@@ -13,7 +16,10 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 pub fn settings() -> (&'static str, String) {
     // Each arena keeps free space of its own, and jemalloc would make four for each core.
     let arenas = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
-    ("_RJEM_MALLOC_CONF", format!("narenas:{arenas},dirty_decay_ms:2000,thp:never"))
+    (
+        "_RJEM_MALLOC_CONF",
+        format!("narenas:{arenas},dirty_decay_ms:2000,thp:never"),
+    )
 }
 
 /// Frees the unused pages of all arenas, for which 4096 stands (`MALLCTL_ARENAS_ALL`).

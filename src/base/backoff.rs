@@ -13,7 +13,11 @@ pub struct Backoff {
 impl Backoff {
     /// Starts at `first` and doubles up to `max`.
     pub fn new(first: Duration, max: Duration) -> Self {
-        Self { first, max, next: first }
+        Self {
+            first,
+            max,
+            next: first,
+        }
     }
 
     /// The next wait: between half and all of its value without jitter.
@@ -44,7 +48,11 @@ mod tests {
         let waits: Vec<u128> = (0..5).map(|_| backoff.wait(0).as_millis()).collect();
         assert_eq!(waits, [50, 100, 200, 300, 300]);
         backoff.reset();
-        assert_eq!(backoff.wait(25_000), Duration::from_millis(25), "half is the least");
+        assert_eq!(
+            backoff.wait(25_000),
+            Duration::from_millis(25),
+            "half is the least"
+        );
         assert_eq!(backoff.wait(50_001), Duration::from_millis(100));
     }
 

@@ -22,24 +22,42 @@ impl Busy {
     pub fn look(&mut self) -> u8 {
         let now = fs::read_to_string(COUNTS).ok().as_deref().and_then(parse);
         let before = std::mem::replace(&mut self.0, now);
-        before.zip(now).map_or(0, |(before, now)| percent(before, now))
+        before
+            .zip(now)
+            .map_or(0, |(before, now)| percent(before, now))
     }
 }
 
 fn percent(before: Ticks, now: Ticks) -> u8 {
     let all = now.all.saturating_sub(before.all);
     let idle = now.idle.saturating_sub(before.idle);
-    let used = all.saturating_sub(idle).saturating_mul(100).checked_div(all).unwrap_or(0);
+    let used = all
+        .saturating_sub(idle)
+        .saturating_mul(100)
+        .checked_div(all)
+        .unwrap_or(0);
     u8::try_from(used).unwrap_or(100)
 }
 
 /// Parses `cpu user nice system idle iowait irq softirq steal …`. I/O wait counts as idle, and guest time is part of
 /// user.
 fn parse(text: &str) -> Option<Ticks> {
-    let numbers = text.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
-    let ticks: Vec<u64> = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
+    let numbers = text
+        .lines()
+        .next()?
+        .strip_prefix("cpu ")?
+        .split_whitespace()
+        .take(8);
+    let ticks: Vec<u64> = numbers
+        .map(|number| number.parse().ok())
+        .collect::<Option<_>>()?;
     let idle = ticks.get(3)?.saturating_add(*ticks.get(4)?);
-    Some(Ticks { idle, all: ticks.iter().fold(0, |sum, ticks| sum.saturating_add(*ticks)) })
+    Some(Ticks {
+        idle,
+        all: ticks
+            .iter()
+            .fold(0, |sum, ticks| sum.saturating_add(*ticks)),
+    })
 }
 
 #[cfg(test)]
@@ -52,7 +70,13 @@ mod tests {
         let now = parse("cpu  150 0 125 710 115 0 0 0 9 9\n").unwrap();
         assert_eq!(percent(before, now), 75);
         assert_eq!((percent(now, now), percent(now, before)), (0, 0));
-        for other in ["", "cpu", "cpu  1 2 3", "cpu  a b c d e", "intr 1 2 3 4 5 6 7 8"] {
+        for other in [
+            "",
+            "cpu",
+            "cpu  1 2 3",
+            "cpu  a b c d e",
+            "intr 1 2 3 4 5 6 7 8",
+        ] {
             assert_eq!(parse(other), None, "{other}");
         }
     }

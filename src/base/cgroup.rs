@@ -18,8 +18,15 @@ pub fn read(path: impl AsRef<Path>) -> String {
 
 /// The number in a line of `name number`.
 pub fn number(text: &str, name: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix([' ', '\t', ':']));
-    line?.trim_start_matches([' ', '\t', ':']).split_whitespace().next()?.parse().ok()
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix([' ', '\t', ':']));
+    line?
+        .trim_start_matches([' ', '\t', ':'])
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()
 }
 
 /// The memory control group of a process.
@@ -34,13 +41,17 @@ impl Group {
     /// How many of its processes the kernel has killed for memory.
     pub fn killed(&self) -> u64 {
         let told = ["memory.events.local", "memory.events", "memory.oom_control"];
-        told.iter().find_map(|name| number(&read(self.0.join(name)), "oom_kill")).unwrap_or(0)
+        told.iter()
+            .find_map(|name| number(&read(self.0.join(name)), "oom_kill"))
+            .unwrap_or(0)
     }
 
     /// The memory limit in bytes, if there is one.
     pub fn limit(&self) -> Option<u64> {
         let told = ["memory.max", "memory.limit_in_bytes"];
-        let limit: u64 = told.iter().find_map(|name| read(self.0.join(name)).trim().parse().ok())?;
+        let limit: u64 = told
+            .iter()
+            .find_map(|name| read(self.0.join(name)).trim().parse().ok())?;
         // cgroup v1 reports "no limit" as a huge number.
         (limit < 1 << 60).then_some(limit)
     }
@@ -54,7 +65,11 @@ impl Group {
 fn groups_for(what: &str) -> Vec<PathBuf> {
     // A process can move to another group, but the trees stay mounted. The kernel takes long to list all mounts.
     static MOUNTS: OnceLock<String> = OnceLock::new();
-    groups_in(&read("/proc/self/cgroup"), cached_mounts(&MOUNTS, Path::new("/proc/self/mountinfo")), what)
+    groups_in(
+        &read("/proc/self/cgroup"),
+        cached_mounts(&MOUNTS, Path::new("/proc/self/mountinfo")),
+        what,
+    )
 }
 
 /// The lines about control groups in a `mountinfo`. After a failed read, the next call tries again.
@@ -66,7 +81,11 @@ fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
     if all.is_empty() {
         return "";
     }
-    cache.get_or_init(|| all.split_inclusive('\n').filter(|line| line.contains(" - cgroup")).collect())
+    cache.get_or_init(|| {
+        all.split_inclusive('\n')
+            .filter(|line| line.contains(" - cgroup"))
+            .collect()
+    })
 }
 
 /// Like [`groups_for`], from the text of `cgroup` and `mountinfo`. A controller has its own tree (cgroup v1) or shares
@@ -74,9 +93,13 @@ fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
 fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
     let old = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-        controllers.split(',').any(|controller| controller == what).then_some(path)
+        controllers
+            .split(',')
+            .any(|controller| controller == what)
+            .then_some(path)
     });
-    let Some(path) = old.or_else(|| groups.lines().find_map(|line| line.strip_prefix("0::"))) else {
+    let Some(path) = old.or_else(|| groups.lines().find_map(|line| line.strip_prefix("0::")))
+    else {
         return Vec::new();
     };
     let found = mounts.lines().find_map(|line| {
@@ -87,7 +110,10 @@ fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
         let root = mount.next()?;
         let top = Path::new(mount.next()?);
         let is_it = match (system.next()?, old) {
-            ("cgroup", Some(_)) => system.next_back()?.split(',').any(|controller| controller == what),
+            ("cgroup", Some(_)) => system
+                .next_back()?
+                .split(',')
+                .any(|controller| controller == what),
             (kind, None) => kind == "cgroup2",
             _ => false,
         };
@@ -95,7 +121,9 @@ fn groups_in(groups: &str, mounts: &str, what: &str) -> Vec<PathBuf> {
         let below = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
         is_it.then(|| (top, top.join(below)))
     });
-    let Some((top, group)) = found else { return Vec::new() };
+    let Some((top, group)) = found else {
+        return Vec::new();
+    };
     group
         .ancestors()
         .take_while(|group| group.starts_with(top))
@@ -117,11 +145,18 @@ pub fn processor_limit() -> Option<ProcessorLimit> {
     groups_for("cpu").iter().find_map(|group| {
         let old = read(group.join("cpu.cfs_quota_us"));
         let new = read(group.join("cpu.max"));
-        let told = if new.is_empty() { old + " " + &read(group.join("cpu.cfs_period_us")) } else { new };
+        let told = if new.is_empty() {
+            old + " " + &read(group.join("cpu.cfs_period_us"))
+        } else {
+            new
+        };
         let (quota_us, period_us) = quota(&told)?;
         let times = number(&read(group.join("cpu.stat")), "nr_throttled").unwrap_or(0);
         let percent = quota_us.checked_mul(100)?.checked_div(period_us)?;
-        Some(ProcessorLimit { percent, held_back_ms: times.saturating_mul(period_us) / 1000 })
+        Some(ProcessorLimit {
+            percent,
+            held_back_ms: times.saturating_mul(period_us) / 1000,
+        })
     })
 }
 
@@ -143,20 +178,31 @@ pub struct ThreadLimit {
 pub fn thread_limit() -> Option<ThreadLimit> {
     let groups = groups_for("pids");
     let count = |group: &Path, name: &str| read(group.join(name)).trim().parse::<u64>().ok();
-    let limits = groups.iter().filter_map(|group| Some((count(group, "pids.max")?, count(group, "pids.current")?)));
+    let limits = groups
+        .iter()
+        .filter_map(|group| Some((count(group, "pids.max")?, count(group, "pids.current")?)));
     let (limit, _) = limits.min_by_key(|(limit, now)| limit.saturating_sub(*now))?;
     // Older kernels count a refusal in the group of the refused process, and newer ones in the group of the limit.
     // Ancestors count it too, along with those of other processes.
     let count_of = |group: &Path, name: &str| number(&read(group.join(name)), "max");
-    let above: u64 = groups.iter().skip(1).filter_map(|group| count_of(group, "pids.events.local")).sum();
-    let refused = count_of(groups.first()?, "pids.events").unwrap_or(0).saturating_add(above);
+    let above: u64 = groups
+        .iter()
+        .skip(1)
+        .filter_map(|group| count_of(group, "pids.events.local"))
+        .sum();
+    let refused = count_of(groups.first()?, "pids.events")
+        .unwrap_or(0)
+        .saturating_add(above);
     Some(ThreadLimit { limit, refused })
 }
 
 /// Bytes that this process may use: the machine's memory, or the limit of its control group.
 pub fn memory_total() -> Option<u64> {
     let machine = number(&read("/proc/meminfo"), "MemTotal").map(|kib| kib.saturating_mul(1024));
-    machine.into_iter().chain(Group::own().as_ref().and_then(Group::limit)).min()
+    machine
+        .into_iter()
+        .chain(Group::own().as_ref().and_then(Group::limit))
+        .min()
 }
 
 #[cfg(test)]
@@ -177,7 +223,11 @@ mod tests {
     fn numbers_are_read_behind_their_whole_name() {
         let text = "low 0\noom 3\noom_kill 7\nVmRSS:\t  12 kB\n";
         assert_eq!(
-            (number(text, "oom_kill"), number(text, "oom"), number(text, "VmRSS")),
+            (
+                number(text, "oom_kill"),
+                number(text, "oom"),
+                number(text, "VmRSS")
+            ),
             (Some(7), Some(3), Some(12))
         );
         assert_eq!(number(text, "oom_kil"), None);
@@ -204,13 +254,45 @@ mod tests {
                 top.display()
             )
         };
-        let v2 = format!("30 20 0:26 / {}/unified ro,nosuid - cgroup2 cgroup rw,nsdelegate\n", top.display());
-        let old = "12:cpu,cpuacct:/docker/1f2e\n4:memory:/docker/1f2e\n0::/system.slice/docker.service\n";
+        let v2 = format!(
+            "30 20 0:26 / {}/unified ro,nosuid - cgroup2 cgroup rw,nsdelegate\n",
+            top.display()
+        );
+        let old =
+            "12:cpu,cpuacct:/docker/1f2e\n4:memory:/docker/1f2e\n0::/system.slice/docker.service\n";
         for (case, groups, mounts, what, group, around) in [
-            ("a container on v1", old, v1("/docker/1f2e"), "memory", "memory", 0),
-            ("and its processor", old, v1("/docker/1f2e"), "cpu", "cpu,cpuacct", 0),
-            ("the host on v1", old, v1("/"), "memory", "memory/docker/1f2e", 2),
-            ("a container on v2", "0::/\n", v2.clone(), "memory", "unified", 0),
+            (
+                "a container on v1",
+                old,
+                v1("/docker/1f2e"),
+                "memory",
+                "memory",
+                0,
+            ),
+            (
+                "and its processor",
+                old,
+                v1("/docker/1f2e"),
+                "cpu",
+                "cpu,cpuacct",
+                0,
+            ),
+            (
+                "the host on v1",
+                old,
+                v1("/"),
+                "memory",
+                "memory/docker/1f2e",
+                2,
+            ),
+            (
+                "a container on v2",
+                "0::/\n",
+                v2.clone(),
+                "memory",
+                "unified",
+                0,
+            ),
             (
                 "the host on v2",
                 "0::/system.slice/ringfort.service\n",
@@ -223,14 +305,26 @@ mod tests {
             let group = top.join(group);
             std::fs::create_dir_all(&group).unwrap();
             let found = groups_in(groups, &mounts, what);
-            assert_eq!((found.first(), found.len()), (Some(&group), 1 + around), "{case}: {found:?}");
+            assert_eq!(
+                (found.first(), found.len()),
+                (Some(&group), 1 + around),
+                "{case}: {found:?}"
+            );
         }
         let old = Group(top.join("memory"));
         let new = Group(top.join("unified"));
         std::fs::write(old.path().join("memory.limit_in_bytes"), "268435456\n").unwrap();
-        std::fs::write(old.path().join("memory.oom_control"), "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n").unwrap();
+        std::fs::write(
+            old.path().join("memory.oom_control"),
+            "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n",
+        )
+        .unwrap();
         std::fs::write(new.path().join("memory.max"), "1048576\n").unwrap();
-        std::fs::write(new.path().join("memory.events"), "low 0\noom 2\noom_kill 1\n").unwrap();
+        std::fs::write(
+            new.path().join("memory.events"),
+            "low 0\noom 2\noom_kill 1\n",
+        )
+        .unwrap();
         assert_eq!((old.limit(), old.killed()), (Some(256 << 20), 3));
         assert_eq!((new.limit(), new.killed()), (Some(1 << 20), 1));
     }

@@ -4,7 +4,9 @@ use sha2::{Digest, Sha256};
 
 /// CRC32C of the concatenated parts.
 pub fn crc32c(parts: &[&[u8]]) -> u32 {
-    parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))
+    parts
+        .iter()
+        .fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
 /// SHA-256 of the concatenated parts. They are not delimited, so use fixed widths or lengths where that matters.
@@ -69,10 +71,16 @@ impl HmacKey {
         const BLOCK: usize = 64;
         let padded = |pad: u8| {
             let mut block = [pad; BLOCK];
-            block.iter_mut().zip(key).for_each(|(byte, key)| *byte ^= key);
+            block
+                .iter_mut()
+                .zip(key)
+                .for_each(|(byte, key)| *byte ^= key);
             Sha256::new_with_prefix(block)
         };
-        Self { inner: padded(0x36), outer: padded(0x5c) }
+        Self {
+            inner: padded(0x36),
+            outer: padded(0x5c),
+        }
     }
 
     /// The MAC of the concatenated parts, cut to 16 bytes.
@@ -82,7 +90,10 @@ impl HmacKey {
         let mut outer = self.outer.clone();
         outer.update(inner.finalize());
         let mut short = [0; 16];
-        short.iter_mut().zip(outer.finalize()).for_each(|(to, from)| *to = from);
+        short
+            .iter_mut()
+            .zip(outer.finalize())
+            .for_each(|(to, from)| *to = from);
         short
     }
 }
@@ -97,7 +108,9 @@ mod tests {
         assert_eq!(sha256(&[b"a", b"bc"])[..4], [0xba, 0x78, 0x16, 0xbf]);
         // HMAC-SHA-256 with the key 00 01 … 1f over "Ringfort", from Python's `hmac`.
         let key: [u8; 32] = std::array::from_fn(|i| u8::try_from(i).unwrap());
-        let golden = [52, 69, 151, 143, 60, 25, 178, 115, 120, 89, 210, 95, 200, 179, 185, 13];
+        let golden = [
+            52, 69, 151, 143, 60, 25, 178, 115, 120, 89, 210, 95, 200, 179, 185, 13,
+        ];
         assert_eq!(HmacKey::new(&key).mac_16(&[b"Ring", b"fort"]), golden);
     }
 }

@@ -31,12 +31,22 @@ pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
 }
 
 /// Like [`seal`], with a size hint so that it allocates once.
-pub fn seal_about<T: Serialize>(version: u8, context: &[u8], value: &T, approx_size: usize) -> Vec<u8> {
+pub fn seal_about<T: Serialize>(
+    version: u8,
+    context: &[u8],
+    value: &T,
+    approx_size: usize,
+) -> Vec<u8> {
     seal_onto(Vec::with_capacity(approx_size), version, context, value)
 }
 
 /// Like [`seal`], but appends to `bytes`.
-pub fn seal_onto<T: Serialize>(mut bytes: Vec<u8>, version: u8, context: &[u8], value: &T) -> Vec<u8> {
+pub fn seal_onto<T: Serialize>(
+    mut bytes: Vec<u8>,
+    version: u8,
+    context: &[u8],
+    value: &T,
+) -> Vec<u8> {
     let start = bytes.len();
     bytes.push(version);
     append(&mut bytes, value);
@@ -80,7 +90,12 @@ impl postcard::ser_flavors::Flavor for Append<'_> {
 }
 
 /// Like [`seal`], with one allocation. Stops early and returns `None` if the result would exceed `bytes_max`.
-pub fn seal_within<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_max: usize) -> Option<Vec<u8>> {
+pub fn seal_within<T: Serialize>(
+    version: u8,
+    context: &[u8],
+    value: &T,
+    bytes_max: usize,
+) -> Option<Vec<u8>> {
     let mut bytes = vec![0; bytes_max];
     let (first, rest) = bytes.split_first_mut()?;
     let room = rest.len().checked_sub(4)?;
@@ -93,7 +108,11 @@ pub fn seal_within<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_m
 }
 
 /// Reverses [`seal`]. Verifies the checksum before it parses anything.
-pub fn unseal<T: DeserializeOwned>(known: u8, context: &[u8], bytes: &[u8]) -> Result<T, DecodeError> {
+pub fn unseal<T: DeserializeOwned>(
+    known: u8,
+    context: &[u8],
+    bytes: &[u8],
+) -> Result<T, DecodeError> {
     verify(context, bytes)?;
     parse_verified(known, bytes)
 }
@@ -108,7 +127,10 @@ pub fn verify(context: &[u8], bytes: &[u8]) -> Result<(), DecodeError> {
 }
 
 /// Parses sealed bytes that this process has made or verified.
-pub fn parse_verified<'b, T: Deserialize<'b>>(known: u8, bytes: &'b [u8]) -> Result<T, DecodeError> {
+pub fn parse_verified<'b, T: Deserialize<'b>>(
+    known: u8,
+    bytes: &'b [u8],
+) -> Result<T, DecodeError> {
     match parse_start(known, bytes)? {
         (value, []) => Ok(value),
         _ => Err(DecodeError::Content),
@@ -116,10 +138,18 @@ pub fn parse_verified<'b, T: Deserialize<'b>>(known: u8, bytes: &'b [u8]) -> Res
 }
 
 /// Like [`parse_verified`], for the first field only. Also returns the rest.
-pub fn parse_start<'b, T: Deserialize<'b>>(known: u8, bytes: &'b [u8]) -> Result<(T, &'b [u8]), DecodeError> {
-    let [found, body @ .., _, _, _, _] = bytes else { return Err(DecodeError::Checksum) };
+pub fn parse_start<'b, T: Deserialize<'b>>(
+    known: u8,
+    bytes: &'b [u8],
+) -> Result<(T, &'b [u8]), DecodeError> {
+    let [found, body @ .., _, _, _, _] = bytes else {
+        return Err(DecodeError::Checksum);
+    };
     if *found != known {
-        return Err(DecodeError::Version { found: *found, known });
+        return Err(DecodeError::Version {
+            found: *found,
+            known,
+        });
     }
     postcard::take_from_bytes(body).map_err(|_any| DecodeError::Content)
 }
@@ -178,8 +208,17 @@ pub fn from_base64(text: &str) -> Option<Vec<u8>> {
 
 /// Lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
-    let digit = |nibble: u8| if nibble < 10 { b'0' + nibble } else { b'a' - 10 + nibble };
-    let pairs: Vec<[u8; 2]> = bytes.iter().map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect();
+    let digit = |nibble: u8| {
+        if nibble < 10 {
+            b'0' + nibble
+        } else {
+            b'a' - 10 + nibble
+        }
+    };
+    let pairs: Vec<[u8; 2]> = bytes
+        .iter()
+        .map(|byte| [digit(byte >> 4), digit(byte & 15)])
+        .collect();
     String::from_utf8(pairs.into_flattened()).unwrap_or_default()
 }
 
@@ -200,16 +239,32 @@ mod tests {
     #[test]
     fn any_flipped_bit_and_any_other_context_is_noticed() {
         let sealed = seal(1, b"key", &(7_u32, "text".to_owned()));
-        assert_eq!(unseal::<(u32, String)>(1, b"key", &sealed), Ok((7, "text".to_owned())));
-        assert_eq!(unseal::<(u32, String)>(1, b"kez", &sealed), Err(DecodeError::Checksum));
-        assert_eq!(unseal::<(u32, String)>(2, b"key", &sealed), Err(DecodeError::Version { found: 1, known: 2 }));
+        assert_eq!(
+            unseal::<(u32, String)>(1, b"key", &sealed),
+            Ok((7, "text".to_owned()))
+        );
+        assert_eq!(
+            unseal::<(u32, String)>(1, b"kez", &sealed),
+            Err(DecodeError::Checksum)
+        );
+        assert_eq!(
+            unseal::<(u32, String)>(2, b"key", &sealed),
+            Err(DecodeError::Version { found: 1, known: 2 })
+        );
         for bit in 0..sealed.len() * 8 {
             let mut bad = sealed.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(unseal::<(u32, String)>(1, b"key", &bad), Err(DecodeError::Checksum), "bit {bit}");
+            assert_eq!(
+                unseal::<(u32, String)>(1, b"key", &bad),
+                Err(DecodeError::Checksum),
+                "bit {bit}"
+            );
         }
         for len in 0..sealed.len() {
-            assert!(unseal::<(u32, String)>(1, b"key", &sealed[..len]).is_err(), "cut at {len}");
+            assert!(
+                unseal::<(u32, String)>(1, b"key", &sealed[..len]).is_err(),
+                "cut at {len}"
+            );
         }
     }
 
@@ -218,7 +273,11 @@ mod tests {
         let value = (7_u32, "text".repeat(20));
         let sealed = seal(1, b"key", &value);
         for max in [sealed.len(), sealed.len() + 1, 1000] {
-            assert_eq!(seal_within(1, b"key", &value, max).as_ref(), Some(&sealed), "{max}");
+            assert_eq!(
+                seal_within(1, b"key", &value, max).as_ref(),
+                Some(&sealed),
+                "{max}"
+            );
         }
         for max in [0, 1, 4, 5, sealed.len() - 1] {
             assert_eq!(seal_within(1, b"key", &value, max), None, "{max}");

@@ -39,7 +39,9 @@ const FORMATS: [(&[u8], &str, &str, &str); 7] = [
 /// other compressors and for archives.
 pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let (head, whole) = peek(gunzipped(reader)?)?;
-    advice(&head).map_or(Ok(whole), |advice| Err(io::Error::new(io::ErrorKind::InvalidData, advice)))
+    advice(&head).map_or(Ok(whole), |advice| {
+        Err(io::Error::new(io::ErrorKind::InvalidData, advice))
+    })
 }
 
 /// Removes up to [`LAYERS_MAX`] layers of gzip and passes any other content through. This call and later reads fail if
@@ -59,13 +61,19 @@ pub enum GunzipError {
 /// Removes one layer of gzip in memory.
 pub fn gunzip(packed: &[u8], bytes_max: usize) -> Result<Vec<u8>, GunzipError> {
     let plain = gunzip_prefix(packed, bytes_max.saturating_add(1))?;
-    if plain.len() > bytes_max { Err(GunzipError::TooLarge) } else { Ok(plain) }
+    if plain.len() > bytes_max {
+        Err(GunzipError::TooLarge)
+    } else {
+        Ok(plain)
+    }
 }
 
 /// Like [`gunzip`], but cuts longer content off.
 pub fn gunzip_prefix(packed: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut plain = Vec::new();
-    MultiGzDecoder::new(packed).take(bytes_max as u64).read_to_end(&mut plain)?;
+    MultiGzDecoder::new(packed)
+        .take(bytes_max as u64)
+        .read_to_end(&mut plain)?;
     Ok(plain)
 }
 
@@ -83,8 +91,14 @@ impl ImportLimit {
         if bytes <= self.0 {
             return Ok(());
         }
-        let limit = format!("{} MiB and more than {IMPORT_EXPANSION_MAX} times its size", EXPANSION_FREE_BYTES >> 20);
-        Err(io::Error::new(io::ErrorKind::InvalidData, format!("this file expands to more than {limit}; {advice}")))
+        let limit = format!(
+            "{} MiB and more than {IMPORT_EXPANSION_MAX} times its size",
+            EXPANSION_FREE_BYTES >> 20
+        );
+        Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("this file expands to more than {limit}; {advice}"),
+        ))
     }
 
     /// [`gunzipped`] within this limit.
@@ -93,13 +107,24 @@ impl ImportLimit {
     }
 }
 
-fn without_layers<'a>(reader: impl Read + 'a, limit: Option<ImportLimit>) -> io::Result<Box<dyn Read + 'a>> {
+fn without_layers<'a>(
+    reader: impl Read + 'a,
+    limit: Option<ImportLimit>,
+) -> io::Result<Box<dyn Read + 'a>> {
     let file_bytes = Rc::new(Cell::new(0));
-    let (mut head, mut whole) = peek(Counted { reader, bytes: Rc::clone(&file_bytes) })?;
+    let (mut head, mut whole) = peek(Counted {
+        reader,
+        bytes: Rc::clone(&file_bytes),
+    })?;
     for _ in 0..LAYERS_MAX {
         if head.starts_with(GZIP_MAGIC) {
             let decoder = MultiGzDecoder::new(whole);
-            (head, whole) = peek(Layer { decoder, bytes: 0, file_bytes: Rc::clone(&file_bytes), limit })?;
+            (head, whole) = peek(Layer {
+                decoder,
+                bytes: 0,
+                file_bytes: Rc::clone(&file_bytes),
+                limit,
+            })?;
         }
     }
     Ok(whole)
@@ -111,18 +136,24 @@ pub fn advice(head: &[u8]) -> Option<String> {
         return Some("this file is a tar archive; unpack it first (`tar -xf`)".to_owned());
     }
     let (.., name, command) = FORMATS.iter().find(|(magic, ..)| head.starts_with(magic))?;
-    Some(format!("this file is compressed with {name}; unpack it first (`{command}`)"))
+    Some(format!(
+        "this file is compressed with {name}; unpack it first (`{command}`)"
+    ))
 }
 
 /// Whether these are the first bytes of a POSIX or GNU tar archive.
 pub fn is_tar(head: &[u8]) -> bool {
-    head.get(TAR_MAGIC_AT..).is_some_and(|magic| magic.starts_with(b"ustar\0") || magic.starts_with(b"ustar  \0"))
+    head.get(TAR_MAGIC_AT..)
+        .is_some_and(|magic| magic.starts_with(b"ustar\0") || magic.starts_with(b"ustar  \0"))
 }
 
 /// The compressor that a file's name stands for: `gzip` for `a.csv.gz`.
 pub fn named_by(path: &Path) -> Option<&'static str> {
     let extension = path.extension()?;
-    FORMATS.iter().find(|(_, known, ..)| extension.eq_ignore_ascii_case(known)).map(|(_, _, name, _)| *name)
+    FORMATS
+        .iter()
+        .find(|(_, known, ..)| extension.eq_ignore_ascii_case(known))
+        .map(|(_, _, name, _)| *name)
 }
 
 /// The extension before those of compressors, in lower case: `csv` for `A.CSV.gz`.
@@ -153,7 +184,9 @@ struct Counted<R> {
 
 impl<R: Read> Read for Counted<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.reader.read(to).inspect(|len| self.bytes.update(|bytes| bytes + *len as u64))
+        self.reader
+            .read(to)
+            .inspect(|len| self.bytes.update(|bytes| bytes + *len as u64))
     }
 }
 
@@ -171,17 +204,29 @@ impl<R: Read> Read for Layer<R> {
         let len = self.decoder.read(to).map_err(|error| {
             let causes = [
                 (io::ErrorKind::UnexpectedEof, "cut off"),
-                (io::ErrorKind::InvalidInput, "damaged, or followed by other bytes"),
+                (
+                    io::ErrorKind::InvalidInput,
+                    "damaged, or followed by other bytes",
+                ),
             ];
             match causes.into_iter().find(|(kind, _)| *kind == error.kind()) {
-                Some((kind, cause)) => io::Error::new(kind, format!("the gzip data is {cause}; copy the file again")),
+                Some((kind, cause)) => io::Error::new(
+                    kind,
+                    format!("the gzip data is {cause}; copy the file again"),
+                ),
                 None => error,
             }
         })?;
         self.bytes += len as u64;
-        self.limit.map_or(Ok(()), |limit| limit.check(self.bytes, "unpack it first (`gunzip`)"))?;
-        if self.bytes > EXPANSION_FREE_BYTES.max(self.file_bytes.get().saturating_mul(EXPANSION_MAX)) {
-            let advice = format!("this file expands more than {EXPANSION_MAX} times; unpack it first (`gunzip`)");
+        self.limit.map_or(Ok(()), |limit| {
+            limit.check(self.bytes, "unpack it first (`gunzip`)")
+        })?;
+        if self.bytes
+            > EXPANSION_FREE_BYTES.max(self.file_bytes.get().saturating_mul(EXPANSION_MAX))
+        {
+            let advice = format!(
+                "this file expands more than {EXPANSION_MAX} times; unpack it first (`gunzip`)"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, advice));
         }
         Ok(len)

@@ -42,7 +42,9 @@ impl Exit {
             Self::NoInput => "an input is missing",
             Self::Unavailable => "something that it needs is not to be had",
             Self::Internal => "a bug of ours",
-            Self::Io => "reading or writing failed, so that nothing in memory may be trusted to reach the disk",
+            Self::Io => {
+                "reading or writing failed, so that nothing in memory may be trusted to reach the disk"
+            }
             Self::TryAgain => "it could not start, and a later try may succeed",
             Self::Denied => "the operating system does not allow it",
             Self::Config => "the configuration is wrong",
@@ -51,8 +53,8 @@ impl Exit {
 
     pub fn from_code(code: i32) -> Option<Self> {
         use Exit::{
-            BadData, CheckFailed, CheckWarned, Config, Denied, Internal, Io, NoInput, Ok, Switched, TryAgain,
-            Unavailable, Usage,
+            BadData, CheckFailed, CheckWarned, Config, Denied, Internal, Io, NoInput, Ok, Switched,
+            TryAgain, Unavailable, Usage,
         };
         let all = [
             Ok,
@@ -76,12 +78,20 @@ impl Exit {
 /// Ends the process at once, without unwinding or flushing. After a failed fsync, nothing in memory can be trusted to
 /// reach the disk. If a subsystem cannot recover by restarting itself, the supervisor restarts the whole worker.
 pub fn die(exit: Exit) -> ! {
-    #[expect(clippy::disallowed_methods, clippy::exit, reason = "the one place that may")]
+    #[expect(
+        clippy::disallowed_methods,
+        clippy::exit,
+        reason = "the one place that may"
+    )]
     std::process::exit(i32::from(exit.code()))
 }
 
 /// Ends the process at once with a foreign status, as a library might. For drills.
 pub fn drill() -> ! {
-    #[expect(clippy::disallowed_methods, clippy::exit, reason = "a drill: this is what it is for")]
+    #[expect(
+        clippy::disallowed_methods,
+        clippy::exit,
+        reason = "a drill: this is what it is for"
+    )]
     std::process::exit(1)
 }

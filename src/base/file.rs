@@ -29,7 +29,9 @@ pub enum FileError {
     #[error("{path} has more than {max} bytes; such a file is not what is meant here")]
     TooLarge { path: PathBuf, max: usize },
     /// Its mode gives other users too much access.
-    #[error("{path} can be {done} by other users of this machine (mode {mode:04o}); run `chmod {wanted} {path}`")]
+    #[error(
+        "{path} can be {done} by other users of this machine (mode {mode:04o}); run `chmod {wanted} {path}`"
+    )]
     Open {
         path: PathBuf,
         /// `read` or `changed`.
@@ -38,10 +40,14 @@ pub enum FileError {
         wanted: &'static str,
     },
     /// A secret that belongs to another user.
-    #[error("{path} belongs to user {owner}, not to root or user {me} who runs this; run `chown {me} {path}`")]
+    #[error(
+        "{path} belongs to user {owner}, not to root or user {me} who runs this; run `chown {me} {path}`"
+    )]
     Foreign { path: PathBuf, owner: u32, me: u32 },
     /// A credential that the service manager did not provide.
-    #[error("`credential:{name}` needs systemd's LoadCredential={name}:… in the unit of this service")]
+    #[error(
+        "`credential:{name}` needs systemd's LoadCredential={name}:… in the unit of this service"
+    )]
     NoCredential { name: String },
 }
 
@@ -53,33 +59,54 @@ const KERNEL_FILE_SYSTEMS: [i64; 2] = [0x9fa0, 0x6265_6572];
 
 /// Resolves a path, or `credential:NAME` for a file in `$CREDENTIALS_DIRECTORY`.
 pub fn locate(text: &str) -> Result<PathBuf, FileError> {
-    let Some(name) = text.strip_prefix(CREDENTIAL) else { return Ok(text.into()) };
+    let Some(name) = text.strip_prefix(CREDENTIAL) else {
+        return Ok(text.into());
+    };
     let plain = !name.is_empty() && !name.contains('/') && name != "." && name != "..";
     let dir = std::env::var_os("CREDENTIALS_DIRECTORY").filter(|_| plain);
-    let dir = dir.ok_or_else(|| FileError::NoCredential { name: name.to_owned() })?;
+    let dir = dir.ok_or_else(|| FileError::NoCredential {
+        name: name.to_owned(),
+    })?;
     Ok(Path::new(&dir).join(name))
 }
 
 /// Reads a whole file of at most `max` bytes.
 pub fn read(path: &Path, max: usize, privacy: Privacy) -> Result<Vec<u8>, FileError> {
-    let io = |source| FileError::Io { path: path.to_owned(), source };
+    let io = |source| FileError::Io {
+        path: path.to_owned(),
+        source,
+    };
     // Check before opening, because opening a device may have side effects.
     check_regular(path, &std::fs::symlink_metadata(path).map_err(io)?)?;
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
     let flags = i32::try_from(flags.bits()).unwrap_or_default();
-    let file = File::options().read(true).custom_flags(flags).open(path).map_err(io)?;
+    let file = File::options()
+        .read(true)
+        .custom_flags(flags)
+        .open(path)
+        .map_err(io)?;
     // Check again, because the file may have been replaced in between.
     let metadata = file.metadata().map_err(io)?;
     check_regular(path, &metadata)?;
-    let file_system = rustix::fs::fstatfs(&file).map_err(|errno| io(errno.into()))?.f_type;
+    let file_system = rustix::fs::fstatfs(&file)
+        .map_err(|errno| io(errno.into()))?
+        .f_type;
     if KERNEL_FILE_SYSTEMS.contains(&file_system) {
-        return Err(FileError::NotRegular { path: path.to_owned(), what: "a file of the kernel's" });
+        return Err(FileError::NotRegular {
+            path: path.to_owned(),
+            what: "a file of the kernel's",
+        });
     }
     check_mode(path, &metadata, privacy)?;
     let mut bytes = Vec::new();
-    file.take(max as u64 + 1).read_to_end(&mut bytes).map_err(io)?;
+    file.take(max as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(io)?;
     if bytes.len() > max {
-        return Err(FileError::TooLarge { path: path.to_owned(), max });
+        return Err(FileError::TooLarge {
+            path: path.to_owned(),
+            max,
+        });
     }
     Ok(bytes)
 }
@@ -95,7 +122,10 @@ fn check_regular(path: &Path, metadata: &std::fs::Metadata) -> Result<(), FileEr
     } else {
         "a pipe, socket or device"
     };
-    Err(FileError::NotRegular { path: path.to_owned(), what })
+    Err(FileError::NotRegular {
+        path: path.to_owned(),
+        what,
+    })
 }
 
 struct Rights {
@@ -117,7 +147,9 @@ impl Rights {
         let world_writes = self.mode & 0o002 != 0;
         let group_writes = self.mode & 0o020 != 0;
         match privacy {
-            Privacy::Public if world_writes || (group_writes && !self.group_is_private()) => Some(("changed", "644")),
+            Privacy::Public if world_writes || (group_writes && !self.group_is_private()) => {
+                Some(("changed", "644"))
+            }
             Privacy::Secret if self.mode & 0o004 != 0 => Some(("read", "600")),
             Privacy::Secret if world_writes || group_writes => Some(("changed", "600")),
             Privacy::Public | Privacy::Secret => None,
@@ -125,15 +157,32 @@ impl Rights {
     }
 }
 
-fn check_mode(path: &Path, metadata: &std::fs::Metadata, privacy: Privacy) -> Result<(), FileError> {
-    let rights = Rights { mode: metadata.mode() & 0o7777, owner: metadata.uid(), group: metadata.gid() };
+fn check_mode(
+    path: &Path,
+    metadata: &std::fs::Metadata,
+    privacy: Privacy,
+) -> Result<(), FileError> {
+    let rights = Rights {
+        mode: metadata.mode() & 0o7777,
+        owner: metadata.uid(),
+        group: metadata.gid(),
+    };
     if let Some((done, wanted)) = rights.open_to(privacy) {
-        return Err(FileError::Open { path: path.to_owned(), done, mode: rights.mode, wanted });
+        return Err(FileError::Open {
+            path: path.to_owned(),
+            done,
+            mode: rights.mode,
+            wanted,
+        });
     }
     let owner = rights.owner;
     let me = rustix::process::geteuid().as_raw();
     if privacy == Privacy::Secret && owner != 0 && owner != me {
-        return Err(FileError::Foreign { path: path.to_owned(), owner, me });
+        return Err(FileError::Foreign {
+            path: path.to_owned(),
+            owner,
+            me,
+        });
     }
     Ok(())
 }
@@ -158,7 +207,14 @@ mod tests {
         std::os::unix::fs::symlink(&file, &link).unwrap();
         assert!(says(&link, 5).contains("a symbolic link"));
         let pipe = dir.path().join("pipe");
-        rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+        rustix::fs::mknodat(
+            rustix::fs::CWD,
+            &pipe,
+            rustix::fs::FileType::Fifo,
+            0o600.into(),
+            0,
+        )
+        .unwrap();
         assert!(says(&pipe, 5).contains("a pipe, socket or device"));
         assert!(says(Path::new("/dev/zero"), 5).contains("a pipe, socket or device"));
         assert!(says(dir.path(), 5).contains("a directory"));
@@ -178,24 +234,57 @@ mod tests {
         assert!(with(0o644, Privacy::Public).is_ok() && with(0o646, Privacy::Public).is_err());
         assert!(with(0o600, Privacy::Secret).is_ok() && with(0o640, Privacy::Secret).is_ok());
         let readable = with(0o644, Privacy::Secret).unwrap_err();
-        assert!(readable.contains("can be read") && readable.contains("0644") && readable.contains("chmod 600"));
-        assert!(with(0o620, Privacy::Secret).unwrap_err().contains("can be changed"));
+        assert!(
+            readable.contains("can be read")
+                && readable.contains("0644")
+                && readable.contains("chmod 600")
+        );
+        assert!(
+            with(0o620, Privacy::Secret)
+                .unwrap_err()
+                .contains("can be changed")
+        );
     }
 
     #[test]
     fn a_group_changes_a_public_file_only_where_it_is_its_owners_own_or_roots() {
-        let refused = |mode, owner, group, privacy| Rights { mode, owner, group }.open_to(privacy).is_some();
+        let refused =
+            |mode, owner, group, privacy| Rights { mode, owner, group }.open_to(privacy).is_some();
         for (owner, group) in [(0, 0), (1000, 1000), (1000, 0)] {
-            assert!(!refused(0o664, owner, group, Privacy::Public), "{owner}:{group}");
-            assert!(refused(0o666, owner, group, Privacy::Public), "{owner}:{group}");
-            assert!(refused(0o660, owner, group, Privacy::Secret), "{owner}:{group}");
-            assert!(!refused(0o640, owner, group, Privacy::Secret), "{owner}:{group}");
+            assert!(
+                !refused(0o664, owner, group, Privacy::Public),
+                "{owner}:{group}"
+            );
+            assert!(
+                refused(0o666, owner, group, Privacy::Public),
+                "{owner}:{group}"
+            );
+            assert!(
+                refused(0o660, owner, group, Privacy::Secret),
+                "{owner}:{group}"
+            );
+            assert!(
+                !refused(0o640, owner, group, Privacy::Secret),
+                "{owner}:{group}"
+            );
         }
         for (owner, group) in [(0, 4), (0, 1000), (1000, 100), (998, 1000)] {
-            assert!(refused(0o664, owner, group, Privacy::Public), "{owner}:{group}");
-            assert!(refused(0o660, owner, group, Privacy::Secret), "{owner}:{group}");
-            assert!(!refused(0o644, owner, group, Privacy::Public), "{owner}:{group}");
-            assert!(!refused(0o640, owner, group, Privacy::Secret), "{owner}:{group}");
+            assert!(
+                refused(0o664, owner, group, Privacy::Public),
+                "{owner}:{group}"
+            );
+            assert!(
+                refused(0o660, owner, group, Privacy::Secret),
+                "{owner}:{group}"
+            );
+            assert!(
+                !refused(0o644, owner, group, Privacy::Public),
+                "{owner}:{group}"
+            );
+            assert!(
+                !refused(0o640, owner, group, Privacy::Secret),
+                "{owner}:{group}"
+            );
         }
     }
 
@@ -203,7 +292,12 @@ mod tests {
     fn a_credential_needs_the_service_manager() {
         assert_eq!(locate("/a/b").unwrap(), Path::new("/a/b"));
         // No test sets CREDENTIALS_DIRECTORY; tests/it does in a process of its own.
-        assert!(locate("credential:tls.key").unwrap_err().to_string().contains("LoadCredential=tls.key"));
+        assert!(
+            locate("credential:tls.key")
+                .unwrap_err()
+                .to_string()
+                .contains("LoadCredential=tls.key")
+        );
         assert!(locate("credential:../x").is_err());
     }
 }

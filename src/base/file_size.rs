@@ -8,7 +8,8 @@ use rustix::process::{Resource, getrlimit};
 /// MiB. Data that is written before it is split takes somewhat more.
 const FILE_BYTES_NEEDED: u64 = 128 * 1024 * 1024;
 
-const TO_DO: &str = "set LimitFSIZE=infinity in its unit (`ulimit -f unlimited` in a shell) and start it again";
+const TO_DO: &str =
+    "set LimitFSIZE=infinity in its unit (`ulimit -f unlimited` in a shell) and start it again";
 
 /// The limit in bytes, if there is one.
 pub fn limit() -> Option<u64> {
@@ -19,12 +20,17 @@ pub fn limit() -> Option<u64> {
 pub fn forbids(limit: Option<u64>) -> Option<String> {
     let limit = limit.filter(|limit| *limit < FILE_BYTES_NEEDED)?;
     let needed = FILE_BYTES_NEEDED / (1024 * 1024);
-    Some(format!("{}, and a node needs some of {needed} MiB; nothing was changed; {TO_DO}", in_words(limit)))
+    Some(format!(
+        "{}, and a node needs some of {needed} MiB; nothing was changed; {TO_DO}",
+        in_words(limit)
+    ))
 }
 
 /// A clause that blames failed writes on `limit`, if it is too low.
 pub fn failed(limit: Option<u64>) -> Option<String> {
-    limit.filter(|limit| *limit < FILE_BYTES_NEEDED).map(|limit| format!("{}: {TO_DO}", in_words(limit)))
+    limit
+        .filter(|limit| *limit < FILE_BYTES_NEEDED)
+        .map(|limit| format!("{}: {TO_DO}", in_words(limit)))
 }
 
 /// A clause that explains a "file too large" error. `None` for any other error.
@@ -47,16 +53,31 @@ mod tests {
 
     #[test]
     fn only_a_limit_below_what_is_needed_keeps_a_node_from_running() {
-        assert_eq!([super::forbids(None), super::forbids(Some(FILE_BYTES_NEEDED))], [None, None]);
+        assert_eq!(
+            [
+                super::forbids(None),
+                super::forbids(Some(FILE_BYTES_NEEDED))
+            ],
+            [None, None]
+        );
         let said = super::forbids(Some(FILE_BYTES_NEEDED - 1)).unwrap();
-        assert!(said.contains("nothing was changed") && said.contains("134217727 bytes"), "{said}");
+        assert!(
+            said.contains("nothing was changed") && said.contains("134217727 bytes"),
+            "{said}"
+        );
     }
 
     #[test]
     fn only_an_error_about_the_size_of_a_file_is_told_as_the_limit() {
         let large = io::Error::from(Errno::FBIG);
         let full = io::Error::from(Errno::NOSPC);
-        assert_eq!([super::behind(&large, None), super::behind(&full, Some(1))], [None, None]);
-        assert!(super::behind(&large, Some(16_384)).is_some_and(|words| words.contains("larger than 16384 bytes")));
+        assert_eq!(
+            [super::behind(&large, None), super::behind(&full, Some(1))],
+            [None, None]
+        );
+        assert!(
+            super::behind(&large, Some(16_384))
+                .is_some_and(|words| words.contains("larger than 16384 bytes"))
+        );
     }
 }

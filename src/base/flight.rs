@@ -103,7 +103,11 @@ impl Slot {
         match self {
             Self::Who => (word::SLOTS, SLOTS_AT, WHO_BYTES),
             Self::Members => (word::SLOTS + 1, SLOTS_AT + WHO_BYTES, MEMBERS_BYTES),
-            Self::Panic => (word::SLOTS + 2, SLOTS_AT + WHO_BYTES + MEMBERS_BYTES, PANIC_BYTES),
+            Self::Panic => (
+                word::SLOTS + 2,
+                SLOTS_AT + WHO_BYTES + MEMBERS_BYTES,
+                PANIC_BYTES,
+            ),
         }
     }
 }
@@ -181,7 +185,10 @@ pub fn make() -> io::Result<CrashBuffer> {
 
 /// An in-memory file with `bytes`, for a child to read from the beginning.
 pub fn parcel(bytes: &[u8]) -> io::Result<File> {
-    let file = File::from(rustix::fs::memfd_create("ringfort-parcel", MemfdFlags::CLOEXEC)?);
+    let file = File::from(rustix::fs::memfd_create(
+        "ringfort-parcel",
+        MemfdFlags::CLOEXEC,
+    )?);
     // A positional write leaves the read position at the beginning.
     file.write_all_at(bytes, 0)?;
     Ok(file)
@@ -212,7 +219,10 @@ impl CrashBuffer {
     }
 
     pub fn beats(&self) -> Beats {
-        Beats { process: self.word(word::PROCESS_BEAT), runtime: self.word(word::RUNTIME_BEAT) }
+        Beats {
+            process: self.word(word::PROCESS_BEAT),
+            runtime: self.word(word::RUNTIME_BEAT),
+        }
     }
 
     pub fn stage(&self) -> Stage {
@@ -227,11 +237,15 @@ impl CrashBuffer {
     pub fn crash_context(&self) -> CrashContext {
         let who: Option<WorkerIdentity> = self.slot(Slot::Who);
         let names = who.as_ref().map(|who| who.work.clone()).unwrap_or_default();
-        let doing = names.into_iter().take(WORK_KINDS).enumerate().map(|(at, what)| WorkInProgress {
-            what,
-            running: self.word(word::RUNNING + at),
-            done: self.word(word::DONE + at),
-        });
+        let doing = names
+            .into_iter()
+            .take(WORK_KINDS)
+            .enumerate()
+            .map(|(at, what)| WorkInProgress {
+                what,
+                running: self.word(word::RUNNING + at),
+                done: self.word(word::DONE + at),
+            });
         CrashContext {
             doing: doing.collect(),
             members: self.slot(Slot::Members).unwrap_or_default(),
@@ -265,7 +279,10 @@ impl CrashBuffer {
         let text = String::from_utf8_lossy(&bytes);
         // The first line of a full ring is partial.
         let lines = text.lines().skip(usize::from(is_full));
-        lines.filter(|line| !line.is_empty()).map(ToOwned::to_owned).collect()
+        lines
+            .filter(|line| !line.is_empty())
+            .map(ToOwned::to_owned)
+            .collect()
     }
 }
 
@@ -279,13 +296,24 @@ static BOARD: OnceLock<Board> = OnceLock::new();
 
 /// Attaches the crash buffer that this process inherited, if any. Call it before anything else is opened.
 pub fn board() {
-    let number = std::env::var(CRASH_BUFFER).ok().and_then(|number| number.parse().ok());
-    let Some(file) = number.and_then(memory::inherited) else { return };
+    let number = std::env::var(CRASH_BUFFER)
+        .ok()
+        .and_then(|number| number.parse().ok());
+    let Some(file) = number.and_then(memory::inherited) else {
+        return;
+    };
     // The worker's own children must not inherit it.
     let _refused = rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC);
-    let fits = file.metadata().is_ok_and(|metadata| metadata.len() == CRASH_BUFFER_BYTES);
-    let Some(words) = memory::shared_words(&file, WORDS).filter(|_| fits) else { return };
-    if words.first().is_some_and(|magic| magic.load(Ordering::Relaxed) == MAGIC) {
+    let fits = file
+        .metadata()
+        .is_ok_and(|metadata| metadata.len() == CRASH_BUFFER_BYTES);
+    let Some(words) = memory::shared_words(&file, WORDS).filter(|_| fits) else {
+        return;
+    };
+    if words
+        .first()
+        .is_some_and(|magic| magic.load(Ordering::Relaxed) == MAGIC)
+    {
         let _boarded_before = BOARD.set(Board { file, words });
     }
 }
@@ -352,7 +380,10 @@ pub fn beat_runtime() {
 /// The runtime has polled some task. That counts as a heartbeat, but only in a process whose runtime sends them: the
 /// watchdog would end any other as soon as it is idle.
 pub(crate) fn note_polls() {
-    if BOARD.get().and_then(|board| board.word(word::RUNTIME_BEAT)).is_some_and(|word| word.load(Ordering::Relaxed) > 0)
+    if BOARD
+        .get()
+        .and_then(|board| board.word(word::RUNTIME_BEAT))
+        .is_some_and(|word| word.load(Ordering::Relaxed) > 0)
     {
         beat_runtime();
     }
@@ -386,7 +417,9 @@ pub fn note_who(who: &WorkerIdentity) {
 /// Records the worker's view of the members. Drops trailing lines that do not fit.
 pub fn note_members(members: &[String]) {
     let Some(board) = BOARD.get() else { return };
-    let mut room = usize::try_from(MEMBERS_BYTES).unwrap_or(0).saturating_sub(64);
+    let mut room = usize::try_from(MEMBERS_BYTES)
+        .unwrap_or(0)
+        .saturating_sub(64);
     let fits = members.iter().take_while(|line| {
         let needed = line.len() + 4;
         let fits = needed <= room;
@@ -412,7 +445,12 @@ pub fn note_panics_reported(number: u64) {
 /// Everything that this process has recorded so far. `None` without a crash buffer.
 pub fn own_crash_context() -> Option<CrashContext> {
     let board = BOARD.get()?;
-    Some(CrashBuffer { file: board.file.try_clone().ok()? }.crash_context())
+    Some(
+        CrashBuffer {
+            file: board.file.try_clone().ok()?,
+        }
+        .crash_context(),
+    )
 }
 
 /// Counts a piece of work as running until it is dropped.
@@ -428,7 +466,10 @@ pub fn begin_work(kind: usize) -> Work {
 impl Drop for Work {
     fn drop(&mut self) {
         add(word::DONE + self.0, 1);
-        if let Some(word) = BOARD.get().and_then(|board| board.word(word::RUNNING + self.0)) {
+        if let Some(word) = BOARD
+            .get()
+            .and_then(|board| board.word(word::RUNNING + self.0))
+        {
             word.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -457,8 +498,8 @@ pub fn cut(mut text: String, max: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::{
-        Beats, Board, CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, PanicRecord, Slot, Stage, VERSION, WorkerIdentity,
-        make, word,
+        Beats, Board, CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, PanicRecord, Slot, Stage,
+        VERSION, WorkerIdentity, make, word,
     };
     use crate::limits::CRASH_BACKTRACE_BYTES;
     use crate::{codec, memory};
@@ -485,7 +526,11 @@ mod tests {
             crate::pulse::beat(&mut polls);
             deck.beats().runtime
         };
-        assert_eq!(beats_after("request", Kind::Once), 0, "this runtime has no heartbeat task so far");
+        assert_eq!(
+            beats_after("request", Kind::Once),
+            0,
+            "this runtime has no heartbeat task so far"
+        );
         super::beat_runtime();
         assert_eq!(beats_after("request", Kind::Once), 2);
         assert_eq!(beats_after("import", Kind::Blocking), 2);
@@ -494,18 +539,34 @@ mod tests {
     #[test]
     fn what_is_noted_is_read_from_outside() {
         let (deck, board) = pair();
-        assert_eq!((deck.beats(), deck.stage()), (Beats::default(), Stage::Begun));
+        assert_eq!(
+            (deck.beats(), deck.stage()),
+            (Beats::default(), Stage::Begun)
+        );
         board.words[word::PROCESS_BEAT].store(7, super::Ordering::Relaxed);
         board.words[word::STAGE].store(Stage::Holds.number(), super::Ordering::Relaxed);
-        let who = WorkerIdentity { node: 3, name: "n3".to_owned(), work: vec!["get".to_owned(), "put".to_owned()] };
+        let who = WorkerIdentity {
+            node: 3,
+            name: "n3".to_owned(),
+            work: vec!["get".to_owned(), "put".to_owned()],
+        };
         board.slot(Slot::Who, &who);
         board.words[word::RUNNING + 1].store(2, super::Ordering::Relaxed);
         line(&board, b"one");
         line(&board, b"two\n");
         let crash_context = deck.crash_context();
         assert_eq!((deck.beats().process, deck.stage()), (7, Stage::Holds));
-        assert_eq!((crash_context.who, crash_context.log), (Some(who), vec!["one".to_owned(), "two".to_owned()]));
-        assert_eq!((crash_context.doing[1].what.as_str(), crash_context.doing[1].running), ("put", 2));
+        assert_eq!(
+            (crash_context.who, crash_context.log),
+            (Some(who), vec!["one".to_owned(), "two".to_owned()])
+        );
+        assert_eq!(
+            (
+                crash_context.doing[1].what.as_str(),
+                crash_context.doing[1].running
+            ),
+            ("put", 2)
+        );
     }
 
     #[test]
@@ -516,7 +577,11 @@ mod tests {
         }
         let log = deck.crash_context().log;
         assert_eq!(log.last().unwrap(), "line 019999 of many");
-        assert!(log.len() > 5000 && log.iter().all(|line| line.len() == 19), "{}", log.len());
+        assert!(
+            log.len() > 5000 && log.iter().all(|line| line.len() == 19),
+            "{}",
+            log.len()
+        );
     }
 
     #[test]
@@ -535,7 +600,11 @@ mod tests {
         board.slot(Slot::Panic, &said);
         assert_eq!(deck.crash_context().panic, Some(said.clone()));
         let sealed = codec::seal(VERSION, CONTEXT, &said);
-        std::os::unix::fs::FileExt::write_all_at(&board.file, b"torn", Slot::Panic.place().1 + 100).unwrap();
-        assert_eq!((deck.crash_context().panic, sealed.is_empty()), (None, false));
+        std::os::unix::fs::FileExt::write_all_at(&board.file, b"torn", Slot::Panic.place().1 + 100)
+            .unwrap();
+        assert_eq!(
+            (deck.crash_context().panic, sealed.is_empty()),
+            (None, false)
+        );
     }
 }

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterId(pub u128);
 
 /// Assigned at admission and never reused. The first node of a cluster is 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[schemars(inline)]
 pub struct NodeId(pub u64);
 
@@ -23,7 +25,9 @@ pub struct Incarnation(pub u64);
 pub struct BucketId(pub u32);
 
 /// One of the 256 slices of the key space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[schemars(inline)]
 pub struct PartitionId(pub u8);
 

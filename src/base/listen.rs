@@ -18,7 +18,12 @@ pub struct Listen {
 
 impl fmt::Display for Listen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", if self.tls { "https" } else { "http" }, self.address)
+        write!(
+            f,
+            "{}://{}",
+            if self.tls { "https" } else { "http" },
+            self.address
+        )
     }
 }
 
@@ -54,12 +59,22 @@ pub fn everywhere(urls: &[String]) -> Vec<Listen> {
     let mut all: Vec<Listen> = Vec::new();
     let reached = urls.iter().filter_map(|url| Listen::parse(url).ok());
     for Listen { address, tls } in reached.filter(|listen| !listen.address.ip().is_loopback()) {
-        let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        match all.iter_mut().find(|known| known.address.port() == address.port()) {
+        let any: IpAddr = if address.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        match all
+            .iter_mut()
+            .find(|known| known.address.port() == address.port())
+        {
             // A socket for all IPv6 addresses takes IPv4 as well.
             Some(known) if address.is_ipv6() => known.address.set_ip(any),
             Some(_) => {}
-            None => all.push(Listen { address: (any, address.port()).into(), tls }),
+            None => all.push(Listen {
+                address: (any, address.port()).into(),
+                tls,
+            }),
         }
     }
     all
@@ -67,25 +82,39 @@ pub fn everywhere(urls: &[String]) -> Vec<Listen> {
 
 /// The URL that a client can open for a listening URL. A wildcard address becomes one of `mine`, the machine's own.
 pub fn to_open(url: &str, mine: &[IpAddr]) -> String {
-    let Ok(Listen { address, tls }) = Listen::parse(url) else { return url.to_owned() };
+    let Ok(Listen { address, tls }) = Listen::parse(url) else {
+        return url.to_owned();
+    };
     if !address.ip().is_unspecified() {
         return url.to_owned();
     }
     let same_family = mine.iter().find(|ip| ip.is_ipv4() == address.is_ipv4());
     // A socket for all IPv6 addresses takes IPv4 as well.
     let found = same_family.or_else(|| mine.iter().find(|ip| address.is_ipv6() && ip.is_ipv4()));
-    let loopback = if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+    let loopback = if address.is_ipv4() {
+        Ipv4Addr::LOCALHOST.into()
+    } else {
+        Ipv6Addr::LOCALHOST.into()
+    };
     let ip = found.copied().unwrap_or(loopback);
-    Listen { address: (ip, address.port()).into(), tls }.to_string()
+    Listen {
+        address: (ip, address.port()).into(),
+        tls,
+    }
+    .to_string()
 }
 
 fn no_scheme(url: &str) -> String {
     match url.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_loopback() => {
-            format!("`{url}` does not say how it is spoken to; write http://{address} or https://{address}")
+            format!(
+                "`{url}` does not say how it is spoken to; write http://{address} or https://{address}"
+            )
         }
         Ok(address) => format!("`{url}` does not say how it is spoken to; write https://{address}"),
-        Err(_) => format!("`{url}` is not of the form https://0.0.0.0:7480 or http://127.0.0.1:7480"),
+        Err(_) => {
+            format!("`{url}` is not of the form https://0.0.0.0:7480 or http://127.0.0.1:7480")
+        }
     }
 }
 
@@ -94,7 +123,11 @@ pub fn with_port(word: &str, port: u16) -> String {
     if word.parse::<Ipv6Addr>().is_ok() {
         return format!("[{word}]:{port}");
     }
-    if word.contains(':') { word.to_owned() } else { format!("{word}:{port}") }
+    if word.contains(':') {
+        word.to_owned()
+    } else {
+        format!("{word}:{port}")
+    }
 }
 
 #[cfg(test)]
@@ -107,12 +140,24 @@ mod tests {
     fn another_machine_is_reached_as_this_one_is() {
         let of = |urls: &[&str]| {
             let urls: Vec<String> = urls.iter().map(|url| (*url).to_owned()).collect();
-            everywhere(&urls).iter().map(ToString::to_string).collect::<Vec<_>>()
+            everywhere(&urls)
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
         };
         assert_eq!(of(&["https://0.0.0.0:7480"]), ["https://0.0.0.0:7480"]);
-        assert_eq!(of(&["https://10.0.0.5:443", "https://10.1.0.5:443"]), ["https://0.0.0.0:443"]);
-        assert_eq!(of(&["http://127.0.0.1:7481", "https://[fd00::5]:7480"]), ["https://[::]:7480"]);
-        assert_eq!(of(&["https://10.0.0.5:7480", "https://[fd00::5]:7480"]), ["https://[::]:7480"]);
+        assert_eq!(
+            of(&["https://10.0.0.5:443", "https://10.1.0.5:443"]),
+            ["https://0.0.0.0:443"]
+        );
+        assert_eq!(
+            of(&["http://127.0.0.1:7481", "https://[fd00::5]:7480"]),
+            ["https://[::]:7480"]
+        );
+        assert_eq!(
+            of(&["https://10.0.0.5:7480", "https://[fd00::5]:7480"]),
+            ["https://[::]:7480"]
+        );
         assert_eq!(
             of(&["https://10.0.0.5:7480", "https://10.0.0.5:443"]),
             ["https://0.0.0.0:7480", "https://0.0.0.0:443"]
@@ -122,7 +167,9 @@ mod tests {
 
     #[test]
     fn an_address_to_open_is_never_all_addresses() {
-        let mine: Vec<IpAddr> = ["10.0.0.5", "10.1.0.5", "fd00::5"].map(|ip| ip.parse().unwrap()).to_vec();
+        let mine: Vec<IpAddr> = ["10.0.0.5", "10.1.0.5", "fd00::5"]
+            .map(|ip| ip.parse().unwrap())
+            .to_vec();
         for (url, mine, opens) in [
             ("https://0.0.0.0:7480", &mine[..], "https://10.0.0.5:7480"),
             ("https://[::]:7480", &mine, "https://[fd00::5]:7480"),
@@ -145,13 +192,19 @@ mod tests {
             "http://127.0.0.2:1",
             "http://[::1]:7480",
         ] {
-            assert_eq!(Listen::parse(good).map(|listen| listen.to_string()), Ok(good.to_owned()));
+            assert_eq!(
+                Listen::parse(good).map(|listen| listen.to_string()),
+                Ok(good.to_owned())
+            );
         }
         for (bad, says) in [
             ("http://0.0.0.0:7480", "write https://0.0.0.0:7480"),
             ("http://[::]:7480", "write https://[::]:7480"),
             ("10.0.0.5:7480", "write https://10.0.0.5:7480"),
-            ("127.0.0.1:7480", "write http://127.0.0.1:7480 or https://127.0.0.1:7480"),
+            (
+                "127.0.0.1:7480",
+                "write http://127.0.0.1:7480 or https://127.0.0.1:7480",
+            ),
             ("https://localhost:7480", "is not an address"),
             ("https://0.0.0.0", "is not an address"),
             ("https://0.0.0.0:65536", "is not an address"),

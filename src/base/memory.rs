@@ -1,5 +1,8 @@
 //! Memory and descriptors that processes share. Only this file and `allocator.rs` contain `unsafe`.
-#![expect(unsafe_code, reason = "calls into the C library that the whole program is linked with")]
+#![expect(
+    unsafe_code,
+    reason = "calls into the C library that the whole program is linked with"
+)]
 
 use std::ffi::{c_int, c_void};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -29,7 +32,14 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
     const READ_WRITE: c_int = 3;
     const SHARED: c_int = 1;
     unsafe extern "C" {
-        fn mmap(at: *mut c_void, bytes: usize, how: c_int, flags: c_int, fd: c_int, offset: i64) -> *mut c_void;
+        fn mmap(
+            at: *mut c_void,
+            bytes: usize,
+            how: c_int,
+            flags: c_int,
+            fd: c_int,
+            offset: i64,
+        ) -> *mut c_void;
     }
     let bytes = count.checked_mul(size_of::<AtomicU64>())?;
     if bytes == 0 || file.metadata().ok()?.len() < bytes as u64 {
@@ -37,7 +47,16 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
     }
     // SAFETY: a new mapping anywhere (no address is asked for) overlaps nothing; the descriptor is open, and the kernel
     // checks the rest.
-    let at = unsafe { mmap(std::ptr::null_mut(), bytes, READ_WRITE, SHARED, file.as_raw_fd(), 0) };
+    let at = unsafe {
+        mmap(
+            std::ptr::null_mut(),
+            bytes,
+            READ_WRITE,
+            SHARED,
+            file.as_raw_fd(),
+            0,
+        )
+    };
     if at.is_null() || at as isize == -1 {
         return None;
     }
@@ -52,14 +71,21 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
 pub fn inherited(number: c_int) -> Option<std::fs::File> {
     // This program seals no other file.
     let seals = |seen: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(seen).ok();
-    let is_ours = |seen: BorrowedFd<'_>| seals(seen)?.contains(SealFlags::SHRINK | SealFlags::GROW).then_some(());
+    let is_ours = |seen: BorrowedFd<'_>| {
+        seals(seen)?
+            .contains(SealFlags::SHRINK | SealFlags::GROW)
+            .then_some(())
+    };
     inherited_if(number, is_ours).map(std::fs::File::from)
 }
 
 /// Like [`inherited`], for a Unix datagram socket.
 pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
     inherited_if(number, |seen| {
-        let kind = (sockopt::socket_domain(seen).ok()?, sockopt::socket_type(seen).ok()?);
+        let kind = (
+            sockopt::socket_domain(seen).ok()?,
+            sockopt::socket_type(seen).ok()?,
+        );
         (kind == (AddressFamily::UNIX, SocketType::DGRAM)).then_some(())
     })
 }
@@ -110,6 +136,8 @@ mod tests {
 
     #[test]
     fn what_is_not_open_is_not_taken_over() {
-        assert!(inherited(-1).is_none() && inherited(1).is_none() && inherited(1_000_000).is_none());
+        assert!(
+            inherited(-1).is_none() && inherited(1).is_none() && inherited(1_000_000).is_none()
+        );
     }
 }

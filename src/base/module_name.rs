@@ -41,19 +41,33 @@ mod tests {
 
     #[test]
     fn our_crates_get_their_public_names_and_nothing_else_changes() {
-        assert_eq!(for_users(module_path!()), "ringfort::base::module_name::tests");
+        assert_eq!(
+            for_users(module_path!()),
+            "ringfort::base::module_name::tests"
+        );
         assert_eq!(
             for_users("3: <ringfort_store::A as ringfort_base::B>::c"),
             "3: <ringfort::store::A as ringfort::base::B>::c"
         );
-        for same in ["ringfort::daemon", "h2::proto", "other::ringfort_x", "my_ringfort_x::y"] {
+        for same in [
+            "ringfort::daemon",
+            "h2::proto",
+            "other::ringfort_x",
+            "my_ringfort_x::y",
+        ] {
             assert_eq!(for_users(same), same);
         }
     }
 
     #[test]
     fn a_filter_matches_both_names() {
-        assert_eq!(filter_for_code("warn,ringfort::store=debug"), "warn,ringfort::store=debug,ringfort_store=debug");
-        assert_eq!(filter_for_code("ringfort=debug,h2=off"), "ringfort=debug,h2=off");
+        assert_eq!(
+            filter_for_code("warn,ringfort::store=debug"),
+            "warn,ringfort::store=debug,ringfort_store=debug"
+        );
+        assert_eq!(
+            filter_for_code("ringfort=debug,h2=off"),
+            "ringfort=debug,h2=off"
+        );
     }
 }

@@ -13,13 +13,22 @@ use crate::time::SteadyTime;
 pub fn raise_limit() -> io::Result<usize> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {
-        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+        setrlimit(
+            Resource::Nofile,
+            Rlimit {
+                current: maximum,
+                maximum,
+            },
+        )?;
     }
     Ok(limit())
 }
 
 pub fn limit() -> usize {
-    getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
+    getrlimit(Resource::Nofile)
+        .current
+        .and_then(|limit| usize::try_from(limit).ok())
+        .unwrap_or(usize::MAX)
 }
 
 /// When the limit was last hit, in steady milliseconds. 0 means never.
@@ -54,6 +63,9 @@ mod tests {
     fn the_limit_is_raised_to_the_most_there_may_be() {
         let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
         let raised = super::raise_limit().unwrap();
-        assert_eq!(most.map_or(usize::MAX, |most| usize::try_from(most).unwrap()), raised);
+        assert_eq!(
+            most.map_or(usize::MAX, |most| usize::try_from(most).unwrap()),
+            raised
+        );
     }
 }

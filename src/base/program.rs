@@ -16,7 +16,9 @@ pub const PACKAGED: &str = "/usr/bin/ringfort";
 
 /// Whether the Debian package is installed on this machine, whichever program asks.
 pub fn is_packaged() -> bool {
-    [PACKAGED, "/usr/lib/systemd/system/ringfort.service"].iter().all(|path| Path::new(path).exists())
+    [PACKAGED, "/usr/lib/systemd/system/ringfort.service"]
+        .iter()
+        .all(|path| Path::new(path).exists())
 }
 
 /// The path from which to start this program again. It names the running program even if its file was removed or
@@ -42,8 +44,14 @@ fn is_gone(path: &str) -> Option<&str> {
 mod tests {
     #[test]
     fn a_file_that_is_gone_is_told_from_one_that_is_there() {
-        assert_eq!(super::is_gone("/usr/bin/ringfort (deleted)"), Some("/usr/bin/ringfort"));
-        assert_eq!((super::is_gone("/usr/bin/ringfort"), super::replaced()), (None, None));
+        assert_eq!(
+            super::is_gone("/usr/bin/ringfort (deleted)"),
+            Some("/usr/bin/ringfort")
+        );
+        assert_eq!(
+            (super::is_gone("/usr/bin/ringfort"), super::replaced()),
+            (None, None)
+        );
         assert_eq!(super::own().unwrap(), std::env::current_exe().unwrap());
     }
 }

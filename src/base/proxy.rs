@@ -21,25 +21,37 @@ impl FromStr for Proxy {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORM: &str =
-            "write it as http://HOST:PORT; a login stands before the host, as USER:PASSWORD and an at sign";
+        const FORM: &str = "write it as http://HOST:PORT; a login stands before the host, as USER:PASSWORD and an at sign";
         let rest = text.strip_prefix("http://").ok_or(FORM)?;
-        let (login, place) = rest.rsplit_once('@').map_or((None, rest), |(login, place)| (Some(login), place));
+        let (login, place) = rest
+            .rsplit_once('@')
+            .map_or((None, rest), |(login, place)| (Some(login), place));
         let (host, port) = host_and_port(place.trim_end_matches('/')).ok_or(FORM)?;
         // Other signs would keep `redact` from finding the whole password.
-        let is_plain = |login: &str| login.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._~%:!$*+".contains(&it));
+        let is_plain = |login: &str| {
+            login
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || b"-._~%:!$*+".contains(&it))
+        };
         if login.is_some_and(|login| !is_plain(login) || !login.contains(':')) {
             return Err(
                 "write the login as USER:PASSWORD, and percent-encode its signs: %40 for an at sign, %5C for a backslash",
             );
         }
-        Ok(Self { host: host.to_owned(), port, authorization: login.map(basic_authorization).map(Redacted::new) })
+        Ok(Self {
+            host: host.to_owned(),
+            port,
+            authorization: login.map(basic_authorization).map(Redacted::new),
+        })
     }
 }
 
 /// The header value for the percent-encoded `USER:PASSWORD` of a URL.
 pub fn basic_authorization(login: &str) -> String {
-    format!("Basic {}", codec::base64(&percent_decode_str(login).collect::<Vec<_>>()))
+    format!(
+        "Basic {}",
+        codec::base64(&percent_decode_str(login).collect::<Vec<_>>())
+    )
 }
 
 impl std::fmt::Display for Proxy {
@@ -50,9 +62,17 @@ impl std::fmt::Display for Proxy {
 
 /// Whether this is a name, an IPv4 address, or an IPv6 address in brackets.
 pub fn is_host(text: &str) -> bool {
-    match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+    match text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'))
+    {
         Some(inner) => inner.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it)),
+        None => {
+            !text.is_empty()
+                && text
+                    .bytes()
+                    .all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it))
+        }
     }
 }
 
@@ -66,7 +86,9 @@ pub fn is_exempt(entry: &str, address: &str) -> bool {
     let entry = entry.to_ascii_lowercase();
     let address = address.to_ascii_lowercase();
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-    [host, &address].iter().any(|it| *it == entry || entry.starts_with('.') && it.ends_with(&entry))
+    [host, &address]
+        .iter()
+        .any(|it| *it == entry || entry.starts_with('.') && it.ends_with(&entry))
 }
 
 #[cfg(test)]
@@ -78,12 +100,21 @@ mod tests {
         let text = "http://Aladdin:open%20sesame@[::1]:3128/";
         let proxy: Proxy = text.parse().unwrap();
         // The example of RFC 7617.
-        assert_eq!(proxy.authorization.as_ref().unwrap().reveal(), "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ==");
+        assert_eq!(
+            proxy.authorization.as_ref().unwrap().reveal(),
+            "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="
+        );
         assert_eq!(proxy.to_string(), "[::1]:3128");
         assert!(!crate::redact::addresses(text).contains("sesame"));
-        for wrong in
-            ["p:3128", "https://p:3128", "http://p", "http://p:0", "http://u:a/b@p:1", "http://u@p:1", "http://p:1/x"]
-        {
+        for wrong in [
+            "p:3128",
+            "https://p:3128",
+            "http://p",
+            "http://p:0",
+            "http://u:a/b@p:1",
+            "http://u@p:1",
+            "http://p:1/x",
+        ] {
             assert!(wrong.parse::<Proxy>().is_err(), "{wrong}");
         }
     }

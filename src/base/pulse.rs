@@ -71,7 +71,11 @@ pub fn standstills() -> u64 {
     let now = encode(Uptime::now());
     let still = last != 0 && now.saturating_sub(last) > time::millis(STANDSTILL);
     // Only one of the threads that notice the pause counts it.
-    if still && LAST_BEAT.compare_exchange(last, now, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
+    if still
+        && LAST_BEAT
+            .compare_exchange(last, now, Ordering::SeqCst, Ordering::SeqCst)
+            .is_ok()
+    {
         LASTED.store(now.saturating_sub(last), Ordering::SeqCst);
         ENDED.store(now, Ordering::SeqCst);
         return COUNT.fetch_add(1, Ordering::SeqCst) + 1;
@@ -84,7 +88,11 @@ pub fn stood_still_within(age: Duration) -> Duration {
     let _noticed = standstills();
     let ended = ENDED.load(Ordering::SeqCst);
     let is_within = decode(ended).is_some_and(|ended| Uptime::now() < ended + age);
-    if is_within { Duration::from_millis(LASTED.load(Ordering::SeqCst)) } else { Duration::ZERO }
+    if is_within {
+        Duration::from_millis(LASTED.load(Ordering::SeqCst))
+    } else {
+        Duration::ZERO
+    }
 }
 
 /// Whether the process has just resumed, so that arriving requests may have waited.

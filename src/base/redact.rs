@@ -32,7 +32,8 @@ impl<T> fmt::Display for Redacted<T> {
 /// removes queries, because signed URLs carry their signature there.
 pub fn addresses(text: &str) -> String {
     let text = &bare(text);
-    let ends = |c: char| c.is_whitespace() || matches!(c, '`' | '"' | '\'' | '/' | ',' | '(' | '=' | '“');
+    let ends =
+        |c: char| c.is_whitespace() || matches!(c, '`' | '"' | '\'' | '/' | ',' | '(' | '=' | '“');
     let mut parts = text.split('@').peekable();
     let mut shown = String::with_capacity(text.len());
     while let Some(part) = parts.next() {
@@ -40,9 +41,12 @@ pub fn addresses(text: &str) -> String {
             shown.push_str(part);
             break;
         }
-        let begin = part
-            .rfind(ends)
-            .map_or(0, |at| at + part.get(at..).and_then(|c| c.chars().next()).map_or(1, char::len_utf8));
+        let begin = part.rfind(ends).map_or(0, |at| {
+            at + part
+                .get(at..)
+                .and_then(|c| c.chars().next())
+                .map_or(1, char::len_utf8)
+        });
         let (before, who) = part.split_at(begin);
         shown.push_str(before);
         let is_login = who.strip_prefix("mailto:").unwrap_or(who).contains(':');
@@ -80,20 +84,31 @@ fn is_secret(parameter: &str, value: &str) -> bool {
 
 /// An address without the values of the parameters that are named like secrets. The others may say what to fetch.
 pub fn secret_parameters(address: &str) -> String {
-    let Some((place, query)) = address.split_once('?').filter(|(place, _)| place.contains("://")) else {
+    let Some((place, query)) = address
+        .split_once('?')
+        .filter(|(place, _)| place.contains("://"))
+    else {
         return address.to_owned();
     };
-    let parameters = query.split('&').map(|parameter| match parameter.split_once('=') {
-        Some((name, value)) if is_secret(name, value) => format!("{name}={REMOVED}"),
-        _ => parameter.to_owned(),
-    });
+    let parameters = query
+        .split('&')
+        .map(|parameter| match parameter.split_once('=') {
+            Some((name, value)) if is_secret(name, value) => format!("{name}={REMOVED}"),
+            _ => parameter.to_owned(),
+        });
     format!("{place}?{}", parameters.collect::<Vec<_>>().join("&"))
 }
 
 /// The names of the parameters whose values [`secret_parameters`] removed.
 pub fn removed_parameters(address: &str) -> Vec<&str> {
-    let parameters = address.split(['?', '&']).skip(1).filter_map(|parameter| parameter.split_once('='));
-    parameters.filter(|(_, value)| *value == REMOVED).map(|(name, _)| name).collect()
+    let parameters = address
+        .split(['?', '&'])
+        .skip(1)
+        .filter_map(|parameter| parameter.split_once('='));
+    parameters
+        .filter(|(_, value)| *value == REMOVED)
+        .map(|(name, _)| name)
+        .collect()
 }
 
 /// In full URLs, removes everything between the scheme and the host, whatever characters a password has, and every
@@ -109,7 +124,9 @@ fn bare(text: &str) -> String {
             shown.push('…');
             rest = behind.get(at..).unwrap_or_default();
         }
-        let end = rest.find(|c: char| c.is_whitespace() || matches!(c, '`' | '"')).unwrap_or(rest.len());
+        let end = rest
+            .find(|c: char| c.is_whitespace() || matches!(c, '`' | '"'))
+            .unwrap_or(rest.len());
         let (address, behind) = rest.split_at(end);
         if let Some((path, _query)) = address.split_once('?') {
             shown.push_str(path);
@@ -122,13 +139,21 @@ fn bare(text: &str) -> String {
 
 /// The position of the `@` that ends the login, in the text that follows `://`.
 fn login_end(text: &str) -> Option<usize> {
-    let url = text.split(|c: char| c.is_whitespace() || matches!(c, '`' | '"')).next()?;
+    let url = text
+        .split(|c: char| c.is_whitespace() || matches!(c, '`' | '"'))
+        .next()?;
     let authority = url.split('/').next()?;
 
     // A colon that no port follows begins a password with an unescaped slash.
     let after_ipv6 = authority.rsplit([']', '@']).next()?;
-    let is_cut = after_ipv6.split_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
-    if is_cut { url.rfind('@') } else { authority.rfind('@') }
+    let is_cut = after_ipv6
+        .split_once(':')
+        .is_some_and(|(_, port)| port.parse::<u16>().is_err());
+    if is_cut {
+        url.rfind('@')
+    } else {
+        authority.rfind('@')
+    }
 }
 
 #[cfg(test)]
@@ -138,16 +163,25 @@ mod tests {
     #[test]
     fn of_an_address_with_a_password_the_host_is_left() {
         for (typed, shown) in [
-            ("`http://ann:secret@host:1/x` is not", "`http://…@host:1/x` is not"),
+            (
+                "`http://ann:secret@host:1/x` is not",
+                "`http://…@host:1/x` is not",
+            ),
             ("ann:se:cret@host:1", "…@host:1"),
             ("a, https://b:c@d, e:f@g", "a, https://…@d, …@g"),
             ("http://site:pa=s,s(@proxy:3128", "http://…@proxy:3128"),
             ("http://site:a/b#c@proxy:3128", "http://…@proxy:3128"),
             ("http://[::1]:80/a@b", "http://[::1]:80/a@b"),
             ("https://token@host/x", "https://…@host/x"),
-            ("`https://host/x?sig=a://b@c` or http://d?e f", "`https://host/x?…` or http://d?… f"),
+            (
+                "`https://host/x?sig=a://b@c` or http://d?e f",
+                "`https://host/x?…` or http://d?… f",
+            ),
             ("ann@host and 12:30 @ noon", "ann@host and 12:30 @ noon"),
-            ("to “ask:ann@host”, “mailto:ann@host”", "to “…@host”, “mailto:ann@host”"),
+            (
+                "to “ask:ann@host”, “mailto:ann@host”",
+                "to “…@host”, “mailto:ann@host”",
+            ),
             ("no address, 10:20", "no address, 10:20"),
             ("", ""),
         ] {

@@ -14,7 +14,9 @@ pub const PRETENDED: &str = "RINGFORT_TEST_RELEASE";
 pub fn own() -> &'static str {
     static OWN: OnceLock<String> = OnceLock::new();
     OWN.get_or_init(|| {
-        let pretended = std::env::var(PRETENDED).ok().filter(|_| cfg!(debug_assertions));
+        let pretended = std::env::var(PRETENDED)
+            .ok()
+            .filter(|_| cfg!(debug_assertions));
         pretended.unwrap_or_else(|| env!("CARGO_PKG_VERSION").to_owned())
     })
 }

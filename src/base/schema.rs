@@ -18,12 +18,20 @@ pub fn base64(schema: &mut Schema) {
 }
 
 pub fn bucket_name(schema: &mut Schema) {
-    set(schema, "pattern", &format!("^[a-z0-9][a-z0-9._-]{{0,{}}}$", BUCKET_NAME_BYTES_MAX - 1));
+    set(
+        schema,
+        "pattern",
+        &format!("^[a-z0-9][a-z0-9._-]{{0,{}}}$", BUCKET_NAME_BYTES_MAX - 1),
+    );
 }
 
 /// The name of a user, a token or a program.
 pub fn name(schema: &mut Schema) {
-    set(schema, "pattern", "^[A-Za-z0-9._@-]([A-Za-z0-9._@ -]*[A-Za-z0-9._@-])?$");
+    set(
+        schema,
+        "pattern",
+        "^[A-Za-z0-9._@-]([A-Za-z0-9._@ -]*[A-Za-z0-9._@-])?$",
+    );
     schema.insert("maxLength".to_owned(), NAME_BYTES_MAX.into());
 }
 
@@ -34,7 +42,15 @@ pub fn one_of(words: &[&str]) -> impl Fn(&mut Schema) {
             return one_of(words)(items);
         }
         let is_nullable = schema.get("type").is_some_and(|types| types.is_array());
-        schema.insert("enum".to_owned(), words.iter().copied().map(Some).chain(is_nullable.then_some(None)).collect());
+        schema.insert(
+            "enum".to_owned(),
+            words
+                .iter()
+                .copied()
+                .map(Some)
+                .chain(is_nullable.then_some(None))
+                .collect(),
+        );
     }
 }
 

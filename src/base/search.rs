@@ -23,7 +23,10 @@ impl Phrase {
 
 fn fold(text: &str) -> String {
     let mut folded = String::with_capacity(text.len());
-    for letter in DecomposingNormalizerBorrowed::new_nfd().normalize(text).chars() {
+    for letter in DecomposingNormalizerBorrowed::new_nfd()
+        .normalize(text)
+        .chars()
+    {
         match letter {
             // Accents, and the backticks that pages show as another font.
             '\u{300}'..='\u{36f}' | '`' => {}

@@ -75,6 +75,9 @@ mod tests {
     fn it_is_stored_as_the_value_itself() {
         let stored = postcard::to_vec(&Shared::from(vec![1_u16, 300])).unwrap();
         assert_eq!(stored, postcard::to_vec(&[1_u16, 300].to_vec()).unwrap());
-        assert_eq!(postcard::from_bytes::<Shared<Vec<u16>>>(&stored).unwrap(), Shared::from(vec![1, 300]));
+        assert_eq!(
+            postcard::from_bytes::<Shared<Vec<u16>>>(&stored).unwrap(),
+            Shared::from(vec![1, 300])
+        );
     }
 }

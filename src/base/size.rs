@@ -8,20 +8,34 @@ pub fn parse(text: &str) -> Result<u64, String> {
     let form = || format!("`{text}` is not a size: write it as 512KiB, 64MiB or 1GiB");
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
-    let (_, factor) = UNITS.into_iter().find(|(name, _)| *name == unit.trim()).ok_or_else(form)?;
+    let (_, factor) = UNITS
+        .into_iter()
+        .find(|(name, _)| *name == unit.trim())
+        .ok_or_else(form)?;
     let number: u64 = number.parse().map_err(|_invalid| form())?;
     number.checked_mul(factor).ok_or_else(form)
 }
 
 /// Like [`parse`], and `none` means 0.
 pub fn parse_limit(text: &str) -> Result<u64, String> {
-    if [NO_LIMIT, "0"].contains(&text) { Ok(0) } else { parse(text).map_err(|why| format!("{why}, or {NO_LIMIT}")) }
+    if [NO_LIMIT, "0"].contains(&text) {
+        Ok(0)
+    } else {
+        parse(text).map_err(|why| format!("{why}, or {NO_LIMIT}"))
+    }
 }
 
 /// Formats a limit as [`parse_limit`] reads it, rounded up to whole KiB.
 pub fn limit_in_words(bytes: u64) -> String {
-    let (name, unit) = UNITS.into_iter().find(|(_, unit)| bytes.is_multiple_of(*unit)).unwrap_or(("KiB", 1 << 10));
-    if bytes == 0 { NO_LIMIT.to_owned() } else { format!("{}{name}", bytes.div_ceil(unit)) }
+    let (name, unit) = UNITS
+        .into_iter()
+        .find(|(_, unit)| bytes.is_multiple_of(*unit))
+        .unwrap_or(("KiB", 1 << 10));
+    if bytes == 0 {
+        NO_LIMIT.to_owned()
+    } else {
+        format!("{}{name}", bytes.div_ceil(unit))
+    }
 }
 
 #[cfg(test)]

@@ -16,15 +16,29 @@ pub struct SocketPath {
 impl SocketPath {
     /// A path that is too long is reached through a descriptor of its directory.
     pub fn new(path: &Path) -> io::Result<Self> {
-        let (Err(_too_long), Some(directory), Some(name)) =
-            (SocketAddr::from_pathname(path), path.parent(), path.file_name())
-        else {
-            return Ok(Self { path: path.to_owned(), _directory: None });
+        let (Err(_too_long), Some(directory), Some(name)) = (
+            SocketAddr::from_pathname(path),
+            path.parent(),
+            path.file_name(),
+        ) else {
+            return Ok(Self {
+                path: path.to_owned(),
+                _directory: None,
+            });
         };
 
-        let directory = rustix::fs::open(directory, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-        let path = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name);
-        Ok(Self { path, _directory: Some(directory) })
+        let directory = rustix::fs::open(
+            directory,
+            OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+        let path = Path::new("/proc/self/fd")
+            .join(directory.as_raw_fd().to_string())
+            .join(name);
+        Ok(Self {
+            path,
+            _directory: Some(directory),
+        })
     }
 }
 

@@ -105,7 +105,11 @@ fn all() -> &'static RwLock<BTreeMap<&'static str, Arc<TaskGroup>>> {
 
 /// The group for `name`. The first caller sets its kind.
 pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
-    if let Some(known) = all().read().unwrap_or_else(PoisonError::into_inner).get(name) {
+    if let Some(known) = all()
+        .read()
+        .unwrap_or_else(PoisonError::into_inner)
+        .get(name)
+    {
         return Arc::clone(known);
     }
     let fresh = || {
@@ -121,7 +125,13 @@ pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
             last: Mutex::default(),
         })
     };
-    Arc::clone(all().write().unwrap_or_else(PoisonError::into_inner).entry(name).or_insert_with(fresh))
+    Arc::clone(
+        all()
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(name)
+            .or_insert_with(fresh),
+    )
 }
 
 impl TaskGroup {
@@ -132,7 +142,10 @@ impl TaskGroup {
     /// Records a failure.
     pub fn failed(&self, why: &str) {
         self.failed.fetch_add(1, Ordering::Relaxed);
-        let failure = Failure { at: WallTime::now(), why: why.to_owned() };
+        let failure = Failure {
+            at: WallTime::now(),
+            why: why.to_owned(),
+        };
         self.last(|last| last.failure = Some(failure));
     }
 
@@ -178,7 +191,11 @@ impl Counted {
     /// Measures busy time until the result is dropped.
     #[must_use]
     pub fn turn(&self) -> Turn<'_> {
-        Turn { group: &self.0, begun: time::mono(), is_over: false }
+        Turn {
+            group: &self.0,
+            begun: time::mono(),
+            is_over: false,
+        }
     }
 }
 
@@ -209,13 +226,18 @@ impl Drop for Turn<'_> {
 /// Tasks running now.
 pub fn running() -> usize {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
-    all.values().map(|group| group.running.load(Ordering::Relaxed)).sum()
+    all.values()
+        .map(|group| group.running.load(Ordering::Relaxed))
+        .sum()
 }
 
 /// How often the runtime has polled a task so far. Blocking threads do not count: they go on when it hangs.
 pub fn polls() -> u64 {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
-    all.values().filter(|group| group.kind != Kind::Blocking).map(|group| group.turns.load(Ordering::Relaxed)).sum()
+    all.values()
+        .filter(|group| group.kind != Kind::Blocking)
+        .map(|group| group.turns.load(Ordering::Relaxed))
+        .sum()
 }
 
 /// The statistics of all groups, sorted by name.
@@ -243,9 +265,15 @@ pub fn look() -> Vec<TaskStats> {
 
 /// Records the current busy times for [`window`].
 pub fn sample() {
-    let busy = look().into_iter().map(|looked| (looked.name, looked.busy)).collect();
+    let busy = look()
+        .into_iter()
+        .map(|looked| (looked.name, looked.busy))
+        .collect();
     let mut samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
-    samples.push_back(Sample { at: time::mono(), busy });
+    samples.push_back(Sample {
+        at: time::mono(),
+        busy,
+    });
     while samples.len() > TASK_SAMPLES {
         samples.pop_front();
     }
@@ -253,7 +281,11 @@ pub fn sample() {
 
 /// The oldest sample that is kept. `None` before the first.
 pub fn window() -> Option<Sample> {
-    SAMPLES.lock().unwrap_or_else(PoisonError::into_inner).front().cloned()
+    SAMPLES
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .front()
+        .cloned()
 }
 
 /// A task that ends by itself, counted and measured under this name.
@@ -270,14 +302,17 @@ pub fn vital<T: 'static>(
 ) -> Metered<T> {
     let caught = Caught::new(task);
     Metered::new(enter(group_named(name, Kind::Vital)), async move {
-        caught.await.unwrap_or_else(|panic| end(name, &panic_message(panic.as_ref())))
+        caught
+            .await
+            .unwrap_or_else(|panic| end(name, &panic_message(panic.as_ref())))
     })
 }
 
 /// The message of a panic, if its payload is text.
 pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "a panic without words".to_owned())
+    text.or_else(|| panic.downcast_ref::<String>().cloned())
+        .unwrap_or_else(|| "a panic without words".to_owned())
 }
 
 #[cfg(test)]

@@ -19,7 +19,10 @@ pub fn park(period: Duration) {
 fn next_at(period: Duration) -> Instant {
     static ORIGIN: OnceLock<Instant> = OnceLock::new();
     let now = Instant::now();
-    now + rest_of(period, now.saturating_duration_since(*ORIGIN.get_or_init(|| now)))
+    now + rest_of(
+        period,
+        now.saturating_duration_since(*ORIGIN.get_or_init(|| now)),
+    )
 }
 
 fn rest_of(period: Duration, elapsed: Duration) -> Duration {
@@ -34,7 +37,10 @@ pub struct Ticks {
 
 impl Ticks {
     pub fn every(period: Duration) -> Self {
-        Self { period, due: Instant::now() }
+        Self {
+            period,
+            due: Instant::now(),
+        }
     }
 
     /// Returns how late the tick is.

@@ -29,14 +29,22 @@ pub fn moved_ms() -> i64 {
 }
 
 /// Milliseconds since 1970 by the wall clock as other processes see it, which [`move_wall`] does not reach.
-#[expect(clippy::disallowed_methods, reason = "the one reader of the wall clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one reader of the wall clock"
+)]
 pub fn system_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The monotonic clock. It stops while the machine sleeps.
-#[expect(clippy::disallowed_methods, reason = "the one reader of the monotonic clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one reader of the monotonic clock"
+)]
 pub fn mono() -> Instant {
     Instant::now()
 }
@@ -55,11 +63,21 @@ pub fn rfc3339(wall_ms: u64) -> String {
 
 /// Milliseconds since 1970 of an instant as [`rfc3339`] writes it; `None` for anything else.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
-    let utc = text.strip_suffix('Z').or_else(|| text.strip_suffix("+00:00"))?;
-    let wall_ms = u64::try_from(utc.parse::<DateTime>().ok()?.duration_since(EPOCH).as_millis()).ok()?;
+    let utc = text
+        .strip_suffix('Z')
+        .or_else(|| text.strip_suffix("+00:00"))?;
+    let wall_ms = u64::try_from(
+        utc.parse::<DateTime>()
+            .ok()?
+            .duration_since(EPOCH)
+            .as_millis(),
+    )
+    .ok()?;
     // jiff reads further forms, such as leap seconds and offsets.
     let (whole, fraction) = utc.split_at_checked(19)?;
-    let is_fraction = fraction.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit());
+    let is_fraction = fraction
+        .bytes()
+        .all(|byte| byte == b'.' || byte.is_ascii_digit());
     (is_fraction && rfc3339(wall_ms).starts_with(whole)).then_some(wall_ms)
 }
 
@@ -77,22 +95,43 @@ mod tests {
 
     #[test]
     fn an_instant_is_read_as_it_was_written() {
-        for wall_ms in [0, 951_782_400_000, 951_868_799_999, 1_709_251_199_000, 1_795_188_990_123, 4_107_542_399_999] {
+        for wall_ms in [
+            0,
+            951_782_400_000,
+            951_868_799_999,
+            1_709_251_199_000,
+            1_795_188_990_123,
+            4_107_542_399_999,
+        ] {
             assert_eq!(parse_rfc3339(&rfc3339(wall_ms)), Some(wall_ms));
         }
         let whole = parse_rfc3339("2026-11-20T15:36:30.500Z");
-        for same in ["2026-11-20T15:36:30.5Z", "2026-11-20T15:36:30.500999Z", "2026-11-20T15:36:30.50+00:00"] {
+        for same in [
+            "2026-11-20T15:36:30.5Z",
+            "2026-11-20T15:36:30.500999Z",
+            "2026-11-20T15:36:30.50+00:00",
+        ] {
             assert_eq!(parse_rfc3339(same), whole, "{same}");
         }
-        assert_eq!(parse_rfc3339("2026-11-20T15:36:30Z"), parse_rfc3339("2026-11-20T15:36:30.000Z"));
-        for bad in
-            ["2026-11-20T15:36:30", "2026-11-20T15:36:30.Z", "2026-11-20T15:36:30.5+01:00", "2026-11-20T15:36:60Z"]
-        {
+        assert_eq!(
+            parse_rfc3339("2026-11-20T15:36:30Z"),
+            parse_rfc3339("2026-11-20T15:36:30.000Z")
+        );
+        for bad in [
+            "2026-11-20T15:36:30",
+            "2026-11-20T15:36:30.Z",
+            "2026-11-20T15:36:30.5+01:00",
+            "2026-11-20T15:36:60Z",
+        ] {
             assert_eq!(parse_rfc3339(bad), None, "{bad}");
         }
-        for bad in
-            ["", "2026-11-20", "2026-13-20T15:36:30.123Z", "2026-02-30T00:00:00.000Z", "0000-00-00T00:00:00.000Z"]
-        {
+        for bad in [
+            "",
+            "2026-11-20",
+            "2026-13-20T15:36:30.123Z",
+            "2026-02-30T00:00:00.000Z",
+            "0000-00-00T00:00:00.000Z",
+        ] {
             assert_eq!(parse_rfc3339(bad), None, "{bad}");
         }
     }

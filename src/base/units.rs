@@ -69,9 +69,19 @@ pub fn lasting(ms: u64) -> String {
 
 /// A duration in the largest unit that says it whole, as it can be typed again: `30d`.
 pub fn short_duration(ms: u64) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let whole = units.into_iter().find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
-    whole.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
+    let units = [
+        (86_400_000, "d"),
+        (3_600_000, "h"),
+        (60_000, "m"),
+        (1000, "s"),
+    ];
+    let whole = units
+        .into_iter()
+        .find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
+    whole.map_or_else(
+        || format!("{ms}ms"),
+        |(unit, name)| format!("{}{name}", ms / unit),
+    )
 }
 
 /// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused: is it seconds?
@@ -87,13 +97,23 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
         "m" => 60_000,
         "h" => 3_600_000,
         "d" => 86_400_000,
-        "" => return Err(format!("`{text}` has no unit: write it as 500ms, 30s, 10m, 2h or 7d")),
-        _ => return Err(format!("`{text}` is not a duration: write it as 500ms, 30s, 10m, 2h or 7d")),
+        "" => {
+            return Err(format!(
+                "`{text}` has no unit: write it as 500ms, 30s, 10m, 2h or 7d"
+            ));
+        }
+        _ => {
+            return Err(format!(
+                "`{text}` is not a duration: write it as 500ms, 30s, 10m, 2h or 7d"
+            ));
+        }
     };
-    let number: u64 = number
-        .parse()
-        .map_err(|error| format!("`{text}` is not a duration ({error}): write it as 30s, 10m, 2h or 7d"))?;
-    number.checked_mul(factor).ok_or_else(|| format!("`{text}` is too long"))
+    let number: u64 = number.parse().map_err(|error| {
+        format!("`{text}` is not a duration ({error}): write it as 30s, 10m, 2h or 7d")
+    })?;
+    number
+        .checked_mul(factor)
+        .ok_or_else(|| format!("`{text}` is too long"))
 }
 
 #[cfg(test)]
@@ -102,17 +122,34 @@ mod tests {
 
     #[test]
     fn sizes_are_in_the_unit_that_fits() {
-        assert_eq!([12_u64, 3500, 5_767_168].map(size), ["12 B", "3.4 KiB", "5.5 MiB"]);
-        assert_eq!([76_271_u64 << 20, 234 << 20, u64::MAX].map(size), ["74.4 GiB", "234 MiB", "16777215 TiB"]);
+        assert_eq!(
+            [12_u64, 3500, 5_767_168].map(size),
+            ["12 B", "3.4 KiB", "5.5 MiB"]
+        );
+        assert_eq!(
+            [76_271_u64 << 20, 234 << 20, u64::MAX].map(size),
+            ["74.4 GiB", "234 MiB", "16777215 TiB"]
+        );
         assert_eq!(count(1_234_567), "1,234,567");
-        assert_eq!([850_u64, 4200, 1_500_000].map(latency), ["850 µs", "4.2 ms", "1.5 s"]);
+        assert_eq!(
+            [850_u64, 4200, 1_500_000].map(latency),
+            ["850 µs", "4.2 ms", "1.5 s"]
+        );
     }
 
     #[test]
     fn a_duration_needs_its_unit() {
         assert_eq!(parse_duration_ms("90s"), Ok(90_000));
         assert_eq!(parse_duration_ms("7d"), Ok(604_800_000));
-        for bad in ["90", "", "s", "-1s", "1y", "99999999999999999999s", "18446744073709551615d"] {
+        for bad in [
+            "90",
+            "",
+            "s",
+            "-1s",
+            "1y",
+            "99999999999999999999s",
+            "18446744073709551615d",
+        ] {
             assert!(parse_duration_ms(bad).is_err(), "{bad}");
         }
     }

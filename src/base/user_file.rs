@@ -21,9 +21,13 @@ const LINKS_MAX: usize = 40;
 
 /// The inherited descriptor that a path names.
 fn descriptor(path: &Path) -> Option<usize> {
-    let standard = ["/dev/stdin", "/dev/stdout", "/dev/stderr"].iter().position(|name| path == Path::new(name));
+    let standard = ["/dev/stdin", "/dev/stdout", "/dev/stderr"]
+        .iter()
+        .position(|name| path == Path::new(name));
     standard.or_else(|| {
-        let number = ["/dev/fd", "/proc/self/fd"].iter().find_map(|dir| path.strip_prefix(dir).ok())?;
+        let number = ["/dev/fd", "/proc/self/fd"]
+            .iter()
+            .find_map(|dir| path.strip_prefix(dir).ok())?;
         number.to_str()?.parse().ok()
     })
 }
@@ -34,7 +38,10 @@ fn duplicate(stream: impl AsFd) -> io::Result<File> {
 }
 
 fn directory_error() -> io::Error {
-    io::Error::new(io::ErrorKind::IsADirectory, "it is a directory; name a file")
+    io::Error::new(
+        io::ErrorKind::IsADirectory,
+        "it is a directory; name a file",
+    )
 }
 
 /// Whether an output path means standard output. A command then prints nothing else there.
@@ -63,8 +70,16 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// Opens a file for reading. `-` is standard input, and a directory is an error.
 pub fn open(path: &Path) -> io::Result<File> {
     let is_stdin = path == Path::new("-") || descriptor(path) == Some(0);
-    let file = if is_stdin { duplicate(io::stdin()) } else { File::open(path) }?;
-    if file.metadata()?.is_dir() { Err(directory_error()) } else { Ok(file) }
+    let file = if is_stdin {
+        duplicate(io::stdin())
+    } else {
+        File::open(path)
+    }?;
+    if file.metadata()?.is_dir() {
+        Err(directory_error())
+    } else {
+        Ok(file)
+    }
 }
 
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
@@ -81,8 +96,12 @@ pub fn write(path: &Path, bytes: &[u8], privacy: Privacy) -> io::Result<()> {
 
 /// Writes a secret, and fails rather than overwrite anything. An empty file, as `mktemp` makes it, counts as new.
 pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    if !is_stream(path) && fs::metadata(path).is_ok_and(|about| about.is_file() && about.len() > 0) {
-        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the file exists; remove it or name another"));
+    if !is_stream(path) && fs::metadata(path).is_ok_and(|about| about.is_file() && about.len() > 0)
+    {
+        return Err(io::Error::new(
+            io::ErrorKind::AlreadyExists,
+            "the file exists; remove it or name another",
+        ));
     }
     write(path, bytes, Privacy::Secret)
 }
@@ -142,12 +161,19 @@ impl Output {
 
     fn open(path: &Path, privacy: Privacy, resumes: bool) -> io::Result<Self> {
         let target = follow_links(path)?;
-        let stream = |file| Self { file, kind: Kind::Stream };
+        let stream = |file| Self {
+            file,
+            kind: Kind::Stream,
+        };
         match descriptor(&target) {
             _ if is_stdout(&target) => return duplicate(io::stdout()).map(stream),
             Some(2) => return duplicate(io::stderr()).map(stream),
-            _ if is_kernel_link(&target) => return File::options().append(true).open(&target).map(stream),
-            _ if target.is_dir() || target.as_os_str().as_bytes().ends_with(b"/") => return Err(directory_error()),
+            _ if is_kernel_link(&target) => {
+                return File::options().append(true).open(&target).map(stream);
+            }
+            _ if target.is_dir() || target.as_os_str().as_bytes().ends_with(b"/") => {
+                return Err(directory_error());
+            }
             _ => {}
         }
         let file = match open_exactly(&target, OFlags::WRONLY, 0) {
@@ -162,23 +188,42 @@ impl Output {
         }
         match Self::stage(target, privacy, Some(&old), resumes) {
             Err(error)
-                if [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem].contains(&error.kind()) =>
+                if [
+                    io::ErrorKind::PermissionDenied,
+                    io::ErrorKind::ReadOnlyFilesystem,
+                ]
+                .contains(&error.kind()) =>
             {
                 restrict(&file, privacy)?;
-                Ok(Self { file, kind: Kind::InPlace { is_emptied: false } })
+                Ok(Self {
+                    file,
+                    kind: Kind::InPlace { is_emptied: false },
+                })
             }
             staged => staged,
         }
     }
 
     /// Creates `TARGET.part`, or with `resumes` opens the one that an interrupted command left.
-    fn stage(target: PathBuf, privacy: Privacy, old: Option<&Metadata>, resumes: bool) -> io::Result<Self> {
+    fn stage(
+        target: PathBuf,
+        privacy: Privacy,
+        old: Option<&Metadata>,
+        resumes: bool,
+    ) -> io::Result<Self> {
         let part = with_suffix(&target, ".part");
         let left = open_exactly(&part, OFlags::RDONLY | OFlags::NONBLOCK, 0);
         if left.is_ok_and(|left| matches!(left.try_lock(), Err(TryLockError::WouldBlock))) {
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another command is writing this file"));
+            return Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "another command is writing this file",
+            ));
         }
-        let mode = if privacy == Privacy::Secret || old.is_some() { 0o600 } else { 0o666 };
+        let mode = if privacy == Privacy::Secret || old.is_some() {
+            0o600
+        } else {
+            0o666
+        };
         let file = match resumes.then(|| open_own(&part)).flatten() {
             Some(left) => left,
             None => {
@@ -187,16 +232,28 @@ impl Output {
             }
         };
         let _unsupported = file.try_lock();
-        let output = Self { file, kind: Kind::Staged { part, target, resumes } };
+        let output = Self {
+            file,
+            kind: Kind::Staged {
+                part,
+                target,
+                resumes,
+            },
+        };
         if let Some(old) = old.filter(|_| privacy == Privacy::Public) {
             fchown(&output.file, Some(old.uid()), Some(old.gid()))?;
-            output.file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
+            output
+                .file
+                .set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
         }
         Ok(output)
     }
 
     fn empty_once(&mut self) -> io::Result<()> {
-        if let Kind::InPlace { is_emptied: is_emptied @ false } = &mut self.kind {
+        if let Kind::InPlace {
+            is_emptied: is_emptied @ false,
+        } = &mut self.kind
+        {
             self.file.set_len(0)?;
             *is_emptied = true;
         }
@@ -209,7 +266,9 @@ impl Output {
         if !matches!(self.kind, Kind::Stream) {
             self.file.sync_all()?;
         }
-        let Kind::Staged { part, target, .. } = &self.kind else { return Ok(()) };
+        let Kind::Staged { part, target, .. } = &self.kind else {
+            return Ok(());
+        };
         match fs::rename(part, target) {
             // The target is a mount point, such as a single file in a container.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
@@ -222,7 +281,8 @@ impl Output {
             renamed => renamed?,
         }
         // A directory may be writable and not readable, and some network file systems cannot sync one.
-        let _best_effort = File::open(directory_of(target)).and_then(|directory| directory.sync_all());
+        let _best_effort =
+            File::open(directory_of(target)).and_then(|directory| directory.sync_all());
         self.kind = Kind::Stream;
         Ok(())
     }
@@ -232,7 +292,8 @@ impl Output {
 fn open_own(path: &Path) -> Option<File> {
     let file = open_exactly(path, OFlags::RDWR | OFlags::NONBLOCK, 0).ok()?;
     let about = file.metadata().ok()?;
-    (about.is_file() && about.nlink() == 1 && about.uid() == rustix::process::geteuid().as_raw()).then_some(file)
+    (about.is_file() && about.nlink() == 1 && about.uid() == rustix::process::geteuid().as_raw())
+        .then_some(file)
 }
 
 impl Write for Output {
@@ -280,7 +341,9 @@ fn open_exactly(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
 }
 
 fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 /// Only the kernel can follow a link such as `/proc/1/fd/1`, which may lead to a pipe.
@@ -291,7 +354,11 @@ fn is_kernel_link(path: &Path) -> bool {
 /// For root, applies the rule of [`follow_links`] to the directories above a file too.
 fn check_directories(path: &Path) -> io::Result<()> {
     // The kernel can resolve a link that `is_dir`, so the recursion ends.
-    match path.ancestors().skip(1).find(|above| above.is_symlink() && above.is_dir()) {
+    match path
+        .ancestors()
+        .skip(1)
+        .find(|above| above.is_symlink() && above.is_dir())
+    {
         Some(link) if rustix::process::geteuid().is_root() => follow_links(link).map(drop),
         Some(_) | None => Ok(()),
     }
@@ -303,20 +370,33 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let mut strangers = Vec::new();
     for _ in 0..LINKS_MAX {
         check_directories(&path)?;
-        let link = fs::symlink_metadata(&path).ok().filter(Metadata::is_symlink);
+        let link = fs::symlink_metadata(&path)
+            .ok()
+            .filter(Metadata::is_symlink);
         let Some(link) = link.filter(|_| !is_stdout(&path) && !is_kernel_link(&path)) else {
             // Otherwise the service's user could plant a link and have root overwrite any file.
-            let owner =
-                fs::metadata(&path).or_else(|_new| fs::metadata(directory_of(&path))).map(|about| about.uid()).ok();
+            let owner = fs::metadata(&path)
+                .or_else(|_new| fs::metadata(directory_of(&path)))
+                .map(|about| about.uid())
+                .ok();
             if strangers.iter().any(|stranger| Some(*stranger) != owner) {
-                let advice = format!("it is another user's link to {}; name that file if you mean it", path.display());
+                let advice = format!(
+                    "it is another user's link to {}; name that file if you mean it",
+                    path.display()
+                );
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, advice));
             }
             return Ok(path);
         };
-        strangers.extend(Some(link.uid()).filter(|owner| ![0, rustix::process::geteuid().as_raw()].contains(owner)));
+        strangers.extend(
+            Some(link.uid())
+                .filter(|owner| ![0, rustix::process::geteuid().as_raw()].contains(owner)),
+        );
         // Without a final slash, which would hide that the target is a link too.
-        path = directory_of(&path).join(fs::read_link(&path)?).components().collect();
+        path = directory_of(&path)
+            .join(fs::read_link(&path)?)
+            .components()
+            .collect();
     }
     Err(Errno::LOOP.into())
 }

@@ -12,8 +12,8 @@ use crate::table::{cell, print_fields};
 use crate::{output, prompt, secret};
 use ringfort_admin::access::users::UserView;
 use ringfort_api::admin::{
-    ClaimCodeResponse, CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest, PutUserResponse,
-    SignInLinkRequest, Tokens, Users,
+    ClaimCodeResponse, CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest,
+    PutUserResponse, SignInLinkRequest, Tokens, Users,
 };
 use ringfort_base::exit::Exit;
 
@@ -121,9 +121,19 @@ pub enum UserCommand {
 
 pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Done {
     match command {
-        TokenCommand::Create { name, scopes, only, ttl } => {
+        TokenCommand::Create {
+            name,
+            scopes,
+            only,
+            ttl,
+        } => {
             let scopes = choice("--scope", scopes)?;
-            let document = CreateTokenRequest { name: name.clone(), scopes, only: only.clone(), ttl: ttl.clone() };
+            let document = CreateTokenRequest {
+                name: name.clone(),
+                scopes,
+                only: only.clone(),
+                ttl: ttl.clone(),
+            };
             let made = client.tell(Method::POST, "/v1/tokens", &document).await?;
             output::answer(&made, as_json, |made: CreatedToken| {
                 output::line(made.token);
@@ -131,15 +141,30 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
             })?;
             output::warnings(&read::<CreatedToken>(&made)?.warnings);
         }
-        TokenCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/tokens").await?, as_json, print_tokens)?,
+        TokenCommand::Ls => output::answer(
+            &client.ask(Method::GET, "/v1/tokens").await?,
+            as_json,
+            print_tokens,
+        )?,
         TokenCommand::Show { token } => {
             let Tokens { tokens } = client.get("/v1/tokens").await?;
-            let found = tokens.iter().find(|it| it.name == *token || it.id.to_string() == *token);
+            let found = tokens
+                .iter()
+                .find(|it| it.name == *token || it.id.to_string() == *token);
             let found = found.ok_or_else(|| Failure::not_found("token", token))?;
-            output::answer(&json!(found), as_json, |token| print_tokens(Tokens { tokens: vec![token] }))?;
+            output::answer(&json!(found), as_json, |token| {
+                print_tokens(Tokens {
+                    tokens: vec![token],
+                })
+            })?;
         }
         TokenCommand::Rm { token } => {
-            client.ask(Method::DELETE, &format!("/v1/tokens/{}", escape(token.as_bytes()))).await?;
+            client
+                .ask(
+                    Method::DELETE,
+                    &format!("/v1/tokens/{}", escape(token.as_bytes())),
+                )
+                .await?;
             output::note(format_args!("token {token} is removed"));
         }
     }
@@ -148,12 +173,27 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
 
 fn print_tokens(Tokens { tokens }: Tokens) {
     let head = ["ID", "NAME", "SCOPES", "ONLY", "MADE", "EXPIRES"];
-    print_fields(tokens, &head, |it| (it.id, it.name, it.scopes, cell(&it.only.join(",")), it.made, it.expires));
+    print_fields(tokens, &head, |it| {
+        (
+            it.id,
+            it.name,
+            it.scopes,
+            cell(&it.only.join(",")),
+            it.made,
+            it.expires,
+        )
+    });
 }
 
 pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done {
     match command {
-        UserCommand::Create { name, scopes, groups, password_file, no_password } => {
+        UserCommand::Create {
+            name,
+            scopes,
+            groups,
+            password_file,
+            no_password,
+        } => {
             if find_user(client, name).await?.is_some() {
                 let way = "`ringfort user passwd` gives it another password";
                 return Err(Failure::new(
@@ -161,32 +201,62 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                     format!("there is a user `{name}` already; {way}; nothing was changed"),
                 ));
             }
-            let password = (!no_password).then(|| read_password(password_file.as_ref())).transpose()?;
-            let document =
-                PutUserRequest { password, scopes: choice("--scope", scopes)?, groups: groups.as_deref().map(trimmed) };
+            let password = (!no_password)
+                .then(|| read_password(password_file.as_ref()))
+                .transpose()?;
+            let document = PutUserRequest {
+                password,
+                scopes: choice("--scope", scopes)?,
+                groups: groups.as_deref().map(trimmed),
+            };
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} is there"));
         }
-        UserCommand::Passwd { name, password_file } => {
-            let document =
-                PutUserRequest { password: Some(read_password(password_file.as_ref())?), scopes: None, groups: None };
+        UserCommand::Passwd {
+            name,
+            password_file,
+        } => {
+            let document = PutUserRequest {
+                password: Some(read_password(password_file.as_ref())?),
+                scopes: None,
+                groups: None,
+            };
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} has a new password"));
         }
-        UserCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/users").await?, as_json, print_users)?,
+        UserCommand::Ls => output::answer(
+            &client.ask(Method::GET, "/v1/users").await?,
+            as_json,
+            print_users,
+        )?,
         UserCommand::Show { name } => {
-            let user = find_user(client, name).await?.ok_or_else(|| Failure::not_found("user", name))?;
-            output::answer(&json!(user), as_json, |user| print_users(Users { users: vec![user] }))?;
+            let user = find_user(client, name)
+                .await?
+                .ok_or_else(|| Failure::not_found("user", name))?;
+            output::answer(&json!(user), as_json, |user| {
+                print_users(Users { users: vec![user] })
+            })?;
         }
-        UserCommand::Set { name, scopes, groups, password_file } => {
+        UserCommand::Set {
+            name,
+            scopes,
+            groups,
+            password_file,
+        } => {
             // The request would create a missing user.
             if find_user(client, name).await?.is_none() {
                 return Err(Failure::not_found("user", name));
             }
 
-            let password = password_file.as_ref().map(|file| read_password(Some(file))).transpose()?;
-            let document =
-                PutUserRequest { password, scopes: choice("--scope", scopes)?, groups: groups.as_deref().map(trimmed) };
+            let password = password_file
+                .as_ref()
+                .map(|file| read_password(Some(file)))
+                .transpose()?;
+            let document = PutUserRequest {
+                password,
+                scopes: choice("--scope", scopes)?,
+                groups: groups.as_deref().map(trimmed),
+            };
             let response = client.tell(Method::PUT, &path(name), &document).await?;
             output::answer(&response, as_json, |user: PutUserResponse| {
                 output::note(format_args!("user {} is updated", user.name));
@@ -202,7 +272,11 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
 }
 
 fn trimmed(names: &[String]) -> Vec<String> {
-    names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
+    names
+        .iter()
+        .map(|name| name.trim().to_owned())
+        .filter(|name| !name.is_empty())
+        .collect()
 }
 
 async fn find_user(client: &Client, name: &str) -> Result<Option<UserView>, Failure> {
@@ -211,21 +285,44 @@ async fn find_user(client: &Client, name: &str) -> Result<Option<UserView>, Fail
 }
 
 fn print_users(Users { users }: Users) {
-    print_fields(users, &["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS", "GROUPS"], |it| {
-        let password = if it.single_sign_on { "single sign-on".to_owned() } else { it.password.to_string() };
-        (it.name, it.scopes, it.made, password, it.sessions, it.groups)
-    });
+    print_fields(
+        users,
+        &["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS", "GROUPS"],
+        |it| {
+            let password = if it.single_sign_on {
+                "single sign-on".to_owned()
+            } else {
+                it.password.to_string()
+            };
+            (
+                it.name,
+                it.scopes,
+                it.made,
+                password,
+                it.sessions,
+                it.groups,
+            )
+        },
+    );
 }
 
 async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
-    let request = SignInLinkRequest { user: name.to_owned(), ttl: Some(ttl.to_owned()) };
-    let CreatedSignInLink { url, expires, .. } =
-        read(&client.tell(Method::POST, "/v1/sign-in-links", &request).await?)?;
+    let request = SignInLinkRequest {
+        user: name.to_owned(),
+        ttl: Some(ttl.to_owned()),
+    };
+    let CreatedSignInLink { url, expires, .. } = read(
+        &client
+            .tell(Method::POST, "/v1/sign-in-links", &request)
+            .await?,
+    )?;
     if as_json {
         output::json(&json!({ "url": url, "expires": expires }));
     } else {
         output::line(url);
-        output::note(format_args!("this link signs in as {name} once, until {expires}"));
+        output::note(format_args!(
+            "this link signs in as {name} once, until {expires}"
+        ));
     }
     Ok(())
 }
@@ -240,13 +337,19 @@ pub async fn claim_code(client: &Client, as_json: bool) -> Done {
         output::json(&document);
         return Ok(());
     }
-    let ClaimCodeResponse { code: Some(code), url } = read(&document)? else {
+    let ClaimCodeResponse {
+        code: Some(code),
+        url,
+    } = read(&document)?
+    else {
         let message = "this cluster has a user already, so there is no code; `ringfort user link NAME` signs one in";
         return Err(Failure::new(Exit::NoInput, message));
     };
     let page = if url.is_empty() { "the console" } else { &url };
     output::line(code);
-    output::note(format_args!("open {page} in a browser and enter it there to make the first user"));
+    output::note(format_args!(
+        "open {page} in a browser and enter it there to make the first user"
+    ));
     Ok(())
 }
 

@@ -31,7 +31,9 @@ pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Glob
     let response = client.ask(Method::GET, "/v1/alarms").await?;
     let (response, in_full) = match command {
         None | Some(AlarmsCommand::Ls) => (response, global.verbose),
-        Some(AlarmsCommand::Show { code }) => (json!(select(output::read(&response)?, code)?), true),
+        Some(AlarmsCommand::Show { code }) => {
+            (json!(select(output::read(&response)?, code)?), true)
+        }
     };
     if global.json {
         output::json(&response);
@@ -46,14 +48,28 @@ pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Glob
     if in_full && !alarms.is_empty() {
         print_details(&members, alarms);
     } else {
-        let rows = alarms.into_iter().map(|alarm| row(&members, alarm)).collect();
-        let none =
-            if unanswered.is_empty() { "no alarm is active" } else { "the machines that answered have no alarm" };
-        print_table(rows, ["SEVERITY", "CODE", "MACHINE", "SINCE", "CAUSE"], |row| row, none);
+        let rows = alarms
+            .into_iter()
+            .map(|alarm| row(&members, alarm))
+            .collect();
+        let none = if unanswered.is_empty() {
+            "no alarm is active"
+        } else {
+            "the machines that answered have no alarm"
+        };
+        print_table(
+            rows,
+            ["SEVERITY", "CODE", "MACHINE", "SINCE", "CAUSE"],
+            |row| row,
+            none,
+        );
     }
 
     for (node, reason) in unanswered {
-        output::warnings(&[format!("the alarms of {} are missing: {reason}", machine_name(&members, node))]);
+        output::warnings(&[format!(
+            "the alarms of {} are missing: {reason}",
+            machine_name(&members, node)
+        )]);
     }
     Ok(())
 }
@@ -66,13 +82,22 @@ fn select(mut all: AllAlarms, code: &str) -> Result<AllAlarms, Failure> {
     } else if all.unanswered.is_empty() {
         Err(Failure::not_found("active alarm", code))
     } else {
-        Err(Failure::new(Exit::TryAgain, format!("some machines did not answer; the others have no alarm `{code}`")))
+        Err(Failure::new(
+            Exit::TryAgain,
+            format!("some machines did not answer; the others have no alarm `{code}`"),
+        ))
     }
 }
 
 fn row(members: &[MemberView], alarm: AlarmDocument) -> [String; 5] {
     let machines = affected_machines(members, &alarm);
-    [alarm.severity.name().to_owned(), alarm.code, machines, alarm.since, alarm.cause]
+    [
+        alarm.severity.name().to_owned(),
+        alarm.code,
+        machines,
+        alarm.since,
+        alarm.cause,
+    ]
 }
 
 fn print_details(members: &[MemberView], alarms: Vec<AlarmDocument>) {
@@ -96,7 +121,10 @@ fn print_details(members: &[MemberView], alarms: Vec<AlarmDocument>) {
 
 fn affected_machines(members: &[MemberView], alarm: &AlarmDocument) -> String {
     let nodes = alarm.node.iter().chain(&alarm.also_on);
-    nodes.map(|node| machine_name(members, *node)).collect::<Vec<_>>().join(",")
+    nodes
+        .map(|node| machine_name(members, *node))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 fn machine_name(members: &[MemberView], node: NodeId) -> String {

@@ -85,23 +85,45 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
     state::check_name(name).map_err(usage)?;
     let patience_ms = duration_ms("--patience", &arguments.patience, TIMEOUT_MS).map_err(usage)?;
     let random = rng::nonzero_u64().map_err(failed)?;
-    let life = Life::new(&format!("{name}-{:06x}", random >> 40), patience_ms, random).map_err(usage)?;
+    let life =
+        Life::new(&format!("{name}-{:06x}", random >> 40), patience_ms, random).map_err(usage)?;
     let mut signals = Signals::listen().map_err(failed)?;
-    let mut task = TaskClient { global, name, life, connection: None, last_message: String::new() };
+    let mut task = TaskClient {
+        global,
+        name,
+        life,
+        connection: None,
+        last_message: String::new(),
+    };
     loop {
         let (mut guard, mut tail) = Guard::spawn(name).await.map_err(failed)?;
-        let Some(turn) = task.await_turn(&mut signals).await? else { return Ok(Exit::Ok.code()) };
+        let Some(turn) = task.await_turn(&mut signals).await? else {
+            return Ok(Exit::Ok.code());
+        };
         task.say(&format!("starting the command with fence {}", turn.fence));
         let ran = run(arguments, &mut task, &mut guard, &mut signals, turn).await;
         // What the command left behind ends before another machine begins.
         guard.kill().await;
         let (status, causes) = ran.map_err(failed)?;
         let (outcome, note) = match causes {
-            Causes { was_signalled: true, .. } => (Outcome::Ok, format!("stopped on request ({status})")),
-            Causes { lost_turn: true, .. } => {
-                (Outcome::Unknown, "stopped: the task was paused, or the cluster was out of reach".to_owned())
-            }
-            Causes { .. } => (if status.success() { Outcome::Ok } else { Outcome::Failed }, status.to_string()),
+            Causes {
+                was_signalled: true,
+                ..
+            } => (Outcome::Ok, format!("stopped on request ({status})")),
+            Causes {
+                lost_turn: true, ..
+            } => (
+                Outcome::Unknown,
+                "stopped: the task was paused, or the cluster was out of reach".to_owned(),
+            ),
+            Causes { .. } => (
+                if status.success() {
+                    Outcome::Ok
+                } else {
+                    Outcome::Failed
+                },
+                status.to_string(),
+            ),
         };
         // A slow reader must not keep the turn from the next machine.
         let _still_copying = timeout(Duration::from_secs(1), tail.drain()).await;
@@ -118,7 +140,9 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
                 return Err(Failure::new(Exit::Io, loss));
             }
             let code = status.code().or_else(|| Some(128 + status.signal()?));
-            return Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX));
+            return Ok(code
+                .and_then(|code| u8::try_from(code).ok())
+                .unwrap_or(u8::MAX));
         }
         task.say(&format!("the command was {note}"));
     }
@@ -132,7 +156,9 @@ async fn run(
     signals: &mut Signals,
     turn: Turn,
 ) -> std::io::Result<(ExitStatus, Causes)> {
-    guard.start(arguments.command.clone(), turn.fence, turn.until).await?;
+    guard
+        .start(arguments.command.clone(), turn.fence, turn.until)
+        .await?;
     let grace = task.grace();
     let until = Cell::new(turn.until);
     let is_fenced = Cell::new(false);
@@ -206,34 +232,65 @@ impl TaskClient<'_> {
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 // Looked for each time: at boot this service may start before Ringfort.
-                None => connect::connect(self.global, &RunArguments::default().load()?)?.open().await?,
+                None => {
+                    connect::connect(self.global, &RunArguments::default().load()?)?
+                        .open()
+                        .await?
+                }
             };
             let path = format!("/v1/tasks/{}/{rest}", self.name);
             let body = document.map(|it| it.to_string()).unwrap_or_default();
-            let answer = connection.send(Method::POST, &path, &[], full_body(body)).await?.json().await?;
+            let answer = connection
+                .send(Method::POST, &path, &[], full_body(body))
+                .await?
+                .json()
+                .await?;
             self.connection = Some(connection);
             let lease: Option<LeaseView> = read(&answer)?;
-            Ok(lease.map(|it| Turn { fence: it.fence, until: sent + Duration::from_millis(it.good_for_ms) }))
+            Ok(lease.map(|it| Turn {
+                fence: it.fence,
+                until: sent + Duration::from_millis(it.good_for_ms),
+            }))
         };
         let answered = timeout(REQUEST_TIMEOUT, Box::pin(request)).await;
-        answered.unwrap_or_else(|_late| Err(Failure::new(Exit::Unavailable, "Ringfort does not answer")))
+        answered.unwrap_or_else(|_late| {
+            Err(Failure::new(Exit::Unavailable, "Ringfort does not answer"))
+        })
     }
 
     /// None where a signal asks for the end first.
     async fn await_turn(&mut self, signals: &mut Signals) -> Result<Option<Turn>, Failure> {
-        let take = format!("take?as={}&create=always&wait={}ms", self.life, ASK_EVERY.as_millis());
+        let take = format!(
+            "take?as={}&create=always&wait={}ms",
+            self.life,
+            ASK_EVERY.as_millis()
+        );
         loop {
             let pause = sleep(ASK_EVERY);
             let answer = self.post(&take, None).await;
-            if signals.next().now_or_never().is_some_and(|signal| STOP_SIGNALS.contains(&signal)) {
+            if signals
+                .next()
+                .now_or_never()
+                .is_some_and(|signal| STOP_SIGNALS.contains(&signal))
+            {
                 if let Ok(Some(turn)) = answer {
-                    self.report(turn, Outcome::Ok, "not started: stopped on request").await;
+                    self.report(turn, Outcome::Ok, "not started: stopped on request")
+                        .await;
                 }
                 return Ok(None);
             }
             match answer {
-                Ok(Some(turn)) if BootTime::now() + 2 * self.grace() < turn.until => return Ok(Some(turn)),
-                Ok(Some(turn)) => self.report(turn, Outcome::Failed, "not started: its turn reached it too late").await,
+                Ok(Some(turn)) if BootTime::now() + 2 * self.grace() < turn.until => {
+                    return Ok(Some(turn));
+                }
+                Ok(Some(turn)) => {
+                    self.report(
+                        turn,
+                        Outcome::Failed,
+                        "not started: its turn reached it too late",
+                    )
+                    .await
+                }
                 Ok(None) => self.say("waiting: the command runs elsewhere, or the task is paused"),
                 // A task that was removed a moment ago is made again by the next request.
                 Err(failure) if is_temporary(&failure) || failure.has_code("no_such_task") => {
@@ -250,9 +307,16 @@ impl TaskClient<'_> {
         // At least once a second, so that a pause takes effect soon.
         let every = Duration::from_millis((self.life.patience_ms / 10).min(1000));
         loop {
-            match self.post("beat", Some(json!(TaskHeartbeat { fence }))).await {
+            match self
+                .post("beat", Some(json!(TaskHeartbeat { fence })))
+                .await
+            {
                 Ok(turn) => {
-                    until.set(until.get().max(turn.map_or(BootTime::ZERO, |turn| turn.until)));
+                    until.set(
+                        until
+                            .get()
+                            .max(turn.map_or(BootTime::ZERO, |turn| turn.until)),
+                    );
                     sleep(every).await;
                 }
                 Err(failure) if is_temporary(&failure) => sleep(TASK_POLL).await,
@@ -263,7 +327,11 @@ impl TaskClient<'_> {
 
     /// Gives the turn back. Where that fails, the others take it after the patience.
     async fn report(&mut self, turn: Turn, outcome: Outcome, note: &str) {
-        let report = json!(TaskReport { fence: turn.fence, outcome: outcome.name().into(), note: Some(note.into()) });
+        let report = json!(TaskReport {
+            fence: turn.fence,
+            outcome: outcome.name().into(),
+            note: Some(note.into())
+        });
         // The kept connection may be one that the node has closed.
         self.connection = None;
         let _unreported = self.post("done", Some(report)).await;
@@ -271,7 +339,10 @@ impl TaskClient<'_> {
 }
 
 pub(crate) fn is_temporary(failure: &Failure) -> bool {
-    matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io | Exit::Internal)
+    matches!(
+        failure.exit,
+        Exit::Unavailable | Exit::TryAgain | Exit::Io | Exit::Internal
+    )
 }
 
 /// The signals that are passed on.
@@ -279,14 +350,25 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     fn listen() -> std::io::Result<Self> {
-        let listen = |signal: Signal| Ok((signal, unix::signal(unix::SignalKind::from_raw(signal.as_raw()))?));
-        STOP_SIGNALS.into_iter().chain(OTHER_SIGNALS).map(listen).collect::<Result<_, _>>().map(Self)
+        let listen = |signal: Signal| {
+            Ok((
+                signal,
+                unix::signal(unix::SignalKind::from_raw(signal.as_raw()))?,
+            ))
+        };
+        STOP_SIGNALS
+            .into_iter()
+            .chain(OTHER_SIGNALS)
+            .map(listen)
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 
     async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
-            let came =
-                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
+            let came = self.0.iter_mut().find_map(|(signal, stream)| {
+                stream.poll_recv(context).is_ready().then_some(*signal)
+            });
             came.map_or(Poll::Pending, Poll::Ready)
         })
         .await

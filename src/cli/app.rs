@@ -129,13 +129,26 @@ pub enum AppCommand {
     Rm,
 }
 
-pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+pub async fn run(
+    command: &AppCommand,
+    client: impl Fn() -> Result<Client, Failure>,
+    as_json: bool,
+) -> Done {
     match command {
         AppCommand::New { dir, from } => scaffold::write(dir, *from),
-        AppCommand::Test { dir, filter } => testing::run(dir, filter.as_deref().unwrap_or_default(), as_json).await,
+        AppCommand::Test { dir, filter } => {
+            testing::run(dir, filter.as_deref().unwrap_or_default(), as_json).await
+        }
         AppCommand::Keygen { private, public } => pack::keygen(private, public),
-        AppCommand::Pack { dir, key, output, .. } => pack::write(dir, key.as_deref(), output.as_deref(), as_json).await,
-        AppCommand::Apply { file, plan, yes, no_rollback } => {
+        AppCommand::Pack {
+            dir, key, output, ..
+        } => pack::write(dir, key.as_deref(), output.as_deref(), as_json).await,
+        AppCommand::Apply {
+            file,
+            plan,
+            yes,
+            no_rollback,
+        } => {
             let client = client()?;
             let package = read_package(file)?;
             let planned = send_package(&client, Method::POST, "/v1/app/plan", &package).await?;
@@ -146,7 +159,12 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
                 return Ok(());
             }
 
-            let Plan { revision, changes, notes: known, .. } = read(&planned)?;
+            let Plan {
+                revision,
+                changes,
+                notes: known,
+                ..
+            } = read(&planned)?;
             if !yes && !changes.is_empty() {
                 prompt::confirm("Apply this package?", "yes")?;
             }
@@ -158,32 +176,67 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
                 &package,
             )
             .await?;
-            output::answer(&applied, as_json, |Plan { name, version, notes, .. }| {
-                notes.iter().filter(|note| !known.contains(note)).for_each(output::line);
-                output::line(format_args!("{name} {version} is in force"));
-            })
+            output::answer(
+                &applied,
+                as_json,
+                |Plan {
+                     name,
+                     version,
+                     notes,
+                     ..
+                 }| {
+                    notes
+                        .iter()
+                        .filter(|note| !known.contains(note))
+                        .for_each(output::line);
+                    output::line(format_args!("{name} {version} is in force"));
+                },
+            )
         }
-        AppCommand::Status | AppCommand::Show { object: None } => {
-            output::answer(&client()?.ask(Method::GET, "/v1/app").await?, as_json, print_status)
-        }
+        AppCommand::Status | AppCommand::Show { object: None } => output::answer(
+            &client()?.ask(Method::GET, "/v1/app").await?,
+            as_json,
+            print_status,
+        ),
         AppCommand::Start { accept_overwrite } => {
-            let path = if *accept_overwrite { "/v1/app/start?accept_overwrite=true" } else { "/v1/app/start" };
-            output::answer(&client()?.ask(Method::POST, path).await?, as_json, print_status)
+            let path = if *accept_overwrite {
+                "/v1/app/start?accept_overwrite=true"
+            } else {
+                "/v1/app/start"
+            };
+            output::answer(
+                &client()?.ask(Method::POST, path).await?,
+                as_json,
+                print_status,
+            )
         }
-        AppCommand::Rollback => {
-            output::answer(&client()?.ask(Method::POST, "/v1/app/rollback").await?, as_json, print_status)
-        }
+        AppCommand::Rollback => output::answer(
+            &client()?.ask(Method::POST, "/v1/app/rollback").await?,
+            as_json,
+            print_status,
+        ),
         AppCommand::Logs { follow } => print_logs(&client()?, *follow, as_json).await,
         AppCommand::Call(call) => objects::call(&client()?, call.clone(), as_json).await,
         AppCommand::Wake(object) => objects::wake(&client()?, object.clone(), as_json).await,
-        AppCommand::Show { object: Some(object) } => objects::show(&client()?, object, as_json).await,
+        AppCommand::Show {
+            object: Some(object),
+        } => objects::show(&client()?, object, as_json).await,
         AppCommand::Server(arguments) => servers::set(&client()?, arguments).await,
-        AppCommand::Servers { command } => servers::run(&client()?, command.as_ref(), as_json).await,
-        AppCommand::Secrets { command } => secrets::run(&client()?, command.as_ref(), as_json).await,
+        AppCommand::Servers { command } => {
+            servers::run(&client()?, command.as_ref(), as_json).await
+        }
+        AppCommand::Secrets { command } => {
+            secrets::run(&client()?, command.as_ref(), as_json).await
+        }
         AppCommand::Rm => {
-            prompt::confirm("The app stops answering devices, and its earlier versions are forgotten.", "remove")?;
+            prompt::confirm(
+                "The app stops answering devices, and its earlier versions are forgotten.",
+                "remove",
+            )?;
             client()?.ask(Method::DELETE, "/v1/app").await?;
-            output::note("the app is removed, and its tasks, sources and consumers are paused; its data stays");
+            output::note(
+                "the app is removed, and its tasks, sources and consumers are paused; its data stays",
+            );
             Ok(())
         }
     }
@@ -193,14 +246,23 @@ fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
     if file.is_dir() {
         return Err(Failure::new(
             Exit::Usage,
-            format!("{} is a directory; make a package with `ringfort app pack`", file.display()),
+            format!(
+                "{} is a directory; make a package with `ringfort app pack`",
+                file.display()
+            ),
         ));
     }
 
     let mut bytes = Vec::new();
-    let read = Source::open(file)?.reader.take(PACKAGE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
+    let read = Source::open(file)?
+        .reader
+        .take(PACKAGE_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes);
     if read.map_err(|error| Failure::io(file.display(), &error))? > PACKAGE_BYTES_MAX {
-        return Err(Failure::new(Exit::BadData, format!("{}: {}", file.display(), package::TOO_LARGE_MESSAGE)));
+        return Err(Failure::new(
+            Exit::BadData,
+            format!("{}: {}", file.display(), package::TOO_LARGE_MESSAGE),
+        ));
     }
     Ok(bytes)
 }
@@ -211,7 +273,16 @@ pub(crate) async fn send_package(
     path: &str,
     package: &[u8],
 ) -> Result<Value, Failure> {
-    client.send(method, path, &[("content-type", "application/gzip")], full_body(package.to_vec())).await?.json().await
+    client
+        .send(
+            method,
+            path,
+            &[("content-type", "application/gzip")],
+            full_body(package.to_vec()),
+        )
+        .await?
+        .json()
+        .await
 }
 
 fn print_list(heading: &str, items: &[String]) {
@@ -220,7 +291,16 @@ fn print_list(heading: &str, items: &[String]) {
     }
 }
 
-pub(crate) fn print_plan(Plan { name, version, changes, new_rights, notes, .. }: Plan) {
+pub(crate) fn print_plan(
+    Plan {
+        name,
+        version,
+        changes,
+        new_rights,
+        notes,
+        ..
+    }: Plan,
+) {
     if changes.is_empty() {
         output::line(format_args!("Plan for {name} {version}: nothing to change"));
     }
@@ -234,9 +314,14 @@ fn print_status(status: AppStatus) {
         return output::line("this cluster has no app; `ringfort app apply FILE` deploys one");
     };
 
-    output::line(format_args!("{name} {} is in force, deployed at {}", current.version, current.at));
+    output::line(format_args!(
+        "{name} {} is in force, deployed at {}",
+        current.version, current.at
+    ));
     match &status.on_trial_until {
-        Some(at) => output::line(format_args!("It is rolled back by itself if it fails before {at}")),
+        Some(at) => output::line(format_args!(
+            "It is rolled back by itself if it fails before {at}"
+        )),
         None if !earlier.is_empty() => output::line("It is not rolled back by itself"),
         None => {}
     }
@@ -249,17 +334,55 @@ fn print_status(status: AppStatus) {
 
     let row = |it: &AppMachineStatus| {
         let counts = [it.calls, it.failures, it.restarts].map(units::count);
-        let names = [it.machine.clone(), it.version.clone().unwrap_or_else(|| "-".to_owned())];
-        names.into_iter().chain(counts).chain([units::latency(it.mean_us())]).collect()
+        let names = [
+            it.machine.clone(),
+            it.version.clone().unwrap_or_else(|| "-".to_owned()),
+        ];
+        names
+            .into_iter()
+            .chain(counts)
+            .chain([units::latency(it.mean_us())])
+            .collect()
     };
-    let head = ["MACHINE", "VERSION", "CALLS", "FAILURES", "RESTARTS", "MEAN TIME"].map(str::to_owned).to_vec();
-    output::table(&std::iter::once(head).chain(status.machines.iter().map(row)).collect::<Vec<_>>());
+    let head = [
+        "MACHINE",
+        "VERSION",
+        "CALLS",
+        "FAILURES",
+        "RESTARTS",
+        "MEAN TIME",
+    ]
+    .map(str::to_owned)
+    .to_vec();
+    output::table(
+        &std::iter::once(head)
+            .chain(status.machines.iter().map(row))
+            .collect::<Vec<_>>(),
+    );
     print_handlers_timers_and_servers(&status);
 
-    let mut problems: Vec<_> = status.unanswered.iter().map(|it| format!("{}: {}", it.machine, it.why)).collect();
-    for AppMachineStatus { machine, problem, causes, .. } in &status.machines {
-        problems.extend(problem.iter().map(|problem| format!("{machine}: {problem}")));
-        problems.extend(causes.iter().map(|cause| format!("{machine}, {} ×: {}", cause.count, cause.reason)));
+    let mut problems: Vec<_> = status
+        .unanswered
+        .iter()
+        .map(|it| format!("{}: {}", it.machine, it.why))
+        .collect();
+    for AppMachineStatus {
+        machine,
+        problem,
+        causes,
+        ..
+    } in &status.machines
+    {
+        problems.extend(
+            problem
+                .iter()
+                .map(|problem| format!("{machine}: {problem}")),
+        );
+        problems.extend(
+            causes
+                .iter()
+                .map(|cause| format!("{machine}, {} ×: {}", cause.count, cause.reason)),
+        );
     }
     print_list("Problems", &problems);
     print_list("Still to do", &status.to_do);
@@ -267,7 +390,10 @@ fn print_status(status: AppStatus) {
     print_list("Differences from its manifest", &status.differences);
     print_list(
         "Earlier versions",
-        &earlier.iter().map(|it| format!("{}, deployed at {}", it.version, it.at)).collect::<Vec<_>>(),
+        &earlier
+            .iter()
+            .map(|it| format!("{}, deployed at {}", it.version, it.at))
+            .collect::<Vec<_>>(),
     );
 }
 
@@ -283,38 +409,80 @@ fn print_handlers_timers_and_servers(status: &AppStatus) {
                 units::latency(it.longest_us),
             ]
         };
-        let head = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"].map(str::to_owned).to_vec();
-        output::table(&std::iter::once(head).chain(exports.iter().map(row)).collect::<Vec<_>>());
+        let head = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"]
+            .map(str::to_owned)
+            .to_vec();
+        output::table(
+            &std::iter::once(head)
+                .chain(exports.iter().map(row))
+                .collect::<Vec<_>>(),
+        );
     }
 
-    let timers = |AppMachineStatus { machine, timers, .. }: &AppMachineStatus| {
+    let timers = |AppMachineStatus {
+                      machine, timers, ..
+                  }: &AppMachineStatus| {
         format!(
             "{machine}: {} fired, {} of them over 2 s late; the lag is {} ms",
             timers.fired, timers.late, timers.lag_ms
         )
     };
     if !status.classes.is_empty() {
-        print_list("Timers", &status.machines.iter().map(timers).collect::<Vec<_>>());
+        print_list(
+            "Timers",
+            &status.machines.iter().map(timers).collect::<Vec<_>>(),
+        );
     }
 
-    print_list("Servers", &status.servers.iter().map(servers::describe).collect::<Vec<_>>());
+    print_list(
+        "Servers",
+        &status
+            .servers
+            .iter()
+            .map(servers::describe)
+            .collect::<Vec<_>>(),
+    );
 }
 
 /// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an entry.
-pub(crate) fn format_log_line(Line { at, machine, version, level, text }: &Line) -> String {
-    format!("{at} {machine} {version} {level}: {}", text.replace('\n', "\n  "))
+pub(crate) fn format_log_line(
+    Line {
+        at,
+        machine,
+        version,
+        level,
+        text,
+    }: &Line,
+) -> String {
+    format!(
+        "{at} {machine} {version} {level}: {}",
+        text.replace('\n', "\n  ")
+    )
 }
 
 async fn print_logs(client: &Client, follow: bool, as_json: bool) -> Done {
     let mut last = LogView::default();
     loop {
-        let page: LogView = client.get(&format!("/v1/app/logs?after={}", last.next)).await?;
-        for silent in page.unanswered.iter().filter(|it| !last.unanswered.contains(it)) {
-            output::note(format_args!("{} is left out: {}", silent.machine, silent.why));
-        }
-        page.lines
+        let page: LogView = client
+            .get(&format!("/v1/app/logs?after={}", last.next))
+            .await?;
+        for silent in page
+            .unanswered
             .iter()
-            .for_each(|line| output::line(if as_json { json!(line).to_string() } else { format_log_line(line) }));
+            .filter(|it| !last.unanswered.contains(it))
+        {
+            output::note(format_args!(
+                "{} is left out: {}",
+                silent.machine, silent.why
+            ));
+        }
+        page.lines.iter().for_each(|line| {
+            output::line(if as_json {
+                json!(line).to_string()
+            } else {
+                format_log_line(line)
+            })
+        });
 
         if !follow {
             return Ok(());

@@ -51,7 +51,11 @@ pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -
     } else {
         Chain::All
     };
-    let mut walk = Walk { chain, after: arguments.after, last: None };
+    let mut walk = Walk {
+        chain,
+        after: arguments.after,
+        last: None,
+    };
     let entries = walk.on(client).await?;
     if arguments.follow {
         print(&entries, as_json);
@@ -64,7 +68,10 @@ pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -
         output::json(&json!({ "verified": true, "entries": entries }));
     } else {
         print(&entries, false);
-        output::note(format_args!("{} entries; the chain of their hashes holds", entries.len()));
+        output::note(format_args!(
+            "{} entries; the chain of their hashes holds",
+            entries.len()
+        ));
     }
     Ok(())
 }
@@ -93,18 +100,30 @@ impl Walk {
         match self.last.take() {
             Some(last) if last.seq < page.anchor.seq => Err(Failure::new(
                 Exit::CheckFailed,
-                format!("entries {} to {} are gone: more were added than are kept", last.seq + 1, page.anchor.seq),
+                format!(
+                    "entries {} to {} are gone: more were added than are kept",
+                    last.seq + 1,
+                    page.anchor.seq
+                ),
             )),
             Some(last) => Ok(Some(last)),
             None if self.after <= page.anchor.seq => {
                 if page.anchor.seq > 0 {
                     let longer = match self.chain {
-                        Chain::All => "; those of users, tokens and scopes are kept longer: `ringfort audit --access`",
+                        Chain::All => {
+                            "; those of users, tokens and scopes are kept longer: `ringfort audit --access`"
+                        }
                         Chain::Access | Chain::Sessions => "",
                     };
-                    output::note(format_args!("entries up to {} are not kept any more{longer}", page.anchor.seq));
+                    output::note(format_args!(
+                        "entries up to {} are not kept any more{longer}",
+                        page.anchor.seq
+                    ));
                 }
-                Ok(Some(AuditPosition { seq: page.anchor.seq, hash: page.anchor.hash.clone() }))
+                Ok(Some(AuditPosition {
+                    seq: page.anchor.seq,
+                    hash: page.anchor.hash.clone(),
+                }))
             }
             None => Ok(None),
         }
@@ -114,17 +133,24 @@ impl Walk {
         let broken = |seq: u64| {
             Failure::new(
                 Exit::CheckFailed,
-                format!("entry {seq} does not follow the one before: entries were changed, left out or moved"),
+                format!(
+                    "entry {seq} does not follow the one before: entries were changed, left out or moved"
+                ),
             )
         };
         let mut last = start;
         for entry in &page.entries {
             // Behind a number of the user's choice the first entry says itself what it follows.
-            let (seq, hash) = last.as_ref().map_or((self.after, &entry.prev), |last| (last.seq, &last.hash));
+            let (seq, hash) = last
+                .as_ref()
+                .map_or((self.after, &entry.prev), |last| (last.seq, &last.hash));
             if !entry.follows(seq, hash) {
                 return Err(broken(entry.seq));
             }
-            last = Some(AuditPosition { seq: entry.seq, hash: entry.hash.clone() });
+            last = Some(AuditPosition {
+                seq: entry.seq,
+                hash: entry.hash.clone(),
+            });
         }
         let at_end = page.next.is_none();
         match &last {
@@ -145,7 +171,13 @@ fn print(entries: &[AuditEntryView], as_json: bool) {
             output::line(serde_json::to_string(entry).unwrap_or_default());
             continue;
         }
-        let from = entry.from.map(|from| format!(" from {from}")).unwrap_or_default();
-        output::line(format_args!("{:>6}  {}  {}{from}: {}", entry.seq, entry.at, entry.by, entry.what));
+        let from = entry
+            .from
+            .map(|from| format!(" from {from}"))
+            .unwrap_or_default();
+        output::line(format_args!(
+            "{:>6}  {}  {}{from}: {}",
+            entry.seq, entry.at, entry.by, entry.what
+        ));
     }
 }

@@ -90,34 +90,64 @@ pub async fn run(client: &Client, command: Option<&BackupsCommand>, as_json: boo
 
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     if let Some(verb @ ("ls" | "list" | "create")) = arguments.to.to_str() {
-        output::warnings(&[format!("writing a backup to the file `{verb}`; did you mean `ringfort backups {verb}`?")]);
+        output::warnings(&[format!(
+            "writing a backup to the file `{verb}`; did you mean `ringfort backups {verb}`?"
+        )]);
     }
 
     let config = client.get::<Configuration>("/v1/config").await?.config;
-    let is_encrypted = config.iter().any(|entry| entry.key == "backup_key" && !entry.value.is_empty());
+    let is_encrypted = config
+        .iter()
+        .any(|entry| entry.key == "backup_key" && !entry.value.is_empty());
     if is_encrypted {
-        output::note("the backup is encrypted to `backup_key`; `ringfort restore --key FILE` opens it");
+        output::note(
+            "the backup is encrypted to `backup_key`; `ringfort restore --key FILE` opens it",
+        );
     }
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
-            let name = backup::name_of(&client.get::<Status>("/v1/status").await?.name, WallTime::now().as_millis());
-            to.join(if is_encrypted { name + backup::ENCRYPTED } else { name })
+            let name = backup::name_of(
+                &client.get::<Status>("/v1/status").await?.name,
+                WallTime::now().as_millis(),
+            );
+            to.join(if is_encrypted {
+                name + backup::ENCRYPTED
+            } else {
+                name
+            })
         }
         to => to.to_owned(),
     };
-    let receiving =
-        Receiving { path: "/v1/backup", file: &file, what: "backing up", privacy: Privacy::Secret, gzip: false };
+    let receiving = Receiving {
+        path: "/v1/backup",
+        file: &file,
+        what: "backing up",
+        privacy: Privacy::Secret,
+        gzip: false,
+    };
     transfer::receive(client, receiving).await
 }
 
 /// The decrypted backup, and the public keys of the key file if it was encrypted.
-fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<(Source, Vec<String>), Failure> {
-    let key = key.as_deref().map(|key| secret::read_whole(key, PEM_BYTES_MAX)).transpose()?;
-    let bad = |why: String| Failure::new(Exit::BadData, format!("{}: {why}; nothing was sent", file.display()));
-    let opened = |source: Source| encryption::decrypting_reader(source.reader, key.as_deref()).map_err(bad);
+fn open(
+    RestoreArguments { file, key, .. }: &RestoreArguments,
+) -> Result<(Source, Vec<String>), Failure> {
+    let key = key
+        .as_deref()
+        .map(|key| secret::read_whole(key, PEM_BYTES_MAX))
+        .transpose()?;
+    let bad = |why: String| {
+        Failure::new(
+            Exit::BadData,
+            format!("{}: {why}; nothing was sent", file.display()),
+        )
+    };
+    let opened =
+        |source: Source| encryption::decrypting_reader(source.reader, key.as_deref()).map_err(bad);
     let source = Source::open(file).map_err(|mut failure| {
         if file.parent() == Some(Path::new("")) && !file.exists() {
-            failure.message += "; to restore a backup that `ringfort backups` lists, add `--listed` or `--s3`";
+            failure.message +=
+                "; to restore a backup that `ringfort backups` lists, add `--listed` or `--s3`";
         }
         failure
     })?;
@@ -127,15 +157,26 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<(Source
         let copied = io::copy(&mut opened(Source::open(file)?)?.reader, &mut io::sink());
         len = Some(copied.map_err(|error| bad(error.to_string()))?);
     }
-    let encryption::Decrypted { reader, public_keys } = opened(source)?;
+    let encryption::Decrypted {
+        reader,
+        public_keys,
+    } = opened(source)?;
     Ok((Source { reader, len }, public_keys))
 }
 
 async fn list(client: &Client, as_json: bool) -> Done {
-    let Backups { machines, unanswered, coverage, .. } = client.get("/v1/backups").await?;
+    let Backups {
+        machines,
+        unanswered,
+        coverage,
+        ..
+    } = client.get("/v1/backups").await?;
     let s3 = client.get::<S3Backups>("/v1/s3-backups").await;
     if let Ok(S3Backups { failure, notes, .. }) = &s3 {
-        failure.iter().chain(notes).for_each(|note| output::note(format_args!("S3: {note}")));
+        failure
+            .iter()
+            .chain(notes)
+            .for_each(|note| output::note(format_args!("S3: {note}")));
     }
 
     let s3 = s3.map(|list| list.backups);
@@ -147,27 +188,55 @@ async fn list(client: &Client, as_json: bool) -> Done {
     }
 
     let place = |is_own| if is_own { "S3" } else { "S3, other cluster" };
-    let in_s3 = s3.iter().flatten().flatten().map(|it| (place(it.of_this_cluster), &it.at, it.bytes, &it.name));
-    let local = machines.iter().flat_map(|on| on.backups.iter().map(|it| (&*on.machine, &it.at, it.bytes, &it.name)));
+    let in_s3 = s3
+        .iter()
+        .flatten()
+        .flatten()
+        .map(|it| (place(it.of_this_cluster), &it.at, it.bytes, &it.name));
+    let local = machines.iter().flat_map(|on| {
+        on.backups
+            .iter()
+            .map(|it| (&*on.machine, &it.at, it.bytes, &it.name))
+    });
     let rows: Vec<_> = in_s3.chain(local).collect();
     if !rows.is_empty() {
-        print_fields(rows, &["WHERE", "MADE", "SIZE", "NAME"], |(place, at, bytes, name)| {
-            (place, at, units::size(bytes), name)
-        });
+        print_fields(
+            rows,
+            &["WHERE", "MADE", "SIZE", "NAME"],
+            |(place, at, bytes, name)| (place, at, units::size(bytes), name),
+        );
     } else if s3.is_ok() {
-        output::note("no backups were found; to find those of a lost cluster, set `backup_dir` or the S3 settings");
+        output::note(
+            "no backups were found; to find those of a lost cluster, set `backup_dir` or the S3 settings",
+        );
     }
-    coverage.iter().for_each(|coverage| output::note(&coverage.text));
+    coverage
+        .iter()
+        .for_each(|coverage| output::note(&coverage.text));
 
-    for bucket in machines.iter().flat_map(|it| &it.without).collect::<std::collections::BTreeSet<_>>() {
-        output::note(format_args!("automatic backups leave out the values of {bucket}"));
+    for bucket in machines
+        .iter()
+        .flat_map(|it| &it.without)
+        .collect::<std::collections::BTreeSet<_>>()
+    {
+        output::note(format_args!(
+            "automatic backups leave out the values of {bucket}"
+        ));
     }
     for on in &machines {
-        on.default_space.iter().for_each(|space| output::note(format_args!("{}: {}", on.machine, space.summary())));
-        on.failure.iter().for_each(|why| output::note(format_args!("{}: {why}", on.machine)));
-        on.running.iter().for_each(|job| output::note(format_args!("{} is {}", on.machine, job.summary())));
+        on.default_space
+            .iter()
+            .for_each(|space| output::note(format_args!("{}: {}", on.machine, space.summary())));
+        on.failure
+            .iter()
+            .for_each(|why| output::note(format_args!("{}: {why}", on.machine)));
+        on.running
+            .iter()
+            .for_each(|job| output::note(format_args!("{} is {}", on.machine, job.summary())));
     }
-    unanswered.iter().for_each(|it| output::note(format_args!("{}: {}", it.machine, it.why)));
+    unanswered
+        .iter()
+        .for_each(|it| output::note(format_args!("{}: {}", it.machine, it.why)));
     s3.map(drop)
 }
 
@@ -181,13 +250,30 @@ fn from_list(arguments: &RestoreArguments) -> Result<(String, Source), Failure> 
         without: RestoreOptions::parse_bucket_names(&arguments.without.join(",")),
         hold_app: arguments.hold_app,
         without_app: arguments.without_app,
-        key: arguments.key.as_deref().map(|key| secret::read_text(key, PEM_BYTES_MAX)).transpose()?,
+        key: arguments
+            .key
+            .as_deref()
+            .map(|key| secret::read_text(key, PEM_BYTES_MAX))
+            .transpose()?,
     };
 
     let json = serde_json::json!(request).to_string();
-    let list = if arguments.s3 { "s3-backups" } else { "backups" };
-    let path = format!("/v1/{list}/{}/restore", escape(arguments.file.as_os_str().as_encoded_bytes()));
-    Ok((path, Source { len: Some(json.len() as u64), reader: Box::new(io::Cursor::new(json)) }))
+    let list = if arguments.s3 {
+        "s3-backups"
+    } else {
+        "backups"
+    };
+    let path = format!(
+        "/v1/{list}/{}/restore",
+        escape(arguments.file.as_os_str().as_encoded_bytes())
+    );
+    Ok((
+        path,
+        Source {
+            len: Some(json.len() as u64),
+            reader: Box::new(io::Cursor::new(json)),
+        },
+    ))
 }
 
 fn from_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
@@ -197,7 +283,10 @@ fn from_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> 
     let query = [
         ("replace", arguments.replace.then_some("true")),
         ("promote", arguments.promote.then_some("true")),
-        ("encrypted_to", (!encrypted_to.is_empty()).then_some(encrypted_to.as_str())),
+        (
+            "encrypted_to",
+            (!encrypted_to.is_empty()).then_some(encrypted_to.as_str()),
+        ),
         ("without", (!without.is_empty()).then_some(without.as_str())),
         ("hold_app", arguments.hold_app.then_some("true")),
         ("bucket", arguments.bucket.as_deref()),
@@ -208,33 +297,70 @@ fn from_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> 
 }
 
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
-    let (path, source) = if arguments.s3 || arguments.listed { from_list(arguments)? } else { from_file(arguments)? };
+    let (path, source) = if arguments.s3 || arguments.listed {
+        from_list(arguments)?
+    } else {
+        from_file(arguments)?
+    };
     let target = arguments.called.as_ref().or(arguments.bucket.as_ref());
     if let Some(name) = target.filter(|_| arguments.replace) {
-        prompt::confirm(&format!("This discards all changes of bucket `{name}` since the backup."), name)?;
+        prompt::confirm(
+            &format!("This discards all changes of bucket `{name}` since the backup."),
+            name,
+        )?;
     }
 
     let job = Some(target.cloned().unwrap_or_default());
-    let sending = Sending { path, source, what: "the backup", plain: false, rejected: None, job };
-    let report = transfer::send(client, sending).await.map_err(|mut failure| {
-        if failure.exit == Exit::Io {
-            failure.message += "; if `ringfort status` shows an unfinished restore, repeat this command";
-        }
-        failure
-    })?;
+    let sending = Sending {
+        path,
+        source,
+        what: "the backup",
+        plain: false,
+        rejected: None,
+        job,
+    };
+    let report = transfer::send(client, sending)
+        .await
+        .map_err(|mut failure| {
+            if failure.exit == Exit::Io {
+                failure.message +=
+                    "; if `ringfort status` shows an unfinished restore, repeat this command";
+            }
+            failure
+        })?;
 
     if as_json {
         output::json(&report);
     }
-    let RestoreReport { made, buckets, stored, expired, users, tokens, kept, notes, .. } = read(&report)?;
-    output::note(format_args!("restored the backup of {made}: {stored} values in {}", buckets.join(", ")));
+    let RestoreReport {
+        made,
+        buckets,
+        stored,
+        expired,
+        users,
+        tokens,
+        kept,
+        notes,
+        ..
+    } = read(&report)?;
+    output::note(format_args!(
+        "restored the backup of {made}: {stored} values in {}",
+        buckets.join(", ")
+    ));
     if arguments.bucket.is_none() {
         let many = |count, one| format!("{count} {one}{}", if count == 1 { "" } else { "s" });
-        output::note(format_args!("{} and {} are back", many(users, "user"), many(tokens, "token")));
+        output::note(format_args!(
+            "{} and {} are back",
+            many(users, "user"),
+            many(tokens, "token")
+        ));
     }
-    kept.iter().for_each(|name| output::note(format_args!("{name} was there already and stays as it is")));
+    kept.iter()
+        .for_each(|name| output::note(format_args!("{name} was there already and stays as it is")));
     if expired > 0 {
-        output::note(format_args!("{expired} values were left out, as their time is over"));
+        output::note(format_args!(
+            "{expired} values were left out, as their time is over"
+        ));
     }
     notes.iter().for_each(output::note);
     Ok(())
@@ -248,11 +374,15 @@ pub async fn promote(client: &Client, as_json: bool) -> Done {
         prompt::confirm(what, "promote")?;
     }
 
-    output::answer(&client.ask(Method::POST, "/v1/promote").await?, as_json, |Promotion { was_copy }| {
-        output::note(if was_copy {
-            "this cluster replaces the site; restored sinks and sources stay paused until you resume them"
-        } else {
-            "this cluster is no copy; nothing was changed"
-        });
-    })
+    output::answer(
+        &client.ask(Method::POST, "/v1/promote").await?,
+        as_json,
+        |Promotion { was_copy }| {
+            output::note(if was_copy {
+                "this cluster replaces the site; restored sinks and sources stay paused until you resume them"
+            } else {
+                "this cluster is no copy; nothing was changed"
+            });
+        },
+    )
 }

@@ -72,8 +72,12 @@ pub struct DefinitionArguments {
 }
 
 fn field(given: &str) -> Result<(String, String), &'static str> {
-    let parts = given.rsplit_once('=').filter(|(_, how)| ["strong", "merged"].contains(how));
-    parts.map(|(name, how)| (name.to_owned(), how.to_owned())).ok_or("write it as balance=strong")
+    let parts = given
+        .rsplit_once('=')
+        .filter(|(_, how)| ["strong", "merged"].contains(how));
+    parts
+        .map(|(name, how)| (name.to_owned(), how.to_owned()))
+        .ok_or("write it as balance=strong")
 }
 
 impl DefinitionArguments {
@@ -99,23 +103,38 @@ pub(crate) fn path(name: &str) -> String {
 pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> Done {
     let buckets = match command {
         BucketCommand::Create(arguments) => {
-            let warning =
-                format!("bucket `{}` already existed; it keeps its data and takes the given options", arguments.name);
-            vec![client.create(&path(&arguments.name), &arguments.document()?, warning).await?]
+            let warning = format!(
+                "bucket `{}` already existed; it keeps its data and takes the given options",
+                arguments.name
+            );
+            vec![
+                client
+                    .create(&path(&arguments.name), &arguments.document()?, warning)
+                    .await?,
+            ]
         }
         BucketCommand::Set(arguments) => {
             client.ask(Method::GET, &path(&arguments.name)).await?;
-            vec![client.tell(Method::PUT, &path(&arguments.name), &arguments.document()?).await?]
+            vec![
+                client
+                    .tell(Method::PUT, &path(&arguments.name), &arguments.document()?)
+                    .await?,
+            ]
         }
         BucketCommand::Show { name } => vec![client.ask(Method::GET, &path(name)).await?],
         BucketCommand::Ls => client.get::<Buckets<Value>>("/v1/buckets").await?.buckets,
         BucketCommand::Rm { name } => {
             if prompt::can_ask() && may_have_values(client, name).await? {
-                prompt::confirm(&format!("This deletes bucket `{name}` with all its values."), name)?;
+                prompt::confirm(
+                    &format!("This deletes bucket `{name}` with all its values."),
+                    name,
+                )?;
             }
             client.ask(Method::DELETE, &path(name)).await?;
             if replace::is_staging_bucket(name) {
-                output::note("the restore is given up, and the bucket that it was to replace keeps its content");
+                output::note(
+                    "the restore is given up, and the bucket that it was to replace keeps its content",
+                );
             } else {
                 output::note(format_args!("bucket {name} and all its data are removed"));
             }
@@ -133,24 +152,51 @@ async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
         bucket => bucket?.kind,
     };
 
-    let (route, rows) = if kind == "file" { ("files", "files") } else { ("kv", "keys") };
-    let page = client.ask(Method::GET, &format!("/v1/{route}/{}?limit=1", escape(name.as_bytes()))).await;
+    let (route, rows) = if kind == "file" {
+        ("files", "files")
+    } else {
+        ("kv", "keys")
+    };
+    let page = client
+        .ask(
+            Method::GET,
+            &format!("/v1/{route}/{}?limit=1", escape(name.as_bytes())),
+        )
+        .await;
     let is_empty = |page: Value| {
-        page.get(rows).and_then(Value::as_array).is_some_and(Vec::is_empty) && page.get("next") == Some(&Value::Null)
+        page.get(rows)
+            .and_then(Value::as_array)
+            .is_some_and(Vec::is_empty)
+            && page.get("next") == Some(&Value::Null)
     };
     Ok(!page.is_ok_and(is_empty))
 }
 
 fn show(buckets: Vec<BucketView>) {
-    print_fields(buckets.iter().collect(), &["NAME", "KIND", "N", "R", "W", "TTL"], |it| {
-        (&it.name, &it.kind, it.n, it.r, it.w, it.ttl.as_deref().map(shortened))
-    });
+    print_fields(
+        buckets.iter().collect(),
+        &["NAME", "KIND", "N", "R", "W", "TTL"],
+        |it| {
+            (
+                &it.name,
+                &it.kind,
+                it.n,
+                it.r,
+                it.w,
+                it.ttl.as_deref().map(shortened),
+            )
+        },
+    );
     for bucket in buckets.iter().filter(|it| !it.partition_by.is_key()) {
         output::line(format_args!("{} is partitioned by prefix", bucket.name));
     }
     for bucket in buckets.into_iter().filter(|it| !it.fields.is_empty()) {
         let strong: Vec<String> = bucket.fields.into_keys().collect();
-        output::line(format_args!("strong fields of {}: {}", bucket.name, strong.join(", ")));
+        output::line(format_args!(
+            "strong fields of {}: {}",
+            bucket.name,
+            strong.join(", ")
+        ));
     }
 }
 
@@ -165,8 +211,13 @@ mod tests {
 
     #[test]
     fn a_lifetime_is_shown_as_somebody_would_type_it() {
-        let of =
-            [("2592000000ms", "30d"), ("90000000ms", "25h"), ("90000ms", "90s"), ("1500ms", "1500ms"), ("0ms", "0ms")];
+        let of = [
+            ("2592000000ms", "30d"),
+            ("90000000ms", "25h"),
+            ("90000ms", "90s"),
+            ("1500ms", "1500ms"),
+            ("0ms", "0ms"),
+        ];
         for (ttl, shown) in of.into_iter().chain([("none", "none")]) {
             assert_eq!(shortened(ttl), shown);
         }

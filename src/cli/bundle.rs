@@ -113,10 +113,19 @@ pub struct Choice {
 pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> Done {
     match command {
         BundleCommand::Create(arguments) => create(client, arguments, as_json).await,
-        BundleCommand::Send { choice, part, output } => send(client, choice, *part, output.as_deref()).await,
-        BundleCommand::Preview { file, choice } => preview(client, choice, file.as_deref(), as_json).await,
+        BundleCommand::Send {
+            choice,
+            part,
+            output,
+        } => send(client, choice, *part, output.as_deref()).await,
+        BundleCommand::Preview { file, choice } => {
+            preview(client, choice, file.as_deref(), as_json).await
+        }
         BundleCommand::History => history(client, as_json).await,
-        BundleCommand::Summary { .. } => client.ask(Method::GET, "/v1/hub/summary").await.map(|it| output::json(&it)),
+        BundleCommand::Summary { .. } => client
+            .ask(Method::GET, "/v1/hub/summary")
+            .await
+            .map(|it| output::json(&it)),
         // It asks nobody.
         BundleCommand::Open { .. } => Ok(()),
     }
@@ -126,12 +135,27 @@ pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> 
 pub(crate) async fn chosen(client: &Client, choice: &Choice) -> Result<BundleView, Failure> {
     let Some(id) = &choice.id else {
         output::note("asking all machines ...");
-        let options = BundleOptions { small: choice.small, hide_names: choice.hide_names };
-        return output::read(&client.tell(Method::POST, "/v1/debug/bundle", &options).await?);
+        let options = BundleOptions {
+            small: choice.small,
+            hide_names: choice.hide_names,
+        };
+        return output::read(
+            &client
+                .tell(Method::POST, "/v1/debug/bundle", &options)
+                .await?,
+        );
     };
     let kept: Bundles = client.get("/v1/debug/bundles").await?;
-    let missing = || Failure::new(Exit::NoInput, format!("this machine does not keep bundle {id}; make a new one"));
-    kept.bundles.into_iter().find(|bundle| bundle.id == *id).ok_or_else(missing)
+    let missing = || {
+        Failure::new(
+            Exit::NoInput,
+            format!("this machine does not keep bundle {id}; make a new one"),
+        )
+    };
+    kept.bundles
+        .into_iter()
+        .find(|bundle| bundle.id == *id)
+        .ok_or_else(missing)
 }
 
 async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Option<&Path>) -> Done {
@@ -142,10 +166,26 @@ async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Optio
     }
     keep_names(&made, copy)?;
     let part = part.map(|part| format!("?part={part}")).unwrap_or_default();
-    client.ask(Method::POST, &format!("/v1/debug/bundles/{}/send{part}", escape(id.as_bytes()))).await?;
-    let say = if copy.is_some_and(user_file::is_stdout) { output::note } else { output::line };
-    let sends_to = client.get::<Bundles>("/v1/debug/bundles").await.ok().and_then(|it| it.sends_to);
-    let to = sends_to.as_ref().map(|it| format!(" to {}", it.to)).unwrap_or_default();
+    client
+        .ask(
+            Method::POST,
+            &format!("/v1/debug/bundles/{}/send{part}", escape(id.as_bytes())),
+        )
+        .await?;
+    let say = if copy.is_some_and(user_file::is_stdout) {
+        output::note
+    } else {
+        output::line
+    };
+    let sends_to = client
+        .get::<Bundles>("/v1/debug/bundles")
+        .await
+        .ok()
+        .and_then(|it| it.sends_to);
+    let to = sends_to
+        .as_ref()
+        .map(|it| format!(" to {}", it.to))
+        .unwrap_or_default();
     say(format!("bundle {id} is on its way{to}"));
     if sends_to.is_some_and(|it| !it.is_vendor) {
         output::note(
@@ -160,7 +200,9 @@ async fn history(client: &Client, as_json: bool) -> Done {
     if as_json {
         output::json(&json!({ "history": history }));
     } else {
-        print_fields(history, &["WHEN", "WHO", "FROM", "WHAT"], |it| (it.at, it.by, it.from, it.what));
+        print_fields(history, &["WHEN", "WHO", "FROM", "WHAT"], |it| {
+            (it.at, it.by, it.from, it.what)
+        });
     }
     Ok(())
 }
@@ -168,10 +210,12 @@ async fn history(client: &Client, as_json: bool) -> Done {
 async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> Done {
     let made = chosen(client, &arguments.choice).await?;
     let id = &made.id;
-    let path = arguments
-        .output
-        .clone()
-        .unwrap_or_else(|| PathBuf::from(format!("ringfort-{id}.{}", if made.encrypted { "zip.age" } else { "zip" })));
+    let path = arguments.output.clone().unwrap_or_else(|| {
+        PathBuf::from(format!(
+            "ringfort-{id}.{}",
+            if made.encrypted { "zip.age" } else { "zip" }
+        ))
+    });
     download(client, id, &path).await?;
     keep_names(&made, Some(&path))?;
     if user_file::is_stdout(&path) {
@@ -187,8 +231,14 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
 }
 
 async fn download(client: &Client, id: &str, to: &Path) -> Done {
-    let answer =
-        client.send(Method::GET, &format!("/v1/debug/bundles/{}", escape(id.as_bytes())), &[], full_body("")).await?;
+    let answer = client
+        .send(
+            Method::GET,
+            &format!("/v1/debug/bundles/{}", escape(id.as_bytes())),
+            &[],
+            full_body(""),
+        )
+        .await?;
     write_new(to, &answer.bytes().await?)
 }
 
@@ -197,14 +247,19 @@ pub(crate) fn keep_names(made: &BundleView, beside: Option<&Path>) -> Done {
     if made.names.is_empty() {
         return Ok(());
     }
-    let stem = beside.filter(|path| !user_file::is_stream(path)).map(|path| path.with_extension(""));
+    let stem = beside
+        .filter(|path| !user_file::is_stream(path))
+        .map(|path| path.with_extension(""));
     let stem = stem.unwrap_or_else(|| format!("ringfort-{}", made.id).into());
     let names = user_file::with_suffix(&stem, ".names.json");
     let table = json!(made.names).to_string();
     if !fs::read_to_string(&names).is_ok_and(|kept| kept == table) {
         write_new(&names, table.as_bytes())?;
     }
-    output::note(format_args!("{} says what the pseudonyms stand for: keep it here", names.display()));
+    output::note(format_args!(
+        "{} says what the pseudonyms stand for: keep it here",
+        names.display()
+    ));
     Ok(())
 }
 
@@ -214,16 +269,29 @@ fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 
 async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: bool) -> Done {
     let made = chosen(client, choice).await?;
-    output::note(format_args!("with `--id {}`, preview, create and send take this same bundle", made.id));
+    output::note(format_args!(
+        "with `--id {}`, preview, create and send take this same bundle",
+        made.id
+    ));
     if let Some(file) = file {
-        let path = format!("/v1/debug/bundles/{}?file={}", escape(made.id.as_bytes()), escape(file.as_bytes()));
-        let bytes = client.send(Method::GET, &path, &[], full_body("")).await?.bytes().await?;
+        let path = format!(
+            "/v1/debug/bundles/{}?file={}",
+            escape(made.id.as_bytes()),
+            escape(file.as_bytes())
+        );
+        let bytes = client
+            .send(Method::GET, &path, &[], full_body(""))
+            .await?
+            .bytes()
+            .await?;
         return output::raw(&bytes).map_err(|error| Failure::io("standard output", &error));
     }
     if as_json {
         output::json(&json!(made));
     } else {
-        print_fields(made.files, &["FILE", "BYTES", "MISSING"], |it| (it.path, it.bytes, it.missing));
+        print_fields(made.files, &["FILE", "BYTES", "MISSING"], |it| {
+            (it.path, it.bytes, it.missing)
+        });
     }
     Ok(())
 }
@@ -231,24 +299,47 @@ async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: 
 /// Runs `ringfort bundle open`: unpacks what the list in the bundle names and nothing else, after a look whether it is what was
 /// packed.
 pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Done {
-    let paths = in_order(paths).map_err(|why| Failure::new(Exit::BadData, format!("{why}; nothing was unpacked")))?;
-    let Some(path) = paths.first() else { return Ok(()) };
-    let bad =
-        |reason: String| Failure::new(Exit::BadData, format!("{}: {reason}; nothing was unpacked", path.display()));
+    let paths = in_order(paths)
+        .map_err(|why| Failure::new(Exit::BadData, format!("{why}; nothing was unpacked")))?;
+    let Some(path) = paths.first() else {
+        return Ok(());
+    };
+    let bad = |reason: String| {
+        Failure::new(
+            Exit::BadData,
+            format!("{}: {reason}; nothing was unpacked", path.display()),
+        )
+    };
     // Some browsers unpack a download.
-    let mut zip = if path.is_dir() { None } else { Some(archive(&paths, key, bad)?) };
+    let mut zip = if path.is_dir() {
+        None
+    } else {
+        Some(archive(&paths, key, bad)?)
+    };
     let mut read = |name: &str| {
         let mut bytes = Vec::new();
         let read = match &mut zip {
-            Some(zip) => zip.by_name(name).map_err(io::Error::from).and_then(|mut entry| entry.read_to_end(&mut bytes)),
-            None => fs::File::open(path.join(name)).and_then(|mut file| file.read_to_end(&mut bytes)),
+            Some(zip) => zip
+                .by_name(name)
+                .map_err(io::Error::from)
+                .and_then(|mut entry| entry.read_to_end(&mut bytes)),
+            None => {
+                fs::File::open(path.join(name)).and_then(|mut file| file.read_to_end(&mut bytes))
+            }
         };
-        read.map(|_| bytes).map_err(|error| bad(format!("{name}: {error}")))
+        read.map(|_| bytes)
+            .map_err(|error| bad(format!("{name}: {error}")))
     };
     let listing = read("manifest.json")?;
-    let manifest: Value = serde_json::from_slice(&listing).map_err(|error| bad(error.to_string()))?;
+    let manifest: Value =
+        serde_json::from_slice(&listing).map_err(|error| bad(error.to_string()))?;
     let mut files = vec![("manifest.json".to_owned(), listing)];
-    for listed in manifest.pointer("/files").and_then(Value::as_array).into_iter().flatten() {
+    for listed in manifest
+        .pointer("/files")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+    {
         let name = shown(listed.get("path"));
         let wanted = shown(listed.get("sha256"));
         if wanted.is_empty() {
@@ -259,7 +350,10 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
             return Err(changed());
         }
         let bytes = read(&name)?;
-        let sum: String = checksum::sha256(&[&bytes]).iter().map(|byte| format!("{byte:02x}")).collect();
+        let sum: String = checksum::sha256(&[&bytes])
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         if sum != wanted {
             return Err(changed());
         }
@@ -268,7 +362,8 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
     let to = output.map_or_else(|| directory_for(path), Path::to_owned);
     for (name, bytes) in files.into_iter().filter(|_| zip.is_some() || to != *path) {
         let file = to.join(name);
-        user_file::write_with_directories(&file, &bytes).map_err(|error| Failure::io(file.display(), &error))?;
+        user_file::write_with_directories(&file, &bytes)
+            .map_err(|error| Failure::io(file.display(), &error))?;
     }
     show(&to.join("report.html"));
     Ok(())
@@ -280,16 +375,23 @@ fn archive(
     bad: impl Fn(String) -> Failure,
 ) -> Result<ZipArchive<Cursor<Vec<u8>>>, Failure> {
     let bytes = read_plain(parts, key, &bad)?;
-    ZipArchive::new(Cursor::new(bytes)).map_err(|error| bad(format!("this is no whole bundle ({error})")))
+    ZipArchive::new(Cursor::new(bytes))
+        .map_err(|error| bad(format!("this is no whole bundle ({error})")))
 }
 
 /// Joins the parts of a file, and removes gzip and encryption. A plain file needs no key, and ignores one.
-fn read_plain(parts: &[PathBuf], key: Option<&Path>, bad: impl Fn(String) -> Failure) -> Result<Vec<u8>, Failure> {
+fn read_plain(
+    parts: &[PathBuf],
+    key: Option<&Path>,
+    bad: impl Fn(String) -> Failure,
+) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     for path in parts {
         let part = user_file::read(path).map_err(|error| Failure::io(path.display(), &error))?;
         let mut plain = Vec::new();
-        match compressed::gunzipped(part.as_slice()).and_then(|mut content| content.read_to_end(&mut plain)) {
+        match compressed::gunzipped(part.as_slice())
+            .and_then(|mut content| content.read_to_end(&mut plain))
+        {
             Ok(_) => bytes.extend(plain),
             Err(error) if bytes.is_empty() => return Err(bad(error.to_string())),
             // A later part may begin like gzip by chance.
@@ -301,7 +403,8 @@ fn read_plain(parts: &[PathBuf], key: Option<&Path>, bad: impl Fn(String) -> Fai
     }
     let is_plain = bytes.starts_with(b"PK") || bytes.starts_with(b"{");
     if let Some(key) = key.filter(|_| !is_plain) {
-        bytes = sealed::decrypt(&crate::secret::read_whole(key, PEM_BYTES_MAX)?, &bytes).map_err(&bad)?;
+        bytes = sealed::decrypt(&crate::secret::read_whole(key, PEM_BYTES_MAX)?, &bytes)
+            .map_err(&bad)?;
     }
     if bytes.starts_with(b"age-encryption.org") {
         return Err(bad("it is encrypted; give --key FILE".to_owned()));
@@ -322,16 +425,27 @@ fn directory_for(bundle: &Path) -> PathBuf {
 /// Prints where the report is, and opens it for a person at a desktop.
 fn show(report: &Path) {
     output::line(report.display());
-    if output::is_terminal() && ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) {
+    if output::is_terminal()
+        && ["DISPLAY", "WAYLAND_DISPLAY"]
+            .iter()
+            .any(|name| std::env::var_os(name).is_some())
+    {
         let mut browser = Command::new("xdg-open");
-        let _the_path_is_printed =
-            browser.arg(report).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let _the_path_is_printed = browser
+            .arg(report)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn();
     }
 }
 
 /// The parts by their numbers, each once; files without a number by their names.
 fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
-    let numbered: Option<Vec<_>> = paths.iter().map(|path| Some((part_of(path)?, path))).collect();
+    let numbered: Option<Vec<_>> = paths
+        .iter()
+        .map(|path| Some((part_of(path)?, path)))
+        .collect();
     let Some(numbered @ [((bundle, count, _), _), ..]) = numbered.as_deref() else {
         let mut paths = paths.to_vec();
         // The shell numbers process substitutions downwards.
@@ -340,13 +454,26 @@ fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
         }
         return Ok(paths);
     };
-    if let Some((_, other)) = numbered.iter().find(|((name, of, _), _)| (name, of) != (bundle, count)) {
-        return Err(format!("{} is not one of the {count} parts of {bundle}", other.display()));
+    if let Some((_, other)) = numbered
+        .iter()
+        .find(|((name, of, _), _)| (name, of) != (bundle, count))
+    {
+        return Err(format!(
+            "{} is not one of the {count} parts of {bundle}",
+            other.display()
+        ));
     }
-    let parts: BTreeMap<u16, &PathBuf> = numbered.iter().map(|((.., number), path)| (*number, *path)).collect();
-    let missing: Vec<String> =
-        (1..=*count).filter(|number| !parts.contains_key(number)).map(|number| number.to_string()).collect();
-    let Some(first) = missing.first() else { return Ok(parts.into_values().cloned().collect()) };
+    let parts: BTreeMap<u16, &PathBuf> = numbered
+        .iter()
+        .map(|((.., number), path)| (*number, *path))
+        .collect();
+    let missing: Vec<String> = (1..=*count)
+        .filter(|number| !parts.contains_key(number))
+        .map(|number| number.to_string())
+        .collect();
+    let Some(first) = missing.first() else {
+        return Ok(parts.into_values().cloned().collect());
+    };
     let id = bundle.strip_prefix("ringfort-").unwrap_or(bundle);
     Err(format!(
         "missing: part {} of {count}; ask the site for `ringfort bundle send --id {id} --part {first}`",
@@ -358,5 +485,9 @@ fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
 fn part_of(path: &Path) -> Option<(&str, u16, u16)> {
     let (name, ending) = path.file_name()?.to_str()?.rsplit_once(".part")?;
     let (number, count) = ending.split_once("of")?;
-    Some((name.rsplit_once(".zip")?.0, count.get(..3)?.parse().ok()?, number.parse().ok()?))
+    Some((
+        name.rsplit_once(".zip")?.0,
+        count.get(..3)?.parse().ok()?,
+        number.parse().ok()?,
+    ))
 }

@@ -82,9 +82,11 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
         None => show(&arguments.show, global, config).await,
         Some(CaCommand::Show(arguments)) => show(arguments, global, config).await,
         Some(CaCommand::Fetch(arguments)) => fetch(arguments, global).await,
-        Some(CaCommand::Status) => {
-            output::answer(&client()?.ask(Method::GET, "/v1/ca/status").await?, global.json, print_status)
-        }
+        Some(CaCommand::Status) => output::answer(
+            &client()?.ask(Method::GET, "/v1/ca/status").await?,
+            global.json,
+            print_status,
+        ),
         Some(CaCommand::Prepare) => replace(&client()?, Step::Prepare, global.json).await,
         Some(CaCommand::Switch) => replace(&client()?, Step::Switch, global.json).await,
         Some(CaCommand::Finish) => replace(&client()?, Step::Finish, global.json).await,
@@ -93,40 +95,75 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
 }
 
 async fn replace(client: &Client, step: Step, as_json: bool) -> Done {
-    let status = client.ask(Method::POST, &format!("/v1/ca/{}", step.name())).await?;
+    let status = client
+        .ask(Method::POST, &format!("/v1/ca/{}", step.name()))
+        .await?;
     output::answer(&status, as_json, print_status)?;
-    let waiting = "the step has begun, and each machine does it when it is up; the same command waits again";
-    let is_complete = output::read::<AuthorityStatus>(&status)?.waiting_for.is_empty();
-    is_complete.then_some(()).ok_or_else(|| Failure::new(Exit::TryAgain, waiting))
+    let waiting =
+        "the step has begun, and each machine does it when it is up; the same command waits again";
+    let is_complete = output::read::<AuthorityStatus>(&status)?
+        .waiting_for
+        .is_empty();
+    is_complete
+        .then_some(())
+        .ok_or_else(|| Failure::new(Exit::TryAgain, waiting))
 }
 
 fn print_status(status: AuthorityStatus) {
-    let listed = |names: &[String]| Some(if names.is_empty() { "none".to_owned() } else { names.join(", ") });
-    let is_coming = |new: &String| *new != status.fingerprint && status.step.as_deref() != Some(Step::Cancel.name());
+    let listed = |names: &[String]| {
+        Some(if names.is_empty() {
+            "none".to_owned()
+        } else {
+            names.join(", ")
+        })
+    };
+    let is_coming = |new: &String| {
+        *new != status.fingerprint && status.step.as_deref() != Some(Step::Cancel.name())
+    };
     let rows = [
         ("authority", Some(status.fingerprint.clone())),
-        ("new authority", status.new_fingerprint.clone().filter(is_coming)),
+        (
+            "new authority",
+            status.new_fingerprint.clone().filter(is_coming),
+        ),
         ("last step", status.step.clone()),
-        ("waiting for", status.step.as_ref().and(listed(&status.waiting_for))),
+        (
+            "waiting for",
+            status.step.as_ref().and(listed(&status.waiting_for)),
+        ),
         if status.unpinned.is_empty() {
             ("pinned", Some("all machines".to_owned()))
         } else {
             ("not pinned", listed(&status.unpinned))
         },
     ];
-    output::table(&Vec::from_iter(rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?]))));
+    output::table(&Vec::from_iter(
+        rows.into_iter()
+            .filter_map(|(name, value)| Some(vec![name.to_owned(), value?])),
+    ));
     status.advice.iter().for_each(output::note);
 }
 
 async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Done {
-    let path = if arguments.new { "/v1/ca/new" } else { "/v1/ca" };
+    let path = if arguments.new {
+        "/v1/ca/new"
+    } else {
+        "/v1/ca"
+    };
     let pem = match async { pem(&connect::connect(global, config)?, path).await }.await {
         // On the node's machine it is known also while the node is down.
-        Err(failure) if failure.exit == Exit::Unavailable && !connect::is_named(global) && !arguments.new => {
-            let current =
-                std::fs::read_to_string(connect::authority_of(&config.data())).map_err(|_not_here_either| failure)?;
+        Err(failure)
+            if failure.exit == Exit::Unavailable
+                && !connect::is_named(global)
+                && !arguments.new =>
+        {
+            let current = std::fs::read_to_string(connect::authority_of(&config.data()))
+                .map_err(|_not_here_either| failure)?;
             let other = replacement::other(&config.data().join("identity"));
-            current + &other.map_err(|error| Failure::new(Exit::Io, error.to_string()))?.unwrap_or_default()
+            current
+                + &other
+                    .map_err(|error| Failure::new(Exit::Io, error.to_string()))?
+                    .unwrap_or_default()
         }
         asked => asked?,
     };
@@ -134,12 +171,19 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
 }
 
 async fn pem(client: &Client, path: &str) -> Result<String, Failure> {
-    let bytes = client.send(Method::GET, path, &[], full_body("")).await?.bytes().await?;
+    let bytes = client
+        .send(Method::GET, path, &[], full_body(""))
+        .await?
+        .bytes()
+        .await?;
     String::from_utf8(bytes).map_err(|_binary| not_one())
 }
 
 fn not_one() -> Failure {
-    Failure::new(Exit::BadData, "what the node sent is not a certificate; nothing was written")
+    Failure::new(
+        Exit::BadData,
+        "what the node sent is not a certificate; nothing was written",
+    )
 }
 
 fn fingerprint_of(pem: &str) -> Result<String, Failure> {
@@ -161,16 +205,27 @@ fn print(pem: &str, only_fingerprint: bool, as_json: bool) -> Done {
 
 async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     let trust = Trust::fingerprint(arguments.fingerprint.first().map_or("", String::as_str))?;
-    let url = connect::named(global)?
-        .ok_or_else(|| Failure::new(Exit::Usage, "say from where: `--url https://HOST:7480`; nothing was sent"))?;
+    let url = connect::named(global)?.ok_or_else(|| {
+        Failure::new(
+            Exit::Usage,
+            "say from where: `--url https://HOST:7480`; nothing was sent",
+        )
+    })?;
     let target = Target::parse(&url)?;
     if !matches!(target, Target::Tls(..)) {
-        return Err(Failure::new(Exit::Usage, "a fingerprint is checked over https:// only; nothing was sent"));
+        return Err(Failure::new(
+            Exit::Usage,
+            "a fingerprint is checked over https:// only; nothing was sent",
+        ));
     }
     // The first contact carries no token.
     let pem = pem(&Client::new(target, None).trusting(trust), "/v1/ca").await?;
     let pem = only_asked(&pem, &arguments.fingerprint)?;
-    match arguments.output.as_deref().filter(|path| !user_file::is_stdout(path)) {
+    match arguments
+        .output
+        .as_deref()
+        .filter(|path| !user_file::is_stdout(path))
+    {
         None => print(&pem, false, global.json),
         Some(path) => write(path, &pem),
     }
@@ -183,10 +238,16 @@ fn only_asked(sent: &str, fingerprints: &[String]) -> Result<String, Failure> {
         .filter(|it| it.matches("-----BEGIN").count() == 1)
         .collect();
     let find = |asked: &String| {
-        let found =
-            trust::parse(asked).and_then(|asked| all.iter().copied().find(|it| replacement::sha256(it) == Some(asked)));
+        let found = trust::parse(asked).and_then(|asked| {
+            all.iter()
+                .copied()
+                .find(|it| replacement::sha256(it) == Some(asked))
+        });
         found.ok_or_else(|| {
-            Failure::new(Exit::Denied, format!("the node sent another authority than {asked}; nothing was written"))
+            Failure::new(
+                Exit::Denied,
+                format!("the node sent another authority than {asked}; nothing was written"),
+            )
         })
     };
     if all.len() > fingerprints.len() {
@@ -198,7 +259,11 @@ fn only_asked(sent: &str, fingerprints: &[String]) -> Result<String, Failure> {
 }
 
 fn write(path: &Path, pem: &str) -> Done {
-    user_file::write(path, pem.as_bytes(), Privacy::Public).map_err(|error| Failure::io(path.display(), &error))?;
-    output::note(format_args!("written to {0}; use it with --ca {0} or RINGFORT_CA={0}", path.display()));
+    user_file::write(path, pem.as_bytes(), Privacy::Public)
+        .map_err(|error| Failure::io(path.display(), &error))?;
+    output::note(format_args!(
+        "written to {0}; use it with --ca {0} or RINGFORT_CA={0}",
+        path.display()
+    ));
     Ok(())
 }

@@ -31,7 +31,11 @@ const DEFAULT_PORT: u16 = 7480;
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Escaped in a path segment or query value; a few marks stay readable.
-const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// Where a node listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,20 +65,43 @@ impl Target {
     /// A usage failure. A URL with a password in it is not repeated.
     pub fn parse(url: &str) -> Result<Self, Failure> {
         const FORM: &str = "write it as https://host.example:7480 or http://127.0.0.1:7480";
-        let authority = url.split_once("://").map_or(url, |(_, rest)| rest).split(['/', '?', '#']).next();
+        let authority = url
+            .split_once("://")
+            .map_or(url, |(_, rest)| rest)
+            .split(['/', '?', '#'])
+            .next();
         if authority.is_some_and(|authority| authority.contains('@')) {
             let reason = "a secret in a URL can be read by every process of this machine; give --token-file FILE";
-            return Err(Failure::new(Exit::Usage, format!("the node's address: {reason}; nothing was sent")));
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("the node's address: {reason}; nothing was sent"),
+            ));
         }
-        let bad = |reason| Failure::new(Exit::Usage, format!("`{url}` is not a node's address: {reason}"));
+        let bad = |reason| {
+            Failure::new(
+                Exit::Usage,
+                format!("`{url}` is not a node's address: {reason}"),
+            )
+        };
         let uri: hyper::Uri = url.parse().map_err(|_invalid| bad(FORM))?;
-        if !matches!(uri.path_and_query().map(hyper::http::uri::PathAndQuery::as_str), None | Some("" | "/")) {
+        if !matches!(
+            uri.path_and_query()
+                .map(hyper::http::uri::PathAndQuery::as_str),
+            None | Some("" | "/")
+        ) {
             let reason = "it has more than scheme, host and port";
-            return Err(Failure::new(Exit::Usage, format!("the node's address: {reason}; {FORM}; nothing was sent")));
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("the node's address: {reason}; {FORM}; nothing was sent"),
+            ));
         }
         match (uri.scheme_str(), uri.host(), uri.port_u16()) {
-            (Some("http"), Some(host), port) => Ok(Self::Tcp(host.to_owned(), port.unwrap_or(DEFAULT_PORT))),
-            (Some("https"), Some(host), port) => Ok(Self::Tls(host.to_owned(), port.unwrap_or(DEFAULT_PORT))),
+            (Some("http"), Some(host), port) => {
+                Ok(Self::Tcp(host.to_owned(), port.unwrap_or(DEFAULT_PORT)))
+            }
+            (Some("https"), Some(host), port) => {
+                Ok(Self::Tls(host.to_owned(), port.unwrap_or(DEFAULT_PORT)))
+            }
             _ => Err(bad(FORM)),
         }
     }
@@ -87,8 +114,12 @@ pub fn escape(bytes: &[u8]) -> String {
 
 /// Reads the value of a flag as the enum of a request. A wrong one has the exit status of a node's refusal.
 pub(crate) fn choice<T: DeserializeOwned>(flag: &str, given: impl Serialize) -> Result<T, Failure> {
-    T::deserialize(json!(given))
-        .map_err(|error| Failure::new(Exit::BadData, format!("{flag}: {error}; nothing was changed")))
+    T::deserialize(json!(given)).map_err(|error| {
+        Failure::new(
+            Exit::BadData,
+            format!("{flag}: {error}; nothing was changed"),
+        )
+    })
 }
 
 /// An answer with its head read.
@@ -113,18 +144,28 @@ pub struct Client {
 impl Client {
     /// Talks to this machine with this token.
     pub fn new(target: Target, token: Option<Redacted<String>>) -> Self {
-        Self { target, token, trust: None }
+        Self {
+            target,
+            token,
+            trust: None,
+        }
     }
 
     /// Over TLS, takes only a machine that this way of checking accepts.
     #[must_use]
     pub fn trusting(self, trust: Trust) -> Self {
-        Self { trust: Some(trust), ..self }
+        Self {
+            trust: Some(trust),
+            ..self
+        }
     }
 
     /// Talks to another machine of the same cluster, with the same token.
     pub fn at(&self, target: Target) -> Self {
-        Self { target, ..self.clone() }
+        Self {
+            target,
+            ..self.clone()
+        }
     }
 
     /// The same as a device among many: each connection has a full handshake.
@@ -132,7 +173,10 @@ impl Client {
         let fresh = |trust: &Trust| {
             let mut config = rustls::ClientConfig::clone(&trust.config);
             config.resumption = rustls::client::Resumption::disabled();
-            Trust { config: Arc::new(config), whom: trust.whom.clone() }
+            Trust {
+                config: Arc::new(config),
+                whom: trust.whom.clone(),
+            }
         };
         Self {
             target: self.target.clone(),
@@ -164,39 +208,65 @@ impl Client {
             Target::Tls(host, port) => self.connect_tls(host, *port).await?,
             Target::Socket(path) => {
                 let address = SocketPath::new(path).map_err(|error| self.unreachable(&error))?;
-                Box::new(UnixStream::connect(&address).await.map_err(|error| self.unreachable(&error))?)
+                Box::new(
+                    UnixStream::connect(&address)
+                        .await
+                        .map_err(|error| self.unreachable(&error))?,
+                )
             }
         };
-        let open = client::Connection::open(stream).await.map_err(|error| self.broke(&error))?;
-        Ok(Connection { client: self.clone(), open })
+        let open = client::Connection::open(stream)
+            .await
+            .map_err(|error| self.broke(&error))?;
+        Ok(Connection {
+            client: self.clone(),
+            open,
+        })
     }
 
     async fn connect_tcp(&self, host: &str, port: u16) -> Result<TcpStream, Failure> {
         let addresses = resolve::resolve(host, port).await;
-        let addresses = addresses.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
+        let addresses =
+            addresses.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
         if matches!(self.target, Target::Tcp(..))
             && let Some(address) = addresses.iter().find(|address| !address.ip().is_loopback())
         {
-            let reason = "is not this machine, and over plain HTTP a token could be read on the way";
+            let reason =
+                "is not this machine, and over plain HTTP a token could be read on the way";
             let message = format!("{address} {reason}; write https:// in front; nothing was sent");
             return Err(Failure::new(Exit::Usage, message));
         }
-        client::connect(&addresses).await.map_err(|error| self.unreachable(&error))
+        client::connect(&addresses)
+            .await
+            .map_err(|error| self.unreachable(&error))
     }
 
     async fn connect_tls(&self, host: &str, port: u16) -> Result<Box<dyn Stream>, Failure> {
-        let refused = |exit, reason: String| Failure::new(exit, format!("{}: {reason}; nothing was sent", self.target));
-        let no_trust = || refused(Exit::Usage, "there is no authority to check it by; give --ca FILE".to_owned());
+        let refused = |exit, reason: String| {
+            Failure::new(exit, format!("{}: {reason}; nothing was sent", self.target))
+        };
+        let no_trust = || {
+            refused(
+                Exit::Usage,
+                "there is no authority to check it by; give --ca FILE".to_owned(),
+            )
+        };
         let trust = self.trust.as_ref().ok_or_else(no_trust)?;
-        let bare = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let name = ServerName::try_from(bare).map_err(|error| refused(Exit::Usage, error.to_string()))?;
+        let bare = host
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .to_owned();
+        let name =
+            ServerName::try_from(bare).map_err(|error| refused(Exit::Usage, error.to_string()))?;
         let stream = self.connect_tcp(host, port).await?;
-        client::tls_handshake(stream, Arc::clone(&trust.config), name).await.map_err(|error| {
-            if error.kind() == io::ErrorKind::TimedOut {
-                return self.unreachable(&error);
-            }
-            refused(Exit::Denied, trust::explain(&error, host, &trust.whom))
-        })
+        client::tls_handshake(stream, Arc::clone(&trust.config), name)
+            .await
+            .map_err(|error| {
+                if error.kind() == io::ErrorKind::TimedOut {
+                    return self.unreachable(&error);
+                }
+                refused(Exit::Denied, trust::explain(&error, host, &trust.whom))
+            })
     }
 
     /// What the request's `Host` says.
@@ -208,18 +278,29 @@ impl Client {
     }
 
     fn unreachable(&self, error: &io::Error) -> Failure {
-        Failure::new(Exit::Unavailable, format!("{} does not answer: {error}; nothing was changed", self.target))
+        Failure::new(
+            Exit::Unavailable,
+            format!(
+                "{} does not answer: {error}; nothing was changed",
+                self.target
+            ),
+        )
     }
 
     fn broke(&self, error: &hyper::Error) -> Failure {
-        let message =
-            format!("{} broke the connection: {error}; the request may or may not have been carried out", self.target);
+        let message = format!(
+            "{} broke the connection: {error}; the request may or may not have been carried out",
+            self.target
+        );
         Failure::new(Exit::Unavailable, message)
     }
 
     /// Sends a request without a body and reads a JSON answer.
     pub(crate) async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
-        self.send(method, path, &[], full_body("")).await?.json().await
+        self.send(method, path, &[], full_body(""))
+            .await?
+            .json()
+            .await
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
@@ -227,7 +308,12 @@ impl Client {
     }
 
     /// Sends a JSON document and reads a JSON answer.
-    pub(crate) async fn tell(&self, method: Method, path: &str, document: &impl Serialize) -> Result<Value, Failure> {
+    pub(crate) async fn tell(
+        &self,
+        method: Method,
+        path: &str,
+        document: &impl Serialize,
+    ) -> Result<Value, Failure> {
         self.send_json(method, path, document).await?.json().await
     }
 
@@ -253,7 +339,13 @@ impl Client {
         document: &impl Serialize,
     ) -> Result<Answer, Failure> {
         let headers = [("content-type", "application/json")];
-        self.send(method, path, &headers, full_body(json!(document).to_string())).await
+        self.send(
+            method,
+            path,
+            &headers,
+            full_body(json!(document).to_string()),
+        )
+        .await
     }
 }
 
@@ -272,15 +364,24 @@ impl Connection {
         headers: &[(&str, &str)],
         body: RequestBody,
     ) -> Result<Answer, Failure> {
-        let mut request = Request::builder().method(method).uri(path).header(header::HOST, self.client.host());
+        let mut request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(header::HOST, self.client.host());
         for (name, value) in headers {
             request = request.header(*name, value.as_bytes());
         }
         if let Some(token) = &self.client.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", token.reveal()));
         }
-        let request = request.body(body).map_err(|error| Failure::new(Exit::Usage, error.to_string()))?;
-        self.open.send(request).await.map(Answer).map_err(|error| self.client.broke(&error))
+        let request = request
+            .body(body)
+            .map_err(|error| Failure::new(Exit::Usage, error.to_string()))?;
+        self.open
+            .send(request)
+            .await
+            .map(Answer)
+            .map_err(|error| self.client.broke(&error))
     }
 }
 
@@ -306,7 +407,10 @@ impl Answer {
         let mut all = Vec::new();
         while let Some(piece) = self.piece().await? {
             if all.len() + piece.len() > ANSWER_BYTES_MAX {
-                return Err(Failure::new(Exit::BadData, "the answer is larger than any of a node's"));
+                return Err(Failure::new(
+                    Exit::BadData,
+                    "the answer is larger than any of a node's",
+                ));
             }
             all.extend_from_slice(&piece);
         }
@@ -322,15 +426,21 @@ impl Answer {
         if bytes.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&bytes)
-            .map_err(|error| Failure::new(Exit::BadData, format!("the answer is not JSON: {error}")))
+        serde_json::from_slice(&bytes).map_err(|error| {
+            Failure::new(Exit::BadData, format!("the answer is not JSON: {error}"))
+        })
     }
 }
 
 /// A problem document within an answer as a failure.
 pub fn refused(problem: &Value) -> Failure {
-    let status = read(problem).ok().and_then(|it: ProblemDocument| StatusCode::from_u16(it.status).ok());
-    refusal(status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), problem.to_string().as_bytes())
+    let status = read(problem)
+        .ok()
+        .and_then(|it: ProblemDocument| StatusCode::from_u16(it.status).ok());
+    refusal(
+        status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+        problem.to_string().as_bytes(),
+    )
 }
 
 /// A problem document as a failure.
@@ -353,5 +463,9 @@ fn refusal(status: StatusCode, body: &[u8]) -> Failure {
         }
         Err(_of_a_proxy) => format!("the node answered {status}"),
     };
-    Failure { exit, message, code: problem.ok().map(|it| it.code) }
+    Failure {
+        exit,
+        message,
+        code: problem.ok().map(|it| it.code),
+    }
 }

@@ -60,33 +60,50 @@ fn variable(name: &str) -> Result<Option<String>, Failure> {
     match std::env::var(name) {
         Ok(value) => Ok(Some(value)),
         Err(std::env::VarError::NotPresent) => Ok(None),
-        Err(std::env::VarError::NotUnicode(_)) => {
-            Err(Failure::new(Exit::Usage, format!("{name} is not UTF-8 text; nothing was sent")))
-        }
+        Err(std::env::VarError::NotUnicode(_)) => Err(Failure::new(
+            Exit::Usage,
+            format!("{name} is not UTF-8 text; nothing was sent"),
+        )),
     }
 }
 
 fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
     let token_file = global.token_file.as_deref().map(read_token).transpose()?;
     if let Some(url) = named(global)? {
-        let how = if global.url.is_some() { "--url" } else { "RINGFORT_URL" };
+        let how = if global.url.is_some() {
+            "--url"
+        } else {
+            "RINGFORT_URL"
+        };
         let token = token_file.or(variable("RINGFORT_TOKEN")?.map(Redacted::new));
         return Ok((reach(&url, token, global, config)?, how.to_owned()));
     }
     // It is the same cluster, and only its control socket may change the guards.
     let dev_dir = Path::new(DEV_FILE).with_file_name("").canonicalize().ok();
-    let names_dev_node =
-        config.control_socket().canonicalize().ok().zip(dev_dir).is_some_and(|(it, dir)| it.starts_with(dir));
+    let names_dev_node = config
+        .control_socket()
+        .canonicalize()
+        .ok()
+        .zip(dev_dir)
+        .is_some_and(|(it, dir)| it.starts_with(dir));
     if Path::new(DEV_FILE).exists() && !names_dev_node {
         // Somebody else's file would send what we say, and our token, to a node of theirs.
         let text = file::read(Path::new(DEV_FILE), SECRET_FILE_BYTES_MAX, Privacy::Secret)
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was sent")))?;
-        let dev: DevFile = serde_json::from_slice(&text)
-            .map_err(|error| Failure::new(Exit::BadData, format!("{DEV_FILE}: {error}; start `ringfort dev` again")))?;
+        let dev: DevFile = serde_json::from_slice(&text).map_err(|error| {
+            Failure::new(
+                Exit::BadData,
+                format!("{DEV_FILE}: {error}; start `ringfort dev` again"),
+            )
+        })?;
         let listens = |url: &&String| {
-            let port = url.rsplit_once("//127.0.0.1:").and_then(|(_, port)| port.parse().ok());
+            let port = url
+                .rsplit_once("//127.0.0.1:")
+                .and_then(|(_, port)| port.parse().ok());
             dev.endpoints.len() > 1
-                && port.is_some_and(|port: u16| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok())
+                && port.is_some_and(|port: u16| {
+                    TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok()
+                })
         };
         if let Some(url) = dev.endpoints.iter().find(listens).or(dev.endpoints.first()) {
             if std::env::var_os("RINGFORT_DATA").is_some() {
@@ -99,13 +116,19 @@ fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
 
             // Not `RINGFORT_TOKEN`: it goes with `RINGFORT_URL`, to another node.
             let token = token_file.unwrap_or_else(|| Redacted::new(dev.admin_token));
-            return Ok((reach(url, Some(token), global, config)?, format!("./{DEV_FILE}")));
+            return Ok((
+                reach(url, Some(token), global, config)?,
+                format!("./{DEV_FILE}"),
+            ));
         }
     }
     let control_socket = config.control_socket();
     if control_socket.exists() {
         let target = Target::Socket(control_socket);
-        return Ok((Client::new(target, token_file), "local control socket".to_owned()));
+        return Ok((
+            Client::new(target, token_file),
+            "local control socket".to_owned(),
+        ));
     }
     Err(Failure::new(
         Exit::Unavailable,
@@ -120,10 +143,17 @@ fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
 
 fn read_token(path: &Path) -> Result<Redacted<String>, Failure> {
     secret::warn_if_open(path);
-    Ok(Redacted::new(secret::read(path)?.reveal().trim().to_owned()))
+    Ok(Redacted::new(
+        secret::read(path)?.reveal().trim().to_owned(),
+    ))
 }
 
-fn reach(url: &str, token: Option<Redacted<String>>, global: &Global, config: &Config) -> Result<Client, Failure> {
+fn reach(
+    url: &str,
+    token: Option<Redacted<String>>,
+    global: &Global,
+    config: &Config,
+) -> Result<Client, Failure> {
     let target = Target::parse(url)?;
     let client = Client::new(target, token);
     match client.target() {

@@ -75,32 +75,86 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
         ("regex", &arguments.grep),
         ("text", &arguments.text),
     ];
-    let path = with_query("/v1/crashes", &named.map(|(name, value)| (name, value.as_deref())));
-    output::answer(&client.ask(Method::GET, &path).await?, as_json, |CrashesView { crashes, unheard, damaged }| {
-        print_fields(crashes, &["WHEN", "NODE", "KIND", "CAUSE", "ID", "REASON"], |CrashView { crash, .. }| {
-            (crash.at, crash.name, crash.kind, crash.fingerprint, crash.id, crash.reason)
-        });
-        for SilentNode { node, reason } in unheard {
-            output::note(format_args!("machine {node} did not tell all ({reason}); what only it keeps is missing"));
-        }
-        for file in damaged {
-            output::note(format_args!("{file:?} on the node that was asked is damaged and not shown"));
-        }
-    })
+    let path = with_query(
+        "/v1/crashes",
+        &named.map(|(name, value)| (name, value.as_deref())),
+    );
+    output::answer(
+        &client.ask(Method::GET, &path).await?,
+        as_json,
+        |CrashesView {
+             crashes,
+             unheard,
+             damaged,
+         }| {
+            print_fields(
+                crashes,
+                &["WHEN", "NODE", "KIND", "CAUSE", "ID", "REASON"],
+                |CrashView { crash, .. }| {
+                    (
+                        crash.at,
+                        crash.name,
+                        crash.kind,
+                        crash.fingerprint,
+                        crash.id,
+                        crash.reason,
+                    )
+                },
+            );
+            for SilentNode { node, reason } in unheard {
+                output::note(format_args!(
+                    "machine {node} did not tell all ({reason}); what only it keeps is missing"
+                ));
+            }
+            for file in damaged {
+                output::note(format_args!(
+                    "{file:?} on the node that was asked is damaged and not shown"
+                ));
+            }
+        },
+    )
 }
 
 async fn one(client: &Client, id: &str) -> Result<Value, Failure> {
-    if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
-        return Err(Failure::new(Exit::Usage, "an id is as `ringfort crashes ls` shows it; nothing was asked"));
+    if id.is_empty()
+        || !id
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    {
+        return Err(Failure::new(
+            Exit::Usage,
+            "an id is as `ringfort crashes ls` shows it; nothing was asked",
+        ));
     }
     client.ask(Method::GET, &format!("/v1/crashes/{id}")).await
 }
 
 fn show(report: Report) {
-    let Report { kind, name, reason, at, release, build, fingerprint, thread, task, uptime_ms, .. } = report;
-    output::line(format_args!("{} on machine `{name}`: {reason}", kind.name()));
-    output::line(format_args!("{at}, release {release} ({build}), cause {fingerprint}"));
-    output::line(format_args!("thread {}, task {}, had run {uptime_ms} ms", shown(thread), shown(task)));
+    let Report {
+        kind,
+        name,
+        reason,
+        at,
+        release,
+        build,
+        fingerprint,
+        thread,
+        task,
+        uptime_ms,
+        ..
+    } = report;
+    output::line(format_args!(
+        "{} on machine `{name}`: {reason}",
+        kind.name()
+    ));
+    output::line(format_args!(
+        "{at}, release {release} ({build}), cause {fingerprint}"
+    ));
+    output::line(format_args!(
+        "thread {}, task {}, had run {uptime_ms} ms",
+        shown(thread),
+        shown(task)
+    ));
     let parts = [
         ("Backtrace, innermost first", report.backtrace),
         ("Threads", report.threads),
@@ -113,7 +167,9 @@ fn show(report: Report) {
     for (name, lines) in parts {
         if !lines.is_empty() {
             output::line(format_args!("\n{name}"));
-            lines.iter().for_each(|line| output::line(format_args!("  {line}")));
+            lines
+                .iter()
+                .for_each(|line| output::line(format_args!("  {line}")));
         }
     }
 }

@@ -26,7 +26,11 @@ impl Schedule {
         }
 
         Self {
-            every: if self.cron.is_some() { None } else { current.every },
+            every: if self.cron.is_some() {
+                None
+            } else {
+                current.every
+            },
             cron: self.cron.clone().or(current.cron),
             zone: self.zone.clone().or(current.zone),
         }
@@ -35,12 +39,19 @@ impl Schedule {
 
 /// The values of a repeatable option replace the whole list, if there are any.
 pub(crate) fn given_or(given: &[String], current: Vec<String>) -> Vec<String> {
-    if given.is_empty() { current } else { given.to_vec() }
+    if given.is_empty() {
+        current
+    } else {
+        given.to_vec()
+    }
 }
 
 /// Removes the default from the help of an option that `set` shares with `create`, because `set` applies no defaults.
 pub(crate) fn hide_default(option: Arg) -> Arg {
-    let help = option.get_help().map(ToString::to_string).unwrap_or_default();
+    let help = option
+        .get_help()
+        .map(ToString::to_string)
+        .unwrap_or_default();
     match help.split_once(" [default: ") {
         Some((description, _)) => option.help(description.to_owned()),
         None => option,

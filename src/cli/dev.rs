@@ -25,7 +25,9 @@ use crate::output::{Done, Failure, read};
 use crate::transfer::ImportArguments;
 use crate::transfer::source::ImportFile;
 use crate::{Global, output, transfer};
-use ringfort_api::admin::{CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest, SignInLinkRequest};
+use ringfort_api::admin::{
+    CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest, SignInLinkRequest,
+};
 use ringfort_api::bucket::Buckets;
 use ringfort_api::cluster::CreateInviteRequest;
 use ringfort_api::lists::ListPage;
@@ -80,19 +82,31 @@ fn parse_import(argument: OsString) -> Result<ImportArguments, String> {
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let path = |bytes| PathBuf::from(OsStr::from_bytes(bytes));
     let mut parts = argument.as_bytes().splitn(2, |byte| *byte == b'=');
-    let (bucket, rest) = parts.next().zip(parts.next()).ok_or("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")?;
+    let (bucket, rest) = parts
+        .next()
+        .zip(parts.next())
+        .ok_or("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")?;
     let mut parts = rest.rsplitn(2, |byte| *byte == b':');
     let (file, key) = match parts.next().zip(parts.next()) {
         // The colon may belong to the name, as in `log-12:00.csv`.
-        Some((key, file)) if !key.contains(&b'/') && !path(rest).exists() => (file, Some(text(key))),
+        Some((key, file)) if !key.contains(&b'/') && !path(rest).exists() => {
+            (file, Some(text(key)))
+        }
         Some(_) | None => (rest, None),
     };
-    Ok(ImportArguments { bucket: text(bucket), file: path(file), key, ..ImportArguments::default() })
+    Ok(ImportArguments {
+        bucket: text(bucket),
+        file: path(file),
+        key,
+        ..ImportArguments::default()
+    })
 }
 
 fn open_import(import: &ImportArguments) -> Result<ImportFile, Failure> {
     let empty = || Failure::new(Exit::BadData, format!("{} is empty", import.file.display()));
-    Some(ImportFile::open(import)?).filter(|file| !file.is_empty()).ok_or_else(empty)
+    Some(ImportFile::open(import)?)
+        .filter(|file| !file.is_empty())
+        .ok_or_else(empty)
 }
 
 /// What an earlier `dev` left behind.
@@ -112,26 +126,45 @@ const NODES_MOST: u8 = 9;
 pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let dir = &arguments.data;
     let failed = |error: io::Error| Failure::io(dir.display(), &error);
-    let mut nodes: Vec<DevNode> = (1..=count(arguments)).map(|number| DevNode::of(arguments, number)).collect();
+    let mut nodes: Vec<DevNode> = (1..=count(arguments))
+        .map(|number| DevNode::of(arguments, number))
+        .collect();
     for dir in nodes.iter().map(|node| &node.data).chain([dir]) {
-        data_dir::refuse_root(dir).map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
+        data_dir::refuse_root(dir)
+            .map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
     }
     for node in &nodes {
         let socket = config::control_socket_of(&node.data);
         if socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             let socket = socket.display();
-            let message = format!("{socket} is too long for a socket's path; give a shorter --data; nothing was made");
+            let message = format!(
+                "{socket} is too long for a socket's path; give a shorter --data; nothing was made"
+            );
             return Err(Failure::new(Exit::Usage, message));
         }
         data_dir::make(&node.data).map_err(failed)?;
     }
     // Before anything of another dev's is touched.
-    let _lock = data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
+    let _lock =
+        data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
     let before = put_aside(dir).map_err(failed)?;
-    let nothing = |Failure { exit, message, .. }| Failure::new(exit, format!("{message}; nothing was started"));
-    let files = arguments.import.iter().map(open_import).collect::<Result<_, _>>().map_err(nothing)?;
-    has_old_ports(&nodes).and_then(|()| has_ports(&nodes)).map_err(nothing)?;
-    arguments.app.as_deref().map_or(Ok(()), app::check_directory).map_err(nothing)?;
+    let nothing = |Failure { exit, message, .. }| {
+        Failure::new(exit, format!("{message}; nothing was started"))
+    };
+    let files = arguments
+        .import
+        .iter()
+        .map(open_import)
+        .collect::<Result<_, _>>()
+        .map_err(nothing)?;
+    has_old_ports(&nodes)
+        .and_then(|()| has_ports(&nodes))
+        .map_err(nothing)?;
+    arguments
+        .app
+        .as_deref()
+        .map_or(Ok(()), app::check_directory)
+        .map_err(nothing)?;
     let mut signals = [
         unix::signal(SignalKind::interrupt()).map_err(failed)?,
         unix::signal(SignalKind::terminate()).map_err(failed)?,
@@ -159,17 +192,23 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
 /// As many nodes as are wished, or as there are.
 fn count(arguments: &DevArguments) -> u8 {
     let is_there = |number: &u8| !DevNode::of(arguments, *number).is_new();
-    arguments.nodes.unwrap_or_else(|| (1..=NODES_MOST).take_while(is_there).last().unwrap_or(1))
+    arguments
+        .nodes
+        .unwrap_or_else(|| (1..=NODES_MOST).take_while(is_there).last().unwrap_or(1))
 }
 
 /// Nodes that all move at once do not find each other again.
 fn has_old_ports(nodes: &[DevNode]) -> Done {
-    let [first, second, ..] = nodes else { return Ok(()) };
+    let [first, second, ..] = nodes else {
+        return Ok(());
+    };
     match first.last_url() {
-        Some(old) if old != first.url && !second.is_new() && second.last_url().is_some() => Err(Failure::new(
-            Exit::Usage,
-            format!("this cluster was made at {old}; give that --port, or another --data"),
-        )),
+        Some(old) if old != first.url && !second.is_new() && second.last_url().is_some() => {
+            Err(Failure::new(
+                Exit::Usage,
+                format!("this cluster was made at {old}; give that --port, or another --data"),
+            ))
+        }
         _ => Ok(()),
     }
 }
@@ -179,8 +218,12 @@ fn has_old_ports(nodes: &[DevNode]) -> Done {
 fn has_ports(nodes: &[DevNode]) -> Done {
     for port in nodes.iter().map(|node| node.http) {
         if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            let what_to_do = "give another --port, or stop what has it, perhaps another `ringfort dev`";
-            return Err(Failure::new(Exit::Unavailable, format!("port {port}: {error}; {what_to_do}")));
+            let what_to_do =
+                "give another --port, or stop what has it, perhaps another `ringfort dev`";
+            return Err(Failure::new(
+                Exit::Unavailable,
+                format!("port {port}: {error}; {what_to_do}"),
+            ));
         }
     }
     Ok(())
@@ -202,7 +245,8 @@ async fn run(
     let mut document = prepare(arguments, files, nodes, before, global.verbose).await?;
     let mut app = None;
     if let Some(source) = &arguments.app {
-        app.insert(app::DevApp::start(source, dir, nodes).await?).describe(&mut document);
+        app.insert(app::DevApp::start(source, dir, nodes).await?)
+            .describe(&mut document);
     }
     write_dev_file(dir, &document)?;
     // Kept for nothing, if it stays: the next start puts the new one in its place.
@@ -212,7 +256,9 @@ async fn run(
     } else {
         tell(arguments, nodes, &document).await;
     }
-    let Some(app) = app else { return watch(nodes).await };
+    let Some(app) = app else {
+        return watch(nodes).await;
+    };
     tokio::select! {
         ended = watch(nodes) => ended,
         ended = app.follow(dir, document) => ended,
@@ -228,7 +274,10 @@ fn write_dev_file(dir: &Path, document: &Value) -> Done {
 async fn watch(nodes: &mut [DevNode]) -> Done {
     if let [only] = nodes {
         let status = only.ended().await;
-        return Err(Failure::new(exit_of(status), only.is_over("the node", status)));
+        return Err(Failure::new(
+            exit_of(status),
+            only.is_over("the node", status),
+        ));
     }
     // One of several may be killed: that is what they are for. Who is killed stays down.
     let ends = nodes.iter_mut().map(async |node| {
@@ -246,7 +295,10 @@ async fn watch(nodes: &mut [DevNode]) -> Done {
 /// data is where it is to be.
 async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: bool) -> Done {
     let failed = |error: io::Error| Failure::io(arguments.data.display(), &error);
-    for node in nodes.iter_mut().filter(|node| node.number == 1 || !node.is_new()) {
+    for node in nodes
+        .iter_mut()
+        .filter(|node| node.number == 1 || !node.is_new())
+    {
         node.start(None, verbose).map_err(failed)?;
     }
     for node in nodes.iter_mut().filter(|node| node.child.is_some()) {
@@ -254,11 +306,20 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
         node.remember().map_err(failed)?;
     }
     for at in 1..nodes.len() {
-        let Some((first, rest)) = nodes.split_first_mut() else { return Ok(()) };
-        let Some(node) = rest.get_mut(at - 1).filter(|node| node.child.is_none()) else { continue };
+        let Some((first, rest)) = nodes.split_first_mut() else {
+            return Ok(());
+        };
+        let Some(node) = rest.get_mut(at - 1).filter(|node| node.child.is_none()) else {
+            continue;
+        };
         let token = arguments.data.join(format!("n{}.join", node.number));
-        let request = CreateInviteRequest { ttl: Some("10m".to_owned()), replaces: None, gone_for_good: false };
-        let invite: Invitation = read(&order(&first.local(), Method::POST, "/v1/invites", &request).await?)?;
+        let request = CreateInviteRequest {
+            ttl: Some("10m".to_owned()),
+            replaces: None,
+            gone_for_good: false,
+        };
+        let invite: Invitation =
+            read(&order(&first.local(), Method::POST, "/v1/invites", &request).await?)?;
         data_dir::write_whole(&token, invite.token.as_bytes()).map_err(failed)?;
         node.start(Some(&token), verbose).map_err(failed)?;
         serving(node).await?;
@@ -269,7 +330,9 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
     settled(nodes).await?;
     if let [first, _, ..] = nodes {
         let status: Status = first.local().get("/v1/status").await?;
-        text::together(nodes.len(), status.survives.machines.into()).iter().for_each(output::note);
+        text::together(nodes.len(), status.survives.machines.into())
+            .iter()
+            .for_each(output::note);
     }
     Ok(())
 }
@@ -301,7 +364,9 @@ async fn prepare(
     before: Option<Before>,
     verbose: bool,
 ) -> Result<Value, Failure> {
-    let Some(first) = nodes.first() else { return Ok(Value::Null) };
+    let Some(first) = nodes.first() else {
+        return Ok(Value::Null);
+    };
     let url = &first.url;
     let local = first.local();
     let known = match before {
@@ -314,12 +379,27 @@ async fn prepare(
         Some(tokens) => tokens,
         None => (
             make_token(&local, "dev-admin", &[Scope::Admin]).await?,
-            make_token(&local, "dev-device", &[Scope::DeviceRead, Scope::DeviceWrite]).await?,
+            make_token(
+                &local,
+                "dev-device",
+                &[Scope::DeviceRead, Scope::DeviceWrite],
+            )
+            .await?,
         ),
     };
     for (import, file) in arguments.import.iter().zip(files) {
-        let report = transfer::upload(&local, &ImportArguments { plain: verbose, ..import.clone() }, file).await;
-        let named = |Failure { exit, message, .. }| Failure::new(exit, format!("{}: {message}", import.file.display()));
+        let report = transfer::upload(
+            &local,
+            &ImportArguments {
+                plain: verbose,
+                ..import.clone()
+            },
+            file,
+        )
+        .await;
+        let named = |Failure { exit, message, .. }| {
+            Failure::new(exit, format!("{}: {message}", import.file.display()))
+        };
         let said = text::imported(import, &read(&report.map_err(named)?)?);
         output::note(said.map_err(|nothing| Failure::new(Exit::BadData, nothing))?);
     }
@@ -361,14 +441,23 @@ async fn is_valid(url: &str, token: &str) -> Result<bool, Failure> {
 }
 
 /// Sends a change. On a busy machine the nodes may not answer their leader in time, so this asks again.
-async fn order(local: &Client, method: Method, path: &str, document: &impl Serialize) -> Result<Value, Failure> {
+async fn order(
+    local: &Client,
+    method: Method,
+    path: &str,
+    document: &impl Serialize,
+) -> Result<Value, Failure> {
     patiently(|| local.tell(method.clone(), path, document)).await
 }
 
-async fn patiently<T, F: Future<Output = Result<T, Failure>>>(request: impl Fn() -> F) -> Result<T, Failure> {
+async fn patiently<T, F: Future<Output = Result<T, Failure>>>(
+    request: impl Fn() -> F,
+) -> Result<T, Failure> {
     for _ in 0..10 {
         match request().await {
-            Err(failure) if failure.exit == Exit::TryAgain => tokio::time::sleep(Duration::from_secs(1)).await,
+            Err(failure) if failure.exit == Exit::TryAgain => {
+                tokio::time::sleep(Duration::from_secs(1)).await
+            }
             done => return done,
         }
     }
@@ -377,11 +466,18 @@ async fn patiently<T, F: Future<Output = Result<T, Failure>>>(request: impl Fn()
 
 /// A token of this name, replacing one whose secret is lost.
 async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<String, Failure> {
-    let document = CreateTokenRequest { name: name.to_owned(), scopes: scopes.to_vec(), only: Vec::new(), ttl: None };
+    let document = CreateTokenRequest {
+        name: name.to_owned(),
+        scopes: scopes.to_vec(),
+        only: Vec::new(),
+        ttl: None,
+    };
     let made = match order(local, Method::POST, "/v1/tokens", &document).await {
         Ok(made) => made,
         Err(_taken) => {
-            local.ask(Method::DELETE, &format!("/v1/tokens/{name}")).await?;
+            local
+                .ask(Method::DELETE, &format!("/v1/tokens/{name}"))
+                .await?;
             order(local, Method::POST, "/v1/tokens", &document).await?
         }
     };
@@ -390,26 +486,48 @@ async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<Stri
 
 /// Where a browser is signed in, once, as a user that has no password: nobody can guess what is not there.
 async fn sign_in_path(local: &Client) -> Result<String, Failure> {
-    let user = PutUserRequest { password: None, scopes: Some(vec![Scope::Admin]), groups: None };
+    let user = PutUserRequest {
+        password: None,
+        scopes: Some(vec![Scope::Admin]),
+        groups: None,
+    };
     order(local, Method::PUT, &format!("/v1/users/{DEV_USER}"), &user).await?;
-    let link = SignInLinkRequest { user: DEV_USER.to_owned(), ttl: Some("24h".to_owned()) };
-    Ok(read::<CreatedSignInLink>(&order(local, Method::POST, "/v1/sign-in-links", &link).await?)?.path)
+    let link = SignInLinkRequest {
+        user: DEV_USER.to_owned(),
+        ttl: Some("24h".to_owned()),
+    };
+    Ok(
+        read::<CreatedSignInLink>(&order(local, Method::POST, "/v1/sign-in-links", &link).await?)?
+            .path,
+    )
 }
 
 /// Where to look, and a command that works when it is pasted.
 async fn tell(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
-    let text = |pointer: &str| document.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    let text = |pointer: &str| {
+        document
+            .pointer(pointer)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+    };
     let Some(first) = nodes.first() else { return };
-    let is_here =
-        matches!((std::path::absolute(&arguments.data), std::path::absolute(DEV_DIR)), (Ok(a), Ok(b)) if a == b);
-    let here = if is_here { String::new() } else { format!("RINGFORT_DATA={} ", first.data.display()) };
+    let is_here = matches!((std::path::absolute(&arguments.data), std::path::absolute(DEV_DIR)), (Ok(a), Ok(b)) if a == b);
+    let here = if is_here {
+        String::new()
+    } else {
+        format!("RINGFORT_DATA={} ", first.data.display())
+    };
     let try_it = match some_key(&first.local(), &arguments.import).await {
         Some((bucket, key)) => text::read(&first.url, text("/device_token"), &bucket, &key),
         None => {
             "nothing is stored yet: make a bucket in the console, or start with --import BUCKET=FILE.csv".to_owned()
         }
     };
-    let others = nodes.iter().skip(1).map(|node| format!(", {}.log", node.name())).collect::<String>();
+    let others = nodes
+        .iter()
+        .skip(1)
+        .map(|node| format!(", {}.log", node.name()))
+        .collect::<String>();
     let logs = format!("{}{others}", first.log_path().display());
     output::line(format_args!("\nConsole:  {}", text("/console")));
     output::line(format_args!(
@@ -425,9 +543,20 @@ async fn tell(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
 /// A key to try, of what was imported if there is one.
 async fn some_key(local: &Client, imports: &[ImportArguments]) -> Option<(String, String)> {
     let mut buckets: Vec<String> = imports.iter().map(|import| import.bucket.clone()).collect();
-    buckets.extend(local.get::<Buckets>("/v1/buckets").await.ok()?.buckets.into_iter().map(|bucket| bucket.name));
+    buckets.extend(
+        local
+            .get::<Buckets>("/v1/buckets")
+            .await
+            .ok()?
+            .buckets
+            .into_iter()
+            .map(|bucket| bucket.name),
+    );
     for bucket in buckets {
-        let page: ListPage = local.get(&format!("/v1/kv/{}?limit=1", escape(bucket.as_bytes()))).await.ok()?;
+        let page: ListPage = local
+            .get(&format!("/v1/kv/{}?limit=1", escape(bucket.as_bytes())))
+            .await
+            .ok()?;
         if let Some(key) = page.keys.into_iter().find_map(|row| row.key) {
             return Some((bucket, key));
         }

@@ -53,15 +53,32 @@ pub struct ListArguments {
     limit: usize,
 }
 
-pub async fn run(command: &DeviceCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+pub async fn run(
+    command: &DeviceCommand,
+    client: impl Fn() -> Result<Client, Failure>,
+    as_json: bool,
+) -> Done {
     match command {
         DeviceCommand::Ls(arguments) => list(&client()?, arguments, as_json).await,
         DeviceCommand::Show { fleet, id } => {
-            fleets::run(&FleetCommand::Device { name: fleet.clone(), id: id.clone() }, client, as_json).await
+            fleets::run(
+                &FleetCommand::Device {
+                    name: fleet.clone(),
+                    id: id.clone(),
+                },
+                client,
+                as_json,
+            )
+            .await
         }
         DeviceCommand::Rm { fleet, id } => {
             let [fleet, escaped_id] = [fleet, id].map(|text| escape(text.as_bytes()));
-            client()?.ask(Method::DELETE, &format!("/v1/fleets/{fleet}/devices/{escaped_id}")).await?;
+            client()?
+                .ask(
+                    Method::DELETE,
+                    &format!("/v1/fleets/{fleet}/devices/{escaped_id}"),
+                )
+                .await?;
             output::note(format_args!("{id} is off the list until its next request"));
             Ok(())
         }
@@ -69,27 +86,70 @@ pub async fn run(command: &DeviceCommand, client: impl Fn() -> Result<Client, Fa
 }
 
 async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
-    let ListArguments { fleet, search, only, within, after, limit } = arguments;
+    let ListArguments {
+        fleet,
+        search,
+        only,
+        within,
+        after,
+        limit,
+    } = arguments;
     let mut path = format!("/v1/devices?limit={limit}");
-    for (name, value) in [("fleet", fleet), ("search", search), ("only", only), ("within", within), ("after", after)] {
-        path.extend(value.as_ref().map(|value| format!("&{name}={}", escape(value.as_bytes()))));
+    for (name, value) in [
+        ("fleet", fleet),
+        ("search", search),
+        ("only", only),
+        ("within", within),
+        ("after", after),
+    ] {
+        path.extend(
+            value
+                .as_ref()
+                .map(|value| format!("&{name}={}", escape(value.as_bytes()))),
+        );
     }
 
-    output::answer(&client.ask(Method::GET, &path).await?, as_json, |list: DeviceList| {
-        let row = |it: DeviceRow| {
-            let alarms = it.error.map_or_else(|| it.alarms.join(","), |error| format!("unknown: {error}"));
-            [it.id, text(it.fleet), it.state, text(it.last_contact), alarms]
-        };
-        print_table(list.devices, ["DEVICE", "FLEET", "STATE", "LAST CONTACT", "ALARMS"], row, "no device matches");
+    output::answer(
+        &client.ask(Method::GET, &path).await?,
+        as_json,
+        |list: DeviceList| {
+            let row = |it: DeviceRow| {
+                let alarms = it
+                    .error
+                    .map_or_else(|| it.alarms.join(","), |error| format!("unknown: {error}"));
+                [
+                    it.id,
+                    text(it.fleet),
+                    it.state,
+                    text(it.last_contact),
+                    alarms,
+                ]
+            };
+            print_table(
+                list.devices,
+                ["DEVICE", "FLEET", "STATE", "LAST CONTACT", "ALARMS"],
+                row,
+                "no device matches",
+            );
 
-        if let Some(next) = list.next {
-            output::note(format_args!("more may follow: --after {next:?}"));
-        }
-        let mut warnings =
-            Vec::from_iter(list.unanswered.iter().map(|it| format!("{} is left out: {}", it.machine, it.why)));
-        warnings
-            .extend(list.is_truncated.then(|| "only the first 1,000 objects of each alarm were searched".to_owned()));
-        warnings.extend(list.counts.is_full.then(|| "a machine lists no further devices".to_owned()));
-        output::warnings(&warnings);
-    })
+            if let Some(next) = list.next {
+                output::note(format_args!("more may follow: --after {next:?}"));
+            }
+            let mut warnings = Vec::from_iter(
+                list.unanswered
+                    .iter()
+                    .map(|it| format!("{} is left out: {}", it.machine, it.why)),
+            );
+            warnings
+                .extend(list.is_truncated.then(|| {
+                    "only the first 1,000 objects of each alarm were searched".to_owned()
+                }));
+            warnings.extend(
+                list.counts
+                    .is_full
+                    .then(|| "a machine lists no further devices".to_owned()),
+            );
+            output::warnings(&warnings);
+        },
+    )
 }

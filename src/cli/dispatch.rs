@@ -2,8 +2,8 @@
 
 use crate::client::Client;
 use crate::{
-    cache, devices, documents, files, fleets, hub, indexes, machine, monitoring, presence, queues, register, settings,
-    sinks, site, watch,
+    cache, devices, documents, files, fleets, hub, indexes, machine, monitoring, presence, queues,
+    register, settings, sinks, site, watch,
 };
 use ringfort_base::exit::Exit;
 use tokio::runtime;
@@ -12,9 +12,9 @@ use crate::bundle::BundleCommand;
 use crate::output::{Done, Failure};
 use crate::place::{ConfigCommand, RunArguments};
 use crate::{
-    Arguments, Command, admin, alarms, alone, app, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev,
-    doctor, events, install, invite, kv, load, logs, output, place, plan, recover, rescue, shared, sources, status,
-    tasks, timeline, transfer, update,
+    Arguments, Command, admin, alarms, alone, app, audit, backup, bucket, bundle, ca, cluster,
+    connect, crashes, dev, doctor, events, install, invite, kv, load, logs, output, place, plan,
+    recover, rescue, shared, sources, status, tasks, timeline, transfer, update,
 };
 use ringfort_manual::legal;
 use ringfort_runtime::program::TARGET;
@@ -26,10 +26,15 @@ pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     if let Command::Alone(options) = &arguments.command {
         return runtime.block_on(alone::alone(options, &arguments.global));
     }
-    runtime.block_on(run_client(arguments, &arguments.command)).map(|()| Exit::Ok.code())
+    runtime
+        .block_on(run_client(arguments, &arguments.command))
+        .map(|()| Exit::Ok.code())
 }
 
-#[expect(clippy::too_many_lines, reason = "a table, and a match so that no command lacks its row")]
+#[expect(
+    clippy::too_many_lines,
+    reason = "a table, and a match so that no command lacks its row"
+)]
 async fn run_client(arguments: &Arguments, command: &Command) -> Done {
     let as_json = arguments.global.json;
     let client = || connect::connect(&arguments.global, &RunArguments::default().load()?);
@@ -39,13 +44,17 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Uninstall(options) => install::uninstall(options),
         Command::Dev(options) => dev::dev(options, &arguments.global).await,
         Command::Status => status::status(&client()?, as_json, arguments.global.verbose).await,
-        Command::Alarms { command } => alarms::run(&client()?, command.as_ref(), &arguments.global).await,
+        Command::Alarms { command } => {
+            alarms::run(&client()?, command.as_ref(), &arguments.global).await
+        }
         Command::Members(options) => cluster::members(&client()?, options, as_json).await,
         Command::Ring(options) => cluster::ring(&client()?, options, as_json).await,
         Command::Watch(options) => watch::watch(client()?, options, as_json).await,
         Command::Events(options) => events::events(&client()?, options, as_json).await,
         Command::Timeline(options) => timeline::timeline(&client()?, options, as_json).await,
-        Command::Crashes { command } => crashes::crashes(&client()?, command.as_ref(), as_json).await,
+        Command::Crashes { command } => {
+            crashes::crashes(&client()?, command.as_ref(), as_json).await
+        }
         Command::Bundle(command) => bundles(command, client, as_json).await,
         Command::Hub { command } => hub::run(&client()?, command.as_ref(), as_json).await,
         Command::Mail(command) => bundle::mail(&client()?, command).await,
@@ -92,7 +101,9 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Device(command) => devices::run(command, client, as_json).await,
         Command::Fleet(command) => fleets::run(command, client, as_json).await,
         Command::User(command) => admin::user(&client()?, command, as_json).await,
-        Command::Ca(options) => ca::ca(options, &arguments.global, &RunArguments::default().load()?).await,
+        Command::Ca(options) => {
+            ca::ca(options, &arguments.global, &RunArguments::default().load()?).await
+        }
         Command::Monitoring(command) => monitoring::run(&client()?, command, as_json).await,
         Command::Restart { machine } => machine::restart(&client()?, machine).await,
         Command::Certificate(command) => machine::certificate(&client()?, command, as_json).await,
@@ -100,14 +111,25 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Doctor(options) => doctor::doctor(options, as_json).await,
         Command::Version { sbom, notices } => version(*sbom, *notices, as_json).await,
         Command::Paths(options) => place::paths(options, as_json),
-        Command::Manual => output::raw(&install::manual()?).map_err(|error| Failure::io("standard output", &error)),
+        Command::Manual => {
+            output::raw(&install::manual()?).map_err(|error| Failure::io("standard output", &error))
+        }
         Command::Completions { shell } => completions(*shell),
     }
 }
 
 /// Reading a file needs no running node.
-async fn bundles(command: &BundleCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
-    if let BundleCommand::Open { bundle, key, output } = command {
+async fn bundles(
+    command: &BundleCommand,
+    client: impl Fn() -> Result<Client, Failure>,
+    as_json: bool,
+) -> Done {
+    if let BundleCommand::Open {
+        bundle,
+        key,
+        output,
+    } = command
+    {
         return bundle::open(bundle, key.as_deref(), output.as_deref());
     }
     if let BundleCommand::Summary { files, key } = command
@@ -119,7 +141,11 @@ async fn bundles(command: &BundleCommand, client: impl Fn() -> Result<Client, Fa
 }
 
 /// Some of these commands need no running node.
-async fn config(command: &ConfigCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+async fn config(
+    command: &ConfigCommand,
+    client: impl Fn() -> Result<Client, Failure>,
+    as_json: bool,
+) -> Done {
     match command {
         ConfigCommand::Shared(command) => settings::run(&client()?, command, as_json).await,
         ConfigCommand::Reload => place::reload(&client()?, as_json).await,
@@ -129,7 +155,11 @@ async fn config(command: &ConfigCommand, client: impl Fn() -> Result<Client, Fai
 
 async fn version(sbom: bool, notices: bool, as_json: bool) -> Done {
     if sbom || notices {
-        let file = if sbom { legal::bill_of_materials(TARGET) } else { legal::notices(TARGET) };
+        let file = if sbom {
+            legal::bill_of_materials(TARGET)
+        } else {
+            legal::notices(TARGET)
+        };
         let file = file.ok_or_else(|| Failure::new(Exit::NoInput, legal::MISSING))?;
         return output::raw(&file).map_err(|error| Failure::io("standard output", &error));
     }
@@ -139,6 +169,11 @@ async fn version(sbom: bool, notices: bool, as_json: bool) -> Done {
 
 fn completions(shell: clap_complete::Shell) -> Done {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Arguments::without_help(), "ringfort", &mut script);
+    clap_complete::generate(
+        shell,
+        &mut Arguments::without_help(),
+        "ringfort",
+        &mut script,
+    );
     output::raw(&script).map_err(|error| Failure::io("standard output", &error))
 }

@@ -50,9 +50,16 @@ pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
 
 fn report(document: &Value, as_json: bool) -> Done {
     output::answer(document, as_json, |Examination { checks, damaged }| {
-        let rows = checks.into_iter().map(|it| vec![shown(it.verdict).to_uppercase(), it.name, it.detail]);
+        let rows = checks
+            .into_iter()
+            .map(|it| vec![shown(it.verdict).to_uppercase(), it.name, it.detail]);
         output::table(&rows.collect::<Vec<_>>());
-        damaged.iter().for_each(|it| output::line(format_args!("  corrupt: {}/{}: {}", it.bucket, it.key, it.reason)));
+        damaged.iter().for_each(|it| {
+            output::line(format_args!(
+                "  corrupt: {}/{}: {}",
+                it.bucket, it.key, it.reason
+            ))
+        });
     })?;
     match read::<Examination>(document)?.verdict() {
         Verdict::Ok => Ok(()),
@@ -63,36 +70,68 @@ fn report(document: &Value, as_json: bool) -> Done {
 
 async fn accept_loss(data: &Path, as_json: bool) -> Done {
     let failed = |error: OfflineError| match error {
-        OfflineError::InUse => Failure::new(Exit::TryAgain, "the node is running; stop it first; nothing was changed"),
+        OfflineError::InUse => Failure::new(
+            Exit::TryAgain,
+            "the node is running; stop it first; nothing was changed",
+        ),
         OfflineError::Failed(message) => Failure::new(Exit::Io, message),
     };
     let examination: Examination = offline::examine(data).map_err(failed)?;
     if examination.verdict() == Verdict::Ok {
         let notes = vec!["nothing was changed".to_owned()];
-        return print_losses(&RepairReport { lost: Vec::new(), notes }, as_json);
+        return print_losses(
+            &RepairReport {
+                lost: Vec::new(),
+                notes,
+            },
+            as_json,
+        );
     }
 
     // With `--json`, standard output has only the result.
-    for check in examination.checks.iter().filter(|check| check.verdict != Verdict::Ok) {
-        output::note(format_args!("{}  {}: {}", shown(check.verdict).to_uppercase(), check.name, check.detail));
+    for check in examination
+        .checks
+        .iter()
+        .filter(|check| check.verdict != Verdict::Ok)
+    {
+        output::note(format_args!(
+            "{}  {}: {}",
+            shown(check.verdict).to_uppercase(),
+            check.name,
+            check.detail
+        ));
     }
     for key in &examination.damaged {
-        output::note(format_args!("  corrupt: {}/{}: {}", key.bucket, key.key, key.reason));
+        output::note(format_args!(
+            "  corrupt: {}/{}: {}",
+            key.bucket, key.key, key.reason
+        ));
     }
     output::note(
         "\nThe repair keeps all that is readable, and then lists what is lost. A backup may still have that.\n\
          A member of a cluster recovers what the other machines have, even if they have lost data too. In that case\n\
          acknowledged writes may be missing, and deleted values may return.",
     );
-    output::note(format_args!("\nTo go on without what cannot be read, type: {}", offline::CONFIRMATION));
+    output::note(format_args!(
+        "\nTo go on without what cannot be read, type: {}",
+        offline::CONFIRMATION
+    ));
 
     let mut line = String::new();
-    std::io::stdin().lock().read_line(&mut line).map_err(|error| Failure::io("standard input", &error))?;
+    std::io::stdin()
+        .lock()
+        .read_line(&mut line)
+        .map_err(|error| Failure::io("standard input", &error))?;
     if line.trim() != offline::CONFIRMATION {
-        return Err(Failure::new(Exit::Denied, "not confirmed; nothing was changed"));
+        return Err(Failure::new(
+            Exit::Denied,
+            "not confirmed; nothing was changed",
+        ));
     }
 
-    repair::accept_loss(data, &examination, |report| print_losses(report, as_json)).await.map_err(failed)??;
+    repair::accept_loss(data, &examination, |report| print_losses(report, as_json))
+        .await
+        .map_err(failed)??;
     output::note("the node can be started again");
     Ok(())
 }
@@ -102,7 +141,8 @@ fn print_losses(report: &RepairReport, as_json: bool) -> Done {
         if lost.is_empty() {
             output::line("nothing is lost");
         }
-        lost.iter().for_each(|loss| output::line(format_args!("lost: {loss}")));
+        lost.iter()
+            .for_each(|loss| output::line(format_args!("lost: {loss}")));
         notes.iter().for_each(output::line);
     })
 }

@@ -155,12 +155,16 @@ fn path_of(name: &str) -> String {
 
 pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> Done {
     match command {
-        DocumentCommand::Ls => {
-            output::answer(&client.ask(Method::GET, "/v1/documents").await?, as_json, print_documents)
-        }
+        DocumentCommand::Ls => output::answer(
+            &client.ask(Method::GET, "/v1/documents").await?,
+            as_json,
+            print_documents,
+        ),
         DocumentCommand::Put { name, upload } => put(client, &path_of(name), upload, as_json).await,
         DocumentCommand::Get { name, which } => get(client, &path_of(name), which).await,
-        DocumentCommand::Versions { name, page } => versions(client, &path_of(name), page, as_json).await,
+        DocumentCommand::Versions { name, page } => {
+            versions(client, &path_of(name), page, as_json).await
+        }
         DocumentCommand::Diff { name, pair } => diff(client, &path_of(name), pair).await,
         DocumentCommand::Cancel { name, number } => cancel(client, &path_of(name), *number).await,
         DocumentCommand::Rm { name, terms } => {
@@ -194,7 +198,10 @@ pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Do
         RouteCommand::Diff(pair) => diff(client, ROUTES, pair).await,
         RouteCommand::Cancel { number } => cancel(client, ROUTES, *number).await,
         RouteCommand::Try { path, at } => {
-            let path = with_query("/v1/routes/try", &[("path", Some(path)), ("at", at.as_deref())]);
+            let path = with_query(
+                "/v1/routes/try",
+                &[("path", Some(path)), ("at", at.as_deref())],
+            );
             output::answer(&client.ask(Method::GET, &path).await?, as_json, print_trial)
         }
     }
@@ -214,68 +221,148 @@ async fn change(
     let etag = terms.if_match.map(|number| format!("\"{number}\""));
     let mut headers = vec![("content-type", content_type)];
     headers.extend(etag.as_deref().map(|etag| ("if-match", etag)));
-    client.send(method, path, &headers, full_body(body)).await?.json().await
+    client
+        .send(method, path, &headers, full_body(body))
+        .await?
+        .json()
+        .await
 }
 
 async fn put(client: &Client, path: &str, upload: &Upload, as_json: bool) -> Done {
     let body = secret::read_whole(&upload.file, routes::SENT_BYTES_MAX)?;
-    let by_name =
-        if compressed::inner_extension(&upload.file).is_some_and(|it| it == "json") { "application/json" } else { "" };
-    let path = with_query(path, &[("from", upload.terms.from.as_deref()), ("empty", upload.empty.then_some("yes"))]);
-    let receipt =
-        change(client, Method::PUT, &path, &upload.terms, (upload.content_type.as_deref().unwrap_or(by_name), body))
-            .await?;
-    output::answer(&receipt, as_json, |DocumentReceipt { version, from, notes, .. }| {
-        output::line(format_args!("version {version} holds from {from}"));
-        notes.iter().for_each(output::note);
-    })
+    let by_name = if compressed::inner_extension(&upload.file).is_some_and(|it| it == "json") {
+        "application/json"
+    } else {
+        ""
+    };
+    let path = with_query(
+        path,
+        &[
+            ("from", upload.terms.from.as_deref()),
+            ("empty", upload.empty.then_some("yes")),
+        ],
+    );
+    let receipt = change(
+        client,
+        Method::PUT,
+        &path,
+        &upload.terms,
+        (upload.content_type.as_deref().unwrap_or(by_name), body),
+    )
+    .await?;
+    output::answer(
+        &receipt,
+        as_json,
+        |DocumentReceipt {
+             version,
+             from,
+             notes,
+             ..
+         }| {
+            output::line(format_args!("version {version} holds from {from}"));
+            notes.iter().for_each(output::note);
+        },
+    )
 }
 
 async fn get(client: &Client, path: &str, which: &Which) -> Done {
-    let path = which
-        .number
-        .map_or_else(|| with_query(path, &[("at", which.at.as_deref())]), |number| format!("{path}/versions/{number}"));
+    let path = which.number.map_or_else(
+        || with_query(path, &[("at", which.at.as_deref())]),
+        |number| format!("{path}/versions/{number}"),
+    );
     let answer = client.send(Method::GET, &path, &[], full_body("")).await?;
     let version = answer.header("etag").zip(answer.header("ringfort-from"));
     let about = [
         version.map(|(etag, from)| format!("version {} from {from}", etag.trim_matches('"'))),
-        answer.header("ringfort-next").map(|next| format!("next: version {next}")),
-        answer.header("ringfort-final").filter(|it| *it == "false").map(|_| "this answer may still change".to_owned()),
+        answer
+            .header("ringfort-next")
+            .map(|next| format!("next: version {next}")),
+        answer
+            .header("ringfort-final")
+            .filter(|it| *it == "false")
+            .map(|_| "this answer may still change".to_owned()),
     ];
     about.into_iter().flatten().for_each(output::note);
     print_raw(&answer.bytes().await?)
 }
 
 async fn versions(client: &Client, path: &str, page: &Page, as_json: bool) -> Done {
-    let path = with_query(&format!("{path}/versions"), &[("before", page.before.as_deref())]);
-    output::answer(&client.ask(Method::GET, &path).await?, as_json, |VersionsView { versions, next }| {
-        let row = |it: VersionView| {
-            let size = if it.removes { "removes it".to_owned() } else { units::size(it.bytes) };
-            [it.version.to_string(), it.state, it.from, it.made, it.author, size]
-        };
-        print_table(versions, ["VERSION", "STATE", "FROM", "MADE", "BY", "SIZE"], row, "there are no such versions");
-        next.inspect(|next| output::note(format_args!("older versions: add --before {next}")));
-    })
+    let path = with_query(
+        &format!("{path}/versions"),
+        &[("before", page.before.as_deref())],
+    );
+    output::answer(
+        &client.ask(Method::GET, &path).await?,
+        as_json,
+        |VersionsView { versions, next }| {
+            let row = |it: VersionView| {
+                let size = if it.removes {
+                    "removes it".to_owned()
+                } else {
+                    units::size(it.bytes)
+                };
+                [
+                    it.version.to_string(),
+                    it.state,
+                    it.from,
+                    it.made,
+                    it.author,
+                    size,
+                ]
+            };
+            print_table(
+                versions,
+                ["VERSION", "STATE", "FROM", "MADE", "BY", "SIZE"],
+                row,
+                "there are no such versions",
+            );
+            next.inspect(|next| output::note(format_args!("older versions: add --before {next}")));
+        },
+    )
 }
 
 async fn diff(client: &Client, path: &str, pair: &Pair) -> Done {
-    let path = with_query(&format!("{path}/diff"), &[("old", pair.old.as_deref()), ("new", pair.new.as_deref())]);
-    print_raw(&client.send(Method::GET, &path, &[], full_body("")).await?.bytes().await?)
+    let path = with_query(
+        &format!("{path}/diff"),
+        &[("old", pair.old.as_deref()), ("new", pair.new.as_deref())],
+    );
+    print_raw(
+        &client
+            .send(Method::GET, &path, &[], full_body(""))
+            .await?
+            .bytes()
+            .await?,
+    )
 }
 
 async fn cancel(client: &Client, path: &str, number: u64) -> Done {
-    client.ask(Method::DELETE, &format!("{path}/versions/{number}")).await?;
+    client
+        .ask(Method::DELETE, &format!("{path}/versions/{number}"))
+        .await?;
     output::note(format_args!("version {number} is cancelled"));
     Ok(())
 }
 
 fn print_documents(Documents { documents }: Documents) {
     let row = |it: DocumentView| {
-        let current =
-            it.current.as_ref().map(|it| if it.removes { "removed".to_owned() } else { it.version.to_string() });
-        let staged: Vec<String> =
-            it.staged.iter().map(|staged| format!("{} at {}", staged.version, staged.from)).collect();
-        [it.name, text(current), text(it.current.map(|current| current.from)), staged.join(", ")]
+        let current = it.current.as_ref().map(|it| {
+            if it.removes {
+                "removed".to_owned()
+            } else {
+                it.version.to_string()
+            }
+        });
+        let staged: Vec<String> = it
+            .staged
+            .iter()
+            .map(|staged| format!("{} at {}", staged.version, staged.from))
+            .collect();
+        [
+            it.name,
+            text(current),
+            text(it.current.map(|current| current.from)),
+            staged.join(", "),
+        ]
     };
     print_table(
         documents,
@@ -285,8 +372,24 @@ fn print_documents(Documents { documents }: Documents) {
     )
 }
 
-fn print_trial(RouteTestResult { version, rule, location, bucket, key, .. }: RouteTestResult) {
-    let by = text(rule.map(|rule| format!("by rule {} (`{}`) of version {}", rule.number, rule.path, text(version))));
+fn print_trial(
+    RouteTestResult {
+        version,
+        rule,
+        location,
+        bucket,
+        key,
+        ..
+    }: RouteTestResult,
+) {
+    let by = text(rule.map(|rule| {
+        format!(
+            "by rule {} (`{}`) of version {}",
+            rule.number,
+            rule.path,
+            text(version)
+        )
+    }));
     output::line(match (location, bucket, version) {
         (Some(location), ..) => format!("307 to {location}, {by}"),
         (_, Some(bucket), _) => format!("key `{}` of bucket {bucket}, {by}", text(key)),

@@ -22,12 +22,18 @@ pub struct EventsArguments {
 /// # Errors
 /// Of the node or the way to it; with `--follow` only where there is no way at the beginning.
 pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool) -> Done {
-    let path = if arguments.follow { "/v1/events" } else { "/v1/events?follow=false" };
+    let path = if arguments.follow {
+        "/v1/events"
+    } else {
+        "/v1/events?follow=false"
+    };
     let mut stream = EventStream::open(client, path, "").await?;
     loop {
         match stream.next().await {
             Ok(Some(event)) if as_json => output::line(event.data),
-            Ok(Some(event)) if event.name == "missed" => output::note(shown(event.data.get("text"))),
+            Ok(Some(event)) if event.name == "missed" => {
+                output::note(shown(event.data.get("text")))
+            }
             Ok(Some(event)) => {
                 let EventView { at, kind, text, .. } = read(&event.data)?;
                 output::line(format_args!("{at}  {kind:<16}  {text}"));

@@ -85,20 +85,34 @@ pub struct Tags {
 
 impl Field {
     fn patch(&self, operation: impl std::fmt::Display) -> (&Record, Vec<u8>) {
-        (&self.record, format!("{{{}:{operation}}}", json!(self.field)).into_bytes())
+        (
+            &self.record,
+            format!("{{{}:{operation}}}", json!(self.field)).into_bytes(),
+        )
     }
 }
 
 pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done {
     let (record, patch) = match command {
-        FieldCommand::Add { field, amount, least, most } => {
+        FieldCommand::Add {
+            field,
+            amount,
+            least,
+            most,
+        } => {
             let words = [("add", Some(*amount)), ("least", *least), ("most", *most)];
-            let given = words.into_iter().filter_map(|(word, number)| Some((word.to_owned(), number?.into())));
+            let given = words
+                .into_iter()
+                .filter_map(|(word, number)| Some((word.to_owned(), number?.into())));
             field.patch(Value::Object(given.collect::<Map<_, _>>()))
         }
         FieldCommand::Tag(Tags { field, texts }) => field.patch(json!({ "put": texts })),
         FieldCommand::Untag(Tags { field, texts }) => field.patch(json!({ "remove": texts })),
-        FieldCommand::Set { field, value, text: false } if serde_json::from_str::<&RawValue>(value).is_ok() => {
+        FieldCommand::Set {
+            field,
+            value,
+            text: false,
+        } if serde_json::from_str::<&RawValue>(value).is_ok() => {
             field.patch(format_args!("{{\"set\":{value}}}"))
         }
         FieldCommand::Set { field, value, .. } => field.patch(json!({ "set": value })),
@@ -106,9 +120,27 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
         FieldCommand::Patch { record, patch, .. } => (record, kv::given(patch.as_deref())?),
     };
     let is_merge = matches!(command, FieldCommand::Patch { merge: true, .. });
-    let mut headers =
-        vec![("content-type", if is_merge { "application/merge-patch+json" } else { "application/json" })];
-    headers.extend(record.idempotency_key.as_deref().map(|id| ("idempotency-key", id)));
-    let answer = client.send(Method::PATCH, &kv::path(&record.bucket, &record.key), &headers, full_body(patch)).await?;
+    let mut headers = vec![(
+        "content-type",
+        if is_merge {
+            "application/merge-patch+json"
+        } else {
+            "application/json"
+        },
+    )];
+    headers.extend(
+        record
+            .idempotency_key
+            .as_deref()
+            .map(|id| ("idempotency-key", id)),
+    );
+    let answer = client
+        .send(
+            Method::PATCH,
+            &kv::path(&record.bucket, &record.key),
+            &headers,
+            full_body(patch),
+        )
+        .await?;
     kv::told(&answer.json().await?, "changed", as_json)
 }

@@ -91,23 +91,47 @@ pub struct PutArguments {
 
 fn file_api_path(bucket: &str, key: &str) -> Result<String, Failure> {
     if key.is_empty() {
-        return Err(Failure::new(Exit::Usage, "the key is empty; nothing was changed"));
+        return Err(Failure::new(
+            Exit::Usage,
+            "the key is empty; nothing was changed",
+        ));
     }
-    Ok(format!("/v1/files/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes())))
+    Ok(format!(
+        "/v1/files/{}/{}",
+        escape(bucket.as_bytes()),
+        escape(key.as_bytes())
+    ))
 }
 
 pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done {
     match command {
         FileCommand::Put(arguments) => put(client, arguments, as_json).await,
         FileCommand::Get { bucket, key, to } => {
-            download::get(client, &file_api_path(bucket, key)?, &output_path(key, to.as_deref())?, as_json).await
+            download::get(
+                client,
+                &file_api_path(bucket, key)?,
+                &output_path(key, to.as_deref())?,
+                as_json,
+            )
+            .await
         }
         FileCommand::Ls { bucket, prefix } => list(client, bucket, prefix, as_json).await,
         FileCommand::Show { bucket, key } => show(client, bucket, key, as_json).await,
-        FileCommand::Rm { bucket, key, if_match } => {
+        FileCommand::Rm {
+            bucket,
+            key,
+            if_match,
+        } => {
             // `If-Match: *` makes a mistyped key fail. Otherwise the user could believe that a bad file was deleted.
             let headers = [("if-match", if_match.as_deref().unwrap_or("*"))];
-            let response = client.send(Method::DELETE, &file_api_path(bucket, key)?, &headers, full_body("")).await?;
+            let response = client
+                .send(
+                    Method::DELETE,
+                    &file_api_path(bucket, key)?,
+                    &headers,
+                    full_body(""),
+                )
+                .await?;
             if if_match.is_none() && response.head.status == StatusCode::PRECONDITION_FAILED {
                 return Err(Failure::new(
                     Exit::NoInput,
@@ -124,21 +148,41 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
 fn output_path(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
     let to = to.unwrap_or(Path::new("."));
     if to.as_os_str().as_encoded_bytes().ends_with(b"/") && !to.is_dir() {
-        return Err(Failure::new(Exit::Usage, format!("there is no directory {}; create it first", to.display())));
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("there is no directory {}; create it first", to.display()),
+        ));
     }
     if !to.is_dir() || to == Path::new("-") {
         return Ok(to.to_owned());
     }
 
-    let unnamed = || Failure::new(Exit::Usage, "this key does not end in a file name; name the file to write to");
+    let unnamed = || {
+        Failure::new(
+            Exit::Usage,
+            "this key does not end in a file name; name the file to write to",
+        )
+    };
     Ok(to.join(Path::new(key).file_name().ok_or_else(unnamed)?))
 }
 
 async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
-    let PutArguments { bucket, key, file, content_type, sha256, if_match, if_absent } = arguments;
-    let path = transfer::with_query(&file_api_path(bucket, key)?, &[("sha256", sha256.as_deref())]);
+    let PutArguments {
+        bucket,
+        key,
+        file,
+        content_type,
+        sha256,
+        if_match,
+        if_absent,
+    } = arguments;
+    let path = transfer::with_query(
+        &file_api_path(bucket, key)?,
+        &[("sha256", sha256.as_deref())],
+    );
     let has_changed = Arc::new(AtomicBool::new(false));
-    let Source { reader, len } = open(file, &has_changed).map_err(|error| Failure::io(file.display(), &error))?;
+    let Source { reader, len } =
+        open(file, &has_changed).map_err(|error| Failure::io(file.display(), &error))?;
 
     let length = len.map(|len| len.to_string());
     let mut headers = vec![("content-type", content_type.as_str())];
@@ -147,16 +191,33 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     headers.extend(if_absent.then_some(("if-none-match", "*")));
 
     let progress = Progress::new(len, "uploading", false);
-    let response = client.send(Method::PUT, &path, &headers, transfer::upload_body(reader, progress.clone())).await;
+    let response = client
+        .send(
+            Method::PUT,
+            &path,
+            &headers,
+            transfer::upload_body(reader, progress.clone()),
+        )
+        .await;
     progress.bar.finish_and_clear();
 
     if has_changed.load(Ordering::Acquire) {
-        let message = format!("{} changed during the upload; nothing was stored", file.display());
+        let message = format!(
+            "{} changed during the upload; nothing was stored",
+            file.display()
+        );
         return Err(Failure::new(Exit::BadData, message));
     }
-    output::answer(&response?.json().await?, as_json, |FileView { size, sha256, .. }| {
-        output::note(format_args!("stored {}; SHA-256 {sha256}", units::size(size)));
-    })
+    output::answer(
+        &response?.json().await?,
+        as_json,
+        |FileView { size, sha256, .. }| {
+            output::note(format_args!(
+                "stored {}; SHA-256 {sha256}",
+                units::size(size)
+            ));
+        },
+    )
 }
 
 fn open(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
@@ -165,14 +226,24 @@ fn open(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
 
     // The files of `/proc` claim to be empty.
     if len == 0 || user_file::is_stream(path) {
-        return Ok(Source { reader: Box::new(file), len: None });
+        return Ok(Source {
+            reader: Box::new(file),
+            len: None,
+        });
     }
-    Ok(Source { reader: Box::new(CheckedReader::new(file, len, Arc::clone(has_changed))?), len: Some(len) })
+    Ok(Source {
+        reader: Box::new(CheckedReader::new(file, len, Arc::clone(has_changed))?),
+        len: Some(len),
+    })
 }
 
 async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> Done {
     // A key sorts before all others that begin with it.
-    let path = format!("/v1/files/{}?prefix={}&limit=1", escape(bucket.as_bytes()), escape(key.as_bytes()));
+    let path = format!(
+        "/v1/files/{}?prefix={}&limit=1",
+        escape(bucket.as_bytes()),
+        escape(key.as_bytes())
+    );
     let FileList { files, .. } = client.get(&path).await?;
     let file = files.iter().find(|file| file.key.as_deref() == Some(key));
     let file = file.ok_or_else(|| Failure::not_found("file", key))?;
@@ -189,23 +260,35 @@ async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> Done {
 }
 
 async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Done {
-    let path = format!("/v1/files/{}?prefix={}", escape(bucket.as_bytes()), escape(prefix.as_bytes()));
+    let path = format!(
+        "/v1/files/{}?prefix={}",
+        escape(bucket.as_bytes()),
+        escape(prefix.as_bytes())
+    );
     let mut after = Some(String::new());
     while let Some(query) = after {
-        let FileList { files, next, next_b64 } = client.get(&format!("{path}{query}")).await?;
+        let FileList {
+            files,
+            next,
+            next_b64,
+        } = client.get(&format!("{path}{query}")).await?;
         if as_json {
             files.iter().for_each(|file| output::line(json!(file)));
         } else {
             output::table(&files.into_iter().map(row).collect::<Vec<_>>());
         }
 
-        let cursor = next.map(|key| ("after", key)).or(next_b64.map(|key| ("after_b64", key)));
+        let cursor = next
+            .map(|key| ("after", key))
+            .or(next_b64.map(|key| ("after_b64", key)));
         after = cursor.map(|(name, key)| format!("&{name}={}", escape(key.as_bytes())));
     }
     Ok(())
 }
 
 fn row(file: FileView) -> Vec<String> {
-    let key = file.key.unwrap_or_else(|| format!("base64:{}", file.key_b64.unwrap_or_default()));
+    let key = file
+        .key
+        .unwrap_or_else(|| format!("base64:{}", file.key_b64.unwrap_or_default()));
     vec![key, units::size(file.size), file.at, file.sha256]
 }

@@ -158,14 +158,23 @@ impl Devices {
             return self
                 .id
                 .iter()
-                .map(|id| check_id(id).map(|()| id.clone()).map_err(|why| bad(id.escape_debug(), &why)))
+                .map(|id| {
+                    check_id(id)
+                        .map(|()| id.clone())
+                        .map_err(|why| bad(id.escape_debug(), &why))
+                })
                 .collect();
         };
         let bytes = user_file::read(file).map_err(|error| Failure::io(file.display(), &error))?;
-        let text = secret::text_of(&bytes).ok_or_else(|| bad(file.display(), "it is not text in UTF-8 or UTF-16"))?;
+        let text = secret::text_of(&bytes)
+            .ok_or_else(|| bad(file.display(), "it is not text in UTF-8 or UTF-16"))?;
         let text = text.replace("\r\n", "\n");
         let lines = (1..)
-            .zip(text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim))
+            .zip(
+                text.trim_start_matches('\u{feff}')
+                    .split(['\n', '\r'])
+                    .map(str::trim),
+            )
             .filter(|(_, id)| !id.is_empty());
         let checked = |(number, id): (u64, &str)| {
             // A table would give ids that match no device, and a stolen one would stay in.
@@ -175,7 +184,9 @@ impl Devices {
             } else {
                 check_id(id)
             };
-            checked.map(|()| id.to_owned()).map_err(|why| bad(format_args!("{}, line {number}", file.display()), &why))
+            checked
+                .map(|()| id.to_owned())
+                .map_err(|why| bad(format_args!("{}, line {number}", file.display()), &why))
         };
         lines.map(checked).collect()
     }
@@ -185,13 +196,30 @@ fn path(name: &str) -> String {
     format!("/v1/fleets/{}", escape(name.as_bytes()))
 }
 
-pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+pub async fn run(
+    command: &FleetCommand,
+    client: impl Fn() -> Result<Client, Failure>,
+    as_json: bool,
+) -> Done {
     let fleet = match command {
         FleetCommand::Keygen { private, public } => return keygen(private, public),
-        FleetCommand::Token { devices, key, ttl, claims, site } => {
+        FleetCommand::Token {
+            devices,
+            key,
+            ttl,
+            claims,
+            site,
+        } => {
             return tokens(devices, key, *ttl, claims, site.clone(), as_json);
         }
-        FleetCommand::Create { name, key, read, write, rate, volume } => {
+        FleetCommand::Create {
+            name,
+            key,
+            read,
+            write,
+            rate,
+            volume,
+        } => {
             let document = Document {
                 keys: public_keys(key)?,
                 read: read.clone(),
@@ -199,29 +227,45 @@ pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Fai
                 rate: *rate,
                 volume: *volume,
             };
-            let made = client()?.create(&path(name), &document, replaced_warning("fleet", name)).await?;
+            let made = client()?
+                .create(&path(name), &document, replaced_warning("fleet", name))
+                .await?;
             output::warnings(&output::read::<FleetView>(&made)?.warnings);
             made
         }
         FleetCommand::Ls => {
-            return output::answer(&client()?.ask(Method::GET, "/v1/fleets").await?, as_json, print_fleets);
+            return output::answer(
+                &client()?.ask(Method::GET, "/v1/fleets").await?,
+                as_json,
+                print_fleets,
+            );
         }
         FleetCommand::Show { name } => {
-            return output::answer(&client()?.ask(Method::GET, &path(name)).await?, as_json, print_fleet);
+            return output::answer(
+                &client()?.ask(Method::GET, &path(name)).await?,
+                as_json,
+                print_fleet,
+            );
         }
         FleetCommand::Set(arguments) => {
             return output::answer(&set(&client()?, arguments).await?, as_json, print_fleet);
         }
         FleetCommand::Device { name, id } => {
             let path = format!("{}/devices/{}", path(name), escape(id.as_bytes()));
-            return output::answer(&client()?.ask(Method::GET, &path).await?, as_json, print_device);
+            return output::answer(
+                &client()?.ask(Method::GET, &path).await?,
+                as_json,
+                print_device,
+            );
         }
         FleetCommand::Block(devices) => block(&client()?, devices, "block").await?,
         FleetCommand::Unblock(devices) => block(&client()?, devices, "unblock").await?,
         FleetCommand::Blocked { name } => return print_blocked(&client()?, name, as_json).await,
         FleetCommand::Rm { name } => {
             prompt::confirm(
-                &format!("This shuts out all devices of fleet {name}, and forgets which are blocked."),
+                &format!(
+                    "This shuts out all devices of fleet {name}, and forgets which are blocked."
+                ),
                 name,
             )?;
             client()?.ask(Method::DELETE, &path(name)).await?;
@@ -229,18 +273,39 @@ pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Fai
             return Ok(());
         }
     };
-    output::answer(&fleet, as_json, |fleet| print_fleets(Fleets { fleets: vec![fleet] }))
+    output::answer(&fleet, as_json, |fleet| {
+        print_fleets(Fleets {
+            fleets: vec![fleet],
+        })
+    })
 }
 
 async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
-    let SetArguments { name, key, read, no_read, write, no_write, rate, volume } = arguments;
+    let SetArguments {
+        name,
+        key,
+        read,
+        no_read,
+        write,
+        no_write,
+        rate,
+        volume,
+    } = arguments;
     let keys = public_keys(key)?;
     let current: FleetView = client.get(&path(name)).await?;
 
     let document = Document {
         keys: given_or(&keys, current.keys),
-        read: if *no_read { Vec::new() } else { given_or(read, current.read) },
-        write: if *no_write { Vec::new() } else { given_or(write, current.write) },
+        read: if *no_read {
+            Vec::new()
+        } else {
+            given_or(read, current.read)
+        },
+        write: if *no_write {
+            Vec::new()
+        } else {
+            given_or(write, current.write)
+        },
         rate: Some(rate.unwrap_or(current.rate)),
         // The node keeps the volume if the request has none.
         volume: *volume,
@@ -251,7 +316,8 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 /// They are read here, so that a private key is not sent by mistake.
 fn public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let of_file = |file: &PathBuf| {
-        keys::read_public(&secret::read_whole(file, PEM_BYTES_MAX)?).map_err(|why| bad(file.display(), &why))
+        keys::read_public(&secret::read_whole(file, PEM_BYTES_MAX)?)
+            .map_err(|why| bad(file.display(), &why))
     };
     let keys = files.iter().map(of_file).collect::<Result<Vec<_>, _>>()?;
     Ok(keys.iter().flatten().map(keys::write_public).collect())
@@ -265,8 +331,12 @@ fn keygen(private: &Path, public: &Path) -> Done {
     let factory = Factory::new(key.reveal().as_bytes()).map_err(|why| bad("the new key", &why))?;
     user_file::write_new_secret(private, key.reveal().as_bytes())
         .map_err(|error| Failure::io(private.display(), &error))?;
-    user_file::write(public, keys::write_public(&factory.public).as_bytes(), Privacy::Public)
-        .map_err(|error| Failure::io(public.display(), &error))?;
+    user_file::write(
+        public,
+        keys::write_public(&factory.public).as_bytes(),
+        Privacy::Public,
+    )
+    .map_err(|error| Failure::io(public.display(), &error))?;
     output::note(format_args!(
         "{} makes tokens, so keep it in the factory; {} is for `fleet create --key`",
         private.display(),
@@ -280,7 +350,10 @@ fn parse_site(text: &str) -> Result<String, String> {
 }
 
 fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("write it as NAME=TEXT")?;
+    let (name, value) = text
+        .split_once('=')
+        .filter(|(name, _)| !name.is_empty())
+        .ok_or("write it as NAME=TEXT")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -292,13 +365,19 @@ fn tokens(
     site: Option<String>,
     as_json: bool,
 ) -> Done {
-    let claims = claims.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
-    let mut factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?).map_err(|why| bad(key.display(), &why))?;
+    let claims = claims
+        .iter()
+        .map(|(name, value)| (name.clone(), json!(value)))
+        .collect();
+    let mut factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?)
+        .map_err(|why| bad(key.display(), &why))?;
     factory.site = site;
     let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
     let is_one = devices.id.len() == 1;
     for id in devices.read()? {
-        let token = factory.token_with_claims(&devices.name, &id, expires_ms, &claims).map_err(|why| bad(&id, &why))?;
+        let token = factory
+            .token_with_claims(&devices.name, &id, expires_ms, &claims)
+            .map_err(|why| bad(&id, &why))?;
         let line = match (as_json, is_one) {
             (true, _) => format!("{}\n", json!({ "id": id, "token": token })),
             (false, true) => format!("{token}\n"),
@@ -312,11 +391,22 @@ fn tokens(
 async fn block(client: &Client, devices: &Devices, verb: &str) -> Result<Value, Failure> {
     let ids = devices.read()?;
     let path = path(&devices.name);
-    for (done, some) in (0..).step_by(IDS_PER_REQUEST).zip(ids.chunks(IDS_PER_REQUEST)) {
-        let told = client.tell(Method::POST, &format!("{path}/{verb}"), &DeviceIds { ids: some.to_vec() }).await;
+    for (done, some) in (0..)
+        .step_by(IDS_PER_REQUEST)
+        .zip(ids.chunks(IDS_PER_REQUEST))
+    {
+        let told = client
+            .tell(
+                Method::POST,
+                &format!("{path}/{verb}"),
+                &DeviceIds { ids: some.to_vec() },
+            )
+            .await;
         told.inspect_err(|_| {
             if done > 0 {
-                output::note(format_args!("the first {done} ids are done; the same command continues"));
+                output::note(format_args!(
+                    "the first {done} ids are done; the same command continues"
+                ));
             }
         })?;
     }
@@ -326,10 +416,19 @@ async fn block(client: &Client, devices: &Devices, verb: &str) -> Result<Value, 
 async fn print_blocked(client: &Client, name: &str, as_json: bool) -> Done {
     let mut after = Some(String::new());
     while let Some(last) = after {
-        let page: BlockedDevices =
-            client.get(&format!("{}/blocked?after={}", path(name), escape(last.as_bytes()))).await?;
+        let page: BlockedDevices = client
+            .get(&format!(
+                "{}/blocked?after={}",
+                path(name),
+                escape(last.as_bytes())
+            ))
+            .await?;
         for id in page.ids {
-            output::line(if as_json { json!({ "id": id }).to_string() } else { id });
+            output::line(if as_json {
+                json!({ "id": id }).to_string()
+            } else {
+                id
+            });
         }
         after = page.next;
     }
@@ -369,30 +468,71 @@ fn print_fleet(fleet: FleetView) {
     output::warnings(&fleet.warnings);
 }
 
-fn print_device(DeviceDetails { device, contact, unanswered }: DeviceDetails) {
+fn print_device(
+    DeviceDetails {
+        device,
+        contact,
+        unanswered,
+    }: DeviceDetails,
+) {
     output::line(format_args!(
         "{} of fleet {} is {}",
         device.id,
         device.fleet,
-        if device.blocked { "blocked" } else { "not blocked" }
+        if device.blocked {
+            "blocked"
+        } else {
+            "not blocked"
+        }
     ));
-    if let Some(DeviceRow { state, last_contact, alarms, error, .. }) = contact {
-        output::line(format_args!("state: {state}; last contact: {}", last_contact.as_deref().unwrap_or("none")));
+    if let Some(DeviceRow {
+        state,
+        last_contact,
+        alarms,
+        error,
+        ..
+    }) = contact
+    {
+        output::line(format_args!(
+            "state: {state}; last contact: {}",
+            last_contact.as_deref().unwrap_or("none")
+        ));
         match error {
             Some(error) => output::line(cell(&format!("alarms: unknown: {error}"))),
             None if alarms.is_empty() => {}
             None => output::line(cell(&format!("alarms: {}", alarms.join(", ")))),
         }
     }
-    output::warnings(&Vec::from_iter(unanswered.iter().map(|it| format!("{} is left out: {}", it.machine, it.why))));
+    output::warnings(&Vec::from_iter(
+        unanswered
+            .iter()
+            .map(|it| format!("{} is left out: {}", it.machine, it.why)),
+    ));
 
     for part in device.parts {
-        output::line(cell(&format!("{}/{} ({})", part.bucket, part.prefix, part.rights())));
-        let present = part
-            .present
-            .iter()
-            .map(|it| format!("{} is {} since {}, at {}", it.id, it.state, it.since, it.machines.join(", ")));
-        let keys = part.keys.iter().map(|it| format!("{}, {}, written {}", it.key, units::size(it.size), it.written));
+        output::line(cell(&format!(
+            "{}/{} ({})",
+            part.bucket,
+            part.prefix,
+            part.rights()
+        )));
+        let present = part.present.iter().map(|it| {
+            format!(
+                "{} is {} since {}, at {}",
+                it.id,
+                it.state,
+                it.since,
+                it.machines.join(", ")
+            )
+        });
+        let keys = part.keys.iter().map(|it| {
+            format!(
+                "{}, {}, written {}",
+                it.key,
+                units::size(it.size),
+                it.written
+            )
+        });
         present
             .chain(keys)
             .chain(part.more.then(|| "and more".to_owned()))

@@ -44,17 +44,27 @@ pub enum Offered {
 
 pub async fn run(client: &Client, command: Option<&HubCommand>, as_json: bool) -> Done {
     match command {
-        None | Some(HubCommand::Show) => output::answer(&client.ask(Method::GET, "/v1/hub").await?, as_json, print),
+        None | Some(HubCommand::Show) => {
+            output::answer(&client.ask(Method::GET, "/v1/hub").await?, as_json, print)
+        }
         Some(HubCommand::CheckIn) => output::answer(&check_in(client).await?, as_json, print),
         Some(HubCommand::Send(choice)) => send(client, choice).await,
         Some(HubCommand::Decline) => {
             let request = open_request(client).await?;
-            client.ask(Method::POST, &request_path(&request, "decline")).await?;
+            client
+                .ask(Method::POST, &request_path(&request, "decline"))
+                .await?;
             output::line(format_args!("request {} is declined", request.id));
             Ok(())
         }
-        Some(HubCommand::Install { kind: Offered::Release, yes }) => install_release(client, *yes, as_json).await,
-        Some(HubCommand::Install { kind: Offered::App, yes }) => install_app(client, *yes, as_json).await,
+        Some(HubCommand::Install {
+            kind: Offered::Release,
+            yes,
+        }) => install_release(client, *yes, as_json).await,
+        Some(HubCommand::Install {
+            kind: Offered::App,
+            yes,
+        }) => install_app(client, *yes, as_json).await,
     }
 }
 
@@ -64,12 +74,20 @@ async fn check_in(client: &Client) -> Result<Value, Failure> {
 
 async fn open_request(client: &Client) -> Result<RequestView, Failure> {
     let view: HubView = client.get("/v1/hub").await?;
-    let missing = || Failure::new(Exit::NoInput, "no request is open; `ringfort hub check-in` asks the hub again");
+    let missing = || {
+        Failure::new(
+            Exit::NoInput,
+            "no request is open; `ringfort hub check-in` asks the hub again",
+        )
+    };
     view.open_request().cloned().ok_or_else(missing)
 }
 
 fn request_path(request: &RequestView, action: &str) -> String {
-    format!("/v1/hub/requests/{}/{action}", escape(request.id.as_bytes()))
+    format!(
+        "/v1/hub/requests/{}/{action}",
+        escape(request.id.as_bytes())
+    )
 }
 
 async fn send(client: &Client, choice: &bundle::Choice) -> Done {
@@ -77,8 +95,19 @@ async fn send(client: &Client, choice: &bundle::Choice) -> Done {
     let made = bundle::chosen(client, choice).await?;
     bundle::keep_names(&made, None)?;
 
-    client.tell(Method::POST, &request_path(&request, "send"), &SendBundleRequest { bundle: made.id.clone() }).await?;
-    output::line(format_args!("bundle {} is sent for request {}", made.id, request.id));
+    client
+        .tell(
+            Method::POST,
+            &request_path(&request, "send"),
+            &SendBundleRequest {
+                bundle: made.id.clone(),
+            },
+        )
+        .await?;
+    output::line(format_args!(
+        "bundle {} is sent for request {}",
+        made.id, request.id
+    ));
     Ok(())
 }
 
@@ -89,11 +118,17 @@ async fn current_offer(client: &Client, kind: OfferKind) -> Result<OfferConditio
     let view: HubView = client.get("/v1/hub").await?;
     let Some(offer) = view.offer(kind) else {
         checked_in?;
-        return Err(Failure::new(Exit::NoInput, format!("the vendor offers no new {} to this site", kind.name())));
+        return Err(Failure::new(
+            Exit::NoInput,
+            format!("the vendor offers no new {} to this site", kind.name()),
+        ));
     };
 
     describe_offer(offer).into_iter().for_each(output::note);
-    Ok(OfferCondition { version: Some(offer.id.version.clone()), sha256: offer.sha256.clone() })
+    Ok(OfferCondition {
+        version: Some(offer.id.version.clone()),
+        sha256: offer.sha256.clone(),
+    })
 }
 
 async fn install_release(client: &Client, yes: bool, as_json: bool) -> Done {
@@ -102,19 +137,36 @@ async fn install_release(client: &Client, yes: bool, as_json: bool) -> Done {
         prompt::confirm("Update all machines, one after the other?", "yes")?;
     }
 
-    let taken = client.tell(Method::POST, "/v1/hub/offers/release/install", &offer).await?;
-    update::follow_to_end(client, taken.get("update").cloned().unwrap_or_default(), as_json).await
+    let taken = client
+        .tell(Method::POST, "/v1/hub/offers/release/install", &offer)
+        .await?;
+    update::follow_to_end(
+        client,
+        taken.get("update").cloned().unwrap_or_default(),
+        as_json,
+    )
+    .await
 }
 
 async fn install_app(client: &Client, yes: bool, as_json: bool) -> Done {
     let offer = current_offer(client, OfferKind::App).await?;
     if !yes {
-        let checked: TakenOffer = read(&client.tell(Method::POST, "/v1/hub/offers/app/check", &offer).await?)?;
-        checked.plan.into_iter().filter(|_| !as_json).for_each(app::print_plan);
+        let checked: TakenOffer = read(
+            &client
+                .tell(Method::POST, "/v1/hub/offers/app/check", &offer)
+                .await?,
+        )?;
+        checked
+            .plan
+            .into_iter()
+            .filter(|_| !as_json)
+            .for_each(app::print_plan);
         prompt::confirm("Apply this package?", "yes")?;
     }
 
-    let taken = client.tell(Method::POST, "/v1/hub/offers/app/install", &offer).await?;
+    let taken = client
+        .tell(Method::POST, "/v1/hub/offers/app/install", &offer)
+        .await?;
     output::answer(&taken, as_json, |TakenOffer { plan, .. }| {
         if let Some(plan) = plan {
             plan.notes.iter().for_each(output::line);
@@ -124,43 +176,80 @@ async fn install_app(client: &Client, yes: bool, as_json: bool) -> Done {
 }
 
 fn describe_offer(offer: &OfferView) -> Vec<String> {
-    let running = offer.running.as_ref().map(|it| format!("; this site runs {it}")).unwrap_or_default();
+    let running = offer
+        .running
+        .as_ref()
+        .map(|it| format!("; this site runs {it}"))
+        .unwrap_or_default();
     let notes = (!offer.notes.is_empty()).then(|| format!("  Notes: {}", offer.notes));
-    let problem = offer.problem.as_ref().map(|problem| format!("  But {problem}"));
-    [Some(format!("The vendor offers {}{running}", offer.id)), notes, problem].into_iter().flatten().collect()
+    let problem = offer
+        .problem
+        .as_ref()
+        .map(|problem| format!("  But {problem}"));
+    [
+        Some(format!("The vendor offers {}{running}", offer.id)),
+        notes,
+        problem,
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn print(view: HubView) {
     let every = units::duration(view.every_s);
     match (&view.address, &view.site) {
-        (Some(address), Some(site)) => {
-            output::line(format_args!("This site checks in as {site} at {address}, every {every}"))
+        (Some(address), Some(site)) => output::line(format_args!(
+            "This site checks in as {site} at {address}, every {every}"
+        )),
+        (Some(address), None) => output::line(format_args!(
+            "This site mails its summary to {address}, every {every}"
+        )),
+        (None, _) if view.reads_list => output::line(format_args!(
+            "This site reads the list of releases every {every}"
+        )),
+        (None, _) => {
+            return output::line(
+                "This site contacts no vendor; `hub_url` and `update_url` are not set",
+            );
         }
-        (Some(address), None) => output::line(format_args!("This site mails its summary to {address}, every {every}")),
-        (None, _) if view.reads_list => {
-            output::line(format_args!("This site reads the list of releases every {every}"))
-        }
-        (None, _) => return output::line("This site contacts no vendor; `hub_url` and `update_url` are not set"),
     }
 
     match &view.last_check_in {
         None => output::line("No check-in since the start"),
         Some(last) => {
-            let result = last.failure.as_ref().map_or_else(|| "succeeded".to_owned(), |why| format!("failed: {why}"));
-            output::line(format_args!("The last check-in, by {} at {}, {result}", last.machine, last.at));
+            let result = last
+                .failure
+                .as_ref()
+                .map_or_else(|| "succeeded".to_owned(), |why| format!("failed: {why}"));
+            output::line(format_args!(
+                "The last check-in, by {} at {}, {result}",
+                last.machine, last.at
+            ));
         }
     }
     if let Some(window) = &view.update_window {
-        let state = view.window_waits_for.as_ref().map_or_else(|| "is open".to_owned(), |it| format!("waits for {it}"));
+        let state = view
+            .window_waits_for
+            .as_ref()
+            .map_or_else(|| "is open".to_owned(), |it| format!("waits for {it}"));
         output::line(format_args!("The update window, {window}, {state}"));
     }
 
     if let Some(request) = view.open_request() {
-        output::line(format_args!("Support requests a bundle since {}: {}", request.received, request.reason));
-        request.problem.iter().for_each(|problem| output::line(format_args!("  It has not left by itself: {problem}")));
+        output::line(format_args!(
+            "Support requests a bundle since {}: {}",
+            request.received, request.reason
+        ));
+        request.problem.iter().for_each(|problem| {
+            output::line(format_args!("  It has not left by itself: {problem}"))
+        });
         output::line(
             "  `ringfort bundle preview` shows one; then run `ringfort hub send --id ID` or `ringfort hub decline`",
         );
     }
-    view.offers.iter().flat_map(describe_offer).for_each(output::line);
+    view.offers
+        .iter()
+        .flat_map(describe_offer)
+        .for_each(output::line);
 }

@@ -63,7 +63,9 @@ pub enum IndexCommand {
 }
 
 fn path(bucket: &str, name: Option<&str>) -> String {
-    let name = name.map(|name| format!("/{}", escape(name.as_bytes()))).unwrap_or_default();
+    let name = name
+        .map(|name| format!("/{}", escape(name.as_bytes())))
+        .unwrap_or_default();
     format!("/v1/buckets/{}/indexes{name}", escape(bucket.as_bytes()))
 }
 
@@ -74,7 +76,14 @@ fn error_of(index: &IndexView) -> Option<String> {
 
 pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done {
     match command {
-        IndexCommand::Create { bucket, field, number, decimal_comma, name, no_wait } => {
+        IndexCommand::Create {
+            bucket,
+            field,
+            number,
+            decimal_comma,
+            name,
+            no_wait,
+        } => {
             let name = name.clone().unwrap_or_else(|| schemas::name_for(field));
             let path = path(bucket, Some(&name));
             let of_type = match (decimal_comma, number) {
@@ -82,12 +91,17 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
                 (false, true) => Type::Number,
                 (false, false) => Type::Text,
             };
-            let definition = Definition { field: field.clone(), of_type };
+            let definition = Definition {
+                field: field.clone(),
+                of_type,
+            };
 
             // Repeating `create` is how an index is changed, so that deserves no warning.
             let response = client.send_json(Method::PUT, &path, &definition).await?;
             if response.head.status == StatusCode::OK {
-                output::note(format_args!("index `{name}` already existed, and now has the given definition"));
+                output::note(format_args!(
+                    "index `{name}` already existed, and now has the given definition"
+                ));
             }
 
             let mut index: IndexView = read(&response.json().await?)?;
@@ -107,9 +121,18 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
                 tokio::time::sleep(ASK_EVERY).await;
                 index = client.get(&path).await?;
             }
-            if as_json { output::json(&json!(index)) } else { table(&[index]) }
+            if as_json {
+                output::json(&json!(index))
+            } else {
+                table(&[index])
+            }
         }
-        IndexCommand::Ls { bucket } => match client.get::<Indexes>(&path(bucket, None)).await?.indexes.as_slice() {
+        IndexCommand::Ls { bucket } => match client
+            .get::<Indexes>(&path(bucket, None))
+            .await?
+            .indexes
+            .as_slice()
+        {
             all if as_json => output::json(&json!(all)),
             [] => output::note(format_args!(
                 "bucket {bucket} has no index; `ringfort index create {bucket} FIELD` makes one"
@@ -121,7 +144,9 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
             output::answer(&index, as_json, |index| table(&[index]))?;
         }
         IndexCommand::Rm { bucket, name } => {
-            client.ask(Method::DELETE, &path(bucket, Some(name))).await?;
+            client
+                .ask(Method::DELETE, &path(bucket, Some(name)))
+                .await?;
             output::note(format_args!("index {name} is removed"));
         }
     }
@@ -133,9 +158,28 @@ fn table(indexes: &[IndexView]) {
         Some(percent) => format!("{name} {percent} %"),
         None => format!("{name} does not answer"),
     };
-    print_fields(indexes.iter().collect(), &["NAME", "FIELD", "TYPE", "STATE", "MACHINES"], |it| {
-        let progress = it.machines.iter().map(machine).collect::<Vec<_>>().join(", ");
-        (&it.name, one_line(&it.definition.field).to_string(), it.definition.of_type, &it.state, progress)
-    });
-    indexes.iter().filter_map(error_of).take(1).for_each(output::note);
+    print_fields(
+        indexes.iter().collect(),
+        &["NAME", "FIELD", "TYPE", "STATE", "MACHINES"],
+        |it| {
+            let progress = it
+                .machines
+                .iter()
+                .map(machine)
+                .collect::<Vec<_>>()
+                .join(", ");
+            (
+                &it.name,
+                one_line(&it.definition.field).to_string(),
+                it.definition.of_type,
+                &it.state,
+                progress,
+            )
+        },
+    );
+    indexes
+        .iter()
+        .filter_map(error_of)
+        .take(1)
+        .for_each(output::note);
 }

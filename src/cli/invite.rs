@@ -60,19 +60,33 @@ pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) ->
     match &arguments.command {
         None => create(client, &arguments.options, as_json).await,
         Some(InviteCommand::Create(_)) if arguments.options != CreateArguments::default() => {
-            Err(Failure::new(Exit::Usage, "write the options after `create`; nothing was changed"))
+            Err(Failure::new(
+                Exit::Usage,
+                "write the options after `create`; nothing was changed",
+            ))
         }
         Some(InviteCommand::Create(options)) => create(client, options, as_json).await,
-        Some(InviteCommand::Ls) => {
-            output::answer(&client.ask(Method::GET, "/v1/invites").await?, as_json, print_invites)
-        }
+        Some(InviteCommand::Ls) => output::answer(
+            &client.ask(Method::GET, "/v1/invites").await?,
+            as_json,
+            print_invites,
+        ),
         Some(InviteCommand::Show { id }) => {
             let Invites { invites } = client.get("/v1/invites").await?;
-            let invite = invites.iter().find(|it| it.id == *id).ok_or_else(|| Failure::not_found("invite", id))?;
-            output::answer(&json!(invite), as_json, |invite| print_invites(Invites { invites: vec![invite] }))
+            let invite = invites
+                .iter()
+                .find(|it| it.id == *id)
+                .ok_or_else(|| Failure::not_found("invite", id))?;
+            output::answer(&json!(invite), as_json, |invite| {
+                print_invites(Invites {
+                    invites: vec![invite],
+                })
+            })
         }
         Some(InviteCommand::Rm { id }) => {
-            client.ask(Method::DELETE, &format!("/v1/invites/{id}")).await?;
+            client
+                .ask(Method::DELETE, &format!("/v1/invites/{id}"))
+                .await?;
             output::note(format_args!("invite {id} is removed"));
             Ok(())
         }
@@ -86,17 +100,24 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
     }
 
     let ttl = arguments.ttl.clone().unwrap_or_else(|| "24h".to_owned());
-    let document = CreateInviteRequest { ttl: ttl.into(), replaces: None, gone_for_good: false };
+    let document = CreateInviteRequest {
+        ttl: ttl.into(),
+        replaces: None,
+        gone_for_good: false,
+    };
     let made: Invitation = read(&client.tell(Method::POST, "/v1/invites", &document).await?)?;
 
     let Some(path) = &arguments.save else {
         cluster::show_invite(made, as_json);
         return Ok(());
     };
-    user_file::write_new_secret(path, made.token.as_bytes()).map_err(|error| Failure::io(path.display(), &error))
+    user_file::write_new_secret(path, made.token.as_bytes())
+        .map_err(|error| Failure::io(path.display(), &error))
 }
 
 fn print_invites(Invites { invites }: Invites) {
     let head = ["ID", "BY", "VIA", "MADE", "EXPIRES", "REPLACES"];
-    print_fields(invites, &head, |it| (it.id, it.by, it.via, it.made, it.expires, it.replaces));
+    print_fields(invites, &head, |it| {
+        (it.id, it.by, it.via, it.made, it.expires, it.replaces)
+    });
 }

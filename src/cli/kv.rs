@@ -103,39 +103,91 @@ pub(crate) fn quoted(etag: &str) -> Result<String, &'static str> {
 /// Clients decode a value by its type.
 fn type_of<'t>(value: &[u8], named: Option<&'t str>) -> &'t str {
     let is_json = || embed::Json::of(value).portable().is_some();
-    named.unwrap_or_else(|| if is_json() { "application/json" } else { "application/octet-stream" })
+    named.unwrap_or_else(|| {
+        if is_json() {
+            "application/json"
+        } else {
+            "application/octet-stream"
+        }
+    })
 }
 
 pub(crate) fn path(bucket: &str, key: &str) -> String {
-    format!("/v1/kv/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes()))
+    format!(
+        "/v1/kv/{}/{}",
+        escape(bucket.as_bytes()),
+        escape(key.as_bytes())
+    )
 }
 
 pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
     match command {
         KvCommand::Get { bucket, key, etag } => get(client, bucket, key, *etag).await,
-        KvCommand::Append { bucket, value, prefix, content_type, ttl } => {
-            let ttl = ttl.as_ref().map(|ttl| format!("&ttl={}", escape(ttl.as_bytes()))).unwrap_or_default();
-            let path = format!("/v1/kv/{}?prefix={}{ttl}", escape(bucket.as_bytes()), escape(prefix.as_bytes()));
+        KvCommand::Append {
+            bucket,
+            value,
+            prefix,
+            content_type,
+            ttl,
+        } => {
+            let ttl = ttl
+                .as_ref()
+                .map(|ttl| format!("&ttl={}", escape(ttl.as_bytes())))
+                .unwrap_or_default();
+            let path = format!(
+                "/v1/kv/{}?prefix={}{ttl}",
+                escape(bucket.as_bytes()),
+                escape(prefix.as_bytes())
+            );
             let value = given(value.as_deref())?;
             let headers = [("content-type", type_of(&value, content_type.as_deref()))];
-            let receipt = client.send(Method::POST, &path, &headers, full_body(value)).await?.json().await?;
-            output::answer(&receipt, as_json, |appended: AppendResponse| output::line(appended.key))
+            let receipt = client
+                .send(Method::POST, &path, &headers, full_body(value))
+                .await?
+                .json()
+                .await?;
+            output::answer(&receipt, as_json, |appended: AppendResponse| {
+                output::line(appended.key)
+            })
         }
-        KvCommand::Put { bucket, key, value, content_type, ttl, blind, if_match, if_absent } => {
+        KvCommand::Put {
+            bucket,
+            key,
+            value,
+            content_type,
+            ttl,
+            blind,
+            if_match,
+            if_absent,
+        } => {
             let value = given(value.as_deref())?;
-            let ttl = ttl.as_ref().map(|ttl| format!("?ttl={}", escape(ttl.as_bytes()))).unwrap_or_default();
+            let ttl = ttl
+                .as_ref()
+                .map(|ttl| format!("?ttl={}", escape(ttl.as_bytes())))
+                .unwrap_or_default();
             let mut headers = vec![("content-type", type_of(&value, content_type.as_deref()))];
             headers.extend(blind.then_some(("ringfort-context", "none")));
             headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
             headers.extend(if_absent.then_some(("if-none-match", "*")));
             let path = format!("{}{ttl}", path(bucket, key));
-            let receipt = client.send(Method::PUT, &path, &headers, full_body(value)).await?.json().await?;
+            let receipt = client
+                .send(Method::PUT, &path, &headers, full_body(value))
+                .await?
+                .json()
+                .await?;
             told(&receipt, "stored", as_json)
         }
-        KvCommand::Rm { bucket, key, if_match } => {
+        KvCommand::Rm {
+            bucket,
+            key,
+            if_match,
+        } => {
             let headers = Vec::from_iter(if_match.as_deref().map(|etag| ("if-match", etag)));
-            let receipt =
-                client.send(Method::DELETE, &path(bucket, key), &headers, full_body("")).await?.json().await?;
+            let receipt = client
+                .send(Method::DELETE, &path(bucket, key), &headers, full_body(""))
+                .await?
+                .json()
+                .await?;
             told(&receipt, "deleted", as_json)
         }
         KvCommand::Ls(asked) => lists::ls(client, asked, as_json).await,
@@ -146,19 +198,30 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
 
 fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
-    std::io::stdin().read_to_end(&mut value).map_err(|error| Failure::io("standard input", &error))?;
+    std::io::stdin()
+        .read_to_end(&mut value)
+        .map_err(|error| Failure::io("standard input", &error))?;
     Ok(value)
 }
 
 pub(crate) fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
-    value.filter(|text| *text != "-").map_or_else(read_stdin, |text| Ok(text.as_bytes().to_vec()))
+    value
+        .filter(|text| *text != "-")
+        .map_or_else(read_stdin, |text| Ok(text.as_bytes().to_vec()))
 }
 
 async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done {
-    let answer = client.send(Method::GET, &path(bucket, key), &[], full_body("")).await?;
+    let answer = client
+        .send(Method::GET, &path(bucket, key), &[], full_body(""))
+        .await?;
     let several = answer.head.status == StatusCode::MULTIPLE_CHOICES;
-    let etag = answer.header("etag").filter(|_| with_etag).map(str::to_owned);
-    let unavailable = answer.header("ringfort-unavailable-fields").map(str::to_owned);
+    let etag = answer
+        .header("etag")
+        .filter(|_| with_etag)
+        .map(str::to_owned);
+    let unavailable = answer
+        .header("ringfort-unavailable-fields")
+        .map(str::to_owned);
     let bytes = answer.bytes().await?;
     if let Some(etag) = etag {
         output::line(etag);
@@ -167,24 +230,46 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
     if let Some(fields) = unavailable {
         return Err(Failure::new(
             Exit::CheckWarned,
-            format!("these strong fields need a majority of the machines, and are left out: {fields}"),
+            format!(
+                "these strong fields need a majority of the machines, and are left out: {fields}"
+            ),
         ));
     }
     if several {
-        return Err(Failure::new(Exit::CheckWarned, "this key has several concurrent values; they are listed above"));
+        return Err(Failure::new(
+            Exit::CheckWarned,
+            "this key has several concurrent values; they are listed above",
+        ));
     }
     Ok(())
 }
 
 pub(crate) fn told(receipt: &Value, done: &str, as_json: bool) -> Done {
-    output::answer(receipt, as_json, |Receipt { acked_by, etag, siblings, .. }| {
-        let owners = acked_by.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        let etag = etag.map(|etag| format!("; ETag {etag}")).unwrap_or_default();
-        output::note(format_args!("{done}; on the disk of machine {owners}{etag}"));
-        if let Some(count) = siblings {
+    output::answer(
+        receipt,
+        as_json,
+        |Receipt {
+             acked_by,
+             etag,
+             siblings,
+             ..
+         }| {
+            let owners = acked_by
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(", ");
+            let etag = etag
+                .map(|etag| format!("; ETag {etag}"))
+                .unwrap_or_default();
             output::note(format_args!(
-                "this key has {count} values side by side now; the next plain write replaces them all"
+                "{done}; on the disk of machine {owners}{etag}"
             ));
-        }
-    })
+            if let Some(count) = siblings {
+                output::note(format_args!(
+                    "this key has {count} values side by side now; the next plain write replaces them all"
+                ));
+            }
+        },
+    )
 }

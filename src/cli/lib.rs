@@ -123,13 +123,22 @@ impl Global {
     pub fn check(&self) -> Result<(), Failure> {
         let refuse = |flag: &str, instead: &str| {
             let reason = "a secret on a command line can be read by every process of this machine";
-            Err(Failure::new(Exit::Usage, format!("{flag}: {reason}; {instead}; nothing was sent")))
+            Err(Failure::new(
+                Exit::Usage,
+                format!("{flag}: {reason}; {instead}; nothing was sent"),
+            ))
         };
         if self.refused_token.is_some() {
-            return refuse("--token", "give --token-file FILE or set RINGFORT_TOKEN, and replace this token");
+            return refuse(
+                "--token",
+                "give --token-file FILE or set RINGFORT_TOKEN, and replace this token",
+            );
         }
         if self.refused_password.is_some() {
-            return refuse("--password", "give --password-file FILE, and choose another password");
+            return refuse(
+                "--password",
+                "give --password-file FILE, and choose another password",
+            );
         }
         Ok(())
     }
@@ -139,7 +148,18 @@ impl Global {
 const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Run",
-        &["install", "uninstall", "run", "dev", "config", "claim-code", "paths", "completions", "manual", "version"],
+        &[
+            "install",
+            "uninstall",
+            "run",
+            "dev",
+            "config",
+            "claim-code",
+            "paths",
+            "completions",
+            "manual",
+            "version",
+        ],
     ),
     (
         "Look",
@@ -167,15 +187,38 @@ const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Data",
         &[
-            "bucket", "kv", "file", "index", "watch", "import", "source", "sink", "export", "backup", "backups",
-            "restore", "promote", "load",
+            "bucket", "kv", "file", "index", "watch", "import", "source", "sink", "export",
+            "backup", "backups", "restore", "promote", "load",
         ],
     ),
     ("Configuration for devices", &["document", "route"]),
-    ("Presence, registers and cache", &["presence", "register", "cache"]),
-    ("App, queues and tasks", &["app", "queue", "alone", "task", "programs"]),
-    ("Access", &["user", "token", "fleet", "device", "audit", "ca", "certificate"]),
-    ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "restart", "plan", "update", "site"]),
+    (
+        "Presence, registers and cache",
+        &["presence", "register", "cache"],
+    ),
+    (
+        "App, queues and tasks",
+        &["app", "queue", "alone", "task", "programs"],
+    ),
+    (
+        "Access",
+        &[
+            "user",
+            "token",
+            "fleet",
+            "device",
+            "audit",
+            "ca",
+            "certificate",
+        ],
+    ),
+    (
+        "Cluster",
+        &[
+            "invite", "replace", "leave", "remove", "drain", "undrain", "restart", "plan",
+            "update", "site",
+        ],
+    ),
     ("Repair", &["doctor", "rescue", "recover"]),
 ];
 
@@ -199,10 +242,16 @@ impl Arguments {
     /// The command line, with its commands by purpose.
     pub fn grouped() -> clap::Command {
         let command = help::complete(Self::command());
-        let about =
-            |name: &str| command.find_subcommand(name).and_then(clap::Command::get_about).map(ToString::to_string);
+        let about = |name: &str| {
+            command
+                .find_subcommand(name)
+                .and_then(clap::Command::get_about)
+                .map(ToString::to_string)
+        };
         let group = |(title, names): (&str, &[&str])| {
-            let lines = names.iter().map(|name| format!("  {name:<12} {}\n", about(name).unwrap_or_default()));
+            let lines = names
+                .iter()
+                .map(|name| format!("  {name:<12} {}\n", about(name).unwrap_or_default()));
             format!("{title}:\n{}\n", lines.collect::<String>())
         };
         let groups: String = GROUPS.into_iter().map(group).collect();

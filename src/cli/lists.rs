@@ -55,18 +55,37 @@ pub struct FindArguments {
 
 fn print(row: &RawValue, with_value: bool, as_json: bool) {
     let flat = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
-    let key = serde_json::from_str(row.get()).ok().and_then(|it: ListRow| it.key).filter(|_| !as_json);
-    let value =
-        serde_json::from_str(row.get()).ok().and_then(|it: EncodedValue| it.value.as_deref().map(flat).or(it.text));
+    let key = serde_json::from_str(row.get())
+        .ok()
+        .and_then(|it: ListRow| it.key)
+        .filter(|_| !as_json);
+    let value = serde_json::from_str(row.get())
+        .ok()
+        .and_then(|it: EncodedValue| it.value.as_deref().map(flat).or(it.text));
     match (key, value) {
         (Some(key), _) if !with_value => output::line(one_line(&key)),
-        (Some(key), Some(value)) => output::line(format_args!("{}\t{}", one_line(&key), one_line(&value))),
+        (Some(key), Some(value)) => {
+            output::line(format_args!("{}\t{}", one_line(&key), one_line(&value)))
+        }
         _ => output::line(flat(row)),
     }
 }
 
-async fn list(client: &Client, asked: &ListArguments, more: &[(&str, Option<&str>)], as_json: bool) -> Done {
-    let ListArguments { bucket, prefix, from, before, reverse, values, limit } = asked;
+async fn list(
+    client: &Client,
+    asked: &ListArguments,
+    more: &[(&str, Option<&str>)],
+    as_json: bool,
+) -> Done {
+    let ListArguments {
+        bucket,
+        prefix,
+        from,
+        before,
+        reverse,
+        values,
+        limit,
+    } = asked;
     let flag = |is_on: &bool| is_on.then_some("true");
     let all = [
         ("from", from.as_deref()),
@@ -74,8 +93,10 @@ async fn list(client: &Client, asked: &ListArguments, more: &[(&str, Option<&str
         ("reverse", flag(reverse)),
         ("values", flag(values)),
     ];
-    let given =
-        all.iter().chain(more).filter_map(|(name, text)| Some(format!("&{name}={}", escape((*text)?.as_bytes()))));
+    let given = all
+        .iter()
+        .chain(more)
+        .filter_map(|(name, text)| Some(format!("&{name}={}", escape((*text)?.as_bytes()))));
     let path = format!(
         "/v1/kv/{}?prefix={}{}",
         escape(bucket.as_bytes()),
@@ -86,10 +107,16 @@ async fn list(client: &Client, asked: &ListArguments, more: &[(&str, Option<&str
     let mut left = limit.unwrap_or(usize::MAX);
     while left > 0 {
         let path = format!("{path}&limit={}{after}", left.min(LIST_PAGE_MAX));
-        let bytes = client.send(Method::GET, &path, &[], full_body("")).await?.bytes().await?;
-        let page: ListPage<&RawValue> =
-            serde_json::from_slice(&bytes).map_err(|error| Failure::io("the list", &error.into()))?;
-        page.keys.iter().for_each(|row| print(row, *values, as_json));
+        let bytes = client
+            .send(Method::GET, &path, &[], full_body(""))
+            .await?
+            .bytes()
+            .await?;
+        let page: ListPage<&RawValue> = serde_json::from_slice(&bytes)
+            .map_err(|error| Failure::io("the list", &error.into()))?;
+        page.keys
+            .iter()
+            .for_each(|row| print(row, *values, as_json));
         left = left.saturating_sub(page.keys.len());
         after = match (page.next, page.next_b64) {
             (Some(next), _) => format!("&after={}", escape(next.as_bytes())),
@@ -106,6 +133,10 @@ pub async fn ls(client: &Client, asked: &ListArguments, as_json: bool) -> Done {
 
 pub async fn find(client: &Client, asked: &FindArguments, as_json: bool) -> Done {
     let equals = asked.equals.as_deref().or(asked.value.as_deref());
-    let more = [("index", Some(asked.index.as_str())), ("equals", equals), ("starts", asked.starts.as_deref())];
+    let more = [
+        ("index", Some(asked.index.as_str())),
+        ("equals", equals),
+        ("starts", asked.starts.as_deref()),
+    ];
     list(client, &asked.list, &more, as_json).await
 }

@@ -94,8 +94,12 @@ impl LoadArguments {
     /// # Errors
     /// A usage failure; nothing was sent.
     fn check(&self, target: &Target) -> Done {
-        let bad =
-            |what: &str, max: usize| Failure::new(Exit::Usage, format!("{what} may be 1 to {max}; nothing was sent"));
+        let bad = |what: &str, max: usize| {
+            Failure::new(
+                Exit::Usage,
+                format!("{what} may be 1 to {max}; nothing was sent"),
+            )
+        };
         if !(1..=LOAD_CONNECTIONS_MAX).contains(&self.connections) {
             return Err(bad("--connections", LOAD_CONNECTIONS_MAX));
         }
@@ -106,7 +110,9 @@ impl LoadArguments {
             return Err(bad("--size", VALUE_BYTES_MAX));
         }
 
-        if matches!(target, Target::Socket(_)) && self.connections + self.waiting > OWNER_CONNECTIONS_MAX {
+        if matches!(target, Target::Socket(_))
+            && self.connections + self.waiting > OWNER_CONNECTIONS_MAX
+        {
             let why = format!(
                 "the control socket takes {OWNER_CONNECTIONS_MAX} connections, with those of --waiting; use --url for more; \
                  nothing was sent"
@@ -122,7 +128,14 @@ impl LoadArguments {
             None => rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?,
         };
         let length = Duration::from_secs(self.seconds);
-        Ok(Shape { rate: self.rate, length, mix: self.mix, devices: self.devices, seed, is_in_turn: self.once })
+        Ok(Shape {
+            rate: self.rate,
+            length,
+            mix: self.mix,
+            devices: self.devices,
+            seed,
+            is_in_turn: self.once,
+        })
     }
 
     fn work(&self) -> Result<Work, Failure> {
@@ -192,7 +205,14 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     let waiters = waiters::Waiters::new(&devices, &work);
     let measured = async {
         measure(
-            Run::open(&devices, &work, Plan::new(shape), shape.length, arguments.connections).await?,
+            Run::open(
+                &devices,
+                &work,
+                Plan::new(shape),
+                shape.length,
+                arguments.connections,
+            )
+            .await?,
             &waiters,
             arguments.waiting,
             shape.length,
@@ -223,17 +243,24 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
         }
     }
     let bucket = &arguments.bucket;
-    output::note(format_args!("bucket {bucket} stays; remove it and its data with: ringfort bucket rm {bucket}"));
+    output::note(format_args!(
+        "bucket {bucket} stays; remove it and its data with: ringfort bucket rm {bucket}"
+    ));
     judge(&tally).and_then(|()| waited.judge())
 }
 
 /// Sees to it that the bucket is there; whether it was made now. A token for devices suffices where it is there.
 async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
-    let shown = client.send(Method::GET, &bucket_path, &[], full_body("")).await?;
+    let shown = client
+        .send(Method::GET, &bucket_path, &[], full_body(""))
+        .await?;
     match shown.head.status {
         StatusCode::NOT_FOUND => {
-            let lww = PutBucketRequest { kind: Some("lww".to_owned()), ..PutBucketRequest::default() };
+            let lww = PutBucketRequest {
+                kind: Some("lww".to_owned()),
+                ..PutBucketRequest::default()
+            };
             client.tell(Method::PUT, &bucket_path, &lww).await?;
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
@@ -246,7 +273,9 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
             while let Some(piece) = first.piece().await? {
                 body.extend_from_slice(&piece);
             }
-            if serde_json::from_slice(&body).is_ok_and(|it: ProblemDocument| it.code == "no_such_bucket") {
+            if serde_json::from_slice(&body)
+                .is_ok_and(|it: ProblemDocument| it.code == "no_such_bucket")
+            {
                 let message = format!(
                     "there is no bucket {bucket}, and this token may not make one; nothing was changed. Make it as an \
                      owner with: ringfort bucket create {bucket} --kind lww"
@@ -263,7 +292,9 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
                 );
                 return Err(Failure::new(Exit::Usage, message));
             }
-            output::note(format_args!("bucket {bucket} is there already; its keys device-… are overwritten"));
+            output::note(format_args!(
+                "bucket {bucket} is there already; its keys device-… are overwritten"
+            ));
             Ok(false)
         }
     }
@@ -305,7 +336,11 @@ async fn show_progress(run: &Run<'_>, length: Duration) -> std::convert::Infalli
         let figures = run.so_far(|tally| {
             let answers = tally.answers();
             let p99 = milliseconds(tally.latency_us(99.0));
-            format!("{answers} answered, {:.0}/s, p99 {p99}, {} failed", tally.rate(), tally.failures())
+            format!(
+                "{answers} answered, {:.0}/s, p99 {p99}, {} failed",
+                tally.rate(),
+                tally.failures()
+            )
         });
         if plain && look.is_multiple_of(PLAIN_EVERY) {
             output::note(format_args!("{} s: {figures}", run.elapsed().as_secs()));

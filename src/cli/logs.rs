@@ -76,17 +76,23 @@ pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> 
         ("regex", arguments.grep.as_ref()),
         ("text", arguments.text.as_ref()),
     ];
-    query.extend(
-        named.iter().filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?.as_bytes())))),
-    );
+    query.extend(named.iter().filter_map(|(name, value)| {
+        Some(format!("{name}={}", escape(value.as_ref()?.as_bytes())))
+    }));
     let path = format!("/v1/logs?{}", query.join("&"));
     let page: LogPage = client.get(&path).await?;
     page.silent.iter().for_each(tell_silent);
     page.lines.iter().for_each(|line| show(line, as_json));
     if page.next.is_some() && !arguments.follow {
-        output::note("there are more lines before these; ask with --until, or for more with --lines");
+        output::note(
+            "there are more lines before these; ask with --until, or for more with --lines",
+        );
     }
-    if arguments.follow { follow(client, &path, &page.newest.unwrap_or_default(), as_json).await } else { Ok(()) }
+    if arguments.follow {
+        follow(client, &path, &page.newest.unwrap_or_default(), as_json).await
+    } else {
+        Ok(())
+    }
 }
 
 async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done {
@@ -95,7 +101,10 @@ async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done 
     loop {
         match stream.next().await {
             Ok(Some(event)) if event.name == "silent" => {
-                read::<UnresponsiveNodesEvent>(&event.data)?.silent.iter().for_each(tell_silent)
+                read::<UnresponsiveNodesEvent>(&event.data)?
+                    .silent
+                    .iter()
+                    .for_each(tell_silent)
             }
             Ok(Some(event)) => show(&read(&event.data)?, as_json),
             Ok(None) | Err(_) => stream.reopen(client, &path).await?,
@@ -105,7 +114,11 @@ async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done 
 
 /// A line for whoever looks: nothing in it steers the terminal.
 fn show(line: &LineView, as_json: bool) {
-    output::line(if as_json { json!(line).to_string() } else { text::line(&line.record, &line.name) });
+    output::line(if as_json {
+        json!(line).to_string()
+    } else {
+        text::line(&line.record, &line.name)
+    });
 }
 
 fn tell_silent(silent: &SilentView) {
@@ -114,7 +127,10 @@ fn tell_silent(silent: &SilentView) {
     let from = match &silent.from_box_on_name {
         Some(on) => {
             let until = shown(&silent.box_until);
-            format!("its last lines, until {until}, come from the black box on {}", text::one_line(on))
+            format!(
+                "its last lines, until {until}, come from the black box on {}",
+                text::one_line(on)
+            )
         }
         None => "no other node has lines of it".to_owned(),
     };
@@ -123,22 +139,38 @@ fn tell_silent(silent: &SilentView) {
 
 pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: bool) -> Done {
     let Some((target, level)) = arguments.change.split_once('=') else {
-        let message = "write it as TARGET=LEVEL, such as ringfort::store=debug; nothing was changed";
+        let message =
+            "write it as TARGET=LEVEL, such as ringfort::store=debug; nothing was changed";
         return Err(Failure::new(Exit::Usage, message));
     };
     let node = Some(json!(arguments.node));
-    let document =
-        SetLogLevelRequest { target: target.into(), level: level.into(), lasts: arguments.lasts.clone(), node };
-    let done = client.tell(Method::POST, "/v1/log-level", &document).await?;
+    let document = SetLogLevelRequest {
+        target: target.into(),
+        level: level.into(),
+        lasts: arguments.lasts.clone(),
+        node,
+    };
+    let done = client
+        .tell(Method::POST, "/v1/log-level", &document)
+        .await?;
     if as_json {
         output::json(&done);
     } else {
-        output::line(format_args!("{target} is logged as {level} for {}", arguments.lasts));
+        output::line(format_args!(
+            "{target} is logged as {level} for {}",
+            arguments.lasts
+        ));
     }
     let SetLogLevelResponse { refused, .. } = read(&done)?;
-    let refused: Vec<String> = refused.iter().map(|it| format!("machine {}: {}", it.node, it.reason)).collect();
+    let refused: Vec<String> = refused
+        .iter()
+        .map(|it| format!("machine {}: {}", it.node, it.reason))
+        .collect();
     if refused.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(Exit::Unavailable, format!("not on all nodes: {}", refused.join("; "))))
+    Err(Failure::new(
+        Exit::Unavailable,
+        format!("not on all nodes: {}", refused.join("; ")),
+    ))
 }

@@ -43,11 +43,14 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
         return Ok(());
     };
     let read = |path: &Path| {
-        secret::read_whole(path, PEM_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).replace('\0', ""))
+        secret::read_whole(path, PEM_BYTES_MAX)
+            .map(|bytes| String::from_utf8_lossy(&bytes).replace('\0', ""))
     };
     let certificate = read(certificate)?;
-    let files =
-        UploadCertificateRequest { certificate, key: key.as_deref().map(read).transpose()?.unwrap_or_default() };
+    let files = UploadCertificateRequest {
+        certificate,
+        key: key.as_deref().map(read).transpose()?.unwrap_or_default(),
+    };
     let shown = client.tell(Method::PUT, "/v1/certificate", &files).await?;
     if as_json {
         output::json(&shown)
@@ -74,7 +77,10 @@ pub async fn restart(client: &Client, machine: &str) -> Done {
         }
         tokio::time::sleep(ASK_EVERY).await;
     }
-    Err(Failure::new(Exit::Unavailable, format!("{machine} is not back after 5 minutes; see `ringfort status`")))
+    Err(Failure::new(
+        Exit::Unavailable,
+        format!("{machine} is not back after 5 minutes; see `ringfort status`"),
+    ))
 }
 
 async fn is_back(client: &Client, path: &str, since_order: Duration) -> Option<bool> {

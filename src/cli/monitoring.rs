@@ -37,85 +37,175 @@ pub async fn run(client: &Client, command: &MonitoringCommand, as_json: bool) ->
 }
 
 async fn outcomes(client: &Client, as_json: bool) -> Done {
-    output::answer(&client.ask(Method::GET, "/v1/outcomes").await?, as_json, |view: OutcomesView| {
-        for it in &view.changes {
-            output::line(format_args!("Since about {}: {}", cell(&it.since), cell(&it.headline())));
-            it.errors
-                .iter()
-                .chain(&it.effects)
-                .chain(&it.beside)
-                .chain(&it.linked)
-                .chain([&it.to_do])
-                .filter(|text| !text.is_empty())
-                .for_each(|text| output::line(format_args!("  {}", cell(text))));
-            it.shortly_before.iter().for_each(|text| output::line(format_args!("  Shortly before, {}", cell(text))));
-        }
-        match (view.changes.is_empty(), view.caveat.as_str()) {
-            (true, _) => output::line(format_args!("There is no lasting change.")),
-            (false, "") => {}
-            (false, caveat) => output::line(format_args!("Not known: {}", cell(caveat))),
-        }
-        output::line(format_args!(""));
-        let row = |it: SeriesView| {
-            let [minute, hour, day] = [it.last_minute, it.last_hour, it.last_day].map(|mean| it.in_words(mean));
-            [minute, hour, day, it.mean_time(), it.text]
-        };
-        print_table(view.series, ["LAST MINUTE", "HOUR", "DAY", "TIME", "WHAT"], row, "nothing is counted yet");
-        note_unanswered(&view.unanswered);
-    })
+    output::answer(
+        &client.ask(Method::GET, "/v1/outcomes").await?,
+        as_json,
+        |view: OutcomesView| {
+            for it in &view.changes {
+                output::line(format_args!(
+                    "Since about {}: {}",
+                    cell(&it.since),
+                    cell(&it.headline())
+                ));
+                it.errors
+                    .iter()
+                    .chain(&it.effects)
+                    .chain(&it.beside)
+                    .chain(&it.linked)
+                    .chain([&it.to_do])
+                    .filter(|text| !text.is_empty())
+                    .for_each(|text| output::line(format_args!("  {}", cell(text))));
+                it.shortly_before.iter().for_each(|text| {
+                    output::line(format_args!("  Shortly before, {}", cell(text)))
+                });
+            }
+            match (view.changes.is_empty(), view.caveat.as_str()) {
+                (true, _) => output::line(format_args!("There is no lasting change.")),
+                (false, "") => {}
+                (false, caveat) => output::line(format_args!("Not known: {}", cell(caveat))),
+            }
+            output::line(format_args!(""));
+            let row = |it: SeriesView| {
+                let [minute, hour, day] =
+                    [it.last_minute, it.last_hour, it.last_day].map(|mean| it.in_words(mean));
+                [minute, hour, day, it.mean_time(), it.text]
+            };
+            print_table(
+                view.series,
+                ["LAST MINUTE", "HOUR", "DAY", "TIME", "WHAT"],
+                row,
+                "nothing is counted yet",
+            );
+            note_unanswered(&view.unanswered);
+        },
+    )
 }
 
 async fn requests(client: &Client, as_json: bool) -> Done {
-    output::answer(&client.ask(Method::GET, "/v1/requests").await?, as_json, |view: LoadView| {
-        let slow = |it: SlowRequest| {
-            let [all, slot, body, work] = [it.time_us, it.admission_us, it.body_us, it.work_us].map(latency);
-            [all, slot, body, work, it.at, it.machine, it.series.subject(), it.series.result]
-        };
-        let head = ["TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "KIND", "RESULT"];
-        print_table(view.slowest, head, slow, "no recent request took 10 ms");
-        output::line(format_args!(""));
-        let key = |it: KeyView| [it.requests.to_string(), it.bucket, text(it.key), it.hash];
-        print_table(view.busiest, ["REQUESTS", "BUCKET", "KEY", "HASH"], key, "no key stands out");
-        output::line(format_args!(""));
-        let pool = |it: PoolView| [it.machine, it.what, it.used.to_string(), it.limit.to_string()];
-        print_table(view.pools, ["MACHINE", "POOL", "USED", "LIMIT"], pool, "no machine has answered");
-        note_unanswered(&view.unanswered);
-    })
+    output::answer(
+        &client.ask(Method::GET, "/v1/requests").await?,
+        as_json,
+        |view: LoadView| {
+            let slow = |it: SlowRequest| {
+                let [all, slot, body, work] =
+                    [it.time_us, it.admission_us, it.body_us, it.work_us].map(latency);
+                [
+                    all,
+                    slot,
+                    body,
+                    work,
+                    it.at,
+                    it.machine,
+                    it.series.subject(),
+                    it.series.result,
+                ]
+            };
+            let head = [
+                "TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "KIND", "RESULT",
+            ];
+            print_table(view.slowest, head, slow, "no recent request took 10 ms");
+            output::line(format_args!(""));
+            let key = |it: KeyView| [it.requests.to_string(), it.bucket, text(it.key), it.hash];
+            print_table(
+                view.busiest,
+                ["REQUESTS", "BUCKET", "KEY", "HASH"],
+                key,
+                "no key stands out",
+            );
+            output::line(format_args!(""));
+            let pool = |it: PoolView| {
+                [
+                    it.machine,
+                    it.what,
+                    it.used.to_string(),
+                    it.limit.to_string(),
+                ]
+            };
+            print_table(
+                view.pools,
+                ["MACHINE", "POOL", "USED", "LIMIT"],
+                pool,
+                "no machine has answered",
+            );
+            note_unanswered(&view.unanswered);
+        },
+    )
 }
 
 async fn refused(client: &Client, as_json: bool) -> Done {
-    output::answer(&client.ask(Method::GET, "/v1/refused").await?, as_json, |view: RefusalsView| {
-        let row = |it: RefusalView| {
-            let token = it.token_label();
-            let state = if it.keeps_failing { "keeps failing" } else { "" }.to_owned();
-            [
-                it.code,
-                token,
-                text(it.bucket),
-                it.count.to_string(),
-                it.first,
-                it.last,
-                text(it.from),
-                state,
-                text(it.reason),
-            ]
-        };
-        let head = ["CODE", "TOKEN", "BUCKET", "COUNT", "FIRST", "LAST", "LAST FROM", "STATE", "REASON"];
-        print_table(view.refused, head, row, "no request was refused since the machines started");
-        note_unanswered(&view.unanswered);
-    })
+    output::answer(
+        &client.ask(Method::GET, "/v1/refused").await?,
+        as_json,
+        |view: RefusalsView| {
+            let row = |it: RefusalView| {
+                let token = it.token_label();
+                let state = if it.keeps_failing {
+                    "keeps failing"
+                } else {
+                    ""
+                }
+                .to_owned();
+                [
+                    it.code,
+                    token,
+                    text(it.bucket),
+                    it.count.to_string(),
+                    it.first,
+                    it.last,
+                    text(it.from),
+                    state,
+                    text(it.reason),
+                ]
+            };
+            let head = [
+                "CODE",
+                "TOKEN",
+                "BUCKET",
+                "COUNT",
+                "FIRST",
+                "LAST",
+                "LAST FROM",
+                "STATE",
+                "REASON",
+            ];
+            print_table(
+                view.refused,
+                head,
+                row,
+                "no request was refused since the machines started",
+            );
+            note_unanswered(&view.unanswered);
+        },
+    )
 }
 
 async fn availability(client: &Client, as_json: bool) -> Done {
-    output::answer(&client.ask(Method::GET, "/v1/availability").await?, as_json, |view: AvailabilityView| {
-        let AvailabilityView { percent, since, .. } = view;
-        output::line(format_args!("All data could be read and written {percent} % of the time since {since}."));
-        let row = |it: OutageView| [it.at, lasting(it.seconds * 1000), it.cause];
-        print_table(view.outages, ["OUTAGE AT", "FOR", "CAUSE"], row, "there was no outage");
-        note_unanswered(&view.unanswered);
-    })
+    output::answer(
+        &client.ask(Method::GET, "/v1/availability").await?,
+        as_json,
+        |view: AvailabilityView| {
+            let AvailabilityView { percent, since, .. } = view;
+            output::line(format_args!(
+                "All data could be read and written {percent} % of the time since {since}."
+            ));
+            let row = |it: OutageView| [it.at, lasting(it.seconds * 1000), it.cause];
+            print_table(
+                view.outages,
+                ["OUTAGE AT", "FOR", "CAUSE"],
+                row,
+                "there was no outage",
+            );
+            note_unanswered(&view.unanswered);
+        },
+    )
 }
 
 pub(crate) fn note_unanswered(all: &[Unanswered]) {
-    all.iter().for_each(|it| output::note(format_args!("{} is left out: {}", cell(&it.machine), cell(&it.why))));
+    all.iter().for_each(|it| {
+        output::note(format_args!(
+            "{} is left out: {}",
+            cell(&it.machine),
+            cell(&it.why)
+        ))
+    });
 }

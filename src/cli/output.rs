@@ -22,7 +22,11 @@ pub struct Failure {
 impl Failure {
     /// A failure.
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
-        Self { exit, message: message.into(), code: None }
+        Self {
+            exit,
+            message: message.into(),
+            code: None,
+        }
     }
 
     pub fn has_code(&self, code: &str) -> bool {
@@ -40,7 +44,11 @@ impl Failure {
 
     /// Reading or writing `what` failed.
     pub fn io(what: impl std::fmt::Display, error: &std::io::Error) -> Self {
-        let is_no_file = [std::io::ErrorKind::NotFound, std::io::ErrorKind::IsADirectory].contains(&error.kind());
+        let is_no_file = [
+            std::io::ErrorKind::NotFound,
+            std::io::ErrorKind::IsADirectory,
+        ]
+        .contains(&error.kind());
         let exit = if is_no_file { Exit::NoInput } else { Exit::Io };
         Self::new(exit, format!("{what}: {error}"))
     }
@@ -110,7 +118,8 @@ pub fn error(text: impl std::fmt::Display) {
 
 /// Prints the `warnings` of a node's answer.
 pub fn warnings(all: &[String]) {
-    all.iter().for_each(|warning| note(format_args!("warning: {warning}")));
+    all.iter()
+        .for_each(|warning| note(format_args!("warning: {warning}")));
 }
 
 /// Whether a person sees standard error.
@@ -122,10 +131,21 @@ pub fn is_terminal() -> bool {
 pub fn table(rows: &[Vec<String>]) {
     let rows = escape::cells(rows);
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
-    let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
+    let width = |column: usize| {
+        rows.iter()
+            .filter_map(|row| row.get(column))
+            .map(|cell| cell.chars().count())
+            .max()
+    };
+    let widths: Vec<usize> = (0..columns)
+        .map(|column| width(column).unwrap_or(0))
+        .collect();
     for row in rows {
-        let cells: Vec<String> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        let cells: Vec<String> = row
+            .iter()
+            .zip(&widths)
+            .map(|(cell, width)| format!("{cell:<width$}"))
+            .collect();
         line(cells.join("  ").trim_end());
     }
 }

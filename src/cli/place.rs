@@ -59,23 +59,29 @@ impl RunArguments {
     /// # Errors
     /// It is no token, or its file cannot be read.
     pub fn join_token(&self) -> Result<Option<JoinToken>, Failure> {
-        let Some(given) = &self.join else { return Ok(None) };
+        let Some(given) = &self.join else {
+            return Ok(None);
+        };
         let text = match given.strip_prefix('@') {
             None => given.clone(),
             Some(path) => {
                 let bytes = file::read(Path::new(path), JOIN_TOKEN_CHARS_MAX, Privacy::Secret);
-                let bytes =
-                    bytes.map_err(|error| Failure::new(Exit::NoInput, format!("{error}; nothing was started")))?;
+                let bytes = bytes.map_err(|error| {
+                    Failure::new(Exit::NoInput, format!("{error}; nothing was started"))
+                })?;
                 String::from_utf8_lossy(&bytes).into_owned()
             }
         };
         let token = JoinToken::parse(&text);
-        token.map(Some).map_err(|error| Failure::new(Exit::Usage, format!("--join: {error}; nothing was started")))
+        token.map(Some).map_err(|error| {
+            Failure::new(Exit::Usage, format!("--join: {error}; nothing was started"))
+        })
     }
 
     /// The configuration with these flags on top.
     pub fn load(&self) -> Result<Config, Failure> {
-        self.read().map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
+        self.read()
+            .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
     }
 
     /// The same for a command that writes to the data directory. Root takes no file that it merely found in another
@@ -85,14 +91,26 @@ impl RunArguments {
     /// A configuration failure, or [`Exit::Denied`].
     pub fn load_to_write(&self) -> Result<Config, Failure> {
         let config = self.load()?;
-        let found = config.file().filter(|file| self.config.is_none() && *file != Path::new(DEFAULT_FILE));
-        let Some(file) = found.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(config) };
+        let found = config
+            .file()
+            .filter(|file| self.config.is_none() && *file != Path::new(DEFAULT_FILE));
+        let Some(file) = found.filter(|_| rustix::process::geteuid().is_root()) else {
+            return Ok(config);
+        };
         let dir = file.parent().unwrap_or(file);
         for (path, metadata) in [(dir, dir.metadata()), (file, file.symlink_metadata())] {
-            let owner = metadata.map_err(|error| Failure::io(path.display(), &error))?.uid();
+            let owner = metadata
+                .map_err(|error| Failure::io(path.display(), &error))?
+                .uid();
             if owner != 0 {
-                let why = format!("{} belongs to user {owner}, not to root who runs this", path.display());
-                return Err(Failure::new(Exit::Denied, format!("{why}; nothing was changed; run as its owner")));
+                let why = format!(
+                    "{} belongs to user {owner}, not to root who runs this",
+                    path.display()
+                );
+                return Err(Failure::new(
+                    Exit::Denied,
+                    format!("{why}; nothing was changed; run as its owner"),
+                ));
             }
         }
         Ok(config)
@@ -164,10 +182,13 @@ pub fn config(command: &ConfigCommand, as_json: bool) -> Done {
 }
 
 fn check(config: &Config) -> Done {
-    let bad = |error: &dyn std::fmt::Display| Failure::new(Exit::Config, format!("{error}; nothing was changed"));
+    let bad = |error: &dyn std::fmt::Display| {
+        Failure::new(Exit::Config, format!("{error}; nothing was changed"))
+    };
     let mut warnings = config.warnings.clone();
     if let Some((certificate, key)) = config.tls_files().map_err(|error| bad(&error))? {
-        let shown = certificate::customers(&Files { certificate, key }).map_err(|error| bad(&error))?;
+        let shown =
+            certificate::customers(&Files { certificate, key }).map_err(|error| bad(&error))?;
         warnings.extend(shown.view.warning(WallTime::now().as_millis()));
     }
     warnings.iter().for_each(output::note);
@@ -183,19 +204,26 @@ fn check(config: &Config) -> Done {
 /// # Errors
 /// Of the node, which goes on as before then, or the way to it.
 pub async fn reload(client: &Client, as_json: bool) -> Done {
-    output::answer(&client.ask(Method::POST, "/v1/config/reload").await?, as_json, |done: Reloaded| {
-        done.warnings.iter().for_each(output::note);
-        match done.changed.as_slice() {
-            [] => output::note("no value changed"),
-            changed => output::note(format_args!("changed: {}", changed.join(", "))),
-        }
-        if done.certificate_changed {
-            output::note("new connections are shown the new certificate");
-        }
-        if !done.needs_restart.is_empty() {
-            output::note(format_args!("needs a restart: {}", done.needs_restart.join(", ")));
-        }
-    })
+    output::answer(
+        &client.ask(Method::POST, "/v1/config/reload").await?,
+        as_json,
+        |done: Reloaded| {
+            done.warnings.iter().for_each(output::note);
+            match done.changed.as_slice() {
+                [] => output::note("no value changed"),
+                changed => output::note(format_args!("changed: {}", changed.join(", "))),
+            }
+            if done.certificate_changed {
+                output::note("new connections are shown the new certificate");
+            }
+            if !done.needs_restart.is_empty() {
+                output::note(format_args!(
+                    "needs a restart: {}",
+                    done.needs_restart.join(", ")
+                ));
+            }
+        },
+    )
 }
 
 fn show(config: &Config, as_json: bool) {
@@ -208,10 +236,27 @@ fn show(config: &Config, as_json: bool) {
         output::json(&config.rows().map(row).collect());
         return;
     }
-    let mut rows = vec![["KEY", "VALUE", "FROM", "CHANGES", "MEANING"].map(str::to_owned).to_vec()];
-    for Row { key, value, source, live, help } in config.rows() {
+    let mut rows = vec![
+        ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
+    for Row {
+        key,
+        value,
+        source,
+        live,
+        help,
+    } in config.rows()
+    {
         let changes = if live { "by reload" } else { "by restart" };
-        rows.push(vec![key.to_owned(), value.to_owned(), source.to_string(), changes.to_owned(), help.to_owned()]);
+        rows.push(vec![
+            key.to_owned(),
+            value.to_owned(),
+            source.to_string(),
+            changes.to_owned(),
+            help.to_owned(),
+        ]);
     }
     output::table(&rows);
     config.warnings.iter().for_each(output::note);
@@ -222,7 +267,13 @@ pub fn paths(arguments: &RunArguments, as_json: bool) -> Done {
     let binary = std::env::current_exe().unwrap_or_default();
     let rows = [
         ("binary", binary),
-        ("configuration", arguments.config.clone().unwrap_or_else(|| ringfort_config::file_beside(&config.data()))),
+        (
+            "configuration",
+            arguments
+                .config
+                .clone()
+                .unwrap_or_else(|| ringfort_config::file_beside(&config.data())),
+        ),
         ("data", config.data()),
         ("control_socket", config.control_socket()),
     ];
@@ -236,7 +287,10 @@ pub fn paths(arguments: &RunArguments, as_json: bool) -> Done {
         );
     } else {
         output::table(
-            &rows.iter().map(|(name, path)| vec![(*name).to_owned(), path.display().to_string()]).collect::<Vec<_>>(),
+            &rows
+                .iter()
+                .map(|(name, path)| vec![(*name).to_owned(), path.display().to_string()])
+                .collect::<Vec<_>>(),
         );
     }
     Ok(())

@@ -32,9 +32,16 @@ pub enum PlanCommand {
 
 pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done {
     match command {
-        PlanCommand::Show => output::answer(&client.ask(Method::GET, "/v1/plan").await?, as_json, show)?,
-        PlanCommand::Stage => output::answer(&client.ask(Method::POST, "/v1/plan").await?, as_json, show)?,
-        PlanCommand::Commit { number, accept_loss } => commit(client, *number, *accept_loss, as_json).await?,
+        PlanCommand::Show => {
+            output::answer(&client.ask(Method::GET, "/v1/plan").await?, as_json, show)?
+        }
+        PlanCommand::Stage => {
+            output::answer(&client.ask(Method::POST, "/v1/plan").await?, as_json, show)?
+        }
+        PlanCommand::Commit {
+            number,
+            accept_loss,
+        } => commit(client, *number, *accept_loss, as_json).await?,
         PlanCommand::Clear => {
             client.ask(Method::DELETE, "/v1/plan").await?;
             output::note("nothing is staged");
@@ -45,18 +52,36 @@ pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done
 
 /// Losses are accepted for those that the node names as removed, as it shows them now.
 async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) -> Done {
-    let removed = if accept_loss { client.get::<PlansView>("/v1/plan").await?.removed } else { Vec::new() };
-    let document = CommitPlanRequest { version: number, accept_loss: removed.into_iter().collect() };
+    let removed = if accept_loss {
+        client.get::<PlansView>("/v1/plan").await?.removed
+    } else {
+        Vec::new()
+    };
+    let document = CommitPlanRequest {
+        version: number,
+        accept_loss: removed.into_iter().collect(),
+    };
     output::answer(
-        &client.tell(Method::POST, "/v1/plan/commit", &document).await?,
+        &client
+            .tell(Method::POST, "/v1/plan/commit", &document)
+            .await?,
         as_json,
         |done: CommitPlanResponse| {
-            output::note(format_args!("plan {} has begun; `ringfort ring` shows how far it is", done.committed));
+            output::note(format_args!(
+                "plan {} has begun; `ringfort ring` shows how far it is",
+                done.committed
+            ));
         },
     )
 }
 
-fn show(PlansView { commit, removed, plan }: PlansView) {
+fn show(
+    PlansView {
+        commit,
+        removed,
+        plan,
+    }: PlansView,
+) {
     if !removed.is_empty() {
         output::note(format_args!(
             "removed and still in some list: machine {}",
@@ -64,19 +89,32 @@ fn show(PlansView { commit, removed, plan }: PlansView) {
         ));
     }
     let Some(plan) = plan else {
-        let commits = if commit == LayoutCommit::Auto { "; plans commit themselves here" } else { "" };
+        let commits = if commit == LayoutCommit::Auto {
+            "; plans commit themselves here"
+        } else {
+            ""
+        };
         return output::note(format_args!("nothing is staged{commits}"));
     };
-    let may_be_lost = |it: Margins| format!("{} machines, {} zones", shown(it.machines), shown(it.zones));
+    let may_be_lost =
+        |it: Margins| format!("{} machines, {} zones", shown(it.machines), shown(it.zones));
     print_pairs(&[
         ("plan", plan.version.to_string()),
         ("to be copied", format!("{} partitions", plan.moves.len())),
-        ("at least", format!("{} bytes, {} s", shown(plan.bytes), shown(plan.seconds))),
+        (
+            "at least",
+            format!("{} bytes, {} s", shown(plan.bytes), shown(plan.seconds)),
+        ),
         ("may be lost now", may_be_lost(plan.before)),
         ("may be lost meanwhile", may_be_lost(plan.during)),
         ("may be lost then", may_be_lost(plan.after)),
     ]);
     let head = ["ID", "NAME", "NOW", "THEN", "GAINS", "LOSES"];
-    print_fields(plan.nodes, &head, |it| (it.id, it.name, it.before, it.after, it.gains, it.loses));
-    output::note(format_args!("`ringfort plan commit {}` begins it", plan.version));
+    print_fields(plan.nodes, &head, |it| {
+        (it.id, it.name, it.before, it.after, it.gains, it.loses)
+    });
+    output::note(format_args!(
+        "`ringfort plan commit {}` begins it",
+        plan.version
+    ));
 }

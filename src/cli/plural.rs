@@ -9,7 +9,12 @@ use clap::Command;
 /// Rewrites a command line whose command is a plural. Returns any other unchanged.
 pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
     if let Some((index, replacement)) = replacement(root, &argv) {
-        argv.splice(index..=index, replacement.into_iter().map(|command| command.get_name().into()));
+        argv.splice(
+            index..=index,
+            replacement
+                .into_iter()
+                .map(|command| command.get_name().into()),
+        );
     }
     if let Some(index) = server_with_verb(root, &argv) {
         argv.splice(index..=index, ["servers".into()]);
@@ -22,10 +27,13 @@ fn server_with_verb(root: &Command, argv: &[OsString]) -> Option<usize> {
     let (index, _) = next_operand(root, argv, 1).filter(|(_, noun)| *noun == "app")?;
     let (index, _) = next_operand(root, argv, index + 1).filter(|(_, noun)| *noun == "server")?;
     let (verb_index, verb) = next_operand(root, argv, index + 1)?;
-    root.find_subcommand("app")?.find_subcommand("servers")?.find_subcommand(verb)?;
+    root.find_subcommand("app")?
+        .find_subcommand("servers")?
+        .find_subcommand(verb)?;
 
     let next = next_operand(root, argv, verb_index + 1).map(|(_, next)| next);
-    next.is_none_or(|next| !next.contains("://") && (!next.starts_with('-') || next == "--help")).then_some(index)
+    next.is_none_or(|next| !next.contains("://") && (!next.starts_with('-') || next == "--help"))
+        .then_some(index)
 }
 
 /// The index of the plural, and the commands that it stands for.
@@ -35,8 +43,12 @@ fn replacement<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Vec<&
         return None;
     }
 
-    let noun = ["s", "es"].into_iter().find_map(|ending| root.find_subcommand(argument.strip_suffix(ending)?))?;
-    let default_verb = noun.find_subcommand("ls").or_else(|| noun.find_subcommand("show"))?;
+    let noun = ["s", "es"]
+        .into_iter()
+        .find_map(|ending| root.find_subcommand(argument.strip_suffix(ending)?))?;
+    let default_verb = noun
+        .find_subcommand("ls")
+        .or_else(|| noun.find_subcommand("show"))?;
 
     match next_operand(root, argv, index + 1) {
         Some((_, verb)) if noun.find_subcommand(verb).is_some() => Some((index, vec![noun])),
@@ -45,13 +57,21 @@ fn replacement<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Vec<&
 }
 
 /// Skips the general options and their values from `index` on. Returns the next argument with its index.
-fn next_operand<'a>(root: &Command, argv: &'a [OsString], mut index: usize) -> Option<(usize, &'a str)> {
+fn next_operand<'a>(
+    root: &Command,
+    argv: &'a [OsString],
+    mut index: usize,
+) -> Option<(usize, &'a str)> {
     loop {
         let argument = argv.get(index)?.to_str()?;
         let name = argument.split_once('=').map_or(argument, |(name, _)| name);
         let option = root.get_arguments().find(|option| {
-            option.get_long().is_some_and(|long| name == format!("--{long}"))
-                || option.get_short().is_some_and(|short| name == format!("-{short}"))
+            option
+                .get_long()
+                .is_some_and(|long| name == format!("--{long}"))
+                || option
+                    .get_short()
+                    .is_some_and(|short| name == format!("-{short}"))
         });
 
         match option {

@@ -65,36 +65,71 @@ pub enum PresenceCommand {
 }
 
 fn path_of(parts: &[&String]) -> String {
-    parts.iter().fold("/v1/presence".to_owned(), |path, part| format!("{path}/{}", escape(part.as_bytes())))
+    parts.iter().fold("/v1/presence".to_owned(), |path, part| {
+        format!("{path}/{}", escape(part.as_bytes()))
+    })
 }
 
 fn print_ids(ids: Vec<Present>) {
     let row = |it: Present| {
         let value = it.shown();
-        [it.id, it.state, it.machines.join(", "), it.since, it.ttl, value]
+        [
+            it.id,
+            it.state,
+            it.machines.join(", "),
+            it.since,
+            it.ttl,
+            value,
+        ]
     };
-    print_table(ids, ["ID", "STATE", "MACHINE", "SINCE", "TTL", "VALUE"], row, "no id is present")
+    print_table(
+        ids,
+        ["ID", "STATE", "MACHINE", "SINCE", "TTL", "VALUE"],
+        row,
+        "no id is present",
+    )
 }
 
 pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool) -> Done {
     let (method, path, body) = match command {
-        PresenceCommand::Ls { bucket, prefix, after } => (
+        PresenceCommand::Ls {
+            bucket,
+            prefix,
+            after,
+        } => (
             Method::GET,
-            with_query(&path_of(&[bucket]), &[("prefix", prefix.as_deref()), ("after", after.as_deref())]),
+            with_query(
+                &path_of(&[bucket]),
+                &[("prefix", prefix.as_deref()), ("after", after.as_deref())],
+            ),
             None,
         ),
         PresenceCommand::Count { bucket, prefix } => (
             Method::GET,
-            with_query(&path_of(&[bucket]), &[("prefix", prefix.as_deref()), ("count", Some("true"))]),
+            with_query(
+                &path_of(&[bucket]),
+                &[("prefix", prefix.as_deref()), ("count", Some("true"))],
+            ),
             None,
         ),
         PresenceCommand::Show { bucket, id } => (Method::GET, path_of(&[bucket, id]), None),
-        PresenceCommand::Put { bucket, id, value, ttl } => {
-            (Method::PUT, with_query(&path_of(&[bucket, id]), &[("ttl", ttl.as_deref())]), value.clone())
-        }
+        PresenceCommand::Put {
+            bucket,
+            id,
+            value,
+            ttl,
+        } => (
+            Method::PUT,
+            with_query(&path_of(&[bucket, id]), &[("ttl", ttl.as_deref())]),
+            value.clone(),
+        ),
         PresenceCommand::Rm { bucket, id } => (Method::DELETE, path_of(&[bucket, id]), None),
     };
-    let answer = client.send(method, &path, &[], full_body(body.unwrap_or_default())).await?.json().await?;
+    let answer = client
+        .send(method, &path, &[], full_body(body.unwrap_or_default()))
+        .await?
+        .json()
+        .await?;
     match command {
         PresenceCommand::Rm { id, .. } => output::note(format_args!("{id} has departed")),
         _ if as_json => output::json(&answer),
@@ -105,9 +140,10 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
         }
         PresenceCommand::Count { .. } => output::line(read::<Listing>(&answer)?.count),
         PresenceCommand::Show { .. } => print_ids(vec![read(&answer)?]),
-        PresenceCommand::Put { id, .. } => {
-            output::note(format_args!("{id} is present for {}", read::<PresenceReceipt>(&answer)?.ttl))
-        }
+        PresenceCommand::Put { id, .. } => output::note(format_args!(
+            "{id} is present for {}",
+            read::<PresenceReceipt>(&answer)?.ttl
+        )),
     }
     Ok(())
 }

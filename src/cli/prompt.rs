@@ -24,14 +24,20 @@ pub fn new_password() -> Result<String, Failure> {
     let stdin = io::stdin();
     if !stdin.is_terminal() {
         let mut line = String::new();
-        stdin.lock().read_line(&mut line).map_err(|error| Failure::io("standard input", &error))?;
+        stdin
+            .lock()
+            .read_line(&mut line)
+            .map_err(|error| Failure::io("standard input", &error))?;
         return Ok(line.trim_end_matches(['\n', '\r']).to_owned());
     }
     let first = hidden("password (it is not shown): ")?;
     if hidden("the same again: ")? == first {
         return Ok(first);
     }
-    Err(Failure::new(Exit::BadData, "the two differ; nothing was changed"))
+    Err(Failure::new(
+        Exit::BadData,
+        "the two differ; nothing was changed",
+    ))
 }
 
 /// Whether somebody sits at a terminal who reads a question and can answer it.
@@ -49,11 +55,17 @@ pub fn confirm(what: &str, word: &str) -> Done {
     }
     output::question(format_args!("{what}\nType `{word}` to go on: "));
     let mut line = String::new();
-    io::stdin().lock().read_line(&mut line).map_err(|error| Failure::io("the terminal", &error))?;
+    io::stdin()
+        .lock()
+        .read_line(&mut line)
+        .map_err(|error| Failure::io("the terminal", &error))?;
     if line.trim() == word {
         return Ok(());
     }
-    Err(Failure::new(Exit::Denied, "not confirmed; nothing was changed"))
+    Err(Failure::new(
+        Exit::Denied,
+        "not confirmed; nothing was changed",
+    ))
 }
 
 /// A line typed on the terminal, without an echo.
@@ -65,8 +77,10 @@ pub(crate) fn hidden(question: &str) -> Result<String, Failure> {
     drop(quiet);
     output::note("");
     let typed = typed.map_err(failed)?;
-    let typed = typed.ok_or_else(|| Failure::new(Exit::Usage, "broken off; nothing was changed"))?;
-    String::from_utf8(typed).map_err(|_binary| Failure::new(Exit::BadData, "this is not UTF-8; nothing was changed"))
+    let typed =
+        typed.ok_or_else(|| Failure::new(Exit::Usage, "broken off; nothing was changed"))?;
+    String::from_utf8(typed)
+        .map_err(|_binary| Failure::new(Exit::BadData, "this is not UTF-8; nothing was changed"))
 }
 
 /// Keys up to the end of the line; `None` where it was broken off.
@@ -84,7 +98,10 @@ fn read_keys(from: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
             CTRL_U => typed.clear(),
             byte if BACKSPACE.contains(&byte) => {
                 // A whole character: its later bytes first.
-                while typed.pop().is_some_and(|last| last & 0b1100_0000 == 0b1000_0000) {}
+                while typed
+                    .pop()
+                    .is_some_and(|last| last & 0b1100_0000 == 0b1000_0000)
+                {}
             }
             byte => typed.push(byte),
         }
@@ -99,7 +116,9 @@ impl Quiet {
         let before = termios::tcgetattr(io::stdin())?;
         let mut quiet = before.clone();
         // Without ISIG: a Ctrl-C comes as a key, so that the terminal is never left without an echo.
-        quiet.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
+        quiet
+            .local_modes
+            .remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
         termios::tcsetattr(io::stdin(), OptionalActions::Flush, &quiet)?;
         Ok(Self(before))
     }
@@ -118,7 +137,11 @@ mod tests {
 
     #[test]
     fn keys_are_taken_back_by_the_character() {
-        let typed = |keys: &[u8]| read_keys(&mut &keys[..]).unwrap().map(|bytes| String::from_utf8(bytes).unwrap());
+        let typed = |keys: &[u8]| {
+            read_keys(&mut &keys[..])
+                .unwrap()
+                .map(|bytes| String::from_utf8(bytes).unwrap())
+        };
         assert_eq!(typed(b"tall ships\nrest"), Some("tall ships".to_owned()));
         assert_eq!(typed("aż€\u{7f}\u{8}b\n".as_bytes()), Some("ab".to_owned()));
         assert_eq!(typed(b"wrong\x15right\r"), Some("right".to_owned()));

@@ -13,7 +13,9 @@ use crate::output::{self, Done, Failure};
 use crate::{kv, table};
 use ringfort_base::exit::Exit;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
-use ringfort_features::queues::view::{JobView, Jobs, PutJobResponse, QueueList, QueueView, guess_content_type};
+use ringfort_features::queues::view::{
+    JobView, Jobs, PutJobResponse, QueueList, QueueView, guess_content_type,
+};
 use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
@@ -68,7 +70,12 @@ pub struct LiveSelection {
 
 impl From<&LiveSelection> for Selection {
     fn from(LiveSelection { queue, id, group }: &LiveSelection) -> Self {
-        Self { queue: queue.clone(), id: id.clone(), group: group.clone(), all: false }
+        Self {
+            queue: queue.clone(),
+            id: id.clone(),
+            group: group.clone(),
+            all: false,
+        }
     }
 }
 
@@ -126,46 +133,110 @@ pub struct Selection {
 }
 
 fn queue_api_path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]) -> String {
-    let given = parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", escape((*value)?.as_bytes()))));
-    format!("/v1/queue/{}{suffix}?{}", escape(queue.as_bytes()), given.collect::<Vec<_>>().join("&"))
+    let given = parameters
+        .iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", escape((*value)?.as_bytes()))));
+    format!(
+        "/v1/queue/{}{suffix}?{}",
+        escape(queue.as_bytes()),
+        given.collect::<Vec<_>>().join("&")
+    )
 }
 
 /// Deserializes the response directly. Going through `serde_json::Value` would reorder a job's fields and round its
 /// numbers.
 async fn parse_jobs(response: Answer) -> Result<Jobs, Failure> {
-    serde_json::from_slice(&response.bytes().await?)
-        .map_err(|error| Failure::new(Exit::Internal, format!("the answer is not understood: {error}")))
+    serde_json::from_slice(&response.bytes().await?).map_err(|error| {
+        Failure::new(
+            Exit::Internal,
+            format!("the answer is not understood: {error}"),
+        )
+    })
 }
 
-pub async fn run(connect: &dyn Fn() -> Result<Client, Failure>, command: &QueueCommand, as_json: bool) -> Done {
+pub async fn run(
+    connect: &dyn Fn() -> Result<Client, Failure>,
+    command: &QueueCommand,
+    as_json: bool,
+) -> Done {
     match command {
         QueueCommand::Put(job) => put(&connect()?, job, as_json).await,
         QueueCommand::Work(options) => Box::pin(work::run(connect, options)).await,
-        QueueCommand::Ls { queue: Some(queue), group: Some(group) } => {
-            list(&connect()?, queue, Listing::Group(group), as_json).await
+        QueueCommand::Ls {
+            queue: Some(queue),
+            group: Some(group),
+        } => list(&connect()?, queue, Listing::Group(group), as_json).await,
+        QueueCommand::Ls { queue, .. } => {
+            print_counts(&connect()?, queue.as_deref(), as_json).await
         }
-        QueueCommand::Ls { queue, .. } => print_counts(&connect()?, queue.as_deref(), as_json).await,
         QueueCommand::Manage(command) => manage::run(&connect()?, command, as_json).await,
-        QueueCommand::Waiting { queue } => list(&connect()?, queue, Listing::Waiting, as_json).await,
+        QueueCommand::Waiting { queue } => {
+            list(&connect()?, queue, Listing::Waiting, as_json).await
+        }
         QueueCommand::RetryNow(which) => {
-            change_jobs(&connect()?, &which.into(), ("/waiting/retry", "retried"), as_json).await
+            change_jobs(
+                &connect()?,
+                &which.into(),
+                ("/waiting/retry", "retried"),
+                as_json,
+            )
+            .await
         }
         QueueCommand::Dead { queue } => list(&connect()?, queue, Listing::Dead, as_json).await,
-        QueueCommand::Retry(which) => change_jobs(&connect()?, which, ("/dead/retry", "retried"), as_json).await,
-        QueueCommand::Drop(which) => change_jobs(&connect()?, which, ("/dead/drop", "dropped"), as_json).await,
-        QueueCommand::Cancel(which) => change_jobs(&connect()?, &which.into(), ("/cancel", "cancelled"), as_json).await,
+        QueueCommand::Retry(which) => {
+            change_jobs(&connect()?, which, ("/dead/retry", "retried"), as_json).await
+        }
+        QueueCommand::Drop(which) => {
+            change_jobs(&connect()?, which, ("/dead/drop", "dropped"), as_json).await
+        }
+        QueueCommand::Cancel(which) => {
+            change_jobs(
+                &connect()?,
+                &which.into(),
+                ("/cancel", "cancelled"),
+                as_json,
+            )
+            .await
+        }
     }
 }
 
 async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
-    let PutArguments { queue, value, group, delay, ttl, tries, backoff, once, content_type } = job;
-    let options = [("group", group), ("delay", delay), ("ttl", ttl), ("tries", tries), ("backoff", backoff)];
-    let path = queue_api_path(queue, "", &options.map(|(name, value)| (name, value.as_deref())));
+    let PutArguments {
+        queue,
+        value,
+        group,
+        delay,
+        ttl,
+        tries,
+        backoff,
+        once,
+        content_type,
+    } = job;
+    let options = [
+        ("group", group),
+        ("delay", delay),
+        ("ttl", ttl),
+        ("tries", tries),
+        ("backoff", backoff),
+    ];
+    let path = queue_api_path(
+        queue,
+        "",
+        &options.map(|(name, value)| (name, value.as_deref())),
+    );
     let body = kv::given(value.as_deref())?;
-    let mut headers = vec![("content-type", content_type.as_deref().unwrap_or(guess_content_type(&body)))];
+    let mut headers = vec![(
+        "content-type",
+        content_type.as_deref().unwrap_or(guess_content_type(&body)),
+    )];
     headers.extend(once.as_deref().map(|once| ("idempotency-key", once)));
 
-    let response = client.send(Method::POST, &path, &headers, full_body(body)).await?.json().await?;
+    let response = client
+        .send(Method::POST, &path, &headers, full_body(body))
+        .await?
+        .json()
+        .await?;
     output::answer(&response, as_json, |PutJobResponse { id, duplicate }| {
         output::line(id);
         if duplicate {
@@ -176,26 +247,54 @@ async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
 
 async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
     let response = match queue {
-        Some(queue) => json!({ "queues": [client.ask(Method::GET, &queue_api_path(queue, "", &[])).await?] }),
+        Some(queue) => {
+            json!({ "queues": [client.ask(Method::GET, &queue_api_path(queue, "", &[])).await?] })
+        }
         None => client.ask(Method::GET, "/v1/queue").await?,
     };
 
     let row = |it: QueueView| {
-        let displaced = if it.displaced > 0 { format!(" (and {} displaced)", it.displaced) } else { String::new() };
+        let displaced = if it.displaced > 0 {
+            format!(" (and {} displaced)", it.displaced)
+        } else {
+            String::new()
+        };
         let [ready, running, delayed, dead] =
             [it.ready, it.running, it.delayed, it.dead].map(|count| count.to_string());
-        [it.name, ready, running, delayed, dead + &displaced, table::text(it.oldest)]
+        [
+            it.name,
+            ready,
+            running,
+            delayed,
+            dead + &displaced,
+            table::text(it.oldest),
+        ]
     };
     let empty_message = "There is no queue. Create one with `ringfort queue create NAME`.";
     output::answer(&response, as_json, |QueueList { queues, uncounted }| {
-        let empty_message = if uncounted.is_empty() { empty_message } else { "" };
-        table::print_table(queues, ["QUEUE", "READY", "RUNNING", "DELAYED", "DEAD", "OLDEST"], row, empty_message);
+        let empty_message = if uncounted.is_empty() {
+            empty_message
+        } else {
+            ""
+        };
+        table::print_table(
+            queues,
+            ["QUEUE", "READY", "RUNNING", "DELAYED", "DEAD", "OLDEST"],
+            row,
+            empty_message,
+        );
     })?;
 
     let uncounted = output::read::<QueueList>(&response)?.uncounted;
-    let lines: Vec<_> =
-        uncounted.iter().map(|(name, why)| format!("queue `{name}` cannot be counted: {why}")).collect();
-    if lines.is_empty() { Ok(()) } else { Err(Failure::new(Exit::TryAgain, lines.join("\n"))) }
+    let lines: Vec<_> = uncounted
+        .iter()
+        .map(|(name, why)| format!("queue `{name}` cannot be counted: {why}"))
+        .collect();
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::new(Exit::TryAgain, lines.join("\n")))
+    }
 }
 
 async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool) -> Done {
@@ -207,7 +306,11 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
 
     let mut all = Jobs::default();
     loop {
-        let path = queue_api_path(queue, suffix, &[("group", group), ("after", all.next.as_deref())]);
+        let path = queue_api_path(
+            queue,
+            suffix,
+            &[("group", group), ("after", all.next.as_deref())],
+        );
         let page = parse_jobs(client.send(Method::GET, &path, &[], full_body("")).await?).await?;
         all.jobs.extend(page.jobs);
         all.next = page.next;
@@ -218,8 +321,15 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
 
     let row = |job: JobView| {
         let body = String::from_utf8_lossy(&job.body().unwrap_or_default()).into_owned();
-        let preview = body.chars().take(40).chain(body.chars().nth(40).map(|_| '…')).collect();
-        let detail = job.cause.map(|cause| format!(": {cause}")).or(job.until.map(|until| format!(" until {until}")));
+        let preview = body
+            .chars()
+            .take(40)
+            .chain(body.chars().nth(40).map(|_| '…'))
+            .collect();
+        let detail = job
+            .cause
+            .map(|cause| format!(": {cause}"))
+            .or(job.until.map(|until| format!(" until {until}")));
         let state = job.state.map(|state| state + &detail.unwrap_or_default());
         let tries = format!("{} of {}", job.nth_try, job.tries);
         [
@@ -235,11 +345,24 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
     };
 
     if as_json {
-        output::line(serde_json::to_string(&all).unwrap_or_default().replace(['\n', '\r', '\t'], " "));
+        output::line(
+            serde_json::to_string(&all)
+                .unwrap_or_default()
+                .replace(['\n', '\r', '\t'], " "),
+        );
     } else {
         table::print_table(
             all.jobs,
-            ["ID", "GROUP", "STATE", "TRIES", "PUT", "EXPIRES", "JOB", "LAST ERROR"],
+            [
+                "ID",
+                "GROUP",
+                "STATE",
+                "TRIES",
+                "PUT",
+                "EXPIRES",
+                "JOB",
+                "LAST ERROR",
+            ],
             row,
             empty_message,
         );
@@ -247,20 +370,42 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
     Ok(())
 }
 
-async fn change_jobs(client: &Client, which: &Selection, (suffix, verb): (&str, &str), as_json: bool) -> Done {
-    let selection = JobSelection { id: which.id.clone(), group: which.group.clone(), all: which.all };
-    let response = client.tell(Method::POST, &queue_api_path(&which.queue, suffix, &[]), &selection).await?;
+async fn change_jobs(
+    client: &Client,
+    which: &Selection,
+    (suffix, verb): (&str, &str),
+    as_json: bool,
+) -> Done {
+    let selection = JobSelection {
+        id: which.id.clone(),
+        group: which.group.clone(),
+        all: which.all,
+    };
+    let response = client
+        .tell(
+            Method::POST,
+            &queue_api_path(&which.queue, suffix, &[]),
+            &selection,
+        )
+        .await?;
     output::answer(&response, as_json, |JobsChanged { jobs, .. }| {
-        output::line(format_args!("{jobs} {} {verb}", if jobs == 1 { "job" } else { "jobs" }));
+        output::line(format_args!(
+            "{jobs} {} {verb}",
+            if jobs == 1 { "job" } else { "jobs" }
+        ));
     })?;
 
     match output::read(&response)? {
-        JobsChanged { left: left @ 1.., .. } => {
-            Err(Failure::new(Exit::TryAgain, format!("{left} stay dead, because their group is full")))
-        }
-        JobsChanged { jobs: 0, .. } if which.id.is_some() => {
-            Err(Failure::new(Exit::NoInput, format!("no job with this id can be {verb}")))
-        }
+        JobsChanged {
+            left: left @ 1.., ..
+        } => Err(Failure::new(
+            Exit::TryAgain,
+            format!("{left} stay dead, because their group is full"),
+        )),
+        JobsChanged { jobs: 0, .. } if which.id.is_some() => Err(Failure::new(
+            Exit::NoInput,
+            format!("no job with this id can be {verb}"),
+        )),
         JobsChanged { .. } => Ok(()),
     }
 }

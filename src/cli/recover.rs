@@ -37,18 +37,31 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     let RecoverCommand::Control(RecoverArguments { place, accept_loss }) = command;
     let data = place.load_to_write()?.data();
     let failed = |error| match error {
-        OfflineError::InUse => Failure::new(Exit::TryAgain, "the node is running; stop it first; nothing was changed"),
-        OfflineError::Failed(message) => Failure::new(Exit::Io, format!("{message}; nothing was changed")),
+        OfflineError::InUse => Failure::new(
+            Exit::TryAgain,
+            "the node is running; stop it first; nothing was changed",
+        ),
+        OfflineError::Failed(message) => {
+            Failure::new(Exit::Io, format!("{message}; nothing was changed"))
+        }
     };
     let asks = *accept_loss && prompt::can_ask();
-    let mut outcome = recover::recover(&data, *accept_loss && !asks).await.map_err(failed)?;
+    let mut outcome = recover::recover(&data, *accept_loss && !asks)
+        .await
+        .map_err(failed)?;
     if asks && let Outcome::Surveyed(survey) = &outcome {
         show(survey, "will be given up", false);
-        prompt::confirm("After this, never start any of the lost machines again.", offline::CONFIRMATION)?;
+        prompt::confirm(
+            "After this, never start any of the lost machines again.",
+            offline::CONFIRMATION,
+        )?;
         outcome = recover::recover(&data, true).await.map_err(failed)?;
     }
     match outcome {
-        Outcome::Refused(reason) => Err(Failure::new(Exit::Unavailable, format!("{reason}; nothing was changed"))),
+        Outcome::Refused(reason) => Err(Failure::new(
+            Exit::Unavailable,
+            format!("{reason}; nothing was changed"),
+        )),
         Outcome::Finished => {
             output::note("an earlier recovery had not come to its end; it has now; start the node");
             Ok(())
@@ -67,8 +80,11 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
         Outcome::Recovered(survey) => {
             show(&survey, "given up", as_json);
             let generation = survey.generation.saturating_add(1);
-            let lost: Vec<String> =
-                survey.lost.iter().map(|node| format!("ringfort remove {node} --accept-loss")).collect();
+            let lost: Vec<String> = survey
+                .lost
+                .iter()
+                .map(|node| format!("ringfort remove {node} --accept-loss"))
+                .collect();
             output::note(format_args!(
                 "settings can be changed again, by this machine alone (generation {generation}); the old state is kept as \
                  {}\nnow start this machine",
@@ -95,8 +111,17 @@ fn show(survey: &Survey, heading: &str, as_json: bool) {
         "node {} of cluster {}, generation {}; its voters:",
         survey.node, survey.cluster, survey.generation
     ));
-    let row = |voter: &recover::VoterView| vec![voter.id.to_string(), voter.name.clone(), voter.found.clone()];
+    let row = |voter: &recover::VoterView| {
+        vec![
+            voter.id.to_string(),
+            voter.name.clone(),
+            voter.found.clone(),
+        ]
+    };
     output::table(&survey.voters.iter().map(row).collect::<Vec<_>>());
     output::line(format_args!("{heading}:"));
-    survey.given_up.iter().for_each(|item| output::line(format_args!("- {item}")));
+    survey
+        .given_up
+        .iter()
+        .for_each(|item| output::line(format_args!("- {item}")));
 }

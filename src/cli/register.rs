@@ -71,7 +71,9 @@ pub struct Kept {
 }
 
 fn path_of(parts: &[&str]) -> String {
-    parts.iter().fold("/v1/register".to_owned(), |path, part| format!("{path}/{}", escape(part.as_bytes())))
+    parts.iter().fold("/v1/register".to_owned(), |path, part| {
+        format!("{path}/{}", escape(part.as_bytes()))
+    })
 }
 
 impl Id {
@@ -86,9 +88,15 @@ impl Kept {
         if let Some(kept) = &self.kept {
             return Ok(escape(kept.as_bytes()));
         }
-        match all_refused(client, &self.id.path("/refused")).await?.as_slice() {
+        match all_refused(client, &self.id.path("/refused"))
+            .await?
+            .as_slice()
+        {
             [only] => Ok(only.name.clone()),
-            [] => Err(Failure::new(Exit::NoInput, "this id has no refused state; nothing was changed")),
+            [] => Err(Failure::new(
+                Exit::NoInput,
+                "this id has no refused state; nothing was changed",
+            )),
             all => Err(Failure::new(
                 Exit::Usage,
                 format!(
@@ -105,47 +113,90 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
         RegisterCommand::Ls { name, prefix, by } => {
             let filter = [("prefix", prefix.as_deref()), ("by", by.as_deref())];
             let ids = all_ids(client, &path_of(&[name]), &filter).await?;
-            output::answer(&json!({ "ids": ids }), as_json, |all: RegisterIds| print_ids(all.ids))
+            output::answer(&json!({ "ids": ids }), as_json, |all: RegisterIds| {
+                print_ids(all.ids)
+            })
         }
         RegisterCommand::Show { id, state: true } => print_state(client, &id.path("/state")).await,
-        RegisterCommand::Show { id, state: false } => {
-            output::answer(&client.ask(Method::GET, &id.path("")).await?, as_json, |view| print_ids(vec![view]))
-        }
-        RegisterCommand::Refused { name, id: Some(id), kept: Some(kept) } => {
-            print_state(client, &path_of(&[name, id, "refused", kept])).await
-        }
+        RegisterCommand::Show { id, state: false } => output::answer(
+            &client.ask(Method::GET, &id.path("")).await?,
+            as_json,
+            |view| print_ids(vec![view]),
+        ),
+        RegisterCommand::Refused {
+            name,
+            id: Some(id),
+            kept: Some(kept),
+        } => print_state(client, &path_of(&[name, id, "refused", kept])).await,
         RegisterCommand::Refused { name, id, .. } => {
             let of_all = || format!("/v1/buckets/{}/refused", escape(name.as_bytes()));
-            let path = id.as_ref().map_or_else(of_all, |id| path_of(&[name, id, "refused"]));
-            output::answer(&json!({ "refused": all_refused(client, &path).await? }), as_json, print_refused)
+            let path = id
+                .as_ref()
+                .map_or_else(of_all, |id| path_of(&[name, id, "refused"]));
+            output::answer(
+                &json!({ "refused": all_refused(client, &path).await? }),
+                as_json,
+                print_refused,
+            )
         }
-        RegisterCommand::Free(id) => change(client, Method::POST, id.path("/free"), "the id is free").await,
+        RegisterCommand::Free(id) => {
+            change(client, Method::POST, id.path("/free"), "the id is free").await
+        }
         RegisterCommand::Restore(kept) => {
             let path = kept.id.path("/restore?kept=") + &kept.name(client).await?;
-            change(client, Method::POST, path, "the state is restored, and the id is free").await
+            change(
+                client,
+                Method::POST,
+                path,
+                "the state is restored, and the id is free",
+            )
+            .await
         }
         RegisterCommand::Discard(kept) => {
             let path = kept.id.path("/refused/") + &kept.name(client).await?;
-            change(client, Method::DELETE, path, "the refused state is discarded").await
+            change(
+                client,
+                Method::DELETE,
+                path,
+                "the refused state is discarded",
+            )
+            .await
         }
     }
 }
 
-async fn all_ids(client: &Client, path: &str, filter: &[(&str, Option<&str>)]) -> Result<Vec<IdView>, Failure> {
+async fn all_ids(
+    client: &Client,
+    path: &str,
+    filter: &[(&str, Option<&str>)],
+) -> Result<Vec<IdView>, Failure> {
     let mut all: RegisterIds = client.get(&with_query(path, filter)).await?;
     while all.next.is_some() || all.next_b64.is_some() {
-        let after = [("after", all.next.as_deref()), ("after_b64", all.next_b64.as_deref())];
-        let page: RegisterIds = client.get(&with_query(path, &[filter, &after].concat())).await?;
+        let after = [
+            ("after", all.next.as_deref()),
+            ("after_b64", all.next_b64.as_deref()),
+        ];
+        let page: RegisterIds = client
+            .get(&with_query(path, &[filter, &after].concat()))
+            .await?;
         all.ids.extend(page.ids);
-        all = RegisterIds { ids: all.ids, ..page };
+        all = RegisterIds {
+            ids: all.ids,
+            ..page
+        };
     }
     Ok(all.ids)
 }
 
 async fn all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Failure> {
-    let RefusedStates { mut refused, mut next } = client.get(path).await?;
+    let RefusedStates {
+        mut refused,
+        mut next,
+    } = client.get(path).await?;
     while next.is_some() {
-        let page: RefusedStates = client.get(&with_query(path, &[("after", next.as_deref())])).await?;
+        let page: RefusedStates = client
+            .get(&with_query(path, &[("after", next.as_deref())]))
+            .await?;
         refused.extend(page.refused);
         next = page.next;
     }
@@ -159,7 +210,11 @@ async fn change(client: &Client, method: Method, path: String, done: &str) -> Do
 }
 
 async fn print_state(client: &Client, path: &str) -> Done {
-    let state = client.send(Method::GET, path, &[], full_body("")).await?.bytes().await?;
+    let state = client
+        .send(Method::GET, path, &[], full_body(""))
+        .await?
+        .bytes()
+        .await?;
     output::raw(&state).map_err(|error| Failure::io("standard output", &error))
 }
 
@@ -170,14 +225,38 @@ fn id_text(id: Option<String>, base64: Option<String>) -> String {
 fn print_ids(ids: Vec<IdView>) {
     let row = |it: IdView| {
         let [holder, next] = [it.holder, it.next].map(|program| text(program.map(|it| it.name)));
-        [id_text(it.id, it.id_b64), holder, text(it.since), it.fence.to_string(), next, text(it.size.map(units::size))]
+        [
+            id_text(it.id, it.id_b64),
+            holder,
+            text(it.since),
+            it.fence.to_string(),
+            next,
+            text(it.size.map(units::size)),
+        ]
     };
-    print_table(ids, ["ID", "HOLDER", "SINCE", "FENCE", "NEXT", "STATE"], row, "there are no such ids")
+    print_table(
+        ids,
+        ["ID", "HOLDER", "SINCE", "FENCE", "NEXT", "STATE"],
+        row,
+        "there are no such ids",
+    )
 }
 
 fn print_refused(states: RefusedStates) {
     let row = |it: RefusedView| {
-        [id_text(it.id, it.id_b64), it.name, it.fence.to_string(), it.by, it.at, units::size(it.size)]
+        [
+            id_text(it.id, it.id_b64),
+            it.name,
+            it.fence.to_string(),
+            it.by,
+            it.at,
+            units::size(it.size),
+        ]
     };
-    print_table(states.refused, ["ID", "KEPT", "FENCE", "BY", "AT", "SIZE"], row, "no refused state is kept")
+    print_table(
+        states.refused,
+        ["ID", "KEPT", "FENCE", "BY", "AT", "SIZE"],
+        row,
+        "no refused state is kept",
+    )
 }

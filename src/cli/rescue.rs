@@ -55,7 +55,9 @@ pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
 async fn look(config: &Config) -> Result<Value, Failure> {
     let client = Client::new(Target::Socket(config.control_socket()), None);
     if config.control_socket().exists()
-        && let Ok(answer) = client.send(Method::GET, "/v1/rescue", &[], full_body("")).await
+        && let Ok(answer) = client
+            .send(Method::GET, "/v1/rescue", &[], full_body(""))
+            .await
     {
         return answer.json().await;
     }
@@ -63,10 +65,17 @@ async fn look(config: &Config) -> Result<Value, Failure> {
     if !data.join("identity").is_dir() {
         return Err(Failure::new(
             Exit::NoInput,
-            format!("there is no node in {}; name its directory with --data", data.display()),
+            format!(
+                "there is no node in {}; name its directory with --data",
+                data.display()
+            ),
         ));
     }
-    let seen = DataLocation { data, reserve: config.disk_reserve() }.stopped();
+    let seen = DataLocation {
+        data,
+        reserve: config.disk_reserve(),
+    }
+    .stopped();
     serde_json::to_value(seen).map_err(|error| Failure::new(Exit::Internal, error.to_string()))
 }
 
@@ -75,7 +84,9 @@ async fn again(config: &Config, state: State) -> Done {
         State::Rescue => {
             let client = Client::new(Target::Socket(config.control_socket()), None);
             client.ask(Method::POST, "/v1/rescue/again").await?;
-            output::note("the node is tried again now; where it fails once more its rescue console is back at once");
+            output::note(
+                "the node is tried again now; where it fails once more its rescue console is back at once",
+            );
             Ok(())
         }
         State::Well | State::Stopped => Err(Failure::new(
@@ -90,7 +101,9 @@ async fn back(config: &Config, state: State) -> Done {
     let data = config.data();
     match state {
         State::Rescue => {
-            Client::new(Target::Socket(config.control_socket()), None).ask(Method::POST, "/v1/rescue/back").await?;
+            Client::new(Target::Socket(config.control_socket()), None)
+                .ask(Method::POST, "/v1/rescue/back")
+                .await?;
             output::note("this machine starts the previous release now");
         }
         State::Well => {
@@ -98,10 +111,14 @@ async fn back(config: &Config, state: State) -> Done {
             return Err(Failure::new(Exit::BadData, instead));
         }
         State::Stopped => {
-            data_dir::refuse_root(&data).map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
+            data_dir::refuse_root(&data)
+                .map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
             let previous = DataLocation { data, reserve: 0 }.go_back();
-            let previous = previous.map_err(|error| Failure::new(Exit::BadData, error.to_string()))?;
-            output::note(format_args!("this machine runs release {previous} from its next start on"));
+            let previous =
+                previous.map_err(|error| Failure::new(Exit::BadData, error.to_string()))?;
+            output::note(format_args!(
+                "this machine runs release {previous} from its next start on"
+            ));
         }
     }
     Ok(())
@@ -111,36 +128,75 @@ fn show(seen: RescueView) {
     let seen = match seen {
         RescueView::Rescued(overview) => *overview,
         RescueView::Well(Well { name, .. }) => {
-            return output::line(format_args!("machine `{name}` runs; nothing has to be rescued"));
+            return output::line(format_args!(
+                "machine `{name}` runs; nothing has to be rescued"
+            ));
         }
     };
     let who = format!("machine `{}`", seen.name);
     output::line(if seen.state == State::Rescue {
-        let failed = format!("failed to start {} times in a row since {}", seen.ends, shown(seen.since));
-        format!("RESCUE: {who} {failed}; devices get no answer from it; the next try is at {}", shown(seen.next_try))
+        let failed = format!(
+            "failed to start {} times in a row since {}",
+            seen.ends,
+            shown(seen.since)
+        );
+        format!(
+            "RESCUE: {who} {failed}; devices get no answer from it; the next try is at {}",
+            shown(seen.next_try)
+        )
     } else {
-        format!("nothing of {who} answers: it is stopped, or between two starts; this is from its files")
+        format!(
+            "nothing of {who} answers: it is stopped, or between two starts; this is from its files"
+        )
     });
     if let Some(last) = seen.last {
-        output::line(format_args!("last end: {} at {}: {}", last.kind.name(), last.at, last.reason));
+        output::line(format_args!(
+            "last end: {} at {}: {}",
+            last.kind.name(),
+            last.at,
+            last.reason
+        ));
     }
     output::line(seen.means);
-    section("How to go on", seen.steps.iter().map(|step| join(&step.words, &step.command)));
-    section("Disk", seen.checks.iter().map(|it| format!("{:<5} {}: {}", shown(it.verdict), it.name, it.detail)));
-    let crashes =
-        seen.crashes.iter().map(|it| format!("{} {} {}: {}", it.at, it.kind.name(), it.id.as_str(), it.reason));
+    section(
+        "How to go on",
+        seen.steps
+            .iter()
+            .map(|step| join(&step.words, &step.command)),
+    );
+    section(
+        "Disk",
+        seen.checks
+            .iter()
+            .map(|it| format!("{:<5} {}: {}", shown(it.verdict), it.name, it.detail)),
+    );
+    let crashes = seen.crashes.iter().map(|it| {
+        format!(
+            "{} {} {}: {}",
+            it.at,
+            it.kind.name(),
+            it.id.as_str(),
+            it.reason
+        )
+    });
     section("Crash reports, the newest first", crashes);
     section("What it said last", seen.log.into_iter());
 }
 
 fn join(words: &str, command: &str) -> String {
-    if command.is_empty() { words.to_owned() } else { format!("{words}\n    {command}") }
+    if command.is_empty() {
+        words.to_owned()
+    } else {
+        format!("{words}\n    {command}")
+    }
 }
 
 fn section(name: &str, lines: impl Iterator<Item = String>) {
     let lines: Vec<String> = lines.collect();
     if !lines.is_empty() {
         output::line(format_args!("\n{name}"));
-        lines.iter().for_each(|line| output::line(format_args!("  {line}")));
+        lines
+            .iter()
+            .for_each(|line| output::line(format_args!("  {line}")));
     }
 }

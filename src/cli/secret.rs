@@ -14,7 +14,12 @@ use ringfort_base::{file, user_file};
 
 /// The first line of a file; `-` is standard input, `credential:NAME` one of the service manager's.
 pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
-    let bad = |reason| Failure::new(Exit::BadData, format!("{} {reason}; nothing was sent", path.display()));
+    let bad = |reason| {
+        Failure::new(
+            Exit::BadData,
+            format!("{} {reason}; nothing was sent", path.display()),
+        )
+    };
     let text = read_text(path, SECRET_FILE_BYTES_MAX)?;
     match text.lines().next().unwrap_or_default() {
         "" => Err(bad("has nothing in its first line")),
@@ -25,16 +30,31 @@ pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
 /// A whole file as text, without its byte order mark.
 pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
     let bytes = read_whole(path, max)?;
-    let advice =
-        if bytes.starts_with(b"\x30\x82") { "; convert DER to PEM with `openssl x509 -inform der`" } else { "" };
-    let binary = || Failure::new(Exit::BadData, format!("{} is not text{advice}; nothing was sent", path.display()));
-    Ok(text_of(&bytes).ok_or_else(binary)?.trim_start_matches('\u{feff}').to_owned())
+    let advice = if bytes.starts_with(b"\x30\x82") {
+        "; convert DER to PEM with `openssl x509 -inform der`"
+    } else {
+        ""
+    };
+    let binary = || {
+        Failure::new(
+            Exit::BadData,
+            format!("{} is not text{advice}; nothing was sent", path.display()),
+        )
+    };
+    Ok(text_of(&bytes)
+        .ok_or_else(binary)?
+        .trim_start_matches('\u{feff}')
+        .to_owned())
 }
 
 /// PowerShell and Excel write UTF-16 with a byte order mark.
 pub(crate) fn text_of(bytes: &[u8]) -> Option<String> {
-    let Some(wide) = bytes.strip_prefix(&[0xff, 0xfe]) else { return String::from_utf8(bytes.to_vec()).ok() };
-    encoding_rs::UTF_16LE.decode_without_bom_handling_and_without_replacement(wide).map(String::from)
+    let Some(wide) = bytes.strip_prefix(&[0xff, 0xfe]) else {
+        return String::from_utf8(bytes.to_vec()).ok();
+    };
+    encoding_rs::UTF_16LE
+        .decode_without_bom_handling_and_without_replacement(wide)
+        .map(String::from)
 }
 
 /// A whole file of at most `max` bytes. It may be a pipe, as of `<(…)` in a shell: it is the caller's own choice.
@@ -44,11 +64,16 @@ pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
     let limit = max as u64 + 1;
     let located = path.to_str().map_or(Ok(path.to_owned()), file::locate);
     let located = located.map_err(|error| Failure::new(Exit::NoInput, error.to_string()))?;
-    user_file::open(&located).and_then(|file| file.take(limit).read_to_end(&mut bytes)).map_err(io)?;
+    user_file::open(&located)
+        .and_then(|file| file.take(limit).read_to_end(&mut bytes))
+        .map_err(io)?;
     if bytes.len() > max {
         return Err(Failure::new(
             Exit::BadData,
-            format!("{} has more than {max} bytes; nothing was sent", path.display()),
+            format!(
+                "{} has more than {max} bytes; nothing was sent",
+                path.display()
+            ),
         ));
     }
     Ok(bytes)
@@ -56,7 +81,8 @@ pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
 
 /// Says so where a file with a secret is open to everyone.
 pub fn warn_if_open(path: &Path) {
-    let open = std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o004 != 0);
+    let open = std::fs::metadata(path)
+        .is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o004 != 0);
     if open {
         output::note(format_args!(
             "{0} can be read by every user of this machine; run `chmod 600 {0}`",

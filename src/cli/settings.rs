@@ -74,8 +74,15 @@ fn in_short(setting: &SettingView) -> String {
 }
 
 fn note_locks(setting: &SettingView) {
-    for Lock { machine, value, source } in &setting.locked {
-        output::note(cell(&format!("{machine} keeps its own value, {value}, from {source}")));
+    for Lock {
+        machine,
+        value,
+        source,
+    } in &setting.locked
+    {
+        output::note(cell(&format!(
+            "{machine} keeps its own value, {value}, from {source}"
+        )));
     }
 }
 
@@ -88,7 +95,9 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
         SettingCommand::Set { key, value, file } => {
             let value = read_value(key, value.as_deref(), file.as_ref())?.into();
             output::answer(
-                &client.tell(Method::PUT, &path(key), &PutSettingRequest { value }).await?,
+                &client
+                    .tell(Method::PUT, &path(key), &PutSettingRequest { value })
+                    .await?,
                 as_json,
                 print_change,
             )?;
@@ -97,17 +106,33 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
             }
             Ok(())
         }
-        SettingCommand::Add { key, value } => add(client, key, &read_value(key, Some(value), None)?, as_json).await,
-        SettingCommand::Rm { key } => {
-            output::answer(&client.ask(Method::DELETE, &path(key)).await?, as_json, print_change)
+        SettingCommand::Add { key, value } => {
+            add(client, key, &read_value(key, Some(value), None)?, as_json).await
         }
-        SettingCommand::Get { key } => output::answer(&client.ask(Method::GET, &path(key)).await?, as_json, print_one),
-        SettingCommand::Contacts => {
-            output::answer(&client.ask(Method::GET, "/v1/contacts").await?, as_json, print_contacts)
-        }
-        SettingCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/settings").await?, as_json, print_all),
+        SettingCommand::Rm { key } => output::answer(
+            &client.ask(Method::DELETE, &path(key)).await?,
+            as_json,
+            print_change,
+        ),
+        SettingCommand::Get { key } => output::answer(
+            &client.ask(Method::GET, &path(key)).await?,
+            as_json,
+            print_one,
+        ),
+        SettingCommand::Contacts => output::answer(
+            &client.ask(Method::GET, "/v1/contacts").await?,
+            as_json,
+            print_contacts,
+        ),
+        SettingCommand::Ls => output::answer(
+            &client.ask(Method::GET, "/v1/settings").await?,
+            as_json,
+            print_all,
+        ),
         SettingCommand::Test { group } => {
-            let test = client.ask(Method::POST, &format!("{}/test", path(group))).await?;
+            let test = client
+                .ask(Method::POST, &format!("{}/test", path(group)))
+                .await?;
             output::answer(&test, as_json, print_trials)?;
             read::<SettingsTestResult>(&test)?
                 .ok
@@ -118,7 +143,9 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
 }
 
 pub(crate) fn parse_server(text: &str) -> Result<String, &'static str> {
-    proxy::host_and_port(text.trim()).map(|_| text.trim().to_owned()).ok_or("write HOST:PORT, such as erp.example:443")
+    proxy::host_and_port(text.trim())
+        .map(|_| text.trim().to_owned())
+        .ok_or("write HOST:PORT, such as erp.example:443")
 }
 
 /// Keeps the servers that are allowed already, because a machine that joins must not stop the jobs of its cluster.
@@ -130,18 +157,39 @@ pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
 }
 
 async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
-    let before = client.get::<SettingView>(&path(key)).await?.value.unwrap_or_default();
-    let all: BTreeSet<&str> =
-        before.split(',').chain(entries.split(',')).map(str::trim).filter(|it| !it.is_empty()).collect();
-    let document = PutSettingRequest { value: all.into_iter().collect() };
-    output::answer(&client.tell(Method::PUT, &path(key), &document).await?, as_json, print_change)
+    let before = client
+        .get::<SettingView>(&path(key))
+        .await?
+        .value
+        .unwrap_or_default();
+    let all: BTreeSet<&str> = before
+        .split(',')
+        .chain(entries.split(','))
+        .map(str::trim)
+        .filter(|it| !it.is_empty())
+        .collect();
+    let document = PutSettingRequest {
+        value: all.into_iter().collect(),
+    };
+    output::answer(
+        &client.tell(Method::PUT, &path(key), &document).await?,
+        as_json,
+        print_change,
+    )
 }
 
 /// The new value replaces the whole list.
 async fn note_cut_off(client: &Client) {
-    let Ok(ContactList { contacts, .. }) = client.get("/v1/contacts").await else { return };
-    for Contact { address, purpose, .. } in contacts.iter().filter(|it| !it.allowed) {
-        output::note(cell(&format!("warning: {purpose} needs {address}, which is not in the list")));
+    let Ok(ContactList { contacts, .. }) = client.get("/v1/contacts").await else {
+        return;
+    };
+    for Contact {
+        address, purpose, ..
+    } in contacts.iter().filter(|it| !it.allowed)
+    {
+        output::note(cell(&format!(
+            "warning: {purpose} needs {address}, which is not in the list"
+        )));
     }
 }
 
@@ -151,9 +199,10 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
         (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, None) => Some(prompt::new_password()?)
             .filter(|it| !it.is_empty())
             .ok_or_else(|| bad("the password is empty".to_owned()))?,
-        (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, Some(file)) => {
-            secret::read(file)?.reveal().trim_start_matches('\u{feff}').to_owned()
-        }
+        (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, Some(file)) => secret::read(file)?
+            .reveal()
+            .trim_start_matches('\u{feff}')
+            .to_owned(),
         (_, Some(value), _) => {
             if shared::is_password(key) {
                 output::note(
@@ -166,19 +215,34 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
         (_, None, None) => {
             return Err(Failure::new(
                 Exit::Usage,
-                format!("give a value or --file; `ringfort config unset {key}` removes the setting"),
+                format!(
+                    "give a value or --file; `ringfort config unset {key}` removes the setting"
+                ),
             ));
         }
     };
     // The service may not be allowed to read the owner's files.
-    if key == "update_keys" { release_keys::inline(&value).map_err(bad) } else { Ok(value) }
+    if key == "update_keys" {
+        release_keys::inline(&value).map_err(bad)
+    } else {
+        Ok(value)
+    }
 }
 
-fn print_change(SettingChanged { setting, dropped_password }: SettingChanged) {
+fn print_change(
+    SettingChanged {
+        setting,
+        dropped_password,
+    }: SettingChanged,
+) {
     output::note(format_args!(
         "{} is {}",
         setting.key,
-        if setting.is_set { "set for the cluster" } else { "not set any more" }
+        if setting.is_set {
+            "set for the cluster"
+        } else {
+            "not set any more"
+        }
     ));
     note_locks(&setting);
     if dropped_password && setting.group == "oidc" {
@@ -204,20 +268,54 @@ fn print_one(setting: SettingView) {
 fn print_all(all: SettingsView) {
     let row = |it: SettingView| {
         let value = in_short(&it);
-        let locked = it.locked.iter().map(|lock| lock.machine.as_str()).collect::<Vec<_>>().join(", ");
-        [it.group, it.key, value, if it.is_set { "cluster" } else { "default" }.to_owned(), locked]
+        let locked = it
+            .locked
+            .iter()
+            .map(|lock| lock.machine.as_str())
+            .collect::<Vec<_>>()
+            .join(", ");
+        [
+            it.group,
+            it.key,
+            value,
+            if it.is_set { "cluster" } else { "default" }.to_owned(),
+            locked,
+        ]
     };
-    print_table(all.settings, ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"], row, "");
+    print_table(
+        all.settings,
+        ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"],
+        row,
+        "",
+    );
     crate::monitoring::note_unanswered(&all.unanswered);
 }
 
 fn print_contacts(all: ContactList) {
-    let row = |it: Contact| [it.address.clone(), it.route(), it.machines_in_words(), it.purpose];
-    print_table(all.contacts, ["ADDRESS", "ROUTE", "FROM", "FOR"], row, "the cluster contacts no address");
+    let row = |it: Contact| {
+        [
+            it.address.clone(),
+            it.route(),
+            it.machines_in_words(),
+            it.purpose,
+        ]
+    };
+    print_table(
+        all.contacts,
+        ["ADDRESS", "ROUTE", "FROM", "FOR"],
+        row,
+        "the cluster contacts no address",
+    );
     crate::monitoring::note_unanswered(&all.unanswered);
 }
 
 fn print_trials(all: SettingsTestResult) {
-    let row = |it: Trial| [it.machine, if it.ok { "ok" } else { "failed" }.to_owned(), it.text];
+    let row = |it: Trial| {
+        [
+            it.machine,
+            if it.ok { "ok" } else { "failed" }.to_owned(),
+            it.text,
+        ]
+    };
     print_table(all.machines, ["MACHINE", "RESULT", "DETAILS"], row, "")
 }

@@ -13,7 +13,9 @@ use crate::definition::{given_or, hide_default, replaced_warning};
 use crate::output::{Done, Failure, read};
 use crate::table::{print_pairs, print_table, text};
 use crate::{output, secret};
-use ringfort_api::sinks::{ParkRequest, ParkedEventsPage, ParkedSelection, ResendRequest, Sinks, WaitingEventsPage};
+use ringfort_api::sinks::{
+    ParkRequest, ParkedEventsPage, ParkedSelection, ResendRequest, Sinks, WaitingEventsPage,
+};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_features::sinks::view::{Affected, ParkedView, SinkView};
@@ -161,7 +163,9 @@ pub struct ResendArguments {
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("events").required(true).args(["id", "all"])))]
-#[command(override_usage = "ringfort sink retry|drop <NAME> <ID>...\n       ringfort sink retry|drop <NAME> --all")]
+#[command(
+    override_usage = "ringfort sink retry|drop <NAME> <ID>...\n       ringfort sink retry|drop <NAME> --all"
+)]
 pub struct ParkedArguments {
     #[command(flatten)]
     sink: Named,
@@ -193,14 +197,21 @@ impl SinkOptions {
             keep: self.keep.clone().or(current.keep),
             behind: self.behind.clone().or(current.behind),
             secret: self.secret_file.as_ref().map(read).transpose()?,
-            authorization: authorization.or_else(|| self.no_authorization.then(|| Secret::new(String::new()))),
+            authorization: authorization
+                .or_else(|| self.no_authorization.then(|| Secret::new(String::new()))),
         })
     }
 }
 
 pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
     let answer = match command {
-        SinkCommand::Ls => return output::answer(&client.ask(Method::GET, "/v1/sinks").await?, as_json, print_sinks),
+        SinkCommand::Ls => {
+            return output::answer(
+                &client.ask(Method::GET, "/v1/sinks").await?,
+                as_json,
+                print_sinks,
+            );
+        }
         SinkCommand::Create(arguments) => create(client, arguments).await?,
         SinkCommand::Set(arguments) => set(client, arguments).await?,
         SinkCommand::Show(sink) => client.ask(Method::GET, &sink.path("")).await?,
@@ -208,9 +219,13 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         SinkCommand::Resume(sink) => client.ask(Method::POST, &sink.path("/resume")).await?,
         SinkCommand::Copy(sink) => client.ask(Method::POST, &sink.path("/copy")).await?,
         SinkCommand::Pull(arguments) => return pull::pull(client, arguments, as_json).await,
-        SinkCommand::Balance(arguments) => return balance::balance(client, arguments, as_json).await,
+        SinkCommand::Balance(arguments) => {
+            return balance::balance(client, arguments, as_json).await;
+        }
         SinkCommand::Resend(arguments) => return resend(client, arguments, as_json).await,
-        SinkCommand::Waiting { sink, limit } => return waiting(client, sink, *limit as usize, as_json).await,
+        SinkCommand::Waiting { sink, limit } => {
+            return waiting(client, sink, *limit as usize, as_json).await;
+        }
         SinkCommand::Park { sink, id } => {
             let ids = distinct(id);
             return report(
@@ -221,11 +236,23 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
             );
         }
         SinkCommand::Parked(sink) => return parked(client, sink, as_json).await,
-        SinkCommand::Retry(arguments) => return settle(client, arguments, ("retry", "to send again"), as_json).await,
-        SinkCommand::Drop(arguments) => return settle(client, arguments, ("drop", "dropped"), as_json).await,
+        SinkCommand::Retry(arguments) => {
+            return settle(client, arguments, ("retry", "to send again"), as_json).await;
+        }
+        SinkCommand::Drop(arguments) => {
+            return settle(client, arguments, ("drop", "dropped"), as_json).await;
+        }
         SinkCommand::Rm { sink, accept_loss } => {
-            client.ask(Method::DELETE, &sink.path(&format!("?accept_loss={accept_loss}"))).await?;
-            output::note(format_args!("sink {} is removed; its buckets stay", sink.name));
+            client
+                .ask(
+                    Method::DELETE,
+                    &sink.path(&format!("?accept_loss={accept_loss}")),
+                )
+                .await?;
+            output::note(format_args!(
+                "sink {} is removed; its buckets stay",
+                sink.name
+            ));
             return Ok(());
         }
     };
@@ -233,13 +260,34 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
 }
 
 async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
-    let CreateArguments { sink, bucket, to, options } = arguments;
-    let document = options.apply_to(Document { buckets: bucket.clone(), to: to.clone(), ..Document::default() })?;
-    client.create(&sink.path(""), &document, replaced_warning("sink", &sink.name)).await
+    let CreateArguments {
+        sink,
+        bucket,
+        to,
+        options,
+    } = arguments;
+    let document = options.apply_to(Document {
+        buckets: bucket.clone(),
+        to: to.clone(),
+        ..Document::default()
+    })?;
+    client
+        .create(
+            &sink.path(""),
+            &document,
+            replaced_warning("sink", &sink.name),
+        )
+        .await
 }
 
 async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
-    let SetArguments { sink, bucket, to, options, no_single } = arguments;
+    let SetArguments {
+        sink,
+        bucket,
+        to,
+        options,
+        no_single,
+    } = arguments;
     let current: SinkView = client.get(&sink.path("")).await?;
 
     let mut document = options.apply_to(current.definition)?;
@@ -250,7 +298,10 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     }
 
     let response = client.tell(Method::PUT, &sink.path(""), &document).await?;
-    if current.has_authorization && !options.no_authorization && !read::<SinkView>(&response)?.has_authorization {
+    if current.has_authorization
+        && !options.no_authorization
+        && !read::<SinkView>(&response)?.has_authorization
+    {
         output::note(
             "warning: the Authorization value was removed because the server changed; --authorization-file sets it",
         );
@@ -267,8 +318,15 @@ async fn order_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected
     let mut total = Affected::default();
     for ids in ids.chunks(IDS_PER_ORDER) {
         let ids = ids.iter().map(|id| (*id).to_owned()).collect();
-        let part: Affected = read(&client.tell(Method::POST, path, &ParkRequest { ids }).await?)?;
-        total = Affected { events: total.events + part.events, gone: total.gone + part.gone };
+        let part: Affected = read(
+            &client
+                .tell(Method::POST, path, &ParkRequest { ids })
+                .await?,
+        )?;
+        total = Affected {
+            events: total.events + part.events,
+            gone: total.gone + part.gone,
+        };
     }
     Ok(total)
 }
@@ -284,33 +342,75 @@ fn report(affected: Affected, (named, takes): (usize, &str), done: &str, as_json
     let message = match (affected.gone, others) {
         (0, 0) => return Ok(()),
         (0, _) => format!("{others} of the ids named no {takes} event of this sink"),
-        (gone, _) => format!("the log no longer keeps {}; `ringfort sink copy` sends all present values", events(gone)),
+        (gone, _) => format!(
+            "the log no longer keeps {}; `ringfort sink copy` sends all present values",
+            events(gone)
+        ),
     };
     Err(Failure::new(Exit::CheckFailed, message))
 }
 
 async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> Done {
-    let ResendArguments { sink, from, to, ids } = arguments;
+    let ResendArguments {
+        sink,
+        from,
+        to,
+        ids,
+    } = arguments;
     let (affected, named) = if let Some(file) = ids {
         let file = ids::IdFile::read(file)?;
         let ids: Vec<&str> = file.ids()?.into_iter().collect();
-        (order_ids(client, &sink.path("/resend"), &ids).await?, ids.len())
+        (
+            order_ids(client, &sink.path("/resend"), &ids).await?,
+            ids.len(),
+        )
     } else {
-        let span = ResendRequest { from: from.clone(), to: to.clone(), ids: None };
-        (read(&client.tell(Method::POST, &sink.path("/resend"), &span).await?)?, 0)
+        let span = ResendRequest {
+            from: from.clone(),
+            to: to.clone(),
+            ids: None,
+        };
+        (
+            read(
+                &client
+                    .tell(Method::POST, &sink.path("/resend"), &span)
+                    .await?,
+            )?,
+            0,
+        )
     };
     report(affected, (named, "delivered"), "to send again", as_json)
 }
 
 fn distinct(ids: &[String]) -> Vec<&str> {
-    ids.iter().map(String::as_str).collect::<BTreeSet<_>>().into_iter().collect()
+    ids.iter()
+        .map(String::as_str)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
-async fn settle(client: &Client, arguments: &ParkedArguments, (order, done): (&str, &str), as_json: bool) -> Done {
+async fn settle(
+    client: &Client,
+    arguments: &ParkedArguments,
+    (order, done): (&str, &str),
+    as_json: bool,
+) -> Done {
     let path = arguments.sink.path(&format!("/parked/{order}"));
     let ids = distinct(&arguments.id);
     let affected = if arguments.all {
-        read(&client.tell(Method::POST, &path, &ParkedSelection { ids: None, all: true }).await?)?
+        read(
+            &client
+                .tell(
+                    Method::POST,
+                    &path,
+                    &ParkedSelection {
+                        ids: None,
+                        all: true,
+                    },
+                )
+                .await?,
+        )?
     } else {
         order_ids(client, &path, &ids).await?
     };
@@ -337,22 +437,53 @@ async fn listed<Page: DeserializeOwned>(
 }
 
 fn portable(events: &[ParkedView]) -> Result<Value, Failure> {
-    serde_json::to_value(events).map_err(|error| Failure::new(Exit::BadData, format!("an event: {error}")))
+    serde_json::to_value(events)
+        .map_err(|error| Failure::new(Exit::BadData, format!("an event: {error}")))
 }
 
 async fn waiting(client: &Client, sink: &Named, limit: usize, as_json: bool) -> Done {
-    let all = listed(client, &sink.path("/waiting"), limit, |it: WaitingEventsPage| (it.waiting, it.next)).await?;
-    output::answer(&json!({ "waiting": portable(&all)? }), as_json, |WaitingEventsPage { waiting, .. }| {
-        print_table(waiting, ["ID", "BUCKET", "KEY"], |it| [it.id, it.bucket, it.key], "no event waits");
-    })
+    let all = listed(
+        client,
+        &sink.path("/waiting"),
+        limit,
+        |it: WaitingEventsPage| (it.waiting, it.next),
+    )
+    .await?;
+    output::answer(
+        &json!({ "waiting": portable(&all)? }),
+        as_json,
+        |WaitingEventsPage { waiting, .. }| {
+            print_table(
+                waiting,
+                ["ID", "BUCKET", "KEY"],
+                |it| [it.id, it.bucket, it.key],
+                "no event waits",
+            );
+        },
+    )
 }
 
 async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
-    let all = listed(client, &sink.path("/parked"), usize::MAX, |it: ParkedEventsPage| (it.parked, it.next)).await?;
-    output::answer(&json!({ "parked": portable(&all)? }), as_json, |ParkedEventsPage { parked, .. }| {
-        let head = ["ID", "BUCKET", "KEY", "WHY"];
-        print_table(parked, head, |it| [it.id, it.bucket, it.key, it.why], "no event is parked");
-    })
+    let all = listed(
+        client,
+        &sink.path("/parked"),
+        usize::MAX,
+        |it: ParkedEventsPage| (it.parked, it.next),
+    )
+    .await?;
+    output::answer(
+        &json!({ "parked": portable(&all)? }),
+        as_json,
+        |ParkedEventsPage { parked, .. }| {
+            let head = ["ID", "BUCKET", "KEY", "WHY"];
+            print_table(
+                parked,
+                head,
+                |it| [it.id, it.bucket, it.key, it.why],
+                "no event is parked",
+            );
+        },
+    )
 }
 
 fn print_sinks(Sinks { sinks }: Sinks) {
@@ -360,21 +491,57 @@ fn print_sinks(Sinks { sinks }: Sinks) {
         let buckets = it.definition.buckets.join(",");
         let waiting = it.waiting.to_string();
         let parked = it.parked.to_string();
-        [it.name, buckets, it.definition.to, it.state, waiting, parked, text(it.oldest), text(it.last_error)]
+        [
+            it.name,
+            buckets,
+            it.definition.to,
+            it.state,
+            waiting,
+            parked,
+            text(it.oldest),
+            text(it.last_error),
+        ]
     };
-    let head = ["NAME", "BUCKETS", "TO", "STATE", "WAITING", "PARKED", "OLDEST", "ERROR"];
-    print_table(sinks, head, row, "there are no sinks; `ringfort sink create` makes one")
+    let head = [
+        "NAME", "BUCKETS", "TO", "STATE", "WAITING", "PARKED", "OLDEST", "ERROR",
+    ];
+    print_table(
+        sinks,
+        head,
+        row,
+        "there are no sinks; `ringfort sink create` makes one",
+    )
 }
 
 fn print_sink(sink: SinkView) {
     let secret = sink.secret.as_deref();
-    let left = |hours: u64| if hours < 48 { format!("{hours} hours") } else { format!("{} days", hours / 24) };
+    let left = |hours: u64| {
+        if hours < 48 {
+            format!("{hours} hours")
+        } else {
+            format!("{} days", hours / 24)
+        }
+    };
     print_pairs(&[
         ("name", sink.name),
         ("buckets", sink.definition.buckets.join(", ")),
-        ("to", sink.definition.to + if sink.definition.single { ", one event a request" } else { "" }),
-        ("secret", text(secret.or(sink.has_secret.then_some("stored")))),
-        ("authorization", text(sink.has_authorization.then_some("stored"))),
+        (
+            "to",
+            sink.definition.to
+                + if sink.definition.single {
+                    ", one event a request"
+                } else {
+                    ""
+                },
+        ),
+        (
+            "secret",
+            text(secret.or(sink.has_secret.then_some("stored"))),
+        ),
+        (
+            "authorization",
+            text(sink.has_authorization.then_some("stored")),
+        ),
         ("keep", text(sink.definition.keep)),
         ("behind", text(sink.definition.behind)),
         ("state", sink.state),
@@ -383,7 +550,14 @@ fn print_sink(sink: SinkView) {
         ("oldest", text(sink.oldest)),
         ("parked", sink.parked.to_string()),
         ("error", text(sink.last_error)),
-        ("log", format!("{} of {}", units::size(sink.log_bytes), units::size(sink.log_bytes_max))),
+        (
+            "log",
+            format!(
+                "{} of {}",
+                units::size(sink.log_bytes),
+                units::size(sink.log_bytes_max)
+            ),
+        ),
         ("full in", text(sink.hours_left.map(left))),
         ("not counted", sink.silent.join(", ")),
     ]);

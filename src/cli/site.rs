@@ -7,7 +7,9 @@ use crate::client::{Client, choice};
 use crate::output::{self, Done, Failure, read};
 use crate::table::text;
 use ringfort_base::exit::Exit;
-use ringfort_features::site::view::{Backlog, Comparison, InviteRequest, Invited, LinkRequest, SiteView};
+use ringfort_features::site::view::{
+    Backlog, Comparison, InviteRequest, Invited, LinkRequest, SiteView,
+};
 use ringfort_proto::control::secret::Secret;
 
 const DIRECTIONS: [&str; 3] = ["both", "send", "receive"];
@@ -72,7 +74,13 @@ pub struct LinkArguments {
 
 pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done {
     let answer = match command {
-        SiteCommand::Invite(InviteArguments { bucket, direction, address, ttl, behind }) => {
+        SiteCommand::Invite(InviteArguments {
+            bucket,
+            direction,
+            address,
+            ttl,
+            behind,
+        }) => {
             let asked = InviteRequest {
                 buckets: bucket.clone(),
                 direction: choice("--direction", direction)?,
@@ -82,7 +90,13 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
             };
             client.tell(Method::POST, "/v1/site/invite", &asked).await?
         }
-        SiteCommand::Link(LinkArguments { invite, bucket, direction, address, merge }) => {
+        SiteCommand::Link(LinkArguments {
+            invite,
+            bucket,
+            direction,
+            address,
+            merge,
+        }) => {
             let asked = LinkRequest {
                 invite: Secret::new(invite.clone()),
                 buckets: bucket.clone(),
@@ -96,7 +110,12 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
         SiteCommand::Compare => client.ask(Method::POST, "/v1/site/compare").await?,
         SiteCommand::Copy => client.ask(Method::POST, "/v1/site/copy").await?,
         SiteCommand::Rm { accept_loss } => {
-            client.ask(Method::DELETE, &format!("/v1/site?accept_loss={accept_loss}")).await?;
+            client
+                .ask(
+                    Method::DELETE,
+                    &format!("/v1/site?accept_loss={accept_loss}"),
+                )
+                .await?;
             output::note(
                 "the link and any invite are removed here; if the other site has the link, remove it there too",
             );
@@ -127,12 +146,29 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
 }
 
 fn print_comparison(comparison: Comparison) {
-    let mut rows = vec![["BUCKET", "HERE", "THERE", "RESULT"].map(str::to_owned).to_vec()];
+    let mut rows = vec![
+        ["BUCKET", "HERE", "THERE", "RESULT"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
     let mut keys = vec![["BUCKET", "KEY", "DIFFERENCE"].map(str::to_owned).to_vec()];
     for it in comparison.buckets {
-        keys.extend(it.examples.into_iter().map(|example| vec![it.bucket.clone(), example.key, example.how]));
-        let result = if it.differing == 0 { "equal".to_owned() } else { format!("{} differing", it.differing) };
-        rows.push(vec![it.bucket, it.keys_here.to_string(), it.keys_there.to_string(), result]);
+        keys.extend(
+            it.examples
+                .into_iter()
+                .map(|example| vec![it.bucket.clone(), example.key, example.how]),
+        );
+        let result = if it.differing == 0 {
+            "equal".to_owned()
+        } else {
+            format!("{} differing", it.differing)
+        };
+        rows.push(vec![
+            it.bucket,
+            it.keys_here.to_string(),
+            it.keys_there.to_string(),
+            result,
+        ]);
     }
     output::table(&rows);
     if !comparison.equal {
@@ -142,8 +178,13 @@ fn print_comparison(comparison: Comparison) {
 }
 
 fn print_site(site: SiteView) {
-    let backlog =
-        |it: Backlog| format!("{} waiting{}", it.waiting, text(it.oldest.map(|at| format!(", the oldest since {at}"))));
+    let backlog = |it: Backlog| {
+        format!(
+            "{} waiting{}",
+            it.waiting,
+            text(it.oldest.map(|at| format!(", the oldest since {at}")))
+        )
+    };
     let mut lines = Vec::new();
     if let Some(link) = site.link {
         let calls = if link.addresses.is_empty() {
@@ -163,10 +204,21 @@ fn print_site(site: SiteView) {
             ("parked", text((link.parked > 0).then_some(link.parked))),
             ("last contact", text(link.last_contact)),
             ("last error", text(link.last_error.map(|error| at + &error))),
-            ("clock skew", text((link.clock_skew_ms >= 1000).then(|| format!("{} s", link.clock_skew_ms / 1000)))),
+            (
+                "clock skew",
+                text(
+                    (link.clock_skew_ms >= 1000)
+                        .then(|| format!("{} s", link.clock_skew_ms / 1000)),
+                ),
+            ),
         ]);
     }
-    lines.extend(site.invite.map(|it| ("invite", format!("for {}, open until {}", it.buckets.join(" "), it.expires))));
+    lines.extend(site.invite.map(|it| {
+        (
+            "invite",
+            format!("for {}, open until {}", it.buckets.join(" "), it.expires),
+        )
+    }));
     if let Some(warning) = site.warning {
         output::note(format_args!("warning: {warning}"));
     }
@@ -174,5 +226,10 @@ fn print_site(site: SiteView) {
     if lines.is_empty() {
         output::note("this cluster has no second site; `ringfort site invite` begins a link");
     }
-    output::table(&lines.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect::<Vec<_>>());
+    output::table(
+        &lines
+            .into_iter()
+            .map(|(name, value)| vec![name.to_owned(), value])
+            .collect::<Vec<_>>(),
+    );
 }

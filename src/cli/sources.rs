@@ -138,10 +138,16 @@ impl Named {
 
 impl SourceOptions {
     fn apply_to(&self, current: Document) -> Result<Document, Failure> {
-        self.secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
+        self.secret_file
+            .as_deref()
+            .into_iter()
+            .for_each(secret::warn_if_open);
         let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
-        let Schedule { every, cron, zone } =
-            self.schedule.apply_to(Schedule { every: current.every, cron: current.cron, zone: current.zone });
+        let Schedule { every, cron, zone } = self.schedule.apply_to(Schedule {
+            every: current.every,
+            cron: current.cron,
+            zone: current.zone,
+        });
 
         Ok(Document {
             from: current.from,
@@ -153,13 +159,24 @@ impl SourceOptions {
             encoding: self.encoding.clone().or(current.encoding),
             separator: self.separator.clone().or(current.separator),
             sheet: self.sheet.clone().or(current.sheet),
-            mode: if self.mirror { Some(Mode::Mirror) } else { current.mode },
+            mode: if self.mirror {
+                Some(Mode::Mirror)
+            } else {
+                current.mode
+            },
             format: choice::<Option<_>>("--format", &self.format)?.or(current.format),
             skip_lines: self.skip_lines.or(current.skip_lines),
-            no_header: self.no_header.clone().or(current.no_header).filter(|names| !names.is_empty()),
+            no_header: self
+                .no_header
+                .clone()
+                .or(current.no_header)
+                .filter(|names| !names.is_empty()),
             skip_footer: self.skip_footer.or(current.skip_footer),
             max_removed: self.max_removed.or(current.max_removed),
-            secret: secret.map(|secret| secret.reveal().clone()).or(self.no_secret.then(String::new)).map(Secret::new),
+            secret: secret
+                .map(|secret| secret.reveal().clone())
+                .or(self.no_secret.then(String::new))
+                .map(Secret::new),
         })
     }
 }
@@ -167,7 +184,11 @@ impl SourceOptions {
 pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> Done {
     let answer = match command {
         SourceCommand::Ls => {
-            return output::answer(&client.ask(Method::GET, "/v1/sources").await?, as_json, print_sources);
+            return output::answer(
+                &client.ask(Method::GET, "/v1/sources").await?,
+                as_json,
+                print_sources,
+            );
         }
         SourceCommand::Create(arguments) => create(client, arguments).await?,
         SourceCommand::Set(arguments) => set(client, arguments).await?,
@@ -177,14 +198,32 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
         SourceCommand::Resume(source) => client.ask(Method::POST, &source.path("/resume")).await?,
         SourceCommand::Approve { source, sha256 } => {
             let view: SourceView = client.get(&source.path("")).await?;
-            let none =
-                || Failure::new(Exit::BadData, format!("source {} holds no file back; nothing was changed", view.name));
+            let none = || {
+                Failure::new(
+                    Exit::BadData,
+                    format!(
+                        "source {} holds no file back; nothing was changed",
+                        view.name
+                    ),
+                )
+            };
             let sha256 = sha256.as_ref().or(view.held.as_ref()).ok_or_else(none)?;
-            client.tell(Method::POST, &source.path("/approve"), &SourceApproval { sha256: sha256.clone() }).await?
+            client
+                .tell(
+                    Method::POST,
+                    &source.path("/approve"),
+                    &SourceApproval {
+                        sha256: sha256.clone(),
+                    },
+                )
+                .await?
         }
         SourceCommand::Rm(source) => {
             client.ask(Method::DELETE, &source.path("")).await?;
-            output::note(format_args!("source {} is removed; its bucket stays", source.name));
+            output::note(format_args!(
+                "source {} is removed; its bucket stays",
+                source.name
+            ));
             return Ok(());
         }
     };
@@ -192,14 +231,35 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
 }
 
 async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
-    let CreateArguments { source, from, bucket, options } = arguments;
-    let required =
-        Document { from: from.clone(), bucket: bucket.clone(), mode: Some(Mode::Add), ..Document::default() };
-    client.create(&source.path(""), &options.apply_to(required)?, replaced_warning("source", &source.name)).await
+    let CreateArguments {
+        source,
+        from,
+        bucket,
+        options,
+    } = arguments;
+    let required = Document {
+        from: from.clone(),
+        bucket: bucket.clone(),
+        mode: Some(Mode::Add),
+        ..Document::default()
+    };
+    client
+        .create(
+            &source.path(""),
+            &options.apply_to(required)?,
+            replaced_warning("source", &source.name),
+        )
+        .await
 }
 
 async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
-    let SetArguments { source, from, bucket, options, no_mirror } = arguments;
+    let SetArguments {
+        source,
+        from,
+        bucket,
+        options,
+        no_mirror,
+    } = arguments;
     let current: SourceView = client.get(&source.path("")).await?;
 
     let mut document = options.apply_to(current.definition)?;
@@ -209,9 +269,16 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         document.mode = Some(Mode::Add);
     }
 
-    let response = client.tell(Method::PUT, &source.path(""), &document).await?;
-    if current.has_secret && !options.no_secret && !output::read::<SourceView>(&response)?.has_secret {
-        output::note("warning: the secret was removed because the server changed; --secret-file sets it");
+    let response = client
+        .tell(Method::PUT, &source.path(""), &document)
+        .await?;
+    if current.has_secret
+        && !options.no_secret
+        && !output::read::<SourceView>(&response)?.has_secret
+    {
+        output::note(
+            "warning: the secret was removed because the server changed; --secret-file sets it",
+        );
     }
     Ok(response)
 }
@@ -220,7 +287,11 @@ fn print_sources(Sources { sources }: Sources) {
     let row = |it: SourceView| {
         let last = it.runs.first();
         let mode = it.definition.mode.unwrap_or_default().name().to_owned();
-        let result = last.map(|run| run.failure.clone().unwrap_or_else(|| run.counts.to_string()));
+        let result = last.map(|run| {
+            run.failure
+                .clone()
+                .unwrap_or_else(|| run.counts.to_string())
+        });
         [
             it.name,
             it.definition.bucket,
@@ -231,21 +302,35 @@ fn print_sources(Sources { sources }: Sources) {
             text(it.failure.or(result)),
         ]
     };
-    let head = ["NAME", "BUCKET", "MODE", "SCHEDULE", "STATE", "LAST", "RESULT"];
-    print_table(sources, head, row, "there are no sources; `ringfort source create` makes one")
+    let head = [
+        "NAME", "BUCKET", "MODE", "SCHEDULE", "STATE", "LAST", "RESULT",
+    ];
+    print_table(
+        sources,
+        head,
+        row,
+        "there are no sources; `ringfort source create` makes one",
+    )
 }
 
 fn print_source(source: SourceView) {
     let it = source.definition;
     let on = text(source.running_on.map(|node| format!(" on {node}")));
-    let then = if source.paused && source.state != "paused" { ", then paused" } else { "" };
+    let then = if source.paused && source.state != "paused" {
+        ", then paused"
+    } else {
+        ""
+    };
     print_pairs(&[
         ("name", source.name.clone()),
         ("from", it.from),
         ("bucket", it.bucket),
         ("key", text(it.key)),
         ("mode", text(it.mode.map(shown))),
-        ("max_removed", text(it.max_removed.filter(|_| it.mode == Some(Mode::Mirror)))),
+        (
+            "max_removed",
+            text(it.max_removed.filter(|_| it.mode == Some(Mode::Mirror))),
+        ),
         ("format", text(it.format.map(shown))),
         ("encoding", text(it.encoding)),
         ("separator", text(it.separator)),
@@ -258,17 +343,52 @@ fn print_source(source: SourceView) {
         ("state", format!("{}{on}{then}", source.state)),
         ("next", text(source.next)),
         ("failure", text(source.failure)),
-        ("held", text(source.held.map(|hash| format!("{hash}; `ringfort source approve {}` accepts it", source.name)))),
+        (
+            "held",
+            text(source.held.map(|hash| {
+                format!(
+                    "{hash}; `ringfort source approve {}` accepts it",
+                    source.name
+                )
+            })),
+        ),
     ]);
     output::line("");
     let row = |it: SourceRunView| {
-        let Counts { added, changed, removed, unchanged, rejected } = it.counts;
+        let Counts {
+            added,
+            changed,
+            removed,
+            unchanged,
+            rejected,
+        } = it.counts;
         let [added, changed, removed, unchanged, rejected] =
             [added, changed, removed, unchanged, rejected].map(|count| count.to_string());
         let took = it.took();
         let remarks = it.remarks();
-        [it.tick, it.outcome, it.by, added, changed, removed, unchanged, rejected, took, remarks]
+        [
+            it.tick, it.outcome, it.by, added, changed, removed, unchanged, rejected, took, remarks,
+        ]
     };
-    let head = ["TICK", "OUTCOME", "BY", "ADDED", "CHANGED", "REMOVED", "UNCHANGED", "REJECTED", "TOOK", "NOTE"];
-    print_table(source.runs, head, row, &format!("no run has ended yet; see `ringfort source show {}`", source.name))
+    let head = [
+        "TICK",
+        "OUTCOME",
+        "BY",
+        "ADDED",
+        "CHANGED",
+        "REMOVED",
+        "UNCHANGED",
+        "REJECTED",
+        "TOOK",
+        "NOTE",
+    ];
+    print_table(
+        source.runs,
+        head,
+        row,
+        &format!(
+            "no run has ended yet; see `ringfort source show {}`",
+            source.name
+        ),
+    )
 }

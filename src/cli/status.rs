@@ -35,7 +35,10 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     let mut status = client.ask(Method::GET, "/v1/status").await?;
     if as_json {
         // Null if the node cannot give one, as before release 0.5.0.
-        let verdict = client.ask(Method::GET, "/v1/verdict").await.unwrap_or_default();
+        let verdict = client
+            .ask(Method::GET, "/v1/verdict")
+            .await
+            .unwrap_or_default();
         if let Some(fields) = status.as_object_mut() {
             fields.insert("verdict".to_owned(), verdict);
         }
@@ -45,24 +48,44 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     let status: Status = read(&status)?;
     let Members { members } = client.get("/v1/members").await?;
     // If the others cannot be asked, this machine's alarms are all that is known.
-    let all = client.ask(Method::GET, "/v1/alarms").await.ok().map(|all| read::<AllAlarms>(&all)).transpose()?;
-    let mut alarms: Vec<_> = all.iter().flat_map(|all| &all.alarms).map(|told| &told.alarm).collect();
+    let all = client
+        .ask(Method::GET, "/v1/alarms")
+        .await
+        .ok()
+        .map(|all| read::<AllAlarms>(&all))
+        .transpose()?;
+    let mut alarms: Vec<_> = all
+        .iter()
+        .flat_map(|all| &all.alarms)
+        .map(|told| &told.alarm)
+        .collect();
     if alarms.is_empty() {
         alarms.extend(&status.alarms);
     }
-    let name = |node| members.iter().find(|it| it.id == node).map_or(format!("machine {node}"), |it| it.name.clone());
+    let name = |node| {
+        members
+            .iter()
+            .find(|it| it.id == node)
+            .map_or(format!("machine {node}"), |it| it.name.clone())
+    };
 
     match client.get::<Verdict>("/v1/verdict").await {
         // Another machine's new alarm has not reached this one by gossip yet.
         Ok(verdict) if verdict.state == State::Ok && !alarms.is_empty() => {}
         Ok(verdict) => show_verdict(&verdict),
         // Releases before 0.5.0 have no verdict.
-        Err(failure) if failure.has_code("no_such_path") && alarms.is_empty() => output::line("No alarm is raised."),
+        Err(failure) if failure.has_code("no_such_path") && alarms.is_empty() => {
+            output::line("No alarm is raised.")
+        }
         Err(failure) if failure.has_code("no_such_path") => {}
-        Err(failure) => output::line(format_args!("Whether requests succeed is unknown: {}", failure.message)),
+        Err(failure) => output::line(format_args!(
+            "Whether requests succeed is unknown: {}",
+            failure.message
+        )),
     }
-    let is_shown =
-        |alarm: &AlarmDocument| verbose || alarm.follows_from.is_none() || alarm.code == Code::NoQuorum.name();
+    let is_shown = |alarm: &AlarmDocument| {
+        verbose || alarm.follows_from.is_none() || alarm.code == Code::NoQuorum.name()
+    };
     for alarm in alarms.iter().filter(|alarm| is_shown(alarm)) {
         show_alarm(alarm, alarm.node.map(name).as_deref(), verbose);
     }
@@ -81,14 +104,23 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
 fn show_verdict(verdict: &Verdict) {
     output::line(cell(&verdict.text));
     if let Some(crash) = &verdict.crash {
-        output::line(format_args!("  `ringfort crashes show {}` has its report.", crash.id.as_str()));
+        output::line(format_args!(
+            "  `ringfort crashes show {}` has its report.",
+            crash.id.as_str()
+        ));
     }
 
     // Below a failure, a mere change of rate would read as one of its causes.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
-    let causes = verdict.causes.iter().filter(|it| !has_fault || it.impact != Impact::Changed);
+    let causes = verdict
+        .causes
+        .iter()
+        .filter(|it| !has_fault || it.impact != Impact::Changed);
     for cause in causes.take(CAUSES_SHOWN) {
-        output::line(format_args!("  {}", cell(format!("{} {}", cause.headline(), cause.to_do).trim_end())));
+        output::line(format_args!(
+            "  {}",
+            cell(format!("{} {}", cause.headline(), cause.to_do).trim_end())
+        ));
         if let Some(error) = cause.errors.first() {
             output::line(format_args!("    {}", cell(error)));
         }
@@ -100,9 +132,13 @@ fn show_verdict(verdict: &Verdict) {
 
 /// What follows from another one is in its sentence.
 fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
-    let summary = Code::named(&alarm.code).map_or_else(|| alarm.cause.clone(), |code| code.summary(machine));
+    let summary =
+        Code::named(&alarm.code).map_or_else(|| alarm.cause.clone(), |code| code.summary(machine));
     let severity = alarm.severity.name().to_uppercase();
-    output::line(format_args!("{severity}: {summary}, for {}.", ago(&alarm.since)));
+    output::line(format_args!(
+        "{severity}: {summary}, for {}.",
+        ago(&alarm.since)
+    ));
     // The summary cannot say what an app's alarm is about.
     if verbose || alarm.code.starts_with("app_") {
         output::line(format_args!("  {}", alarm.cause));
@@ -112,14 +148,30 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
 
 /// `asked` is the machine that answers. It knows its own uptime, but of the others only when it noticed their state.
 fn table(machines: &[MemberView], asked: NodeId) -> Vec<Vec<String>> {
-    let head = ["MACHINE", "STATE", "REQUESTS", "LOAD", "DISK FREE", "RELEASE"].map(str::to_owned).to_vec();
+    let head = [
+        "MACHINE",
+        "STATE",
+        "REQUESTS",
+        "LOAD",
+        "DISK FREE",
+        "RELEASE",
+    ]
+    .map(str::to_owned)
+    .to_vec();
     let row = |machine: &MemberView| {
         let is_there = matches!(machine.state.as_str(), "up" | "suspect");
         let figures = machine.figures.as_ref().filter(|_| is_there);
-        let serving =
-            if is_there && machine.serving != "yes" { format!(", {}", machine.serving) } else { String::new() };
+        let serving = if is_there && machine.serving != "yes" {
+            format!(", {}", machine.serving)
+        } else {
+            String::new()
+        };
         let age = ago(&machine.since);
-        let lasts = if machine.id == asked { format!("for {age}") } else { format!("(noticed {age} ago)") };
+        let lasts = if machine.id == asked {
+            format!("for {age}")
+        } else {
+            format!("(noticed {age} ago)")
+        };
         vec![
             machine.name.clone(),
             format!("{} {lasts}{serving}", state_for_people(&machine.state)),
@@ -129,7 +181,9 @@ fn table(machines: &[MemberView], asked: NodeId) -> Vec<Vec<String>> {
             machine.release.clone(),
         ]
     };
-    std::iter::once(head).chain(machines.iter().map(row)).collect()
+    std::iter::once(head)
+        .chain(machines.iter().map(row))
+        .collect()
 }
 
 fn show_rest(status: &Status) {
@@ -139,14 +193,19 @@ fn show_rest(status: &Status) {
             "The cluster cannot do without any of its machines now. To change that: {}.",
             status.survives.next
         )),
-        more => output::line(format_args!("If any {more} machines fail, nothing is lost.")),
+        more => output::line(format_args!(
+            "If any {more} machines fail, nothing is lost."
+        )),
     }
     let buckets = match status.buckets {
         0 => "There is no bucket yet.".to_owned(),
         1 => "There is 1 bucket.".to_owned(),
         count => format!("There are {count} buckets."),
     };
-    output::line(format_args!("{buckets} Devices and browsers connect to {}", status.addresses.join(", ")));
+    output::line(format_args!(
+        "{buckets} Devices and browsers connect to {}",
+        status.addresses.join(", ")
+    ));
     if status.loopback_only {
         output::line(format_args!(
             "Only programs on this machine reach it: `--listen {EVERYWHERE}` opens it to others."
@@ -155,13 +214,24 @@ fn show_rest(status: &Status) {
 }
 
 fn ago(since: &str) -> String {
-    lasting(WallTime::now().as_millis().saturating_sub(time::parse_rfc3339(since).unwrap_or_default()))
+    lasting(
+        WallTime::now()
+            .as_millis()
+            .saturating_sub(time::parse_rfc3339(since).unwrap_or_default()),
+    )
 }
 
 /// The release of the service on this machine. After an update it is not that of the installed program.
 async fn running_release() -> Option<String> {
-    let client = Client::new(Target::Socket(RunArguments::default().load().ok()?.control_socket()), None);
-    match tokio::time::timeout(VERSION_TIMEOUT, client.get("/v1/rescue")).await.ok()?.ok()? {
+    let client = Client::new(
+        Target::Socket(RunArguments::default().load().ok()?.control_socket()),
+        None,
+    );
+    match tokio::time::timeout(VERSION_TIMEOUT, client.get("/v1/rescue"))
+        .await
+        .ok()?
+        .ok()?
+    {
         RescueView::Rescued(overview) => Some(overview.release),
         RescueView::Well(well) => Some(well.release),
     }
@@ -175,9 +245,15 @@ pub async fn version(as_json: bool) {
             &json!({ "release": own, "running": running, "commit": COMMIT, "linked": LINKED, "target": TARGET }),
         );
     } else {
-        let linked =
-            if LINKED == "static" { "" } else { ", linked dynamically: it runs only on systems like this one" };
-        output::line(format_args!("ringfort {} ({COMMIT}){linked}", release::own()));
+        let linked = if LINKED == "static" {
+            ""
+        } else {
+            ", linked dynamically: it runs only on systems like this one"
+        };
+        output::line(format_args!(
+            "ringfort {} ({COMMIT}){linked}",
+            release::own()
+        ));
         if let Some(running) = running.filter(|running| running != release::own()) {
             output::line(format_args!("the service on this machine runs {running}"));
         }
@@ -211,13 +287,20 @@ mod tests {
     fn only_the_machine_that_answers_is_shown_with_an_uptime() {
         let states = states("up");
         assert!(states[0].starts_with("up for "), "{states:?}");
-        assert!(states[1].starts_with("up (noticed ") && states[1].ends_with(" ago)"), "{states:?}");
+        assert!(
+            states[1].starts_with("up (noticed ") && states[1].ends_with(" ago)"),
+            "{states:?}"
+        );
     }
 
     #[test]
     fn a_machine_that_announced_its_stop_is_shown_as_stopped() {
         for state in ["leaving", "gone"] {
-            assert!(states(state)[1].starts_with("stopped "), "{:?}", states(state));
+            assert!(
+                states(state)[1].starts_with("stopped "),
+                "{:?}",
+                states(state)
+            );
         }
     }
 }

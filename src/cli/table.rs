@@ -23,26 +23,45 @@ fn of_json(field: &Value) -> String {
 /// Prints a head, and for each item the tuple of fields that `row` gives.
 pub(crate) fn print_fields<T, R: Serialize>(items: Vec<T>, head: &[&str], row: impl Fn(T) -> R) {
     let rows = std::iter::once(json!(head)).chain(items.into_iter().map(|item| json!(row(item))));
-    output::table(&rows.map(|row| row.as_array().into_iter().flatten().map(of_json).collect()).collect::<Vec<_>>());
+    output::table(
+        &rows
+            .map(|row| row.as_array().into_iter().flatten().map(of_json).collect())
+            .collect::<Vec<_>>(),
+    );
 }
 
 /// Prints a table of texts, or the note `none` if there are no items.
-pub(crate) fn print_table<T, const N: usize>(items: Vec<T>, head: [&str; N], row: fn(T) -> [String; N], none: &str) {
+pub(crate) fn print_table<T, const N: usize>(
+    items: Vec<T>,
+    head: [&str; N],
+    row: fn(T) -> [String; N],
+    none: &str,
+) {
     if items.is_empty() {
         return output::note(none);
     }
-    print_fields(items, &head, |item| row(item).map(|text| cell(&text)).to_vec());
+    print_fields(items, &head, |item| {
+        row(item).map(|text| cell(&text)).to_vec()
+    });
 }
 
 /// Prints each name beside its value, and leaves out empty values.
 pub(crate) fn print_pairs(pairs: &[(&str, String)]) {
     let given = pairs.iter().filter(|(_, value)| !value.is_empty());
-    output::table(&given.map(|(name, value)| vec![(*name).to_owned(), cell(value)]).collect::<Vec<_>>());
+    output::table(
+        &given
+            .map(|(name, value)| vec![(*name).to_owned(), cell(value)])
+            .collect::<Vec<_>>(),
+    );
 }
 
 /// Text from users must not break the table or steer the terminal.
 pub(crate) fn cell(text: &str) -> String {
-    if text.is_empty() { "-".to_owned() } else { text.replace(char::is_control, " ") }
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        text.replace(char::is_control, " ")
+    }
 }
 
 pub(crate) fn text(value: Option<impl ToString>) -> String {

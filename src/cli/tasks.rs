@@ -103,8 +103,11 @@ struct TaskOptions {
 
 impl TaskOptions {
     fn apply_to(&self, current: Document) -> Result<Document, Failure> {
-        let Schedule { every, cron, zone } =
-            self.schedule.apply_to(Schedule { every: current.every, cron: current.cron, zone: current.zone });
+        let Schedule { every, cron, zone } = self.schedule.apply_to(Schedule {
+            every: current.every,
+            cron: current.cron,
+            zone: current.zone,
+        });
 
         Ok(Document {
             every,
@@ -128,13 +131,25 @@ impl Named {
 
 pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
     let task = match command {
-        TaskCommand::Ls => return output::answer(&client.ask(Method::GET, "/v1/tasks").await?, as_json, print_tasks),
+        TaskCommand::Ls => {
+            return output::answer(
+                &client.ask(Method::GET, "/v1/tasks").await?,
+                as_json,
+                print_tasks,
+            );
+        }
         TaskCommand::Create(arguments) => create(client, arguments).await?,
         TaskCommand::Set(arguments) => set(client, arguments).await?,
         TaskCommand::Show(task) => client.ask(Method::GET, &task.path("")).await?,
-        TaskCommand::Runs { task, limit, before } => {
-            let path =
-                transfer::with_query(&task.path("/runs"), &[("limit", Some(limit)), ("before", before.as_deref())]);
+        TaskCommand::Runs {
+            task,
+            limit,
+            before,
+        } => {
+            let path = transfer::with_query(
+                &task.path("/runs"),
+                &[("limit", Some(limit)), ("before", before.as_deref())],
+            );
             return output::answer(&client.ask(Method::GET, &path).await?, as_json, print_runs);
         }
         TaskCommand::Run(task) => client.ask(Method::POST, &task.path("/run")).await?,
@@ -150,9 +165,24 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
 }
 
 async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
-    let CreateArguments { task, options, always, on } = arguments;
-    let document = options.apply_to(Document { always: *always, on: choice("--on", on)?, ..Document::default() })?;
-    client.create(&task.path(""), &document, replaced_warning("task", &task.name)).await
+    let CreateArguments {
+        task,
+        options,
+        always,
+        on,
+    } = arguments;
+    let document = options.apply_to(Document {
+        always: *always,
+        on: choice("--on", on)?,
+        ..Document::default()
+    })?;
+    client
+        .create(
+            &task.path(""),
+            &document,
+            replaced_warning("task", &task.name),
+        )
+        .await
 }
 
 async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
@@ -168,14 +198,39 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 }
 
 pub async fn programs(client: &Client, as_json: bool) -> Done {
-    output::answer(&client.ask(Method::GET, "/v1/programs").await?, as_json, |Programs { programs }| {
-        let row = |it: ProgramView| {
-            let beat = format!("{} s ago", it.silent_ms / 1000);
-            [it.name, it.node, it.state, beat, it.patience, it.tasks.join(", "), text(it.url)]
-        };
-        let head = ["NAME", "MACHINE", "STATE", "HEARTBEAT", "TIMEOUT", "RUNS", "URL"];
-        print_table(programs, head, row, "no program has sent a heartbeat lately");
-    })
+    output::answer(
+        &client.ask(Method::GET, "/v1/programs").await?,
+        as_json,
+        |Programs { programs }| {
+            let row = |it: ProgramView| {
+                let beat = format!("{} s ago", it.silent_ms / 1000);
+                [
+                    it.name,
+                    it.node,
+                    it.state,
+                    beat,
+                    it.patience,
+                    it.tasks.join(", "),
+                    text(it.url),
+                ]
+            };
+            let head = [
+                "NAME",
+                "MACHINE",
+                "STATE",
+                "HEARTBEAT",
+                "TIMEOUT",
+                "RUNS",
+                "URL",
+            ];
+            print_table(
+                programs,
+                head,
+                row,
+                "no program has sent a heartbeat lately",
+            );
+        },
+    )
 }
 
 fn print_tasks(Tasks { tasks }: Tasks) {
@@ -185,28 +240,87 @@ fn print_tasks(Tasks { tasks }: Tasks) {
         let tick = last.map(|run| &run.tick);
         let result = last.map(RunView::result);
         let took = last.and_then(RunView::took);
-        [it.name, it.schedule, it.state, by, text(it.next), text(tick), text(result), text(took)]
+        [
+            it.name,
+            it.schedule,
+            it.state,
+            by,
+            text(it.next),
+            text(tick),
+            text(result),
+            text(took),
+        ]
     };
-    let head = ["NAME", "SCHEDULE", "STATE", "BY", "NEXT", "LAST", "OUTCOME", "TOOK"];
-    print_table(tasks, head, row, "there are no tasks; `ringfort task create` makes one")
+    let head = [
+        "NAME", "SCHEDULE", "STATE", "BY", "NEXT", "LAST", "OUTCOME", "TOOK",
+    ];
+    print_table(
+        tasks,
+        head,
+        row,
+        "there are no tasks; `ringfort task create` makes one",
+    )
 }
 
 fn print_task(task: TaskView) {
     let run = |run: RunView| {
-        let by = text(run.by.as_ref().zip(run.fence).map(|(by, fence)| format!("by {by} with fence {fence}")));
-        let parts = [run.tick.clone(), text(run.outcome.as_ref().map(|_| run.result())), by, run.remarks()];
-        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+        let by = text(
+            run.by
+                .as_ref()
+                .zip(run.fence)
+                .map(|(by, fence)| format!("by {by} with fence {fence}")),
+        );
+        let parts = [
+            run.tick.clone(),
+            text(run.outcome.as_ref().map(|_| run.result())),
+            by,
+            run.remarks(),
+        ];
+        parts
+            .into_iter()
+            .filter(|part| !part.is_empty())
+            .collect::<Vec<_>>()
+            .join(", ")
     };
-    let state = if task.paused && task.state != "paused" { format!("{}, then paused", task.state) } else { task.state };
-    let mut lines = vec![("name", task.name), ("schedule", task.schedule), ("state", state), ("next", text(task.next))];
-    lines.extend([("run", text(task.run.map(run))), ("last", text(task.last.map(run)))]);
-    let Document { call, late, overlap, tries, limit, .. } = task.definition;
-    lines.extend([("call", text(call)), ("late", text(late)), ("overlap", text(overlap.map(shown)))]);
+    let state = if task.paused && task.state != "paused" {
+        format!("{}, then paused", task.state)
+    } else {
+        task.state
+    };
+    let mut lines = vec![
+        ("name", task.name),
+        ("schedule", task.schedule),
+        ("state", state),
+        ("next", text(task.next)),
+    ];
+    lines.extend([
+        ("run", text(task.run.map(run))),
+        ("last", text(task.last.map(run))),
+    ]);
+    let Document {
+        call,
+        late,
+        overlap,
+        tries,
+        limit,
+        ..
+    } = task.definition;
+    lines.extend([
+        ("call", text(call)),
+        ("late", text(late)),
+        ("overlap", text(overlap.map(shown))),
+    ]);
     lines.extend([("tries", text(tries)), ("limit", text(limit))]);
     print_pairs(&lines);
 }
 
-fn print_runs(RunsView { runs, next, incomplete }: RunsView) {
+fn print_runs(
+    RunsView {
+        runs,
+        next,
+        incomplete,
+    }: RunsView,
+) {
     let row = |it: RunView| {
         [
             it.tick.clone(),
@@ -218,11 +332,21 @@ fn print_runs(RunsView { runs, next, incomplete }: RunsView) {
             it.remarks(),
         ]
     };
-    let last = runs.iter().find_map(|it| Some((it.fence?, it.output.clone()?)));
-    print_table(runs, ["TICK", "OUTCOME", "BY", "FENCE", "TRY", "TOOK", "NOTE"], row, "no run has ended yet");
+    let last = runs
+        .iter()
+        .find_map(|it| Some((it.fence?, it.output.clone()?)));
+    print_table(
+        runs,
+        ["TICK", "OUTCOME", "BY", "FENCE", "TRY", "TOOK", "NOTE"],
+        row,
+        "no run has ended yet",
+    );
     if let Some((fence, last)) = last {
-        output::note(format_args!("the last output with fence {fence}; --json has that of every run:"));
-        last.lines().for_each(|line| output::note(format_args!("  {}", crate::table::cell(line))));
+        output::note(format_args!(
+            "the last output with fence {fence}; --json has that of every run:"
+        ));
+        last.lines()
+            .for_each(|line| output::note(format_args!("  {}", crate::table::cell(line))));
     }
     if let Some(next) = next {
         output::note(format_args!("older runs: add --before {next}"));

@@ -42,7 +42,13 @@ fn argv(line: &str) -> Vec<&str> {
     let command = line.split(" > ").next().unwrap();
     let parts = command.split('\'').enumerate();
     parts
-        .flat_map(|(index, part)| if index % 2 == 1 { vec![part] } else { part.split_whitespace().collect() })
+        .flat_map(|(index, part)| {
+            if index % 2 == 1 {
+                vec![part]
+            } else {
+                part.split_whitespace().collect()
+            }
+        })
         .collect()
 }
 
@@ -61,8 +67,11 @@ fn all_commands() -> Vec<String> {
     let mut all = Vec::new();
     let mut pending = vec![("ringfort".to_owned(), Arguments::grouped())];
     while let Some((path, command)) = pending.pop() {
-        let children = command.get_subcommands().filter(|child| !child.is_hide_set());
-        pending.extend(children.map(|child| (format!("{path} {}", child.get_name()), child.clone())));
+        let children = command
+            .get_subcommands()
+            .filter(|child| !child.is_hide_set());
+        pending
+            .extend(children.map(|child| (format!("{path} {}", child.get_name()), child.clone())));
         all.push(path);
     }
     all
@@ -70,7 +79,12 @@ fn all_commands() -> Vec<String> {
 
 #[track_caller]
 fn assert_same(left: &str, right: &str) {
-    let parsed = |line| format!("{:?}", parse(&format!("ringfort {line}")).unwrap_or_else(|error| panic!("{error}")));
+    let parsed = |line| {
+        format!(
+            "{:?}",
+            parse(&format!("ringfort {line}")).unwrap_or_else(|error| panic!("{error}"))
+        )
+    };
     assert_eq!(parsed(left), parsed(right));
 }
 
@@ -78,7 +92,11 @@ fn assert_same(left: &str, right: &str) {
 fn each_command_is_in_one_group() {
     let command = Arguments::grouped();
     let commands: BTreeSet<&str> = command.get_subcommands().map(Command::get_name).collect();
-    let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+    let grouped: Vec<&str> = GROUPS
+        .iter()
+        .flat_map(|(_, names)| *names)
+        .copied()
+        .collect();
     assert_eq!(grouped.iter().copied().collect::<BTreeSet<_>>(), commands);
     assert_eq!(grouped.len(), commands.len());
 }
@@ -90,13 +108,18 @@ fn every_page_has_examples_that_parse_as_its_command() {
     for path in all_commands() {
         let page = help_page(&path);
         let examples = page.split_once("\nExamples:").unwrap().1.trim();
-        assert!(!examples.is_empty(), "examples.txt has no line for `{path}`");
+        assert!(
+            !examples.is_empty(),
+            "examples.txt has no line for `{path}`"
+        );
 
         for example in examples.lines().map(str::trim) {
             let parsed = Arguments::grouped().try_get_matches_from(argv(example));
             let mut matches = &parsed.unwrap_or_else(|error| panic!("{example}: {error}"));
             for name in path.split(' ').skip(1) {
-                matches = matches.subcommand_matches(name).unwrap_or_else(|| panic!("`{example}` is not `{path}`"));
+                matches = matches
+                    .subcommand_matches(name)
+                    .unwrap_or_else(|| panic!("`{example}` is not `{path}`"));
             }
             unshown.remove(example);
         }
@@ -109,9 +132,30 @@ fn every_page_has_examples_that_parse_as_its_command() {
 fn every_page_lists_the_general_options_apart() {
     for path in all_commands() {
         let page = help_page(&path);
-        let section = page.split_once("\nGeneral options:\n").unwrap().1.split_once("\nExamples:").unwrap().0;
-        let options: Vec<&str> = section.split_whitespace().filter(|word| word.starts_with("--")).collect();
-        assert_eq!(options, ["--json", "--verbose", "--url", "--token-file", "--ca", "--help", "--version"], "{page}");
+        let section = page
+            .split_once("\nGeneral options:\n")
+            .unwrap()
+            .1
+            .split_once("\nExamples:")
+            .unwrap()
+            .0;
+        let options: Vec<&str> = section
+            .split_whitespace()
+            .filter(|word| word.starts_with("--"))
+            .collect();
+        assert_eq!(
+            options,
+            [
+                "--json",
+                "--verbose",
+                "--url",
+                "--token-file",
+                "--ca",
+                "--help",
+                "--version"
+            ],
+            "{page}"
+        );
     }
 
     for line in ["ringfort -V", "ringfort fleet set --version"] {
@@ -129,8 +173,14 @@ fn each_noun_has_its_verbs_as_primary_names() {
         }
     }
 
-    for command in root.get_subcommands().filter(|command| command.find_subcommand("ls").is_some()) {
-        assert!(NOUNS.iter().any(|(noun, _)| *noun == command.get_name()), "NOUNS lacks `{command}`");
+    for command in root
+        .get_subcommands()
+        .filter(|command| command.find_subcommand("ls").is_some())
+    {
+        assert!(
+            NOUNS.iter().any(|(noun, _)| *noun == command.get_name()),
+            "NOUNS lacks `{command}`"
+        );
     }
 }
 
@@ -146,7 +196,10 @@ fn list_and_remove_are_aliases_of_ls_and_rm() {
 
 #[test]
 fn old_and_regular_spellings_are_the_same_command() {
-    assert_same("user add ann --no-password", "user create ann --no-password");
+    assert_same(
+        "user add ann --no-password",
+        "user create ann --no-password",
+    );
     assert_same("certificate upload cert.pem", "certificate set cert.pem");
     assert_same("config unset mail_to", "config rm mail_to");
     assert_same("kv get b k", "kv show b k");
@@ -168,20 +221,37 @@ fn a_plural_lists_unless_a_verb_follows() {
     assert_same("machines show n2", "members show n2");
     assert_same("fleets --json show meters", "fleet --json show meters");
     assert_same("files --prefix rm firmware", "file ls --prefix rm firmware");
-    assert_same("-v --ca=pem --token-file tokens users", "-v --ca=pem --token-file tokens user ls");
+    assert_same(
+        "-v --ca=pem --token-file tokens users",
+        "-v --ca=pem --token-file tokens user ls",
+    );
 }
 
 #[test]
 fn only_nouns_have_a_plural() {
-    for line in ["ringfort runs", "ringfort leaves", "ringfort fleet tokens meters"] {
-        assert_eq!(parse(line).unwrap_err().kind(), ErrorKind::InvalidSubcommand, "{line}");
+    for line in [
+        "ringfort runs",
+        "ringfort leaves",
+        "ringfort fleet tokens meters",
+    ] {
+        assert_eq!(
+            parse(line).unwrap_err().kind(),
+            ErrorKind::InvalidSubcommand,
+            "{line}"
+        );
     }
 }
 
 #[test]
 fn set_does_not_show_the_defaults_of_create() {
     for noun in ["fleet", "sink", "source", "task"] {
-        assert!(help_page(&format!("ringfort {noun} create")).contains("[default"), "{noun}");
-        assert!(!help_page(&format!("ringfort {noun} set")).contains("[default"), "{noun}");
+        assert!(
+            help_page(&format!("ringfort {noun} create")).contains("[default"),
+            "{noun}"
+        );
+        assert!(
+            !help_page(&format!("ringfort {noun} set")).contains("[default"),
+            "{noun}"
+        );
     }
 }

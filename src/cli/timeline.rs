@@ -43,16 +43,30 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
         ("kind", arguments.kind.clone()),
         ("limit", arguments.limit.map(|limit| limit.to_string())),
     ];
-    let given = given.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", escape(value?.as_bytes()))));
+    let given = given
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", escape(value?.as_bytes()))));
     let query = given.collect::<Vec<_>>().join("&");
-    let told = client.ask(Method::GET, &format!("/v1/timeline?{query}")).await?;
-    output::answer(&told, as_json, |TimelineView { entries, more, unanswered }| {
-        if more {
-            output::note("older entries that fit are not shown");
-        }
-        entries.iter().for_each(line);
-        unanswered.iter().for_each(|(node, why)| output::note(format_args!("machine {node} does not answer: {why}")));
-    })
+    let told = client
+        .ask(Method::GET, &format!("/v1/timeline?{query}"))
+        .await?;
+    output::answer(
+        &told,
+        as_json,
+        |TimelineView {
+             entries,
+             more,
+             unanswered,
+         }| {
+            if more {
+                output::note("older entries that fit are not shown");
+            }
+            entries.iter().for_each(line);
+            unanswered.iter().for_each(|(node, why)| {
+                output::note(format_args!("machine {node} does not answer: {why}"))
+            });
+        },
+    )
 }
 
 /// A machine that has left is known only by its number.
@@ -60,9 +74,17 @@ async fn number_of(client: &Client, node: &str) -> Result<String, Failure> {
     if node.parse::<u64>().is_ok() {
         return Ok(node.to_owned());
     }
-    let unknown =
-        || Failure::new(Exit::Usage, format!("no machine is named {node}; for one that has left, give its number"));
-    Ok(find_member(client, node).await?.ok_or_else(unknown)?.id.to_string())
+    let unknown = || {
+        Failure::new(
+            Exit::Usage,
+            format!("no machine is named {node}; for one that has left, give its number"),
+        )
+    };
+    Ok(find_member(client, node)
+        .await?
+        .ok_or_else(unknown)?
+        .id
+        .to_string())
 }
 
 fn line(entry: &EntryView) {
@@ -73,7 +95,10 @@ fn line(entry: &EntryView) {
     };
     let told = format!("[{}]", shown(&entry.told_by));
     let kind = format!("{raised}{}", entry.code.as_ref().unwrap_or(&entry.kind));
-    output::line(format_args!("{}  {told:<8} {kind:<18}  {}", entry.at, entry.text));
+    output::line(format_args!(
+        "{}  {told:<8} {kind:<18}  {}",
+        entry.at, entry.text
+    ));
     if let Some(cause) = &entry.cause_text {
         output::line(format_args!("{:>36}because {cause}", ""));
     }

@@ -153,8 +153,9 @@ fn by_name(path: &Path) -> Option<FileFormat> {
 
 /// A path with a query.
 pub fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
-    let given =
-        parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?.as_bytes()))));
+    let given = parameters
+        .iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?.as_bytes()))));
     format!("{path}?{}", given.collect::<Vec<_>>().join("&"))
 }
 
@@ -168,34 +169,62 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
         output::json(&report);
     }
     let report: ImportReport = output::read(&report)?;
-    let ImportReport { rows, stored, unchanged, rejected, replaced, expired, errors, .. } = report;
+    let ImportReport {
+        rows,
+        stored,
+        unchanged,
+        rejected,
+        replaced,
+        expired,
+        errors,
+        ..
+    } = report;
     if report.bucket_made {
         output::note(format_args!("bucket {} is new", arguments.bucket));
     }
     report.notes.iter().for_each(output::note);
-    report.columns.iter().for_each(|columns| output::note(format_args!("the columns have changed: {columns}")));
-    for RowError { line, column, reason } in errors.iter().take(ERRORS_SHOWN) {
+    report
+        .columns
+        .iter()
+        .for_each(|columns| output::note(format_args!("the columns have changed: {columns}")));
+    for RowError {
+        line,
+        column,
+        reason,
+    } in errors.iter().take(ERRORS_SHOWN)
+    {
         output::note(format_args!("line {line} column {column}: {reason}"));
     }
     let more = (rejected + replaced).saturating_sub(errors.len().min(ERRORS_SHOWN) as u64);
     if more > 0 {
         output::note(format_args!("and {more} more"));
     }
-    let mut summary = format!("{rows} rows: {stored} stored, {unchanged} there already, {rejected} rejected");
-    for (count, words) in [(replaced, "replaced by a later row with the same key"), (expired, "whose time was over")] {
+    let mut summary =
+        format!("{rows} rows: {stored} stored, {unchanged} there already, {rejected} rejected");
+    for (count, words) in [
+        (replaced, "replaced by a later row with the same key"),
+        (expired, "whose time was over"),
+    ] {
         if count > 0 {
             summary.push_str(&format!(", {count} {words}"));
         }
     }
     output::note(summary);
     if rejected > 0 {
-        return Err(Failure::new(Exit::BadData, "some rows were rejected; the others are stored"));
+        return Err(Failure::new(
+            Exit::BadData,
+            "some rows were rejected; the others are stored",
+        ));
     }
     Ok(())
 }
 
 /// Sends a file and returns the node's report.
-pub async fn upload(client: &Client, arguments: &ImportArguments, file: ImportFile) -> Result<Value, Failure> {
+pub async fn upload(
+    client: &Client,
+    arguments: &ImportArguments,
+    file: ImportFile,
+) -> Result<Value, Failure> {
     let ImportFile { source, format } = file;
     let path = with_query(
         &format!("/v1/buckets/{}/import", escape(arguments.bucket.as_bytes())),
@@ -205,16 +234,39 @@ pub async fn upload(client: &Client, arguments: &ImportArguments, file: ImportFi
             ("encoding", arguments.encoding.as_deref()),
             ("separator", arguments.separator.as_deref()),
             ("sheet", arguments.sheet.as_deref()),
-            ("skip_lines", arguments.skip_lines.map(|lines| lines.to_string()).as_deref()),
+            (
+                "skip_lines",
+                arguments
+                    .skip_lines
+                    .map(|lines| lines.to_string())
+                    .as_deref(),
+            ),
             ("no_header", arguments.no_header.as_deref()),
-            ("skip_footer", arguments.skip_footer.map(|rows| rows.to_string()).as_deref()),
+            (
+                "skip_footer",
+                arguments
+                    .skip_footer
+                    .map(|rows| rows.to_string())
+                    .as_deref(),
+            ),
             ("existing", arguments.resume.then_some("keep")),
         ],
     );
-    let beside =
-        (!user_file::is_stream(&arguments.file)).then(|| user_file::with_suffix(&arguments.file, ".rejected.csv"));
+    let beside = (!user_file::is_stream(&arguments.file))
+        .then(|| user_file::with_suffix(&arguments.file, ".rejected.csv"));
     let rejected = arguments.rejected.clone().or(beside);
-    send(client, Sending { path, source, what: &arguments.bucket, plain: arguments.plain, rejected, job: None }).await
+    send(
+        client,
+        Sending {
+            path,
+            source,
+            what: &arguments.bucket,
+            plain: arguments.plain,
+            rejected,
+            job: None,
+        },
+    )
+    .await
 }
 
 /// A file on its way to a node.
@@ -234,22 +286,51 @@ pub struct Sending<'f> {
 
 /// Sends a file, shows how far the node is with it, and returns its report.
 pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failure> {
-    let progress = Progress::new(sending.source.len, &format!("sending {}", sending.what), sending.plain);
+    let progress = Progress::new(
+        sending.source.len,
+        &format!("sending {}", sending.what),
+        sending.plain,
+    );
     let job = sending.job.clone().map(|name| (name, progress.clone()));
-    Box::pin(showing(client, job, send_and_follow(client, sending, progress))).await
+    Box::pin(showing(
+        client,
+        job,
+        send_and_follow(client, sending, progress),
+    ))
+    .await
 }
 
-async fn send_and_follow(client: &Client, sending: Sending<'_>, mut progress: Progress) -> Result<Value, Failure> {
-    let Sending { path, source: Source { reader, len }, what, rejected, .. } = sending;
+async fn send_and_follow(
+    client: &Client,
+    sending: Sending<'_>,
+    mut progress: Progress,
+) -> Result<Value, Failure> {
+    let Sending {
+        path,
+        source: Source { reader, len },
+        what,
+        rejected,
+        ..
+    } = sending;
     let len_text = len.map(|len| len.to_string());
     let mut headers = vec![("accept", NDJSON)];
     headers.extend(len_text.as_deref().map(|len| ("content-length", len)));
-    let answer = client.send(Method::POST, &path, &headers, upload_body(reader, progress.clone())).await?;
+    let answer = client
+        .send(
+            Method::POST,
+            &path,
+            &headers,
+            upload_body(reader, progress.clone()),
+        )
+        .await?;
     let tells = answer.head.status.is_success() && answer.header("content-type") == Some(NDJSON);
     // A refusal comes as one problem document.
     let report = if tells {
         progress.counts_rows(&format!("storing {what}"));
-        let mut rejected = Rejected { file: rejected, rows: None };
+        let mut rejected = Rejected {
+            file: rejected,
+            rows: None,
+        };
         let report = follow(answer, &mut progress, &mut rejected).await;
         rejected.end();
         report
@@ -261,18 +342,31 @@ async fn send_and_follow(client: &Client, sending: Sending<'_>, mut progress: Pr
 }
 
 /// Hears of an import until it ends.
-async fn follow(mut answer: Answer, progress: &mut Progress, rejected: &mut Rejected) -> Result<Value, Failure> {
+async fn follow(
+    mut answer: Answer,
+    progress: &mut Progress,
+    rejected: &mut Rejected,
+) -> Result<Value, Failure> {
     let mut ready = Vec::new();
     while let Some(piece) = answer.piece().await? {
         ready.extend_from_slice(&piece);
         while let Some(end) = ready.iter().position(|byte| *byte == b'\n') {
             let rest = ready.split_off(end + 1);
             let line = std::mem::replace(&mut ready, rest);
-            let unreadable = |error| Failure::new(Exit::BadData, format!("the answer is not understood: {error}"));
+            let unreadable = |error| {
+                Failure::new(
+                    Exit::BadData,
+                    format!("the answer is not understood: {error}"),
+                )
+            };
             match serde_json::from_slice(&line).map_err(unreadable)? {
                 Line::Progress(ImportProgress::Progress { rows: 0, .. }) => {}
-                Line::Progress(ImportProgress::Progress { done, rows }) => progress.stands_at(done, rows),
-                Line::Progress(ImportProgress::Rejected { error, row }) => rejected.note(&error, &row),
+                Line::Progress(ImportProgress::Progress { done, rows }) => {
+                    progress.stands_at(done, rows)
+                }
+                Line::Progress(ImportProgress::Rejected { error, row }) => {
+                    rejected.note(&error, &row)
+                }
                 Line::Problem(problem) => return Err(client::refused(&problem)),
                 Line::Report(report) => return Ok(report),
             }
@@ -294,29 +388,55 @@ impl Rejected {
     fn note(&mut self, error: &RowError, row: &str) {
         let Some(file) = &self.file else { return };
         // People open this file in a spreadsheet, which would calculate it.
-        let text = |it: &str| if it.starts_with(['=', '+', '-', '@', '\t']) { as_formula(it) } else { it.to_owned() };
-        let record = [error.line.to_string(), error.column.to_string(), text(&error.reason), text(row)];
+        let text = |it: &str| {
+            if it.starts_with(['=', '+', '-', '@', '\t']) {
+                as_formula(it)
+            } else {
+                it.to_owned()
+            }
+        };
+        let record = [
+            error.line.to_string(),
+            error.column.to_string(),
+            text(&error.reason),
+            text(row),
+        ];
         let written = match &mut self.rows {
             Some(rows) => rows.write_record(record),
-            None => Output::create(file, Privacy::Public).map_err(csv::Error::from).and_then(|output| {
-                let mut rows = csv::Writer::from_writer(output);
-                rows.write_record(["line", "column", "reason", "row"])?;
-                rows.write_record(record)?;
-                self.rows = Some(rows);
-                Ok(())
-            }),
+            None => Output::create(file, Privacy::Public)
+                .map_err(csv::Error::from)
+                .and_then(|output| {
+                    let mut rows = csv::Writer::from_writer(output);
+                    rows.write_record(["line", "column", "reason", "row"])?;
+                    rows.write_record(record)?;
+                    self.rows = Some(rows);
+                    Ok(())
+                }),
         };
         if let Err(error) = written {
-            output::note(format_args!("rejected rows are not kept: {}: {error}", file.display()));
+            output::note(format_args!(
+                "rejected rows are not kept: {}: {error}",
+                file.display()
+            ));
             self.file = None;
         }
     }
 
     fn end(self) {
         if let (Some(rows), Some(file)) = (self.rows, self.file) {
-            match rows.into_inner().map_err(csv::IntoInnerError::into_error).and_then(Output::finish) {
-                Ok(()) => output::note(format_args!("rows that are not stored, with the reasons: {}", file.display())),
-                Err(error) => output::note(format_args!("rejected rows are not kept: {}: {error}", file.display())),
+            match rows
+                .into_inner()
+                .map_err(csv::IntoInnerError::into_error)
+                .and_then(Output::finish)
+            {
+                Ok(()) => output::note(format_args!(
+                    "rows that are not stored, with the reasons: {}",
+                    file.display()
+                )),
+                Err(error) => output::note(format_args!(
+                    "rejected rows are not kept: {}: {error}",
+                    file.display()
+                )),
             }
         }
     }
@@ -347,7 +467,9 @@ pub(crate) fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progre
             }
         }
     });
-    let pieces = stream::unfold(pieces, async |mut pieces| Some((pieces.recv().await?, pieces)));
+    let pieces = stream::unfold(pieces, async |mut pieces| {
+        Some((pieces.recv().await?, pieces))
+    });
     StreamBody::new(pieces.map_ok(Frame::data)).boxed()
 }
 
@@ -392,7 +514,11 @@ impl Progress {
         self.bar.inc(len as u64);
         if !self.has_text.load(Ordering::Relaxed) && self.is_due() {
             let rate = self.bar.per_sec() / 1024.0;
-            output::note(format_args!("{}: {} bytes, {rate:.0} KiB/s", self.what, self.bar.position()));
+            output::note(format_args!(
+                "{}: {} bytes, {rate:.0} KiB/s",
+                self.what,
+                self.bar.position()
+            ));
         }
     }
 
@@ -420,7 +546,9 @@ impl Progress {
     fn counts_rows(&mut self, what: &str) {
         what.clone_into(&mut self.what);
         self.bar.reset();
-        if let Ok(style) = ProgressStyle::with_template("{msg} [{wide_bar}] {pos}/{len} rows {per_sec} {eta}") {
+        if let Ok(style) =
+            ProgressStyle::with_template("{msg} [{wide_bar}] {pos}/{len} rows {per_sec} {eta}")
+        {
             self.bar.set_style(style);
         }
         self.bar.set_message(what.to_owned());
@@ -430,28 +558,47 @@ impl Progress {
         self.bar.set_length(rows);
         self.bar.set_position(done);
         if !self.has_text.load(Ordering::Relaxed) && self.is_due() {
-            output::note(format_args!("{}: {done} of {rows} rows, {:.0} a second", self.what, self.bar.per_sec()));
+            output::note(format_args!(
+                "{}: {done} of {rows} rows, {:.0} a second",
+                self.what,
+                self.bar.per_sec()
+            ));
         }
     }
 }
 
 /// The format and separator of an export, by the options or else by the file's name.
-fn export_form<'a>(arguments: &'a ExportArguments, file: &Path) -> Result<(FileFormat, Option<&'a str>), Failure> {
+fn export_form<'a>(
+    arguments: &'a ExportArguments,
+    file: &Path,
+) -> Result<(FileFormat, Option<&'a str>), Failure> {
     let extension = compressed::inner_extension(file).unwrap_or_default();
     let by_reader = arguments.reader.map(|_| FileFormat::Csv);
-    let format = arguments.format.or(by_reader).or_else(|| by_name(file)).unwrap_or(FileFormat::Ndjson);
+    let format = arguments
+        .format
+        .or(by_reader)
+        .or_else(|| by_name(file))
+        .unwrap_or(FileFormat::Ndjson);
     if arguments.format.is_none() {
         if NOT_WRITTEN.split(' ').any(|other| other == extension) {
             let advice = "name the file .csv (with --for spreadsheet for Excel or LibreOffice), .tsv or .ndjson";
-            let what = format!("{}: Ringfort does not write .{extension}; {advice}", file.display());
+            let what = format!(
+                "{}: Ringfort does not write .{extension}; {advice}",
+                file.display()
+            );
             return Err(Failure::new(Exit::Usage, what));
         }
         if extension == "json" && format == FileFormat::Ndjson {
-            output::note("the file has one JSON value a line (NDJSON); `jq -s . FILE` makes one array of them");
+            output::note(
+                "the file has one JSON value a line (NDJSON); `jq -s . FILE` makes one array of them",
+            );
         }
     }
     let is_tsv = extension == "tsv" && format == FileFormat::Csv;
-    Ok((format, arguments.separator.as_deref().or(is_tsv.then_some("tab"))))
+    Ok((
+        format,
+        arguments.separator.as_deref().or(is_tsv.then_some("tab")),
+    ))
 }
 
 pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
@@ -462,17 +609,35 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
         &[
             ("format", Some(format.name())),
             ("prefix", arguments.prefix.as_deref()),
-            ("for", arguments.reader.map(|Reader::Spreadsheet| "spreadsheet")),
+            (
+                "for",
+                arguments.reader.map(|Reader::Spreadsheet| "spreadsheet"),
+            ),
             ("separator", separator),
         ],
     );
     let compressor = compressed::named_by(file);
     if let Some(other) = compressor.filter(|compressor| *compressor != "gzip") {
-        let advice = format!("Ringfort does not write {other}; name the file .gz, or pipe the export into {other}");
-        return Err(Failure::new(Exit::Usage, format!("{}: {advice}", file.display())));
+        let advice = format!(
+            "Ringfort does not write {other}; name the file .gz, or pipe the export into {other}"
+        );
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("{}: {advice}", file.display()),
+        ));
     }
     let what = &format!("exporting {}", arguments.bucket);
-    receive(client, Receiving { path: &path, file, what, privacy: Privacy::Public, gzip: compressor.is_some() }).await
+    receive(
+        client,
+        Receiving {
+            path: &path,
+            file,
+            what,
+            privacy: Privacy::Public,
+            gzip: compressor.is_some(),
+        },
+    )
+    .await
 }
 
 /// A file on its way from a node.
@@ -489,9 +654,19 @@ pub struct Receiving<'f> {
 
 /// Downloads into a file, or to standard output.
 pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
-    let Receiving { path, file, what, privacy, gzip } = receiving;
+    let Receiving {
+        path,
+        file,
+        what,
+        privacy,
+        gzip,
+    } = receiving;
     let is_stdout = user_file::is_stdout(file);
-    let name = if is_stdout { "standard output".to_owned() } else { file.display().to_string() };
+    let name = if is_stdout {
+        "standard output".to_owned()
+    } else {
+        file.display().to_string()
+    };
     let failed = |error: io::Error| Failure::io(&name, &error);
     // Before the request, because opening a named pipe waits for its reader.
     let mut to = Output::create(file, privacy).map_err(failed)?;
@@ -502,23 +677,38 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     // An encoder that wrote to the file would end it when dropped, and a broken download would look complete.
     let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
     let mut progress = (!is_stdout).then(|| Progress::new(None, what, false));
-    let attachment = answer.header("content-disposition").and_then(|value| value.split('"').nth(1));
-    let job = attachment.filter(|name| backup::time_of(name).is_some()).map(|name| backup::plain_name(name).to_owned());
+    let attachment = answer
+        .header("content-disposition")
+        .and_then(|value| value.split('"').nth(1));
+    let job = attachment
+        .filter(|name| backup::time_of(name).is_some())
+        .map(|name| backup::plain_name(name).to_owned());
     let job = job.zip(progress.clone());
 
     let mut write = |bytes: &[u8]| {
-        progress.iter_mut().for_each(|progress| progress.sent(bytes.len()));
+        progress
+            .iter_mut()
+            .for_each(|progress| progress.sent(bytes.len()));
         // `raw` escapes what a terminal would act on.
-        if is_stdout { output::raw(bytes) } else { to.write_all(bytes) }
+        if is_stdout {
+            output::raw(bytes)
+        } else {
+            to.write_all(bytes)
+        }
     };
     let broken = |failure: Failure| Failure {
-        message: format!("{}; `ringfort status` or `ringfort logs` names the cause", failure.message),
+        message: format!(
+            "{}; `ringfort status` or `ringfort logs` names the cause",
+            failure.message
+        ),
         ..failure
     };
     let copy = async {
         while let Some(piece) = answer.piece().await.map_err(broken)? {
             let written = match &mut encoder {
-                Some(encoder) => encoder.write_all(&piece).and_then(|()| write(&std::mem::take(encoder.get_mut()))),
+                Some(encoder) => encoder
+                    .write_all(&piece)
+                    .and_then(|()| write(&std::mem::take(encoder.get_mut()))),
                 None => write(&piece),
             };
             written.map_err(failed)?;
@@ -527,7 +717,9 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     };
     Box::pin(showing(client, job, copy)).await?;
 
-    encoder.map_or(Ok(()), |encoder| write(&encoder.finish()?)).map_err(failed)?;
+    encoder
+        .map_or(Ok(()), |encoder| write(&encoder.finish()?))
+        .map_err(failed)?;
     to.finish().map_err(failed)?;
     if let Some(Progress { bar, .. }) = progress {
         bar.finish_and_clear();

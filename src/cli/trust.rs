@@ -35,34 +35,64 @@ impl Trust {
     /// The authorities in a PEM file.
     pub fn file(path: &Path) -> Result<Self, Failure> {
         let text = secret::read_text(path, AUTHORITIES_BYTES_MAX)?;
-        let bad =
-            |reason: String| Failure::new(Exit::BadData, format!("{}: {reason}; nothing was sent", path.display()));
+        let bad = |reason: String| {
+            Failure::new(
+                Exit::BadData,
+                format!("{}: {reason}; nothing was sent", path.display()),
+            )
+        };
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
-            let certificate = certificate.map_err(|error| bad(format!("is not PEM text: {error}")))?;
-            roots.add(certificate).map_err(|error| bad(format!("holds a certificate that cannot be used: {error}")))?;
+            let certificate =
+                certificate.map_err(|error| bad(format!("is not PEM text: {error}")))?;
+            roots.add(certificate).map_err(|error| {
+                bad(format!("holds a certificate that cannot be used: {error}"))
+            })?;
         }
         if roots.is_empty() {
             return Err(bad("holds no certificate in PEM form".to_owned()));
         }
-        let config = builder()?.with_root_certificates(roots).with_no_client_auth();
-        Ok(Self { config: ready(config), whom: format!("the authority in {}", path.display()) })
+        let config = builder()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        Ok(Self {
+            config: ready(config),
+            whom: format!("the authority in {}", path.display()),
+        })
     }
 
     /// The one authority with this fingerprint, which the machine must show as part of its chain.
     pub fn fingerprint(text: &str) -> Result<Self, Failure> {
         let fingerprint = parse(text).ok_or_else(|| {
-            let form = "write the 64 digits that `ringfort ca --fingerprint` prints on the node's machine";
-            Failure::new(Exit::Usage, format!("`{text}` is not a fingerprint: {form}; nothing was sent"))
+            let form =
+                "write the 64 digits that `ringfort ca --fingerprint` prints on the node's machine";
+            Failure::new(
+                Exit::Usage,
+                format!("`{text}` is not a fingerprint: {form}; nothing was sent"),
+            )
         })?;
         let pinned = verify::servers_by(move |shown| {
             let roots = Arc::new(shown.authority(fingerprint)?);
-            let verifier = WebPkiServerVerifier::builder_with_provider(roots, ringfort_net::tls::provider()).build();
+            let verifier =
+                WebPkiServerVerifier::builder_with_provider(roots, ringfort_net::tls::provider())
+                    .build();
             let verifier = verifier.map_err(|error| Error::General(error.to_string()))?;
-            verifier.verify_server_cert(shown.certificate, shown.intermediates, shown.name, &[], shown.now)
+            verifier.verify_server_cert(
+                shown.certificate,
+                shown.intermediates,
+                shown.name,
+                &[],
+                shown.now,
+            )
         });
-        let config = builder()?.dangerous().with_custom_certificate_verifier(pinned).with_no_client_auth();
-        Ok(Self { config: ready(config), whom: "the authority with that fingerprint".to_owned() })
+        let config = builder()?
+            .dangerous()
+            .with_custom_certificate_verifier(pinned)
+            .with_no_client_auth();
+        Ok(Self {
+            config: ready(config),
+            whom: "the authority with that fingerprint".to_owned(),
+        })
     }
 }
 
@@ -81,7 +111,10 @@ fn ready(mut config: ClientConfig) -> Arc<ClientConfig> {
 /// `sha256:9f86:d081:…`, with or without the word, the colons, and in capitals.
 pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
     let text = text.trim().to_ascii_lowercase();
-    let digits = text.strip_prefix("sha256:").unwrap_or(&text).replace([':', ' ', '-'], "");
+    let digits = text
+        .strip_prefix("sha256:")
+        .unwrap_or(&text)
+        .replace([':', ' ', '-'], "");
     if digits.len() != 2 * DIGEST_BYTES || !digits.chars().all(|c| c.is_ascii_hexdigit()) {
         return None;
     }
@@ -94,17 +127,24 @@ pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
 
 /// Why a handshake failed, in words.
 pub fn explain(error: &io::Error, host: &str, whom: &str) -> String {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+    let inner = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
         Some(Error::InvalidCertificate(reason)) => explain_certificate(reason, host, whom),
-        Some(Error::InvalidMessage(_)) => "what answers there does not speak HTTPS; is it http://?".to_owned(),
+        Some(Error::InvalidMessage(_)) => {
+            "what answers there does not speak HTTPS; is it http://?".to_owned()
+        }
         Some(other) => format!("the TLS handshake failed: {other}"),
         None => format!("the connection broke off in the TLS handshake: {error}"),
     }
 }
 
 fn explain_certificate(reason: &CertificateError, host: &str, whom: &str) -> String {
-    let unknown = [CertificateError::UnknownIssuer, CertificateError::BadSignature];
+    let unknown = [
+        CertificateError::UnknownIssuer,
+        CertificateError::BadSignature,
+    ];
     if unknown.contains(reason) {
         return format!(
             "its certificate does not come from {whom}: it belongs to another machine, the cluster uses another authority (see `ringfort ca status` there), or somebody intercepts the \
@@ -130,11 +170,16 @@ mod tests {
         let digits = "0123456789abcdef".repeat(4);
         let expected = parse(&digits).unwrap();
         assert_eq!(expected[..3], [0x01, 0x23, 0x45]);
-        let grouped: Vec<String> =
-            digits.as_bytes().chunks(2).map(|two| String::from_utf8(two.to_vec()).unwrap()).collect();
-        for form in
-            [format!("sha256:{digits}"), grouped.join(":").to_uppercase(), format!(" SHA256:{} ", grouped.join(" "))]
-        {
+        let grouped: Vec<String> = digits
+            .as_bytes()
+            .chunks(2)
+            .map(|two| String::from_utf8(two.to_vec()).unwrap())
+            .collect();
+        for form in [
+            format!("sha256:{digits}"),
+            grouped.join(":").to_uppercase(),
+            format!(" SHA256:{} ", grouped.join(" ")),
+        ] {
             assert_eq!(parse(&form), Some(expected), "{form}");
         }
         for bad in [

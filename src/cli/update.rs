@@ -62,8 +62,16 @@ pub enum UpdateCommand {
 pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: bool) -> Done {
     let (view, follows) = match command {
         None | Some(UpdateCommand::Status) => (client.ask(Method::GET, "/v1/update").await?, false),
-        Some(UpdateCommand::Apply { from, no_wait, pre_releases }) => {
-            let channel = if *pre_releases { Channel::PreReleases } else { Channel::Stable };
+        Some(UpdateCommand::Apply {
+            from,
+            no_wait,
+            pre_releases,
+        }) => {
+            let channel = if *pre_releases {
+                Channel::PreReleases
+            } else {
+                Channel::Stable
+            };
             (apply(client, from.as_deref(), channel).await?, !no_wait)
         }
         Some(UpdateCommand::Pause) => (order(client, "pause").await?, false),
@@ -73,71 +81,140 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
         Some(UpdateCommand::Raise) => (order(client, "raise").await?, false),
         Some(UpdateCommand::Finish) => (order(client, "finish").await?, false),
     };
-    if follows { follow_to_end(client, view, as_json).await } else { output::answer(&view, as_json, show) }
+    if follows {
+        follow_to_end(client, view, as_json).await
+    } else {
+        output::answer(&view, as_json, show)
+    }
 }
 
 /// Prints each step of an update that has begun, and its result.
 pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -> Done {
     let view = follow(client, view).await?;
     output::answer(&view, as_json, show)?;
-    if read::<UpdateView>(&view)?.update.is_some_and(|it| it.state == "stopped") {
-        return Err(Failure::new(Exit::CheckFailed, "the update has stopped; the table names the cause"));
+    if read::<UpdateView>(&view)?
+        .update
+        .is_some_and(|it| it.state == "stopped")
+    {
+        return Err(Failure::new(
+            Exit::CheckFailed,
+            "the update has stopped; the table names the cause",
+        ));
     }
     Ok(())
 }
 
 async fn order(client: &Client, order: &str) -> Result<Value, Failure> {
-    client.ask(Method::POST, &format!("/v1/update/{order}")).await
+    client
+        .ask(Method::POST, &format!("/v1/update/{order}"))
+        .await
 }
 
 /// A release that waits would take the order for itself.
 async fn roll_back(client: &Client) -> Result<Value, Failure> {
-    let UpdateView { update, way_back, .. } = client.get("/v1/update").await?;
-    if let Some(RolloutView { is_preview: true, release, .. }) = update {
-        let again = text(way_back.map(|way_back| format!("; run this again to go back to {way_back}")));
-        output::note(format_args!("this cancels the update to {release}, which has not begun{again}"));
+    let UpdateView {
+        update, way_back, ..
+    } = client.get("/v1/update").await?;
+    if let Some(RolloutView {
+        is_preview: true,
+        release,
+        ..
+    }) = update
+    {
+        let again =
+            text(way_back.map(|way_back| format!("; run this again to go back to {way_back}")));
+        output::note(format_args!(
+            "this cancels the update to {release}, which has not begun{again}"
+        ));
     }
     order(client, "rollback").await
 }
 
 async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result<Value, Failure> {
     let Some(from) = from else {
-        return order(client, if channel == Channel::Stable { "fetch" } else { "fetch?pre_releases=true" }).await;
+        return order(
+            client,
+            if channel == Channel::Stable {
+                "fetch"
+            } else {
+                "fetch?pre_releases=true"
+            },
+        )
+        .await;
     };
-    let bytes = match from.to_str().filter(|from| from.starts_with("https://") || from.starts_with("http://")) {
+    let bytes = match from
+        .to_str()
+        .filter(|from| from.starts_with("https://") || from.starts_with("http://"))
+    {
         Some(url) => download(url.to_owned(), channel).await?,
         None => user_file::read(from).map_err(|error| Failure::io(from.display(), &error))?,
     };
-    client.send(Method::POST, "/v1/update", &[], full_body(bytes)).await?.json().await
+    client
+        .send(Method::POST, "/v1/update", &[], full_body(bytes))
+        .await?
+        .json()
+        .await
 }
 
 /// Gets the newest release from a list; the machine checks it like any file.
 async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     let (proxy, authorities) = RunArguments::default().load()?.way_out();
-    let vendor = Vendor { url, proxy, authorities, ignored: None };
+    let vendor = Vendor {
+        url,
+        proxy,
+        authorities,
+        ignored: None,
+    };
     let fetched = worker::block("downloading the release", move || {
-        let failed = |source| NodeError::Io { doing: "storing the release", source };
-        let fetched = vendor.fetch_newest_release("", channel, None).map_err(NodeError::Unsuitable)?;
+        let failed = |source| NodeError::Io {
+            doing: "storing the release",
+            source,
+        };
+        let fetched = vendor
+            .fetch_newest_release("", channel, None)
+            .map_err(NodeError::Unsuitable)?;
 
-        let Some(mut file) = fetched else { return Ok(None) };
+        let Some(mut file) = fetched else {
+            return Ok(None);
+        };
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(failed)?;
         Ok(Some(bytes))
     });
-    let fetched = fetched.await.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
-    fetched.ok_or_else(|| Failure::new(Exit::NoInput, "the list has no release; `--pre-releases` takes those too"))
+    let fetched = fetched
+        .await
+        .map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
+    fetched.ok_or_else(|| {
+        Failure::new(
+            Exit::NoInput,
+            "the list has no release; `--pre-releases` takes those too",
+        )
+    })
 }
 
 /// Tells of every step, and of what it waits for, until the update is over.
 async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     let mut told = Vec::new();
     let mut silent = 0;
-    while let Some(update) = read::<UpdateView>(&view)?.update.filter(|it| matches!(&*it.state, "going" | "waiting")) {
-        let steps = update.machines.iter().map(|machine| format!("{}: {}", machine.name, machine.state));
+    while let Some(update) = read::<UpdateView>(&view)?
+        .update
+        .filter(|it| matches!(&*it.state, "going" | "waiting"))
+    {
+        let steps = update
+            .machines
+            .iter()
+            .map(|machine| format!("{}: {}", machine.name, machine.state));
         let waits_for = update.waits_for.as_ref();
         // A restart is news already.
-        let restarts = update.machines.iter().any(|machine| machine.state == "restarting");
-        for line in steps.chain(waits_for.filter(|_| !restarts).map(|what| format!("waiting for {what}"))) {
+        let restarts = update
+            .machines
+            .iter()
+            .any(|machine| machine.state == "restarting");
+        for line in steps.chain(
+            waits_for
+                .filter(|_| !restarts)
+                .map(|what| format!("waiting for {what}")),
+        ) {
             if !told.contains(&line) {
                 output::note(&line);
                 told.push(line);
@@ -165,18 +242,48 @@ async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<S
         return None;
     }
     let Members { members } = client.get("/v1/members").await.ok()?;
-    let is_down = |name: &&str| members.iter().any(|it| it.name == *name && matches!(&*it.state, "down" | "gone"));
-    let left: Vec<&str> = update.machines.iter().filter(|it| it.state != "updated").map(|it| &*it.name).collect();
+    let is_down = |name: &&str| {
+        members
+            .iter()
+            .any(|it| it.name == *name && matches!(&*it.state, "down" | "gone"))
+    };
+    let left: Vec<&str> = update
+        .machines
+        .iter()
+        .filter(|it| it.state != "updated")
+        .map(|it| &*it.name)
+        .collect();
     left.iter().all(is_down).then(|| left.join(", "))
 }
 
-fn show(UpdateView { release, update, level, .. }: UpdateView) {
+fn show(
+    UpdateView {
+        release,
+        update,
+        level,
+        ..
+    }: UpdateView,
+) {
     output::note(format_args!("the format level is {level}"));
     let Some(update) = update else {
-        return output::line(format_args!("This machine runs release {release}. There was no update yet."));
+        return output::line(format_args!(
+            "This machine runs release {release}. There was no update yet."
+        ));
     };
-    let what = if update.is_rollback { "Rollback" } else { "Update" };
-    let RolloutView { before, release, state, is_preview, waits_for, machines, .. } = update;
+    let what = if update.is_rollback {
+        "Rollback"
+    } else {
+        "Update"
+    };
+    let RolloutView {
+        before,
+        release,
+        state,
+        is_preview,
+        waits_for,
+        machines,
+        ..
+    } = update;
     output::line(format_args!("{what} from {before} to {release}: {state}"));
     if is_preview {
         return output::line(
@@ -184,11 +291,29 @@ fn show(UpdateView { release, update, level, .. }: UpdateView) {
         );
     }
     if state == "complete" {
-        output::line(format_args!("The way back to {before} is open until `ringfort update finish`."));
+        output::line(format_args!(
+            "The way back to {before} is open until `ringfort update finish`."
+        ));
     }
     if let Some(what) = waits_for.filter(|_| state == "going") {
         output::line(format_args!("It waits for {what}."));
     }
-    let head = ["MACHINE", "RELEASE", "STATE", "AWAY MS", "FAILED REQUESTS", "REASON"];
-    print_fields(machines, &head, |it| (it.name, it.release, it.state, it.away_ms, it.failed_requests, it.reason));
+    let head = [
+        "MACHINE",
+        "RELEASE",
+        "STATE",
+        "AWAY MS",
+        "FAILED REQUESTS",
+        "REASON",
+    ];
+    print_fields(machines, &head, |it| {
+        (
+            it.name,
+            it.release,
+            it.state,
+            it.away_ms,
+            it.failed_requests,
+            it.reason,
+        )
+    });
 }

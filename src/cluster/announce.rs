@@ -29,10 +29,14 @@ impl Reached {
         match self {
             Self::At(addresses) => addresses.clone(),
             Self::Anywhere { port } => {
-                let mine = interfaces::announced(shared).into_iter().filter(|ip| !ip.is_loopback());
+                let mine = interfaces::announced(shared)
+                    .into_iter()
+                    .filter(|ip| !ip.is_loopback());
                 // A machine with many bridges has more addresses than the cluster stores. Only the operator knows which
                 // of them are reachable.
-                mine.map(|ip| SocketAddr::new(ip, *port).to_string()).take(NODE_ADDRESSES_MAX).collect()
+                mine.map(|ip| SocketAddr::new(ip, *port).to_string())
+                    .take(NODE_ADDRESSES_MAX)
+                    .collect()
             }
         }
     }
@@ -71,7 +75,11 @@ impl Membership {
             }
             let again = async {
                 match told {
-                    Ok(()) => match tokio::time::timeout_at(tick::next(REPORT_AGAIN).deadline(), moved.changed()).await
+                    Ok(()) => match tokio::time::timeout_at(
+                        tick::next(REPORT_AGAIN).deadline(),
+                        moved.changed(),
+                    )
+                    .await
                     {
                         Ok(moved) => moved.is_ok(),
                         Err(_nothing_moved) => true,
@@ -93,7 +101,13 @@ impl Membership {
     async fn say_it(&self, said: &mut Declaration) -> Result<(), NodeError> {
         let mut failed = Ok(());
         for change in self.untold(said) {
-            match self.control.group.propose(Command::Cluster(change)).await.map_err(NodeError::from) {
+            match self
+                .control
+                .group
+                .propose(Command::Cluster(change))
+                .await
+                .map_err(NodeError::from)
+            {
                 Ok(_) => {}
                 Err(error @ (NodeError::Control(_) | NodeError::NotFound { .. })) => {
                     tracing::warn!(%error, "the cluster does not take what the configuration says of this node");
@@ -110,8 +124,14 @@ impl Membership {
     /// The leader may have moved too. Whichever member has its old address can tell the two where the other is.
     fn ask_the_way(&self, said: &Declaration) {
         let me = self.cluster.who.node;
-        if self.untold(said).iter().any(|change| matches!(change, Change::Announce { .. })) {
-            let word = Notice::IAmHere { addresses: said.addresses.clone() };
+        if self
+            .untold(said)
+            .iter()
+            .any(|change| matches!(change, Change::Announce { .. }))
+        {
+            let word = Notice::IAmHere {
+                addresses: said.addresses.clone(),
+            };
             self.control
                 .state()
                 .members
@@ -124,8 +144,13 @@ impl Membership {
     /// A peer that does not connect back is dialling another address, perhaps that of a temporary copy of this node.
     /// Control state arrives over those connections, so nothing else would correct it.
     fn tell_who_does_not_call(&self, said: &Declaration) {
-        let word = Notice::IAmHere { addresses: said.addresses.clone() };
-        self.reach.one_way().into_iter().for_each(|node| self.cluster.say(node, &word));
+        let word = Notice::IAmHere {
+            addresses: said.addresses.clone(),
+        };
+        self.reach
+            .one_way()
+            .into_iter()
+            .for_each(|node| self.cluster.say(node, &word));
     }
 
     fn note_said_at(&self, said: &Declaration) {
@@ -142,8 +167,14 @@ impl Membership {
     pub(crate) fn left(&self) -> Vec<String> {
         let state = self.control.state();
         let said = self.said_at();
-        let known = state.member(self.cluster.who.node).map(|member| member.addresses.clone()).unwrap_or_default();
-        known.into_iter().filter(|address| !said.is_empty() && !said.contains(address)).collect()
+        let known = state
+            .member(self.cluster.who.node)
+            .map(|member| member.addresses.clone())
+            .unwrap_or_default();
+        known
+            .into_iter()
+            .filter(|address| !said.is_empty() && !said.contains(address))
+            .collect()
     }
 
     /// The changes that would bring the control state in line with `said`.
@@ -151,19 +182,34 @@ impl Membership {
         let state = self.control.state();
         let who = &self.cluster.who;
         let node = who.node;
-        let Some(known) = state.member(node) else { return Vec::new() };
-        let Declaration { addresses, zone, weight, layout_commit, .. } = said.clone();
+        let Some(known) = state.member(node) else {
+            return Vec::new();
+        };
+        let Declaration {
+            addresses,
+            zone,
+            weight,
+            layout_commit,
+            ..
+        } = said.clone();
         let release = release::own().to_owned();
         let url = self.addresses.first_to_open().or_else(|| known.url.clone());
         let name = (known.name != who.name).then(|| who.name.clone());
-        let announcement = Announcement { addresses, url, release, name };
+        let announcement = Announcement {
+            addresses,
+            url,
+            release,
+            name,
+        };
         let as_known = says_nothing_new(known, &announcement);
         let announce = (!as_known).then_some(Change::Announce { node, announcement });
         let zone = zone.filter(|zone| known.zone != *zone);
         let weight = weight.filter(|weight| known.weight != *weight);
         let differs = zone.is_some() || weight.is_some();
         let alter = differs.then_some(Change::Alter { node, zone, weight });
-        let commit = layout_commit.filter(|commit| state.layout_commit != *commit).map(Change::SetLayoutCommit);
+        let commit = layout_commit
+            .filter(|commit| state.layout_commit != *commit)
+            .map(Change::SetLayoutCommit);
         announce.into_iter().chain(alter).chain(commit).collect()
     }
 }
@@ -183,5 +229,8 @@ impl Declaration {
 
 fn says_nothing_new(known: &Member, said: &Announcement) -> bool {
     let same_name = said.name.as_ref().is_none_or(|name| *name == known.name);
-    known.addresses == said.addresses && known.release == said.release && known.url == said.url && same_name
+    known.addresses == said.addresses
+        && known.release == said.release
+        && known.url == said.url
+        && same_name
 }

@@ -37,12 +37,23 @@ impl Failures {
     }
 
     pub fn finding(&self, me: Subject) -> Option<Finding> {
-        let job = *self.0.lock().iter().find(|(_, failed)| failed.end.since(failed.start) >= ALARM_AFTER)?.0;
+        let job = *self
+            .0
+            .lock()
+            .iter()
+            .find(|(_, failed)| failed.end.since(failed.start) >= ALARM_AFTER)?
+            .0;
 
         let check_here = "Check the disk. The machine's log has the details.";
         let (cause, to_do) = match job {
-            Job::RemovedBuckets => ("The data of a removed bucket cannot be deleted.".to_owned(), check_here),
-            Job::MovedKeys => ("Data that has moved to other machines cannot be deleted here.".to_owned(), check_here),
+            Job::RemovedBuckets => (
+                "The data of a removed bucket cannot be deleted.".to_owned(),
+                check_here,
+            ),
+            Job::MovedKeys => (
+                "Data that has moved to other machines cannot be deleted here.".to_owned(),
+                check_here,
+            ),
             Job::Purge(partition, _) => (
                 format!("Deleted and expired keys of partition {partition} cannot be purged."),
                 "A purge needs every machine. Check their disks and their other alarms.",
@@ -62,7 +73,8 @@ mod tests {
     fn only_uninterrupted_failures_of_one_job_raise_the_alarm() {
         let failures = Failures::default();
         let is_raised = || failures.finding(Subject::Node(NodeId(1))).is_some();
-        let [first, second] = [1, 2].map(|partition| Job::Purge(PartitionId(partition), Lane::Deleted));
+        let [first, second] =
+            [1, 2].map(|partition| Job::Purge(PartitionId(partition), Lane::Deleted));
 
         failures.record(first, SteadyTime::ZERO);
         failures.record(second, SteadyTime::ZERO + ALARM_AFTER);

@@ -26,7 +26,8 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::cluster::durability::{
-    ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard, refilled_journal_id,
+    ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
+    refilled_journal_id,
 };
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::sources::Sources;
@@ -84,7 +85,11 @@ pub struct LossView {
 }
 
 fn reach(own: Own, opened: u64, group: u64) -> Reach {
-    Reach { journal: own.journal, opened, group }
+    Reach {
+        journal: own.journal,
+        opened,
+        group,
+    }
 }
 
 /// Tracks whether this node still has all that it acknowledged.
@@ -110,22 +115,30 @@ impl Durability {
         let memory = &cluster.memory;
         let counts_on_others = !state.layout.shares_with(identity.node).is_empty();
         // A node that has just joined has not acked anything yet.
-        let asks_data = identity.born && counts_on_others && memory.read(|known| known.loss.is_none());
+        let asks_data =
+            identity.born && counts_on_others && memory.read(|known| known.loss.is_none());
         let asks_control = opened.others_vote && memory.read(|known| !known.pledge_broken);
         let recorded = memory.change(|known| {
             known.data.doubt = asks_data.then(|| known.data.doubt.unwrap_or(opened.data));
-            known.control.doubt = asks_control.then(|| known.control.doubt.unwrap_or(opened.control));
+            known.control.doubt =
+                asks_control.then(|| known.control.doubt.unwrap_or(opened.control));
         });
         // On a full disk the change holds in memory, and is written as soon as there is room.
         unless_disk_is_full(recorded)?;
-        let Known { data, control, loss, .. } = memory.read(Known::clone);
+        let Known {
+            data,
+            control,
+            loss,
+            ..
+        } = memory.read(Known::clone);
         let opened = Opened {
             data: data.doubt.unwrap_or(opened.data),
             control: control.doubt.unwrap_or(opened.control),
             ..opened
         };
         let patient_until = SteadyTime::now() + DOUBT_TIMEOUT;
-        let doubt = |own: Own, opened| Doubt::new(reach(own, opened, opened), patient_until.as_millis());
+        let doubt =
+            |own: Own, opened| Doubt::new(reach(own, opened, opened), patient_until.as_millis());
         cluster.set_whole(!asks_data && loss.is_none());
         Ok(Self {
             cluster: runtime.cluster.clone(),
@@ -150,16 +163,23 @@ impl Durability {
         let control = self.control.group.durable_group();
         // A journal that has caught up keeps its old id for a moment. Peers would take a report under it for a new loss.
         let (own_data, own_control) = self.cluster.memory.read(|known| {
-            (known.loss.is_none().then_some(known.data), (!known.pledge_broken).then_some(known.control))
+            (
+                known.loss.is_none().then_some(known.data),
+                (!known.pledge_broken).then_some(known.control),
+            )
         });
         let opened = *self.opened.lock();
-        let certain_of_control =
-            self.doubts.lock().control.is_none() && self.control.group.vote_guard() == VoteGuard::Kept;
+        let certain_of_control = self.doubts.lock().control.is_none()
+            && self.control.group.vote_guard() == VoteGuard::Kept;
 
         Some(DurablePositions {
             start: opened.start,
-            data: own_data.filter(|_| self.cluster.is_whole()).map(|own| reach(own, opened.data, data)),
-            control: own_control.filter(|_| certain_of_control).map(|own| reach(own, opened.control, control)),
+            data: own_data
+                .filter(|_| self.cluster.is_whole())
+                .map(|own| reach(own, opened.data, data)),
+            control: own_control
+                .filter(|_| certain_of_control)
+                .map(|own| reach(own, opened.control, control)),
         })
     }
 
@@ -170,9 +190,13 @@ impl Durability {
     /// Handles a peer that remembers more than this run started with. The peer was unreachable when this node asked.
     pub fn hear_loss(&self, from: NodeId, remembered: Remembered) {
         let opened = *self.opened.lock();
-        let (data, control) = self.cluster.memory.read(|known| (known.data, known.control));
+        let (data, control) = self
+            .cluster
+            .memory
+            .read(|known| (known.data, known.control));
         let speaks = |said: Option<ClaimedReach>, own: Own, opened_at| {
-            let said = said.filter(|said| said.start < opened.start && said.reach.journal == own.journal)?;
+            let said =
+                said.filter(|said| said.start < opened.start && said.reach.journal == own.journal)?;
             reach(own, opened_at, opened_at).misses(&said.reach)
         };
         let mut doubts = self.doubts.lock();
@@ -184,7 +208,11 @@ impl Durability {
         if let Some(gap) = speaks(remembered.control, control, opened.control) {
             tracing::error!(%from, gap = gap.in_words(), "the control journal is not what it was");
             self.control.group.set_vote_guard(VoteGuard::Asking);
-            doubts.control = Some(missing(gap, from, reach(control, opened.control, opened.control)));
+            doubts.control = Some(missing(
+                gap,
+                from,
+                reach(control, opened.control, opened.control),
+            ));
         }
         drop(doubts);
         self.woken.send_replace(());
@@ -192,7 +220,11 @@ impl Durability {
 
     /// Whether this node must merge its partitions again.
     pub(crate) fn is_refilling(&self) -> bool {
-        !self.cluster.is_whole() && self.cluster.memory.read(|known| known.loss.as_ref().is_some_and(|loss| loss.begun))
+        !self.cluster.is_whole()
+            && self
+                .cluster
+                .memory
+                .read(|known| known.loss.as_ref().is_some_and(|loss| loss.begun))
     }
 
     pub(crate) fn is_pruned(&self, view: &View) -> bool {
@@ -208,14 +240,23 @@ impl Durability {
         if self.cluster.is_whole() {
             return None;
         }
-        let why = self.cluster.memory.read(|known| known.loss.as_ref().map(|loss| loss.why.clone()));
+        let why = self
+            .cluster
+            .memory
+            .read(|known| known.loss.as_ref().map(|loss| loss.why.clone()));
         let (merged, partitions) = *self.refilled.lock();
         let view = self.control.view();
         let is_blocked = why.is_some()
             && view.state.layout.assignments().any(|(_, assignment)| {
-                !self.is_loss_accepted(&view, assignment) && self.partial_refill(&view, assignment).is_some()
+                !self.is_loss_accepted(&view, assignment)
+                    && self.partial_refill(&view, assignment).is_some()
             });
-        Some(LossView { why, merged, partitions, is_blocked })
+        Some(LossView {
+            why,
+            merged,
+            partitions,
+            is_blocked,
+        })
     }
 
     /// The sources for refilling a partition. `None` if this node does not own it.
@@ -225,20 +266,29 @@ impl Durability {
             return None;
         }
 
-        let partial = self.is_loss_accepted(view, assignment).then(|| self.partial_refill(view, assignment)).flatten();
+        let partial = self
+            .is_loss_accepted(view, assignment)
+            .then(|| self.partial_refill(view, assignment))
+            .flatten();
         partial.or_else(|| Some(assignment.refill(me, &view.state.numbers())))
     }
 
     pub(crate) fn partial_refill(&self, view: &View, assignment: &Assignment) -> Option<Sources> {
         let state = &view.state;
         let is_member = |node| state.member(node).is_some();
-        assignment.partial_refill(self.cluster.who.node, &state.numbers(), is_member, |node| state.layout.is_lost(node))
+        assignment.partial_refill(self.cluster.who.node, &state.numbers(), is_member, |node| {
+            state.layout.is_lost(node)
+        })
     }
 
     /// By `doctor --accept-loss` on this node, or by `remove --accept-loss` of another owner.
     fn is_loss_accepted(&self, view: &View, assignment: &Assignment) -> bool {
         self.cluster.memory.is_loss_accepted()
-            || assignment.now.owners.iter().any(|owner| view.state.gone.contains(owner))
+            || assignment
+                .now
+                .owners
+                .iter()
+                .any(|owner| view.state.gone.contains(owner))
     }
 
     /// Resolves doubts, refills lost data and saves the peers' positions, until the node stops.
@@ -262,7 +312,11 @@ impl Durability {
                 noted = time::mono();
                 self.note_memory().await;
             }
-            let pause = if checker.is_at_rest() { MEMORY_EVERY } else { DURABILITY_TICK };
+            let pause = if checker.is_at_rest() {
+                MEMORY_EVERY
+            } else {
+                DURABILITY_TICK
+            };
             tokio::select! {
                 () = tick::next(pause) => {}
                 _sender_lives = woken.changed() => {}
@@ -274,14 +328,23 @@ impl Durability {
 
     async fn note_memory(self: &Arc<Self>) {
         let state = self.control.state();
-        if let Err(error) = self.change_memory(move |known| known.others.keep(|node| !state.is_gone(node))).await {
+        if let Err(error) = self
+            .change_memory(move |known| known.others.keep(|node| !state.is_gone(node)))
+            .await
+        {
             tracing::warn!(%error, "what is remembered of the others could not be noted");
         }
     }
 
     /// Records that the peers have confirmed one of the journals.
-    async fn end_doubt(self: &Arc<Self>, journal: fn(&mut Known) -> &mut Own) -> Result<(), NodeError> {
-        match self.change_memory(move |known| journal(known).doubt = None).await {
+    async fn end_doubt(
+        self: &Arc<Self>,
+        journal: fn(&mut Known) -> &mut Own,
+    ) -> Result<(), NodeError> {
+        match self
+            .change_memory(move |known| journal(known).doubt = None)
+            .await
+        {
             Err(NodeError::Io { doing, source }) => {
                 unless_disk_is_full(Err(source)).map_err(|source| NodeError::Io { doing, source })
             }
@@ -296,7 +359,10 @@ impl Durability {
         let this = self.clone();
         worker::block("noting what is remembered", move || {
             let noted = this.cluster.memory.change(change);
-            noted.map_err(|source| NodeError::Io { doing: "noting what is remembered of the journals", source })
+            noted.map_err(|source| NodeError::Io {
+                doing: "noting what is remembered of the journals",
+                source,
+            })
         })
         .await
     }
@@ -345,7 +411,10 @@ impl Checker {
         let unheard: Vec<NodeId> = {
             let doubts = self.durability.doubts.lock();
             let asked = |node: &NodeId| {
-                [&doubts.data, &doubts.control].into_iter().flatten().any(|doubt| !doubt.has_heard(*node))
+                [&doubts.data, &doubts.control]
+                    .into_iter()
+                    .flatten()
+                    .any(|doubt| !doubt.has_heard(*node))
             };
             self.everyone().into_iter().filter(asked).collect()
         };
@@ -354,15 +423,32 @@ impl Checker {
             let left_ms = time::millis(DOUBT_ASK);
             let steady_ms = SteadyTime::now().as_millis();
             let stamp = durability.cluster.stamp();
-            let question =
-                RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, request: Request::Remember };
-            let answer = durability.cluster.ask(to, Lane::Requests, question.encode(), DOUBT_ASK).await;
+            let question = RequestFrame {
+                epoch: 0,
+                view: 0,
+                steady_ms,
+                left_ms,
+                floor: 0,
+                stamp,
+                request: Request::Remember,
+            };
+            let answer = durability
+                .cluster
+                .ask(to, Lane::Requests, question.encode(), DOUBT_ASK)
+                .await;
             match answer {
-                Ok(ResponseFrame { response: Response::Remembered(remembered), .. }) => Some((to, remembered)),
+                Ok(ResponseFrame {
+                    response: Response::Remembered(remembered),
+                    ..
+                }) => Some((to, remembered)),
                 Ok(_) | Err(_) => None,
             }
         };
-        for (from, remembered) in join_all(unheard.into_iter().map(ask)).await.into_iter().flatten() {
+        for (from, remembered) in join_all(unheard.into_iter().map(ask))
+            .await
+            .into_iter()
+            .flatten()
+        {
             let mut doubts = self.durability.doubts.lock();
             if let Some(doubt) = &mut doubts.data {
                 doubt.hear(from, remembered.data.map(|said| said.reach).as_ref());
@@ -376,8 +462,12 @@ impl Checker {
     fn everyone(&self) -> BTreeSet<NodeId> {
         let state = self.durability.control.state();
         let me = self.durability.cluster.who.node;
-        let mut all: BTreeSet<NodeId> =
-            state.members.keys().copied().filter(|id| state.member(*id).is_some()).collect();
+        let mut all: BTreeSet<NodeId> = state
+            .members
+            .keys()
+            .copied()
+            .filter(|id| state.member(*id).is_some())
+            .collect();
         all.extend(self.durability.control.group.voters());
         all.extend(self.newer_voters.iter().flatten());
         all.remove(&me);
@@ -386,7 +476,10 @@ impl Checker {
 
     async fn judge_data(&self) -> Result<(), NodeError> {
         let view = self.durability.control.view();
-        let mut others = view.state.layout.shares_with(self.durability.cluster.who.node);
+        let mut others = view
+            .state
+            .layout
+            .shares_with(self.durability.cluster.who.node);
         // Do not wait for a removed node: an operator decided to go on without it.
         others.retain(|node| view.state.member(*node).is_some());
         let verdict = self
@@ -402,11 +495,9 @@ impl Checker {
                 self.durability.end_doubt(|known| &mut known.data).await?;
                 let mut doubts = self.durability.doubts.lock();
                 // A peer may have reported a gap in the meantime.
-                if doubts
-                    .data
-                    .as_ref()
-                    .is_some_and(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()) != Verdict::Whole)
-                {
+                if doubts.data.as_ref().is_some_and(|doubt| {
+                    doubt.verdict(&others, SteadyTime::now().as_millis()) != Verdict::Whole
+                }) {
                     return Ok(());
                 }
                 doubts.data = None;
@@ -420,7 +511,9 @@ impl Checker {
                     "this node has lost what it had acked; it gets it back from the others before it serves"
                 );
                 let loss = Loss { why, begun: false };
-                self.durability.change_memory(|known| known.loss = Some(loss)).await?;
+                self.durability
+                    .change_memory(|known| known.loss = Some(loss))
+                    .await?;
                 self.durability.doubts.lock().data = None;
             }
         }
@@ -430,7 +523,13 @@ impl Checker {
     async fn judge_control(&mut self) -> Result<(), NodeError> {
         let me = self.durability.cluster.who.node;
         let group = &self.durability.control.group;
-        let known_voters = || group.voters().into_iter().filter(|node| *node != me).collect();
+        let known_voters = || {
+            group
+                .voters()
+                .into_iter()
+                .filter(|node| *node != me)
+                .collect()
+        };
         let others: BTreeSet<NodeId> = self.newer_voters.clone().unwrap_or_else(known_voters);
         let verdict = self
             .durability
@@ -447,13 +546,13 @@ impl Checker {
                 }
             }
             Some(Verdict::Whole) => {
-                self.durability.end_doubt(|known| &mut known.control).await?;
+                self.durability
+                    .end_doubt(|known| &mut known.control)
+                    .await?;
                 let mut doubts = self.durability.doubts.lock();
-                if doubts
-                    .control
-                    .as_ref()
-                    .is_some_and(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()) != Verdict::Whole)
-                {
+                if doubts.control.as_ref().is_some_and(|doubt| {
+                    doubt.verdict(&others, SteadyTime::now().as_millis()) != Verdict::Whole
+                }) {
                     return Ok(());
                 }
                 doubts.control = None;
@@ -465,7 +564,9 @@ impl Checker {
                     why,
                     "the control journal is not what it was: no vote before the leader has caught it up"
                 );
-                self.durability.change_memory(|known| known.pledge_broken = true).await?;
+                self.durability
+                    .change_memory(|known| known.pledge_broken = true)
+                    .await?;
                 group.set_vote_guard(VoteGuard::Broken);
                 self.durability.doubts.lock().control = None;
             }
@@ -475,7 +576,12 @@ impl Checker {
 
     /// A voter that lost its promises asks the others for their terms, and votes again once it has caught up.
     async fn advance_vote_guard(&mut self) -> Result<(), NodeError> {
-        if !self.durability.cluster.memory.read(|known| known.pledge_broken) {
+        if !self
+            .durability
+            .cluster
+            .memory
+            .read(|known| known.pledge_broken)
+        {
             return Ok(());
         }
         let group = &self.durability.control.group;
@@ -505,7 +611,14 @@ impl Checker {
 
     /// Refills lost data. The layout must record the loss before any partition is merged.
     async fn make_good(&mut self) -> Result<(), NodeError> {
-        let Some(loss) = self.durability.cluster.memory.read(|known| known.loss.clone()) else { return Ok(()) };
+        let Some(loss) = self
+            .durability
+            .cluster
+            .memory
+            .read(|known| known.loss.clone())
+        else {
+            return Ok(());
+        };
         if !loss.begun {
             // The remaining data may be older than the floors that this node agreed to.
             let forget = |marks: &mut Marks| {
@@ -514,10 +627,21 @@ impl Checker {
             };
             *self.durability.pruned_at.lock() = None;
             self.durability.cluster.change_marks(forget).await?;
-            self.durability.change_memory(|known| known.loss = Some(Loss { begun: true, ..loss })).await?;
+            self.durability
+                .change_memory(|known| {
+                    known.loss = Some(Loss {
+                        begun: true,
+                        ..loss
+                    })
+                })
+                .await?;
         }
         let durability = &self.durability;
-        let contact = durability.control.group.contact().and_then(|age| time::mono().checked_sub(age));
+        let contact = durability
+            .control
+            .group
+            .contact()
+            .and_then(|age| time::mono().checked_sub(age));
         if contact.is_none_or(|at| at < self.contact_since) {
             return Ok(());
         }
@@ -538,8 +662,15 @@ impl Checker {
             return Ok(());
         }
 
-        let is_partial = |it| durability.is_loss_accepted(&view, it) && durability.partial_refill(&view, it).is_some();
-        if view.state.layout.assignments().any(|(_, assignment)| is_partial(assignment)) {
+        let is_partial = |it| {
+            durability.is_loss_accepted(&view, it) && durability.partial_refill(&view, it).is_some()
+        };
+        if view
+            .state
+            .layout
+            .assignments()
+            .any(|(_, assignment)| is_partial(assignment))
+        {
             self.end_fences(&view).await?;
             self.audit_partial_refill().await?;
         }
@@ -550,7 +681,10 @@ impl Checker {
     async fn end_fences(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {
-                let command = Command::RaiseFences { register: name.clone(), floor: 0 };
+                let command = Command::RaiseFences {
+                    register: name.clone(),
+                    floor: 0,
+                };
                 self.durability.control.group.propose(command).await?;
             }
         }
@@ -559,7 +693,12 @@ impl Checker {
 
     async fn audit_partial_refill(&self) -> Result<(), NodeError> {
         let name = self.durability.cluster.who.name.clone();
-        let by = Attribution { name, via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
+        let by = Attribution {
+            name,
+            via: Via::Local,
+            from: None,
+            at_ms: WallTime::now().as_millis(),
+        };
         let what = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
         let entry = Command::NoteAccess.with_audit(by, what, AuditAction::Recover.into());
         self.durability.control.group.propose(entry).await?;
@@ -567,7 +706,9 @@ impl Checker {
     }
 
     async fn say_lost(&self) {
-        let command = Command::Cluster(Change::Lost { node: self.durability.cluster.who.node });
+        let command = Command::Cluster(Change::Lost {
+            node: self.durability.cluster.who.node,
+        });
         if let Err(error) = self.durability.control.group.propose(command).await {
             tracing::debug!(%error, "that this node has lost what it had could not be said yet");
         }
@@ -590,7 +731,10 @@ impl Checker {
 
 fn refilled_journal(previous: Own) -> Own {
     let random = rng::nonzero_u64().unwrap_or_else(|_no_entropy| draw());
-    Own { journal: refilled_journal_id(previous.journal, random), doubt: None }
+    Own {
+        journal: refilled_journal_id(previous.journal, random),
+        doubt: None,
+    }
 }
 
 fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
@@ -608,8 +752,11 @@ fn refilled(durability: &Durability, view: &View) -> (usize, usize) {
         .state
         .layout
         .assignments()
-        .filter_map(|(partition, assignment)| Some((partition, durability.refill_of(view, assignment)?.since)))
+        .filter_map(|(partition, assignment)| {
+            Some((partition, durability.refill_of(view, assignment)?.since))
+        })
         .collect();
-    let is_done = |(partition, since): &&(_, u64)| done.get(partition).is_some_and(|done| done >= since);
+    let is_done =
+        |(partition, since): &&(_, u64)| done.get(partition).is_some_and(|done| done >= since);
     (wanted.iter().filter(is_done).count(), wanted.len())
 }

@@ -87,10 +87,13 @@ impl Pace {
 
     pub fn eta(&self, now: Instant) -> Option<Duration> {
         let (since, all) = self.since?;
-        let done = u32::try_from(all.saturating_sub(self.left)).ok().filter(|done| *done > 0)?;
+        let done = u32::try_from(all.saturating_sub(self.left))
+            .ok()
+            .filter(|done| *done > 0)?;
         let each = now.saturating_duration_since(since) / done;
 
-        let is_stalled = now.saturating_duration_since(self.changed_at?) > STALLED_AFTER + each * 10;
+        let is_stalled =
+            now.saturating_duration_since(self.changed_at?) > STALLED_AFTER + each * 10;
         (!is_stalled).then_some(each * u32::try_from(self.left).ok()?)
     }
 }
@@ -138,7 +141,12 @@ pub struct Handoff {
 }
 
 impl Handoff {
-    pub fn new(runtime: &Runtime, keys: Keys, replica: Arc<Replica>, durability: Arc<Durability>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        keys: Keys,
+        replica: Arc<Replica>,
+        durability: Arc<Durability>,
+    ) -> Self {
         Self {
             budget: runtime.budget.clone(),
             cluster: runtime.cluster.clone(),
@@ -166,16 +174,28 @@ impl Handoff {
             .filter(|(_, assignment)| !assignment.sources(me, &numbers).is_empty())
             .count();
         let eta = self.pace.lock().eta(time::mono());
-        Progress { partitions, bytes: self.handed_off.load(Ordering::Relaxed), eta }
+        Progress {
+            partitions,
+            bytes: self.handed_off.load(Ordering::Relaxed),
+            eta,
+        }
     }
 
     /// The pause in force, if any. Each node decides by its own clock whether it has expired.
     pub fn pause(&self) -> Option<Pause> {
-        self.control.state().pause.clone().filter(|pause| pause.until_ms > WallTime::now().as_millis())
+        self.control
+            .state()
+            .pause
+            .clone()
+            .filter(|pause| pause.until_ms > WallTime::now().as_millis())
     }
 
     /// Pauses handoff on all nodes, or resumes it with `None`. Refuses a pause longer than `HANDOFF_PAUSE_MAX`.
-    pub async fn set_pause(&self, caller: &Caller, pause: Option<(String, Duration)>) -> Result<(), NodeError> {
+    pub async fn set_pause(
+        &self,
+        caller: &Caller,
+        pause: Option<(String, Duration)>,
+    ) -> Result<(), NodeError> {
         let since = WallTime::now();
         let pause = pause.map(|(reason, lasts)| {
             if lasts > HANDOFF_PAUSE_MAX {
@@ -188,10 +208,16 @@ impl Handoff {
                     range,
                 }));
             }
-            Ok(Pause { reason, since_ms: since.as_millis(), until_ms: (since + lasts).as_millis() })
+            Ok(Pause {
+                reason,
+                since_ms: since.as_millis(),
+                until_ms: (since + lasts).as_millis(),
+            })
         });
         let pause = pause.transpose().map_err(NodeError::Control)?;
-        self.control.submit(caller, Command::Cluster(Change::PauseHandoff { pause })).await?;
+        self.control
+            .submit(caller, Command::Cluster(Change::PauseHandoff { pause }))
+            .await?;
         Ok(())
     }
 
@@ -199,7 +225,9 @@ impl Handoff {
     async fn save_hints(&self) {
         let saves = self.cluster.hints.has_unsaved() && !self.store.is_short_of_space();
         let mut gone = self.cluster.hints.nodes();
-        gone.retain(|node| self.cluster.is_serving() && self.control.state().member(*node).is_none());
+        gone.retain(|node| {
+            self.cluster.is_serving() && self.control.state().member(*node).is_none()
+        });
         if !saves && gone.is_empty() {
             return;
         }
@@ -260,7 +288,9 @@ impl Mover {
             return;
         }
         if !handoff.cluster.is_serving() {
-            if handoff.durability.is_refilling() && view.state.layout.is_lost(handoff.cluster.who.node) {
+            if handoff.durability.is_refilling()
+                && view.state.layout.is_lost(handoff.cluster.who.node)
+            {
                 self.refill(handoff, &view);
             }
             return;
@@ -273,7 +303,11 @@ impl Mover {
 
     /// Drops unowned keys, and then pulls. A pull under a newer layout must wait, or its keys could be dropped too.
     fn refill(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
-        if self.pruning.as_ref().is_some_and(|task| !task.is_finished()) {
+        if self
+            .pruning
+            .as_ref()
+            .is_some_and(|task| !task.is_finished())
+        {
             return;
         }
         if handoff.durability.is_pruned(view) {
@@ -316,12 +350,21 @@ impl Mover {
                 self.had.insert(partition);
             }
             let wanted = if refills {
-                handoff.durability.refill_of(view, assignment).filter(|sources| sources.since > since)
+                handoff
+                    .durability
+                    .refill_of(view, assignment)
+                    .filter(|sources| sources.since > since)
             } else {
-                assignment.sources(me, &numbers).into_iter().find(|sources| sources.since > since)
+                assignment
+                    .sources(me, &numbers)
+                    .into_iter()
+                    .find(|sources| sources.since > since)
             };
             left += usize::from(wanted.is_some());
-            let same = self.pulls.get(&partition).is_some_and(|pulling| Some(&pulling.sources) == wanted.as_ref());
+            let same = self
+                .pulls
+                .get(&partition)
+                .is_some_and(|pulling| Some(&pulling.sources) == wanted.as_ref());
             let ended = self.pulls.get(&partition).is_some_and(Pulling::has_ended);
             if same && !ended {
                 continue;
@@ -334,12 +377,17 @@ impl Mover {
                 continue;
             };
             let before = self.pulls.remove(&partition);
-            let here = if self.had.contains(&partition) { Here::Some } else { Here::Nothing };
+            let here = if self.had.contains(&partition) {
+                Here::Some
+            } else {
+                Here::Nothing
+            };
             let transfer = Transfer::new(handoff, view, partition);
             let pulling = Pulling::begin(transfer, sources, Arc::clone(&self.turns), here, before);
             self.pulls.insert(partition, pulling);
         }
-        self.nothing_to_pull = (left == 0 && self.pulls.is_empty()).then_some((view.index, refills, done));
+        self.nothing_to_pull =
+            (left == 0 && self.pulls.is_empty()).then_some((view.index, refills, done));
         handoff.pace.lock().left(left, time::mono());
     }
 
@@ -348,15 +396,25 @@ impl Mover {
         let me = handoff.cluster.who.node;
         let layout = &view.state.layout;
         let unknown = |(partition, since): &(PartitionId, u64)| {
-            layout.assignment(*partition).lists().any(|list| list.since == *since && !list.is_synced(me))
+            layout
+                .assignment(*partition)
+                .lists()
+                .any(|list| list.since == *since && !list.is_synced(me))
         };
         let (adopted, synced) = handoff.cluster.marks.read(|marks| {
-            let all = marks.synced.iter().map(|(partition, since)| (*partition, *since));
+            let all = marks
+                .synced
+                .iter()
+                .map(|(partition, since)| (*partition, *since));
             (marks.adopted, all.filter(unknown).collect::<Vec<_>>())
         });
 
-        let is_new = layout.adopted.get(&me).is_none_or(|known| *known < adopted) || !synced.is_empty();
-        let under_way = self.report.as_ref().is_some_and(|report| !report.is_finished());
+        let is_new =
+            layout.adopted.get(&me).is_none_or(|known| *known < adopted) || !synced.is_empty();
+        let under_way = self
+            .report
+            .as_ref()
+            .is_some_and(|report| !report.is_finished());
         let just_said = self.reported.is_some_and(|at| at.elapsed() < RING_TICK);
         if !is_new || under_way || just_said || view.state.member(me).is_none() {
             return;
@@ -364,7 +422,11 @@ impl Mover {
         self.reported = Some(time::mono());
         let handoff = handoff.clone();
         self.report = Some(worker::spawn("report", async move {
-            let command = Command::Cluster(Change::Report { node: me, adopted, synced });
+            let command = Command::Cluster(Change::Report {
+                node: me,
+                adopted,
+                synced,
+            });
             if let Err(error) = handoff.control.group.propose(command).await {
                 tracing::debug!(%error, "a report was not taken; it is said again");
                 tokio::time::sleep(REPORT_AGAIN).await;
@@ -374,7 +436,11 @@ impl Mover {
 
     /// Starts dropping the partitions that this node no longer owns.
     async fn forget(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
-        if self.forgetting.as_ref().is_some_and(|task| !task.is_finished()) {
+        if self
+            .forgetting
+            .as_ref()
+            .is_some_and(|task| !task.is_finished())
+        {
             return;
         }
         let version = view.state.layout.version;
@@ -388,8 +454,19 @@ impl Mover {
             return handoff.cleanup_failures.clear(Job::MovedKeys);
         }
 
-        let lists = view.state.layout.assignments().map(|(_, assignment)| &assignment.now);
-        let unsynced = lists.map(|list| list.owners.iter().filter(|owner| !list.is_synced(**owner)).count()).sum();
+        let lists = view
+            .state
+            .layout
+            .assignments()
+            .map(|(_, assignment)| &assignment.now);
+        let unsynced = lists
+            .map(|list| {
+                list.owners
+                    .iter()
+                    .filter(|owner| !list.is_synced(**owner))
+                    .count()
+            })
+            .sum();
         if self.forgotten_at != Some((version, unsynced)) {
             let handoff = handoff.clone();
             let view = Arc::clone(view);
@@ -402,7 +479,9 @@ impl Mover {
                         Some((version, unsynced))
                     }
                     Err(error) => {
-                        handoff.cleanup_failures.record(Job::MovedKeys, SteadyTime::now());
+                        handoff
+                            .cleanup_failures
+                            .record(Job::MovedKeys, SteadyTime::now());
                         tracing::warn!(%error, "what others own now could not be given up");
                         let mut moved = handoff.control.watch_index();
                         let passes = async {
@@ -426,8 +505,13 @@ impl Mover {
                 && !self.telling.contains_key(&other)
                 && !handoff.cluster.is_silent(other)
             {
-                self.telling
-                    .insert(other, worker::spawn("telling what was missed", hinted::run(handoff.clone(), other)));
+                self.telling.insert(
+                    other,
+                    worker::spawn(
+                        "telling what was missed",
+                        hinted::run(handoff.clone(), other),
+                    ),
+                );
             }
         }
     }
@@ -450,7 +534,11 @@ async fn mark(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
 
 /// Drops the keys that this node no longer owns. Before the first one it renews the actor, once per layout version.
 /// Returns early if the version changes, and a later tick starts over.
-async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Option<u64>>) -> Result<(), NodeError> {
+async fn forget(
+    handoff: &Arc<Handoff>,
+    view: &Arc<View>,
+    renewed_for: &Mutex<Option<u64>>,
+) -> Result<(), NodeError> {
     let me = handoff.cluster.who.node;
     let version = view.state.layout.version;
     for partition in PartitionId::all() {
@@ -467,7 +555,11 @@ async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Op
                 handoff.store.renew().await?;
                 *renewed_for.lock() = Some(version);
             }
-            let count = handoff.store.summaries().bucket(partition, bucket.id).map(|totals| totals.keys);
+            let count = handoff
+                .store
+                .summaries()
+                .bucket(partition, bucket.id)
+                .map(|totals| totals.keys);
             tracing::info!(%partition, keys = count, "others own this part now; it is given up here");
 
             while let Some(last) = keys.last().cloned() {
@@ -482,7 +574,9 @@ async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Op
                     view.state.layout.version == version && may_give_up(&view, me, key)
                 };
                 handoff.remove_keys(keys, is_still_unowned).await?;
-                keys = handoff.page_of_keys(partition, bucket.id, Some(last)).await?;
+                keys = handoff
+                    .page_of_keys(partition, bucket.id, Some(last))
+                    .await?;
             }
         }
     }
@@ -493,7 +587,11 @@ async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Op
 /// a removed bucket deletes those keys.
 fn may_give_up(view: &View, me: NodeId, key: &IndexKey) -> bool {
     let bucket = view.bucket(key.bucket());
-    bucket.is_some_and(|bucket| view.state.layout.may_forget(me, key.partition(), bucket.numbers))
+    bucket.is_some_and(|bucket| {
+        view.state
+            .layout
+            .may_forget(me, key.partition(), bucket.numbers)
+    })
 }
 
 #[cfg(test)]
@@ -538,7 +636,9 @@ mod tests {
                 .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)));
             let synced: Vec<_> = lists.collect();
             let version = state.layout.version;
-            state.layout.report(NodeId(node), version, &synced, &numbers);
+            state
+                .layout
+                .report(NodeId(node), version, &synced, &numbers);
         }
         assert!(state.layout.is_at_rest());
     }
@@ -546,29 +646,56 @@ mod tests {
     #[test]
     fn a_place_is_given_up_by_the_numbers_that_its_bucket_has_now() {
         let mut state = State::default();
-        let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
+        let birth = ClusterIdentity {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            at_ms: 1,
+            context_secret: [3; 32],
+        };
         state.apply(Command::Begin(birth)).unwrap();
         state.layout_commit = LayoutCommit::Manual;
         let put = |n| Command::PutBucket {
             name: "b".into(),
-            definition: Definition { n, r: 1, w: n, ..Definition::default() },
+            definition: Definition {
+                n,
+                r: 1,
+                w: n,
+                ..Definition::default()
+            },
         };
         state.apply(put(1)).unwrap();
         let owners: Vec<_> = [1, 2, 3].map(NodeId).into();
-        let nodes: BTreeMap<_, _> =
-            owners.iter().map(|&node| (node, Candidate { zone: node.to_string(), weight: 1 })).collect();
-        let plan = Plan { base: state.layout.planned, nodes, lists: vec![owners; PARTITIONS] };
+        let nodes: BTreeMap<_, _> = owners
+            .iter()
+            .map(|&node| {
+                (
+                    node,
+                    Candidate {
+                        zone: node.to_string(),
+                        weight: 1,
+                    },
+                )
+            })
+            .collect();
+        let plan = Plan {
+            base: state.layout.planned,
+            nodes,
+            lists: vec![owners; PARTITIONS],
+        };
         let numbers = state.numbers();
         state.layout.commit(plan, &numbers).unwrap();
         finish(&mut state);
         let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-        let may = |state: &State| may_give_up(&View::new(1, Arc::new(state.clone())), NodeId(3), &key);
+        let may =
+            |state: &State| may_give_up(&View::new(1, Arc::new(state.clone())), NodeId(3), &key);
         assert!(may(&state), "one owner is enough");
         state.apply(put(3)).unwrap();
         assert!(!may(&state));
         finish(&mut state);
         assert!(!may(&state), "it is an owner now");
-        state.apply(Command::RemoveBucket { name: "b".into() }).unwrap();
+        state
+            .apply(Command::RemoveBucket { name: "b".into() })
+            .unwrap();
         assert!(!may(&state));
     }
 

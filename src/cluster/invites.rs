@@ -61,15 +61,27 @@ impl<'g> Invites<'g> {
             })
         };
 
-        let open = state.invites.iter().filter(|(_, invite)| invite.used_by.is_none() && now_ms < invite.expires_ms);
+        let open = state
+            .invites
+            .iter()
+            .filter(|(_, invite)| invite.used_by.is_none() && now_ms < invite.expires_ms);
         Ok(open.filter_map(view).collect())
     }
 
     /// Removes an invite by its number. Refuses if a machine has joined with it.
     pub async fn remove(&self, caller: &Caller, number: &str) -> Result<(), NodeError> {
-        let id = number.parse().map_err(|_invalid| NodeError::NotFound { what: "invite", name: number.to_owned() })?;
+        let id = number.parse().map_err(|_invalid| NodeError::NotFound {
+            what: "invite",
+            name: number.to_owned(),
+        })?;
         self.group.catch_up().await?;
-        if let Some(used) = self.group.state().invites.get(&id).and_then(|invite| invite.used_by) {
+        if let Some(used) = self
+            .group
+            .state()
+            .invites
+            .get(&id)
+            .and_then(|invite| invite.used_by)
+        {
             let node = used.node;
             return Err(NodeError::Unsuitable(format!(
                 "machine {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` \
@@ -92,10 +104,32 @@ impl<'g> Invites<'g> {
         let record = caller.as_maker(&self.group.state())?.audit_record(&invite);
         self.remove_revoked(caller).await;
 
-        let Invite { hash, made_ms, expires_ms, replaces, .. } = invite;
-        let command = Command::Cluster(Change::Invite { hash, made_ms, expires_ms, replaces });
-        let applied = self.propose_audited(caller, record, command.in_words_at(&self.group.state()), command).await?;
-        if let Applied::InviteAdded(id) = applied { Ok(id) } else { Err(NodeError::Unknown) }
+        let Invite {
+            hash,
+            made_ms,
+            expires_ms,
+            replaces,
+            ..
+        } = invite;
+        let command = Command::Cluster(Change::Invite {
+            hash,
+            made_ms,
+            expires_ms,
+            replaces,
+        });
+        let applied = self
+            .propose_audited(
+                caller,
+                record,
+                command.in_words_at(&self.group.state()),
+                command,
+            )
+            .await?;
+        if let Applied::InviteAdded(id) = applied {
+            Ok(id)
+        } else {
+            Err(NodeError::Unknown)
+        }
     }
 
     /// Refuses an invite whose creator has lost access. The state machine checks everything else.
@@ -103,8 +137,13 @@ impl<'g> Invites<'g> {
         self.group.catch_up().await?;
         let state = self.group.state();
         let invite = state.invites.values().find(|invite| invite.hash == *hash);
-        let valid = invite.is_some_and(|invite| !maker::is_revoked(&state, invite, WallTime::now().as_millis()));
-        if valid { Ok(()) } else { Err(NodeError::Control(Refused::NotInvited)) }
+        let valid = invite
+            .is_some_and(|invite| !maker::is_revoked(&state, invite, WallTime::now().as_millis()));
+        if valid {
+            Ok(())
+        } else {
+            Err(NodeError::Control(Refused::NotInvited))
+        }
     }
 
     /// Removes the invites whose creator has lost access. That frees their slots. A failure is only logged,
@@ -143,6 +182,9 @@ impl<'g> Invites<'g> {
         what: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        Ok(self.group.propose(command.with_audit(caller.by(), what, record)).await?)
+        Ok(self
+            .group
+            .propose(command.with_audit(caller.by(), what, record))
+            .await?)
     }
 }

@@ -84,7 +84,13 @@ pub async fn join(
     token: &JoinToken,
     applicant: &Applicant,
 ) -> Result<(Identity, Vec<Neighbour>), JoinError> {
-    let Applicant { name, zone, weight, addresses, url } = applicant.clone();
+    let Applicant {
+        name,
+        zone,
+        weight,
+        addresses,
+        url,
+    } = applicant.clone();
     let knock = JoinRequest {
         secret: *token.secret.reveal(),
         nonce: nonce(dir)?,
@@ -96,7 +102,15 @@ pub async fn join(
         release: release::own().to_owned(),
     };
     let admitted = knock_everywhere(token, &knock.encode()).await?;
-    let Admitted { cluster, node, authority, authority_key, certificate, key, neighbours } = admitted;
+    let Admitted {
+        cluster,
+        node,
+        authority,
+        authority_key,
+        certificate,
+        key,
+        neighbours,
+    } = admitted;
     let given = identity::IssuedIdentity {
         authority,
         authority_key: Redacted::new(authority_key),
@@ -110,8 +124,14 @@ pub async fn join(
 
 fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
     let path = dir.join(NONCE_FILE);
-    let io = |source| IdentityError::Io { path: path.clone(), source };
-    if let Some(nonce) = std::fs::read_to_string(&path).ok().and_then(|text| codec::from_hex(text.trim())) {
+    let io = |source| IdentityError::Io {
+        path: path.clone(),
+        source,
+    };
+    if let Some(nonce) = std::fs::read_to_string(&path)
+        .ok()
+        .and_then(|text| codec::from_hex(text.trim()))
+    {
         return Ok(nonce);
     }
     let nonce = rng::array::<32>().map_err(io)?;
@@ -137,7 +157,11 @@ pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
             node.ok().map(|node| (node, seed))
         }
     };
-    join_all(token.seeds.iter().map(ask)).await.into_iter().flatten().collect()
+    join_all(token.seeds.iter().map(ask))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 async fn knock_everywhere(token: &JoinToken, knock: &[u8]) -> Result<Admitted, JoinError> {
@@ -162,7 +186,9 @@ async fn knock_at(seed: &str, token: &JoinToken, knock: &[u8]) -> Result<Admitte
     let answer = guest::ask(seed, token.authority, knock, KNOCK_TIMEOUT).await;
     let bytes = answer.map_err(|error| match error {
         guest::AskError::Refused { .. } => JoinError::Refused(error.to_string()),
-        guest::AskError::Unreachable { .. } | guest::AskError::Busy { .. } | guest::AskError::Failed { .. } => {
+        guest::AskError::Unreachable { .. }
+        | guest::AskError::Busy { .. }
+        | guest::AskError::Failed { .. } => {
             JoinError::Unreachable(error.to_string(), seed.to_owned())
         }
     })?;
@@ -181,8 +207,15 @@ pub fn not_yet() -> Vec<u8> {
 
 /// Picks as many addresses as a token holds: the first of every node, then the second of every node, and so on.
 fn spread(neighbours: &[Neighbour]) -> Vec<String> {
-    let nth = |at: usize| neighbours.iter().filter_map(move |neighbour| neighbour.addresses.get(at).cloned());
-    (0..NODE_ADDRESSES_MAX).flat_map(nth).take(NODE_ADDRESSES_MAX).collect()
+    let nth = |at: usize| {
+        neighbours
+            .iter()
+            .filter_map(move |neighbour| neighbour.addresses.get(at).cloned())
+    };
+    (0..NODE_ADDRESSES_MAX)
+        .flat_map(nth)
+        .take(NODE_ADDRESSES_MAX)
+        .collect()
 }
 
 /// A new invite. Its token is shown only once.
@@ -209,7 +242,10 @@ fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
         [one] if one.to_string() == listen::EVERYWHERE => String::new(),
         some => some.iter().map(|url| format!(" --listen {url}")).collect(),
     };
-    let ports: Vec<String> = listen.iter().map(|url| url.address.port().to_string()).collect();
+    let ports: Vec<String> = listen
+        .iter()
+        .map(|url| url.address.port().to_string())
+        .collect();
     let devices = if ports.is_empty() {
         format!(
             "the new machine listens on loopback only, as this one does: devices on other machines cannot reach it; for them \
@@ -217,12 +253,23 @@ fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
             listen::EVERYWHERE
         )
     } else {
-        format!("devices and browsers reach the new machine at TCP {}", ports.join(", "))
+        format!(
+            "devices and browsers reach the new machine at TCP {}",
+            ports.join(", ")
+        )
     };
     // Loopback nodes share one machine and are not installed as services. A new machine gets its program as this one
     // did: by package or download.
-    let install = if is_packaged { "ringfort install" } else { "./ringfort install" };
-    let command = if listen.is_empty() { "ringfort run" } else { install };
+    let install = if is_packaged {
+        "ringfort install"
+    } else {
+        "./ringfort install"
+    };
+    let command = if listen.is_empty() {
+        "ringfort run"
+    } else {
+        install
+    };
     (format!("{command} --join {token}{words}"), devices)
 }
 
@@ -251,8 +298,16 @@ impl Joins {
     /// The members and their addresses.
     pub(crate) fn neighbours(&self) -> Vec<Neighbour> {
         let state = self.control.state();
-        let there = state.members.iter().filter(|(id, _)| state.member(**id).is_some());
-        there.map(|(id, member)| Neighbour { node: *id, addresses: member.addresses.clone() }).collect()
+        let there = state
+            .members
+            .iter()
+            .filter(|(id, _)| state.member(**id).is_some());
+        there
+            .map(|(id, member)| Neighbour {
+                node: *id,
+                addresses: member.addresses.clone(),
+            })
+            .collect()
     }
 
     /// The seed addresses for a token. Waits briefly if no node has announced one yet.
@@ -280,9 +335,13 @@ impl Joins {
     ) -> Result<Invitation, NodeError> {
         let authority = self.authority.now().sha256;
         if !self.control.state().may_admit_with(authority) {
-            return Err(NodeError::Unsuitable(format!("{SWITCHING}; nothing was changed; try again")));
+            return Err(NodeError::Unsuitable(format!(
+                "{SWITCHING}; nothing was changed; try again"
+            )));
         }
-        let replaces = replaces.map(|which| self.control.node_named(which)).transpose()?;
+        let replaces = replaces
+            .map(|which| self.control.node_named(which))
+            .transpose()?;
         if let Some(old) = replaces {
             self.ring.check_replaceable(old, gone_for_good)?;
             self.ring.check_voters(old)?;
@@ -290,17 +349,45 @@ impl Joins {
         let seeds = self.seeds().await;
         if seeds.is_empty() {
             let reason = "no node of this cluster listens to others; start it with --peer-listen ADDRESS:PORT";
-            return Err(NodeError::Unsuitable(format!("{reason}; nothing was changed")));
+            return Err(NodeError::Unsuitable(format!(
+                "{reason}; nothing was changed"
+            )));
         }
-        let no_entropy = |source| NodeError::Io { doing: "asking for randomness", source };
+        let no_entropy = |source| NodeError::Io {
+            doing: "asking for randomness",
+            source,
+        };
         let secret = Redacted::new(rng::array::<32>().map_err(no_entropy)?);
         let made_ms = WallTime::now().as_millis();
         let expires_ms = made_ms.saturating_add(time::millis(ttl));
-        let invite = Invite { hash: invite::secret_hash(&secret), made_ms, expires_ms, replaces, used_by: None };
+        let invite = Invite {
+            hash: invite::secret_hash(&secret),
+            made_ms,
+            expires_ms,
+            replaces,
+            used_by: None,
+        };
         let id = self.invites().add(caller, invite).await?;
-        let token = JoinToken { seeds: seeds.clone(), authority, secret, expires_ms }.reveal();
-        let (command, devices) = line(&token, &listen::everywhere(self.addresses.listening()), program::is_packaged());
-        Ok(Invitation { id, token, expires_at: time::rfc3339(expires_ms), seeds, command, devices })
+        let token = JoinToken {
+            seeds: seeds.clone(),
+            authority,
+            secret,
+            expires_ms,
+        }
+        .reveal();
+        let (command, devices) = line(
+            &token,
+            &listen::everywhere(self.addresses.listening()),
+            program::is_packaged(),
+        );
+        Ok(Invitation {
+            id,
+            token,
+            expires_at: time::rfc3339(expires_ms),
+            seeds,
+            command,
+            devices,
+        })
     }
 
     pub fn invites(&self) -> Invites<'_> {
@@ -311,18 +398,31 @@ impl Joins {
     pub async fn let_in(&self, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
         let welcome = match JoinRequest::decode(bytes) {
             Ok(knock) => self.admit(from, knock).await,
-            Err(_) if let Some(theirs) = JoinRequest::other_architecture(bytes) => JoinResponse::Refused(format!(
-                "this machine is {theirs} and the cluster is {}; all its machines need one architecture; move the \
+            Err(_) if let Some(theirs) = JoinRequest::other_architecture(bytes) => {
+                JoinResponse::Refused(format!(
+                    "this machine is {theirs} and the cluster is {}; all its machines need one architecture; move the \
                  data with a backup",
-                std::env::consts::ARCH
-            )),
-            Err(_unreadable) => JoinResponse::Refused("this is no request to join that this release knows".to_owned()),
+                    std::env::consts::ARCH
+                ))
+            }
+            Err(_unreadable) => JoinResponse::Refused(
+                "this is no request to join that this release knows".to_owned(),
+            ),
         };
         welcome.encode()
     }
 
     async fn admit(&self, from: SocketAddr, knock: JoinRequest) -> JoinResponse {
-        let JoinRequest { secret, nonce, name, zone, weight, addresses, url, release } = knock;
+        let JoinRequest {
+            secret,
+            nonce,
+            name,
+            zone,
+            weight,
+            addresses,
+            url,
+            release,
+        } = knock;
         let admission = Admission {
             secret_hash: invite::secret_hash(&Redacted::new(secret)),
             key: checksum::sha256(&[&nonce]),
@@ -337,14 +437,22 @@ impl Joins {
         let id = match self.propose(from, admission).await {
             Ok(Applied::Admitted(id) | Applied::AdmittedBefore(id)) => id,
             Err(error @ NodeError::Control(Refused::Taken { .. })) => {
-                return JoinResponse::Refused(format!("{error}; start this machine with another --name"));
+                return JoinResponse::Refused(format!(
+                    "{error}; start this machine with another --name"
+                ));
             }
             Err(error @ (NodeError::Control(_) | NodeError::NotFound { .. })) => {
                 return JoinResponse::Refused(error.to_string());
             }
-            Ok(_) | Err(_) => return JoinResponse::Later("the cluster cannot take a decision now".to_owned()),
+            Ok(_) | Err(_) => {
+                return JoinResponse::Later("the cluster cannot take a decision now".to_owned());
+            }
         };
-        if !self.control.state().may_admit_with(self.authority.now().sha256) {
+        if !self
+            .control
+            .state()
+            .may_admit_with(self.authority.now().sha256)
+        {
             return JoinResponse::Later(SWITCHING.to_owned());
         }
         let dir = self.disk.dir().join("identity");
@@ -381,7 +489,11 @@ impl Joins {
         let what = command.in_words();
         let state = self.control.state();
         let record = command.audit_record(&state);
-        Ok(self.control.group.propose(command.with_audit(by, what, record)).await?)
+        Ok(self
+            .control
+            .group
+            .propose(command.with_audit(by, what, record))
+            .await?)
     }
 }
 
@@ -396,21 +508,42 @@ mod tests {
     #[test]
     fn a_new_machine_serves_devices_as_the_one_that_invites() {
         let of = |url: &str| line("TOKEN", &listen::everywhere(&[url.to_owned()]), false);
-        let packaged = line("TOKEN", &listen::everywhere(&[listen::EVERYWHERE.to_owned()]), true);
+        let packaged = line(
+            "TOKEN",
+            &listen::everywhere(&[listen::EVERYWHERE.to_owned()]),
+            true,
+        );
         assert_eq!(packaged.0, "ringfort install --join TOKEN");
         let (command, devices) = of("https://10.0.0.5:443");
-        assert_eq!(command, "./ringfort install --join TOKEN --listen https://0.0.0.0:443");
-        assert_eq!(of("https://10.0.0.5:7480").0, "./ringfort install --join TOKEN");
+        assert_eq!(
+            command,
+            "./ringfort install --join TOKEN --listen https://0.0.0.0:443"
+        );
+        assert_eq!(
+            of("https://10.0.0.5:7480").0,
+            "./ringfort install --join TOKEN"
+        );
         assert!(devices.contains("TCP 443"), "{devices}");
         let (command, devices) = of("http://127.0.0.1:7481");
-        assert_eq!(command, "ringfort run --join TOKEN", "several on one machine");
-        assert!(devices.contains("cannot reach it") && devices.contains("--listen https://0.0.0.0:7480"), "{devices}");
+        assert_eq!(
+            command, "ringfort run --join TOKEN",
+            "several on one machine"
+        );
+        assert!(
+            devices.contains("cannot reach it")
+                && devices.contains("--listen https://0.0.0.0:7480"),
+            "{devices}"
+        );
     }
 
     #[test]
     fn a_join_without_an_answer_names_the_port_and_large_packets() {
-        let message = JoinError::Unreachable("no answer in time".to_owned(), "n1:7400".to_owned()).to_string();
-        assert!(message.contains("TCP n1:7400 can be reached from here, also with large packets (MTU)"), "{message}");
+        let message = JoinError::Unreachable("no answer in time".to_owned(), "n1:7400".to_owned())
+            .to_string();
+        assert!(
+            message.contains("TCP n1:7400 can be reached from here, also with large packets (MTU)"),
+            "{message}"
+        );
     }
 
     #[test]
@@ -421,7 +554,16 @@ mod tests {
         };
         let seeds = spread(&[of(1, 5), of(2, 0), of(3, 5), of(4, 1)]);
         assert_eq!(seeds.len(), NODE_ADDRESSES_MAX);
-        assert_eq!(seeds[..5], ["n1-0:7400", "n3-0:7400", "n4-0:7400", "n1-1:7400", "n3-1:7400"]);
+        assert_eq!(
+            seeds[..5],
+            [
+                "n1-0:7400",
+                "n3-0:7400",
+                "n4-0:7400",
+                "n1-1:7400",
+                "n3-1:7400"
+            ]
+        );
         assert_eq!(spread(&[of(1, 2)]), ["n1-0:7400", "n1-1:7400"]);
     }
 }

@@ -51,7 +51,11 @@ impl Breaks {
     }
 
     fn forget(&mut self, now: Instant) {
-        while self.at.front().is_some_and(|at| now.saturating_duration_since(*at) >= FLAPS_WINDOW) {
+        while self
+            .at
+            .front()
+            .is_some_and(|at| now.saturating_duration_since(*at) >= FLAPS_WINDOW)
+        {
             self.at.pop_front();
         }
     }
@@ -99,40 +103,71 @@ impl Reach {
     pub fn note(&self, view: &LinkView) -> Link {
         self.note_way(view);
         let mut breaks = self.breaks.lock();
-        breaks.entry(view.node).or_default().look(view, time::mono());
+        breaks
+            .entry(view.node)
+            .or_default()
+            .look(view, time::mono());
         drop(breaks);
         let is = |state| view.lanes.iter().filter(|lane| lane.state == state).count();
         let up = is(LaneState::Up);
         let down = is(LaneState::Down);
         if down == 0 {
             self.broken().remove(&view.node);
-            return if up == view.lanes.len() { Link::Good } else { Link::Unknown };
+            return if up == view.lanes.len() {
+                Link::Good
+            } else {
+                Link::Unknown
+            };
         }
-        let mut why = view.lanes.iter().filter(|lane| lane.state == LaneState::Down).find_map(|lane| lane.why.clone());
+        let mut why = view
+            .lanes
+            .iter()
+            .filter(|lane| lane.state == LaneState::Down)
+            .find_map(|lane| lane.why.clone());
         let all_say = |kinds: &[Kind]| {
-            view.lanes.iter().all(|lane| lane.why.as_ref().is_some_and(|why| kinds.contains(&why.kind)))
+            view.lanes.iter().all(|lane| {
+                lane.why
+                    .as_ref()
+                    .is_some_and(|why| kinds.contains(&why.kind))
+            })
         };
         let mut broken = self.broken();
         let before = broken.get(&view.node).is_some_and(|before| before.was_mute);
         let was_mute = all_say(&[Kind::Mute]) || before && all_say(&[Kind::Mute, Kind::NoAnswer]);
         // These dials fill the accept queue of a frozen process. Its kernel then drops further ones, as if the machine
         // were off.
-        if let Some(why) = why.as_mut().filter(|why| was_mute && why.kind == Kind::NoAnswer) {
+        if let Some(why) = why
+            .as_mut()
+            .filter(|why| was_mute && why.kind == Kind::NoAnswer)
+        {
             why.kind = Kind::Mute;
             why.text += "; before, it took connections and said nothing, so its queue of them is likely full";
         }
-        broken.insert(view.node, Broken { why, some_pass: up > 0, was_mute });
+        broken.insert(
+            view.node,
+            Broken {
+                why,
+                some_pass: up > 0,
+                was_mute,
+            },
+        );
         Link::Broken
     }
 
     /// The last dial failure. `None` if any lane is up.
     pub fn trouble(&self, node: NodeId) -> Option<Trouble> {
-        self.broken().get(&node).filter(|broken| !broken.some_pass)?.why.clone()
+        self.broken()
+            .get(&node)
+            .filter(|broken| !broken.some_pass)?
+            .why
+            .clone()
     }
 
     /// Why a node is unreachable, as a sentence with a leading space. Empty if the cause is unknown.
     pub fn why(&self, node: NodeId) -> String {
-        let Some(Broken { why, some_pass, .. }) = self.broken().get(&node).cloned() else { return String::new() };
+        let Some(Broken { why, some_pass, .. }) = self.broken().get(&node).cloned() else {
+            return String::new();
+        };
         if let Some(Trouble { text, .. }) = why.as_ref().filter(|why| why.kind == Kind::Here) {
             return format!(
                 " It is this machine that gives no further connections: its local ports are used up by some program, or it has lost its \
@@ -166,12 +201,27 @@ mod tests {
 
     fn link(states: [LaneState; 4]) -> LinkView {
         let lane = |(lane, state): (Lane, LaneState)| {
-            let trouble = || Trouble { kind: Kind::NoAnswer, text: "10.0.0.2:7400 does not answer".to_owned() };
+            let trouble = || Trouble {
+                kind: Kind::NoAnswer,
+                text: "10.0.0.2:7400 does not answer".to_owned(),
+            };
             let why = (state == LaneState::Down).then(trouble);
-            LaneView { lane, state, since: time::mono(), address: None, inbound: true, why }
+            LaneView {
+                lane,
+                state,
+                since: time::mono(),
+                address: None,
+                inbound: true,
+                why,
+            }
         };
         let lanes = Lane::ALL.into_iter().zip(states).map(lane).collect();
-        LinkView { node: NodeId(2), addresses: Vec::new(), lanes, last_heard: None }
+        LinkView {
+            node: NodeId(2),
+            addresses: Vec::new(),
+            lanes,
+            last_heard: None,
+        }
     }
 
     #[test]
@@ -180,14 +230,27 @@ mod tests {
         let [up, down] = [LaneState::Up, LaneState::Down];
         assert_eq!(reach.note(&link([up; 4])), Link::Good);
         assert_eq!(reach.why(NodeId(2)), "");
-        assert_eq!(reach.note(&link([up, LaneState::Dialling, up, up])), Link::Unknown);
+        assert_eq!(
+            reach.note(&link([up, LaneState::Dialling, up, up])),
+            Link::Unknown
+        );
         assert_eq!(reach.note(&link([down; 4])), Link::Broken);
         assert_eq!(reach.trouble(NodeId(2)).unwrap().kind, Kind::NoAnswer);
-        assert_eq!(reach.why(NodeId(2)), " Here the last try to connect ended with \"10.0.0.2:7400 does not answer\".");
+        assert_eq!(
+            reach.why(NodeId(2)),
+            " Here the last try to connect ended with \"10.0.0.2:7400 does not answer\"."
+        );
         assert_eq!(reach.note(&link([up, down, down, up])), Link::Broken);
-        assert_eq!(reach.trouble(NodeId(2)), None, "it is reached by a part of them");
+        assert_eq!(
+            reach.trouble(NodeId(2)),
+            None,
+            "it is reached by a part of them"
+        );
         let why = reach.why(NodeId(2));
-        assert!(why.contains("large packets") && why.contains("does not answer"), "{why}");
+        assert!(
+            why.contains("large packets") && why.contains("does not answer"),
+            "{why}"
+        );
         assert_eq!(reach.note(&link([up; 4])), Link::Good);
         assert_eq!(reach.why(NodeId(2)), "");
     }
@@ -207,7 +270,10 @@ mod tests {
             breaks.look(&link([LaneState::Down; 4]), at(second));
         }
         assert_eq!(breaks.at.len(), 9, "the first was no break");
-        breaks.look(&view(at(9) + Duration::from_millis(10)), at(9) + Duration::from_millis(10));
+        breaks.look(
+            &view(at(9) + Duration::from_millis(10)),
+            at(9) + Duration::from_millis(10),
+        );
         assert_eq!(breaks.at.len(), 9);
         breaks.forget(at(65));
         assert_eq!(breaks.at.len(), 4);

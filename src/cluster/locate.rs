@@ -91,21 +91,45 @@ impl Ring {
         })
     }
 
-    async fn owner_view(&self, view: &View, numbers: BucketNumbers, owner: NodeId, key: &IndexKey) -> OwnerView {
+    async fn owner_view(
+        &self,
+        view: &View,
+        numbers: BucketNumbers,
+        owner: NodeId,
+        key: &IndexKey,
+    ) -> OwnerView {
         let assignment = view.assignment(key.partition());
         // A list may be longer than the bucket's `n`.
-        let counted: Vec<bool> = assignment.writes(numbers).map(|quorum| quorum.owners.contains(&owner)).collect();
-        let lists = assignment.lists().zip(["now", "next"]).zip(counted).filter(|(_, counted)| *counted);
-        let lists: Vec<_> = lists.map(|((list, name), _)| (name, list.is_synced(owner))).collect();
+        let counted: Vec<bool> = assignment
+            .writes(numbers)
+            .map(|quorum| quorum.owners.contains(&owner))
+            .collect();
+        let lists = assignment
+            .lists()
+            .zip(["now", "next"])
+            .zip(counted)
+            .filter(|(_, counted)| *counted);
+        let lists: Vec<_> = lists
+            .map(|((list, name), _)| (name, list.is_synced(owner)))
+            .collect();
         let held = if owner == self.cluster.who.node {
             // A node that is not serving yet may not know what it owns.
-            if self.cluster.is_serving() { in_words(self.replica.holding(key)) } else { Err(NOT_READY) }
+            if self.cluster.is_serving() {
+                in_words(self.replica.holding(key))
+            } else {
+                Err(NOT_READY)
+            }
         } else {
             self.ask_what_is_held(view, owner, key).await
         };
         OwnerView {
             node: owner,
-            name: view.state.members.get(&owner).map(|member| member.name.clone()).unwrap_or_default(),
+            name: view
+                .state
+                .members
+                .get(&owner)
+                .map(|member| member.name.clone())
+                .unwrap_or_default(),
             lists: lists.iter().map(|(name, _)| (*name).to_owned()).collect(),
             synced: lists.iter().all(|(_, synced)| *synced),
             why: held.as_ref().err().copied().map(str::to_owned),
@@ -114,23 +138,44 @@ impl Ring {
         }
     }
 
-    async fn ask_what_is_held(&self, view: &View, owner: NodeId, key: &IndexKey) -> Result<Held, &'static str> {
-        let request = Request::Where { key: WireKey::from(key) };
-        let body = self.keys.question(view, key.partition(), time::millis(WHERE_BUDGET), request);
-        let answer =
-            tokio::time::timeout(WHERE_BUDGET, self.cluster.ask(owner, Lane::Requests, body, WHERE_BUDGET)).await;
+    async fn ask_what_is_held(
+        &self,
+        view: &View,
+        owner: NodeId,
+        key: &IndexKey,
+    ) -> Result<Held, &'static str> {
+        let request = Request::Where {
+            key: WireKey::from(key),
+        };
+        let body = self
+            .keys
+            .question(view, key.partition(), time::millis(WHERE_BUDGET), request);
+        let answer = tokio::time::timeout(
+            WHERE_BUDGET,
+            self.cluster.ask(owner, Lane::Requests, body, WHERE_BUDGET),
+        )
+        .await;
         match answer.unwrap_or(Err(NotAnswered::Silent)) {
-            Ok(ResponseFrame { response: Response::Where(holding), .. }) => in_words(holding),
-            Ok(ResponseFrame { response: Response::Refused(Why::Stale), .. }) => {
-                Err("it knows of a newer layout; ask again")
-            }
-            Ok(ResponseFrame { response: Response::Refused(Why::NotOwner), .. }) => {
-                Err("it does not take itself for an owner")
-            }
-            Ok(ResponseFrame { response: Response::Refused(Why::NotYet | Why::BelowFloor), .. }) => Err(NOT_READY),
-            Ok(ResponseFrame { response: Response::Refused(Why::Invalid | Why::Failed), .. }) => {
-                Err("it could not read the key")
-            }
+            Ok(ResponseFrame {
+                response: Response::Where(holding),
+                ..
+            }) => in_words(holding),
+            Ok(ResponseFrame {
+                response: Response::Refused(Why::Stale),
+                ..
+            }) => Err("it knows of a newer layout; ask again"),
+            Ok(ResponseFrame {
+                response: Response::Refused(Why::NotOwner),
+                ..
+            }) => Err("it does not take itself for an owner"),
+            Ok(ResponseFrame {
+                response: Response::Refused(Why::NotYet | Why::BelowFloor),
+                ..
+            }) => Err(NOT_READY),
+            Ok(ResponseFrame {
+                response: Response::Refused(Why::Invalid | Why::Failed),
+                ..
+            }) => Err("it could not read the key"),
             Ok(_) => Err("its answer is not understood"),
             Err(NotAnswered::NotSent) => Err("there is no connection to it"),
             Err(NotAnswered::Silent) => Err("it did not answer in time"),
@@ -142,8 +187,20 @@ const NOT_READY: &str = "it is not ready, or does not know the layout yet";
 
 fn in_words(holding: Holding) -> Result<Held, &'static str> {
     match holding {
-        Holding::Nothing => Ok(Held { context: None, size: 0, values: 0 }),
-        Holding::Object { digest, size, values } => Ok(Held { context: Some(format!("{digest:016x}")), size, values }),
+        Holding::Nothing => Ok(Held {
+            context: None,
+            size: 0,
+            values: 0,
+        }),
+        Holding::Object {
+            digest,
+            size,
+            values,
+        } => Ok(Held {
+            context: Some(format!("{digest:016x}")),
+            size,
+            values,
+        }),
         Holding::Damaged => Err("what it holds is damaged"),
     }
 }

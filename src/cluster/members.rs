@@ -148,7 +148,14 @@ impl Membership {
     /// Runs the failure detector until the node closes.
     pub async fn run(self: Arc<Self>, way: Way) {
         // There are no peers. Wait anyway, because a finished task would look as if it had failed.
-        let Way { peers: Some(peers), gossip, .. } = way else { return self.closing.begun().await };
+        let Way {
+            peers: Some(peers),
+            gossip,
+            ..
+        } = way
+        else {
+            return self.closing.begun().await;
+        };
         let start = self.cluster.marks.read(|marks| marks.starts);
         let setup = Setup {
             cluster: self.cluster.who.cluster,
@@ -185,7 +192,13 @@ impl Membership {
     pub fn doubts(&self, node: NodeId) -> usize {
         let since = WallTime::now() - FLAPS_WINDOW;
         let is_doubt = |turn: &&Turn| turn.status == Status::Suspect && turn.at >= since;
-        self.past.lock().get(&node).into_iter().flatten().filter(is_doubt).count()
+        self.past
+            .lock()
+            .get(&node)
+            .into_iter()
+            .flatten()
+            .filter(is_doubt)
+            .count()
     }
 
     /// All nodes that are not removed, sorted by id.
@@ -193,26 +206,53 @@ impl Membership {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let voters = self.control.group.voters();
-        let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
-        there.map(|(id, member)| self.member_view(*id, member, peer_status.get(id), voters.contains(id))).collect()
+        let there = state
+            .members
+            .iter()
+            .filter(|(_, member)| member.state != MemberState::Removed);
+        there
+            .map(|(id, member)| {
+                self.member_view(*id, member, peer_status.get(id), voters.contains(id))
+            })
+            .collect()
     }
 
-    fn member_view(&self, id: NodeId, member: &Member, seen: Option<&PeerState>, voter: bool) -> MemberView {
+    fn member_view(
+        &self,
+        id: NodeId,
+        member: &Member,
+        seen: Option<&PeerState>,
+        voter: bool,
+    ) -> MemberView {
         let me = id == self.cluster.who.node;
         let news = seen.and_then(|seen| seen.news.clone());
-        let figures = if me { Some(self.cluster.own_load()) } else { news.as_ref().map(LoadReport::of) };
-        let wall = |since_ms| (WallTime::now() - SteadyTime::from_millis(since_ms).elapsed()).rfc3339();
+        let figures = if me {
+            Some(self.cluster.own_load())
+        } else {
+            news.as_ref().map(LoadReport::of)
+        };
+        let wall =
+            |since_ms| (WallTime::now() - SteadyTime::from_millis(since_ms).elapsed()).rfc3339();
         let (state, since, reason) = match seen {
             _ if me => (
                 "up",
                 (WallTime::now() - Duration::from_millis(self.uptime_ms())).rfc3339(),
                 "it answers you".to_owned(),
             ),
-            Some(seen) => (status_in_words(seen.status), wall(seen.since_ms), self.ends.why_down(id, seen)),
-            None => ("down", time::rfc3339(member.admitted_ms), "it was not heard yet".to_owned()),
+            Some(seen) => (
+                status_in_words(seen.status),
+                wall(seen.since_ms),
+                self.ends.why_down(id, seen),
+            ),
+            None => (
+                "down",
+                time::rfc3339(member.admitted_ms),
+                "it was not heard yet".to_owned(),
+            ),
         };
-        let waits_because =
-            (state == "up" && member.state == MemberState::Joining).then(|| self.waits_beside(id)).flatten();
+        let waits_because = (state == "up" && member.state == MemberState::Joining)
+            .then(|| self.waits_beside(id))
+            .flatten();
         let waits = waits_because.is_some();
         let reason = waits_because.unwrap_or(reason);
         MemberView {
@@ -222,8 +262,12 @@ impl Membership {
             weight: member.weight,
             state: state.to_owned(),
             part: member.state,
-            serving: serving_in_words(if me { self.serving() } else { seen.map_or(Serving::No, serving_of) })
-                .to_owned(),
+            serving: serving_in_words(if me {
+                self.serving()
+            } else {
+                seen.map_or(Serving::No, serving_of)
+            })
+            .to_owned(),
             link: match seen.map(|seen| seen.link) {
                 _ if me => "good".to_owned(),
                 Some(Link::Good) => "good".to_owned(),
@@ -237,8 +281,10 @@ impl Membership {
             url: member.url.clone(),
             loopback_only: member.url.as_deref().is_some_and(listen::is_loopback),
             voter,
-            drain: drain_of(member)
-                .map(|drain| DrainView { reason: drain.reason, until: drain.until_ms.map(time::rfc3339) }),
+            drain: drain_of(member).map(|drain| DrainView {
+                reason: drain.reason,
+                until: drain.until_ms.map(time::rfc3339),
+            }),
             figures: figures.map(|told| FiguresView {
                 load: told.load,
                 requests_per_s: told.requests_per_s,
@@ -254,7 +300,10 @@ impl Membership {
     fn waits_beside(&self, node: NodeId) -> Option<String> {
         let state = self.control.state();
         let owner = state.only_owner_beside(node)?;
-        Some(format!("waits for a third machine; until then {} alone holds the data", owner.name))
+        Some(format!(
+            "waits for a third machine; until then {} alone holds the data",
+            owner.name
+        ))
     }
 
     fn serving(&self) -> Serving {
@@ -279,7 +328,9 @@ impl Membership {
 
 impl Subsystem for Membership {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        Some(BundlePart::new("members", async { json!({ "members": self.list() }) }))
+        Some(BundlePart::new("members", async {
+            json!({ "members": self.list() })
+        }))
     }
 }
 
@@ -358,7 +409,10 @@ impl Gossiper {
         self.follow();
         loop {
             self.send();
-            let timer = self.detector.poll_timeout().map_or(MEMBERS_TICK, |at| SteadyTime::from_millis(at).remaining());
+            let timer = self
+                .detector
+                .poll_timeout()
+                .map_or(MEMBERS_TICK, |at| SteadyTime::from_millis(at).remaining());
             tokio::select! {
                 biased;
                 () = self.membership.stopping.begun(), if !self.stopping => {
@@ -388,9 +442,16 @@ impl Gossiper {
 
     /// Notifies a peer whose start number went back.
     fn report_higher_start(&self, node: NodeId) {
-        let Membership { cluster, control, .. } = &*self.membership;
+        let Membership {
+            cluster, control, ..
+        } = &*self.membership;
         let positions = cluster.memory.read(|known| known.others.of(node));
-        let remembered = positions.data.into_iter().chain(positions.control).map(|claimed| claimed.start).max();
+        let remembered = positions
+            .data
+            .into_iter()
+            .chain(positions.control)
+            .map(|claimed| claimed.start)
+            .max();
 
         if let Some(start) = self.detector.higher_start_of(node, remembered)
             && control.state().understands(node, Level::FOUR)
@@ -402,7 +463,11 @@ impl Gossiper {
     fn send(&mut self) {
         while let Some(Effect::Send { to, bytes }) = self.detector.poll_effect() {
             // Gossip repeats whatever is lost.
-            let _lost = self.peers.send(to, Lane::Gossip, &message::stamp(self.membership.cluster.stamp(), &bytes));
+            let _lost = self.peers.send(
+                to,
+                Lane::Gossip,
+                &message::stamp(self.membership.cluster.stamp(), &bytes),
+            );
         }
     }
 
@@ -427,7 +492,12 @@ impl Gossiper {
     /// Forgets only nodes that are known to be gone. An unknown node may be the one that brings newer state.
     fn let_go(&mut self) {
         let state = self.membership.control.view().state.clone();
-        for gone in self.peers.known().into_iter().filter(|id| state.is_gone(*id)) {
+        for gone in self
+            .peers
+            .known()
+            .into_iter()
+            .filter(|id| state.is_gone(*id))
+        {
             self.detector.forget(gone, SteadyTime::now().as_millis());
             // While it votes, it may be the node that delivers the new set of voters.
             if !self.membership.control.group.votes(gone) {
@@ -442,7 +512,8 @@ impl Gossiper {
         for link in self.peers.links() {
             let now = self.membership.reach.note(&link);
             if self.links.insert(link.node, now) != Some(now) {
-                self.detector.link(link.node, now, SteadyTime::now().as_millis());
+                self.detector
+                    .link(link.node, now, SteadyTime::now().as_millis());
             }
         }
     }
@@ -451,8 +522,12 @@ impl Gossiper {
         // A change of voters does not trigger `follow`.
         self.let_go();
         self.peers.left(self.membership.left());
-        self.detector.health(time::millis(lag), SteadyTime::now().as_millis());
-        self.membership.lateness.lock().look(time::millis(MEMBERS_TICK), time::millis(lag));
+        self.detector
+            .health(time::millis(lag), SteadyTime::now().as_millis());
+        self.membership
+            .lateness
+            .lock()
+            .look(time::millis(MEMBERS_TICK), time::millis(lag));
         let view = self.membership.control.view();
         let figures = self.membership.cluster.own_load();
         let news = News {
@@ -466,11 +541,11 @@ impl Gossiper {
             handoff: figures.handoff,
             durable_positions: self.membership.durability.durable_positions(),
             wall_ms: figures.wall_ms,
-            alarms: self
-                .membership
-                .cluster
-                .own_alarms()
-                .for_level(view.state.level().max(Level::of(view.state.agreed_release()))),
+            alarms: self.membership.cluster.own_alarms().for_level(
+                view.state
+                    .level()
+                    .max(Level::of(view.state.agreed_release())),
+            ),
             // Recompute this digest, because it changes faster than the rest and peers compare it with their own.
             digests: figures.digests.map(|digests| Digests {
                 members: digest_of_members(&view.state, &self.membership.cluster.live()),
@@ -480,8 +555,13 @@ impl Gossiper {
         if news != self.news {
             // Send a fresh time: peers extrapolate the clock from the message's arrival, and the figures may be seconds
             // old.
-            self.detector
-                .tell(News { wall_ms: WallTime::now().as_millis(), ..news.clone() }, SteadyTime::now().as_millis());
+            self.detector.tell(
+                News {
+                    wall_ms: WallTime::now().as_millis(),
+                    ..news.clone()
+                },
+                SteadyTime::now().as_millis(),
+            );
             self.news = news;
         }
         self.do_chores();
@@ -491,7 +571,10 @@ impl Gossiper {
     fn do_chores(&mut self) {
         if self.stopping
             || spare::skips_voter_changes()
-            || self.chores.as_ref().is_some_and(|chores| !chores.is_finished())
+            || self
+                .chores
+                .as_ref()
+                .is_some_and(|chores| !chores.is_finished())
         {
             return;
         }
@@ -502,9 +585,19 @@ impl Gossiper {
                 zone: member.zone.clone(),
                 leaving: member.state == MemberState::Leaving,
             };
-            let members = state.members.iter().filter(|(id, _)| state.member(**id).is_some());
-            let members = members.map(|(id, member)| (*id, candidate(member))).collect();
-            if let Err(reason) = membership.control.group.reconcile(&members, &membership.cluster.live()).await {
+            let members = state
+                .members
+                .iter()
+                .filter(|(id, _)| state.member(**id).is_some());
+            let members = members
+                .map(|(id, member)| (*id, candidate(member)))
+                .collect();
+            if let Err(reason) = membership
+                .control
+                .group
+                .reconcile(&members, &membership.cluster.live())
+                .await
+            {
                 tracing::debug!(reason, "the control group could not be changed yet");
             }
         }));
@@ -512,7 +605,11 @@ impl Gossiper {
 
     /// Publishes the detector's view.
     fn show(&mut self) {
-        let peer_status: PeerStatuses = self.detector.view().map(|(node, seen)| (node, seen.clone())).collect();
+        let peer_status: PeerStatuses = self
+            .detector
+            .view()
+            .map(|(node, seen)| (node, seen.clone()))
+            .collect();
         self.remember(&peer_status);
         self.membership.cluster.publish_peer_status(peer_status);
     }
@@ -523,14 +620,21 @@ impl Gossiper {
         let mut past = self.membership.past.lock();
         past.retain(|node, _| peer_status.contains_key(node));
         for (node, seen) in peer_status {
-            if shown.get(node).is_some_and(|before| (before.status, before.reason) == (seen.status, seen.reason)) {
+            if shown
+                .get(node)
+                .is_some_and(|before| (before.status, before.reason) == (seen.status, seen.reason))
+            {
                 continue;
             }
             let turns = past.entry(*node).or_default();
             if turns.len() >= TURNS_KEPT {
                 turns.pop_front();
             }
-            turns.push_back(Turn { status: seen.status, reason: seen.reason, at: WallTime::now() });
+            turns.push_back(Turn {
+                status: seen.status,
+                reason: seen.reason,
+                at: WallTime::now(),
+            });
         }
     }
 }

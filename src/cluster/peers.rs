@@ -37,8 +37,12 @@ impl Membership {
     /// The duplicate nodes seen within `TWIN_ALARM`.
     pub fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
         let twins = self.twins.lock();
-        let lately = twins.iter().filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);
-        lately.map(|(node, (_, twin))| (*node, twin.clone())).collect()
+        let lately = twins
+            .iter()
+            .filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);
+        lately
+            .map(|(node, (_, twin))| (*node, twin.clone()))
+            .collect()
     }
 }
 
@@ -52,7 +56,10 @@ pub struct Lanes {
 
 impl Lanes {
     pub fn new(peers: Option<Peers>) -> Self {
-        Self { peers, cluster: OnceLock::new() }
+        Self {
+            peers,
+            cluster: OnceLock::new(),
+        }
     }
 }
 
@@ -64,7 +71,9 @@ impl Wire for Lanes {
         body: &[u8],
         within: Duration,
     ) -> Waiting<Result<Vec<u8>, NotAnswered>> {
-        let Some(peers) = &self.peers else { return Box::pin(std::future::ready(Err(NotAnswered::NotSent))) };
+        let Some(peers) = &self.peers else {
+            return Box::pin(std::future::ready(Err(NotAnswered::NotSent)));
+        };
         let lane = match lane {
             view::Lane::Requests => wire::Lane::Requests,
             view::Lane::Bulk => wire::Lane::Bulk,
@@ -98,7 +107,10 @@ impl Wire for Lanes {
     }
 
     fn reaches_at(&self, node: NodeId) -> Option<String> {
-        self.peers.as_ref()?.reaches_at(node).map(|address| address.to_string())
+        self.peers
+            .as_ref()?
+            .reaches_at(node)
+            .map(|address| address.to_string())
     }
 
     fn round_trip(&self, to: NodeId) -> Option<Duration> {
@@ -106,7 +118,10 @@ impl Wire for Lanes {
     }
 
     fn pings(&self, to: NodeId) -> Pings {
-        self.peers.as_ref().map(|peers| peers.pings(to)).unwrap_or_default()
+        self.peers
+            .as_ref()
+            .map(|peers| peers.pings(to))
+            .unwrap_or_default()
     }
 
     fn heard_ago(&self, from: NodeId) -> Option<Duration> {
@@ -114,11 +129,15 @@ impl Wire for Lanes {
     }
 
     fn is_down(&self, to: NodeId) -> bool {
-        self.peers.as_ref().is_none_or(|peers| peers.is_down(to, wire::Lane::Requests))
+        self.peers
+            .as_ref()
+            .is_none_or(|peers| peers.is_down(to, wire::Lane::Requests))
     }
 
     fn renew(&self, identity: &PeerIdentity) -> std::io::Result<()> {
-        self.peers.as_ref().map_or(Ok(()), |peers| peers.renew(identity))
+        self.peers
+            .as_ref()
+            .map_or(Ok(()), |peers| peers.renew(identity))
     }
 
     fn waiting_bytes(&self) -> usize {
@@ -128,15 +147,19 @@ impl Wire for Lanes {
 
 impl RaftLane for Lanes {
     fn call(&self, to: NodeId, body: Vec<u8>, within: Duration) -> Call<'_> {
-        let Some(peers) = &self.peers else { return Box::pin(std::future::ready(Err(LaneError::NotSent))) };
+        let Some(peers) = &self.peers else {
+            return Box::pin(std::future::ready(Err(LaneError::NotSent)));
+        };
         let answer = peers.call(to, wire::Lane::Control, &body, within);
         Box::pin(async move {
             let answer = answer.await.map_err(|error| match error {
                 CallError::NotSent(_) | CallError::Busy => LaneError::NotSent,
                 CallError::Lost | CallError::TimedOut | CallError::Failed => LaneError::NoAnswer,
             })?;
-            let Vouched { durable_positions, body } =
-                Vouched::decode(&answer).map_err(|_unreadable| LaneError::NoAnswer)?;
+            let Vouched {
+                durable_positions,
+                body,
+            } = Vouched::decode(&answer).map_err(|_unreadable| LaneError::NoAnswer)?;
             if let Some((cluster, durable_positions)) = self.cluster.get().zip(durable_positions) {
                 cluster.note_durable_positions(to, durable_positions);
             }

@@ -123,25 +123,50 @@ impl Ring {
     /// The outcome of a hypothetical change of machines. `None` if no owner would remain.
     pub fn what_if(&self, change: &what_if::Change) -> Option<what_if::Outcome> {
         let state = self.control.state();
-        what_if::attempt(&state.layout, &self.cluster.live(), &state.user_numbers(), change)
+        what_if::attempt(
+            &state.layout,
+            &self.cluster.live(),
+            &state.user_numbers(),
+            change,
+        )
     }
 
     /// The nodes in the layout, with name, zone and weight.
     pub fn owners_with_shares(&self) -> Vec<(NodeId, String, Candidate)> {
         let state = self.control.state();
-        let name = |node: &NodeId| state.members.get(node).map_or_else(|| node.to_string(), |it| it.name.clone());
-        state.layout.nodes.iter().map(|(node, seen)| (*node, name(node), seen.clone())).collect()
+        let name = |node: &NodeId| {
+            state
+                .members
+                .get(node)
+                .map_or_else(|| node.to_string(), |it| it.name.clone())
+        };
+        state
+            .layout
+            .nodes
+            .iter()
+            .map(|(node, seen)| (*node, name(node), seen.clone()))
+            .collect()
     }
 
     pub fn plans(&self) -> PlansView {
         let state = self.control.state();
-        PlansView { commit: state.layout_commit, removed: removed(&state), plan: self.staged(&state) }
+        PlansView {
+            commit: state.layout_commit,
+            removed: removed(&state),
+            plan: self.staged(&state),
+        }
     }
 
     fn staged(&self, state: &State) -> Option<PlanView> {
         let staged = state.staged.as_ref()?;
         let preview = state.preview(&self.cluster.live())?;
-        let name = |id: NodeId| state.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
+        let name = |id: NodeId| {
+            state
+                .members
+                .get(&id)
+                .map(|member| member.name.clone())
+                .unwrap_or_default()
+        };
         let nodes = preview.nodes.into_iter().map(|(id, held)| PlannedNode {
             id,
             name: name(id),
@@ -150,15 +175,24 @@ impl Ring {
             gains: held.gains,
             loses: held.loses,
         });
-        let moves: Vec<_> = preview.moves.into_iter().map(|(partition, to)| Move { partition, to }).collect();
+        let moves: Vec<_> = preview
+            .moves
+            .into_iter()
+            .map(|(partition, to)| Move { partition, to })
+            .collect();
         let each = self.partition_bytes(state);
         let times = |count: usize| each.map(|each| each.saturating_mul(count as u64));
-        let most = moves.iter().map(|to| moves.iter().filter(|one| one.to == to.to).count()).max().unwrap_or(0);
+        let most = moves
+            .iter()
+            .map(|to| moves.iter().filter(|one| one.to == to.to).count())
+            .max()
+            .unwrap_or(0);
         Some(PlanView {
             version: staged.version,
             nodes: nodes.collect(),
             bytes: times(moves.len()),
-            seconds: times(most).map(|bytes| bytes.div_ceil(HANDOFF_BYTES_PER_SECOND * HANDOFFS_AT_ONCE as u64)),
+            seconds: times(most)
+                .map(|bytes| bytes.div_ceil(HANDOFF_BYTES_PER_SECOND * HANDOFFS_AT_ONCE as u64)),
             moves,
             before: preview.before.into(),
             during: preview.during.into(),
@@ -171,9 +205,11 @@ impl Ring {
         let mut bytes = 0_u64;
         let mut replicas = 0_u64;
         for node in state.layout.nodes.keys() {
-            let holds =
-                state.layout.assignments().filter(|(_, assignment)| assignment.read_from().is_synced(*node)).count()
-                    as u64;
+            let holds = state
+                .layout
+                .assignments()
+                .filter(|(_, assignment)| assignment.read_from().is_synced(*node))
+                .count() as u64;
             if holds > 0 {
                 bytes = bytes.saturating_add(self.cluster.load_of(*node)?.disk.stored);
                 replicas += holds;
@@ -184,13 +220,17 @@ impl Ring {
 
     /// Stages a plan for all members, even if there are only two.
     pub async fn stage_plan(&self, caller: &Caller) -> Result<PlansView, NodeError> {
-        self.control.submit(caller, Command::Cluster(Change::StagePlan)).await?;
+        self.control
+            .submit(caller, Command::Cluster(Change::StagePlan))
+            .await?;
         Ok(self.plans())
     }
 
     /// Drops the staged plan, if there is one.
     pub async fn clear_plan(&self, caller: &Caller) -> Result<(), NodeError> {
-        self.control.submit(caller, Command::Cluster(Change::ClearPlan)).await?;
+        self.control
+            .submit(caller, Command::Cluster(Change::ClearPlan))
+            .await?;
         Ok(())
     }
 
@@ -201,7 +241,15 @@ impl Ring {
         version: u64,
         accept_loss: BTreeSet<NodeId>,
     ) -> Result<u64, NodeError> {
-        self.control.submit(caller, Command::Cluster(Change::CommitPlan { version, accept_loss })).await?;
+        self.control
+            .submit(
+                caller,
+                Command::Cluster(Change::CommitPlan {
+                    version,
+                    accept_loss,
+                }),
+            )
+            .await?;
         Ok(self.control.state().layout.version)
     }
 
@@ -213,9 +261,17 @@ impl Ring {
 
     /// Removes a node that is gone for good. Refuses if it may return, if too few live voters would remain, or if acked
     /// writes would be lost.
-    pub async fn remove(&self, caller: &Caller, which: &str, removal: Removal) -> Result<MemberChange, NodeError> {
+    pub async fn remove(
+        &self,
+        caller: &Caller,
+        which: &str,
+        removal: Removal,
+    ) -> Result<MemberChange, NodeError> {
         let node = self.control.node_named(which)?;
-        let Removal { accept_loss, gone_for_good } = removal;
+        let Removal {
+            accept_loss,
+            gone_for_good,
+        } = removal;
         if self.control.state().member(node).is_some() {
             self.check_gone(node, gone_for_good).await?;
 
@@ -224,7 +280,8 @@ impl Ring {
                 return Err(NodeError::Control(Refused::WouldLose { node, partitions }));
             }
         }
-        self.depart(caller, node, Part::Remove { node, accept_loss }).await
+        self.depart(caller, node, Part::Remove { node, accept_loss })
+            .await
     }
 
     /// Why a node may still return, in this node's view. `None` if it has been down for long.
@@ -233,7 +290,12 @@ impl Ring {
             return Some(MayReturn::IsUp);
         }
         let not_looked = Some(MayReturn::TooEarly { watched_ms: 0 });
-        self.cluster.peer_status().get(&node).map_or(not_looked, |seen| seen.may_return(SteadyTime::now().as_millis()))
+        self.cluster
+            .peer_status()
+            .get(&node)
+            .map_or(not_looked, |seen| {
+                seen.may_return(SteadyTime::now().as_millis())
+            })
     }
 
     /// Removal is permanent, so it must not hit a machine that is only restarting.
@@ -245,13 +307,21 @@ impl Ring {
             Some(MayReturn::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
             Some(_) if gone_for_good => Ok(()),
             Some(MayReturn::TooEarly { .. }) if self.is_long_silent(node).await => Ok(()),
-            Some(why) => Err(NodeError::MayReturn { name: self.name_of(node), why, attempt: Retirement::Removal }),
+            Some(why) => Err(NodeError::MayReturn {
+                name: self.name_of(node),
+                why,
+                attempt: Retirement::Removal,
+            }),
         }
     }
 
     /// What a command calls this node: its name, or its number once it is no member.
     fn name_of(&self, node: NodeId) -> String {
-        self.control.state().members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
+        self.control
+            .state()
+            .members
+            .get(&node)
+            .map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
     /// Whether the newest line in its black boxes is old. This works even if this node has only just started.
@@ -263,11 +333,17 @@ impl Ring {
 
     /// Refuses a node that is restarting or was up recently, because it would return only to be emptied. A node that is
     /// up or has been down for long may be replaced: others get all its data before it goes.
-    pub(crate) fn check_replaceable(&self, old: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
+    pub(crate) fn check_replaceable(
+        &self,
+        old: NodeId,
+        gone_for_good: bool,
+    ) -> Result<(), NodeError> {
         match self.may_return(old) {
-            Some(why) if !gone_for_good && is_expected(why) => {
-                Err(NodeError::MayReturn { name: self.name_of(old), why, attempt: Retirement::Replacement })
-            }
+            Some(why) if !gone_for_good && is_expected(why) => Err(NodeError::MayReturn {
+                name: self.name_of(old),
+                why,
+                attempt: Retirement::Replacement,
+            }),
             Some(_) | None => Ok(()),
         }
     }
@@ -288,15 +364,33 @@ impl Ring {
 
     /// Checks the voters in this node's view, and again if another departure was ordered meanwhile. Two departures may
     /// each leave enough voters, but too few together.
-    async fn depart(&self, caller: &Caller, node: NodeId, part: Part) -> Result<MemberChange, NodeError> {
+    async fn depart(
+        &self,
+        caller: &Caller,
+        node: NodeId,
+        part: Part,
+    ) -> Result<MemberChange, NodeError> {
         for _try in 0..DEPARTURE_TRIES {
             let seen = Some(self.control.state().partings);
             self.check_voters(node)?;
             let index = self.control.view().index;
-            match self.control.submit(caller, Command::Cluster(Change::Parting { part: part.clone(), seen })).await {
+            match self
+                .control
+                .submit(
+                    caller,
+                    Command::Cluster(Change::Parting {
+                        part: part.clone(),
+                        seen,
+                    }),
+                )
+                .await
+            {
                 Err(NodeError::Control(Refused::Outrun)) => {
                     let until = SteadyTime::now() + DEPARTURE_TIMEOUT;
-                    let _judged_by_what_is_here = self.control.wait_for_index(index.saturating_add(1), until).await;
+                    let _judged_by_what_is_here = self
+                        .control
+                        .wait_for_index(index.saturating_add(1), until)
+                        .await;
                 }
                 ended => return ended.and_then(|_applied| self.part_of(node)),
             }
@@ -313,16 +407,26 @@ impl Ring {
     ) -> Result<MemberChange, NodeError> {
         let node = self.control.node_named(which)?;
         let until = |lasts: Duration| (WallTime::now() + lasts).as_millis();
-        let drain = drain.map(|(reason, lasts)| Drain { reason, until_ms: lasts.map(until) });
+        let drain = drain.map(|(reason, lasts)| Drain {
+            reason,
+            until_ms: lasts.map(until),
+        });
         let is_drain = drain.is_some();
-        self.control.submit(caller, Command::Cluster(Change::Drain { node, drain })).await?;
+        self.control
+            .submit(caller, Command::Cluster(Change::Drain { node, drain }))
+            .await?;
 
         let mut change = self.part_of(node)?;
         if is_drain && !self.cluster.live().contains(&node) {
-            change.warnings.push(format!("machine `{}` is down, and comes back drained", change.name));
+            change.warnings.push(format!(
+                "machine `{}` is down, and comes back drained",
+                change.name
+            ));
         }
         if is_drain && self.cluster.is_all_drained() {
-            change.warnings.push("every machine that is up is drained, so a load balancer has no target".to_owned());
+            change.warnings.push(
+                "every machine that is up is drained, so a load balancer has no target".to_owned(),
+            );
         }
         Ok(change)
     }
@@ -331,13 +435,24 @@ impl Ring {
     /// still a voter, because no node talks to it.
     pub(crate) fn check_voters(&self, node: NodeId) -> Result<(), NodeError> {
         let state = self.control.state();
-        let live = self.cluster.live().into_iter().filter(|node| state.member(*node).is_some()).collect();
-        self.control.group.may_remove(&state, node, &live).map_err(NodeError::FewVoters)
+        let live = self
+            .cluster
+            .live()
+            .into_iter()
+            .filter(|node| state.member(*node).is_some())
+            .collect();
+        self.control
+            .group
+            .may_remove(&state, node, &live)
+            .map_err(NodeError::FewVoters)
     }
 
     fn part_of(&self, node: NodeId) -> Result<MemberChange, NodeError> {
         let state = self.control.state();
-        let gone = || NodeError::NotFound { what: "node", name: node.to_string() };
+        let gone = || NodeError::NotFound {
+            what: "node",
+            name: node.to_string(),
+        };
         let member = state.members.get(&node).ok_or_else(gone)?;
         Ok(MemberChange {
             id: node,
@@ -381,8 +496,20 @@ fn refills_that_need(state: &State, node: NodeId) -> usize {
 
     let needs_it = |assignment: &Assignment| {
         let owners = &assignment.now.owners;
-        let mut lost = owners.iter().copied().filter(|&owner| stays(owner) && is_lost(owner));
-        owners.contains(&node) && lost.any(|owner| assignment.partial_refill(owner, &numbers, stays, is_lost).is_some())
+        let mut lost = owners
+            .iter()
+            .copied()
+            .filter(|&owner| stays(owner) && is_lost(owner));
+        owners.contains(&node)
+            && lost.any(|owner| {
+                assignment
+                    .partial_refill(owner, &numbers, stays, is_lost)
+                    .is_some()
+            })
     };
-    state.layout.assignments().filter(|(_, assignment)| needs_it(assignment)).count()
+    state
+        .layout
+        .assignments()
+        .filter(|(_, assignment)| needs_it(assignment))
+        .count()
 }

@@ -40,30 +40,64 @@ impl Membership {
             if node != me && !is_reached(member.url.as_deref()?, &member.addresses, mine) {
                 return None;
             }
-            let load = if node == me { self.own_load()? } else { load_of(peer_status.get(&node)?)? };
+            let load = if node == me {
+                self.own_load()?
+            } else {
+                load_of(peer_status.get(&node)?)?
+            };
             candidate(node, member, load)
         };
-        let mut candidates: Vec<_> = there(&state).filter_map(|(node, member)| serves(node, member)).collect();
-        let here = || state.member(me).map_or_else(String::new, |member| member.zone.clone());
+        let mut candidates: Vec<_> = there(&state)
+            .filter_map(|(node, member)| serves(node, member))
+            .collect();
+        let here = || {
+            state
+                .member(me)
+                .map_or_else(String::new, |member| member.zone.clone())
+        };
         let zone = zone.map_or_else(here, str::to_owned);
-        redirect::order(&mut candidates, &zone, device.map_or_else(String::new, |ip| ip.to_string()).as_bytes());
-        let shown = |Candidate { node, url, zone: stands, load }: Candidate| {
+        redirect::order(
+            &mut candidates,
+            &zone,
+            device
+                .map_or_else(String::new, |ip| ip.to_string())
+                .as_bytes(),
+        );
+        let shown = |Candidate {
+                         node,
+                         url,
+                         zone: stands,
+                         load,
+                     }: Candidate| {
             let near = stands == zone;
             // Round to the steps used for ordering, or the list would change every few seconds.
-            DeviceNode { id: node, url, zone: stands, near, load: load / LOAD_STEP * LOAD_STEP }
+            DeviceNode {
+                id: node,
+                url,
+                zone: stands,
+                near,
+                load: load / LOAD_STEP * LOAD_STEP,
+            }
         };
         candidates.into_iter().map(shown).collect()
     }
 
     /// `None` if this node does not serve.
     fn own_load(&self) -> Option<u8> {
-        (!self.cluster.sends_away() && self.cluster.is_serving()).then(|| self.cluster.own_load().load)
+        (!self.cluster.sends_away() && self.cluster.is_serving())
+            .then(|| self.cluster.own_load().load)
     }
 }
 
 fn there(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
-    let stays = |(_, member): &(&NodeId, &Member)| matches!(member.state, MemberState::Joining | MemberState::Member);
-    state.members.iter().filter(stays).map(|(node, member)| (*node, member))
+    let stays = |(_, member): &(&NodeId, &Member)| {
+        matches!(member.state, MemberState::Joining | MemberState::Member)
+    };
+    state
+        .members
+        .iter()
+        .filter(stays)
+        .map(|(node, member)| (*node, member))
 }
 
 /// Whether this node's devices can reach another node at `url`. A loopback URL works only if both nodes are on one
@@ -73,7 +107,10 @@ fn is_reached(url: &str, addresses: &[String], mine: &[String]) -> bool {
 }
 
 fn hosts(addresses: &[String]) -> BTreeSet<&str> {
-    addresses.iter().filter_map(|address| Some(address.rsplit_once(':')?.0)).collect()
+    addresses
+        .iter()
+        .filter_map(|address| Some(address.rsplit_once(':')?.0))
+        .collect()
 }
 
 /// The peer's reported load, if it is up and serving.
@@ -85,7 +122,12 @@ fn load_of(seen: &PeerState) -> Option<u8> {
 /// Takes the drain from the control state, which has it before the node's gossip does.
 fn candidate(node: NodeId, member: &Member, load: u8) -> Option<Candidate> {
     let url = member.url.clone().filter(|_| drain_of(member).is_none())?;
-    Some(Candidate { node, url, zone: member.zone.clone(), load })
+    Some(Candidate {
+        node,
+        url,
+        zone: member.zone.clone(),
+        load,
+    })
 }
 
 #[cfg(test)]
@@ -103,7 +145,15 @@ mod tests {
         assert!(is_reached("https://10.0.0.2:7480", &there, &here));
         assert!(is_reached("https://b.example:7480", &there, &here));
         // Several nodes on one machine, as `dev` starts them.
-        assert!(is_reached("http://127.0.0.1:7481", &at("127.0.0.1:7490"), &at("127.0.0.1:7489")));
-        assert!(is_reached("http://127.0.0.1:7481", &at("[fd00::1]:7401"), &at("[fd00::1]:7400")));
+        assert!(is_reached(
+            "http://127.0.0.1:7481",
+            &at("127.0.0.1:7490"),
+            &at("127.0.0.1:7489")
+        ));
+        assert!(is_reached(
+            "http://127.0.0.1:7481",
+            &at("[fd00::1]:7401"),
+            &at("[fd00::1]:7400")
+        ));
     }
 }

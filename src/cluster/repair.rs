@@ -19,7 +19,8 @@ use crate::repair::nodes::Digested;
 use crate::repair::scrub::Scrubber;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{
-    ANSWER_BUDGET, COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, PARTITIONS, REPAIR_OVERLAY_BYTES, ROOTS_EVERY,
+    ANSWER_BUDGET, COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, PARTITIONS, REPAIR_OVERLAY_BYTES,
+    ROOTS_EVERY,
 };
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::Keys;
@@ -118,18 +119,34 @@ impl Repair {
     }
 
     /// Tests whether `other` also owns a bucket in this partition. `None` if this node may not be a source of the partition.
-    fn shares(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<impl Fn(BucketId) -> bool> {
+    fn shares(
+        &self,
+        view: &View,
+        other: NodeId,
+        partition: PartitionId,
+    ) -> Option<impl Fn(BucketId) -> bool> {
         let assignment = view.assignment(partition);
         let me = self.cluster.who.node;
-        let is_shared = move |id| view.bucket(id).is_some_and(|known| assignment.shares(me, other, known.numbers));
-        self.handoff.may_be_source(view, partition).then_some(is_shared)
+        let is_shared = move |id| {
+            view.bucket(id)
+                .is_some_and(|known| assignment.shares(me, other, known.numbers))
+        };
+        self.handoff
+            .may_be_source(view, partition)
+            .then_some(is_shared)
     }
 
     /// The root over the shared buckets. `None` also while the partition has no summary.
     fn root(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Root> {
         let is_shared = self.shares(view, other, partition)?;
-        let sum = self.store.summaries().read(partition, |summary| summary.totals(is_shared).root)?;
-        Some(Root { sum, settled: self.store.is_settled(partition) })
+        let sum = self
+            .store
+            .summaries()
+            .read(partition, |summary| summary.totals(is_shared).root)?;
+        Some(Root {
+            sum,
+            settled: self.store.is_settled(partition),
+        })
     }
 
     /// Waits until the summaries include all durable writes, so that two owners differ only by writes in flight. `None` if
@@ -141,15 +158,30 @@ impl Repair {
         }
 
         let store = Arc::clone(&self.store);
-        let wait = move || Ok(store.progress().wait_for(durable, time::mono() + ANSWER_BUDGET / 4));
-        worker::block("waiting for the index", wait).await.ok()?.ok()
+        let wait = move || {
+            Ok(store
+                .progress()
+                .wait_for(durable, time::mono() + ANSWER_BUDGET / 4))
+        };
+        worker::block("waiting for the index", wait)
+            .await
+            .ok()?
+            .ok()
     }
 
     fn expect_roots(&self, peers: impl Iterator<Item = NodeId>) {
         let live = self.cluster.live();
         let mut since = self.uncompared_since.lock();
-        let with_time = |peer| (peer, since.get(&peer).copied().unwrap_or_else(SteadyTime::now));
-        *since = peers.filter(|peer| live.contains(peer)).map(with_time).collect();
+        let with_time = |peer| {
+            (
+                peer,
+                since.get(&peer).copied().unwrap_or_else(SteadyTime::now),
+            )
+        };
+        *since = peers
+            .filter(|peer| live.contains(peer))
+            .map(with_time)
+            .collect();
     }
 
     /// Compares partitions with their other owners until the node stops.
@@ -160,7 +192,10 @@ impl Repair {
             turns: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)),
         };
         loop {
-            self.next_round_ms.store((SteadyTime::now() + ROOTS_EVERY).as_millis(), Ordering::Relaxed);
+            self.next_round_ms.store(
+                (SteadyTime::now() + ROOTS_EVERY).as_millis(),
+                Ordering::Relaxed,
+            );
             tokio::select! {
                 () = self.stopping.begun() => return,
                 () = tokio::time::sleep(ROOTS_EVERY) => {}
@@ -186,20 +221,33 @@ impl Rounds {
         let me = repair.cluster.who.node;
         let numbers = view.state.numbers();
         let partitions = |other: NodeId| {
-            let both =
-                |partition: &PartitionId| numbers.iter().any(|it| view.assignment(*partition).shares(me, other, *it));
+            let both = |partition: &PartitionId| {
+                numbers
+                    .iter()
+                    .any(|it| view.assignment(*partition).shares(me, other, *it))
+            };
             PartitionId::all().filter(both).collect::<BTreeSet<_>>()
         };
-        let others = view.state.members.keys().copied().filter(|other| *other != me);
-        let pairs: BTreeMap<NodeId, BTreeSet<PartitionId>> =
-            others.map(|other| (other, partitions(other))).filter(|(_, partitions)| !partitions.is_empty()).collect();
-        repair
-            .ledger
-            .lock()
-            .keep(|partition, other| pairs.get(&other).is_some_and(|partitions| partitions.contains(&partition)));
+        let others = view
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(|other| *other != me);
+        let pairs: BTreeMap<NodeId, BTreeSet<PartitionId>> = others
+            .map(|other| (other, partitions(other)))
+            .filter(|(_, partitions)| !partitions.is_empty())
+            .collect();
+        repair.ledger.lock().keep(|partition, other| {
+            pairs
+                .get(&other)
+                .is_some_and(|partitions| partitions.contains(&partition))
+        });
         repair.expect_roots(pairs.keys().copied());
 
-        let there = pairs.into_iter().filter(|(other, _)| !repair.cluster.is_silent(*other));
+        let there = pairs
+            .into_iter()
+            .filter(|(other, _)| !repair.cluster.is_silent(*other));
         let asked = there.map(|(other, partitions)| ask_roots(repair, &view, other, partitions));
         for (other, roots) in join_all(asked).await {
             if !roots.is_empty() {
@@ -208,9 +256,17 @@ impl Rounds {
             self.compare(repair, &view, other, roots);
         }
 
-        let lasting = repair.ledger.lock().differing_for(SCRUB_AFTER_MS, SteadyTime::now().as_millis());
-        let lasting: BTreeSet<_> = lasting.into_iter().map(|(partition, _)| partition).collect();
-        lasting.difference(&self.scrubbed).for_each(|partition| repair.scrubber.request(*partition));
+        let lasting = repair
+            .ledger
+            .lock()
+            .differing_for(SCRUB_AFTER_MS, SteadyTime::now().as_millis());
+        let lasting: BTreeSet<_> = lasting
+            .into_iter()
+            .map(|(partition, _)| partition)
+            .collect();
+        lasting
+            .difference(&self.scrubbed)
+            .for_each(|partition| repair.scrubber.request(*partition));
         self.scrubbed = lasting;
     }
 
@@ -225,15 +281,28 @@ impl Rounds {
 
         for (partition, roots) in roots {
             count(&repair.counts.compared, 1);
-            let Some(mode) = repair.ledger.lock().roots(me, other, partition, roots, SteadyTime::now().as_millis())
-            else {
+            let Some(mode) = repair.ledger.lock().roots(
+                me,
+                other,
+                partition,
+                roots,
+                SteadyTime::now().as_millis(),
+            ) else {
                 continue;
             };
             if self.under_way.len() >= COMPARISONS_AT_ONCE {
-                repair.ledger.lock().ended(other, partition, None, 0, SteadyTime::now().as_millis());
+                repair.ledger.lock().ended(
+                    other,
+                    partition,
+                    None,
+                    0,
+                    SteadyTime::now().as_millis(),
+                );
             } else {
-                let comparing = Comparing::new(repair, view, other, partition, Arc::clone(&self.turns));
-                self.under_way.push(worker::spawn("comparing a partition", comparing.run(mode)));
+                let comparing =
+                    Comparing::new(repair, view, other, partition, Arc::clone(&self.turns));
+                self.under_way
+                    .push(worker::spawn("comparing a partition", comparing.run(mode)));
             }
         }
     }
@@ -246,7 +315,10 @@ async fn ask_roots(
     other: NodeId,
     partitions: BTreeSet<PartitionId>,
 ) -> (NodeId, Vec<(PartitionId, (Root, Root))>) {
-    let asked = partitions.iter().map(|partition| (*partition, view.assignment(*partition).epoch)).collect();
+    let asked = partitions
+        .iter()
+        .map(|partition| (*partition, view.assignment(*partition).epoch))
+        .collect();
     let question = RequestFrame {
         epoch: view.state.layout.version,
         view: view.index,
@@ -256,27 +328,42 @@ async fn ask_roots(
         stamp: repair.cluster.stamp(),
         request: Request::Roots { partitions: asked },
     };
-    let roots = match repair.cluster.ask(other, Lane::Bulk, question.encode(), ANSWER_BUDGET).await {
-        Ok(ResponseFrame { response: Response::Roots(roots), .. })
-            if roots.len() == partitions.len() && roots.len() <= PARTITIONS =>
-        {
-            roots
-        }
+    let roots = match repair
+        .cluster
+        .ask(other, Lane::Bulk, question.encode(), ANSWER_BUDGET)
+        .await
+    {
+        Ok(ResponseFrame {
+            response: Response::Roots(roots),
+            ..
+        }) if roots.len() == partitions.len() && roots.len() <= PARTITIONS => roots,
         Ok(_) | Err(_) => Vec::new(),
     };
     if repair.catch_up().await.is_none() {
         return (other, Vec::new());
     }
 
-    let pair =
-        |(partition, theirs): (_, Option<Root>)| Some((partition, (repair.root(view, other, partition)?, theirs?)));
-    (other, partitions.into_iter().zip(roots).filter_map(pair).collect())
+    let pair = |(partition, theirs): (_, Option<Root>)| {
+        Some((partition, (repair.root(view, other, partition)?, theirs?)))
+    };
+    (
+        other,
+        partitions.into_iter().zip(roots).filter_map(pair).collect(),
+    )
 }
 
 /// Records the end of a comparison.
 fn note(repair: &Repair, other: NodeId, partition: PartitionId, ended: Option<Ended>, pages: u32) {
-    repair.ledger.lock().ended(other, partition, ended, pages, SteadyTime::now().as_millis());
-    let Some(ended) = ended.filter(|ended| ended.differing > 0) else { return };
+    repair.ledger.lock().ended(
+        other,
+        partition,
+        ended,
+        pages,
+        SteadyTime::now().as_millis(),
+    );
+    let Some(ended) = ended.filter(|ended| ended.differing > 0) else {
+        return;
+    };
     count(&repair.counts.differing, ended.differing);
     tracing::info!(
         %partition, node = %other, keys = ended.differing, brought = ended.brought, sent = ended.sent,

@@ -57,29 +57,47 @@ impl Restarts {
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
-        let missing = || NodeError::NotFound { what: "node", name: node.to_string() };
+        let missing = || NodeError::NotFound {
+            what: "node",
+            name: node.to_string(),
+        };
         let name = &state.member(node).ok_or_else(missing)?.name;
         self.check_restart(&state, node, name)?;
-        self.claim_restart(caller, node, format!("asks machine `{name}` to restart")).await?;
+        self.claim_restart(caller, node, format!("asks machine `{name}` to restart"))
+            .await?;
 
         let result = if node == self.cluster.who.node {
             self.restart_on_request().await
         } else {
-            self.cluster.ask_json(node, Question::Restart, RESTART_REQUEST_TIMEOUT).await.map(drop)
+            self.cluster
+                .ask_json(node, Question::Restart, RESTART_REQUEST_TIMEOUT)
+                .await
+                .map(drop)
         };
         result.map_err(|why| conflict_error(format!("{name} does not restart: {why}")))
     }
 
     /// Records the restart in the audit log, unless another machine is restarting.
-    async fn claim_restart(&self, caller: &Caller, node: NodeId, audit_text: String) -> Result<(), NodeError> {
+    async fn claim_restart(
+        &self,
+        caller: &Caller,
+        node: NodeId,
+        audit_text: String,
+    ) -> Result<(), NodeError> {
         let record = AuditAction::RestartNode.on_node(node);
         check_no_recent_restart(&self.control.state(), node, u64::MAX)?;
-        self.control.record_audit(caller, record.clone(), audit_text).await?;
+        self.control
+            .record_audit(caller, record.clone(), audit_text)
+            .await?;
 
         // The audit log has the same order on all machines, so the later of two concurrent restarts is refused.
         let state = self.control.state();
-        let own_seq =
-            state.audit.entries().rev().find(|entry| entry.record == record).map_or(u64::MAX, |entry| entry.seq);
+        let own_seq = state
+            .audit
+            .entries()
+            .rev()
+            .find(|entry| entry.record == record)
+            .map_or(u64::MAX, |entry| entry.seq);
         check_no_recent_restart(&state, node, own_seq)
     }
 
@@ -91,8 +109,16 @@ impl Restarts {
         prepare: impl Future<Output = Result<(), NodeError>>,
     ) -> Result<(), NodeError> {
         let who = &self.cluster.who;
-        let caller = Caller { name: who.name.as_str().into(), ..Caller::local() };
-        self.claim_restart(&caller, who.node, format!("asks machine `{}` to restart and {purpose}", who.name)).await?;
+        let caller = Caller {
+            name: who.name.as_str().into(),
+            ..Caller::local()
+        };
+        self.claim_restart(
+            &caller,
+            who.node,
+            format!("asks machine `{}` to restart and {purpose}", who.name),
+        )
+        .await?;
 
         prepare.await?;
         self.switch.send_replace(true);
@@ -102,7 +128,9 @@ impl Restarts {
     /// Restarts this machine when a recovery has replaced its history of the control state.
     pub async fn follow_recovery(self: Arc<Self>) {
         self.control.group.must_restart().await;
-        tracing::warn!("this node follows a recovery from another history; it restarts to drop the buckets of its own");
+        tracing::warn!(
+            "this node follows a recovery from another history; it restarts to drop the buckets of its own"
+        );
         self.switch.send_replace(true);
     }
 
@@ -115,7 +143,11 @@ impl Restarts {
 
         let this = Arc::clone(self);
         worker::spawn("raising the start number", async move {
-            match this.cluster.change_marks(move |marks| marks.starts = marks.starts.max(earlier)).await {
+            match this
+                .cluster
+                .change_marks(move |marks| marks.starts = marks.starts.max(earlier))
+                .await
+            {
                 Ok(()) if this.switch.send_replace(true) => {}
                 Ok(()) => tracing::warn!(
                     earlier,
@@ -133,29 +165,49 @@ impl Restarts {
         let mut others = self.cluster.serving();
         others.remove(&self.cluster.who.node);
         self.has_quorums(&state, &others)
-            && self.check_restart(&state, self.cluster.who.node, &self.cluster.who.name).is_ok()
+            && self
+                .check_restart(&state, self.cluster.who.node, &self.cluster.who.name)
+                .is_ok()
     }
 
     /// Whether the nodes in `up` form a majority of the control group and a quorum for all data.
     fn has_quorums(&self, state: &State, up: &BTreeSet<NodeId>) -> bool {
         let voters = self.control.group.voters();
-        let has_majority = 2 * voters.iter().filter(|voter| up.contains(voter)).count() > voters.len();
+        let has_majority =
+            2 * voters.iter().filter(|voter| up.contains(voter)).count() > voters.len();
         has_majority && margin(state, up).is_none_or(|margin| margin.left.is_some())
     }
 
     fn check_restart(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
-        if state.update.rollout.as_ref().is_some_and(|rollout| !rollout.is_complete(&state.members)) {
-            return Err(conflict_error("an update is under way; let it finish, or go back"));
+        if state
+            .update
+            .rollout
+            .as_ref()
+            .is_some_and(|rollout| !rollout.is_complete(&state.members))
+        {
+            return Err(conflict_error(
+                "an update is under way; let it finish, or go back",
+            ));
         }
 
-        let others: BTreeSet<NodeId> =
-            state.members.keys().copied().filter(|it| *it != node && state.member(*it).is_some()).collect();
-        let up: BTreeSet<NodeId> = others.intersection(&self.cluster.serving()).copied().collect();
+        let others: BTreeSet<NodeId> = state
+            .members
+            .keys()
+            .copied()
+            .filter(|it| *it != node && state.member(*it).is_some())
+            .collect();
+        let up: BTreeSet<NodeId> = others
+            .intersection(&self.cluster.serving())
+            .copied()
+            .collect();
         if self.has_quorums(state, &up) {
             return Ok(());
         }
 
-        let down: Vec<&str> = others.difference(&up).filter_map(|it| Some(state.member(*it)?.name.as_str())).collect();
+        let down: Vec<&str> = others
+            .difference(&up)
+            .filter_map(|it| Some(state.member(*it)?.name.as_str()))
+            .collect();
         if !down.is_empty() {
             return Err(conflict_error(format!(
                 "requests would fail without {name}; bring {} back first",
@@ -163,7 +215,9 @@ impl Restarts {
             )));
         }
         if !is_synced(state) {
-            return Err(conflict_error(format!("requests would fail without {name}; wait until all data is copied")));
+            return Err(conflict_error(format!(
+                "requests would fail without {name}; wait until all data is copied"
+            )));
         }
         // All peers are up and synced, so this cluster simply has no spare replica. Waiting would not help.
         Ok(())
@@ -174,13 +228,22 @@ impl Restarts {
     pub async fn wait_for_peers_to_catch_up(&self) {
         let me = self.cluster.who.node;
         let is_leader = self.control.group.leader() == Some(me);
-        let others = self.cluster.serving().into_iter().filter(|node| is_leader && *node != me);
+        let others = self
+            .cluster
+            .serving()
+            .into_iter()
+            .filter(|node| is_leader && *node != me);
 
         // An empty request is enough, because a node responds to a data request only once it has the sender's view.
-        join_all(
-            others
-                .map(|node| self.cluster.request(node, Request::Roots { partitions: Vec::new() }, SHARE_VIEW_TIMEOUT)),
-        )
+        join_all(others.map(|node| {
+            self.cluster.request(
+                node,
+                Request::Roots {
+                    partitions: Vec::new(),
+                },
+                SHARE_VIEW_TIMEOUT,
+            )
+        }))
         .await;
     }
 
@@ -195,7 +258,9 @@ impl Restarts {
     pub(crate) async fn check_configuration(&self) -> Result<(), String> {
         match self.configuration.reload(Reload::Check).await {
             Ok(_) => Ok(()),
-            Err(NodeError::BadConfig(why)) => Err(format!("it would not start again with its configuration ({why})")),
+            Err(NodeError::BadConfig(why)) => Err(format!(
+                "it would not start again with its configuration ({why})"
+            )),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -204,10 +269,20 @@ impl Restarts {
 /// Refuses if the audit log has a restart of another machine within the last [`RESTART_GAP_MIN`]. Only entries with a
 /// sequence number below `before_seq` count.
 fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Result<(), NodeError> {
-    let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before_seq);
-    let last = entries.find(|entry| entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node));
-    match last.filter(|entry| WallTime::now().as_millis().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)) {
-        Some(_) => Err(conflict_error("another machine is restarting; try again when it is back")),
+    let mut entries = state
+        .audit
+        .entries()
+        .rev()
+        .filter(|entry| entry.seq < before_seq);
+    let last = entries.find(|entry| {
+        entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node)
+    });
+    match last.filter(|entry| {
+        WallTime::now().as_millis().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)
+    }) {
+        Some(_) => Err(conflict_error(
+            "another machine is restarting; try again when it is back",
+        )),
         None => Ok(()),
     }
 }

@@ -183,7 +183,14 @@ impl Ring {
         handoff: Arc<Handoff>,
         last_logged: FindLastLogged,
     ) -> Self {
-        Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), keys, replica, handoff, last_logged }
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            keys,
+            replica,
+            handoff,
+            last_logged,
+        }
     }
 
     /// The number of the node's partitions that have no synced copy on another live node.
@@ -191,25 +198,32 @@ impl Ring {
         let state = self.control.state();
         let live = self.cluster.live();
         let elsewhere = |assignment: &Assignment| {
-            assignment
-                .now
-                .owners
-                .iter()
-                .any(|owner| *owner != node && live.contains(owner) && assignment.now.is_synced(*owner))
+            assignment.now.owners.iter().any(|owner| {
+                *owner != node && live.contains(owner) && assignment.now.is_synced(*owner)
+            })
         };
-        let its = state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&node));
+        let its = state
+            .layout
+            .assignments()
+            .filter(|(_, assignment)| assignment.now.owners.contains(&node));
         its.filter(|(_, assignment)| !elsewhere(assignment)).count()
     }
 
     pub fn copies(&self) -> Copies {
         let state = self.control.state();
         let live = self.cluster.live();
-        let mut copies = Copies { wanted: 0, there: 0, each: 0 };
+        let mut copies = Copies {
+            wanted: 0,
+            there: 0,
+            each: 0,
+        };
         for (_, assignment) in state.layout.assignments() {
             let owners = assignment.now.owners.iter().take(COUNTED);
             copies.each = copies.each.max(owners.len());
             copies.wanted += owners.len();
-            copies.there += owners.filter(|owner| live.contains(owner) && assignment.now.is_synced(**owner)).count();
+            copies.there += owners
+                .filter(|owner| live.contains(owner) && assignment.now.is_synced(**owner))
+                .count();
         }
         copies
     }
@@ -218,33 +232,53 @@ impl Ring {
         let view = self.control.view();
         let layout: &Layout = &view.state.layout;
         let stands = health_of(layout, &self.cluster.live(), &view.state.user_numbers());
-        let partition = |((id, assignment), stands): ((PartitionId, &Assignment), &PartitionHealth)| {
-            let next = assignment.next.as_ref().map(|next| list_view(&next.list));
-            let strict = stands.strict.map(in_word);
-            let weak = stands.weak.map(in_word);
-            PartitionView {
-                id,
-                epoch: assignment.epoch,
-                phase: phase_of(assignment).to_owned(),
-                strict: strict.map(str::to_owned),
-                weak: weak.map(str::to_owned),
-                now: list_view(&assignment.now),
-                next,
-            }
-        };
+        let partition =
+            |((id, assignment), stands): ((PartitionId, &Assignment), &PartitionHealth)| {
+                let next = assignment.next.as_ref().map(|next| list_view(&next.list));
+                let strict = stands.strict.map(in_word);
+                let weak = stands.weak.map(in_word);
+                PartitionView {
+                    id,
+                    epoch: assignment.epoch,
+                    phase: phase_of(assignment).to_owned(),
+                    strict: strict.map(str::to_owned),
+                    weak: weak.map(str::to_owned),
+                    now: list_view(&assignment.now),
+                    next,
+                }
+            };
         let partitions: Vec<_> = layout.assignments().zip(&stands).map(partition).collect();
         let leaving = layout.leaving.iter().map(|(id, zone)| (*id, zone.clone()));
-        let mut nodes: Vec<_> = layout.nodes.iter().map(|(id, node)| (*id, node.zone.clone())).chain(leaving).collect();
+        let mut nodes: Vec<_> = layout
+            .nodes
+            .iter()
+            .map(|(id, node)| (*id, node.zone.clone()))
+            .chain(leaving)
+            .collect();
         nodes.sort_unstable();
-        let name = |id: NodeId| view.state.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
+        let name = |id: NodeId| {
+            view.state
+                .members
+                .get(&id)
+                .map(|member| member.name.clone())
+                .unwrap_or_default()
+        };
         let share = |(id, zone): (NodeId, String)| ShareView {
             id,
             name: name(id),
             zone,
-            owns: partitions.iter().filter(|partition| is_among(&partition.now, id)).count(),
+            owns: partitions
+                .iter()
+                .filter(|partition| is_among(&partition.now, id))
+                .count(),
             comes: partitions
                 .iter()
-                .filter(|partition| partition.next.as_ref().is_some_and(|next| is_among(next, id)))
+                .filter(|partition| {
+                    partition
+                        .next
+                        .as_ref()
+                        .is_some_and(|next| is_among(next, id))
+                })
                 .filter(|partition| !is_among(&partition.now, id))
                 .count(),
             adopted: layout.adopted.get(&id).copied(),
@@ -263,7 +297,19 @@ impl Ring {
             since: time::rfc3339(pause.since_ms),
             until: time::rfc3339(pause.until_ms),
         });
-        RingView { version, planned, at_rest, phases, nodes, partitions, handoff, strict, weak, transfers, pause }
+        RingView {
+            version,
+            planned,
+            at_rest,
+            phases,
+            nodes,
+            partitions,
+            handoff,
+            strict,
+            weak,
+            transfers,
+            pause,
+        }
     }
 
     /// What each node still has to merge. The layout gives the amount, and the node reports the rate.
@@ -277,7 +323,11 @@ impl Ring {
                 .filter(|(_, assignment)| !assignment.sources(node, &numbers).is_empty())
                 .count()
         };
-        let there = view.state.members.iter().filter(|(id, _)| view.state.member(**id).is_some());
+        let there = view
+            .state
+            .members
+            .iter()
+            .filter(|(id, _)| view.state.member(**id).is_some());
         let of_node = |(id, member): (&NodeId, &Member)| {
             let partitions = Some(left(*id)).filter(|left| *left > 0)?;
             let told = self.cluster.load_of(*id).map(|told| told.handoff);
@@ -346,7 +396,11 @@ pub fn phases_of(layout: &Layout) -> Phases {
 }
 
 fn list_view(list: &List) -> ListView {
-    ListView { owners: list.owners.clone(), synced: list.synced.clone(), struck: list.struck }
+    ListView {
+        owners: list.owners.clone(),
+        synced: list.synced.clone(),
+        struck: list.struck,
+    }
 }
 
 /// Whether a node is within the first three of a list.

@@ -39,11 +39,23 @@ impl Ring {
         let mut intact = live.clone();
         intact.retain(|node| !self.is_damaged(&state, *node));
         let margins = survives::survives(&state.layout, &intact, &state.user_numbers());
-        let data = margins.strict.or(margins.weak).map(|margins| margins.machines);
+        let data = margins
+            .strict
+            .or(margins.weak)
+            .map(|margins| margins.machines);
         let voters = self.control.group.voters();
-        let votes = voters.iter().filter(|voter| live.contains(voter)).count().checked_sub(voters.len() / 2 + 1);
+        let votes = voters
+            .iter()
+            .filter(|voter| live.contains(voter))
+            .count()
+            .checked_sub(voters.len() / 2 + 1);
         let of_data = |cause: Cause| {
-            let Cause { partition, owners, need, .. } = cause;
+            let Cause {
+                partition,
+                owners,
+                need,
+                ..
+            } = cause;
             format!(
                 "part {partition} of the data has {owners} complete copies on machines that are up, and requests need {need}"
             )
@@ -68,28 +80,53 @@ impl Ring {
             }
         };
         let Step { text, page } = self.next_step(&state, &live);
-        Survives { machines: u32::try_from(machines).unwrap_or(u32::MAX), reason, next: text, page }
+        Survives {
+            machines: u32::try_from(machines).unwrap_or(u32::MAX),
+            reason,
+            next: text,
+            page,
+        }
     }
 
     /// Whether a member lacks some of its copies. Each of the first two alarms alone can outlast the repair.
     fn is_damaged(&self, state: &State, node: NodeId) -> bool {
         let has = |code| self.cluster.has_alarm(node, code);
-        state.layout.has_others(node) && ((has(Code::ScrubFailed) && has(Code::CorruptRecord)) || has(Code::FilesGone))
+        state.layout.has_others(node)
+            && ((has(Code::ScrubFailed) && has(Code::CorruptRecord)) || has(Code::FilesGone))
     }
 
     /// The operator's next step to survive more: the first case below that applies.
     fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> Step {
         let there = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
-        let down: Vec<_> = state.members.iter().filter(there).filter(|(id, _)| !live.contains(id)).collect();
+        let down: Vec<_> = state
+            .members
+            .iter()
+            .filter(there)
+            .filter(|(id, _)| !live.contains(id))
+            .collect();
         if let [(id, member)] = *down {
-            let text = format!("start machine `{}` again, or replace it if it is gone for good", member.name);
-            return Step { text, page: format!("/members/{id}") };
+            let text = format!(
+                "start machine `{}` again, or replace it if it is gone for good",
+                member.name
+            );
+            return Step {
+                text,
+                page: format!("/members/{id}"),
+            };
         }
         if !down.is_empty() {
             let text = format!("start the {} machines that are down", down.len());
-            return Step { text, page: "/members?show=trouble".to_owned() };
+            return Step {
+                text,
+                page: "/members?show=trouble".to_owned(),
+            };
         }
-        if let Some((id, member)) = state.members.iter().filter(there).find(|(id, _)| self.is_damaged(state, **id)) {
+        if let Some((id, member)) = state
+            .members
+            .iter()
+            .filter(there)
+            .find(|(id, _)| self.is_damaged(state, **id))
+        {
             return Step {
                 text: format!("see the alarm about the disk of machine `{}`", member.name),
                 page: format!("/members/{id}"),
@@ -97,19 +134,34 @@ impl Ring {
         }
         if let Some(staged) = state.staged.as_ref() {
             let text = format!("look at plan {}, which waits, and start it", staged.version);
-            return Step { text, page: "/ring#plan".to_owned() };
+            return Step {
+                text,
+                page: "/ring#plan".to_owned(),
+            };
         }
         if !is_synced(state) {
             let paused = self.handoff.pause().is_some();
-            let text = if paused { "let copying go on" } else { "wait until all data is copied" };
-            return Step { text: text.to_owned(), page: "/ring#transfers".to_owned() };
+            let text = if paused {
+                "let copying go on"
+            } else {
+                "wait until all data is copied"
+            };
+            return Step {
+                text: text.to_owned(),
+                page: "/ring#transfers".to_owned(),
+            };
         }
         let needs_all_copies = |it: Numbers| it.r.max(it.w) >= it.n;
         if state.layout.nodes.len() >= 3
-            && let Some((name, _)) = state.user_buckets().find(|(_, bucket)| needs_all_copies(bucket.numbers.now))
+            && let Some((name, _)) = state
+                .user_buckets()
+                .find(|(_, bucket)| needs_all_copies(bucket.numbers.now))
         {
             let text = format!("let bucket `{name}` keep more copies than a read or a write needs");
-            return Step { text, page: format!("/data/{name}/about") };
+            return Step {
+                text,
+                page: format!("/data/{name}/about"),
+            };
         }
 
         let page = "/members#invite".to_owned();
@@ -119,16 +171,26 @@ impl Ring {
             3 | 4 => "use five machines, and buckets with 5 copies",
             _ => "use buckets with more copies",
         };
-        Step { text: text.to_owned(), page }
+        Step {
+            text: text.to_owned(),
+            page,
+        }
     }
 }
 
 /// Why a cluster with a single owner survives no failure.
 fn of_one_owner(state: &State) -> String {
-    let machines = state.members.values().filter(|member| member.state != MemberState::Removed).count();
+    let machines = state
+        .members
+        .values()
+        .filter(|member| member.state != MemberState::Removed)
+        .count();
     match machines {
         1 => "this is the only machine; with two more, any one may fail".to_owned(),
         2 => "one of two machines has all data; with a third, any one may fail".to_owned(),
-        _ => "one machine has all data; it is still being copied to the others, see `ringfort ring`".to_owned(),
+        _ => {
+            "one machine has all data; it is still being copied to the others, see `ringfort ring`"
+                .to_owned()
+        }
     }
 }

@@ -1,6 +1,9 @@
 //! Keys of either kind that `age-keygen` makes, for bundles and backups. The format is age-encryption.org/v1.
 
-#![expect(deprecated, reason = "`age` prefers post-quantum keys, but vendors have X25519 keys, and those keep working")]
+#![expect(
+    deprecated,
+    reason = "`age` prefers post-quantum keys, but vendors have X25519 keys, and those keep working"
+)]
 
 use std::io::{self, Read, Write};
 use std::str::FromStr;
@@ -23,7 +26,9 @@ impl FromStr for AgeKey {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.parse().map(Self::X25519).or_else(|_other| text.parse().map(|key| Self::PostQuantum(Box::new(key))))
+        text.parse()
+            .map(Self::X25519)
+            .or_else(|_other| text.parse().map(|key| Self::PostQuantum(Box::new(key))))
     }
 }
 
@@ -33,45 +38,76 @@ pub fn encrypt<W: Write>(keys: &[AgeKey], to: W) -> io::Result<StreamWriter<W>> 
         AgeKey::X25519(key) => key as &dyn age::Recipient,
         AgeKey::PostQuantum(key) => &**key,
     });
-    age::Encryptor::with_recipients(recipients).map_err(io::Error::other)?.wrap_output(to)
+    age::Encryptor::with_recipients(recipients)
+        .map_err(io::Error::other)?
+        .wrap_output(to)
 }
 
 /// Decrypts with any of the keys in a file of `age-keygen`. An error never quotes a key.
 pub fn decrypt<R: Read>(key_file: &[u8], sealed: R) -> Result<impl Read + use<R>, String> {
     if key_file.starts_with(MAGIC) || key_file.starts_with(b"-----BEGIN AGE") {
-        return Err("the key file has a passphrase; give the output of `age --decrypt FILE` in its place".to_owned());
+        return Err(
+            "the key file has a passphrase; give the output of `age --decrypt FILE` in its place"
+                .to_owned(),
+        );
     }
     let text = ascii_text(key_file);
-    let classic = text
-        .split_whitespace()
-        .filter_map(|word| Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>));
+    let classic = text.split_whitespace().filter_map(|word| {
+        Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>)
+    });
     let post_quantum = text
         .split_whitespace()
         .filter_map(|word| Some(Box::new(word.parse::<pq::Identity>().ok()?) as Box<dyn Identity>));
     let keys: Vec<_> = classic.chain(post_quantum).collect();
     if keys.is_empty() {
-        return Err("the key file has no line AGE-SECRET-KEY-1…; give the file that age-keygen wrote".to_owned());
+        return Err(
+            "the key file has no line AGE-SECRET-KEY-1…; give the file that age-keygen wrote"
+                .to_owned(),
+        );
     }
     let decryptor = age::Decryptor::new_buffered(io::BufReader::new(sealed));
-    decryptor.and_then(|decryptor| decryptor.decrypt(keys.iter().map(AsRef::as_ref))).map(Decrypted).map_err(|error| {
-        let is_other = matches!(error, age::DecryptError::NoMatchingKeys);
-        if is_other { "it is encrypted to another key".to_owned() } else { format!("it cannot be decrypted: {error}") }
-    })
+    decryptor
+        .and_then(|decryptor| decryptor.decrypt(keys.iter().map(AsRef::as_ref)))
+        .map(Decrypted)
+        .map_err(|error| {
+            let is_other = matches!(error, age::DecryptError::NoMatchingKeys);
+            if is_other {
+                "it is encrypted to another key".to_owned()
+            } else {
+                format!("it cannot be decrypted: {error}")
+            }
+        })
 }
 
 /// The public keys of a file of `age-keygen`. They are of one kind, because `age` does not encrypt to both at once.
 pub fn public_keys(key_file: &[u8]) -> Vec<String> {
     let text = ascii_text(key_file);
-    let post_quantum = |word: &str| Some(word.parse::<pq::Identity>().ok()?.to_public().to_string());
-    let classic = |word: &str| Some(word.parse::<x25519::Identity>().ok()?.to_public().to_string());
+    let post_quantum =
+        |word: &str| Some(word.parse::<pq::Identity>().ok()?.to_public().to_string());
+    let classic = |word: &str| {
+        Some(
+            word.parse::<x25519::Identity>()
+                .ok()?
+                .to_public()
+                .to_string(),
+        )
+    };
 
     let keys: Vec<_> = text.split_whitespace().filter_map(post_quantum).collect();
-    if keys.is_empty() { text.split_whitespace().filter_map(classic).collect() } else { keys }
+    if keys.is_empty() {
+        text.split_whitespace().filter_map(classic).collect()
+    } else {
+        keys
+    }
 }
 
 /// PowerShell redirects into UTF-16, and editors add a byte order mark. A key is ASCII, so all else can go.
 fn ascii_text(key_file: &[u8]) -> String {
-    key_file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect()
+    key_file
+        .iter()
+        .filter(|byte| (1..0x80).contains(*byte))
+        .map(|byte| char::from(*byte))
+        .collect()
 }
 
 /// Names the likely cause in its errors.
@@ -79,6 +115,8 @@ struct Decrypted<R>(R);
 
 impl<R: Read> Read for Decrypted<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.0.read(to).map_err(|error| io::Error::new(error.kind(), format!("it is damaged or cut short: {error}")))
+        self.0.read(to).map_err(|error| {
+            io::Error::new(error.kind(), format!("it is damaged or cut short: {error}"))
+        })
     }
 }

@@ -17,33 +17,55 @@ use ringfort_proto::hub::window::Window;
 
 pub(super) fn check_peer_listen(value: &str) -> Result<(), String> {
     let good = value == "none" || value.parse::<SocketAddr>().is_ok();
-    good.then_some(()).ok_or_else(|| format!("`{value}` is not ADDRESS:PORT, such as 0.0.0.0:7400, and not `none`"))
+    good.then_some(()).ok_or_else(|| {
+        format!("`{value}` is not ADDRESS:PORT, such as 0.0.0.0:7400, and not `none`")
+    })
 }
 
 pub(super) fn check_advertise(value: &str) -> Result<(), String> {
     let good = |word: &str| is_address(&listen::with_port(word, 1));
-    let reason = || format!("`{value}` is not HOST or HOST:PORT, with [brackets] around an IPv6 address and its port");
+    let reason = || {
+        format!(
+            "`{value}` is not HOST or HOST:PORT, with [brackets] around an IPv6 address and its port"
+        )
+    };
     words(value).all(good).then_some(()).ok_or_else(reason)
 }
 
 pub(super) fn check_may_call(value: &str) -> Result<(), String> {
     let wrong = words(value).find(|word| !is_address(word));
-    wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not HOST:PORT, such as erp.example:443")))
+    wrong.map_or(Ok(()), |word| {
+        Err(format!(
+            "`{word}` is not HOST:PORT, such as erp.example:443"
+        ))
+    })
 }
 
 pub(super) fn check_proxy(value: &str) -> Result<(), String> {
-    if value.is_empty() { Ok(()) } else { value.parse::<Proxy>().map(drop).map_err(str::to_owned) }
+    if value.is_empty() {
+        Ok(())
+    } else {
+        value.parse::<Proxy>().map(drop).map_err(str::to_owned)
+    }
 }
 
 pub(super) fn check_direct(value: &str) -> Result<(), String> {
-    let wrong = words(value).find(|word| !proxy::is_host(word) && proxy::host_and_port(word).is_none());
-    wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not HOST, HOST:PORT or .DOMAIN, such as .site.example")))
+    let wrong =
+        words(value).find(|word| !proxy::is_host(word) && proxy::host_and_port(word).is_none());
+    wrong.map_or(Ok(()), |word| {
+        Err(format!(
+            "`{word}` is not HOST, HOST:PORT or .DOMAIN, such as .site.example"
+        ))
+    })
 }
 
 /// From the smallest size that a client can ask for (RFC 6066 §4) to the largest that TLS allows.
 pub(super) fn check_record_bytes(value: &str) -> Result<(), String> {
-    let good = value.parse::<usize>().is_ok_and(|bytes| (512..=16_384).contains(&bytes));
-    good.then_some(()).ok_or_else(|| format!("`{value}` is not a number from 512 to 16384"))
+    let good = value
+        .parse::<usize>()
+        .is_ok_and(|bytes| (512..=16_384).contains(&bytes));
+    good.then_some(())
+        .ok_or_else(|| format!("`{value}` is not a number from 512 to 16384"))
 }
 
 pub(super) fn check_volume(value: &str) -> Result<(), String> {
@@ -54,26 +76,45 @@ pub(super) fn check_origins(value: &str) -> Result<(), String> {
     let form = "write SCHEME://HOST or SCHEME://HOST:PORT, such as https://panel.example, without a wildcard, a default \
                 port or a slash at the end";
     let wrong = words(value).find(|word| !is_origin(&word.to_ascii_lowercase()));
-    wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not an origin; {form}")))
+    wrong.map_or(Ok(()), |word| {
+        Err(format!("`{word}` is not an origin; {form}"))
+    })
 }
 
 pub(super) fn check_web_port(value: &str) -> Result<(), String> {
     let is_valid = ["", "any"].contains(&value) || value.parse::<u16>().is_ok_and(|port| port > 0);
-    is_valid.then_some(()).ok_or_else(|| format!("`{value}` is neither a port from 1 to 65535 nor `any`"))
+    is_valid
+        .then_some(())
+        .ok_or_else(|| format!("`{value}` is neither a port from 1 to 65535 nor `any`"))
 }
 
 pub(super) fn check_web_url(value: &str) -> Result<(), String> {
-    let origin = value.strip_suffix('/').unwrap_or(value).to_ascii_lowercase();
+    let origin = value
+        .strip_suffix('/')
+        .unwrap_or(value)
+        .to_ascii_lowercase();
     let is_web = origin.starts_with("https://") || origin.starts_with("http://");
-    let is_plain = origin.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":/.-_[]".contains(&byte));
+    let is_plain = origin
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b":/.-_[]".contains(&byte));
     let form = "write https://HOST or https://HOST:PORT, without a default port";
-    (value.is_empty() || (is_web && is_plain && is_origin(&origin))).then_some(()).ok_or_else(|| form.to_owned())
+    (value.is_empty() || (is_web && is_plain && is_origin(&origin)))
+        .then_some(())
+        .ok_or_else(|| form.to_owned())
 }
 
 /// A proxy may serve the console below a path.
 pub(super) fn check_web_console_url(value: &str) -> Result<(), String> {
-    let (origin, path) = value.split_at(value.match_indices('/').nth(2).map_or(value.len(), |(at, _)| at));
-    if !path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte)) {
+    let (origin, path) = value.split_at(
+        value
+            .match_indices('/')
+            .nth(2)
+            .map_or(value.len(), |(at, _)| at),
+    );
+    if !path
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte))
+    {
         return Err("its path may have only letters, digits and / - _ . ~".to_owned());
     }
     check_web_url(origin)
@@ -86,77 +127,122 @@ pub(super) fn check_web_proxies(value: &str) -> Result<(), String> {
 
 /// Whether a browser would write it this way in `Origin`. Any other spelling would never match.
 fn is_origin(text: &str) -> bool {
-    let Ok(uri) = text.parse::<http::Uri>() else { return false };
-    let (Some(scheme), Some(host)) = (uri.scheme_str(), uri.host()) else { return false };
-    let port = uri.port_u16().filter(|port| !matches!((scheme, port), ("http", 80) | ("https", 443)));
+    let Ok(uri) = text.parse::<http::Uri>() else {
+        return false;
+    };
+    let (Some(scheme), Some(host)) = (uri.scheme_str(), uri.host()) else {
+        return false;
+    };
+    let port = uri
+        .port_u16()
+        .filter(|port| !matches!((scheme, port), ("http", 80) | ("https", 443)));
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     !host.is_empty() && !host.contains('*') && text == format!("{scheme}://{host}{port}")
 }
 
 pub(super) fn check_layout_commit(value: &str) -> Result<(), String> {
     let good = ["", "auto", "manual"].contains(&value);
-    good.then_some(()).ok_or_else(|| format!("`{value}` is neither auto nor manual"))
+    good.then_some(())
+        .ok_or_else(|| format!("`{value}` is neither auto nor manual"))
 }
 
 pub(super) fn check_weight(value: &str) -> Result<(), String> {
-    let good = value.parse::<u32>().is_ok_and(|weight| weight <= NODE_WEIGHT_MAX);
-    good.then_some(()).ok_or_else(|| format!("`{value}` is not a number from 0 to {NODE_WEIGHT_MAX}"))
+    let good = value
+        .parse::<u32>()
+        .is_ok_and(|weight| weight <= NODE_WEIGHT_MAX);
+    good.then_some(())
+        .ok_or_else(|| format!("`{value}` is not a number from 0 to {NODE_WEIGHT_MAX}"))
 }
 
 pub(super) fn check_connections(value: &str) -> Result<(), String> {
-    let good = value.is_empty() || value.parse().is_ok_and(|count| (1..=CONNECTIONS_MAX).contains(&count));
-    good.then_some(()).ok_or_else(|| format!("`{value}` is not a number from 1 to {CONNECTIONS_MAX}"))
+    let good = value.is_empty()
+        || value
+            .parse()
+            .is_ok_and(|count| (1..=CONNECTIONS_MAX).contains(&count));
+    good.then_some(())
+        .ok_or_else(|| format!("`{value}` is not a number from 1 to {CONNECTIONS_MAX}"))
 }
 
 /// A level, or targets with levels: `warn,ringfort::http=debug`. A word alone that is no level would mute all others.
 pub(super) fn check_log(value: &str) -> Result<(), String> {
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     match words(value).find(|word| !word.contains('=') && !is_level(word)) {
-        Some(word) => Err(format!("`{word}` is not a level; write error, warn, info, debug, trace, or TARGET=LEVEL")),
-        None => EnvFilter::try_new(value).map(|_| ()).map_err(|error| format!("`{value}` is not understood: {error}")),
+        Some(word) => Err(format!(
+            "`{word}` is not a level; write error, warn, info, debug, trace, or TARGET=LEVEL"
+        )),
+        None => EnvFilter::try_new(value)
+            .map(|_| ())
+            .map_err(|error| format!("`{value}` is not understood: {error}")),
     }
 }
 
 /// In a file a port is a number for others to know; a program that starts a node may let the system choose one.
 pub(super) fn check_ports(value: &str) -> Result<(), String> {
-    match words(value).find(|url| Listen::parse(url).is_ok_and(|listen| listen.address.port() == 0)) {
-        Some(url) => Err(format!("`{url}` has port 0, which is none; write a port from 1 to 65535, such as 7480")),
+    match words(value).find(|url| Listen::parse(url).is_ok_and(|listen| listen.address.port() == 0))
+    {
+        Some(url) => Err(format!(
+            "`{url}` has port 0, which is none; write a port from 1 to 65535, such as 7480"
+        )),
         None => Ok(()),
     }
 }
 
 pub(super) fn check_path(value: &str) -> Result<(), String> {
-    if value.is_empty() { Err("must be a path".to_owned()) } else { check_path_or_empty(value) }
+    if value.is_empty() {
+        Err("must be a path".to_owned())
+    } else {
+        check_path_or_empty(value)
+    }
 }
 
 pub(super) fn check_path_or_empty(value: &str) -> Result<(), String> {
     if value == "~" || value.starts_with("~/") {
         return Err("only a shell knows what `~` means; write the whole path".to_owned());
     }
-    if value.contains('\0') { Err("must be a path".to_owned()) } else { Ok(()) }
+    if value.contains('\0') {
+        Err("must be a path".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
 pub(super) fn check_url_or_empty(value: &str) -> Result<(), String> {
-    let host = value.split_once("://").filter(|(scheme, _)| ["http", "https"].contains(scheme)).map(|(_, rest)| rest);
-    let good = value.is_empty() || host.is_some_and(|host| !host.is_empty() && !host.starts_with('/'));
-    good.then_some(()).ok_or_else(|| format!("`{value}` is no address that begins with https:// or http://"))
+    let host = value
+        .split_once("://")
+        .filter(|(scheme, _)| ["http", "https"].contains(scheme))
+        .map(|(_, rest)| rest);
+    let good =
+        value.is_empty() || host.is_some_and(|host| !host.is_empty() && !host.starts_with('/'));
+    good.then_some(())
+        .ok_or_else(|| format!("`{value}` is no address that begins with https:// or http://"))
 }
 
 pub(super) fn check_hub_url(value: &str) -> Result<(), String> {
-    if value.is_empty() { Ok(()) } else { HubAddress::parse(value).map(drop) }
+    if value.is_empty() {
+        Ok(())
+    } else {
+        HubAddress::parse(value).map(drop)
+    }
 }
 
 pub(super) fn check_hub_bundles(value: &str) -> Result<(), String> {
-    Consent::named(value).map(drop).ok_or_else(|| format!("`{value}` is not `ask`, `always` or `never`"))
+    Consent::named(value)
+        .map(drop)
+        .ok_or_else(|| format!("`{value}` is not `ask`, `always` or `never`"))
 }
 
 pub(super) fn check_update_window(value: &str) -> Result<(), String> {
-    if value.is_empty() { Ok(()) } else { value.parse::<Window>().map(drop) }
+    if value.is_empty() {
+        Ok(())
+    } else {
+        value.parse::<Window>().map(drop)
+    }
 }
 
 pub(super) fn check_check_in_interval(value: &str) -> Result<(), String> {
     let good = value.is_empty() || (5_000..=86_400_000).contains(&units::parse_duration_ms(value)?);
-    good.then_some(()).ok_or_else(|| format!("`{value}` is not between 5s and 1d"))
+    good.then_some(())
+        .ok_or_else(|| format!("`{value}` is not between 5s and 1d"))
 }
 
 /// A mail relay without TLS.
@@ -174,21 +260,29 @@ pub(super) fn check_relay(value: &str) -> Result<(), String> {
 }
 
 pub(super) fn check_syslog(value: &str) -> Result<(), String> {
-    let address = value.strip_prefix("tls://").or_else(|| value.strip_prefix("tcp://"));
+    let address = value
+        .strip_prefix("tls://")
+        .or_else(|| value.strip_prefix("tcp://"));
     let good = value.is_empty() || address.and_then(proxy::host_and_port).is_some();
-    good.then_some(()).ok_or_else(|| "write it as tls://HOST:6514 or tcp://HOST:514; UDP could lose entries".to_owned())
+    good.then_some(()).ok_or_else(|| {
+        "write it as tls://HOST:6514 or tcp://HOST:514; UDP could lose entries".to_owned()
+    })
 }
 
 pub(super) fn check_issuer(value: &str) -> Result<(), String> {
     if value.contains(['@', '?', '#', ' ']) || value.contains("/.well-known/") {
-        return Err("give only the issuer, such as https://login.example/realms/site, without /.well-known".to_owned());
+        return Err(
+            "give only the issuer, such as https://login.example/realms/site, without /.well-known"
+                .to_owned(),
+        );
     }
     check_url_or_empty(value)
 }
 
 pub(super) fn check_truth(value: &str) -> Result<(), String> {
     let good = ["true", "false"].contains(&value);
-    good.then_some(()).ok_or_else(|| format!("`{value}` is neither true nor false"))
+    good.then_some(())
+        .ok_or_else(|| format!("`{value}` is neither true nor false"))
 }
 
 /// Whoever uses it says what is wrong with it.
@@ -198,14 +292,18 @@ pub(super) fn check_any(_value: &str) -> Result<(), String> {
 
 pub(super) fn check_support_key(value: &str) -> Result<(), String> {
     let good = value.is_empty() || value.trim().parse::<crate::age_key::AgeKey>().is_ok();
-    good.then_some(()).ok_or_else(|| "is no public key as age-keygen prints it; copy it whole, from age1 on".to_owned())
+    good.then_some(()).ok_or_else(|| {
+        "is no public key as age-keygen prints it; copy it whole, from age1 on".to_owned()
+    })
 }
 
 pub(super) fn check_backup_keys(value: &str) -> Result<(), String> {
     words(value).try_for_each(check_support_key)?;
     let keys: Vec<_> = words(value).filter_map(|word| word.parse().ok()).collect();
     let good = value.is_empty() || crate::age_key::encrypt(&keys, std::io::sink()).is_ok();
-    good.then_some(()).ok_or_else(|| "give one or more keys, and either all or none of them post-quantum".to_owned())
+    good.then_some(()).ok_or_else(|| {
+        "give one or more keys, and either all or none of them post-quantum".to_owned()
+    })
 }
 
 pub(super) fn check_s3_url(value: &str) -> Result<(), String> {
@@ -214,8 +312,12 @@ pub(super) fn check_s3_url(value: &str) -> Result<(), String> {
     }
 
     let is_http = value.starts_with("https://") || value.starts_with("http://");
-    let uri = value.parse::<http::Uri>().ok().filter(|_| is_http && !value.contains(['@', '?', '#']));
-    let uri = uri.ok_or("write it as https://HOST/BUCKET or https://BUCKET.HOST, without a login")?;
+    let uri = value
+        .parse::<http::Uri>()
+        .ok()
+        .filter(|_| is_http && !value.contains(['@', '?', '#']));
+    let uri =
+        uri.ok_or("write it as https://HOST/BUCKET or https://BUCKET.HOST, without a login")?;
     if uri.path().trim_matches('/').contains('/') {
         return Err("must end with the bucket; put the rest into `backup_s3_folder`".to_owned());
     }
@@ -223,31 +325,43 @@ pub(super) fn check_s3_url(value: &str) -> Result<(), String> {
 }
 
 pub(super) fn check_s3_folder(value: &str) -> Result<(), String> {
-    let is_plain = value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
-    let good = is_plain && value.len() <= 512 && !value.split('/').any(|name| name == "." || name == "..");
-    good.then_some(())
-        .ok_or_else(|| "must be a path such as sites/north, with up to 512 of A-Z a-z 0-9 . _ - /".to_owned())
+    let is_plain = value
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
+    let good =
+        is_plain && value.len() <= 512 && !value.split('/').any(|name| name == "." || name == "..");
+    good.then_some(()).ok_or_else(|| {
+        "must be a path such as sites/north, with up to 512 of A-Z a-z 0-9 . _ - /".to_owned()
+    })
 }
 
 /// A signature joins the region and the access key with slashes.
 pub(super) fn check_s3_word(value: &str) -> Result<(), String> {
-    let good = value.len() <= 256 && value.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
-    good.then_some(()).ok_or_else(|| "must be one word of up to 256 ASCII characters, without /".to_owned())
+    let good = value.len() <= 256
+        && value
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && byte != b'/');
+    good.then_some(())
+        .ok_or_else(|| "must be one word of up to 256 ASCII characters, without /".to_owned())
 }
 
 pub(super) fn check_s3_encryption(value: &str) -> Result<(), String> {
     let methods = crate::shared::S3_ENCRYPTION_METHODS;
     let good = value.is_empty() || methods.contains(&value);
-    good.then_some(()).ok_or_else(|| format!("must be one of {}", methods.join(", ")))
+    good.then_some(())
+        .ok_or_else(|| format!("must be one of {}", methods.join(", ")))
 }
 
 pub(super) fn check_s3_kms_key(value: &str) -> Result<(), String> {
     let good = value.len() <= 2048 && value.bytes().all(|byte| byte.is_ascii_graphic());
-    good.then_some(()).ok_or_else(|| "must be the id or the ARN of a key, without spaces".to_owned())
+    good.then_some(())
+        .ok_or_else(|| "must be the id or the ARN of a key, without spaces".to_owned())
 }
 
 pub(super) fn check_buckets(value: &str) -> Result<(), String> {
-    words(value).try_for_each(ringfort_proto::kv::key::check_bucket_name).map_err(|error| error.to_string())
+    words(value)
+        .try_for_each(ringfort_proto::kv::key::check_bucket_name)
+        .map_err(|error| error.to_string())
 }
 
 pub(super) fn check_backup_every(value: &str) -> Result<(), String> {
@@ -261,7 +375,8 @@ pub(super) fn check_backup_every(value: &str) -> Result<(), String> {
 
 pub(super) fn check_backup_keep(value: &str) -> Result<(), String> {
     let good = value.parse::<usize>().is_ok_and(|keep| keep > 0);
-    good.then_some(()).ok_or_else(|| format!("`{value}` is not a number from 1 on"))
+    good.then_some(())
+        .ok_or_else(|| format!("`{value}` is not a number from 1 on"))
 }
 
 pub(super) fn check_name(value: &str) -> Result<(), String> {
@@ -289,14 +404,20 @@ pub(super) fn check_listen(value: &str) -> Result<(), String> {
 
 /// What a comma-separated value lists.
 pub(super) fn words(value: &str) -> impl Iterator<Item = &str> {
-    value.split(',').map(str::trim).filter(|word| !word.is_empty())
+    value
+        .split(',')
+        .map(str::trim)
+        .filter(|word| !word.is_empty())
 }
 
 pub(super) fn check_names(value: &str) -> Result<(), String> {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    let is_name = |name: &str| name.len() <= 253 && name.chars().all(good) && !name.starts_with(['.', '-']);
+    let is_name =
+        |name: &str| name.len() <= 253 && name.chars().all(good) && !name.starts_with(['.', '-']);
     match words(value).find(|name| !is_name(name) && name.parse::<IpAddr>().is_err()) {
-        Some(bad) => Err(format!("has `{bad}`, which is no host name and no address; write it as a.example,10.0.0.5")),
+        Some(bad) => Err(format!(
+            "has `{bad}`, which is no host name and no address; write it as a.example,10.0.0.5"
+        )),
         None => Ok(()),
     }
 }
@@ -311,30 +432,47 @@ pub(super) fn check_cluster_names(value: &str) -> Result<(), String> {
     let is_unusable = |name: &&str| match name.parse::<IpAddr>() {
         Ok(address) => address.is_unspecified(),
         Err(_) => {
-            name.split('.').any(|label| !(1..=63).contains(&label.len()))
-                || name.rsplit('.').next().is_some_and(|last| last.bytes().all(|it| it.is_ascii_digit()))
+            name.split('.')
+                .any(|label| !(1..=63).contains(&label.len()))
+                || name
+                    .rsplit('.')
+                    .next()
+                    .is_some_and(|last| last.bytes().all(|it| it.is_ascii_digit()))
         }
     };
     if let Some(bad) = words(value).find(is_unusable) {
-        return Err(format!("has `{bad}`, which is no host name and no address of a machine"));
+        return Err(format!(
+            "has `{bad}`, which is no host name and no address of a machine"
+        ));
     }
     check_names(value)
 }
 
 pub(super) fn check_alarm_recipients(value: &str) -> Result<(), String> {
-    let is_valid = |(alarm, to): (&str, &str)| !alarm.is_empty() && !alarm.contains('@') && to.contains('@');
+    let is_valid =
+        |(alarm, to): (&str, &str)| !alarm.is_empty() && !alarm.contains('@') && to.contains('@');
     match words(value).find(|item| !item.split_once('=').is_some_and(is_valid)) {
-        Some(bad) => Err(format!("has `{bad}`; write ALARM=ADDRESS for each recipient, or *=ADDRESS for all alarms")),
+        Some(bad) => Err(format!(
+            "has `{bad}`; write ALARM=ADDRESS for each recipient, or *=ADDRESS for all alarms"
+        )),
         None => Ok(()),
     }
 }
 
 pub(super) fn check_framing(value: &str) -> Result<(), String> {
-    if ["length", "lines"].contains(&value) { Ok(()) } else { Err("must be length or lines".to_owned()) }
+    if ["length", "lines"].contains(&value) {
+        Ok(())
+    } else {
+        Err("must be length or lines".to_owned())
+    }
 }
 
 pub(super) fn check_number_or_empty(value: &str) -> Result<(), String> {
-    if value.is_empty() || value.parse::<u64>().is_ok() { Ok(()) } else { Err("must be a whole number".to_owned()) }
+    if value.is_empty() || value.parse::<u64>().is_ok() {
+        Ok(())
+    } else {
+        Err("must be a whole number".to_owned())
+    }
 }
 
 pub(super) fn check_size(value: &str) -> Result<(), String> {
@@ -347,8 +485,17 @@ mod tests {
 
     #[test]
     fn a_cluster_name_must_fit_into_a_certificate() {
-        assert_eq!(check_cluster_names("data.site.example, 10.0.0.5, fd00::5"), Ok(()));
-        for name in ["10.0.0.256", "0.0.0.0", "a..example", "a.example.", &"a".repeat(64)] {
+        assert_eq!(
+            check_cluster_names("data.site.example, 10.0.0.5, fd00::5"),
+            Ok(())
+        );
+        for name in [
+            "10.0.0.256",
+            "0.0.0.0",
+            "a..example",
+            "a.example.",
+            &"a".repeat(64),
+        ] {
             assert!(check_cluster_names(name).is_err(), "{name}");
         }
     }

@@ -35,11 +35,18 @@ impl FromStr for DiskShare {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let share = match text.strip_suffix('%') {
-            Some(number) => number.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::Percent),
+            Some(number) => number
+                .trim()
+                .parse()
+                .ok()
+                .filter(|percent| *percent <= 100)
+                .map(Self::Percent),
             None if text == "0" => Some(Self::Bytes(0)),
             None => size::parse(text).ok().map(Self::Bytes),
         };
-        share.ok_or_else(|| "must be a share of the disk such as 20%, or a size such as 50GiB".to_owned())
+        share.ok_or_else(|| {
+            "must be a share of the disk such as 20%, or a size such as 50GiB".to_owned()
+        })
     }
 }
 
@@ -49,8 +56,15 @@ mod tests {
 
     #[test]
     fn a_share_is_a_percentage_or_a_size() {
-        let bytes = |text: &str| text.parse::<DiskShare>().ok().map(|share| share.bytes(1000));
-        assert_eq!(["20%", "20 %", "2KiB", "0"].map(bytes), [200, 200, 2048, 0].map(Some));
+        let bytes = |text: &str| {
+            text.parse::<DiskShare>()
+                .ok()
+                .map(|share| share.bytes(1000))
+        };
+        assert_eq!(
+            ["20%", "20 %", "2KiB", "0"].map(bytes),
+            [200, 200, 2048, 0].map(Some)
+        );
         assert_eq!(["101%", "-1%", "20", "", "half"].map(bytes), [None; 5]);
     }
 }

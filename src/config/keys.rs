@@ -2,10 +2,11 @@
 
 use crate::check;
 use crate::check::{
-    check_advertise, check_any, check_backup_every, check_backup_keep, check_connections, check_layout_commit,
-    check_listen, check_log, check_may_call, check_name, check_names, check_node_name, check_origins, check_path,
-    check_path_or_empty, check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key,
-    check_truth, check_url_or_empty, check_volume, check_weight,
+    check_advertise, check_any, check_backup_every, check_backup_keep, check_connections,
+    check_layout_commit, check_listen, check_log, check_may_call, check_name, check_names,
+    check_node_name, check_origins, check_path, check_path_or_empty, check_peer_listen,
+    check_record_bytes, check_relay, check_size, check_support_key, check_truth,
+    check_url_or_empty, check_volume, check_weight,
 };
 use crate::disk_share::DiskShare;
 use ringfort_proto::access::sign_on;
@@ -56,7 +57,13 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "this site's name, to which `fleet token --site` binds a device's token",
         live: true,
-        check: |text| if text.is_empty() { Ok(()) } else { ringfort_proto::access::fleet::check_site_name(text) },
+        check: |text| {
+            if text.is_empty() {
+                Ok(())
+            } else {
+                ringfort_proto::access::fleet::check_site_name(text)
+            }
+        },
     },
     KeyDefinition {
         name: "cluster_names",
@@ -196,7 +203,13 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "the most that the change logs of sinks take on this machine; default: 30 % of its disk",
         live: true,
-        check: |text| if text.is_empty() { Ok(()) } else { check_size(text) },
+        check: |text| {
+            if text.is_empty() {
+                Ok(())
+            } else {
+                check_size(text)
+            }
+        },
     },
     KeyDefinition {
         name: "backup_dir",

@@ -14,13 +14,25 @@ pub fn data(
     flags: &[(&'static str, String)],
 ) -> PathBuf {
     let environment: Vec<_> = environment.collect();
-    let flag = flags.iter().find(|(name, _)| *name == "data").map(|(_, value)| PathBuf::from(value));
-    let variable = || environment.iter().find(|(name, _)| name == "RINGFORT_DATA").map(|(_, value)| value.into());
+    let flag = flags
+        .iter()
+        .find(|(name, _)| *name == "data")
+        .map(|(_, value)| PathBuf::from(value));
+    let variable = || {
+        environment
+            .iter()
+            .find(|(name, _)| name == "RINGFORT_DATA")
+            .map(|(_, value)| value.into())
+    };
     let written = || {
-        let file = file.map(Path::to_owned).or_else(|| file_of(&environment, flags))?;
+        let file = file
+            .map(Path::to_owned)
+            .or_else(|| file_of(&environment, flags))?;
         in_text(&text_of_file(&file).ok()?)
     };
-    flag.or_else(variable).or_else(written).unwrap_or_else(|| INSTALLED_DATA.into())
+    flag.or_else(variable)
+        .or_else(written)
+        .unwrap_or_else(|| INSTALLED_DATA.into())
 }
 
 /// Line by line: any other one may be what is wrong.
@@ -37,12 +49,21 @@ mod tests {
     fn the_data_directory_is_found_beside_what_is_wrong() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("bad.toml");
-        std::fs::write(&file, "disk_reserv = \"1GiB\"\nname = [\ndata = \"/srv/d\" # here\n").unwrap();
+        std::fs::write(
+            &file,
+            "disk_reserv = \"1GiB\"\nname = [\ndata = \"/srv/d\" # here\n",
+        )
+        .unwrap();
         let variable = |name: &str| [(name.into(), "/srv/e".into())].into_iter();
-        let found = |name, flags: &[(&'static str, String)]| super::data(Some(&file), variable(name), flags);
+        let found = |name, flags: &[(&'static str, String)]| {
+            super::data(Some(&file), variable(name), flags)
+        };
         assert_eq!(found("OTHER", &[]), Path::new("/srv/d"));
         assert_eq!(found("RINGFORT_DATA", &[]), Path::new("/srv/e"));
-        assert_eq!(found("RINGFORT_DATA", &[("data", "/srv/f".to_owned())]), Path::new("/srv/f"));
+        assert_eq!(
+            found("RINGFORT_DATA", &[("data", "/srv/f".to_owned())]),
+            Path::new("/srv/f")
+        );
         let nowhere = super::data(Some(&dir.path().join("none")), std::iter::empty(), &[]);
         assert_eq!(nowhere, PathBuf::from(crate::INSTALLED_DATA));
     }

@@ -122,8 +122,13 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
-        let defaults = KEYS.iter().map(|key| (key.name, (key.default.to_owned(), Source::Default)));
-        Self { values: defaults.collect(), warnings: Vec::new() }
+        let defaults = KEYS
+            .iter()
+            .map(|key| (key.name, (key.default.to_owned(), Source::Default)));
+        Self {
+            values: defaults.collect(),
+            warnings: Vec::new(),
+        }
     }
 }
 
@@ -139,7 +144,10 @@ impl Config {
     ) -> Result<Self, ConfigError> {
         let mut config = Self::default();
         let environment: Vec<_> = environment.collect();
-        if let Some(file) = file.map(Path::to_owned).or_else(|| file_of(&environment, flags)) {
+        if let Some(file) = file
+            .map(Path::to_owned)
+            .or_else(|| file_of(&environment, flags))
+        {
             config.read_file(&file, &text_of_file(&file)?)?;
         }
         config.read_environment(environment.into_iter())?;
@@ -155,14 +163,22 @@ impl Config {
 
     /// The unit has `PrivateTmp`. The service is known by its data directory, so that `config check` says the same.
     fn check_backup_dir(&self) -> Result<(), ConfigError> {
-        let is_private = ["/tmp", "/var/tmp"].iter().any(|tmp| Path::new(self.value("backup_dir")).starts_with(tmp));
+        let is_private = ["/tmp", "/var/tmp"]
+            .iter()
+            .any(|tmp| Path::new(self.value("backup_dir")).starts_with(tmp));
         if !is_private || self.data() != Path::new(INSTALLED_DATA) {
             return Ok(());
         }
-        let place = self.values.get("backup_dir").map_or_else(String::new, |(_, source)| source.to_string());
+        let place = self
+            .values
+            .get("backup_dir")
+            .map_or_else(String::new, |(_, source)| source.to_string());
         let reason = "`backup_dir`: the service has a /tmp and a /var/tmp of its own, which systemd deletes at each stop; \
                       choose another directory, such as /var/backups/ringfort";
-        Err(ConfigError { place, reason: reason.to_owned() })
+        Err(ConfigError {
+            place,
+            reason: reason.to_owned(),
+        })
     }
 
     /// Either key is worth nothing without the other.
@@ -170,8 +186,14 @@ impl Config {
         if self.value(given).is_empty() || !self.value(other).is_empty() {
             return Ok(());
         }
-        let place = self.values.get(given).map_or_else(String::new, |(_, source)| source.to_string());
-        Err(ConfigError { place, reason: format!("`{given}` needs `{other}` beside it; give both or none") })
+        let place = self
+            .values
+            .get(given)
+            .map_or_else(String::new, |(_, source)| source.to_string());
+        Err(ConfigError {
+            place,
+            reason: format!("`{given}` needs `{other}` beside it; give both or none"),
+        })
     }
 
     /// Reads what a file could hold, over the defaults.
@@ -197,37 +219,65 @@ impl Config {
             let key_span = document.as_table().key(name).and_then(toml_edit::Key::span);
             let place = at(key_span.map(|span| span.start));
             let Some(key) = KEYS.iter().find(|key| key.name == name) else {
-                return Err(ConfigError { place, reason: unknown(name) });
+                return Err(ConfigError {
+                    place,
+                    reason: unknown(name),
+                });
             };
             let value = text_of(item).ok_or_else(|| ConfigError {
                 place: place.clone(),
                 reason: format!("`{name}` must be text in quotes, a number, or a list of them"),
             })?;
             let line = line_and_column(text, item.span().map_or(0, |span| span.start)).0;
-            let checked =
-                (key.check)(&value).and_then(|()| if name == "listen" { check_ports(&value) } else { Ok(()) });
+            let checked = (key.check)(&value).and_then(|()| {
+                if name == "listen" {
+                    check_ports(&value)
+                } else {
+                    Ok(())
+                }
+            });
             let checked = checked.map_err(|reason| redact::addresses(&reason));
-            checked.map_err(|reason| ConfigError { place, reason: format!("`{name}`: {reason}") })?;
-            self.values.insert(key.name, (value, Source::File(path.to_owned(), line)));
+            checked.map_err(|reason| ConfigError {
+                place,
+                reason: format!("`{name}`: {reason}"),
+            })?;
+            self.values
+                .insert(key.name, (value, Source::File(path.to_owned(), line)));
         }
         Ok(())
     }
 
-    fn read_environment(&mut self, environment: impl Iterator<Item = (OsString, OsString)>) -> Result<(), ConfigError> {
+    fn read_environment(
+        &mut self,
+        environment: impl Iterator<Item = (OsString, OsString)>,
+    ) -> Result<(), ConfigError> {
         for (variable, value) in environment {
             // Others may have names and values that are no text.
-            let Ok(variable) = variable.into_string() else { continue };
-            let Some(name) = variable.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
+            let Ok(variable) = variable.into_string() else {
+                continue;
+            };
+            let Some(name) = variable.strip_prefix(ENVIRONMENT_PREFIX) else {
+                continue;
+            };
             if OTHER_VARIABLES.contains(&variable.as_str()) {
                 continue;
             }
-            match KEYS.iter().find(|key| key.name == name.to_ascii_lowercase()) {
+            match KEYS
+                .iter()
+                .find(|key| key.name == name.to_ascii_lowercase())
+            {
                 Some(key) => {
-                    let not_text = |_| ConfigError { place: variable.clone(), reason: "is not UTF-8 text".to_owned() };
+                    let not_text = |_| ConfigError {
+                        place: variable.clone(),
+                        reason: "is not UTF-8 text".to_owned(),
+                    };
                     let value = value.into_string().map_err(not_text)?;
                     self.set(key.name, value, Source::Environment(variable))?;
                 }
-                None => self.warnings.push(format!("{variable}: {}", unknown(&name.to_ascii_lowercase()))),
+                None => self.warnings.push(format!(
+                    "{variable}: {}",
+                    unknown(&name.to_ascii_lowercase())
+                )),
             }
         }
         Ok(())
@@ -237,22 +287,36 @@ impl Config {
         let key = KEYS
             .iter()
             .find(|key| key.name == name)
-            .ok_or_else(|| ConfigError { place: source.to_string(), reason: unknown(name) })?;
+            .ok_or_else(|| ConfigError {
+                place: source.to_string(),
+                reason: unknown(name),
+            })?;
         let checked = (key.check)(&value).map_err(|reason| redact::addresses(&reason));
-        checked.map_err(|reason| ConfigError { place: source.to_string(), reason })?;
+        checked.map_err(|reason| ConfigError {
+            place: source.to_string(),
+            reason,
+        })?;
         self.values.insert(key.name, (value, source));
         Ok(())
     }
 
     fn value(&self, name: &str) -> &str {
-        self.values.get(name).map_or("", |(value, _)| value.as_str())
+        self.values
+            .get(name)
+            .map_or("", |(value, _)| value.as_str())
     }
 
     /// Every key with its value.
     pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
         KEYS.iter().filter_map(|key| {
             let (value, source) = self.values.get(key.name)?;
-            Some(Row { key: key.name, value, source, live: key.live, help: key.help })
+            Some(Row {
+                key: key.name,
+                value,
+                source,
+                live: key.live,
+                help: key.help,
+            })
         })
     }
 
@@ -264,13 +328,18 @@ impl Config {
                 values.insert(key.name, value.clone());
             }
         }
-        Self { values, warnings: other.warnings.clone() }
+        Self {
+            values,
+            warnings: other.warnings.clone(),
+        }
     }
 
     /// The keys that have another value in `other`.
     pub fn differing(&self, other: &Self) -> Vec<&'static str> {
         let names = KEYS.iter().map(|key| key.name);
-        names.filter(|name| self.value(name) != other.value(name)).collect()
+        names
+            .filter(|name| self.value(name) != other.value(name))
+            .collect()
     }
 
     /// The data directory.
@@ -285,13 +354,22 @@ impl Config {
             return given.to_owned();
         }
         // Not the file in /etc: an image that is started on many machines has one for all of them, or none.
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        if check_name(&host).is_ok() && !host.is_empty() { host } else { "n1".to_owned() }
+        let host = rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned();
+        if check_name(&host).is_ok() && !host.is_empty() {
+            host
+        } else {
+            "n1".to_owned()
+        }
     }
 
     /// Addresses for devices and programs.
     pub fn listen(&self) -> Vec<Listen> {
-        words(self.value("listen")).filter_map(|url| Listen::parse(url).ok()).collect()
+        words(self.value("listen"))
+            .filter_map(|url| Listen::parse(url).ok())
+            .collect()
     }
 
     /// Further names and addresses for the node's own certificate.
@@ -311,7 +389,9 @@ impl Config {
 
     /// The directory whose files sources may import.
     pub fn import_dir(&self) -> Option<PathBuf> {
-        Some(self.value("import_dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from)
+        Some(self.value("import_dir"))
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from)
     }
 
     /// Origins of web pages that may use the data routes.
@@ -321,7 +401,8 @@ impl Config {
 
     /// The most content that one TLS record carries to a client, if the operator set a limit.
     pub fn tls_record_bytes(&self) -> Option<usize> {
-        self.given("tls_record_bytes").and_then(|bytes| bytes.parse().ok())
+        self.given("tls_record_bytes")
+            .and_then(|bytes| bytes.parse().ok())
     }
 
     /// The file that values came from, if any did.
@@ -338,11 +419,21 @@ impl Config {
     /// [`ConfigError`] where a credential was not handed over.
     pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
         let locate = |name: &str| {
-            let place = self.values.get(name).map_or_else(String::new, |(_, source)| source.to_string());
-            file::locate(self.value(name)).map_err(|error| ConfigError { place, reason: format!("`{name}`: {error}") })
+            let place = self
+                .values
+                .get(name)
+                .map_or_else(String::new, |(_, source)| source.to_string());
+            file::locate(self.value(name)).map_err(|error| ConfigError {
+                place,
+                reason: format!("`{name}`: {error}"),
+            })
         };
         let given = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
-        if given { Ok(Some((locate("tls_cert")?, locate("tls_key")?))) } else { Ok(None) }
+        if given {
+            Ok(Some((locate("tls_cert")?, locate("tls_key")?)))
+        } else {
+            Ok(None)
+        }
     }
 
     /// The local control socket.
@@ -380,7 +471,10 @@ impl Config {
 
     /// What is not just the default.
     fn given(&self, name: &str) -> Option<&str> {
-        self.values.get(name).filter(|(_, source)| *source != Source::Default).map(|(value, _)| value.as_str())
+        self.values
+            .get(name)
+            .filter(|(_, source)| *source != Source::Default)
+            .map(|(value, _)| value.as_str())
     }
 
     /// Free bytes below which writes are refused.
@@ -395,12 +489,18 @@ impl Config {
 
     /// When and where backups are made, if `backup_dir` names a directory.
     pub fn backups(&self) -> Option<Schedule> {
-        self.backup_schedule(self.given("backup_dir").filter(|dir| !["", shared::BACKUPS_OFF].contains(dir))?.into())
+        self.backup_schedule(
+            self.given("backup_dir")
+                .filter(|dir| !["", shared::BACKUPS_OFF].contains(dir))?
+                .into(),
+        )
     }
 
     /// Whether backups go into the data directory, because nobody has chosen a place or turned them off.
     pub fn has_default_backups(&self) -> bool {
-        self.given("backup_dir").is_none() && self.value("backup_s3_url").is_empty() && !self.backup_space().is_zero()
+        self.given("backup_dir").is_none()
+            && self.value("backup_s3_url").is_empty()
+            && !self.backup_space().is_zero()
     }
 
     pub fn backup_space(&self) -> DiskShare {
@@ -408,7 +508,8 @@ impl Config {
     }
 
     pub fn backup_schedule<Dir>(&self, dir: Dir) -> Option<Schedule<Dir>> {
-        let every = Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
+        let every =
+            Duration::from_millis(units::parse_duration_ms(self.value("backup_every")).ok()?);
         let keep = self.value("backup_keep").parse().ok()?;
         Some(Schedule { dir, every, keep })
     }
@@ -440,7 +541,9 @@ impl Config {
 
     /// A value that is no more than a text, where there is one.
     pub fn named(&self, name: &str) -> Option<String> {
-        Some(self.value(name)).filter(|value| !value.is_empty()).map(str::to_owned)
+        Some(self.value(name))
+            .filter(|value| !value.is_empty())
+            .map(str::to_owned)
     }
 
     /// What is logged.
@@ -451,13 +554,26 @@ impl Config {
 
 /// Where the control socket of a data directory is by default.
 pub fn control_socket_of(data: &Path) -> PathBuf {
-    if data == Path::new(INSTALLED_DATA) { INSTALLED_SOCKET.into() } else { data.join("ctl.sock") }
+    if data == Path::new(INSTALLED_DATA) {
+        INSTALLED_SOCKET.into()
+    } else {
+        data.join("ctl.sock")
+    }
 }
 
 /// What a node reads where nobody names a file: its own, or the machine's.
-fn file_of(environment: &[(OsString, OsString)], flags: &[(&'static str, String)]) -> Option<PathBuf> {
-    let flag = flags.iter().find(|(name, _)| *name == "data").map(|(_, value)| PathBuf::from(value));
-    let variable = environment.iter().find(|(name, _)| name == "RINGFORT_DATA").map(|(_, value)| PathBuf::from(value));
+fn file_of(
+    environment: &[(OsString, OsString)],
+    flags: &[(&'static str, String)],
+) -> Option<PathBuf> {
+    let flag = flags
+        .iter()
+        .find(|(name, _)| *name == "data")
+        .map(|(_, value)| PathBuf::from(value));
+    let variable = environment
+        .iter()
+        .find(|(name, _)| name == "RINGFORT_DATA")
+        .map(|(_, value)| PathBuf::from(value));
     let file = file_beside(&flag.or(variable).unwrap_or_else(|| INSTALLED_DATA.into()));
     file.exists().then_some(file)
 }
@@ -465,12 +581,22 @@ fn file_of(environment: &[(OsString, OsString)], flags: &[(&'static str, String)
 /// The one in a data directory, where there is one; else the machine's.
 pub fn file_beside(data: &Path) -> PathBuf {
     let own = data.join(FILE);
-    if own.exists() { own } else { DEFAULT_FILE.into() }
+    if own.exists() {
+        own
+    } else {
+        DEFAULT_FILE.into()
+    }
 }
 
 fn unknown(name: &str) -> String {
-    let nearest = KEYS.iter().min_by_key(|key| distance(name, key.name)).map_or("", |key| key.name);
-    format!("`{}` is not a key; did you mean `{nearest}`?", name.escape_default())
+    let nearest = KEYS
+        .iter()
+        .min_by_key(|key| distance(name, key.name))
+        .map_or("", |key| key.name);
+    format!(
+        "`{}` is not a key; did you mean `{nearest}`?",
+        name.escape_default()
+    )
 }
 
 /// Levenshtein's distance: insertions, removals and replacements between two words.
@@ -499,14 +625,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("r.toml");
         std::fs::write(&path, text).unwrap();
-        Config::load(Some(&path), std::iter::empty(), &[])
-            .map_err(|error| error.to_string().replace(&format!("{}", dir.path().display()), ""))
+        Config::load(Some(&path), std::iter::empty(), &[]).map_err(|error| {
+            error
+                .to_string()
+                .replace(&format!("{}", dir.path().display()), "")
+        })
     }
 
     #[test]
     fn an_unknown_key_is_named_with_its_line_and_its_neighbour() {
-        let error = read("# a comment\nlisten = \"http://127.0.0.1:1\"\n  dsik_reserve = \"1GiB\"\n").unwrap_err();
-        assert_eq!(error, "/r.toml:3:3: `dsik_reserve` is not a key; did you mean `disk_reserve`?");
+        let error =
+            read("# a comment\nlisten = \"http://127.0.0.1:1\"\n  dsik_reserve = \"1GiB\"\n")
+                .unwrap_err();
+        assert_eq!(
+            error,
+            "/r.toml:3:3: `dsik_reserve` is not a key; did you mean `disk_reserve`?"
+        );
     }
 
     #[test]
@@ -539,7 +673,10 @@ mod tests {
     fn the_service_keeps_no_backups_where_systemd_deletes_them() {
         for dir in ["/tmp", "/var/tmp/backups"] {
             let error = read(&format!("backup_dir = '{dir}'")).unwrap_err();
-            assert!(error.starts_with("/r.toml:1: `backup_dir`: the service has a /tmp"), "{error}");
+            assert!(
+                error.starts_with("/r.toml:1: `backup_dir`: the service has a /tmp"),
+                "{error}"
+            );
         }
         read("backup_dir = '/tmpfiles'").unwrap();
         read("backup_dir = '/tmp/backups'\ndata = '/tmp/data'").unwrap();
@@ -550,17 +687,37 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("r.toml");
         std::fs::write(&path, "name = \"a\"\ndata = \"/a\"\nlog = \"warn\"\n").unwrap();
-        let environment = [("RINGFORT_DATA", "/b"), ("RINGFORT_LOG", "debug"), ("RINGFORT_DTA", "x"), ("HOME", "/")];
-        let environment = environment.into_iter().map(|(name, value)| (name.into(), value.into()));
-        let config = Config::load(Some(&path), environment, &[("log", "error".to_owned())]).unwrap();
+        let environment = [
+            ("RINGFORT_DATA", "/b"),
+            ("RINGFORT_LOG", "debug"),
+            ("RINGFORT_DTA", "x"),
+            ("HOME", "/"),
+        ];
+        let environment = environment
+            .into_iter()
+            .map(|(name, value)| (name.into(), value.into()));
+        let config =
+            Config::load(Some(&path), environment, &[("log", "error".to_owned())]).unwrap();
         let source = |name: &str| {
-            config.rows().find(|row| row.key == name).map(|row| (row.value.to_owned(), row.source.clone()))
+            config
+                .rows()
+                .find(|row| row.key == name)
+                .map(|row| (row.value.to_owned(), row.source.clone()))
         };
-        assert_eq!(source("name"), Some(("a".into(), Source::File(path.clone(), 1))));
-        assert_eq!(source("data"), Some(("/b".into(), Source::Environment("RINGFORT_DATA".into()))));
+        assert_eq!(
+            source("name"),
+            Some(("a".into(), Source::File(path.clone(), 1)))
+        );
+        assert_eq!(
+            source("data"),
+            Some(("/b".into(), Source::Environment("RINGFORT_DATA".into())))
+        );
         assert_eq!(source("log"), Some(("error".into(), Source::Flag("log"))));
         assert_eq!(source("listen").map(|row| row.1), Some(Source::Default));
-        assert_eq!(config.warnings, ["RINGFORT_DTA: `dta` is not a key; did you mean `data`?"]);
+        assert_eq!(
+            config.warnings,
+            ["RINGFORT_DTA: `dta` is not a key; did you mean `data`?"]
+        );
         assert_eq!(config.control_socket(), Path::new("/b/ctl.sock"));
     }
 }

@@ -32,13 +32,27 @@ pub struct Group {
 /// These guard a machine from the cluster's admins, so only its owner sets them.
 pub const GUARDS: Group = Group {
     name: "guards",
-    keys: &["may_call", "call_proxy", "call_direct", "import_dir", "update_keys", "app_unsigned"],
+    keys: &[
+        "may_call",
+        "call_proxy",
+        "call_direct",
+        "import_dir",
+        "update_keys",
+        "app_unsigned",
+    ],
 };
 
 pub const GROUPS: [Group; 14] = [
     Group {
         name: "backups",
-        keys: &["backup_dir", "backup_space", "backup_every", "backup_keep", "backup_key", "backup_without"],
+        keys: &[
+            "backup_dir",
+            "backup_space",
+            "backup_every",
+            "backup_keep",
+            "backup_key",
+            "backup_without",
+        ],
     },
     Group {
         name: "s3",
@@ -65,15 +79,47 @@ pub const GROUPS: [Group; 14] = [
             "mail_ca",
         ],
     },
-    Group { name: "hub", keys: &["hub_url", "hub_bundles", "check_in_every"] },
-    Group { name: "support", keys: &["support_mail", "support_url", "support_key"] },
-    Group { name: "updates", keys: &["update_url", "update_proxy", "update_ca", "update_window"] },
-    Group { name: "snmp", keys: &["snmp_master"] },
-    Group { name: "address", keys: &["cluster_names", "site_name"] },
-    Group { name: "web", keys: &["web_port", "web_url", "web_console_url", "web_proxies"] },
-    Group { name: "cors", keys: &["cors_origins"] },
-    Group { name: "calls", keys: &["call_ca"] },
-    Group { name: "syslog", keys: &["syslog_url", "syslog_ca", "syslog_framing", "syslog_resend_from"] },
+    Group {
+        name: "hub",
+        keys: &["hub_url", "hub_bundles", "check_in_every"],
+    },
+    Group {
+        name: "support",
+        keys: &["support_mail", "support_url", "support_key"],
+    },
+    Group {
+        name: "updates",
+        keys: &["update_url", "update_proxy", "update_ca", "update_window"],
+    },
+    Group {
+        name: "snmp",
+        keys: &["snmp_master"],
+    },
+    Group {
+        name: "address",
+        keys: &["cluster_names", "site_name"],
+    },
+    Group {
+        name: "web",
+        keys: &["web_port", "web_url", "web_console_url", "web_proxies"],
+    },
+    Group {
+        name: "cors",
+        keys: &["cors_origins"],
+    },
+    Group {
+        name: "calls",
+        keys: &["call_ca"],
+    },
+    Group {
+        name: "syslog",
+        keys: &[
+            "syslog_url",
+            "syslog_ca",
+            "syslog_framing",
+            "syslog_resend_from",
+        ],
+    },
     Group {
         name: "oidc",
         keys: &[
@@ -91,12 +137,16 @@ pub const GROUPS: [Group; 14] = [
 
 /// Every shared key with its group.
 pub fn keys() -> impl Iterator<Item = (&'static str, Group)> {
-    GROUPS.into_iter().flat_map(|group| group.keys.iter().map(move |key| (*key, group)))
+    GROUPS
+        .into_iter()
+        .flat_map(|group| group.keys.iter().map(move |key| (*key, group)))
 }
 
 /// The group of this name, or the one with this key.
 pub fn group(name: &str) -> Option<Group> {
-    GROUPS.into_iter().find(|group| group.name == name || group.keys.contains(&name))
+    GROUPS
+        .into_iter()
+        .find(|group| group.name == name || group.keys.contains(&name))
 }
 
 /// The default and the help of a shared key.
@@ -115,15 +165,21 @@ pub fn about(name: &str) -> (&'static str, &'static str) {
 /// Why a key cannot be set for the cluster.
 pub fn why_not_shared(name: &str) -> String {
     if KEYS.iter().any(|key| key.name == name) {
-        return format!("`{name}` belongs to one machine; set it in that machine's `ringfort.toml`");
+        return format!(
+            "`{name}` belongs to one machine; set it in that machine's `ringfort.toml`"
+        );
     }
-    let nearest = keys().map(|(key, _)| key).min_by_key(|key| crate::distance(name, key)).unwrap_or_default();
+    let nearest = keys()
+        .map(|(key, _)| key)
+        .min_by_key(|key| crate::distance(name, key))
+        .unwrap_or_default();
     format!("there is no such setting; the most similar one is `{nearest}`")
 }
 
 /// The format level at which every machine heeds this setting.
 pub fn level(key: &str, value: &str) -> Level {
-    let is_plain_relay = key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
+    let is_plain_relay =
+        key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
     if is_plain_relay || ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) {
         Level::FOUR
     } else {
@@ -142,7 +198,13 @@ pub fn is_pem(value: &str) -> bool {
 
 /// A value without the passwords and signatures of its addresses; `None` for a password.
 pub fn public(key: &str, value: &str) -> Option<String> {
-    (!is_password(key)).then(|| if is_pem(value) { value.to_owned() } else { redact::addresses(value) })
+    (!is_password(key)).then(|| {
+        if is_pem(value) {
+            value.to_owned()
+        } else {
+            redact::addresses(value)
+        }
+    })
 }
 
 /// The same on one line.
@@ -155,19 +217,35 @@ pub fn short(value: &str) -> String {
         .skip(2)
         .step_by(4)
         .filter_map(|it| codec::from_base64(&it.replace(char::is_whitespace, "")));
-    let prints: Vec<_> = bodies.map(|der| format!("{:.16}", codec::hex(&checksum::sha256(&[&der])))).collect();
-    format!("PEM text of {} bytes, SHA-256 {}", value.len(), prints.join(", "))
+    let prints: Vec<_> = bodies
+        .map(|der| format!("{:.16}", codec::hex(&checksum::sha256(&[&der]))))
+        .collect();
+    format!(
+        "PEM text of {} bytes, SHA-256 {}",
+        value.len(),
+        prints.join(", ")
+    )
 }
 
 /// A change of a key for the audit, without secrets.
 pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
     if is_password(key) {
-        return format!("`{key}` is {}", if new.is_empty() { "removed" } else { "set" });
+        return format!(
+            "`{key}` is {}",
+            if new.is_empty() { "removed" } else { "set" }
+        );
     }
     let shown = |value: &str| match value {
         "" => "nothing".to_owned(),
-        _ if ["backup_every", "backup_keep", "backup_key", "backup_space", "mail_weekly", "app_unsigned"]
-            .contains(&key) =>
+        _ if [
+            "backup_every",
+            "backup_keep",
+            "backup_key",
+            "backup_space",
+            "mail_weekly",
+            "app_unsigned",
+        ]
+        .contains(&key) =>
         {
             value.to_owned()
         }
@@ -188,7 +266,10 @@ impl Config {
             return Err("has a private key; give certificates only".to_owned());
         }
         if value.contains("AGE-SECRET-KEY-") {
-            return Err("is a private key; give its public one, which `age-keygen -y FILE` prints".to_owned());
+            return Err(
+                "is a private key; give its public one, which `age-keygen -y FILE` prints"
+                    .to_owned(),
+            );
         }
         if !is_text && value.contains(char::is_control) {
             return Err("must be one line of text".to_owned());
@@ -202,29 +283,40 @@ impl Config {
             );
         }
         if key == "update_proxy" && has_unescaped_login(value) {
-            return Err("percent-encode the signs of its login, such as %2F for a slash".to_owned());
+            return Err(
+                "percent-encode the signs of its login, such as %2F for a slash".to_owned(),
+            );
         }
-        let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key) || key.ends_with("_ca") && !is_text;
+        let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key)
+            || key.ends_with("_ca") && !is_text;
         let is_keyword = key == "backup_dir" && [BACKUPS_INSIDE, BACKUPS_OFF].contains(&value);
         if is_path && !Path::new(value).is_absolute() && !is_keyword {
             let other = match key {
-                "backup_dir" => ", or `backups` for a directory inside each machine's data directory, or `off`",
+                "backup_dir" => {
+                    ", or `backups` for a directory inside each machine's data directory, or `off`"
+                }
                 _ if key.ends_with("_ca") => ", or PEM text",
                 _ => "",
             };
             return Err(format!("must be a path that begins with /{other}"));
         }
         let mut changed = self.clone();
-        changed.set(key, value.to_owned(), Source::Cluster).map_err(|error| error.reason)?;
-        changed.check_backup_dir().map_err(|error| error.reason.replacen("`backup_dir`: ", "", 1))
+        changed
+            .set(key, value.to_owned(), Source::Cluster)
+            .map_err(|error| error.reason)?;
+        changed
+            .check_backup_dir()
+            .map_err(|error| error.reason.replacen("`backup_dir`: ", "", 1))
     }
 
     /// The cluster's settings where this machine sets nothing itself. Values that this release rejects are left out.
     pub fn with_cluster(&self, settings: &Settings) -> Self {
         let mut merged = self.clone();
         for (key, _) in keys().filter(|(key, _)| self.given(key).is_none()) {
-            if let Some(value) =
-                settings.get(key).map(|value| value.reveal()).filter(|value| self.check_shared(key, value).is_ok())
+            if let Some(value) = settings
+                .get(key)
+                .map(|value| value.reveal())
+                .filter(|value| self.check_shared(key, value).is_ok())
             {
                 let _the_password_is_no_key = merged.set(key, value.to_owned(), Source::Cluster);
             }
@@ -234,18 +326,25 @@ impl Config {
 
     /// What differs in `next`, for the audit.
     pub fn changes_to(&self, next: &Self) -> Vec<String> {
-        self.differing(next).into_iter().map(|key| change_in_words(key, self.value(key), next.value(key))).collect()
+        self.differing(next)
+            .into_iter()
+            .map(|key| change_in_words(key, self.value(key), next.value(key)))
+            .collect()
     }
 
     /// Whether the value in force is the cluster's.
     pub fn is_of_cluster(&self, key: &str) -> bool {
-        self.values.get(key).is_some_and(|(_, source)| *source == Source::Cluster)
+        self.values
+            .get(key)
+            .is_some_and(|(_, source)| *source == Source::Cluster)
     }
 }
 
 /// Whether the login of a proxy URL has a character that ends it early, both for parsing and for redaction.
 fn has_unescaped_login(url: &str) -> bool {
-    let login = url.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
+    let login = url
+        .split_once("://")
+        .and_then(|(_, rest)| rest.rsplit_once('@'));
     login.is_some_and(|(login, _)| login.contains(['/', '?', '#', ' ', '"', '`']))
 }
 
@@ -266,8 +365,10 @@ mod tests {
             ("data", "/x"),
             ("mail_weekly", "maybe"),
         ];
-        let merged =
-            machine.with_cluster(&set.map(|(key, value)| (key.to_owned(), Secret::new(value.to_owned()))).into());
+        let merged = machine.with_cluster(
+            &set.map(|(key, value)| (key.to_owned(), Secret::new(value.to_owned())))
+                .into(),
+        );
         assert_eq!(machine.differing(&merged), ["backup_every"]);
     }
 
@@ -276,10 +377,17 @@ mod tests {
         let has_default = |text| Config::from_text(text).unwrap().has_default_backups();
         assert!(has_default("") && has_default("backup_keep = 2"));
 
-        let off =
-            ["backup_dir = 'off'", "backup_dir = ''", "backup_space = '0'", "backup_s3_url = 'https://s3.example/b'"];
+        let off = [
+            "backup_dir = 'off'",
+            "backup_dir = ''",
+            "backup_space = '0'",
+            "backup_s3_url = 'https://s3.example/b'",
+        ];
         for text in off {
-            assert!(!has_default(text) && Config::from_text(text).unwrap().backups().is_none(), "{text}");
+            assert!(
+                !has_default(text) && Config::from_text(text).unwrap().backups().is_none(),
+                "{text}"
+            );
         }
         assert!(!has_default("backup_dir = '/mnt'"));
     }
@@ -305,7 +413,10 @@ mod tests {
             let why = Config::default().check_shared(key, value).unwrap_err();
             assert!(!why.contains("s3cret"), "{why}");
         }
-        assert_eq!(public("support_url", "https://a/b?sig=s3cret").unwrap(), "https://a/b?…");
+        assert_eq!(
+            public("support_url", "https://a/b?sig=s3cret").unwrap(),
+            "https://a/b?…"
+        );
         assert_eq!(public(MAIL_PASSWORD, "s3cret"), None);
     }
 }

@@ -15,7 +15,10 @@ const CONFIG_BYTES_MAX: usize = 256 * 1024;
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset).unwrap_or(text);
     let line = before.matches('\n').count() + 1;
-    (line, before.rsplit('\n').next().unwrap_or("").chars().count() + 1)
+    (
+        line,
+        before.rsplit('\n').next().unwrap_or("").chars().count() + 1,
+    )
 }
 
 pub(super) fn text_of(item: &Item) -> Option<String> {
@@ -28,7 +31,11 @@ pub(super) fn text_of(item: &Item) -> Option<String> {
     if let Some(truth) = item.as_bool() {
         return Some(truth.to_string());
     }
-    let list: Option<Vec<&str>> = item.as_array()?.iter().map(toml_edit::Value::as_str).collect();
+    let list: Option<Vec<&str>> = item
+        .as_array()?
+        .iter()
+        .map(toml_edit::Value::as_str)
+        .collect();
     Some(list?.join(","))
 }
 
@@ -39,11 +46,16 @@ pub(super) fn text_of_file(path: &Path) -> Result<String, ConfigError> {
         reason: format!("cannot be read: {error}"),
     };
     let file = std::fs::canonicalize(path).map_err(|error| refused(&error))?;
-    let bytes = file::read(&file, CONFIG_BYTES_MAX, Privacy::Public).map_err(|error| refused(&error))?;
+    let bytes =
+        file::read(&file, CONFIG_BYTES_MAX, Privacy::Public).map_err(|error| refused(&error))?;
     String::from_utf8(bytes).map_err(|error| {
         let good = error.utf8_error().valid_up_to();
-        let text = String::from_utf8_lossy(error.as_bytes().get(..good).unwrap_or_default()).into_owned();
+        let text =
+            String::from_utf8_lossy(error.as_bytes().get(..good).unwrap_or_default()).into_owned();
         let (line, column) = line_and_column(&text, text.len());
-        ConfigError { place: format!("{}:{line}:{column}", path.display()), reason: "is not UTF-8 text".to_owned() }
+        ConfigError {
+            place: format!("{}:{line}:{column}", path.display()),
+            reason: "is not UTF-8 text".to_owned(),
+        }
     })
 }

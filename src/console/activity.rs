@@ -22,8 +22,12 @@ use ringfort_node::Node;
 pub const ACTIVITY: &str = "/activity";
 
 /// How far back one can look, by name.
-pub const BACK: [(&str, &str); 4] =
-    [("1d", "Last day"), ("1h", "Last hour"), ("7d", "Last 7 days"), ("30d", "Last 30 days")];
+pub const BACK: [(&str, &str); 4] = [
+    ("1d", "Last day"),
+    ("1h", "Last hour"),
+    ("7d", "Last 7 days"),
+    ("30d", "Last 30 days"),
+];
 
 /// Of each kind: the pages of each have all.
 const ROWS_MAX: usize = 15;
@@ -40,19 +44,31 @@ pub struct Search {
 impl Search {
     /// As the address says.
     pub fn of(query: &Query) -> Result<Self, Problem> {
-        let since = query.text("since")?.filter(|since| !since.is_empty()).unwrap_or("1d").to_owned();
+        let since = query
+            .text("since")?
+            .filter(|since| !since.is_empty())
+            .unwrap_or("1d")
+            .to_owned();
         Filter::instant(&since).map_err(|why| bad_parameter("since", why))?;
         let node = match query.text("node")? {
             None | Some("") => None,
             Some(_) => query.number("node")?,
         };
-        Ok(Self { text: query.text("text")?.unwrap_or_default().trim().to_owned(), since, node })
+        Ok(Self {
+            text: query.text("text")?.unwrap_or_default().trim().to_owned(),
+            since,
+            node,
+        })
     }
 
     /// As parameters of an address: the pages of each kind take the same.
     pub fn query(&self) -> String {
         let node = self.node.map(|node| node.to_string()).unwrap_or_default();
-        format!("text={}&since={}&node={node}", show::escaped(&self.text), show::escaped(&self.since))
+        format!(
+            "text={}&since={}&node={node}",
+            show::escaped(&self.text),
+            show::escaped(&self.since)
+        )
     }
 
     fn is_since(&self, value: &str) -> bool {
@@ -65,11 +81,22 @@ impl Search {
 
     /// Parameters of a page as that page reads them: empty ones are left out.
     fn asks(&self, path: &str, level: &str) -> Result<Query, Problem> {
-        let given = [("text", self.text.clone()), ("since", self.since.clone()), ("level", level.to_owned())];
+        let given = [
+            ("text", self.text.clone()),
+            ("since", self.since.clone()),
+            ("level", level.to_owned()),
+        ];
         let node = self.node.map(|node| ("node", node.to_string()));
-        let pairs = given.into_iter().chain(node).filter(|(_, value)| !value.is_empty());
-        let pairs: Vec<String> = pairs.map(|(name, value)| format!("{name}={}", show::escaped(&value))).collect();
-        let uri: Uri = format!("{path}?{}", pairs.join("&")).parse().unwrap_or_default();
+        let pairs = given
+            .into_iter()
+            .chain(node)
+            .filter(|(_, value)| !value.is_empty());
+        let pairs: Vec<String> = pairs
+            .map(|(name, value)| format!("{name}={}", show::escaped(&value)))
+            .collect();
+        let uri: Uri = format!("{path}?{}", pairs.join("&"))
+            .parse()
+            .unwrap_or_default();
         Query::parse(&uri, &["text", "since", "level", "node"])
     }
 }
@@ -95,24 +122,49 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let search = Search::of(&Query::parse(&uri, &["text", "since", "node"])?)?;
     let page = Page::live(&node, &visit, Section::Diagnostics, "Activity");
     // A search may read all that is kept, which is too much for every update.
-    let page = Page { is_live: page.is_live && search.text.is_empty(), ..page };
-    page::render(&Activity { page, view: view(&node, search).await? })
+    let page = Page {
+        is_live: page.is_live && search.text.is_empty(),
+        ..page
+    };
+    page::render(&Activity {
+        page,
+        view: view(&node, search).await?,
+    })
 }
 
 async fn view(node: &Node, search: Search) -> Result<View, Problem> {
     let names = node.control.node_names();
     // Without a word to look for, only what somebody should know of the log.
     let level = if search.text.is_empty() { "warn" } else { "" };
-    let (wrong, changes, lines, crashes) =
-        tokio::join!(node.alarms.of_all(), changes(node, &search), lines(node, &search, level), found(node, &search));
-    let wrong = if search.text.is_empty() { alarms::of_all(&wrong.alarms, &names) } else { Vec::new() };
-    Ok(View { wrong, changes, lines: lines?, crashes: crashes?, search, names })
+    let (wrong, changes, lines, crashes) = tokio::join!(
+        node.alarms.of_all(),
+        changes(node, &search),
+        lines(node, &search, level),
+        found(node, &search)
+    );
+    let wrong = if search.text.is_empty() {
+        alarms::of_all(&wrong.alarms, &names)
+    } else {
+        Vec::new()
+    };
+    Ok(View {
+        wrong,
+        changes,
+        lines: lines?,
+        crashes: crashes?,
+        search,
+        names,
+    })
 }
 
 async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     let since_ms = Filter::instant(&search.since).unwrap_or_default();
-    let filter =
-        Filter { since_ms, node: search.node.map(NodeId), phrase: Phrase::new(&search.text), ..Filter::default() };
+    let filter = Filter {
+        since_ms,
+        node: search.node.map(NodeId),
+        phrase: Phrase::new(&search.text),
+        ..Filter::default()
+    };
     let mut entries = node.timeline.view(&filter).await.entries;
     if search.text.is_empty() {
         crate::inside::timeline::fold_alarms(&mut entries);
@@ -128,7 +180,10 @@ async fn lines(node: &Node, search: &Search, level: &str) -> Result<Vec<Row>, Pr
 
 async fn found(node: &Node, search: &Search) -> Result<Vec<Group>, Problem> {
     // Its days are whole ones: all that are kept are few.
-    let named = Search { since: String::new(), ..search.clone() };
+    let named = Search {
+        since: String::new(),
+        ..search.clone()
+    };
     let mut groups = crashes::groups(node, &named.asks(crashes::LIST, "")?).await?;
     groups.truncate(CRASHES_MAX);
     Ok(groups)

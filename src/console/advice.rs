@@ -13,7 +13,11 @@ const FIELDS: [(&str, &str, &str); 19] = [
     ("--separator", "separator", "Separator"),
     ("--sheet", "sheet", "Sheet of a workbook"),
     ("--skip-lines", "skip_lines", "Lines above the header"),
-    ("--no-header", "no_header", "Columns of a file without a header"),
+    (
+        "--no-header",
+        "no_header",
+        "Columns of a file without a header",
+    ),
     ("--skip-footer", "skip_footer", "Rows of the footer"),
     ("--bucket", "bucket", "Only this bucket"),
     ("--as", "as", "Its name here"),
@@ -23,7 +27,11 @@ const FIELDS: [(&str, &str, &str); 19] = [
     ("--without-app", "without_app", "Leave the app out"),
     ("--merge", "merge", "Merge buckets"),
     ("--accept-loss", "accept_loss", "Accept the loss"),
-    ("--accept-overwrite", "accept_overwrite", "The restored objects may overwrite"),
+    (
+        "--accept-overwrite",
+        "accept_overwrite",
+        "The restored objects may overwrite",
+    ),
     ("--gone-for-good", "gone", "It never comes back"),
     ("--decimal-comma", "type", "Compare as"),
 ];
@@ -31,13 +39,32 @@ const FIELDS: [(&str, &str, &str); 19] = [
 /// The first words of commands, with their page. The first match counts.
 const PAGES: [(&[&str], &str); 19] = [
     (&["app logs"], "App › Log"),
-    (&["app server", "app secrets", "app start", "app status", "app rollback", "app remove"], "App"),
+    (
+        &[
+            "app server",
+            "app secrets",
+            "app start",
+            "app status",
+            "app rollback",
+            "app remove",
+        ],
+        "App",
+    ),
     (&["config set web_port"], "Settings › Connections"),
     (&["config test hub"], "Settings › Vendor"),
     (&["config test mail"], "Settings › Mail"),
     (&["config test oidc"], "Settings › Single sign-on"),
     (&["config reload"], "Settings › Configuration"),
-    (&["backups", "restore", "promote", "config test s3", "config unset backup_key"], "Settings › Backups"),
+    (
+        &[
+            "backups",
+            "restore",
+            "promote",
+            "config test s3",
+            "config unset backup_key",
+        ],
+        "Settings › Backups",
+    ),
     (&["update"], "Settings › Updates"),
     (&["ca"], "Settings › Certificates"),
     (&["user link"], "Settings › Users"),
@@ -46,7 +73,10 @@ const PAGES: [(&[&str], &str); 19] = [
     (&["sink"], "Data › Sinks"),
     (&["queue create", "queue dead"], "App › Queues"),
     (&["task"], "App › Tasks"),
-    (&["members", "invite", "leave", "remove", "replace"], "Machines"),
+    (
+        &["members", "invite", "leave", "remove", "replace"],
+        "Machines",
+    ),
     (&["ring", "plan"], "Machines › Ring"),
     (&["site"], "Machines › Second site"),
 ];
@@ -65,7 +95,11 @@ const VERBS: [(&str, &str); 6] = [
 pub fn of_problem(problem: &Problem) -> String {
     // These quote what users or their code have written, and advise nothing.
     let is_quotation = [stale::CONFLICT, form::TAKEN, METHOD_FAILED].contains(&problem.code);
-    if is_quotation { show::sentence(&problem.detail) } else { sentence(&problem.detail) }
+    if is_quotation {
+        show::sentence(&problem.detail)
+    } else {
+        sentence(&problem.detail)
+    }
 }
 
 /// A message as a sentence for the console.
@@ -89,11 +123,17 @@ pub fn sentence(message: &str) -> String {
 
 /// The field of the first flag that a message names.
 pub fn field(message: &str) -> Option<&'static str> {
-    message.split('`').skip(1).step_by(2).find_map(|code| Some(field_of_flag(code)?.1))
+    message
+        .split('`')
+        .skip(1)
+        .step_by(2)
+        .find_map(|code| Some(field_of_flag(code)?.1))
 }
 
 fn field_of_flag(code: &str) -> Option<(&'static str, &'static str, &'static str)> {
-    FIELDS.into_iter().find(|(flag, ..)| code == *flag || code.split(' ').next() == Some(flag))
+    FIELDS
+        .into_iter()
+        .find(|(flag, ..)| code == *flag || code.split(' ').next() == Some(flag))
 }
 
 fn describe_field(code: &str) -> Option<String> {
@@ -106,8 +146,14 @@ fn describe_field(code: &str) -> Option<String> {
 
 fn describe_page(code: &str) -> Option<String> {
     // No page finds a machine at a new address.
-    let command = code.strip_prefix("ringfort ").filter(|command| !command.starts_with("members find"))?;
-    let begins_with = |words: &&str| command.strip_prefix(words).is_some_and(|it| it.is_empty() || it.starts_with(' '));
+    let command = code
+        .strip_prefix("ringfort ")
+        .filter(|command| !command.starts_with("members find"))?;
+    let begins_with = |words: &&str| {
+        command
+            .strip_prefix(words)
+            .is_some_and(|it| it.is_empty() || it.starts_with(' '))
+    };
     PAGES
         .iter()
         .find(|(commands, _)| commands.iter().any(begins_with))
@@ -121,21 +167,36 @@ mod tests {
     #[test]
     fn flags_become_fields_and_commands_become_pages() {
         for (message, expected) in [
-            ("name its encoding (`--encoding`)", "Name its encoding (“Character encoding”)."),
-            ("`--key :row` numbers the rows of `a`", "`:row` in “Column with the keys” numbers the rows of `a`."),
+            (
+                "name its encoding (`--encoding`)",
+                "Name its encoding (“Character encoding”).",
+            ),
+            (
+                "`--key :row` numbers the rows of `a`",
+                "`:row` in “Column with the keys” numbers the rows of `a`.",
+            ),
             (
                 "add `--hold-app`, then run `ringfort app start`",
                 "Tick “Hold the app”, then use the page App (`ringfort app start`).",
             ),
-            ("give its private key (`--key FILE`)", "Give its private key (“Private key”)."),
+            (
+                "give its private key (`--key FILE`)",
+                "Give its private key (“Private key”).",
+            ),
             (
                 "off until `ringfort config set web_port 7443`",
                 "Off until you use the page Settings › Connections (`ringfort config set web_port 7443`).",
             ),
-            ("run `ringfort doctor --accept-loss` `", "Run `ringfort doctor --accept-loss` `."),
+            (
+                "run `ringfort doctor --accept-loss` `",
+                "Run `ringfort doctor --accept-loss` `.",
+            ),
         ] {
             assert_eq!(sentence(message), expected);
         }
-        assert_eq!(field("column `a` repeats (`--key`, `--sheet`)"), Some("key"));
+        assert_eq!(
+            field("column `a` repeats (`--key`, `--sheet`)"),
+            Some("key")
+        );
     }
 }

@@ -37,16 +37,28 @@ pub struct AlarmView {
 
 /// The alarms that one machine sees.
 pub fn of(alarms: &[Alarm], names: &Names) -> Vec<AlarmView> {
-    views(&alarms.iter().map(AlarmDocument::from).collect::<Vec<_>>(), names)
+    views(
+        &alarms.iter().map(AlarmDocument::from).collect::<Vec<_>>(),
+        names,
+    )
 }
 
 /// The alarms of all machines.
 pub fn of_all(told: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
-    views(&told.iter().map(|told| told.alarm.clone()).collect::<Vec<_>>(), names)
+    views(
+        &told
+            .iter()
+            .map(|told| told.alarm.clone())
+            .collect::<Vec<_>>(),
+        names,
+    )
 }
 
 fn views(parts: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
-    parts.chunk_by(|_, next| next.follows_from.is_some()).filter_map(|group| view(group, names)).collect()
+    parts
+        .chunk_by(|_, next| next.follows_from.is_some())
+        .filter_map(|group| view(group, names))
+        .collect()
 }
 
 /// The cause and what to do, for a reader without a shell.
@@ -63,15 +75,25 @@ fn in_words(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
 fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
     let (root, others) = group.split_first()?;
     let code = Code::named(&root.code);
-    let name = root
-        .node
-        .filter(|_| root.also_on.is_empty())
-        .map(|node| names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}")));
+    let name = root.node.filter(|_| root.also_on.is_empty()).map(|node| {
+        names
+            .get(&node)
+            .cloned()
+            .unwrap_or_else(|| format!("machine {node}"))
+    });
     let (cause, to_do, remedy) = in_words(root);
     let (to_do, more) = first_sentence(&to_do);
-    let follows = others.iter().map(in_words).map(|(cause, to_do, _)| format!("{cause} {to_do}"));
+    let follows = others
+        .iter()
+        .map(in_words)
+        .map(|(cause, to_do, _)| format!("{cause} {to_do}"));
     let is_of_use = code.is_some_and(|code| {
-        code.is_of_use() || code.is_shared() || matches!(code, Code::AppAlarm | Code::JobsDead | Code::QueueUnattended)
+        code.is_of_use()
+            || code.is_shared()
+            || matches!(
+                code,
+                Code::AppAlarm | Code::JobsDead | Code::QueueUnattended
+            )
     });
     let details = (!is_of_use)
         .then(|| cause.clone())
@@ -79,13 +101,20 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
         .chain([more.to_owned()])
         .chain(follows)
         .filter(|text| !text.is_empty());
-    let is_critical = group.iter().any(|alarm| alarm.severity == Severity::Critical);
+    let is_critical = group
+        .iter()
+        .any(|alarm| alarm.severity == Severity::Critical);
     let node = root.node.map(|node| format!("-{node}")).unwrap_or_default();
     Some(AlarmView {
         id: format!("alarm-{}{node}", code.map_or("other", Code::name)),
         kind: if is_critical { "bad" } else { "warn" },
         summary: code.map_or_else(
-            || first_sentence(&root.cause).0.trim_end_matches('.').to_owned(),
+            || {
+                first_sentence(&root.cause)
+                    .0
+                    .trim_end_matches('.')
+                    .to_owned()
+            },
             |code| code.summary(name.as_deref()),
         ),
         since: root.since.clone(),
@@ -100,10 +129,12 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
 /// The first sentence, and the others.
 fn first_sentence(text: &str) -> (&str, &str) {
     let ends = |(at, _): &(usize, &str)| text.split_at(at + 2).1.starts_with(char::is_uppercase);
-    text.match_indices(". ").find(ends).map_or((text, ""), |(at, _)| {
-        let (first, rest) = text.split_at(at + 1);
-        (first, rest.trim_start())
-    })
+    text.match_indices(". ")
+        .find(ends)
+        .map_or((text, ""), |(at, _)| {
+            let (first, rest) = text.split_at(at + 1);
+            (first, rest.trim_start())
+        })
 }
 
 #[cfg(test)]
@@ -116,28 +147,52 @@ mod tests {
     #[test]
     fn a_lost_machine_is_one_sentence_with_the_rest_behind_it() {
         let found = |code, subject, to_do: &str| {
-            Alarm::new(Finding::new(code, subject, format!("Machine `n2` {}.", code.says()), to_do), 0)
+            Alarm::new(
+                Finding::new(
+                    code,
+                    subject,
+                    format!("Machine `n2` {}.", code.says()),
+                    to_do,
+                ),
+                0,
+            )
         };
         let node = Subject::Node(NodeId(2));
         let alarms = fold(vec![
             found(Code::QuorumAtRisk, Subject::Cluster, "Start it."),
-            found(Code::MemberVanished, node, "Start it again: on n2, `systemctl start ringfort`. Or replace it."),
+            found(
+                Code::MemberVanished,
+                node,
+                "Start it again: on n2, `systemctl start ringfort`. Or replace it.",
+            ),
             found(Code::MemberDown, node, "Start it."),
         ]);
         let names = [(NodeId(2), "n2".to_owned())].into();
         let views = of(&alarms, &names);
-        assert_eq!((views.len(), &*views[0].summary, views[0].kind), (1, "n2 is down", "warn"));
-        assert_eq!(views[0].to_do.to_string(), "Start or restart Ringfort on that machine.");
+        assert_eq!(
+            (views.len(), &*views[0].summary, views[0].kind),
+            (1, "n2 is down", "warn")
+        );
+        assert_eq!(
+            views[0].to_do.to_string(),
+            "Start or restart Ringfort on that machine."
+        );
         assert_eq!(views[0].remedy.as_ref().unwrap().path, "/members/2");
         assert_eq!(
             (views[0].details.len(), views[0].details[1].to_string()),
-            (4, "Only if it will never come back, replace or remove it. Or replace it.".to_owned())
+            (
+                4,
+                "Only if it will never come back, replace or remove it. Or replace it.".to_owned()
+            )
         );
     }
 
     #[test]
     fn an_address_ends_no_sentence() {
-        assert_eq!(first_sentence("Look at 10.0.0.3. Then go."), ("Look at 10.0.0.3.", "Then go."));
+        assert_eq!(
+            first_sentence("Look at 10.0.0.3. Then go."),
+            ("Look at 10.0.0.3.", "Then go.")
+        );
         assert_eq!(first_sentence("Look, e.g. there"), ("Look, e.g. there", ""));
     }
 }

@@ -42,7 +42,10 @@ pub const PLAN: &str = "/application/plan";
 pub const LOG: &str = "/application/log";
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("server", "The server is saved."),
-    ("server-removed", "The server's address and secret are removed."),
+    (
+        "server-removed",
+        "The server's address and secret are removed.",
+    ),
     ("secret", "The secret is saved."),
     ("secret-removed", "The secret is removed."),
     ("unchanged", "Nothing was changed."),
@@ -82,7 +85,12 @@ struct PlanPage {
 
 impl PlanPage {
     fn new(node: &Node, visit: &Visit, plan: Plan) -> Self {
-        Self { page: Page::new(node, visit, Section::App, "Plan"), plan, is_applied: false, offered_sha256: None }
+        Self {
+            page: Page::new(node, visit, Section::App, "Plan"),
+            plan,
+            is_applied: false,
+            offered_sha256: None,
+        }
     }
 }
 
@@ -93,19 +101,36 @@ fn prose(text: &str) -> Prose {
 impl AppPage {
     async fn new(node: &Node, visit: &Visit, range: Range) -> Self {
         let (status, snapshot) = tokio::join!(node.app.status(), node.trends.snapshot());
-        let mut causes = snapshot.as_ref().map(|it| it.view.changes.clone()).unwrap_or_default();
+        let mut causes = snapshot
+            .as_ref()
+            .map(|it| it.view.changes.clone())
+            .unwrap_or_default();
         causes.retain(|cause| cause.resources.contains(&Resource::APP));
 
         let curves = Curves::new(snapshot, range);
         let row = |kind: &str, name: &str| {
-            curves.row(name, Some(curves::url(kind, name)), &|it| it.kind == kind && it.object == name)
+            curves.row(name, Some(curves::url(kind, name)), &|it| {
+                it.kind == kind && it.object == name
+            })
         };
-        let exports = status.exports().iter().map(|it| row(EXPORT, &it.name)).collect();
-        let servers = status.servers.iter().map(|it| row(SERVER_KIND, &it.name)).collect();
+        let exports = status
+            .exports()
+            .iter()
+            .map(|it| row(EXPORT, &it.name))
+            .collect();
+        let servers = status
+            .servers
+            .iter()
+            .map(|it| row(SERVER_KIND, &it.name))
+            .collect();
         let lines: [(_, Select<'_>); 3] = [
             ("Requests", &|it| it.activity == APP_CALLS),
-            ("Methods", &|it| it.kind == EXPORT && it.object.contains('.')),
-            ("Jobs", &|it| it.kind == EXPORT && it.object != HANDLER && !it.object.contains('.')),
+            ("Methods", &|it| {
+                it.kind == EXPORT && it.object.contains('.')
+            }),
+            ("Jobs", &|it| {
+                it.kind == EXPORT && it.object != HANDLER && !it.object.contains('.')
+            }),
         ];
 
         Self {
@@ -116,9 +141,21 @@ impl AppPage {
             causes,
             endangered_bucket: node.deployments.endangered_bucket(),
             charts: curves.charts("Calls", &lines),
-            exports: TrafficTable { id: "exports", title: "Exports", rows: exports },
-            servers: TrafficTable { id: "server-calls", title: "Calls to servers", rows: servers },
-            forms: status.servers.iter().map(|it| ServerForm::of(node, &it.name)).collect(),
+            exports: TrafficTable {
+                id: "exports",
+                title: "Exports",
+                rows: exports,
+            },
+            servers: TrafficTable {
+                id: "server-calls",
+                title: "Calls to servers",
+                rows: servers,
+            },
+            forms: status
+                .servers
+                .iter()
+                .map(|it| ServerForm::of(node, &it.name))
+                .collect(),
             status,
         }
     }
@@ -126,7 +163,12 @@ impl AppPage {
     /// Each error once, with its count on all machines, the most frequent first.
     fn errors(&self) -> Vec<(&str, u64)> {
         let mut counts = BTreeMap::<&str, u64>::new();
-        for cause in self.status.machines.iter().flat_map(|machine| &machine.causes) {
+        for cause in self
+            .status
+            .machines
+            .iter()
+            .flat_map(|machine| &machine.causes)
+        {
             *counts.entry(&cause.reason).or_default() += cause.count;
         }
 
@@ -140,24 +182,42 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["done", "range"])?;
     let done = page::done_of(&query, SUCCESS_MESSAGES)?;
     let notice = (!done.is_empty()).then(|| ("ok", done.to_owned()));
-    page::render(&AppPage { notice, ..AppPage::new(&node, &visit, overview::range(&query)?).await })
+    page::render(&AppPage {
+        notice,
+        ..AppPage::new(&node, &visit, overview::range(&query)?).await
+    })
 }
 
 pub async fn plan(State(node): State<Node>, visit: Visit, upload: Upload) -> Answer {
-    let plan = node.deployments.plan(receive_package(upload).await?.into()).await?;
+    let plan = node
+        .deployments
+        .plan(receive_package(upload).await?.into())
+        .await?;
     page::render(&PlanPage::new(&node, &visit, plan))
 }
 
 /// The page on which an admin confirms an offer that this machine has just planned.
-pub(crate) fn show_offered_plan(node: &Node, visit: &Visit, plan: Plan, offered_sha256: Option<String>) -> Answer {
-    page::render_at(PAGE.to_owned(), &PlanPage { offered_sha256, ..PlanPage::new(node, visit, plan) })
+pub(crate) fn show_offered_plan(
+    node: &Node,
+    visit: &Visit,
+    plan: Plan,
+    offered_sha256: Option<String>,
+) -> Answer {
+    page::render_at(
+        PAGE.to_owned(),
+        &PlanPage {
+            offered_sha256,
+            ..PlanPage::new(node, visit, plan)
+        },
+    )
 }
 
 async fn receive_package(upload: Upload) -> Result<Vec<u8>, NodeError> {
     let mut chunks = upload.file();
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.recv().await {
-        bytes.extend_from_slice(&chunk.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
+        bytes
+            .extend_from_slice(&chunk.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
         if bytes.len() > PACKAGE_BYTES_MAX {
             return Err(NodeError::Unsuitable(package::TOO_LARGE_MESSAGE.to_owned()));
         }
@@ -172,14 +232,31 @@ pub async fn submit_action(State(node): State<Node>, visit: Visit, form: Form) -
 
     // The result may show a sink's secret once.
     let page = Page::new(&node, &visit, Section::App, "Deployment");
-    page::render_at(PAGE.to_owned(), &PlanPage { page, plan, is_applied: true, offered_sha256: None })
+    page::render_at(
+        PAGE.to_owned(),
+        &PlanPage {
+            page,
+            plan,
+            is_applied: true,
+            offered_sha256: None,
+        },
+    )
 }
 
-async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Option<Plan>, NodeError> {
+async fn execute_action(
+    node: &Node,
+    visit: &Visit,
+    form: &Form,
+) -> Result<Option<Plan>, NodeError> {
     let deployments = &node.deployments;
-    let stale = |_unreadable| NodeError::Unsuitable("load the page again; nothing was changed".to_owned());
+    let stale =
+        |_unreadable| NodeError::Unsuitable("load the page again; nothing was changed".to_owned());
     let revision = form.text("revision").parse().map(Some).map_err(stale);
-    let is_confirmed = node.control.state().current_app().is_ok_and(|app| app.name == form.text("confirm").trim());
+    let is_confirmed = node
+        .control
+        .state()
+        .current_app()
+        .is_ok_and(|app| app.name == form.text("confirm").trim());
 
     match form.text("do") {
         "apply" => {
@@ -187,14 +264,28 @@ async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Optio
                 Box::pin(node.hub.confirm_offer(OfferKind::App, version, sha256)).await?;
             }
 
-            let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };
+            let options = ApplyOptions {
+                revision: revision?,
+                rolls_back: form.text("no_rollback").is_empty(),
+            };
             let package = deployments.planned_package(form.text("sha256")).await?;
-            deployments.apply(&visit.caller, package, options).await.map(Some)
+            deployments
+                .apply(&visit.caller, package, options)
+                .await
+                .map(Some)
         }
-        "start" => deployments.start(&visit.caller, !form.text("accept_overwrite").is_empty()).await.map(|_| None),
-        "rollback" => deployments.roll_back(&visit.caller, revision?).await.map(|_| None),
+        "start" => deployments
+            .start(&visit.caller, !form.text("accept_overwrite").is_empty())
+            .await
+            .map(|_| None),
+        "rollback" => deployments
+            .roll_back(&visit.caller, revision?)
+            .await
+            .map(|_| None),
         "remove" if is_confirmed => deployments.remove(&visit.caller).await.map(|()| None),
-        _ => Err(NodeError::Unsuitable("type the app's name to remove it; nothing was changed".to_owned())),
+        _ => Err(NodeError::Unsuitable(
+            "type the app's name to remove it; nothing was changed".to_owned(),
+        )),
     }
 }
 
@@ -203,13 +294,21 @@ pub async fn submit_server(State(node): State<Node>, visit: Visit, form: Form) -
     let done = match form.text("do") {
         "test" => {
             let tested = servers::test(&node, &visit.caller, name).await;
-            let notice = Some(tested.unwrap_or_else(|error| ("bad", format!("The test failed: {error}."))));
-            return page::render(&AppPage { notice, ..AppPage::new(&node, &visit, Range::Fine).await });
+            let notice =
+                Some(tested.unwrap_or_else(|error| ("bad", format!("The test failed: {error}."))));
+            return page::render(&AppPage {
+                notice,
+                ..AppPage::new(&node, &visit, Range::Fine).await
+            });
         }
-        "remove" => node.app_servers.set(&visit.caller, name, None).await.map(|()| "server-removed"),
-        _ => {
-            servers::save(&node, &visit.caller, &form).await.map(|changed| if changed { "server" } else { "unchanged" })
-        }
+        "remove" => node
+            .app_servers
+            .set(&visit.caller, name, None)
+            .await
+            .map(|()| "server-removed"),
+        _ => servers::save(&node, &visit.caller, &form)
+            .await
+            .map(|changed| if changed { "server" } else { "unchanged" }),
     };
 
     Ok(page::see_other(&format!("{PAGE}?done={}", done?)))
@@ -218,7 +317,9 @@ pub async fn submit_server(State(node): State<Node>, visit: Visit, form: Form) -
 pub async fn submit_secret(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let (value, done) = match (form.text("do"), secrets::from_typed(form.text("value"))) {
         ("remove", _) => (None, "secret-removed"),
-        (_, value) if value.is_empty() => return Ok(page::see_other(&format!("{PAGE}?done=unchanged"))),
+        (_, value) if value.is_empty() => {
+            return Ok(page::see_other(&format!("{PAGE}?done=unchanged")));
+        }
         (_, value) => (Some(Secret::new(value)), "secret"),
     };
 

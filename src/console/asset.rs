@@ -43,18 +43,37 @@ pub async fn show(request: Request) -> Result<Response, Refused> {
 }
 
 fn answer(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
-    let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_asset", "the console has no such file");
+    let absent = || {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_such_asset",
+            "the console has no such file",
+        )
+    };
     let rest = path.strip_prefix("/static/").unwrap_or_default();
     let (asked, name) = rest.split_once('/').ok_or_else(absent)?;
     let media_type = media_type(name).ok_or_else(absent)?;
     let file = Static::get(name).ok_or_else(absent)?;
     let version = version(&file);
     let packed = takes_gzip(headers).then(|| packed(name, &file)).flatten();
-    let etag = format!("\"{version}{}\"", if packed.is_some() { "-gzip" } else { "" });
+    let etag = format!(
+        "\"{version}{}\"",
+        if packed.is_some() { "-gzip" } else { "" }
+    );
     // A page of another release may ask for a file that has changed since: it gets ours, and must not keep it.
-    let caching = if asked == version { "public, max-age=31536000, immutable" } else { "no-cache" };
-    let cached = headers.get(header::IF_NONE_MATCH).is_some_and(|known| known.as_bytes() == etag.as_bytes());
-    let head = [(header::CACHE_CONTROL, caching), (header::ETAG, etag.as_str()), (header::VARY, "accept-encoding")];
+    let caching = if asked == version {
+        "public, max-age=31536000, immutable"
+    } else {
+        "no-cache"
+    };
+    let cached = headers
+        .get(header::IF_NONE_MATCH)
+        .is_some_and(|known| known.as_bytes() == etag.as_bytes());
+    let head = [
+        (header::CACHE_CONTROL, caching),
+        (header::ETAG, etag.as_str()),
+        (header::VARY, "accept-encoding"),
+    ];
     if cached {
         return Ok((StatusCode::NOT_MODIFIED, head).into_response());
     }
@@ -77,8 +96,13 @@ fn packed(name: &str, file: &EmbeddedFile) -> Option<Cow<'static, [u8]>> {
 
 /// Whether the browser unpacks gzip. One that wants it with quality 0 has no reason to name it.
 fn takes_gzip(headers: &HeaderMap) -> bool {
-    let named = headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
-    named.flat_map(|value| value.split(',')).any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
+    let named = headers
+        .get_all(header::ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    named
+        .flat_map(|value| value.split(','))
+        .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
 /// What browsers get, large ones packed beside it (`.gz`, made with `gzip -9n`); other files of the folder are for the

@@ -53,7 +53,11 @@ impl Unit {
     }
 }
 
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates, and NaN becomes 0")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "saturates, and NaN becomes 0"
+)]
 fn whole(number: f64) -> u64 {
     number.round() as u64
 }
@@ -143,13 +147,21 @@ impl Chart {
 
 /// Draws it.
 pub fn draw(plot: &Plot) -> Chart {
-    let values = plot.lines.iter().flat_map(|line| line.values.iter().flatten().copied());
+    let values = plot
+        .lines
+        .iter()
+        .flat_map(|line| line.values.iter().flatten().copied());
     let highest = values.fold(0.0, f64::max);
     let levels = axis::levels(plot.unit, highest);
     let top = levels.first().copied().unwrap_or(1.0);
-    let level =
-        |value: f64| (plot.unit.words(value).replace(".0", ""), format!("{:.1}", HEIGHT - value / top * HEIGHT));
-    let figure = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), |value| plot.unit.words(value));
+    let level = |value: f64| {
+        (
+            plot.unit.words(value).replace(".0", ""),
+            format!("{:.1}", HEIGHT - value / top * HEIGHT),
+        )
+    };
+    let figure =
+        |value: Option<f64>| value.map_or_else(|| "–".to_owned(), |value| plot.unit.words(value));
     let paths = plot.lines.iter().map(|line| Drawn {
         name: line.name.clone(),
         class: line.class,
@@ -157,11 +169,18 @@ pub fn draw(plot: &Plot) -> Chart {
         last: figure(line.values.last().copied().flatten()),
     });
     let paths: Vec<Drawn> = paths.collect();
-    let now: Vec<String> = paths.iter().map(|drawn| format!("{} {}", drawn.name, drawn.last)).collect();
+    let now: Vec<String> = paths
+        .iter()
+        .map(|drawn| format!("{} {}", drawn.name, drawn.last))
+        .collect();
     Chart {
         id: plot.id,
         title: plot.title,
-        description: format!("Now: {}. Highest: {}.", now.join(", "), plot.unit.words(highest)),
+        description: format!(
+            "Now: {}. Highest: {}.",
+            now.join(", "),
+            plot.unit.words(highest)
+        ),
         levels: levels.into_iter().map(level).collect(),
         ticks: axis::ticks(plot.end_ms.saturating_sub(plot.span_ms), plot.span_ms),
         scale: (top, plot.unit),
@@ -175,7 +194,10 @@ pub fn draw(plot: &Plot) -> Chart {
 /// Those near each other are one mark.
 fn marks(plot: &Plot) -> Vec<(String, String)> {
     let begin_ms = plot.end_ms.saturating_sub(plot.span_ms);
-    let within = plot.marks.iter().filter(|mark| (begin_ms..=plot.end_ms).contains(&mark.at_ms));
+    let within = plot
+        .marks
+        .iter()
+        .filter(|mark| (begin_ms..=plot.end_ms).contains(&mark.at_ms));
     let mut drawn: Vec<(u64, String)> = Vec::new();
     for mark in within {
         let after_ms = mark.at_ms - begin_ms;
@@ -190,7 +212,10 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
         }
     }
     let x = |after_ms: u64| after_ms as f64 / plot.span_ms.max(1) as f64 * WIDTH;
-    drawn.into_iter().map(|(after_ms, text)| (format!("{:.1}", x(after_ms)), text)).collect()
+    drawn
+        .into_iter()
+        .map(|(after_ms, text)| (format!("{:.1}", x(after_ms)), text))
+        .collect()
 }
 
 /// The path of one line, with a gap where there is nothing to show.
@@ -202,7 +227,8 @@ fn path(plot: &Plot, values: &[Option<f64>], top: f64) -> String {
     for (instants, values) in plot.instants.chunks(together).zip(values.chunks(together)) {
         // Of several the highest: a peak is what people look for.
         let highest = values.iter().flatten().copied().reduce(f64::max);
-        let (Some(at), Some(value)) = (instants.last().filter(|at| **at >= begin_ms), highest) else {
+        let (Some(at), Some(value)) = (instants.last().filter(|at| **at >= begin_ms), highest)
+        else {
             drawing = false;
             continue;
         };
@@ -224,7 +250,11 @@ fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<Row> {
     let instants = plot.instants.iter().enumerate().rev().step_by(every);
     let row = |(index, at): (usize, &u64)| Row {
         at: ringfort_base::time::rfc3339(*at),
-        figures: plot.lines.iter().map(|line| figure(line.values.get(index).copied().flatten())).collect(),
+        figures: plot
+            .lines
+            .iter()
+            .map(|line| figure(line.values.get(index).copied().flatten()))
+            .collect(),
     };
     instants.map(row).collect()
 }
@@ -236,10 +266,28 @@ mod tests {
     fn plot(values: Vec<Option<f64>>) -> Plot {
         let instants: Vec<u64> = (1..=values.len() as u64).map(|step| step * 5000).collect();
         let end_ms = *instants.last().unwrap();
-        let lines = vec![Line { name: "Reads".to_owned(), class: "c1", values }];
-        let mark = |at_ms| Mark { at_ms, text: at_ms.to_string() };
-        let marks = [1, end_ms - 10_000, end_ms - 9_990, end_ms].map(mark).to_vec();
-        Plot { id: "x", title: "X", unit: Unit::PerSecond, instants, end_ms, span_ms: 20_000, lines, marks }
+        let lines = vec![Line {
+            name: "Reads".to_owned(),
+            class: "c1",
+            values,
+        }];
+        let mark = |at_ms| Mark {
+            at_ms,
+            text: at_ms.to_string(),
+        };
+        let marks = [1, end_ms - 10_000, end_ms - 9_990, end_ms]
+            .map(mark)
+            .to_vec();
+        Plot {
+            id: "x",
+            title: "X",
+            unit: Unit::PerSecond,
+            instants,
+            end_ms,
+            span_ms: 20_000,
+            lines,
+            marks,
+        }
     }
 
     #[test]
@@ -250,14 +298,26 @@ mod tests {
         assert_eq!(chart.description, "Now: Reads 40/s. Highest: 80/s.");
         assert_eq!(chart.rows[0].figures, ["40/s"]);
         assert_eq!(chart.rows[1].figures, ["–"]);
-        let marks: Vec<_> = chart.marks.iter().map(|(x, text)| (x.as_str(), text.as_str())).collect();
-        assert_eq!(marks, [("0.0", "1"), ("450.0", "10000; 10010"), ("900.0", "20000")]);
+        let marks: Vec<_> = chart
+            .marks
+            .iter()
+            .map(|(x, text)| (x.as_str(), text.as_str()))
+            .collect();
+        assert_eq!(
+            marks,
+            [("0.0", "1"), ("450.0", "10000; 10010"), ("900.0", "20000")]
+        );
     }
 
     #[test]
     fn a_long_history_has_a_short_table_that_ends_now() {
-        let chart = draw(&plot((0..180).map(|value| Some(f64::from(value))).collect()));
-        assert_eq!((chart.rows.len(), chart.rows[0].figures[0].as_str()), (15, "179/s"));
+        let chart = draw(&plot(
+            (0..180).map(|value| Some(f64::from(value))).collect(),
+        ));
+        assert_eq!(
+            (chart.rows.len(), chart.rows[0].figures[0].as_str()),
+            (15, "179/s")
+        );
         assert!(draw(&plot(vec![None, None])).is_empty());
     }
 
@@ -268,7 +328,10 @@ mod tests {
         let mut plot = plot(day);
         plot.span_ms = 1440 * 5000;
         let path = &draw(&plot).paths[0].path;
-        assert!(path.matches(['M', 'L']).count() <= 180 && path.contains(" 0.0L"), "{path}");
+        assert!(
+            path.matches(['M', 'L']).count() <= 180 && path.contains(" 0.0L"),
+            "{path}"
+        );
         // Thirteen lines of it leave a page light.
         assert!(path.len() * 13 < 32 * 1024, "{} bytes", path.len());
     }

@@ -33,7 +33,8 @@ impl CheckIns {
         Self {
             page: Page::new(node, visit, Section::Diagnostics, "Check-ins"),
             hub,
-            summary: serde_json::to_string_pretty(&summary).unwrap_or_else(|error| error.to_string()),
+            summary: serde_json::to_string_pretty(&summary)
+                .unwrap_or_else(|error| error.to_string()),
             done: "",
         }
     }
@@ -49,7 +50,10 @@ impl CheckIns {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("checked-in", "The site has checked in.")])?;
-    page::render(&CheckIns { done, ..CheckIns::new(&node, &visit).await })
+    page::render(&CheckIns {
+        done,
+        ..CheckIns::new(&node, &visit).await
+    })
 }
 
 pub async fn check_in(State(node): State<Node>) -> Answer {
@@ -59,11 +63,27 @@ pub async fn check_in(State(node): State<Node>) -> Answer {
 
 /// Leads to the page on which an admin confirms an uploaded file too.
 pub async fn check_offer(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let unknown = || Problem::bad_request("bad_parameter", "`kind` is `release` or `app`; nothing was changed");
+    let unknown = || {
+        Problem::bad_request(
+            "bad_parameter",
+            "`kind` is `release` or `app`; nothing was changed",
+        )
+    };
     let kind = OfferKind::named(form.text("kind")).ok_or_else(unknown)?;
 
-    match Box::pin(node.hub.take_offer(&visit.caller, kind, Step::Check, (Some(form.text("version")), None))).await? {
-        TakenOffer { plan: Some(plan), sha256, .. } => app::show_offered_plan(&node, &visit, plan, sha256),
+    match Box::pin(node.hub.take_offer(
+        &visit.caller,
+        kind,
+        Step::Check,
+        (Some(form.text("version")), None),
+    ))
+    .await?
+    {
+        TakenOffer {
+            plan: Some(plan),
+            sha256,
+            ..
+        } => app::show_offered_plan(&node, &visit, plan, sha256),
         TakenOffer { plan: None, .. } => Ok(page::see_other(updates::PATH)),
     }
 }

@@ -84,7 +84,10 @@ pub(super) async fn groups(node: &Node, query: &Query) -> Result<Vec<Group>, Pro
 }
 
 async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
-    View::of(query, async |meant| Ok(node.crash_reports.matching(&meant).await)).await
+    View::of(query, async |meant| {
+        Ok(node.crash_reports.matching(&meant).await)
+    })
+    .await
 }
 
 impl View {
@@ -97,21 +100,42 @@ impl View {
         let found = match crashes::read(query) {
             Ok(meant) => find(meant).await?,
             // What was typed into the form is said on the page.
-            Err(problem) => return Ok(Self { asked, refused: text::one_line(&problem.detail), ..Self::default() }),
+            Err(problem) => {
+                return Ok(Self {
+                    asked,
+                    refused: text::one_line(&problem.detail),
+                    ..Self::default()
+                });
+            }
         };
         let mut groups = grouped(found.crashes);
         let more = groups.len().saturating_sub(GROUPS_MAX);
         groups.truncate(GROUPS_MAX);
         let unheard = found.unheard;
         let damaged = found.damaged;
-        Ok(Self { asked, groups, more, unheard, damaged, refused: String::new() })
+        Ok(Self {
+            asked,
+            groups,
+            more,
+            unheard,
+            damaged,
+            refused: String::new(),
+        })
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let report = node.crash_reports.report(&REPORT_PARAM.extract(&uri)?).await.map_err(Problem::from)?;
+    let report = node
+        .crash_reports
+        .report(&REPORT_PARAM.extract(&uri)?)
+        .await
+        .map_err(Problem::from)?;
     let parts = parts(&report);
-    page::render(&One { page: Page::new(&node, &visit, Section::Diagnostics, "Crash report"), report, parts })
+    page::render(&One {
+        page: Page::new(&node, &visit, Section::Diagnostics, "Crash report"),
+        report,
+        parts,
+    })
 }
 
 impl One {
@@ -121,7 +145,11 @@ impl One {
 
         let since = time::rfc3339(self.report.at_ms.saturating_sub(5 * MARGIN_MS));
         let until = time::rfc3339(self.report.at_ms + MARGIN_MS);
-        format!("{}?node={}&since={since}&until={until}", logs::LOGS, self.report.node)
+        format!(
+            "{}?node={}&since={since}&until={until}",
+            logs::LOGS,
+            self.report.node
+        )
     }
 }
 
@@ -136,22 +164,35 @@ pub(super) fn parts(report: &Report) -> Vec<(&'static str, Vec<String>)> {
         ("Last lines of its log", &report.log),
         ("Cut, so that the report fits", &report.cut),
     ];
-    parts.into_iter().filter(|(_, lines)| !lines.is_empty()).map(|(name, lines)| (name, lines.clone())).collect()
+    parts
+        .into_iter()
+        .filter(|(_, lines)| !lines.is_empty())
+        .map(|(name, lines)| (name, lines.clone()))
+        .collect()
 }
 
 impl FilterForm {
     fn of(query: &Query) -> Result<Self, Problem> {
         let mut asked = Self::default();
         for (name, slot) in crashes::PARAMETERS.into_iter().zip(&mut asked.0) {
-            query.text(name)?.unwrap_or_default().trim().clone_into(slot);
+            query
+                .text(name)?
+                .unwrap_or_default()
+                .trim()
+                .clone_into(slot);
         }
         Ok(asked)
     }
 
     /// One of them by name, as it is shown: an address may have been made by somebody else.
     pub fn get(&self, name: &str) -> String {
-        let named = crashes::PARAMETERS.into_iter().zip(&self.0).find(|(known, _)| *known == name);
-        named.map(|(_, value)| text::one_line(value)).unwrap_or_default()
+        let named = crashes::PARAMETERS
+            .into_iter()
+            .zip(&self.0)
+            .find(|(known, _)| *known == name);
+        named
+            .map(|(_, value)| text::one_line(value))
+            .unwrap_or_default()
     }
 
     /// Whether nothing is filtered.
@@ -160,12 +201,17 @@ impl FilterForm {
     }
 
     pub(super) fn has_more_than_text(&self) -> bool {
-        crashes::PARAMETERS.into_iter().any(|name| name != "text" && !self.get(name).is_empty())
+        crashes::PARAMETERS
+            .into_iter()
+            .any(|name| name != "text" && !self.get(name).is_empty())
     }
 
     /// As parameters of an address.
     pub fn query(&self) -> String {
-        let given = crashes::PARAMETERS.into_iter().zip(&self.0).filter(|(_, value)| !value.is_empty());
+        let given = crashes::PARAMETERS
+            .into_iter()
+            .zip(&self.0)
+            .filter(|(_, value)| !value.is_empty());
         let pairs = given.map(|(name, value)| format!("{name}={}", show::escaped(value)));
         pairs.collect::<Vec<_>>().join("&")
     }
@@ -176,14 +222,21 @@ fn grouped(views: Vec<CrashView>) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for view in views {
         let count = 1 + view.crash.repeats;
-        match groups.iter_mut().find(|group| group.cause == view.crash.fingerprint) {
+        match groups
+            .iter_mut()
+            .find(|group| group.cause == view.crash.fingerprint)
+        {
             Some(group) => {
                 group.count += count;
                 if group.rows.len() < ROWS_MAX {
                     group.rows.push(view);
                 }
             }
-            None => groups.push(Group { cause: view.crash.fingerprint.clone(), count, rows: vec![view] }),
+            None => groups.push(Group {
+                cause: view.crash.fingerprint.clone(),
+                count,
+                rows: vec![view],
+            }),
         }
     }
     groups
@@ -200,7 +253,9 @@ pub fn begin(reason: &str) -> String {
 /// The first clause of a reason, as the name of its cause.
 pub fn headline(reason: &str) -> String {
     let clause = reason.split([';', '\n']).next().unwrap_or_default();
-    show::sentence(&begin(clause)).trim_end_matches('.').to_owned()
+    show::sentence(&begin(clause))
+        .trim_end_matches('.')
+        .to_owned()
 }
 
 /// The rest of a reason after its [`headline`].
@@ -232,12 +287,24 @@ mod tests {
     #[test]
     fn while_a_machine_does_not_answer_the_page_does_not_say_that_nothing_has_crashed() {
         let page = |unheard| {
-            List { page: Page::for_test(Section::Diagnostics), view: View { unheard, ..View::default() } }
-                .render()
-                .unwrap()
+            List {
+                page: Page::for_test(Section::Diagnostics),
+                view: View {
+                    unheard,
+                    ..View::default()
+                },
+            }
+            .render()
+            .unwrap()
         };
         assert!(page(Vec::new()).contains("nothing has crashed"));
-        let html = page(vec![SilentNode { node: NodeId(3), reason: "there is no connection to it".to_owned() }]);
-        assert!(!html.contains("nothing has crashed") && html.contains("when it starts again"), "{html}");
+        let html = page(vec![SilentNode {
+            node: NodeId(3),
+            reason: "there is no connection to it".to_owned(),
+        }]);
+        assert!(
+            !html.contains("nothing has crashed") && html.contains("when it starts again"),
+            "{html}"
+        );
     }
 }

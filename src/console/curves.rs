@@ -72,26 +72,48 @@ impl HtmlSafe for TrafficTable {}
 
 /// The page with the charts of one export, server, bucket or other resource.
 pub fn url(kind: &str, object: &str) -> String {
-    format!("/outcomes?kind={}&object={}", show::escaped(kind), show::escaped(object))
+    format!(
+        "/outcomes?kind={}&object={}",
+        show::escaped(kind),
+        show::escaped(object)
+    )
 }
 
 impl Curves {
     pub fn new(snapshot: Option<Arc<Snapshot>>, range: Range) -> Self {
-        Self { snapshot, span_s: range.span().as_secs(), marks: Vec::new() }
+        Self {
+            snapshot,
+            span_s: range.span().as_secs(),
+            marks: Vec::new(),
+        }
     }
 
     pub fn total(&self, select: Select<'_>, span_s: u64) -> Period {
-        self.snapshot.as_ref().map(|it| it.traffic.total(select, span_s)).unwrap_or_default()
+        self.snapshot
+            .as_ref()
+            .map(|it| it.traffic.total(select, span_s))
+            .unwrap_or_default()
     }
 
     /// The machines that did not send their counts.
     pub fn unanswered(&self) -> Vec<&str> {
-        self.snapshot.iter().flat_map(|it| &it.view.unanswered).map(|it| it.machine.as_str()).collect()
+        self.snapshot
+            .iter()
+            .flat_map(|it| &it.view.unanswered)
+            .map(|it| it.machine.as_str())
+            .collect()
     }
 
     /// The latest sum of the selected gauges.
     pub fn level(&self, select: Select<'_>) -> Option<f64> {
-        Some(self.snapshot.as_ref()?.traffic.levels(select).first().map_or(0.0, |point| point.value))
+        Some(
+            self.snapshot
+                .as_ref()?
+                .traffic
+                .levels(select)
+                .first()
+                .map_or(0.0, |point| point.value),
+        )
     }
 
     /// The rate, the failures and the mean time of each line. Lines without calls are left out.
@@ -111,10 +133,17 @@ impl Curves {
         };
         let all = Vec::from_iter(lines.iter().copied().zip(COLOURS).map(load));
         let more = more_failures.zip(COLOURS.last().copied()).map(load);
-        let ages_s = Vec::from_iter(self.periods(&|_| false, CHART_POINTS).iter().map(|period| period.age_s));
+        let ages_s = Vec::from_iter(
+            self.periods(&|_| false, CHART_POINTS)
+                .iter()
+                .map(|period| period.age_s),
+        );
 
         let draw = |head, more: Option<_>, value: fn(&Period) -> Option<f64>| {
-            let used = all.iter().chain(more).filter(|(.., periods)| periods.iter().any(|period| period.calls > 0.0));
+            let used = all
+                .iter()
+                .chain(more)
+                .filter(|(.., periods)| periods.iter().any(|period| period.calls > 0.0));
             let lines = used.map(|(name, class, periods)| Line {
                 name: name.clone(),
                 class,
@@ -123,29 +152,64 @@ impl Curves {
             self.draw(head, &ages_s, lines.collect())
         };
         let charts = vec![
-            draw(("chart-calls", title, Unit::PerSecond), None, |it| Some(it.calls_per_s())),
-            draw(("chart-failures", "Failures", Unit::PerSecond), more.as_ref(), |it| Some(it.failures_per_s())),
-            draw(("chart-mean", "Mean latency", Unit::Microseconds), None, |it| Some(it.mean_ms()? * 1000.0)),
+            draw(("chart-calls", title, Unit::PerSecond), None, |it| {
+                Some(it.calls_per_s())
+            }),
+            draw(
+                ("chart-failures", "Failures", Unit::PerSecond),
+                more.as_ref(),
+                |it| Some(it.failures_per_s()),
+            ),
+            draw(
+                ("chart-mean", "Mean latency", Unit::Microseconds),
+                None,
+                |it| Some(it.mean_ms()? * 1000.0),
+            ),
         ];
-        Charts { charts, is_missing: self.snapshot.is_none() }
+        Charts {
+            charts,
+            is_missing: self.snapshot.is_none(),
+        }
     }
 
     pub fn queue_charts(&self, name: &str) -> Charts {
         let is = |series: &Series, activity| series.object == name && series.activity == activity;
-        let lines: [(_, Select<'_>); 2] = [("New", &|it| is(it, NEW_JOBS)), ("Tries", &|it| is(it, JOB_TRIES))];
+        let lines: [(_, Select<'_>); 2] = [
+            ("New", &|it| is(it, NEW_JOBS)),
+            ("Tries", &|it| is(it, JOB_TRIES)),
+        ];
         self.with_backlog(self.charts("Jobs", &lines), ("queue", name), "Waiting jobs")
     }
 
     pub fn sink_charts(&self, name: &str) -> Charts {
-        let lines: [(_, Select<'_>); 1] = [("Changes", &|it| it.object == name && it.activity == "deliveries")];
-        self.with_backlog(self.charts("Deliveries", &lines), ("sink", name), "Waiting changes")
+        let lines: [(_, Select<'_>); 1] = [("Changes", &|it| {
+            it.object == name && it.activity == "deliveries"
+        })];
+        self.with_backlog(
+            self.charts("Deliveries", &lines),
+            ("sink", name),
+            "Waiting changes",
+        )
     }
 
     /// Replaces the latency, which queues and sinks do not record.
-    fn with_backlog(&self, mut charts: Charts, (kind, name): (&str, &str), title: &'static str) -> Charts {
+    fn with_backlog(
+        &self,
+        mut charts: Charts,
+        (kind, name): (&str, &str),
+        title: &'static str,
+    ) -> Charts {
         let line = |label: &str, class, result: &str| {
-            let (ages_s, values) = self.levels(&|it| it.kind == kind && it.object == name && it.result == result);
-            (ages_s, Line { name: label.to_owned(), class, values: values.into_iter().map(Some).collect() })
+            let (ages_s, values) =
+                self.levels(&|it| it.kind == kind && it.object == name && it.result == result);
+            (
+                ages_s,
+                Line {
+                    name: label.to_owned(),
+                    class,
+                    values: values.into_iter().map(Some).collect(),
+                },
+            )
         };
         let (ages_s, waiting) = line("Ready", "c1", WAITING);
         let delayed = (kind == "queue").then(|| line("Delayed", "c2", "delayed").1);
@@ -160,43 +224,91 @@ impl Curves {
     }
 
     pub fn row(&self, name: &str, link: Option<String>, select: Select<'_>) -> Row {
-        Row { name: name.to_owned(), link, total: self.total(select, ROW_SPAN_S), spark: self.spark(select) }
+        Row {
+            name: name.to_owned(),
+            link,
+            total: self.total(select, ROW_SPAN_S),
+            spark: self.spark(select),
+        }
     }
 
     pub fn spark(&self, select: Select<'_>) -> Spark {
         let periods = self.periods(select, SPARK_POINTS);
-        let [calls, failures] =
-            [Period::calls_per_s, Period::failures_per_s].map(|rate| Vec::from_iter(periods.iter().map(rate)));
+        let [calls, failures] = [Period::calls_per_s, Period::failures_per_s]
+            .map(|rate| Vec::from_iter(periods.iter().map(rate)));
         Spark::new(&calls, &failures)
     }
 
     pub fn level_spark(&self, select: Select<'_>) -> Spark {
         let (_, values) = self.levels(select);
-        let peaks = values.rchunks(values.len().div_ceil(30).max(1)).rev().map(highest);
+        let peaks = values
+            .rchunks(values.len().div_ceil(30).max(1))
+            .rev()
+            .map(highest);
         Spark::new(&Vec::from_iter(peaks), &[])
     }
 
     /// At most about `count` periods within the range, oldest first.
     fn periods(&self, select: Select<'_>, count: u64) -> Vec<Period> {
-        let mut periods = self.snapshot.as_ref().map(|it| it.traffic.periods(select)).unwrap_or_default();
+        let mut periods = self
+            .snapshot
+            .as_ref()
+            .map(|it| it.traffic.periods(select))
+            .unwrap_or_default();
         periods.retain(|period| period.age_s < self.span_s);
 
-        let width_s = periods.last().map_or(0, Period::began_s).div_ceil(count).max(STEP_S);
+        let width_s = periods
+            .last()
+            .map_or(0, Period::began_s)
+            .div_ceil(count)
+            .max(STEP_S);
         let slots = periods.chunk_by(|one, other| one.age_s / width_s == other.age_s / width_s);
         slots.rev().map(|slot| slot.iter().sum()).collect()
     }
 
     /// The ages and values of the selected gauges within the range, oldest first.
     fn levels(&self, select: Select<'_>) -> (Vec<u64>, Vec<f64>) {
-        let points = self.snapshot.as_ref().map(|it| it.traffic.levels(select)).unwrap_or_default();
-        points.iter().rev().filter(|point| point.age_s < self.span_s).map(|point| (point.age_s, point.value)).unzip()
+        let points = self
+            .snapshot
+            .as_ref()
+            .map(|it| it.traffic.levels(select))
+            .unwrap_or_default();
+        points
+            .iter()
+            .rev()
+            .filter(|point| point.age_s < self.span_s)
+            .map(|point| (point.age_s, point.value))
+            .unzip()
     }
 
-    fn draw(&self, (id, title, unit): (&'static str, &'static str, Unit), ages_s: &[u64], lines: Vec<Line>) -> Chart {
-        let end_ms = self.snapshot.as_ref().map_or_else(|| WallTime::now().as_millis(), |it| it.at_ms);
-        let instants = ages_s.iter().map(|age_s| end_ms.saturating_sub(age_s * 1000)).collect();
-        let span_ms = ages_s.first().map_or(0, |oldest| oldest * 1000).max(SPAN_MS_MIN);
-        chart::draw(&Plot { id, title, unit, instants, end_ms, span_ms, lines, marks: self.marks.clone() })
+    fn draw(
+        &self,
+        (id, title, unit): (&'static str, &'static str, Unit),
+        ages_s: &[u64],
+        lines: Vec<Line>,
+    ) -> Chart {
+        let end_ms = self
+            .snapshot
+            .as_ref()
+            .map_or_else(|| WallTime::now().as_millis(), |it| it.at_ms);
+        let instants = ages_s
+            .iter()
+            .map(|age_s| end_ms.saturating_sub(age_s * 1000))
+            .collect();
+        let span_ms = ages_s
+            .first()
+            .map_or(0, |oldest| oldest * 1000)
+            .max(SPAN_MS_MIN);
+        chart::draw(&Plot {
+            id,
+            title,
+            unit,
+            instants,
+            end_ms,
+            span_ms,
+            lines,
+            marks: self.marks.clone(),
+        })
     }
 }
 
@@ -217,7 +329,11 @@ impl Spark {
         };
         Self {
             values: points(values),
-            failures: if highest(failures) > 0.0 { points(failures) } else { String::new() },
+            failures: if highest(failures) > 0.0 {
+                points(failures)
+            } else {
+                String::new()
+            },
         }
     }
 }
@@ -232,6 +348,8 @@ impl Row {
     }
 
     pub fn mean_time(&self) -> String {
-        self.total.mean_ms().map_or_else(|| NONE.to_owned(), duration_text)
+        self.total
+            .mean_ms()
+            .map_or_else(|| NONE.to_owned(), duration_text)
     }
 }

@@ -77,7 +77,11 @@ pub const KEEP: &str = "/data/{bucket}/keep";
 pub const DELETE: &str = "/data/{bucket}/delete";
 
 /// What stays as it is in an address; everything else is percent-encoded.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// Bytes in an address.
 pub fn escape(bytes: &[u8]) -> String {
@@ -87,7 +91,11 @@ pub fn escape(bytes: &[u8]) -> String {
 /// Where a bucket is shown.
 pub fn bucket_url(bucket: &str) -> String {
     // The wizard's address is a bucket's name too: written otherwise, it means the bucket.
-    if bucket == "new" { "/data/%6eew".to_owned() } else { format!("/data/{}", escape(bucket.as_bytes())) }
+    if bucket == "new" {
+        "/data/%6eew".to_owned()
+    } else {
+        format!("/data/{}", escape(bucket.as_bytes()))
+    }
 }
 
 /// Where one key is shown, or something is done with it.
@@ -100,7 +108,8 @@ const ADDRESSES_OF_A_KEY: usize = 10;
 
 /// Bytes that the page of a key has for its values and an editor.
 pub fn body_bytes(bucket: &str, key: &Key) -> usize {
-    PAGE_KEY_BYTES_MAX.saturating_sub(ADDRESSES_OF_A_KEY * key_url(bucket, "delete", key.as_bytes()).len())
+    PAGE_KEY_BYTES_MAX
+        .saturating_sub(ADDRESSES_OF_A_KEY * key_url(bucket, "delete", key.as_bytes()).len())
 }
 
 /// The bucket in an address.
@@ -118,12 +127,21 @@ pub fn key_of(query: &Query) -> Result<Key, Problem> {
 pub fn explain_conflict(error: NodeError, detail: &str) -> Problem {
     let is_conflict = matches!(error, NodeError::Refused(Refusal::ConditionFailed));
     let problem = Problem::from(error);
-    if is_conflict { Problem { detail: detail.to_owned(), ..problem } } else { problem }
+    if is_conflict {
+        Problem {
+            detail: detail.to_owned(),
+            ..problem
+        }
+    } else {
+        problem
+    }
 }
 
 /// A time to live as it was typed; none if the field is empty.
 pub fn ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
-    (!text.is_empty()).then(|| query::ttl_ms("ttl", text)).transpose()
+    (!text.is_empty())
+        .then(|| query::ttl_ms("ttl", text))
+        .transpose()
 }
 
 /// A key as people see it: text as it is, escaped where it cannot be seen, could turn what stands around it, or is no
@@ -132,7 +150,11 @@ pub fn shown(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for letter in chunk.valid().chars() {
-            if letter == '\\' { text.push_str("\\\\") } else { push_seen(&mut text, letter) }
+            if letter == '\\' {
+                text.push_str("\\\\")
+            } else {
+                push_seen(&mut text, letter)
+            }
         }
         for byte in chunk.invalid() {
             // Writing to a String cannot fail.
@@ -191,7 +213,8 @@ fn is_format(letter: char) -> bool {
 /// Whether a value of this bucket can have a time to live.
 fn takes_ttl(node: &Node, bucket: &str) -> Result<bool, NodeError> {
     let bucket = node.control.local_bucket(bucket)?;
-    Ok(!bucket.definition.kind.is_strong() && node.control.state().strong_fields(bucket.id).is_none())
+    Ok(!bucket.definition.kind.is_strong()
+        && node.control.state().strong_fields(bucket.id).is_none())
 }
 
 #[cfg(test)]
@@ -207,7 +230,10 @@ mod tests {
             (b"a\0\x1b\xff\xc3", "a\\u{0}\\u{1b}\\xff\\xc3"),
             (b" a b\n", "\\u{20}a b\\n"),
             (b" ", "\\u{20}"),
-            ("\u{202e}gpj.exe\u{200b}".as_bytes(), "\\u{202e}gpj.exe\\u{200b}"),
+            (
+                "\u{202e}gpj.exe\u{200b}".as_bytes(),
+                "\\u{202e}gpj.exe\\u{200b}",
+            ),
             ("\u{a0}\u{2028}".as_bytes(), "\\u{a0}\\u{2028}"),
             ("שלום".as_bytes(), "שלום"),
         ] {
@@ -221,9 +247,16 @@ mod tests {
     fn every_byte_survives_an_address() {
         let all: Vec<u8> = (0..=u8::MAX).collect();
         let address = escape(&all);
-        assert!(address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"%-._~".contains(&byte)));
+        assert!(
+            address
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"%-._~".contains(&byte))
+        );
         assert_eq!(ringfort_http::path::decode(&address), Ok(all));
         assert_eq!(key_url("a", "key", b"a b+c"), "/data/a/key?k=a%20b%2Bc");
-        assert_eq!((bucket_url("new").as_str(), bucket_url("news").as_str()), ("/data/%6eew", "/data/news"));
+        assert_eq!(
+            (bucket_url("new").as_str(), bucket_url("news").as_str()),
+            ("/data/%6eew", "/data/news")
+        );
     }
 }

@@ -28,7 +28,13 @@ impl Fields {
 
 impl Names {
     fn fields(&self, text: impl Fn(&str) -> String) -> Fields {
-        Fields(self.texts.iter().chain(self.numbers).map(|field| (*field, text(field))).collect())
+        Fields(
+            self.texts
+                .iter()
+                .chain(self.numbers)
+                .map(|field| (*field, text(field)))
+                .collect(),
+        )
     }
 
     pub fn stored(&self, document: &impl Serialize) -> Fields {
@@ -50,14 +56,27 @@ impl Names {
     pub fn edited<T: DeserializeOwned>(&self, form: &Form, stored: &Fields) -> Result<T, Problem> {
         let fields = self.fields(|field| {
             let is_untouched = form.text(field) == stored.get(field).replace(['\r', '\n'], "");
-            if is_untouched { stored.get(field) } else { form.text(field).trim() }.to_owned()
+            if is_untouched {
+                stored.get(field)
+            } else {
+                form.text(field).trim()
+            }
+            .to_owned()
         });
 
         let mut json = Map::new();
         let is_given = |field: &&&str| !fields.get(field).is_empty();
-        json.extend(self.texts.iter().filter(is_given).map(|field| ((*field).to_owned(), fields.get(field).into())));
+        json.extend(
+            self.texts
+                .iter()
+                .filter(is_given)
+                .map(|field| ((*field).to_owned(), fields.get(field).into())),
+        );
         for field in self.numbers {
-            json.extend(form.number::<u32>(field)?.map(|number| ((*field).to_owned(), number.into())));
+            json.extend(
+                form.number::<u32>(field)?
+                    .map(|number| ((*field).to_owned(), number.into())),
+            );
         }
         serde_json::from_value(Value::Object(json)).map_err(|error| form::invalid("form", error))
     }

@@ -45,12 +45,28 @@ pub fn table<'a>(page: &'a Page, list: &'a DeviceList) -> DeviceTable<'a> {
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let parameters = Query::parse(&uri, &["fleet", "search", "only", "within", "after", "done"])?;
+    let parameters = Query::parse(
+        &uri,
+        &["fleet", "search", "only", "within", "after", "done"],
+    )?;
     let query = ringfort_http::devices::parse(&parameters, ROWS_PER_PAGE)?;
-    let done = page::done_of(&parameters, &[("removed", "The device is off the list until its next request.")])?;
+    let done = page::done_of(
+        &parameters,
+        &[(
+            "removed",
+            "The device is off the list until its next request.",
+        )],
+    )?;
 
     let list = node.devices.list(&query).await?;
-    let fleets = node.control.state().sections.fleets.keys().cloned().collect();
+    let fleets = node
+        .control
+        .state()
+        .sections
+        .fleets
+        .keys()
+        .cloned()
+        .collect();
     page::render(&DevicesPage {
         page: Page::new(&node, &visit, Section::Devices, "Devices"),
         query,
@@ -83,15 +99,30 @@ pub fn state(device: &DeviceRow) -> (&'static str, &'static str) {
 }
 
 pub fn alarm_label(alarm: &str) -> &str {
-    if alarm == STUCK_ALARM { "the timer keeps failing" } else { alarm }
+    if alarm == STUCK_ALARM {
+        "the timer keeps failing"
+    } else {
+        alarm
+    }
 }
 
 impl DevicesPage {
     fn url(&self, filter: Filter, after: &str) -> String {
-        let [fleet, text, after] =
-            [self.query.fleet.as_deref().unwrap_or_default(), &self.query.text, after].map(show::escaped);
-        let within = self.query.active_s.map(|seconds| format!("&within={seconds}s")).unwrap_or_default();
-        format!("{PATH}?fleet={fleet}&search={text}&only={}{within}&after={after}", filter.name())
+        let [fleet, text, after] = [
+            self.query.fleet.as_deref().unwrap_or_default(),
+            &self.query.text,
+            after,
+        ]
+        .map(show::escaped);
+        let within = self
+            .query
+            .active_s
+            .map(|seconds| format!("&within={seconds}s"))
+            .unwrap_or_default();
+        format!(
+            "{PATH}?fleet={fleet}&search={text}&only={}{within}&after={after}",
+            filter.name()
+        )
     }
 
     fn active_s(&self) -> u32 {
@@ -100,7 +131,13 @@ impl DevicesPage {
 
     /// The choices for how long a device is active, with one that only the URL names.
     fn periods_s(&self) -> BTreeSet<u32> {
-        BTreeSet::from([ACTIVE_S, 2 * 3600, 2 * 24 * 3600, 30 * 24 * 3600, self.active_s()])
+        BTreeSet::from([
+            ACTIVE_S,
+            2 * 3600,
+            2 * 24 * 3600,
+            30 * 24 * 3600,
+            self.active_s(),
+        ])
     }
 
     /// The label and URL of each filter, and whether it is the chosen one.
@@ -118,13 +155,22 @@ impl DevicesPage {
     }
 
     fn next_url(&self) -> Option<String> {
-        self.list.next.as_ref().map(|after| self.url(self.query.filter, after))
+        self.list
+            .next
+            .as_ref()
+            .map(|after| self.url(self.query.filter, after))
     }
 }
 
 impl DeviceTable<'_> {
     fn link(&self, device: &DeviceRow) -> Option<String> {
-        let fleet = device.fleet.as_ref().filter(|_| self.page.caller.may(Need::ReadData))?;
-        Some(format!("/fleets/{fleet}/device?id={}", data::escape(device.id.as_bytes())))
+        let fleet = device
+            .fleet
+            .as_ref()
+            .filter(|_| self.page.caller.may(Need::ReadData))?;
+        Some(format!(
+            "/fleets/{fleet}/device?id={}",
+            data::escape(device.id.as_bytes())
+        ))
     }
 }

@@ -25,8 +25,13 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
 /// A `GET` of these routes signs in or holds a stream open.
-const NOT_RENDERED: [&str; 5] =
-    [page::LIVE_PATH, "/data/{bucket}/changes", login::LINK, "/sign-in/oidc", login::sign_on::CALLBACK];
+const NOT_RENDERED: [&str; 5] = [
+    page::LIVE_PATH,
+    "/data/{bucket}/changes",
+    login::LINK,
+    "/sign-in/oidc",
+    login::sign_on::CALLBACK,
+];
 /// These routes return a file.
 const DOWNLOADS: [&str; 7] = [
     logs::DOWNLOAD,
@@ -65,7 +70,10 @@ impl Visitor {
 
 impl Dispatcher {
     pub fn new(node: &Node, imports: Arc<Imports>) -> Self {
-        Self { router: route::router_of(crate::route_set().rows).with_state(node.clone()), imports }
+        Self {
+            router: route::router_of(crate::route_set().rows).with_state(node.clone()),
+            imports,
+        }
     }
 
     /// The page at `url` as it is now.
@@ -80,7 +88,12 @@ impl Dispatcher {
         self.call(visitor, url, extensions).await
     }
 
-    async fn call(&self, visitor: &Visitor, url: &str, mut extensions: Extensions) -> Result<String, Problem> {
+    async fn call(
+        &self,
+        visitor: &Visitor,
+        url: &str,
+        mut extensions: Extensions,
+    ) -> Result<String, Problem> {
         let caller = &visitor.visit.caller;
         check_access(caller, page_route(url).ok_or_else(no_page)?)?;
 
@@ -116,14 +129,22 @@ pub fn route_of(method: &str, url: &str) -> Option<&'static Route> {
             && segments.all(|(expected, given)| expected == given || expected.starts_with('{'))
     };
 
-    let routes = crate::route_set().rows.iter().filter(|route| matches(route.path));
-    let best = routes.clone().min_by_key(|route| route.path.matches('{').count())?;
-    routes.into_iter().find(|route| route.path == best.path && route.method == method)
+    let routes = crate::route_set()
+        .rows
+        .iter()
+        .filter(|route| matches(route.path));
+    let best = routes
+        .clone()
+        .min_by_key(|route| route.path.matches('{').count())?;
+    routes
+        .into_iter()
+        .find(|route| route.path == best.path && route.method == method)
 }
 
 /// The route of a URL, if that may be rendered on behalf of another request.
 pub fn page_route(url: &str) -> Option<&'static Route> {
-    route_of("GET", url).filter(|route| !NOT_RENDERED.contains(&route.path) && !DOWNLOADS.contains(&route.path))
+    route_of("GET", url)
+        .filter(|route| !NOT_RENDERED.contains(&route.path) && !DOWNLOADS.contains(&route.path))
 }
 
 pub fn is_download(url: &str) -> bool {
@@ -141,13 +162,19 @@ pub fn check_access(caller: &Caller, route: &Route) -> Result<(), Problem> {
 }
 
 pub fn is_html(response: &Response) -> bool {
-    response.headers().get(header::CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
+    response
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
 }
 
 /// Takes a rendered page out of its response.
 pub async fn read_html(body: Body) -> Result<String, Problem> {
-    let internal = |error: String| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", error);
-    let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(|error| internal(error.to_string()))?;
+    let internal =
+        |error: String| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", error);
+    let bytes = axum::body::to_bytes(body, usize::MAX)
+        .await
+        .map_err(|error| internal(error.to_string()))?;
     String::from_utf8(bytes.into()).map_err(|error| internal(error.to_string()))
 }
 

@@ -34,12 +34,19 @@ pub const ROUTES: &str = "/routes";
 pub const FORM_BYTES_MAX: usize = 3 * routes::SENT_BYTES_MAX;
 const VERSIONS_SHOWN: usize = 12;
 const DIFF_LINES_SHOWN: usize = 400;
-const FIRST_TABLE: &str = "{\"rules\":[\n{\"path\":\"/stations/*\",\"to\":\"bucket:stations\"}\n]}\n";
+const FIRST_TABLE: &str =
+    "{\"rules\":[\n{\"path\":\"/stations/*\",\"to\":\"bucket:stations\"}\n]}\n";
 
 const DONE: &[(&str, &str)] = &[
     ("saved", "The version is saved."),
-    ("replaced", "The version is saved, and the one that it replaces is cancelled."),
-    ("same", "This version has that text already. Nothing was changed."),
+    (
+        "replaced",
+        "The version is saved, and the one that it replaces is cancelled.",
+    ),
+    (
+        "same",
+        "This version has that text already. Nothing was changed.",
+    ),
     ("cancelled", "The version is cancelled."),
     ("removed", "The document is removed. Its history stays."),
 ];
@@ -88,25 +95,53 @@ struct One {
 }
 
 fn url_of(name: &str) -> String {
-    if name == routes::NAME { ROUTES.to_owned() } else { format!("{LIST}/{}", show::escaped(name)) }
+    if name == routes::NAME {
+        ROUTES.to_owned()
+    } else {
+        format!("{LIST}/{}", show::escaped(name))
+    }
 }
 
 fn name_of(uri: &Uri) -> Result<String, Problem> {
-    if uri.path() == ROUTES { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.extract(uri) }
+    if uri.path() == ROUTES {
+        Ok(routes::NAME.to_owned())
+    } else {
+        DOCUMENT_PARAM.extract(uri)
+    }
 }
 
 impl Editor {
     fn of(form: &Form, name: &str) -> Self {
         let has_crlf = form.text("lines") == "crlf";
         let text = form.text("text");
-        let text = if has_crlf { text.to_owned() } else { text.replace("\r\n", "\n") };
+        let text = if has_crlf {
+            text.to_owned()
+        } else {
+            text.replace("\r\n", "\n")
+        };
         let content_type = form.text("content_type").trim().to_owned();
-        Self { name: name.to_owned(), text, content_type, from: String::new(), has_crlf }
+        Self {
+            name: name.to_owned(),
+            text,
+            content_type,
+            from: String::new(),
+            has_crlf,
+        }
     }
 
     /// Takes the stored bytes of version `shown` if its text is untouched. A browser does not keep mixed line ends.
-    async fn restore_line_ends(&mut self, node: &Node, visit: &Visit, shown: u64) -> Result<(), NodeError> {
-        let Some(content) = node.documents.version(&visit.caller, &self.name, shown).await?.content else {
+    async fn restore_line_ends(
+        &mut self,
+        node: &Node,
+        visit: &Visit,
+        shown: u64,
+    ) -> Result<(), NodeError> {
+        let Some(content) = node
+            .documents
+            .version(&visit.caller, &self.name, shown)
+            .await?
+            .content
+        else {
             return Ok(());
         };
 
@@ -124,23 +159,38 @@ impl Editor {
         let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false);
         let content = content.map_err(|error| Problem::from(error).in_field("text"))?;
 
-        let saved = node.documents.put(&visit.caller, &self.name, Some(content), terms).await;
-        saved.map_err(Problem::from).map_err(|problem| match problem.status {
-            StatusCode::PRECONDITION_FAILED => {
-                let detail = format!("{}; nothing was saved; save again to replace that change", problem.detail);
-                Problem { detail, ..problem }.in_field("text")
-            }
-            _ => problem,
-        })
+        let saved = node
+            .documents
+            .put(&visit.caller, &self.name, Some(content), terms)
+            .await;
+        saved
+            .map_err(Problem::from)
+            .map_err(|problem| match problem.status {
+                StatusCode::PRECONDITION_FAILED => {
+                    let detail = format!(
+                        "{}; nothing was saved; save again to replace that change",
+                        problem.detail
+                    );
+                    Problem { detail, ..problem }.in_field("text")
+                }
+                _ => problem,
+            })
     }
 }
 
 fn terms(form: &Form, based_on: Option<u64>) -> Result<Terms, Problem> {
-    Ok(Terms { from_ms: form.period("from")?.map(|from| from.first_ms), based_on })
+    Ok(Terms {
+        from_ms: form.period("from")?.map(|from| from.first_ms),
+        based_on,
+    })
 }
 
 fn see_version(name: &str, (number, is_new): (u64, bool)) -> Response {
-    page::see_other(&format!("{}?v={number}&done={}", url_of(name), if is_new { "saved" } else { "same" }))
+    page::see_other(&format!(
+        "{}?v={number}&done={}",
+        url_of(name),
+        if is_new { "saved" } else { "same" }
+    ))
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
@@ -148,12 +198,20 @@ pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
     documents.retain(|document| document.name != routes::NAME);
 
     let page = Page::new(&node, &visit, Section::Data, "Documents");
-    std::future::ready(page::render(&List { page, documents, editor: Editor::default() })).await
+    std::future::ready(page::render(&List {
+        page,
+        documents,
+        editor: Editor::default(),
+    }))
+    .await
 }
 
 pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("name").trim();
-    match Editor::of(&form, name).save(&node, &visit, terms(&form, Some(0))?).await {
+    match Editor::of(&form, name)
+        .save(&node, &visit, terms(&form, Some(0))?)
+        .await
+    {
         Err(problem) if problem.status == StatusCode::PRECONDITION_FAILED => {
             Err(form::name_is_taken("document", name).into())
         }
@@ -162,14 +220,23 @@ pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
 }
 
 impl One {
-    async fn of(node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<Self, NodeError> {
+    async fn of(
+        node: &Node,
+        visit: &Visit,
+        name: &str,
+        chosen: Option<u64>,
+    ) -> Result<Self, NodeError> {
         let is_routes = name == routes::NAME;
         let mut one = Self {
             page: Page::new(
                 node,
                 visit,
                 Section::Data,
-                if is_routes { "Routes".to_owned() } else { format!("Document {name}") },
+                if is_routes {
+                    "Routes".to_owned()
+                } else {
+                    format!("Document {name}")
+                },
             ),
             url: url_of(name),
             done: "",
@@ -187,7 +254,15 @@ impl One {
             trial: Default::default(),
             rules: Rules::default(),
         };
-        if is_routes && !node.control.state().sections.documents.all.contains_key(name) {
+        if is_routes
+            && !node
+                .control
+                .state()
+                .sections
+                .documents
+                .all
+                .contains_key(name)
+        {
             FIRST_TABLE.clone_into(&mut one.editor.text);
         } else {
             one.read(node, visit, name, chosen).await?;
@@ -197,23 +272,39 @@ impl One {
 
     /// The form of one rule changes the table in force, so it stands beside no other version.
     fn has_rule_form(&self) -> bool {
-        self.may_change && self.chosen.as_ref().is_none_or(|chosen| chosen.state == "current")
+        self.may_change
+            && self
+                .chosen
+                .as_ref()
+                .is_none_or(|chosen| chosen.state == "current")
     }
 
     /// The first staged version that saving the editor does not replace.
     fn other_staged(&self) -> Option<&VersionView> {
-        self.staged.iter().find(|staged| self.chosen.as_ref() != Some(staged))
+        self.staged
+            .iter()
+            .find(|staged| self.chosen.as_ref() != Some(staged))
     }
 
     /// Saving a past or cancelled version puts its text in force, so the page calls that a restore.
     fn shows_old_version(&self) -> bool {
-        self.chosen.as_ref().is_some_and(|chosen| !["current", "staged"].contains(&chosen.state.as_str()))
+        self.chosen
+            .as_ref()
+            .is_some_and(|chosen| !["current", "staged"].contains(&chosen.state.as_str()))
     }
 
-    async fn read(&mut self, node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<(), NodeError> {
+    async fn read(
+        &mut self,
+        node: &Node,
+        visit: &Visit,
+        name: &str,
+        chosen: Option<u64>,
+    ) -> Result<(), NodeError> {
         let documents = &node.documents;
         let caller = &visit.caller;
-        let DocumentView { current, staged, .. } = documents.view(caller, name).await?;
+        let DocumentView {
+            current, staged, ..
+        } = documents.view(caller, name).await?;
         // The numbers may have gaps.
         let latest_before = async |before| {
             let page = documents.versions(caller, name, before, 1).await?;
@@ -222,31 +313,54 @@ impl One {
         let shown = chosen.or(current.as_ref().or(staged.first()).map(|it| it.version));
         let number = shown.or(latest_before(None).await?).unwrap_or_default();
         let page = documents
-            .versions(caller, name, Some(number.saturating_add(VERSIONS_SHOWN as u64 / 2)), VERSIONS_SHOWN)
+            .versions(
+                caller,
+                name,
+                Some(number.saturating_add(VERSIONS_SHOWN as u64 / 2)),
+                VERSIONS_SHOWN,
+            )
             .await?;
-        self.older = if page.next.is_some() { latest_before(page.next).await? } else { None };
+        self.older = if page.next.is_some() {
+            latest_before(page.next).await?
+        } else {
+            None
+        };
         self.line = page.versions;
-        self.line.extend(current.iter().chain(staged.iter().take(VERSIONS_SHOWN)).cloned());
-        sort::by_key(&mut self.line, |it| (parse_time("from", &it.from).unwrap_or(0), it.version));
+        self.line.extend(
+            current
+                .iter()
+                .chain(staged.iter().take(VERSIONS_SHOWN))
+                .cloned(),
+        );
+        sort::by_key(&mut self.line, |it| {
+            (parse_time("from", &it.from).unwrap_or(0), it.version)
+        });
         self.line.dedup();
         self.chosen = self.line.iter().find(|it| it.version == number).cloned();
         let latest_staged = staged.iter().map(|it| it.version).max();
         // The higher one changes with each new version, so two editors do not overwrite each other.
-        self.based_on = latest_staged.max(current.filter(|it| !it.removes).map(|it| it.version)).unwrap_or(0);
+        self.based_on = latest_staged
+            .max(current.filter(|it| !it.removes).map(|it| it.version))
+            .unwrap_or(0);
         self.staged = staged;
         if let Some(content) = documents.version(caller, name, number).await?.content {
-            let text =
-                String::from_utf8(documents.body(&content).await?.0.to_vec()).ok().filter(|text| !text.contains('\0'));
+            let text = String::from_utf8(documents.body(&content).await?.0.to_vec())
+                .ok()
+                .filter(|text| !text.contains('\0'));
             self.is_text = text.is_some();
             let text = text.unwrap_or_default();
             if self.is_routes {
-                let table = Table::parse(text.as_bytes()).map_err(|why| Reason::Invalid.because(why))?;
+                let table =
+                    Table::parse(text.as_bytes()).map_err(|why| Reason::Invalid.because(why))?;
                 self.rules.missing = documents.missing_buckets(&table);
                 self.rules.all = table.rules;
             }
 
             // Without its time, saving a staged version would put it in force at once.
-            let staged = self.chosen.as_ref().filter(|chosen| chosen.state == "staged");
+            let staged = self
+                .chosen
+                .as_ref()
+                .filter(|chosen| chosen.state == "staged");
             self.editor = Editor {
                 from: staged.map(|staged| staged.from.clone()).unwrap_or_default(),
                 has_crlf: text.contains("\r\n"),
@@ -255,9 +369,15 @@ impl One {
                 ..Editor::default()
             };
         }
-        let diff = if number > 1 { documents.diff(caller, name, None, Some(number)).await? } else { String::new() };
+        let diff = if number > 1 {
+            documents.diff(caller, name, None, Some(number)).await?
+        } else {
+            String::new()
+        };
         let class = |line: &str| {
-            [('+', "added"), ('-', "removed"), ('@', "muted")].into_iter().find(|(sign, _)| line.starts_with(*sign))
+            [('+', "added"), ('-', "removed"), ('@', "muted")]
+                .into_iter()
+                .find(|(sign, _)| line.starts_with(*sign))
         };
         let mut lines = diff
             .lines()
@@ -278,7 +398,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     if let Some(path) = query.text("path")?.filter(|_| one.is_routes) {
         one.trial = (path.to_owned(), leads_to(&node, path).await?);
     }
-    query.text("find")?.unwrap_or_default().trim().clone_into(&mut one.rules.find);
+    query
+        .text("find")?
+        .unwrap_or_default()
+        .trim()
+        .clone_into(&mut one.rules.find);
     if let Some(path) = query.text("rule")? {
         one.rules.choose(path)?;
     }
@@ -290,16 +414,24 @@ async fn leads_to(node: &Node, path: &str) -> Result<String, NodeError> {
         return Ok("No table is in force.".to_owned());
     };
     let Some((number, rule)) = table.find(&routes::decoded(path)) else {
-        return Ok(format!("No rule of version {version} fits. The device gets 404."));
+        return Ok(format!(
+            "No rule of version {version} fits. The device gets 404."
+        ));
     };
     let target = match rule.target(path) {
         Some(Target::Redirect(url)) => format!("redirects to {url}"),
         Some(Target::Value { bucket, key }) => {
-            format!("answers with the key {} of the bucket {bucket}", String::from_utf8_lossy(&key))
+            format!(
+                "answers with the key {} of the bucket {bucket}",
+                String::from_utf8_lossy(&key)
+            )
         }
         None => "refuses it, because a segment is . or ..".to_owned(),
     };
-    Ok(format!("Rule {number} ({}) of version {version} {target}", rule.path))
+    Ok(format!(
+        "Rule {number} ({}) of version {version} {target}",
+        rule.path
+    ))
 }
 
 /// `POST /documents/{name}` and `POST /routes`.
@@ -308,10 +440,23 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let based_on = form.text("based_on").parse().ok();
     if let Ok(number) = form.text("cancel").parse() {
         node.documents.cancel(&visit.caller, &name, number).await?;
-        return Ok(page::see_other(&format!("{}?done=cancelled", url_of(&name))));
+        return Ok(page::see_other(&format!(
+            "{}?done=cancelled",
+            url_of(&name)
+        )));
     }
     if form.text("remove") == "yes" {
-        node.documents.put(&visit.caller, &name, None, Terms { from_ms: None, based_on }).await?;
+        node.documents
+            .put(
+                &visit.caller,
+                &name,
+                None,
+                Terms {
+                    from_ms: None,
+                    based_on,
+                },
+            )
+            .await?;
         return Ok(page::see_other(&format!("{}?done=removed", url_of(&name))));
     }
     if name == routes::NAME && !form.text("rule").is_empty() {
@@ -324,17 +469,27 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         editor.restore_line_ends(&node, &visit, shown).await?;
     }
 
-    let replaced = form.number::<u64>("replaces")?.filter(|_| !form.has("keep"));
+    let replaced = form
+        .number::<u64>("replaces")?
+        .filter(|_| !form.has("keep"));
     if let Some(replaced) = replaced {
         let staged = node.documents.view(&visit.caller, &name).await?.staged;
         if staged.iter().all(|it| it.version != replaced) {
             let others: Vec<_> = staged.iter().map(|it| it.version.to_string()).collect();
-            let others = if others.is_empty() { "none".to_owned() } else { others.join(", ") };
+            let others = if others.is_empty() {
+                "none".to_owned()
+            } else {
+                others.join(", ")
+            };
             let detail = format!(
                 "version {replaced} has been replaced, has been cancelled or has taken effect since you opened the form; \
                  nothing was saved; saving again adds a version beside those that are staged now: {others}"
             );
-            return Err(Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail).in_field("text").into());
+            return Err(
+                Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail)
+                    .in_field("text")
+                    .into(),
+            );
         }
     }
 
@@ -343,21 +498,51 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let Some(replaced) = replaced.filter(|replaced| *replaced != number) else {
         return Ok(see_version(&name, (number, is_new)));
     };
-    node.documents.cancel(&visit.caller, &name, replaced).await.map_err(|error| {
-        let detail = format!("version {number} is saved, but version {replaced} is not cancelled: {error}");
-        Problem { detail, ..error.into() }
-    })?;
-    Ok(page::see_other(&format!("{}?v={number}&done=replaced", url_of(&name))))
+    node.documents
+        .cancel(&visit.caller, &name, replaced)
+        .await
+        .map_err(|error| {
+            let detail = format!(
+                "version {number} is saved, but version {replaced} is not cancelled: {error}"
+            );
+            Problem {
+                detail,
+                ..error.into()
+            }
+        })?;
+    Ok(page::see_other(&format!(
+        "{}?v={number}&done=replaced",
+        url_of(&name)
+    )))
 }
 
 /// Saves the table in force with one rule added, changed or removed.
 async fn change_rule(node: &Node, visit: &Visit, form: &Form) -> Answer {
     let rule = RuleForm::of(form);
     let current = node.documents.current_table().await?;
-    let (version, table) = current.map(|(version, table)| (version, Table::clone(&table))).unwrap_or_default();
-    let text = if form.text("rule") == "remove" { rule.remove_from(table)? } else { rule.put_into(table)? };
+    let (version, table) = current
+        .map(|(version, table)| (version, Table::clone(&table)))
+        .unwrap_or_default();
+    let text = if form.text("rule") == "remove" {
+        rule.remove_from(table)?
+    } else {
+        rule.put_into(table)?
+    };
 
-    let editor = Editor { name: routes::NAME.to_owned(), text, ..Editor::default() };
-    let saved = editor.save(node, visit, Terms { from_ms: None, based_on: Some(version) }).await?;
+    let editor = Editor {
+        name: routes::NAME.to_owned(),
+        text,
+        ..Editor::default()
+    };
+    let saved = editor
+        .save(
+            node,
+            visit,
+            Terms {
+                from_ms: None,
+                based_on: Some(version),
+            },
+        )
+        .await?;
     Ok(see_version(routes::NAME, saved))
 }

@@ -31,7 +31,10 @@ pub const REMOVE: &str = "/fleets/{name}/remove";
 const DEVICES_SHOWN: usize = 10;
 const BLOCKED_SHOWN: usize = 100;
 const DONE: &[(&str, &str)] = &[
-    ("create", "The fleet is created. Its devices can connect now."),
+    (
+        "create",
+        "The fleet is created. Its devices can connect now.",
+    ),
     ("change", "The fleet is saved."),
     ("remove", "The fleet is removed. Its data stays."),
     ("block", "The device is blocked on all machines."),
@@ -56,7 +59,12 @@ struct Fleets {
 }
 
 impl Fleets {
-    async fn of(node: &Node, visit: &Visit, name: Option<&str>, after: &str) -> Result<Self, NodeError> {
+    async fn of(
+        node: &Node,
+        visit: &Visit,
+        name: Option<&str>,
+        after: &str,
+    ) -> Result<Self, NodeError> {
         let page = Page::new(
             node,
             visit,
@@ -64,7 +72,10 @@ impl Fleets {
             name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}")),
         );
         let (fleet, blocked) = match name {
-            Some(name) => (Some(node.fleets.view(name).await?), node.fleets.blocked(name, after, BLOCKED_SHOWN).await?),
+            Some(name) => (
+                Some(node.fleets.view(name).await?),
+                node.fleets.blocked(name, after, BLOCKED_SHOWN).await?,
+            ),
             None => Default::default(),
         };
         Ok(Self {
@@ -94,7 +105,9 @@ impl Fleets {
     /// volume and trims the patterns.
     fn edited(&self, form: &Form) -> Result<Document, Problem> {
         let mut document = document(form)?;
-        let Some(fleet) = &self.fleet else { return Ok(document) };
+        let Some(fleet) = &self.fleet else {
+            return Ok(document);
+        };
         let is_untouched = |field| is_same_text(form.text(field), &self.value(field));
 
         if is_untouched("volume") {
@@ -114,38 +127,83 @@ impl Fleets {
 fn pattern_url(pattern: &str) -> String {
     match pattern.strip_prefix(rights::DOCUMENT) {
         Some(document) => format!("/documents/{}", data::escape(document.as_bytes())),
-        None => data::bucket_url(pattern.split_once('/').map_or(pattern, |(bucket, _)| bucket)),
+        None => data::bucket_url(
+            pattern
+                .split_once('/')
+                .map_or(pattern, |(bucket, _)| bucket),
+        ),
     }
 }
 
 fn document(form: &Form) -> Result<Document, Problem> {
     let lines = |field: &str| {
-        form.text(field).lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
+        form.text(field)
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
+            .map(str::to_owned)
+            .collect()
     };
     let rate = form.number("rate")?;
     let volume = form.given("volume").map(size::parse_limit).transpose();
     let volume = volume.map_err(|why| form::invalid("volume", format!("volume: {why}")))?;
-    Ok(Document { keys: vec![form.text("keys").to_owned()], read: lines("read"), write: lines("write"), rate, volume })
+    Ok(Document {
+        keys: vec![form.text("keys").to_owned()],
+        read: lines("read"),
+        write: lines("write"),
+        rate,
+        volume,
+    })
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    page::render(&Fleets { done: page::done(&uri, DONE)?, ..Fleets::of(&node, &visit, None, "").await? })
+    page::render(&Fleets {
+        done: page::done(&uri, DONE)?,
+        ..Fleets::of(&node, &visit, None, "").await?
+    })
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["after", "done", "prefix", "only", "from"])?;
-    let shown = Fleets::of(&node, &visit, Some(&name), query.text("after")?.unwrap_or_default()).await?;
+    let shown = Fleets::of(
+        &node,
+        &visit,
+        Some(&name),
+        query.text("after")?.unwrap_or_default(),
+    )
+    .await?;
     let choice = Choice::of(&query)?;
 
     let buckets = node.presence.bucket_names();
-    let places = Place::all_of(&node.control.state().fleet(&name).map_err(NodeError::from)?.definition);
+    let places = Place::all_of(
+        &node
+            .control
+            .state()
+            .fleet(&name)
+            .map_err(NodeError::from)?
+            .definition,
+    );
     let uses_presence = places.iter().any(|place| buckets.contains(&place.bucket));
-    let devices = if uses_presence { Some(Box::pin(Devices::of(&node, &name, &choice)).await) } else { None };
+    let devices = if uses_presence {
+        Some(Box::pin(Devices::of(&node, &name, &choice)).await)
+    } else {
+        None
+    };
 
-    let first = DeviceQuery { fleet: Some(name), limit: DEVICES_SHOWN, ..DeviceQuery::default() };
+    let first = DeviceQuery {
+        fleet: Some(name),
+        limit: DEVICES_SHOWN,
+        ..DeviceQuery::default()
+    };
     let contacts = Some(Box::pin(node.devices.list(&first)).await?);
-    page::render(&Fleets { done: page::done_of(&query, DONE)?, choice, devices, contacts, ..shown })
+    page::render(&Fleets {
+        done: page::done_of(&query, DONE)?,
+        choice,
+        devices,
+        contacts,
+        ..shown
+    })
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -154,13 +212,17 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
         return Err(form::name_is_taken("fleet", name).into());
     }
 
-    node.fleets.put(&visit.caller, name, &document(&form)?).await?;
+    node.fleets
+        .put(&visit.caller, name, &document(&form)?)
+        .await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done=create")))
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
-    let edited = Fleets::of(&node, &visit, Some(&name), "").await?.edited(&form)?;
+    let edited = Fleets::of(&node, &visit, Some(&name), "")
+        .await?
+        .edited(&form)?;
 
     node.fleets.put(&visit.caller, &name, &edited).await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done=change")))
@@ -179,10 +241,22 @@ pub async fn change_device(State(node): State<Node>, visit: Visit, uri: Uri, for
     let id = form.text("id");
     if form.text("do") == "remove" {
         node.devices.forget(&visit.caller, &name, id).await?;
-        return Ok(page::see_other(&format!("{}?done=removed", crate::devices::PATH)));
+        return Ok(page::see_other(&format!(
+            "{}?done=removed",
+            crate::devices::PATH
+        )));
     }
 
-    let done = if form.text("do") == "unblock" { "unblock" } else { "block" };
-    node.fleets.set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block").await?;
-    Ok(page::see_other(&format!("{}&done={done}", devices::url(&name, id))))
+    let done = if form.text("do") == "unblock" {
+        "unblock"
+    } else {
+        "block"
+    };
+    node.fleets
+        .set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block")
+        .await?;
+    Ok(page::see_other(&format!(
+        "{}&done={done}",
+        devices::url(&name, id)
+    )))
 }

@@ -71,7 +71,11 @@ async fn read(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Proble
 
     if !is_public && Upload::is_announced(&parts.headers) {
         let takes_file = route.is_some_and(|route| route.takes_file);
-        let stall_timeout = if takes_file { UPLOAD_STALL_TIMEOUT } else { IMPORT_STALL_TIMEOUT };
+        let stall_timeout = if takes_file {
+            UPLOAD_STALL_TIMEOUT
+        } else {
+            IMPORT_STALL_TIMEOUT
+        };
         let mut upload = Upload::begin(&parts.headers, body::stream(body, stall_timeout))?;
         let fields = upload.fields().await?;
         upload.leave_in(parts);
@@ -79,9 +83,15 @@ async fn read(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Proble
     }
 
     check_media_type(&parts.headers)?;
-    let large = LARGE_FORMS.iter().find(|(path, _)| route.is_some_and(|route| route.path == *path));
+    let large = LARGE_FORMS
+        .iter()
+        .find(|(path, _)| route.is_some_and(|route| route.path == *path));
     let bytes_max = large.map_or(BYTES_MAX, |(_, bytes_max)| *bytes_max);
-    Form::of_bytes(&body::whole(node, &parts.headers, body, bytes_max).await?.bytes)
+    Form::of_bytes(
+        &body::whole(node, &parts.headers, body, bytes_max)
+            .await?
+            .bytes,
+    )
 }
 
 impl FromRequestParts<Node> for Form {
@@ -108,8 +118,9 @@ impl Form {
     }
 
     fn of_bytes(bytes: &[u8]) -> Result<Self, Problem> {
-        let text = std::str::from_utf8(bytes)
-            .map_err(|_invalid| Problem::bad_request("bad_form", "the form is not UTF-8; nothing was changed"))?;
+        let text = std::str::from_utf8(bytes).map_err(|_invalid| {
+            Problem::bad_request("bad_form", "the form is not UTF-8; nothing was changed")
+        })?;
         Self::parse(text)
     }
 
@@ -128,7 +139,10 @@ impl Form {
 
     /// A field's text, empty where it is missing; the first one where it is repeated.
     pub fn text(&self, name: &str) -> &str {
-        self.0.iter().find(|(field, _)| field == name).map_or("", |(_, value)| value)
+        self.0
+            .iter()
+            .find(|(field, _)| field == name)
+            .map_or("", |(_, value)| value)
     }
 
     /// A field's text without outer spaces, unless that is empty.
@@ -147,13 +161,23 @@ impl Form {
     /// A field's whole number; none if it is empty.
     pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
         let invalid = |_| invalid(name, format!("{name}: must be a whole number"));
-        self.given(name).map(str::parse).transpose().map_err(invalid)
+        self.given(name)
+            .map(str::parse)
+            .transpose()
+            .map_err(invalid)
     }
 
     /// What a `parts::time_field` holds; none if it is empty. A time without an offset is in UTC, as the field says.
     pub fn period(&self, name: &str) -> Result<Option<Period>, Problem> {
-        let Some(text) = self.given(name) else { return Ok(None) };
-        let invalid = || invalid(name, format!("`{}` is no time; write {FORMS}", text.escape_debug()));
+        let Some(text) = self.given(name) else {
+            return Ok(None);
+        };
+        let invalid = || {
+            invalid(
+                name,
+                format!("`{}` is no time; write {FORMS}", text.escape_debug()),
+            )
+        };
         Period::parse(text).map(Some).ok_or_else(invalid)
     }
 
@@ -168,7 +192,10 @@ impl Form {
 
     /// All values of a repeated field, such as check boxes.
     pub fn all<'f>(&'f self, name: &'f str) -> impl Iterator<Item = &'f str> {
-        self.0.iter().filter(move |(field, _)| field == name).map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .filter(move |(field, _)| field == name)
+            .map(|(_, value)| value.as_str())
     }
 }
 
@@ -193,8 +220,17 @@ fn with_lf(text: &str) -> String {
 }
 
 fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {
-    let media_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if media_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(MEDIA_TYPE) {
+    let media_type = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default();
+    if media_type
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .eq_ignore_ascii_case(MEDIA_TYPE)
+    {
         return Ok(());
     }
     Err(not_a_form())
@@ -207,8 +243,9 @@ fn not_a_form() -> Problem {
 
 fn decode(text: &str) -> Result<String, Problem> {
     let bytes = path::decode(&text.replace('+', "%20"))?;
-    String::from_utf8(bytes)
-        .map_err(|_invalid| Problem::bad_request("bad_form", "a field is not UTF-8; nothing was changed"))
+    String::from_utf8(bytes).map_err(|_invalid| {
+        Problem::bad_request("bad_form", "a field is not UTF-8; nothing was changed")
+    })
 }
 
 #[cfg(test)]
@@ -218,7 +255,15 @@ mod tests {
     #[test]
     fn fields_are_decoded_once() {
         let form = Form::parse("a=1+2%2B3&b=%2525&scope=x&scope=y&c").unwrap();
-        assert_eq!((form.text("a"), form.text("b"), form.text("c"), form.text("d")), ("1 2+3", "%25", "", ""));
+        assert_eq!(
+            (
+                form.text("a"),
+                form.text("b"),
+                form.text("c"),
+                form.text("d")
+            ),
+            ("1 2+3", "%25", "", "")
+        );
         assert_eq!(form.all("scope").collect::<Vec<_>>(), ["x", "y"]);
         assert!(Form::parse("a=%f").is_err() && Form::parse("a=%ff").is_err());
     }

@@ -13,8 +13,10 @@ use ringfort_base::sort;
 use ringfort_http::problem::Problem;
 
 /// The elements that make up links and forms. All others count as text.
-const TRACKED: [&str; 11] =
-    ["a", "button", "details", "div", "fieldset", "form", "input", "main", "option", "select", "textarea"];
+const TRACKED: [&str; 11] = [
+    "a", "button", "details", "div", "fieldset", "form", "input", "main", "option", "select",
+    "textarea",
+];
 
 /// An element's position in its document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,9 +43,17 @@ pub struct Element {
 impl<'h> Document<'h> {
     pub fn parse(html: &'h str) -> Result<Self, Problem> {
         let elements = parse_elements(html).map_err(|error| {
-            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", format!("this page is malformed: {error}"))
+            Problem::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "internal",
+                format!("this page is malformed: {error}"),
+            )
         })?;
-        Ok(Self { html, elements, edits: Vec::new() })
+        Ok(Self {
+            html,
+            elements,
+            edits: Vec::new(),
+        })
     }
 
     pub fn all(&self, name: &str) -> Vec<ElementId> {
@@ -52,7 +62,10 @@ impl<'h> Document<'h> {
 
     pub fn descendants(&self, of: ElementId) -> Vec<ElementId> {
         let end = self[of].content_end;
-        self.ids().skip(of.0 + 1).take_while(|id| self[*id].start_tag.start < end).collect()
+        self.ids()
+            .skip(of.0 + 1)
+            .take_while(|id| self[*id].start_tag.start < end)
+            .collect()
     }
 
     /// The nearest one comes first.
@@ -81,7 +94,8 @@ impl<'h> Document<'h> {
 
     pub fn render(mut self) -> String {
         let changed = self.elements.iter().filter(|element| element.is_changed);
-        self.edits.extend(changed.map(|element| (element.start_tag.clone(), element.render_start_tag())));
+        self.edits
+            .extend(changed.map(|element| (element.start_tag.clone(), element.render_start_tag())));
         sort::by_key(&mut self.edits, |(range, _)| (range.start, range.end));
 
         let mut output = String::with_capacity(self.html.len());
@@ -117,7 +131,10 @@ impl std::ops::IndexMut<ElementId> for Document<'_> {
 
 impl Element {
     pub fn get(&self, name: &str) -> Option<Cow<'_, str>> {
-        self.attributes.iter().find(|(known, _)| known == name).map(|(_, value)| unescape(value))
+        self.attributes
+            .iter()
+            .find(|(known, _)| known == name)
+            .map(|(_, value)| unescape(value))
     }
 
     pub fn has(&self, name: &str) -> bool {
@@ -125,14 +142,17 @@ impl Element {
     }
 
     pub fn has_class(&self, class: &str) -> bool {
-        self.get("class").is_some_and(|classes| classes.split(' ').any(|it| it == class))
+        self.get("class")
+            .is_some_and(|classes| classes.split(' ').any(|it| it == class))
     }
 
     pub fn set(&mut self, name: &str, value: &str) {
         self.is_changed = true;
         match self.attributes.iter_mut().find(|(known, _)| known == name) {
             Some((_, old)) => *old = escape_attribute(value),
-            None => self.attributes.push((name.to_owned(), escape_attribute(value))),
+            None => self
+                .attributes
+                .push((name.to_owned(), escape_attribute(value))),
         }
     }
 
@@ -143,7 +163,11 @@ impl Element {
 
     /// Sets or removes a boolean attribute.
     pub fn toggle(&mut self, name: &str, is_set: bool) {
-        if is_set { self.set(name, "") } else { self.remove(name) }
+        if is_set {
+            self.set(name, "")
+        } else {
+            self.remove(name)
+        }
     }
 
     fn content(&self) -> Range<usize> {
@@ -154,7 +178,11 @@ impl Element {
         let mut tag = format!("<{}", self.name);
         for (name, value) in &self.attributes {
             let is_boolean = value.is_empty() && name != "value";
-            tag += &if is_boolean { format!(" {name}") } else { format!(" {name}=\"{value}\"") };
+            tag += &if is_boolean {
+                format!(" {name}")
+            } else {
+                format!(" {name}=\"{value}\"")
+            };
         }
         tag + ">"
     }
@@ -168,7 +196,16 @@ pub fn escape(text: &str) -> String {
 /// Characters that steer a terminal or the direction of text become references, so the page's source stays harmless.
 fn escape_attribute(text: &str) -> String {
     let steers = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}');
-    escape(text).chars().map(|c| if steers(c) { format!("&#{};", u32::from(c)) } else { c.to_string() }).collect()
+    escape(text)
+        .chars()
+        .map(|c| {
+            if steers(c) {
+                format!("&#{};", u32::from(c))
+            } else {
+                c.to_string()
+            }
+        })
+        .collect()
 }
 
 /// Only a template's own text has named references that XML lacks, and nothing compares that text.
@@ -183,7 +220,8 @@ fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
     config.allow_unmatched_ends = true;
     config.allow_dangling_amp = true;
 
-    let position = |reader: &Reader<_>| usize::try_from(reader.buffer_position()).unwrap_or(html.len());
+    let position =
+        |reader: &Reader<_>| usize::try_from(reader.buffer_position()).unwrap_or(html.len());
     let mut elements: Vec<Element> = Vec::new();
     let mut open = Vec::new();
     loop {
@@ -238,8 +276,16 @@ mod tests {
 
         let mut document = Document::parse(html).unwrap();
         let form = document.all("form")[0];
-        let [_, input, area] = document.descendants(form)[..] else { panic!() };
-        assert_eq!((document[input].get("value").as_deref(), &*document.text(area)), (Some("\""), "\n<x"));
+        let [_, input, area] = document.descendants(form)[..] else {
+            panic!()
+        };
+        assert_eq!(
+            (
+                document[input].get("value").as_deref(),
+                &*document.text(area)
+            ),
+            (Some("\""), "\n<x")
+        );
         assert_eq!(document.ancestors(input).last(), Some(&form));
 
         document[input].set("value", "\"><");

@@ -60,17 +60,30 @@ pub(crate) async fn stream(
 ) -> Answer {
     let (parts, _) = request.into_parts();
     let visitor = Visitor::of(&parts);
-    let page = Query::parse(&parts.uri, &["page"])?.text("page")?.map(str::to_owned);
+    let page = Query::parse(&parts.uri, &["page"])?
+        .text("page")?
+        .map(str::to_owned);
     if let Some(url) = &page {
         let unknown = || Problem::bad_request("bad_parameter", "`page` is no page of the console");
-        let route = dispatch::page_route(url).filter(|_| page::local_path(url) == url).ok_or_else(unknown)?;
+        let route = dispatch::page_route(url)
+            .filter(|_| page::local_path(url) == url)
+            .ok_or_else(unknown)?;
         dispatch::check_access(&visitor.visit.caller, route)?;
     }
 
     let permit = node.permits.enter_live(&visitor.visit.caller)?;
     let beat = node.sampler.beat();
     let sent = BTreeMap::new();
-    let live = LiveStream { node, responder, visitor, page, sent, beat, has_ended: false, _permit: permit };
+    let live = LiveStream {
+        node,
+        responder,
+        visitor,
+        page,
+        sent,
+        beat,
+        has_ended: false,
+        _permit: permit,
+    };
     let events = stream::unfold(live, |mut live| async {
         let events = Box::pin(live.next()).await?;
         Some((Ok::<Bytes, Infallible>(events.into()), live))
@@ -113,8 +126,16 @@ impl LiveStream {
     /// Pages are rendered with the rights that the visitor had when the stream began.
     fn has_lost_a_right(&self) -> bool {
         let caller = &self.visitor.visit.caller;
-        let needs = [Need::Observe, Need::ReadData, Need::Data, Need::Operate, Need::Admin];
-        needs.into_iter().any(|need| caller.may(need) && !self.node.access.is_still_allowed(caller, need))
+        let needs = [
+            Need::Observe,
+            Need::ReadData,
+            Need::Data,
+            Need::Operate,
+            Need::Admin,
+        ];
+        needs
+            .into_iter()
+            .any(|need| caller.may(need) && !self.node.access.is_still_allowed(caller, need))
     }
 
     /// The data of each kind of event.
@@ -133,22 +154,36 @@ impl LiveStream {
             Err(failure) => problem = Some(failure),
         }
 
-        parts.push(("problem", problem.as_ref().map(advice::of_problem).unwrap_or_default()));
+        parts.push((
+            "problem",
+            problem.as_ref().map(advice::of_problem).unwrap_or_default(),
+        ));
         parts
     }
 
     async fn render_main(&self, url: &str) -> Result<String, Problem> {
         let page = self.responder.dispatcher.render(&self.visitor, url).await?;
-        let page = respond::complete(&page, &Visit { here: url.to_owned(), ..self.visitor.visit.clone() })?;
+        let page = respond::complete(
+            &page,
+            &Visit {
+                here: url.to_owned(),
+                ..self.visitor.visit.clone()
+            },
+        )?;
 
-        let main = page.split_once("<main").and_then(|(_, rest)| rest.split_once('>')?.1.rsplit_once("</main>"));
-        let (main, _) = main.ok_or_else(|| Problem::bad_request("bad_parameter", "this page has no live part"))?;
+        let main = page
+            .split_once("<main")
+            .and_then(|(_, rest)| rest.split_once('>')?.1.rsplit_once("</main>"));
+        let (main, _) = main
+            .ok_or_else(|| Problem::bad_request("bad_parameter", "this page has no live part"))?;
         Ok(main.to_owned())
     }
 
     fn render_frame(&self) -> Result<String, Problem> {
         let visit = &self.visitor.visit;
-        let frame = page::to_html(&Frame { page: Page::new(&self.node, visit, Section::Outside, "") })?;
+        let frame = page::to_html(&Frame {
+            page: Page::new(&self.node, visit, Section::Outside, ""),
+        })?;
         respond::complete(&frame, visit)
     }
 }
@@ -171,7 +206,12 @@ mod tests {
     #[test]
     fn data_of_several_lines_cannot_end_its_event() {
         let mut events = String::new();
-        write_event(&mut events, 7, "frame", "<p>\n\nevent: beat\r\n\revent: end</p>");
+        write_event(
+            &mut events,
+            7,
+            "frame",
+            "<p>\n\nevent: beat\r\n\revent: end</p>",
+        );
         assert_eq!(
             events,
             "id: 7\nevent: frame\ndata: <p>\ndata: \ndata: event: beat\ndata: \ndata: event: end</p>\n\n"

@@ -47,10 +47,16 @@ struct SignIn {
 
 impl SignIn {
     fn new(node: &Node, visit: &Visit, next: &str) -> Self {
-        let app = node.app.package().filter(|app| next.starts_with(TO_APP) && app.manifest.web.is_some());
+        let app = node
+            .app
+            .package()
+            .filter(|app| next.starts_with(TO_APP) && app.manifest.web.is_some());
         Self {
             page: Page::new(node, visit, Section::Outside, "Sign in"),
-            destination: app.map_or_else(|| node.cluster.who.name.clone(), |app| app.manifest.name.clone()),
+            destination: app.map_or_else(
+                || node.cluster.who.name.clone(),
+                |app| app.manifest.name.clone(),
+            ),
             next: next.to_owned(),
             has_provider: node.sign_on.is_set_up(),
             failure: None,
@@ -80,8 +86,12 @@ pub async fn ask(State(node): State<Node>, visit: Visit, headers: HeaderMap, uri
 
 /// Tells htmx to load the sign-in instead of the page that it is on.
 fn whole_page(headers: &HeaderMap) -> Response {
-    let here = headers.get("hx-current-url").and_then(|url| url.to_str().ok()?.parse::<Uri>().ok());
-    let here = here.and_then(|uri| uri.path_and_query().map(ToString::to_string)).unwrap_or_else(|| "/".to_owned());
+    let here = headers
+        .get("hx-current-url")
+        .and_then(|url| url.to_str().ok()?.parse::<Uri>().ok());
+    let here = here
+        .and_then(|uri| uri.path_and_query().map(ToString::to_string))
+        .unwrap_or_else(|| "/".to_owned());
     let to = format!("/sign-in?next={}", show::escaped(page::local_path(&here)));
     let to = HeaderValue::from_str(&to).unwrap_or(HeaderValue::from_static("/sign-in"));
     [(HeaderName::from_static("hx-redirect"), to)].into_response()
@@ -89,16 +99,34 @@ fn whole_page(headers: &HeaderMap) -> Response {
 
 pub async fn sign_in(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let password = Redacted::new(form.text("password").to_owned());
-    let session = node.access.sign_in(form.text("name"), password, visit.caller.from).await.map_err(Problem::from)?;
-    Ok(signed_in(&node, &visit, &session, page::local_path(form.text("next"))))
+    let session = node
+        .access
+        .sign_in(form.text("name"), password, visit.caller.from)
+        .await
+        .map_err(Problem::from)?;
+    Ok(signed_in(
+        &node,
+        &visit,
+        &session,
+        page::local_path(form.text("next")),
+    ))
 }
 
 /// The sign-in page after a failed single sign-on.
 fn offer_again(node: &Node, visit: &Visit, error: SignInError, next: &str) -> Answer {
     let problem = Problem::from(error);
-    let visit = Visit { here: "/sign-in".to_owned(), ..visit.clone() };
+    let visit = Visit {
+        here: "/sign-in".to_owned(),
+        ..visit.clone()
+    };
     let failure = Some(show::sentence(&problem.detail));
-    page::render_refused(&problem, &SignIn { failure, ..SignIn::new(node, &visit, next) })
+    page::render_refused(
+        &problem,
+        &SignIn {
+            failure,
+            ..SignIn::new(node, &visit, next)
+        },
+    )
 }
 
 #[derive(Template)]
@@ -115,12 +143,18 @@ pub async fn open_link(State(node): State<Node>, visit: Visit, request: Request)
         return follow_link(&node, &visit, request.uri()).await;
     }
     let page = Page::new(&node, &visit, Section::Outside, "Sign in");
-    page::render(&Link { page, action: visit.here.clone() })
+    page::render(&Link {
+        page,
+        action: visit.here.clone(),
+    })
 }
 
 /// Browsers say where a navigation comes from; a program that says nothing must at least be on this machine.
 fn is_opened_by_hand(request: &Request) -> bool {
-    let site = request.headers().get("sec-fetch-site").map(HeaderValue::as_bytes);
+    let site = request
+        .headers()
+        .get("sec-fetch-site")
+        .map(HeaderValue::as_bytes);
     let by_hand = match site {
         Some(site) => site == b"none" || site == b"same-origin",
         None => ringfort_http::peer::is_local(request),
@@ -135,17 +169,28 @@ pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answe
 async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
     let code = CODE_PARAM.extract(uri)?;
     let next = query::bytes_of(uri, "next")?.unwrap_or_default();
-    let session = node.access.use_link(&code, visit.caller.from).await.map_err(|error| match error {
-        // The page of a code that is used up is one that is not there any more.
-        SignInError::WrongCode => Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string()),
-        SignInError::Wrong
-        | SignInError::WrongCurrent
-        | SignInError::Refused(_)
-        | SignInError::ProviderFails
-        | SignInError::TooMany { .. }
-        | SignInError::Node(_) => error.into(),
-    })?;
-    Ok(signed_in(node, visit, &session, page::local_path(&String::from_utf8_lossy(&next))))
+    let session = node
+        .access
+        .use_link(&code, visit.caller.from)
+        .await
+        .map_err(|error| match error {
+            // The page of a code that is used up is one that is not there any more.
+            SignInError::WrongCode => {
+                Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string())
+            }
+            SignInError::Wrong
+            | SignInError::WrongCurrent
+            | SignInError::Refused(_)
+            | SignInError::ProviderFails
+            | SignInError::TooMany { .. }
+            | SignInError::Node(_) => error.into(),
+        })?;
+    Ok(signed_in(
+        node,
+        visit,
+        &session,
+        page::local_path(&String::from_utf8_lossy(&next)),
+    ))
 }
 
 pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
@@ -159,8 +204,21 @@ pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
 }
 
 pub async fn claim(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let claimed = node.access.claim(form.text("code"), form.text("name"), repeated(&form)?, visit.caller.from).await;
-    Ok(signed_in(&node, &visit, &claimed.map_err(Problem::from)?, "/"))
+    let claimed = node
+        .access
+        .claim(
+            form.text("code"),
+            form.text("name"),
+            repeated(&form)?,
+            visit.caller.from,
+        )
+        .await;
+    Ok(signed_in(
+        &node,
+        &visit,
+        &claimed.map_err(Problem::from)?,
+        "/",
+    ))
 }
 
 /// A new password, typed twice because nobody sees it.
@@ -174,24 +232,35 @@ pub fn repeated(form: &Form) -> Result<Redacted<String>, Problem> {
 /// After a session has begun: its cookie, and the way to `next`.
 pub fn signed_in(node: &Node, visit: &Visit, session: &Session, next: &str) -> Response {
     let mut response = page::see_other(next);
-    response.headers_mut().insert(header::SET_COOKIE, cookie::set(session, visit.secure, node.cluster.who.cluster));
+    response.headers_mut().insert(
+        header::SET_COOKIE,
+        cookie::set(session, visit.secure, node.cluster.who.cluster),
+    );
     response
 }
 
 pub async fn continue_to_app(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let url = web::sign_in::return_url(&node, request.extensions().get().copied(), request.headers(), request.uri())?;
+    let url = web::sign_in::return_url(
+        &node,
+        request.extensions().get().copied(),
+        request.headers(),
+        request.uri(),
+    )?;
     let page = Page::new(&node, &visit, Section::Outside, "Sign in");
 
     let mut response = page::render(&SignedOn { page, next: &url })?;
-    response
-        .headers_mut()
-        .extend(HeaderValue::try_from(format!("0; url={url}").into_bytes()).map(|to| (header::REFRESH, to)));
+    response.headers_mut().extend(
+        HeaderValue::try_from(format!("0; url={url}").into_bytes()).map(|to| (header::REFRESH, to)),
+    );
     std::future::ready(Ok(response)).await
 }
 
 pub async fn sign_out(State(node): State<Node>, visit: Visit) -> Answer {
     node.access.sign_out(&visit.caller).await?;
     let mut response = page::see_other("/sign-in");
-    response.headers_mut().insert(header::SET_COOKIE, cookie::clear(visit.secure, node.cluster.who.cluster));
+    response.headers_mut().insert(
+        header::SET_COOKIE,
+        cookie::clear(visit.secure, node.cluster.who.cluster),
+    );
     Ok(response)
 }

@@ -49,7 +49,9 @@ pub const LOGS: &str = "/logs";
 pub const DOWNLOAD: &str = "/logs/{file}";
 
 /// The query parameters that filter the lines.
-const FILTERS: [&str; 8] = ["node", "level", "target", "text", "regex", "since", "until", "repeats"];
+const FILTERS: [&str; 8] = [
+    "node", "level", "target", "text", "regex", "since", "until", "repeats",
+];
 
 #[derive(Template)]
 #[template(path = "logs.html")]
@@ -90,8 +92,13 @@ impl FilterForm {
 
     /// A filter's value, sanitized for display, because the URL may come from an untrusted link.
     pub fn get(&self, name: &str) -> String {
-        let named = FILTERS.into_iter().zip(&self.0).find(|(known, _)| *known == name);
-        named.map(|(_, value)| text::one_line(value)).unwrap_or_default()
+        let named = FILTERS
+            .into_iter()
+            .zip(&self.0)
+            .find(|(known, _)| *known == name);
+        named
+            .map(|(_, value)| text::one_line(value))
+            .unwrap_or_default()
     }
 
     /// Whether no filter is set.
@@ -100,14 +107,19 @@ impl FilterForm {
     }
 
     fn has_advanced_filters(&self) -> bool {
-        ["since", "until", "regex", "target", "repeats"].into_iter().any(|name| !self.get(name).is_empty())
+        ["since", "until", "regex", "target", "repeats"]
+            .into_iter()
+            .any(|name| !self.get(name).is_empty())
     }
 
     fn repeats(&self) -> Result<Repeats, Problem> {
         match self.get("repeats").as_str() {
             "" => Ok(Repeats::Fold),
             "list" => Ok(Repeats::List),
-            _ => Err(Problem::bad_request("bad_parameter", "`repeats` is empty or list")),
+            _ => Err(Problem::bad_request(
+                "bad_parameter",
+                "`repeats` is empty or list",
+            )),
         }
     }
 
@@ -132,7 +144,10 @@ impl FilterForm {
 
     /// The filters as a URL query string.
     pub fn query(&self) -> String {
-        let given = FILTERS.into_iter().zip(&self.0).filter(|(_, value)| !value.is_empty());
+        let given = FILTERS
+            .into_iter()
+            .zip(&self.0)
+            .filter(|(_, value)| !value.is_empty());
         let pairs = given.map(|(name, value)| format!("{name}={}", show::escaped(value)));
         pairs.collect::<Vec<_>>().join("&")
     }
@@ -160,7 +175,11 @@ pub fn level_style(level: &Level) -> (&'static str, &'static str) {
 }
 
 pub(super) fn row(line: LineView) -> Row {
-    let LineView { at, name, mut record } = line;
+    let LineView {
+        at,
+        name,
+        mut record,
+    } = line;
     // All audit lines have the same message, so build a useful one from their fields.
     if record.target == AUDIT_TARGET
         && let (Some(by), Some(what)) = (record.fields.get("by"), record.fields.get("what"))
@@ -173,8 +192,14 @@ pub(super) fn row(line: LineView) -> Row {
         text::cut(&mut shown, LOG_SHOWN_BYTES_MAX);
         shown
     };
-    let fields: Vec<String> = record.fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let more = [record.spans.join(" › "), fields.join(" ")].into_iter().filter(|part| !part.is_empty());
+    let fields: Vec<String> = record
+        .fields
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    let more = [record.spans.join(" › "), fields.join(" ")]
+        .into_iter()
+        .filter(|part| !part.is_empty());
     Row {
         at,
         level: record.level,
@@ -190,24 +215,51 @@ pub(super) fn row(line: LineView) -> Row {
 async fn load_view(node: &Node, query: &Query) -> Result<View, Problem> {
     let given = FilterForm::from_query(query)?;
     let repeats = given.repeats()?;
-    let nodes = node.control.state().members.iter().map(|(id, member)| (*id, member.name.clone())).collect();
+    let nodes = node
+        .control
+        .state()
+        .members
+        .iter()
+        .map(|(id, member)| (*id, member.name.clone()))
+        .collect();
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
-    let view = View { given, nodes, is_newest, ..View::default() };
+    let view = View {
+        given,
+        nodes,
+        is_newest,
+        ..View::default()
+    };
 
     let mut asked = logs::read(node, query)?;
     let departed = members::departed_note(node, "logs").filter(|_| asked.node.is_none());
-    let machine_count = if asked.node.is_some() { 1 } else { view.nodes.len().max(1) };
+    let machine_count = if asked.node.is_some() {
+        1
+    } else {
+        view.nodes.len().max(1)
+    };
     asked.lines_max = (LINES_READ_MAX / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
     let mut page = search(node, &asked).await?;
 
     rows::remove_copies(&mut page.lines);
-    let histogram = covered_period(&asked, &page).map(|period| Histogram::new(&page.lines, period, &view.given));
+    let histogram = covered_period(&asked, &page)
+        .map(|period| Histogram::new(&page.lines, period, &view.given));
     let (groups, cursor) = rows::group(page.lines, repeats, &view.nodes);
 
-    let link = |cursor: String| format!("{LOGS}?{}&before={cursor}", view.given.query()).replace("?&", "?");
+    let link = |cursor: String| {
+        format!("{LOGS}?{}&before={cursor}", view.given.query()).replace("?&", "?")
+    };
     let uncounted = page.next.map(link).unwrap_or_default();
     let earlier = cursor.map_or_else(|| uncounted.clone(), |cursor| link(cursor.to_string()));
-    Ok(View { groups, histogram, uncounted, earlier, silent: page.silent, damaged: page.damaged, departed, ..view })
+    Ok(View {
+        groups,
+        histogram,
+        uncounted,
+        earlier,
+        silent: page.silent,
+        damaged: page.damaged,
+        departed,
+        ..view
+    })
 }
 
 async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
@@ -230,14 +282,29 @@ fn covered_period(asked: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64
 
     // Whole minutes, so that a live page without new lines is not replaced at every beat.
     let now_ms = WallTime::now().as_millis() / MINUTE_MS * MINUTE_MS;
-    let limits = [asked.search.until_ms, asked.before.map(|key| key.stamp.ms())];
+    let limits = [
+        asked.search.until_ms,
+        asked.before.map(|key| key.stamp.ms()),
+    ];
     let end_ms = limits.into_iter().flatten().fold(now_ms, u64::min);
     Some(first_ms..=end_ms.max(last_ms))
 }
 
 /// The newest matching lines, newest first.
-pub(super) async fn newest_rows(node: &Node, query: &Query, lines_max: usize) -> Result<Vec<Row>, Problem> {
-    let mut lines = search(node, &LogQuery { lines_max, ..logs::read(node, query)? }).await?.lines;
+pub(super) async fn newest_rows(
+    node: &Node,
+    query: &Query,
+    lines_max: usize,
+) -> Result<Vec<Row>, Problem> {
+    let mut lines = search(
+        node,
+        &LogQuery {
+            lines_max,
+            ..logs::read(node, query)?
+        },
+    )
+    .await?
+    .lines;
     rows::remove_copies(&mut lines);
     Ok(lines.into_iter().rev().map(row).collect())
 }
@@ -259,7 +326,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
     check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&parameter_names()[..], &["limit"]].concat())?;
-    Ok(download_response(&search(&node, &logs::read(&node, &query)?).await?))
+    Ok(download_response(
+        &search(&node, &logs::read(&node, &query)?).await?,
+    ))
 }
 
 pub(super) fn check_download_name(uri: &Uri) -> Result<(), Refused> {
@@ -267,7 +336,11 @@ pub(super) fn check_download_name(uri: &Uri) -> Result<(), Refused> {
         return Ok(());
     }
     let detail = "lines come as a file whose name ends in .ndjson; nothing was changed";
-    Err(Refused(Problem::new(StatusCode::NOT_FOUND, "not_found", detail)))
+    Err(Refused(Problem::new(
+        StatusCode::NOT_FOUND,
+        "not_found",
+        detail,
+    )))
 }
 
 pub(super) fn download_response(found: &LogPage) -> Response {
@@ -278,8 +351,15 @@ pub(super) fn download_response(found: &LogPage) -> Response {
     }
 
     // The name says that the file is cut, because a note among its lines would break their readers.
-    let cut = found.next.as_ref().map(|_| format!("-only-newest-{}", found.lines.len())).unwrap_or_default();
+    let cut = found
+        .next
+        .as_ref()
+        .map(|_| format!("-only-newest-{}", found.lines.len()))
+        .unwrap_or_default();
     let disposition = format!("attachment; filename=\"ringfort-log{cut}.ndjson\"");
-    let headers = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CONTENT_DISPOSITION, &disposition)];
+    let headers = [
+        (header::CONTENT_TYPE, "application/x-ndjson"),
+        (header::CONTENT_DISPOSITION, &disposition),
+    ];
     (headers, Body::from(lines)).into_response()
 }

@@ -14,8 +14,14 @@ use ringfort_node::Node;
 use ringfort_runtime::telemetry::OPERATIONS;
 
 /// Names and colours of the operations, in the order of [`OPERATIONS`].
-const NAMES: [(&str, &str); OPERATIONS.len()] =
-    [("Reads", "c1"), ("Writes", "c2"), ("Deletes", "c3"), ("Lists", "c4"), ("Batches", "c5"), ("App and other", "c6")];
+const NAMES: [(&str, &str); OPERATIONS.len()] = [
+    ("Reads", "c1"),
+    ("Writes", "c2"),
+    ("Deletes", "c3"),
+    ("Lists", "c4"),
+    ("Batches", "c5"),
+    ("App and other", "c6"),
+];
 
 /// Reads and writes: what devices do, and whose latency people watch.
 const WATCHED: [usize; 2] = [0, 1];
@@ -39,12 +45,21 @@ impl Slots {
     pub fn of(activity: &Activity, range: Range, now_ms: u64) -> Self {
         let full_ms = time::millis(range.span());
         let width_ms = width_ms(range);
-        let first =
-            activity.machines.values().filter_map(|machine| machine.samples.first()).map(|first| first.at_ms).min();
-        let have_ms =
-            first.map_or(0, |first| now_ms.saturating_sub(first)).clamp(SPAN_MS_MIN.max(width_ms * 2), full_ms);
+        let first = activity
+            .machines
+            .values()
+            .filter_map(|machine| machine.samples.first())
+            .map(|first| first.at_ms)
+            .min();
+        let have_ms = first
+            .map_or(0, |first| now_ms.saturating_sub(first))
+            .clamp(SPAN_MS_MIN.max(width_ms * 2), full_ms);
         let count = usize::try_from(have_ms.div_ceil(width_ms)).unwrap_or(1);
-        Self { begin_ms: now_ms.saturating_sub(count as u64 * width_ms), width_ms, count }
+        Self {
+            begin_ms: now_ms.saturating_sub(count as u64 * width_ms),
+            width_ms,
+            count,
+        }
     }
 
     pub fn span_ms(&self) -> u64 {
@@ -57,8 +72,13 @@ impl Slots {
 
     fn fill(&self, machine: &MachineActivity) -> Filled {
         let mut slots: Vec<Vec<&Sample>> = vec![Vec::new(); self.count];
-        for sample in machine.samples.iter().filter(|sample| sample.at_ms > self.begin_ms) {
-            let at = usize::try_from((sample.at_ms - self.begin_ms) / self.width_ms).unwrap_or(usize::MAX);
+        for sample in machine
+            .samples
+            .iter()
+            .filter(|sample| sample.at_ms > self.begin_ms)
+        {
+            let at = usize::try_from((sample.at_ms - self.begin_ms) / self.width_ms)
+                .unwrap_or(usize::MAX);
             if let Some(slot) = slots.get_mut(at.min(self.count - 1)) {
                 slot.push(sample);
             }
@@ -79,23 +99,48 @@ impl Slots {
 
     /// Requests, how long they took, and the same by machine with its disk.
     pub fn charts(&self, activity: &Activity, names: &Names) -> Vec<Chart> {
-        let filled: BTreeMap<NodeId, Filled> =
-            activity.machines.iter().map(|(node, machine)| (*node, self.fill(machine))).collect();
+        let filled: BTreeMap<NodeId, Filled> = activity
+            .machines
+            .iter()
+            .map(|(node, machine)| (*node, self.fill(machine)))
+            .collect();
         let marks = marks(activity);
         let plot = |id, title, unit, lines| {
-            let instants = (1..=self.count as u64).map(|slot| self.begin_ms + slot * self.width_ms).collect();
+            let instants = (1..=self.count as u64)
+                .map(|slot| self.begin_ms + slot * self.width_ms)
+                .collect();
             let end_ms = self.end_ms();
             let span_ms = self.span_ms();
             let marks = marks.clone();
-            chart::draw(&Plot { id, title, unit, instants, end_ms, span_ms, lines, marks })
+            chart::draw(&Plot {
+                id,
+                title,
+                unit,
+                instants,
+                end_ms,
+                span_ms,
+                lines,
+                marks,
+            })
         };
         let mut charts = vec![
-            plot("chart-rate", "Requests per second", Unit::PerSecond, self.rates(&filled)),
-            plot("chart-latency", "Latency of reads and writes", Unit::Microseconds, self.latencies(&filled)),
+            plot(
+                "chart-rate",
+                "Requests per second",
+                Unit::PerSecond,
+                self.rates(&filled),
+            ),
+            plot(
+                "chart-latency",
+                "Latency of reads and writes",
+                Unit::Microseconds,
+                self.latencies(&filled),
+            ),
         ];
         if filled.len() > 1 {
-            let requests =
-                |sample: &Sample| Some(sample.per_second(sample.operations.iter().map(|o| u64::from(o.count)).sum()));
+            let requests = |sample: &Sample| {
+                Some(sample.per_second(sample.operations.iter().map(|o| u64::from(o.count)).sum()))
+            };
             charts.push(plot(
                 "chart-machines",
                 "Requests by machine",
@@ -104,19 +149,27 @@ impl Slots {
             ));
         }
         let free = |sample: &Sample| sample.disk_free.map(|free| free as f64);
-        charts.push(plot("chart-disk", "Free disk space", Unit::Bytes, by_machine(&filled, names, free)));
+        charts.push(plot(
+            "chart-disk",
+            "Free disk space",
+            Unit::Bytes,
+            by_machine(&filled, names, free),
+        ));
         charts
     }
 
     /// All machines in one slot; none where nobody told anything of it.
     fn all(filled: &BTreeMap<NodeId, Filled>, slot: usize) -> impl Iterator<Item = &Sample> {
-        filled.values().filter_map(move |machine| machine.get(slot)?.as_ref())
+        filled
+            .values()
+            .filter_map(move |machine| machine.get(slot)?.as_ref())
     }
 
     fn rates(&self, filled: &BTreeMap<NodeId, Filled>) -> Vec<Line> {
         let rate = |index: usize, slot: usize| {
-            let rates = Self::all(filled, slot)
-                .map(|sample| sample.per_second(sample.operations.get(index).map_or(0, |o| o.count.into())));
+            let rates = Self::all(filled, slot).map(|sample| {
+                sample.per_second(sample.operations.get(index).map_or(0, |o| o.count.into()))
+            });
             rates.reduce(|sum, rate| sum + rate)
         };
         let lines = NAMES.iter().enumerate().map(|(index, (name, class))| Line {
@@ -127,7 +180,11 @@ impl Slots {
         let is_shown = |(index, line): &(usize, Line)| {
             WATCHED.contains(index) || line.values.iter().flatten().any(|rate| *rate > 0.0)
         };
-        lines.enumerate().filter(is_shown).map(|(_, line)| line).collect()
+        lines
+            .enumerate()
+            .filter(is_shown)
+            .map(|(_, line)| line)
+            .collect()
     }
 
     fn latencies(&self, filled: &BTreeMap<NodeId, Filled>) -> Vec<Line> {
@@ -138,38 +195,70 @@ impl Slots {
             ("Writes, 99th percentile", "c2", 1, |o| o.p99_us),
         ];
         let value = |index: usize, figure: Figure, slot: usize| {
-            let of_all = Self::all(filled, slot).filter_map(|sample| sample.operations.get(index).copied());
-            of_all.reduce(|one, other| one.and(&other)).and_then(|all| figure(&all)).map(f64::from)
+            let of_all =
+                Self::all(filled, slot).filter_map(|sample| sample.operations.get(index).copied());
+            of_all
+                .reduce(|one, other| one.and(&other))
+                .and_then(|all| figure(&all))
+                .map(f64::from)
         };
         let line = |(name, class, index, figure): (&str, &'static str, usize, _)| Line {
             name: name.to_owned(),
             class,
-            values: (0..self.count).map(|slot| value(index, figure, slot)).collect(),
+            values: (0..self.count)
+                .map(|slot| value(index, figure, slot))
+                .collect(),
         };
         lines.into_iter().map(line).collect()
     }
 }
 
 pub fn marks(activity: &Activity) -> Vec<Mark> {
-    activity.changes.iter().map(|change| Mark { at_ms: change.at_ms, text: change.text.clone() }).collect()
+    activity
+        .changes
+        .iter()
+        .map(|change| Mark {
+            at_ms: change.at_ms,
+            text: change.text.clone(),
+        })
+        .collect()
 }
 
 /// The charts of one machine's last 15 minutes.
 pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
     let all = node.activities.recent(Range::Fine).await;
-    let machines = all.machines.get(&machine).map(|own| (machine, own.clone())).into_iter().collect();
-    let activity = Activity { machines, changes: all.changes.clone(), ..Activity::default() };
+    let machines = all
+        .machines
+        .get(&machine)
+        .map(|own| (machine, own.clone()))
+        .into_iter()
+        .collect();
+    let activity = Activity {
+        machines,
+        changes: all.changes.clone(),
+        ..Activity::default()
+    };
 
     let slots = Slots::of(&activity, Range::Fine, time::WallTime::now().as_millis());
-    Charts { charts: slots.charts(&activity, &node.control.node_names()), is_missing: false }
+    Charts {
+        charts: slots.charts(&activity, &node.control.node_names()),
+        is_missing: false,
+    }
 }
 
 /// A line for each of the first machines.
-fn by_machine(filled: &BTreeMap<NodeId, Filled>, names: &Names, figure: impl Fn(&Sample) -> Option<f64>) -> Vec<Line> {
+fn by_machine(
+    filled: &BTreeMap<NodeId, Filled>,
+    names: &Names,
+    figure: impl Fn(&Sample) -> Option<f64>,
+) -> Vec<Line> {
     let lines = filled.iter().take(MACHINES_MAX).map(|(node, slots)| Line {
         name: names.get(node).cloned().unwrap_or_else(|| node.to_string()),
         class: show::colour(node.0),
-        values: slots.iter().map(|slot| slot.as_ref().and_then(&figure)).collect(),
+        values: slots
+            .iter()
+            .map(|slot| slot.as_ref().and_then(&figure))
+            .collect(),
     });
     lines.collect()
 }
@@ -193,7 +282,12 @@ mod tests {
     use ringfort_diagnostics::series::{OperationSample, Range, Sample};
 
     fn machine(offset_ms: u64, count: u32) -> MachineActivity {
-        let operation = OperationSample { count, failed: 0, p50_us: Some(count), p99_us: Some(count * 10) };
+        let operation = OperationSample {
+            count,
+            failed: 0,
+            p50_us: Some(count),
+            p99_us: Some(count * 10),
+        };
         let sample = |at: u64| Sample {
             at_ms: 1_000_000 + at * 5_000 + offset_ms,
             mono_ms: at * 5_000,
@@ -203,27 +297,50 @@ mod tests {
             syncs: 0,
             disk_free: Some(u64::from(count) << 30),
         };
-        MachineActivity { samples: (0..24).filter(|at| *at != 7).map(sample).collect(), minute: None }
+        MachineActivity {
+            samples: (0..24).filter(|at| *at != 7).map(sample).collect(),
+            minute: None,
+        }
     }
 
     #[test]
     fn machines_whose_looks_differ_by_seconds_are_one_steady_line() {
         let machines = [(NodeId(1), machine(0, 10)), (NodeId(2), machine(2_600, 30))].into();
-        let activity = Activity { machines, ..Activity::default() };
+        let activity = Activity {
+            machines,
+            ..Activity::default()
+        };
         let slots = Slots::of(&activity, Range::Fine, 1_118_000);
         let charts = slots.charts(&activity, &[(NodeId(1), "n1".to_owned())].into());
         let titles: Vec<_> = charts.iter().map(|chart| chart.title).collect();
         assert_eq!(
             titles,
-            ["Requests per second", "Latency of reads and writes", "Requests by machine", "Free disk space"]
+            [
+                "Requests per second",
+                "Latency of reads and writes",
+                "Requests by machine",
+                "Free disk space"
+            ]
         );
         // 10 and 30 in five seconds.
         assert!(
-            charts[0].rows.iter().skip(1).take(12).all(|row| row.figures[0] == "8.0/s"),
+            charts[0]
+                .rows
+                .iter()
+                .skip(1)
+                .take(12)
+                .all(|row| row.figures[0] == "8.0/s"),
             "{:?}",
             charts[0].rows[3].figures
         );
         assert_eq!(charts[1].rows[4].figures[..2], ["25 µs", "300 µs"]);
-        assert_eq!(charts[3].paths.iter().map(|path| path.last.as_str()).collect::<Vec<_>>(), ["10.0 GiB", "30.0 GiB"]);
+        assert_eq!(
+            charts[3]
+                .paths
+                .iter()
+                .map(|path| path.last.as_str())
+                .collect::<Vec<_>>(),
+            ["10.0 GiB", "30.0 GiB"]
+        );
     }
 }

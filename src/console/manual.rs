@@ -32,7 +32,13 @@ fn answer(uri: &Uri, headers: &HeaderMap) -> Answer {
     let query = query::bytes_of(uri, "q")?.unwrap_or_default();
     let query = String::from_utf8_lossy(&query);
     let here = uri.path_and_query().map_or(HOME, |here| here.as_str());
-    let visit = Visit { path: uri.path(), query: &query, here, theme: Theme::of(headers).name(), asset: asset::url };
+    let visit = Visit {
+        path: uri.path(),
+        query: &query,
+        here,
+        theme: Theme::of(headers).name(),
+        asset: asset::url,
+    };
     let content = ringfort_manual::content(visit).map_err(|error| {
         let detail = format!("this page of the manual could not be rendered: {error}");
         Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)

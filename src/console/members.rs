@@ -56,17 +56,31 @@ impl Choice {
             None | Some("all") => false,
             Some("trouble") => true,
             Some(_) => {
-                return Err(Refused(Problem::bad_request("bad_parameter", "`show` is not one of: all, trouble")));
+                return Err(Refused(Problem::bad_request(
+                    "bad_parameter",
+                    "`show` is not one of: all, trouble",
+                )));
             }
         };
-        let find = query.text("find")?.unwrap_or_default().trim().to_lowercase();
-        Ok(Self { find, trouble, after: query.number("after")?.unwrap_or(0) })
+        let find = query
+            .text("find")?
+            .unwrap_or_default()
+            .trim()
+            .to_lowercase();
+        Ok(Self {
+            find,
+            trouble,
+            after: query.number("after")?.unwrap_or(0),
+        })
     }
 
     /// As parameters of an address, from another row on.
     fn query(&self, after: u64) -> String {
         let show = if self.trouble { "trouble" } else { "all" };
-        format!("show={show}&find={}&after={after}", show::escaped(&self.find))
+        format!(
+            "show={show}&find={}&after={after}",
+            show::escaped(&self.find)
+        )
     }
 
     /// What is looked for.
@@ -81,7 +95,8 @@ impl Choice {
 
     /// Whether it is one of them, on this page or on another one.
     fn takes(&self, row: &Row) -> bool {
-        let found = row.name.to_lowercase().contains(&self.find) || row.zone.to_lowercase().contains(&self.find);
+        let found = row.name.to_lowercase().contains(&self.find)
+            || row.zone.to_lowercase().contains(&self.find);
         found && (!self.trouble || row.needs_a_look)
     }
 }
@@ -251,23 +266,32 @@ pub fn why(member: &MemberView) -> String {
     if member.part == MemberState::Leaving && member.state == "up" {
         return "It leaves once the other machines have its data.".to_owned();
     }
-    format!("It {}.", member.reason.strip_prefix("it ").unwrap_or(&member.reason))
+    format!(
+        "It {}.",
+        member.reason.strip_prefix("it ").unwrap_or(&member.reason)
+    )
 }
 
 /// Why devices are asked to go elsewhere, where that is so now.
 pub fn drain(member: &MemberView) -> Option<DrainView> {
-    member.drain.clone().filter(|_| matches!(member.state.as_str(), "up" | "suspect"))
+    member
+        .drain
+        .clone()
+        .filter(|_| matches!(member.state.as_str(), "up" | "suspect"))
 }
 
 /// Whether a disk is nearly full.
 pub fn is_low(figures: &FiguresView) -> bool {
-    figures.disk_total > 0 && figures.disk_free.saturating_mul(100) / figures.disk_total < DISK_LOW_PERCENT
+    figures.disk_total > 0
+        && figures.disk_free.saturating_mul(100) / figures.disk_total < DISK_LOW_PERCENT
 }
 
 /// Per cent of a disk that are used.
 pub fn used_percent(figures: &FiguresView) -> u64 {
     let used = figures.disk_total.saturating_sub(figures.disk_free);
-    used.saturating_mul(100).checked_div(figures.disk_total).unwrap_or(0)
+    used.saturating_mul(100)
+        .checked_div(figures.disk_total)
+        .unwrap_or(0)
 }
 
 fn row(me: NodeId, member: MemberView) -> Row {
@@ -287,7 +311,9 @@ fn row(me: NodeId, member: MemberView) -> Row {
         needs_a_look: low || !good(state) || !good(link) || !good(serving),
         local: member.serving == "yes" && member.loopback_only,
         open: member.url.is_some() && !member.loopback_only,
-        waits: member.waits.then(|| format!("{} {}.", member.name, member.reason)),
+        waits: member
+            .waits
+            .then(|| format!("{} {}.", member.name, member.reason)),
         url: member.url,
         address: member.addresses.into_iter().next(),
         name: member.name,
@@ -305,7 +331,14 @@ fn row(me: NodeId, member: MemberView) -> Row {
 
 fn view(node: &Node, choice: &Choice) -> View {
     let me = node.cluster.who.node;
-    view_of(node.membership.list().into_iter().map(|member| row(me, member)).collect(), choice)
+    view_of(
+        node.membership
+            .list()
+            .into_iter()
+            .map(|member| row(me, member))
+            .collect(),
+        choice,
+    )
 }
 
 /// The page of all these machines, which are in order, that was chosen.
@@ -326,30 +359,52 @@ fn view_of(mut all: Vec<Row>, choice: &Choice) -> View {
             let name = all.iter().find(is_full).map_or("", |row| row.name.as_str());
             ("warn", format!("The disk of {name} is nearly full."))
         }
-        (_, troubled @ 2..) if full == troubled => {
-            ("warn", format!("The disks of {troubled} machines are nearly full."))
-        }
+        (_, troubled @ 2..) if full == troubled => (
+            "warn",
+            format!("The disks of {troubled} machines are nearly full."),
+        ),
         (1, 0) => ("ok", "This is the only machine, and it is up.".to_owned()),
 
         (_, 0) => ("ok", format!("All {machines} machines are up.")),
         (_, 1) => {
             let row = all.iter().find(|row| row.needs_a_look);
             let (name, is_away) = row.map_or(("", false), |row| (row.name.as_str(), row.away));
-            ("warn", if is_away { format!("{name} is down.") } else { format!("{name} needs attention.") })
+            (
+                "warn",
+                if is_away {
+                    format!("{name} is down.")
+                } else {
+                    format!("{name} needs attention.")
+                },
+            )
         }
-        (_, troubled) => ("warn", format!("{troubled} of {machines} machines need attention.")),
+        (_, troubled) => (
+            "warn",
+            format!("{troubled} of {machines} machines need attention."),
+        ),
     };
     let mut rows: Vec<Row> = all.into_iter().filter(|row| choice.takes(row)).collect();
     let begin = rows.partition_point(|row| row.id <= choice.after);
     let pages = pages(&rows, begin, choice);
     rows.truncate(begin + MEMBERS_ROWS_MAX);
     rows.drain(..begin);
-    View { sentence, kind, notes, rows, all: machines, pages }
+    View {
+        sentence,
+        kind,
+        notes,
+        rows,
+        all: machines,
+        pages,
+    }
 }
 
 /// Who waits for what, and whom devices do not reach.
 fn notes(all: &[Row]) -> Vec<String> {
-    let local: Vec<&str> = all.iter().filter(|row| row.local).map(|row| row.name.as_str()).collect();
+    let local: Vec<&str> = all
+        .iter()
+        .filter(|row| row.local)
+        .map(|row| row.name.as_str())
+        .collect();
     let whom = match *local.as_slice() {
         [] => None,
         [one] => Some(format!("{one}, which listens")),
@@ -364,7 +419,10 @@ fn notes(all: &[Row]) -> Vec<String> {
              `--listen {EVERYWHERE}` to change that."
         )
     });
-    all.iter().filter_map(|row| row.waits.clone()).chain(unreached).collect()
+    all.iter()
+        .filter_map(|row| row.waits.clone())
+        .chain(unreached)
+        .collect()
 }
 
 fn pages(rows: &[Row], begin: usize, choice: &Choice) -> Option<Pages> {
@@ -404,16 +462,26 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let words = [("removed", "The machine is removed.")];
     let done = page::done_of(&query, &words)?;
     let choice = Choice::of(&query)?;
-    std::future::ready(page::render(&Members { done, ..blank(&node, &visit, choice) })).await
+    std::future::ready(page::render(&Members {
+        done,
+        ..blank(&node, &visit, choice)
+    }))
+    .await
 }
 
 /// `POST /members/invite`: the page shows the line once.
 pub async fn invite(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let count = form.number("count")?.filter(|count| (1..=INVITES_AT_ONCE).contains(count));
-    let count = count.ok_or_else(|| form::invalid("count", format!("machines: from 1 to {INVITES_AT_ONCE}")))?;
+    let count = form
+        .number("count")?
+        .filter(|count| (1..=INVITES_AT_ONCE).contains(count));
+    let count = count
+        .ok_or_else(|| form::invalid("count", format!("machines: from 1 to {INVITES_AT_ONCE}")))?;
 
     let lines = try_invite(&node, &visit, &form, count, None).await?;
-    page::render(&Members { invite: Some(lines), ..blank(&node, &visit, Choice::default()) })
+    page::render(&Members {
+        invite: Some(lines),
+        ..blank(&node, &visit, Choice::default())
+    })
 }
 
 /// Says that the history of machines which have left is missing. `None` if none has left.
@@ -421,10 +489,20 @@ pub fn departed_note(node: &Node, history: &str) -> Option<String> {
     const NAMES_MAX: usize = 5;
 
     let state = node.control.state();
-    let departed = state.members.values().rev().filter(|member| member.state == MemberState::Removed);
-    let names: Vec<_> = departed.take(NAMES_MAX).map(|member| member.name.as_str()).collect();
+    let departed = state
+        .members
+        .values()
+        .rev()
+        .filter(|member| member.state == MemberState::Removed);
+    let names: Vec<_> = departed
+        .take(NAMES_MAX)
+        .map(|member| member.name.as_str())
+        .collect();
     (!names.is_empty()).then(|| {
-        format!("Machines that have left the cluster, such as {}, took their {history} along.", names.join(", "))
+        format!(
+            "Machines that have left the cluster, such as {}, took their {history} along.",
+            names.join(", ")
+        )
     })
 }
 
@@ -440,10 +518,24 @@ async fn try_invite(
     let ttl = Duration::from_millis(query::ttl_ms("ttl", form.text("ttl"))?);
     let expires = String::new();
     let devices = String::new();
-    let mut lines = Lines { commands: Vec::new(), expires, seeds: Vec::new(), devices };
+    let mut lines = Lines {
+        commands: Vec::new(),
+        expires,
+        seeds: Vec::new(),
+        devices,
+    };
     for _each in 0..count {
-        let made = node.joins.invite(&visit.caller, ttl, replaces, gone_for_good).await?;
-        let Invitation { command, expires_at, seeds, devices, .. } = made;
+        let made = node
+            .joins
+            .invite(&visit.caller, ttl, replaces, gone_for_good)
+            .await?;
+        let Invitation {
+            command,
+            expires_at,
+            seeds,
+            devices,
+            ..
+        } = made;
         lines.commands.push(command);
         (lines.expires, lines.seeds, lines.devices) = (expires_at, seeds, show::sentence(&devices));
     }

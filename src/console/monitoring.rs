@@ -35,7 +35,10 @@ struct Requests {
 
 pub async fn requests(State(node): State<Node>, visit: Visit) -> Answer {
     let view = node.trends.load(&visit.caller).await;
-    page::render(&Requests { page: Page::new(&node, &visit, Section::Diagnostics, "Slow and busy"), view })
+    page::render(&Requests {
+        page: Page::new(&node, &visit, Section::Diagnostics, "Slow and busy"),
+        view,
+    })
 }
 
 pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {

@@ -40,7 +40,12 @@ pub struct Tabs {
 }
 
 const fn entry(section: Section, name: &'static str, path: &'static str, need: Need) -> Entry {
-    Entry { name, path, need, section }
+    Entry {
+        name,
+        path,
+        need,
+        section,
+    }
 }
 
 const MENU: [Entry; 7] = [
@@ -49,7 +54,12 @@ const MENU: [Entry; 7] = [
     entry(Section::Devices, "Devices", "/devices", Need::ReadData),
     entry(Section::App, "App", "/application", Need::Observe),
     entry(Section::Data, "Data", "/data", Need::ReadData),
-    entry(Section::Diagnostics, "Diagnostics", "/outcomes", Need::Observe),
+    entry(
+        Section::Diagnostics,
+        "Diagnostics",
+        "/outcomes",
+        Need::Observe,
+    ),
     entry(Section::Settings, "Settings", "/settings", Need::Observe),
 ];
 
@@ -82,19 +92,68 @@ const TABS: [Entry; 24] = [
 
 /// Pages that are needed less often, each with the tab that links to it. The other pages of the settings have cards.
 const BELOW: [(&str, Entry); 6] = [
-    ("Machines", entry(Section::Machines, "Invites", "/settings/invites", Need::Admin)),
-    ("Outcomes", entry(Section::Diagnostics, "Refused requests", "/refused", Need::Observe)),
-    ("Outcomes", entry(Section::Diagnostics, "Slow and busy", "/requests", Need::Observe)),
-    ("Outcomes", entry(Section::Diagnostics, "Availability", "/availability", Need::Observe)),
-    ("Timeline", entry(Section::Diagnostics, "Activity", "/activity", Need::Observe)),
-    ("Support", entry(Section::Diagnostics, "Check-ins", "/support/check-ins", Need::Observe)),
+    (
+        "Machines",
+        entry(
+            Section::Machines,
+            "Invites",
+            "/settings/invites",
+            Need::Admin,
+        ),
+    ),
+    (
+        "Outcomes",
+        entry(
+            Section::Diagnostics,
+            "Refused requests",
+            "/refused",
+            Need::Observe,
+        ),
+    ),
+    (
+        "Outcomes",
+        entry(
+            Section::Diagnostics,
+            "Slow and busy",
+            "/requests",
+            Need::Observe,
+        ),
+    ),
+    (
+        "Outcomes",
+        entry(
+            Section::Diagnostics,
+            "Availability",
+            "/availability",
+            Need::Observe,
+        ),
+    ),
+    (
+        "Timeline",
+        entry(Section::Diagnostics, "Activity", "/activity", Need::Observe),
+    ),
+    (
+        "Support",
+        entry(
+            Section::Diagnostics,
+            "Check-ins",
+            "/support/check-ins",
+            Need::Observe,
+        ),
+    ),
 ];
 
 /// Each section leads to the first of its pages that the visitor may open.
 pub fn menu(caller: &Caller) -> Vec<Entry> {
     let open = |entry: &Entry| {
-        let first = [entry].into_iter().chain(&TABS).find(|it| it.section == entry.section && caller.may(it.need))?;
-        Some(Entry { name: entry.name, ..*first })
+        let first = [entry]
+            .into_iter()
+            .chain(&TABS)
+            .find(|it| it.section == entry.section && caller.may(it.need))?;
+        Some(Entry {
+            name: entry.name,
+            ..*first
+        })
     };
     MENU.iter().filter_map(open).collect()
 }
@@ -108,26 +167,64 @@ pub fn unused(node: &Node) -> Vec<&'static str> {
         ("/site", state.site_link().is_some()),
         ("/presence", !node.presence.bucket_names().is_empty()),
         ("/application/objects", !node.objects.classes().is_empty()),
-        ("/queues", state.buckets.values().any(|bucket| bucket.definition.kind == Kind::Queue)),
-        ("/tasks", state.tasks.all.keys().any(|name| !state.sections.sources.contains_key(name))),
-        ("/documents", documents.keys().any(|name| name != routes::NAME)),
+        (
+            "/queues",
+            state
+                .buckets
+                .values()
+                .any(|bucket| bucket.definition.kind == Kind::Queue),
+        ),
+        (
+            "/tasks",
+            state
+                .tasks
+                .all
+                .keys()
+                .any(|name| !state.sections.sources.contains_key(name)),
+        ),
+        (
+            "/documents",
+            documents.keys().any(|name| name != routes::NAME),
+        ),
         ("/routes", documents.contains_key(routes::NAME)),
         ("/sources", !state.sections.sources.is_empty()),
         ("/sinks", sinks.keys().any(|name| name != SITE)),
     ];
-    features.into_iter().filter(|(_, is_used)| !is_used).map(|(path, _)| path).collect()
+    features
+        .into_iter()
+        .filter(|(_, is_used)| !is_used)
+        .map(|(path, _)| path)
+        .collect()
 }
 
 impl Tabs {
     pub fn of(section: Section, title: &str, caller: &Caller, unused: &[&str]) -> Option<Self> {
         let is_open = |entry: &Entry| entry.section == section && caller.may(entry.need);
-        let own = TABS.iter().find(|tab| is_open(tab) && tab.name == title).map(|tab| tab.name);
-        let parent = BELOW.iter().find(|(_, page)| is_open(page) && page.name == title).map(|(tab, _)| *tab);
-        let current = own.or(parent).or((section == Section::Settings).then_some("Settings"))?;
+        let own = TABS
+            .iter()
+            .find(|tab| is_open(tab) && tab.name == title)
+            .map(|tab| tab.name);
+        let parent = BELOW
+            .iter()
+            .find(|(_, page)| is_open(page) && page.name == title)
+            .map(|(tab, _)| *tab);
+        let current = own
+            .or(parent)
+            .or((section == Section::Settings).then_some("Settings"))?;
 
-        let (folded, shown) =
-            TABS.into_iter().filter(is_open).partition(|tab| tab.name != current && unused.contains(&tab.path));
-        let below = BELOW.iter().filter(|(tab, page)| *tab == current && is_open(page)).map(|(_, page)| *page);
-        Some(Self { shown, folded, current, below: below.collect() })
+        let (folded, shown) = TABS
+            .into_iter()
+            .filter(is_open)
+            .partition(|tab| tab.name != current && unused.contains(&tab.path));
+        let below = BELOW
+            .iter()
+            .filter(|(tab, page)| *tab == current && is_open(page))
+            .map(|(_, page)| *page);
+        Some(Self {
+            shown,
+            folded,
+            current,
+            below: below.collect(),
+        })
     }
 }

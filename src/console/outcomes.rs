@@ -43,7 +43,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
     let snapshot = node.trends.collect().await?;
     let curves = Curves::new(Some(Arc::clone(&snapshot)), range);
-    let is_chosen = |it: &Series| chosen.is_none_or(|(kind, object)| it.kind == kind && it.object == object);
+    let is_chosen =
+        |it: &Series| chosen.is_none_or(|(kind, object)| it.kind == kind && it.object == object);
     let charts = match chosen {
         None => curves.charts("Requests", &[("All", &Series::is_request as Select<'_>)]),
         Some(("queue", name)) => curves.queue_charts(name),
@@ -54,21 +55,37 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let mut view = snapshot.view.clone();
     view.changes.retain(|change| is_chosen(&change.series));
     view.series.retain(|row| is_chosen(&row.series));
-    ringfort_base::sort::by_key(&mut view.series, |row| (row.last_hour == 0.0, !row.series.is_failure()));
-    let rows = view.series.iter().skip(skip).take(ROWS_PER_PAGE).map(|row| {
-        let select = |it: &Series| *it == row.series;
-        (
-            row.clone(),
-            if row.series.measure == Measure::Count { curves.spark(&select) } else { curves.level_spark(&select) },
-        )
+    ringfort_base::sort::by_key(&mut view.series, |row| {
+        (row.last_hour == 0.0, !row.series.is_failure())
     });
+    let rows = view
+        .series
+        .iter()
+        .skip(skip)
+        .take(ROWS_PER_PAGE)
+        .map(|row| {
+            let select = |it: &Series| *it == row.series;
+            (
+                row.clone(),
+                if row.series.measure == Measure::Count {
+                    curves.spark(&select)
+                } else {
+                    curves.level_spark(&select)
+                },
+            )
+        });
 
-    let url = chosen.map_or_else(|| "/outcomes?".to_owned(), |(kind, object)| curves::url(kind, object) + "&");
+    let url = chosen.map_or_else(
+        || "/outcomes?".to_owned(),
+        |(kind, object)| curves::url(kind, object) + "&",
+    );
     let page_url = |skip| format!("{url}range={}&skip={skip}", range.name());
     let next = skip.saturating_add(ROWS_PER_PAGE);
     page::render(&OutcomesPage {
         page: Page::new(&node, &visit, Section::Diagnostics, "Outcomes"),
-        subject: chosen.map(|(kind, object)| format!("{kind} {object}")).unwrap_or_default(),
+        subject: chosen
+            .map(|(kind, object)| format!("{kind} {object}"))
+            .unwrap_or_default(),
         rows: rows.collect(),
         departed: crate::members::departed_note(&node, "share of these curves"),
         first_url: (skip > 0).then(|| page_url(0)),

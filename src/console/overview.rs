@@ -145,16 +145,26 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let may = visit.caller.may(Need::Admin);
     let page = Page::live(&node, &visit, Section::Overview, "Overview");
     let steps = if may { first_steps(&node).await } else { None };
-    page::render(&Overview { page, range, steps, view: view(&node, range, visit.caller.may(Need::ReadData)).await })
+    page::render(&Overview {
+        page,
+        range,
+        steps,
+        view: view(&node, range, visit.caller.may(Need::ReadData)).await,
+    })
 }
 
 /// How far back to look, by one of the names of [`Range`].
 pub fn range(query: &Query) -> Result<Range, Refused> {
-    let Some(name) = query.text("range")? else { return Ok(Range::Fine) };
+    let Some(name) = query.text("range")? else {
+        return Ok(Range::Fine);
+    };
     let known = Range::ALL.into_iter().find(|range| range.name() == name);
     known.ok_or_else(|| {
         let names = Range::ALL.map(Range::name).join(", ");
-        Refused(Problem::bad_request("bad_parameter", format!("`range` is one of {names}")))
+        Refused(Problem::bad_request(
+            "bad_parameter",
+            format!("`range` is one of {names}"),
+        ))
     })
 }
 
@@ -175,18 +185,28 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
 
     let lacks_quorum = alarms.iter().any(|alarm| alarm.code == Code::NoQuorum);
     let has_alarmed_objects = alarms.iter().any(|alarm| {
-        alarm.code == Code::AppAlarm && alarm.facts.resources.iter().any(|it| it.kind == ResourceKind::Class)
+        alarm.code == Code::AppAlarm
+            && alarm
+                .facts
+                .resources
+                .iter()
+                .any(|it| it.kind == ResourceKind::Class)
     });
 
     let mut curves = Curves::new(snapshot, range);
     curves.marks = machine_charts::marks(&activity);
-    let mut machine_charts = Slots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
+    let mut machine_charts =
+        Slots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
     // The curves of outcomes show the same rate, and tell the app's calls apart.
     machine_charts.retain(|chart| chart.id != "chart-rate");
 
     let survives = node.ring.survives();
-    let mut tiles: Vec<Tile> =
-        node.membership.list().into_iter().map(|member| tile(node.cluster.who.node, member)).collect();
+    let mut tiles: Vec<Tile> = node
+        .membership
+        .list()
+        .into_iter()
+        .map(|member| tile(node.cluster.who.node, member))
+        .collect();
     let machines = tiles.len();
     sort::by_key(&mut tiles, |tile| !tile.needs_a_look);
     tiles.truncate(TILES_MAX);
@@ -200,15 +220,23 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
         lacks_quorum,
         has_alarmed_objects,
         availability,
-        update: node.updates.view().update.filter(|update| !update.is_preview && update.state != "finished"),
+        update: node
+            .updates
+            .view()
+            .update
+            .filter(|update| !update.is_preview && update.state != "finished"),
         loopback_only: node.addresses.is_loopback_only(),
-        weak: (survives.machines == 0 && !lacks_quorum).then(|| (show::sentence(&survives.next), survives.page)),
+        weak: (survives.machines == 0 && !lacks_quorum)
+            .then(|| (show::sentence(&survives.next), survives.page)),
         is_one: machines == 1,
         more_machines: machines - tiles.len(),
         tiles,
         totals: totals(node, &activity),
         departed: members::departed_note(node, "share of these curves"),
-        charts: Charts { charts: machine_charts, is_missing: false },
+        charts: Charts {
+            charts: machine_charts,
+            is_missing: false,
+        },
     }
 }
 
@@ -216,12 +244,19 @@ fn tile(me: NodeId, member: MemberView) -> Tile {
     let state = members::state(&member);
     let serving = members::serving(&member);
     // Where it is there, what it does for devices says more.
-    let state = if state.kind == "ok" && serving.kind != "ok" && !serving.kind.is_empty() { serving } else { state };
+    let state = if state.kind == "ok" && serving.kind != "ok" && !serving.kind.is_empty() {
+        serving
+    } else {
+        state
+    };
     Tile {
         id: member.id.0,
         me: member.id == me,
-        needs_a_look: !matches!(state.kind, "ok" | "") || member.figures.as_ref().is_some_and(members::is_low),
-        figures: member.figures.filter(|_| matches!(member.state.as_str(), "up" | "suspect")),
+        needs_a_look: !matches!(state.kind, "ok" | "")
+            || member.figures.as_ref().is_some_and(members::is_low),
+        figures: member
+            .figures
+            .filter(|_| matches!(member.state.as_str(), "up" | "suspect")),
         name: member.name,
         state,
         since: member.since,
@@ -233,12 +268,29 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
     let mut keys = 0;
     let mut bytes = 0;
     let buckets = node.control.buckets();
-    for size in buckets.iter().filter_map(|(_, bucket)| activity.sizes.get(&bucket.id)) {
+    for size in buckets
+        .iter()
+        .filter_map(|(_, bucket)| activity.sizes.get(&bucket.id))
+    {
         (keys, bytes) = (keys + size.keys, bytes + size.bytes);
     }
-    let about = if activity.uncounted > 0 { "counting, so far " } else { "" };
-    let Copies { wanted, there, each } = node.ring.copies();
-    let to_go = node.ring.view().transfers.iter().filter_map(|transfer| transfer.eta_s).max();
+    let about = if activity.uncounted > 0 {
+        "counting, so far "
+    } else {
+        ""
+    };
+    let Copies {
+        wanted,
+        there,
+        each,
+    } = node.ring.copies();
+    let to_go = node
+        .ring
+        .view()
+        .transfers
+        .iter()
+        .filter_map(|transfer| transfer.eta_s)
+        .max();
     let copies = match (there == wanted, to_go) {
         (true, _) if each == 1 => "One copy of everything, on one machine".to_owned(),
         (true, _) => format!("{each} copies of everything, on different machines"),
@@ -249,7 +301,9 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
     Totals {
         keys: format!("{about}{}", units::count(keys)),
         stored: units::size(bytes),
-        copies_percent: (there as u64 * 100).checked_div(wanted as u64).unwrap_or(100),
+        copies_percent: (there as u64 * 100)
+            .checked_div(wanted as u64)
+            .unwrap_or(100),
         copies,
         forecast: forecast(&node.sampler.history(Range::Fine).forecast),
     }
@@ -262,14 +316,25 @@ fn describe_update(update: &RolloutView) -> String {
         "stopped" => "has stopped",
         _ => "waits for you to finish it",
     };
-    format!("The {} to {} {state}.", if update.is_rollback { "rollback" } else { "update" }, update.release)
+    format!(
+        "The {} to {} {state}.",
+        if update.is_rollback {
+            "rollback"
+        } else {
+            "update"
+        },
+        update.release
+    )
 }
 
 fn forecast(forecast: &Forecast) -> String {
     match forecast {
         Forecast::TooEarly { .. } | Forecast::Steady { .. } => String::new(),
         Forecast::In { seconds, .. } => {
-            format!("At this rate this machine's disk is full in {}.", units::duration(seconds))
+            format!(
+                "At this rate this machine's disk is full in {}.",
+                units::duration(seconds)
+            )
         }
         Forecast::Reached => "This machine's disk is full: new data is refused.".to_owned(),
     }
@@ -286,21 +351,49 @@ fn first_command(node: &Node) -> String {
 pub fn command(node: &Node, what: &str, place: &str) -> String {
     let url = node.addresses.first_to_open().unwrap_or_default();
     // No device knows the authority of a new cluster.
-    let ca = if url.starts_with("https:") { " --cacert ringfort-ca.pem" } else { "" };
-    let bucket = node.control.local_bucket(place.split(['/', '?']).next().unwrap_or_default());
-    let api = if bucket.is_ok_and(|bucket| bucket.definition.kind == Kind::File) { "files" } else { "kv" };
+    let ca = if url.starts_with("https:") {
+        " --cacert ringfort-ca.pem"
+    } else {
+        ""
+    };
+    let bucket = node
+        .control
+        .local_bucket(place.split(['/', '?']).next().unwrap_or_default());
+    let api = if bucket.is_ok_and(|bucket| bucket.definition.kind == Kind::File) {
+        "files"
+    } else {
+        "kv"
+    };
     format!("curl{ca} {what}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/{api}/{place}'")
 }
 
 async fn first_steps(node: &Node) -> Option<FirstSteps> {
-    let bucket = node.control.buckets().first().map(|(name, _)| name.to_string());
-    let has_token = !node.access.tokens().is_empty() || !node.control.state().sections.fleets.is_empty();
-    let has_data = node.activities.recent(Range::Fine).await.sizes.values().any(|size| size.keys > 0);
+    let bucket = node
+        .control
+        .buckets()
+        .first()
+        .map(|(name, _)| name.to_string());
+    let has_token =
+        !node.access.tokens().is_empty() || !node.control.state().sections.fleets.is_empty();
+    let has_data = node
+        .activities
+        .recent(Range::Fine)
+        .await
+        .sizes
+        .values()
+        .any(|size| size.keys > 0);
     let settings = node.configuration.now();
     let settings = settings.configured();
-    let has_mail = settings.mail.as_ref().is_some_and(|mail| !mail.to.is_empty());
+    let has_mail = settings
+        .mail
+        .as_ref()
+        .is_some_and(|mail| !mail.to.is_empty());
     let guards = [
-        ("/settings/backups", "automatic backups", settings.backups.is_some() || settings.s3_backups.is_some()),
+        (
+            "/settings/backups",
+            "automatic backups",
+            settings.backups.is_some() || settings.s3_backups.is_some(),
+        ),
         ("/settings/mail", "alarm mail", has_mail),
     ];
     let steps = FirstSteps {

@@ -55,8 +55,14 @@ const HEADERS: [(HeaderName, &str); 7] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     // Not `no-referrer`: with it a browser says `Origin: null` with our own forms, and could not prove where it is.
     (header::REFERRER_POLICY, "same-origin"),
-    (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
-    (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+    (
+        HeaderName::from_static("cross-origin-opener-policy"),
+        "same-origin",
+    ),
+    (
+        HeaderName::from_static("cross-origin-resource-policy"),
+        "same-origin",
+    ),
     (
         HeaderName::from_static("permissions-policy"),
         "camera=(), clipboard-read=(), display-capture=(), geolocation=(), microphone=(), payment=(), usb=()",
@@ -98,7 +104,9 @@ impl Theme {
     }
 
     pub(super) fn of(headers: &HeaderMap) -> Self {
-        cookie::values(headers, THEME_COOKIE).find_map(Self::parse).unwrap_or(Self::Auto)
+        cookie::values(headers, THEME_COOKIE)
+            .find_map(Self::parse)
+            .unwrap_or(Self::Auto)
     }
 
     /// The theme with this name.
@@ -133,7 +141,10 @@ impl Visit {
         let snapshot = extensions.get().map(|Snapshot(url)| url.as_str());
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
         Self {
-            caller: extensions.get::<Caller>().cloned().unwrap_or_else(|| Caller::anonymous(None)),
+            caller: extensions
+                .get::<Caller>()
+                .cloned()
+                .unwrap_or_else(|| Caller::anonymous(None)),
             secure: ringfort_http::peer::is_secure(extensions.get::<Peer>().copied(), headers),
             theme: Theme::of(headers),
             here: snapshot.unwrap_or(target).to_owned(),
@@ -196,7 +207,11 @@ impl Page {
             title: title.into(),
             section,
             node: node.cluster.who.name.clone(),
-            user: if known { visit.caller.name.to_string() } else { String::new() },
+            user: if known {
+                visit.caller.name.to_string()
+            } else {
+                String::new()
+            },
             caller: visit.caller.clone(),
             observes,
             theme: visit.theme,
@@ -204,7 +219,11 @@ impl Page {
             is_live: false,
             survives: node.ring.survives(),
             is_all_drained: node.cluster.is_all_drained(),
-            alarms: if observes { node.alarms.list() } else { Vec::new() },
+            alarms: if observes {
+                node.alarms.list()
+            } else {
+                Vec::new()
+            },
             unused: navigation::unused(node),
         }
     }
@@ -236,22 +255,35 @@ impl Page {
 
     /// The frame of a page that is rendered again at every beat.
     pub fn live(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
-        Self { is_live: !visit.is_snapshot, ..Self::new(node, visit, section, title) }
+        Self {
+            is_live: !visit.is_snapshot,
+            ..Self::new(node, visit, section, title)
+        }
     }
 
     /// The URL of the page's events.
     pub fn stream(&self) -> String {
-        if self.is_live { format!("{LIVE_PATH}?page={}", show::escaped(&self.here)) } else { LIVE_PATH.to_owned() }
+        if self.is_live {
+            format!("{LIVE_PATH}?page={}", show::escaped(&self.here))
+        } else {
+            LIVE_PATH.to_owned()
+        }
     }
 
     /// The sections that the visitor may open.
     pub fn menu(&self) -> Vec<Entry> {
-        if self.observes { navigation::menu(&self.caller) } else { Vec::new() }
+        if self.observes {
+            navigation::menu(&self.caller)
+        } else {
+            Vec::new()
+        }
     }
 
     /// The tabs of this page's section. The page of a single item has none.
     pub fn tabs(&self) -> Option<Tabs> {
-        self.observes.then(|| Tabs::of(self.section, &self.title, &self.caller, &self.unused)).flatten()
+        self.observes
+            .then(|| Tabs::of(self.section, &self.title, &self.caller, &self.unused))
+            .flatten()
     }
 
     /// The worst of what is wrong: what follows from a lesser thing may be.
@@ -261,7 +293,11 @@ impl Page {
 
     /// What follows from another alarm is none of its own for whoever has to act.
     pub fn alarm_count(&self) -> u64 {
-        self.alarms.iter().filter(|alarm| alarm.follows_from.is_none()).count().max(1) as u64
+        self.alarms
+            .iter()
+            .filter(|alarm| alarm.follows_from.is_none())
+            .count()
+            .max(1) as u64
     }
 
     /// Why the badge does not say more.
@@ -300,7 +336,11 @@ impl Page {
 
 /// How an alarm is drawn.
 pub fn kind(alarm: &Alarm) -> &'static str {
-    if alarm.severity == Severity::Critical { "bad" } else { "warn" }
+    if alarm.severity == Severity::Critical {
+        "bad"
+    } else {
+        "warn"
+    }
 }
 
 pub fn render(template: &impl Template) -> Answer {
@@ -314,7 +354,11 @@ pub fn render_as(status: StatusCode, template: &impl Template) -> Answer {
 
 pub fn to_html(template: &impl Template) -> Result<String, Problem> {
     template.render().map_err(|error| {
-        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", format!("this page could not be rendered: {error}"))
+        Problem::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "internal",
+            format!("this page could not be rendered: {error}"),
+        )
     })
 }
 
@@ -340,7 +384,9 @@ pub fn render_refused(problem: &Problem, template: &impl Template) -> Answer {
 pub(crate) fn with_status_of(problem: &Problem, mut response: Response) -> Response {
     *response.status_mut() = problem.status;
     if let Some(seconds) = problem.retry_after_s {
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from(seconds));
     }
     response
 }
@@ -352,9 +398,19 @@ pub fn done(uri: &Uri, words: &[(&str, &'static str)]) -> Result<&'static str, R
 
 /// The same of a query that may say more.
 pub fn done_of(query: &Query, words: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
-    let Some(done) = query.text("done")? else { return Ok("") };
-    let known = words.iter().find(|(word, _)| *word == done).map(|(_, sentence)| *sentence);
-    known.ok_or_else(|| Refused(Problem::bad_request("bad_parameter", "`done` is not a word of this page")))
+    let Some(done) = query.text("done")? else {
+        return Ok("");
+    };
+    let known = words
+        .iter()
+        .find(|(word, _)| *word == done)
+        .map(|(_, sentence)| *sentence);
+    known.ok_or_else(|| {
+        Refused(Problem::bad_request(
+            "bad_parameter",
+            "`done` is not a word of this page",
+        ))
+    })
 }
 
 /// After a change: the browser asks for `to`, so that a reload repeats nothing.
@@ -399,7 +455,10 @@ struct RefusedPage<'p> {
 
 /// The page of a refusal that belongs to no form.
 pub(crate) fn refuse(node: &Node, visit: &Visit, problem: &Problem) -> Response {
-    draw_refusal(Page::new(node, visit, Section::Outside, title(problem)), problem)
+    draw_refusal(
+        Page::new(node, visit, Section::Outside, title(problem)),
+        problem,
+    )
 }
 
 /// What a browser gets when the gate does not let it in: the way to the sign-in, or a page that says why.
@@ -416,18 +475,26 @@ pub fn refuse_at_the_gate(node: &Node, problem: Problem, request: &RefusedReques
     }
 
     // A sign-in without a destination ends here.
-    let uses_pages = request.caller.as_ref().is_some_and(|caller| caller.scopes.iter().any(|it| it.is_for_pages()));
+    let uses_pages = request
+        .caller
+        .as_ref()
+        .is_some_and(|caller| caller.scopes.iter().any(|it| it.is_for_pages()));
     if uses_pages && problem.status == StatusCode::FORBIDDEN && request.path_and_query == "/" {
         return lock_down(see_other(&format!("{prefix}{}", crate::login::TO_APP)));
     }
 
     let mut problem = problem;
-    if problem.status == StatusCode::UNAUTHORIZED && !request.headers.contains_key(header::AUTHORIZATION) {
+    if problem.status == StatusCode::UNAUTHORIZED
+        && !request.headers.contains_key(header::AUTHORIZATION)
+    {
         problem.detail = "your session has ended; nothing was changed; sign in again".to_owned();
     }
 
     let visit = Visit {
-        caller: request.caller.clone().unwrap_or_else(|| Caller::anonymous(None)),
+        caller: request
+            .caller
+            .clone()
+            .unwrap_or_else(|| Caller::anonymous(None)),
         theme: Theme::of(&request.headers),
         here: local_path(&request.path_and_query).to_owned(),
         is_snapshot: true,
@@ -444,7 +511,15 @@ pub(super) fn title(problem: &Problem) -> &'static str {
 fn draw_refusal(page: Page, problem: &Problem) -> Response {
     let heading = heading(problem.status);
     let sentence = advice::of_problem(problem);
-    let rendered = render_refused(problem, &RefusedPage { page, problem, heading, sentence });
+    let rendered = render_refused(
+        problem,
+        &RefusedPage {
+            page,
+            problem,
+            heading,
+            sentence,
+        },
+    );
     rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
@@ -467,7 +542,10 @@ pub(super) fn heading(status: StatusCode) -> &'static str {
 /// Adds the headers of every answer of the console.
 pub fn lock_down(mut response: Response) -> Response {
     for (name, value) in HEADERS {
-        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+        response
+            .headers_mut()
+            .entry(name)
+            .or_insert(HeaderValue::from_static(value));
     }
     response
 }
@@ -479,7 +557,15 @@ mod tests {
     #[test]
     fn a_way_back_never_leads_elsewhere() {
         assert_eq!(local_path("/data/a?prefix=x"), "/data/a?prefix=x");
-        for bad in ["", "//evil.example", "https://evil.example", "/\\evil.example", "data", "/a\r\nb", "/ä"] {
+        for bad in [
+            "",
+            "//evil.example",
+            "https://evil.example",
+            "/\\evil.example",
+            "data",
+            "/a\r\nb",
+            "/ä",
+        ] {
             assert_eq!(local_path(bad), "/", "{bad}");
         }
     }

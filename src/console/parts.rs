@@ -92,11 +92,17 @@ impl Cause<'_> {
 }
 
 pub fn cause(change: &LastingChange) -> Cause<'_> {
-    Cause { change, has_details: false }
+    Cause {
+        change,
+        has_details: false,
+    }
 }
 
 pub fn cause_with_details(change: &LastingChange) -> Cause<'_> {
-    Cause { change, has_details: true }
+    Cause {
+        change,
+        has_details: true,
+    }
 }
 
 #[derive(Template)]
@@ -160,6 +166,18 @@ pub struct Field<'a> {
 
 impl HtmlSafe for Field<'_> {}
 
-pub fn field<'a>(name: &'a str, label: &'a str, value: &'a str, hint: &'a str, required: bool) -> Field<'a> {
-    Field { name, label, value, hint, required }
+pub fn field<'a>(
+    name: &'a str,
+    label: &'a str,
+    value: &'a str,
+    hint: &'a str,
+    required: bool,
+) -> Field<'a> {
+    Field {
+        name,
+        label,
+        value,
+        hint,
+        required,
+    }
 }

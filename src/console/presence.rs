@@ -43,7 +43,9 @@ impl Online {
     fn devices(&self, id: &str) -> Vec<(&str, String)> {
         let places = self.places.iter();
         let mut found: Vec<_> = places
-            .filter_map(|(fleet, place)| Some((fleet.as_str(), devices::url(fleet, place.device(id)?))))
+            .filter_map(|(fleet, place)| {
+                Some((fleet.as_str(), devices::url(fleet, place.device(id)?)))
+            })
             .collect();
         found.dedup();
         found
@@ -51,7 +53,12 @@ impl Online {
 
     /// Whether some ids renew at several machines, so that the machines' counts exceed the total.
     fn has_overlap(&self) -> bool {
-        self.listing.machines.iter().map(|machine| machine.count).sum::<u64>() > self.listing.count
+        self.listing
+            .machines
+            .iter()
+            .map(|machine| machine.count)
+            .sum::<u64>()
+            > self.listing.count
     }
 }
 
@@ -59,7 +66,9 @@ fn places(node: &Node, bucket: &str) -> Vec<(String, Place)> {
     let state = node.control.state();
     let mut places = Vec::new();
     for (name, fleet) in state.sections.fleets.iter() {
-        let here = Place::all_of(&fleet.definition).into_iter().filter(|place| place.bucket == bucket);
+        let here = Place::all_of(&fleet.definition)
+            .into_iter()
+            .filter(|place| place.bucket == bucket);
         places.extend(here.map(|place| (name.clone(), place)));
     }
     places
@@ -68,7 +77,11 @@ fn places(node: &Node, bucket: &str) -> Vec<(String, Place)> {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["bucket", "prefix", "after", "only", "skip"])?;
     let buckets = node.presence.bucket_names();
-    let bucket = query.text("bucket")?.or(buckets.first().map(String::as_str)).unwrap_or_default().to_owned();
+    let bucket = query
+        .text("bucket")?
+        .or(buckets.first().map(String::as_str))
+        .unwrap_or_default()
+        .to_owned();
     let prefix = query.text("prefix")?.unwrap_or_default();
     let after = query.text("after")?.unwrap_or_default();
     let shows_departed = query.text("only")? == Some("departed");
@@ -77,30 +90,56 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         Default::default()
     } else {
         (
-            node.presence.list(&bucket, prefix, after, PAGE_ROWS_MAX).await?,
+            node.presence
+                .list(&bucket, prefix, after, PAGE_ROWS_MAX)
+                .await?,
             node.presence.departed(&bucket, prefix).await?,
         )
     };
     // The list is newer than the memory of departures.
-    departed.retain(|it| listing.ids.binary_search_by(|present| present.id.as_str().cmp(&it.id)).is_err());
-    let url = format!("{PATH}?bucket={}&prefix={}", show::escaped(&bucket), show::escaped(prefix));
-    let first = if shows_departed { format!("{url}&only=departed") } else { url.clone() };
+    departed.retain(|it| {
+        listing
+            .ids
+            .binary_search_by(|present| present.id.as_str().cmp(&it.id))
+            .is_err()
+    });
+    let url = format!(
+        "{PATH}?bucket={}&prefix={}",
+        show::escaped(&bucket),
+        show::escaped(prefix)
+    );
+    let first = if shows_departed {
+        format!("{url}&only=departed")
+    } else {
+        url.clone()
+    };
     let next = if shows_departed {
         let end = skip.saturating_add(PAGE_ROWS_MAX);
         (end < departed.len()).then(|| format!("{first}&skip={end}"))
     } else {
-        listing.next.as_ref().map(|next| format!("{first}&after={}", show::escaped(next)))
+        listing
+            .next
+            .as_ref()
+            .map(|next| format!("{first}&after={}", show::escaped(next)))
     };
     page::render(&Online {
         page: Page::new(&node, &visit, Section::Devices, "Presence"),
-        places: if visit.caller.may(Need::Admin) { places(&node, &bucket) } else { Vec::new() },
+        places: if visit.caller.may(Need::Admin) {
+            places(&node, &bucket)
+        } else {
+            Vec::new()
+        },
         buckets,
         bucket,
         prefix: prefix.to_owned(),
         listing,
         shows_departed,
         departed_count: departed.len() as u64,
-        departed: departed.into_iter().skip(skip).take(PAGE_ROWS_MAX).collect(),
+        departed: departed
+            .into_iter()
+            .skip(skip)
+            .take(PAGE_ROWS_MAX)
+            .collect(),
         url,
         first: (!after.is_empty() || skip > 0).then_some(first),
         next,

@@ -19,7 +19,14 @@ struct QueuesPage {
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
-    let list = node.queues.views(|name| check_access(&visit.caller, Need::Observe, name, None).is_ok()).await;
+    let list = node
+        .queues
+        .views(|name| check_access(&visit.caller, Need::Observe, name, None).is_ok())
+        .await;
     let page = Page::live(&node, &visit, Section::App, "Queues");
-    page::render(&QueuesPage { page, list, may_read: visit.caller.may(Need::ReadData) })
+    page::render(&QueuesPage {
+        page,
+        list,
+        may_read: visit.caller.may(Need::ReadData),
+    })
 }

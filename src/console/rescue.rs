@@ -40,33 +40,115 @@ pub struct Tab {
 
 /// The navigation entries, in display order.
 pub const TABS: [Tab; 4] = [
-    Tab { path: OVERVIEW, name: "What happened" },
-    Tab { path: crashes::LIST, name: "Crashes" },
-    Tab { path: logs::LOGS, name: "Log" },
-    Tab { path: DISK, name: "Disk" },
+    Tab {
+        path: OVERVIEW,
+        name: "What happened",
+    },
+    Tab {
+        path: crashes::LIST,
+        name: "Crashes",
+    },
+    Tab {
+        path: logs::LOGS,
+        name: "Log",
+    },
+    Tab {
+        path: DISK,
+        name: "Disk",
+    },
 ];
 
 /// The rescue console's routes, each with the access that it requires.
 fn routes() -> Vec<Route<Rescue>> {
     vec![
-        Route::get(asset::PATH, Need::Nothing, "Style and icons of the console", asset::show),
-        Route::get(OVERVIEW, Need::Observe, "The failure and the next steps", pages::overview),
-        Route::post(RETRY_START, Need::Operate, "Start the worker process now", pages::again),
-        Route::post("/back", Need::Admin, "Go back to the previous release", pages::back),
-        Route::get(crashes::LIST, Need::Observe, "This machine's crash reports", pages::crashes),
-        Route::get(crashes::ONE, Need::Observe, "One crash report", pages::crash),
+        Route::get(
+            asset::PATH,
+            Need::Nothing,
+            "Style and icons of the console",
+            asset::show,
+        ),
+        Route::get(
+            OVERVIEW,
+            Need::Observe,
+            "The failure and the next steps",
+            pages::overview,
+        ),
+        Route::post(
+            RETRY_START,
+            Need::Operate,
+            "Start the worker process now",
+            pages::again,
+        ),
+        Route::post(
+            "/back",
+            Need::Admin,
+            "Go back to the previous release",
+            pages::back,
+        ),
+        Route::get(
+            crashes::LIST,
+            Need::Observe,
+            "This machine's crash reports",
+            pages::crashes,
+        ),
+        Route::get(
+            crashes::ONE,
+            Need::Observe,
+            "One crash report",
+            pages::crash,
+        ),
         Route::get(logs::LOGS, Need::Observe, "This machine's log", pages::logs),
-        Route::get(logs::DOWNLOAD, Need::Observe, "Download the matching log lines", pages::download),
+        Route::get(
+            logs::DOWNLOAD,
+            Need::Observe,
+            "Download the matching log lines",
+            pages::download,
+        ),
         Route::get(DISK, Need::Observe, "Disk problems", pages::disk),
-        Route::post(DISK, Need::Operate, "Read and verify all stored data", pages::examine),
-        Route::post(support::PATH, Need::Observe, "Download a support bundle", pages::support),
+        Route::post(
+            DISK,
+            Need::Operate,
+            "Read and verify all stored data",
+            pages::examine,
+        ),
+        Route::post(
+            support::PATH,
+            Need::Observe,
+            "Download a support bundle",
+            pages::support,
+        ),
         Route::get("/sign-in", Need::Nothing, "Sign-in form", login::ask),
-        Route::post("/sign-in", Need::Nothing, "Sign in with name and password", login::sign_in),
+        Route::post(
+            "/sign-in",
+            Need::Nothing,
+            "Sign in with name and password",
+            login::sign_in,
+        ),
         Route::post("/sign-out", Need::SignedIn, "Sign out", login::sign_out),
-        Route::get(manual::WITHOUT_SLASH, Need::Nothing, "Redirect to the manual", manual::add_slash),
-        Route::get(manual::HOME, Need::Nothing, "The manual's index and search", manual::show),
-        Route::get(manual::PAGE, Need::Nothing, "A page of the manual", manual::show),
-        Route::post("/theme", Need::Nothing, "Save the chosen theme", login::choose_theme),
+        Route::get(
+            manual::WITHOUT_SLASH,
+            Need::Nothing,
+            "Redirect to the manual",
+            manual::add_slash,
+        ),
+        Route::get(
+            manual::HOME,
+            Need::Nothing,
+            "The manual's index and search",
+            manual::show,
+        ),
+        Route::get(
+            manual::PAGE,
+            Need::Nothing,
+            "A page of the manual",
+            manual::show,
+        ),
+        Route::post(
+            "/theme",
+            Need::Nothing,
+            "Save the chosen theme",
+            login::choose_theme,
+        ),
     ]
 }
 
@@ -75,7 +157,12 @@ pub fn route_set() -> RouteSet {
     static ROWS: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet {
         rows: ROWS.get_or_init(routes),
-        layers: |rescue, router| router.layer(middleware::from_fn_with_state(rescue.clone(), wrap_response)),
+        layers: |rescue, router| {
+            router.layer(middleware::from_fn_with_state(
+                rescue.clone(),
+                wrap_response,
+            ))
+        },
         refuse: rejection_response,
     }
 }
@@ -97,13 +184,22 @@ pub struct Frame {
 
 impl Frame {
     /// The frame of one page.
-    pub fn new(rescue: &Rescue, visit: &Visit, tab: &'static str, title: impl Into<String>) -> Self {
+    pub fn new(
+        rescue: &Rescue,
+        visit: &Visit,
+        tab: &'static str,
+        title: impl Into<String>,
+    ) -> Self {
         let is_signed_in = visit.caller.may(Need::SignedIn);
         Self {
             title: title.into(),
             tab,
             node: rescue.name().to_owned(),
-            user: if is_signed_in { visit.caller.name.to_string() } else { String::new() },
+            user: if is_signed_in {
+                visit.caller.name.to_string()
+            } else {
+                String::new()
+            },
             theme: visit.theme,
             here: visit.here.clone(),
         }
@@ -147,7 +243,15 @@ fn render_error_page(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Respo
     let page = Frame::new(rescue, visit, "", page::title(problem));
     let heading = page::heading(problem.status);
     let sentence = show::sentence(&problem.detail);
-    let rendered = page::render_refused(problem, &RefusedPage { page, problem, heading, sentence });
+    let rendered = page::render_refused(
+        problem,
+        &RefusedPage {
+            page,
+            problem,
+            heading,
+            sentence,
+        },
+    );
     rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
@@ -164,7 +268,10 @@ fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedReques
 
     let visit = Visit {
         is_snapshot: true,
-        caller: request.caller.clone().unwrap_or_else(|| Caller::anonymous(None)),
+        caller: request
+            .caller
+            .clone()
+            .unwrap_or_else(|| Caller::anonymous(None)),
         theme: Theme::of(&request.headers),
         here: page::local_path(&request.path_and_query).to_owned(),
         partial: false,

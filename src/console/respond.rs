@@ -46,7 +46,11 @@ struct Submission {
     pages: Vec<String>,
 }
 
-pub async fn middleware(State(responder): State<Arc<Responder>>, request: Request, next: Next) -> Response {
+pub async fn middleware(
+    State(responder): State<Arc<Responder>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let (mut parts, body) = request.into_parts();
     parts.extensions.insert(Arc::clone(&responder));
     let visitor = Visitor::of(&parts);
@@ -57,12 +61,19 @@ pub async fn middleware(State(responder): State<Arc<Responder>>, request: Reques
     } else {
         Box::pin(responder.get(&visitor, parts, next)).await
     };
-    page::lock_down(answer.unwrap_or_else(|Refused(problem)| page::refuse(&responder.node, &visitor.visit, &problem)))
+    page::lock_down(
+        answer.unwrap_or_else(|Refused(problem)| {
+            page::refuse(&responder.node, &visitor.visit, &problem)
+        }),
+    )
 }
 
 impl Responder {
     pub fn new(node: &Node, imports: Arc<Imports>) -> Self {
-        Self { node: node.clone(), dispatcher: Dispatcher::new(node, imports) }
+        Self {
+            node: node.clone(),
+            dispatcher: Dispatcher::new(node, imports),
+        }
     }
 
     async fn get(&self, visitor: &Visitor, parts: Parts, next: Next) -> Answer {
@@ -82,44 +93,80 @@ impl Responder {
         };
 
         // Only a wrong filter or a refused download has a page on which it can be corrected.
-        let is_invalid =
-            [StatusCode::BAD_REQUEST, StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY].contains(&problem.status);
-        let is_correctable = (is_invalid && uri.query().is_some()) || dispatch::is_download(uri.path());
-        let Some(fields) = Form::parse(uri.query().unwrap_or_default()).ok().filter(|_| is_correctable) else {
+        let is_invalid = [
+            StatusCode::BAD_REQUEST,
+            StatusCode::CONFLICT,
+            StatusCode::UNPROCESSABLE_ENTITY,
+        ]
+        .contains(&problem.status);
+        let is_correctable =
+            (is_invalid && uri.query().is_some()) || dispatch::is_download(uri.path());
+        let Some(fields) = Form::parse(uri.query().unwrap_or_default())
+            .ok()
+            .filter(|_| is_correctable)
+        else {
             return Err(problem.into());
         };
         let url = uri.path().to_owned();
-        let submission = Submission { method: "GET", pages: pages_above(&url), url, fields };
+        let submission = Submission {
+            method: "GET",
+            pages: pages_above(&url),
+            url,
+            fields,
+        };
         self.show_refusal(visitor, &submission, problem, None).await
     }
 
     async fn post(&self, visitor: &Visitor, mut parts: Parts, fields: Form, next: Next) -> Answer {
         let url = visitor.visit.here.clone();
-        let named = fields.given(PAGE_FIELD).map(page::local_path).filter(|it| dispatch::page_route(it).is_some());
-        let pages: Vec<_> = named.map(str::to_owned).into_iter().chain(pages_above(&url)).collect();
+        let named = fields
+            .given(PAGE_FIELD)
+            .map(page::local_path)
+            .filter(|it| dispatch::page_route(it).is_some());
+        let pages: Vec<_> = named
+            .map(str::to_owned)
+            .into_iter()
+            .chain(pages_above(&url))
+            .collect();
         let here = pages.first().cloned().unwrap_or_else(|| "/".to_owned());
-        let submission = Submission { method: "POST", url, fields, pages };
+        let submission = Submission {
+            method: "POST",
+            url,
+            fields,
+            pages,
+        };
 
         if submission.fields.has(stale::SHOWN_FIELD) {
             self.node.control.catch_up_if_possible().await;
             let page = match self.dispatcher.render_snapshot(visitor, &here).await {
                 Ok(page) => page,
-                Err(problem) => return self.show_refusal(visitor, &submission, problem, None).await,
+                Err(problem) => {
+                    return self.show_refusal(visitor, &submission, problem, None).await;
+                }
             };
             if let Err(problem) = submission.check_not_stale(&page) {
-                return self.show_refusal(visitor, &submission, problem, Some(page)).await;
+                return self
+                    .show_refusal(visitor, &submission, problem, Some(page))
+                    .await;
             }
         }
 
         parts.extensions.insert(Snapshot(here.clone()));
         let mut response = next.run(Request::from_parts(parts, ().into())).await;
         let refusal = response.extensions_mut().remove();
-        let here = response.extensions_mut().remove().map_or(here, |Snapshot(url)| url);
-        let visit = Visit { here, ..visitor.visit.clone() };
+        let here = response
+            .extensions_mut()
+            .remove()
+            .map_or(here, |Snapshot(url)| url);
+        let visit = Visit {
+            here,
+            ..visitor.visit.clone()
+        };
         match refusal {
             Some(Refused(problem)) if dispatch::is_html(&response) => {
                 let page = dispatch::read_html(response.into_body()).await?;
-                self.show_refusal(visitor, &submission, problem, Some(page)).await
+                self.show_refusal(visitor, &submission, problem, Some(page))
+                    .await
             }
             Some(Refused(problem)) => self.show_refusal(visitor, &submission, problem, None).await,
             None if response.status() == StatusCode::OK && dispatch::is_html(&response) => {
@@ -145,14 +192,25 @@ impl Responder {
                 here = Some(url);
             }
         }
-        let (Some(page), Some(here)) = (page, here) else { return Err(problem.into()) };
+        let (Some(page), Some(here)) = (page, here) else {
+            return Err(problem.into());
+        };
 
         // The digests must be those of the stored values, so they are taken before the form is filled in.
-        let page = complete(&page, &Visit { here: here.clone(), ..visitor.visit.clone() })?;
+        let page = complete(
+            &page,
+            &Visit {
+                here: here.clone(),
+                ..visitor.visit.clone()
+            },
+        )?;
         let mut document = Document::parse(&page)?;
         let form = submission.find_form(&document);
         refill::show_refusal(&mut document, form.as_ref(), &submission.fields, &problem);
-        Ok(page::with_status_of(&problem, Html(document.render()).into_response()))
+        Ok(page::with_status_of(
+            &problem,
+            Html(document.render()).into_response(),
+        ))
     }
 }
 
@@ -195,12 +253,19 @@ async fn complete_response(response: Response, visit: &Visit) -> Answer {
 pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
     let mut document = Document::parse(page)?;
     let here = without_success(&visit.here);
-    let hidden =
-        |name, value: &str| format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", html::escape(value));
+    let hidden = |name, value: &str| {
+        format!(
+            "<input type=\"hidden\" name=\"{name}\" value=\"{}\">",
+            html::escape(value)
+        )
+    };
 
     for form in PageForm::all(&document) {
         let element = &document[form.element];
-        let has_input = form.controls.iter().any(|control| control.kind.is_visible());
+        let has_input = form
+            .controls
+            .iter()
+            .any(|control| control.kind.is_visible());
         if element.get("method").as_deref() != Some("post") || !has_input {
             continue;
         }
@@ -225,24 +290,39 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
 
 fn disable_closed_links(document: &mut Document<'_>, visit: &Visit) {
     let rows = crate::route_set().rows;
-    if rows.iter().all(|route| dispatch::check_access(&visit.caller, route).is_ok()) {
+    if rows
+        .iter()
+        .all(|route| dispatch::check_access(&visit.caller, route).is_ok())
+    {
         return;
     }
 
     for id in document.all("a") {
         let link = &mut document[id];
-        let route = link.get("href").and_then(|url| dispatch::route_of("GET", &url));
+        let route = link
+            .get("href")
+            .and_then(|url| dispatch::route_of("GET", &url));
         if route.is_some_and(|route| dispatch::check_access(&visit.caller, route).is_err()) {
             link.remove("href");
             // Their text is only a call to follow them.
-            link.toggle("hidden", link.has_class("button") || link.has_class("onward"));
+            link.toggle(
+                "hidden",
+                link.has_class("button") || link.has_class("onward"),
+            );
         }
     }
 }
 
 fn without_success(url: &str) -> String {
-    let Some((path, query)) = url.split_once('?') else { return url.to_owned() };
-    let is_success = |pair: &&str| SUCCESS_PARAMETERS.contains(&pair.split('=').next().unwrap_or_default());
+    let Some((path, query)) = url.split_once('?') else {
+        return url.to_owned();
+    };
+    let is_success =
+        |pair: &&str| SUCCESS_PARAMETERS.contains(&pair.split('=').next().unwrap_or_default());
     let kept: Vec<_> = query.split('&').filter(|pair| !is_success(pair)).collect();
-    if kept.is_empty() { path.to_owned() } else { format!("{path}?{}", kept.join("&")) }
+    if kept.is_empty() {
+        path.to_owned()
+    } else {
+        format!("{path}?{}", kept.join("&"))
+    }
 }

@@ -49,14 +49,22 @@ pub const RESUME: &str = "/ring/resume";
 const BUCKETS_OFFERED: usize = 100;
 
 /// How long handoff may be paused, in words of the form; the first is the choice unless another is made.
-pub const PAUSES: [(&str, &str); 4] = [("1h", "An hour"), ("15m", "15 minutes"), ("8h", "8 hours"), ("3d", "3 days")];
+pub const PAUSES: [(&str, &str); 4] = [
+    ("1h", "An hour"),
+    ("15m", "15 minutes"),
+    ("8h", "8 hours"),
+    ("3d", "3 days"),
+];
 
 /// What has to be typed before acked writes are given up.
 const ACCEPT: &str = "accept loss";
 
 /// What a page says after a change.
 const DONE: [(&str, &str); 5] = [
-    ("staged", "There is a plan now. Look at it below, then start it or drop it."),
+    (
+        "staged",
+        "There is a plan now. Look at it below, then start it or drop it.",
+    ),
     ("committed", "Copying has started."),
     ("cleared", "The plan is dropped. Nothing was copied."),
     ("paused", "Copying is paused on all machines."),
@@ -73,7 +81,10 @@ pub struct Choice {
 impl Choice {
     /// What a query asks for.
     pub fn of(query: &Query) -> Result<Self, Refused> {
-        Ok(Self { partition: query.number("p")?, node: query.number("node")? })
+        Ok(Self {
+            partition: query.number("p")?,
+            node: query.number("node")?,
+        })
     }
 }
 
@@ -89,7 +100,11 @@ struct Ring {
 
 /// Where it is shown where a key is.
 pub fn where_url(bucket: &str, key: &[u8]) -> String {
-    format!("{RING}?bucket={}&key={}#where", data::escape(bucket.as_bytes()), data::escape(key))
+    format!(
+        "{RING}?bucket={}&key={}#where",
+        data::escape(bucket.as_bytes()),
+        data::escape(key)
+    )
 }
 
 /// A key that somebody looks for.
@@ -137,7 +152,11 @@ struct Owner {
 }
 
 fn names(node: &Node) -> BTreeMap<NodeId, String> {
-    node.membership.list().into_iter().map(|member| (member.id, member.name)).collect()
+    node.membership
+        .list()
+        .into_iter()
+        .map(|member| (member.id, member.name))
+        .collect()
 }
 
 fn view(node: &Node, choice: Choice, may: bool) -> View {
@@ -146,8 +165,17 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     let chosen_node = choice.node.map(NodeId).filter(|id| names.contains_key(id));
     let looks = draw::looks(&ring, &node.cluster.live());
     let drawing = draw::draw(&ring, &looks, &names, chosen_node);
-    let count = |word| ring.partitions.iter().filter(|partition| draw::worst(partition) == word).count();
-    let counts = HealthCounts { whole: count("whole"), below: count("below"), lost: count("lost") };
+    let count = |word| {
+        ring.partitions
+            .iter()
+            .filter(|partition| draw::worst(partition) == word)
+            .count()
+    };
+    let counts = HealthCounts {
+        whole: count("whole"),
+        below: count("below"),
+        lost: count("lost"),
+    };
     let are_all_up = looks.values().all(|look| *look != Look::Down);
     let (kind, sentence) = sentence(&ring, counts, are_all_up);
     let down: Vec<&str> = ring
@@ -164,11 +192,25 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     };
 
     let shares = ring.nodes.iter().take(MEMBERS_ROWS_MAX);
-    let shares = shares.filter_map(|share| Some((share.clone(), *looks.get(&share.id)?))).collect();
-    let chosen = choice.partition.and_then(|id| ring.partitions.iter().find(|partition| partition.id.0 == id));
-    let replicas = node.control.state().buckets.values().map(|bucket| bucket.numbers.now.n).fold(3, u8::max).into();
+    let shares = shares
+        .filter_map(|share| Some((share.clone(), *looks.get(&share.id)?)))
+        .collect();
+    let chosen = choice.partition.and_then(|id| {
+        ring.partitions
+            .iter()
+            .find(|partition| partition.id.0 == id)
+    });
+    let replicas = node
+        .control
+        .state()
+        .buckets
+        .values()
+        .map(|bucket| bucket.numbers.now.n)
+        .fold(3, u8::max)
+        .into();
     View {
-        chosen: chosen.map(|partition| of_partition(partition, replicas, &names, &node.cluster.live())),
+        chosen: chosen
+            .map(|partition| of_partition(partition, replicas, &names, &node.cluster.live())),
         node: chosen_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
         more_shares: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
         drawing,
@@ -189,23 +231,48 @@ fn sentence(
     are_all_up: bool,
 ) -> (&'static str, String) {
     let partitions = |count: usize| show::plural(count as u64, "part", "parts");
-    let moving = ring.partitions.iter().filter(|partition| partition.next.is_some()).count();
+    let moving = ring
+        .partitions
+        .iter()
+        .filter(|partition| partition.next.is_some())
+        .count();
     match (below, lost) {
-        (_, 1..) => {
-            ("bad", format!("Too few copies of {} are available: some requests are refused.", partitions(lost)))
-        }
-        (_, 0) if moving > 0 && ring.pause.is_some() && (below == 0 || are_all_up) => {
-            ("warn", format!("All data is available. The move of {} is paused.", partitions(moving)))
-        }
+        (_, 1..) => (
+            "bad",
+            format!(
+                "Too few copies of {} are available: some requests are refused.",
+                partitions(lost)
+            ),
+        ),
+        (_, 0) if moving > 0 && ring.pause.is_some() && (below == 0 || are_all_up) => (
+            "warn",
+            format!(
+                "All data is available. The move of {} is paused.",
+                partitions(moving)
+            ),
+        ),
         // A new owner counts as a missing copy until it has compared its data with the others.
-        (_, 0) if moving > 0 && (below == 0 || are_all_up) => {
-            ("ok", format!("All data is available. {} of it are moving to other machines.", partitions(moving)))
-        }
+        (_, 0) if moving > 0 && (below == 0 || are_all_up) => (
+            "ok",
+            format!(
+                "All data is available. {} of it are moving to other machines.",
+                partitions(moving)
+            ),
+        ),
         (1.., 0) if are_all_up => (
             "warn",
-            format!("All data is available. Machines are still completing their copies of {}.", partitions(below)),
+            format!(
+                "All data is available. Machines are still completing their copies of {}.",
+                partitions(below)
+            ),
         ),
-        (1.., 0) => ("warn", format!("All data is available, but copies of {} are missing.", partitions(below))),
+        (1.., 0) => (
+            "warn",
+            format!(
+                "All data is available, but copies of {} are missing.",
+                partitions(below)
+            ),
+        ),
         (0, 0) => ("ok", "All copies are there.".to_owned()),
     }
 }
@@ -223,9 +290,16 @@ pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
 impl View {
     /// Parts of 100 of a machine's data that are there.
     fn progress(&self, transfer: &TransferView) -> usize {
-        let its =
-            self.ring.nodes.iter().find(|share| share.id == transfer.to).map_or(0, |share| share.owns + share.comes);
-        100 - (parts_left(&self.ring, transfer.to) * 100).checked_div(its).unwrap_or(0).min(100)
+        let its = self
+            .ring
+            .nodes
+            .iter()
+            .find(|share| share.id == transfer.to)
+            .map_or(0, |share| share.owns + share.comes);
+        100 - (parts_left(&self.ring, transfer.to) * 100)
+            .checked_div(its)
+            .unwrap_or(0)
+            .min(100)
     }
 }
 
@@ -238,10 +312,16 @@ fn of_partition(
 ) -> Chosen {
     let next = partition.next.as_ref();
     let now = Vec::from_iter(partition.now.owners.iter().take(replicas));
-    let come = next.into_iter().flat_map(|next| next.owners.iter().take(replicas)).filter(|owner| !now.contains(owner));
+    let come = next
+        .into_iter()
+        .flat_map(|next| next.owners.iter().take(replicas))
+        .filter(|owner| !now.contains(owner));
     let owner = |id: &NodeId, comes: bool| Owner {
         id: *id,
-        name: names.get(id).cloned().unwrap_or_else(|| "removed".to_owned()),
+        name: names
+            .get(id)
+            .cloned()
+            .unwrap_or_else(|| "removed".to_owned()),
         up: live.contains(id),
         synced: if comes {
             next.is_some_and(|next| next.synced.contains(id))
@@ -250,8 +330,15 @@ fn of_partition(
         },
         comes,
     };
-    let owners = now.iter().map(|id| owner(id, false)).chain(come.map(|id| owner(id, true)));
-    Chosen { owners: owners.collect(), health: draw::worst(partition), partition: partition.clone() }
+    let owners = now
+        .iter()
+        .map(|id| owner(id, false))
+        .chain(come.map(|id| owner(id, true)));
+    Chosen {
+        owners: owners.collect(),
+        health: draw::worst(partition),
+        partition: partition.clone(),
+    }
 }
 
 /// How many may be lost, in words.
@@ -265,7 +352,11 @@ pub fn margins(margins: &Margins) -> String {
     match (margins.machines, margins.zones) {
         (None, _) => count(None, "machine", "machines"),
         (machines, zones) => {
-            format!("{}, {}", count(machines, "machine", "machines"), count(zones, "zone", "zones"))
+            format!(
+                "{}, {}",
+                count(machines, "machine", "machines"),
+                count(zones, "zone", "zones")
+            )
         }
     }
 }
@@ -275,20 +366,41 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     let view = view(node, choice, visit.caller.may(Need::Operate));
     // Names of buckets are for those who may see them.
     let mut buckets: Vec<String> = if visit.caller.may(Need::ReadData) {
-        node.control.state().user_buckets().take(BUCKETS_OFFERED + 1).map(|(name, _)| name.clone()).collect()
+        node.control
+            .state()
+            .user_buckets()
+            .take(BUCKETS_OFFERED + 1)
+            .map(|(name, _)| name.clone())
+            .collect()
     } else {
         Vec::new()
     };
     if buckets.len() > BUCKETS_OFFERED {
         buckets.clear();
     }
-    let asked = KeyLookup { buckets, ..KeyLookup::default() };
+    let asked = KeyLookup {
+        buckets,
+        ..KeyLookup::default()
+    };
     let what_if = WhatIf::of(node, query)?;
-    Ok(Ring { page, view, asked, what_if, done: "" })
+    Ok(Ring {
+        page,
+        view,
+        asked,
+        what_if,
+        done: "",
+    })
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let query = Query::parse(&uri, &[&["p", "node", "bucket", "key", "done"][..], &what_if::PARAMETERS].concat())?;
+    let query = Query::parse(
+        &uri,
+        &[
+            &["p", "node", "bucket", "key", "done"][..],
+            &what_if::PARAMETERS,
+        ]
+        .concat(),
+    )?;
     let mut choice = Choice::of(&query)?;
     let done = page::done_of(&query, &DONE)?;
     let asked = ask(&node, &query).await?;
@@ -297,8 +409,16 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     }
     let blank = blank(&node, &visit, choice, &query)?;
     let key_url = asked.key_url.filter(|_| visit.caller.may(Need::ReadData));
-    let asked = KeyLookup { buckets: blank.asked.buckets, key_url, ..asked };
-    page::render(&Ring { asked, done, ..blank })
+    let asked = KeyLookup {
+        buckets: blank.asked.buckets,
+        key_url,
+        ..asked
+    };
+    page::render(&Ring {
+        asked,
+        done,
+        ..blank
+    })
 }
 
 async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
@@ -312,15 +432,25 @@ async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
     }
 
     let sought = Key::new(bytes.to_vec()).map_err(|error| form::invalid("key", error))?;
-    let found = node.ring.key_location(&bucket, &sought).await.map_err(|error| {
-        if let NodeError::NoSuchBucket { name } = &error {
-            form::invalid("bucket", format!("there is no bucket `{name}`"))
-        } else {
-            error.into()
-        }
-    })?;
+    let found = node
+        .ring
+        .key_location(&bucket, &sought)
+        .await
+        .map_err(|error| {
+            if let NodeError::NoSuchBucket { name } = &error {
+                form::invalid("bucket", format!("there is no bucket `{name}`"))
+            } else {
+                error.into()
+            }
+        })?;
     let key_url = Some(data::key_url(&bucket, "key", bytes));
-    Ok(KeyLookup { bucket, key, found: Some(found), key_url, buckets: Vec::new() })
+    Ok(KeyLookup {
+        bucket,
+        key,
+        found: Some(found),
+        key_url,
+        buckets: Vec::new(),
+    })
 }
 
 fn see_ring(done: &str) -> Response {
@@ -339,22 +469,33 @@ pub async fn clear(State(node): State<Node>, visit: Visit) -> Answer {
 
 /// `POST /ring/commit`: the plan that was shown; what only removed machines had is given up where that is typed.
 pub async fn commit(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let bad = |_no_number| Problem::unprocessable("bad_plan", "version is not a plan's number; nothing was changed");
+    let bad = |_no_number| {
+        Problem::unprocessable(
+            "bad_plan",
+            "version is not a plan's number; nothing was changed",
+        )
+    };
     let version = form.text("version").parse().map_err(bad)?;
     let accept_loss = match form.given("accept") {
         None => BTreeSet::new(),
         Some(ACCEPT) => node.ring.plans().removed.into_iter().collect(),
-        Some(_) => return Err(form::invalid("accept", format!("type `{ACCEPT}`, or nothing")).into()),
+        Some(_) => {
+            return Err(form::invalid("accept", format!("type `{ACCEPT}`, or nothing")).into());
+        }
     };
 
-    node.ring.commit_plan(&visit.caller, version, accept_loss).await?;
+    node.ring
+        .commit_plan(&visit.caller, version, accept_loss)
+        .await?;
     Ok(see_ring("committed"))
 }
 
 pub async fn pause(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let lasts = Duration::from_millis(query::ttl_ms("for", form.text("for"))?);
     let reason = form.given("reason").unwrap_or("no reason given").to_owned();
-    node.handoff.set_pause(&visit.caller, Some((reason, lasts))).await?;
+    node.handoff
+        .set_pause(&visit.caller, Some((reason, lasts)))
+        .await?;
     Ok(see_ring("paused"))
 }
 

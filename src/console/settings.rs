@@ -25,9 +25,15 @@ pub fn about(scope: &Scope) -> &'static str {
     match scope {
         Scope::DeviceRead => "Read values. For devices.",
         Scope::DeviceWrite => "Write and delete values. For devices.",
-        Scope::Data => "Read and write values and buckets, list, import, export; see how the cluster is.",
-        Scope::DataRead => "Read values and buckets, list, export; see how the cluster is. Changes nothing.",
-        Scope::Routes => "Read and replace the routing table, and nothing else. For a dispatch system.",
+        Scope::Data => {
+            "Read and write values and buckets, list, import, export; see how the cluster is."
+        }
+        Scope::DataRead => {
+            "Read values and buckets, list, export; see how the cluster is. Changes nothing."
+        }
+        Scope::Routes => {
+            "Read and replace the routing table, and nothing else. For a dispatch system."
+        }
         Scope::App => "Use the app's web pages, and nothing of the console.",
         Scope::AppRead => "Read the app's web pages. Changes nothing.",
         Scope::Operate => "See and change how the cluster runs.",
@@ -38,9 +44,16 @@ pub fn about(scope: &Scope) -> &'static str {
 
 /// The scopes whose boxes are ticked.
 pub fn scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
-    let chosen = form.all("scope").map(Scope::parse).collect::<Option<Vec<_>>>().unwrap_or_default();
+    let chosen = form
+        .all("scope")
+        .map(Scope::parse)
+        .collect::<Option<Vec<_>>>()
+        .unwrap_or_default();
     if chosen.is_empty() {
-        return Err(form::invalid("scope", "scopes: choose what it may do, at least one"));
+        return Err(form::invalid(
+            "scope",
+            "scopes: choose what it may do, at least one",
+        ));
     }
     Ok(chosen)
 }

@@ -39,8 +39,10 @@ pub fn ago(at: &str) -> String {
 
 /// `2 min` for an RFC 3339 instant of ours: how long something has lasted since then.
 pub fn lasts(at: &str) -> String {
-    time::parse_rfc3339(at)
-        .map_or_else(|| at.to_owned(), |at_ms| duration(WallTime::from_millis(at_ms).elapsed().as_secs()))
+    time::parse_rfc3339(at).map_or_else(
+        || at.to_owned(),
+        |at_ms| duration(WallTime::from_millis(at_ms).elapsed().as_secs()),
+    )
 }
 
 fn age(at_ms: u64, now_ms: u64) -> String {
@@ -73,11 +75,25 @@ pub fn escaped(name: &str) -> String {
 
 /// Capitalises an error message and ends it with a full stop. An author's name before a colon stays as it is.
 pub fn sentence(text: &str) -> String {
-    let is_name = text.split(' ').next().is_some_and(|word| word.ends_with(':'));
+    let is_name = text
+        .split(' ')
+        .next()
+        .is_some_and(|word| word.ends_with(':'));
     let mut letters = text.chars();
-    let first = letters.next().map(|first| first.to_uppercase().collect::<String>()).unwrap_or_default();
-    let stop = if text.ends_with(['.', '!', '?']) { "" } else { "." };
-    let raised = if is_name { text.to_owned() } else { format!("{first}{}", letters.as_str()) };
+    let first = letters
+        .next()
+        .map(|first| first.to_uppercase().collect::<String>())
+        .unwrap_or_default();
+    let stop = if text.ends_with(['.', '!', '?']) {
+        ""
+    } else {
+        "."
+    };
+    let raised = if is_name {
+        text.to_owned()
+    } else {
+        format!("{first}{}", letters.as_str())
+    };
     raised + stop
 }
 
@@ -107,7 +123,11 @@ impl fmt::Display for Prose {
                 match time::parse_rfc3339(instant) {
                     Some(_) => {
                         let rest = word.get(instant.len()..).unwrap_or_default();
-                        write!(f, "<time datetime=\"{instant}\">{}</time>{rest}", utc(instant))?;
+                        write!(
+                            f,
+                            "<time datetime=\"{instant}\">{}</time>{rest}",
+                            utc(instant)
+                        )?;
                     }
                     None => write!(f, "{escaped}")?,
                 }
@@ -130,7 +150,11 @@ impl Message for str {
         let paired = self.matches('`').count() / 2 * 2;
         let part = |(at, part): (usize, &str)| {
             let Ok(escaped) = escape(part, Html);
-            if at % 2 == 1 { format!("<code>{escaped}</code>") } else { escaped.to_string() }
+            if at % 2 == 1 {
+                format!("<code>{escaped}</code>")
+            } else {
+                escaped.to_string()
+            }
         };
         self.splitn(paired + 1, '`').enumerate().map(part).collect()
     }
@@ -166,9 +190,15 @@ mod tests {
     #[test]
     fn commands_in_a_sentence_are_set_as_such_and_nothing_else_is_markup() {
         let shown = Prose::of("On machine `n2` run `ls <dir>`; a ` alone & <b>").to_string();
-        assert_eq!(shown, "On machine <code>n2</code> run <code>ls &#60;dir&#62;</code>; a ` alone &#38; &#60;b&#62;");
+        assert_eq!(
+            shown,
+            "On machine <code>n2</code> run <code>ls &#60;dir&#62;</code>; a ` alone &#38; &#60;b&#62;"
+        );
         let shown = Prose::of("heard at 2026-11-29T18:00:00.123Z.").to_string();
-        assert!(shown.starts_with("heard at <time datetime=\"2026-11-29T18:00:00.123Z\">2026-11-29 "), "{shown}");
+        assert!(
+            shown.starts_with("heard at <time datetime=\"2026-11-29T18:00:00.123Z\">2026-11-29 "),
+            "{shown}"
+        );
     }
 
     #[test]
@@ -181,7 +211,10 @@ mod tests {
 
     #[test]
     fn a_refusal_reads_as_a_sentence() {
-        assert_eq!(sentence("the disk is full; nothing was stored"), "The disk is full; nothing was stored.");
+        assert_eq!(
+            sentence("the disk is full; nothing was stored"),
+            "The disk is full; nothing was stored."
+        );
         assert_eq!(sentence("machine `n3` started"), "Machine `n3` started.");
         assert_eq!(sentence("ann: removes node 4"), "ann: removes node 4.");
         assert_eq!(sentence(""), ".");

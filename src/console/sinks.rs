@@ -40,7 +40,10 @@ const PARKED_PAGE: usize = 20;
 const BUCKETS_OFFERED: usize = 100;
 
 const DONE: &[(&str, &str)] = &[
-    ("create", "The sink is made. It first sends what its buckets hold."),
+    (
+        "create",
+        "The sink is made. It first sends what its buckets hold.",
+    ),
     ("change", "The sink is saved."),
     ("pause", "The sink is paused. Changes wait in the log."),
     ("resume", "The sink delivers again."),
@@ -62,7 +65,11 @@ struct Rights {
 
 impl Rights {
     fn of(caller: &Caller) -> Self {
-        Self { operate: caller.may(Need::Operate), define: may_define(caller), read: caller.may(Need::ReadData) }
+        Self {
+            operate: caller.may(Need::Operate),
+            define: may_define(caller),
+            read: caller.may(Need::ReadData),
+        }
     }
 }
 
@@ -79,7 +86,9 @@ fn can_send(kind: Kind) -> bool {
 
 fn document(form: &Form) -> Document {
     let text = |field| given(form.text(field)).map(str::to_owned);
-    let names = form.all("buckets").flat_map(|names| names.split([',', ' ']));
+    let names = form
+        .all("buckets")
+        .flat_map(|names| names.split([',', ' ']));
     Document {
         buckets: names.filter_map(given).map(str::to_owned).collect(),
         to: text("to").unwrap_or_default(),
@@ -143,7 +152,11 @@ struct One<'a> {
 impl<'a> One<'a> {
     async fn of(node: &Node, sink: &'a SinkView, rights: Rights) -> Self {
         let charts = Curves::new(node.trends.snapshot().await, Range::Day).sink_charts(&sink.name);
-        Self { sink, rights, charts }
+        Self {
+            sink,
+            rights,
+            charts,
+        }
     }
 }
 
@@ -157,35 +170,65 @@ impl Detail {
 
         let (from_ms, to_ms) = span(given(from), given(to), WallTime::now().as_millis())?;
         let hours = node.sinks.balance(name, from_ms, to_ms).await;
-        let hours = hours.map(|hours| hours.into_iter().rev().collect()).map_err(|error| why(error.into()));
+        let hours = hours
+            .map(|hours| hours.into_iter().rev().collect())
+            .map_err(|error| why(error.into()));
 
         let mut parked = None;
         if sink.parked > 0 && caller.may(Need::Data) {
-            let page = node.sinks.list(name, Listing::Parked, query.text("after")?, PARKED_PAGE).await;
+            let page = node
+                .sinks
+                .list(name, Listing::Parked, query.text("after")?, PARKED_PAGE)
+                .await;
             parked = Some(page.map_err(|error| why(error.into())));
         }
         let mut waiting = None;
         if sink.waiting > 0 && caller.may(Need::Data) {
-            let page = node.sinks.list(name, Listing::Waiting, None, PARKED_PAGE).await;
+            let page = node
+                .sinks
+                .list(name, Listing::Waiting, None, PARKED_PAGE)
+                .await;
             waiting = Some(page.map_err(|error| why(error.into())));
         }
-        Ok(Self { sink, from: from.to_owned(), to: to.to_owned(), hours, parked, waiting })
+        Ok(Self {
+            sink,
+            from: from.to_owned(),
+            to: to.to_owned(),
+            hours,
+            parked,
+            waiting,
+        })
     }
 }
 
 impl Frame {
-    async fn of(node: &Node, visit: &Visit, name: Option<&str>, query: &Query) -> Result<Self, Problem> {
+    async fn of(
+        node: &Node,
+        visit: &Visit,
+        name: Option<&str>,
+        query: &Query,
+    ) -> Result<Self, Problem> {
         let rights = Rights::of(&visit.caller);
         let (detail, content) = if let Some(name) = name {
             let detail = Box::pin(Detail::of(node, &visit.caller, name, query)).await?;
             let content = page::to_html(&One::of(node, &detail.sink, rights).await)?;
             (Some(detail), content)
         } else {
-            (None, page::to_html(&List { sinks: node.sinks.views(rights.define).await, rights })?)
+            (
+                None,
+                page::to_html(&List {
+                    sinks: node.sinks.views(rights.define).await,
+                    rights,
+                })?,
+            )
         };
 
         let title = name.map_or_else(|| "Sinks".to_owned(), |name| format!("Sink {name}"));
-        let buckets = node.control.buckets().into_iter().filter(|(_, bucket)| can_send(bucket.definition.kind));
+        let buckets = node
+            .control
+            .buckets()
+            .into_iter()
+            .filter(|(_, bucket)| can_send(bucket.definition.kind));
         Ok(Self {
             page: Page::live(node, visit, Section::Data, title),
             done: String::new(),
@@ -193,7 +236,10 @@ impl Frame {
             secret: None,
             content,
             rights,
-            fields: detail.as_ref().map(|detail| detail.sink.definition.clone()).unwrap_or_default(),
+            fields: detail
+                .as_ref()
+                .map(|detail| detail.sink.definition.clone())
+                .unwrap_or_default(),
             detail,
             buckets: buckets.map(|(name, _)| name).collect(),
         })
@@ -201,21 +247,34 @@ impl Frame {
 
     /// The chosen buckets are always among them, so that saving drops none.
     fn offered(&self) -> BTreeSet<&String> {
-        self.buckets.iter().take(BUCKETS_OFFERED).chain(&self.fields.buckets).collect()
+        self.buckets
+            .iter()
+            .take(BUCKETS_OFFERED)
+            .chain(&self.fields.buckets)
+            .collect()
     }
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, DONE)?.to_owned();
-    page::render(&Frame { done, ..Frame::of(&node, &visit, None, &Query::default()).await? })
+    page::render(&Frame {
+        done,
+        ..Frame::of(&node, &visit, None, &Query::default()).await?
+    })
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["done", "events", "gone", "from", "to", "after"])?;
-    let events = query.number::<u64>("events")?.map(|events| format!(" {}.", units::count(events)));
+    let events = query
+        .number::<u64>("events")?
+        .map(|events| format!(" {}.", units::count(events)));
     let done = page::done_of(&query, DONE)?.to_owned() + &events.unwrap_or_default();
     let gone = query.number("gone")?.unwrap_or_default();
-    page::render(&Frame { done, gone, ..Frame::of(&node, &visit, Some(&name(&uri, SINK_PARAM)?), &query).await? })
+    page::render(&Frame {
+        done,
+        gone,
+        ..Frame::of(&node, &visit, Some(&name(&uri, SINK_PARAM)?), &query).await?
+    })
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -236,12 +295,20 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 
 async fn define(node: &Node, visit: Visit, name: &str, form: &Form, done: &str) -> Answer {
     let url = format!("{LIST}/{name}");
-    let Some(secret) = node.sinks.put(&visit.caller, name, document(form)).await?.secret else {
+    let Some(secret) = node
+        .sinks
+        .put(&visit.caller, name, document(form))
+        .await?
+        .secret
+    else {
         return Ok(page::see_other(&format!("{url}?done={done}")));
     };
 
     let visit = Visit { here: url, ..visit };
-    let frame = Frame { secret: Some(secret), ..Frame::of(node, &visit, Some(name), &Query::default()).await? };
+    let frame = Frame {
+        secret: Some(secret),
+        ..Frame::of(node, &visit, Some(name), &Query::default()).await?
+    };
     page::render_at(visit.here, &frame)
 }
 
@@ -254,7 +321,10 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
     }
 
     let counts = affected.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
-    Ok(page::see_other(&format!("{LIST}/{name}?done={action}{}", counts.unwrap_or_default())))
+    Ok(page::see_other(&format!(
+        "{LIST}/{name}?done={action}{}",
+        counts.unwrap_or_default()
+    )))
 }
 
 async fn carry_out(
@@ -268,7 +338,11 @@ async fn carry_out(
         check_data(node, caller, name).await?;
     }
     let act = async |action| Ok(node.sinks.act(caller, name, action).await.map(|()| None)?);
-    let order = async |order, selection| Ok(Some(node.sinks.order(caller, name, order, selection).await?));
+    let order = async |order, selection| {
+        Ok(Some(
+            node.sinks.order(caller, name, order, selection).await?,
+        ))
+    };
     let parked = || match form.text("id") {
         "all" => Selection::All,
         id => Selection::Ids(vec![id.to_owned()]),
@@ -277,15 +351,34 @@ async fn carry_out(
         "pause" => act(SinkAction::Pause).await,
         "resume" => act(SinkAction::Resume).await,
         "copy" => act(SinkAction::Copy).await,
-        "remove" => act(SinkAction::Remove { accept_loss: given(form.text("accept_loss")).is_some() }).await,
-        "park" => order(Order::Park, Selection::Ids(vec![form.text("id").trim().to_owned()])).await,
+        "remove" => {
+            act(SinkAction::Remove {
+                accept_loss: given(form.text("accept_loss")).is_some(),
+            })
+            .await
+        }
+        "park" => {
+            order(
+                Order::Park,
+                Selection::Ids(vec![form.text("id").trim().to_owned()]),
+            )
+            .await
+        }
         "retry" => order(Order::Retry, parked()).await,
         "drop" => order(Order::Drop, parked()).await,
         "resend" => {
-            let (from_ms, to_ms) = span(Some(form.text("from")), given(form.text("to")), WallTime::now().as_millis())?;
+            let (from_ms, to_ms) = span(
+                Some(form.text("from")),
+                given(form.text("to")),
+                WallTime::now().as_millis(),
+            )?;
             order(Order::Resend, Selection::Between { from_ms, to_ms }).await
         }
-        _ => Err(Problem::new(StatusCode::NOT_FOUND, "no_such_action", "a sink has no such action")),
+        _ => Err(Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_such_action",
+            "a sink has no such action",
+        )),
     }
 }
 

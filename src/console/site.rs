@@ -7,7 +7,9 @@ use axum::http::Uri;
 use crate::form;
 use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
-use ringfort_features::site::view::{Comparison, InviteRequest, Invited, LinkRequest, LinkView, SiteView};
+use ringfort_features::site::view::{
+    Comparison, InviteRequest, Invited, LinkRequest, LinkView, SiteView,
+};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::secret::Secret;
@@ -15,9 +17,18 @@ use ringfort_proto::site::{Direction, invite};
 
 pub const PATH: &str = "/site";
 const DONE: &[(&str, &str)] = &[
-    ("link", "The sites are linked, and the first copy starts now."),
-    ("copy", "All keys of the linked buckets are being sent again."),
-    ("remove", "The link and any invite are removed here. If the other site has the link, remove it there too."),
+    (
+        "link",
+        "The sites are linked, and the first copy starts now.",
+    ),
+    (
+        "copy",
+        "All keys of the linked buckets are being sent again.",
+    ),
+    (
+        "remove",
+        "The link and any invite are removed here. If the other site has the link, remove it there too.",
+    ),
 ];
 
 #[derive(Template)]
@@ -52,20 +63,37 @@ impl Frame {
 }
 
 fn words(form: &Form, field: &str) -> Vec<String> {
-    form.text(field).replace(',', " ").split_whitespace().map(str::to_owned).collect()
+    form.text(field)
+        .replace(',', " ")
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect()
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of(&node, &visit).await })
+    page::render(&Frame {
+        done: page::done(&uri, DONE)?,
+        ..Frame::of(&node, &visit).await
+    })
 }
 
 pub async fn invite(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let buckets = words(&form, "buckets");
     let addresses = words(&form, "addresses");
-    let asked =
-        InviteRequest { buckets, addresses, direction: Direction::named(form.text("direction")), ..Default::default() };
-    let invited = node.site.invite(&visit.caller, asked, &node.authority.now()).await?;
-    page::render(&Frame { invited: Some(invited), ..Frame::of(&node, &visit).await })
+    let asked = InviteRequest {
+        buckets,
+        addresses,
+        direction: Direction::named(form.text("direction")),
+        ..Default::default()
+    };
+    let invited = node
+        .site
+        .invite(&visit.caller, asked, &node.authority.now())
+        .await?;
+    page::render(&Frame {
+        invited: Some(invited),
+        ..Frame::of(&node, &visit).await
+    })
 }
 
 pub async fn link(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -86,7 +114,10 @@ pub async fn link(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
 
 pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
     let comparison = node.site.compare(&visit.caller).await?;
-    page::render(&Frame { comparison: Some(comparison), ..Frame::of(&node, &visit).await })
+    page::render(&Frame {
+        comparison: Some(comparison),
+        ..Frame::of(&node, &visit).await
+    })
 }
 
 pub async fn copy(State(node): State<Node>, visit: Visit) -> Answer {
@@ -95,7 +126,9 @@ pub async fn copy(State(node): State<Node>, visit: Visit) -> Answer {
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    node.site.remove(&visit.caller, form.given("accept_loss").is_some()).await?;
+    node.site
+        .remove(&visit.caller, form.given("accept_loss").is_some())
+        .await?;
     Ok(page::see_other("/site?done=remove"))
 }
 

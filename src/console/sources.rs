@@ -49,8 +49,14 @@ const FIELDS: Names = Names {
 };
 
 const DONE: &[(&str, &str)] = &[
-    ("create", "The source is made, and its first run starts now."),
-    ("change", "The source is saved. Its next run uses these settings."),
+    (
+        "create",
+        "The source is made, and its first run starts now.",
+    ),
+    (
+        "change",
+        "The source is saved. Its next run uses these settings.",
+    ),
     ("run", "A run was requested."),
     ("pause", "The source is paused."),
     ("resume", "The source runs by its schedule again."),
@@ -68,15 +74,22 @@ struct Rights {
 
 impl Rights {
     fn of(caller: &Caller) -> Self {
-        Self { operate: caller.may(Need::Operate), define: may_define(caller), read: caller.may(Need::ReadData) }
+        Self {
+            operate: caller.may(Need::Operate),
+            define: may_define(caller),
+            read: caller.may(Need::ReadData),
+        }
     }
 }
 
 fn document(form: &Form, stored: &Fields) -> Result<Document, Problem> {
     let document: Document = FIELDS.edited(form, stored)?;
-    let secret =
-        Some(form.text("secret").trim()).filter(|secret| !secret.is_empty() || !form.text("no_secret").is_empty());
-    Ok(Document { secret: secret.map(|secret| Secret::new(secret.to_owned())), ..document })
+    let secret = Some(form.text("secret").trim())
+        .filter(|secret| !secret.is_empty() || !form.text("no_secret").is_empty());
+    Ok(Document {
+        secret: secret.map(|secret| Secret::new(secret.to_owned())),
+        ..document
+    })
 }
 
 #[derive(Template)]
@@ -117,12 +130,20 @@ fn exists(node: &Node, bucket: &str) -> bool {
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let rights = Rights::of(&visit.caller);
     let sources = node.sources.views(1, rights.define);
-    let buckets = sources.iter().map(|it| it.definition.bucket.clone()).filter(|name| exists(&node, name)).collect();
+    let buckets = sources
+        .iter()
+        .map(|it| it.definition.bucket.clone())
+        .filter(|name| exists(&node, name))
+        .collect();
 
     let frame = Frame {
         page: Page::live(&node, &visit, Section::Data, "Sources"),
         done: page::done(&uri, DONE)?,
-        content: page::to_html(&List { sources, buckets, rights })?,
+        content: page::to_html(&List {
+            sources,
+            buckets,
+            rights,
+        })?,
         rights,
         source: None,
         fields: Fields::default(),
@@ -134,7 +155,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
     let rights = Rights::of(&visit.caller);
     let source = node.sources.view(&name, rights.define).await?;
-    let one = One { has_bucket: exists(&node, &source.definition.bucket), source, rights };
+    let one = One {
+        has_bucket: exists(&node, &source.definition.bucket),
+        source,
+        rights,
+    };
 
     page::render(&Frame {
         page: Page::live(&node, &visit, Section::Data, format!("Source {name}")),
@@ -152,28 +177,53 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
         return Err(form::name_is_taken("source", name).into());
     }
 
-    node.sources.put(&visit.caller, name, document(&form, &Fields::default())?).await?;
+    node.sources
+        .put(&visit.caller, name, document(&form, &Fields::default())?)
+        .await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done=create")))
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let stored = FIELDS.stored(&node.sources.view(&name, may_define(&visit.caller)).await?.definition);
+    let stored = FIELDS.stored(
+        &node
+            .sources
+            .view(&name, may_define(&visit.caller))
+            .await?
+            .definition,
+    );
 
-    node.sources.put(&visit.caller, &name, document(&form, &stored)?).await?;
+    node.sources
+        .put(&visit.caller, &name, document(&form, &stored)?)
+        .await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done=change")))
 }
 
-pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Result<Form, Refused>) -> Answer {
+pub async fn act(
+    State(node): State<Node>,
+    visit: Visit,
+    uri: Uri,
+    form: Result<Form, Refused>,
+) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
     match action.as_str() {
-        "approve" => node.sources.approve(&visit.caller, &name, form?.text("sha256")).await?,
+        "approve" => {
+            node.sources
+                .approve(&visit.caller, &name, form?.text("sha256"))
+                .await?
+        }
         "remove" => {
-            node.sources.act(&visit.caller, &name, TaskAction::Remove).await?;
+            node.sources
+                .act(&visit.caller, &name, TaskAction::Remove)
+                .await?;
             return Ok(page::see_other(&format!("{LIST}?done=remove")));
         }
-        other => node.sources.act(&visit.caller, &name, TaskAction::named(other)?).await?,
+        other => {
+            node.sources
+                .act(&visit.caller, &name, TaskAction::named(other)?)
+                .await?
+        }
     }
     Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
 }

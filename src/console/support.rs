@@ -24,7 +24,10 @@ pub const SEND: &str = "/support/send";
 pub const DECIDE: &str = "/support/decide";
 
 const DONE: &[(&str, &str)] = &[
-    ("sent", "The file is on its way. The table at the end says to whom."),
+    (
+        "sent",
+        "The file is on its way. The table at the end says to whom.",
+    ),
     ("declined", "The request is declined. No file was sent."),
 ];
 
@@ -50,7 +53,12 @@ async fn draw(node: &Node, visit: &Visit) -> Support {
     let page = Page::live(node, visit, Section::Diagnostics, "Support");
     let mail = node.outbox.trouble().unwrap_or_default();
     let may_send = visit.caller.may(Need::Operate);
-    let bundles = node.bundles.list().iter().map(|bundle| bundle.view_for(&visit.caller)).collect();
+    let bundles = node
+        .bundles
+        .list()
+        .iter()
+        .map(|bundle| bundle.view_for(&visit.caller))
+        .collect();
     Support {
         page,
         bundles,
@@ -68,19 +76,27 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, DONE)?;
     let support = draw(&node, &visit).await;
     // A file whose mail is stuck or refused is not on its way.
-    page::render(&Support { done: if support.mail.is_empty() { done } else { "" }, ..support })
+    page::render(&Support {
+        done: if support.mail.is_empty() { done } else { "" },
+        ..support
+    })
 }
 
 /// `POST /support`: makes one.
 pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let is_ticked = |name: &str| !form.text(name).is_empty();
-    let options = BundleOptions { small: is_ticked("small"), hide_names: is_ticked("hide_names") };
+    let options = BundleOptions {
+        small: is_ticked("small"),
+        hide_names: is_ticked("hide_names"),
+    };
     node.bundles.make(&visit.caller, options).await?;
     Ok(page::see_other(PATH))
 }
 
 pub async fn send(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    node.mailer.send_bundle(&visit.caller, form.text("id"), None).await?;
+    node.mailer
+        .send_bundle(&visit.caller, form.text("id"), None)
+        .await?;
     Ok(page::see_other("/support?done=sent"))
 }
 

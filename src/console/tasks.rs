@@ -27,13 +27,23 @@ pub const ACTION: &str = "/tasks/{name}/{action}";
 /// Rows of the ledger on a page.
 const ROWS: usize = 25;
 
-const FIELDS: Names =
-    Names { texts: &["call", "every", "cron", "zone", "on", "overlap", "late", "limit"], numbers: &["tries"] };
+const FIELDS: Names = Names {
+    texts: &[
+        "call", "every", "cron", "zone", "on", "overlap", "late", "limit",
+    ],
+    numbers: &["tries"],
+};
 const DONE: &[(&str, &str)] = &[
     ("create", "The task is created."),
-    ("change", "The task is saved. Its next run uses these settings."),
+    (
+        "change",
+        "The task is saved. Its next run uses these settings.",
+    ),
     ("remove", "The task is removed."),
-    ("run", "A run was requested. The ledger shows it when it has ended."),
+    (
+        "run",
+        "A run was requested. The ledger shows it when it has ended.",
+    ),
     ("pause", "The task is paused."),
     ("resume", "The task goes on."),
 ];
@@ -71,13 +81,21 @@ struct One {
 
 impl Frame {
     fn has_form(&self) -> bool {
-        !self.is_source && self.task.as_ref().is_none_or(|task| !task.definition.always)
+        !self.is_source
+            && self
+                .task
+                .as_ref()
+                .is_none_or(|task| !task.definition.always)
     }
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let may_operate = visit.caller.may(Need::Operate);
-    let list = List { programs: node.tasks.programs().await.ok(), tasks: node.tasks.views(may_operate), may_operate };
+    let list = List {
+        programs: node.tasks.programs().await.ok(),
+        tasks: node.tasks.views(may_operate),
+        may_operate,
+    };
 
     page::render(&Frame {
         page: Page::live(&node, &visit, Section::App, "Tasks"),
@@ -95,7 +113,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let may_operate = visit.caller.may(Need::Operate);
     let one = One {
         task: node.tasks.view(&name, may_operate).await?,
-        ledger: node.tasks.runs(&name, query.text("before")?, ROWS, visit.caller.may(Need::Data)).await?,
+        ledger: node
+            .tasks
+            .runs(
+                &name,
+                query.text("before")?,
+                ROWS,
+                visit.caller.may(Need::Data),
+            )
+            .await?,
         may_operate,
     };
 
@@ -115,7 +141,9 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
         return Err(form::name_is_taken("task", name).into());
     }
 
-    node.tasks.put(&visit.caller, name, &FIELDS.document(&form)?).await?;
+    node.tasks
+        .put(&visit.caller, name, &FIELDS.document(&form)?)
+        .await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done=create")))
 }
 
@@ -123,7 +151,9 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let name = TASK_PARAM.extract(&uri)?;
     let stored = FIELDS.stored(&node.tasks.view(&name, true).await?.definition);
 
-    node.tasks.put(&visit.caller, &name, &FIELDS.edited(&form, &stored)?).await?;
+    node.tasks
+        .put(&visit.caller, &name, &FIELDS.edited(&form, &stored)?)
+        .await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done=change")))
 }
 
@@ -131,10 +161,14 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = TASK_PARAM.extract(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
     if action == "remove" {
-        node.tasks.act(&visit.caller, &name, TaskAction::Remove).await?;
+        node.tasks
+            .act(&visit.caller, &name, TaskAction::Remove)
+            .await?;
         return Ok(page::see_other(&format!("{LIST}?done=remove")));
     }
-    node.tasks.act(&visit.caller, &name, TaskAction::named(&action)?).await?;
+    node.tasks
+        .act(&visit.caller, &name, TaskAction::named(&action)?)
+        .await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
 }
 

@@ -14,10 +14,16 @@ pub async fn choose(form: Form) -> Answer {
 /// Keeps what a form chooses.
 pub fn chosen(form: &Form) -> Answer {
     let theme = Theme::parse(form.text("theme")).ok_or_else(|| {
-        Problem::unprocessable("out_of_range", "theme: choose auto, light or dark; nothing was changed")
+        Problem::unprocessable(
+            "out_of_range",
+            "theme: choose auto, light or dark; nothing was changed",
+        )
     })?;
     let mut response = page::see_other(page::local_path(form.text("next")));
-    let cookie = format!("{THEME_COOKIE}={}; Path=/; Max-Age=31536000; HttpOnly; SameSite=Lax", theme.name());
+    let cookie = format!(
+        "{THEME_COOKIE}={}; Path=/; Max-Age=31536000; HttpOnly; SameSite=Lax",
+        theme.name()
+    );
     if let Ok(cookie) = HeaderValue::from_str(&cookie) {
         response.headers_mut().insert(header::SET_COOKIE, cookie);
     }

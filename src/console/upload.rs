@@ -45,7 +45,10 @@ impl FromRequestParts<Node> for Upload {
     type Rejection = Refused;
 
     async fn from_request_parts(parts: &mut Parts, _node: &Node) -> Result<Self, Refused> {
-        let upload = parts.extensions.get().and_then(|Received(upload)| upload.lock().take());
+        let upload = parts
+            .extensions
+            .get()
+            .and_then(|Received(upload)| upload.lock().take());
         std::future::ready(upload.ok_or_else(|| not_an_upload().into())).await
     }
 }
@@ -73,13 +76,19 @@ impl Feed {
         let mut step = pin!(step);
         loop {
             if let Some(done) = step.as_mut().now_or_never() {
-                return done.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, explain(&error)));
+                return done
+                    .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, explain(&error)));
             }
             if self.bytes_left == 0 {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "a field of the upload is too long"));
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "a field of the upload is too long",
+                ));
             }
             let piece = self.pieces.recv().await.transpose()?;
-            self.bytes_left = self.bytes_left.saturating_sub(piece.as_ref().map_or(0, Bytes::len));
+            self.bytes_left = self
+                .bytes_left
+                .saturating_sub(piece.as_ref().map_or(0, Bytes::len));
             *self.next.lock() = Some(piece);
         }
     }
@@ -87,7 +96,10 @@ impl Feed {
 
 fn explain(error: &multer::Error) -> String {
     use multer::Error::{IncompleteFieldData, IncompleteHeaders, IncompleteStream};
-    if matches!(error, IncompleteFieldData { .. } | IncompleteHeaders | IncompleteStream) {
+    if matches!(
+        error,
+        IncompleteFieldData { .. } | IncompleteHeaders | IncompleteStream
+    ) {
         return ENDS_EARLY.to_owned();
     }
     format!("the upload is malformed ({error})")
@@ -101,23 +113,40 @@ impl Upload {
     /// Reads nothing yet.
     pub fn begin(headers: &HeaderMap, pieces: Pieces) -> Result<Self, Problem> {
         let boundary = boundary(headers).ok_or_else(not_an_upload)?;
-        let feed = Feed { pieces, next: Arc::default(), bytes_left: HEAD_BYTES_MAX };
+        let feed = Feed {
+            pieces,
+            next: Arc::default(),
+            bytes_left: HEAD_BYTES_MAX,
+        };
         let next = Arc::clone(&feed.next);
         let body = stream::poll_fn(move |_| match next.lock().take() {
             Some(piece) => Poll::Ready(piece.map(Ok::<_, Infallible>)),
             None => Poll::Pending,
         });
-        Ok(Self { feed, form: Multipart::new(body, boundary), file: None })
+        Ok(Self {
+            feed,
+            form: Multipart::new(body, boundary),
+            file: None,
+        })
     }
 
     /// Reads the fields up to the file's first byte.
     pub async fn fields(&mut self) -> Result<Form, Problem> {
         let refused = |error: io::Error| {
-            let code = if error.kind() == io::ErrorKind::InvalidData { "bad_upload" } else { "body_broken" };
+            let code = if error.kind() == io::ErrorKind::InvalidData {
+                "bad_upload"
+            } else {
+                "body_broken"
+            };
             Problem::bad_request(code, format!("{error}; nothing was changed"))
         };
         let mut fields = Vec::new();
-        while let Some(field) = self.feed.run(self.form.next_field()).await.map_err(refused)? {
+        while let Some(field) = self
+            .feed
+            .run(self.form.next_field())
+            .await
+            .map_err(refused)?
+        {
             let name = field.name().unwrap_or_default().to_owned();
             if name == "file" {
                 self.file = Some(field);
@@ -130,18 +159,30 @@ impl Upload {
     }
 
     pub(crate) fn leave_in(self, parts: &mut Parts) {
-        parts.extensions.insert(Received(Arc::new(Mutex::new(Some(self)))));
+        parts
+            .extensions
+            .insert(Received(Arc::new(Mutex::new(Some(self)))));
     }
 
     /// The name that the browser gives the file; empty if none was chosen.
     pub fn file_name(&self) -> &str {
-        self.file.as_ref().and_then(Field::file_name).unwrap_or_default()
+        self.file
+            .as_ref()
+            .and_then(Field::file_name)
+            .unwrap_or_default()
     }
 
     /// The type that the browser gives the file.
     pub fn content_type(&self) -> String {
-        let given = self.file.as_ref().and_then(Field::content_type).map(|given| given.essence_str());
-        given.filter(|given| check_content_type(given).is_ok()).unwrap_or("application/octet-stream").to_owned()
+        let given = self
+            .file
+            .as_ref()
+            .and_then(Field::content_type)
+            .map(|given| given.essence_str());
+        given
+            .filter(|given| check_content_type(given).is_ok())
+            .unwrap_or("application/octet-stream")
+            .to_owned()
     }
 
     /// The file's bytes. A form without a file gives an error.
@@ -150,7 +191,13 @@ impl Upload {
         self.feed.bytes_left = usize::MAX;
         worker::feed("import-upload", to.clone(), async move {
             let Some(mut file) = self.file else {
-                return drop(to.send(Err(io::Error::new(io::ErrorKind::UnexpectedEof, ENDS_EARLY))).await);
+                return drop(
+                    to.send(Err(io::Error::new(
+                        io::ErrorKind::UnexpectedEof,
+                        ENDS_EARLY,
+                    )))
+                    .await,
+                );
             };
             while let Some(piece) = self.feed.run(file.chunk()).await.transpose() {
                 let is_broken = piece.is_err();
@@ -173,16 +220,25 @@ mod tests {
     use ringfort_http::problem::Problem;
 
     /// Sends a body in pieces of this many bytes.
-    async fn upload(body: &[u8], piece_bytes: usize) -> (Result<(Form, String), Problem>, Vec<u8>, bool) {
+    async fn upload(
+        body: &[u8],
+        piece_bytes: usize,
+    ) -> (Result<(Form, String), Problem>, Vec<u8>, bool) {
         let (to, pieces) = mpsc::channel(body.len() + 1);
         for piece in body.chunks(piece_bytes) {
             to.send(Ok(Bytes::copy_from_slice(piece))).await.unwrap();
         }
         drop(to);
         let mut headers = HeaderMap::new();
-        headers.insert("content-type", HeaderValue::from_static("multipart/form-data; boundary=XyZ"));
+        headers.insert(
+            "content-type",
+            HeaderValue::from_static("multipart/form-data; boundary=XyZ"),
+        );
         let mut upload = Upload::begin(&headers, pieces).unwrap();
-        let fields = upload.fields().await.map(|fields| (fields, upload.file_name().to_owned()));
+        let fields = upload
+            .fields()
+            .await
+            .map(|fields| (fields, upload.file_name().to_owned()));
         let mut file = Vec::new();
         let mut broken = false;
         let mut pieces = upload.file();
@@ -205,25 +261,56 @@ mod tests {
             let (fields, received, broken) = upload(&body, piece_bytes).await;
             let (fields, file_name) = fields.unwrap();
             assert_eq!((fields.text("key"), file_name.as_str()), ("icao", "a.csv"));
-            assert_eq!((received.as_slice(), broken), (&file[..], false), "{piece_bytes}");
+            assert_eq!(
+                (received.as_slice(), broken),
+                (&file[..], false),
+                "{piece_bytes}"
+            );
         }
         let (_, received, broken) = upload(&body[..body.len() - 6], 5).await;
-        assert!(broken, "an upload that breaks off is told from one that ends: {received:?}");
+        assert!(
+            broken,
+            "an upload that breaks off is told from one that ends: {received:?}"
+        );
     }
 
     #[tokio::test]
     async fn what_is_no_upload_is_refused() {
-        for body in
-            [&b""[..], b"--XyZ", b"--other\r\n\r\n", b"--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n"]
-        {
+        for body in [
+            &b""[..],
+            b"--XyZ",
+            b"--other\r\n\r\n",
+            b"--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n",
+        ] {
             assert!(upload(body, 3).await.0.is_err());
         }
-        let endless =
-            [&b"--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n"[..], &[b'x'; 100_000]].concat();
-        assert_eq!(upload(&endless, 1000).await.0.unwrap_err().code, "bad_upload");
-        assert_eq!(upload(b"--XyZ--\r\n", 3).await.0, Ok(Default::default()), "no file at all");
-        let no_boundary = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"))]);
-        assert_eq!(Upload::begin(&no_boundary, mpsc::channel(1).1).err().unwrap().code, "not_an_upload");
-        assert_eq!(upload(&[b'x'; 100_000], 1000).await.0.unwrap_err().code, "bad_upload", "no first boundary");
+        let endless = [
+            &b"--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n"[..],
+            &[b'x'; 100_000],
+        ]
+        .concat();
+        assert_eq!(
+            upload(&endless, 1000).await.0.unwrap_err().code,
+            "bad_upload"
+        );
+        assert_eq!(
+            upload(b"--XyZ--\r\n", 3).await.0,
+            Ok(Default::default()),
+            "no file at all"
+        );
+        let no_boundary =
+            HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"))]);
+        assert_eq!(
+            Upload::begin(&no_boundary, mpsc::channel(1).1)
+                .err()
+                .unwrap()
+                .code,
+            "not_an_upload"
+        );
+        assert_eq!(
+            upload(&[b'x'; 100_000], 1000).await.0.unwrap_err().code,
+            "bad_upload",
+            "no first boundary"
+        );
     }
 }

@@ -30,7 +30,11 @@ pub fn path(dir: &Path) -> PathBuf {
 /// `None` if the copy is missing, unreadable or of another cluster. The next start writes it again.
 pub fn read(dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
     let copy = snapshot::decode(&std::fs::read(path(dir)).ok()?).ok()?;
-    copy.state.birth.as_ref().is_some_and(|birth| birth.cluster == cluster).then_some(copy)
+    copy.state
+        .birth
+        .as_ref()
+        .is_some_and(|birth| birth.cluster == cluster)
+        .then_some(copy)
 }
 
 pub fn remove(dir: &Path) -> io::Result<()> {
@@ -62,7 +66,12 @@ impl Keeper {
         let written = View::new(found.last, found.membership, Arc::new(found.state));
         Self {
             writer: Writer::new(path(dir)),
-            progress: Mutex::new(Progress { written, is_due: false, retry_at: None, writing: None }),
+            progress: Mutex::new(Progress {
+                written,
+                is_due: false,
+                retry_at: None,
+                writing: None,
+            }),
         }
     }
 
@@ -86,9 +95,15 @@ impl Keeper {
         }
 
         let written = &progress.written;
-        let has_changed = view.next > written.next && (progress.is_due || has_essential_change(written, view));
+        let has_changed =
+            view.next > written.next && (progress.is_due || has_essential_change(written, view));
         if has_changed || progress.retry_at.is_some_and(|at| time::mono() >= at) {
-            *progress = Progress { written: view.clone(), is_due: false, retry_at: None, writing: self.begin(view) };
+            *progress = Progress {
+                written: view.clone(),
+                is_due: false,
+                retry_at: None,
+                writing: self.begin(view),
+            };
         }
     }
 
@@ -102,9 +117,20 @@ impl Keeper {
     }
 
     fn begin(&self, view: &View) -> Option<oneshot::Receiver<io::Result<()>>> {
-        let View { state, last, membership, .. } = view.clone();
-        let begun = self.writer.begin(last, move || snapshot::encode(last, &membership, &state));
-        begun.inspect_err(|error| tracing::debug!(%error, "the copy of the control state was not begun")).ok()
+        let View {
+            state,
+            last,
+            membership,
+            ..
+        } = view.clone();
+        let begun = self
+            .writer
+            .begin(last, move || snapshot::encode(last, &membership, &state));
+        begun
+            .inspect_err(
+                |error| tracing::debug!(%error, "the copy of the control state was not begun"),
+            )
+            .ok()
     }
 }
 

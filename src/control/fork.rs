@@ -28,8 +28,12 @@ fn path(dir: &Path) -> PathBuf {
 
 impl Fork {
     pub fn read(dir: &Path) -> io::Result<Option<Self>> {
-        let Some(bytes) = snapshot::read_bytes(&path(dir))? else { return Ok(None) };
-        codec::unseal(VERSION, CONTEXT, &bytes).map(Some).map_err(io::Error::other)
+        let Some(bytes) = snapshot::read_bytes(&path(dir))? else {
+            return Ok(None);
+        };
+        codec::unseal(VERSION, CONTEXT, &bytes)
+            .map(Some)
+            .map_err(io::Error::other)
     }
 
     pub(crate) fn write(self, dir: &Path) -> io::Result<()> {
@@ -39,6 +43,7 @@ impl Fork {
     /// Durably, or a later start would drop the data of the new history.
     pub fn remove(dir: &Path) -> io::Result<()> {
         std::fs::remove_file(path(dir))?;
-        dir.parent().map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
+        dir.parent()
+            .map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
     }
 }

@@ -9,7 +9,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use openraft::{Config, EmptyNode, Raft, RaftMetrics, RaftState, ServerState, SnapshotPolicy, TokioInstant};
+use openraft::{
+    Config, EmptyNode, Raft, RaftMetrics, RaftState, ServerState, SnapshotPolicy, TokioInstant,
+};
 use parking_lot::{Mutex, MutexGuard};
 use ringfort_store::cache_size;
 use tokio::sync::{Semaphore, watch};
@@ -145,7 +147,10 @@ fn end(name: &'static str, why: &str) {
     exit::die(Exit::Internal)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the one place of this layer that spawns")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one place of this layer that spawns"
+)]
 fn run<T: Send + 'static>(task: tasks::Metered<T>) -> tokio::task::JoinHandle<T> {
     tokio::spawn(task)
 }
@@ -173,7 +178,9 @@ fn config() -> Config {
 }
 
 fn ended(error: impl std::fmt::Display) -> JournalError {
-    JournalError::Poisoned { source: std::io::Error::other(format!("the control group ended: {error}")) }
+    JournalError::Poisoned {
+        source: std::io::Error::other(format!("the control group ended: {error}")),
+    }
 }
 
 impl Group {
@@ -196,26 +203,46 @@ impl Group {
         let by_journal = poison.clone();
         let on_poison = Box::new(move |error: &JournalError| by_journal.fire(error));
         let (log, report) = Log::open(dir, born, known.last, Arc::clone(&matched), on_poison)?;
-        let members = log.members().unwrap_or_else(|| known.membership.members.clone());
+        let members = log
+            .members()
+            .unwrap_or_else(|| known.membership.members.clone());
         if members.voters != Members::sole(me.0).voters {
             log.resign();
         }
         let writer = Arc::new(Writer::new(dir.join(snapshot::NAME)));
-        let machine = Machine::new(known, Arc::clone(&writer), Arc::clone(&matched), log.level_mark.clone());
+        let machine = Machine::new(
+            known,
+            Arc::clone(&writer),
+            Arc::clone(&matched),
+            log.level_mark.clone(),
+        );
         let view = machine.watch();
         let live = machine.live();
         let must_restart = machine.must_restart();
-        let link = Arc::new(Link::new(lane, view.clone(), log.clone(), Arc::clone(&matched)));
+        let link = Arc::new(Link::new(
+            lane,
+            view.clone(),
+            log.clone(),
+            Arc::clone(&matched),
+        ));
         let network = Network(Arc::clone(&link));
-        let raft = Raft::new(me.0, Arc::new(config()), network, log.clone(), machine).await.map_err(ended)?;
+        let raft = Raft::new(me.0, Arc::new(config()), network, log.clone(), machine)
+            .await
+            .map_err(ended)?;
         live.store(true, Ordering::Relaxed);
         if let Birth::Found(_) = birth
             && !raft.is_initialized().await.map_err(ended)?
         {
-            raft.initialize(BTreeMap::from([(me.0, EmptyNode {})])).await.map_err(ended)?;
+            raft.initialize(BTreeMap::from([(me.0, EmptyNode {})]))
+                .await
+                .map_err(ended)?;
         }
-        let campaign =
-            Mutex::new(ElectionTimer::new(me, time::millis(CONTROL_LEASE), Uptime::now().as_millis(), draw()));
+        let campaign = Mutex::new(ElectionTimer::new(
+            me,
+            time::millis(CONTROL_LEASE),
+            Uptime::now().as_millis(),
+            draw(),
+        ));
         let inner = Arc::new(Inner {
             me,
             raft,
@@ -238,14 +265,21 @@ impl Group {
             closing: AtomicBool::new(false),
         });
         // Without it this node would never stand for election again.
-        run(tasks::vital("campaigns", ticker::keep(Arc::downgrade(&inner)), end));
+        run(tasks::vital(
+            "campaigns",
+            ticker::keep(Arc::downgrade(&inner)),
+            end,
+        ));
         inner.settle().await?;
         Ok((Self(inner), report))
     }
 
     /// From now on, keeps a [copy](crate::copy) of the state beside the group's directory `dir`.
     pub fn keep_copy(&self, dir: &Path, cluster: ClusterId) {
-        self.0.copy.get_or_init(|| copy::Keeper::new(dir, cluster)).follow(&self.0.view.borrow());
+        self.0
+            .copy
+            .get_or_init(|| copy::Keeper::new(dir, cluster))
+            .follow(&self.0.view.borrow());
     }
 
     /// Set this before any peer can reach the group.
@@ -266,7 +300,10 @@ impl Group {
 
     /// The leader, if this node hears from one. It names itself only while a majority confirms it.
     pub fn leader(&self) -> Option<NodeId> {
-        self.0.leader().filter(|_| self.0.hears_leader()).map(NodeId)
+        self.0
+            .leader()
+            .filter(|_| self.0.hears_leader())
+            .map(NodeId)
     }
 
     /// The ballot under which this node leads, and how long ago a majority confirmed that ballot.
@@ -280,12 +317,23 @@ impl Group {
     /// The voters that this node knows of. During a membership change, the new set.
     pub fn voters(&self) -> Vec<NodeId> {
         let members = self.0.members();
-        members.voters.last().into_iter().flatten().copied().map(NodeId).collect()
+        members
+            .voters
+            .last()
+            .into_iter()
+            .flatten()
+            .copied()
+            .map(NodeId)
+            .collect()
     }
 
     /// Whether a node is a voter. During a membership change, both sets count.
     pub fn votes(&self, node: NodeId) -> bool {
-        self.0.members().nodes().iter().any(|voters| voters.contains(&node))
+        self.0
+            .members()
+            .nodes()
+            .iter()
+            .any(|voters| voters.contains(&node))
     }
 
     pub fn status(&self) -> Status {
@@ -331,7 +379,12 @@ impl Inner {
     }
 
     fn members(&self) -> Members {
-        self.raft.metrics().borrow().membership_config.membership().into()
+        self.raft
+            .metrics()
+            .borrow()
+            .membership_config
+            .membership()
+            .into()
     }
 
     fn next(&self) -> u64 {
@@ -348,7 +401,8 @@ impl Inner {
 
     /// Waits until a sole voter has applied its whole log, all of which is committed.
     async fn settle(&self) -> Result<(), JournalError> {
-        let membership = |state: &State| Members::from(state.membership_state.effective().membership());
+        let membership =
+            |state: &State| Members::from(state.membership_state.effective().membership());
         let members = self.raft.with_raft_state(membership).await.map_err(ended)?;
         if members.voters != Members::sole(self.me.0).voters {
             return Ok(());
@@ -357,7 +411,11 @@ impl Inner {
         let has_all = move |metrics: &Metrics| {
             metrics.state == ServerState::Leader && metrics.last_applied.map(|id| id.index) >= last
         };
-        self.raft.wait(None).metrics(has_all, "a sole voter has its whole state").await.map_err(ended)?;
+        self.raft
+            .wait(None)
+            .metrics(has_all, "a sole voter has its whole state")
+            .await
+            .map_err(ended)?;
         Ok(())
     }
 
@@ -401,7 +459,9 @@ impl Inner {
     }
 
     fn is_worth_waiting(&self, since: Instant) -> bool {
-        since.elapsed() < CONTROL_CATCH_UP_MAX && self.leads().is_none() && self.transfers.lock().is_active()
+        since.elapsed() < CONTROL_CATCH_UP_MAX
+            && self.leads().is_none()
+            && self.transfers.lock().is_active()
     }
 
     /// Waits until this node has applied everything before `next`. Returns false on timeout.
@@ -424,7 +484,9 @@ impl Inner {
         if self.log.logged() >= cache_size::scaled(CONTROL_SNAPSHOT_BYTES) {
             self.log.begin_anew();
             let group = Arc::clone(self);
-            spawn("control snapshot", async move { group.raft.trigger().snapshot().await });
+            spawn("control snapshot", async move {
+                group.raft.trigger().snapshot().await
+            });
             // The log will soon no longer reach back to the old copy.
             self.copy.get().inspect(|copy| copy.request());
         }

@@ -75,8 +75,19 @@ struct PeerLink {
 }
 
 impl Link {
-    pub fn new(lane: Arc<dyn RaftLane>, view: watch::Receiver<View>, log: Log, matched: Arc<Matched>) -> Self {
-        Self { lane, view, log, matched, peers: Mutex::default() }
+    pub fn new(
+        lane: Arc<dyn RaftLane>,
+        view: watch::Receiver<View>,
+        log: Log,
+        matched: Arc<Matched>,
+    ) -> Self {
+        Self {
+            lane,
+            view,
+            log,
+            matched,
+            peers: Mutex::default(),
+        }
     }
 
     pub fn generation(&self) -> u64 {
@@ -85,13 +96,34 @@ impl Link {
 
     /// The timeout begins when a large request has been transferred. An invalid response, or one from an older
     /// generation, counts as `NoAnswer`.
-    pub async fn ask(&self, to: NodeId, ask: Request, within: Duration) -> Result<Response, LaneError> {
-        self.call(to, RequestFrame { generation: self.generation(), ask }, within).await
+    pub async fn ask(
+        &self,
+        to: NodeId,
+        ask: Request,
+        within: Duration,
+    ) -> Result<Response, LaneError> {
+        self.call(
+            to,
+            RequestFrame {
+                generation: self.generation(),
+                ask,
+            },
+            within,
+        )
+        .await
     }
 
     /// A peer of a later generation responds too. A voter that has lost entries needs its term before it can follow it.
     pub async fn ask_status(&self, to: NodeId, within: Duration) -> Result<Response, LaneError> {
-        self.call(to, RequestFrame { generation: u64::MAX, ask: Request::Status }, within).await
+        self.call(
+            to,
+            RequestFrame {
+                generation: u64::MAX,
+                ask: Request::Status,
+            },
+            within,
+        )
+        .await
     }
 
     /// The bytes per second of the last large request to a peer, if that was recent.
@@ -113,7 +145,12 @@ impl Link {
         self.view.borrow().state.understands(node, Level::FOUR)
     }
 
-    async fn call(&self, to: NodeId, request: RequestFrame, mut within: Duration) -> Result<Response, LaneError> {
+    async fn call(
+        &self,
+        to: NodeId,
+        request: RequestFrame,
+        mut within: Duration,
+    ) -> Result<Response, LaneError> {
         let mut body = request.seal();
         if body.len() > fragments::FRAGMENT_BYTES {
             if self.is_up_to_date(to) {
@@ -126,9 +163,19 @@ impl Link {
         let reply = exchange(&*self.lane, to, body, within).await?;
         // Accept replication responses from an older generation, so that such a node can catch up.
         let heeded = reply.generation >= self.generation()
-            || matches!(reply.answer, Response::Appended(_) | Response::Piece(_) | Response::PieceFromStart)
-            || matches!(reply.answer, Response::Heard | Response::NotIntroduced | Response::Diverged);
-        if heeded { Ok(reply.answer) } else { Err(LaneError::NoAnswer) }
+            || matches!(
+                reply.answer,
+                Response::Appended(_) | Response::Piece(_) | Response::PieceFromStart
+            )
+            || matches!(
+                reply.answer,
+                Response::Heard | Response::NotIntroduced | Response::Diverged
+            );
+        if heeded {
+            Ok(reply.answer)
+        } else {
+            Err(LaneError::NoAnswer)
+        }
     }
 }
 

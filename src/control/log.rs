@@ -14,7 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError, Vote};
+use openraft::{
+    AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
+    Vote,
+};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
@@ -44,7 +47,10 @@ const CONTROL_LINES_BYTES: usize = 64 * 1024;
 const CONTROL_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// Commands are small and rare, so no segment is larger than the data journal's first.
-pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES / 4, segment: FIRST_SEGMENT_BYTES };
+pub const SIZES: Sizes = Sizes {
+    first_segment: FIRST_SEGMENT_BYTES / 4,
+    segment: FIRST_SEGMENT_BYTES,
+};
 
 /// Records where the journal's groups begin.
 struct Behind(Arc<Mutex<LogCache>>);
@@ -92,7 +98,9 @@ impl Log {
     ) -> Result<(Self, Report), JournalError> {
         let disk = Arc::new(FsDisk::new(dir.to_owned()));
         let mut kept = LogCache::after(snapshot);
-        let (log, report) = recovery::open(disk, SIZES, birth, &mut |records, behind| kept.replay(records, behind))?;
+        let (log, report) = recovery::open(disk, SIZES, birth, &mut |records, behind| {
+            kept.replay(records, behind)
+        })?;
         kept.settle()?;
         kept.opened_at(log.position());
         let kept = Arc::new(Mutex::new(kept));
@@ -100,7 +108,13 @@ impl Log {
             .map_err(JournalError::io("starting a thread"))?;
         let writing_since = Arc::new(AtomicU64::new(0));
         Ok((
-            Self { journal: Arc::new(journal), kept, matched, writing_since, level_mark: LevelMark::default() },
+            Self {
+                journal: Arc::new(journal),
+                kept,
+                matched,
+                writing_since,
+                level_mark: LevelMark::default(),
+            },
             report,
         ))
     }
@@ -127,7 +141,11 @@ impl Log {
     /// Makes a former leader win a new election before it leads again. Its journal may have been rolled back, so in its
     /// old term it could reuse the indexes of entries that it has lost.
     pub fn resign(&self) {
-        if let Some(ballot) = lock(&self.kept).ballot.as_mut().filter(|ballot| self.matched.is_of(ballot.node)) {
+        if let Some(ballot) = lock(&self.kept)
+            .ballot
+            .as_mut()
+            .filter(|ballot| self.matched.is_of(ballot.node))
+        {
             ballot.committed = false;
         }
     }
@@ -167,7 +185,12 @@ impl Log {
     /// Pretends that the current write began `for_ms` ago.
     #[cfg(test)]
     pub fn pretend_stalled(&self, for_ms: u64) {
-        self.writing_since.store((Uptime::now().as_millis() + 1).saturating_sub(for_ms).max(1), Ordering::Relaxed);
+        self.writing_since.store(
+            (Uptime::now().as_millis() + 1)
+                .saturating_sub(for_ms)
+                .max(1),
+            Ordering::Relaxed,
+        );
     }
 
     /// Makes room for a command of `len` bytes and returns whether that succeeded, or `None` if the journal is closed.
@@ -183,16 +206,26 @@ impl Log {
     }
 
     /// Writes records in order and waits until they are durable.
-    #[expect(clippy::result_large_err, reason = "openraft's traits return this error")]
+    #[expect(
+        clippy::result_large_err,
+        reason = "openraft's traits return this error"
+    )]
     async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
-        self.writing_since.store(Uptime::now().as_millis() + 1, Ordering::Relaxed);
-        lock(&self.kept).logged += records.iter().map(|record| record.len() as u64).sum::<u64>();
+        self.writing_since
+            .store(Uptime::now().as_millis() + 1, Ordering::Relaxed);
+        lock(&self.kept).logged += records
+            .iter()
+            .map(|record| record.len() as u64)
+            .sum::<u64>();
         let written = self.write_all(records).await;
         self.writing_since.store(0, Ordering::Relaxed);
         written
     }
 
-    #[expect(clippy::result_large_err, reason = "openraft's traits return this error")]
+    #[expect(
+        clippy::result_large_err,
+        reason = "openraft's traits return this error"
+    )]
     async fn write_all(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
         let mut sequences = Vec::with_capacity(records.len());
         // Resume at the first refused record, because all later ones are refused with it.
@@ -203,7 +236,9 @@ impl Log {
                 match self.journal.submit(record.as_slice(), ack) {
                     Ok(sequence) => under_way.push((sequence, acked)),
                     Err(NotSubmitted::Busy) => break,
-                    Err(error @ (NotSubmitted::TooLarge { .. } | NotSubmitted::Closed)) => return Err(failed(error)),
+                    Err(error @ (NotSubmitted::TooLarge { .. } | NotSubmitted::Closed)) => {
+                        return Err(failed(error));
+                    }
                 }
             }
             let mut refused = under_way.is_empty();
@@ -230,7 +265,11 @@ impl RaftLogReader<Types> for Log {
         Ok(lock(&self.kept).entries(range, usize::MAX))
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry<Types>>, Failed> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry<Types>>, Failed> {
         Ok(lock(&self.kept).entries(start..end, CONTROL_LINES_BYTES))
     }
 }
@@ -241,7 +280,10 @@ impl RaftLogStorage<Types> for Log {
     async fn get_log_state(&mut self) -> Result<LogState<Types>, Failed> {
         let kept = lock(&self.kept);
         let last_purged_log_id = kept.purged.map(Into::into);
-        Ok(LogState { last_purged_log_id, last_log_id: kept.last().map(Into::into) })
+        Ok(LogState {
+            last_purged_log_id,
+            last_log_id: kept.last().map(Into::into),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -260,19 +302,30 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId<u64>>) -> Result<(), Failed> {
-        let Some(committed) = committed.map(Id::from) else { return Ok(()) };
+        let Some(committed) = committed.map(Id::from) else {
+            return Ok(());
+        };
         {
             let mut kept = lock(&self.kept);
             let last = kept.last().map(|id| id.index);
-            if let Err(breach) = self.matched.check(committed, last, kept.ballot, kept.members()) {
+            if let Err(breach) = self
+                .matched
+                .check(committed, last, kept.ballot, kept.members())
+            {
                 return Err(failed(io::Error::other(breach)));
             }
             kept.committed = Some(committed);
         }
         let (ack, _not_waited_for) = oneshot::channel();
-        match self.journal.submit(Record::Committed(committed).seal(), ack) {
+        match self
+            .journal
+            .submit(Record::Committed(committed).seal(), ack)
+        {
             // Without this record, the next start only learns the commit index later, from a leader.
-            Ok(_) | Err(NotSubmitted::Busy | NotSubmitted::Closed | NotSubmitted::TooLarge { .. }) => Ok(()),
+            Ok(_)
+            | Err(NotSubmitted::Busy | NotSubmitted::Closed | NotSubmitted::TooLarge { .. }) => {
+                Ok(())
+            }
         }
     }
 
@@ -295,7 +348,10 @@ impl RaftLogStorage<Types> for Log {
                 self.level_mark.before_storing(format).map_err(failed)?;
             }
         }
-        let records: Vec<_> = entries.iter().map(|entry| Record::Line(entry.into()).seal()).collect();
+        let records: Vec<_> = entries
+            .iter()
+            .map(|entry| Record::Line(entry.into()).seal())
+            .collect();
         let sizes: Vec<_> = records.iter().map(Vec::len).collect();
         let first = entries.first().map(|entry| entry.log_id.index);
         lock(&self.kept).append(entries.into_iter().zip(sizes));
@@ -316,16 +372,25 @@ impl RaftLogStorage<Types> for Log {
 
     async fn truncate(&mut self, since: LogId<u64>) -> Result<(), Failed> {
         lock(&self.kept).truncate(since.index);
-        self.write(vec![Record::Truncate { since: since.index }.seal()]).await.map(drop)
+        self.write(vec![Record::Truncate { since: since.index }.seal()])
+            .await
+            .map(drop)
     }
 
     async fn purge(&mut self, upto: LogId<u64>) -> Result<(), Failed> {
         // A received snapshot must be on disk before the entries that it replaces are removed.
-        self.matched.snapshot_holds(upto.index).await.map_err(failed)?;
+        self.matched
+            .snapshot_holds(upto.index)
+            .await
+            .map_err(failed)?;
         let base = {
             let mut kept = lock(&self.kept);
             kept.purge(upto.into());
-            Base { purged: upto.into(), ballot: kept.ballot, committed: kept.committed }
+            Base {
+                purged: upto.into(),
+                ballot: kept.ballot,
+                committed: kept.committed,
+            }
         };
         let sequences = self.write(vec![Record::Base(base).seal()]).await?;
         if let Some(proven) = lock(&self.kept).oldest_needed(&sequences) {

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::storage::RaftStateMachine;
 use openraft::{
-    AnyError, EmptyNode, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta,
-    StorageError, StorageIOError, StoredMembership,
+    AnyError, EmptyNode, Entry, EntryPayload, LogId, OptionalSend, RaftSnapshotBuilder, Snapshot,
+    SnapshotMeta, StorageError, StorageIOError, StoredMembership,
 };
 use ringfort_base::tasks::blocking;
 use ringfort_proto::access::audit::Chain;
@@ -41,7 +41,12 @@ pub struct View {
 
 impl View {
     pub(crate) fn new(last: Option<Id>, membership: MembershipEntry, state: Arc<State>) -> Self {
-        Self { next: last.map_or(0, |id| id.index + 1), state, last, membership }
+        Self {
+            next: last.map_or(0, |id| id.index + 1),
+            state,
+            last,
+            membership,
+        }
     }
 }
 
@@ -58,7 +63,12 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn new(from: snapshot::Snapshot, writer: Arc<Writer>, matched: Arc<Matched>, level_mark: LevelMark) -> Self {
+    pub fn new(
+        from: snapshot::Snapshot,
+        writer: Arc<Writer>,
+        matched: Arc<Matched>,
+        level_mark: LevelMark,
+    ) -> Self {
         matched.snapshot_is(from.last.map(|id| id.index));
         matched.set_members(from.membership.members.clone());
         let view = View::new(from.last, from.membership.clone(), Arc::new(from.state));
@@ -94,7 +104,8 @@ impl Machine {
     }
 
     fn show(&self, state: Arc<State>) {
-        self.view.send_replace(View::new(self.applied, self.membership.clone(), state));
+        self.view
+            .send_replace(View::new(self.applied, self.membership.clone(), state));
     }
 
     fn apply_one(&mut self, state: &mut Arc<State>, entry: Entry<Types>) -> Outcome {
@@ -102,14 +113,18 @@ impl Machine {
         match entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {
-                self.membership = MembershipEntry { id: self.applied, members: (&membership).into() };
+                self.membership = MembershipEntry {
+                    id: self.applied,
+                    members: (&membership).into(),
+                };
                 self.matched.set_members(self.membership.members.clone());
                 Arc::make_mut(state).add_to_history(entry.log_id.index, None);
                 None
             }
             EntryPayload::Normal(command) => {
                 // The new state shares the parts that the command does not change.
-                let heads = [Chain::All, Chain::Sessions].map(|chain| (chain, state.audit_chain(chain).head().seq));
+                let heads = [Chain::All, Chain::Sessions]
+                    .map(|chain| (chain, state.audit_chain(chain).head().seq));
                 let outcome = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
                 if self.live.load(Ordering::Relaxed) {
                     for (chain, head) in heads {
@@ -131,16 +146,34 @@ impl Machine {
 /// Logs an audit entry, because the log may keep it longer than the audit does. All texts are quoted, so it takes one
 /// line.
 fn log(entry: &audit::Entry) {
-    let audit::Entry { seq, by, what, outcome, .. } = entry;
+    let audit::Entry {
+        seq,
+        by,
+        what,
+        outcome,
+        ..
+    } = entry;
     let from = by.from.map(tracing::field::display);
     tracing::info!(target: "ringfort::audit", seq, by = by.name, via = ?by.via, from, what, ?outcome, "a change");
 }
 
 /// A snapshot's metadata for openraft. Fails if the membership is invalid.
-pub fn meta(last: Option<Id>, membership: &MembershipEntry) -> Result<SnapshotMeta<u64, EmptyNode>, Failed> {
-    let last_membership = membership.stored().ok_or_else(|| unreadable("it names no group"))?;
-    let snapshot_id = last.map_or_else(|| "none".to_owned(), |id| format!("{}-{}-{}", id.term, id.node, id.index));
-    Ok(SnapshotMeta { last_log_id: last.map(Into::into), last_membership, snapshot_id })
+pub fn meta(
+    last: Option<Id>,
+    membership: &MembershipEntry,
+) -> Result<SnapshotMeta<u64, EmptyNode>, Failed> {
+    let last_membership = membership
+        .stored()
+        .ok_or_else(|| unreadable("it names no group"))?;
+    let snapshot_id = last.map_or_else(
+        || "none".to_owned(),
+        |id| format!("{}-{}-{}", id.term, id.node, id.index),
+    );
+    Ok(SnapshotMeta {
+        last_log_id: last.map(Into::into),
+        last_membership,
+        snapshot_id,
+    })
 }
 
 fn unreadable(error: impl std::fmt::Display) -> Failed {
@@ -152,16 +185,26 @@ fn unwritable(error: impl std::fmt::Display) -> Failed {
 }
 
 fn current(writer: &Writer) -> Result<Option<Snapshot<Types>>, Failed> {
-    let Some(bytes) = snapshot::read_bytes(writer.path()).map_err(unreadable)? else { return Ok(None) };
+    let Some(bytes) = snapshot::read_bytes(writer.path()).map_err(unreadable)? else {
+        return Ok(None);
+    };
     let known = snapshot::decode(&bytes).map_err(unreadable)?;
-    Ok(Some(Snapshot { meta: meta(known.last, &known.membership)?, snapshot: Box::new(Cursor::new(bytes)) }))
+    Ok(Some(Snapshot {
+        meta: meta(known.last, &known.membership)?,
+        snapshot: Box::new(Cursor::new(bytes)),
+    }))
 }
 
 impl RaftStateMachine<Types> for Machine {
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId<u64>>, StoredMembership<u64, EmptyNode>), Failed> {
-        let stored = self.membership.stored().ok_or_else(|| unreadable("it names no group"))?;
+    async fn applied_state(
+        &mut self,
+    ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, EmptyNode>), Failed> {
+        let stored = self
+            .membership
+            .stored()
+            .ok_or_else(|| unreadable("it names no group"))?;
         Ok((self.applied.map(Into::into), stored))
     }
 
@@ -171,7 +214,10 @@ impl RaftStateMachine<Types> for Machine {
         I::IntoIter: OptionalSend,
     {
         let mut state = self.state();
-        let outcomes = entries.into_iter().map(|entry| self.apply_one(&mut state, entry)).collect();
+        let outcomes = entries
+            .into_iter()
+            .map(|entry| self.apply_one(&mut state, entry))
+            .collect();
         self.show(state);
         Ok(outcomes)
     }
@@ -205,12 +251,18 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, Failed> {
         let writer = Arc::clone(&self.writer);
-        blocking::run(move || current(&writer)).await.map_err(unreadable)?
+        blocking::run(move || current(&writer))
+            .await
+            .map_err(unreadable)?
     }
 }
 
 impl Machine {
-    async fn install(&mut self, meta: &SnapshotMeta<u64, EmptyNode>, bytes: Vec<u8>) -> Result<(), Failed> {
+    async fn install(
+        &mut self,
+        meta: &SnapshotMeta<u64, EmptyNode>,
+        bytes: Vec<u8>,
+    ) -> Result<(), Failed> {
         let sent = snapshot::decode(&bytes).map_err(unwritable)?;
         if sent.last != meta.last_log_id.map(Into::into)
             || sent.membership != MembershipEntry::from(&meta.last_membership)
@@ -223,11 +275,21 @@ impl Machine {
 
         let applied = self.view.borrow().next;
         let first_bucket = self.state().first_bucket_to_drop(applied, &sent.state);
-        if let Some((first_bucket, dir)) = first_bucket.zip(self.writer.path().parent().map(Path::to_owned)) {
-            let fork = Fork { generation: sent.state.generation, first_bucket };
-            blocking::run(move || fork.write(&dir)).await.map_err(unwritable)?.map_err(unwritable)?;
+        if let Some((first_bucket, dir)) =
+            first_bucket.zip(self.writer.path().parent().map(Path::to_owned))
+        {
+            let fork = Fork {
+                generation: sent.state.generation,
+                first_bucket,
+            };
+            blocking::run(move || fork.write(&dir))
+                .await
+                .map_err(unwritable)?
+                .map_err(unwritable)?;
         }
-        write(&self.writer, sent.last, move || bytes).await.map_err(unwritable)?;
+        write(&self.writer, sent.last, move || bytes)
+            .await
+            .map_err(unwritable)?;
         if first_bucket.is_some() {
             // Under the new state, the data on this disk would appear in other buckets.
             self.must_restart.send_replace(true);
@@ -243,7 +305,11 @@ impl Machine {
     }
 }
 
-async fn write(writer: &Writer, last: Option<Id>, bytes: impl FnOnce() -> Vec<u8> + Send + 'static) -> io::Result<()> {
+async fn write(
+    writer: &Writer,
+    last: Option<Id>,
+    bytes: impl FnOnce() -> Vec<u8> + Send + 'static,
+) -> io::Result<()> {
     writer.begin(last, bytes)?.await.map_err(io::Error::other)?
 }
 
@@ -262,16 +328,24 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let last = self.last;
         let membership = self.membership.clone();
         let state = Arc::clone(&self.state);
-        let written = write(&self.writer, last, move || snapshot::encode(last, &membership, &state)).await;
+        let written = write(&self.writer, last, move || {
+            snapshot::encode(last, &membership, &state)
+        })
+        .await;
         match written {
             Ok(()) => self.matched.snapshot_is(self.last.map(|id| id.index)),
             Err(error) => tracing::warn!(%error, "the control snapshot could not be written"),
         }
         let writer = Arc::clone(&self.writer);
-        let current = blocking::run(move || current(&writer)).await.map_err(unreadable)??;
+        let current = blocking::run(move || current(&writer))
+            .await
+            .map_err(unreadable)??;
         Ok(match current {
             Some(current) => current,
-            None => Snapshot { meta: SnapshotMeta::default(), snapshot: Box::new(Cursor::new(Vec::new())) },
+            None => Snapshot {
+                meta: SnapshotMeta::default(),
+                snapshot: Box::new(Cursor::new(Vec::new())),
+            },
         })
     }
 }

@@ -41,7 +41,11 @@ struct Reach {
 
 impl Matched {
     pub fn new(me: u64) -> Self {
-        Self { me, table: Mutex::default(), snapshot: watch::Sender::new(Reach::default()) }
+        Self {
+            me,
+            table: Mutex::default(),
+            snapshot: watch::Sender::new(Reach::default()),
+        }
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -65,7 +69,11 @@ impl Matched {
             table.nodes.clear();
             table.heard.clear();
         }
-        table.heard.entry(node).and_modify(|known| *known = asked.max(*known)).or_insert(asked);
+        table
+            .heard
+            .entry(node)
+            .and_modify(|known| *known = asked.max(*known))
+            .or_insert(asked);
         if let Some(last) = last {
             let known = table.nodes.entry(node).or_default();
             *known = last.max(*known);
@@ -91,7 +99,13 @@ impl Matched {
         }
         let table = self.table();
         let members = members.unwrap_or(&table.members);
-        let known = |node: &u64| if table.ballot == ballot { table.nodes.get(node).copied() } else { None };
+        let known = |node: &u64| {
+            if table.ballot == ballot {
+                table.nodes.get(node).copied()
+            } else {
+                None
+            }
+        };
         let has = |node: u64| {
             let last = if node == self.me { own } else { known(&node) };
             last.is_some_and(|last| last >= committed.index)
@@ -114,7 +128,11 @@ impl Matched {
             if node == self.me {
                 return Some(now);
             }
-            table.heard.get(&node).copied().filter(|_| table.ballot == Some(ballot))
+            table
+                .heard
+                .get(&node)
+                .copied()
+                .filter(|_| table.ballot == Some(ballot))
         };
         let majority_of = |set: &BTreeSet<u64>| {
             let mut times: Vec<_> = set.iter().filter_map(|node| heard(*node)).collect();
@@ -127,7 +145,8 @@ impl Matched {
     /// Records the last index of the snapshot on disk.
     pub fn snapshot_is(&self, last: Option<u64>) {
         let next = last.map_or(0, |last| last + 1);
-        self.snapshot.send_modify(|reach| reach.next = next.max(reach.next));
+        self.snapshot
+            .send_modify(|reach| reach.next = next.max(reach.next));
     }
 
     /// Records that a leader has begun to send a snapshot.
@@ -145,7 +164,9 @@ impl Matched {
         let holds = |reach: &Reach| !reach.received || reach.next > upto;
         let held = watch.wait_for(|reach| reach.failed || holds(reach)).await;
         match held {
-            Ok(reach) if !holds(&reach) => Err(io::Error::other("the snapshot of the leader could not be written")),
+            Ok(reach) if !holds(&reach) => Err(io::Error::other(
+                "the snapshot of the leader could not be written",
+            )),
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -159,36 +180,66 @@ mod tests {
     use crate::types::{Ballot, Id, Members};
     use ringfort_base::time;
 
-    const LEAD: Ballot = Ballot { term: 3, node: 1, committed: true };
+    const LEAD: Ballot = Ballot {
+        term: 3,
+        node: 1,
+        committed: true,
+    };
 
     fn id(index: u64) -> Id {
-        Id { term: 3, node: 1, index }
+        Id {
+            term: 3,
+            node: 1,
+            index,
+        }
     }
 
     fn three() -> Members {
-        Members { voters: vec![[1, 2, 3].into()], learners: [4].into() }
+        Members {
+            voters: vec![[1, 2, 3].into()],
+            learners: [4].into(),
+        }
     }
 
     #[test]
     fn a_commit_that_no_majority_bears_out_is_a_breach() {
         let matched = Matched::new(1);
-        let check = |index, own, ballot| matched.check(id(index), Some(own), Some(ballot), Some(&three()));
+        let check =
+            |index, own, ballot| matched.check(id(index), Some(own), Some(ballot), Some(&three()));
         let breach = check(5, 5, LEAD).unwrap_err();
-        assert!(breach.contains("entry 5") && breach.contains("{1, 2, 3}"), "{breach}");
+        assert!(
+            breach.contains("entry 5") && breach.contains("{1, 2, 3}"),
+            "{breach}"
+        );
         matched.has(LEAD, 4, Some(9), time::mono());
         matched.has(LEAD, 2, Some(4), time::mono());
-        assert!(check(5, 5, LEAD).is_err() && check(4, 5, LEAD).is_ok(), "a learner does not count");
+        assert!(
+            check(5, 5, LEAD).is_err() && check(4, 5, LEAD).is_ok(),
+            "a learner does not count"
+        );
         matched.has(LEAD, 2, Some(5), time::mono());
         matched.has(LEAD, 2, Some(3), time::mono());
-        assert!(check(5, 5, LEAD).is_ok(), "a late answer takes nothing back");
+        assert!(
+            check(5, 5, LEAD).is_ok(),
+            "a late answer takes nothing back"
+        );
         matched.has(Ballot { term: 2, ..LEAD }, 3, Some(1), time::mono());
-        assert!(check(5, 5, LEAD).is_ok(), "nor does one to an earlier ballot");
-        assert!(check(5, 4, LEAD).is_err(), "its own disk counts as any other");
+        assert!(
+            check(5, 5, LEAD).is_ok(),
+            "nor does one to an earlier ballot"
+        );
+        assert!(
+            check(5, 4, LEAD).is_err(),
+            "its own disk counts as any other"
+        );
         // Responses under another ballot do not count, and a follower trusts the leader's commit index.
         assert!(check(5, 5, Ballot { term: 4, ..LEAD }).is_err());
         assert!(check(5, 5, Ballot { node: 2, ..LEAD }).is_ok());
         // During a membership change each set needs a majority.
-        let both = Members { voters: vec![[1, 2, 3].into(), [1, 4, 5].into()], learners: [].into() };
+        let both = Members {
+            voters: vec![[1, 2, 3].into(), [1, 4, 5].into()],
+            learners: [].into(),
+        };
         let check = |index| matched.check(id(index), Some(9), Some(LEAD), Some(&both));
         assert!(check(5).is_ok() && check(6).is_err());
     }
@@ -204,9 +255,15 @@ mod tests {
         matched.has(LEAD, 3, None, ago(10));
         matched.has(LEAD, 3, None, ago(20));
         assert_eq!(held(&three()), Some(ago(10)));
-        let both = Members { voters: vec![[1, 2, 3].into(), [2, 3].into()], learners: [].into() };
+        let both = Members {
+            voters: vec![[1, 2, 3].into(), [2, 3].into()],
+            learners: [].into(),
+        };
         assert_eq!(held(&both), Some(ago(50)), "two of two");
-        assert_eq!(matched.held_since(Ballot { term: 4, ..LEAD }, &three(), now), None);
+        assert_eq!(
+            matched.held_since(Ballot { term: 4, ..LEAD }, &three(), now),
+            None
+        );
     }
 
     #[tokio::test]
@@ -214,7 +271,8 @@ mod tests {
         let matched = Matched::new(1);
         matched.snapshot_holds(7).await.unwrap();
         matched.snapshot_comes();
-        let waits = |upto| tokio::time::timeout(Duration::from_millis(1), matched.snapshot_holds(upto));
+        let waits =
+            |upto| tokio::time::timeout(Duration::from_millis(1), matched.snapshot_holds(upto));
         assert!(waits(7).await.is_err());
         matched.snapshot_is(Some(7));
         assert!(waits(7).await.is_ok_and(|held| held.is_ok()));

@@ -62,13 +62,19 @@ pub fn mark_outdated(dir: &Path) -> std::io::Result<()> {
 }
 
 fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
-    dir.join(OUTDATED).try_exists().map_err(JournalError::io("reading the control directory"))
+    dir.join(OUTDATED)
+        .try_exists()
+        .map_err(JournalError::io("reading the control directory"))
 }
 
 fn look(dir: &Path) -> Result<Found, JournalError> {
     if is_outdated(dir)? {
-        let reason = "it is older than the stored data, which has buckets that it does not know".to_owned();
-        return Err(JournalError::Corrupt { place: "the control directory".to_owned(), reason });
+        let reason =
+            "it is older than the stored data, which has buckets that it does not know".to_owned();
+        return Err(JournalError::Corrupt {
+            place: "the control directory".to_owned(),
+            reason,
+        });
     }
 
     // The copy first, because on a running node it could overtake a journal that was read earlier.
@@ -77,14 +83,23 @@ fn look(dir: &Path) -> Result<Found, JournalError> {
 
     let snapshot = snapshot::read(dir)?;
     let mut kept = LogCache::after(snapshot.last);
-    let (superblock, report) = recovery::examine(&disk, &mut |records, behind| kept.replay(records, behind))?;
+    let (superblock, report) =
+        recovery::examine(&disk, &mut |records, behind| kept.replay(records, behind))?;
     kept.settle()?;
 
-    let found = Found { snapshot, kept, superblock, report };
+    let found = Found {
+        snapshot,
+        kept,
+        superblock,
+        report,
+    };
     match copied.filter(|copied| found.last().is_none_or(|last| last.index < copied.index)) {
         Some(copied) => Err(JournalError::Corrupt {
             place: "the control directory".to_owned(),
-            reason: format!("it ends before entry {}, which this node has applied", copied.index),
+            reason: format!(
+                "it ends before entry {}, which this node has applied",
+                copied.index
+            ),
         }),
         None => Ok(found),
     }
@@ -94,7 +109,10 @@ impl Found {
     /// The state after all entries, including uncommitted ones, because a survivor cannot tell which were committed.
     fn state(&self) -> State {
         let mut current = self.snapshot.clone();
-        for entry in self.kept.entries(current.last.map_or(0, |id| id.index + 1).., usize::MAX) {
+        for entry in self
+            .kept
+            .entries(current.last.map_or(0, |id| id.index + 1).., usize::MAX)
+        {
             salvage::apply(&mut current, &Line::from(&entry));
         }
         current.state
@@ -126,14 +144,28 @@ pub struct Known {
 /// Reads the journal in `dir` like [`examine`].
 pub fn known(dir: &Path) -> Result<Known, JournalError> {
     let found = look(dir)?;
-    let members = found.kept.members().unwrap_or(&found.snapshot.membership.members).clone();
+    let members = found
+        .kept
+        .members()
+        .unwrap_or(&found.snapshot.membership.members)
+        .clone();
     let committed = found.kept.committed.max(found.snapshot.last);
 
     let state = found.state();
     let next = |id: Option<Id>| id.map_or(0, |id| id.index + 1);
     let history = History::clone(&state.sections.history);
-    let lineage = Lineage { history, applied: next(committed), end: next(found.last()) };
-    Ok(Known { last: found.last(), committed, members, state, lineage })
+    let lineage = Lineage {
+        history,
+        applied: next(committed),
+        end: next(found.last()),
+    };
+    Ok(Known {
+        last: found.last(),
+        committed,
+        members,
+        state,
+        lineage,
+    })
 }
 
 /// A peer's response to a stopped node.
@@ -145,9 +177,19 @@ pub enum PeerStatus {
 }
 
 /// Asks a peer for its status on behalf of a stopped node. An unexpected response counts as `NoAnswer`.
-pub async fn ask(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Duration) -> Result<PeerStatus, LaneError> {
-    let question = RequestFrame { generation, ask: Request::Status }.seal();
-    let reply = ResponseFrame::unseal(&lane.call(to, question, within).await?).ok_or(LaneError::NoAnswer)?;
+pub async fn ask(
+    lane: &dyn RaftLane,
+    to: NodeId,
+    generation: u64,
+    within: Duration,
+) -> Result<PeerStatus, LaneError> {
+    let question = RequestFrame {
+        generation,
+        ask: Request::Status,
+    }
+    .seal();
+    let reply = ResponseFrame::unseal(&lane.call(to, question, within).await?)
+        .ok_or(LaneError::NoAnswer)?;
     match reply.answer {
         Response::Over => Ok(PeerStatus::Later),
         _ if reply.generation > generation => Ok(PeerStatus::Later),
@@ -170,19 +212,48 @@ pub async fn ask(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Durat
 }
 
 /// Whether a peer confirms that it has lost its vote. Without that it counts as a voter, which can only prevent a recovery.
-pub async fn confirms_lost_vote(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Duration) -> bool {
-    call(lane, to, RequestFrame { generation, ask: Request::HasLostVote }, within).await
+pub async fn confirms_lost_vote(
+    lane: &dyn RaftLane,
+    to: NodeId,
+    generation: u64,
+    within: Duration,
+) -> bool {
+    call(
+        lane,
+        to,
+        RequestFrame {
+            generation,
+            ask: Request::HasLostVote,
+        },
+        within,
+    )
+    .await
         == Some(Response::HasLostVote(true))
 }
 
 /// Compares a peer's history with that of a stopped node. `None` if the peer does not respond, or runs an older release.
-pub async fn compare(lane: &dyn RaftLane, to: NodeId, known: &Known, within: Duration) -> Option<Comparison> {
-    let request = RequestFrame { generation: known.state.generation, ask: Request::Compare(known.lineage.clone()) };
-    let Response::Compared(comparison) = call(lane, to, request, within).await? else { return None };
+pub async fn compare(
+    lane: &dyn RaftLane,
+    to: NodeId,
+    known: &Known,
+    within: Duration,
+) -> Option<Comparison> {
+    let request = RequestFrame {
+        generation: known.state.generation,
+        ask: Request::Compare(known.lineage.clone()),
+    };
+    let Response::Compared(comparison) = call(lane, to, request, within).await? else {
+        return None;
+    };
     Some(*comparison)
 }
 
-async fn call(lane: &dyn RaftLane, to: NodeId, request: RequestFrame, within: Duration) -> Option<Response> {
+async fn call(
+    lane: &dyn RaftLane,
+    to: NodeId,
+    request: RequestFrame,
+    within: Duration,
+) -> Option<Response> {
     Some(ResponseFrame::unseal(&lane.call(to, request.seal(), within).await.ok()?)?.answer)
 }
 
@@ -190,19 +261,37 @@ async fn call(lane: &dyn RaftLane, to: NodeId, request: RequestFrame, within: Du
 /// directory is moved to `aside`. Nothing changes before the last step.
 ///
 /// The caller must first check that no reachable voter knows more, and call [`finish_earlier`].
-pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Result<(), JournalError> {
+pub fn recover(
+    dir: &Path,
+    aside: &Path,
+    me: NodeId,
+    recovery: Recovery,
+) -> Result<(), JournalError> {
     let found = look(dir)?;
     let mut state = found.state();
     let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
     // A node that has more entries than this one thus sees a fork.
     state.add_to_history(found.last().map_or(0, |id| id.index + 1), Some(tag));
     if let Err(refused) = state.recover(recovery) {
-        return Err(JournalError::Io { doing: "recovering the control group", source: std::io::Error::other(refused) });
+        return Err(JournalError::Io {
+            doing: "recovering the control group",
+            source: std::io::Error::other(refused),
+        });
     }
 
     let before = found.superblock;
-    let birth = Birth { cluster: before.cluster, node: me, generation: before.generation + 1, tag };
-    replace(dir, aside, birth, &new_group(me, found.last(), found.kept.ballot, state))
+    let birth = Birth {
+        cluster: before.cluster,
+        node: me,
+        generation: before.generation + 1,
+        tag,
+    };
+    replace(
+        dir,
+        aside,
+        birth,
+        &new_group(me, found.last(), found.kept.ballot, state),
+    )
 }
 
 /// Replaces a damaged control directory, and returns a description of each loss. A single node keeps all that is
@@ -229,9 +318,23 @@ pub fn accept_loss(
 
 /// The start of a group whose only voter is `me`.
 fn new_group(me: NodeId, last: Option<Id>, ballot: Option<Ballot>, state: State) -> Snapshot {
-    let term = last.map_or(0, |id| id.term).max(ballot.map_or(0, |ballot| ballot.term)) + TERMS_AHEAD;
-    let last = Some(Id { term, node: me.0, index: last.map_or(0, |id| id.index) + AHEAD });
-    Snapshot { last, membership: MembershipEntry { id: last, members: Members::sole(me.0) }, state }
+    let term = last
+        .map_or(0, |id| id.term)
+        .max(ballot.map_or(0, |ballot| ballot.term))
+        + TERMS_AHEAD;
+    let last = Some(Id {
+        term,
+        node: me.0,
+        index: last.map_or(0, |id| id.index) + AHEAD,
+    });
+    Snapshot {
+        last,
+        membership: MembershipEntry {
+            id: last,
+            members: Members::sole(me.0),
+        },
+        state,
+    }
 }
 
 fn fresh(dir: &Path) -> PathBuf {
@@ -253,13 +356,19 @@ pub fn finish_earlier(dir: &Path) -> Result<bool, JournalError> {
     // The process that takes the lock creates a missing directory.
     let is_moved = !dir.exists() || fs::read_dir(dir).map_err(io())?.next().is_none();
     let is_between = is_moved && fresh.join(snapshot::NAME).try_exists().map_err(io())?;
-    if is_between { rename(&fresh, dir) } else { fs::remove_dir_all(&fresh) }.map_err(io())?;
+    if is_between {
+        rename(&fresh, dir)
+    } else {
+        fs::remove_dir_all(&fresh)
+    }
+    .map_err(io())?;
     Ok(is_between)
 }
 
 fn rename(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::rename(from, to)?;
-    to.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
+    to.parent()
+        .map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
 }
 
 /// Builds the new directory beside the old one and renames last, so an interruption leaves the old one as it was.
@@ -271,14 +380,29 @@ fn replace(dir: &Path, aside: &Path, birth: Birth, start: &Snapshot) -> Result<(
     let (mut log, _) = recovery::open(disk, SIZES, Some(birth), &mut |_, _| Ok(()))?;
     let base = start.last.map(|last| {
         // The vote is uncommitted, so the node leads only after an election.
-        let ballot = Some(Ballot { term: last.term, node: last.node, committed: false });
-        Record::Base(Base { purged: last, ballot, committed: Some(last) }).seal()
+        let ballot = Some(Ballot {
+            term: last.term,
+            node: last.node,
+            committed: false,
+        });
+        Record::Base(Base {
+            purged: last,
+            ballot,
+            committed: Some(last),
+        })
+        .seal()
     });
     log.append(base.as_deref())?;
     log.sync()?;
     log.close()?;
 
     // The snapshot comes last, and shows that the directory is complete.
-    snapshot::write(&fresh, &snapshot::encode(start.last, &start.membership, &start.state)).map_err(io())?;
-    rename(dir, aside).and_then(|()| rename(&fresh, dir)).map_err(io())
+    snapshot::write(
+        &fresh,
+        &snapshot::encode(start.last, &start.membership, &start.state),
+    )
+    .map_err(io())?;
+    rename(dir, aside)
+        .and_then(|()| rename(&fresh, dir))
+        .map_err(io())
 }

@@ -40,7 +40,15 @@ struct Written<'a> {
 }
 
 pub fn encode(last: Option<Id>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
-    codec::seal(VERSION, CONTEXT, &Written { last, membership, state })
+    codec::seal(
+        VERSION,
+        CONTEXT,
+        &Written {
+            last,
+            membership,
+            state,
+        },
+    )
 }
 
 pub fn decode(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
@@ -57,9 +65,15 @@ pub fn read_bytes(path: &Path) -> io::Result<Option<Vec<u8>>> {
 
 /// Returns the initial state if there is no snapshot. One that does not decode is corruption.
 pub fn read(dir: &Path) -> Result<Snapshot, JournalError> {
-    let bytes = read_bytes(&dir.join(NAME)).map_err(JournalError::io("reading the control snapshot"))?;
-    let Some(bytes) = bytes else { return Ok(Snapshot::default()) };
-    decode(&bytes).map_err(|error| JournalError::Corrupt { place: NAME.to_owned(), reason: error.to_string() })
+    let bytes =
+        read_bytes(&dir.join(NAME)).map_err(JournalError::io("reading the control snapshot"))?;
+    let Some(bytes) = bytes else {
+        return Ok(Snapshot::default());
+    };
+    decode(&bytes).map_err(|error| JournalError::Corrupt {
+        place: NAME.to_owned(),
+        reason: error.to_string(),
+    })
 }
 
 /// Replaces the file atomically and durably.
@@ -83,7 +97,11 @@ enum WriterState {
 
 impl Writer {
     pub fn new(path: PathBuf) -> Self {
-        Self { path, pen: Mutex::new(WriterState::Free), written: Arc::default() }
+        Self {
+            path,
+            pen: Mutex::new(WriterState::Free),
+            written: Arc::default(),
+        }
     }
 
     pub fn path(&self) -> &Path {
@@ -113,12 +131,14 @@ impl Writer {
         let path = self.path.clone();
         let newest = Arc::clone(&self.written);
         let (tell, told) = oneshot::channel();
-        let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
-            if let Some(before) = before {
-                wait_for(before);
-            }
-            let _gone = tell.send(write_newer(&path, &newest, last, bytes));
-        })?;
+        let thread = thread::Builder::new()
+            .name("snapshot".to_owned())
+            .spawn(move || {
+                if let Some(before) = before {
+                    wait_for(before);
+                }
+                let _gone = tell.send(write_newer(&path, &newest, last, bytes));
+            })?;
         *pen = WriterState::Writing(thread);
         Ok(told)
     }
@@ -166,7 +186,13 @@ mod tests {
     async fn an_older_snapshot_does_not_replace_a_newer_one() {
         let dir = tempfile::tempdir().unwrap();
         let writer = Writer::new(dir.path().join(NAME));
-        let at = |index| Some(Id { term: 2, node: 1, index });
+        let at = |index| {
+            Some(Id {
+                term: 2,
+                node: 1,
+                index,
+            })
+        };
         let bytes = move |index| encode(at(index), &MembershipEntry::default(), &State::default());
         let (go_on, wait) = mpsc::sync_channel::<()>(1);
         let newer = writer.begin(at(9), move || {
@@ -178,7 +204,12 @@ mod tests {
         newer.unwrap().await.unwrap().unwrap();
         older.await.unwrap().unwrap();
         assert_eq!(read(dir.path()).unwrap().last, at(9));
-        writer.begin(at(12), move || bytes(12)).unwrap().await.unwrap().unwrap();
+        writer
+            .begin(at(12), move || bytes(12))
+            .unwrap()
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(read(dir.path()).unwrap().last, at(12));
     }
 }

@@ -6,8 +6,8 @@ use std::io::Cursor;
 
 use openraft::impls::OneshotResponder;
 use openraft::{
-    CommittedLeaderId, EmptyNode, Entry, EntryPayload, LeaderId, LogId, Membership, RaftTypeConfig, StoredMembership,
-    TokioRuntime, Vote,
+    CommittedLeaderId, EmptyNode, Entry, EntryPayload, LeaderId, LogId, Membership, RaftTypeConfig,
+    StoredMembership, TokioRuntime, Vote,
 };
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +46,11 @@ pub struct Id {
 
 impl From<LogId<u64>> for Id {
     fn from(id: LogId<u64>) -> Self {
-        Self { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
+        Self {
+            term: id.leader_id.term,
+            node: id.leader_id.node_id,
+            index: id.index,
+        }
     }
 }
 
@@ -67,13 +71,20 @@ pub struct Ballot {
 
 impl From<Vote<u64>> for Ballot {
     fn from(vote: Vote<u64>) -> Self {
-        Self { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
+        Self {
+            term: vote.leader_id.term,
+            node: vote.leader_id.node_id,
+            committed: vote.committed,
+        }
     }
 }
 
 impl From<Ballot> for Vote<u64> {
     fn from(ballot: Ballot) -> Self {
-        Self { leader_id: LeaderId::new(ballot.term, ballot.node), committed: ballot.committed }
+        Self {
+            leader_id: LeaderId::new(ballot.term, ballot.node),
+            committed: ballot.committed,
+        }
     }
 }
 
@@ -87,34 +98,47 @@ pub struct Members {
 impl Members {
     /// A group of one.
     pub fn sole(node: u64) -> Self {
-        Self { voters: vec![BTreeSet::from([node])], learners: BTreeSet::new() }
+        Self {
+            voters: vec![BTreeSet::from([node])],
+            learners: BTreeSet::new(),
+        }
     }
 
     /// Converts to openraft's type, or returns `None` if the membership is invalid.
     pub fn membership(&self) -> Option<Membership<u64, EmptyNode>> {
         let voters: usize = self.voters.iter().map(BTreeSet::len).sum();
-        let whole = (1..=2).contains(&self.voters.len()) && self.voters.iter().all(|set| !set.is_empty());
+        let whole =
+            (1..=2).contains(&self.voters.len()) && self.voters.iter().all(|set| !set.is_empty());
         let bounded = voters + self.learners.len() <= CONTROL_MEMBERS_MAX;
         (whole && bounded).then(|| {
-            let learners: BTreeMap<u64, EmptyNode> = self.learners.iter().map(|id| (*id, EmptyNode {})).collect();
+            let learners: BTreeMap<u64, EmptyNode> =
+                self.learners.iter().map(|id| (*id, EmptyNode {})).collect();
             Membership::new(self.voters.clone(), learners)
         })
     }
 
     /// The voter sets as `NodeId`s.
     pub fn nodes(&self) -> Vec<BTreeSet<NodeId>> {
-        self.voters.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect()
+        self.voters
+            .iter()
+            .map(|set| set.iter().copied().map(NodeId).collect())
+            .collect()
     }
 
     /// Whether the nodes that `of` accepts are a majority of every voter set.
     pub fn is_majority(&self, of: impl Fn(u64) -> bool) -> bool {
-        self.voters.iter().all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
+        self.voters
+            .iter()
+            .all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
     }
 }
 
 impl From<&Membership<u64, EmptyNode>> for Members {
     fn from(membership: &Membership<u64, EmptyNode>) -> Self {
-        Self { voters: membership.get_joint_config().clone(), learners: membership.learner_ids().collect() }
+        Self {
+            voters: membership.get_joint_config().clone(),
+            learners: membership.learner_ids().collect(),
+        }
     }
 }
 
@@ -131,14 +155,20 @@ impl MembershipEntry {
     pub fn stored(&self) -> Option<StoredMembership<u64, EmptyNode>> {
         match self.id {
             None if self.members == Members::default() => Some(StoredMembership::default()),
-            id => Some(StoredMembership::new(id.map(Into::into), self.members.membership()?)),
+            id => Some(StoredMembership::new(
+                id.map(Into::into),
+                self.members.membership()?,
+            )),
         }
     }
 }
 
 impl From<&StoredMembership<u64, EmptyNode>> for MembershipEntry {
     fn from(stored: &StoredMembership<u64, EmptyNode>) -> Self {
-        Self { id: stored.log_id().map(Into::into), members: stored.membership().into() }
+        Self {
+            id: stored.log_id().map(Into::into),
+            members: stored.membership().into(),
+        }
     }
 }
 
@@ -164,7 +194,10 @@ impl From<&Entry<Types>> for Line {
             EntryPayload::Normal(command) => Content::Command(Box::new(command.clone())),
             EntryPayload::Membership(membership) => Content::Members(membership.into()),
         };
-        Self { id: entry.log_id.into(), content }
+        Self {
+            id: entry.log_id.into(),
+            content,
+        }
     }
 }
 
@@ -176,6 +209,9 @@ impl Line {
             Content::Command(command) => EntryPayload::Normal(*command),
             Content::Members(members) => EntryPayload::Membership(members.membership()?),
         };
-        Some(Entry { log_id: self.id.into(), payload })
+        Some(Entry {
+            log_id: self.id.into(),
+            payload,
+        })
     }
 }

@@ -18,7 +18,10 @@ pub(super) fn start() -> io::Result<()> {
             tick::park(RUNTIME_BEAT);
         }
     };
-    thread::Builder::new().name("beat".to_owned()).spawn(beat).map(drop)
+    thread::Builder::new()
+        .name("beat".to_owned())
+        .spawn(beat)
+        .map(drop)
 }
 
 #[cfg(test)]

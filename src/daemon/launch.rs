@@ -76,9 +76,15 @@ struct Launcher {
 /// there.
 pub fn check_owner(data: &Path) -> Result<(), Failure> {
     // Create it now, so that nobody else can after the check. The worker reports other errors, with a crash report.
-    let checked = if data_dir::make(data).is_ok() { data_dir::claim(data) } else { data_dir::refuse_root(data) };
+    let checked = if data_dir::make(data).is_ok() {
+        data_dir::claim(data)
+    } else {
+        data_dir::refuse_root(data)
+    };
     match checked {
-        Err(error @ DataDirError::NotOurs { .. }) => Err(Failure::new(Exit::Denied, error.to_string())),
+        Err(error @ DataDirError::NotOurs { .. }) => {
+            Err(Failure::new(Exit::Denied, error.to_string()))
+        }
         Ok(()) | Err(DataDirError::InUse { .. } | DataDirError::Io { .. }) => Ok(()),
     }
 }
@@ -96,17 +102,29 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
         supervisor: None,
         output: None,
     };
-    Launcher::new(arguments, state, pair.as_ref().map(Pair::names))?.run(logs).await
+    Launcher::new(arguments, state, pair.as_ref().map(Pair::names))?
+        .run(logs)
+        .await
 }
 
 /// Like [`run`], in the place of an earlier release's launcher.
 pub async fn resume(arguments: Vec<OsString>, state: LauncherState, logs: &Logs) -> io::Result<u8> {
     let (supervisor, output) = (state.supervisor, state.output);
     let mut launcher = Launcher::new(arguments, state, std::env::var(handover::LISTENERS).ok())?;
-    tracing::info!(release = release::own(), "the launcher of this release has taken over");
+    tracing::info!(
+        release = release::own(),
+        "the launcher of this release has taken over"
+    );
 
     if let Some(pid) = supervisor {
-        let outcome = launcher.watch(Child::adopt(pid)?, StderrTail::adopt(output)?, release::own(), None).await?;
+        let outcome = launcher
+            .watch(
+                Child::adopt(pid)?,
+                StderrTail::adopt(output)?,
+                release::own(),
+                None,
+            )
+            .await?;
         if let Some(code) = launcher.exit_code_after(&outcome) {
             return Ok(code);
         }
@@ -115,7 +133,11 @@ pub async fn resume(arguments: Vec<OsString>, state: LauncherState, logs: &Logs)
 }
 
 impl Launcher {
-    fn new(arguments: Vec<OsString>, state: LauncherState, listeners: Option<String>) -> io::Result<Self> {
+    fn new(
+        arguments: Vec<OsString>,
+        state: LauncherState,
+        listeners: Option<String>,
+    ) -> io::Result<Self> {
         Ok(Self {
             data: state.data.into(),
             socket: state.socket.into(),
@@ -137,8 +159,14 @@ impl Launcher {
 
             let outcome = match self.choose_release() {
                 Choice::Installed => {
-                    let code = supervisor::run(&self.arguments, &self.data, logs, &self.environment()).await?;
-                    if code == Exit::Switched.code() { Outcome::Next } else { Outcome::Finished(code) }
+                    let code =
+                        supervisor::run(&self.arguments, &self.data, logs, &self.environment())
+                            .await?;
+                    if code == Exit::Switched.code() {
+                        Outcome::Next
+                    } else {
+                        Outcome::Finished(code)
+                    }
                 }
                 Choice::Slot(release) => self.run_release(&release, None).await?,
                 Choice::Trial(trial) => self.run_release(&trial.release, Some(&trial)).await?,
@@ -160,7 +188,8 @@ impl Launcher {
 
     /// The release that is due to take over as the launcher.
     fn successor(&self) -> Option<String> {
-        takeover::newer_launcher(&self.data).filter(|release| self.failed_takeover.as_ref() != Some(release))
+        takeover::newer_launcher(&self.data)
+            .filter(|release| self.failed_takeover.as_ref() != Some(release))
     }
 
     /// Replaces this process by the launcher of `release`, which adopts the running supervisor. Returns only if that
@@ -171,7 +200,10 @@ impl Launcher {
                 takeover::probe(&self.data, &release)?;
             }
 
-            let pipe = running.map(|(_, output)| output.inheritable()).transpose()?.flatten();
+            let pipe = running
+                .map(|(_, output)| output.inheritable())
+                .transpose()?
+                .flatten();
             let state = LauncherState {
                 pid: std::process::id(),
                 data: self.data.clone().into(),
@@ -183,7 +215,12 @@ impl Launcher {
 
             let mut environment = self.environment();
             environment.push(state.variable()?);
-            Ok(takeover::become_launcher(&self.data, &release, &self.arguments, &environment))
+            Ok(takeover::become_launcher(
+                &self.data,
+                &release,
+                &self.arguments,
+                &environment,
+            ))
         };
 
         let (Ok(error) | Err(error)) = execute();
@@ -206,7 +243,10 @@ impl Launcher {
 
         match &choice {
             Choice::Slot(release) if self.is_unusable(release) => {
-                tracing::error!(release, "the program of this release cannot be started; using the installed one");
+                tracing::error!(
+                    release,
+                    "the program of this release cannot be started; using the installed one"
+                );
                 Choice::Installed
             }
             Choice::Installed | Choice::Slot(_) | Choice::Trial(_) => choice,
@@ -227,23 +267,37 @@ impl Launcher {
     }
 
     fn environment(&self) -> Vec<(&'static str, String)> {
-        self.listeners.iter().map(|names| (handover::LISTENERS, names.clone())).collect()
+        self.listeners
+            .iter()
+            .map(|names| (handover::LISTENERS, names.clone()))
+            .collect()
     }
 
     /// Runs one release to its end.
     async fn run_release(&mut self, release: &str, trial: Option<&Trial>) -> io::Result<Outcome> {
-        tracing::info!(release, "starting the release that this machine was updated to");
+        tracing::info!(
+            release,
+            "starting the release that this machine was updated to"
+        );
         let mut command = Command::new(slots::program(&self.data, release));
-        command.args(&self.arguments).envs(self.environment()).env(LAUNCHER_RELEASE, release::own());
+        command
+            .args(&self.arguments)
+            .envs(self.environment())
+            .env(LAUNCHER_RELEASE, release::own());
         // The new supervisor notifies systemd's watchdog. During the probation this process does so too.
-        command.env(LAUNCHER_PID_ENV, std::process::id().to_string()).env_remove("WATCHDOG_PID");
+        command
+            .env(LAUNCHER_PID_ENV, std::process::id().to_string())
+            .env_remove("WATCHDOG_PID");
         let output = StderrTail::capture(&mut command);
 
         let started = command.spawn();
         // Close this process's writing end of the pipe, which the command holds, so that the reader can reach EOF.
         drop(command);
         match started {
-            Ok(child) => self.watch(Child::adopt(child.id())?, output, release, trial).await,
+            Ok(child) => {
+                self.watch(Child::adopt(child.id())?, output, release, trial)
+                    .await
+            }
             Err(error) => {
                 self.unusable = Some(release.to_owned());
                 Ok(self.abandon_release(&format!("its program cannot be started: {error}")))
@@ -319,9 +373,17 @@ impl Launcher {
 
     /// Restarts a release that died with its supervisor. After a crash loop the previous release starts, if that is
     /// allowed.
-    async fn handle_crash(&mut self, status: ExitStatus, uptime: Duration, reason: &str) -> Outcome {
+    async fn handle_crash(
+        &mut self,
+        status: ExitStatus,
+        uptime: Duration,
+        reason: &str,
+    ) -> Outcome {
         tracing::error!(reason, "the release ended together with its supervisor");
-        match self.crash_history.ended(uptime, WallTime::now().as_millis()) {
+        match self
+            .crash_history
+            .ended(uptime, WallTime::now().as_millis())
+        {
             Next::Again(pause) => tokio::time::sleep(pause).await,
             Next::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => {
                 self.crash_history = Lives::default()
@@ -333,7 +395,10 @@ impl Launcher {
 
     /// Records that the release has failed its probation or cannot be executed, so that another one starts next.
     fn abandon_release(&self, reason: &str) -> Outcome {
-        tracing::error!(reason, "the release is given up; the one before it starts again");
+        tracing::error!(
+            reason,
+            "the release is given up; the one before it starts again"
+        );
         let mut slots = Slots::read(&self.data);
         slots.give_up(reason);
         if let Err(error) = slots.write(&self.data) {
@@ -358,5 +423,8 @@ impl Launcher {
 }
 
 fn exit_code(status: ExitStatus) -> u8 {
-    status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(Exit::Internal.code())
+    status
+        .code()
+        .and_then(|code| u8::try_from(code).ok())
+        .unwrap_or(Exit::Internal.code())
 }

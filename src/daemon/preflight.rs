@@ -11,12 +11,16 @@ use ringfort_store::identity;
 
 /// Reads the node's files. The caller has already validated the configuration by loading it.
 pub(super) fn run(config: &Config) -> Result<u8, Failure> {
-    let unreadable =
-        |what: &str, error: &dyn std::fmt::Display| Failure::new(Exit::BadData, format!("{what}: {error}"));
-    config.tls_files().map_err(|error| Failure::new(Exit::Config, error.to_string()))?;
-    identity::read(&config.data().join("identity")).map_err(|error| unreadable("its identity", &error))?;
-    let (state, _) =
-        recover::examine(&config.data().join("control")).map_err(|error| unreadable("the settings", &error))?;
+    let unreadable = |what: &str, error: &dyn std::fmt::Display| {
+        Failure::new(Exit::BadData, format!("{what}: {error}"))
+    };
+    config
+        .tls_files()
+        .map_err(|error| Failure::new(Exit::Config, error.to_string()))?;
+    identity::read(&config.data().join("identity"))
+        .map_err(|error| unreadable("its identity", &error))?;
+    let (state, _) = recover::examine(&config.data().join("control"))
+        .map_err(|error| unreadable("the settings", &error))?;
 
     // Without the variable, the installed program runs the node itself.
     let launcher = std::env::var(LAUNCHER_RELEASE).ok();

@@ -61,16 +61,22 @@ impl Reloader {
             set_log,
         };
 
-        if let Some(server_cert) =
-            reloader.certificate_for(config).or_else(|reason| reloader.fallback_certificate(reason))?
+        if let Some(server_cert) = reloader
+            .certificate_for(config)
+            .or_else(|reason| reloader.fallback_certificate(reason))?
         {
             reloader.chain.clone_from(&server_cert.certified.cert);
-            reloader.tls =
-                Some(Tls::new(server_cert.certified, config.tls_record_bytes()).map_err(|error| error.to_string())?);
+            reloader.tls = Some(
+                Tls::new(server_cert.certified, config.tls_record_bytes())
+                    .map_err(|error| error.to_string())?,
+            );
             reloader.certificate = Some(server_cert.view);
         }
 
-        reloader.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        reloader
+            .warnings()
+            .iter()
+            .for_each(|warning| tracing::warn!("{warning}"));
         reloader.publish();
         Ok(reloader)
     }
@@ -80,7 +86,11 @@ impl Reloader {
     }
 
     /// Handles SIGHUP and reload requests, and checks the certificate periodically.
-    pub async fn watch(mut self, mut hangup: unix::Signal, mut requests: mpsc::Receiver<ReloadRequest>) {
+    pub async fn watch(
+        mut self,
+        mut hangup: unix::Signal,
+        mut requests: mpsc::Receiver<ReloadRequest>,
+    ) {
         let mut ticker = tokio::time::interval(CERTIFICATE_CHECK_EVERY);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_error = None;
@@ -126,7 +136,9 @@ impl Reloader {
             Reload::Certificate => {
                 let server_cert = block_in_place(|| self.certificate_for(&self.in_force))?;
                 self.install_certificate(server_cert)?;
-                self.node.configuration.change_machine(|machine| machine.certificate.clone_from(&self.certificate));
+                self.node
+                    .configuration
+                    .change_machine(|machine| machine.certificate.clone_from(&self.certificate));
             }
             Reload::Check => block_in_place(|| {
                 let read = self.arguments.read().map_err(|error| error.to_string())?;
@@ -143,7 +155,9 @@ impl Reloader {
     }
 
     fn publish_error(&self, reason: String) {
-        self.node.configuration.change_machine(|machine| machine.refused = Some(reason));
+        self.node
+            .configuration
+            .change_machine(|machine| machine.refused = Some(reason));
     }
 
     /// Reloads everything. May block on the disk.
@@ -152,7 +166,9 @@ impl Reloader {
         match &done {
             Ok(done) => tracing::info!(?done, "the configuration was read anew"),
             Err(reason) => {
-                tracing::error!("the configuration was not taken: {reason}; what ran before runs on");
+                tracing::error!(
+                    "the configuration was not taken: {reason}; what ran before runs on"
+                );
                 self.publish_error(reason.clone());
             }
         }
@@ -187,7 +203,11 @@ impl Reloader {
     /// Renews a certificate that the node issued itself, if needed. The customer's certificate is read again only on
     /// request.
     fn renew_certificate(&mut self) -> Result<(), String> {
-        if self.certificate.as_ref().is_some_and(CertificateView::is_own) {
+        if self
+            .certificate
+            .as_ref()
+            .is_some_and(CertificateView::is_own)
+        {
             let server_cert = block_in_place(|| self.certificate_for(&self.in_force))?;
             if self.install_certificate(server_cert)? {
                 tracing::info!("the server certificate was renewed");
@@ -199,24 +219,39 @@ impl Reloader {
 
     /// The validated certificate for `config`. Configured files are checked even if no listener uses HTTPS.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, String> {
-        let shared = config.with_cluster(&self.node.control.state().sections.settings).list("cluster_names");
+        let shared = config
+            .with_cluster(&self.node.control.state().sections.settings)
+            .list("cluster_names");
         let advertised = Vec::from_iter(self.node.configuration.now().advertised_host.clone());
         let names = [config.names(), advertised, shared].concat();
 
-        let wanted = CertificateOptions { files: customer_cert_files(config)?, names, listen: config.listen() };
+        let wanted = CertificateOptions {
+            files: customer_cert_files(config)?,
+            names,
+            listen: config.listen(),
+        };
         let uses_tls = wanted.listen.iter().any(|listen| listen.tls);
         if !uses_tls && wanted.files.is_none() {
             return Ok(None);
         }
 
-        let server_cert = self.node.certificates.choose(&wanted).map_err(|error| error.to_string())?;
+        let server_cert = self
+            .node
+            .certificates
+            .choose(&wanted)
+            .map_err(|error| error.to_string())?;
         Ok(uses_tls.then_some(server_cert))
     }
 
     /// A reload by signal. The outcome is logged, and a successful reload is audited.
     async fn reload_on_signal(&mut self) {
         let Ok(done) = self.reload() else { return };
-        if let Err(error) = self.node.reloads.audit_reload(&Caller::local(), &done).await {
+        if let Err(error) = self
+            .node
+            .reloads
+            .audit_reload(&Caller::local(), &done)
+            .await
+        {
             tracing::error!(%error, "the reload is not in the audit");
         }
     }
@@ -224,35 +259,58 @@ impl Reloader {
     /// The certificate to start with if the configured one fails. A full disk or a lost CA key must not stop a node
     /// that has a valid certificate, and neither must an expired customer certificate.
     fn fallback_certificate(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
-        if let Some(files) = customer_cert_files(&self.in_force).map_err(|_invalid_config| reason.clone())? {
-            let server_cert = certificate::customers_of_any_date(&files).map_err(|_unusable| reason.clone())?;
+        if let Some(files) =
+            customer_cert_files(&self.in_force).map_err(|_invalid_config| reason.clone())?
+        {
+            let server_cert =
+                certificate::customers_of_any_date(&files).map_err(|_unusable| reason.clone())?;
             tracing::error!("{reason}; devices that check it do not connect");
             return Ok(Some(server_cert));
         }
 
-        let server_cert = self.node.certificates.last_issued().ok_or_else(|| reason.clone())?;
-        tracing::error!("the server certificate is not renewed: {reason}; the one of before is shown");
+        let server_cert = self
+            .node
+            .certificates
+            .last_issued()
+            .ok_or_else(|| reason.clone())?;
+        tracing::error!(
+            "the server certificate is not renewed: {reason}; the one of before is shown"
+        );
         Ok(Some(server_cert))
     }
 
     /// Serves the certificate. Returns whether it changed.
-    fn install_certificate(&mut self, server_cert: Option<ServerCertificate>) -> Result<bool, String> {
-        let (Some(tls), Some(server_cert)) = (&self.tls, server_cert) else { return Ok(false) };
+    fn install_certificate(
+        &mut self,
+        server_cert: Option<ServerCertificate>,
+    ) -> Result<bool, String> {
+        let (Some(tls), Some(server_cert)) = (&self.tls, server_cert) else {
+            return Ok(false);
+        };
         // Compare the whole chain, because a missing intermediate may have been added.
         if self.chain == server_cert.certified.cert {
             return Ok(false);
         }
 
         let chain = server_cert.certified.cert.clone();
-        tls.show(server_cert.certified).map_err(|error| error.to_string())?;
+        tls.show(server_cert.certified)
+            .map_err(|error| error.to_string())?;
         self.chain = chain;
         self.certificate = Some(server_cert.view);
         Ok(true)
     }
 
     fn warnings(&self) -> Vec<String> {
-        let expiry_warning = self.certificate.as_ref().and_then(|view| view.warning(WallTime::now().as_millis()));
-        self.read.warnings.iter().cloned().chain(expiry_warning).collect()
+        let expiry_warning = self
+            .certificate
+            .as_ref()
+            .and_then(|view| view.warning(WallTime::now().as_millis()));
+        self.read
+            .warnings
+            .iter()
+            .cloned()
+            .chain(expiry_warning)
+            .collect()
     }
 
     /// Publishes the current state to the node.
@@ -260,9 +318,14 @@ impl Reloader {
         let in_force = self.in_force.clone();
         let read = self.read.clone();
         let certificate = self.certificate.clone();
-        self.node
-            .configuration
-            .change_machine(|machine| *machine = Machine { in_force, read, certificate, refused: None });
+        self.node.configuration.change_machine(|machine| {
+            *machine = Machine {
+                in_force,
+                read,
+                certificate,
+                refused: None,
+            }
+        });
     }
 }
 

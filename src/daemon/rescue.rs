@@ -49,7 +49,10 @@ pub(super) fn run(config: &Config, logs: &Logs, handover: &str) -> Result<u8, Fa
 /// browsers, and keeps the console working if the system allows no more threads.
 fn build_runtime() -> io::Result<Runtime> {
     // The runtime would panic if it could not get even one thread.
-    thread::Builder::new().spawn(|| ())?.join().map_err(|_panicked| io::Error::other("a thread failed at once"))?;
+    thread::Builder::new()
+        .spawn(|| ())?
+        .join()
+        .map_err(|_panicked| io::Error::other("a thread failed at once"))?;
 
     let mut builder = runtime::Builder::new_current_thread();
     builder
@@ -58,7 +61,9 @@ fn build_runtime() -> io::Result<Runtime> {
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_keep_alive(THREAD_KEEP_ALIVE);
     let runtime = builder.build()?;
-    runtime.block_on(async { worker::block("taking a thread", || Ok(())).await }).map_err(io::Error::other)?;
+    runtime
+        .block_on(async { worker::block("taking a thread", || Ok(())).await })
+        .map_err(io::Error::other)?;
     Ok(runtime)
 }
 
@@ -67,7 +72,9 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
     let mut signals = Signals::listen()?;
 
     let handover = RescueHandover::parse(handover).unwrap_or_else(|| {
-        tracing::warn!("the supervisor's handover is unreadable; the rescue console starts without it");
+        tracing::warn!(
+            "the supervisor's handover is unreadable; the rescue console starts without it"
+        );
         RescueHandover::default()
     });
     let ends = handover.ends;
@@ -76,17 +83,35 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
     let names = config.names();
     let reserve = config.disk_reserve();
     let age_key = config.support_key().or_else(|| support::kept_key(&data));
-    let rescue = Rescue::open(RescueOptions { data, name, names, reserve, handover, age_key });
+    let rescue = Rescue::open(RescueOptions {
+        data,
+        name,
+        names,
+        reserve,
+        handover,
+        age_key,
+    });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error.to_string()))?;
     rescue.keep_log(logs);
 
     let listeners = bind(config).await?;
-    let addresses: Vec<String> = listeners.addresses().iter().map(ToString::to_string).collect();
-    tracing::warn!(?addresses, ends, "the rescue console is served; nothing is served to devices");
+    let addresses: Vec<String> = listeners
+        .addresses()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    tracing::warn!(
+        ?addresses,
+        ends,
+        "the rescue console is served; nothing is served to devices"
+    );
     supervisor::service::is_ready();
 
     let (stop, stopped) = watch::channel(false);
-    let router = front::assemble(rescue.clone(), vec![documents::route_set(), pages::route_set()]);
+    let router = front::assemble(
+        rescue.clone(),
+        vec![documents::route_set(), pages::route_set()],
+    );
     let serving = worker::vital("serve", listeners.serve(router, None, stopped));
     let mut retry_requested = pin!(rescue.asked_again());
     let exit = loop {
@@ -106,16 +131,26 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
 
 /// Binds everything that the worker would. If that fails, it binds only the control socket.
 async fn bind(config: &Config) -> Result<Listeners, Failure> {
-    let files = config.tls_files().ok().flatten().map(|(certificate, key)| Files { certificate, key });
+    let files = config
+        .tls_files()
+        .ok()
+        .flatten()
+        .map(|(certificate, key)| Files { certificate, key });
     let files = files.or_else(|| certificate::uploaded::files(&config.data()));
     let server_cert = certificate::of_stopped(&config.data(), files.as_ref());
-    let tls = server_cert.and_then(|server_cert| Tls::new(server_cert.certified, config.tls_record_bytes()).ok());
+    let tls = server_cert
+        .and_then(|server_cert| Tls::new(server_cert.certified, config.tls_record_bytes()).ok());
 
     let wanted = config.listen();
     let socket = config.control_socket();
-    let (usable, cannot): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|listen| !listen.tls || tls.is_some());
+    let (usable, cannot): (Vec<_>, Vec<_>) = wanted
+        .into_iter()
+        .partition(|listen| !listen.tls || tls.is_some());
     if !cannot.is_empty() {
-        tracing::error!(?cannot, "there is no certificate: the rescue console is not served there");
+        tracing::error!(
+            ?cannot,
+            "there is no certificate: the rescue console is not served there"
+        );
     }
 
     match server::bind(&usable, tls.as_ref(), Some(&socket)).await {

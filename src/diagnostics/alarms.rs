@@ -18,7 +18,9 @@ use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_SKEW_MAX, LATE_PERCENT, OVERLAY_BYTES_MAX};
+use ringfort_base::limits::{
+    CLOCK_BELIEVED_AFTER, CLOCK_SKEW_MAX, LATE_PERCENT, OVERLAY_BYTES_MAX,
+};
 use ringfort_base::time::{self, SteadyTime, WallTime, millis};
 use ringfort_base::units::lasting;
 use ringfort_cluster::durability::{Durability, LossView};
@@ -127,7 +129,10 @@ pub struct Alarms {
 }
 
 impl Alarms {
-    #[expect(clippy::too_many_arguments, reason = "a subsystem names each of its dependencies")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "a subsystem names each of its dependencies"
+    )]
     pub fn new(
         runtime: &Runtime,
         subsystems: Subsystems,
@@ -184,7 +189,10 @@ impl Alarms {
     /// Like [`Self::list`]. It asks the other machines only for alarms whose code does not say what they are about.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
-        if alarms.iter().any(|alarm| alarm.code.is_of_use() || alarm.code.is_shared()) {
+        if alarms
+            .iter()
+            .any(|alarm| alarm.code.is_of_use() || alarm.code.is_shared())
+        {
             return self.list_with_causes().await;
         }
         alarms
@@ -194,7 +202,11 @@ impl Alarms {
     pub(crate) fn unmerged_alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.local_alarms();
         let known: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
-        alarms.extend(self.gossiped_alarms().into_iter().filter(|alarm| !known.contains(&alarm.key())));
+        alarms.extend(
+            self.gossiped_alarms()
+                .into_iter()
+                .filter(|alarm| !known.contains(&alarm.key())),
+        );
         self.note_cluster_wide(&mut alarms);
         fold(alarms)
     }
@@ -202,7 +214,10 @@ impl Alarms {
     /// The alarms that this node detects itself.
     pub(crate) fn local_alarms(&self) -> Vec<Alarm> {
         let found = self.findings();
-        let now = Moment { steady_ms: SteadyTime::now().as_millis(), wall_ms: WallTime::now().as_millis() };
+        let now = Moment {
+            steady_ms: SteadyTime::now().as_millis(),
+            wall_ms: WallTime::now().as_millis(),
+        };
         let mut board = self.board.lock();
         board.update(found, now);
         let raised = board.alarms();
@@ -213,14 +228,22 @@ impl Alarms {
 
     /// The alarms of all nodes, without duplicates.
     pub async fn of_all(&self) -> AllAlarms {
-        let mut all = AllAlarms { alarms: Vec::new(), unanswered: BTreeMap::new() };
-        for response in self.cluster.diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_response() }).await {
+        let mut all = AllAlarms {
+            alarms: Vec::new(),
+            unanswered: BTreeMap::new(),
+        };
+        for response in self
+            .cluster
+            .diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_response() })
+            .await
+        {
             let alarms = match response.found {
                 // It takes the machines that refuse it for down.
                 Ok(_) if self.cluster.is_unsupported(response.node) => continue,
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
-                    all.unanswered.insert(response.node, "its answer is not understood".to_owned());
+                    all.unanswered
+                        .insert(response.node, "its answer is not understood".to_owned());
                     continue;
                 }
                 Err(why) => {
@@ -255,24 +278,44 @@ impl Alarms {
         found.extend(self.missing_file());
         found.extend(self.findings_of_the_store());
         found.extend(self.findings_of_the_process());
-        let (token_refusals, others): (Vec<_>, Vec<_>) =
-            self.refusals.failing_groups().into_iter().partition(RefusalView::is_caused_by_token);
+        let (token_refusals, others): (Vec<_>, Vec<_>) = self
+            .refusals
+            .failing_groups()
+            .into_iter()
+            .partition(RefusalView::is_caused_by_token);
         found.extend(self.access_refused(&token_refusals));
         found.extend(self.many_rejected(&others));
         found.extend(self.config_refused());
         found.extend(self.divergence_finding());
         found.extend(self.findings_of_this_node());
-        found.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.own_findings(self.me())));
+        found.extend(
+            self.subsystems
+                .iter()
+                .flat_map(|subsystem| subsystem.own_findings(self.me())),
+        );
 
         let who = &self.cluster.who;
-        let name = self.control.state().members.get(&who.node).map_or(&who.name, |member| &member.name).clone();
-        for finding in found.iter_mut().filter(|finding| finding.key.subject == self.me()) {
+        let name = self
+            .control
+            .state()
+            .members
+            .get(&who.node)
+            .map_or(&who.name, |member| &member.name)
+            .clone();
+        for finding in found
+            .iter_mut()
+            .filter(|finding| finding.key.subject == self.me())
+        {
             finding.cause.insert_str(0, &machine_prefix(&name));
             finding.facts.machine = Some(name.clone());
         }
 
         found.extend(self.findings_of_the_cluster());
-        found.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.findings()));
+        found.extend(
+            self.subsystems
+                .iter()
+                .flat_map(|subsystem| subsystem.findings()),
+        );
         found
     }
 
@@ -286,7 +329,12 @@ impl Alarms {
     }
 
     fn findings_of_the_disk(&self) -> Vec<Finding> {
-        let Health { space, disk_full, gone, .. } = self.disk.health();
+        let Health {
+            space,
+            disk_full,
+            gone,
+            ..
+        } = self.disk.health();
         let me = self.me();
         let data_dir = self.disk.dir().display();
         let mut found = Vec::new();
@@ -319,7 +367,11 @@ impl Alarms {
             found.push(Finding::new(Code::DiskFull, me, cause, to_do));
         }
 
-        if let Forecast::In { seconds, bytes_per_day, .. } = self.sampler.forecast()
+        if let Forecast::In {
+            seconds,
+            bytes_per_day,
+            ..
+        } = self.sampler.forecast()
             && seconds < FORECAST_ALARM.as_secs()
         {
             let hours = seconds / 3600;
@@ -330,8 +382,9 @@ impl Alarms {
                 mib(bytes_per_day),
                 self.clients.describe_dominant_client()
             );
-            let to_do =
-                format!("Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines.");
+            let to_do = format!(
+                "Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines."
+            );
             found.push(Finding::new(Code::DiskForecast, me, cause, to_do));
         }
 
@@ -343,17 +396,28 @@ impl Alarms {
     }
 
     fn slow_disk(&self) -> Option<String> {
-        let began_ms = self.store.journal().stats().began_ms.load(Ordering::Relaxed);
+        let began_ms = self
+            .store
+            .journal()
+            .stats()
+            .began_ms
+            .load(Ordering::Relaxed);
         let hangs = SteadyTime::from_millis(began_ms).elapsed();
         if began_ms > 0 && hangs > SYNC_HUNG_AFTER {
-            return Some(format!("The disk has not finished writing for {} s.", hangs.as_secs()));
+            return Some(format!(
+                "The disk has not finished writing for {} s.",
+                hangs.as_secs()
+            ));
         }
         let p99_ms = self.sampler.slow_sync_ms()?;
         let (late_percent, _) = self.membership.lateness();
         if late_percent >= LATE_PERCENT {
             return None;
         }
-        Some(format!("The disk is slow: in the last minute, 1 of 100 syncs took {} ms or more.", p99_ms / 2))
+        Some(format!(
+            "The disk is slow: in the last minute, 1 of 100 syncs took {} ms or more.",
+            p99_ms / 2
+        ))
     }
 
     fn findings_of_the_store(&self) -> Vec<Finding> {
@@ -370,15 +434,29 @@ impl Alarms {
         }
 
         if self.disk.health().index_slow {
-            let cause = format!("The index is busy with one step for {} s.", progress.busy_for().as_secs());
-            found.push(Finding::new(Code::IndexSlow, me, cause, "Look at the disk."));
+            let cause = format!(
+                "The index is busy with one step for {} s.",
+                progress.busy_for().as_secs()
+            );
+            found.push(Finding::new(
+                Code::IndexSlow,
+                me,
+                cause,
+                "Look at the disk.",
+            ));
         }
 
         if self.store.overlay_bytes() > OVERLAY_BYTES_MAX / 2 {
             let top_clients = self.clients.describe_dominant_client();
-            let cause =
-                format!("Writes come faster than they can be indexed. Some may be refused with 503.{top_clients}");
-            found.push(Finding::new(Code::IndexBehind, me, cause, "Write more slowly, or add machines."));
+            let cause = format!(
+                "Writes come faster than they can be indexed. Some may be refused with 503.{top_clients}"
+            );
+            found.push(Finding::new(
+                Code::IndexBehind,
+                me,
+                cause,
+                "Write more slowly, or add machines.",
+            ));
         }
 
         found.extend(self.corruption());
@@ -392,14 +470,23 @@ impl Alarms {
         reported.times = damage.times;
 
         let is_unreadable = !self.store.gaps().is_empty();
-        let (partition, detail) = damage.last.map_or((None, String::new()), |(at, detail)| (Some(at), detail));
+        let (partition, detail) = damage
+            .last
+            .map_or((None, String::new()), |(at, detail)| (Some(at), detail));
         let location = match partition {
-            Some(partition) if reported.has_grown || is_unreadable => format!("partition {partition}: {detail}"),
+            Some(partition) if reported.has_grown || is_unreadable => {
+                format!("partition {partition}: {detail}")
+            }
             None if reported.has_grown || is_unreadable => "a part of the index".to_owned(),
             Some(_) | None => return None,
         };
 
-        let copies = match self.control.state().layout.has_others(self.cluster.who.node) {
+        let copies = match self
+            .control
+            .state()
+            .layout
+            .has_others(self.cluster.who.node)
+        {
             true => "The other machines serve it, unless its bucket has only one copy.",
             false => "This machine has the only copy.",
         };
@@ -412,7 +499,13 @@ impl Alarms {
     fn findings_of_this_node(&self) -> Vec<Finding> {
         let me = self.me();
         let mut found = self.duplicate_node_findings();
-        if let Some(LossView { why: Some(why), merged, partitions, is_blocked }) = self.durability.loss() {
+        if let Some(LossView {
+            why: Some(why),
+            merged,
+            partitions,
+            is_blocked,
+        }) = self.durability.loss()
+        {
             let cause = format!(
                 "This machine lost data that it had confirmed: {why}. It copies the data back from the other \
                  machines, and answers no requests until then: {merged} of {partitions} parts are back."
@@ -437,11 +530,20 @@ impl Alarms {
             found.push(Finding::new(Code::Removed, me, cause, to_do));
         }
 
-        if let Some((cause, to_do)) =
-            self.configuration.now().certificate.as_ref().and_then(|view| view.expiry(WallTime::now().as_millis()))
+        if let Some((cause, to_do)) = self
+            .configuration
+            .now()
+            .certificate
+            .as_ref()
+            .and_then(|view| view.expiry(WallTime::now().as_millis()))
         {
             let cause = format!("{cause}.");
-            found.push(Finding::new(Code::CertificateEnds, me, cause, as_sentence(to_do)));
+            found.push(Finding::new(
+                Code::CertificateEnds,
+                me,
+                cause,
+                as_sentence(to_do),
+            ));
         }
 
         found.extend(self.stuck_transfer());
@@ -450,7 +552,11 @@ impl Alarms {
     }
 
     fn dropped_log_lines(&self) -> Option<Finding> {
-        let LogCounts { flooded, lost, unshown } = self.black_box.logs()?.counts();
+        let LogCounts {
+            flooded,
+            lost,
+            unshown,
+        } = self.black_box.logs()?.counts();
         let mut reported = self.dropped_log_lines.lock();
         if flooded + lost + unshown <= *reported {
             return None;
@@ -462,7 +568,8 @@ impl Alarms {
                 "Nothing reads the output of this machine: {unshown} lines of its log were not shown there since the \
                  start. They are in `ringfort logs`."
             );
-            let to_do = "Look at what takes its output: the system journal, a pipe, or a stopped terminal.";
+            let to_do =
+                "Look at what takes its output: the system journal, a pipe, or a stopped terminal.";
             return Some(Finding::new(Code::LogDropped, self.me(), cause, to_do));
         }
 
@@ -476,8 +583,15 @@ impl Alarms {
 
     fn stuck_transfer(&self) -> Option<Finding> {
         let progress = self.handoff.progress();
-        let left = if self.handoff.pause().is_some() { 0 } else { progress.partitions };
-        let still_ms = self.still.lock().look(left, progress.bytes, SteadyTime::now().as_millis());
+        let left = if self.handoff.pause().is_some() {
+            0
+        } else {
+            progress.partitions
+        };
+        let still_ms = self
+            .still
+            .lock()
+            .look(left, progress.bytes, SteadyTime::now().as_millis());
         if still_ms < millis(TRANSFER_STUCK) {
             return None;
         }
@@ -500,10 +614,16 @@ impl Alarms {
         {
             let reason = private(&pause.reason);
             let until = time::rfc3339(pause.until_ms);
-            let cause =
-                format!("Copying is paused until {until} ({reason}), and some machines do not have all of their data.");
+            let cause = format!(
+                "Copying is paused until {until} ({reason}), and some machines do not have all of their data."
+            );
             let to_do = "Let it go on: `ringfort ring resume`.";
-            found.push(Finding::new(Code::HandoffPaused, Subject::Cluster, cause, to_do));
+            found.push(Finding::new(
+                Code::HandoffPaused,
+                Subject::Cluster,
+                cause,
+                to_do,
+            ));
         }
         found.extend(self.clock_findings());
         found
@@ -514,31 +634,60 @@ impl Alarms {
         let own_label = self.own_label();
         let mut found = Vec::new();
         let mut suspicions = BTreeMap::new();
-        for (node, member) in state.members.iter().filter(|(_, member)| member.state != MemberState::Removed) {
+        for (node, member) in state
+            .members
+            .iter()
+            .filter(|(_, member)| member.state != MemberState::Removed)
+        {
             if let Some(seen) = peer_status.get(node)
                 && *node != self.cluster.who.node
             {
                 let exit_reason = self.ends.end_told(*node, seen);
                 if self.ends.is_rescued(*node, seen) {
-                    found.push(crash_loop(*node, member, exit_reason.as_deref().unwrap_or_default()));
+                    found.push(crash_loop(
+                        *node,
+                        member,
+                        exit_reason.as_deref().unwrap_or_default(),
+                    ));
                 }
 
                 let why = self.membership.reach.why(*node);
                 found.extend(links::broken_link(*node, member, seen, &own_label, &why));
-                let (round_trip, throughput) = (self.cluster.round_trip(*node), self.control.group.throughput(*node));
-                found.extend(links::slow_link(*node, member, seen, &own_label, round_trip, throughput));
-                let heard = seen.is_heard(SteadyTime::now().as_millis()) || self.cluster.hears(*node);
+                let (round_trip, throughput) = (
+                    self.cluster.round_trip(*node),
+                    self.control.group.throughput(*node),
+                );
+                found.extend(links::slow_link(
+                    *node, member, seen, &own_label, round_trip, throughput,
+                ));
+                let heard =
+                    seen.is_heard(SteadyTime::now().as_millis()) || self.cluster.hears(*node);
                 let trouble = self.membership.reach.trouble(*node);
-                let evidence = members::PeerEvidence { exit_reason, trouble, is_sending: heard };
+                let evidence = members::PeerEvidence {
+                    exit_reason,
+                    trouble,
+                    is_sending: heard,
+                };
                 found.extend(members::down_findings(*node, member, seen, evidence));
                 let breaks = self.membership.reach.breaks(*node);
-                found.extend(links::flapping_link(*node, member, seen, &own_label, breaks));
+                found.extend(links::flapping_link(
+                    *node, member, seen, &own_label, breaks,
+                ));
                 suspicions.insert(*node, self.membership.doubts(*node));
             }
         }
 
-        let name = |node: &NodeId| state.members.get(node).map_or("", |member| member.name.as_str());
-        found.extend(links::flapping_members(self.cluster.who.node, &suspicions, name));
+        let name = |node: &NodeId| {
+            state
+                .members
+                .get(node)
+                .map_or("", |member| member.name.as_str())
+        };
+        found.extend(links::flapping_members(
+            self.cluster.who.node,
+            &suspicions,
+            name,
+        ));
         found
     }
 
@@ -547,21 +696,43 @@ impl Alarms {
         let steady_ms = SteadyTime::now().as_millis();
         let wall_ms = WallTime::now().as_millis();
         let ahead = |(node, seen): (&NodeId, &PeerState)| {
-            let its_ms = seen.wall_ms(steady_ms).filter(|_| seen.status == Status::Up)?;
-            let ahead = i64::try_from(its_ms).ok()?.saturating_sub(i64::try_from(wall_ms).ok()?);
+            let its_ms = seen
+                .wall_ms(steady_ms)
+                .filter(|_| seen.status == Status::Up)?;
+            let ahead = i64::try_from(its_ms)
+                .ok()?
+                .saturating_sub(i64::try_from(wall_ms).ok()?);
             Some((*node, ahead))
         };
-        let clocks: Vec<(NodeId, i64)> = self.cluster.peer_status().iter().filter_map(ahead).chain([(me, 0)]).collect();
+        let clocks: Vec<(NodeId, i64)> = self
+            .cluster
+            .peer_status()
+            .iter()
+            .filter_map(ahead)
+            .chain([(me, 0)])
+            .collect();
 
-        let jumped = self.clock.jumped_ms().map(|jumped_ms| clock_jump(me, &self.cluster.who.name, jumped_ms));
+        let jumped = self
+            .clock
+            .jumped_ms()
+            .map(|jumped_ms| clock_jump(me, &self.cluster.who.name, jumped_ms));
         let has_jump_finding = |node| node == me && jumped.is_some();
         let wrong = judge::skewed(&clocks, me);
-        let mine_ms = wrong.iter().find(|(node, _)| *node == me).map_or(0, |(_, off_ms)| off_ms.saturating_neg());
-        self.cluster.behind_ms.store(u64::try_from(mine_ms).unwrap_or(0), Ordering::Relaxed);
+        let mine_ms = wrong
+            .iter()
+            .find(|(node, _)| *node == me)
+            .map_or(0, |(_, off_ms)| off_ms.saturating_neg());
+        self.cluster
+            .behind_ms
+            .store(u64::try_from(mine_ms).unwrap_or(0), Ordering::Relaxed);
 
-        let wrong = wrong.into_iter().filter(|(node, _)| !has_jump_finding(*node));
+        let wrong = wrong
+            .into_iter()
+            .filter(|(node, _)| !has_jump_finding(*node));
         let state = self.control.state();
-        let mut found: Vec<Finding> = wrong.map(|(node, off_ms)| clock_skew(&state, node, off_ms)).collect();
+        let mut found: Vec<Finding> = wrong
+            .map(|(node, off_ms)| clock_skew(&state, node, off_ms))
+            .collect();
         found.extend(jumped);
         found
     }
@@ -574,22 +745,28 @@ impl AllAlarms {
         let unanswered = &self.unanswered;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {
             let follows = alarm.follows_from.as_deref() == Some(Code::MemberVanished.name());
-            let reports_gone =
-                alarm.code == Code::MemberVanished.name() || follows && alarm.code == Code::MemberDown.name();
+            let reports_gone = alarm.code == Code::MemberVanished.name()
+                || follows && alarm.code == Code::MemberDown.name();
             !reports_gone || alarm.node.is_none_or(|node| unanswered.contains_key(&node))
         });
     }
 
     fn add(&mut self, node: NodeId, json: &Blob) {
         let Ok(alarm) = serde_json::from_slice::<AlarmDocument>(&json.0) else {
-            self.unanswered.insert(node, "its answer is not understood".to_owned());
+            self.unanswered
+                .insert(node, "its answer is not understood".to_owned());
             return;
         };
 
-        let same = |other: &&mut ReportedAlarm| other.alarm.code == alarm.code && other.alarm.subject == alarm.subject;
+        let same = |other: &&mut ReportedAlarm| {
+            other.alarm.code == alarm.code && other.alarm.subject == alarm.subject
+        };
         match self.alarms.iter_mut().find(same) {
             Some(known) => known.told_by.push(node),
-            None => self.alarms.push(ReportedAlarm { alarm, told_by: vec![node] }),
+            None => self.alarms.push(ReportedAlarm {
+                alarm,
+                told_by: vec![node],
+            }),
         }
     }
 }
@@ -597,8 +774,9 @@ impl AllAlarms {
 fn crash_loop(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
     let name = &member.name;
     let cause = format!("Machine `{name}` fails at every start: it {exit_reason}.");
-    let to_do =
-        format!("Run `ringfort rescue` on `{name}`. Its console, at the address that devices use, says the same.");
+    let to_do = format!(
+        "Run `ringfort rescue` on `{name}`. Its console, at the address that devices use, says the same."
+    );
     Finding::new(Code::CrashLoop, Subject::Node(node), cause, to_do)
 }
 
@@ -612,20 +790,30 @@ fn clock_skew(state: &State, node: NodeId, off_ms: i64) -> Finding {
     );
     let to_do = "Correct the clock, and use NTP to keep it correct.";
     // A clock that is being set is briefly wrong, and gossip about it is a few seconds old.
-    Finding { doubt_ms: millis(CLOCK_SKEW_GRACE), ..Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do) }
+    Finding {
+        doubt_ms: millis(CLOCK_SKEW_GRACE),
+        ..Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do)
+    }
 }
 
 fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
     let (direction, harm) = if jumped_ms > 0 {
         let days = CLOCK_BELIEVED_AFTER.as_secs() / 86_400;
-        let kept =
-            format!("values that seem to have expired then come back, because nothing is deleted for {days} days");
+        let kept = format!(
+            "values that seem to have expired then come back, because nothing is deleted for {days} days"
+        );
         ("forward", kept)
     } else {
-        ("back", "until then, new values with a TTL expire too early".to_owned())
+        (
+            "back",
+            "until then, new values with a TTL expire too early".to_owned(),
+        )
     };
 
-    let cause = format!("The clock of machine `{name}` went {direction} by {}.", lasting(jumped_ms.unsigned_abs()));
+    let cause = format!(
+        "The clock of machine `{name}` went {direction} by {}.",
+        lasting(jumped_ms.unsigned_abs())
+    );
     let to_do = format!(
         "If the clock is correct now, do nothing. If not, correct it, and use NTP to keep it correct: \
                          {harm}."
@@ -636,7 +824,10 @@ fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
 /// Capitalizes the first letter and appends a full stop.
 fn as_sentence(text: &str) -> String {
     let mut letters = text.chars();
-    let first = letters.next().map(|first| first.to_uppercase().to_string()).unwrap_or_default();
+    let first = letters
+        .next()
+        .map(|first| first.to_uppercase().to_string())
+        .unwrap_or_default();
     format!("{first}{}.", letters.as_str())
 }
 

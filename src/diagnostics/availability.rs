@@ -83,9 +83,15 @@ pub struct OutageView {
 impl fmt::Display for AvailabilityView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "Availability since {}: {} %.", self.since, self.percent)?;
-        self.outages
-            .iter()
-            .try_for_each(|it| writeln!(f, "Outage at {}, for {}: {}.", it.at, lasting(it.seconds * 1000), it.cause))
+        self.outages.iter().try_for_each(|it| {
+            writeln!(
+                f,
+                "Outage at {}, for {}: {}.",
+                it.at,
+                lasting(it.seconds * 1000),
+                it.cause
+            )
+        })
     }
 }
 
@@ -126,8 +132,13 @@ impl Availability {
                 .replace(boot_time)
                 .is_some_and(|before| boot_time.since(before) <= Duration::from_millis(AWAY_MS));
             self.is_up.store(cause.is_none(), Ordering::Relaxed);
-            let since = if was_watching { Since::Watching } else { Since::Away };
-            let is_new = !dates::is_too_early(now_ms) && self.record.lock().look(now_ms, since, cause);
+            let since = if was_watching {
+                Since::Watching
+            } else {
+                Since::Away
+            };
+            let is_new =
+                !dates::is_too_early(now_ms) && self.record.lock().look(now_ms, since, cause);
 
             if self.stopping.has_begun() {
                 return self.record.save().await;
@@ -148,35 +159,64 @@ impl Availability {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let health = self.disk.health();
-        if state.unfinished_restores().any(|restore| !restore.closed.is_empty()) {
+        if state
+            .unfinished_restores()
+            .any(|restore| !restore.closed.is_empty())
+        {
             return Some("a restore kept buckets closed".to_owned());
         }
         if !self.sinks.full_logs().is_empty() {
             return Some("a change log was full, so its bucket took no writes".to_owned());
         }
 
-        let cannot_write = |node: &NodeId| match peer_status.get(node).and_then(|peer| peer.news.as_ref()) {
-            _ if *node == self.cluster.who.node => health.disk_full || health.keeps_nothing(),
-            news => news.is_some_and(|news| news.alarms.iter().any(|code| UNWRITABLE.contains(&code))),
-        };
+        let cannot_write =
+            |node: &NodeId| match peer_status.get(node).and_then(|peer| peer.news.as_ref()) {
+                _ if *node == self.cluster.who.node => health.disk_full || health.keeps_nothing(),
+                news => news
+                    .is_some_and(|news| news.alarms.iter().any(|code| UNWRITABLE.contains(&code))),
+            };
         let (unwritable, writable): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.cluster.serving().into_iter().partition(cannot_write);
         let margins = survives::survives(&state.layout, &writable, &state.user_numbers());
-        if [margins.strict, margins.weak].into_iter().flatten().all(|it| it.machines.left.is_some()) {
+        if [margins.strict, margins.weak]
+            .into_iter()
+            .flatten()
+            .all(|it| it.machines.left.is_some())
+        {
             return None;
         }
 
         let names = |wanted: &dyn Fn(&NodeId) -> bool| {
-            let members = state.members.keys().filter(|node| wanted(node)).filter_map(|node| state.member(*node));
-            members.map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
+            let members = state
+                .members
+                .keys()
+                .filter(|node| wanted(node))
+                .filter_map(|node| state.member(*node));
+            members
+                .map(|member| member.name.as_str())
+                .collect::<Vec<_>>()
+                .join(", ")
         };
         let parts = [
-            (names(&|node| !writable.contains(node) && !unwritable.contains(node)), "did not serve"),
-            (names(&|node| unwritable.contains(node)), "could not write to disk"),
+            (
+                names(&|node| !writable.contains(node) && !unwritable.contains(node)),
+                "did not serve",
+            ),
+            (
+                names(&|node| unwritable.contains(node)),
+                "could not write to disk",
+            ),
         ];
-        let parts: Vec<_> =
-            parts.into_iter().filter(|(who, _)| !who.is_empty()).map(|(who, what)| format!("{who} {what}")).collect();
-        Some(if parts.is_empty() { "too few copies were complete".to_owned() } else { parts.join(", and ") })
+        let parts: Vec<_> = parts
+            .into_iter()
+            .filter(|(who, _)| !who.is_empty())
+            .map(|(who, what)| format!("{who} {what}"))
+            .collect();
+        Some(if parts.is_empty() {
+            "too few copies were complete".to_owned()
+        } else {
+            parts.join(", and ")
+        })
     }
 
     pub fn record(&self) -> Record {
@@ -185,8 +225,10 @@ impl Availability {
 
     /// Merges the records of all machines.
     pub async fn view(&self) -> AvailabilityView {
-        let (records, unanswered) =
-            self.cluster.ask_all(Question::Availability, ASK_WITHIN, async { self.record() }).await;
+        let (records, unanswered) = self
+            .cluster
+            .ask_all(Question::Availability, ASK_WITHIN, async { self.record() })
+            .await;
         let summary = Summary::of(&records, self.cluster.time_ms());
 
         let outage = |span: &Span| OutageView {
@@ -200,14 +242,25 @@ impl Availability {
             until: time::rfc3339(summary.to_ms),
             down_s: summary.down_ms().div_ceil(1000),
             outage_count: summary.outages.len(),
-            outages: summary.outages.iter().rev().take(OUTAGES_MAX).map(outage).collect(),
+            outages: summary
+                .outages
+                .iter()
+                .rev()
+                .take(OUTAGES_MAX)
+                .map(outage)
+                .collect(),
             unanswered,
         }
     }
 
     /// Like [`Self::view`], but up to `CACHE_TTL` old.
     pub async fn recent_view(&self) -> AvailabilityView {
-        if let Some((_, view)) = self.cached.lock().clone().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
+        if let Some((_, view)) = self
+            .cached
+            .lock()
+            .clone()
+            .filter(|(at, _)| at.elapsed() < CACHE_TTL)
+        {
             return view;
         }
         let view = self.view().await;
@@ -227,6 +280,8 @@ impl Subsystem for Availability {
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        Some(BundlePart::of_all_machines("availability", async { json!(self.view().await) }))
+        Some(BundlePart::of_all_machines("availability", async {
+            json!(self.view().await)
+        }))
     }
 }

@@ -22,7 +22,9 @@ use crate::logs::Logs;
 use crate::timeline::TIMELINE_DIR;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX, LOG_SEGMENT_BYTES};
+use ringfort_base::limits::{
+    BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX, LOG_SEGMENT_BYTES,
+};
 use ringfort_base::{sort, time};
 use ringfort_observe::logline;
 use ringfort_proto::control::State;
@@ -72,7 +74,8 @@ pub(super) const LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURE
 
 // The logs, indexes and crash reports of one node must fit into its box.
 const _: () = assert!(
-    BOX_LOG_BYTES_MAX + 2 * BOX_OTHER_BYTES_MAX + BOX_INDEX_BYTES_MAX + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX
+    BOX_LOG_BYTES_MAX + 2 * BOX_OTHER_BYTES_MAX + BOX_INDEX_BYTES_MAX + CRASH_BYTES_PER_NODE_MAX
+        <= BOX_BYTES_MAX
 );
 
 struct Open {
@@ -128,7 +131,9 @@ impl BlackBox {
 
     /// Sends new lines of this node's logs to its watchers until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let Some(logs) = self.logs().cloned() else { return };
+        let Some(logs) = self.logs().cloned() else {
+            return;
+        };
         let mut written = logs.written();
         let mut moved = self.control.watch_index();
         let mut filled = self.filled.subscribe();
@@ -166,7 +171,10 @@ impl BlackBox {
 
     /// Sends the next batch. Returns whether the watcher then has the whole log.
     async fn send_tail(&self, to: NodeId, log: &'static str, progress: &mut Progress) -> bool {
-        if progress.not_before.is_some_and(|not_before| time::mono() < not_before) {
+        if progress
+            .not_before
+            .is_some_and(|not_before| time::mono() < not_before)
+        {
             return false;
         }
         let sent = self.try_send_tail(to, log, progress).await;
@@ -179,7 +187,12 @@ impl BlackBox {
     }
 
     /// `None` if the watcher did not answer or refused, or if the local log is unreadable.
-    async fn try_send_tail(&self, to: NodeId, log: &'static str, progress: &mut Progress) -> Option<bool> {
+    async fn try_send_tail(
+        &self,
+        to: NodeId,
+        log: &'static str,
+        progress: &mut Progress,
+    ) -> Option<bool> {
         let reader = logs::reader(self.blackbox_dir().join(log));
         if reader.bytes().ok()? == 0 {
             return Some(true);
@@ -187,8 +200,16 @@ impl BlackBox {
         let position = progress.position;
         let mut known = None;
         if position.is_none() {
-            let Ok(DiagnosisResponse::LogEnd(end)) =
-                self.cluster.diagnose(to, &DiagnosisRequest::LogEnd { log: log.to_owned() }, ASK_WITHIN).await
+            let Ok(DiagnosisResponse::LogEnd(end)) = self
+                .cluster
+                .diagnose(
+                    to,
+                    &DiagnosisRequest::LogEnd {
+                        log: log.to_owned(),
+                    },
+                    ASK_WITHIN,
+                )
+                .await
             else {
                 return None;
             };
@@ -198,13 +219,23 @@ impl BlackBox {
             let position = position.map_or_else(|| position_behind(&reader, known), Ok);
             position
                 .and_then(|position| tail(&reader, position))
-                .map_err(|source| NodeError::Io { doing: READING, source })
+                .map_err(|source| NodeError::Io {
+                    doing: READING,
+                    source,
+                })
         });
         let Tail { lines, next, ended } = read.await.ok()?;
         if !lines.is_empty() {
             let Ok(DiagnosisResponse::LogEnd(_)) = self
                 .cluster
-                .diagnose(to, &DiagnosisRequest::KeepLines { log: log.to_owned(), lines }, ASK_WITHIN)
+                .diagnose(
+                    to,
+                    &DiagnosisRequest::KeepLines {
+                        log: log.to_owned(),
+                        lines,
+                    },
+                    ASK_WITHIN,
+                )
                 .await
             else {
                 return None;
@@ -225,37 +256,56 @@ impl BlackBox {
 
     /// The directory of the local copy of another node's log.
     pub(crate) fn box_of(&self, node: NodeId, log: &str) -> PathBuf {
-        self.blackbox_dir().join(PEERS_DIR).join(node.to_string()).join(log)
+        self.blackbox_dir()
+            .join(PEERS_DIR)
+            .join(node.to_string())
+            .join(log)
     }
 
     /// Reports the last stamp in the local copy of a log of `from`.
     pub async fn box_end(&self, from: NodeId, log: String) -> DiagnosisResponse {
-        self.with_box(from, log, |open| DiagnosisResponse::LogEnd(open.last)).await
+        self.with_box(from, log, |open| DiagnosisResponse::LogEnd(open.last))
+            .await
     }
 
     /// Appends lines of another node to the local copy.
-    pub async fn keep_lines(&self, from: NodeId, log: String, lines: Vec<Blob>) -> DiagnosisResponse {
+    pub async fn keep_lines(
+        &self,
+        from: NodeId,
+        log: String,
+        lines: Vec<Blob>,
+    ) -> DiagnosisResponse {
         if lines.len() > BOX_LINES_MAX || self.disk.check_space().is_err() {
-            return DiagnosisResponse::Refused("there is no room for lines of others now".to_owned());
+            return DiagnosisResponse::Refused(
+                "there is no room for lines of others now".to_owned(),
+            );
         }
         let append = move |open: &mut Open| {
             // A page that is sent twice contains the last stored line.
-            let is_last = |line: &Blob| logs::read_mark(&line.0).is_some_and(|mark| Some(mark.stamp) == open.last);
+            let is_last = |line: &Blob| {
+                logs::read_mark(&line.0).is_some_and(|mark| Some(mark.stamp) == open.last)
+            };
             let known = lines.iter().position(is_last).map_or(0, |at| at + 1);
             for line in lines.into_iter().skip(known) {
                 // Accept only new lines that the sender wrote itself.
-                let mark =
-                    logs::read_mark(&line.0).filter(|mark| open.last.is_none_or(|last| follows(mark.stamp, last)));
+                let mark = logs::read_mark(&line.0)
+                    .filter(|mark| open.last.is_none_or(|last| follows(mark.stamp, last)));
                 let is_own = logline::head(&line.0).is_some_and(|head| head.key.node == from);
-                let Some(mark) = mark.filter(|_| is_own) else { continue };
+                let Some(mark) = mark.filter(|_| is_own) else {
+                    continue;
+                };
                 if open.writer.append(&mark, &line.0).is_err() {
-                    return DiagnosisResponse::Refused("lines of another node could not be written".to_owned());
+                    return DiagnosisResponse::Refused(
+                        "lines of another node could not be written".to_owned(),
+                    );
                 }
                 open.last = Some(mark.stamp);
             }
             match open.writer.flush() {
                 Ok(()) => DiagnosisResponse::LogEnd(open.last),
-                Err(_full) => DiagnosisResponse::Refused("lines of another node could not be written".to_owned()),
+                Err(_full) => DiagnosisResponse::Refused(
+                    "lines of another node could not be written".to_owned(),
+                ),
             }
         };
         self.with_box(from, log, append).await
@@ -268,29 +318,38 @@ impl BlackBox {
         log: String,
         work: impl FnOnce(&mut Open) -> DiagnosisResponse + Send + 'static,
     ) -> DiagnosisResponse {
-        let Some(log) = LOGS.into_iter().find(|known| *known == log) else { return DiagnosisResponse::Nothing };
+        let Some(log) = LOGS.into_iter().find(|known| *known == log) else {
+            return DiagnosisResponse::Nothing;
+        };
         let boxes = Arc::clone(&self.open);
         let dir = self.box_of(of, log);
         let peers = self.blackbox_dir().join(PEERS_DIR);
         let done = worker::block("keeping lines of another node", move || {
             let mut boxes = boxes.lock();
             if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((of, log)) {
-                let opened =
-                    open(&dir, log).map_err(|source| NodeError::Io { doing: "opening a black box", source })?;
+                let opened = open(&dir, log).map_err(|source| NodeError::Io {
+                    doing: "opening a black box",
+                    source,
+                })?;
                 vacant.insert(opened);
                 // Remove the oldest box if there are too many.
                 if let Some(gone) = make_room(&peers, of) {
                     boxes.retain(|(node, _), _| *node != gone);
                 }
             }
-            Ok(boxes.get_mut(&(of, log)).map_or(DiagnosisResponse::Nothing, work))
+            Ok(boxes
+                .get_mut(&(of, log))
+                .map_or(DiagnosisResponse::Nothing, work))
         });
         done.await.unwrap_or(DiagnosisResponse::Nothing)
     }
 
     /// Starts storing the log of this process in the data directory. Only the first call counts.
     pub fn keep_log(&self, logs: &Logs) {
-        if let Err(error) = logs.keep(&self.blackbox_dir().join(logs::LOG_DIR), self.cluster.who.node) {
+        if let Err(error) = logs.keep(
+            &self.blackbox_dir().join(logs::LOG_DIR),
+            self.cluster.who.node,
+        ) {
             tracing::error!(%error, "the log cannot be kept on disk; it goes to standard error only");
         }
         self.cluster.stamp_with(Arc::new(logs.clone()));
@@ -316,8 +375,17 @@ fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
     let Some(known) = known else { return Ok(0) };
     // Find that line, or the one before it if a power cut lost it.
     for since in [known, 0] {
-        let want = Want { since, until: known, lines_max: 1, ..Want::default() };
-        if let Some(line) = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything)?.lines.first() {
+        let want = Want {
+            since,
+            until: known,
+            lines_max: 1,
+            ..Want::default()
+        };
+        if let Some(line) = reader
+            .page(ReadFrom::Before(u64::MAX), &want, &Everything)?
+            .lines
+            .first()
+        {
             return Ok(line.position + line.bytes.len() as u64 + 1);
         }
     }
@@ -326,15 +394,34 @@ fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
 
 fn tail(reader: &Reader, position: u64) -> io::Result<Tail> {
     let from = position.max(reader.end()?.saturating_sub(BOX_TAIL_BYTES_MAX));
-    let want = Want { bytes_max: BOX_PAGE_BYTES_MAX, lines_max: BOX_LINES_MAX, ..Want::default() };
+    let want = Want {
+        bytes_max: BOX_PAGE_BYTES_MAX,
+        lines_max: BOX_LINES_MAX,
+        ..Want::default()
+    };
     let page = reader.page(ReadFrom::From(from), &want, &Everything)?;
-    let lines = page.lines.into_iter().map(|line| Blob(line.bytes.into())).collect();
-    Ok(Tail { lines, next: page.next, ended: page.ended })
+    let lines = page
+        .lines
+        .into_iter()
+        .map(|line| Blob(line.bytes.into()))
+        .collect();
+    Ok(Tail {
+        lines,
+        next: page.next,
+        ended: page.ended,
+    })
 }
 
 fn open(dir: &Path, log: &str) -> io::Result<Open> {
-    let total_bytes = if log == logs::LOG_DIR { BOX_LOG_BYTES_MAX } else { BOX_OTHER_BYTES_MAX };
-    let bounds = Bounds { segment_bytes: LOG_SEGMENT_BYTES.min(total_bytes / 4), total_bytes };
+    let total_bytes = if log == logs::LOG_DIR {
+        BOX_LOG_BYTES_MAX
+    } else {
+        BOX_OTHER_BYTES_MAX
+    };
+    let bounds = Bounds {
+        segment_bytes: LOG_SEGMENT_BYTES.min(total_bytes / 4),
+        total_bytes,
+    };
     let writer = Writer::open(dir, bounds, logs::read_mark)?;
     let last = writer.reader().tail(1)?.first().map(|line| line.mark.stamp);
     Ok(Open { writer, last })
@@ -343,8 +430,14 @@ fn open(dir: &Path, log: &str) -> io::Result<Open> {
 /// If there are too many boxes, removes the least recently written one and returns its node.
 fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
     let written = |dir: &Path| {
-        let files = LOGS.iter().filter_map(|log| std::fs::read_dir(dir.join(log)).ok()).flatten().flatten();
-        files.filter_map(|file| file.metadata().ok()?.modified().ok()).max()
+        let files = LOGS
+            .iter()
+            .filter_map(|log| std::fs::read_dir(dir.join(log)).ok())
+            .flatten()
+            .flatten();
+        files
+            .filter_map(|file| file.metadata().ok()?.modified().ok())
+            .max()
     };
     let mut boxes: Vec<_> = std::fs::read_dir(peers)
         .ok()?
@@ -366,22 +459,37 @@ fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
 /// The nodes that keep the logs of `me`: the next two that own partitions, preferring other zones.
 pub(super) fn watchers(me: NodeId, state: &State) -> Vec<NodeId> {
     let owns = |node: &NodeId| state.layout.lists(*node);
-    let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+    let members = state
+        .members
+        .iter()
+        .filter(|(_, member)| member.state != MemberState::Removed);
     let others: Vec<(NodeId, &str)> = members
         .filter(|(node, _)| **node != me && owns(node))
         .map(|(node, member)| (*node, member.zone.as_str()))
         .collect();
-    let zone = state.members.get(&me).map_or("", |member| member.zone.as_str());
+    let zone = state
+        .members
+        .get(&me)
+        .map_or("", |member| member.zone.as_str());
     next_of(me, zone, &others)
 }
 
 fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
     let mut others = others.to_vec();
     // Higher ids first, then wrap around to the lowest.
-    sort::by_key(&mut others, |(node, theirs)| (*theirs == zone, *node < me, *node));
+    sort::by_key(&mut others, |(node, theirs)| {
+        (*theirs == zone, *node < me, *node)
+    });
     let mut zones = BTreeSet::new();
-    let (first, rest): (Vec<_>, Vec<_>) = others.into_iter().partition(|(_, zone)| zones.insert(*zone));
-    first.into_iter().chain(rest).map(|(node, _)| node).take(WATCHERS).collect()
+    let (first, rest): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .partition(|(_, zone)| zones.insert(*zone));
+    first
+        .into_iter()
+        .chain(rest)
+        .map(|(node, _)| node)
+        .take(WATCHERS)
+        .collect()
 }
 
 #[cfg(test)]
@@ -397,12 +505,21 @@ mod tests {
     #[test]
     fn the_next_two_keep_the_logs_and_those_of_other_zones_before_all() {
         let next = |me: u64, zone: &str, others: &[(u64, &'static str)]| {
-            let others: Vec<_> = others.iter().map(|(node, zone)| (NodeId(*node), *zone)).collect();
-            next_of(NodeId(me), zone, &others).into_iter().map(|node| node.0).collect::<Vec<_>>()
+            let others: Vec<_> = others
+                .iter()
+                .map(|(node, zone)| (NodeId(*node), *zone))
+                .collect();
+            next_of(NodeId(me), zone, &others)
+                .into_iter()
+                .map(|node| node.0)
+                .collect::<Vec<_>>()
         };
         assert_eq!(next(2, "a", &[(1, "a"), (3, "a"), (4, "a")]), [3, 4]);
         assert_eq!(next(4, "a", &[(1, "a"), (2, "a"), (3, "a")]), [1, 2]);
-        assert_eq!(next(1, "a", &[(2, "a"), (3, "b"), (4, "b"), (5, "c")]), [3, 5]);
+        assert_eq!(
+            next(1, "a", &[(2, "a"), (3, "b"), (4, "b"), (5, "c")]),
+            [3, 5]
+        );
         assert_eq!(next(1, "a", &[(2, "a"), (3, "b"), (4, "a")]), [3, 2]);
         assert_eq!(next(1, "a", &[(2, "a")]), [2]);
         assert_eq!(next(1, "a", &[]), Vec::<u64>::new());
@@ -424,7 +541,9 @@ mod tests {
                 spans: Vec::new(),
             };
             let line = record.encode();
-            log.writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+            log.writer
+                .append(&logs::read_mark(&line).unwrap(), &line)
+                .unwrap();
         }
         log.writer.flush().unwrap();
         let reader = log.writer.reader();
@@ -437,7 +556,9 @@ mod tests {
             got += tail.lines.len();
             position = tail.next;
             if tail.ended {
-                break logs::read_mark(&tail.lines.last().unwrap().0).unwrap().stamp;
+                break logs::read_mark(&tail.lines.last().unwrap().0)
+                    .unwrap()
+                    .stamp;
             }
         };
         assert!(begun.unwrap() > 1, "not all weeks");
@@ -450,15 +571,19 @@ mod tests {
     fn what_is_kept_of_one_node_has_a_bound_however_much_it_says() {
         let dir = tempfile::tempdir().unwrap();
         let mut kept = 0;
-        for (log, said, bound) in
-            [("log", 36 << 20, 31 << 20), ("timeline", 9 << 20, 8 << 20), ("figures", 9 << 20, 8 << 20)]
-        {
+        for (log, said, bound) in [
+            ("log", 36 << 20, 31 << 20),
+            ("timeline", 9 << 20, 8 << 20),
+            ("figures", 9 << 20, 8 << 20),
+        ] {
             let mut open = open(&dir.path().join(log), log).unwrap();
             let mut n = 0;
             let mut bytes = 0_u64;
             let of_log = || -> u64 {
                 let files = std::fs::read_dir(dir.path().join(log)).unwrap();
-                files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
+                files
+                    .map(|file| file.unwrap().metadata().unwrap().len())
+                    .sum()
             };
             let mut most = 0;
             while bytes < said {
@@ -474,17 +599,25 @@ mod tests {
                     spans: Vec::new(),
                 };
                 let line = record.encode();
-                open.writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+                open.writer
+                    .append(&logs::read_mark(&line).unwrap(), &line)
+                    .unwrap();
                 bytes += line.len() as u64;
                 if n % 100 == 0 {
                     open.writer.flush().unwrap();
                     most = most.max(of_log());
                 }
             }
-            assert!(most > bound / 2 && most <= bound + BOX_INDEX_BYTES_MAX / 3, "{log}: {most} bytes");
+            assert!(
+                most > bound / 2 && most <= bound + BOX_INDEX_BYTES_MAX / 3,
+                "{log}: {most} bytes"
+            );
             kept += most;
         }
-        assert!(kept + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX, "{kept} bytes");
+        assert!(
+            kept + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX,
+            "{kept} bytes"
+        );
     }
 
     #[test]

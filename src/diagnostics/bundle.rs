@@ -136,22 +136,42 @@ impl Bundle {
     /// The view, with the table of pseudonyms if the caller is the maker or an admin.
     pub fn view_for(&self, caller: &Caller) -> BundleView {
         // The maker may come back from another address, or in another session.
-        let identity = |caller: &Caller| Caller { from: None, session: None, ..caller.clone() };
+        let identity = |caller: &Caller| Caller {
+            from: None,
+            session: None,
+            ..caller.clone()
+        };
         let is_maker = self.maker.as_ref().map(identity) == Some(identity(caller));
-        let names = if is_maker || caller.may(Need::Admin) { self.names.clone() } else { BTreeMap::new() };
-        BundleView { names, ..self.view.clone() }
+        let names = if is_maker || caller.may(Need::Admin) {
+            self.names.clone()
+        } else {
+            BTreeMap::new()
+        };
+        BundleView {
+            names,
+            ..self.view.clone()
+        }
     }
 
     /// The file name.
     pub fn name(&self) -> String {
-        let ending = if self.view.encrypted { "zip.age" } else { "zip" };
+        let ending = if self.view.encrypted {
+            "zip.age"
+        } else {
+            "zip"
+        };
         format!("ringfort-{}.{ending}", self.view.id)
     }
 
     /// Extracts one file, so that a user can review it before the bundle is sent.
     pub fn file(&self, path: &str) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
-        ZipArchive::new(Cursor::new(&self.zip)).ok()?.by_name(path).ok()?.read_to_end(&mut bytes).ok()?;
+        ZipArchive::new(Cursor::new(&self.zip))
+            .ok()?
+            .by_name(path)
+            .ok()?
+            .read_to_end(&mut bytes)
+            .ok()?;
         Some(bytes)
     }
 }
@@ -173,8 +193,18 @@ fn value(document: impl Serialize) -> Result<Value, String> {
 async fn part(name: &'static str, source: &'static str, asked: Collector<'_>) -> Part {
     let begun = time::mono();
     let said = tokio::time::timeout(BUNDLE_PART_BUDGET, asked).await;
-    let said = said.unwrap_or_else(|_late| Err(format!("no answer within {} s", BUNDLE_PART_BUDGET.as_secs())));
-    Part { name, source, said, took_ms: time::millis(begun.elapsed()) }
+    let said = said.unwrap_or_else(|_late| {
+        Err(format!(
+            "no answer within {} s",
+            BUNDLE_PART_BUDGET.as_secs()
+        ))
+    });
+    Part {
+        name,
+        source,
+        said,
+        took_ms: time::millis(begun.elapsed()),
+    }
 }
 
 /// Makes support bundles, and keeps the last few in memory.
@@ -203,7 +233,10 @@ pub struct Bundles {
 }
 
 impl Bundles {
-    #[expect(clippy::too_many_arguments, reason = "a subsystem names each of its dependencies")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "a subsystem names each of its dependencies"
+    )]
     pub fn new(
         runtime: &Runtime,
         subsystems: Subsystems,
@@ -247,58 +280,137 @@ impl Bundles {
     }
 
     pub fn get(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
-        let missing = || NodeError::NotFound { what: "bundle", name: id.to_owned() };
-        self.list().into_iter().find(|bundle| bundle.view.id == id).ok_or_else(missing)
+        let missing = || NodeError::NotFound {
+            what: "bundle",
+            name: id.to_owned(),
+        };
+        self.list()
+            .into_iter()
+            .find(|bundle| bundle.view.id == id)
+            .ok_or_else(missing)
     }
 
     /// Makes a bundle, and records that in the audit log if possible. Fails if the bundle would contain a secret.
-    pub async fn make(self: &Arc<Self>, caller: &Caller, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
+    pub async fn make(
+        self: &Arc<Self>,
+        caller: &Caller,
+        options: BundleOptions,
+    ) -> Result<Arc<Bundle>, NodeError> {
         // One at a time, because each takes memory.
         let _alone = self.making.lock().await;
         let parts = self.bundle_parts(options).await;
         let state = self.control.state();
         let documents = parts.iter().filter_map(|part| part.said.as_ref().ok());
-        let names = if options.hide_names { Names::hidden(&state, documents) } else { Names::Shown };
+        let names = if options.hide_names {
+            Names::hidden(&state, documents)
+        } else {
+            Names::Shown
+        };
         let secrets = Secrets::of_node(self.disk.dir(), &state, &self.configuration.now());
         let me = self.cluster.who.name.clone();
         let vendor = self.configuration.now().support.key.clone();
-        let packing =
-            move || pack(parts, names, &secrets, options, &me, vendor.as_ref()).map_err(NodeError::Unsuitable);
+        let packing = move || {
+            pack(parts, names, &secrets, options, &me, vendor.as_ref())
+                .map_err(NodeError::Unsuitable)
+        };
         let packed = worker::block("packing a bundle", packing).await?;
-        let bundle = Arc::new(Bundle { maker: Some(caller.clone()), ..packed });
+        let bundle = Arc::new(Bundle {
+            maker: Some(caller.clone()),
+            ..packed
+        });
         self.keep(&bundle);
-        let what = format!("takes diagnostics bundle {}, {} KiB", bundle.view.id, bundle.view.bytes >> 10);
+        let what = format!(
+            "takes diagnostics bundle {}, {} KiB",
+            bundle.view.id,
+            bundle.view.bytes >> 10
+        );
         self.note_bundle(caller, what).await;
         Ok(bundle)
     }
 
     async fn bundle_parts(self: &Arc<Self>, options: BundleOptions) -> Vec<Part> {
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
-        let lines = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
-        let crashes = if options.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
+        let lines = if options.small {
+            BUNDLE_LOG_LINES / 10
+        } else {
+            BUNDLE_LOG_LINES
+        };
+        let crashes = if options.small {
+            BUNDLE_CRASHES / 5
+        } else {
+            BUNDLE_CRASHES
+        };
         let parts: [(&'static str, &'static str, Collector<'_>); _] = [
-            ("alarms", ALL, async { value(self.alarms.of_all().await) }.boxed()),
-            (SUMMARY, ALL, async { value(self.summaries.collect().await) }.boxed()),
+            (
+                "alarms",
+                ALL,
+                async { value(self.alarms.of_all().await) }.boxed(),
+            ),
+            (
+                SUMMARY,
+                ALL,
+                async { value(self.summaries.collect().await) }.boxed(),
+            ),
             ("status", HERE, async { value(self.status.view()) }.boxed()),
             ("machines", ALL, self.machines_inside().boxed()),
             (
                 "timeline",
                 ALL,
-                async move { value(self.timeline.view(&Filter { since_ms, ..Filter::default() }).await) }.boxed(),
+                async move {
+                    value(
+                        self.timeline
+                            .view(&Filter {
+                                since_ms,
+                                ..Filter::default()
+                            })
+                            .await,
+                    )
+                }
+                .boxed(),
             ),
-            ("outcomes", ALL, async { value(self.trends.view().await.map_err(|error| error.to_string())?) }.boxed()),
-            ("requests", ALL, async { value(self.trends.load(&Caller::anonymous(None)).await) }.boxed()),
-            ("definitions", HERE, async { Ok(definitions::of(&self.control.state())) }.boxed()),
+            (
+                "outcomes",
+                ALL,
+                async {
+                    value(
+                        self.trends
+                            .view()
+                            .await
+                            .map_err(|error| error.to_string())?,
+                    )
+                }
+                .boxed(),
+            ),
+            (
+                "requests",
+                ALL,
+                async { value(self.trends.load(&Caller::anonymous(None)).await) }.boxed(),
+            ),
+            (
+                "definitions",
+                HERE,
+                async { Ok(definitions::of(&self.control.state())) }.boxed(),
+            ),
             ("crashes", ALL, self.whole_reports(crashes).boxed()),
             ("figures", ALL, self.figures_of_all().boxed()),
             ("log", ALL, self.last_lines(lines).boxed()),
         ];
-        let of_subsystems = self.subsystems.iter().filter_map(|subsystem| subsystem.bundle_part());
+        let of_subsystems = self
+            .subsystems
+            .iter()
+            .filter_map(|subsystem| subsystem.bundle_part());
         let mut parts = Vec::from(parts);
-        parts.extend(
-            of_subsystems.map(|it| (it.name, if it.asks_all { ALL } else { HERE }, it.document.map(Ok).boxed())),
-        );
-        let parts: Vec<_> = parts.into_iter().map(|(name, source, asked)| part(name, source, asked)).collect();
+        parts.extend(of_subsystems.map(|it| {
+            (
+                it.name,
+                if it.asks_all { ALL } else { HERE },
+                it.document.map(Ok).boxed(),
+            )
+        }));
+        let parts: Vec<_> = parts
+            .into_iter()
+            .map(|(name, source, asked)| part(name, source, asked))
+            .collect();
         join_all(parts).await
     }
 
@@ -307,22 +419,36 @@ impl Bundles {
         let members = self.membership.list();
         let asked = members.iter().map(|member| async {
             let inside = self.last_minutes.inside(&member.id.to_string()).await;
-            inside.map_or_else(|error| json!({ "name": member.name, "why": error.to_string() }), |view| json!(view))
+            inside.map_or_else(
+                |error| json!({ "name": member.name, "why": error.to_string() }),
+                |view| json!(view),
+            )
         });
         Ok(json!({ "machines": join_all(asked).await }))
     }
 
     async fn whole_reports(&self, max: usize) -> Result<Value, String> {
         let found = self.crash_reports.matching(&CrashQuery::default()).await;
-        let whole = found.crashes.iter().take(max).map(|view| self.crash_reports.report(view.crash.id.as_str()));
-        let whole: Vec<_> = join_all(whole).await.into_iter().filter_map(Result::ok).collect();
+        let whole = found
+            .crashes
+            .iter()
+            .take(max)
+            .map(|view| self.crash_reports.report(view.crash.id.as_str()));
+        let whole: Vec<_> = join_all(whole)
+            .await
+            .into_iter()
+            .filter_map(Result::ok)
+            .collect();
         let more = found.crashes.len() > max;
-        Ok(json!({ "crashes": whole, "unheard": found.unheard, "damaged": found.damaged, "more": more }))
+        Ok(
+            json!({ "crashes": whole, "unheard": found.unheard, "damaged": found.damaged, "more": more }),
+        )
     }
 
     /// Requests, errors, latency and disk of each machine over the last days.
     async fn figures_of_all(self: &Arc<Self>) -> Result<Value, String> {
-        let ranges = [Range::Fine, Range::Day, Range::Week].map(|range| self.activities.clone().look_at_all(range));
+        let ranges = [Range::Fine, Range::Day, Range::Week]
+            .map(|range| self.activities.clone().look_at_all(range));
         let ranges = join_all(ranges).await;
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
         let machines = self.control.node_names().into_iter().map(|(node, name)| {
@@ -348,21 +474,46 @@ impl Bundles {
         let mut silent = BTreeMap::new();
         let mut more = true;
         // Stop early enough to return a partial result before the deadline.
-        while more && count < max && bytes < BUNDLE_LOG_BYTES && begun.elapsed() < BUNDLE_PART_BUDGET / 2 {
-            let query = LogQuery { before, lines_max: 1000, ..LogQuery::default() };
-            let page = self.log_search.page(&query).await.map_err(|error| error.to_string())?;
-            silent.extend(page.silent.into_iter().map(|machine| (machine.node, machine)));
+        while more
+            && count < max
+            && bytes < BUNDLE_LOG_BYTES
+            && begun.elapsed() < BUNDLE_PART_BUDGET / 2
+        {
+            let query = LogQuery {
+                before,
+                lines_max: 1000,
+                ..LogQuery::default()
+            };
+            let page = self
+                .log_search
+                .page(&query)
+                .await
+                .map_err(|error| error.to_string())?;
+            silent.extend(
+                page.silent
+                    .into_iter()
+                    .map(|machine| (machine.node, machine)),
+            );
             more = page.next.is_some();
-            let Some(first) = page.lines.first() else { break };
+            let Some(first) = page.lines.first() else {
+                break;
+            };
             before = Some(first.record.key());
             count += page.lines.len();
-            let texts = page.lines.iter().flat_map(|line| line.record.fields.values().chain([&line.record.message]));
+            let texts = page
+                .lines
+                .iter()
+                .flat_map(|line| line.record.fields.values().chain([&line.record.message]));
             bytes += texts.map(String::len).sum::<usize>();
             pages.push(page.lines);
         }
         let lines: Vec<LineView> = pages.into_iter().rev().flatten().collect();
         let state = self.control.state();
-        let departed: Vec<_> = state.members.keys().filter(|node| state.is_gone(**node)).collect();
+        let departed: Vec<_> = state
+            .members
+            .keys()
+            .filter(|node| state.is_gone(**node))
+            .collect();
         Ok(
             json!({ "lines": lines, "silent": Vec::from_iter(silent.into_values()), "departed": departed, "more": more }),
         )
@@ -376,9 +527,21 @@ impl Bundles {
 }
 
 fn point(sample: &Sample) -> Value {
-    let errors: u64 = sample.operations.iter().map(|operation| u64::from(operation.failed)).sum();
-    let requests: u64 = sample.operations.iter().map(|operation| u64::from(operation.count)).sum();
-    let p99_us = sample.operations.iter().filter_map(|operation| operation.p99_us).max();
+    let errors: u64 = sample
+        .operations
+        .iter()
+        .map(|operation| u64::from(operation.failed))
+        .sum();
+    let requests: u64 = sample
+        .operations
+        .iter()
+        .map(|operation| u64::from(operation.count))
+        .sum();
+    let p99_us = sample
+        .operations
+        .iter()
+        .filter_map(|operation| operation.p99_us)
+        .max();
     json!({ "at": time::rfc3339(sample.at_ms), "requests": requests, "errors": errors, "seconds": sample.span_ms / 1000,
         "requests_per_s": sample.per_second(requests), "failed_per_s": sample.per_second(errors), "p99_us": p99_us,
         "disk_free": sample.disk_free })
@@ -392,8 +555,23 @@ pub(super) fn pack_files(
     me: &str,
     vendor: Option<&AgeKey>,
 ) -> Result<Bundle, String> {
-    let parts = documents.into_iter().map(|(name, said)| Part { name, source: DISK, said, took_ms: 0 }).collect();
-    pack(parts, Names::Shown, &Secrets::of(data, &State::default(), &[]), options, me, vendor)
+    let parts = documents
+        .into_iter()
+        .map(|(name, said)| Part {
+            name,
+            source: DISK,
+            said,
+            took_ms: 0,
+        })
+        .collect();
+    pack(
+        parts,
+        Names::Shown,
+        &Secrets::of(data, &State::default(), &[]),
+        options,
+        me,
+        vendor,
+    )
 }
 
 fn pack(
@@ -408,9 +586,25 @@ fn pack(
     let now_ms = WallTime::now().as_millis();
     let mut documents = BTreeMap::new();
     let mut origins = BTreeMap::new();
-    for Part { name, source, said, took_ms } in parts {
-        let failed = said.as_ref().err().map(|why| names.show(&fields::without_secrets(why)));
-        origins.insert(name, Origin { source, took_ms, failed });
+    for Part {
+        name,
+        source,
+        said,
+        took_ms,
+    } in parts
+    {
+        let failed = said
+            .as_ref()
+            .err()
+            .map(|why| names.show(&fields::without_secrets(why)));
+        origins.insert(
+            name,
+            Origin {
+                source,
+                took_ms,
+                failed,
+            },
+        );
         if let Ok(mut document) = said {
             if let Some(members) = document.as_object_mut().filter(|_| source == HERE) {
                 members.insert("as_seen_by".to_owned(), me.into());
@@ -420,18 +614,30 @@ fn pack(
         }
     }
     let me = names.show(me);
-    let max = if options.small { SMALL_BUNDLE_BYTES_MAX } else { BUNDLE_BYTES_MAX };
+    let max = if options.small {
+        SMALL_BUNDLE_BYTES_MAX
+    } else {
+        BUNDLE_BYTES_MAX
+    };
     loop {
         let files = manifest::files(&documents, &origins, &me, now_ms)?;
-        if let Some((path, what)) = files.iter().find_map(|(view, bytes)| Some((&view.path, secrets.find(bytes)?))) {
-            return Err(format!("{path} would contain {what}, so no bundle was made; tell your vendor"));
+        if let Some((path, what)) = files
+            .iter()
+            .find_map(|(view, bytes)| Some((&view.path, secrets.find(bytes)?)))
+        {
+            return Err(format!(
+                "{path} would contain {what}, so no bundle was made; tell your vendor"
+            ));
         }
         let listed: Vec<FileView> = files.iter().map(|(view, _)| view.clone()).collect();
-        let manifest =
-            json!({ "format": 1, "made": time::rfc3339(now_ms), "by": me, "release": release::own(), "files": listed });
+        let manifest = json!({ "format": 1, "made": time::rfc3339(now_ms), "by": me, "release": release::own(), "files": listed });
         let manifest = serde_json::to_vec_pretty(&manifest).map_err(|error| error.to_string())?;
         let there = files.iter().filter(|(_, bytes)| !bytes.is_empty());
-        let zip = zipped(there.map(|(view, bytes)| (view.path.as_str(), &bytes[..])), &manifest, now_ms)?;
+        let zip = zipped(
+            there.map(|(view, bytes)| (view.path.as_str(), &bytes[..])),
+            &manifest,
+            now_ms,
+        )?;
         if zip.len() > max && halve_log(&mut documents).is_some() {
             continue;
         }
@@ -442,16 +648,34 @@ fn pack(
         let bytes = sealed.map_or_else(|| zip.clone(), Bytes::from);
         let made = time::rfc3339(now_ms);
         let names = names.table();
-        let view = BundleView { id, made, bytes: bytes.len(), encrypted, files: listed, names: BTreeMap::new() };
+        let view = BundleView {
+            id,
+            made,
+            bytes: bytes.len(),
+            encrypted,
+            files: listed,
+            names: BTreeMap::new(),
+        };
         let findings = Findings::of(&documents).to_string();
-        return Ok(Bundle { view, names, maker: None, bytes, zip, findings, part_bytes: Mutex::default() });
+        return Ok(Bundle {
+            view,
+            names,
+            maker: None,
+            bytes,
+            zip,
+            findings,
+            part_bytes: Mutex::default(),
+        });
     }
 }
 
 /// Drops the older half of the log lines, the least useful of the long parts. `None` if few lines are left.
 fn halve_log(documents: &mut Documents) -> Option<()> {
     let log = documents.get_mut("log")?.as_object_mut()?;
-    let lines = log.get_mut("lines")?.as_array_mut().filter(|lines| lines.len() > 100)?;
+    let lines = log
+        .get_mut("lines")?
+        .as_array_mut()
+        .filter(|lines| lines.len() > 100)?;
     lines.drain(..lines.len() / 2);
     log.insert("more".to_owned(), true.into());
     Some(())
@@ -471,13 +695,18 @@ fn zipped<'f>(
     now_ms: u64,
 ) -> Result<Vec<u8>, String> {
     let mut zip = ZipWriter::new(Cursor::new(Vec::new()));
-    let options = SimpleFileOptions::default().compression_method(CompressionMethod::Deflated).unix_permissions(0o600);
+    let options = SimpleFileOptions::default()
+        .compression_method(CompressionMethod::Deflated)
+        .unix_permissions(0o600);
     let options = options.last_modified_time(zip_date(now_ms).unwrap_or_default());
     for (path, bytes) in [("manifest.json", manifest)].into_iter().chain(files) {
-        zip.start_file(path, options).map_err(|error| error.to_string())?;
+        zip.start_file(path, options)
+            .map_err(|error| error.to_string())?;
         zip.write_all(bytes).map_err(|error| error.to_string())?;
     }
-    zip.finish().map(Cursor::into_inner).map_err(|error| error.to_string())
+    zip.finish()
+        .map(Cursor::into_inner)
+        .map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -489,11 +718,19 @@ mod tests {
     #[test]
     fn files_are_dated_when_the_bundle_was_made_and_a_wrong_clock_still_gives_a_bundle() {
         let dated = |now_ms: u64| {
-            let bytes = super::zipped(std::iter::once(("report.html", b"page".as_slice())), b"{}", now_ms).unwrap();
+            let bytes = super::zipped(
+                std::iter::once(("report.html", b"page".as_slice())),
+                b"{}",
+                now_ms,
+            )
+            .unwrap();
             let mut zip = ZipArchive::new(Cursor::new(bytes)).unwrap();
             zip.by_name("report.html").unwrap().last_modified()
         };
-        assert_eq!(dated(1_795_188_990_123), Some(DateTime::from_date_and_time(2026, 11, 20, 15, 36, 30).unwrap()));
+        assert_eq!(
+            dated(1_795_188_990_123),
+            Some(DateTime::from_date_and_time(2026, 11, 20, 15, 36, 30).unwrap())
+        );
         assert_eq!(dated(0), Some(DateTime::default()));
     }
 }

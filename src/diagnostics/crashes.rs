@@ -75,12 +75,17 @@ impl Repeats {
     /// `Some` if this panic is to be reported, with the number suppressed before it.
     fn admit(&mut self, cause: &str, now: Instant) -> Option<u64> {
         if self.0.len() >= PANIC_KINDS && !self.0.contains_key(cause) {
-            self.0.retain(|_, often| now.saturating_duration_since(often.since) < WINDOW);
+            self.0
+                .retain(|_, often| now.saturating_duration_since(often.since) < WINDOW);
             if self.0.len() >= PANIC_KINDS {
                 return None;
             }
         }
-        let often = self.0.entry(cause.to_owned()).or_insert(RepeatCount { since: now, reported: 0, more: 0 });
+        let often = self.0.entry(cause.to_owned()).or_insert(RepeatCount {
+            since: now,
+            reported: 0,
+            more: 0,
+        });
         if now.saturating_duration_since(often.since) >= WINDOW {
             (often.since, often.reported) = (now, 0);
         }
@@ -159,20 +164,29 @@ impl CrashReports {
         let data = self.disk.dir().to_owned();
         let wanted = list.clone();
         let done = worker::block("noting peers", move || {
-            wanted.write(&data).map_err(|source| NodeError::Io { doing: "noting peers", source })
+            wanted.write(&data).map_err(|source| NodeError::Io {
+                doing: "noting peers",
+                source,
+            })
         });
         match done.await {
             Ok(()) => *written = Some(list),
-            Err(error) => tracing::warn!(%error, "whom to tell of a crash could not be written down"),
+            Err(error) => {
+                tracing::warn!(%error, "whom to tell of a crash could not be written down")
+            }
         }
     }
 
     async fn report_panic(&self, said: &PanicRecord, repeats: &mut Repeats) {
         let reason = format!("panic: {}", said.message);
         let cause = crash::fingerprint(Kind::Panic, &reason, &crash::frames(&said.backtrace));
-        let Some(before) = repeats.admit(&cause, time::mono()) else { return };
+        let Some(before) = repeats.admit(&cause, time::mono()) else {
+            return;
+        };
         let crash_context = flight::own_crash_context().unwrap_or_default();
-        let Some(mut report) = classify::report(self.cluster.who.node, Kind::Panic, reason, &crash_context) else {
+        let Some(mut report) =
+            classify::report(self.cluster.who.node, Kind::Panic, reason, &crash_context)
+        else {
             return;
         };
         classify::add_panic(&mut report, said);
@@ -190,20 +204,42 @@ impl CrashReports {
         stack: Option<StackCopy>,
         repeats: RepeatCounter,
     ) {
-        let Some(report) = classify::report(self.cluster.who.node, Kind::App, reason, &Default::default()) else {
+        let Some(report) = classify::report(
+            self.cluster.who.node,
+            Kind::App,
+            reason,
+            &Default::default(),
+        ) else {
             return;
         };
 
         let native = match stack {
             Some(stack) => {
-                let unwound = worker::block("unwinding a stack of the app", move || Ok(stack.unwind())).await;
-                Some(unwound.map_err(io::Error::other).flatten().unwrap_or_else(Backtrace::unavailable))
+                let unwound =
+                    worker::block("unwinding a stack of the app", move || Ok(stack.unwind())).await;
+                Some(
+                    unwound
+                        .map_err(io::Error::other)
+                        .flatten()
+                        .unwrap_or_else(Backtrace::unavailable),
+                )
             }
             None => None,
         };
-        let report = self.complete(Report { backtrace, log, app_version: Some(version), ..report }, native);
+        let report = self.complete(
+            Report {
+                backtrace,
+                log,
+                app_version: Some(version),
+                ..report
+            },
+            native,
+        );
         let is_kept = self.keep_own(&report).await;
-        self.followed.lock().insert(report.id.clone(), Followed::new(repeats, (!is_kept).then_some(report)));
+        self.followed.lock().insert(
+            report.id.clone(),
+            Followed::new(repeats, (!is_kept).then_some(report)),
+        );
     }
 
     /// Completes the report of a failure that this process has survived.
@@ -214,7 +250,10 @@ impl CrashReports {
         report.uptime_ms = time::millis(self.cluster.started.elapsed());
         report.memory = procfs::memory(me, cgroup::Group::own().as_ref());
         report.open_files = procfs::open_file_count(me);
-        report.disk = self.disk.space().map(|space| Disk { free: space.free, total: space.total });
+        report.disk = self.disk.space().map(|space| Disk {
+            free: space.free,
+            total: space.total,
+        });
         stacks::finish_report(report, native)
     }
 
@@ -224,8 +263,13 @@ impl CrashReports {
 
         let (crashes, id, report) = (self.crash_files(), report.id.clone(), report.clone());
         let kept = worker::block("keeping a crash report", move || {
-            let kept = crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id));
-            kept.map_err(|source| NodeError::Io { doing: "keeping a crash report", source })
+            let kept = crashes
+                .keep(&report)
+                .and_then(|()| crashes.to_deliver(&report.id));
+            kept.map_err(|source| NodeError::Io {
+                doing: "keeping a crash report",
+                source,
+            })
         });
         if let Err(error) = kept.await {
             tracing::error!(%error, "a crash report could not be kept");
@@ -238,7 +282,10 @@ impl CrashReports {
 
     async fn deliver_all(&self) {
         let crashes = self.crash_files();
-        let todo = worker::block("looking for crash reports", move || Ok(crashes.undelivered())).await;
+        let todo = worker::block("looking for crash reports", move || {
+            Ok(crashes.undelivered())
+        })
+        .await;
         for id in todo.unwrap_or_default() {
             self.deliver(&id).await;
         }
@@ -251,7 +298,10 @@ impl CrashReports {
         let crashes = self.crash_files();
         let read = id.clone();
         let report = worker::block("reading a crash report", move || {
-            crashes.read(&read).map_err(|source| NodeError::Io { doing: "reading a crash report", source })
+            crashes.read(&read).map_err(|source| NodeError::Io {
+                doing: "reading a crash report",
+                source,
+            })
         });
         let mut kept = 0;
         match report.await {
@@ -264,7 +314,8 @@ impl CrashReports {
                         break;
                     }
                     kept += usize::from(
-                        self.cluster.diagnose(peer, &request, ASK_WITHIN).await == Ok(DiagnosisResponse::Kept),
+                        self.cluster.diagnose(peer, &request, ASK_WITHIN).await
+                            == Ok(DiagnosisResponse::Kept),
                     );
                 }
             }
@@ -282,14 +333,26 @@ impl CrashReports {
 
     /// Logs the report and records an event, unless a better report of the same end has done so.
     fn tell_crash(&self, report: &Report) {
-        let Report { node, name, kind, reason, .. } = report;
+        let Report {
+            node,
+            name,
+            kind,
+            reason,
+            ..
+        } = report;
         tracing::warn!(%node, id = report.id.as_str(), kind = kind.name(), reason, "a crash report is kept");
 
         let (kind, how, cause) = if report.fatal {
-            let Some((how, cause)) = self.ends.note_end(report) else { return };
+            let Some((how, cause)) = self.ends.note_end(report) else {
+                return;
+            };
             (event::Kind::Crash, how, Some(cause))
         } else {
-            (event::Kind::Failure, format!("had a failure and goes on: {reason}"), None)
+            (
+                event::Kind::Failure,
+                format!("had a failure and goes on: {reason}"),
+                None,
+            )
         };
         let mut event = Event::of_node(kind, *node, format!("machine `{name}` {how}"));
         event.facts.crash = cause;
@@ -317,7 +380,10 @@ impl CrashReports {
         let crashes = self.crash_files();
         let kept = worker::block("keeping a crash report", move || {
             let _turn = TURN.lock();
-            let io = |source| NodeError::Io { doing: "keeping a crash report", source };
+            let io = |source| NodeError::Io {
+                doing: "keeping a crash report",
+                source,
+            };
             let is_new = crashes.read(&report.id).map_err(io)?.is_none();
             crashes.keep(&report).map_err(io)?;
             Ok(is_new.then_some(report))
@@ -337,7 +403,10 @@ impl CrashReports {
     /// Answers a crash sender, which may only ask this node to store a report.
     pub async fn answer_crash_sender(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match RequestFrame::decode(bytes) {
-            Ok(RequestFrame { request: Request::Diagnosis(request), .. }) => {
+            Ok(RequestFrame {
+                request: Request::Diagnosis(request),
+                ..
+            }) => {
                 if let DiagnosisRequest::KeepCrash(report) = *request {
                     Response::Diagnosis(Box::new(self.keep_crash(from, &report.0).await))
                 } else {
@@ -361,8 +430,16 @@ impl CrashReports {
 
     /// Summaries of the reports stored here.
     pub async fn find_crashes(&self) -> DiagnosisResponse {
-        let reports = list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
-        DiagnosisResponse::Crashes(reports.iter().map(|short| Blob(short.encode().into())).collect())
+        let reports = list(self.disk.dir())
+            .await
+            .map(|listing| listing.reports)
+            .unwrap_or_default();
+        DiagnosisResponse::Crashes(
+            reports
+                .iter()
+                .map(|short| Blob(short.encode().into()))
+                .collect(),
+        )
     }
 
     /// Summaries of the reports stored here that match `search`.
@@ -378,30 +455,57 @@ impl CrashReports {
         let crashes = self.crash_files();
         let found = worker::block("looking through crash reports", move || {
             let _turn = turn;
-            let found = crashes.find(&|report| filter.fits(report), Some(time::mono() + CRASH_SEARCH_BUDGET));
-            found.map_err(|source| NodeError::Io { doing: "looking through crash reports", source })
+            let found = crashes.find(
+                &|report| filter.fits(report),
+                Some(time::mono() + CRASH_SEARCH_BUDGET),
+            );
+            found.map_err(|source| NodeError::Io {
+                doing: "looking through crash reports",
+                source,
+            })
         });
-        found.await.map_or(DiagnosisResponse::Nothing, |found| DiagnosisResponse::CrashesFound {
-            reports: found.reports.iter().map(|short| Blob(short.encode().into())).collect(),
-            cut: found.cut,
+        found.await.map_or(DiagnosisResponse::Nothing, |found| {
+            DiagnosisResponse::CrashesFound {
+                reports: found
+                    .reports
+                    .iter()
+                    .map(|short| Blob(short.encode().into()))
+                    .collect(),
+                cut: found.cut,
+            }
         })
     }
 
     /// A whole report, if this node stores it.
     pub async fn find_crash(&self, id: &str) -> DiagnosisResponse {
-        let Some(id) = CrashId::parse(id) else { return DiagnosisResponse::Crash(None) };
+        let Some(id) = CrashId::parse(id) else {
+            return DiagnosisResponse::Crash(None);
+        };
         let crashes = self.crash_files();
         let read = worker::block("reading a crash report", move || {
-            crashes.read(&id).map_err(|source| NodeError::Io { doing: "reading a crash report", source })
+            crashes.read(&id).map_err(|source| NodeError::Io {
+                doing: "reading a crash report",
+                source,
+            })
         });
-        DiagnosisResponse::Crash(read.await.ok().flatten().map(|report| Blob(report.encode().into())))
+        DiagnosisResponse::Crash(
+            read.await
+                .ok()
+                .flatten()
+                .map(|report| Blob(report.encode().into())),
+        )
     }
 }
 
 pub async fn list(data: &Path) -> Result<Listing, NodeError> {
     let crashes = Crashes::of(data);
     let doing = "listing crash reports";
-    worker::block(doing, move || crashes.list().map_err(|source| NodeError::Io { doing, source })).await
+    worker::block(doing, move || {
+        crashes
+            .list()
+            .map_err(|source| NodeError::Io { doing, source })
+    })
+    .await
 }
 
 #[cfg(test)]
@@ -418,7 +522,14 @@ mod tests {
         for _ in 0..PANICS_A_MINUTE {
             assert_eq!(repeats.admit("a", now), Some(0));
         }
-        assert_eq!([repeats.admit("a", now), repeats.admit("a", now), repeats.admit("b", now)], [None, None, Some(0)]);
+        assert_eq!(
+            [
+                repeats.admit("a", now),
+                repeats.admit("a", now),
+                repeats.admit("b", now)
+            ],
+            [None, None, Some(0)]
+        );
         assert_eq!(repeats.admit("a", now + WINDOW), Some(2));
     }
 
@@ -426,8 +537,13 @@ mod tests {
     fn causes_without_end_take_no_memory_without_end() {
         let mut repeats = Repeats::default();
         let now = time::mono();
-        let reported = (0..10_000).filter(|cause| repeats.admit(&cause.to_string(), now).is_some()).count();
+        let reported = (0..10_000)
+            .filter(|cause| repeats.admit(&cause.to_string(), now).is_some())
+            .count();
         assert_eq!((reported, repeats.0.len()), (PANIC_KINDS, PANIC_KINDS));
-        assert_eq!(repeats.admit("new", now + WINDOW + Duration::from_millis(1)), Some(0));
+        assert_eq!(
+            repeats.admit("new", now + WINDOW + Duration::from_millis(1)),
+            Some(0)
+        );
     }
 }

@@ -51,15 +51,27 @@ pub struct Check {
 
 impl Check {
     pub fn ok(name: &'static str, detail: impl Into<String>) -> Self {
-        Self { name: name.to_owned(), verdict: Verdict::Ok, detail: detail.into() }
+        Self {
+            name: name.to_owned(),
+            verdict: Verdict::Ok,
+            detail: detail.into(),
+        }
     }
 
     pub fn warn(name: &'static str, detail: impl Into<String>) -> Self {
-        Self { name: name.to_owned(), verdict: Verdict::Warn, detail: detail.into() }
+        Self {
+            name: name.to_owned(),
+            verdict: Verdict::Warn,
+            detail: detail.into(),
+        }
     }
 
     pub(crate) fn fail(name: &'static str, detail: impl Into<String>) -> Self {
-        Self { name: name.to_owned(), verdict: Verdict::Fail, detail: detail.into() }
+        Self {
+            name: name.to_owned(),
+            verdict: Verdict::Fail,
+            detail: detail.into(),
+        }
     }
 }
 
@@ -104,25 +116,37 @@ struct Tally {
 
 impl Tally {
     fn new() -> Self {
-        Self { objects: 0, damaged: 0, named: Vec::new(), unreadable: Vec::new() }
+        Self {
+            objects: 0,
+            damaged: 0,
+            named: Vec::new(),
+            unreadable: Vec::new(),
+        }
     }
 
     fn object(&mut self, state: &State, index_key: &[u8], bytes: &[u8]) {
         self.objects += 1;
         let read = match IndexKey::parse(index_key) {
             None => Err("it is filed under a partition that is not its own".to_owned()),
-            Some(index_key) => Object::decode(&index_key, bytes).map(|_| ()).map_err(|error| error.to_string()),
+            Some(index_key) => Object::decode(&index_key, bytes)
+                .map(|_| ())
+                .map_err(|error| error.to_string()),
         };
         if let Err(reason) = read {
             self.damaged += 1;
             if self.named.len() < NAMED_MAX {
-                self.named.push(DamagedKey { bucket: bucket_name(state, index_key), key: user_key(index_key), reason });
+                self.named.push(DamagedKey {
+                    bucket: bucket_name(state, index_key),
+                    key: user_key(index_key),
+                    reason,
+                });
             }
         }
     }
 
     fn gaps(&mut self, state: &State, gaps: &[Gap]) {
-        self.unreadable.extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
+        self.unreadable
+            .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
         // A damaged control state names no bucket.
         if state.buckets.is_empty() && !gaps.is_empty() {
@@ -131,7 +155,12 @@ impl Tally {
     }
 
     fn check(self) -> (Check, Vec<DamagedKey>) {
-        let Self { objects, damaged, named, unreadable } = self;
+        let Self {
+            objects,
+            damaged,
+            named,
+            unreadable,
+        } = self;
         let check = if !unreadable.is_empty() {
             Check::fail(
                 "objects",
@@ -158,8 +187,15 @@ impl Tally {
 }
 
 fn bucket_name(state: &State, key: &[u8]) -> String {
-    let number = key.get(1..5).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes).unwrap_or_default();
-    let named = state.buckets.iter().find(|(_, bucket)| bucket.id == BucketId(number));
+    let number = key
+        .get(1..5)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(u32::from_be_bytes)
+        .unwrap_or_default();
+    let named = state
+        .buckets
+        .iter()
+        .find(|(_, bucket)| bucket.id == BucketId(number));
     named.map_or_else(|| format!("#{number}"), |(name, _)| name.clone())
 }
 
@@ -206,19 +242,29 @@ impl Doctor {
                     ControlFlow::Continue(())
                 });
                 if let Err(error) = read {
-                    tally.unreadable.push(format!("partition {partition} from some key on ({error})"));
+                    tally
+                        .unreadable
+                        .push(format!("partition {partition} from some key on ({error})"));
                 }
             }
             let (objects, damaged) = tally.check();
             let alarms = this.alarms.local_alarms();
             let space = match alarms.iter().find(|alarm| alarm.code == Code::DiskFull) {
                 Some(alarm) => Check::fail("disk", alarm.text.clone()),
-                None => {
-                    Check::ok("disk", format!("{} MiB free", this.disk.space().map_or(0, |space| space.free) >> 20))
-                }
+                None => Check::ok(
+                    "disk",
+                    format!(
+                        "{} MiB free",
+                        this.disk.space().map_or(0, |space| space.free) >> 20
+                    ),
+                ),
             };
             let others = alarms.iter().filter(|alarm| alarm.code != Code::DiskFull);
-            let mut checks = vec![Check::ok("journal", "open and taking writes"), space, objects];
+            let mut checks = vec![
+                Check::ok("journal", "open and taking writes"),
+                space,
+                objects,
+            ];
             checks.extend(others.map(|alarm| Check::warn("alarm", alarm.text.clone())));
             Ok(Examination { checks, damaged })
         })

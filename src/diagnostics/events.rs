@@ -29,7 +29,11 @@ impl EventId {
         let node = parts.next()?.ok()?;
         let start = parts.next()?.ok()?;
         let seq = parts.next()?.ok()?;
-        parts.next().is_none().then_some(Self { node: NodeId(node), start, seq })
+        parts.next().is_none().then_some(Self {
+            node: NodeId(node),
+            start,
+            seq,
+        })
     }
 }
 
@@ -68,10 +72,14 @@ impl Timeline {
     pub(crate) fn record_reload(&self, by: &str, changed: &str) {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
-        let text = format!("machine `{name}` reloaded its configuration, by order of `{by}`: {changed}");
+        let text =
+            format!("machine `{name}` reloaded its configuration, by order of `{by}`: {changed}");
         let mut event = Event::of_node(Kind::ConfigReloaded, node, text);
         event.facts.action = Some(AuditAction::Change);
-        self.record_events(vec![Event { by: Some(by.to_owned()), ..event }]);
+        self.record_events(vec![Event {
+            by: Some(by.to_owned()),
+            ..event
+        }]);
     }
 
     pub(crate) fn record_events(&self, events: Vec<Event>) {
@@ -79,7 +87,9 @@ impl Timeline {
             return;
         }
         let now = WallTime::now().rfc3339();
-        events.iter().for_each(|event| flight::note_event(format!("{now} {}", event.text).as_bytes()));
+        events
+            .iter()
+            .for_each(|event| flight::note_event(format!("{now} {}", event.text).as_bytes()));
         self.append_to_timeline(events);
     }
 
@@ -90,19 +100,38 @@ impl Timeline {
 
     /// The kept events after `id`, or all of them without an id.
     pub fn events_after(&self, id: Option<EventId>) -> Following {
-        let this_run = EventId { node: self.cluster.who.node, start: self.start_number(), seq: 0 };
+        let this_run = EventId {
+            node: self.cluster.who.node,
+            start: self.start_number(),
+            seq: 0,
+        };
         let resume_from = id.filter(|id| (id.node, id.start) == (this_run.node, this_run.start));
 
         let kept = self.recent.lock();
         let replay = kept.after(resume_from.map_or(0, |id| id.seq));
-        let last = EventId { seq: kept.last(), ..this_run };
+        let last = EventId {
+            seq: kept.last(),
+            ..this_run
+        };
         let events = replay
             .events
             .into_iter()
-            .map(|numbered| view(EventId { seq: numbered.seq, ..this_run }, numbered))
+            .map(|numbered| {
+                view(
+                    EventId {
+                        seq: numbered.seq,
+                        ..this_run
+                    },
+                    numbered,
+                )
+            })
             .collect();
         // A first request cannot have missed anything.
-        Following { missed: id.is_some() && (resume_from.is_none() || replay.missed), events, last }
+        Following {
+            missed: id.is_some() && (resume_from.is_none() || replay.missed),
+            events,
+            last,
+        }
     }
 
     /// How often this node has started, which identifies the current run.
@@ -112,7 +141,18 @@ impl Timeline {
 }
 
 fn view(id: EventId, numbered: NumberedEvent) -> EventView {
-    let NumberedEvent { at_ms, event: Event { kind, node, code, text, .. }, .. } = numbered;
+    let NumberedEvent {
+        at_ms,
+        event:
+            Event {
+                kind,
+                node,
+                code,
+                text,
+                ..
+            },
+        ..
+    } = numbered;
     EventView {
         id: id.to_string(),
         kind: kind.name().to_owned(),
@@ -130,9 +170,24 @@ mod tests {
 
     #[test]
     fn an_id_is_read_as_it_is_written_and_nothing_else_is_one() {
-        let id = EventId { node: NodeId(3), start: 17, seq: 42 };
-        assert_eq!((id.to_string().as_str(), EventId::parse("3.17.42")), ("3.17.42", Some(id)));
-        for bad in ["", "3", "3.17", "3.17.42.1", "3.17.-1", "a.b.c", "3.17.99999999999999999999"] {
+        let id = EventId {
+            node: NodeId(3),
+            start: 17,
+            seq: 42,
+        };
+        assert_eq!(
+            (id.to_string().as_str(), EventId::parse("3.17.42")),
+            ("3.17.42", Some(id))
+        );
+        for bad in [
+            "",
+            "3",
+            "3.17",
+            "3.17.42.1",
+            "3.17.-1",
+            "a.b.c",
+            "3.17.99999999999999999999",
+        ] {
             assert_eq!(EventId::parse(bad), None, "{bad}");
         }
     }

@@ -85,7 +85,9 @@ impl DiskMonitor {
         self.look_at_roots();
         let space = space::look(self.disk.dir())?;
         let disk_full = space.is_short(self.disk.reserve());
-        self.store.progress().hold_proofs(!space.has_files_for_a_proof());
+        self.store
+            .progress()
+            .hold_proofs(!space.has_files_for_a_proof());
         self.store.set_short_of_space(disk_full);
         let index_slow = self.store.progress().busy_for() > INDEX_STALL_ALARM;
         let mut health = self.disk.health.write();
@@ -95,15 +97,26 @@ impl DiskMonitor {
             let files = space.files.map(|files| files.free);
             tracing::warn!(disk_full, free, reserve, files, "the disk's state changed");
         }
-        *health = Health { space: Some(space), disk_full, index_slow, ..health.clone() };
+        *health = Health {
+            space: Some(space),
+            disk_full,
+            index_slow,
+            ..health.clone()
+        };
         Ok(())
     }
 
     fn look_at_roots(&self) {
-        let gone = self.roots.gone(self.disk.dir()).map(|place| place.display().to_string());
+        let gone = self
+            .roots
+            .gone(self.disk.dir())
+            .map(|place| place.display().to_string());
         let mut health = self.disk.health.write();
         if gone != health.gone {
-            tracing::error!(gone, "whether the directories of this node are there changed");
+            tracing::error!(
+                gone,
+                "whether the directories of this node are there changed"
+            );
             health.gone = gone;
             self.store.set_adrift(health.keeps_nothing());
         }
@@ -138,14 +151,24 @@ impl DiskMonitor {
         const STALL_REMEMBERED: Duration = Duration::from_secs(10);
 
         let now = SteadyTime::now();
-        let began_ms = self.store.journal().stats().began_ms.load(Ordering::Relaxed);
+        let began_ms = self
+            .store
+            .journal()
+            .stats()
+            .began_ms
+            .load(Ordering::Relaxed);
         if began_ms > 0 && now > SteadyTime::from_millis(began_ms) + STALL {
-            self.stalled_until_ms.store((now + STALL_REMEMBERED).as_millis(), Ordering::Relaxed);
+            self.stalled_until_ms
+                .store((now + STALL_REMEMBERED).as_millis(), Ordering::Relaxed);
         }
 
-        let is_stalled = now < SteadyTime::from_millis(self.stalled_until_ms.load(Ordering::Relaxed))
+        let is_stalled = now
+            < SteadyTime::from_millis(self.stalled_until_ms.load(Ordering::Relaxed))
             || self.disk.health().index_slow;
-        self.cluster.set_impaired(Impairment::Disk, is_stalled || self.disk.check_space().is_err());
+        self.cluster.set_impaired(
+            Impairment::Disk,
+            is_stalled || self.disk.check_space().is_err(),
+        );
     }
 
     fn look_at_index(&self) {
@@ -156,12 +179,17 @@ impl DiskMonitor {
             health.index_lacked_room |= failure.full || health.disk_full;
             let lacked_room = health.index_lacked_room;
             // A restart does not help until there is room.
-            let room = health.space.is_some_and(|space| !space.is_short(self.disk.reserve()));
+            let room = health
+                .space
+                .is_some_and(|space| !space.is_short(self.disk.reserve()));
             drop(health);
             if room && !self.stopping.has_begun() {
                 if lacked_room {
                     // The tables are intact and the journal has the rest. So the next start need not check them.
-                    tracing::error!(reason = failure.reason, "the index found no room; the process starts anew");
+                    tracing::error!(
+                        reason = failure.reason,
+                        "the index found no room; the process starts anew"
+                    );
                     // Skip `last_words`: there is room, so the node would accept writes while it sends them.
                     exit::die(Exit::TryAgain);
                 }
@@ -178,7 +206,10 @@ impl DiskMonitor {
 /// Exits, so that the next start checks every table. That changes nothing unless one is damaged, and the journal has all
 /// that the index lacks.
 fn exit_for_check(index: &Path, reason: &str) {
-    tracing::error!(reason, "the index failed; the process starts anew and checks it");
+    tracing::error!(
+        reason,
+        "the index failed; the process starts anew and checks it"
+    );
     if let Err(error) = directory::request_check(index, reason) {
         tracing::error!(%error, "the request for a check could not be recorded");
     }

@@ -32,16 +32,21 @@ impl<T: Stored> HistoryFile<T> {
     /// Loads the history from its file. This blocks on disk I/O.
     pub(crate) fn open(data: &Path, name: &str) -> Arc<Self> {
         let path = data.join(blackbox::DIR).join(name);
-        let history =
-            match fs::read(&path).and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into())) {
-                Ok(history) => history,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
-                Err(error) => {
-                    tracing::info!(%error, name, "a history is unreadable, and starts anew");
-                    T::default()
-                }
-            };
-        Arc::new(Self { path, history: Mutex::new(history), saving: Arc::default() })
+        let history = match fs::read(&path)
+            .and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into()))
+        {
+            Ok(history) => history,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
+            Err(error) => {
+                tracing::info!(%error, name, "a history is unreadable, and starts anew");
+                T::default()
+            }
+        };
+        Arc::new(Self {
+            path,
+            history: Mutex::new(history),
+            saving: Arc::default(),
+        })
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
@@ -51,7 +56,9 @@ impl<T: Stored> HistoryFile<T> {
     /// Saves in another task, because a hung disk must not stop the samples that reveal it. Returns false if the
     /// previous save is still running.
     pub(crate) fn spawn_save(self: &Arc<Self>) -> bool {
-        let Ok(saving) = Arc::clone(&self.saving).try_lock_owned() else { return false };
+        let Ok(saving) = Arc::clone(&self.saving).try_lock_owned() else {
+            return false;
+        };
         let this = Arc::clone(self);
         worker::spawn("saving a history", async move {
             this.write().await;
@@ -68,7 +75,9 @@ impl<T: Stored> HistoryFile<T> {
     async fn write(self: Arc<Self>) {
         let doing = "saving a history";
         let write = move || {
-            let Some(bytes) = self.lock().to_bytes() else { return Ok(()) };
+            let Some(bytes) = self.lock().to_bytes() else {
+                return Ok(());
+            };
             let next = self.path.with_extension("next");
             fs::write(&next, bytes)
                 .and_then(|()| fs::rename(next, &self.path))

@@ -149,7 +149,9 @@ pub struct ConfigLine {
 }
 
 /// Parts of the data directory whose sizes are reported.
-const PARTS: [&str; 6] = ["journal", "index", "control", "blackbox", "crashes", "bundles"];
+const PARTS: [&str; 6] = [
+    "journal", "index", "control", "blackbox", "crashes", "bundles",
+];
 
 #[derive(Clone)]
 struct Cached {
@@ -172,7 +174,11 @@ pub struct Introspection {
 }
 
 impl Introspection {
-    pub fn new(runtime: &Runtime, membership: Arc<Membership>, clients: Arc<ClientCounter>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        membership: Arc<Membership>,
+        clients: Arc<ClientCounter>,
+    ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
@@ -185,20 +191,26 @@ impl Introspection {
     }
 
     pub async fn inside_of(self: &Arc<Self>, node: NodeId) -> Result<Arc<Inside>, &'static str> {
-        let DiagnosisResponse::Inside(Blob(found)) =
-            self.cluster.diagnose_one(node, &DiagnosisRequest::Inside, self.answer_inside()).await?
+        let DiagnosisResponse::Inside(Blob(found)) = self
+            .cluster
+            .diagnose_one(node, &DiagnosisRequest::Inside, self.answer_inside())
+            .await?
         else {
             return Err("it does not say so; it may be of another release");
         };
         if found.len() > INSIDE_BYTES_MAX {
             return Err("it says more than there is to say");
         }
-        let inside = serde_json::from_slice(&found).map_err(|_not_ours| "its answer is not understood")?;
+        let inside =
+            serde_json::from_slice(&found).map_err(|_not_ours| "its answer is not understood")?;
         Ok(Arc::new(inside))
     }
 
     /// Returns the cached report at once, and refreshes it in the background if it is old. For live pages.
-    pub fn inside_lately(self: &Arc<Self>, node: NodeId) -> (Option<Arc<Inside>>, Option<&'static str>) {
+    pub fn inside_lately(
+        self: &Arc<Self>,
+        node: NodeId,
+    ) -> (Option<Arc<Inside>>, Option<&'static str>) {
         let mut seen = self.cache.lock();
         // Forget nodes that are no longer members.
         let state = self.control.state();
@@ -207,7 +219,12 @@ impl Introspection {
             return (None, Some("there is no such machine"));
         }
         let now = time::mono();
-        let known = seen.entry(node).or_insert(Cached { at: now, inside: None, why: None, is_asked: false });
+        let known = seen.entry(node).or_insert(Cached {
+            at: now,
+            inside: None,
+            why: None,
+            is_asked: false,
+        });
         let is_fresh = known.inside.is_some() && now.duration_since(known.at) < INSIDE_FRESH;
         if !is_fresh && !known.is_asked {
             known.is_asked = true;
@@ -230,15 +247,27 @@ impl Introspection {
             // Keep the last report of a node that has stopped answering.
             Err(why) => (before, Some(*why)),
         };
-        seen.insert(node, Cached { at: time::mono(), inside, why, is_asked: false });
+        seen.insert(
+            node,
+            Cached {
+                at: time::mono(),
+                inside,
+                why,
+                is_asked: false,
+            },
+        );
     }
 
     /// This node's report, as a response.
     pub async fn answer_inside(self: &Arc<Self>) -> DiagnosisResponse {
         let this = self.clone();
         let looked = worker::block("looking inside itself", move || Ok(this.look_inside())).await;
-        let json = looked.ok().and_then(|inside| serde_json::to_vec(&inside).ok());
-        json.map_or(DiagnosisResponse::Nothing, |json| DiagnosisResponse::Inside(Blob(json.into())))
+        let json = looked
+            .ok()
+            .and_then(|inside| serde_json::to_vec(&inside).ok());
+        json.map_or(DiagnosisResponse::Nothing, |json| {
+            DiagnosisResponse::Inside(Blob(json.into()))
+        })
     }
 
     fn look_inside(&self) -> Inside {
@@ -270,7 +299,9 @@ impl Introspection {
     fn disk_inside(&self) -> DiskView {
         let dir = self.disk.dir();
         let space = self.disk.space();
-        let parts = PARTS.iter().map(|part| ((*part).to_owned(), size_of(&dir.join(part))));
+        let parts = PARTS
+            .iter()
+            .map(|part| ((*part).to_owned(), size_of(&dir.join(part))));
         DiskView {
             path: dir.display().to_string(),
             free: space.map(|space| space.free),
@@ -287,7 +318,8 @@ fn process(started: Instant, late_percent: u64) -> ProcessView {
     let (open, sockets) = files();
     ProcessView {
         pid,
-        supervisor_pid: rustix::process::getppid().and_then(|pid| u32::try_from(pid.as_raw_nonzero().get()).ok()),
+        supervisor_pid: rustix::process::getppid()
+            .and_then(|pid| u32::try_from(pid.as_raw_nonzero().get()).ok()),
         uptime_s: started.elapsed().as_secs(),
         memory: memory.resident,
         memory_peak: memory.peak,
@@ -303,12 +335,14 @@ fn process(started: Instant, late_percent: u64) -> ProcessView {
 
 /// Counts open files and the sockets among them, up to [`INSIDE_FILES_MAX`].
 fn files() -> (u64, u64) {
-    let Ok(files) = fs::read_dir("/proc/self/fd") else { return (0, 0) };
+    let Ok(files) = fs::read_dir("/proc/self/fd") else {
+        return (0, 0);
+    };
     let mut count = (0, 0);
     for file in files.flatten().take(INSIDE_FILES_MAX) {
         count.0 += 1;
-        let is_socket =
-            fs::read_link(file.path()).is_ok_and(|to| to.as_os_str().as_encoded_bytes().starts_with(b"socket:"));
+        let is_socket = fs::read_link(file.path())
+            .is_ok_and(|to| to.as_os_str().as_encoded_bytes().starts_with(b"socket:"));
         count.1 += u64::from(is_socket);
     }
     count
@@ -340,20 +374,30 @@ fn tasks() -> (Vec<TaskView>, Duration) {
     let looked = tasks::look();
     let before = tasks::window();
     let now = time::mono();
-    let window = before.as_ref().map_or(Duration::ZERO, |before| now.saturating_duration_since(before.at));
+    let window = before.as_ref().map_or(Duration::ZERO, |before| {
+        now.saturating_duration_since(before.at)
+    });
     let busy_since = |looked: &TaskStats| {
-        let before = before.as_ref().and_then(|before| before.busy.get(looked.name)).copied().unwrap_or_default();
+        let before = before
+            .as_ref()
+            .and_then(|before| before.busy.get(looked.name))
+            .copied()
+            .unwrap_or_default();
         looked.busy.saturating_sub(before)
     };
     let mut tasks: Vec<TaskView> = looked
         .iter()
         .map(|looked| {
-            let percent = busy_since(looked).as_secs_f64() * 100.0 / window.as_secs_f64().max(0.001);
+            let percent =
+                busy_since(looked).as_secs_f64() * 100.0 / window.as_secs_f64().max(0.001);
             task(looked, if window.is_zero() { 0.0 } else { percent })
         })
         .collect();
     sort::by(&mut tasks, |one, other| {
-        other.busy_percent.total_cmp(&one.busy_percent).then_with(|| one.name.cmp(&other.name))
+        other
+            .busy_percent
+            .total_cmp(&one.busy_percent)
+            .then_with(|| one.name.cmp(&other.name))
     });
     (tasks, window)
 }
@@ -383,20 +427,40 @@ const SLEEPING: &str = "sleeping";
 
 fn threads() -> Vec<ThreadView> {
     let mut threads: BTreeMap<String, ThreadView> = BTreeMap::new();
-    for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten().take(INSIDE_FILES_MAX) {
+    for thread in fs::read_dir("/proc/self/task")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .take(INSIDE_FILES_MAX)
+    {
         let stat = cgroup::read(thread.path().join("stat"));
-        let Some((name, state, cpu_ms)) = thread_of(&stat) else { continue };
-        let fresh = ThreadView { name: name.clone(), count: 0, state: String::new(), cpu_ms: 0 };
+        let Some((name, state, cpu_ms)) = thread_of(&stat) else {
+            continue;
+        };
+        let fresh = ThreadView {
+            name: name.clone(),
+            count: 0,
+            state: String::new(),
+            cpu_ms: 0,
+        };
         let known = threads.entry(name).or_insert(fresh);
         known.count += 1;
         known.cpu_ms += cpu_ms;
         // Report the most active state among threads of one name.
-        if known.state.is_empty() || state == RUNNING || (state == DISK_WAIT && known.state == SLEEPING) {
+        if known.state.is_empty()
+            || state == RUNNING
+            || (state == DISK_WAIT && known.state == SLEEPING)
+        {
             known.state = state.to_owned();
         }
     }
     let mut threads: Vec<_> = threads.into_values().collect();
-    sort::by(&mut threads, |one, other| other.cpu_ms.cmp(&one.cpu_ms).then_with(|| one.name.cmp(&other.name)));
+    sort::by(&mut threads, |one, other| {
+        other
+            .cpu_ms
+            .cmp(&one.cpu_ms)
+            .then_with(|| one.name.cmp(&other.name))
+    });
     threads
 }
 
@@ -415,7 +479,11 @@ fn thread_of(stat: &str) -> Option<(String, &'static str, u64)> {
         _ => SLEEPING,
     };
     // Fields 14 and 15 of the line; the state is the third.
-    Some((name, state, (number(11)? + number(12)?).saturating_mul(TICK_MS)))
+    Some((
+        name,
+        state,
+        (number(11)? + number(12)?).saturating_mul(TICK_MS),
+    ))
 }
 
 #[cfg(test)]
@@ -425,9 +493,19 @@ mod tests {
     #[test]
     fn a_thread_is_read_whatever_its_name_is() {
         let stat = "17 (a (b) c) S 1 2 3 4 5 6 7 8 9 10 41 2 0 0 20 0 1 0 100";
-        assert_eq!(thread_of(stat), Some(("a (b) c".to_owned(), "sleeping", 430)));
-        assert_eq!(thread_of("17 (x) D 1 2 3 4 5 6 7 8 9 10 0 0 0").unwrap().1, "waits for a disk");
-        assert!(thread_of("").is_none() && thread_of("17 (x").is_none() && thread_of("17 (x) R 1").is_none());
+        assert_eq!(
+            thread_of(stat),
+            Some(("a (b) c".to_owned(), "sleeping", 430))
+        );
+        assert_eq!(
+            thread_of("17 (x) D 1 2 3 4 5 6 7 8 9 10 0 0 0").unwrap().1,
+            "waits for a disk"
+        );
+        assert!(
+            thread_of("").is_none()
+                && thread_of("17 (x").is_none()
+                && thread_of("17 (x) R 1").is_none()
+        );
     }
 
     #[test]
@@ -436,10 +514,19 @@ mod tests {
         let held = std::os::unix::net::UnixStream::pair().unwrap();
         let (more_open, more_sockets) = files();
         drop(held);
-        assert!(open >= 3 && more_open >= 2 && more_sockets >= 2, "{open} {sockets} {more_open} {more_sockets}");
+        assert!(
+            open >= 3 && more_open >= 2 && more_sockets >= 2,
+            "{open} {sockets} {more_open} {more_sockets}"
+        );
         let threads = threads();
-        assert!(threads.iter().map(|thread| thread.count).sum::<u64>() >= 2, "{threads:?}");
-        assert!(threads.iter().any(|thread| thread.state == "running"), "{threads:?}");
+        assert!(
+            threads.iter().map(|thread| thread.count).sum::<u64>() >= 2,
+            "{threads:?}"
+        );
+        assert!(
+            threads.iter().any(|thread| thread.state == "running"),
+            "{threads:?}"
+        );
     }
 
     #[test]
@@ -448,6 +535,9 @@ mod tests {
         std::fs::create_dir(dir.path().join("below")).unwrap();
         std::fs::write(dir.path().join("a"), [0; 100]).unwrap();
         std::fs::write(dir.path().join("below/b"), [0; 11]).unwrap();
-        assert_eq!((size_of(dir.path()), size_of(&dir.path().join("none"))), (111, 0));
+        assert_eq!(
+            (size_of(dir.path()), size_of(&dir.path().join("none"))),
+            (111, 0)
+        );
     }
 }

@@ -89,7 +89,9 @@ pub enum LevelError {
     /// The duration is out of range.
     #[error("a level is changed for 1 s to {} h; nothing was changed", LOG_LEVEL_FOR_MAX.as_secs() / 3600)]
     For,
-    #[error("{LOG_LEVELS_MAX} levels are changed already; wait until one of them ends, or set one of those anew")]
+    #[error(
+        "{LOG_LEVELS_MAX} levels are changed already; wait until one of them ends, or set one of those anew"
+    )]
     TooMany,
 }
 
@@ -187,7 +189,11 @@ pub struct LogCounts {
 /// Extracts from a line what the log's index needs.
 pub fn read_mark(line: &[u8]) -> Option<Mark> {
     let head = logline::head(line)?;
-    Some(Mark { stamp: head.key.stamp.0, level: head.level.number(), marks: head.marks })
+    Some(Mark {
+        stamp: head.key.stamp.0,
+        level: head.level.number(),
+        marks: head.marks,
+    })
 }
 
 pub fn reader(dir: PathBuf) -> Reader {
@@ -198,8 +204,14 @@ pub fn reader(dir: PathBuf) -> Reader {
 /// begins there. `box_end` is the last stamp in the black box of another node, whose clock may have been ahead until it
 /// ended.
 pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
-    let latest_ms = dates::latest_ms(WallTime::now().as_millis().max(box_end.map_or(0, Stamp::ms)));
-    latest_ms.filter(|latest_ms| since_ms <= *latest_ms).map_or(u64::MAX, |latest_ms| Stamp::end_of_ms(latest_ms).0)
+    let latest_ms = dates::latest_ms(
+        WallTime::now()
+            .as_millis()
+            .max(box_end.map_or(0, Stamp::ms)),
+    );
+    latest_ms
+        .filter(|latest_ms| since_ms <= *latest_ms)
+        .map_or(u64::MAX, |latest_ms| Stamp::end_of_ms(latest_ms).0)
 }
 
 impl Logs {
@@ -210,7 +222,11 @@ impl Logs {
             (false, true) => Style::Journal,
             (false, false) => Style::Plain,
         };
-        let filter = Filtering { base: "info".to_owned(), raised: Vec::new(), handle: None };
+        let filter = Filtering {
+            base: "info".to_owned(),
+            raised: Vec::new(),
+            handle: None,
+        };
         Self(Arc::new(Inner {
             last: AtomicU64::new(0),
             queue: Mutex::default(),
@@ -229,7 +245,9 @@ impl Logs {
     /// Installs this log as the global subscriber, with `filter`.
     pub fn listen(&self, filter: &str) {
         let (env, handle) = reload::Layer::new(parse(QUIET, filter, &[]));
-        let subscriber = Registry::default().with(env).with(layer::Layer::new(self.clone()));
+        let subscriber = Registry::default()
+            .with(env)
+            .with(layer::Layer::new(self.clone()));
         // Only a second call fails.
         let _already_set = tracing::subscriber::set_global_default(subscriber);
         let mut filtering = self.0.filter.lock();
@@ -248,7 +266,11 @@ impl Logs {
     pub fn raise(&self, target: &str, level: Level, for_ms: u64) -> Result<Raised, LevelError> {
         check_level(target, for_ms)?;
         let until = WallTime::now() + Duration::from_millis(for_ms);
-        let raised = Raised { target: target.to_owned(), level, until_ms: until.as_millis() };
+        let raised = Raised {
+            target: target.to_owned(),
+            level,
+            until_ms: until.as_millis(),
+        };
         let mut filtering = self.0.filter.lock();
         filtering.raised.retain(|before| before.target != target);
         if filtering.raised.len() >= LOG_LEVELS_MAX {
@@ -267,8 +289,8 @@ impl Logs {
     fn end_raised(&self) {
         let now = WallTime::now();
         // An end beyond this was set by a clock that was ahead.
-        let to_come =
-            now + Duration::from_millis(1)..=now + LOG_LEVEL_FOR_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
+        let to_come = now + Duration::from_millis(1)
+            ..=now + LOG_LEVEL_FOR_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
         let mut filtering = self.0.filter.lock();
         let (ended, lasting) = std::mem::take(&mut filtering.raised)
             .into_iter()
@@ -288,33 +310,62 @@ impl Logs {
     pub fn stamp(&self) -> Stamp {
         let wall_ms = WallTime::now().as_millis();
         let next = |last| Stamp(last).unless_ahead_of(wall_ms).next(wall_ms);
-        let before = self.0.last.try_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(next(last).0));
+        let before = self
+            .0
+            .last
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
+                Some(next(last).0)
+            });
         next(before.unwrap_or_else(|last| last))
     }
 
     /// Takes in a stamp from another node, so that later local stamps are higher.
     pub fn hear(&self, stamp: Stamp) {
         let wall_ms = WallTime::now().as_millis();
-        let _same = self.0.last.try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
-            let heard = Stamp(last).hear(stamp, wall_ms);
-            (heard.0 != last).then_some(heard.0)
-        });
+        let _same = self
+            .0
+            .last
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
+                let heard = Stamp(last).hear(stamp, wall_ms);
+                (heard.0 != last).then_some(heard.0)
+            });
     }
 
     /// Starts writing the log to `dir`, including the lines queued so far. After an error, lines go to standard error
     /// only.
     pub fn keep(&self, dir: &Path, node: NodeId) -> io::Result<()> {
-        let bounds = Bounds { segment_bytes: LOG_SEGMENT_BYTES, total_bytes: LOG_BYTES_MAX };
+        let bounds = Bounds {
+            segment_bytes: LOG_SEGMENT_BYTES,
+            total_bytes: LOG_BYTES_MAX,
+        };
         let writer = Writer::open(dir, bounds, read_mark)?;
-        let last = writer.reader().tail(1)?.first().and_then(|line| logline::head(&line.bytes));
+        let last = writer
+            .reader()
+            .tail(1)?
+            .first()
+            .and_then(|line| logline::head(&line.bytes));
         if let Some(last) = last {
             self.hear(last.key.stamp);
         }
         let logs = self.clone();
         let next = last.map_or(1, |last| last.key.n + 1);
-        let work = move || Appender { logs, writer, node, next, heard: 0, synced: time::mono(), dirty: false }.run();
+        let work = move || {
+            Appender {
+                logs,
+                writer,
+                node,
+                next,
+                heard: 0,
+                synced: time::mono(),
+                dirty: false,
+            }
+            .run()
+        };
         let thread = thread::Builder::new().name("log".to_owned()).spawn(work)?;
-        let log = LogFile { dir: dir.to_owned(), writer: Mutex::new(Some(thread)) };
+        let log = LogFile {
+            dir: dir.to_owned(),
+            writer: Mutex::new(Some(thread)),
+        };
         let _already_kept = self.0.log.set(log);
         Ok(())
     }
@@ -344,12 +395,19 @@ impl Logs {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let lost = count(&self.0.lost);
         let unshown = count(&self.0.unshown);
-        LogCounts { flooded: self.0.flood.lock().dropped(), lost, unshown }
+        LogCounts {
+            flooded: self.0.flood.lock().dropped(),
+            lost,
+            unshown,
+        }
     }
 
     /// Whether a line of this call site is accepted, and how many were dropped before it.
     fn admit(&self, metadata: &'static Metadata<'static>) -> Verdict {
-        self.0.flood.lock().handle_line(Site(metadata), Uptime::now().as_millis())
+        self.0
+            .flood
+            .lock()
+            .handle_line(Site(metadata), Uptime::now().as_millis())
     }
 
     /// Takes the queued lines of a process without a log file, to pass them to one that has a file.
@@ -368,9 +426,15 @@ impl Logs {
     fn keep_record(&self, record: Record) {
         let mut queue = self.0.queue.lock();
         // Under the lock, so that stamps rise in the log.
-        let record = Record { stamp: self.stamp(), ..record };
+        let record = Record {
+            stamp: self.stamp(),
+            ..record
+        };
         let bytes = record.message.len() + record.target.len() + 256;
-        if queue.closing || queue.records.len() >= LOG_QUEUE_LINES_MAX || queue.bytes + bytes > LOG_QUEUE_BYTES_MAX {
+        if queue.closing
+            || queue.records.len() >= LOG_QUEUE_LINES_MAX
+            || queue.bytes + bytes > LOG_QUEUE_BYTES_MAX
+        {
             queue.dropped += 1;
             self.0.lost.fetch_add(1, Ordering::Relaxed);
             return;
@@ -408,9 +472,16 @@ impl Logs {
     fn tell_dropped(&self, place: &str, dropped: u64) {
         let fields = BTreeMap::from([
             ("dropped".to_owned(), dropped.to_string()),
-            ("place".to_owned(), place.trim_start_matches("event ").to_owned()),
+            (
+                "place".to_owned(),
+                place.trim_start_matches("event ").to_owned(),
+            ),
         ]);
-        let record = self.own(Level::Warn, "one place logged too much; lines of it were left out", fields);
+        let record = self.own(
+            Level::Warn,
+            "one place logged too much; lines of it were left out",
+            fields,
+        );
         let words = text::body(&record);
         self.take(record, &words);
     }
@@ -419,7 +490,9 @@ impl Logs {
 pub fn check_level(target: &str, for_ms: u64) -> Result<(), LevelError> {
     let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-');
     if target.is_empty() || target.len() > LOG_TARGET_BYTES_MAX || !target.chars().all(named) {
-        return Err(LevelError::Target { target: text::one_line(&target.chars().take(64).collect::<String>()) });
+        return Err(LevelError::Target {
+            target: text::one_line(&target.chars().take(64).collect::<String>()),
+        });
     }
     if !(1000..=time::millis(LOG_LEVEL_FOR_MAX)).contains(&for_ms) {
         return Err(LevelError::For);
@@ -444,19 +517,26 @@ impl Filtering {
 
 /// The environment variable that tells a child that `pipe` leads to systemd's journal, if standard error does.
 pub fn journal_through(pipe: &impl AsFd) -> Option<(&'static str, String)> {
-    let stat = rustix::fs::fstat(pipe).ok().filter(|_| is_journal(&std::io::stderr()))?;
+    let stat = rustix::fs::fstat(pipe)
+        .ok()
+        .filter(|_| is_journal(&std::io::stderr()))?;
     Some(("JOURNAL_STREAM", format!("{}:{}", stat.st_dev, stat.st_ino)))
 }
 
 /// Whether `file` is systemd's journal. The variable alone does not show that: processes whose output goes elsewhere
 /// inherit it.
 fn is_journal(file: &impl AsFd) -> bool {
-    let is = |stat: rustix::fs::Stat| std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino));
+    let is = |stat: rustix::fs::Stat| {
+        std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino))
+    };
     rustix::fs::fstat(file).is_ok_and(is)
 }
 
 fn parse(quiet: &str, base: &str, raised: &[Raised]) -> EnvFilter {
-    let raised: String = raised.iter().map(|raised| format!(",{}={}", raised.target, raised.level)).collect();
+    let raised: String = raised
+        .iter()
+        .map(|raised| format!(",{}={}", raised.target, raised.level))
+        .collect();
     let with = |base: &str| module_name::filter_for_code(&format!("{quiet},{base}{raised}"));
     EnvFilter::try_new(with(base)).unwrap_or_else(|_invalid| EnvFilter::new(with("info")))
 }
@@ -502,7 +582,11 @@ impl Appender {
             let (batch, dropped, closing) = self.wait();
             if dropped > 0 {
                 let fields = BTreeMap::from([("dropped".to_owned(), dropped.to_string())]);
-                let lost = self.logs.own(Level::Warn, "lines did not go into the log: too many came at once", fields);
+                let lost = self.logs.own(
+                    Level::Warn,
+                    "lines did not go into the log: too many came at once",
+                    fields,
+                );
                 self.logs.show(lost.level, &text::body(&lost));
                 self.write(vec![lost]);
             }
@@ -518,8 +602,12 @@ impl Appender {
     /// The next lines, the number dropped, and whether the log is closing. Waits at most [`LOG_TICK`].
     fn wait(&mut self) -> (Vec<Record>, u64, bool) {
         let mut queue = self.logs.0.queue.lock();
-        let empty = |queue: &mut Queue| queue.records.is_empty() && queue.dropped == 0 && !queue.closing;
-        self.logs.0.filled.wait_while_for(&mut queue, empty, LOG_TICK);
+        let empty =
+            |queue: &mut Queue| queue.records.is_empty() && queue.dropped == 0 && !queue.closing;
+        self.logs
+            .0
+            .filled
+            .wait_while_for(&mut queue, empty, LOG_TICK);
         queue.bytes = 0;
         let batch = std::mem::take(&mut queue.records).into();
         (batch, std::mem::take(&mut queue.dropped), queue.closing)
@@ -531,9 +619,18 @@ impl Appender {
         }
         let mut lost = 0;
         for record in batch {
-            let line = Record { node: self.node, n: self.next, ..record }.encode();
+            let line = Record {
+                node: self.node,
+                n: self.next,
+                ..record
+            }
+            .encode();
             let appended = read_mark(&line).map(|mark| self.writer.append(&mark, &line));
-            if matches!(appended, Some(Ok(_))) { self.next += 1 } else { lost += 1 }
+            if matches!(appended, Some(Ok(_))) {
+                self.next += 1
+            } else {
+                lost += 1
+            }
         }
         if self.writer.flush().is_err() {
             lost += 1;
@@ -545,7 +642,12 @@ impl Appender {
 
     /// Periodic work: reports dropped lines, ends expired levels and syncs the log.
     fn look_around(&mut self) {
-        let quiet = self.logs.0.flood.lock().handle_timeout(Uptime::now().as_millis());
+        let quiet = self
+            .logs
+            .0
+            .flood
+            .lock()
+            .handle_timeout(Uptime::now().as_millis());
         for (place, dropped) in quiet {
             self.logs.tell_dropped(place.0.name(), dropped);
         }
@@ -564,7 +666,9 @@ impl Appender {
         let said = supervisor_log::hear(self.heard);
         self.heard += said.len() as u64;
         for mut record in said.split(|byte| *byte == b'\n').filter_map(Record::parse) {
-            record.fields.insert("said_at".to_owned(), time::rfc3339(record.stamp.ms()));
+            record
+                .fields
+                .insert("said_at".to_owned(), time::rfc3339(record.stamp.ms()));
             self.logs.keep_record(record);
         }
     }

@@ -114,9 +114,13 @@ impl Mailer {
     pub async fn test(&self) -> Result<(), NodeError> {
         self.control.state().check_not_copy()?;
         let settings = self.configuration.now();
-        let missing = || NodeError::Unsuitable("`mail_server` is not set; nothing was sent".to_owned());
+        let missing =
+            || NodeError::Unsuitable("`mail_server` is not set; nothing was sent".to_owned());
         self.outbox
-            .test(settings.mail.as_ref().ok_or_else(missing)?, &self.cluster.who.name)
+            .test(
+                settings.mail.as_ref().ok_or_else(missing)?,
+                &self.cluster.who.name,
+            )
             .await
             .map(drop)
             .map_err(NodeError::Unsuitable)
@@ -124,37 +128,71 @@ impl Mailer {
 
     /// Mails a bundle: its findings as text, and the file in as many mails as it needs. With `only`, it sends just that
     /// part.
-    pub(crate) async fn mail_bundle(&self, caller: &Caller, id: &str, only: Option<usize>) -> Result<(), NodeError> {
+    pub(crate) async fn mail_bundle(
+        &self,
+        caller: &Caller,
+        id: &str,
+        only: Option<usize>,
+    ) -> Result<(), NodeError> {
         let settings = self.configuration.now();
         let bundle = self.bundles.get(id)?;
-        let missing = "neither `support_url` nor `mail_server` with `support_mail` is set; nothing was sent";
-        let options = settings.mail.as_ref().and_then(|mail| mail.for_bundles(&settings.support));
+        let missing =
+            "neither `support_url` nor `mail_server` with `support_mail` is set; nothing was sent";
+        let options = settings
+            .mail
+            .as_ref()
+            .and_then(|mail| mail.for_bundles(&settings.support));
         let options = options.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))?;
         if let Some(why) = self.outbox.paused_because() {
-            return Err(NodeError::Unsuitable(format!("mail is paused: {why}; nothing was sent")));
+            return Err(NodeError::Unsuitable(format!(
+                "mail is paused: {why}; nothing was sent"
+            )));
         }
-        let limit = Relay::with(&options, SIZE_TIMEOUT, |relay| Ok(relay.size_limit())).await.ok().flatten();
+        let limit = Relay::with(&options, SIZE_TIMEOUT, |relay| Ok(relay.size_limit()))
+            .await
+            .ok()
+            .flatten();
         let part_bytes = {
             // A resent part must have the same size as those that arrived.
             let mut last = bundle.part_bytes.lock();
-            let bytes = only.and(*last).unwrap_or_else(|| part_bytes(limit, bundle.findings.len()));
+            let bytes = only
+                .and(*last)
+                .unwrap_or_else(|| part_bytes(limit, bundle.findings.len()));
             *last.insert(bytes)
         };
         let count = bundle.bytes.len().div_ceil(part_bytes);
         if only.is_some_and(|number| !(1..=count).contains(&number)) {
-            return Err(NodeError::Unsuitable(format!("its parts have the numbers 1 to {count}; nothing was sent")));
+            return Err(NodeError::Unsuitable(format!(
+                "its parts have the numbers 1 to {count}; nothing was sent"
+            )));
         }
         for number in only.map_or(1..=count, |number| number..=number) {
             let from = options.clone();
             let bundle = Arc::clone(&bundle);
-            let writing = move || mail_of(&from, &bundle, part_bytes, number).map_err(NodeError::Unsuitable);
-            let files = self.outbox.queue(&options, worker::block("writing a mail", writing).await?).await?;
-            self.bundle_mails.lock().extend(files.into_iter().map(|file| (file, (caller.clone(), id.to_owned()))));
+            let writing =
+                move || mail_of(&from, &bundle, part_bytes, number).map_err(NodeError::Unsuitable);
+            let files = self
+                .outbox
+                .queue(&options, worker::block("writing a mail", writing).await?)
+                .await?;
+            self.bundle_mails.lock().extend(
+                files
+                    .into_iter()
+                    .map(|file| (file, (caller.clone(), id.to_owned()))),
+            );
         }
         self.outbox.wake.notify_one();
-        let part = only.map(|number| format!(", part {number} of {count},")).unwrap_or_default();
+        let part = only
+            .map(|number| format!(", part {number} of {count},"))
+            .unwrap_or_default();
         self.bundles
-            .note_bundle(caller, format!("mails diagnostics bundle {id}{part} to {}", private(&options.to.join(", "))))
+            .note_bundle(
+                caller,
+                format!(
+                    "mails diagnostics bundle {id}{part} to {}",
+                    private(&options.to.join(", "))
+                ),
+            )
             .await;
         Ok(())
     }
@@ -162,23 +200,41 @@ impl Mailer {
     async fn note_refused_bundles(&self, given_up: Vec<(PathBuf, String)>) {
         let mut refused = BTreeMap::new();
         for (file, why) in given_up {
-            refused.extend(self.bundle_mails.lock().remove(&file).map(|(caller, id)| (id, (caller, why))));
+            refused.extend(
+                self.bundle_mails
+                    .lock()
+                    .remove(&file)
+                    .map(|(caller, id)| (id, (caller, why))),
+            );
         }
 
         for (id, (caller, why)) in refused {
-            self.bundles.note_bundle(&caller, format!("fails to mail diagnostics bundle {id}: {why}")).await;
+            self.bundles
+                .note_bundle(
+                    &caller,
+                    format!("fails to mail diagnostics bundle {id}: {why}"),
+                )
+                .await;
         }
-        self.bundle_mails.lock().retain(|_, (_, id)| self.bundles.get(id).is_ok());
+        self.bundle_mails
+            .lock()
+            .retain(|_, (_, id)| self.bundles.get(id).is_ok());
     }
 
     /// Mails alarms and sends queued mail until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.configuration.watch();
         let directory = self.outbox.directory.clone();
-        if settings.wait_for(|settings| settings.mail.is_some()).await.is_err() {
+        if settings
+            .wait_for(|settings| settings.mail.is_some())
+            .await
+            .is_err()
+        {
             return;
         }
-        let ledger = worker::block("looking for mail", move || Ok(Ledger::read(&directory))).await.unwrap_or_default();
+        let ledger = worker::block("looking for mail", move || Ok(Ledger::read(&directory)))
+            .await
+            .unwrap_or_default();
         let mut written = Written {
             alarms: BTreeSet::new(),
             digests: Digests::load(&ledger),
@@ -194,8 +250,11 @@ impl Mailer {
                     if !options.to.is_empty() {
                         self.write_mails(options, &mut written).await;
                     }
-                    let sending =
-                        self.outbox.send(options, self.clock.time_to_remove(), self.cluster.works_for_cluster());
+                    let sending = self.outbox.send(
+                        options,
+                        self.clock.time_to_remove(),
+                        self.cluster.works_for_cluster(),
+                    );
                     self.note_refused_bundles(sending.await).await;
                 }
                 None => self.outbox.forget_troubles(),
@@ -209,8 +268,19 @@ impl Mailer {
         }
     }
 
-    async fn write_digests(&self, options: &MailOptions, Written { alarms, digests, ledger, .. }: &mut Written) {
-        if self.cluster.works_for_cluster() && !(options.to.is_empty() && options.of_alarms.is_empty()) {
+    async fn write_digests(
+        &self,
+        options: &MailOptions,
+        Written {
+            alarms,
+            digests,
+            ledger,
+            ..
+        }: &mut Written,
+    ) {
+        if self.cluster.works_for_cluster()
+            && !(options.to.is_empty() && options.of_alarms.is_empty())
+        {
             digests.scan(&*self.app_alarms).await;
         } else {
             digests.forget_all_but(&[]);
@@ -227,7 +297,13 @@ impl Mailer {
     }
 
     async fn write_mails(&self, options: &MailOptions, written: &mut Written) {
-        let Written { alarms, ledger, crashes_due, week, .. } = written;
+        let Written {
+            alarms,
+            ledger,
+            crashes_due,
+            week,
+            ..
+        } = written;
         let before = ledger.clone();
         if let Err(error) = self.mail_alarms(options, alarms, ledger).await {
             tracing::warn!(%error, "an alarm could not be mailed");
@@ -263,27 +339,50 @@ impl Mailer {
         if !self.cluster.works_for_cluster() {
             // Another machine writes. Recent alarms stay new here, in case it dies before it mails them.
             let old_ms = (WallTime::now() - MAIL_HANDOVER).as_millis();
-            told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key));
+            told.extend(
+                alarms
+                    .iter()
+                    .filter(|alarm| alarm.since_ms < old_ms)
+                    .map(Alarm::key),
+            );
             return Ok(());
         }
         // A mail about this machine's own mail failure would arrive only after the failure is over.
-        let own = Key { code: Code::MailFailing, subject: Subject::Node(self.cluster.who.node) };
-        let alarms: Vec<Alarm> = alarms.into_iter().filter(|alarm| alarm.key() != own).collect();
+        let own = Key {
+            code: Code::MailFailing,
+            subject: Subject::Node(self.cluster.who.node),
+        };
+        let alarms: Vec<Alarm> = alarms
+            .into_iter()
+            .filter(|alarm| alarm.key() != own)
+            .collect();
         if alarms.iter().all(|alarm| told.contains(&alarm.key())) {
             return Ok(());
         }
-        let (old, mut new): (Vec<_>, Vec<_>) =
-            self.alarms.with_causes(alarms).await.into_iter().partition(|it| told.contains(&it.key()));
-        told.extend(new.extract_if(.., |alarm| old.iter().any(|it| it.has_cause_of(alarm))).map(|alarm| alarm.key()));
+        let (old, mut new): (Vec<_>, Vec<_>) = self
+            .alarms
+            .with_causes(alarms)
+            .await
+            .into_iter()
+            .partition(|it| told.contains(&it.key()));
+        told.extend(
+            new.extract_if(.., |alarm| old.iter().any(|it| it.has_cause_of(alarm)))
+                .map(|alarm| alarm.key()),
+        );
         let keys: Vec<Key> = new.iter().map(Alarm::key).collect();
         let new = self.alarms.merged(new);
-        let Some(first) = new.first() else { return Ok(()) };
+        let Some(first) = new.first() else {
+            return Ok(());
+        };
         let about = first
             .node
             .and_then(|node| self.control.node_names().remove(&node))
             .unwrap_or_else(|| "the cluster".to_owned());
         let subject = format!("Ringfort: {about} {}", first.code.says());
-        if self.mail_within_limit(options, ledger, &subject, findings(&new)).await? {
+        if self
+            .mail_within_limit(options, ledger, &subject, findings(&new))
+            .await?
+        {
             told.extend(keys);
         }
         Ok(())
@@ -291,17 +390,32 @@ impl Mailer {
 
     /// Writes one mail for each cause of this machine's own crashes. A machine that does not come back raises an alarm
     /// instead.
-    async fn mail_crashes(&self, options: &MailOptions, ledger: &mut Ledger) -> Result<(), NodeError> {
+    async fn mail_crashes(
+        &self,
+        options: &MailOptions,
+        ledger: &mut Ledger,
+    ) -> Result<(), NodeError> {
         let mut crashes = crashes::list(self.disk.dir()).await?.reports;
         crashes.retain(|crash| crash.node == self.cluster.who.node);
-        for Short { id, name, at, reason, fingerprint, .. } in ledger.new_crashes(crashes, WallTime::now().as_millis())
+        for Short {
+            id,
+            name,
+            at,
+            reason,
+            fingerprint,
+            ..
+        } in ledger.new_crashes(crashes, WallTime::now().as_millis())
         {
             let subject = format!("Ringfort: {name} has a new crash report");
             let text = format!(
                 "{name} at {at}: {reason}\n`ringfort crashes` has report {}. The same cause brings no further mail.\n",
                 id.as_str()
             );
-            if ledger.crashes.contains(&fingerprint) || self.mail_within_limit(options, ledger, &subject, text).await? {
+            if ledger.crashes.contains(&fingerprint)
+                || self
+                    .mail_within_limit(options, ledger, &subject, text)
+                    .await?
+            {
                 ledger.crashes.insert(fingerprint);
                 ledger.reports.insert(id);
             }
@@ -323,7 +437,9 @@ impl Mailer {
             _ => "",
         };
         let mail = options.text(subject, text + last);
-        self.outbox.queue(options, mail.map_err(NodeError::Unsuitable)?).await?;
+        self.outbox
+            .queue(options, mail.map_err(NodeError::Unsuitable)?)
+            .await?;
         ledger.count_one();
         Ok(true)
     }
@@ -331,7 +447,11 @@ impl Mailer {
     async fn keep_ledger(&self, ledger: Ledger) {
         let directory = self.outbox.directory.clone();
         let doing = "noting what was mailed";
-        let writing = move || ledger.write(&directory).map_err(|source| NodeError::Io { doing, source });
+        let writing = move || {
+            ledger
+                .write(&directory)
+                .map_err(|source| NodeError::Io { doing, source })
+        };
         if let Err(error) = worker::block(doing, writing).await {
             tracing::warn!(%error, "a mail may come again after a restart");
         }
@@ -344,7 +464,12 @@ impl Mailer {
         }
         let alarms = self.alarms.list_with_causes().await;
         let names = self.control.node_names();
-        let there = self.cluster.reached().into_iter().filter_map(|node| names.get(&node).cloned()).collect::<Vec<_>>();
+        let there = self
+            .cluster
+            .reached()
+            .into_iter()
+            .filter_map(|node| names.get(&node).cloned())
+            .collect::<Vec<_>>();
         let subject = match alarms.len() {
             0 => "Ringfort: all is well".to_owned(),
             1 => "Ringfort: one alarm".to_owned(),
@@ -357,7 +482,10 @@ impl Mailer {
             there.join(", ")
         );
         let mail = options.text(&subject, text);
-        self.outbox.queue(options, mail.map_err(NodeError::Unsuitable)?).await.map(drop)
+        self.outbox
+            .queue(options, mail.map_err(NodeError::Unsuitable)?)
+            .await
+            .map(drop)
     }
 }
 
@@ -381,28 +509,53 @@ fn findings(alarms: &[Alarm]) -> String {
 /// Bytes of a file that fit into one mail beside a text. Base64 turns 57 bytes into a line of 78. Servers behind the
 /// relay may accept less than it does, so a high limit does not enlarge the parts.
 fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
-    let fitting = |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);
-    limit.map_or(MAIL_PART_BYTES, fitting).clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES)
+    let fitting =
+        |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);
+    limit
+        .map_or(MAIL_PART_BYTES, fitting)
+        .clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES)
 }
 
 /// The mail with part `number`, counted from 1.
-fn mail_of(options: &MailOptions, bundle: &Bundle, part_bytes: usize, number: usize) -> Result<Vec<u8>, String> {
+fn mail_of(
+    options: &MailOptions,
+    bundle: &Bundle,
+    part_bytes: usize,
+    number: usize,
+) -> Result<Vec<u8>, String> {
     let mut file = bundle.name();
     let count = bundle.bytes.len().div_ceil(part_bytes);
-    let mut text = if number == 1 && !bundle.view.encrypted { bundle.findings.clone() } else { String::new() };
+    let mut text = if number == 1 && !bundle.view.encrypted {
+        bundle.findings.clone()
+    } else {
+        String::new()
+    };
     if count > 1 {
         file += &format!(".part{number:03}of{count:03}");
-        text += &format!("This is part {number} of {count}: `ringfort bundle open` takes all of them together.\n");
+        text += &format!(
+            "This is part {number} of {count}: `ringfort bundle open` takes all of them together.\n"
+        );
     }
-    let part = bundle.bytes.chunks(part_bytes).nth(number - 1).unwrap_or_default().to_vec();
-    let parts = MultiPart::mixed().singlepart(SinglePart::plain(text)).singlepart(attachment(&file, part)?);
-    options.message(&format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id), parts)
+    let part = bundle
+        .bytes
+        .chunks(part_bytes)
+        .nth(number - 1)
+        .unwrap_or_default()
+        .to_vec();
+    let parts = MultiPart::mixed()
+        .singlepart(SinglePart::plain(text))
+        .singlepart(attachment(&file, part)?);
+    options.message(
+        &format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id),
+        parts,
+    )
 }
 
 fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, String> {
-    let body =
-        Body::new_with_encoding(bytes, ContentTransferEncoding::Base64).map_err(|_bytes| "it cannot be encoded")?;
-    let binary = ContentType::parse("application/octet-stream").map_err(|error| error.to_string())?;
+    let body = Body::new_with_encoding(bytes, ContentTransferEncoding::Base64)
+        .map_err(|_bytes| "it cannot be encoded")?;
+    let binary =
+        ContentType::parse("application/octet-stream").map_err(|error| error.to_string())?;
     Ok(Attachment::new(one_line(name)).body(body, binary))
 }
 

@@ -18,7 +18,11 @@ pub struct Reloads {
 
 impl Reloads {
     pub fn new(runtime: &Runtime, timeline: Arc<Timeline>) -> Self {
-        Self { configuration: runtime.configuration.clone(), control: runtime.control.clone(), timeline }
+        Self {
+            configuration: runtime.configuration.clone(),
+            control: runtime.control.clone(),
+            timeline,
+        }
     }
 
     /// Reloads the configuration and the certificate. After [`NodeError::BadConfig`] nothing has changed.
@@ -31,12 +35,23 @@ impl Reloads {
     /// Records a reload in the timeline and the audit log. An error does not undo the reload.
     pub async fn audit_reload(&self, caller: &Caller, done: &Reloaded) -> Result<(), NodeError> {
         let mut changed = done.changes.clone();
-        changed.extend(done.certificate_changed.then(|| "the certificate shown".to_owned()));
-        let changed = if changed.is_empty() { "nothing".to_owned() } else { changed.join(", ") };
+        changed.extend(
+            done.certificate_changed
+                .then(|| "the certificate shown".to_owned()),
+        );
+        let changed = if changed.is_empty() {
+            "nothing".to_owned()
+        } else {
+            changed.join(", ")
+        };
         // The timeline gets an entry of its own kind, which also works without a majority.
         self.timeline.record_reload(&caller.name, &changed);
         self.control
-            .record_audit(caller, AuditAction::Internal, format!("reads the configuration anew: changes {changed}"))
+            .record_audit(
+                caller,
+                AuditAction::Internal,
+                format!("reads the configuration anew: changes {changed}"),
+            )
             .await?;
         Ok(())
     }

@@ -84,8 +84,16 @@ impl Rescue {
     /// Reads the node's identity, and opens without it if it is unreadable. Fails only if the kernel has no entropy
     /// yet.
     pub fn open(options: RescueOptions) -> Result<Self, NodeError> {
-        let RescueOptions { data, names, name, reserve, handover, age_key } = options;
-        let who = identity::read(&data.join("identity")).inspect_err(|error| tracing::error!(%error, "who is this?"));
+        let RescueOptions {
+            data,
+            names,
+            name,
+            reserve,
+            handover,
+            age_key,
+        } = options;
+        let who = identity::read(&data.join("identity"))
+            .inspect_err(|error| tracing::error!(%error, "who is this?"));
         let who = who.ok().flatten();
         Ok(Self(Arc::new(Inner {
             handover,
@@ -130,7 +138,11 @@ impl Rescue {
 
     /// Whether this is the node's own name or one of the configured ones.
     pub fn is_called(&self, name: &str) -> bool {
-        self.0.names.iter().chain([&self.0.name]).any(|known| known.eq_ignore_ascii_case(name))
+        self.0
+            .names
+            .iter()
+            .chain([&self.0.name])
+            .any(|known| known.eq_ignore_ascii_case(name))
     }
 
     pub fn handover(&self) -> &RescueHandover {
@@ -141,7 +153,11 @@ impl Rescue {
     pub async fn overview(&self) -> Result<Overview, NodeError> {
         let handover = self.0.handover.clone();
         let own = self.examined().is_some_and(|view| view.running);
-        let mut seen = self.look("looking at the node", move |place| Ok(place.overview(Some(&handover)))).await?;
+        let mut seen = self
+            .look("looking at the node", move |place| {
+                Ok(place.overview(Some(&handover)))
+            })
+            .await?;
         // This console's own examination holds the lock while it runs.
         seen.checks.retain(|check| !own || check.name != LOCK);
         Ok(seen)
@@ -149,15 +165,22 @@ impl Rescue {
 
     /// The matching crash reports on this machine, newest first.
     pub async fn crashes(&self, query: CrashQuery) -> Result<CrashesView, NodeError> {
-        self.look("listing crash reports", move |place| place.crashes(&query)).await
+        self.look("listing crash reports", move |place| place.crashes(&query))
+            .await
     }
 
     pub async fn crash(&self, id: &str) -> Result<Report, NodeError> {
-        let missing = || NodeError::NotFound { what: "crash report", name: id.to_owned() };
+        let missing = || NodeError::NotFound {
+            what: "crash report",
+            name: id.to_owned(),
+        };
         let id = CrashId::parse(id).ok_or_else(missing)?;
         let read = self.look("reading a crash report", move |place| {
             let read = Crashes::of(&place.data).read(&id);
-            read.map_err(|source| NodeError::Io { doing: "reading a crash report", source })
+            read.map_err(|source| NodeError::Io {
+                doing: "reading a crash report",
+                source,
+            })
         });
         read.await?.ok_or_else(missing)
     }
@@ -165,7 +188,10 @@ impl Rescue {
     /// Lines of this node's log. Fails if the log is unreadable or the search is invalid.
     pub async fn log_page(&self, query: LogQuery) -> Result<LogPage, NodeError> {
         let name = self.0.name.clone();
-        self.look("looking through the log", move |place| place.log(&query, &name)).await
+        self.look("looking through the log", move |place| {
+            place.log(&query, &name)
+        })
+        .await
     }
 
     /// Starts checking everything stored, unless a check is running.
@@ -199,8 +225,13 @@ impl Rescue {
     /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unsuitable`] if the way back is
     /// closed.
     pub async fn go_back(&self) -> Result<(), NodeError> {
-        let previous = self.look("choosing the previous release", |place| place.go_back()).await?;
-        tracing::warn!(previous, "the previous release starts because an operator asks for it");
+        let previous = self
+            .look("choosing the previous release", |place| place.go_back())
+            .await?;
+        tracing::warn!(
+            previous,
+            "the previous release starts because an operator asks for it"
+        );
         self.examining().stop();
         self.0.again.notify_one();
         Ok(())
@@ -215,13 +246,21 @@ impl Rescue {
     }
 
     async fn room_came(&self) {
-        let waited_for = self.look("looking for room", |place| Ok(place.room_waited_for())).await;
-        let Ok(Some(bytes)) = waited_for else { return std::future::pending().await };
+        let waited_for = self
+            .look("looking for room", |place| Ok(place.room_waited_for()))
+            .await;
+        let Ok(Some(bytes)) = waited_for else {
+            return std::future::pending().await;
+        };
         let mut every = tokio::time::interval(RESCUE_ROOM_EVERY);
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             every.tick().await;
-            if self.look("looking for room", move |place| Ok(place.has_room(bytes))).await.unwrap_or(false) {
+            if self
+                .look("looking for room", move |place| Ok(place.has_room(bytes)))
+                .await
+                .unwrap_or(false)
+            {
                 return;
             }
         }
@@ -242,16 +281,26 @@ impl Rescue {
         doing: &'static str,
         work: impl FnOnce(&DataLocation) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let turn = Arc::clone(&self.0.looks).try_acquire_owned().map_err(|_full| NodeError::Busy)?;
+        let turn = Arc::clone(&self.0.looks)
+            .try_acquire_owned()
+            .map_err(|_full| NodeError::Busy)?;
         let place = self.0.place.clone();
         let work = worker::block(doing, move || {
             let _turn = turn;
             work(&place)
         });
         let late = |_late| {
-            let text = format!("the disk did not answer within {} s", RESCUE_DISK_TIMEOUT.as_secs());
-            Err(NodeError::Io { doing, source: std::io::Error::new(std::io::ErrorKind::TimedOut, text) })
+            let text = format!(
+                "the disk did not answer within {} s",
+                RESCUE_DISK_TIMEOUT.as_secs()
+            );
+            Err(NodeError::Io {
+                doing,
+                source: std::io::Error::new(std::io::ErrorKind::TimedOut, text),
+            })
         };
-        tokio::time::timeout(RESCUE_DISK_TIMEOUT, work).await.unwrap_or_else(late)
+        tokio::time::timeout(RESCUE_DISK_TIMEOUT, work)
+            .await
+            .unwrap_or_else(late)
     }
 }

@@ -24,7 +24,9 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::stopping::Stopping;
-use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, Telemetry, bucket_floor_us};
+use ringfort_runtime::telemetry::{
+    Counts, LATENCY_BUCKETS, OPERATION_COUNT, Telemetry, bucket_floor_us,
+};
 use ringfort_store::partition::open::DiskStore;
 
 /// Samples of five seconds: fifteen minutes, about 35 KiB.
@@ -107,7 +109,11 @@ impl Sample {
     }
 
     pub fn per_second(&self, count: u64) -> f64 {
-        if self.span_ms == 0 { 0.0 } else { count as f64 * 1000.0 / self.span_ms as f64 }
+        if self.span_ms == 0 {
+            0.0
+        } else {
+            count as f64 * 1000.0 / self.span_ms as f64
+        }
     }
 
     /// Merges consecutive samples. `None` if there are none.
@@ -230,7 +236,10 @@ impl Series {
 
     /// Adds a one-minute sample. The first sample of an hour also closes the previous hour.
     fn add_minute(&mut self, minute: Sample) {
-        if self.coarse.back().is_some_and(|last| hour(last) != hour(&minute))
+        if self
+            .coarse
+            .back()
+            .is_some_and(|last| hour(last) != hour(&minute))
             && let Some(whole) = self.last_hour()
         {
             push(&mut self.hourly, SAMPLES_HOURLY, whole);
@@ -243,21 +252,36 @@ impl Series {
         let last = hour(self.coarse.back()?);
         // Take only the last consecutive samples. If the clock has jumped, earlier samples of the same hour are in
         // `hourly` already.
-        let begin = self.coarse.iter().rposition(|sample| hour(sample) != last).map_or(0, |at| at + 1);
+        let begin = self
+            .coarse
+            .iter()
+            .rposition(|sample| hour(sample) != last)
+            .map_or(0, |at| at + 1);
         Sample::together(self.coarse.iter().skip(begin))
     }
 
     /// The samples within `range`, oldest first.
     fn samples(&self, range: Range) -> Vec<Sample> {
         let newest = |ring: &VecDeque<Sample>, count: usize| {
-            ring.iter().skip(ring.len().saturating_sub(count)).copied().collect::<Vec<_>>()
+            ring.iter()
+                .skip(ring.len().saturating_sub(count))
+                .copied()
+                .collect::<Vec<_>>()
         };
         let mut samples = match range {
             Range::Fine => newest(&self.fine, SAMPLES_FINE),
             Range::Hour => newest(&self.coarse, 60),
             Range::Day => newest(&self.coarse, SAMPLES_COARSE),
-            Range::Week => [newest(&self.hourly, 7 * 24), Vec::from_iter(self.last_hour())].concat(),
-            Range::Month => [newest(&self.hourly, SAMPLES_HOURLY), Vec::from_iter(self.last_hour())].concat(),
+            Range::Week => [
+                newest(&self.hourly, 7 * 24),
+                Vec::from_iter(self.last_hour()),
+            ]
+            .concat(),
+            Range::Month => [
+                newest(&self.hourly, SAMPLES_HOURLY),
+                Vec::from_iter(self.last_hour()),
+            ]
+            .concat(),
         };
 
         let now_ms = self.recent.back().map_or(u64::MAX, |now| now.at_ms);
@@ -316,18 +340,26 @@ pub enum Forecast {
 fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
     let window_ms = time::millis(FORECAST_WINDOW);
     let last_ms = samples.back().map_or(0, |last| last.mono_ms);
-    let recent = samples.iter().filter(|sample| last_ms - sample.mono_ms <= window_ms);
-    let points: Vec<(f64, f64)> =
-        recent.filter_map(|sample| Some((sample.mono_ms as f64 / 1000.0, sample.disk_free? as f64))).collect();
+    let recent = samples
+        .iter()
+        .filter(|sample| last_ms - sample.mono_ms <= window_ms);
+    let points: Vec<(f64, f64)> = recent
+        .filter_map(|sample| Some((sample.mono_ms as f64 / 1000.0, sample.disk_free? as f64)))
+        .collect();
 
     let need_s = FORECAST_HISTORY_MIN.as_secs();
-    let span_s = points.last().zip(points.first()).map_or(0.0, |(last, first)| last.0 - first.0);
+    let span_s = points
+        .last()
+        .zip(points.first())
+        .map_or(0.0, |(last, first)| last.0 - first.0);
     let have_s = saturating_u64(span_s);
     let free = samples.back().and_then(|last| last.disk_free);
     if free.is_some_and(|free| free <= reserve) {
         return Forecast::Reached;
     }
-    let (Some(free), true) = (free, have_s >= need_s) else { return Forecast::TooEarly { have_s, need_s } };
+    let (Some(free), true) = (free, have_s >= need_s) else {
+        return Forecast::TooEarly { have_s, need_s };
+    };
 
     let per_second = -slope(&points);
     let seconds = (free.saturating_sub(reserve)) as f64 / per_second;
@@ -346,12 +378,19 @@ fn slope(points: &[(f64, f64)]) -> f64 {
     let mean = |of: fn(&(f64, f64)) -> f64| points.iter().map(of).sum::<f64>() / n;
     let x = mean(|point| point.0);
     let y = mean(|point| point.1);
-    let covariance: f64 = points.iter().map(|point| (point.0 - x) * (point.1 - y)).sum();
+    let covariance: f64 = points
+        .iter()
+        .map(|point| (point.0 - x) * (point.1 - y))
+        .sum();
     let variance: f64 = points.iter().map(|point| (point.0 - x).powi(2)).sum();
     covariance / variance
 }
 
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates, and NaN becomes 0")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "saturates, and NaN becomes 0"
+)]
 fn saturating_u64(number: f64) -> u64 {
     number as u64
 }
@@ -496,7 +535,10 @@ impl Sampler {
             records: stats.records.load(Ordering::Relaxed),
             syncs: stats.groups.load(Ordering::Relaxed),
             // Otherwise each default backup would look like growth of the data, and distort the forecast.
-            disk_free: self.disk.space().map(|space| space.free + self.disk.reclaimable()),
+            disk_free: self
+                .disk
+                .space()
+                .map(|space| space.free + self.disk.reclaimable()),
         }
     }
 }

@@ -93,7 +93,11 @@ impl SharedState {
     pub fn view(&self) -> SharedView {
         let state = self.control.state();
         let mut pieces = PIECES.to_vec();
-        pieces.extend(self.subsystems.iter().filter_map(|subsystem| subsystem.shared_state()));
+        pieces.extend(
+            self.subsystems
+                .iter()
+                .filter_map(|subsystem| subsystem.shared_state()),
+        );
         sort::by_key(&mut pieces, |piece| piece.kind);
         let control: BTreeMap<Id, Held> = shared::held(&state).into_iter().collect();
         let piece = |piece: &shared::Piece| {
@@ -101,7 +105,15 @@ impl SharedState {
                 Some(held) => (Some(held.entries), Some(held.bytes)),
                 None => self.held_here(piece.id),
             };
-            let shared::Piece { name, kind, what, why, stops, goes_on, .. } = *piece;
+            let shared::Piece {
+                name,
+                kind,
+                what,
+                why,
+                stops,
+                goes_on,
+                ..
+            } = *piece;
             PieceView {
                 name: name.to_owned(),
                 kind,
@@ -133,7 +145,13 @@ impl SharedState {
         match id {
             Id::Values => (None, Some(self.store.index_bytes())),
             Id::Liveness => entries(self.cluster.peer_status().len()),
-            Id::News => entries(self.cluster.peer_status().values().filter(|seen| seen.news.is_some()).count()),
+            Id::News => entries(
+                self.cluster
+                    .peer_status()
+                    .values()
+                    .filter(|seen| seen.news.is_some())
+                    .count(),
+            ),
             Id::Hints => entries(self.cluster.hints.loaded()),
             Id::Marks => entries(self.cluster.marks.read(|marks| marks.synced.len())),
             Id::Reaches => entries(self.cluster.memory.read(|known| known.others.len())),
@@ -170,13 +188,20 @@ impl SharedState {
             Kind::Consensus => self.consensus_now(),
             Kind::Quorum => {
                 let of_data = |found: &Finding| found.key.code == Code::NoQuorum;
-                let lacks = self.alarms.findings_of_the_cluster().into_iter().find(of_data);
+                let lacks = self
+                    .alarms
+                    .findings_of_the_cluster()
+                    .into_iter()
+                    .find(of_data);
                 let all = "every partition has enough owners for reads and writes".to_owned();
                 lacks.map_or(all, |found| format!("{} {}", found.cause, found.to_do))
             }
             Kind::Gossip => {
                 let peer_status = self.cluster.peer_status();
-                let good = peer_status.values().filter(|seen| seen.link == Link::Good).count();
+                let good = peer_status
+                    .values()
+                    .filter(|seen| seen.link == Link::Good)
+                    .count();
                 match peer_status.len() {
                     0 => "there is no other node to talk to".to_owned(),
                     others => format!("{good} of {others} other nodes are reached from here"),
@@ -188,7 +213,13 @@ impl SharedState {
 
     fn consensus_now(&self) -> String {
         let status = self.control.group.status();
-        let voters: Vec<String> = self.control.group.voters().iter().map(ToString::to_string).collect();
+        let voters: Vec<String> = self
+            .control
+            .group
+            .voters()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         let leads = match status.leader {
             Some(leader) => format!("machine {leader} orders changes in term {}", status.term),
             None => "nobody orders changes now".to_owned(),
@@ -197,6 +228,10 @@ impl SharedState {
             Some(ms) => format!("contact {ms} ms ago"),
             None => "no contact since the start".to_owned(),
         };
-        format!("{leads}; voters {}; {contact}; {} changes so far", voters.join(", "), status.next)
+        format!(
+            "{leads}; voters {}; {contact}; {} changes so far",
+            voters.join(", "),
+            status.next
+        )
     }
 }

@@ -36,23 +36,40 @@ pub struct Skew {
 
 impl Skew {
     pub fn new(runtime: &Runtime) -> Self {
-        Self { cluster: runtime.cluster.clone(), store: runtime.store.clone() }
+        Self {
+            cluster: runtime.cluster.clone(),
+            store: runtime.store.clone(),
+        }
     }
 
     /// `None` if no machine that responds has counted a key.
     pub async fn largest_partition(&self, bucket: BucketId) -> Option<Largest> {
         let own = async { self.local_key_counts(bucket) };
-        let (responses, _) = self.cluster.ask_all(Question::KeyCounts(bucket), ASK_WITHIN, own).await;
+        let (responses, _) = self
+            .cluster
+            .ask_all(Question::KeyCounts(bucket), ASK_WITHIN, own)
+            .await;
 
-        let count_of = |partition| responses.iter().filter_map(|counts| counts.get(partition).copied()).max();
+        let count_of = |partition| {
+            responses
+                .iter()
+                .filter_map(|counts| counts.get(partition).copied())
+                .max()
+        };
         let counts: Vec<u64> = (0..PARTITIONS).filter_map(count_of).collect();
         let keys = counts.iter().copied().max().filter(|keys| *keys > 0)?;
-        Some(Largest { keys, percent: (100 * keys).div_ceil(counts.iter().sum()) })
+        Some(Largest {
+            keys,
+            percent: (100 * keys).div_ceil(counts.iter().sum()),
+        })
     }
 
     /// One for each partition.
     pub fn local_key_counts(&self, bucket: BucketId) -> Vec<u64> {
-        let totals = PartitionId::all().map(|partition| self.store.summaries().bucket(partition, bucket));
-        totals.map(|totals| totals.map_or(0, |totals| totals.size.keys)).collect()
+        let totals =
+            PartitionId::all().map(|partition| self.store.summaries().bucket(partition, bucket));
+        totals
+            .map(|totals| totals.map_or(0, |totals| totals.size.keys))
+            .collect()
     }
 }

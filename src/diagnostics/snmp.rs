@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agentx::encodings::{ID, OctetString, SearchRange, Value, VarBind, VarBindList};
-use agentx::pdu::{Get, GetBulk, GetNext, Header, Notify, Open, Register, ResError, Response, Type};
+use agentx::pdu::{
+    Get, GetBulk, GetNext, Header, Notify, Open, Register, ResError, Response, Type,
+};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -42,12 +44,20 @@ type Name = Vec<u32>;
 type Tree = BTreeMap<Name, Value>;
 
 fn id(name: &[u32]) -> io::Result<ID> {
-    let text = name.iter().map(ToString::to_string).collect::<Vec<_>>().join(".");
-    text.parse().map_err(|_wrong| io::ErrorKind::InvalidData.into())
+    let text = name
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(".");
+    text.parse()
+        .map_err(|_wrong| io::ErrorKind::InvalidData.into())
 }
 
 fn name_of(id: &ID) -> Name {
-    id.to_string().split('.').filter_map(|number| number.parse().ok()).collect()
+    id.to_string()
+        .split('.')
+        .filter_map(|number| number.parse().ok())
+        .collect()
 }
 
 fn text(text: &str) -> Value {
@@ -69,23 +79,38 @@ fn answer(tree: &Tree, ty: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
         let end = name_of(&range.end);
         if *ty == Type::Get {
             let data = tree.get(&start).cloned().unwrap_or(Value::NoSuchInstance);
-            return VarBind { name: range.start.clone(), data };
+            return VarBind {
+                name: range.start.clone(),
+                data,
+            };
         }
-        next(tree, &start, range.start.include == 1, &end)
-            .unwrap_or(VarBind { name: range.start.clone(), data: Value::EndOfMibView })
+        next(tree, &start, range.start.include == 1, &end).unwrap_or(VarBind {
+            name: range.start.clone(),
+            data: Value::EndOfMibView,
+        })
     };
     ranges.iter().map(one).collect()
 }
 
 fn next(tree: &Tree, start: &Name, also_itself: bool, end: &Name) -> Option<VarBind> {
-    let mut behind = tree.range(start.clone()..).filter(|(name, _)| also_itself || *name != start);
-    let (name, data) = behind.next().filter(|(name, _)| end.is_empty() || *name < end)?;
-    Some(VarBind { name: id(name).ok()?, data: data.clone() })
+    let mut behind = tree
+        .range(start.clone()..)
+        .filter(|(name, _)| also_itself || *name != start);
+    let (name, data) = behind
+        .next()
+        .filter(|(name, _)| end.is_empty() || *name < end)?;
+    Some(VarBind {
+        name: id(name).ok()?,
+        data: data.clone(),
+    })
 }
 
 /// Each repeater continues from its previous result.
 fn answer_bulk(tree: &Tree, bulk: &GetBulk) -> Vec<VarBind> {
-    let (once, repeated) = bulk.sr.0.split_at(usize::from(bulk.non_repeaters).min(bulk.sr.0.len()));
+    let (once, repeated) = bulk
+        .sr
+        .0
+        .split_at(usize::from(bulk.non_repeaters).min(bulk.sr.0.len()));
     let mut answers = answer(tree, &Type::GetNext, once);
     let mut ranges = repeated.to_vec();
     for _repetition in 0..bulk.max_repetitions {
@@ -165,9 +190,15 @@ impl SnmpAgent {
             let master = settings.borrow_and_update().snmp.clone();
             *self.snmp_failure.0.lock() = None;
             let talk = async {
-                let Some(master) = &master else { return std::future::pending().await };
+                let Some(master) = &master else {
+                    return std::future::pending().await;
+                };
                 loop {
-                    let why = self.talk_snmp(master, &mut told).await.err().map(|error| explained(master, &error));
+                    let why = self
+                        .talk_snmp(master, &mut told)
+                        .await
+                        .err()
+                        .map(|error| explained(master, &error));
                     if std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone()) != why {
                         tracing::warn!(why, "snmpd is not reached");
                     }
@@ -189,7 +220,10 @@ impl SnmpAgent {
         stream.write_all(&register.to_bytes()?).await?;
         let registered = Response::from_bytes(&read(&mut stream).await?)?;
         if registered.res_error != ResError::NoAgentXError {
-            return Err(io::Error::other(format!("it refuses: {:?}", registered.res_error)));
+            return Err(io::Error::other(format!(
+                "it refuses: {:?}",
+                registered.res_error
+            )));
         }
         *self.snmp_failure.0.lock() = None;
         tracing::info!("snmpd has the figures of this cluster");
@@ -221,20 +255,35 @@ impl SnmpAgent {
     fn answer_snmp(&self, message: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let header = Header::from_bytes(message)?;
         let mut response = Response::from_header(&header);
-        #[expect(clippy::wildcard_enum_match_arm, reason = "to everything else the answer is that it went well")]
+        #[expect(
+            clippy::wildcard_enum_match_arm,
+            reason = "to everything else the answer is that it went well"
+        )]
         match header.ty {
             Type::Get => {
-                response.vb = Some(VarBindList(answer(&self.snmp_tree(), &header.ty, &Get::from_bytes(message)?.sr.0)))
+                response.vb = Some(VarBindList(answer(
+                    &self.snmp_tree(),
+                    &header.ty,
+                    &Get::from_bytes(message)?.sr.0,
+                )))
             }
             Type::GetNext => {
-                response.vb =
-                    Some(VarBindList(answer(&self.snmp_tree(), &header.ty, &GetNext::from_bytes(message)?.sr.0)));
+                response.vb = Some(VarBindList(answer(
+                    &self.snmp_tree(),
+                    &header.ty,
+                    &GetNext::from_bytes(message)?.sr.0,
+                )));
             }
             Type::GetBulk => {
-                response.vb = Some(VarBindList(answer_bulk(&self.snmp_tree(), &GetBulk::from_bytes(message)?)))
+                response.vb = Some(VarBindList(answer_bulk(
+                    &self.snmp_tree(),
+                    &GetBulk::from_bytes(message)?,
+                )))
             }
             // Nothing here can be set.
-            Type::TestSet => (response.res_error, response.res_index) = (ResError::RequestDenied, 1),
+            Type::TestSet => {
+                (response.res_error, response.res_index) = (ResError::RequestDenied, 1)
+            }
             Type::Response | Type::CleanupSet => return Ok(None),
             Type::Close => return Err(io::Error::other("it closed the session")),
             _ => {}
@@ -246,7 +295,8 @@ impl SnmpAgent {
     fn snmp_tree(&self) -> Tree {
         let status = self.status.view();
         let mut tree = Tree::new();
-        let mut put = |behind: &[u32], value| drop(tree.insert([&ROOT[..], behind].concat(), value));
+        let mut put =
+            |behind: &[u32], value| drop(tree.insert([&ROOT[..], behind].concat(), value));
         put(&[1, 0], text(&status.name));
         put(&[2, 0], text(&status.release));
         put(&[3, 0], gauge(status.survives.machines as u64));
@@ -262,7 +312,14 @@ impl SnmpAgent {
         }
         for (row, alarm) in (1..).zip(&status.alarms) {
             put(&[9, 1, 2, row], text(&alarm.code));
-            put(&[9, 1, 3, row], Value::Integer(if alarm.severity == Severity::Critical { 1 } else { 2 }));
+            put(
+                &[9, 1, 3, row],
+                Value::Integer(if alarm.severity == Severity::Critical {
+                    1
+                } else {
+                    2
+                }),
+            );
             put(&[9, 1, 4, row], text(&alarm.text));
             put(&[9, 1, 5, row], text(&alarm.to_do));
         }
@@ -272,13 +329,20 @@ impl SnmpAgent {
 
 async fn open(master: &Path) -> io::Result<(UnixStream, u32)> {
     let mut stream = UnixStream::connect(master).await?;
-    stream.write_all(&Open::new(id(&ROOT)?, "ringfort").to_bytes()?).await?;
-    let session = Response::from_bytes(&read(&mut stream).await?)?.header.session_id;
+    stream
+        .write_all(&Open::new(id(&ROOT)?, "ringfort").to_bytes()?)
+        .await?;
+    let session = Response::from_bytes(&read(&mut stream).await?)?
+        .header
+        .session_id;
     Ok((stream, session))
 }
 
 pub(crate) async fn try_master(master: &Path) -> Result<String, String> {
-    open(master).await.map(|_| "snmpd answers".to_owned()).map_err(|error| explained(master, &error))
+    open(master)
+        .await
+        .map(|_| "snmpd answers".to_owned())
+        .map_err(|error| explained(master, &error))
 }
 
 fn explained(master: &Path, error: &io::Error) -> String {
@@ -287,20 +351,32 @@ fn explained(master: &Path, error: &io::Error) -> String {
             io::ErrorKind::PermissionDenied,
             "; set `agentXPerms` in snmpd.conf, and give the socket's directory the mode 0755",
         ),
-        (io::ErrorKind::NotFound, "; snmpd.conf needs `master agentx`, and snmpd must run"),
+        (
+            io::ErrorKind::NotFound,
+            "; snmpd.conf needs `master agentx`, and snmpd must run",
+        ),
         (io::ErrorKind::ConnectionRefused, "; start snmpd"),
     ];
-    let advice = advice.into_iter().find(|(kind, _)| *kind == error.kind()).map_or("", |(_, advice)| advice);
+    let advice = advice
+        .into_iter()
+        .find(|(kind, _)| *kind == error.kind())
+        .map_or("", |(_, advice)| advice);
     format!("{}: {error}{advice}", master.display())
 }
 
 /// `row` is the alarm's row in the table of alarms.
 fn trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
     let column = |column: u32, value| {
-        Ok::<_, io::Error>(VarBind { name: id(&[&ROOT[..], &[9, 1, column, row]].concat())?, data: value })
+        Ok::<_, io::Error>(VarBind {
+            name: id(&[&ROOT[..], &[9, 1, column, row]].concat())?,
+            data: value,
+        })
     };
     let vb = vec![
-        VarBind { name: id(&TRAP_OID)?, data: Value::ObjectIdentifier(id(&TRAP)?) },
+        VarBind {
+            name: id(&TRAP_OID)?,
+            data: Value::ObjectIdentifier(id(&TRAP)?),
+        },
         column(2, text(alarm.code.name()))?,
         column(4, text(&alarm.text))?,
         column(5, text(&alarm.to_do))?,
@@ -318,12 +394,15 @@ async fn read_on(mut reader: OwnedReadHalf) -> io::Result<(OwnedReadHalf, Vec<u8
 async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut message = vec![0; HEAD_BYTES];
     stream.read_exact(&mut message).await?;
-    let length = usize::try_from(Header::from_bytes(&message)?.payload_length).unwrap_or(usize::MAX);
+    let length =
+        usize::try_from(Header::from_bytes(&message)?.payload_length).unwrap_or(usize::MAX);
     if length > MESSAGE_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
     message.resize(HEAD_BYTES + length, 0);
-    stream.read_exact(message.get_mut(HEAD_BYTES..).unwrap_or_default()).await?;
+    stream
+        .read_exact(message.get_mut(HEAD_BYTES..).unwrap_or_default())
+        .await?;
     Ok(message)
 }
 
@@ -336,12 +415,18 @@ mod tests {
 
     #[test]
     fn a_walk_finds_everything_in_order_and_ends() {
-        let tree = Tree::from([(vec![1, 3, 2], gauge(1)), (vec![1, 3, 10], gauge(2)), (vec![1, 4], gauge(3))]);
+        let tree = Tree::from([
+            (vec![1, 3, 2], gauge(1)),
+            (vec![1, 3, 10], gauge(2)),
+            (vec![1, 4], gauge(3)),
+        ]);
         let end = id(&[1, 4]).unwrap();
         let mut at = id(&[1, 3]).unwrap();
         let mut found = Vec::new();
         loop {
-            let [next] = answer(&tree, &Type::GetNext, &[SearchRange::new(at, end.clone())]).try_into().unwrap();
+            let [next] = answer(&tree, &Type::GetNext, &[SearchRange::new(at, end.clone())])
+                .try_into()
+                .unwrap();
             if next.data == Value::EndOfMibView {
                 break;
             }
@@ -350,8 +435,18 @@ mod tests {
         }
         assert_eq!(found, [vec![1, 3, 2], vec![1, 3, 10]]);
         let get = |name: &[u32]| {
-            answer(&tree, &Type::Get, &[SearchRange::new(id(name).unwrap(), id(&[]).unwrap_or_default())])
+            answer(
+                &tree,
+                &Type::Get,
+                &[SearchRange::new(
+                    id(name).unwrap(),
+                    id(&[]).unwrap_or_default(),
+                )],
+            )
         };
-        assert_eq!((get(&[1, 4])[0].data.clone(), get(&[1, 5])[0].data.clone()), (gauge(3), Value::NoSuchInstance));
+        assert_eq!(
+            (get(&[1, 4])[0].data.clone(), get(&[1, 5])[0].data.clone()),
+            (gauge(3), Value::NoSuchInstance)
+        );
     }
 }

@@ -154,30 +154,58 @@ impl StatusReporter {
     fn owned_partitions(&self) -> usize {
         let state = self.control.state();
         let me = self.cluster.who.node;
-        let owns = |assignment: &Assignment| assignment.lists().any(|list| list.owners.contains(&me));
-        state.layout.assignments().filter(|(_, assignment)| owns(assignment)).count()
+        let owns =
+            |assignment: &Assignment| assignment.lists().any(|list| list.owners.contains(&me));
+        state
+            .layout
+            .assignments()
+            .filter(|(_, assignment)| owns(assignment))
+            .count()
     }
 
     fn ring_counts(&self) -> RingCounts {
         let state = self.control.state();
         let layout = &state.layout;
         let behind = |assignment: &Assignment| {
-            assignment.lists().any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)))
+            assignment
+                .lists()
+                .any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)))
         };
-        let Progress { partitions, bytes, .. } = self.handoff.progress();
+        let Progress {
+            partitions, bytes, ..
+        } = self.handoff.progress();
         RingCounts {
             version: layout.version,
             nodes: layout.nodes.keys().map(|node| node.0).collect(),
-            moving: layout.assignments().filter(|(_, assignment)| assignment.next.is_some()).count(),
-            behind: layout.assignments().filter(|(_, assignment)| behind(assignment)).count(),
+            moving: layout
+                .assignments()
+                .filter(|(_, assignment)| assignment.next.is_some())
+                .count(),
+            behind: layout
+                .assignments()
+                .filter(|(_, assignment)| behind(assignment))
+                .count(),
             to_merge: partitions,
             merged_bytes: bytes,
         }
     }
 
     fn control_view(&self) -> ControlView {
-        let message::Status { leader, term, next, generation, contact_ms, .. } = self.control.group.status();
-        ControlView { leader, term, applied: next, generation, contact_ms }
+        let message::Status {
+            leader,
+            term,
+            next,
+            generation,
+            contact_ms,
+            ..
+        } = self.control.group.status();
+        ControlView {
+            leader,
+            term,
+            applied: next,
+            generation,
+            contact_ms,
+        }
     }
 
     pub fn view(&self) -> Status {
@@ -198,7 +226,9 @@ impl StatusReporter {
             addresses: self.addresses.to_open(),
             loopback_only: self.addresses.is_loopback_only(),
             restored_copy: self.control.state().is_restored_copy(),
-            uptime_s: time::mono().saturating_duration_since(self.cluster.started).as_secs(),
+            uptime_s: time::mono()
+                .saturating_duration_since(self.cluster.started)
+                .as_secs(),
             partitions: self.owned_partitions(),
             buckets: self.control.state().visible_buckets().count(),
             ring: self.ring_counts(),
@@ -226,37 +256,101 @@ impl StatusReporter {
         let busy_us = self.store.journal().stats().busy_ns.load(Ordering::Relaxed) / 1000;
         let gauge = |name, help, value| Gauge { name, help, value };
         let mut gauges = vec![
-            gauge("ringfort_journal_records_total", "Records made durable.", status.journal.records),
-            gauge("ringfort_journal_syncs_total", "Commit groups made durable, one sync each.", status.journal.groups),
-            gauge("ringfort_journal_bytes_total", "Bytes of records made durable.", status.journal.bytes),
-            gauge("ringfort_journal_busy_microseconds_total", "Time spent writing and syncing groups.", busy_us),
+            gauge(
+                "ringfort_journal_records_total",
+                "Records made durable.",
+                status.journal.records,
+            ),
+            gauge(
+                "ringfort_journal_syncs_total",
+                "Commit groups made durable, one sync each.",
+                status.journal.groups,
+            ),
+            gauge(
+                "ringfort_journal_bytes_total",
+                "Bytes of records made durable.",
+                status.journal.bytes,
+            ),
+            gauge(
+                "ringfort_journal_busy_microseconds_total",
+                "Time spent writing and syncing groups.",
+                busy_us,
+            ),
             gauge(
                 "ringfort_overlay_bytes",
                 "Bytes durable or on their way and not yet in the index.",
                 status.journal.overlay_bytes,
             ),
-            gauge("ringfort_index_bytes", "Bytes of the index on disk.", status.disk.index),
-            gauge("ringfort_disk_free_bytes", "Free bytes of the data directory's file system.", status.disk.free),
-            gauge("ringfort_disk_reserve_bytes", "Free bytes below which writes are refused.", status.disk.reserve),
-            gauge("ringfort_alarms", "Alarms raised now.", status.alarms.len() as u64),
+            gauge(
+                "ringfort_index_bytes",
+                "Bytes of the index on disk.",
+                status.disk.index,
+            ),
+            gauge(
+                "ringfort_disk_free_bytes",
+                "Free bytes of the data directory's file system.",
+                status.disk.free,
+            ),
+            gauge(
+                "ringfort_disk_reserve_bytes",
+                "Free bytes below which writes are refused.",
+                status.disk.reserve,
+            ),
+            gauge(
+                "ringfort_alarms",
+                "Alarms raised now.",
+                status.alarms.len() as u64,
+            ),
             gauge(
                 "ringfort_connections_max",
                 "Connections that this machine takes at once.",
                 self.permits.connections.all as u64,
             ),
-            gauge("ringfort_tasks", "Tasks running now.", worker::running() as u64),
-            gauge("ringfort_uptime_seconds", "Seconds since the process began to serve.", status.uptime_s),
+            gauge(
+                "ringfort_tasks",
+                "Tasks running now.",
+                worker::running() as u64,
+            ),
+            gauge(
+                "ringfort_uptime_seconds",
+                "Seconds since the process began to serve.",
+                status.uptime_s,
+            ),
         ];
         let state = self.control.state();
-        let members = || state.members.keys().copied().filter(|node| state.member(*node).is_some());
-        let up = members().filter(|node| *node == self.cluster.who.node || self.cluster.is_up(*node)).count();
+        let members = || {
+            state
+                .members
+                .keys()
+                .copied()
+                .filter(|node| state.member(*node).is_some())
+        };
+        let up = members()
+            .filter(|node| *node == self.cluster.who.node || self.cluster.is_up(*node))
+            .count();
         gauges.extend([
-            gauge("ringfort_members", "Machines of the cluster.", members().count() as u64),
-            gauge("ringfort_members_up", "Those that are up, as this one sees it.", up as u64),
-            gauge("ringfort_connections", "Open connections of clients.", self.permits.connections_now() as u64),
+            gauge(
+                "ringfort_members",
+                "Machines of the cluster.",
+                members().count() as u64,
+            ),
+            gauge(
+                "ringfort_members_up",
+                "Those that are up, as this one sees it.",
+                up as u64,
+            ),
+            gauge(
+                "ringfort_connections",
+                "Open connections of clients.",
+                self.permits.connections_now() as u64,
+            ),
             self.permits.shares.gauge(),
         ]);
-        gauges.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.gauges()));
+        gauges.extend(
+            self.subsystems
+                .iter()
+                .flat_map(|subsystem| subsystem.gauges()),
+        );
         let process = procfs::prometheus_metrics(SteadyTime::origin().as_millis() / 1000);
         [
             self.telemetry.prometheus_metrics(&gauges),
@@ -272,8 +366,17 @@ impl StatusReporter {
 fn by_code(alarms: &[AlarmDocument]) -> String {
     const NAME: &str = "ringfort_alarms_raised";
     let row = |code: Code| {
-        let count = alarms.iter().filter(|alarm| alarm.code == code.name()).count();
-        format!("{NAME}{{code=\"{code}\",severity=\"{}\"}} {count}\n", code.severity())
+        let count = alarms
+            .iter()
+            .filter(|alarm| alarm.code == code.name())
+            .count();
+        format!(
+            "{NAME}{{code=\"{code}\",severity=\"{}\"}} {count}\n",
+            code.severity()
+        )
     };
-    format!("# HELP {NAME} Alarms raised now, by code.\n# TYPE {NAME} gauge\n{}", CODES.map(row).concat())
+    format!(
+        "# HELP {NAME} Alarms raised now, by code.\n# TYPE {NAME} gauge\n{}",
+        CODES.map(row).concat()
+    )
 }

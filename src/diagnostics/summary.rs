@@ -157,7 +157,11 @@ impl Summary {
     pub(crate) fn of_rescue(cluster: ClusterId, reports: &[Report]) -> Self {
         let mut crashes = group_crashes(reports.iter().map(Report::short));
         for group in &mut crashes {
-            group.frames = reports.iter().find(|report| report.id == group.id).map(frames_of).unwrap_or_default();
+            group.frames = reports
+                .iter()
+                .find(|report| report.id == group.id)
+                .map(frames_of)
+                .unwrap_or_default();
         }
 
         Self {
@@ -171,7 +175,10 @@ impl Summary {
             releases: vec![release::own().to_owned()],
             app: None,
             details: None,
-            alarms: vec![AlarmSummary { code: "crash_loop".to_owned(), severity: Severity::Critical }],
+            alarms: vec![AlarmSummary {
+                code: "crash_loop".to_owned(),
+                severity: Severity::Critical,
+            }],
             crashes: within_limit(crashes),
             rolled_back: Vec::new(),
             check_in: None,
@@ -197,7 +204,10 @@ pub struct Summaries {
 }
 
 impl Summaries {
-    #[expect(clippy::too_many_arguments, reason = "a subsystem names each of its dependencies")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "a subsystem names each of its dependencies"
+    )]
     pub fn new(
         runtime: &Runtime,
         membership: Arc<Membership>,
@@ -229,13 +239,18 @@ impl Summaries {
 
     /// The summary without [`Summary::check_in`].
     pub async fn collect(&self) -> Summary {
-        let (health, details, crashes) = tokio::join!(self.verdicts.state(), self.details(), self.crashes());
+        let (health, details, crashes) =
+            tokio::join!(self.verdicts.state(), self.details(), self.crashes());
         let alarms = self.alarms.list();
         let state = self.control.state();
         let settings = self.configuration.now();
 
         let members = state.members.keys().filter_map(|node| state.member(*node));
-        let mut releases = Vec::from_iter(members.map(|it| it.release.clone()).filter(|it| release::is_one(it)));
+        let mut releases = Vec::from_iter(
+            members
+                .map(|it| it.release.clone())
+                .filter(|it| release::is_one(it)),
+        );
         sort::by(&mut releases, |one, other| release::compare(one, other));
         releases.dedup();
 
@@ -248,10 +263,17 @@ impl Summaries {
 
         Summary {
             format: FORMAT,
-            site: settings.hub.client.as_ref().map(|client| client.site.clone()),
+            site: settings
+                .hub
+                .client
+                .as_ref()
+                .map(|client| client.site.clone()),
             cluster: self.cluster.who.cluster.to_string(),
             at: time::rfc3339(self.cluster.time_ms()),
-            every_s: settings.hub.sends_summaries().then(|| settings.hub.every.as_secs()),
+            every_s: settings
+                .hub
+                .sends_summaries()
+                .then(|| settings.hub.every.as_secs()),
             health,
             target: TARGET.to_owned(),
             releases,
@@ -266,29 +288,48 @@ impl Summaries {
 
     /// The bytes that are sent. Fails if they contain a secret of this cluster.
     pub async fn encode(&self, summary: &Summary) -> Result<Vec<u8>, NodeError> {
-        let bytes = serde_json::to_vec(summary).map_err(|error| NodeError::Unsuitable(error.to_string()))?;
-        let (data, state, settings) = (self.disk.dir().to_owned(), self.control.state(), self.configuration.now());
+        let bytes = serde_json::to_vec(summary)
+            .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
+        let (data, state, settings) = (
+            self.disk.dir().to_owned(),
+            self.control.state(),
+            self.configuration.now(),
+        );
 
         let scan = move || match Secrets::of_node(&data, &state, &settings).find(&bytes) {
-            Some(what) => Err(NodeError::Unsuitable(format!("the summary would contain {what}, so it was not sent"))),
+            Some(what) => Err(NodeError::Unsuitable(format!(
+                "the summary would contain {what}, so it was not sent"
+            ))),
             None => Ok(bytes),
         };
         worker::block("checking a summary", scan).await
     }
 
     async fn details(&self) -> ClusterDetails {
-        let (availability, (backups, _unanswered)) =
-            tokio::join!(self.availability.recent_view(), self.backups.cluster_status());
-        let on_disks = backups.iter().filter_map(|machine| time::parse_rfc3339(&machine.backups.first()?.at));
-        let last_backup_ms = on_disks.chain([self.s3_backups.announcement().newest_ms]).filter(|ms| *ms > 0).max();
+        let (availability, (backups, _unanswered)) = tokio::join!(
+            self.availability.recent_view(),
+            self.backups.cluster_status()
+        );
+        let on_disks = backups
+            .iter()
+            .filter_map(|machine| time::parse_rfc3339(&machine.backups.first()?.at));
+        let last_backup_ms = on_disks
+            .chain([self.s3_backups.announcement().newest_ms])
+            .filter(|ms| *ms > 0)
+            .max();
 
         let mut members = self.membership.list();
         members.retain(|member| member.part != MemberState::Removed);
         let disks = members.iter().filter_map(|member| member.figures.as_ref());
-        let used_percents =
-            disks.filter_map(|it| (it.disk_total.saturating_sub(it.disk_free) * 100).checked_div(it.disk_total));
+        let used_percents = disks.filter_map(|it| {
+            (it.disk_total.saturating_sub(it.disk_free) * 100).checked_div(it.disk_total)
+        });
 
-        let update = self.updates.view().update.filter(|update| !update.is_preview);
+        let update = self
+            .updates
+            .view()
+            .update
+            .filter(|update| !update.is_preview);
         ClusterDetails {
             level: self.control.state().level().0,
             machines: members.len(),
@@ -297,12 +338,22 @@ impl Summaries {
             disk_used_percent: used_percents.max(),
             availability_percent: availability.percent,
             last_backup: last_backup_ms.map(time::rfc3339),
-            update: update.map(|update| UpdateSummary { release: update.release, state: update.state }),
+            update: update.map(|update| UpdateSummary {
+                release: update.release,
+                state: update.state,
+            }),
         }
     }
 
     async fn crashes(&self) -> Vec<CrashGroup> {
-        let mut groups = group_crashes(self.crash_reports.all().await.crashes.into_iter().map(|view| view.crash));
+        let mut groups = group_crashes(
+            self.crash_reports
+                .all()
+                .await
+                .crashes
+                .into_iter()
+                .map(|view| view.crash),
+        );
         for group in &mut groups {
             // A report that has just been rotated out leaves its group without frames until the next summary.
             if let Ok(report) = self.crash_reports.report(group.id.as_str()).await {
@@ -315,24 +366,57 @@ impl Summaries {
 
 fn summarize_alarms(alarms: &[Alarm]) -> Vec<AlarmSummary> {
     let by_code = BTreeMap::from_iter(alarms.iter().map(|alarm| (alarm.code, alarm.severity)));
-    by_code.into_iter().map(|(code, severity)| AlarmSummary { code: code.name().to_owned(), severity }).collect()
+    by_code
+        .into_iter()
+        .map(|(code, severity)| AlarmSummary {
+            code: code.name().to_owned(),
+            severity,
+        })
+        .collect()
 }
 
 /// Groups reports, which come newest first and each once. The groups have no frames yet.
 fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
     let mut groups: Vec<CrashGroup> = Vec::new();
-    for Short { id, at, kind, fingerprint, release, app_version, repeats, repeated_at, .. } in reports {
-        let version = if kind == Kind::App { app_version } else { Some(release) };
+    for Short {
+        id,
+        at,
+        kind,
+        fingerprint,
+        release,
+        app_version,
+        repeats,
+        repeated_at,
+        ..
+    } in reports
+    {
+        let version = if kind == Kind::App {
+            app_version
+        } else {
+            Some(release)
+        };
         let count = repeats.saturating_add(1);
         let last = repeated_at.unwrap_or_else(|| at.clone());
 
-        if let Some(group) = groups.iter_mut().find(|it| it.fingerprint == fingerprint && it.version == version) {
+        if let Some(group) = groups
+            .iter_mut()
+            .find(|it| it.fingerprint == fingerprint && it.version == version)
+        {
             group.count = group.count.saturating_add(count);
             // Times in RFC 3339 and UTC sort as text.
             group.first = at.min(std::mem::take(&mut group.first));
             group.last = last.max(std::mem::take(&mut group.last));
         } else if groups.len() < CRASHES_MAX {
-            groups.push(CrashGroup { fingerprint, kind, version, count, id, first: at, last, frames: Vec::new() });
+            groups.push(CrashGroup {
+                fingerprint,
+                kind,
+                version,
+                count,
+                id,
+                first: at,
+                last,
+                frames: Vec::new(),
+            });
         }
     }
     groups
@@ -340,7 +424,9 @@ fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
 
 fn frames_of(report: &Report) -> Vec<String> {
     let frames = crash::own_frames(report.kind, &report.backtrace);
-    frames.map(|frame| crash::line(frame.to_owned(), FRAME_BYTES_MAX)).collect()
+    frames
+        .map(|frame| crash::line(frame.to_owned(), FRAME_BYTES_MAX))
+        .collect()
 }
 
 /// Drops the oldest groups that do not fit.
@@ -360,26 +446,45 @@ mod tests {
 
     fn app_failure(number: u32, version: &str, function: &str) -> Report {
         let reason = format!("app a {version}: it threw TypeError: s3cret");
-        let report = Report::new(CrashId::new(1, NodeId(1), number), String::new(), 1, Kind::App, reason);
+        let report = Report::new(
+            CrashId::new(1, NodeId(1), number),
+            String::new(),
+            1,
+            Kind::App,
+            reason,
+        );
         let backtrace = vec![format!("{function} (app.js:{number}:1)"); 9];
-        Report { app_version: Some(version.to_owned()), backtrace, repeats: 2, ..report }.finish()
+        Report {
+            app_version: Some(version.to_owned()),
+            backtrace,
+            repeats: 2,
+            ..report
+        }
+        .finish()
     }
 
     #[test]
     fn one_fault_has_one_fingerprint_in_any_version_and_no_message() {
-        let reports = [(1, "2.0-beta"), (2, "1.0.0"), (3, "1.0.0")].map(|(at, version)| app_failure(at, version, "f"));
+        let reports = [(1, "2.0-beta"), (2, "1.0.0"), (3, "1.0.0")]
+            .map(|(at, version)| app_failure(at, version, "f"));
         let summary = Summary::of_rescue(ClusterId(1), &reports);
 
-        let [newer, older] = summary.crashes.as_slice() else { panic!("{summary:?}") };
+        let [newer, older] = summary.crashes.as_slice() else {
+            panic!("{summary:?}")
+        };
         assert_eq!(newer.fingerprint, older.fingerprint);
-        assert_eq!((newer.count, older.count, older.frames[0].as_str()), (3, 6, "f (app.js:2:1)"));
+        assert_eq!(
+            (newer.count, older.count, older.frames[0].as_str()),
+            (3, 6, "f (app.js:2:1)")
+        );
         assert!(!serde_json::to_string(&summary).unwrap().contains("s3cret"));
     }
 
     #[test]
     fn many_long_stacks_fit_and_the_newest_stay() {
-        let reports =
-            Vec::from_iter((0..300).map(|at| app_failure(at, "1.0.0", &format!("f{at}{}", "\"".repeat(500)))));
+        let reports = Vec::from_iter(
+            (0..300).map(|at| app_failure(at, "1.0.0", &format!("f{at}{}", "\"".repeat(500)))),
+        );
         let summary = Summary::of_rescue(ClusterId(1), &reports);
 
         assert!(serde_json::to_vec(&summary).unwrap().len() <= SUMMARY_BYTES_MAX);

@@ -54,7 +54,12 @@ const CRASH_SENDERS: usize = 8;
 
 /// Runs workers until one ends cleanly or a restart cannot help, and returns the exit status. Workers get `environment`
 /// in addition to that of this process.
-pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: &[(&str, String)]) -> io::Result<u8> {
+pub async fn run(
+    arguments: &[OsString],
+    data: &Path,
+    logs: &Logs,
+    environment: &[(&str, String)],
+) -> io::Result<u8> {
     let mut supervisor = Supervisor {
         arguments,
         environment,
@@ -80,10 +85,18 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
             }
             WorkerEnd::Over(code) => Some(code),
             WorkerEnd::Ended(Next::Again(pause)) => supervisor.rest(pause).await,
-            WorkerEnd::Ended(Next::Rescue) if fall_back(data, CRASH_LOOP, supervisor.last_reason()) => None,
+            WorkerEnd::Ended(Next::Rescue)
+                if fall_back(data, CRASH_LOOP, supervisor.last_reason()) =>
+            {
+                None
+            }
             WorkerEnd::Ended(Next::Rescue) => supervisor.rescue().await,
         };
-        let over = over.or_else(|| supervisor.has_fallen_back().then_some(Exit::Switched.code()));
+        let over = over.or_else(|| {
+            supervisor
+                .has_fallen_back()
+                .then_some(Exit::Switched.code())
+        });
         if let Some(code) = over {
             if let Some(report) = supervisor.refused.take() {
                 refused_start::deliver_report(data, report).await;
@@ -124,7 +137,8 @@ impl Supervisor<'_> {
         let mut worker = watched.start(|buffers| self.start(buffers))?;
         let (status, asked_to_stop) = self.until_end(&mut worker, &mut watched).await?;
         let code = final_code(status, asked_to_stop);
-        let in_order = code.is_some_and(|code| [Exit::Ok, Exit::Switched].map(Exit::code).contains(&code))
+        let in_order = code
+            .is_some_and(|code| [Exit::Ok, Exit::Switched].map(Exit::code).contains(&code))
             || asked_to_stop && is_told_to_stop(status);
         let life = match code {
             Some(code) => WorkerEnd::Over(code),
@@ -141,7 +155,10 @@ impl Supervisor<'_> {
 
     fn start(&self, buffers: Vec<(&str, String)>) -> io::Result<Child> {
         let mut command = Command::new(program::own()?);
-        command.args(self.arguments).env(WORKER_OF, std::process::id().to_string()).kill_on_drop(true);
+        command
+            .args(self.arguments)
+            .env(WORKER_OF, std::process::id().to_string())
+            .kill_on_drop(true);
         // An idle node should use little memory (docs/internals/adr/0009-memory.md).
         command.envs([allocator::settings()]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
@@ -150,27 +167,45 @@ impl Supervisor<'_> {
     }
 
     fn next(&mut self, watched: &WatchedWorker) -> Next {
-        match self.lives.ended(watched.lived(), WallTime::now().as_millis()) {
+        match self
+            .lives
+            .ended(watched.lived(), WallTime::now().as_millis())
+        {
             // Another process holds the directory and its addresses.
-            Next::Rescue if !watched.holds() && self.is_in_use() => Next::Again(rescue_rules::pause(self.lives.ends())),
+            Next::Rescue if !watched.holds() && self.is_in_use() => {
+                Next::Again(rescue_rules::pause(self.lives.ends()))
+            }
             next @ (Next::Again(_) | Next::Rescue) => next,
         }
     }
 
     /// Stores the report about an end, and has it sent to other nodes.
-    fn note_end(&mut self, watched: &mut WatchedWorker, status: ExitStatus, asked_to_stop: bool, life: &WorkerEnd) {
+    fn note_end(
+        &mut self,
+        watched: &mut WatchedWorker,
+        status: ExitStatus,
+        asked_to_stop: bool,
+        life: &WorkerEnd,
+    ) {
         // Report a refused start only for the first worker, because peers know the cause of an end that follows
         // another. Do not report bad data: the identity may belong to another node.
         let is_first = self.left.is_none() && !watched.holds();
-        let is_refused = is_first && matches!(life, WorkerEnd::Over(code) if *code != Exit::BadData.code());
-        let may_write = watched.holds() || matches!(life, WorkerEnd::Ended(_)) && watched.may_write();
-        let Some(mut report) = watched.report(status, asked_to_stop) else { return };
+        let is_refused =
+            is_first && matches!(life, WorkerEnd::Over(code) if *code != Exit::BadData.code());
+        let may_write =
+            watched.holds() || matches!(life, WorkerEnd::Ended(_)) && watched.may_write();
+        let Some(mut report) = watched.report(status, asked_to_stop) else {
+            return;
+        };
         report.rescue = matches!(life, WorkerEnd::Ended(Next::Rescue)) && !may_fall_back(self.data);
         if is_refused {
             self.refused = Some(report.clone());
         }
         // Retries from the rescue console that fail as before would push out the reports of the first failures.
-        let known = self.left.take().filter(|left| self.lives.ends() > RESCUE_AFTER_ENDS && left.is_of(&report));
+        let known = self
+            .left
+            .take()
+            .filter(|left| self.lives.ends() > RESCUE_AFTER_ENDS && left.is_of(&report));
         let mut left = match known {
             Some(left) => left.once_more(&report),
             // A report without a node could not be attributed.
@@ -182,25 +217,35 @@ impl Supervisor<'_> {
         if may_write {
             // A later start that found the marker would report the same end again.
             self.marker.remove();
-            left.new.take().iter().for_each(|report| self.start_crash_sender(report));
+            left.new
+                .take()
+                .iter()
+                .for_each(|report| self.start_crash_sender(report));
         }
         self.left = Some(left);
     }
 
     fn last_reason(&self) -> &str {
-        self.left.as_ref().map_or("no report could be made", |left| &left.end.reason)
+        self.left
+            .as_ref()
+            .map_or("no report could be made", |left| &left.end.reason)
     }
 
     /// Includes a fall-back that an operator ordered in the rescue console. Only a launcher can start the other
     /// release.
     fn has_fallen_back(&self) -> bool {
-        std::env::var_os(LAUNCHER_RELEASE).is_some() && Slots::read(self.data).has_left(release::own())
+        std::env::var_os(LAUNCHER_RELEASE).is_some()
+            && Slots::read(self.data).has_left(release::own())
     }
 
     /// Pauses between two workers. Returns the exit status if a stop is requested.
     async fn rest(&mut self, pause: Duration) -> Option<u8> {
         let ends_in_a_row = self.lives.ends();
-        tracing::error!(pause_ms = time::millis(pause), ends_in_a_row, "the worker is started again after a pause");
+        tracing::error!(
+            pause_ms = time::millis(pause),
+            ends_in_a_row,
+            "the worker is started again after a pause"
+        );
         tokio::select! {
             () = tokio::time::sleep(pause) => None,
             _stop = self.signals.stop() => Some(Exit::Ok.code()),
@@ -208,7 +253,11 @@ impl Supervisor<'_> {
     }
 
     /// Waits for the worker's end. Also returns whether a stop was requested before it.
-    async fn until_end(&mut self, worker: &mut Child, watched: &mut WatchedWorker) -> io::Result<(ExitStatus, bool)> {
+    async fn until_end(
+        &mut self,
+        worker: &mut Child,
+        watched: &mut WatchedWorker,
+    ) -> io::Result<(ExitStatus, bool)> {
         let mut asked_to_stop = false;
         let mut tick = tokio::time::interval(WATCH_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -234,7 +283,10 @@ impl Supervisor<'_> {
                 }
             };
             asked_to_stop |= signal == Signal::TERM;
-            let pid = worker.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
+            let pid = worker
+                .id()
+                .and_then(|id| i32::try_from(id).ok())
+                .and_then(Pid::from_raw);
             if let Some(pid) = pid {
                 // It may have just ended, and `wait` reports that next.
                 let _ended = rustix::process::kill_process(pid, signal);
@@ -250,7 +302,8 @@ impl Supervisor<'_> {
         }
         let parcel = flight::parcel(&report.encode());
         // A limit on file sizes also applies to shared memory.
-        let parcel = parcel.or_else(|_limited| flight::piped(&classify::brief(report.clone()).encode()));
+        let parcel =
+            parcel.or_else(|_limited| flight::piped(&classify::brief(report.clone()).encode()));
         let started = program::own().and_then(|binary| {
             Command::new(binary)
                 .args(self.arguments)
@@ -281,7 +334,12 @@ impl Supervisor<'_> {
 
 /// A full disk is not the release's fault.
 fn may_fall_back(data: &Path) -> bool {
-    slots::way_back(data).is_some() && !DataLocation { data: data.to_owned(), reserve: 0 }.lacks_room()
+    slots::way_back(data).is_some()
+        && !DataLocation {
+            data: data.to_owned(),
+            reserve: 0,
+        }
+        .lacks_room()
 }
 
 /// Makes the previous release the next one, if the way back is open. `what` says what the release did, and `last` why
@@ -291,9 +349,19 @@ pub fn fall_back(data: &Path, what: &str, last: &str) -> bool {
     if !may_fall_back(data) {
         return false;
     }
-    match slots::fall_back(data, &format!("it {what} ({})", crash::line(last.to_owned(), FALL_BACK_REASON_BYTES))) {
+    match slots::fall_back(
+        data,
+        &format!(
+            "it {what} ({})",
+            crash::line(last.to_owned(), FALL_BACK_REASON_BYTES)
+        ),
+    ) {
         Ok(Some(previous)) => {
-            tracing::error!(previous, last, "this release {what}; the previous one takes over");
+            tracing::error!(
+                previous,
+                last,
+                "this release {what}; the previous one takes over"
+            );
             true
         }
         Ok(None) => false,
@@ -333,9 +401,10 @@ fn final_code(status: ExitStatus, asked_to_stop: bool) -> Option<u8> {
             | Exit::NoInput
             | Exit::Unavailable),
         ) => Some(exit.code()),
-        Some(Exit::CheckFailed | Exit::CheckWarned | Exit::Internal | Exit::Io | Exit::TryAgain) | None => {
-            asked_to_stop.then(|| code.unwrap_or(Exit::Internal).code())
-        }
+        Some(
+            Exit::CheckFailed | Exit::CheckWarned | Exit::Internal | Exit::Io | Exit::TryAgain,
+        )
+        | None => asked_to_stop.then(|| code.unwrap_or(Exit::Internal).code()),
     }
 }
 
@@ -375,6 +444,8 @@ impl Signals {
 /// Makes a child die with the process that started it. Call it first. Returns false if that process is already gone.
 pub fn die_with(starter: u32) -> io::Result<bool> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    let parent = rustix::process::getppid().map(Pid::as_raw_nonzero).map(std::num::NonZeroI32::get);
+    let parent = rustix::process::getppid()
+        .map(Pid::as_raw_nonzero)
+        .map(std::num::NonZeroI32::get);
     Ok(parent == i32::try_from(starter).ok())
 }

@@ -24,26 +24,50 @@ impl Mailer {
     pub fn bundle_destination(&self) -> Option<Destination> {
         let settings = self.configuration.now();
         if let Some(vendor) = &settings.support.upload {
-            return Some(Destination { to: redact::addresses(&vendor.url), is_vendor: true });
+            return Some(Destination {
+                to: redact::addresses(&vendor.url),
+                is_vendor: true,
+            });
         }
-        let to = settings.mail.as_ref()?.for_bundles(&settings.support)?.to.join(", ");
-        Some(Destination { to, is_vendor: !settings.support.mail.is_empty() })
+        let to = settings
+            .mail
+            .as_ref()?
+            .for_bundles(&settings.support)?
+            .to
+            .join(", ");
+        Some(Destination {
+            to,
+            is_vendor: !settings.support.mail.is_empty(),
+        })
     }
 
     /// Sends a bundle to `support_url`, or else by mail. With `part`, it sends only that mail.
-    pub async fn send_bundle(&self, caller: &Caller, id: &str, part: Option<usize>) -> Result<(), NodeError> {
+    pub async fn send_bundle(
+        &self,
+        caller: &Caller,
+        id: &str,
+        part: Option<usize>,
+    ) -> Result<(), NodeError> {
         self.control.state().check_not_copy()?;
         let bundle = self.bundles.get(id)?;
         let Some(vendor) = self.configuration.now().support.upload.clone() else {
             return self.mail_bundle(caller, id, part).await;
         };
         if part.is_some() {
-            return Err(NodeError::Unsuitable("an upload has no parts; nothing was sent".to_owned()));
+            return Err(NodeError::Unsuitable(
+                "an upload has no parts; nothing was sent".to_owned(),
+            ));
         }
         let to = private(&redact::addresses(&vendor.url));
-        let sending = move || vendor.upload(&bundle.name(), &bundle.bytes).map_err(NodeError::Unsuitable);
+        let sending = move || {
+            vendor
+                .upload(&bundle.name(), &bundle.bytes)
+                .map_err(NodeError::Unsuitable)
+        };
         worker::block("sending a bundle", sending).await?;
-        self.bundles.note_bundle(caller, format!("sends diagnostics bundle {id} to {to}")).await;
+        self.bundles
+            .note_bundle(caller, format!("sends diagnostics bundle {id} to {to}"))
+            .await;
         Ok(())
     }
 }

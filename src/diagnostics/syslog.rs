@@ -52,7 +52,10 @@ struct Cursor {
 
 impl Cursor {
     fn at_heads(state: &State) -> Self {
-        Self { all: state.audit.head(), sessions: state.audit_chain(Chain::Sessions).head() }
+        Self {
+            all: state.audit.head(),
+            sessions: state.audit_chain(Chain::Sessions).head(),
+        }
     }
 
     /// The number of entries up to here.
@@ -62,7 +65,10 @@ impl Cursor {
 }
 
 fn parse_anchor<'t>(words: &mut impl Iterator<Item = &'t str>) -> Option<Anchor> {
-    Some(Anchor { seq: words.next()?.parse().ok()?, hash: codec::from_hex(words.next()?)? })
+    Some(Anchor {
+        seq: words.next()?.parse().ok()?,
+        hash: codec::from_hex(words.next()?)?,
+    })
 }
 
 pub struct Syslog {
@@ -77,8 +83,15 @@ pub struct Syslog {
 
 /// The number after which sending goes on. A recovery can give a sent number to another entry.
 fn resume_after(audit: &Log, sent: Anchor) -> u64 {
-    let is_replaced = audit.entries().rfind(|it| it.seq == sent.seq).is_some_and(|it| it.hash != sent.hash);
-    if is_replaced || audit.head().seq < sent.seq { 0 } else { sent.seq }
+    let is_replaced = audit
+        .entries()
+        .rfind(|it| it.seq == sent.seq)
+        .is_some_and(|it| it.hash != sent.hash);
+    if is_replaced || audit.head().seq < sent.seq {
+        0
+    } else {
+        sent.seq
+    }
 }
 
 pub(crate) async fn test(server: &SyslogServer, machine: &str) -> Result<String, String> {
@@ -88,7 +101,13 @@ pub(crate) async fn test(server: &SyslogServer, machine: &str) -> Result<String,
     let mut pace = Pace::WITH_MARKS;
     let mut connection = Connection::open(server, machine, &mut pace).await?;
     connection
-        .write(&[transport::message(DAEMON + NOTICE, WallTime::now().as_millis(), machine, "test", &text)])
+        .write(&[transport::message(
+            DAEMON + NOTICE,
+            WallTime::now().as_millis(),
+            machine,
+            "test",
+            &text,
+        )])
         .await
         .map_err(failed)?;
     connection.confirm().await.map_err(failed)?;
@@ -111,7 +130,11 @@ impl Syslog {
     /// Without a server it only waits for one. The alarms read this subsystem, so it gets them only here.
     pub async fn run(self: Arc<Self>, alarms: Arc<Alarms>) {
         let mut settings = self.configuration.watch();
-        while let Ok(Some(server)) = settings.wait_for(|it| it.syslog.is_some()).await.map(|it| it.syslog.clone()) {
+        while let Ok(Some(server)) = settings
+            .wait_for(|it| it.syslog.is_some())
+            .await
+            .map(|it| it.syslog.clone())
+        {
             tokio::select! {
                 () = Box::pin(self.keep_sending(&server)) => {}
                 () = self.follow(&alarms) => {}
@@ -124,13 +147,23 @@ impl Syslog {
         let mut told = BTreeMap::<Key, Alarm>::new();
         loop {
             tick::next(TICK).await;
-            let now: BTreeMap<_, _> = alarms.local_alarms().into_iter().map(|alarm| (alarm.key(), alarm)).collect();
+            let now: BTreeMap<_, _> = alarms
+                .local_alarms()
+                .into_iter()
+                .map(|alarm| (alarm.key(), alarm))
+                .collect();
             let mut waiting = self.waiting.lock();
             if waiting.len() < WAITING_MAX {
-                waiting
-                    .extend(told.values().filter(|it| !now.contains_key(&it.key())).map(|it| self.of_alarm(it, false)));
-                waiting
-                    .extend(now.values().filter(|it| !told.contains_key(&it.key())).map(|it| self.of_alarm(it, true)));
+                waiting.extend(
+                    told.values()
+                        .filter(|it| !now.contains_key(&it.key()))
+                        .map(|it| self.of_alarm(it, false)),
+                );
+                waiting.extend(
+                    now.values()
+                        .filter(|it| !told.contains_key(&it.key()))
+                        .map(|it| self.of_alarm(it, true)),
+                );
                 told = now;
             }
         }
@@ -149,7 +182,13 @@ impl Syslog {
             "since": time::rfc3339(alarm.since_ms),
             "text": alarm.text,
         });
-        transport::message(DAEMON + severity, WallTime::now().as_millis(), &self.machine, "alarm", &document)
+        transport::message(
+            DAEMON + severity,
+            WallTime::now().as_millis(),
+            &self.machine,
+            "alarm",
+            &document,
+        )
     }
 
     /// Returns when the settings name another server, after a last batch that tells this one who changed them.
@@ -172,7 +211,11 @@ impl Syslog {
                     lately.retain(|(at, _)| at.elapsed() < REPEATED);
                     lately.push_back((time::mono(), std::mem::replace(&mut sent, *reached)));
                 }
-                Err(_) => sent = std::mem::take(&mut lately).front().map_or(sent, |(_, from)| *from),
+                Err(_) => {
+                    sent = std::mem::take(&mut lately)
+                        .front()
+                        .map_or(sent, |(_, from)| *from)
+                }
             }
             if sent != before {
                 self.write_cursor(server, sent).await;
@@ -180,9 +223,12 @@ impl Syslog {
             if is_last {
                 return;
             }
-            let was_failing = std::mem::replace(&mut *self.failure.lock(), outcome.clone().err()).is_some();
+            let was_failing =
+                std::mem::replace(&mut *self.failure.lock(), outcome.clone().err()).is_some();
             match outcome {
-                Err(error) if !was_failing => tracing::warn!(error, "syslog messages wait for their server"),
+                Err(error) if !was_failing => {
+                    tracing::warn!(error, "syslog messages wait for their server")
+                }
                 Err(_) => sleep(RETRY_AFTER).await,
                 Ok(_) => {}
             }
@@ -208,7 +254,11 @@ impl Syslog {
 
         let failed = |error| format!("{}: {error}", server.url);
         let mut connection = Connection::open(server, &self.machine, pace).await?;
-        let mut room = if self.failure.lock().is_some() { RETRY_ENTRIES } else { BATCH_ENTRIES };
+        let mut room = if self.failure.lock().is_some() {
+            RETRY_ENTRIES
+        } else {
+            BATCH_ENTRIES
+        };
         let mut sent = confirmed;
         let mut alarms_sent = 0;
 
@@ -216,10 +266,17 @@ impl Syslog {
             *is_last |= self.is_replaced(server);
             let alarms = Vec::from_iter(self.waiting.lock().iter().skip(alarms_sent).cloned());
             let mut entries = self.entries_after(Chain::All, &mut sent.all, room);
-            entries.extend(self.entries_after(Chain::Sessions, &mut sent.sessions, room.saturating_sub(entries.len())));
+            entries.extend(self.entries_after(
+                Chain::Sessions,
+                &mut sent.sessions,
+                room.saturating_sub(entries.len()),
+            ));
             alarms_sent += alarms.len();
             room = room.saturating_sub(entries.len());
-            connection.write(&[alarms, entries].concat()).await.map_err(failed)?;
+            connection
+                .write(&[alarms, entries].concat())
+                .await
+                .map_err(failed)?;
 
             // The next server must not wait for a confirmation.
             if *is_last {
@@ -263,44 +320,84 @@ impl Syslog {
                 entry: AuditEntryView::new(before, entry),
                 chain: (chain != Chain::All).then(|| chain.name()),
             };
-            messages.push(transport::message(LOG_AUDIT + NOTICE, entry.by.at_ms, &self.machine, "audit", &document));
-            *sent = Anchor { seq: entry.seq, hash: entry.hash };
+            messages.push(transport::message(
+                LOG_AUDIT + NOTICE,
+                entry.by.at_ms,
+                &self.machine,
+                "audit",
+                &document,
+            ));
+            *sent = Anchor {
+                seq: entry.seq,
+                hash: entry.hash,
+            };
         }
         messages
     }
 
     async fn read_cursor(&self, server: &SyslogServer) -> Option<Cursor> {
         let path = self.cursor_file.clone();
-        let text =
-            worker::block("reading the syslog cursor", move || Ok(std::fs::read_to_string(path))).await.ok()?.ok()?;
-        let mut lines = text.strip_prefix(&format!("{} ", server.url))?.lines().map(|line| line.split(' '));
+        let text = worker::block("reading the syslog cursor", move || {
+            Ok(std::fs::read_to_string(path))
+        })
+        .await
+        .ok()?
+        .ok()?;
+        let mut lines = text
+            .strip_prefix(&format!("{} ", server.url))?
+            .lines()
+            .map(|line| line.split(' '));
         let mut words = lines.next()?;
         let sent = parse_anchor(&mut words)?;
-        let sessions = lines.next().and_then(|mut words| parse_anchor(&mut words)).unwrap_or_default();
+        let sessions = lines
+            .next()
+            .and_then(|mut words| parse_anchor(&mut words))
+            .unwrap_or_default();
 
         let resent_from = words.next().and_then(|number| number.parse().ok());
         match server.resend_from {
             Some(from) if resent_from != Some(from) && from <= sent.seq => {
                 let seq = from.checked_sub(1)?;
-                let hash =
-                    self.control.state().audit.entries().rfind(|it| it.seq == seq).map_or(sent.hash, |it| it.hash);
+                let hash = self
+                    .control
+                    .state()
+                    .audit
+                    .entries()
+                    .rfind(|it| it.seq == seq)
+                    .map_or(sent.hash, |it| it.hash);
                 // The number says nothing about the other chain, so all of that is sent again.
-                Some(Cursor { all: Anchor { seq, hash }, sessions: Anchor::default() })
+                Some(Cursor {
+                    all: Anchor { seq, hash },
+                    sessions: Anchor::default(),
+                })
             }
-            Some(_) | None => Some(Cursor { all: sent, sessions }),
+            Some(_) | None => Some(Cursor {
+                all: sent,
+                sessions,
+            }),
         }
     }
 
     async fn write_cursor(&self, server: &SyslogServer, Cursor { all, sessions }: Cursor) {
         let doing = "writing the syslog cursor";
         let path = self.cursor_file.clone();
-        let resent_from = server.resend_from.map(|from| format!(" {from}")).unwrap_or_default();
-        let mut text = format!("{} {} {}{resent_from}", server.url, all.seq, codec::hex(&all.hash));
+        let resent_from = server
+            .resend_from
+            .map(|from| format!(" {from}"))
+            .unwrap_or_default();
+        let mut text = format!(
+            "{} {} {}{resent_from}",
+            server.url,
+            all.seq,
+            codec::hex(&all.hash)
+        );
         if sessions.seq > 0 {
             text += &format!("\n{} {}", sessions.seq, codec::hex(&sessions.hash));
         }
-        let write =
-            move || data_dir::write_whole(&path, text.as_bytes()).map_err(|source| NodeError::Io { doing, source });
+        let write = move || {
+            data_dir::write_whole(&path, text.as_bytes())
+                .map_err(|source| NodeError::Io { doing, source })
+        };
         if let Err(error) = worker::block(doing, write).await {
             tracing::warn!(%error, "syslog may get some entries again after a restart");
         }
@@ -309,9 +406,17 @@ impl Syslog {
 
 impl Subsystem for Syslog {
     fn gauges(&self) -> Vec<Gauge> {
-        let behind =
-            || Cursor::at_heads(&self.control.state()).entries().saturating_sub(self.sent_seq.load(Ordering::Relaxed));
-        let value = self.configuration.now().syslog.as_ref().map_or(0, |_| behind());
+        let behind = || {
+            Cursor::at_heads(&self.control.state())
+                .entries()
+                .saturating_sub(self.sent_seq.load(Ordering::Relaxed))
+        };
+        let value = self
+            .configuration
+            .now()
+            .syslog
+            .as_ref()
+            .map_or(0, |_| behind());
         vec![Gauge {
             name: "ringfort_syslog_waiting",
             help: "Audit entries that this machine has yet to send to syslog.",
@@ -320,8 +425,16 @@ impl Subsystem for Syslog {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let to_do = "Start the server, or correct `syslog_url`. The last 10,000 audit entries wait for it.";
-        let finding = |why| Finding::new(Code::SyslogFailing, me, format!("It cannot send to syslog: {why}."), to_do);
+        let to_do =
+            "Start the server, or correct `syslog_url`. The last 10,000 audit entries wait for it.";
+        let finding = |why| {
+            Finding::new(
+                Code::SyslogFailing,
+                me,
+                format!("It cannot send to syslog: {why}."),
+                to_do,
+            )
+        };
         self.failure.lock().iter().map(finding).collect()
     }
 }
@@ -337,9 +450,14 @@ mod tests {
         let by = Caller::local().by();
         let log = |texts: &str| {
             let mut log = Log::default();
-            texts.chars().for_each(|text| log.push(by.clone(), text.into(), None, Outcome::Noted));
+            texts
+                .chars()
+                .for_each(|text| log.push(by.clone(), text.into(), None, Outcome::Noted));
             log
         };
-        assert_eq!(["abc", "ab", "axc", "a"].map(|now| resume_after(&log(now), log("ab").head())), [2, 2, 0, 0]);
+        assert_eq!(
+            ["abc", "ab", "axc", "a"].map(|now| resume_after(&log(now), log("ab").head())),
+            [2, 2, 0, 0]
+        );
     }
 }

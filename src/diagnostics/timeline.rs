@@ -55,7 +55,10 @@ const END_FOUND_WITHIN: Duration = Duration::from_secs(1);
 /// The timeline's directory within `blackbox`.
 pub const TIMELINE_DIR: &str = "timeline";
 
-const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_bytes: TIMELINE_LOG_BYTES };
+const BOUNDS: Bounds = Bounds {
+    segment_bytes: TIMELINE_SEGMENT_BYTES,
+    total_bytes: TIMELINE_LOG_BYTES,
+};
 
 /// The entries of all nodes.
 struct MergedTimeline {
@@ -134,7 +137,8 @@ pub struct TimelineView {
 impl Filter {
     /// Reads a time as users type it, or a time ago such as `2h`.
     pub fn period(text: &str) -> Result<Period, String> {
-        Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(|| format!("not {FORMS_OR_AGO}"))
+        Period::parse_or_ago(text, WallTime::now().as_millis())
+            .ok_or_else(|| format!("not {FORMS_OR_AGO}"))
     }
 
     /// The beginning of a [`Self::period`].
@@ -144,7 +148,11 @@ impl Filter {
 
     fn matches(&self, link: &Linked) -> bool {
         let Linked { entry, told_by, .. } = link;
-        let is_shared = entry.code.as_deref().and_then(Code::named).is_some_and(Code::is_shared);
+        let is_shared = entry
+            .code
+            .as_deref()
+            .and_then(Code::named)
+            .is_some_and(Code::is_shared);
         let is_about = |node: NodeId| {
             entry.node == Some(node)
                 || (is_shared && told_by.contains(&node))
@@ -167,16 +175,54 @@ impl Filter {
 
 impl MergedTimeline {
     fn view(&self, filter: &Filter) -> TimelineView {
-        let texts: BTreeMap<&str, &str> = self.linked.iter().map(|link| (&*link.entry.id, &*link.entry.text)).collect();
-        let matching: Vec<&Linked> = self.linked.iter().filter(|link| filter.matches(link)).collect();
+        let texts: BTreeMap<&str, &str> = self
+            .linked
+            .iter()
+            .map(|link| (&*link.entry.id, &*link.entry.text))
+            .collect();
+        let matching: Vec<&Linked> = self
+            .linked
+            .iter()
+            .filter(|link| filter.matches(link))
+            .collect();
         let skip = matching.len().saturating_sub(filter.limit);
 
         let view = |link: &&Linked| {
-            let Linked { entry, told_by, cause, ends } = (*link).clone();
+            let Linked {
+                entry,
+                told_by,
+                cause,
+                ends,
+            } = (*link).clone();
             let at = time::rfc3339(entry.at_ms());
-            let Entry { id, kind, node, code, by, text, facts, .. } = entry;
-            let cause_text = cause.as_deref().and_then(|cause| texts.get(cause)).map(|text| (*text).to_owned());
-            EntryView { id, at, kind, node, code, by, text, told_by, cause, cause_text, ends, facts: Some(facts) }
+            let Entry {
+                id,
+                kind,
+                node,
+                code,
+                by,
+                text,
+                facts,
+                ..
+            } = entry;
+            let cause_text = cause
+                .as_deref()
+                .and_then(|cause| texts.get(cause))
+                .map(|text| (*text).to_owned());
+            EntryView {
+                id,
+                at,
+                kind,
+                node,
+                code,
+                by,
+                text,
+                told_by,
+                cause,
+                cause_text,
+                ends,
+                facts: Some(facts),
+            }
         };
         TimelineView {
             entries: matching.iter().skip(skip).map(view).collect(),
@@ -221,20 +267,29 @@ impl Timeline {
 
     /// Writes entries until the entry for this node's stop is on disk.
     pub async fn run(self: Arc<Self>) {
-        let Some(mut queue) = self.queue.lock().take() else { return };
+        let Some(mut queue) = self.queue.lock().take() else {
+            return;
+        };
         let mut log = None;
         while let Some(first) = queue.recv().await {
             let mut records = vec![first];
             while let Ok(next) = queue.try_recv() {
                 records.push(next);
             }
-            let is_stop =
-                |record: &Record| record.fields.get("kind").is_some_and(|kind| kind == Kind::NodeStopped.name());
+            let is_stop = |record: &Record| {
+                record
+                    .fields
+                    .get("kind")
+                    .is_some_and(|kind| kind == Kind::NodeStopped.name())
+            };
             let has_stop = records.iter().any(is_stop);
 
             let dir = self.dir();
             let written = worker::block("writing the timeline", move || {
-                write(log, &dir, &records).map_err(|source| NodeError::Io { doing: "writing the timeline", source })
+                write(log, &dir, &records).map_err(|source| NodeError::Io {
+                    doing: "writing the timeline",
+                    source,
+                })
             });
             log = match written.await {
                 Ok(log) => {
@@ -261,14 +316,24 @@ impl Timeline {
         for event in events {
             let seq = recent.last() + 1;
             let at_ms = WallTime::now().as_millis();
-            let mut numbered = NumberedEvent { seq, at_ms, stamp: Stamp::of_ms(at_ms), lost_before: 0, event };
+            let mut numbered = NumberedEvent {
+                seq,
+                at_ms,
+                stamp: Stamp::of_ms(at_ms),
+                lost_before: 0,
+                event,
+            };
             if numbered.event.kind.is_kept() {
                 let clock = self.cluster.stamp().max(numbered.stamp.0);
                 let last = Stamp(self.last_stamp.load(Ordering::Relaxed)).unless_ahead_of(at_ms);
                 numbered.stamp = Stamp(timeline::stamp_after(last.0, clock));
                 self.last_stamp.store(numbered.stamp.0, Ordering::Relaxed);
                 numbered.lost_before = self.lost.swap(0, Ordering::Relaxed);
-                if self.send.try_send(record_of(node, start, &numbered)).is_err() {
+                if self
+                    .send
+                    .try_send(record_of(node, start, &numbered))
+                    .is_err()
+                {
                     self.lost.store(numbered.lost_before + 1, Ordering::Relaxed);
                 }
             }
@@ -282,10 +347,16 @@ impl Timeline {
         let dir = self.dir();
         let reading = worker::block("reading the timeline", move || {
             let last = logs::reader(dir).tail(1);
-            last.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
+            last.map_err(|source| NodeError::Io {
+                doing: "reading the timeline",
+                source,
+            })
         });
         let lines = reading.await.unwrap_or_default();
-        let last = lines.last().and_then(|line| Record::parse(&line.bytes)).and_then(Entry::of_record)?;
+        let last = lines
+            .last()
+            .and_then(|line| Record::parse(&line.bytes))
+            .and_then(Entry::of_record)?;
         if last.kind == Kind::NodeStopped.name() {
             return None;
         }
@@ -293,11 +364,15 @@ impl Timeline {
         let deadline = time::mono() + END_FOUND_WITHIN;
         loop {
             if let Some(report) = self.fatal_report_since(last.at_ms()).await {
-                return Some((format!("failed at {}: {}", report.at, report.reason), report.cause()));
+                return Some((
+                    format!("failed at {}: {}", report.at, report.reason),
+                    report.cause(),
+                ));
             }
             if time::mono() >= deadline {
-                let text =
-                    format!("failed: {UNNOTED}: it crashed, was killed, lost its power, or could not write to it");
+                let text = format!(
+                    "failed: {UNNOTED}: it crashed, was killed, lost its power, or could not write to it"
+                );
                 return Some((text, CrashCause::Unrecorded));
             }
             // The supervisor may still be writing its crash report.
@@ -308,10 +383,17 @@ impl Timeline {
     /// The last fatal report of this node since `since_ms`.
     async fn fatal_report_since(&self, since_ms: u64) -> Option<Short> {
         let me = self.cluster.who.node;
-        let reports = crashes::list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
+        let reports = crashes::list(self.disk.dir())
+            .await
+            .map(|listing| listing.reports)
+            .unwrap_or_default();
         let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
-        let mut own_reports = reports.into_iter().rev().filter(|report| report.node == me && report.fatal);
-        let since = since_ms..=dates::latest_ms(WallTime::now().as_millis().max(since_ms)).unwrap_or(u64::MAX);
+        let mut own_reports = reports
+            .into_iter()
+            .rev()
+            .filter(|report| report.node == me && report.fatal);
+        let since = since_ms
+            ..=dates::latest_ms(WallTime::now().as_millis().max(since_ms)).unwrap_or(u64::MAX);
         own_reports.find(|report| since.contains(&at_ms(&report.at)))
     }
 
@@ -321,39 +403,76 @@ impl Timeline {
 
     /// Handles a timeline request. Returns this node's newest entries or, if `of` is set, the newest entries in the
     /// local copy of that node's timeline.
-    pub async fn timeline_response(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> DiagnosisResponse {
-        let dir = of.map_or_else(|| self.dir(), |node| self.black_box.box_of(node, TIMELINE_DIR));
+    pub async fn timeline_response(
+        &self,
+        of: Option<NodeId>,
+        since_ms: u64,
+        until_ms: u64,
+    ) -> DiagnosisResponse {
+        let dir = of.map_or_else(
+            || self.dir(),
+            |node| self.black_box.box_of(node, TIMELINE_DIR),
+        );
         let is_open_ended = until_ms >= Filter::default().until_ms;
         let until = move |copy_end| {
-            if is_open_ended { logs::open_end(since_ms, copy_end) } else { Stamp::end_of_ms(until_ms).0 }
+            if is_open_ended {
+                logs::open_end(since_ms, copy_end)
+            } else {
+                Stamp::end_of_ms(until_ms).0
+            }
         };
 
         let read = worker::block("reading the timeline", move || {
             let reader = logs::reader(dir);
-            let copy_end = of.and_then(|_| reader.tail(1).ok()?.pop()).map(|line| Stamp(line.mark.stamp));
+            let copy_end = of
+                .and_then(|_| reader.tail(1).ok()?.pop())
+                .map(|line| Stamp(line.mark.stamp));
             let since = Stamp::of_ms(since_ms).0;
             let until = until(copy_end);
-            let want = Want { since, until, lines_max: TIMELINE_PAGE_MAX, ..Want::default() };
+            let want = Want {
+                since,
+                until,
+                lines_max: TIMELINE_PAGE_MAX,
+                ..Want::default()
+            };
             let page = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything);
-            page.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
+            page.map_err(|source| NodeError::Io {
+                doing: "reading the timeline",
+                source,
+            })
         });
-        let read = read.await.inspect_err(|error| tracing::warn!(%error, "cannot read the timeline"));
+        let read = read
+            .await
+            .inspect_err(|error| tracing::warn!(%error, "cannot read the timeline"));
         let lines = match (read, of) {
             (Ok(page), _) => page.lines.into_iter().map(|line| line.bytes).collect(),
             (Err(_), None) => Vec::new(),
             (Err(_), Some(_)) => return DiagnosisResponse::Nothing,
         };
 
-        let recent = if of.is_none() { self.recent_changes(since_ms, Stamp(until(None)).ms()) } else { Vec::new() };
+        let recent = if of.is_none() {
+            self.recent_changes(since_ms, Stamp(until(None)).ms())
+        } else {
+            Vec::new()
+        };
         let all = with_recent(lines, recent);
         let skip = all.len().saturating_sub(TIMELINE_PAGE_MAX);
-        DiagnosisResponse::Timeline(all.into_iter().skip(skip).map(|line| Blob(line.into())).collect())
+        DiagnosisResponse::Timeline(
+            all.into_iter()
+                .skip(skip)
+                .map(|line| Blob(line.into()))
+                .collect(),
+        )
     }
 
     /// This node's entries since `since_ms`, oldest first.
     pub(crate) async fn local_entries(&self, since_ms: u64) -> Vec<Entry> {
-        let lines = self.timeline_response(None, since_ms, Filter::default().until_ms).await;
-        let DiagnosisResponse::Timeline(lines) = lines else { return Vec::new() };
+        let lines = self
+            .timeline_response(None, since_ms, Filter::default().until_ms)
+            .await;
+        let DiagnosisResponse::Timeline(lines) = lines else {
+            return Vec::new();
+        };
         let mut entries = parse_entries(self.cluster.who.node, &lines);
         sort::by_key(&mut entries, |entry| entry.stamp);
         entries
@@ -363,8 +482,12 @@ impl Timeline {
         let node = self.cluster.who.node;
         let start = self.start_number();
         let recent = self.recent.lock();
-        let matching = recent.persistent().filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
-        matching.map(|numbered| record_of(node, start, numbered).encode()).collect()
+        let matching = recent
+            .persistent()
+            .filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
+        matching
+            .map(|numbered| record_of(node, start, numbered).encode())
+            .collect()
     }
 
     /// The merged timeline of all nodes.
@@ -375,23 +498,40 @@ impl Timeline {
     /// Reads backwards page by page, until a search has enough matches or its time is up.
     async fn gather(&self, filter: &Filter) -> MergedTimeline {
         let since_ms = filter.since_ms.saturating_sub(TIMELINE_CAUSE_MS);
-        let mut until_ms = filter.until_ms.saturating_add(TIMELINE_CAUSE_MS).min(Filter::default().until_ms);
+        let mut until_ms = filter
+            .until_ms
+            .saturating_add(TIMELINE_CAUSE_MS)
+            .min(Filter::default().until_ms);
         let deadline = time::mono() + SEARCH_TIME_MAX;
 
         let mut entries = BTreeMap::new();
         let mut unanswered = BTreeMap::new();
         loop {
             let page = self.gather_page(since_ms, until_ms, &mut unanswered).await;
-            let full_pages = page.iter().filter(|of_node| of_node.len() >= TIMELINE_PAGE_MAX);
-            let cut_ms = full_pages.filter_map(|of_node| of_node.iter().map(Entry::at_ms).min()).max();
-            entries.extend(page.into_iter().flatten().map(|entry| (entry.id.clone(), entry)));
+            let full_pages = page
+                .iter()
+                .filter(|of_node| of_node.len() >= TIMELINE_PAGE_MAX);
+            let cut_ms = full_pages
+                .filter_map(|of_node| of_node.iter().map(Entry::at_ms).min())
+                .max();
+            entries.extend(
+                page.into_iter()
+                    .flatten()
+                    .map(|entry| (entry.id.clone(), entry)),
+            );
 
             let is_enough = |cut_ms| {
-                let read = entries.values().filter(|entry| (cut_ms..=filter.until_ms).contains(&entry.at_ms()));
+                let read = entries
+                    .values()
+                    .filter(|entry| (cut_ms..=filter.until_ms).contains(&entry.at_ms()));
                 read.filter(|entry| filter.matches_content(entry)).count() > filter.limit
             };
             match cut_ms {
-                Some(cut_ms) if cut_ms < until_ms && !is_enough(cut_ms) && time::mono() < deadline => until_ms = cut_ms,
+                Some(cut_ms)
+                    if cut_ms < until_ms && !is_enough(cut_ms) && time::mono() < deadline =>
+                {
+                    until_ms = cut_ms
+                }
                 _ => {
                     let is_cut = cut_ms.is_some_and(|cut_ms| cut_ms >= filter.since_ms);
                     return MergedTimeline {
@@ -411,14 +551,25 @@ impl Timeline {
         until_ms: u64,
         unanswered: &mut BTreeMap<NodeId, String>,
     ) -> Vec<Vec<Entry>> {
-        let request = |of| DiagnosisRequest::Timeline { of, since_ms, until_ms };
+        let request = |of| DiagnosisRequest::Timeline {
+            of,
+            since_ms,
+            until_ms,
+        };
 
         let mut entries = Vec::new();
-        for response in
-            self.cluster.diagnose_all(&request(None), self.timeline_response(None, since_ms, until_ms)).await
+        for response in self
+            .cluster
+            .diagnose_all(
+                &request(None),
+                self.timeline_response(None, since_ms, until_ms),
+            )
+            .await
         {
             match response.found {
-                Ok(DiagnosisResponse::Timeline(lines)) => entries.push(parse_entries(response.node, &lines)),
+                Ok(DiagnosisResponse::Timeline(lines)) => {
+                    entries.push(parse_entries(response.node, &lines))
+                }
                 Ok(_) => {
                     unanswered.insert(response.node, "its answer is not understood".to_owned());
                 }
@@ -432,7 +583,10 @@ impl Timeline {
         for node in unanswered.keys() {
             for response in self
                 .cluster
-                .diagnose_all(&request(Some(*node)), self.timeline_response(Some(*node), since_ms, until_ms))
+                .diagnose_all(
+                    &request(Some(*node)),
+                    self.timeline_response(Some(*node), since_ms, until_ms),
+                )
                 .await
             {
                 if let Ok(DiagnosisResponse::Timeline(lines)) = response.found {
@@ -447,27 +601,71 @@ impl Timeline {
 
 /// The form of an event on disk and between nodes.
 fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
-    let NumberedEvent { seq, stamp, lost_before, event, .. } = numbered.clone();
-    let Event { kind, node, code, text, epoch, by, facts } = event;
-    let text = if lost_before > 0 { format!("{text} ({lost_before} entries before this one are lost)") } else { text };
-    let id = EventId { node: reporter, start, seq }.to_string();
+    let NumberedEvent {
+        seq,
+        stamp,
+        lost_before,
+        event,
+        ..
+    } = numbered.clone();
+    let Event {
+        kind,
+        node,
+        code,
+        text,
+        epoch,
+        by,
+        facts,
+    } = event;
+    let text = if lost_before > 0 {
+        format!("{text} ({lost_before} entries before this one are lost)")
+    } else {
+        text
+    };
+    let id = EventId {
+        node: reporter,
+        start,
+        seq,
+    }
+    .to_string();
     let kind = kind.name().to_owned();
     let code = code.map(str::to_owned);
-    Entry { id, stamp, reporter, kind, node, code, epoch, by, text, facts }.to_record(start, seq)
+    Entry {
+        id,
+        stamp,
+        reporter,
+        kind,
+        node,
+        code,
+        epoch,
+        by,
+        text,
+        facts,
+    }
+    .to_record(start, seq)
 }
 
 /// The lines from disk, plus those in memory that are not among them, oldest first.
 fn with_recent(mut lines: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let known: BTreeSet<&[u8]> = lines.iter().map(Vec::as_slice).collect();
-    let new: Vec<Vec<u8>> = recent.into_iter().filter(|line| !known.contains(line.as_slice())).collect();
+    let new: Vec<Vec<u8>> = recent
+        .into_iter()
+        .filter(|line| !known.contains(line.as_slice()))
+        .collect();
     lines.extend(new);
     lines
 }
 
 /// Parses the entries of `node`. Skips invalid lines and those of other nodes.
 fn parse_entries(node: NodeId, lines: &[Blob]) -> Vec<Entry> {
-    let records = lines.iter().take(TIMELINE_PAGE_MAX).filter_map(|line| Record::parse(&line.0));
-    records.filter(|record| record.node == node).filter_map(Entry::of_record).collect()
+    let records = lines
+        .iter()
+        .take(TIMELINE_PAGE_MAX)
+        .filter_map(|line| Record::parse(&line.0));
+    records
+        .filter(|record| record.node == node)
+        .filter_map(Entry::of_record)
+        .collect()
 }
 
 fn write(log: Option<Writer>, dir: &Path, records: &[Record]) -> io::Result<Writer> {

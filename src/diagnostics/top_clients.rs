@@ -43,12 +43,21 @@ impl ClientCounter {
     /// Counts one data request of this caller.
     pub fn record_request(&self, caller: &Caller) {
         // Sampling still finds a busy client, and costs the other requests nothing.
-        if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
+        if !self
+            .requests
+            .fetch_add(1, Ordering::Relaxed)
+            .is_multiple_of(SAMPLE_EVERY)
+        {
             return;
         }
 
-        let client = Client { from: caller.from.map(|from| from.to_canonical()), name: caller.name.clone() };
-        self.counts.lock().note(client, SteadyTime::now().as_millis());
+        let client = Client {
+            from: caller.from.map(|from| from.to_canonical()),
+            name: caller.name.clone(),
+        };
+        self.counts
+            .lock()
+            .note(client, SteadyTime::now().as_millis());
     }
 
     /// The busiest clients of the last minute. Empty if there were few requests.
@@ -60,7 +69,9 @@ impl ClientCounter {
         }
 
         let view = |(client, count): (Client, u64)| ClientView {
-            from: client.from.map_or_else(|| "local".to_owned(), |from| from.to_string()),
+            from: client
+                .from
+                .map_or_else(|| "local".to_owned(), |from| from.to_string()),
             name: client.name.to_string(),
             requests: count.saturating_mul(SAMPLE_EVERY),
             percent: count.saturating_mul(100) / all.max(1),
@@ -78,7 +89,12 @@ impl ClientCounter {
 }
 
 fn describe_client(client: &ClientView) -> String {
-    let ClientView { from, name, requests, percent } = client;
+    let ClientView {
+        from,
+        name,
+        requests,
+        percent,
+    } = client;
     let per_s = requests / ASKERS_WINDOW.as_secs();
     format!(
         " Of what devices ask of it, {percent} % came from one address in the last minute: {from}, as `{name}`, \
@@ -92,7 +108,12 @@ mod tests {
 
     #[test]
     fn who_asks_most_is_said_with_the_rate() {
-        let most = ClientView { from: "10.0.0.7".into(), name: "meters".into(), requests: 90_000, percent: 93 };
+        let most = ClientView {
+            from: "10.0.0.7".into(),
+            name: "meters".into(),
+            requests: 90_000,
+            percent: 93,
+        };
         let words = " Of what devices ask of it, 93 % came from one address in the last minute: 10.0.0.7, as `meters`, 1500 requests a second.";
         assert_eq!(describe_client(&most), words);
     }

@@ -119,10 +119,19 @@ impl Trends {
             let sums = Vec::from_iter(self.outcomes.take());
             // Round up, so that a step with any outcomes never has a duration of zero.
             let in_ms = |took: Duration| time::millis(took + Duration::from_nanos(999_999));
-            self.times.lock().add(step, sums.iter().map(|(series, sum)| (series.clone(), in_ms(sum.took))));
+            self.times.lock().add(
+                step,
+                sums.iter()
+                    .map(|(series, sum)| (series.clone(), in_ms(sum.took))),
+            );
 
-            let mut samples = Vec::from_iter(sums.into_iter().map(|(series, sum)| (series, sum.count)));
-            samples.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.levels()));
+            let mut samples =
+                Vec::from_iter(sums.into_iter().map(|(series, sum)| (series, sum.count)));
+            samples.extend(
+                self.subsystems
+                    .iter()
+                    .flat_map(|subsystem| subsystem.levels()),
+            );
             samples.push((
                 Series::new("connections", ("", ""), "open", Measure::Level),
                 self.permits.connections_now() as u64,
@@ -155,11 +164,18 @@ impl Trends {
 
     async fn gather(&self, parts: std::ops::Range<u8>) -> (Vec<History>, Vec<Unanswered>) {
         let request = |number| {
-            self.cluster.ask_all(Question::Outcomes(number), HISTORY_REQUEST_TIMEOUT, async move { self.part(number) })
+            self.cluster.ask_all(
+                Question::Outcomes(number),
+                HISTORY_REQUEST_TIMEOUT,
+                async move { self.part(number) },
+            )
         };
-        let (histories, unanswered): (Vec<_>, Vec<_>) = join_all(parts.map(request)).await.into_iter().unzip();
+        let (histories, unanswered): (Vec<_>, Vec<_>) =
+            join_all(parts.map(request)).await.into_iter().unzip();
         let mut unanswered = unanswered.concat();
-        sort::by(&mut unanswered, |one, other| one.machine.cmp(&other.machine));
+        sort::by(&mut unanswered, |one, other| {
+            one.machine.cmp(&other.machine)
+        });
         unanswered.dedup_by(|one, other| one.machine == other.machine);
         (histories.into_iter().flatten().collect(), unanswered)
     }
@@ -174,7 +190,13 @@ impl Trends {
                 "What clients got, by activity, object, token and result.",
                 false,
             ),
-            (&self.times, "ringfort_outcome_seconds_total", "counter", "The time that those outcomes took.", true),
+            (
+                &self.times,
+                "ringfort_outcome_seconds_total",
+                "counter",
+                "The time that those outcomes took.",
+                true,
+            ),
             (
                 &self.history,
                 "ringfort_level",
@@ -188,16 +210,28 @@ impl Trends {
         for (history, name, metric_type, help, is_time) in metrics {
             let history = history.lock();
             let _infallible = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {metric_type}");
-            for (series, value) in
-                history.latest().filter(|(series, _)| (series.measure == Measure::Count) == (metric_type == "counter"))
-            {
-                let detail = series.detail.replace(['(', ')', '`', '“', '”', '"', '\\', '\n'], "");
-                let Series { activity, object, token, result, .. } = series;
+            for (series, value) in history.latest().filter(|(series, _)| {
+                (series.measure == Measure::Count) == (metric_type == "counter")
+            }) {
+                let detail = series
+                    .detail
+                    .replace(['(', ')', '`', '“', '”', '"', '\\', '\n'], "");
+                let Series {
+                    activity,
+                    object,
+                    token,
+                    result,
+                    ..
+                } = series;
                 let labels = format!(
                     r#"activity="{activity}",object="{object}",token="{token}",result="{result}",detail="{detail}""#
                 );
                 // Times are kept in milliseconds.
-                let value = if is_time { format!("{}.{:03}", value / 1000, value % 1000) } else { value.to_string() };
+                let value = if is_time {
+                    format!("{}.{:03}", value / 1000, value % 1000)
+                } else {
+                    value.to_string()
+                };
                 let _infallible = writeln!(text, "{name}{{{labels}}} {value}");
             }
         }

@@ -81,17 +81,33 @@ impl Trials {
     /// Tests the group with this name or key, and sorts the results by machine name. Fails if there is no such group.
     pub async fn on_all(&self, caller: &Caller, name: &str) -> Result<Vec<Trial>, NodeError> {
         // The proxy is among the guards, but the calls test it.
-        let name = if ["call_proxy", "call_direct"].contains(&name) { "calls" } else { name };
-        let group = shared::group(name).ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
+        let name = if ["call_proxy", "call_direct"].contains(&name) {
+            "calls"
+        } else {
+            name
+        };
+        let group = shared::group(name)
+            .ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
         // The test must also work while the cluster has no majority.
         if self.control.group.catch_up().await.is_ok() {
             self.control
-                .record_audit(caller, AuditAction::Inspect, format!("tests the settings for {}", group.name))
+                .record_audit(
+                    caller,
+                    AuditAction::Inspect,
+                    format!("tests the settings for {}", group.name),
+                )
                 .await?;
         }
         let question = Question::Test(group.name.to_owned());
-        let (mut trials, unanswered) = self.cluster.ask_all(question, ASK_WITHIN, self.here(group.name)).await;
-        trials.extend(unanswered.into_iter().map(|it| Trial { machine: it.machine, ok: false, text: it.why }));
+        let (mut trials, unanswered) = self
+            .cluster
+            .ask_all(question, ASK_WITHIN, self.here(group.name))
+            .await;
+        trials.extend(unanswered.into_iter().map(|it| Trial {
+            machine: it.machine,
+            ok: false,
+            text: it.why,
+        }));
         sort::by(&mut trials, |one, other| one.machine.cmp(&other.machine));
         Ok(trials)
     }
@@ -101,30 +117,58 @@ impl Trials {
         self.control.catch_up_if_possible().await;
         self.configuration.change_machine(|_| {});
         let late = |_| Err(format!("no result within {} s", TIMEOUT.as_secs()));
-        let result = tokio::time::timeout(TIMEOUT, Box::pin(self.try_group(&self.configuration.now(), group)))
-            .await
-            .unwrap_or_else(late);
-        Trial { machine: self.cluster.who.name.clone(), ok: result.is_ok(), text: result.unwrap_or_else(|why| why) }
+        let result = tokio::time::timeout(
+            TIMEOUT,
+            Box::pin(self.try_group(&self.configuration.now(), group)),
+        )
+        .await
+        .unwrap_or_else(late);
+        Trial {
+            machine: self.cluster.who.name.clone(),
+            ok: result.is_ok(),
+            text: result.unwrap_or_else(|why| why),
+        }
     }
 
     async fn try_cluster_names(&self) -> Result<String, String> {
         // The names may have changed a moment ago.
-        if self.configuration.now().certificate.as_ref().is_some_and(|it| it.is_own()) {
-            self.configuration.reload(Reload::Certificate).await.map_err(|error| error.to_string())?;
+        if self
+            .configuration
+            .now()
+            .certificate
+            .as_ref()
+            .is_some_and(|it| it.is_own())
+        {
+            self.configuration
+                .reload(Reload::Certificate)
+                .await
+                .map_err(|error| error.to_string())?;
         }
 
         let settings = self.configuration.now();
-        let certificate =
-            settings.certificate.as_ref().ok_or("it serves no HTTPS; set `listen` to https://0.0.0.0:7480")?;
-        let covers = |entry: &str, name: &str| match (name.parse::<IpAddr>(), entry.strip_prefix("*.")) {
-            (Ok(address), _) => entry.parse() == Ok(address),
-            (Err(_), Some(domain)) => name.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
-            (Err(_), None) => entry.eq_ignore_ascii_case(name),
-        };
+        let certificate = settings
+            .certificate
+            .as_ref()
+            .ok_or("it serves no HTTPS; set `listen` to https://0.0.0.0:7480")?;
+        let covers =
+            |entry: &str, name: &str| match (name.parse::<IpAddr>(), entry.strip_prefix("*.")) {
+                (Ok(address), _) => entry.parse() == Ok(address),
+                (Err(_), Some(domain)) => name
+                    .split_once('.')
+                    .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
+                (Err(_), None) => entry.eq_ignore_ascii_case(name),
+            };
 
-        match settings.cluster_names.iter().find(|name| !certificate.names.iter().any(|entry| covers(entry, name))) {
+        match settings
+            .cluster_names
+            .iter()
+            .find(|name| !certificate.names.iter().any(|entry| covers(entry, name)))
+        {
             Some(name) => Err(format!("its certificate lacks {name}")),
-            None => Ok(format!("its certificate has {}", settings.cluster_names.join(", "))),
+            None => Ok(format!(
+                "its certificate has {}",
+                settings.cluster_names.join(", ")
+            )),
         }
     }
 
@@ -133,67 +177,136 @@ impl Trials {
 
         // The port may have changed a moment ago.
         let mut listeners = self.addresses.web.subscribe();
-        let tried = listeners.wait_for(|it| it.port == settings.web.port).await.map(|it| it.problem.clone());
+        let tried = listeners
+            .wait_for(|it| it.port == settings.web.port)
+            .await
+            .map(|it| it.problem.clone());
         if let Some(problem) = tried.map_err(|error| error.to_string())? {
             return Err(problem);
         }
-        Ok(format!("it listens for the app's pages at {}", self.addresses.web_url().ok_or("`web_port` is not set")?))
+        Ok(format!(
+            "it listens for the app's pages at {}",
+            self.addresses.web_url().ok_or("`web_port` is not set")?
+        ))
     }
 
     async fn try_group(&self, settings: &Settings, group: &str) -> Result<String, String> {
         let missing = |key: &str| format!("`{key}` is not set");
-        let listed = |items: &[String]| if items.is_empty() { "nothing".to_owned() } else { items.join(", ") };
-        let contacts_server = ["s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls"].contains(&group);
+        let listed = |items: &[String]| {
+            if items.is_empty() {
+                "nothing".to_owned()
+            } else {
+                items.join(", ")
+            }
+        };
+        let contacts_server = [
+            "s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls",
+        ]
+        .contains(&group);
         if contacts_server || (group == "backups" && settings.backups.is_none()) {
             settings.calls.check_allowed()?;
         }
 
         match group {
             "s3" => self.s3_backups.test().await,
-            "backups" if settings.backups.is_none() && settings.s3_backups.is_some() => self.s3_backups.test().await,
+            "backups" if settings.backups.is_none() && settings.s3_backups.is_some() => {
+                self.s3_backups.test().await
+            }
             "backups" => {
                 self.backups
                     .test_directory(
-                        settings.backups.clone().ok_or("automatic backups are off; `backup_dir` turns them on")?,
+                        settings
+                            .backups
+                            .clone()
+                            .ok_or("automatic backups are off; `backup_dir` turns them on")?,
                     )
                     .await
             }
             "mail" => {
-                let mail = settings.mail.as_ref().ok_or_else(|| missing("mail_server"))?;
-                let mut alarms = mail.of_alarms.iter().filter_map(|item| Some(item.split_once('=')?.0.trim()));
-                if let Some(name) = alarms.find(|name| *name != "*" && self.app_alarms.is_unknown(name)) {
-                    return Err(format!("`mail_alarms` names `{name}`, which is no alarm of the app"));
+                let mail = settings
+                    .mail
+                    .as_ref()
+                    .ok_or_else(|| missing("mail_server"))?;
+                let mut alarms = mail
+                    .of_alarms
+                    .iter()
+                    .filter_map(|item| Some(item.split_once('=')?.0.trim()));
+                if let Some(name) =
+                    alarms.find(|name| *name != "*" && self.app_alarms.is_unknown(name))
+                {
+                    return Err(format!(
+                        "`mail_alarms` names `{name}`, which is no alarm of the app"
+                    ));
                 }
                 self.outbox.test(mail, &self.cluster.who.name).await
             }
             "support" => support(settings).await,
             // The relay has accepted the login, which ends a pause of mail.
-            "hub" if settings.hub.mail_to.is_some() => hub(settings).await.inspect(|_| self.outbox.forget_troubles()),
+            "hub" if settings.hub.mail_to.is_some() => hub(settings)
+                .await
+                .inspect(|_| self.outbox.forget_troubles()),
             "hub" => hub(settings).await,
             "updates" => {
-                ask_vendor(settings.vendor.clone().ok_or_else(|| missing("update_url"))?, Vendor::probe_release_list)
-                    .await
+                ask_vendor(
+                    settings
+                        .vendor
+                        .clone()
+                        .ok_or_else(|| missing("update_url"))?,
+                    Vendor::probe_release_list,
+                )
+                .await
             }
-            "snmp" => snmp::try_master(settings.snmp.as_ref().ok_or_else(|| missing("snmp_master"))?).await,
+            "snmp" => {
+                snmp::try_master(
+                    settings
+                        .snmp
+                        .as_ref()
+                        .ok_or_else(|| missing("snmp_master"))?,
+                )
+                .await
+            }
             "syslog" => {
-                syslog::test(settings.syslog.as_ref().ok_or_else(|| missing("syslog_url"))?, &self.cluster.who.name)
-                    .await
+                syslog::test(
+                    settings
+                        .syslog
+                        .as_ref()
+                        .ok_or_else(|| missing("syslog_url"))?,
+                    &self.cluster.who.name,
+                )
+                .await
             }
             "oidc" => self.sign_on.test().await,
             "calls" => self.contacts.test(settings).await,
             "address" if settings.cluster_names.is_empty() => Err(missing("cluster_names")),
             "address" => self.try_cluster_names().await,
             "web" => self.try_web(settings).await,
-            "cors" => Ok(format!("it allows web pages of {}", listed(&settings.cors_origins))),
+            "cors" => Ok(format!(
+                "it allows web pages of {}",
+                listed(&settings.cors_origins)
+            )),
             _ => {
                 let dir = settings.import_dir.clone();
-                let read = move || Ok(dir.map(|dir| std::fs::read_dir(&dir).map(|_| dir)).transpose());
-                let dir = worker::block("trying a setting", read).await.map_err(|error| error.to_string())?;
+                let read = move || {
+                    Ok(dir
+                        .map(|dir| std::fs::read_dir(&dir).map(|_| dir))
+                        .transpose())
+                };
+                let dir = worker::block("trying a setting", read)
+                    .await
+                    .map_err(|error| error.to_string())?;
                 let dir = dir.map_err(|error| format!("`import_dir` cannot be read: {error}"))?;
-                let files = dir.map_or_else(|| "no files".to_owned(), |dir| format!("files in {}", dir.display()));
-                let others =
-                    if settings.may_call.is_empty() { "no other".to_owned() } else { listed(&settings.may_call) };
-                Ok(format!("jobs may call this machine and {others}, and may import {files}"))
+                let files = dir.map_or_else(
+                    || "no files".to_owned(),
+                    |dir| format!("files in {}", dir.display()),
+                );
+                let others = if settings.may_call.is_empty() {
+                    "no other".to_owned()
+                } else {
+                    listed(&settings.may_call)
+                };
+                Ok(format!(
+                    "jobs may call this machine and {others}, and may import {files}"
+                ))
             }
         }
     }
@@ -217,16 +330,34 @@ async fn hub(settings: &Settings) -> Result<String, String> {
             .await
             .map_err(|error| error.to_string())?;
     }
-    try_recipients(settings, "hub_url", vec![settings.hub.mail_to.clone().ok_or("`hub_url` is not set")?]).await
+    try_recipients(
+        settings,
+        "hub_url",
+        vec![settings.hub.mail_to.clone().ok_or("`hub_url` is not set")?],
+    )
+    .await
 }
 
 async fn try_recipients(settings: &Settings, key: &str, to: Vec<String>) -> Result<String, String> {
-    let mail = settings.mail.as_ref().ok_or_else(|| format!("`{key}` needs a relay, and `mail_server` is not set"))?;
-    let accepted = format!("the relay accepts mail for {}; none was sent", to.join(", "));
-    Relay::with(mail, TIMEOUT, move |relay| relay.try_recipients(&to)).await.map_err(|failure| failure.why)?;
+    let mail = settings
+        .mail
+        .as_ref()
+        .ok_or_else(|| format!("`{key}` needs a relay, and `mail_server` is not set"))?;
+    let accepted = format!(
+        "the relay accepts mail for {}; none was sent",
+        to.join(", ")
+    );
+    Relay::with(mail, TIMEOUT, move |relay| relay.try_recipients(&to))
+        .await
+        .map_err(|failure| failure.why)?;
     Ok(accepted)
 }
 
-async fn ask_vendor(vendor: Vendor, ask: fn(&Vendor) -> Result<String, String>) -> Result<String, String> {
-    worker::block("trying a setting", move || Ok(ask(&vendor))).await.map_err(|error| error.to_string())?
+async fn ask_vendor(
+    vendor: Vendor,
+    ask: fn(&Vendor) -> Result<String, String>,
+) -> Result<String, String> {
+    worker::block("trying a setting", move || Ok(ask(&vendor)))
+        .await
+        .map_err(|error| error.to_string())?
 }

@@ -32,7 +32,9 @@ const SUDDEN_FAILURES_MIN: f64 = 10.0;
 const NOTABLE_FAILURES_MIN: f64 = 5.0;
 const NOTABLE_SHARE_MIN: f64 = 0.01;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "VerdictState")]
 pub enum State {
@@ -95,26 +97,41 @@ struct Judgement {
 
 impl Verdicts {
     pub fn new(runtime: &Runtime, alarms: Arc<Alarms>, trends: Arc<Trends>) -> Self {
-        Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), alarms, trends }
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            alarms,
+            trends,
+        }
     }
 
     pub async fn current(&self) -> Verdict {
-        let (snapshot, alarms) = tokio::join!(self.trends.snapshot(), self.alarms.list_for_verdict());
+        let (snapshot, alarms) =
+            tokio::join!(self.trends.snapshot(), self.alarms.list_for_verdict());
         self.judge(snapshot.as_deref(), &alarms)
     }
 
     /// Cheaper than [`Self::current`], because the state does not depend on what other machines' alarms are about.
     pub async fn state(&self) -> State {
-        self.judge(self.trends.snapshot().await.as_deref(), &self.alarms.list()).state
+        self.judge(self.trends.snapshot().await.as_deref(), &self.alarms.list())
+            .state
     }
 
     /// The state in Prometheus format, for `/metrics`.
     pub async fn prometheus(&self) -> String {
         let current = self.state().await;
-        let states =
-            [(State::Ok, "ok"), (State::Notice, "notice"), (State::Degraded, "degraded"), (State::Failing, "failing")];
-        let samples = states
-            .map(|(state, name)| format!("ringfort_verdict{{state=\"{name}\"}} {}\n", u8::from(state == current)));
+        let states = [
+            (State::Ok, "ok"),
+            (State::Notice, "notice"),
+            (State::Degraded, "degraded"),
+            (State::Failing, "failing"),
+        ];
+        let samples = states.map(|(state, name)| {
+            format!(
+                "ringfort_verdict{{state=\"{name}\"}} {}\n",
+                u8::from(state == current)
+            )
+        });
 
         let head = "# HELP ringfort_verdict 1 for the site's state as the overview shows it.\n\
                     # TYPE ringfort_verdict gauge\n";
@@ -125,35 +142,68 @@ impl Verdicts {
     pub fn judge(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
         let evidence = Evidence {
             counts: snapshot.map(judge_counts),
-            uncounted: snapshot.iter().flat_map(|it| &it.view.unanswered).map(|it| it.machine.as_str()).collect(),
+            uncounted: snapshot
+                .iter()
+                .flat_map(|it| &it.view.unanswered)
+                .map(|it| it.machine.as_str())
+                .collect(),
             alarms,
             names: self.control.node_names(),
             crash: snapshot.and_then(|it| it.crash.as_ref()),
             all_drained: self.cluster.is_all_drained(),
         };
-        Verdict { causes: snapshot.map(|it| it.view.changes.clone()).unwrap_or_default(), ..evidence.verdict() }
+        Verdict {
+            causes: snapshot
+                .map(|it| it.view.changes.clone())
+                .unwrap_or_default(),
+            ..evidence.verdict()
+        }
     }
 }
 
 impl Judgement {
     fn new(state: State, requests: impl Into<String>) -> Self {
-        Self { state, requests: requests.into(), has_failures: false, remark: None }
+        Self {
+            state,
+            requests: requests.into(),
+            has_failures: false,
+            remark: None,
+        }
     }
 }
 
 impl Evidence<'_> {
     fn verdict(&self) -> Verdict {
-        let Judgement { mut state, requests, has_failures, remark } = self.judge_requests();
+        let Judgement {
+            mut state,
+            requests,
+            has_failures,
+            remark,
+        } = self.judge_requests();
         let mut sentences = vec![requests];
 
         if let Some(summary) = self.summarize_alarms() {
-            let is_critical = self.alarms.iter().any(|alarm| alarm.severity == Severity::Critical);
-            state = state.max(if is_critical { State::Failing } else { State::Degraded });
+            let is_critical = self
+                .alarms
+                .iter()
+                .any(|alarm| alarm.severity == Severity::Critical);
+            state = state.max(if is_critical {
+                State::Failing
+            } else {
+                State::Degraded
+            });
             sentences.push(format!("{summary}."));
         }
         // Beside an alarm, a mere change of traffic would only distract.
-        let is_failure = self.counts.as_ref().is_some_and(|counts| counts.state > State::Notice);
-        sentences.extend(remark.filter(|_| is_failure || self.alarms.is_empty()).map(str::to_owned));
+        let is_failure = self
+            .counts
+            .as_ref()
+            .is_some_and(|counts| counts.state > State::Notice);
+        sentences.extend(
+            remark
+                .filter(|_| is_failure || self.alarms.is_empty())
+                .map(str::to_owned),
+        );
         if let Some(crash) = self.crash {
             state = state.max(State::Notice);
             sentences.push(format!("{} has crashed within the last day.", crash.name));
@@ -163,14 +213,21 @@ impl Evidence<'_> {
         }
 
         let text = sentences.join(" ");
-        Verdict { state, text, causes: Vec::new(), crash: self.crash.cloned(), all_drained: self.all_drained }
+        Verdict {
+            state,
+            text,
+            causes: Vec::new(),
+            crash: self.crash.cloned(),
+            all_drained: self.all_drained,
+        }
     }
 
     /// Counts lag behind alarms, and lack the requests that had no valid token or no connection. So they are believed
     /// where they show failures, and otherwise only if nothing else speaks against them.
     fn judge_requests(&self) -> Judgement {
         let has = |code| self.alarms.iter().any(|alarm| alarm.code == code);
-        let unknown = || Judgement::new(State::Notice, "Whether requests succeed is not known yet.");
+        let unknown =
+            || Judgement::new(State::Notice, "Whether requests succeed is not known yet.");
         let counted = self.counts.clone().unwrap_or_else(unknown);
         let instead = |state: State, text: &str| Judgement {
             state: state.max(counted.state),
@@ -181,9 +238,15 @@ impl Evidence<'_> {
         if counted.state == State::Failing {
             counted
         } else if has(Code::NoQuorum) {
-            instead(State::Failing, "Requests fail, because too few machines are up.")
+            instead(
+                State::Failing,
+                "Requests fail, because too few machines are up.",
+            )
         } else if let Some(machine) = self.uncounted_machine_that_refuses() {
-            instead(State::Failing, &format!("Requests fail on {machine}, whose counts do not arrive."))
+            instead(
+                State::Failing,
+                &format!("Requests fail on {machine}, whose counts do not arrive."),
+            )
         } else if self.all_drained {
             instead(
                 State::Failing,
@@ -193,33 +256,67 @@ impl Evidence<'_> {
             counted
         } else if has(Code::AccessRefused) || has(Code::RequestsRefused) {
             instead(State::Degraded, "Some requests are refused.")
-        } else if has(Code::AppFailing) || self.alarms.iter().any(|alarm| alarm.severity == Severity::Critical) {
+        } else if has(Code::AppFailing)
+            || self
+                .alarms
+                .iter()
+                .any(|alarm| alarm.severity == Severity::Critical)
+        {
             instead(State::Degraded, "Requests may fail.")
         } else if self.uncounted.is_empty() {
             counted
         } else {
             let known = counted.requests.trim_end_matches('.');
-            instead(State::Notice, &format!("{known}; the counts of {} are missing.", self.uncounted.join(", ")))
+            instead(
+                State::Notice,
+                &format!(
+                    "{known}; the counts of {} are missing.",
+                    self.uncounted.join(", ")
+                ),
+            )
         }
     }
 
     fn uncounted_machine_that_refuses(&self) -> Option<&str> {
-        let refusing = self.alarms.iter().filter(|alarm| alarm.code == Code::RequestsRefused);
+        let refusing = self
+            .alarms
+            .iter()
+            .filter(|alarm| alarm.code == Code::RequestsRefused);
         let nodes = refusing.flat_map(|alarm| alarm.node.iter().chain(&alarm.also_on));
-        nodes.filter_map(|node| self.names.get(node)).map(String::as_str).find(|name| self.uncounted.contains(name))
+        nodes
+            .filter_map(|node| self.names.get(node))
+            .map(String::as_str)
+            .find(|name| self.uncounted.contains(name))
     }
 
     fn summarize_alarms(&self) -> Option<String> {
         let summarize = |alarm: &Alarm| {
-            let name = |node| self.names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}"));
-            alarm.code.summary(alarm.node.filter(|_| alarm.also_on.is_empty()).map(name).as_deref())
+            let name = |node| {
+                self.names
+                    .get(&node)
+                    .cloned()
+                    .unwrap_or_else(|| format!("machine {node}"))
+            };
+            alarm.code.summary(
+                alarm
+                    .node
+                    .filter(|_| alarm.also_on.is_empty())
+                    .map(name)
+                    .as_deref(),
+            )
         };
 
-        let roots = Vec::from_iter(self.alarms.iter().filter(|alarm| alarm.follows_from.is_none()));
+        let roots = Vec::from_iter(
+            self.alarms
+                .iter()
+                .filter(|alarm| alarm.follows_from.is_none()),
+        );
         Some(match roots.as_slice() {
             [] => return None,
             [one] => summarize(one),
-            [one, other] if summarize(one) != summarize(other) => format!("{}. {}", summarize(one), summarize(other)),
+            [one, other] if summarize(one) != summarize(other) => {
+                format!("{}. {}", summarize(one), summarize(other))
+            }
             several => format!("{} things need attention", several.len()),
         })
     }
@@ -229,41 +326,66 @@ fn judge_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Judgement {
     let minute = traffic.total(&Series::is_request, MINUTE_S);
     let step = traffic.total(&Series::is_request, STEP_S);
     let is_sudden = step.failures >= SUDDEN_FAILURES_MIN && step.failed_share() >= 0.1;
-    let is_notable =
-        step.failures > 0.0 && minute.failures >= NOTABLE_FAILURES_MIN && minute.failed_share() >= NOTABLE_SHARE_MIN;
+    let is_notable = step.failures > 0.0
+        && minute.failures >= NOTABLE_FAILURES_MIN
+        && minute.failed_share() >= NOTABLE_SHARE_MIN;
     // Too few for a notice, as at a quiet site.
     let has_few_failures = minute.failures > 1.0 && minute.failed_share() >= NOTABLE_SHARE_MIN;
-    let share =
-        format!("{:.0} of {:.0} in the last minute ({})", minute.failures, minute.calls, minute.failed_percent());
+    let share = format!(
+        "{:.0} of {:.0} in the last minute ({})",
+        minute.failures,
+        minute.calls,
+        minute.failed_percent()
+    );
 
     let worst = view.changes.iter().rev().max_by_key(|change| change.impact);
-    let impact = if is_sudden { Some(Impact::RequestsFail) } else { worst.map(|change| change.impact) };
-    let failing = |state, text: &str| Judgement { has_failures: true, ..Judgement::new(state, text) };
+    let impact = if is_sudden {
+        Some(Impact::RequestsFail)
+    } else {
+        worst.map(|change| change.impact)
+    };
+    let failing = |state, text: &str| Judgement {
+        has_failures: true,
+        ..Judgement::new(state, text)
+    };
     let requests = match impact {
         Some(Impact::RequestsFail) if minute.failures > 0.0 => {
             failing(State::Failing, &format!("Requests fail: {share}."))
         }
-        Some(Impact::RequestsFail) => failing(State::Failing, "Requests have failed in the last minutes."),
+        Some(Impact::RequestsFail) => {
+            failing(State::Failing, "Requests have failed in the last minutes.")
+        }
         Some(Impact::RequestsSlow) => failing(State::Degraded, "Requests are slow."),
         _ if is_notable => failing(State::Notice, &format!("Some requests fail: {share}.")),
-        Some(Impact::ClientRefused) => failing(State::Notice, "Some requests of a client are refused."),
+        Some(Impact::ClientRefused) => {
+            failing(State::Notice, "Some requests of a client are refused.")
+        }
         _ if has_few_failures => failing(State::Ok, &format!("Some requests failed: {share}.")),
         _ if minute.calls > 0.0 => Judgement::new(State::Ok, "Requests succeed."),
         _ => Judgement::new(State::Ok, "No request was counted in the last minute."),
     };
 
     // The handler may survive the failure of a server or a bucket, and then no job or timer is involved.
-    let is_of_background =
-        worst.is_some_and(|it| !(it.series.kind == SERVER || it.series.is_nested()) || !it.effects.is_empty());
+    let is_of_background = worst.is_some_and(|it| {
+        !(it.series.kind == SERVER || it.series.is_nested()) || !it.effects.is_empty()
+    });
     let is_flood = view.changes.iter().all(|it| it.change == "floods");
     let (state, remark) = match impact {
         Some(Impact::WorkFails) if is_of_background => (State::Degraded, "Background work fails."),
         Some(Impact::WorkSlow) if is_of_background => (State::Degraded, "Background work is slow."),
         Some(Impact::WorkFails) => (State::Degraded, "Calls that the app makes fail."),
         Some(Impact::WorkSlow) => (State::Degraded, "Calls that the app makes are slow."),
-        Some(Impact::Changed) if is_flood => (State::Notice, "Many requests find nothing or conflict."),
+        Some(Impact::Changed) if is_flood => {
+            (State::Notice, "Many requests find nothing or conflict.")
+        }
         Some(Impact::Changed) => (State::Notice, "Traffic has changed."),
-        Some(Impact::RequestsFail | Impact::RequestsSlow | Impact::ClientRefused) | None => return requests,
+        Some(Impact::RequestsFail | Impact::RequestsSlow | Impact::ClientRefused) | None => {
+            return requests;
+        }
     };
-    Judgement { state: state.max(requests.state), remark: Some(remark), ..requests }
+    Judgement {
+        state: state.max(requests.state),
+        remark: Some(remark),
+        ..requests
+    }
 }

@@ -35,7 +35,11 @@ struct PausedSender<T> {
 
 impl<T> Backlog<T> {
     pub(crate) fn new() -> Self {
-        Self { paused: BTreeMap::new(), round_cpu: BTreeMap::new(), arrivals: 0 }
+        Self {
+            paused: BTreeMap::new(),
+            round_cpu: BTreeMap::new(),
+            arrivals: 0,
+        }
     }
 
     pub(crate) fn begin_round(&mut self) {
@@ -43,7 +47,12 @@ impl<T> Backlog<T> {
     }
 
     /// Charges a finished turn to its sender. Pauses the sender if the turn was long or has used up [`ROUND_CPU_MAX`].
-    pub(crate) fn record_turn(&mut self, sender: u64, cpu: Duration, now: impl FnOnce() -> Duration) {
+    pub(crate) fn record_turn(
+        &mut self,
+        sender: u64,
+        cpu: Duration,
+        now: impl FnOnce() -> Duration,
+    ) {
         let round_cpu = self.round_cpu.entry(sender).or_default();
         *round_cpu += cpu;
 
@@ -54,12 +63,20 @@ impl<T> Backlog<T> {
         } else {
             return;
         };
-        self.paused.entry(sender).or_insert(PausedSender { until, turns: BTreeMap::new() }).until = until;
+        self.paused
+            .entry(sender)
+            .or_insert(PausedSender {
+                until,
+                turns: BTreeMap::new(),
+            })
+            .until = until;
     }
 
     /// Queues the turn if its sender is paused. Returns false if the turn may run now.
     pub(crate) fn defer(&mut self, origin: Origin, turn: impl FnOnce() -> T) -> bool {
-        let Some(paused) = self.paused.get_mut(&origin.sender) else { return false };
+        let Some(paused) = self.paused.get_mut(&origin.sender) else {
+            return false;
+        };
 
         self.arrivals += 1;
         paused.turns.insert((origin.call, self.arrivals), turn());
@@ -67,17 +84,26 @@ impl<T> Backlog<T> {
     }
 
     pub(crate) fn has_turns_of(&self, sender: Option<u64>) -> bool {
-        sender.and_then(|sender| self.paused.get(&sender)).is_some_and(|paused| !paused.turns.is_empty())
+        sender
+            .and_then(|sender| self.paused.get(&sender))
+            .is_some_and(|paused| !paused.turns.is_empty())
     }
 
     /// When the next waiting turn is due.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        self.paused.values().filter(|paused| !paused.turns.is_empty()).map(|paused| paused.until).min()
+        self.paused
+            .values()
+            .filter(|paused| !paused.turns.is_empty())
+            .map(|paused| paused.until)
+            .min()
     }
 
     /// Among the senders with deferred turns, the one whose pause ends first.
     fn earliest_waiting_sender(&mut self) -> Option<&mut PausedSender<T>> {
-        self.paused.values_mut().filter(|paused| !paused.turns.is_empty()).min_by_key(|paused| paused.until)
+        self.paused
+            .values_mut()
+            .filter(|paused| !paused.turns.is_empty())
+            .min_by_key(|paused| paused.until)
     }
 
     pub(crate) fn end_earliest_pause(&mut self) {
@@ -88,8 +114,13 @@ impl<T> Backlog<T> {
 
     /// The next turn of the sender whose pause ends first, if it ends by `time`.
     pub(crate) fn take_due(&mut self, time: Duration) -> Option<T> {
-        self.paused.retain(|_, paused| paused.until > time || !paused.turns.is_empty());
-        let (_, turn) = self.earliest_waiting_sender().filter(|paused| paused.until <= time)?.turns.pop_first()?;
+        self.paused
+            .retain(|_, paused| paused.until > time || !paused.turns.is_empty());
+        let (_, turn) = self
+            .earliest_waiting_sender()
+            .filter(|paused| paused.until <= time)?
+            .turns
+            .pop_first()?;
         Some(turn)
     }
 }
@@ -107,7 +138,8 @@ mod tests {
         }
 
         let turns = [(1, 2, "b"), (1, 1, "a"), (2, 3, "c"), (3, 4, "d")];
-        let deferred = turns.map(|(sender, call, turn)| backlog.defer(Origin { sender, call }, || turn));
+        let deferred =
+            turns.map(|(sender, call, turn)| backlog.defer(Origin { sender, call }, || turn));
         assert_eq!(deferred, [true, true, true, false]);
         assert_eq!(backlog.next_due(), Some(ms(1020)));
 
@@ -126,6 +158,9 @@ mod tests {
             (0..turns).for_each(|_| backlog.record_turn(1, ms(4), || ms(1000)));
             backlog.defer(Origin { sender: 1, call: 1 }, || ())
         });
-        assert_eq!((deferred, backlog.next_due()), ([false, false, true], Some(ms(1000))));
+        assert_eq!(
+            (deferred, backlog.next_due()),
+            ([false, false, true], Some(ms(1000)))
+        );
     }
 }

@@ -11,7 +11,10 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::link::Output;
-use crate::wire::{self, CALL_CPU_MAX, CALL_TIMEOUT, Cause, Content, JOB_CPU_MAX, TEXT_BYTES_MAX, ThrownError, ToNode};
+use crate::wire::{
+    self, CALL_CPU_MAX, CALL_TIMEOUT, Cause, Content, JOB_CPU_MAX, TEXT_BYTES_MAX, ThrownError,
+    ToNode,
+};
 use crate::{sandbox, signals};
 
 /// The engine's timeout for jobs. It exceeds the limit of any task, because the node times jobs out itself.
@@ -96,11 +99,19 @@ impl Call {
 
 impl Calls {
     fn cpu_limit(&self) -> Duration {
-        if self.runs_jobs { JOB_CPU_MAX } else { CALL_CPU_MAX }
+        if self.runs_jobs {
+            JOB_CPU_MAX
+        } else {
+            CALL_CPU_MAX
+        }
     }
 
     fn time_limit(&self) -> Duration {
-        if self.runs_jobs { JOB_TIMEOUT } else { CALL_TIMEOUT }
+        if self.runs_jobs {
+            JOB_TIMEOUT
+        } else {
+            CALL_TIMEOUT
+        }
     }
 
     pub(crate) fn cancel(&mut self, call: u64) {
@@ -134,7 +145,11 @@ impl Calls {
         }
         self.current = call;
 
-        if self.runs_jobs || self.armed.is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU) {
+        if self.runs_jobs
+            || self
+                .armed
+                .is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU)
+        {
             self.armed = Some(self.turn_began);
             sandbox::arm_cpu_watchdog(self.cpu_limit() * 3 / 2);
         }
@@ -147,7 +162,8 @@ impl Calls {
             let _next_read_fails_too = self.output.flush();
         }
         if self.current.cpu.get() + used >= self.cpu_limit() && !self.current.is_stopped() {
-            self.exceeded.get_or_insert((Cause::OutOfCpu, ThrownError::default()));
+            self.exceeded
+                .get_or_insert((Cause::OutOfCpu, ThrownError::default()));
         }
         self.exceeded_limit().is_some()
     }
@@ -155,7 +171,8 @@ impl Calls {
     /// Checks for a heap overflow. If the current turn has exceeded any limit, returns the exception to report for it.
     fn exceeded_limit(&mut self) -> Option<&mut ThrownError> {
         if self.overflowed.take() {
-            self.exceeded.get_or_insert((Cause::OutOfMemory, ThrownError::default()));
+            self.exceeded
+                .get_or_insert((Cause::OutOfMemory, ThrownError::default()));
         }
         self.exceeded.as_mut().map(|(_, thrown)| thrown)
     }
@@ -164,19 +181,28 @@ impl Calls {
     /// draining.
     pub(crate) fn end_turn(&mut self) -> Duration {
         let began = std::mem::replace(&mut self.turn_began, read_clock(ClockId::ThreadCPUTime));
-        self.current.cpu.update(|cpu| cpu + (self.turn_began - began));
+        self.current
+            .cpu
+            .update(|cpu| cpu + (self.turn_began - began));
         self.follows_error = false;
 
         self.exceeded_limit();
         if let Some((cause, thrown)) = self.exceeded.take() {
             self.current.is_stopped.set(true);
             self.open.remove(&self.current.number);
-            self.output.send(&ToNode::Failed { call: self.current.number, cause, thrown });
+            self.output.send(&ToNode::Failed {
+                call: self.current.number,
+                cause,
+                thrown,
+            });
             self.is_draining = true;
 
             // Stop the device's other calls too, because each of them could stall the process again.
             let sender = self.current.sender;
-            for (call, sibling) in self.open.extract_if(.., |_, it| sender.is_some() && it.sender == sender) {
+            for (call, sibling) in self
+                .open
+                .extract_if(.., |_, it| sender.is_some() && it.sender == sender)
+            {
                 sibling.is_stopped.set(true);
                 self.output.send(&ToNode::Refused { call, status: 429 });
             }
@@ -187,7 +213,9 @@ impl Calls {
     /// Returns whether the current turn has exceeded a limit. If so, the exception is only a symptom, and just its
     /// stack is kept.
     fn attribute_to_exceeded_limit(&mut self, exception: &Exception) -> bool {
-        let Some(known) = self.exceeded_limit() else { return false };
+        let Some(known) = self.exceeded_limit() else {
+            return false;
+        };
         if known.stack.is_empty() {
             known.stack.clone_from(&exception.thrown.stack);
         }
@@ -195,18 +223,31 @@ impl Calls {
     }
 
     pub(crate) fn respond(&mut self, number: u64, status: u16, content: Content<'_>) {
-        let Some(call) = self.open.remove(&number) else { return };
+        let Some(call) = self.open.remove(&number) else {
+            return;
+        };
         if status == 500 {
             self.report_if_caused_by_other_call(number);
             let logged = call.logged.take().unwrap_or_default();
             if let Some(status) = logged.excused_status {
-                return self.output.send(&ToNode::Refused { call: number, status });
+                return self.output.send(&ToNode::Refused {
+                    call: number,
+                    status,
+                });
             }
             if !self.attribute_to_exceeded_limit(&logged) {
-                self.output.send(&ToNode::Failed { call: number, cause: Cause::Status500, thrown: logged.thrown });
+                self.output.send(&ToNode::Failed {
+                    call: number,
+                    cause: Cause::Status500,
+                    thrown: logged.thrown,
+                });
             }
         }
-        self.output.send(&ToNode::Responded { call: number, status, content });
+        self.output.send(&ToNode::Responded {
+            call: number,
+            status,
+            content,
+        });
     }
 
     pub(crate) fn fail(&mut self, call: u64, exception: Exception) {
@@ -219,7 +260,11 @@ impl Calls {
         self.report_if_caused_by_other_call(call);
         self.output.send(&match exception.excused_status {
             Some(status) => ToNode::Refused { call, status },
-            None => ToNode::Failed { call, cause: Cause::Threw, thrown: exception.thrown },
+            None => ToNode::Failed {
+                call,
+                cause: Cause::Threw,
+                thrown: exception.thrown,
+            },
         });
     }
 
@@ -227,7 +272,10 @@ impl Calls {
     /// probably await the same promise.
     fn report_if_caused_by_other_call(&mut self, call: u64) {
         if self.follows_error && call != self.current.number {
-            self.output.send(&ToNode::SharesError { call, of: self.current.number });
+            self.output.send(&ToNode::SharesError {
+                call,
+                of: self.current.number,
+            });
         }
     }
 
@@ -252,16 +300,22 @@ impl Calls {
             room -= kept.len() + 1;
             Some(kept)
         });
-        self.send_within_log_limit(&ToNode::Log { level, parts: fitting.collect() });
+        self.send_within_log_limit(&ToNode::Log {
+            level,
+            parts: fitting.collect(),
+        });
     }
 
     fn send_within_log_limit(&mut self, message: &ToNode<'_>) {
-        self.current.log_messages.update(|log_messages| log_messages.saturating_add(1));
+        self.current
+            .log_messages
+            .update(|log_messages| log_messages.saturating_add(1));
         match self.current.log_messages.get() {
             ..LOG_MESSAGES_MAX => self.output.send(message),
-            LOG_MESSAGES_MAX => self
-                .output
-                .send(&ToNode::Log { level: "warn", parts: vec!["this call logs too much; the rest is dropped"] }),
+            LOG_MESSAGES_MAX => self.output.send(&ToNode::Log {
+                level: "warn",
+                parts: vec!["this call logs too much; the rest is dropped"],
+            }),
             _ => {}
         }
     }
@@ -275,10 +329,24 @@ impl Calls {
         (method, path): (&str, &str),
         content: Content<'_>,
     ) -> bool {
-        let Some(call) = self.open.get(&number) else { return false };
-        self.requests
-            .insert(request, PendingRequest { call: Rc::clone(call), sent: now(), is_internal: path.starts_with('/') });
-        self.output.send(&ToNode::Request { request, call: number, method, path, content });
+        let Some(call) = self.open.get(&number) else {
+            return false;
+        };
+        self.requests.insert(
+            request,
+            PendingRequest {
+                call: Rc::clone(call),
+                sent: now(),
+                is_internal: path.starts_with('/'),
+            },
+        );
+        self.output.send(&ToNode::Request {
+            request,
+            call: number,
+            method,
+            path,
+            content,
+        });
         true
     }
 
@@ -293,7 +361,10 @@ impl Calls {
     /// The senders of the calls that wait for Ringfort, and so will soon run again. Other calls wait for an external
     /// server or a timer.
     pub(crate) fn active_senders(&self) -> impl Iterator<Item = Option<u64>> {
-        self.requests.values().filter(|request| request.is_internal).map(|request| request.call.sender)
+        self.requests
+            .values()
+            .filter(|request| request.is_internal)
+            .map(|request| request.call.sender)
     }
 
     /// Records a stall if a turn was queued too long behind other devices' calls.
@@ -324,12 +395,18 @@ impl Calls {
         }
 
         let due = now + after;
-        let id = (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
+        let id =
+            (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
 
         // A promise chain that calls share, such as a lock, can outlive the call that started it. After that call's
         // deadline, the oldest open call owns the timer.
-        let new_owner = if self.current.deadline <= now { self.open.values().next() } else { None };
-        self.timers.insert(id, Rc::clone(new_owner.unwrap_or(&self.current)));
+        let new_owner = if self.current.deadline <= now {
+            self.open.values().next()
+        } else {
+            None
+        };
+        self.timers
+            .insert(id, Rc::clone(new_owner.unwrap_or(&self.current)));
         Some(id)
     }
 
@@ -338,29 +415,54 @@ impl Calls {
     }
 
     /// Fails the calls that have timed out, and returns the timers that are due.
-    pub(crate) fn take_due(&mut self, is_waiting: impl Fn(Option<u64>) -> bool) -> Vec<(u64, Rc<Call>)> {
+    pub(crate) fn take_due(
+        &mut self,
+        is_waiting: impl Fn(Option<u64>) -> bool,
+    ) -> Vec<(u64, Rc<Call>)> {
         let now = read_clock(ClockId::Monotonic);
         for (call, late) in self.open.extract_if(.., |_, call| call.deadline <= now) {
             let is_excused = now - late.deadline >= STALL_THRESHOLD
                 || is_waiting(late.sender)
-                || self.last_stall.is_some_and(|at| at + CALL_TIMEOUT >= late.deadline)
-                || self.requests.values().any(|request| now - request.sent >= STALL_THRESHOLD);
+                || self
+                    .last_stall
+                    .is_some_and(|at| at + CALL_TIMEOUT >= late.deadline)
+                || self
+                    .requests
+                    .values()
+                    .any(|request| now - request.sent >= STALL_THRESHOLD);
             self.is_draining |= !is_excused;
             self.output.send(&match is_excused {
                 true => ToNode::Refused { call, status: 504 },
-                false => ToNode::Failed { call, cause: Cause::OutOfTime, thrown: ThrownError::default() },
+                false => ToNode::Failed {
+                    call,
+                    cause: Cause::OutOfTime,
+                    thrown: ThrownError::default(),
+                },
             });
         }
 
         let next = || {
-            Some(self.timers.first_entry().filter(|first| Duration::from_micros(*first.key()) <= now)?.remove_entry())
+            Some(
+                self.timers
+                    .first_entry()
+                    .filter(|first| Duration::from_micros(*first.key()) <= now)?
+                    .remove_entry(),
+            )
         };
         std::iter::from_fn(next).collect()
     }
 
     pub(crate) fn next_due_in(&self) -> Option<Duration> {
-        let timer = self.timers.keys().next().map(|id| Duration::from_micros(*id));
+        let timer = self
+            .timers
+            .keys()
+            .next()
+            .map(|id| Duration::from_micros(*id));
         let deadline = self.open.values().map(|call| call.deadline).min();
-        timer.into_iter().chain(deadline).min().map(|due| due.saturating_sub(read_clock(ClockId::Monotonic)))
+        timer
+            .into_iter()
+            .chain(deadline)
+            .min()
+            .map(|due| due.saturating_sub(read_clock(ClockId::Monotonic)))
     }
 }

@@ -7,7 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use rquickjs::function::Args;
-use rquickjs::{Context, Ctx, Function, IntoJs, Module, Object, Result, Runtime, TypedArray, Value};
+use rquickjs::{
+    Context, Ctx, Function, IntoJs, Module, Object, Result, Runtime, TypedArray, Value,
+};
 
 use crate::backlog::{Backlog, Origin};
 use crate::calls::{Call, Calls, now};
@@ -80,13 +82,20 @@ pub(crate) fn run() -> io::Result<()> {
     let runtime = Runtime::new_with_alloc(heap).map_err(failed)?;
 
     let interrupted = Rc::clone(&calls);
-    runtime.set_interrupt_handler(Some(Box::new(move || interrupted.borrow_mut().must_interrupt())));
-    runtime.set_host_promise_rejection_tracker(Some(Box::new(|ctx, promise, reason, is_handled| {
-        let track = ctx.globals().get::<_, Function>(ON_REJECTION);
-        if track.and_then(|track| track.call::<_, ()>((promise, reason, is_handled))).is_err() {
-            ctx.catch();
-        }
+    runtime.set_interrupt_handler(Some(Box::new(move || {
+        interrupted.borrow_mut().must_interrupt()
     })));
+    runtime.set_host_promise_rejection_tracker(Some(Box::new(
+        |ctx, promise, reason, is_handled| {
+            let track = ctx.globals().get::<_, Function>(ON_REJECTION);
+            if track
+                .and_then(|track| track.call::<_, ()>((promise, reason, is_handled)))
+                .is_err()
+            {
+                ctx.catch();
+            }
+        },
+    )));
 
     let context = Context::full(&runtime).map_err(failed)?;
     context.with(|ctx| collector.attach(&ctx));
@@ -95,7 +104,11 @@ pub(crate) fn run() -> io::Result<()> {
         Err(error) => {
             let thrown = natives::exception_from_error(&ctx, error).thrown;
             let output = &mut calls.borrow_mut().output;
-            output.send(&wire::ToNode::Failed { call: wire::LOAD_CALL_NUMBER, cause: wire::Cause::Threw, thrown });
+            output.send(&wire::ToNode::Failed {
+                call: wire::LOAD_CALL_NUMBER,
+                cause: wire::Cause::Threw,
+                thrown,
+            });
             output.flush()
         }
     });
@@ -107,14 +120,22 @@ pub(crate) fn run() -> io::Result<()> {
 
 impl<'js> EventLoop<'js> {
     fn new(ctx: Ctx<'js>, calls: Rc<RefCell<Calls>>) -> Result<Self> {
-        ctx.globals().set("__ringfortNative", natives::create_bindings(&ctx, &calls)?)?;
+        ctx.globals()
+            .set("__ringfortNative", natives::create_bindings(&ctx, &calls)?)?;
         let mut host = ctx.globals();
         for (name, code) in PRELUDE {
-            let (module, evaluated) = Module::declare(ctx.clone(), format!("ringfort/{name}"), code)?.eval()?;
+            let (module, evaluated) =
+                Module::declare(ctx.clone(), format!("ringfort/{name}"), code)?.eval()?;
             evaluated.finish::<()>()?;
             host = module.namespace()?;
         }
-        Ok(Self { ctx, calls, backlog: RefCell::new(Backlog::new()), fetch: host.get("fetch")?, host })
+        Ok(Self {
+            ctx,
+            calls,
+            backlog: RefCell::new(Backlog::new()),
+            fetch: host.get("fetch")?,
+            host,
+        })
     }
 
     fn serve(&self) -> io::Result<()> {
@@ -137,9 +158,14 @@ impl<'js> EventLoop<'js> {
             }
             input.drain(..input.len() - rest.len());
 
-            let due = self.calls.borrow_mut().take_due(|sender| self.backlog.borrow().has_turns_of(sender));
+            let due = self
+                .calls
+                .borrow_mut()
+                .take_due(|sender| self.backlog.borrow().has_turns_of(sender));
             for (timer, call) in due {
-                if !self.defer(origin_of(&call), || DeferredTurn::Timer(timer, Rc::clone(&call))) {
+                if !self.defer(origin_of(&call), || {
+                    DeferredTurn::Timer(timer, Rc::clone(&call))
+                }) {
                     self.fire_timer(timer, call);
                 }
             }
@@ -150,20 +176,36 @@ impl<'js> EventLoop<'js> {
     /// How long to wait for the node, and whether the backlog holds the only work that is left.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
-        let Some(due) = backlog.next_due() else { return (calls.next_due_in(), false) };
+        let Some(due) = backlog.next_due() else {
+            return (calls.next_due_in(), false);
+        };
 
-        let is_uncontended = calls.active_senders().all(|sender| backlog.has_turns_of(sender));
+        let is_uncontended = calls
+            .active_senders()
+            .all(|sender| backlog.has_turns_of(sender));
         let pause = due.saturating_sub(now());
-        let wait = if is_uncontended { pause.min(IDLE_AFTER) } else { pause };
-        (Some(calls.next_due_in().map_or(wait, |timer| timer.min(wait))), is_uncontended)
+        let wait = if is_uncontended {
+            pause.min(IDLE_AFTER)
+        } else {
+            pause
+        };
+        (
+            Some(calls.next_due_in().map_or(wait, |timer| timer.min(wait))),
+            is_uncontended,
+        )
     }
 
     fn origin_of(&self, message: &ToEngine<'_>) -> Option<Origin> {
         match message {
             ToEngine::Fetch { sender, call, .. } | ToEngine::Invoke { sender, call, .. } => {
-                Some(Origin { sender: (*sender)?, call: *call })
+                Some(Origin {
+                    sender: (*sender)?,
+                    call: *call,
+                })
             }
-            ToEngine::Reply { request, .. } => origin_of(self.calls.borrow().call_of_request(*request)?),
+            ToEngine::Reply { request, .. } => {
+                origin_of(self.calls.borrow().call_of_request(*request)?)
+            }
             ToEngine::Load { .. }
             | ToEngine::Cancel { .. }
             | ToEngine::Ping
@@ -198,7 +240,10 @@ impl<'js> EventLoop<'js> {
                     Some(ToEngine::Fetch { call, .. } | ToEngine::Invoke { call, .. })
                         if waited >= wire::CALL_TIMEOUT =>
                     {
-                        self.calls.borrow_mut().output.send(&wire::ToNode::Returned { call });
+                        self.calls
+                            .borrow_mut()
+                            .output
+                            .send(&wire::ToNode::Returned { call });
                     }
                     message => self.handle(message.ok_or(io::ErrorKind::InvalidData)?),
                 },
@@ -214,38 +259,60 @@ impl<'js> EventLoop<'js> {
 
     fn handle(&self, message: ToEngine<'_>) {
         match message {
-            ToEngine::Invoke { call, sender, input } => {
-                self.start_call(call, sender, || self.host_function("invoke")?.call((call, input)))
-            }
+            ToEngine::Invoke {
+                call,
+                sender,
+                input,
+            } => self.start_call(call, sender, || {
+                self.host_function("invoke")?.call((call, input))
+            }),
             ToEngine::Cancel { call } => self.calls.borrow_mut().cancel(call),
             ToEngine::Ping => self.calls.borrow_mut().output.send(&wire::ToNode::Pong),
-            ToEngine::MoveClock { by_ms } => {
-                self.run_turn(Rc::default(), || self.host_function("moveClock")?.call((by_ms,)))
-            }
-            ToEngine::SetSecrets { json } => {
-                self.run_turn(Rc::default(), || self.host_function("setSecrets")?.call((json,)))
-            }
-            ToEngine::Load { runs_jobs, code, about } => self.start_call(wire::LOAD_CALL_NUMBER, None, || {
+            ToEngine::MoveClock { by_ms } => self.run_turn(Rc::default(), || {
+                self.host_function("moveClock")?.call((by_ms,))
+            }),
+            ToEngine::SetSecrets { json } => self.run_turn(Rc::default(), || {
+                self.host_function("setSecrets")?.call((json,))
+            }),
+            ToEngine::Load {
+                runs_jobs,
+                code,
+                about,
+            } => self.start_call(wire::LOAD_CALL_NUMBER, None, || {
                 self.calls.borrow_mut().runs_jobs = runs_jobs;
                 if let Err(error) = self.load(code, about) {
                     let exception = natives::exception_from_error(&self.ctx, error);
-                    self.calls.borrow_mut().fail(wire::LOAD_CALL_NUMBER, exception);
+                    self.calls
+                        .borrow_mut()
+                        .fail(wire::LOAD_CALL_NUMBER, exception);
                 }
                 Ok(())
             }),
-            ToEngine::Fetch { call, sender, method, url, device, identity, content } => {
-                self.start_call(call, sender, || {
-                    let (fleet, id) = device.unzip();
-                    let mut arguments = Args::new(self.ctx.clone(), 8);
-                    arguments.push_arg(call)?;
-                    arguments.push_args([method, url, content.headers])?;
-                    arguments.push_arg(self.body_to_js(content.body)?)?;
-                    arguments.push_args([fleet, id, Some(identity)])?;
-                    self.fetch.call_arg(arguments)
-                })
-            }
-            ToEngine::Reply { request, status, content } => {
-                let Some(call) = self.calls.borrow_mut().take_request(request, status) else { return };
+            ToEngine::Fetch {
+                call,
+                sender,
+                method,
+                url,
+                device,
+                identity,
+                content,
+            } => self.start_call(call, sender, || {
+                let (fleet, id) = device.unzip();
+                let mut arguments = Args::new(self.ctx.clone(), 8);
+                arguments.push_arg(call)?;
+                arguments.push_args([method, url, content.headers])?;
+                arguments.push_arg(self.body_to_js(content.body)?)?;
+                arguments.push_args([fleet, id, Some(identity)])?;
+                self.fetch.call_arg(arguments)
+            }),
+            ToEngine::Reply {
+                request,
+                status,
+                content,
+            } => {
+                let Some(call) = self.calls.borrow_mut().take_request(request, status) else {
+                    return;
+                };
                 let status = (!call.is_stopped()).then_some(status);
                 self.run_turn(call, || {
                     self.host_function("reply")?.call((
@@ -260,8 +327,14 @@ impl<'js> EventLoop<'js> {
     }
 
     fn load(&self, code: &str, about: &str) -> Result<()> {
-        let (module, evaluated) = Module::declare(self.ctx.clone(), wire::APP_MODULE_NAME, code)?.eval()?;
-        self.host_function("start")?.call((wire::LOAD_CALL_NUMBER, evaluated, module.namespace()?, about))
+        let (module, evaluated) =
+            Module::declare(self.ctx.clone(), wire::APP_MODULE_NAME, code)?.eval()?;
+        self.host_function("start")?.call((
+            wire::LOAD_CALL_NUMBER,
+            evaluated,
+            module.namespace()?,
+            about,
+        ))
     }
 
     fn host_function(&self, name: &str) -> Result<Function<'js>> {
@@ -278,7 +351,9 @@ impl<'js> EventLoop<'js> {
     }
 
     fn start_call(&self, number: u64, sender: Option<u64>, begin: impl FnOnce() -> Result<()>) {
-        let Some(call) = self.calls.borrow_mut().open(number, sender) else { return };
+        let Some(call) = self.calls.borrow_mut().open(number, sender) else {
+            return;
+        };
         self.run_turn(call, begin);
     }
 
@@ -290,8 +365,10 @@ impl<'js> EventLoop<'js> {
             self.calls.borrow_mut().report_unhandled(exception);
         }
         while let Err(error) = self.ctx.drain_jobs() {
-            let exception =
-                error.into_value(&self.ctx).map(|value| natives::exception_from_value(&value)).unwrap_or_default();
+            let exception = error
+                .into_value(&self.ctx)
+                .map(|value| natives::exception_from_value(&value))
+                .unwrap_or_default();
             self.calls.borrow_mut().report_unhandled(exception);
         }
 
@@ -306,7 +383,10 @@ impl<'js> EventLoop<'js> {
 }
 
 fn origin_of(call: &Call) -> Option<Origin> {
-    Some(Origin { sender: call.sender?, call: call.number })
+    Some(Origin {
+        sender: call.sender?,
+        call: call.number,
+    })
 }
 
 fn to_deferred_turn(message: &ToEngine<'_>) -> DeferredTurn {

@@ -1,6 +1,9 @@
 //! The allocator that counts and limits JavaScript's memory, and the other unsafe calls into QuickJS. The built-in
 //! limit of QuickJS is not used, because the app can catch its error and it leaves no memory for a stack trace.
-#![expect(unsafe_code, reason = "rquickjs has no safe API for its allocator, array bytes and two setters")]
+#![expect(
+    unsafe_code,
+    reason = "rquickjs has no safe API for its allocator, array bytes and two setters"
+)]
 
 use std::cell::Cell;
 use std::ptr::{NonNull, null_mut};
@@ -34,7 +37,9 @@ impl GcTrigger {
     /// `ctx` must belong to the runtime that allocates from this collector's heap.
     pub(crate) fn attach(&self, ctx: &Ctx<'_>) {
         // SAFETY: the context is alive.
-        self.0.set(NonNull::new(unsafe { qjs::JS_GetRuntime(ctx.as_raw().as_ptr()) }));
+        self.0.set(NonNull::new(unsafe {
+            qjs::JS_GetRuntime(ctx.as_raw().as_ptr())
+        }));
     }
 
     /// Requests a collection, which runs before the next object is created.
@@ -48,7 +53,12 @@ impl GcTrigger {
 
 impl Heap {
     pub(crate) fn new(overflowed: Rc<Cell<bool>>, collector: GcTrigger) -> Self {
-        Self { bytes: 0, floor_bytes: 0, collector, overflowed }
+        Self {
+            bytes: 0,
+            floor_bytes: 0,
+            collector,
+            overflowed,
+        }
     }
 
     /// Accounts for a block that changes from `old` to `new` bytes, and allocates it unless the headroom is used up.
@@ -56,7 +66,12 @@ impl Heap {
     fn resize(&mut self, old: usize, new: usize, allocate: impl FnOnce() -> *mut u8) -> *mut u8 {
         let wanted = (self.bytes - old).saturating_add(new);
         self.floor_bytes = self.floor_bytes.min(self.bytes);
-        if wanted > self.floor_bytes.midpoint(HEAP_BYTES_MAX).max(self.floor_bytes + COLLECTION_STEP_BYTES) {
+        if wanted
+            > self
+                .floor_bytes
+                .midpoint(HEAP_BYTES_MAX)
+                .max(self.floor_bytes + COLLECTION_STEP_BYTES)
+        {
             self.floor_bytes = wanted;
             self.collector.request();
         }
@@ -82,7 +97,9 @@ unsafe impl Allocator for Heap {
     }
 
     fn calloc(&mut self, count: usize, size: usize) -> *mut u8 {
-        self.resize(0, count.saturating_mul(size), || RustAllocator.calloc(count, size))
+        self.resize(0, count.saturating_mul(size), || {
+            RustAllocator.calloc(count, size)
+        })
     }
 
     unsafe fn dealloc(&mut self, block: *mut u8) {
@@ -96,7 +113,11 @@ unsafe impl Allocator for Heap {
         if block.is_null() {
             return self.alloc(size);
         }
-        unsafe { self.resize(RustAllocator::usable_size(block), size, || RustAllocator.realloc(block, size)) }
+        unsafe {
+            self.resize(RustAllocator::usable_size(block), size, || {
+                RustAllocator.realloc(block, size)
+            })
+        }
     }
 
     unsafe fn usable_size(block: *mut u8) -> usize {

@@ -26,7 +26,9 @@ pub fn run() -> io::Result<()> {
 
     if let Err(error) = sandbox::enter() {
         let mut output = link::Output::default();
-        output.send(&wire::ToNode::Unconfined { why: &error.to_string() });
+        output.send(&wire::ToNode::Unconfined {
+            why: &error.to_string(),
+        });
         return output.flush();
     }
     event_loop::run()

@@ -31,7 +31,9 @@ impl Output {
 
         IS_WRITING.store(true, Ordering::SeqCst);
         while !rest.is_empty() {
-            rest = rest.split_at(retry_on_intr(|| rustix::io::write(io::stdin(), rest))?).1;
+            rest = rest
+                .split_at(retry_on_intr(|| rustix::io::write(io::stdin(), rest))?)
+                .1;
         }
         IS_WRITING.store(false, Ordering::SeqCst);
         Ok(())

@@ -11,7 +11,8 @@ use rquickjs::{Coerced, Ctx, Error, FromJs, Object, Result, TypedArray, Value};
 use crate::calls::{Calls, Exception};
 use crate::heap;
 use crate::wire::{
-    self, BODY_BYTES_MAX, Content, HEAD_BYTES_MAX, NESTED_REQUESTS_MAX, TEXT_BYTES_MAX, ThrownError, ToNode,
+    self, BODY_BYTES_MAX, Content, HEAD_BYTES_MAX, NESTED_REQUESTS_MAX, TEXT_BYTES_MAX,
+    ThrownError, ToNode,
 };
 
 mod crypto;
@@ -23,7 +24,9 @@ struct Text(String);
 
 impl<'js> FromJs<'js> for Text {
     fn from_js(ctx: &Ctx<'js>, value: Value<'js>) -> Result<Self> {
-        let encoded = Coerced::<rquickjs::String>::from_js(ctx, value)?.0.to_cstring()?;
+        let encoded = Coerced::<rquickjs::String>::from_js(ctx, value)?
+            .0
+            .to_cstring()?;
         let mut text = String::with_capacity(encoded.len());
         for chunk in encoded.as_bytes().utf8_chunks() {
             text.push_str(chunk.valid());
@@ -65,25 +68,38 @@ pub(crate) fn exception_from_error(ctx: &Ctx<'_>, error: Error) -> Exception {
     if error.is_exception() {
         return exception_from_value(&ctx.catch());
     }
-    Exception { thrown: ThrownError { message: error.to_string(), ..ThrownError::default() }, excused_status: None }
+    Exception {
+        thrown: ThrownError {
+            message: error.to_string(),
+            ..ThrownError::default()
+        },
+        excused_status: None,
+    }
 }
 
 /// An app can throw any value, and its getters can throw again.
 pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
-    let thrown =
-        ThrownError { causes: causes_of(value).iter().map(describe_thrown).collect(), ..describe_thrown(value) };
+    let thrown = ThrownError {
+        causes: causes_of(value).iter().map(describe_thrown).collect(),
+        ..describe_thrown(value)
+    };
 
     let status = member(value, "status").filter(|_| thrown.class == "RingfortError");
     let status = status.and_then(|status| status.as_int()?.try_into().ok());
     // `method_failed` is not blamed on this call either, because the method's own process has already reported that
     // failure.
-    let is_excused =
-        |status: &u16| [429, 503, 504, 507].contains(status) || text_of(member(value, "code")) == "method_failed";
-    Exception { thrown, excused_status: status.filter(is_excused) }
+    let is_excused = |status: &u16| {
+        [429, 503, 504, 507].contains(status) || text_of(member(value, "code")) == "method_failed"
+    };
+    Exception {
+        thrown,
+        excused_status: status.filter(is_excused),
+    }
 }
 
 fn describe_thrown(value: &Value<'_>) -> ThrownError {
-    let message = member(value, "message").map_or_else(|| describe_value(value), |message| text_of(Some(message)));
+    let message = member(value, "message")
+        .map_or_else(|| describe_value(value), |message| text_of(Some(message)));
     ThrownError {
         class: text_of(member(value, "name")),
         message,
@@ -97,7 +113,9 @@ fn describe_thrown(value: &Value<'_>) -> ThrownError {
 fn describe_value(value: &Value<'_>) -> String {
     const MEMBERS_MAX: usize = 8;
 
-    let Some(object) = value.as_object().filter(|_| !value.is_function()) else { return text_of(Some(value.clone())) };
+    let Some(object) = value.as_object().filter(|_| !value.is_function()) else {
+        return text_of(Some(value.clone()));
+    };
     if let Some(length) = member(value, "length").and_then(|length| length.as_number()) {
         return format!("a list of {length} items");
     }
@@ -110,21 +128,33 @@ fn describe_value(value: &Value<'_>) -> String {
             let name = name?;
             match object.get::<_, Value<'_>>(&name)? {
                 member if member.is_object() => summary.set(name, "…")?,
-                member if member.is_number() || member.is_bool() || member.is_null() => summary.set(name, member)?,
+                member if member.is_number() || member.is_bool() || member.is_null() => {
+                    summary.set(name, member)?
+                }
                 member => summary.set(name, shorten(&text_of(Some(member))))?,
             }
         }
-        if summary.is_empty() { Ok(None) } else { ctx.json_stringify(summary) }
+        if summary.is_empty() {
+            Ok(None)
+        } else {
+            ctx.json_stringify(summary)
+        }
     };
     let json = as_json().inspect_err(|_| drop(ctx.catch())).ok().flatten();
-    text_of(Some(json.map_or_else(|| value.clone(), rquickjs::String::into_value)))
+    text_of(Some(
+        json.map_or_else(|| value.clone(), rquickjs::String::into_value),
+    ))
 }
 
 /// The node masks a secret that was cut only if an ellipsis follows it.
 fn shorten(text: &str) -> String {
     const BYTES_MAX: usize = 200;
 
-    if text.len() <= BYTES_MAX { text.to_owned() } else { format!("{}…", wire::truncate(text, BYTES_MAX)) }
+    if text.len() <= BYTES_MAX {
+        text.to_owned()
+    } else {
+        format!("{}…", wire::truncate(text, BYTES_MAX))
+    }
 }
 
 /// The nearest ones come first. The limit also ends a cycle.
@@ -133,37 +163,62 @@ fn causes_of<'js>(error: &Value<'js>) -> Vec<Value<'js>> {
 
     let mut found = vec![error.clone()];
     for position in 0..CAUSES_MAX {
-        let Some(error) = found.get(position).cloned() else { break };
+        let Some(error) = found.get(position).cloned() else {
+            break;
+        };
         found.extend(member(&error, "cause"));
 
         let errors = member(&error, "errors").filter(|_| error.is_error());
-        found.extend((0..CAUSES_MAX).filter_map(|index| member(errors.as_ref()?, &index.to_string())));
+        found.extend(
+            (0..CAUSES_MAX).filter_map(|index| member(errors.as_ref()?, &index.to_string())),
+        );
     }
     found.into_iter().skip(1).take(CAUSES_MAX).collect()
 }
 
 fn member<'js>(value: &Value<'js>, name: &str) -> Option<Value<'js>> {
-    value.as_object()?.get(name).inspect_err(|_| drop(value.ctx().catch())).ok()?
+    value
+        .as_object()?
+        .get(name)
+        .inspect_err(|_| drop(value.ctx().catch()))
+        .ok()?
 }
 
 fn text_of(value: Option<Value<'_>>) -> String {
-    let Some(value) = value else { return String::new() };
+    let Some(value) = value else {
+        return String::new();
+    };
     let ctx = value.ctx().clone();
     let text = Text::from_js(&ctx, value).inspect_err(|_| drop(ctx.catch()));
-    text.map(|text| wire::truncate(&text.0, TEXT_BYTES_MAX).to_owned()).unwrap_or_default()
+    text.map(|text| wire::truncate(&text.0, TEXT_BYTES_MAX).to_owned())
+        .unwrap_or_default()
 }
 
 /// Combines headers and body, or throws a `RangeError` if they are too large. `line_bytes` is the length of a request's
 /// method and path.
-fn checked_content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c Bytes) -> Result<Content<'c>> {
+fn checked_content<'c>(
+    ctx: &Ctx<'_>,
+    line_bytes: usize,
+    headers: &'c Text,
+    body: &'c Bytes,
+) -> Result<Content<'c>> {
     if line_bytes + headers.0.len() > HEAD_BYTES_MAX || body.0.len() > BODY_BYTES_MAX {
-        return Err(rquickjs::Exception::throw_range(ctx, wire::TOO_LARGE_MESSAGE));
+        return Err(rquickjs::Exception::throw_range(
+            ctx,
+            wire::TOO_LARGE_MESSAGE,
+        ));
     }
-    Ok(Content { headers: &headers.0, body: &body.0 })
+    Ok(Content {
+        headers: &headers.0,
+        body: &body.0,
+    })
 }
 
 /// Creates the JavaScript object that holds all native functions.
-pub(crate) fn create_bindings<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) -> Result<Object<'js>> {
+pub(crate) fn create_bindings<'js>(
+    ctx: &Ctx<'js>,
+    shared: &Rc<RefCell<Calls>>,
+) -> Result<Object<'js>> {
     let native = web::create_bindings(ctx)?;
     crypto::add_to(&native)?;
     intl::add_to(&native)?;
@@ -171,49 +226,89 @@ pub(crate) fn create_bindings<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) 
 
     native.set("requestsMax", NESTED_REQUESTS_MAX.to_vec())?;
     let calls = Rc::clone(shared);
-    native.set("senderOf", Func::from(move |call: u64| calls.borrow().sender_of(call)))?;
+    native.set(
+        "senderOf",
+        Func::from(move |call: u64| calls.borrow().sender_of(call)),
+    )?;
 
     let calls = Rc::clone(shared);
     let respond = move |ctx: Ctx<'js>, call: u64, status: u16, headers: Text, body: Bytes| {
-        checked_content(&ctx, 0, &headers, &body).map(|content| calls.borrow_mut().respond(call, status, content))
+        checked_content(&ctx, 0, &headers, &body)
+            .map(|content| calls.borrow_mut().respond(call, status, content))
     };
     native.set("respond", Func::from(respond))?;
 
     let calls = Rc::clone(shared);
-    let request =
-        move |ctx: Ctx<'js>, request: u64, call: u64, method: Text, path: Text, headers: Text, body: Bytes| {
-            let content = checked_content(&ctx, method.0.len() + path.0.len(), &headers, &body);
-            content.map(|content| calls.borrow_mut().send_request(request, call, (&method.0, &path.0), content))
-        };
+    let request = move |ctx: Ctx<'js>,
+                        request: u64,
+                        call: u64,
+                        method: Text,
+                        path: Text,
+                        headers: Text,
+                        body: Bytes| {
+        let content = checked_content(&ctx, method.0.len() + path.0.len(), &headers, &body);
+        content.map(|content| {
+            calls
+                .borrow_mut()
+                .send_request(request, call, (&method.0, &path.0), content)
+        })
+    };
     native.set("request", Func::from(request))?;
 
     let calls = Rc::clone(shared);
-    native.set("fail", Func::from(move |call: u64, error: Exception| calls.borrow_mut().fail(call, error)))?;
+    native.set(
+        "fail",
+        Func::from(move |call: u64, error: Exception| calls.borrow_mut().fail(call, error)),
+    )?;
     let calls = Rc::clone(shared);
-    native.set("noteUnhandled", Func::from(move |error: Exception| calls.borrow_mut().report_unhandled(error)))?;
+    native.set(
+        "noteUnhandled",
+        Func::from(move |error: Exception| calls.borrow_mut().report_unhandled(error)),
+    )?;
     let calls = Rc::clone(shared);
-    native.set("noteLogged", Func::from(move |error: Exception| calls.borrow().record_logged_error(error)))?;
+    native.set(
+        "noteLogged",
+        Func::from(move |error: Exception| calls.borrow().record_logged_error(error)),
+    )?;
 
     let calls = Rc::clone(shared);
     let log = move |level: Text, parts: Vec<Text>| {
-        calls.borrow_mut().log(&level.0, &parts.into_iter().map(|part| part.0).collect::<Vec<_>>());
+        calls.borrow_mut().log(
+            &level.0,
+            &parts.into_iter().map(|part| part.0).collect::<Vec<_>>(),
+        );
     };
     native.set("log", Func::from(log))?;
 
     let calls = Rc::clone(shared);
-    let alarm = move |name: Text, is_on: bool| calls.borrow_mut().output.send(&ToNode::Alarm { name: &name.0, is_on });
+    let alarm = move |name: Text, is_on: bool| {
+        calls.borrow_mut().output.send(&ToNode::Alarm {
+            name: &name.0,
+            is_on,
+        })
+    };
     native.set("alarm", Func::from(alarm))?;
 
     let calls = Rc::clone(shared);
-    let missing_secret =
-        move |call: u64, name: Text| calls.borrow_mut().output.send(&ToNode::MissingSecret { call, name: &name.0 });
+    let missing_secret = move |call: u64, name: Text| {
+        calls.borrow_mut().output.send(&ToNode::MissingSecret {
+            call,
+            name: &name.0,
+        })
+    };
     native.set("missingSecret", Func::from(missing_secret))?;
 
     let calls = Rc::clone(shared);
-    let set_timer =
-        move |ms: f64| calls.borrow_mut().set_timer(Duration::try_from_secs_f64(ms / 1000.0).unwrap_or_default());
+    let set_timer = move |ms: f64| {
+        calls
+            .borrow_mut()
+            .set_timer(Duration::try_from_secs_f64(ms / 1000.0).unwrap_or_default())
+    };
     native.set("setTimer", Func::from(set_timer))?;
     let calls = Rc::clone(shared);
-    native.set("clearTimer", Func::from(move |id: u64| calls.borrow_mut().clear_timer(id)))?;
+    native.set(
+        "clearTimer",
+        Func::from(move |id: u64| calls.borrow_mut().clear_timer(id)),
+    )?;
     Ok(native)
 }

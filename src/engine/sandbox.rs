@@ -1,5 +1,8 @@
 //! Confines this process to its socket, memory, clocks and randomness (ADR 38).
-#![expect(unsafe_code, reason = "system calls that no safe wrapper offers under our systemd unit")]
+#![expect(
+    unsafe_code,
+    reason = "system calls that no safe wrapper offers under our systemd unit"
+)]
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,8 +10,8 @@ use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 use seccompiler::{
-    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
-    SeccompRule,
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition,
+    SeccompFilter, SeccompRule,
 };
 
 use crate::signals;
@@ -44,7 +47,10 @@ pub(crate) fn enter() -> io::Result<()> {
 
     let program = filter().map_err(io::Error::other)?;
     let len = program.len().try_into().map_err(io::Error::other)?;
-    let filter = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
+    let filter = libc::sock_fprog {
+        len,
+        filter: program.as_ptr().cast_mut().cast(),
+    };
 
     // SAFETY: the process has one thread and owns no descriptor yet. The kernel only reads the filter, whose
     // instructions have the layout of `sock_filter`.
@@ -57,8 +63,18 @@ pub(crate) fn enter() -> io::Result<()> {
             libc::signal(signal, libc::SIG_IGN);
         }
         // Use `prctl`, because the systemd unit forbids the `seccomp` system call that `seccompiler` would use.
-        libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) == 0
-            && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER as usize, &raw const filter) == 0
+        libc::prctl(
+            libc::PR_SET_NO_NEW_PRIVS,
+            1_usize,
+            0_usize,
+            0_usize,
+            0_usize,
+        ) == 0
+            && libc::prctl(
+                libc::PR_SET_SECCOMP,
+                libc::SECCOMP_MODE_FILTER as usize,
+                &raw const filter,
+            ) == 0
     };
     if !is_installed {
         return Err(io::Error::last_os_error());
@@ -73,31 +89,58 @@ pub(crate) fn enter() -> io::Result<()> {
 fn filter() -> Result<BpfProgram, BackendError> {
     let bits = |argument, mask: i32, value: i32| {
         let masked = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
-        SeccompCondition::new(argument, SeccompCmpArgLen::Dword, masked, value.cast_unsigned().into())
+        SeccompCondition::new(
+            argument,
+            SeccompCmpArgLen::Dword,
+            masked,
+            value.cast_unsigned().into(),
+        )
     };
     let on_socket = SeccompRule::new(vec![bits(0, -1, libc::STDIN_FILENO)?])?;
-    let plain_memory =
-        SeccompRule::new(vec![bits(2, libc::PROT_EXEC, 0)?, bits(3, libc::MAP_ANONYMOUS, libc::MAP_ANONYMOUS)?])?;
+    let plain_memory = SeccompRule::new(vec![
+        bits(2, libc::PROT_EXEC, 0)?,
+        bits(3, libc::MAP_ANONYMOUS, libc::MAP_ANONYMOUS)?,
+    ])?;
 
-    let mut rules: BTreeMap<_, _> = ALLOWED_SYSCALLS.iter().map(|call| (*call, Vec::new())).collect();
+    let mut rules: BTreeMap<_, _> = ALLOWED_SYSCALLS
+        .iter()
+        .map(|call| (*call, Vec::new()))
+        .collect();
     rules.insert(libc::SYS_read, vec![on_socket.clone()]);
     rules.insert(libc::SYS_write, vec![on_socket]);
     rules.insert(libc::SYS_mmap, vec![plain_memory]);
 
     let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
-    SeccompFilter::new(rules, refuse, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?.try_into()
+    SeccompFilter::new(
+        rules,
+        refuse,
+        SeccompAction::Allow,
+        std::env::consts::ARCH.try_into()?,
+    )?
+    .try_into()
 }
 
 /// Arms a watchdog that ends this process once it has used `time` more CPU time. Calling this again resets the
 /// watchdog. Nothing else stops a built-in function that ignores the interrupt.
 pub(crate) fn arm_cpu_watchdog(time: Duration) {
     let timer = libc::itimerval {
-        it_interval: libc::timeval { tv_sec: 0, tv_usec: 0 },
-        it_value: libc::timeval { tv_sec: time.as_secs().cast_signed(), tv_usec: time.subsec_micros().into() },
+        it_interval: libc::timeval {
+            tv_sec: 0,
+            tv_usec: 0,
+        },
+        it_value: libc::timeval {
+            tv_sec: time.as_secs().cast_signed(),
+            tv_usec: time.subsec_micros().into(),
+        },
     };
     // SAFETY: the kernel reads `timer`, and writes nothing through a null pointer. After a failure the node's own
     // deadline still ends the process.
     unsafe {
-        libc::syscall(libc::SYS_setitimer, libc::ITIMER_PROF, &raw const timer, std::ptr::null_mut::<libc::itimerval>())
+        libc::syscall(
+            libc::SYS_setitimer,
+            libc::ITIMER_PROF,
+            &raw const timer,
+            std::ptr::null_mut::<libc::itimerval>(),
+        )
     };
 }

@@ -8,8 +8,14 @@ use std::{io, mem, ptr};
 
 use crate::wire::{self, SNAPSHOT_STACK_BYTES, Snapshot};
 
-const HANDLED_SIGNALS: [c_int; 6] =
-    [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGABRT, libc::SIGPROF];
+const HANDLED_SIGNALS: [c_int; 6] = [
+    libc::SIGSEGV,
+    libc::SIGBUS,
+    libc::SIGILL,
+    libc::SIGFPE,
+    libc::SIGABRT,
+    libc::SIGPROF,
+];
 
 /// The smallest page size. Memory is mapped or unmapped in whole pages.
 const PAGE_BYTES: usize = 4096;
@@ -35,20 +41,36 @@ pub(crate) fn install_handler() -> io::Result<()> {
     // SAFETY: the set is valid for writes. The handler is async-signal-safe, and has the signature of `SA_SIGINFO`.
     let is_installed = unsafe {
         libc::sigfillset(&raw mut action.sa_mask) == 0
-            && HANDLED_SIGNALS.iter().all(|signal| libc::sigaction(*signal, &raw const action, ptr::null_mut()) == 0)
+            && HANDLED_SIGNALS
+                .iter()
+                .all(|signal| libc::sigaction(*signal, &raw const action, ptr::null_mut()) == 0)
     };
-    if is_installed { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if is_installed {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel passes valid pointers.
-    let (code, context) = unsafe { ((*info).si_code, &(*context.cast::<libc::ucontext_t>()).uc_mcontext) };
+    let (code, context) = unsafe {
+        (
+            (*info).si_code,
+            &(*context.cast::<libc::ucontext_t>()).uc_mcontext,
+        )
+    };
 
     if !IS_WRITING.load(Ordering::SeqCst) {
         let registers @ [_, stack_pointer, ..] = registers(context);
         let start = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
         // The sandbox lets this process send no signal, so any that the kernel did not raise is from outside.
-        send_snapshot(&Snapshot { signal, is_external: code <= 0, registers, start });
+        send_snapshot(&Snapshot {
+            signal,
+            is_external: code <= 0,
+            registers,
+            start,
+        });
 
         if signal == libc::SIGPROF {
             let frame = wire::stuck_frame(RUNNING_CALL.load(Ordering::Relaxed));
@@ -62,12 +84,17 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
 
 fn send_snapshot(snapshot: &Snapshot) {
     let mut buffer = [0; 80];
-    let Some(head) = wire::snapshot_frame_head(snapshot, &mut buffer) else { return };
+    let Some(head) = wire::snapshot_frame_head(snapshot, &mut buffer) else {
+        return;
+    };
     write(head.as_ptr().cast(), head.len());
 
     // Pages beyond the end of the stack are unreadable, and so are the first ones after an overflow.
     for offset in (0..SNAPSHOT_STACK_BYTES as u64).step_by(PAGE_BYTES) {
-        if !write(snapshot.start.wrapping_add(offset) as *const c_void, PAGE_BYTES) {
+        if !write(
+            snapshot.start.wrapping_add(offset) as *const c_void,
+            PAGE_BYTES,
+        ) {
             write(EMPTY_PAGE.as_ptr().cast(), PAGE_BYTES);
         }
     }
@@ -81,8 +108,18 @@ fn write(source: *const c_void, bytes: usize) -> bool {
 
 #[cfg(target_arch = "x86_64")]
 fn registers(context: &libc::mcontext_t) -> [u64; 4] {
-    let read = |index: c_int| context.gregs.get(index.cast_unsigned() as usize).map_or(0, |it| it.cast_unsigned());
-    [read(libc::REG_RIP), read(libc::REG_RSP), read(libc::REG_RBP), 0]
+    let read = |index: c_int| {
+        context
+            .gregs
+            .get(index.cast_unsigned() as usize)
+            .map_or(0, |it| it.cast_unsigned())
+    };
+    [
+        read(libc::REG_RIP),
+        read(libc::REG_RSP),
+        read(libc::REG_RBP),
+        0,
+    ]
 }
 
 #[cfg(target_arch = "aarch64")]

@@ -76,19 +76,13 @@ pub enum ToEngine<'m> {
         input: &'m str,
     },
     /// Stops a job whose result nobody waits for any more.
-    Cancel {
-        call: u64,
-    },
+    Cancel { call: u64 },
     /// A liveness check, which the node needs because a job may send nothing for a long time.
     Ping,
     /// Replaces the values of `ctx.secret` by those of a JSON object.
-    SetSecrets {
-        json: &'m str,
-    },
+    SetSecrets { json: &'m str },
     /// Fault injection or `ringfort app test` has moved the node's wall clock.
-    MoveClock {
-        by_ms: i64,
-    },
+    MoveClock { by_ms: i64 },
     Reply {
         request: u64,
         status: u16,
@@ -203,7 +197,10 @@ pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {
     *to = postcard::serialize_with_flavor(message, std::mem::take(to))
         .unwrap_or_else(|error| unreachable!("every message can be written to memory: {error}"));
     let length = u32::try_from(to.len() - start - 4).unwrap_or(u32::MAX);
-    to.iter_mut().skip(start).zip(length.to_le_bytes()).for_each(|(byte, value)| *byte = value);
+    to.iter_mut()
+        .skip(start)
+        .zip(length.to_le_bytes())
+        .for_each(|(byte, value)| *byte = value);
 }
 
 /// Encodes [`ToNode::Stuck`] as a padded frame. A signal handler calls this, so it must not allocate.
@@ -216,27 +213,53 @@ pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
 
 /// Encodes the frame of [`ToNode::Snapshot`] up to its [`SNAPSHOT_STACK_BYTES`] of stack. A signal handler calls this,
 /// so it must not allocate.
-pub(crate) fn snapshot_frame_head<'b>(snapshot: &Snapshot, buffer: &'b mut [u8]) -> Option<&'b [u8]> {
+pub(crate) fn snapshot_frame_head<'b>(
+    snapshot: &Snapshot,
+    buffer: &'b mut [u8],
+) -> Option<&'b [u8]> {
     let (prefix, message) = buffer.split_first_chunk_mut()?;
 
     // The last byte is the length of the empty stack. Replace it with the real length.
-    let fields = postcard::to_slice(&ToNode::Snapshot { snapshot: *snapshot, stack: &[] }, message).ok()?.len() - 1;
-    let length = fields + postcard::to_slice(&SNAPSHOT_STACK_BYTES, message.get_mut(fields..)?).ok()?.len();
+    let fields = postcard::to_slice(
+        &ToNode::Snapshot {
+            snapshot: *snapshot,
+            stack: &[],
+        },
+        message,
+    )
+    .ok()?
+    .len()
+        - 1;
+    let length = fields
+        + postcard::to_slice(&SNAPSHOT_STACK_BYTES, message.get_mut(fields..)?)
+            .ok()?
+            .len();
 
-    *prefix = u32::try_from(length + SNAPSHOT_STACK_BYTES).ok()?.to_le_bytes();
+    *prefix = u32::try_from(length + SNAPSHOT_STACK_BYTES)
+        .ok()?
+        .to_le_bytes();
     buffer.get(..4 + length)
 }
 
 /// Takes the first message off `from`. `None` if it has not arrived in full.
-pub fn read<'m, M: Deserialize<'m>>(from: &mut &'m [u8], bytes_max: usize) -> io::Result<Option<M>> {
-    let Some((length, rest)) = from.split_first_chunk() else { return Ok(None) };
+pub fn read<'m, M: Deserialize<'m>>(
+    from: &mut &'m [u8],
+    bytes_max: usize,
+) -> io::Result<Option<M>> {
+    let Some((length, rest)) = from.split_first_chunk() else {
+        return Ok(None);
+    };
     let length = u32::from_le_bytes(*length) as usize;
     if length > bytes_max {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    let Some((message, rest)) = rest.split_at_checked(length) else { return Ok(None) };
+    let Some((message, rest)) = rest.split_at_checked(length) else {
+        return Ok(None);
+    };
     *from = rest;
-    postcard::from_bytes(message).map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    postcard::from_bytes(message)
+        .map(Some)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// The longest prefix of `text` that has at most `bytes_max` bytes and ends at a character boundary.
@@ -251,11 +274,23 @@ mod tests {
     #[test]
     fn a_frame_is_read_only_when_it_is_whole_and_within_the_limit() {
         let mut frame = Vec::new();
-        write(&mut frame, &ToNode::Alarm { name: "leak", is_on: true });
+        write(
+            &mut frame,
+            &ToNode::Alarm {
+                name: "leak",
+                is_on: true,
+            },
+        );
         for end in 0..frame.len() {
             assert!(read::<ToNode>(&mut &frame[..end], 100).unwrap().is_none());
         }
-        std::assert_matches!(read(&mut &frame[..], 100), Ok(Some(ToNode::Alarm { name: "leak", is_on: true })));
+        std::assert_matches!(
+            read(&mut &frame[..], 100),
+            Ok(Some(ToNode::Alarm {
+                name: "leak",
+                is_on: true
+            }))
+        );
         assert!(read::<ToNode>(&mut &frame[..4], 3).is_err());
         assert!(read::<ToNode>(&mut &[1, 0, 0, 0, 99][..], 100).is_err());
     }

@@ -61,7 +61,9 @@ pub struct CacheQuery {
 impl CacheQuery {
     /// The id of the computation of this result from `basis`.
     fn job(&self, basis: ComputationBasis) -> Job {
-        basis.state.job(&self.key, basis.last_drop.unwrap_or_default())
+        basis
+            .state
+            .job(&self.key, basis.last_drop.unwrap_or_default())
     }
 }
 
@@ -89,7 +91,10 @@ pub enum Lookup {
 }
 
 fn bad_source(reason: String) -> NodeError {
-    NodeError::OutOfRange { field: "of", reason }
+    NodeError::OutOfRange {
+        field: "of",
+        reason,
+    }
 }
 
 impl Cache {
@@ -118,17 +123,36 @@ impl Cache {
         sources.sort();
         sources.dedup();
         if sources.len() > SOURCES_MAX {
-            return Err(bad_source(format!("a result has at most {SOURCES_MAX} sources")));
+            return Err(bad_source(format!(
+                "a result has at most {SOURCES_MAX} sources"
+            )));
         }
-        if sources.iter().any(|(of, key)| *of == bucket && key == id.as_bytes()) {
-            return Err(bad_source("a result cannot be its own source; keep results in another bucket".to_owned()));
+        if sources
+            .iter()
+            .any(|(of, key)| *of == bucket && key == id.as_bytes())
+        {
+            return Err(bad_source(
+                "a result cannot be its own source; keep results in another bucket".to_owned(),
+            ));
         }
-        if !sources.iter().all(|(bucket, key)| caller.reaches(Need::ReadValues, bucket, Target::Key(key))) {
+        if !sources
+            .iter()
+            .all(|(bucket, key)| caller.reaches(Need::ReadValues, bucket, Target::Key(key)))
+        {
             return Err(caller.out_of_reach("a source of this result is outside"));
         }
-        let kind = self.control.view_with_bucket(&bucket).await?.named(&bucket)?.definition.kind;
+        let kind = self
+            .control
+            .view_with_bucket(&bucket)
+            .await?
+            .named(&bucket)?
+            .definition
+            .kind;
         if matches!(kind, Kind::Map | Kind::Register | Kind::Queue) {
-            let why = format!("bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww", kind.name());
+            let why = format!(
+                "bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww",
+                kind.name()
+            );
             return Err(NodeError::Unsuitable(why));
         }
         let index_key = self.index_key(&bucket, &id).await?;
@@ -136,7 +160,13 @@ impl Cache {
         if may_compute {
             Box::pin(self.start_drops(caller)).await;
         }
-        Ok(CacheQuery { may_compute, bucket, id, key: index_key, sources })
+        Ok(CacheQuery {
+            may_compute,
+            bucket,
+            id,
+            key: index_key,
+            sources,
+        })
     }
 
     /// Decodes a ticket into its request and the basis on which it was issued. Fails like [`Self::prepare_query`], or if the
@@ -148,19 +178,43 @@ impl Cache {
         ticket: &str,
     ) -> Result<(CacheQuery, ComputationBasis), NodeError> {
         let key = self.index_key(&bucket, &id).await?;
-        let Some(Ticket { sources, state, last_drop }) = Ticket::decode(ticket, self.secret()?.reveal(), &key) else {
+        let Some(Ticket {
+            sources,
+            state,
+            last_drop,
+        }) = Ticket::decode(ticket, self.secret()?.reveal(), &key)
+        else {
             let reason = "invalid ticket for this key; GET the key for a new one".to_owned();
-            return Err(NodeError::OutOfRange { field: "Ringfort-Ticket", reason });
+            return Err(NodeError::OutOfRange {
+                field: "Ringfort-Ticket",
+                reason,
+            });
         };
-        Ok((self.prepare_query(caller, (bucket, id), sources).await?, ComputationBasis { state, last_drop }))
+        Ok((
+            self.prepare_query(caller, (bucket, id), sources).await?,
+            ComputationBasis { state, last_drop },
+        ))
     }
 
     fn secret(&self) -> Result<Redacted<HmacKey>, NodeError> {
-        Ok(self.control.state().birth.as_ref().ok_or(NodeError::Busy)?.context_secret())
+        Ok(self
+            .control
+            .state()
+            .birth
+            .as_ref()
+            .ok_or(NodeError::Busy)?
+            .context_secret())
     }
 
     async fn index_key(&self, bucket: &str, key: &Key) -> Result<IndexKey, NodeError> {
-        Ok(IndexKey::new(self.control.view_with_bucket(bucket).await?.named(bucket)?.id, key))
+        Ok(IndexKey::new(
+            self.control
+                .view_with_bucket(bucket)
+                .await?
+                .named(bucket)?
+                .id,
+            key,
+        ))
     }
 
     /// Reads all sources, and returns a digest of their versions.
@@ -171,21 +225,32 @@ impl Cache {
             let mut parts = vec![(index_key.clone(), object)];
             if let Some((_, strong)) = self.control.state().strong_fields(index_key.bucket()) {
                 let index_key = IndexKey::new(strong.id, &Key::new(key.clone())?);
-                parts.push((index_key.clone(), self.keys.read_key(&index_key, None).await?));
+                parts.push((
+                    index_key.clone(),
+                    self.keys.read_key(&index_key, None).await?,
+                ));
             }
             Ok::<_, NodeError>(parts)
         });
         let sources = try_join_all(reads).await?.concat();
         Ok(State::of(
-            sources.iter().map(|(index_key, object)| (index_key, object.as_deref())),
+            sources
+                .iter()
+                .map(|(index_key, object)| (index_key, object.as_deref())),
             WallTime::now().as_millis(),
         ))
     }
 
     /// The hit, or else the basis for a computation.
-    async fn read(&self, query: &CacheQuery) -> Result<ControlFlow<Lookup, ComputationBasis>, NodeError> {
-        let (state, stored) =
-            Box::pin(try_join(self.source_state(query), self.keys.read_key(&query.key, None))).await?;
+    async fn read(
+        &self,
+        query: &CacheQuery,
+    ) -> Result<ControlFlow<Lookup, ComputationBasis>, NodeError> {
+        let (state, stored) = Box::pin(try_join(
+            self.source_state(query),
+            self.keys.read_key(&query.key, None),
+        ))
+        .await?;
         let stored = stored.unwrap_or_default();
         let now_ms = WallTime::now().as_millis();
         let hit = stored.siblings.iter().find_map(|sibling| {
@@ -200,9 +265,10 @@ impl Cache {
         self.hits.fetch_add(hit.is_some().into(), Ordering::Relaxed);
         Ok(match hit {
             Some(hit) => ControlFlow::Break(hit),
-            None => {
-                ControlFlow::Continue(ComputationBasis { state, last_drop: Box::pin(self.last_drop(query)).await? })
-            }
+            None => ControlFlow::Continue(ComputationBasis {
+                state,
+                last_drop: Box::pin(self.last_drop(query)).await?,
+            }),
         })
     }
 
@@ -213,12 +279,24 @@ impl Cache {
             ControlFlow::Break(hit) => return Ok(hit),
             ControlFlow::Continue(basis) => query.job(basis),
         };
-        if !self.ask(query, job, if query.may_compute { Ask::Take } else { Ask::Look }).await? {
+        if !self
+            .ask(
+                query,
+                job,
+                if query.may_compute {
+                    Ask::Take
+                } else {
+                    Ask::Look
+                },
+            )
+            .await?
+        {
             return Ok(Lookup::Computing(job));
         }
         // The lease is also free when its holder has stored the result since the first read.
         let again = self.read(query).await;
-        let is_unchanged = matches!(&again, Ok(ControlFlow::Continue(basis)) if query.job(*basis) == job);
+        let is_unchanged =
+            matches!(&again, Ok(ControlFlow::Continue(basis)) if query.job(*basis) == job);
         if query.may_compute && !is_unchanged {
             self.release(query, job).await;
         }
@@ -232,7 +310,11 @@ impl Cache {
                     return Ok(Lookup::Computing(job));
                 }
                 self.tickets.fetch_add(1, Ordering::Relaxed);
-                let ticket = Ticket { sources: query.sources.clone(), state: basis.state, last_drop: basis.last_drop };
+                let ticket = Ticket {
+                    sources: query.sources.clone(),
+                    state: basis.state,
+                    last_drop: basis.last_drop,
+                };
                 Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &query.key)))
             }
         })
@@ -246,18 +328,38 @@ impl Cache {
         ttl_ms: Option<u64>,
     ) -> Result<Option<Receipt>, NodeError> {
         let content_type = coding::join(&basis.state.mark(&found.content_type), &found.coding)
-            .map_err(|bad| NodeError::OutOfRange { field: "Content-Encoding", reason: bad.to_string() })?;
+            .map_err(|bad| NodeError::OutOfRange {
+                field: "Content-Encoding",
+                reason: bad.to_string(),
+            })?;
         let store = async {
-            if self.source_state(&query).await? != basis.state || self.was_dropped(&query, basis).await? {
+            if self.source_state(&query).await? != basis.state
+                || self.was_dropped(&query, basis).await?
+            {
                 return Ok(None);
             }
-            let action = Action::Put { content_type, body: found.body, ttl_ms: None };
-            let options = WriteOptions { ttl_ms, ..WriteOptions::default() };
-            let stored = self.keys.put(&query.bucket, query.id.clone(), action, options).await;
-            if self.undo_if_dropped(&query, basis).await? { Ok(None) } else { stored.map(Some) }
+            let action = Action::Put {
+                content_type,
+                body: found.body,
+                ttl_ms: None,
+            };
+            let options = WriteOptions {
+                ttl_ms,
+                ..WriteOptions::default()
+            };
+            let stored = self
+                .keys
+                .put(&query.bucket, query.id.clone(), action, options)
+                .await;
+            if self.undo_if_dropped(&query, basis).await? {
+                Ok(None)
+            } else {
+                stored.map(Some)
+            }
         };
         let stored = Box::pin(store).await;
-        self.outdated.fetch_add(matches!(stored, Ok(None)).into(), Ordering::Relaxed);
+        self.outdated
+            .fetch_add(matches!(stored, Ok(None)).into(), Ordering::Relaxed);
         self.release(&query, query.job(basis)).await;
         stored
     }
@@ -270,12 +372,33 @@ impl Cache {
 
 impl Subsystem for Cache {
     fn gauges(&self) -> Vec<Gauge> {
-        let waiting = self.lines.lock().values().map(|line| Arc::strong_count(line) as u64 - 1).sum();
-        let total = |name, help, count: &AtomicU64| Gauge { name, help, value: count.load(Ordering::Relaxed) };
+        let waiting = self
+            .lines
+            .lock()
+            .values()
+            .map(|line| Arc::strong_count(line) as u64 - 1)
+            .sum();
+        let total = |name, help, count: &AtomicU64| Gauge {
+            name,
+            help,
+            value: count.load(Ordering::Relaxed),
+        };
         vec![
-            Gauge { name: "ringfort_cache_waiting", help: "Callers that wait for another's result.", value: waiting },
-            total("ringfort_cache_hits_total", "Cached results that were served.", &self.hits),
-            total("ringfort_cache_tickets_total", "Callers that were asked to compute.", &self.tickets),
+            Gauge {
+                name: "ringfort_cache_waiting",
+                help: "Callers that wait for another's result.",
+                value: waiting,
+            },
+            total(
+                "ringfort_cache_hits_total",
+                "Cached results that were served.",
+                &self.hits,
+            ),
+            total(
+                "ringfort_cache_tickets_total",
+                "Callers that were asked to compute.",
+                &self.tickets,
+            ),
             total(
                 "ringfort_cache_outdated_total",
                 "Results that were refused because a source had changed or they were dropped.",

@@ -16,7 +16,9 @@ use ringfort_kv::Keys;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::{Applied, Command};
 use ringfort_proto::documents::routes::Table;
-use ringfort_proto::documents::{BUCKET, Content, DocumentCommand, Documents, Draft, Version, missing_version, routes};
+use ringfort_proto::documents::{
+    BUCKET, Content, DocumentCommand, Documents, Draft, Version, missing_version, routes,
+};
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
@@ -72,11 +74,19 @@ pub struct Terms {
 
 /// The routing table has scopes of its own, under whichever path it is reached.
 fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
-    caller.check(if name == routes::NAME { Need::ReadRoutes } else { Need::ReadValues })
+    caller.check(if name == routes::NAME {
+        Need::ReadRoutes
+    } else {
+        Need::ReadValues
+    })
 }
 
 pub fn need_to_change(name: &str) -> Need {
-    if name == routes::NAME { Need::Routes } else { Need::Data }
+    if name == routes::NAME {
+        Need::Routes
+    } else {
+        Need::Data
+    }
 }
 
 impl DocumentService {
@@ -109,9 +119,15 @@ impl DocumentService {
     /// The time that selects the version in force. It never goes back past a version that this node has served.
     fn now_ms(&self, documents: &Documents) -> u64 {
         let now_ms = self.cluster.time_ms();
-        let due_ms = documents.unsealed().filter(|from_ms| *from_ms <= now_ms).max();
+        let due_ms = documents
+            .unsealed()
+            .filter(|from_ms| *from_ms <= now_ms)
+            .max();
         let mut served = self.served.lock();
-        *served = (*served).max(Served { resets: documents.resets, from_ms: due_ms.unwrap_or(0) });
+        *served = (*served).max(Served {
+            resets: documents.resets,
+            from_ms: due_ms.unwrap_or(0),
+        });
         now_ms.max(documents.sealed_ms).max(served.from_ms)
     }
 
@@ -125,12 +141,17 @@ impl DocumentService {
     }
 
     /// The version in force now, or at `at_ms`.
-    pub async fn in_force(&self, caller: &Caller, name: &str, at_ms: Option<u64>) -> Result<InForce, NodeError> {
+    pub async fn in_force(
+        &self,
+        caller: &Caller,
+        name: &str,
+        at_ms: Option<u64>,
+    ) -> Result<InForce, NodeError> {
         check_read(caller, name)?;
         let mut documents = self.all_with(name).await;
-        if let Some(at_ms) = at_ms
-            .filter(|at_ms| documents.is_used() && *at_ms > documents.sealed_ms && *at_ms <= self.cluster.time_ms())
-        {
+        if let Some(at_ms) = at_ms.filter(|at_ms| {
+            documents.is_used() && *at_ms > documents.sealed_ms && *at_ms <= self.cluster.time_ms()
+        }) {
             Box::pin(self.seal(at_ms)).await;
             documents = self.all();
         }
@@ -140,14 +161,17 @@ impl DocumentService {
         };
         let document = documents.all.get(name);
         let version = document.and_then(|it| it.in_force(moment_ms));
-        let is_staged = |version: &Version| at_ms.is_some() && version.from_ms > self.now_ms(&documents);
+        let is_staged =
+            |version: &Version| at_ms.is_some() && version.from_ms > self.now_ms(&documents);
         if name != routes::NAME && !caller.may(Need::ReadData) && version.is_some_and(is_staged) {
             let why = "a staged version holds at that time, and reading it needs the scope data:read, data or admin";
             return Err(NodeError::Forbidden(why.to_owned()));
         }
         Ok(InForce {
             version: version.filter(|version| version.content.is_some()).cloned(),
-            next: document.and_then(|it| it.next(moment_ms)).map(|next| (next.number, next.from_ms)),
+            next: document
+                .and_then(|it| it.next(moment_ms))
+                .map(|next| (next.number, next.from_ms)),
             is_final: moment_ms <= documents.sealed_ms,
         })
     }
@@ -166,7 +190,9 @@ impl DocumentService {
             }
             sleep(rest).await;
         }
-        let command = Command::Document(DocumentCommand::Seal { at_ms: self.cluster.time_ms() });
+        let command = Command::Document(DocumentCommand::Seal {
+            at_ms: self.cluster.time_ms(),
+        });
         let is_sealed = self.control.group.propose(command).await.is_ok();
         *last = Some((time::mono(), is_sealed));
     }
@@ -180,13 +206,20 @@ impl DocumentService {
                 let documents = self.all();
                 let now_ms = self.settled_now_ms(&documents).await;
                 let document = documents.all.get(name);
-                let holds = document.and_then(|it| it.in_force(now_ms)).filter(|version| version.content.is_some());
+                let holds = document
+                    .and_then(|it| it.in_force(now_ms))
+                    .filter(|version| version.content.is_some());
                 if holds.map(|version| version.number) != seen {
                     return;
                 }
-                let due_in_ms =
-                    document.and_then(|it| it.next(now_ms)).map(|next| (next.from_ms - now_ms).min(CLOCK_POLL_MS));
-                let _time_to_look = timeout(due_in_ms.map_or(within, Duration::from_millis), moved.changed()).await;
+                let due_in_ms = document
+                    .and_then(|it| it.next(now_ms))
+                    .map(|next| (next.from_ms - now_ms).min(CLOCK_POLL_MS));
+                let _time_to_look = timeout(
+                    due_in_ms.map_or(within, Duration::from_millis),
+                    moved.changed(),
+                )
+                .await;
             }
         };
         tokio::select! {
@@ -195,15 +228,28 @@ impl DocumentService {
         }
     }
 
-    pub async fn version(&self, caller: &Caller, name: &str, number: u64) -> Result<Version, NodeError> {
+    pub async fn version(
+        &self,
+        caller: &Caller,
+        name: &str,
+        number: u64,
+    ) -> Result<Version, NodeError> {
         check_read(caller, name)?;
-        Ok(self.all_with(name).await.named(name)?.version(number).ok_or_else(|| missing_version(name, number))?.clone())
+        Ok(self
+            .all_with(name)
+            .await
+            .named(name)?
+            .version(number)
+            .ok_or_else(|| missing_version(name, number))?
+            .clone())
     }
 
     /// The body of an old version needs a read quorum.
     pub async fn body(&self, content: &Content) -> Result<Blob, NodeError> {
         let body = self.find_body(content).await?;
-        body.ok_or_else(|| NodeError::Corrupt { detail: "the body of this old version is missing".to_owned() })
+        body.ok_or_else(|| NodeError::Corrupt {
+            detail: "the body of this old version is missing".to_owned(),
+        })
     }
 
     /// `None` if the body was given up after damage.
@@ -211,7 +257,11 @@ impl DocumentService {
         if let Some(body) = &content.body {
             return Ok(Some(body.clone()));
         }
-        Box::pin(self.keys.get_internal(BUCKET, &Key::new(content.key().into_bytes())?)).await
+        Box::pin(
+            self.keys
+                .get_internal(BUCKET, &Key::new(content.key().into_bytes())?),
+        )
+        .await
     }
 
     /// Adds a version; without content it removes the document. Returns the version's number, and whether it is new.
@@ -224,28 +274,54 @@ impl DocumentService {
     ) -> Result<(u64, bool), NodeError> {
         caller.check(need_to_change(name))?;
         let Terms { from_ms, based_on } = terms;
-        let draft =
-            Draft { content, from_ms, based_on, author: caller.name.to_string(), at_ms: self.order_time_ms().await };
-        let command = DocumentCommand::Put { name: name.to_owned(), draft: Box::new(draft.clone()) };
-        if let Applied::VersionAdded(number) = self.control.submit(caller, Command::Document(command)).await? {
+        let draft = Draft {
+            content,
+            from_ms,
+            based_on,
+            author: caller.name.to_string(),
+            at_ms: self.order_time_ms().await,
+        };
+        let command = DocumentCommand::Put {
+            name: name.to_owned(),
+            draft: Box::new(draft.clone()),
+        };
+        if let Applied::VersionAdded(number) = self
+            .control
+            .submit(caller, Command::Document(command))
+            .await?
+        {
             return Ok((number, true));
         }
         let documents = self.all();
-        let same = documents.named(name)?.same_as(&draft, draft.at_ms.max(documents.sealed_ms));
+        let same = documents
+            .named(name)?
+            .same_as(&draft, draft.at_ms.max(documents.sealed_ms));
         Ok((same.ok_or(NodeError::Busy)?.number, false))
     }
 
     /// Cancels a staged version. Fails if it has already taken effect.
     pub async fn cancel(&self, caller: &Caller, name: &str, number: u64) -> Result<(), NodeError> {
         caller.check(need_to_change(name))?;
-        let command = DocumentCommand::Cancel { name: name.to_owned(), number, at_ms: self.order_time_ms().await };
-        self.control.submit(caller, Command::Document(command)).await.map(drop)
+        let command = DocumentCommand::Cancel {
+            name: name.to_owned(),
+            number,
+            at_ms: self.order_time_ms().await,
+        };
+        self.control
+            .submit(caller, Command::Document(command))
+            .await
+            .map(drop)
     }
 
     /// Takes the seal back to the present, after wrong clocks have sealed the future.
     pub async fn reset_seal(&self, caller: &Caller) -> Result<(), NodeError> {
-        let command = DocumentCommand::ResetSeal { at_ms: self.order_time_ms().await };
-        self.control.submit(caller, Command::Document(command)).await.map(drop)
+        let command = DocumentCommand::ResetSeal {
+            at_ms: self.order_time_ms().await,
+        };
+        self.control
+            .submit(caller, Command::Document(command))
+            .await
+            .map(drop)
     }
 
     /// A command seals the past up to its time, so that time must not come from one wrong clock.

@@ -85,17 +85,37 @@ impl DueRows {
     }
 
     /// Builds an index search for rows whose `field` lies within `times`, in the partitions that this node owns.
-    pub(crate) fn build_search(&self, bucket: BucketId, field: &str, times: &RangeInclusive<u64>) -> Option<Search> {
+    pub(crate) fn build_search(
+        &self,
+        bucket: BucketId,
+        field: &str,
+        times: &RangeInclusive<u64>,
+    ) -> Option<Search> {
         let view = self.control.view();
         let numbers = view.bucket(bucket)?.numbers;
         let me = self.cluster.who.node;
-        let partitions = Partitions::ALL.iter().filter(|it| view.assignment(*it).is_owner(me, numbers)).collect();
+        let partitions = Partitions::ALL
+            .iter()
+            .filter(|it| view.assignment(*it).is_owner(me, numbers))
+            .collect();
 
-        let [from, before] = [*times.start(), times.end() + 1].map(|ms| Type::Number.value(&ms.to_string()));
-        let span = Selection { from, before, ..Selection::default() }.span(Way::Forward);
+        let [from, before] =
+            [*times.start(), times.end() + 1].map(|ms| Type::Number.value(&ms.to_string()));
+        let span = Selection {
+            from,
+            before,
+            ..Selection::default()
+        }
+        .span(Way::Forward);
         let index = Index::new(bucket, &due::time_index(field));
         let partitions = self.store.fields().built(&index).common(partitions);
-        Some(Search { index, partitions, prefix: Blob::default(), span, limit: PAGE_ROWS })
+        Some(Search {
+            index,
+            partitions,
+            prefix: Blob::default(),
+            span,
+            limit: PAGE_ROWS,
+        })
     }
 
     /// Runs a search on the local index. Returns `None` while the index is being built. Blocks the thread.
@@ -105,7 +125,9 @@ impl DueRows {
             match self.store.search_despite_gaps(search) {
                 IndexResponse::Found(found) => return Some(found),
                 // Skip the partitions that this node cannot search. Their other owners find those rows.
-                IndexResponse::Without(lost) => lost.iter().for_each(|it| search.partitions.remove(it)),
+                IndexResponse::Without(lost) => {
+                    lost.iter().for_each(|it| search.partitions.remove(it))
+                }
                 IndexResponse::Building(_) | IndexResponse::Progress(..) => return None,
             }
         }
@@ -117,11 +139,17 @@ impl DueRows {
 
         // The index follows the rows with a delay, so each row is read again.
         let mut rows = Vec::new();
-        for key in found.positions.iter().filter_map(|position| index::key_of(&position.0)) {
+        for key in found
+            .positions
+            .iter()
+            .filter_map(|position| index::key_of(&position.0))
+        {
             let key = IndexKey::new(search.index.bucket, &Key::new(key.to_vec())?);
             let due_ms = skip_damaged(self.store.read(&key))?.and_then(|cell| {
                 let value = &cell.live(0).next()?.live(0)?.1.0;
-                let due_ms = pointer::find(value, &[due::FIELD.to_owned()])?.parse().ok()?;
+                let due_ms = pointer::find(value, &[due::FIELD.to_owned()])?
+                    .parse()
+                    .ok()?;
                 (self.is_row)(key.user_key(), value).then_some(due_ms)
             });
             rows.extend(due_ms.map(|due_ms| (key, due_ms)));
@@ -130,7 +158,10 @@ impl DueRows {
         if let Some(reached) = &found.reached {
             search.span.pass(&reached.0);
         }
-        Ok(Page { rows, rest: found.reached.map(|_| search) })
+        Ok(Page {
+            rows,
+            rest: found.reached.map(|_| search),
+        })
     }
 }
 
@@ -142,11 +173,16 @@ struct Page {
 impl Finder {
     /// How long the oldest due row has waited.
     pub fn lag_ms(&self) -> u64 {
-        self.oldest_ms.lock().map_or(0, |oldest_ms| self.rows.cluster.time_ms().saturating_sub(oldest_ms))
+        self.oldest_ms.lock().map_or(0, |oldest_ms| {
+            self.rows.cluster.time_ms().saturating_sub(oldest_ms)
+        })
     }
 
     /// Spawns `handle` for each due row that this node is responsible for, oldest first. Never returns.
-    pub async fn run<F: Future<Output = ()> + Send + 'static>(&self, handle: impl Fn(&IndexKey) -> F + Sync) {
+    pub async fn run<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        handle: impl Fn(&IndexKey) -> F + Sync,
+    ) {
         let cluster = &self.rows.cluster;
         let mut cursor = Cursor::default();
         loop {
@@ -171,15 +207,18 @@ impl Finder {
         while let Some(search) = next {
             let rows = self.rows.clone();
             let page = worker::block("finding due rows", move || rows.read_page(search));
-            let Page { mut rows, rest } =
-                page.await.inspect_err(|error| tracing::debug!(%error, "due rows cannot be read now")).ok()?;
+            let Page { mut rows, rest } = page
+                .await
+                .inspect_err(|error| tracing::debug!(%error, "due rows cannot be read now"))
+                .ok()?;
             rows.retain(|(_, due_ms)| due_ms <= times.end());
             *self.oldest_ms.lock() = rows.first().map(|(_, due_ms)| *due_ms);
 
             for (key, due_ms) in rows {
                 cursor.rewind_to(due_ms);
                 let is_first_owner = self.rows.keys.strong().first_owner(&key).is_none();
-                if due::should_handle(due_ms, *times.end(), is_first_owner) && self.in_flight.lock().insert(key.clone())
+                if due::should_handle(due_ms, *times.end(), is_first_owner)
+                    && self.in_flight.lock().insert(key.clone())
                 {
                     let work = handle(&key);
                     let in_flight = InFlightGuard(Arc::clone(&self.in_flight), key);

@@ -26,7 +26,9 @@ use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::files::{Chunk, Edit, Extent, KEY_BYTES_MAX, Precondition, Refusal, Row, Version};
+use ringfort_proto::files::{
+    Chunk, Edit, Extent, KEY_BYTES_MAX, Precondition, Refusal, Row, Version,
+};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling, apply};
 use ringfort_proto::kv::rows::Depth;
@@ -88,7 +90,10 @@ pub struct FilePage {
 
 impl FileBucket {
     pub fn file(self: &Arc<Self>, key: Key) -> FileRef {
-        FileRef { bucket: Arc::clone(self), key }
+        FileRef {
+            bucket: Arc::clone(self),
+            key,
+        }
     }
 }
 
@@ -110,24 +115,36 @@ impl FileRef {
         if len <= KEY_BYTES_MAX {
             return Ok(());
         }
-        let reason = format!("it has {len} bytes, and the key of a file has at most {KEY_BYTES_MAX}");
-        Err(NodeError::OutOfRange { field: "key", reason })
+        let reason =
+            format!("it has {len} bytes, and the key of a file has at most {KEY_BYTES_MAX}");
+        Err(NodeError::OutOfRange {
+            field: "key",
+            reason,
+        })
     }
 }
 
 /// Decodes a file's row from its stored value. A missing value gives an empty row.
 pub fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeError> {
-    value.and_then(|value| value.live(0)).map_or_else(|| Ok(Row::default()), |(_, body)| decode(body))
+    value
+        .and_then(|value| value.live(0))
+        .map_or_else(|| Ok(Row::default()), |(_, body)| decode(body))
 }
 
 /// Names a write by its idempotency key and its effect. The row that it writes differs between tries, so the effect
 /// cannot be compared afterwards.
 fn operation_name(idempotency: &[u8], effect: &[u8]) -> OpId {
-    OpId(u128::from_le_bytes(checksum::sha256_16(&[idempotency, b"\0", effect])))
+    OpId(u128::from_le_bytes(checksum::sha256_16(&[
+        idempotency,
+        b"\0",
+        effect,
+    ])))
 }
 
 fn decode(body: &Blob) -> Result<Row, NodeError> {
-    Row::decode(&body.0).map_err(|error| NodeError::Corrupt { detail: format!("no row of a file: {error}") })
+    Row::decode(&body.0).map_err(|error| NodeError::Corrupt {
+        detail: format!("no row of a file: {error}"),
+    })
 }
 
 pub fn refusal_to_error(refusal: Refusal) -> NodeError {
@@ -140,7 +157,10 @@ pub fn refusal_to_error(refusal: Refusal) -> NodeError {
 
 /// Whether the failed operation had no effect, and may succeed on a retry.
 fn is_transient(error: &NodeError) -> bool {
-    matches!(error, NodeError::Busy | NodeError::TooFewOwners { .. } | NodeError::NotSettled)
+    matches!(
+        error,
+        NodeError::Busy | NodeError::TooFewOwners { .. } | NodeError::NotSettled
+    )
 }
 
 fn is_outcome_unknown(error: &NodeError) -> bool {
@@ -156,7 +176,10 @@ pub struct Retries {
 impl Default for Retries {
     fn default() -> Self {
         let backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
-        Self { backoff, deadline: time::mono() + OPERATION_BUDGET }
+        Self {
+            backoff,
+            deadline: time::mono() + OPERATION_BUDGET,
+        }
     }
 }
 
@@ -195,14 +218,22 @@ impl Files {
         let bucket = view.of_any_kind(name)?;
         self.bucket_by_id(name, bucket.id).ok_or_else(|| {
             let kind = bucket.definition.kind.name();
-            Reason::Invalid.because(format!("bucket `{name}` is of kind {kind}; create one with `--kind file`")).into()
+            Reason::Invalid
+                .because(format!(
+                    "bucket `{name}` is of kind {kind}; create one with `--kind file`"
+                ))
+                .into()
         })
     }
 
     /// Resolves a file bucket by id, even if it is closed to clients. `None` if it is removed or of another kind.
     pub fn bucket_by_id(&self, name: &str, id: BucketId) -> Option<Arc<FileBucket>> {
         let chunks = self.control.view().state.chunks_of(id)?.clone();
-        Some(Arc::new(FileBucket { name: name.to_owned(), rows: id, chunks }))
+        Some(Arc::new(FileBucket {
+            name: name.to_owned(),
+            rows: id,
+            chunks,
+        }))
     }
 
     pub async fn current_version(&self, file: &FileRef) -> Result<Option<Version>, NodeError> {
@@ -221,17 +252,34 @@ impl Files {
         idempotency: Option<&[u8]>,
     ) -> Result<(), NodeError> {
         let name = idempotency.map(|key| operation_name(key, b"delete"));
-        self.edit_once(file, &Edit::Delete(precondition), name).await.map(drop)
+        self.edit_once(file, &Edit::Delete(precondition), name)
+            .await
+            .map(drop)
     }
 
-    pub async fn list(&self, bucket: &Arc<FileBucket>, range: Range, limit: usize) -> Result<FilePage, NodeError> {
-        let (page, rows) = self.keys.list_bucket(bucket.rows, range, limit, Depth::Whole).await?;
+    pub async fn list(
+        &self,
+        bucket: &Arc<FileBucket>,
+        range: Range,
+        limit: usize,
+    ) -> Result<FilePage, NodeError> {
+        let (page, rows) = self
+            .keys
+            .list_bucket(bucket.rows, range, limit, Depth::Whole)
+            .await?;
         let mut files = Vec::new();
         for (listed, row) in page.keys.into_iter().zip(rows) {
             let file = bucket.file(Key::new(listed.key)?);
-            files.extend(decode(&row.unwrap_or_default())?.current.map(|version| (file, version)));
+            files.extend(
+                decode(&row.unwrap_or_default())?
+                    .current
+                    .map(|version| (file, version)),
+            );
         }
-        Ok(FilePage { files, next: page.next })
+        Ok(FilePage {
+            files,
+            next: page.next,
+        })
     }
 
     /// Like [`Self::list`], at the moment of the snapshot.
@@ -247,9 +295,15 @@ impl Files {
             rows.push((key.to_vec(), decode_stored_row(object.live(0).next())));
             rows.len() < limit
         };
-        self.keys.visit_objects_at(Some(snapshot), bucket.rows, range, limit, collect).await?;
+        self.keys
+            .visit_objects_at(Some(snapshot), bucket.rows, range, limit, collect)
+            .await?;
 
-        let next = if rows.len() == limit { rows.last().map(|(key, _)| key.clone()) } else { None };
+        let next = if rows.len() == limit {
+            rows.last().map(|(key, _)| key.clone())
+        } else {
+            None
+        };
         let mut files = Vec::new();
         for (key, row) in rows {
             let file = bucket.file(Key::new(key)?);
@@ -259,7 +313,11 @@ impl Files {
     }
 
     async fn read_row(&self, file: &FileRef) -> Result<Row, NodeError> {
-        decode_stored_row(Box::pin(self.keys.strong().read(&file.row_key())).await?.as_ref())
+        decode_stored_row(
+            Box::pin(self.keys.strong().read(&file.row_key()))
+                .await?
+                .as_ref(),
+        )
     }
 
     /// Edits a row. The chunks of uploads that the edit removes are deleted in the background. Returns the new row.
@@ -268,7 +326,12 @@ impl Files {
     }
 
     /// Like [`Self::edit`], but changes nothing if the row's key remembers an edit with this name.
-    async fn edit_once(self: &Arc<Self>, file: &FileRef, edit: &Edit, name: Option<OpId>) -> Result<Row, NodeError> {
+    async fn edit_once(
+        self: &Arc<Self>,
+        file: &FileRef,
+        edit: &Edit,
+        name: Option<OpId>,
+    ) -> Result<Row, NodeError> {
         let (old, new) = self.compare_and_set(file, edit, name).await?;
         self.delete_later(file, old.uploads_dropped_by(&new));
         Ok(new)
@@ -276,13 +339,20 @@ impl Files {
 
     /// Applies an edit, retrying on conflicts, and returns the row before and after it. It does not check for free
     /// space, because deletes must work on a nearly full disk.
-    async fn compare_and_set(&self, file: &FileRef, edit: &Edit, name: Option<OpId>) -> Result<(Row, Row), NodeError> {
+    async fn compare_and_set(
+        &self,
+        file: &FileRef,
+        edit: &Edit,
+        name: Option<OpId>,
+    ) -> Result<(Row, Row), NodeError> {
         let key = file.row_key();
         let mut retries = Retries::default();
         loop {
             let value = Box::pin(self.keys.strong().read(&key)).await?;
             let old = decode_stored_row(value.as_ref())?;
-            let new = old.with_edit(edit, self.cluster.time_ms()).map_err(refusal_to_error)?;
+            let new = old
+                .with_edit(edit, self.cluster.time_ms())
+                .map_err(refusal_to_error)?;
             // A named edit is written even then, so that its retry is recognised.
             if new == old && name.is_none() {
                 // An edit that timed out must not take effect after this one, which may be meant to undo it.
@@ -293,15 +363,33 @@ impl Files {
                 continue;
             }
 
-            let condition = value.map_or(Condition::Absent, |it| Condition::Matches(vec![operation::etag(it.dot)]));
-            let action = new.encode().map_or(Action::Delete, |bytes| put_action(bytes.into()));
-            match Box::pin(self.keys.strong().write(&key, Operation::Write { action, condition, name })).await {
+            let condition = value.map_or(Condition::Absent, |it| {
+                Condition::Matches(vec![operation::etag(it.dot)])
+            });
+            let action = new
+                .encode()
+                .map_or(Action::Delete, |bytes| put_action(bytes.into()));
+            match Box::pin(self.keys.strong().write(
+                &key,
+                Operation::Write {
+                    action,
+                    condition,
+                    name,
+                },
+            ))
+            .await
+            {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
                     retries.wait_or_give_up(NodeError::Busy).await?
                 }
                 // A retry is confirmed without being applied, so only a read tells which uploads the row has left.
                 Ok(_) | Err(NodeError::Refused(apply::Refusal::OpReused)) if name.is_some() => {
-                    return Ok((old, self.read_row(file).await.map_err(|_unread| NodeError::Unknown)?));
+                    return Ok((
+                        old,
+                        self.read_row(file)
+                            .await
+                            .map_err(|_unread| NodeError::Unknown)?,
+                    ));
                 }
                 written => return written.map(|_| (old, new)),
             }
@@ -309,7 +397,12 @@ impl Files {
     }
 
     /// Stores or deletes a chunk. Both are safe to repeat.
-    async fn write_chunk(&self, file: &FileRef, chunk: Chunk, action: Action) -> Result<(), NodeError> {
+    async fn write_chunk(
+        &self,
+        file: &FileRef,
+        chunk: Chunk,
+        action: Action,
+    ) -> Result<(), NodeError> {
         let key = chunk.key(&file.key)?;
         let chunks = &file.bucket.chunks;
         let _permit = self.write_permits.acquire().await;
@@ -319,15 +412,20 @@ impl Files {
             let written = if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES {
                 Err(NodeError::Busy)
             } else {
-                Box::pin(self.keys.put_internal(&self.control.view(), chunks, &key, action.clone())).await
+                Box::pin(
+                    self.keys
+                        .put_internal(&self.control.view(), chunks, &key, action.clone()),
+                )
+                .await
             };
 
             // No reader sees a chunk before the commit, so an unknown outcome is a plain failure.
             let error = match written {
                 Ok(()) => return Ok(()),
-                Err(NodeError::OutcomeUnknown { acked_by }) => {
-                    NodeError::TooFewOwners { answered: acked_by.len(), need: chunks.definition.w.into() }
-                }
+                Err(NodeError::OutcomeUnknown { acked_by }) => NodeError::TooFewOwners {
+                    answered: acked_by.len(),
+                    need: chunks.definition.w.into(),
+                },
                 Err(NodeError::Unknown) => NodeError::Stopping,
                 Err(error) => error,
             };
@@ -337,5 +435,9 @@ impl Files {
 }
 
 fn put_action(bytes: bytes::Bytes) -> Action {
-    Action::Put { content_type: String::new(), body: Blob(bytes), ttl_ms: None }
+    Action::Put {
+        content_type: String::new(),
+        body: Blob(bytes),
+        ttl_ms: None,
+    }
 }

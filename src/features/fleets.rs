@@ -80,8 +80,15 @@ pub fn is_device_token(bearer: &str) -> bool {
 
 /// Charges an admitted request as `operations` requests. Fails if other requests have since used up the device's rate.
 pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), ShutOut> {
-    let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else { return Ok(()) };
-    share.admit_operations(operations).map_err(|wait_s| ShutOut::TooFast { rate: device.definition.rate, wait_s })
+    let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else {
+        return Ok(());
+    };
+    share
+        .admit_operations(operations)
+        .map_err(|wait_s| ShutOut::TooFast {
+            rate: device.definition.rate,
+            wait_s,
+        })
 }
 
 impl Fleets {
@@ -120,9 +127,14 @@ impl Fleets {
             None => {
                 self.signatures.fetch_add(1, Ordering::Relaxed);
                 let device = jwt::verify(bearer, &state).map_err(ShutOut::Invalid)?;
-                let share = self.permits.shares.of(Owner::device(&device.fleet, &device.id));
+                let share = self
+                    .permits
+                    .shares
+                    .of(Owner::device(&device.fleet, &device.id));
                 let checked = Arc::new(Checked::of(device, share));
-                self.checked.get_or_init(|| Cache::new(REMEMBERED)).insert(hash, Arc::clone(&checked));
+                self.checked
+                    .get_or_init(|| Cache::new(REMEMBERED))
+                    .insert(hash, Arc::clone(&checked));
                 checked
             }
         };
@@ -130,12 +142,19 @@ impl Fleets {
         let now_ms = WallTime::now().as_millis();
         let admitted = checked.admit(&state, now_ms);
         self.record_contact(&checked, admitted.as_ref().err(), now_ms);
-        admitted.map(|()| Caller { from, ..checked.caller.clone() })
+        admitted.map(|()| Caller {
+            from,
+            ..checked.caller.clone()
+        })
     }
 
     /// Updates the table of contacts for a device's first request and first refusal in each second.
     fn record_contact(&self, checked: &Checked, shut_out: Option<&ShutOut>, now_ms: u64) {
-        let recorded_s = if shut_out.is_some() { &checked.refused_s } else { &checked.admitted_s };
+        let recorded_s = if shut_out.is_some() {
+            &checked.refused_s
+        } else {
+            &checked.admitted_s
+        };
         if recorded_s.swap(now_ms / 1000, Ordering::Relaxed) == now_ms / 1000 {
             return;
         }
@@ -155,7 +174,11 @@ impl Fleets {
 
     /// The share of a device whose token was checked lately.
     pub fn share_of(&self, bearer: &str) -> Option<Arc<Share>> {
-        Some(Arc::clone(&self.remembered(&checksum::sha256(&[bearer.as_bytes()]))?.share))
+        Some(Arc::clone(
+            &self
+                .remembered(&checksum::sha256(&[bearer.as_bytes()]))?
+                .share,
+        ))
     }
 
     fn remembered(&self, hash: &[u8; 32]) -> Option<Arc<Checked>> {
@@ -167,7 +190,10 @@ impl Fleets {
         let checked = self.remembered(hash)?;
         Some((
             Arc::clone(&checked.caller.name),
-            self.control.state().check_device(&checked.device, WallTime::now().as_millis()).err(),
+            self.control
+                .state()
+                .check_device(&checked.device, WallTime::now().as_millis())
+                .err(),
         ))
     }
 }
@@ -182,7 +208,11 @@ impl Subsystem for Fleets {
                 help: "Tokens of devices that were checked, not remembered.",
                 value: signatures,
             },
-            Gauge { name: "ringfort_fleet_blocked", help: "Devices that are blocked.", value: blocked },
+            Gauge {
+                name: "ringfort_fleet_blocked",
+                help: "Devices that are blocked.",
+                value: blocked,
+            },
             Gauge {
                 name: "ringfort_fleet_devices",
                 help: "Devices that this machine has seen.",
@@ -233,22 +263,34 @@ impl Checked {
             share: Some(Arc::clone(&share)),
             ..Caller::anonymous(None)
         };
-        Self { device, caller, share, admitted_s: 0.into(), refused_s: 0.into() }
+        Self {
+            device,
+            caller,
+            share,
+            admitted_s: 0.into(),
+            refused_s: 0.into(),
+        }
     }
 
     fn admit(&self, state: &State, now_ms: u64) -> Result<(), ShutOut> {
-        state.check_device(&self.device, now_ms).map_err(|lapse| match lapse {
-            Lapse::Blocked => ShutOut::Blocked,
-            Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
-            Lapse::TooEarly => ShutOut::Invalid("this token's `nbf` lies in the future".to_owned()),
-            Lapse::OtherSite => {
-                ShutOut::Invalid("this token's `aud` does not name this site's setting `site_name`".to_owned())
-            }
-            Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
-        })?;
+        state
+            .check_device(&self.device, now_ms)
+            .map_err(|lapse| match lapse {
+                Lapse::Blocked => ShutOut::Blocked,
+                Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
+                Lapse::TooEarly => {
+                    ShutOut::Invalid("this token's `nbf` lies in the future".to_owned())
+                }
+                Lapse::OtherSite => ShutOut::Invalid(
+                    "this token's `aud` does not name this site's setting `site_name`".to_owned(),
+                ),
+                Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
+            })?;
 
         let rate = self.device.definition.rate;
         let volume = state.fleet_volume(&self.device.fleet);
-        self.share.admit_request(rate, volume).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })
+        self.share
+            .admit_request(rate, volume)
+            .map_err(|wait_s| ShutOut::TooFast { rate, wait_s })
     }
 }

@@ -127,41 +127,93 @@ impl Indexes {
         let values = self.first_values(bucket).await;
         let index = trial::follow_dots(index, values.as_deref().unwrap_or_default());
         let mut warnings = trial::warnings(&index, values.as_deref().unwrap_or_default());
-        warnings.extend(values.err().map(|error| format!("the index was not tried on the bucket's values: {error}")));
-        let command = SchemaCommand::PutIndex { bucket: bucket.to_owned(), name: name.to_owned(), index };
-        let is_new = self.control.submit(caller, Command::Schema(command)).await? == Applied::Made;
+        warnings.extend(
+            values
+                .err()
+                .map(|error| format!("the index was not tried on the bucket's values: {error}")),
+        );
+        let command = SchemaCommand::PutIndex {
+            bucket: bucket.to_owned(),
+            name: name.to_owned(),
+            index,
+        };
+        let is_new = self
+            .control
+            .submit(caller, Command::Schema(command))
+            .await?
+            == Applied::Made;
         Ok(Defined { is_new, warnings })
     }
 
     async fn first_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
-        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-        let found = self.keys.list_between(bucket, all, Bounds::default(), TRIAL_VALUES, true).await?;
-        let siblings = found.rows.iter().filter_map(|(_, object)| object.as_ref()).flat_map(|object| &object.siblings);
-        Ok(siblings.filter_map(|sibling| Some(sibling.live(0)?.1.0.to_vec())).collect())
+        let all = Range {
+            prefix: Vec::new(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
+        let found = self
+            .keys
+            .list_between(bucket, all, Bounds::default(), TRIAL_VALUES, true)
+            .await?;
+        let siblings = found
+            .rows
+            .iter()
+            .filter_map(|(_, object)| object.as_ref())
+            .flat_map(|object| &object.siblings);
+        Ok(siblings
+            .filter_map(|sibling| Some(sibling.live(0)?.1.0.to_vec()))
+            .collect())
     }
 
     pub async fn remove(&self, caller: &Caller, bucket: &str, name: &str) -> Result<(), NodeError> {
         self.find(bucket, name).await?;
-        let command = SchemaCommand::RemoveIndex { bucket: bucket.to_owned(), name: name.to_owned() };
-        self.control.submit(caller, Command::Schema(command)).await.map(drop)
+        let command = SchemaCommand::RemoveIndex {
+            bucket: bucket.to_owned(),
+            name: name.to_owned(),
+        };
+        self.control
+            .submit(caller, Command::Schema(command))
+            .await
+            .map(drop)
     }
 
     /// Catches up if the index is missing, because another machine may have just created it.
     async fn find(&self, bucket: &str, name: &str) -> Result<(Bucket, Definition), NodeError> {
-        let bucket = self.control.view_with_bucket(bucket).await?.named(bucket)?.clone();
-        let known = || self.control.state().schema(bucket.id).indexes.get(name).cloned();
+        let bucket = self
+            .control
+            .view_with_bucket(bucket)
+            .await?
+            .named(bucket)?
+            .clone();
+        let known = || {
+            self.control
+                .state()
+                .schema(bucket.id)
+                .indexes
+                .get(name)
+                .cloned()
+        };
         if known().is_none() {
             self.control.catch_up_if_possible().await;
         }
-        let definition =
-            known().ok_or_else(|| NodeError::NotFound { what: "index", name: name.escape_debug().to_string() })?;
+        let definition = known().ok_or_else(|| NodeError::NotFound {
+            what: "index",
+            name: name.escape_debug().to_string(),
+        })?;
         Ok((bucket, definition))
     }
 
     pub async fn view(&self, bucket: &str, name: &str) -> Result<IndexView, NodeError> {
         self.find(bucket, name).await?;
-        let found = self.views(bucket).await?.into_iter().find(|view| view.name == name);
-        found.ok_or_else(|| NodeError::NotFound { what: "index", name: name.to_owned() })
+        let found = self
+            .views(bucket)
+            .await?
+            .into_iter()
+            .find(|view| view.name == name);
+        found.ok_or_else(|| NodeError::NotFound {
+            what: "index",
+            name: name.to_owned(),
+        })
     }
 
     /// The indexes of a bucket, with the progress of each machine.
@@ -169,19 +221,37 @@ impl Indexes {
         let id = self.control.find_bucket(bucket).await?.id;
         let state = self.control.state();
         let definitions = &state.schema(id).indexes;
-        let all: Vec<Index> = definitions.values().map(|definition| Index::new(id, definition)).collect();
-        let members =
-            state.members.keys().filter_map(|node| Some((*node, state.member(*node)?))).filter(|_| !all.is_empty());
+        let all: Vec<Index> = definitions
+            .values()
+            .map(|definition| Index::new(id, definition))
+            .collect();
+        let members = state
+            .members
+            .keys()
+            .filter_map(|node| Some((*node, state.member(*node)?)))
+            .filter(|_| !all.is_empty());
         let members: Vec<_> = members.collect();
-        let answers = join_all(members.iter().map(|(node, _)| self.progress_of(*node, all.clone()))).await;
+        let answers = join_all(
+            members
+                .iter()
+                .map(|(node, _)| self.progress_of(*node, all.clone())),
+        )
+        .await;
         let view = |(nth, (name, definition)): (usize, (&String, &Definition))| {
-            let machine = |((_, member), answer): (&(NodeId, &Member), &Option<Progress>)| MachineView {
-                name: member.name.clone(),
-                percent: answer.as_ref().and_then(|(built, _)| Some(built.get(nth)?.len() * 100 / PARTITIONS)),
-                error: answer.as_ref().and_then(|(_, error)| error.clone()),
-            };
+            let machine =
+                |((_, member), answer): (&(NodeId, &Member), &Option<Progress>)| MachineView {
+                    name: member.name.clone(),
+                    percent: answer
+                        .as_ref()
+                        .and_then(|(built, _)| Some(built.get(nth)?.len() * 100 / PARTITIONS)),
+                    error: answer.as_ref().and_then(|(_, error)| error.clone()),
+                };
             let machines: Vec<_> = members.iter().zip(&answers).map(machine).collect();
-            let percent = machines.iter().filter_map(|machine| machine.percent).min().unwrap_or(0);
+            let percent = machines
+                .iter()
+                .filter_map(|machine| machine.percent)
+                .min()
+                .unwrap_or(0);
             let state = if percent == 100 { "ready" } else { "building" };
             IndexView {
                 name: name.clone(),
@@ -200,12 +270,20 @@ impl Indexes {
         let response = match node {
             _ if node == self.cluster.who.node => self.answer(0, request).await,
             _ if self.cluster.is_up(node) => {
-                self.cluster.request(node, Request::Index(Box::new(request)), ANSWER_BUDGET).await?
+                self.cluster
+                    .request(node, Request::Index(Box::new(request)), ANSWER_BUDGET)
+                    .await?
             }
             _ => return None,
         };
-        let Response::Index(response) = response else { return None };
-        if let IndexResponse::Progress(built, error) = *response { Some((built, error)) } else { None }
+        let Response::Index(response) = response else {
+            return None;
+        };
+        if let IndexResponse::Progress(built, error) = *response {
+            Some((built, error))
+        } else {
+            None
+        }
     }
 
     /// Answers a node whose layout has this version.
@@ -213,35 +291,56 @@ impl Indexes {
         let fields = self.store.fields();
         let response = match request {
             IndexRequest::Search(search) => self.search(version, search).await,
-            IndexRequest::Progress(all) => {
-                Ok(IndexResponse::Progress(all.iter().map(|index| fields.built(index)).collect(), fields.failure()))
-            }
+            IndexRequest::Progress(all) => Ok(IndexResponse::Progress(
+                all.iter().map(|index| fields.built(index)).collect(),
+                fields.failure(),
+            )),
         };
-        response.map_or_else(Response::Refused, |response| Response::Index(Box::new(response)))
+        response.map_or_else(Response::Refused, |response| {
+            Response::Index(Box::new(response))
+        })
     }
 
     async fn search(&self, version: u64, search: Search) -> Result<IndexResponse, Why> {
         let view = self.control.view();
         let me = self.cluster.who.node;
         let partitions = search.partitions;
-        let known = view.bucket(search.index.bucket).filter(|_| self.cluster.is_serving()).ok_or(Why::NotYet)?;
-        let is_foreign =
-            |partition: &PartitionId| !view.assignment(*partition).reads(known.numbers).owners.contains(&me);
+        let known = view
+            .bucket(search.index.bucket)
+            .filter(|_| self.cluster.is_serving())
+            .ok_or(Why::NotYet)?;
+        let is_foreign = |partition: &PartitionId| {
+            !view
+                .assignment(*partition)
+                .reads(known.numbers)
+                .owners
+                .contains(&me)
+        };
         let foreign: Partitions = partitions.iter().filter(is_foreign).collect();
         let found = if foreign.is_empty() {
-            let turn = self.permits.rows_turn().await.map_err(|_busy| Why::NotYet)?;
+            let turn = self
+                .permits
+                .rows_turn()
+                .await
+                .map_err(|_busy| Why::NotYet)?;
             let keys = self.keys.clone();
             let store = Arc::clone(&self.store);
             let found = worker::block("searching an index", move || {
                 let _turn = turn;
                 keys.wait_for_whole_index().map(|()| store.search(&search))
             });
-            found.await.map_err(|error| PeerError::from(error).into_refusal())?
+            found
+                .await
+                .map_err(|error| PeerError::from(error).into_refusal())?
         } else {
             IndexResponse::Without(foreign)
         };
         // If a partition has moved, its rows may have been removed during the search.
-        if has_moved(&self.control.view(), version, partitions) { Err(Why::Stale) } else { Ok(found) }
+        if has_moved(&self.control.view(), version, partitions) {
+            Err(Why::Stale)
+        } else {
+            Ok(found)
+        }
     }
 
     /// How many indexes there are, and how many of them this machine has not built.
@@ -250,7 +349,9 @@ impl Indexes {
         self.control
             .state()
             .indexes()
-            .fold((0, 0), |(all, unbuilt), index| (all + 1, unbuilt + u64::from(is_unbuilt(&index))))
+            .fold((0, 0), |(all, unbuilt), index| {
+                (all + 1, unbuilt + u64::from(is_unbuilt(&index)))
+            })
     }
 
     fn finding(&self, me: Subject) -> Option<Finding> {
@@ -259,7 +360,12 @@ impl Indexes {
             self.store.fields().failure()?
         );
         let to_do = "Check the disk and its free space. The machine tries again every 10 s; `ringfort index ls BUCKET` shows how far it is.";
-        Some(Finding::new(Code::IndexFailing, me, cause, to_do.to_owned()))
+        Some(Finding::new(
+            Code::IndexFailing,
+            me,
+            cause,
+            to_do.to_owned(),
+        ))
     }
 }
 
@@ -278,7 +384,11 @@ impl Subsystem for Indexes {
                 "Disk space of this machine's indexes on fields.",
                 self.store.fields().bytes(),
             ),
-            gauge("ringfort_index_queries_total", "Queries by an index through this machine.", total(&self.queries)),
+            gauge(
+                "ringfort_index_queries_total",
+                "Queries by an index through this machine.",
+                total(&self.queries),
+            ),
             gauge(
                 "ringfort_index_failed_queries_total",
                 "Those of them that got an error.",
@@ -295,7 +405,8 @@ impl Subsystem for Indexes {
         Some(BundlePart::new("indexes", async {
             let (count, building) = self.counts();
             let fields = self.store.fields();
-            let [queries, failed] = [&self.queries, &self.failed_queries].map(|count| count.load(Ordering::Relaxed));
+            let [queries, failed] =
+                [&self.queries, &self.failed_queries].map(|count| count.load(Ordering::Relaxed));
             json!({ "count": count, "building": building, "bytes": fields.bytes(), "queries": queries, "failed": failed })
         }))
     }

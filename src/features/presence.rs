@@ -83,7 +83,12 @@ impl Tracked {
     }
 
     async fn lock(&self, id: &str) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        Some(self.stripes.get(checksum::crc32c(&[id.as_bytes()]) as usize % STRIPES)?.lock().await)
+        Some(
+            self.stripes
+                .get(checksum::crc32c(&[id.as_bytes()]) as usize % STRIPES)?
+                .lock()
+                .await,
+        )
     }
 }
 
@@ -124,7 +129,10 @@ impl Presence {
     fn tracked(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<Tracked>> {
         let mut buckets = self.buckets.lock();
         let view = self.control.view();
-        if let Some(tracked) = buckets.get(&bucket).filter(|tracked| view.bucket(tracked.rows).is_some()) {
+        if let Some(tracked) = buckets
+            .get(&bucket)
+            .filter(|tracked| view.bucket(tracked.rows).is_some())
+        {
             return Some(Arc::clone(tracked));
         }
         let tracked = Arc::new(Tracked {
@@ -133,7 +141,9 @@ impl Presence {
             table: Mutex::default(),
             roster: Mutex::default(),
             departures: Mutex::default(),
-            stripes: std::iter::repeat_with(Default::default).take(STRIPES).collect(),
+            stripes: std::iter::repeat_with(Default::default)
+                .take(STRIPES)
+                .collect(),
             heard_at: Mutex::default(),
             began: SteadyTime::now(),
             sweeps_from_ms: AtomicU64::new(u64::MAX),
@@ -141,25 +151,43 @@ impl Presence {
         buckets.insert(bucket, Arc::clone(&tracked));
         let this = Arc::clone(self);
         let kept = Arc::clone(&tracked);
-        worker::keep("presence sweeper", move || Arc::clone(&this).keep(Arc::clone(&kept)));
+        worker::keep("presence sweeper", move || {
+            Arc::clone(&this).keep(Arc::clone(&kept))
+        });
         Some(tracked)
     }
 
     /// Like `tracked`, by name. The first arrival may have just happened at another node.
     async fn find(self: &Arc<Self>, bucket: &str) -> Result<Option<Arc<Tracked>>, NodeError> {
-        let id = self.control.view_with_bucket(bucket).await?.named(bucket)?.id;
+        let id = self
+            .control
+            .view_with_bucket(bucket)
+            .await?
+            .named(bucket)?
+            .id;
         if self.tracked(id).is_none() {
             self.control.catch_up_if_possible().await;
         }
         Ok(self.tracked(id))
     }
 
-    async fn start(self: &Arc<Self>, caller: &Caller, bucket: &str) -> Result<Arc<Tracked>, NodeError> {
+    async fn start(
+        self: &Arc<Self>,
+        caller: &Caller,
+        bucket: &str,
+    ) -> Result<Arc<Tracked>, NodeError> {
         let _turn = self.starting.lock().await;
         let find = || Ok::<_, NodeError>(self.tracked(self.control.view().named(bucket)?.id));
         if find()?.is_none() {
             self.make_room(caller).await?;
-            self.control.submit(caller, Command::StartPresence { bucket: bucket.to_owned() }).await?;
+            self.control
+                .submit(
+                    caller,
+                    Command::StartPresence {
+                        bucket: bucket.to_owned(),
+                    },
+                )
+                .await?;
             self.control.group.catch_up().await?;
         }
         find()?.ok_or(NodeError::Busy)
@@ -176,7 +204,10 @@ impl Presence {
         value: Blob,
     ) -> Result<bool, NodeError> {
         if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
-            return Err(NodeError::OutOfRange { field: "ttl", reason: "it must be between 1s and 24h".to_owned() });
+            return Err(NodeError::OutOfRange {
+                field: "ttl",
+                reason: "it must be between 1s and 24h".to_owned(),
+            });
         }
         let tracked = match self.find(bucket).await? {
             Some(tracked) => tracked,
@@ -185,9 +216,18 @@ impl Presence {
         if !tracked.table.lock().has(id) {
             tracked.check_room(id, caller.share.as_deref())?;
         }
-        let row = Row { node: self.cluster.who.node, ttl_ms, since_ms: WallTime::now().as_millis(), value };
+        let row = Row {
+            node: self.cluster.who.node,
+            ttl_ms,
+            since_ms: WallTime::now().as_millis(),
+            value,
+        };
         self.renewals.fetch_add(1, Ordering::Relaxed);
-        if tracked.table.lock().renew(id, &row, SteadyTime::now().as_millis()) {
+        if tracked
+            .table
+            .lock()
+            .renew(id, &row, SteadyTime::now().as_millis())
+        {
             return Ok(false);
         }
         if let Some(share) = &caller.share {
@@ -195,7 +235,10 @@ impl Presence {
         }
         let _turn = tracked.lock(id).await;
         // Again, because the entry may have ended during a long wait for the lock.
-        tracked.table.lock().renew(id, &row, SteadyTime::now().as_millis());
+        tracked
+            .table
+            .lock()
+            .renew(id, &row, SteadyTime::now().as_millis());
         tracked.table.lock().begin_check(id);
         let replaced = Box::pin(self.fulfil(&tracked, id, Intent::Hold(row.clone()))).await?;
         tracked.table.lock().stored(id, &row);
@@ -204,13 +247,22 @@ impl Presence {
 
     /// Ends the presence of an id at all nodes.
     pub async fn sign_off(self: &Arc<Self>, bucket: &str, id: &str) -> Result<(), NodeError> {
-        let Some(tracked) = self.find(bucket).await? else { return Ok(()) };
-        let rows = Box::pin(self.fulfil(&tracked, id, Intent::Remove)).await?.unwrap_or_default();
+        let Some(tracked) = self.find(bucket).await? else {
+            return Ok(());
+        };
+        let rows = Box::pin(self.fulfil(&tracked, id, Intent::Remove))
+            .await?
+            .unwrap_or_default();
         self.signed_off(tracked.bucket, id);
         // The watch also notifies them, but a renewal that arrives before it would write nothing.
-        let others =
-            rows.iter().map(|row| row.node).filter(|node| *node != self.cluster.who.node && self.cluster.is_up(*node));
-        let notice = || Request::SignedOff { bucket: tracked.bucket, id: id.to_owned() };
+        let others = rows
+            .iter()
+            .map(|row| row.node)
+            .filter(|node| *node != self.cluster.who.node && self.cluster.is_up(*node));
+        let notice = || Request::SignedOff {
+            bucket: tracked.bucket,
+            id: id.to_owned(),
+        };
         join_all(others.map(|node| self.cluster.request(node, notice(), ANSWER_BUDGET))).await;
         Ok(())
     }
@@ -218,26 +270,51 @@ impl Presence {
     /// Records a departure through this node or another.
     pub fn signed_off(&self, bucket: BucketId, id: &str) {
         let tracked = self.buckets.lock().get(&bucket).cloned();
-        tracked.inspect(|tracked| tracked.table.lock().signed_off(id, SteadyTime::now().as_millis()));
+        tracked.inspect(|tracked| {
+            tracked
+                .table
+                .lock()
+                .signed_off(id, SteadyTime::now().as_millis())
+        });
     }
 
     /// How long a node has been silent; none while it is up.
     fn away_ms(&self, tracked: &Tracked, node: NodeId) -> Option<u64> {
-        let heard_at = || tracked.heard_at.lock().get(&node).copied().unwrap_or(tracked.began);
+        let heard_at = || {
+            tracked
+                .heard_at
+                .lock()
+                .get(&node)
+                .copied()
+                .unwrap_or(tracked.began)
+        };
         (!self.cluster.is_up(node)).then(|| time::millis(heard_at().elapsed()))
     }
 
     /// Reads the rows of an id and writes them if needed. After a write it returns the previous rows.
-    async fn fulfil(&self, tracked: &Tracked, id: &str, wish: Intent) -> Result<Option<Vec<Row>>, NodeError> {
+    async fn fulfil(
+        &self,
+        tracked: &Tracked,
+        id: &str,
+        wish: Intent,
+    ) -> Result<Option<Vec<Row>>, NodeError> {
         let key = tracked.index_key(id)?;
         let stored = self.keys.read_key(&key, None).await?.unwrap_or_default();
-        let Some(Write { replaces, row }) = presence::plan(&stored, &wish, |node| self.away_ms(tracked, node)) else {
+        let Some(Write { replaces, row }) =
+            presence::plan(&stored, &wish, |node| self.away_ms(tracked, node))
+        else {
             return Ok(None);
         };
-        let put = |row: Row| Action::Put { content_type: String::new(), body: Blob(row.encode().into()), ttl_ms: None };
+        let put = |row: Row| Action::Put {
+            content_type: String::new(),
+            body: Blob(row.encode().into()),
+            ttl_ms: None,
+        };
         let bucket = presence::rows_bucket(tracked.bucket);
         let action = row.map_or(Action::Delete, put);
-        self.keys.replace_internal(&bucket, &key, action, replaces).await?;
+        self.keys
+            .replace_internal(&bucket, &key, action, replaces)
+            .await?;
         self.writes.fetch_add(1, Ordering::Relaxed);
         Ok(Some(Row::all_of(&stored)))
     }
@@ -248,25 +325,47 @@ impl Subsystem for Presence {
         let level = |(name, bucket): (&String, &Bucket)| {
             let tracked = self.buckets.lock().get(&bucket.id)?.clone();
             let count = tracked.roster.lock().as_ref()?.size();
-            Some((Series::new("devices", ("bucket", name), PRESENT, Measure::ClusterLevel), count as u64))
+            Some((
+                Series::new("devices", ("bucket", name), PRESENT, Measure::ClusterLevel),
+                count as u64,
+            ))
         };
-        self.control.state().visible_buckets().filter_map(level).collect()
+        self.control
+            .state()
+            .visible_buckets()
+            .filter_map(level)
+            .collect()
     }
 
     fn gauges(&self) -> Vec<Gauge> {
         let buckets: Vec<_> = self.buckets.lock().values().cloned().collect();
-        let sum = |count: fn(&Tracked) -> usize| buckets.iter().map(|tracked| count(tracked) as u64).sum();
+        let sum = |count: fn(&Tracked) -> usize| {
+            buckets.iter().map(|tracked| count(tracked) as u64).sum()
+        };
         let gauge = |name, help, value| Gauge { name, help, value };
-        let total = |name, help, count: &AtomicU64| gauge(name, help, count.load(Ordering::Relaxed));
+        let total =
+            |name, help, count: &AtomicU64| gauge(name, help, count.load(Ordering::Relaxed));
         vec![
             gauge(
                 "ringfort_presence_ids",
                 "Ids that are present in the cluster.",
                 sum(|it| it.roster.lock().as_ref().map_or(0, Roster::size)),
             ),
-            gauge("ringfort_presence_ids_here", "Ids that renew at this machine.", sum(|it| it.table.lock().count())),
-            total("ringfort_presence_renewals_total", "Arrivals and renewals.", &self.renewals),
-            total("ringfort_presence_writes_total", "Arrivals, changes and departures that were stored.", &self.writes),
+            gauge(
+                "ringfort_presence_ids_here",
+                "Ids that renew at this machine.",
+                sum(|it| it.table.lock().count()),
+            ),
+            total(
+                "ringfort_presence_renewals_total",
+                "Arrivals and renewals.",
+                &self.renewals,
+            ),
+            total(
+                "ringfort_presence_writes_total",
+                "Arrivals, changes and departures that were stored.",
+                &self.writes,
+            ),
             total(
                 "ringfort_presence_failures_total",
                 "Departures and readings of all ids that failed, and are tried again.",

@@ -114,31 +114,52 @@ impl Queue {
 }
 
 /// Checks the caller's access, treating a group like a key. A request without a group needs access to the whole queue.
-pub fn check_access(caller: &Caller, need: Need, queue: &str, group: Option<&str>) -> Result<(), NodeError> {
+pub fn check_access(
+    caller: &Caller,
+    need: Need,
+    queue: &str,
+    group: Option<&str>,
+) -> Result<(), NodeError> {
     let (target, why) = match group {
         _ if caller.is_app() => (Target::Prefix(b""), "this queue is outside"),
         Some(group) => (Target::Key(group.as_bytes()), "this group is outside"),
-        None => (Target::Prefix(b""), "without a `group` this needs the whole queue"),
+        None => (
+            Target::Prefix(b""),
+            "without a `group` this needs the whole queue",
+        ),
     };
     caller.check(need)?;
-    if caller.reaches(need, queue, target) { Ok(()) } else { Err(caller.out_of_reach(why)) }
+    if caller.reaches(need, queue, target) {
+        Ok(())
+    } else {
+        Err(caller.out_of_reach(why))
+    }
 }
 
 /// Turns `NoSuchBucket` into `NoSuchQueue`, because the former's message suggests creating a bucket of the wrong kind.
 fn as_queue_error(name: &str, error: NodeError) -> NodeError {
     if matches!(error, NodeError::NoSuchBucket { .. }) {
-        NodeError::NoSuchQueue { name: name.to_owned() }
+        NodeError::NoSuchQueue {
+            name: name.to_owned(),
+        }
     } else {
         error
     }
 }
 
 fn corrupt_row_error() -> NodeError {
-    NodeError::Corrupt { detail: "a value in this queue is not a group of jobs".to_owned() }
+    NodeError::Corrupt {
+        detail: "a value in this queue is not a group of jobs".to_owned(),
+    }
 }
 
 impl Queues {
-    pub fn new(runtime: &Runtime, keys: Keys, watches: Arc<Watches>, indexes: Arc<Indexes>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        keys: Keys,
+        watches: Arc<Watches>,
+        indexes: Arc<Indexes>,
+    ) -> Self {
         Self {
             control: runtime.control.clone(),
             outcomes: runtime.outcomes.clone(),
@@ -148,7 +169,9 @@ impl Queues {
             clock: runtime.clock.clone(),
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
-            due: DueRows::new(runtime, keys.clone(), |_, value| Row::decode(value).is_some()),
+            due: DueRows::new(runtime, keys.clone(), |_, value| {
+                Row::decode(value).is_some()
+            }),
             keys,
             watches,
             indexes,
@@ -167,11 +190,17 @@ impl Queues {
 
     /// Returns the queue with this name. Fails if the bucket is missing or of another kind.
     pub async fn by_name(&self, name: &str) -> Result<Arc<Queue>, NodeError> {
-        let view = self.control.view_with_bucket(name).await.map_err(|error| as_queue_error(name, error))?;
+        let view = self
+            .control
+            .view_with_bucket(name)
+            .await
+            .map_err(|error| as_queue_error(name, error))?;
         let bucket = view.of_any_kind(name)?;
         if bucket.definition.kind != Kind::Queue {
             let kind = bucket.definition.kind.name();
-            let why = format!("bucket `{name}` is of kind {kind}; create a queue with `ringfort queue create NAME`");
+            let why = format!(
+                "bucket `{name}` is of kind {kind}; create a queue with `ringfort queue create NAME`"
+            );
             return Err(Reason::Conflict.because(why).into());
         }
         Ok(self.get_or_init_queue(name, bucket.id))
@@ -189,13 +218,21 @@ impl Queues {
             asked_ms: AtomicU64::new(self.cluster.time_ms()),
             scan: Arc::default(),
         };
-        Arc::clone(self.by_id.lock().entry(id).or_insert_with(|| Arc::new(new())))
+        Arc::clone(
+            self.by_id
+                .lock()
+                .entry(id)
+                .or_insert_with(|| Arc::new(new())),
+        )
     }
 
     /// All queues except those that are being restored.
     fn open_queues(&self) -> Vec<Arc<Queue>> {
         let view = self.control.view();
-        let queues = view.state.visible_buckets().filter(|(_, bucket)| bucket.definition.kind == Kind::Queue);
+        let queues = view
+            .state
+            .visible_buckets()
+            .filter(|(_, bucket)| bucket.definition.kind == Kind::Queue);
         queues
             .filter(|(name, _)| view.check_open(name).is_ok())
             .map(|(name, it)| self.get_or_init_queue(name, it.id))
@@ -229,7 +266,9 @@ impl Queues {
         key: &str,
         done: Option<Tag>,
     ) -> Result<(), NodeError> {
-        let Some(share) = caller.share.as_ref().filter(|share| share.is_of_device()) else { return Ok(()) };
+        let Some(share) = caller.share.as_ref().filter(|share| share.is_of_device()) else {
+            return Ok(());
+        };
         if caller.is_app() && done.is_none() {
             return match Box::pin(self.excess_bytes(queue, key)).await? {
                 0 => Ok(()),
@@ -237,9 +276,21 @@ impl Queues {
             };
         }
 
-        let value = Box::pin(self.keys.strong().read(&self.by_name(queue).await?.key(key)?)).await?;
-        let row = value.as_ref().and_then(|it| it.live(0)).map_or(&[][..], |(_, body)| &body.0);
-        let ends_a_job = |row: Row| row.jobs.iter().any(|job| done.is_some() && job.take == done && !job.failed);
+        let value = Box::pin(
+            self.keys
+                .strong()
+                .read(&self.by_name(queue).await?.key(key)?),
+        )
+        .await?;
+        let row = value
+            .as_ref()
+            .and_then(|it| it.live(0))
+            .map_or(&[][..], |(_, body)| &body.0);
+        let ends_a_job = |row: Row| {
+            row.jobs
+                .iter()
+                .any(|job| done.is_some() && job.take == done && !job.failed)
+        };
         if row.len() <= UNCHARGED_ROW_BYTES || Row::decode(row).is_some_and(ends_a_job) {
             return Ok(());
         }
@@ -251,7 +302,9 @@ impl Queues {
     pub async fn excess_bytes(&self, queue: &str, group: &str) -> Result<usize, NodeError> {
         let key = self.by_name(queue).await?.key(group)?;
         let excess = |value: Option<&Sibling>| {
-            value.and_then(|it| it.live(0)).map_or(0, |(_, row)| row.0.len().saturating_sub(UNCHARGED_ROW_BYTES))
+            value.and_then(|it| it.live(0)).map_or(0, |(_, row)| {
+                row.0.len().saturating_sub(UNCHARGED_ROW_BYTES)
+            })
         };
 
         if self.keys.owns(&key)
@@ -274,7 +327,10 @@ impl Queues {
     ) -> Result<PutJobResponse, NodeError> {
         let queue = self.by_name(queue).await?;
         let name = once.map(|once| OpId(u128::from_le_bytes(checksum::sha256_16(&[once]))));
-        let job = NewJob { name, ..options.build_job(content_type, body)? };
+        let job = NewJob {
+            name,
+            ..options.build_job(content_type, body)?
+        };
 
         self.disk.check_space()?;
         if let Some(ttl_ms) = job.ttl_ms
@@ -284,10 +340,18 @@ impl Queues {
             return Err(NodeError::ClockDisputed);
         }
 
-        let random = || rng::u128().map_err(|source| NodeError::Io { doing: "naming a job", source });
+        let random = || {
+            rng::u128().map_err(|source| NodeError::Io {
+                doing: "naming a job",
+                source,
+            })
+        };
         let key = match &options.group {
             Some(group) => group.clone(),
-            None => format!("{UNGROUPED_PREFIX}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
+            None => format!(
+                "{UNGROUPED_PREFIX}{:032x}",
+                name.map_or_else(random, |name| Ok(name.0))?
+            ),
         };
         let row_key = queue.key(&key)?;
         if options.group.is_none() && name.is_none() {
@@ -296,19 +360,40 @@ impl Queues {
 
         let reply = match (parent_run, options.device) {
             (Some(run), _) => Box::pin(self.put_from_job(run, &queue, &key, job)).await?,
-            (None, Some(device)) => self.apply_step(&row_key, Step::PutByDevice(job, device)).await?,
+            (None, Some(device)) => {
+                self.apply_step(&row_key, Step::PutByDevice(job, device))
+                    .await?
+            }
             (None, None) => self.apply_step(&row_key, Step::Put(job)).await?,
         };
 
-        let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
-        self.puts.fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
-        self.record_outcome(&queue, NEW_JOBS, if reply.is_a_change() { OK } else { "duplicate" }, 1);
-        Ok(PutJobResponse { id: JobId { job, key }.to_string(), duplicate: !reply.is_a_change() })
+        let (Reply::Put(job) | Reply::Duplicate(job)) = reply else {
+            return Err(NodeError::Unknown);
+        };
+        self.puts
+            .fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
+        self.record_outcome(
+            &queue,
+            NEW_JOBS,
+            if reply.is_a_change() { OK } else { "duplicate" },
+            1,
+        );
+        Ok(PutJobResponse {
+            id: JobId { job, key }.to_string(),
+            duplicate: !reply.is_a_change(),
+        })
     }
 
     /// Applies a worker's report, such as done, failed or a lease extension, to the job that the receipt names.
-    pub async fn report(&self, queue: &Queue, receipt: &Receipt, report: Report) -> Result<(), NodeError> {
-        self.apply_report(queue, receipt, report, None).await.map(drop)
+    pub async fn report(
+        &self,
+        queue: &Queue,
+        receipt: &Receipt,
+        report: Report,
+    ) -> Result<(), NodeError> {
+        self.apply_report(queue, receipt, report, None)
+            .await
+            .map(drop)
     }
 
     /// With `next`, the same proposal also leases the next job of the group.
@@ -320,7 +405,9 @@ impl Queues {
         next: Option<LeaseTerms>,
     ) -> Result<Reply, NodeError> {
         match &mut report {
-            Report::Fail { error, delay_ms, .. } => {
+            Report::Fail {
+                error, delay_ms, ..
+            } => {
                 options::check_duration("delay", *delay_ms)?;
                 error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
             }
@@ -335,13 +422,28 @@ impl Queues {
         let is_release = matches!(report, Report::Release | Report::Defer { .. });
         let ends_try = is_failure || matches!(report, Report::Done);
         let step = match next {
-            Some(next) => Step::ReportAndTake { job: id.job, take: *take, report, next },
-            None => Step::Report { job: id.job, take: *take, report },
+            Some(next) => Step::ReportAndTake {
+                job: id.job,
+                take: *take,
+                report,
+                next,
+            },
+            None => Step::Report {
+                job: id.job,
+                take: *take,
+                report,
+            },
         };
         let reply = self.apply_step(&queue.key(&id.key)?, step).await?;
 
-        self.releases.fetch_add((is_release && reply.is_a_change()).into(), Ordering::Relaxed);
-        self.failures.fetch_add((is_failure && reply.is_a_change()).into(), Ordering::Relaxed);
+        self.releases.fetch_add(
+            (is_release && reply.is_a_change()).into(),
+            Ordering::Relaxed,
+        );
+        self.failures.fetch_add(
+            (is_failure && reply.is_a_change()).into(),
+            Ordering::Relaxed,
+        );
         self.record_outcome(
             queue,
             JOB_TRIES,
@@ -361,8 +463,17 @@ impl Queues {
         }
     }
 
-    fn record_outcome(&self, queue: &Queue, activity: &'static str, result: &'static str, count: u64) {
-        self.outcomes.add(&Outcome::new(activity, ("queue", &queue.name), result), count);
+    fn record_outcome(
+        &self,
+        queue: &Queue,
+        activity: &'static str,
+        result: &'static str,
+        count: u64,
+    ) {
+        self.outcomes.add(
+            &Outcome::new(activity, ("queue", &queue.name), result),
+            count,
+        );
     }
 
     /// Advances a row to the current time, then archives or purges its dead jobs.
@@ -377,13 +488,29 @@ impl Queues {
         let mut control_changes = self.control.watch_index();
         loop {
             let open = self.open_queues();
-            self.by_id.lock().retain(|id, _| open.iter().any(|queue| queue.id == *id));
-            self.latest_counts.lock().retain(|name, _| open.iter().any(|queue| queue.name == *name));
-            self.blocked_groups.lock().retain(|name, _| open.iter().any(|queue| queue.name == *name));
+            self.by_id
+                .lock()
+                .retain(|id, _| open.iter().any(|queue| queue.id == *id));
+            self.latest_counts
+                .lock()
+                .retain(|name, _| open.iter().any(|queue| queue.name == *name));
+            self.blocked_groups
+                .lock()
+                .retain(|name, _| open.iter().any(|queue| queue.name == *name));
 
-            let finders: Vec<_> = open.iter().map(|queue| self.due.finder_for(queue.id)).collect();
-            let searches = finders.iter().map(|finder| finder.run(|key| Arc::clone(&self).advance_row(key.clone())));
-            let queues_unchanged = || self.open_queues().iter().map(|it| it.id).eq(open.iter().map(|it| it.id));
+            let finders: Vec<_> = open
+                .iter()
+                .map(|queue| self.due.finder_for(queue.id))
+                .collect();
+            let searches = finders
+                .iter()
+                .map(|finder| finder.run(|key| Arc::clone(&self).advance_row(key.clone())));
+            let queues_unchanged = || {
+                self.open_queues()
+                    .iter()
+                    .map(|it| it.id)
+                    .eq(open.iter().map(|it| it.id))
+            };
             tokio::select! {
                 () = self.stopping.begun() => return,
                 () = async { while queues_unchanged() && control_changes.changed().await.is_ok() {} } => {}
@@ -403,33 +530,59 @@ impl Queues {
         if node == self.cluster.who.node {
             return self.handle_request(queue, request).await;
         }
-        match self.cluster.request(node, Request::Queue(queue, request), timeout).await {
+        match self
+            .cluster
+            .request(node, Request::Queue(queue, request), timeout)
+            .await
+        {
             Some(Response::Queue(response)) => *response,
             _ => QueueResponse::NotNow,
         }
     }
 
     /// Handles a request from another node or this one.
-    pub async fn handle_request(self: &Arc<Self>, id: BucketId, request: QueueRequest) -> QueueResponse {
+    pub async fn handle_request(
+        self: &Arc<Self>,
+        id: BucketId,
+        request: QueueRequest,
+    ) -> QueueResponse {
         let known = self.by_id.lock().get(&id).cloned();
         let queue = known.or_else(|| self.open_queues().into_iter().find(|queue| queue.id == id));
-        let Some(queue) = queue else { return QueueResponse::NotNow };
+        let Some(queue) = queue else {
+            return QueueResponse::NotNow;
+        };
         if !self.cluster.is_serving() {
             return QueueResponse::NotNow;
         }
 
         let response = match request {
-            QueueRequest::Offer { now_ms, limit } => self.offer(&queue, now_ms, limit).await.map(QueueResponse::Offer),
-            QueueRequest::Wait { now_ms } => self.wait_for_offer(&queue, now_ms).await.map(|()| QueueResponse::Waited),
+            QueueRequest::Offer { now_ms, limit } => self
+                .offer(&queue, now_ms, limit)
+                .await
+                .map(QueueResponse::Offer),
+            QueueRequest::Wait { now_ms } => self
+                .wait_for_offer(&queue, now_ms)
+                .await
+                .map(|()| QueueResponse::Waited),
             QueueRequest::Charge { device, bytes } => Ok(self.handle_charge(device, bytes)),
-            QueueRequest::Count { partitions, is_wanted_now } => {
+            QueueRequest::Count {
+                partitions,
+                is_wanted_now,
+            } => {
                 // Respond before the requester times out, or this node would appear unresponsive. A slower scan
                 // continues in the background, and its result serves the next request.
                 let budget = OPERATION_BUDGET * 4 / 5;
-                let count =
-                    worker::spawn("counting jobs", Arc::clone(self).count_locally(queue, partitions, is_wanted_now));
-                let counts = tokio::time::timeout(budget, count).await.ok().and_then(Result::ok);
-                counts.unwrap_or(Err(NodeError::TooSlow { budget })).map(QueueResponse::Counted)
+                let count = worker::spawn(
+                    "counting jobs",
+                    Arc::clone(self).count_locally(queue, partitions, is_wanted_now),
+                );
+                let counts = tokio::time::timeout(budget, count)
+                    .await
+                    .ok()
+                    .and_then(Result::ok);
+                counts
+                    .unwrap_or(Err(NodeError::TooSlow { budget }))
+                    .map(QueueResponse::Counted)
             }
         };
         response

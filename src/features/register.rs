@@ -67,7 +67,11 @@ pub struct Counts {
 
 #[derive(Debug)]
 pub enum Take {
-    Taken { fence: u64, etag: String, state: Option<Stored> },
+    Taken {
+        fence: u64,
+        etag: String,
+        state: Option<Stored>,
+    },
     Held(Box<IdView>),
 }
 
@@ -105,7 +109,13 @@ struct Found {
 }
 
 fn floor_of(view: &View, key: &IndexKey) -> u64 {
-    view.state.sections.fences.floors.get(&key.bucket()).copied().unwrap_or(0)
+    view.state
+        .sections
+        .fences
+        .floors
+        .get(&key.bucket())
+        .copied()
+        .unwrap_or(0)
 }
 
 fn register<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeError> {
@@ -114,28 +124,45 @@ fn register<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeError> {
         return Ok(bucket);
     }
     let kind = bucket.definition.kind.name();
-    Err(Reason::Invalid.because(format!("bucket `{name}` is of kind {kind}; create one with `--kind register`")).into())
+    Err(Reason::Invalid
+        .because(format!(
+            "bucket `{name}` is of kind {kind}; create one with `--kind register`"
+        ))
+        .into())
 }
 
 fn from_json<T: serde::de::DeserializeOwned>(value: &Sibling) -> Result<T, NodeError> {
     let body = value.live(0).map_or(&[][..], |(_, body)| &body.0);
-    serde_json::from_slice(body)
-        .map_err(|error| NodeError::Corrupt { detail: format!("no row of a register: {error}") })
+    serde_json::from_slice(body).map_err(|error| NodeError::Corrupt {
+        detail: format!("no row of a register: {error}"),
+    })
 }
 
 fn put_json(value: &impl serde::Serialize) -> Action {
     let body = Blob(serde_json::to_vec(value).unwrap_or_default().into());
-    Action::Put { content_type: "application/json".to_owned(), body, ttl_ms: None }
+    Action::Put {
+        content_type: "application/json".to_owned(),
+        body,
+        ttl_ms: None,
+    }
 }
 
 /// Ends the retries of a request whose row keeps changing.
 fn check_time(began: SteadyTime) -> Result<(), NodeError> {
-    if SteadyTime::now() < began + OPERATION_BUDGET { Ok(()) } else { Err(NodeError::Busy) }
+    if SteadyTime::now() < began + OPERATION_BUDGET {
+        Ok(())
+    } else {
+        Err(NodeError::Busy)
+    }
 }
 
 impl Registers {
     pub fn new(runtime: &Runtime, keys: Keys, tasks: Arc<TaskService>) -> Self {
-        let programs = Programs::new(Arc::clone(&runtime.control), tasks, runtime.cluster.who.name.clone());
+        let programs = Programs::new(
+            Arc::clone(&runtime.control),
+            tasks,
+            runtime.cluster.who.name.clone(),
+        );
         Self {
             control: runtime.control.clone(),
             outcomes: runtime.outcomes.clone(),
@@ -151,22 +178,44 @@ impl Registers {
     }
 
     async fn index_key(&self, name: &str, id: &Key) -> Result<IndexKey, NodeError> {
-        Ok(IndexKey::new(register(&*self.control.view_with_bucket(name).await?, name)?.id, id))
+        Ok(IndexKey::new(
+            register(&*self.control.view_with_bucket(name).await?, name)?.id,
+            id,
+        ))
     }
 
     async fn find(&self, name: &str, id: &Key) -> Result<Found, NodeError> {
         let key = self.index_key(name, id).await?;
         let value = self.keys.strong().read(&key).await?;
         let view = self.control.view();
-        let row = value.as_ref().map(from_json).transpose()?.unwrap_or_default();
-        Ok(Found { floor: floor_of(&view, &key), view, key, etag: value.map(|value| operation::etag(value.dot)), row })
+        let row = value
+            .as_ref()
+            .map(from_json)
+            .transpose()?
+            .unwrap_or_default();
+        Ok(Found {
+            floor: floor_of(&view, &key),
+            view,
+            key,
+            etag: value.map(|value| operation::etag(value.dot)),
+            row,
+        })
     }
 
     /// Stores the row, and returns its ETag; none if it has changed since it was found.
     async fn replace(&self, name: &str, found: &Found) -> Result<Option<String>, NodeError> {
         let if_match = found.etag.clone().map(|etag| vec![etag]);
-        let options = WriteOptions { if_absent: if_match.is_none(), if_match, ..WriteOptions::default() };
-        let update = self.keys.update_of(register(&found.view, name)?, &found.key, put_json(&found.row), options)?;
+        let options = WriteOptions {
+            if_absent: if_match.is_none(),
+            if_match,
+            ..WriteOptions::default()
+        };
+        let update = self.keys.update_of(
+            register(&found.view, name)?,
+            &found.key,
+            put_json(&found.row),
+            options,
+        )?;
         match Box::pin(self.keys.write_strong(&found.key, update)).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
             // With a new floor its fence is void already, and a lost row may have had the same.
@@ -177,7 +226,13 @@ impl Registers {
 
     /// Gives an id to a `Life`, unless another that is still running holds it. Safe to retry: the holder gets the same
     /// fence.
-    pub async fn take(&self, caller: &Caller, name: &str, id: &Key, life: &Life) -> Result<Take, NodeError> {
+    pub async fn take(
+        &self,
+        caller: &Caller,
+        name: &str,
+        id: &Key,
+        life: &Life,
+    ) -> Result<Take, NodeError> {
         let began = SteadyTime::now();
         let own = life.to_string();
         if !caller.may(Need::Data) {
@@ -187,11 +242,18 @@ impl Registers {
             let mut found = self.find(name, id).await?;
             self.programs.enrol(life, &own, found.key.bucket()).await?;
             let holder = found.row.holder(found.floor);
-            if let Some((_, etag)) = holder.filter(|holder| *holder == own).zip(found.etag.clone()) {
+            if let Some((_, etag)) = holder
+                .filter(|holder| *holder == own)
+                .zip(found.etag.clone())
+            {
                 // A release of this holder may have timed out, and must not take effect after this grant.
                 let settled = Box::pin(self.keys.strong().read_settled(&found.key)).await?;
                 if settled.is_some_and(|value| operation::etag(value.dot) == etag) {
-                    return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
+                    return Ok(Take::Taken {
+                        fence: found.row.fence,
+                        etag,
+                        state: found.row.state(),
+                    });
                 }
                 check_time(began)?;
                 continue;
@@ -200,7 +262,9 @@ impl Registers {
                 && let Some(silent_ms) = Box::pin(self.programs.challenge(holder)).await?
             {
                 let mut view = self.view_of(id, &found).await;
-                view.holder.iter_mut().for_each(|holder| holder.silent_ms = Some(silent_ms));
+                view.holder
+                    .iter_mut()
+                    .for_each(|holder| holder.silent_ms = Some(silent_ms));
                 return Ok(Take::Held(Box::new(view)));
             }
             let is_takeover = holder.is_some();
@@ -210,10 +274,18 @@ impl Registers {
                 counts.takes += 1;
                 counts.takeovers += u64::from(is_takeover);
                 self.outcomes.add(
-                    &Outcome::new("granted ids", ("register", name), if is_takeover { "taken_over" } else { "free" }),
+                    &Outcome::new(
+                        "granted ids",
+                        ("register", name),
+                        if is_takeover { "taken_over" } else { "free" },
+                    ),
                     1,
                 );
-                return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
+                return Ok(Take::Taken {
+                    fence: found.row.fence,
+                    etag,
+                    state: found.row.state(),
+                });
             }
             check_time(began)?;
         }
@@ -233,17 +305,29 @@ impl Registers {
         let began = SteadyTime::now();
         loop {
             let mut found = self.find(name, id).await?;
-            let Some(etag) = found.etag.clone().filter(|_| found.row.may_save(fence, found.floor)) else {
+            let Some(etag) = found
+                .etag
+                .clone()
+                .filter(|_| found.row.may_save(fence, found.floor))
+            else {
                 Box::pin(self.drop_oldest_refused(&found.key, fence, &state)).await?;
-                let kept = Box::pin(self.keep(&found.key, caller.name.to_string(), fence, &state)).await?;
+                let kept =
+                    Box::pin(self.keep(&found.key, caller.name.to_string(), fence, &state)).await?;
                 let mut counts = self.counts.lock();
                 counts.refused += 1;
                 counts.last_refused = Some((name.to_owned(), SteadyTime::now()));
-                return Ok(Save::Fenced { fence: found.row.fence, kept });
+                return Ok(Save::Fenced {
+                    fence: found.row.fence,
+                    kept,
+                });
             };
             if !if_match.iter().any(|named| named == "*" || *named == etag) {
                 let is_repeat = found.row.state().as_ref() == Some(&state);
-                return Ok(if is_repeat { Save::Saved { etag } } else { Save::Changed { etag } });
+                return Ok(if is_repeat {
+                    Save::Saved { etag }
+                } else {
+                    Save::Changed { etag }
+                });
             }
             found.row.set_state(Some(&state));
             if let Some(etag) = self.replace(name, &found).await? {
@@ -255,14 +339,26 @@ impl Registers {
     }
 
     /// Safe to retry.
-    pub async fn let_go(&self, name: &str, id: &Key, fence: u64, drops_state: bool) -> Result<Release, NodeError> {
+    pub async fn let_go(
+        &self,
+        name: &str,
+        id: &Key,
+        fence: u64,
+        drops_state: bool,
+    ) -> Result<Release, NodeError> {
         let began = SteadyTime::now();
         loop {
             let mut found = self.find(name, id).await?;
             let row = &mut found.row;
             if !row.may_save(fence, found.floor) {
-                let is_repeat = fence == row.fence && fence > found.floor && !(drops_state && row.size().is_some());
-                return Ok(if is_repeat { Release::Done } else { Release::Fenced { fence: row.fence } });
+                let is_repeat = fence == row.fence
+                    && fence > found.floor
+                    && !(drops_state && row.size().is_some());
+                return Ok(if is_repeat {
+                    Release::Done
+                } else {
+                    Release::Fenced { fence: row.fence }
+                });
             }
             row.free();
             if drops_state {
@@ -293,9 +389,21 @@ impl Registers {
     }
 
     /// Runs before the change. It names the id by its hash, because ids may identify people.
-    async fn audit(&self, caller: &Caller, does: &str, name: &str, id: &Key) -> Result<(), NodeError> {
+    async fn audit(
+        &self,
+        caller: &Caller,
+        does: &str,
+        name: &str,
+        id: &Key,
+    ) -> Result<(), NodeError> {
         let hash = ring::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
         let words = format!("{does} in register `{name}` (id {hash:016x})");
-        self.control.record_audit(caller, AuditAction::WriteData.on(ResourceKind::Bucket, name), words).await
+        self.control
+            .record_audit(
+                caller,
+                AuditAction::WriteData.on(ResourceKind::Bucket, name),
+                words,
+            )
+            .await
     }
 }

@@ -109,7 +109,11 @@ struct Fed {
 
 fn feeds_of(state: &State, sink: &Sink) -> Vec<Fed> {
     let fed = |(bucket, feed): (&String, &sink::Feed)| {
-        Some(Fed { bucket: bucket.clone(), id: feed.id, log: state.log_id(bucket)? })
+        Some(Fed {
+            bucket: bucket.clone(),
+            id: feed.id,
+            log: state.log_id(bucket)?,
+        })
     };
     sink.feeds.iter().filter_map(fed).collect()
 }
@@ -126,7 +130,9 @@ pub fn may_define(caller: &Caller) -> bool {
 /// Hides the cluster's internal sinks by reporting them as not found.
 pub fn check_name(name: &str) -> Result<(), NodeError> {
     if name.starts_with('~') {
-        Err(Reason::NotFound.because(format!("there is no sink `{name}`")).into())
+        Err(Reason::NotFound
+            .because(format!("there is no sink `{name}`"))
+            .into())
     } else {
         Ok(())
     }
@@ -158,25 +164,38 @@ impl SinkService {
     }
 
     /// Creates or changes a sink.
-    pub async fn put(&self, caller: &Caller, name: &str, document: Document) -> Result<Defined, NodeError> {
+    pub async fn put(
+        &self,
+        caller: &Caller,
+        name: &str,
+        document: Document,
+    ) -> Result<Defined, NodeError> {
         caller.check(Need::Data)?;
         let definition = document.parse()?;
         let authorization = document.authorization(&definition)?;
         self.control.group.catch_up().await?;
         let view = self.control.view();
         let mut made = None;
-        document.buckets.iter().try_for_each(|bucket| view.named(bucket).map(drop))?;
+        document
+            .buckets
+            .iter()
+            .try_for_each(|bucket| view.named(bucket).map(drop))?;
         let known = view.state.sink(name).ok();
         if let Some(url) = definition.http_url() {
-            Endpoint::new(url, &self.settings.borrow().may_call).map_err(|why| invalid("to", why))?;
+            Endpoint::new(url, &self.settings.borrow().may_call)
+                .map_err(|why| invalid("to", why))?;
             if document.secret.is_none() && known.is_none_or(|known| known.secret.is_none()) {
-                let key = rng::array::<32>().map_err(|source| NodeError::Io { doing: "making a secret", source })?;
+                let key = rng::array::<32>().map_err(|source| NodeError::Io {
+                    doing: "making a secret",
+                    source,
+                })?;
                 made = Some(sink::secret_of(&key));
             }
         }
         if let Some(known) = known {
-            let left_out =
-                feeds_of(&view.state, known).into_iter().filter(|fed| !document.buckets.contains(&fed.bucket));
+            let left_out = feeds_of(&view.state, known)
+                .into_iter()
+                .filter(|fed| !document.buckets.contains(&fed.bucket));
             for fed in left_out {
                 self.check_delivered(name, &fed).await?;
             }
@@ -185,15 +204,35 @@ impl SinkService {
         let buckets = document.buckets;
         let secret = document.secret.or(made.clone().map(Secret::new));
         let command = match document.authorization {
-            Some(_) => SinkCommand::PutAuthorized { name, buckets, definition, secret, authorization },
-            None => SinkCommand::Put { name, buckets, definition, secret, paused: false },
+            Some(_) => SinkCommand::PutAuthorized {
+                name,
+                buckets,
+                definition,
+                secret,
+                authorization,
+            },
+            None => SinkCommand::Put {
+                name,
+                buckets,
+                definition,
+                secret,
+                paused: false,
+            },
         };
         let is_new = self.control.submit(caller, Command::Sink(command)).await? == Applied::Made;
-        Ok(Defined { is_new, secret: made })
+        Ok(Defined {
+            is_new,
+            secret: made,
+        })
     }
 
     /// A removal that would lose changes fails with 409, unless it accepts the loss.
-    pub async fn act(&self, caller: &Caller, name: &str, action: SinkAction) -> Result<(), NodeError> {
+    pub async fn act(
+        &self,
+        caller: &Caller,
+        name: &str,
+        action: SinkAction,
+    ) -> Result<(), NodeError> {
         let (_, feeds) = self.find(name).await?;
         if action == (SinkAction::Remove { accept_loss: false }) {
             for fed in &feeds {
@@ -202,19 +241,30 @@ impl SinkService {
         }
         let name = name.to_owned();
         let command = match action {
-            SinkAction::Pause | SinkAction::Resume => SinkCommand::Pause { name, paused: action == SinkAction::Pause },
+            SinkAction::Pause | SinkAction::Resume => SinkCommand::Pause {
+                name,
+                paused: action == SinkAction::Pause,
+            },
             SinkAction::Copy => SinkCommand::Copy { name },
             SinkAction::Remove { .. } => SinkCommand::Remove { name },
         };
-        self.control.submit(caller, Command::Sink(command)).await.map(drop)
+        self.control
+            .submit(caller, Command::Sink(command))
+            .await
+            .map(drop)
     }
 
     /// Fails unless all changes of a bucket are in its log, so that the bucket's rows can go without a loss to its sinks.
     pub async fn wait_for_outboxes(&self, bucket: &str) -> Result<(), NodeError> {
-        if self.control.state().log_id(bucket).is_none() || self.count_outboxes(bucket).await? == 0 {
+        if self.control.state().log_id(bucket).is_none() || self.count_outboxes(bucket).await? == 0
+        {
             return Ok(());
         }
-        Err(Reason::Conflict.because(format!("changes of bucket `{bucket}` wait for room in its sink's log")).into())
+        Err(Reason::Conflict
+            .because(format!(
+                "changes of bucket `{bucket}` wait for room in its sink's log"
+            ))
+            .into())
     }
 
     /// The keys with an outbox. A logged version stays in its outbox for a moment, so this waits for that.
@@ -233,8 +283,16 @@ impl SinkService {
     async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {
         // Outboxes come first, because their versions move to the log.
         let mut open = self.count_outboxes(&fed.bucket).await?;
-        for (node, answer) in self.ask_all(SinkRequest::Open { feed: fed.id, log: fed.log }).await {
-            let SinkResponse::Open(count, up) = answer else { return Err(self.unavailable(node)) };
+        for (node, answer) in self
+            .ask_all(SinkRequest::Open {
+                feed: fed.id,
+                log: fed.log,
+            })
+            .await
+        {
+            let SinkResponse::Open(count, up) = answer else {
+                return Err(self.unavailable(node));
+            };
             if up != self.members_up() {
                 return Err(self.unavailable(node));
             }
@@ -245,7 +303,11 @@ impl SinkService {
              {name} --accept-loss`",
             fed.bucket
         );
-        if open == 0 { Ok(()) } else { Err(Reason::Conflict.because(why).into()) }
+        if open == 0 {
+            Ok(())
+        } else {
+            Err(Reason::Conflict.because(why).into())
+        }
     }
 
     /// A sink that is missing here may have been made at another node a moment ago.
@@ -285,7 +347,11 @@ impl SinkService {
         if node == self.cluster.who.node {
             return self.answer(request).await;
         }
-        match self.cluster.request(node, Request::Sink(Box::new(request)), ASK_BUDGET).await {
+        match self
+            .cluster
+            .request(node, Request::Sink(Box::new(request)), ASK_BUDGET)
+            .await
+        {
             Some(Response::Sink(answer)) => *answer,
             _ => SinkResponse::NotNow,
         }
@@ -293,7 +359,10 @@ impl SinkService {
 
     fn unavailable(&self, node: NodeId) -> NodeError {
         let machine = self.control.state().machine_label(node);
-        NodeError::PeerUnavailable { machine, why: "it cannot read or save its part of the change log now" }
+        NodeError::PeerUnavailable {
+            machine,
+            why: "it cannot read or save its part of the change log now",
+        }
     }
 
     async fn ask_all(&self, request: SinkRequest) -> Vec<(NodeId, SinkResponse)> {
@@ -317,30 +386,52 @@ impl SinkService {
             SinkRequest::Open { feed, log } => {
                 self.learn_changes();
                 let count = self.backlog().count(feed, log);
-                SinkResponse::Open(count.waiting + count.parked, self.arranged_for.lock().clone())
+                SinkResponse::Open(
+                    count.waiting + count.parked,
+                    self.arranged_for.lock().clone(),
+                )
             }
-            SinkRequest::Held { log, first_hour, last_hour } => {
+            SinkRequest::Held {
+                log,
+                first_hour,
+                last_hour,
+            } => {
                 let backlog = self.backlog();
-                let held = backlog.held(log).filter(|(segment, _)| (first_hour..=last_hour).contains(&segment.hour));
-                SinkResponse::Held(held.map(|(segment, held)| (segment, held.clone())).collect())
+                let held = backlog
+                    .held(log)
+                    .filter(|(segment, _)| (first_hour..=last_hour).contains(&segment.hour));
+                SinkResponse::Held(
+                    held.map(|(segment, held)| (segment, held.clone()))
+                        .collect(),
+                )
             }
             SinkRequest::Parked { sink, after, limit } => self.parked_here(&sink, after, limit),
             SinkRequest::Waiting { sink, after, limit } => self.waiting_here(&sink, after, limit),
             SinkRequest::Leased { sink, lease } => self.leased_here(&sink, lease),
             SinkRequest::Withhold { sink, lease, keys } => self.withhold_here(&sink, lease, &keys),
-            SinkRequest::Take { sink, limit, bytes_max, lease_ms } => {
-                self.lease_here(&sink, limit, bytes_max, lease_ms).await
-            }
-            SinkRequest::Confirm { sink, lease, refused } => self.confirm_here(&sink, lease, &refused).await,
-            SinkRequest::Outboxes { bucket, after } => {
-                self.outboxes.page(bucket, after).await.map_or(SinkResponse::NotNow, SinkResponse::Outboxes)
-            }
+            SinkRequest::Take {
+                sink,
+                limit,
+                bytes_max,
+                lease_ms,
+            } => self.lease_here(&sink, limit, bytes_max, lease_ms).await,
+            SinkRequest::Confirm {
+                sink,
+                lease,
+                refused,
+            } => self.confirm_here(&sink, lease, &refused).await,
+            SinkRequest::Outboxes { bucket, after } => self
+                .outboxes
+                .page(bucket, after)
+                .await
+                .map_or(SinkResponse::NotNow, SinkResponse::Outboxes),
             SinkRequest::Learn { segment, progress } => {
                 self.backlog().learn(segment, &progress);
                 SinkResponse::Done
             }
             SinkRequest::Release { sink, lease } => {
-                self.backlog().end_lease(&sink, lease, SteadyTime::now().as_millis());
+                self.backlog()
+                    .end_lease(&sink, lease, SteadyTime::now().as_millis());
                 SinkResponse::Done
             }
         }

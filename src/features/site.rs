@@ -76,27 +76,54 @@ impl SiteService {
     pub fn unsent(&self, partition: PartitionId) -> Unsent {
         let view = self.control.view();
         let me = self.cluster.who.node;
-        let sent = view.state.site_link().filter(|link| link.terms.direction.sends());
+        let sent = view
+            .state
+            .site_link()
+            .filter(|link| link.terms.direction.sends());
         let waiting = |name: &String| {
-            let bucket =
-                view.state.buckets.get(name).filter(|it| view.assignment(partition).is_owner(me, it.numbers))?;
+            let bucket = view
+                .state
+                .buckets
+                .get(name)
+                .filter(|it| view.assignment(partition).is_owner(me, it.numbers))?;
             Some((bucket.id, self.sinks.waiting_keys(name, partition)))
         };
-        Unsent(sent.into_iter().flat_map(|link| &link.terms.buckets).filter_map(waiting).collect())
+        Unsent(
+            sent.into_iter()
+                .flat_map(|link| &link.terms.buckets)
+                .filter_map(waiting)
+                .collect(),
+        )
     }
 
     fn current_link(&self) -> Result<Link, NodeError> {
-        let missing = || Reason::NotFound.because("this cluster has no second site; begin with `ringfort site invite`");
-        Ok(self.control.state().site_link().cloned().ok_or_else(missing)?)
+        let missing = || {
+            Reason::NotFound
+                .because("this cluster has no second site; begin with `ringfort site invite`")
+        };
+        Ok(self
+            .control
+            .state()
+            .site_link()
+            .cloned()
+            .ok_or_else(missing)?)
     }
 
     /// The highest level of the objects that this site takes.
     fn level(&self) -> Level {
-        if self.control.state().level() >= Level::FOUR { Level::FOUR } else { exchange::LEVEL }
+        if self.control.state().level() >= Level::FOUR {
+            Level::FOUR
+        } else {
+            exchange::LEVEL
+        }
     }
 
     fn frame<T>(&self, level: Level, body: T) -> Frame<T> {
-        Frame { cluster: self.cluster.who.cluster, level, body }
+        Frame {
+            cluster: self.cluster.who.cluster,
+            level,
+            body,
+        }
     }
 }
 

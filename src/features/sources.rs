@@ -64,50 +64,106 @@ impl Sources {
     }
 
     /// Makes or replaces a source. Returns whether it is new.
-    pub async fn put(&self, caller: &Caller, name: &str, document: Document) -> Result<bool, NodeError> {
+    pub async fn put(
+        &self,
+        caller: &Caller,
+        name: &str,
+        document: Document,
+    ) -> Result<bool, NodeError> {
         let definition = document.parse()?;
         let task = document.task(name)?;
         caller.check(Need::Data)?;
         self.check(name, &definition)?;
         self.control.state().check_no_objects(&definition.bucket)?;
-        let put = Put { definition, task, secret: document.secret, paused: false, at_ms: self.cluster.time_ms() };
+        let put = Put {
+            definition,
+            task,
+            secret: document.secret,
+            paused: false,
+            at_ms: self.cluster.time_ms(),
+        };
         let command = SourceCommand::put(name.to_owned(), put);
-        Ok(self.control.submit(caller, Command::Source(command)).await? == Applied::Made)
+        Ok(self
+            .control
+            .submit(caller, Command::Source(command))
+            .await?
+            == Applied::Made)
     }
 
     /// Whether this machine can run the source.
     pub fn check(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
-        if let Some(unknown) = definition.encoding.as_ref().filter(|name| Encoding::from_name(name).is_none()) {
-            return Err(invalid("encoding", format!("`{unknown}` is no encoding such as utf-8 or windows-1252")).into());
+        if let Some(unknown) = definition
+            .encoding
+            .as_ref()
+            .filter(|name| Encoding::from_name(name).is_none())
+        {
+            return Err(invalid(
+                "encoding",
+                format!("`{unknown}` is no encoding such as utf-8 or windows-1252"),
+            )
+            .into());
         }
         // Only some machines may reach the file, and the other fields can be changed on any.
-        if !self.control.state().source(name).is_ok_and(|(known, _)| known.definition.from == definition.from) {
+        if !self
+            .control
+            .state()
+            .source(name)
+            .is_ok_and(|(known, _)| known.definition.from == definition.from)
+        {
             let settings = Arc::clone(&self.settings.borrow());
-            fetch::check_allowed(definition, &settings).map_err(|reason| invalid("from", reason))?;
+            fetch::check_allowed(definition, &settings)
+                .map_err(|reason| invalid("from", reason))?;
         }
         Ok(())
     }
 
-    pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
+    pub async fn act(
+        &self,
+        caller: &Caller,
+        name: &str,
+        action: TaskAction,
+    ) -> Result<(), NodeError> {
         self.state_with(name).await?;
         let owned = name.to_owned();
         let at_ms = self.cluster.time_ms();
         let (verb, command) = match action {
-            TaskAction::Run => ("runs", Command::Source(SourceCommand::Run { name: owned, at_ms })),
+            TaskAction::Run => (
+                "runs",
+                Command::Source(SourceCommand::Run { name: owned, at_ms }),
+            ),
             TaskAction::Pause => ("pauses", Command::Task(Change::Pause.of(name))),
             TaskAction::Resume => ("resumes", Command::Task(Change::Resume { at_ms }.of(name))),
-            TaskAction::Remove => ("removes", Command::Source(SourceCommand::Remove { name: owned })),
+            TaskAction::Remove => (
+                "removes",
+                Command::Source(SourceCommand::Remove { name: owned }),
+            ),
         };
-        self.control.submit_with_text(caller, format!("{verb} source `{name}`"), command).await.map(drop)
+        self.control
+            .submit_with_text(caller, format!("{verb} source `{name}`"), command)
+            .await
+            .map(drop)
     }
 
     /// Lets a mirror apply the file with this SHA-256, and starts a run. Fails with 409 unless the mirror is holding
     /// back exactly that file.
-    pub async fn approve(&self, caller: &Caller, name: &str, sha256: &str) -> Result<(), NodeError> {
+    pub async fn approve(
+        &self,
+        caller: &Caller,
+        name: &str,
+        sha256: &str,
+    ) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
         self.state_with(name).await?;
-        let hash = codec::from_hex(sha256).ok_or_else(|| invalid("sha256", "must have 64 hexadecimal digits"))?;
-        let command = SourceCommand::Approve { name: name.to_owned(), hash, at_ms: self.cluster.time_ms() };
-        self.control.submit(caller, Command::Source(command)).await.map(drop)
+        let hash = codec::from_hex(sha256)
+            .ok_or_else(|| invalid("sha256", "must have 64 hexadecimal digits"))?;
+        let command = SourceCommand::Approve {
+            name: name.to_owned(),
+            hash,
+            at_ms: self.cluster.time_ms(),
+        };
+        self.control
+            .submit(caller, Command::Source(command))
+            .await
+            .map(drop)
     }
 }

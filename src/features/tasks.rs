@@ -83,17 +83,27 @@ impl TaskAction {
             "run" => Ok(Self::Run),
             "pause" => Ok(Self::Pause),
             "resume" => Ok(Self::Resume),
-            _ => Err(NodeError::NotFound { what: "action", name: word.to_owned() }),
+            _ => Err(NodeError::NotFound {
+                what: "action",
+                name: word.to_owned(),
+            }),
         }
     }
 }
 
 fn no_scheduler() -> NodeError {
-    NodeError::NoControl { reason: "no leader is ready to schedule tasks".to_owned() }
+    NodeError::NoControl {
+        reason: "no leader is ready to schedule tasks".to_owned(),
+    }
 }
 
 impl TaskService {
-    pub fn open(runtime: &Runtime, keys: Keys, sources: Arc<Sources>, app: Arc<dyn AppJobs>) -> Self {
+    pub fn open(
+        runtime: &Runtime,
+        keys: Keys,
+        sources: Arc<Sources>,
+        app: Arc<dyn AppJobs>,
+    ) -> Self {
         Self {
             shared: Dispatcher::new(runtime.control.group.clone()),
             local: Dispatcher::open(runtime.disk.dir().to_owned()),
@@ -115,7 +125,11 @@ impl TaskService {
     }
 
     fn dispatcher_of(&self, name: &str) -> &Dispatcher {
-        if self.local.tasks().all.contains_key(name) { &self.local } else { &self.shared }
+        if self.local.tasks().all.contains_key(name) {
+            &self.local
+        } else {
+            &self.shared
+        }
     }
 
     fn endpoint(&self, url: &str) -> Result<Endpoint, String> {
@@ -123,7 +137,12 @@ impl TaskService {
     }
 
     /// Makes or replaces a task. Returns whether it is new.
-    pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
+    pub async fn put(
+        &self,
+        caller: &Caller,
+        name: &str,
+        document: &Document,
+    ) -> Result<bool, NodeError> {
         // The control state refuses this too, but the check of the source's internal `call` would fail first.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
@@ -131,42 +150,84 @@ impl TaskService {
         }
 
         let definition = Box::new(document.parse()?);
-        if let Some(url) = definition.call.as_ref().filter(|_| definition.export().is_none()) {
-            self.endpoint(url).map_err(|reason| TaskError::invalid("call", reason))?;
+        if let Some(url) = definition
+            .call
+            .as_ref()
+            .filter(|_| definition.export().is_none())
+        {
+            self.endpoint(url)
+                .map_err(|reason| TaskError::invalid("call", reason))?;
         }
-        let command =
-            TaskCommand::Put { name: name.to_owned(), definition, fence_floor: 0, at_ms: self.cluster.time_ms() };
+        let command = TaskCommand::Put {
+            name: name.to_owned(),
+            definition,
+            fence_floor: 0,
+            at_ms: self.cluster.time_ms(),
+        };
         Ok(self.order(caller, command).await? == Applied::Made)
     }
 
     /// Restores a task, with fences above those that the lost cluster issued after the backup. An existing task, such
     /// as that of an `alone` that started first, gets only the fences.
-    pub async fn restore(&self, caller: &Caller, name: &str, saved: &SavedTask) -> Result<(), NodeError> {
-        let known = self.control.state().tasks.all.get(name).map(|task| task.definition.clone());
+    pub async fn restore(
+        &self,
+        caller: &Caller,
+        name: &str,
+        saved: &SavedTask,
+    ) -> Result<(), NodeError> {
+        let known = self
+            .control
+            .state()
+            .tasks
+            .all
+            .get(name)
+            .map(|task| task.definition.clone());
         let is_paused = saved.paused && known.is_none();
-        let fence_floor = register::floor_after_restore(saved.fence, self.cluster.time_ms()).saturating_add(FENCE_JUMP);
+        let fence_floor = register::floor_after_restore(saved.fence, self.cluster.time_ms())
+            .saturating_add(FENCE_JUMP);
         let definition = Box::new(known.map_or_else(|| saved.definition.parse(), Ok)?);
-        let command =
-            TaskCommand::Put { name: name.to_owned(), definition, fence_floor, at_ms: self.cluster.time_ms() };
+        let command = TaskCommand::Put {
+            name: name.to_owned(),
+            definition,
+            fence_floor,
+            at_ms: self.cluster.time_ms(),
+        };
         self.order(caller, command).await?;
-        if is_paused { self.act(caller, name, TaskAction::Pause).await } else { Ok(()) }
+        if is_paused {
+            self.act(caller, name, TaskAction::Pause).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Creates the task of `ringfort alone` if it is missing. Fails if a task with a schedule has that name.
     pub async fn ensure_always(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        if !self.control.state().tasks.named(name).is_ok_and(|task| task.definition.is_always()) {
+        if !self
+            .control
+            .state()
+            .tasks
+            .named(name)
+            .is_ok_and(|task| task.definition.is_always())
+        {
             self.put(caller, name, &Document::always()).await?;
         }
         Ok(())
     }
 
-    pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
+    pub async fn act(
+        &self,
+        caller: &Caller,
+        name: &str,
+        action: TaskAction,
+    ) -> Result<(), NodeError> {
         let at_ms = self.cluster.time_ms();
         let command = match action {
             TaskAction::Run => Change::RunNow { at_ms }.of(name),
             TaskAction::Pause => Change::Pause.of(name),
             TaskAction::Resume => Change::Resume { at_ms }.of(name),
-            TaskAction::Remove => TaskCommand::Remove { name: name.to_owned() },
+            TaskAction::Remove => TaskCommand::Remove {
+                name: name.to_owned(),
+            },
         };
         self.order(caller, command).await.map(drop)
     }
@@ -184,24 +245,42 @@ impl TaskService {
     }
 
     /// Begins a try for a worker. Returns `None` if none is due within `wait`.
-    pub async fn take(&self, name: &str, life: Life, wait: Duration) -> Result<Option<Lease>, NodeError> {
+    pub async fn take(
+        &self,
+        name: &str,
+        life: Life,
+        wait: Duration,
+    ) -> Result<Option<Lease>, NodeError> {
         let place = (!wait.is_zero()).then(|| self.waiters.try_acquire());
         let _place = place.transpose().map_err(|_full| NodeError::Busy)?;
         self.take_try(name, &self.holder(Some(life)), wait).await
     }
 
     fn holder(&self, life: Option<Life>) -> Holder {
-        Holder { node: self.cluster.who.name.clone(), life, ticket: draw() }
+        Holder {
+            node: self.cluster.who.name.clone(),
+            life,
+            ticket: draw(),
+        }
     }
 
-    async fn take_try(&self, name: &str, holder: &Holder, wait: Duration) -> Result<Option<Lease>, NodeError> {
+    async fn take_try(
+        &self,
+        name: &str,
+        holder: &Holder,
+        wait: Duration,
+    ) -> Result<Option<Lease>, NodeError> {
         let began = time::mono();
         let stamp = |tasks: &Tasks| (tasks.leader, tasks.all.get(name).map(|task| task.revision));
         let mut is_repeated = false;
         while !self.is_stopping() {
             let dispatcher = self.dispatcher_of(name);
             let seen = stamp(&dispatcher.tasks());
-            let request = TaskRequest::Take { name: name.to_owned(), holder: holder.clone(), is_repeated };
+            let request = TaskRequest::Take {
+                name: name.to_owned(),
+                holder: holder.clone(),
+                is_repeated,
+            };
             let response = match self.ask_scheduler(dispatcher, request).await {
                 // The try may have begun, and only this holder gets it.
                 Err(NodeError::NoControl { .. }) if began.elapsed() < wait => continue,
@@ -210,7 +289,9 @@ impl TaskService {
             if let TaskResponse::Lease(lease) = response {
                 return Ok(Some(lease));
             }
-            let TaskResponse::Wait { ms } = response else { break };
+            let TaskResponse::Wait { ms } = response else {
+                break;
+            };
             tokio::select! {
                 () = sleep(Duration::from_millis(ms).min(wait.saturating_sub(began.elapsed()))) => {}
                 () = dispatcher.until(|tasks| stamp(tasks) != seen) => {}
@@ -226,16 +307,33 @@ impl TaskService {
 
     /// Renews a try. Fails with [`TaskError::Fenced`] if it is over.
     pub async fn beat(&self, name: &str, fence: u64) -> Result<Lease, NodeError> {
-        let request = TaskRequest::Beat { name: name.to_owned(), fence };
-        let response = self.ask_scheduler(self.dispatcher_of(name), request).await?;
-        if let TaskResponse::Lease(lease) = response { Ok(lease) } else { Err(no_scheduler()) }
+        let request = TaskRequest::Beat {
+            name: name.to_owned(),
+            fence,
+        };
+        let response = self
+            .ask_scheduler(self.dispatcher_of(name), request)
+            .await?;
+        if let TaskResponse::Lease(lease) = response {
+            Ok(lease)
+        } else {
+            Err(no_scheduler())
+        }
     }
 
     /// Records the end of a try. Repeating the report changes nothing. Fails with [`TaskError::Fenced`] if the try was
     /// taken away.
-    pub async fn end_try(&self, name: &str, fence: u64, outcome: Outcome, note: &str) -> Result<(), NodeError> {
+    pub async fn end_try(
+        &self,
+        name: &str,
+        fence: u64,
+        outcome: Outcome,
+        note: &str,
+    ) -> Result<(), NodeError> {
         let end = End::new(outcome, note, self.cluster.time_ms());
-        self.dispatcher_of(name).commit(Change::Report { fence, end }.of(name)).await
+        self.dispatcher_of(name)
+            .commit(Change::Report { fence, end }.of(name))
+            .await
     }
 
     /// Renews a program and its tries. Returns the milliseconds of its lease, and its fences by task. May fail with
@@ -248,14 +346,27 @@ impl TaskService {
     ) -> Result<(u64, BTreeMap<String, u64>), NodeError> {
         let cluster = &self.shared;
         let local = &self.local;
-        let request =
-            TaskRequest::Program { program: Program { life, node: self.cluster.who.name.clone(), url }, is_new };
+        let request = TaskRequest::Program {
+            program: Program {
+                life,
+                node: self.cluster.who.name.clone(),
+                url,
+            },
+            is_new,
+        };
         let began = time::mono();
         let mut lease_ms = u64::MAX;
         let mut all = BTreeMap::new();
-        for dispatcher in (!is_new && local.tasks().is_used()).then_some(local).into_iter().chain([cluster]) {
+        for dispatcher in (!is_new && local.tasks().is_used())
+            .then_some(local)
+            .into_iter()
+            .chain([cluster])
+        {
             match self.ask_scheduler(dispatcher, request.clone()).await {
-                Ok(TaskResponse::Program { good_for_ms, fences }) => {
+                Ok(TaskResponse::Program {
+                    good_for_ms,
+                    fences,
+                }) => {
                     lease_ms = lease_ms.min(good_for_ms);
                     all.extend(fences);
                 }
@@ -268,20 +379,26 @@ impl TaskService {
     }
 
     /// Asks the cluster's scheduler about programs and their lives.
-    pub(crate) async fn ask_about_lives(&self, request: TaskRequest) -> Result<TaskResponse, NodeError> {
+    pub(crate) async fn ask_about_lives(
+        &self,
+        request: TaskRequest,
+    ) -> Result<TaskResponse, NodeError> {
         self.ask_scheduler(&self.shared, request).await
     }
 
     /// Asks until a scheduler is ready, for as long as an election takes. A lease in the answer counts from now.
-    async fn ask_scheduler(&self, dispatcher: &Dispatcher, request: TaskRequest) -> Result<TaskResponse, NodeError> {
+    async fn ask_scheduler(
+        &self,
+        dispatcher: &Dispatcher,
+        request: TaskRequest,
+    ) -> Result<TaskResponse, NodeError> {
         let began = time::mono();
         while began.elapsed() < CONTROL_TIMEOUT {
             let asked_at = BootTime::now();
-            let other = self
-                .control
-                .group
-                .leader()
-                .filter(|leader| *leader != self.cluster.who.node && dispatcher.on() == On::One);
+            let other =
+                self.control.group.leader().filter(|leader| {
+                    *leader != self.cluster.who.node && dispatcher.on() == On::One
+                });
             let mut response = match other {
                 Some(leader) => self.ask_leader(leader, request.clone()).await,
                 None => self.dispatch(dispatcher, request.clone()).await,
@@ -290,7 +407,9 @@ impl TaskService {
                 return Err(error.into());
             }
             if let TaskResponse::Lease(lease) = &mut response {
-                lease.good_for_ms = lease.good_for_ms.saturating_sub(time::millis(asked_at.elapsed()));
+                lease.good_for_ms = lease
+                    .good_for_ms
+                    .saturating_sub(time::millis(asked_at.elapsed()));
             }
             if response != TaskResponse::NotReady {
                 return Ok(response);
@@ -305,14 +424,24 @@ impl TaskService {
         let steady_ms = SteadyTime::now().as_millis();
         let left_ms = time::millis(within);
         let request = Request::Task(Box::new(request));
-        let body =
-            RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.cluster.stamp(), request }
-                .encode();
+        let body = RequestFrame {
+            epoch: 0,
+            view: 0,
+            steady_ms,
+            left_ms,
+            floor: 0,
+            stamp: self.cluster.stamp(),
+            request,
+        }
+        .encode();
         let mut answer = self.cluster.ask(leader, Lane::Requests, body, within);
         // A frozen leader never answers, and heartbeats must reach its successor in time.
         while self.control.group.leader().is_none_or(|now| now == leader) {
             match timeout(CONTROL_TICK, &mut answer).await {
-                Ok(Ok(ResponseFrame { response: Response::Task(response), .. })) => return *response,
+                Ok(Ok(ResponseFrame {
+                    response: Response::Task(response),
+                    ..
+                })) => return *response,
                 Ok(_) => break,
                 Err(_not_yet) => {}
             }

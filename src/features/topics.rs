@@ -40,14 +40,24 @@ impl Topics {
         let (name, ms) = sequence.next(self.cluster.time_ms(), draw());
         // A file from before a large correction of the clock protects nothing.
         let is_covered = move |until_ms: u64| (ms + 1..=ms + STEP_BACK_MS_MAX).contains(&until_ms);
-        if !self.until_ms.try_lock().is_some_and(|until_ms| is_covered(*until_ms)) {
+        if !self
+            .until_ms
+            .try_lock()
+            .is_some_and(|until_ms| is_covered(*until_ms))
+        {
             let dir = self.dir.clone();
             let until_ms = Arc::clone(&self.until_ms);
             let write = move || {
                 let mut until_ms = until_ms.lock();
-                let next_ms = if is_covered(*until_ms) { (ms + AHEAD_MS).max(*until_ms) } else { ms + AHEAD_MS };
-                appended::write(&dir, next_ms)
-                    .map_err(|source| NodeError::Io { doing: "writing the file `appended`", source })?;
+                let next_ms = if is_covered(*until_ms) {
+                    (ms + AHEAD_MS).max(*until_ms)
+                } else {
+                    ms + AHEAD_MS
+                };
+                appended::write(&dir, next_ms).map_err(|source| NodeError::Io {
+                    doing: "writing the file `appended`",
+                    source,
+                })?;
                 *until_ms = next_ms;
                 Ok(())
             };

@@ -81,7 +81,12 @@ impl Watches {
 
     /// The number of a bucket that may be watched.
     async fn resolve(&self, bucket: &str) -> Result<BucketId, NodeError> {
-        Ok(self.control.view_with_bucket(bucket).await?.of_any_kind(bucket)?.id)
+        Ok(self
+            .control
+            .view_with_bucket(bucket)
+            .await?
+            .of_any_kind(bucket)?
+            .id)
     }
 
     /// Adds a client under the lock that a driver needs in order to end, so that none joins a watch that is over.
@@ -93,17 +98,31 @@ impl Watches {
     ) -> Result<(Arc<Watched>, T), NodeError> {
         let mut buckets = self.buckets.lock();
         let is_new = !buckets.contains_key(&bucket);
-        let started_by = share.filter(|_| is_new).map(|share| share.take(Pool::Watches, 1)).transpose()?;
+        let started_by = share
+            .filter(|_| is_new)
+            .map(|share| share.take(Pool::Watches, 1))
+            .transpose()?;
         if is_new && buckets.len() >= WATCHED_BUCKETS_MAX {
-            let why = format!("clients of this machine watch {WATCHED_BUCKETS_MAX} buckets already, which is the most");
-            return Err(ringfort_proto::control::rejection::Reason::Full.because(why).into());
+            let why = format!(
+                "clients of this machine watch {WATCHED_BUCKETS_MAX} buckets already, which is the most"
+            );
+            return Err(ringfort_proto::control::rejection::Reason::Full
+                .because(why)
+                .into());
         }
         let watched = buckets.entry(bucket).or_insert_with(|| {
-            let watched = Arc::new(Watched { id: draw(), bucket, clients: Mutex::default(), _started_by: started_by });
+            let watched = Arc::new(Watched {
+                id: draw(),
+                bucket,
+                clients: Mutex::default(),
+                _started_by: started_by,
+            });
             let watches = Arc::clone(self);
             let driven = Arc::clone(&watched);
             // After a panic it starts again, with a reset.
-            worker::keep("watch", move || driver::run(Arc::clone(&watches), Arc::clone(&driven)));
+            worker::keep("watch", move || {
+                driver::run(Arc::clone(&watches), Arc::clone(&driven))
+            });
             watched
         });
         let added = add(&mut watched.clients.lock());
@@ -118,7 +137,9 @@ impl Watches {
         clients.audience.tick(now.as_millis());
         let is_idle = clients.audience.is_empty()
             && clients.waiters.is_empty()
-            && now >= clients.waited_at + Duration::from_millis(ringfort_proto::watch::audience::LINGER_MS);
+            && now
+                >= clients.waited_at
+                    + Duration::from_millis(ringfort_proto::watch::audience::LINGER_MS);
         if is_gone || is_idle {
             buckets.remove(&watched.bucket);
             // This closes every signal, which notifies the clients.
@@ -149,9 +170,16 @@ impl Subsystem for Watches {
         let level = |(name, bucket): (&String, &Bucket)| {
             let watched = self.buckets.lock().get(&bucket.id)?.clone();
             let clients = watched.clients.lock();
-            let count =
-                clients.audience.clients() + clients.waiters.values().map(watch::Sender::receiver_count).sum::<usize>();
-            Some((Series::new("watchers", ("bucket", name), PRESENT, Measure::Level), count as u64))
+            let count = clients.audience.clients()
+                + clients
+                    .waiters
+                    .values()
+                    .map(watch::Sender::receiver_count)
+                    .sum::<usize>();
+            Some((
+                Series::new("watchers", ("bucket", name), PRESENT, Measure::Level),
+                count as u64,
+            ))
         };
         // The watchers of a queue are its idle workers.
         self.control
@@ -164,18 +192,40 @@ impl Subsystem for Watches {
 
     fn gauges(&self) -> Vec<Gauge> {
         let buckets = self.buckets.lock();
-        let sum =
-            |count: fn(&Clients) -> usize| buckets.values().map(|watched| count(&watched.clients.lock()) as u64).sum();
+        let sum = |count: fn(&Clients) -> usize| {
+            buckets
+                .values()
+                .map(|watched| count(&watched.clients.lock()) as u64)
+                .sum()
+        };
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
-            gauge("ringfort_watched_buckets", "Buckets that clients of this machine watch.", buckets.len() as u64),
-            gauge("ringfort_watchers", "Open streams of changes.", sum(|clients| clients.audience.clients())),
+            gauge(
+                "ringfort_watched_buckets",
+                "Buckets that clients of this machine watch.",
+                buckets.len() as u64,
+            ),
+            gauge(
+                "ringfort_watchers",
+                "Open streams of changes.",
+                sum(|clients| clients.audience.clients()),
+            ),
             gauge(
                 "ringfort_long_polls",
                 "Waits for one key.",
-                sum(|clients| clients.waiters.values().map(watch::Sender::receiver_count).sum()),
+                sum(|clients| {
+                    clients
+                        .waiters
+                        .values()
+                        .map(watch::Sender::receiver_count)
+                        .sum()
+                }),
             ),
-            gauge("ringfort_watch_events_total", "Changes that were announced.", self.events.load(Ordering::Relaxed)),
+            gauge(
+                "ringfort_watch_events_total",
+                "Changes that were announced.",
+                self.events.load(Ordering::Relaxed),
+            ),
             gauge(
                 "ringfort_watch_resets_total",
                 "Resets of all watchers of a bucket.",

@@ -31,7 +31,10 @@ use ringfort_proto::{app, files, migrate, queue};
 /// The bytes as a manifest, as a package, as the source map in a package, and as messages of the engine.
 pub fn apps(bytes: &[u8]) {
     let _any = Manifest::parse(bytes);
-    let trust = TrustPolicy { keys: vec![[9; 32]], allows_unsigned: true };
+    let trust = TrustPolicy {
+        keys: vec![[9; 32]],
+        allows_unsigned: true,
+    };
     let _any = Package::open(bytes.to_vec().into(), &trust);
     // Few mutations of a package pass the checksum of gzip.
     let mut packed = Vec::new();
@@ -44,7 +47,9 @@ pub fn apps(bytes: &[u8]) {
             (package::CODE_FILE, b"1"),
             (package::SOURCE_MAP_FILE, bytes),
         ];
-        let entries: Entries = files.map(|(name, bytes)| (name.to_owned(), bytes.to_vec())).into();
+        let entries: Entries = files
+            .map(|(name, bytes)| (name.to_owned(), bytes.to_vec()))
+            .into();
         let _any = package::pack(&entries, None).map(|packed| Package::open(packed.into(), &trust));
     }
     let mut rest = bytes;
@@ -55,18 +60,42 @@ pub fn apps(bytes: &[u8]) {
 pub fn rows(bytes: &[u8]) {
     if let Some(mut row) = queue::row::Row::decode(bytes) {
         row.advance(1_800_000_000_000);
-        assert!(row.encode().is_none_or(|written| queue::row::Row::decode(&written) == Some(row)));
+        assert!(
+            row.encode()
+                .is_none_or(|written| queue::row::Row::decode(&written) == Some(row))
+        );
     }
-    let _any = (queue::row::Head::decode(bytes), app::row::Row::decode(bytes), files::Chunk::parse(bytes));
-    let _any = (files::Row::decode(bytes), History::decode(bytes).map(|it| trends::find(&Merged::of(&[it]))));
+    let _any = (
+        queue::row::Head::decode(bytes),
+        app::row::Row::decode(bytes),
+        files::Chunk::parse(bytes),
+    );
+    let _any = (
+        files::Row::decode(bytes),
+        History::decode(bytes).map(|it| trends::find(&Merged::of(&[it]))),
+    );
     let text = String::from_utf8_lossy(bytes);
     if let Some(written) = &JobId::parse(&text).map(|id| id.to_string()) {
-        assert_eq!(JobId::parse(written).map(|id| id.to_string()).as_ref(), Some(written));
+        assert_eq!(
+            JobId::parse(written).map(|id| id.to_string()).as_ref(),
+            Some(written)
+        );
     }
-    let _any = (Receipt::parse(&text), text.parse::<Proxy>(), sign_on::parse_grants(&text));
-    let _any = (ringfort_apps::log::parse_cursor(&text), remedy::cause_without_commands(&text));
-    let _any = (migrate::audit::record(&text), migrate::texts::exit_status(&text));
-    let headers = HeaderMap::from_iter(HeaderValue::from_bytes(bytes).map(|value| (header::RANGE, value)));
+    let _any = (
+        Receipt::parse(&text),
+        text.parse::<Proxy>(),
+        sign_on::parse_grants(&text),
+    );
+    let _any = (
+        ringfort_apps::log::parse_cursor(&text),
+        remedy::cause_without_commands(&text),
+    );
+    let _any = (
+        migrate::audit::record(&text),
+        migrate::texts::exit_status(&text),
+    );
+    let headers =
+        HeaderMap::from_iter(HeaderValue::from_bytes(bytes).map(|value| (header::RANGE, value)));
     for size in [0, 1, 1000, u64::MAX] {
         if let Wanted::Part(part) = range::wanted(&headers, b"\"a\"", size) {
             assert!(part.start < part.end && part.end <= size);
@@ -77,27 +106,50 @@ pub fn rows(bytes: &[u8]) {
 /// What receivers, providers, devices and joining machines send, and the head of a file in a backup.
 pub fn answers(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    let _any = (verdict::refused(bytes), fetch::charset(&text), Flow::of_cookie(&text), jwt::issuer(&text));
+    let _any = (
+        verdict::refused(bytes),
+        fetch::charset(&text),
+        Flow::of_cookie(&text),
+        jwt::issuer(&text),
+    );
     assert!(jwt::verify(&text, &State::default()).is_err());
-    let _any = (certificate::of_node(bytes), JoinRequest::other_architecture(bytes));
+    let _any = (
+        certificate::of_node(bytes),
+        JoinRequest::other_architecture(bytes),
+    );
     let _any = serde_json::from_slice(bytes).map(FileHead::parse);
-    let _any = serde_json::from_slice(bytes).map(|claims| sign_on::groups_among(&[claims], "realm.roles"));
+    let _any =
+        serde_json::from_slice(bytes).map(|claims| sign_on::groups_among(&[claims], "realm.roles"));
     let _any = IdToken::parse(&text);
     if let Ok(value) = HeaderValue::from_bytes(bytes) {
         let names = ["authorization", "proxy-status", "digest"].map(HeaderName::from_static);
         let headers = HeaderMap::from_iter(names.map(|name| (name, value.clone())));
-        let _any = (ringfort_http::peer::token(&headers), call::proxy_error::from_headers(503, &headers));
+        let _any = (
+            ringfort_http::peer::token(&headers),
+            call::proxy_error::from_headers(503, &headers),
+        );
         ringfort_api::fuzz::parse_query_and_headers(&Uri::default(), &headers);
     }
 
     let values = text.lines().filter_map(|line| line.parse().ok());
-    let wait = call::retry_after(&[header::RETRY_AFTER, header::DATE].into_iter().zip(values).collect());
+    let wait = call::retry_after(
+        &[header::RETRY_AFTER, header::DATE]
+            .into_iter()
+            .zip(values)
+            .collect(),
+    );
     assert!(wait.is_none_or(|wait| wait.as_secs() <= 3600));
 }
 
 /// A search in the manual, which needs no sign-in.
 pub fn search(bytes: &[u8]) {
     let query = &String::from_utf8_lossy(bytes);
-    let visit = Visit { path: ringfort_manual::HOME, query, here: query, theme: "auto", asset: str::to_owned };
+    let visit = Visit {
+        path: ringfort_manual::HOME,
+        query,
+        here: query,
+        theme: "auto",
+        asset: str::to_owned,
+    };
     assert!(ringfort_manual::content(visit).is_ok());
 }

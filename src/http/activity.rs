@@ -1,8 +1,8 @@
 //! Maps each route to its activity: the label, such as "reads" or "uploads", under which its outcomes are counted.
 
 use ringfort_observe::outcomes::{
-    APP_CALLS, DELETES, JOB_PUTS, JOB_REPORTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS, SIGN_OFFS, TASK_POLLS,
-    WRITES,
+    APP_CALLS, DELETES, JOB_PUTS, JOB_REPORTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS,
+    SIGN_OFFS, TASK_POLLS, WRITES,
 };
 use ringfort_proto::access::scope::Need;
 
@@ -32,8 +32,18 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("", "/v1/presence/", "presence lookups", "bucket"),
     ("POST", "/v1/queue/{queue}/take", JOB_TAKES, "queue"),
     ("POST", "/v1/queue/{queue}/dead", "orders for jobs", "queue"),
-    ("POST", "/v1/queue/{queue}/waiting", "orders for jobs", "queue"),
-    ("POST", "/v1/queue/{queue}/cancel", "orders for jobs", "queue"),
+    (
+        "POST",
+        "/v1/queue/{queue}/waiting",
+        "orders for jobs",
+        "queue",
+    ),
+    (
+        "POST",
+        "/v1/queue/{queue}/cancel",
+        "orders for jobs",
+        "queue",
+    ),
     ("POST", "/v1/queue/{queue}/", JOB_REPORTS, "queue"),
     ("POST", "/v1/queue/", JOB_PUTS, "queue"),
     ("POST", "/v1/register/", "takes of ids", "register"),
@@ -70,21 +80,37 @@ pub struct Activity {
 impl Activity {
     /// The activity of a route. `None` for the console, and for requests that manage the cluster.
     pub(super) fn for_route(method: &str, path: &str, need: Need) -> Option<Self> {
-        let is_for_data =
-            matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData);
+        let is_for_data = matches!(
+            need,
+            Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData
+        );
         // Following the log polls it, and says nothing about what devices get.
         if path == "/v1/app/logs" {
             return None;
         }
 
-        let path = if path == "/app" { crate::path::APP_PREFIX } else { path };
+        let path = if path == "/app" {
+            crate::path::APP_PREFIX
+        } else {
+            path
+        };
         let is_match = |row_method: &str, prefix: &str| {
             (row_method.is_empty() || row_method == method) && path.starts_with(prefix)
         };
-        let (.., name, kind) =
-            *ACTIVITIES.iter().find(|(row_method, prefix, ..)| is_for_data && is_match(row_method, prefix))?;
+        let (.., name, kind) = *ACTIVITIES
+            .iter()
+            .find(|(row_method, prefix, ..)| is_for_data && is_match(row_method, prefix))?;
 
-        let object_offset = if kind.is_empty() || name == ROUTED_REQUESTS { None } else { path.find('{') };
-        Some(Self { name, kind, object_offset, has_key: path.ends_with("key}") || path.ends_with("id}") })
+        let object_offset = if kind.is_empty() || name == ROUTED_REQUESTS {
+            None
+        } else {
+            path.find('{')
+        };
+        Some(Self {
+            name,
+            kind,
+            object_offset,
+            has_key: path.ends_with("key}") || path.ends_with("id}"),
+        })
     }
 }

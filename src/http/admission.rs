@@ -60,9 +60,19 @@ impl Drop for Held {
 
 /// Takes a slot for a request: at once if it has no body, or else at the end of the body. The body then fails with
 /// [`NodeError::Busy`] if no slot is free in time.
-pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Result<Held, NodeError> {
-    let share = request.extensions().get().and_then(|caller: &Caller| caller.share.clone());
-    let open = share.as_ref().map(|share| share.take(Pool::Requests, 1)).transpose()?;
+pub async fn take_slot(
+    node: &Node,
+    route: &Route,
+    request: &mut Request,
+) -> Result<Held, NodeError> {
+    let share = request
+        .extensions()
+        .get()
+        .and_then(|caller: &Caller| caller.share.clone());
+    let open = share
+        .as_ref()
+        .map(|share| share.take(Pool::Requests, 1))
+        .transpose()?;
     if let Some(share) = share.as_ref().filter(|_| route.method != "GET") {
         // The response to a write cannot be refused, so earlier ones may have overdrawn the share.
         share.take(Pool::Answers, 0)?;
@@ -73,7 +83,12 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
     let writer = share.as_ref().filter(|_| route.stores);
     let key_bytes = request.uri().path().len();
     if route.takes_file {
-        return Ok(Held { _slot: None, shelf: None, _open: open, in_line: Duration::ZERO });
+        return Ok(Held {
+            _slot: None,
+            shelf: None,
+            _open: open,
+            in_line: Duration::ZERO,
+        });
     }
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
@@ -82,10 +97,18 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
             Some(slot) => (slot, Duration::ZERO),
             None => {
                 let began = time::mono();
-                (Box::pin(node.permits.clone().wait_to_enter(share)).await?, began.elapsed())
+                (
+                    Box::pin(node.permits.clone().wait_to_enter(share)).await?,
+                    began.elapsed(),
+                )
             }
         };
-        return Ok(Held { _slot: Some(slot), shelf: None, _open: open, in_line });
+        return Ok(Held {
+            _slot: Some(slot),
+            shelf: None,
+            _open: open,
+            in_line,
+        });
     }
     // Both are checked again at the end of the body. This early check saves the client from sending it in vain.
     writer.map_or(Ok(()), Share::check_volume)?;
@@ -105,7 +128,12 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
         metered: share.map(|share| Metered::new(share, route.stores.then_some(key_bytes))),
     };
     *request.body_mut() = Body::new(arriving);
-    Ok(Held { _slot: None, shelf: Some(shelf), _open: open, in_line: Duration::ZERO })
+    Ok(Held {
+        _slot: None,
+        shelf: Some(shelf),
+        _open: open,
+        in_line: Duration::ZERO,
+    })
 }
 
 /// A large response's part of a share. It is held until the client has read the last byte.
@@ -117,12 +145,23 @@ pub(super) struct AnswerPart {
 /// Counts a large response in the caller's share. Only a read can be refused here, because anything else has taken
 /// effect.
 pub(super) fn meter_answer(share: &Arc<Share>, route: &Route, mut response: Response) -> Response {
-    let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
-    let Some(bytes) = bytes.filter(|bytes| *bytes > SMALL_BYTES) else { return response };
-    let part =
-        if route.method == "GET" { share.take(Pool::Answers, bytes) } else { Ok(share.overdraw(Pool::Answers, bytes)) };
+    let bytes = response
+        .body()
+        .size_hint()
+        .exact()
+        .and_then(|bytes| usize::try_from(bytes).ok());
+    let Some(bytes) = bytes.filter(|bytes| *bytes > SMALL_BYTES) else {
+        return response;
+    };
+    let part = if route.method == "GET" {
+        share.take(Pool::Answers, bytes)
+    } else {
+        Ok(share.overdraw(Pool::Answers, bytes))
+    };
     match part {
-        Ok(part) => drop(response.extensions_mut().insert(AnswerPart { _part: Arc::new(part) })),
+        Ok(part) => drop(response.extensions_mut().insert(AnswerPart {
+            _part: Arc::new(part),
+        })),
         Err(error) => response = Problem::from(error).into_response(),
     }
     response
@@ -142,16 +181,28 @@ impl Metered {
     fn new(share: Arc<Share>, key_bytes: Option<usize>) -> Self {
         let small = share.overdraw(Pool::SmallBodies, 0);
         let large = share.overdraw(Pool::Bodies, 0);
-        Self { share, small, large, bytes: 0, key_bytes }
+        Self {
+            share,
+            small,
+            large,
+            bytes: 0,
+            key_bytes,
+        }
     }
 
     fn add(&mut self, bytes: usize) -> Result<(), NodeError> {
         self.bytes += bytes;
-        if Pool::of_body(self.bytes) == Pool::SmallBodies { self.small.grow(bytes) } else { self.large.grow(bytes) }
+        if Pool::of_body(self.bytes) == Pool::SmallBodies {
+            self.small.grow(bytes)
+        } else {
+            self.large.grow(bytes)
+        }
     }
 
     fn end(&mut self) -> Result<(), NodeError> {
-        self.key_bytes.take().map_or(Ok(()), |key_bytes| self.share.admit_write(key_bytes + self.bytes))
+        self.key_bytes.take().map_or(Ok(()), |key_bytes| {
+            self.share.admit_write(key_bytes + self.bytes)
+        })
     }
 }
 
@@ -182,29 +233,50 @@ impl Arriving {
         }
         self.in_line_since.get_or_insert_with(time::mono);
         let wait = || self.node.permits.clone().wait_to_enter(share.cloned());
-        self.in_line.get_or_insert_with(|| Box::pin(wait())).as_mut().poll(context)
+        self.in_line
+            .get_or_insert_with(|| Box::pin(wait()))
+            .as_mut()
+            .poll(context)
     }
 
-    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
+    fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
         if self.waits_since.is_some()
             && let Some(credential) = &self.credential
         {
             self.node.control.check_credential(credential)?;
         }
-        let polled =
-            if self.in_line.is_some() { Poll::Ready(None) } else { Pin::new(&mut self.body).poll_frame(context) };
+        let polled = if self.in_line.is_some() {
+            Poll::Ready(None)
+        } else {
+            Pin::new(&mut self.body).poll_frame(context)
+        };
         if polled.is_pending() {
             self.waits_since.get_or_insert_with(time::mono);
         }
-        let frame = ready!(polled).transpose().map_err(axum::Error::into_inner)?;
-        if let Some((metered, bytes)) = self.metered.as_mut().zip(frame.as_ref().and_then(Frame::data_ref)) {
+        let frame = ready!(polled)
+            .transpose()
+            .map_err(axum::Error::into_inner)?;
+        if let Some((metered, bytes)) = self
+            .metered
+            .as_mut()
+            .zip(frame.as_ref().and_then(Frame::data_ref))
+        {
             metered.add(bytes.len())?;
         }
         if frame.is_none() && !self.arrived {
             let slot = ready!(self.poll_slot(context));
             self.arrived = true;
-            let in_line = self.in_line_since.map(|since| since.elapsed()).unwrap_or_default();
-            let body = self.waits_since.map(|since| since.elapsed().saturating_sub(in_line)).unwrap_or_default();
+            let in_line = self
+                .in_line_since
+                .map(|since| since.elapsed())
+                .unwrap_or_default();
+            let body = self
+                .waits_since
+                .map(|since| since.elapsed().saturating_sub(in_line))
+                .unwrap_or_default();
             *self.shelf.lock() = Some((slot?, self.metered.take(), (in_line, body)));
         }
         Poll::Ready(Ok(frame))

@@ -40,8 +40,17 @@ pub async fn hand_over(
     version: Version,
     response: Response<Body>,
 ) -> Response<Answer> {
-    let piece_bytes = if version == Version::HTTP_2 { H2_PIECE_BYTES } else { ANSWER_PIECE_BYTES };
-    let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0);
+    let piece_bytes = if version == Version::HTTP_2 {
+        H2_PIECE_BYTES
+    } else {
+        ANSWER_PIECE_BYTES
+    };
+    let bytes = response
+        .body()
+        .size_hint()
+        .exact()
+        .and_then(|bytes| usize::try_from(bytes).ok())
+        .unwrap_or(0);
     if bytes == 0 && response.extensions().get::<FileBody>().is_some() {
         exchange.mark_as_file();
     }
@@ -55,7 +64,14 @@ pub async fn hand_over(
             response = busy();
         }
     }
-    response.map(|body| Answer { body, rest: Bytes::new(), piece_bytes, exchange, _room: room, _of_share: of_share })
+    response.map(|body| Answer {
+        body,
+        rest: Bytes::new(),
+        piece_bytes,
+        exchange,
+        _room: room,
+        _of_share: of_share,
+    })
 }
 
 fn busy() -> Response<Body> {

@@ -12,8 +12,15 @@ pub fn stream(name: &str, media_type: &'static str, mut chunks: Pieces) -> Respo
     let disposition = HeaderValue::from_str(&format!("attachment; filename=\"{name}\""));
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(media_type)),
-        (header::CONTENT_DISPOSITION, disposition.unwrap_or(HeaderValue::from_static("attachment"))),
+        (
+            header::CONTENT_DISPOSITION,
+            disposition.unwrap_or(HeaderValue::from_static("attachment")),
+        ),
         (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
     ];
-    (headers, Body::from_stream(stream::poll_fn(move |context| chunks.poll_recv(context)))).into_response()
+    (
+        headers,
+        Body::from_stream(stream::poll_fn(move |context| chunks.poll_recv(context))),
+    )
+        .into_response()
 }

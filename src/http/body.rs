@@ -47,21 +47,47 @@ pub struct Whole {
 
 /// Reads a body of at most `max` bytes. Memory is reserved as bytes arrive, so a client that announces much and sends
 /// little holds little. Fails with 413, 503, 408, or 400 if the client disconnects.
-pub async fn whole(node: &Node, headers: &HeaderMap, body: Body, max: usize) -> Result<Whole, Problem> {
+pub async fn whole(
+    node: &Node,
+    headers: &HeaderMap,
+    body: Body,
+    max: usize,
+) -> Result<Whole, Problem> {
     read_whole(node, headers, Arriving::new(body), max).await
 }
 
 /// [`whole`] without a minimum rate, for a known sender that may be behind a very slow line.
-pub async fn whole_at_any_rate(node: &Node, headers: &HeaderMap, body: Body, max: usize) -> Result<Whole, Problem> {
-    read_whole(node, headers, Arriving { rest: Some(SLOW_LINE_STALL_TIMEOUT), ..Arriving::new(body) }, max).await
+pub async fn whole_at_any_rate(
+    node: &Node,
+    headers: &HeaderMap,
+    body: Body,
+    max: usize,
+) -> Result<Whole, Problem> {
+    read_whole(
+        node,
+        headers,
+        Arriving {
+            rest: Some(SLOW_LINE_STALL_TIMEOUT),
+            ..Arriving::new(body)
+        },
+        max,
+    )
+    .await
 }
 
-async fn read_whole(node: &Node, headers: &HeaderMap, mut arriving: Arriving, max: usize) -> Result<Whole, Problem> {
+async fn read_whole(
+    node: &Node,
+    headers: &HeaderMap,
+    mut arriving: Arriving,
+    max: usize,
+) -> Result<Whole, Problem> {
     let announced = announced(headers);
     if announced.is_some_and(|len| len > max as u64) {
         return Err(too_large(max));
     }
-    let announced = announced.and_then(|len| usize::try_from(len).ok()).unwrap_or_default();
+    let announced = announced
+        .and_then(|len| usize::try_from(len).ok())
+        .unwrap_or_default();
     let mut room: Vec<Permit> = Vec::new();
     let mut all = Vec::new();
     while let Some(piece) = arriving.next_piece().await? {
@@ -69,7 +95,10 @@ async fn read_whole(node: &Node, headers: &HeaderMap, mut arriving: Arriving, ma
             return Err(too_large(max));
         }
         let more = node.permits.reserve_body(all.len(), piece.len())?;
-        match room.iter_mut().find(|room| Arc::ptr_eq(room.semaphore(), more.semaphore())) {
+        match room
+            .iter_mut()
+            .find(|room| Arc::ptr_eq(room.semaphore(), more.semaphore()))
+        {
             Some(room) => room.merge(more),
             None => room.push(more),
         }
@@ -84,7 +113,10 @@ async fn read_whole(node: &Node, headers: &HeaderMap, mut arriving: Arriving, ma
             all.extend_from_slice(&piece);
         }
     }
-    Ok(Whole { bytes: all.into(), _room: room })
+    Ok(Whole {
+        bytes: all.into(),
+        _room: room,
+    })
 }
 
 /// Reads a body of a few KiB without reserving memory for it.
@@ -101,7 +133,10 @@ pub async fn small(body: Body, max: usize) -> Result<Vec<u8>, Problem> {
 }
 
 pub fn announced(headers: &HeaderMap) -> Option<u64> {
-    headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()).and_then(|length| length.parse().ok())
+    headers
+        .get(header::CONTENT_LENGTH)
+        .and_then(|length| length.to_str().ok())
+        .and_then(|length| length.parse().ok())
 }
 
 pub fn too_large(max: usize) -> Problem {
@@ -124,16 +159,25 @@ struct Arriving {
 
 impl Arriving {
     fn new(body: Body) -> Self {
-        Self { body, began: time::mono(), came: 0, rest: None }
+        Self {
+            body,
+            began: time::mono(),
+            came: 0,
+            rest: None,
+        }
     }
 
     async fn next_piece(&mut self) -> Result<Option<Bytes>, Problem> {
         loop {
-            let frame = match std::future::poll_fn(|context| Poll::Ready(Pin::new(&mut self.body).poll_frame(context)))
-                .await
+            let frame = match std::future::poll_fn(|context| {
+                Poll::Ready(Pin::new(&mut self.body).poll_frame(context))
+            })
+            .await
             {
                 Poll::Ready(frame) => frame,
-                Poll::Pending => timeout(self.patience(), self.body.frame()).await.map_err(|_elapsed| too_slow())?,
+                Poll::Pending => timeout(self.patience(), self.body.frame())
+                    .await
+                    .map_err(|_elapsed| too_slow())?,
             };
             let Some(frame) = frame else { return Ok(None) };
             // Trailers are ignored, and empty frames are not progress.
@@ -152,7 +196,8 @@ impl Arriving {
             return rest;
         }
         let allowed = BODY_GRACE + Duration::from_secs(self.came / BODY_BYTES_PER_S_MIN);
-        BODY_STALL_TIMEOUT.min(allowed.saturating_sub(time::mono().saturating_duration_since(self.began)))
+        BODY_STALL_TIMEOUT
+            .min(allowed.saturating_sub(time::mono().saturating_duration_since(self.began)))
     }
 }
 
@@ -169,7 +214,10 @@ fn too_slow() -> Problem {
 fn broken(error: axum::Error) -> Problem {
     match error.into_inner().downcast::<NodeError>() {
         Ok(busy) => Problem::from(*busy),
-        Err(error) => Problem::bad_request("body_broken", format!("the body broke off: {error}; nothing was changed")),
+        Err(error) => Problem::bad_request(
+            "body_broken",
+            format!("the body broke off: {error}; nothing was changed"),
+        ),
     }
 }
 
@@ -177,7 +225,10 @@ fn broken(error: axum::Error) -> Problem {
 pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Error>> {
     let (to, pieces) = mpsc::channel(PIECES_AHEAD);
     worker::feed("upload", to.clone(), async move {
-        let mut arriving = Arriving { rest: Some(rest), ..Arriving::new(body) };
+        let mut arriving = Arriving {
+            rest: Some(rest),
+            ..Arriving::new(body)
+        };
         loop {
             drill::meet_feed();
             let piece = match arriving.next_piece().await {
@@ -198,9 +249,17 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
 
 /// Reads a JSON request document. Fails with 413, with a 400 that gives line and column of invalid JSON, or with a 422
 /// that names an unknown or mistyped field.
-pub async fn document<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, body: Body) -> Result<T, Problem> {
+pub async fn document<T: DeserializeOwned>(
+    node: &Node,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<T, Problem> {
     let whole = whole(node, headers, body, DOCUMENT_BYTES_MAX).await?;
-    let bytes = if whole.bytes.is_empty() { &b"{}"[..] } else { &whole.bytes };
+    let bytes = if whole.bytes.is_empty() {
+        &b"{}"[..]
+    } else {
+        &whole.bytes
+    };
     check_nul(bytes)?;
     from_json(bytes)
 }
@@ -212,15 +271,22 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
         // serde_json reports a repeated field as a data error. It is ambiguous, so it counts as bad syntax here.
         let repeated = error.to_string().starts_with("duplicate field");
         // It reports another type in place of an enum's name as a syntax error, although the JSON is valid.
-        let other_kind =
-            || error.to_string().starts_with("expected value") && serde_json::from_slice::<IgnoredAny>(bytes).is_ok();
+        let other_kind = || {
+            error.to_string().starts_with("expected value")
+                && serde_json::from_slice::<IgnoredAny>(bytes).is_ok()
+        };
         if (error.is_data() || other_kind()) && !repeated {
             let text = error.to_string();
             // The messages for missing and unknown fields already name them.
-            let unnamed = ["invalid", "unknown variant", "expected"].iter().any(|begin| text.starts_with(begin));
+            let unnamed = ["invalid", "unknown variant", "expected"]
+                .iter()
+                .any(|begin| text.starts_with(begin));
             let field = field_at(bytes, error.line(), error.column()).filter(|_| unnamed);
             let field = field.map(|name| format!("`{name}`: ")).unwrap_or_default();
-            Problem::unprocessable("bad_document", format!("{field}{text}; nothing was changed"))
+            Problem::unprocessable(
+                "bad_document",
+                format!("{field}{text}; nothing was changed"),
+            )
         } else {
             Problem::bad_request("bad_json", format!("{error}; nothing was changed"))
         }
@@ -229,12 +295,18 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
 
 /// The field whose value is at this position: the last name before it.
 fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
-    let lines: usize = bytes.split_inclusive(|byte| *byte == b'\n').take(line.saturating_sub(1)).map(<[u8]>::len).sum();
+    let lines: usize = bytes
+        .split_inclusive(|byte| *byte == b'\n')
+        .take(line.saturating_sub(1))
+        .map(<[u8]>::len)
+        .sum();
     let before = bytes.get(..(lines + column).min(bytes.len()))?;
     let colon = colon_behind_a_name(before)?;
     let name = before.get(..colon)?.trim_ascii_end().strip_suffix(b"\"")?;
     let name = name.rsplit(|byte| *byte == b'"').next()?;
-    std::str::from_utf8(name).ok().map(|name| name.escape_default().to_string())
+    std::str::from_utf8(name)
+        .ok()
+        .map(|name| name.escape_default().to_string())
 }
 
 /// The position of the last colon outside a string.
@@ -258,10 +330,17 @@ fn colon_behind_a_name(bytes: &[u8]) -> Option<usize> {
 fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL: &[u8] = b"\\u0000";
     // This also matches after an escaped backslash, but that is no valid name either.
-    let Some(at) = bytes.windows(NUL.len()).position(|six| six == NUL) else { return Ok(()) };
+    let Some(at) = bytes.windows(NUL.len()).position(|six| six == NUL) else {
+        return Ok(());
+    };
     let before = bytes.get(..at).unwrap_or_default();
     let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-    let column = before.iter().rev().take_while(|byte| **byte != b'\n').count() + 1;
+    let column = before
+        .iter()
+        .rev()
+        .take_while(|byte| **byte != b'\n')
+        .count()
+        + 1;
     let detail = format!("a NUL in a text at line {line} column {column}; nothing was changed");
     Err(Problem::bad_request("bad_json", detail))
 }
@@ -281,7 +360,8 @@ fn check_depth(bytes: &[u8]) -> Result<(), Problem> {
             _ => {}
         }
         if depth > JSON_DEPTH_MAX {
-            let detail = format!("byte {at}: nested deeper than {JSON_DEPTH_MAX}; nothing was changed");
+            let detail =
+                format!("byte {at}: nested deeper than {JSON_DEPTH_MAX}; nothing was changed");
             return Err(Problem::bad_request("too_deep", detail));
         }
     }

@@ -53,8 +53,15 @@ impl Source for Keys {
                 // Clients drop an event without data.
                 Event::Reset => ("reset", "{}".to_owned()),
             };
-            piece.push_str(&format!("id: {}\nevent: {name}\ndata: {data}\n\n", self.subscription.id()));
-            next = if piece.len() < PIECE_BYTES { self.subscription.ready() } else { None };
+            piece.push_str(&format!(
+                "id: {}\nevent: {name}\ndata: {data}\n\n",
+                self.subscription.id()
+            ));
+            next = if piece.len() < PIECE_BYTES {
+                self.subscription.ready()
+            } else {
+                None
+            };
         }
         piece
     }
@@ -76,28 +83,56 @@ pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Respons
 }
 
 /// Like [`answer`], for `ctx.live`.
-pub fn answer_for_app(node: Node, caller: Caller, source: Keys, grant: LiveGrant) -> Result<Response, Problem> {
+pub fn answer_for_app(
+    node: Node,
+    caller: Caller,
+    source: Keys,
+    grant: LiveGrant,
+) -> Result<Response, Problem> {
     open(node, caller, source, Some(Box::new(grant)))
 }
 
-fn open(node: Node, caller: Caller, source: impl Source, grant: Option<Box<LiveGrant>>) -> Result<Response, Problem> {
+fn open(
+    node: Node,
+    caller: Caller,
+    source: impl Source,
+    grant: Option<Box<LiveGrant>>,
+) -> Result<Response, Problem> {
     let place = node.permits.enter_long_poll(&caller)?;
     let first_beat = Instant::now() + BEAT;
     let mut beats = tokio::time::interval_at(first_beat, BEAT);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     let spread_ms = RETRY_MS.max(node.permits.waits_now() as u64 / RETURNS_PER_MS);
-    let retry_ms = if grant.is_some() { RETRY_MS / 2 + draw() % spread_ms } else { RETRY_MS };
+    let retry_ms = if grant.is_some() {
+        RETRY_MS / 2 + draw() % spread_ms
+    } else {
+        RETRY_MS
+    };
 
-    let open = Stream { node, caller, source, grant, beats, contact_due: first_beat, _place: place };
-    let pieces = stream::unfold((Some(open), Some(retry_ms)), |(open, retry_ms)| async move {
-        let mut open = open?;
-        let (mut piece, goes_on) = open.next().await;
-        if let Some(retry_ms) = retry_ms {
-            piece.insert_str(0, &format!("retry: {retry_ms}\n\n"));
-        }
-        Some((Ok::<Bytes, Infallible>(open.charge(piece)), (goes_on.then_some(open), None)))
-    });
+    let open = Stream {
+        node,
+        caller,
+        source,
+        grant,
+        beats,
+        contact_due: first_beat,
+        _place: place,
+    };
+    let pieces = stream::unfold(
+        (Some(open), Some(retry_ms)),
+        |(open, retry_ms)| async move {
+            let mut open = open?;
+            let (mut piece, goes_on) = open.next().await;
+            if let Some(retry_ms) = retry_ms {
+                piece.insert_str(0, &format!("retry: {retry_ms}\n\n"));
+            }
+            Some((
+                Ok::<Bytes, Infallible>(open.charge(piece)),
+                (goes_on.then_some(open), None),
+            ))
+        },
+    );
     Ok(sse::answer(Body::from_stream(pieces)))
 }
 
@@ -117,18 +152,32 @@ impl<S: Source> Stream<S> {
     /// Anybody can open the streams of a public path and stop reading. Large events that exceed a browser's share
     /// therefore become a `reset`.
     fn charge(&self, text: String) -> Bytes {
-        let is_charged = text.len() > 2 * PIECE_BYTES && self.grant.as_ref().is_some_and(|it| it.is_of_browser());
-        let Some(share) = self.caller.share.as_ref().filter(|_| is_charged) else { return text.into() };
+        let is_charged = text.len() > 2 * PIECE_BYTES
+            && self.grant.as_ref().is_some_and(|it| it.is_of_browser());
+        let Some(share) = self.caller.share.as_ref().filter(|_| is_charged) else {
+            return text.into();
+        };
 
         match share.take(Pool::Answers, text.len()) {
-            Ok(usage) => Bytes::from_owner(ChargedPiece { text, _usage: usage }),
+            Ok(usage) => Bytes::from_owner(ChargedPiece {
+                text,
+                _usage: usage,
+            }),
             Err(_) => Bytes::from_static(b"event: reset\ndata: {}\n\n"),
         }
     }
 
     /// The next piece, and whether more follow.
     async fn next(&mut self) -> (String, bool) {
-        let Self { node, caller, source, grant, beats, contact_due, .. } = self;
+        let Self {
+            node,
+            caller,
+            source,
+            grant,
+            beats,
+            contact_due,
+            ..
+        } = self;
         let piece = tokio::select! {
             biased;
             _ = node.watches.dismissed(caller) => None,
@@ -137,7 +186,11 @@ impl<S: Source> Stream<S> {
         };
         // Check again, because a token can also expire.
         let end = match (node.control.recheck_access(caller), piece) {
-            (Ok(()), Some(piece)) if grant.as_ref().is_none_or(|it| node.web.is_valid(it, caller)) => {
+            (Ok(()), Some(piece))
+                if grant
+                    .as_ref()
+                    .is_none_or(|it| node.web.is_valid(it, caller)) =>
+            {
                 if let Some(device) = &caller.device
                     && Instant::now() >= *contact_due
                 {
@@ -149,10 +202,16 @@ impl<S: Source> Stream<S> {
             (Ok(()), Some(_)) => json!({ "reason": "renew" }),
             (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),
             // A visitor must not learn the addresses of the API.
-            _ if grant.as_ref().is_some_and(|it| it.is_of_browser()) => json!({ "reason": "moved", "nodes": [] }),
+            _ if grant.as_ref().is_some_and(|it| it.is_of_browser()) => {
+                json!({ "reason": "moved", "nodes": [] })
+            }
             (Ok(()) | Err(_), _) => {
-                let nodes: Vec<String> =
-                    node.membership.nodes_for(caller.from, None).into_iter().map(|other| other.url).collect();
+                let nodes: Vec<String> = node
+                    .membership
+                    .nodes_for(caller.from, None)
+                    .into_iter()
+                    .map(|other| other.url)
+                    .collect();
                 json!({ "reason": "moved", "nodes": nodes })
             }
         };

@@ -47,7 +47,10 @@ struct State {
 
 impl State {
     fn reader(&mut self, number: u64) -> Option<&mut Reader> {
-        self.exchanges.iter_mut().find(|(known, _)| *known == number).map(|(_, reader)| reader)
+        self.exchanges
+            .iter_mut()
+            .find(|(known, _)| *known == number)
+            .map(|(_, reader)| reader)
     }
 }
 
@@ -69,14 +72,23 @@ impl Reader {
     /// How long its current wait may last.
     fn patience(&self) -> Duration {
         let earned = Duration::from_secs(self.taken / ANSWER_BYTES_PER_S_MIN);
-        let longest = if self.reads_file { FILE_STALL_TIMEOUT } else { ANSWER_STALL_TIMEOUT };
+        let longest = if self.reads_file {
+            FILE_STALL_TIMEOUT
+        } else {
+            ANSWER_STALL_TIMEOUT
+        };
         longest.min((longest + earned).saturating_sub(self.waited))
     }
 }
 
 impl OpenConnection {
     pub fn new(now: Instant) -> Self {
-        let state = State { next: 0, rests_since: now, ended_at: None, exchanges: Vec::new() };
+        let state = State {
+            next: 0,
+            rests_since: now,
+            ended_at: None,
+            exchanges: Vec::new(),
+        };
         Self {
             state: Mutex::new(state),
             flushes: AtomicU64::new(0),
@@ -97,7 +109,10 @@ impl OpenConnection {
         state.next += 1;
         state.exchanges.push((number, Reader::default()));
         drop(state);
-        Exchange { connection: Arc::clone(self), number }
+        Exchange {
+            connection: Arc::clone(self),
+            number,
+        }
     }
 
     /// Since when the connection has had no request. `None` while it has one.
@@ -108,13 +123,17 @@ impl OpenConnection {
 
     /// Notes that all pending output is flushed. Only the task that owns the connection may call it.
     pub fn flushed(&self) {
-        self.flushes.store(self.flushes.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        self.flushes
+            .store(self.flushes.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
     /// Whether every response is flushed to its last byte, so that new output belongs to no request that has begun.
     pub fn is_answered(&self) -> bool {
         let state = self.state();
-        state.exchanges.is_empty() && state.ended_at.is_none_or(|then| self.flushes.load(Ordering::Relaxed) > then)
+        state.exchanges.is_empty()
+            && state
+                .ended_at
+                .is_none_or(|then| self.flushes.load(Ordering::Relaxed) > then)
     }
 
     /// Whether bytes of a response wait for the client to take them.
@@ -122,15 +141,21 @@ impl OpenConnection {
         if self.idle_since().is_some() {
             return !self.is_answered();
         }
-        self.state().exchanges.iter().any(|(_, reader)| reader.owes_since.is_some())
+        self.state()
+            .exchanges
+            .iter()
+            .any(|(_, reader)| reader.owes_since.is_some())
     }
 
     /// Since when a response has been waiting for the client, if that is at least [`ANSWER_TIMEOUT`]. Files do
     /// not count: they have their own limit, and cutting one frees no memory for responses.
     pub fn stalls_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
-        let oldest =
-            state.exchanges.iter().filter_map(|(_, reader)| reader.owes_since.filter(|_| !reader.reads_file)).min();
+        let oldest = state
+            .exchanges
+            .iter()
+            .filter_map(|(_, reader)| reader.owes_since.filter(|_| !reader.reads_file))
+            .min();
         oldest.filter(|since| now.saturating_duration_since(*since) >= ANSWER_TIMEOUT)
     }
 
@@ -155,7 +180,10 @@ impl OpenConnection {
         if state.exchanges.is_empty() {
             return Some((state.rests_since + KEEP_ALIVE_TIMEOUT, Overstayed::Resting));
         }
-        let readers = state.exchanges.iter().filter_map(|(_, reader)| Some(reader.owes_since? + reader.patience()));
+        let readers = state
+            .exchanges
+            .iter()
+            .filter_map(|(_, reader)| Some(reader.owes_since? + reader.patience()));
         readers.min().map(|at| (at, Overstayed::Cut))
     }
 
@@ -170,7 +198,9 @@ impl OpenConnection {
                 Some((at, how)) if at <= now => return how,
                 Some((at, Overstayed::Resting)) => at.saturating_duration_since(now),
                 // A response with less patience may follow a file.
-                Some((at, Overstayed::Cut)) => at.saturating_duration_since(now).min(ANSWER_STALL_TIMEOUT),
+                Some((at, Overstayed::Cut)) => {
+                    at.saturating_duration_since(now).min(ANSWER_STALL_TIMEOUT)
+                }
                 // No timeout that starts now can expire sooner.
                 None => ANSWER_STALL_TIMEOUT,
             };
@@ -239,10 +269,16 @@ mod tests {
     fn rest_has_an_end_and_work_has_none() {
         let now = time::mono();
         let connection = Arc::new(OpenConnection::new(now));
-        assert_eq!(connection.overstays_at(), Some((now + KEEP_ALIVE_TIMEOUT, Overstayed::Resting)));
+        assert_eq!(
+            connection.overstays_at(),
+            Some((now + KEEP_ALIVE_TIMEOUT, Overstayed::Resting))
+        );
         let first = connection.begin();
         let second = connection.begin();
-        assert_eq!((connection.overstays_at(), connection.idle_since()), (None, None));
+        assert_eq!(
+            (connection.overstays_at(), connection.idle_since()),
+            (None, None)
+        );
         drop(first);
         assert_eq!(connection.idle_since(), None);
         drop(second);
@@ -271,7 +307,11 @@ mod tests {
         assert_eq!(how, Overstayed::Cut);
         assert!(at <= time::mono() + ANSWER_STALL_TIMEOUT);
         assert_eq!(connection.stalls_since(time::mono()), None, "not yet");
-        assert!(connection.stalls_since(time::mono() + Duration::from_secs(2)).is_some());
+        assert!(
+            connection
+                .stalls_since(time::mono() + Duration::from_secs(2))
+                .is_some()
+        );
         exchange.taken();
         assert_eq!(connection.overstays_at(), None);
 

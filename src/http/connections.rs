@@ -95,11 +95,22 @@ impl ConnectionTable {
 
     /// The table for a node's clients, which its diagnostics see.
     pub fn of_node(node: &Node) -> Self {
-        Self::with(node.permits.connections, node.permits.connection_places.clone(), Some(node.outcomes.clone()))
+        Self::with(
+            node.permits.connections,
+            node.permits.connection_places.clone(),
+            Some(node.outcomes.clone()),
+        )
     }
 
-    fn with(limits: ConnectionLimits, places: Arc<Semaphore>, outcomes: Option<Arc<Outcomes>>) -> Self {
-        let ConnectionLimits { all: max, per_address } = limits;
+    fn with(
+        limits: ConnectionLimits,
+        places: Arc<Semaphore>,
+        outcomes: Option<Arc<Outcomes>>,
+    ) -> Self {
+        let ConnectionLimits {
+            all: max,
+            per_address,
+        } = limits;
         Self(Arc::new(Shared {
             max,
             per_address,
@@ -113,7 +124,13 @@ impl ConnectionTable {
 
     fn count(&self, activity: &'static str, result: &'static str, detail: &str) {
         if let Some(outcomes) = &self.0.outcomes {
-            outcomes.add(&Outcome { detail, ..Outcome::new(activity, ("", ""), result) }, 1);
+            outcomes.add(
+                &Outcome {
+                    detail,
+                    ..Outcome::new(activity, ("", ""), result)
+                },
+                1,
+            );
         }
     }
 
@@ -131,20 +148,33 @@ impl ConnectionTable {
         let mut open = self.open();
         let number = open.next;
         open.next += 1;
-        open.by_origin.entry(origin).or_default().insert(number, Arc::clone(&connection));
+        open.by_origin
+            .entry(origin)
+            .or_default()
+            .insert(number, Arc::clone(&connection));
         drop(open);
         self.count("connections", "opened", "");
-        Some(ConnectionSlot { connections: self.clone(), origin, number, connection, _place: place })
+        Some(ConnectionSlot {
+            connections: self.clone(),
+            origin,
+            number,
+            connection,
+            _place: place,
+        })
     }
 
     fn make_room_at(&self, origin: Origin) -> Option<()> {
         let mut open = self.open();
-        let Some(of_origin) = open.by_origin.get_mut(&origin) else { return Some(()) };
+        let Some(of_origin) = open.by_origin.get_mut(&origin) else {
+            return Some(());
+        };
         if origin == Origin::Loopback || of_origin.len() < self.0.per_address {
             return Some(());
         }
-        let idlest =
-            of_origin.iter().filter_map(|(number, connection)| Some((connection.idle_since()?, *number))).min();
+        let idlest = of_origin
+            .iter()
+            .filter_map(|(number, connection)| Some((connection.idle_since()?, *number)))
+            .min();
         of_origin.remove(&idlest?.1)?.send_away();
         self.count("idle connections", "no_room", "(`connections_per_address`)");
         Some(())
@@ -167,16 +197,25 @@ impl ConnectionTable {
     fn make_room(&self) {
         let now = time::mono();
         let mut open = self.open();
-        let all = open.by_origin.iter().flat_map(|(origin, of_origin)| of_origin.iter().map(|one| (*origin, one)));
+        let all = open
+            .by_origin
+            .iter()
+            .flat_map(|(origin, of_origin)| of_origin.iter().map(|one| (*origin, one)));
         let mut idle: Vec<_> = all
-            .filter_map(|(origin, (number, connection))| Some((connection.rests_since(now)?, origin, *number)))
+            .filter_map(|(origin, (number, connection))| {
+                Some((connection.rests_since(now)?, origin, *number))
+            })
             .collect();
         let leaving = self.0.max / LEAVE_ONE_IN + 1;
         if idle.len() > leaving {
             idle.select_nth_unstable(leaving);
         }
         for (_, origin, number) in idle.into_iter().take(leaving) {
-            if let Some(connection) = open.by_origin.get_mut(&origin).and_then(|of_origin| of_origin.remove(&number)) {
+            if let Some(connection) = open
+                .by_origin
+                .get_mut(&origin)
+                .and_then(|of_origin| of_origin.remove(&number))
+            {
                 connection.send_away();
                 self.count("idle connections", "no_room", "(`connections_max`)");
             }
@@ -206,7 +245,9 @@ impl ConnectionTable {
         let now = time::mono();
         let open = self.open();
         let all = open.by_origin.values().flat_map(BTreeMap::values);
-        let mut slow: Vec<_> = all.filter_map(|connection| Some((connection.stalls_since(now)?, connection))).collect();
+        let mut slow: Vec<_> = all
+            .filter_map(|connection| Some((connection.stalls_since(now)?, connection)))
+            .collect();
         slow.sort_unstable_by_key(|(since, _)| *since);
         for (_, connection) in slow.into_iter().take(CUT_AT_ONCE) {
             connection.send_away();
@@ -246,7 +287,8 @@ mod tests {
 
     #[tokio::test]
     async fn past_its_share_an_address_makes_room_among_its_own() {
-        let connections = ConnectionTable::new(super::ConnectionLimits::of(CONNECTIONS_PER_ADDRESS + 10));
+        let connections =
+            ConnectionTable::new(super::ConnectionLimits::of(CONNECTIONS_PER_ADDRESS + 10));
         let other = connections.admit(address("192.0.2.9")).await.unwrap();
         let mut slots = Vec::new();
         for _ in 0..CONNECTIONS_PER_ADDRESS {
@@ -262,13 +304,17 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_whose_connections_are_all_busy_gets_no_more() {
-        let connections = ConnectionTable::new(super::ConnectionLimits::of(CONNECTIONS_PER_ADDRESS + 10));
+        let connections =
+            ConnectionTable::new(super::ConnectionLimits::of(CONNECTIONS_PER_ADDRESS + 10));
         let mut slots = Vec::new();
         for _ in 0..CONNECTIONS_PER_ADDRESS {
             let slot = connections.admit(address("2001:db8::1")).await.unwrap();
             slots.push((slot.connection.begin(), slot));
         }
-        assert!(connections.admit(address("2001:db8::2")).await.is_none(), "of the same network");
+        assert!(
+            connections.admit(address("2001:db8::2")).await.is_none(),
+            "of the same network"
+        );
         assert!(connections.admit(address("192.0.2.1")).await.is_some());
     }
 
@@ -299,7 +345,10 @@ mod tests {
         let quick = connections.admit(address("127.0.0.1")).await.unwrap();
         let slow = slot.connection.begin();
         let _asked = quick.connection.begin();
-        let all = connections.room_for(ANSWER_BYTES_IN_FLIGHT_MAX).await.unwrap();
+        let all = connections
+            .room_for(ANSWER_BYTES_IN_FLIGHT_MAX)
+            .await
+            .unwrap();
         slow.hand_out(1);
         let cut = async {
             slot.connection.overstayed().await;

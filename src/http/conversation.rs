@@ -54,11 +54,19 @@ impl Conversation {
         let connections = self.connections.clone();
         async move {
             if outdated {
-                return Err(io::Error::other("this process stood still; its connections of before are dropped"));
+                return Err(io::Error::other(
+                    "this process stood still; its connections of before are dropped",
+                ));
             }
-            let origin = served.node().and_then(|node| cors::allowed_origin(node, &request, served.is_web));
+            let origin = served
+                .node()
+                .and_then(|node| cors::allowed_origin(node, &request, served.is_web));
             let answering = future::lazy(|_| served.answer(request)).flatten();
-            let response = answered(AssertUnwindSafe(worker::named("request", answering)).catch_unwind().await);
+            let response = answered(
+                AssertUnwindSafe(worker::named("request", answering))
+                    .catch_unwind()
+                    .await,
+            );
             // This may replace the response with a 503, which needs the headers below too.
             let mut response = answer::hand_over(&connections, exchange, version, response).await;
             if let Some(origin) = origin {
@@ -66,7 +74,9 @@ impl Conversation {
             }
             response.headers_mut().insert(header::DATE, date());
             if peer.is_tls() && !peer.is_loopback() {
-                response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, tls::STRICT_TRANSPORT);
+                response
+                    .headers_mut()
+                    .insert(header::STRICT_TRANSPORT_SECURITY, tls::STRICT_TRANSPORT);
             }
             Ok(response)
         }
@@ -82,7 +92,10 @@ fn date() -> HeaderValue {
     LAST.with_borrow_mut(|(of, date)| {
         if *of != second {
             let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
-            (*of, *date) = (second, HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")));
+            (*of, *date) = (
+                second,
+                HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")),
+            );
         }
         date.clone()
     })

@@ -16,7 +16,12 @@ const FLOW_SECONDS: u64 = 600;
 
 /// `Set-Cookie` for a session that has just begun; `secure` is whether the browser uses HTTPS.
 pub fn set(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
-    header_value(&name(secure, cluster), secure, session.secret.reveal(), SESSION_TTL.as_secs())
+    header_value(
+        &name(secure, cluster),
+        secure,
+        session.secret.reveal(),
+        SESSION_TTL.as_secs(),
+    )
 }
 
 /// `Set-Cookie` that removes the session cookie.
@@ -26,7 +31,12 @@ pub fn clear(secure: bool, cluster: ClusterId) -> HeaderValue {
 
 /// `Set-Cookie` for a rescue console's session. It has its own name, so the normal session survives.
 pub fn set_rescue(session: &Session, secure: bool, cluster: ClusterId) -> HeaderValue {
-    header_value(&rescue_name(secure, cluster), secure, session.secret.reveal(), SESSION_TTL.as_secs())
+    header_value(
+        &rescue_name(secure, cluster),
+        secure,
+        session.secret.reveal(),
+        SESSION_TTL.as_secs(),
+    )
 }
 
 pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
@@ -35,16 +45,30 @@ pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
 
 /// `Set-Cookie` for a single sign-on that begins.
 #[must_use]
-pub fn begin_flow(flow: &Flow, headers: &HeaderMap, secure: bool, cluster: ClusterId) -> HeaderValue {
+pub fn begin_flow(
+    flow: &Flow,
+    headers: &HeaderMap,
+    secure: bool,
+    cluster: ClusterId,
+) -> HeaderValue {
     let names = flow_names(secure, cluster);
-    let name = names.iter().find(|name| values(headers, name).next().is_none()).unwrap_or(&names[0]);
+    let name = names
+        .iter()
+        .find(|name| values(headers, name).next().is_none())
+        .unwrap_or(&names[0]);
     header_value(name, secure, &flow.to_cookie(), FLOW_SECONDS)
 }
 
 /// The single sign-on with this `state`, and the `Set-Cookie` that ends it.
-pub fn find_flow(state: &str, headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<(Flow, HeaderValue)> {
+pub fn find_flow(
+    state: &str,
+    headers: &HeaderMap,
+    secure: bool,
+    cluster: ClusterId,
+) -> Option<(Flow, HeaderValue)> {
     flow_names(secure, cluster).iter().find_map(|name| {
-        let flow = Flow::of_cookie(read_named(headers, name)?).filter(|flow| flow.state() == state)?;
+        let flow =
+            Flow::of_cookie(read_named(headers, name)?).filter(|flow| flow.state() == state)?;
         Some((flow, header_value(name, secure, "", 0)))
     })
 }
@@ -56,10 +80,16 @@ fn flow_names(secure: bool, cluster: ClusterId) -> [String; FLOW_SLOTS.len()] {
 fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> HeaderValue {
     let end = if secure { "; Secure" } else { "" };
     // The browser returns from the provider's site, and would not send a strict cookie then.
-    let sites = if name.ends_with(FLOW_SUFFIX) { "Lax" } else { "Strict" };
-    let text = format!("{name}={value}; Max-Age={max_age_s}; Path=/; HttpOnly; SameSite={sites}{end}");
+    let sites = if name.ends_with(FLOW_SUFFIX) {
+        "Lax"
+    } else {
+        "Strict"
+    };
+    let text =
+        format!("{name}={value}; Max-Age={max_age_s}; Path=/; HttpOnly; SameSite={sites}{end}");
     // Base64url and these constants are always a valid header value.
-    let mut value = HeaderValue::from_str(&text).unwrap_or_else(|_never| HeaderValue::from_static(""));
+    let mut value =
+        HeaderValue::from_str(&text).unwrap_or_else(|_never| HeaderValue::from_static(""));
     value.set_sensitive(true);
     value
 }
@@ -89,8 +119,16 @@ fn read_named<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
 
 /// The values of the cookies with this name. Other programs' cookies in the same header may have any bytes.
 pub fn values<'h>(headers: &'h HeaderMap, name: &str) -> impl Iterator<Item = &'h str> {
-    let pairs = headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-    pairs.filter_map(move |pair| str::from_utf8(pair.trim_ascii()).ok()?.strip_prefix(name)?.strip_prefix('='))
+    let pairs = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    pairs.filter_map(move |pair| {
+        str::from_utf8(pair.trim_ascii())
+            .ok()?
+            .strip_prefix(name)?
+            .strip_prefix('=')
+    })
 }
 
 #[cfg(test)]
@@ -113,13 +151,15 @@ mod tests {
             expires: WallTime::from_millis(1),
         };
         let secure = set(&session, true, CLUSTER);
-        let expected =
-            format!("__Host-ringfort-{CLUSTER}=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure");
+        let expected = format!(
+            "__Host-ringfort-{CLUSTER}=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure"
+        );
         assert_eq!(secure.to_str().unwrap(), expected);
         let plain = set(&session, false, CLUSTER);
         let text = plain.to_str().unwrap();
         assert!(
-            text.starts_with(&format!("ringfort-{CLUSTER}=s-3_x; ")) && text.ends_with("; SameSite=Strict"),
+            text.starts_with(&format!("ringfort-{CLUSTER}=s-3_x; "))
+                && text.ends_with("; SameSite=Strict"),
             "{text}"
         );
         let cleared = format!("__Host-ringfort-{CLUSTER}=; Max-Age=0; Path=/; ");
@@ -138,7 +178,13 @@ mod tests {
         }
 
         for flow in &flows {
-            assert_eq!(find_flow(&flow.state(), &headers, true, CLUSTER).unwrap().0.next, flow.next);
+            assert_eq!(
+                find_flow(&flow.state(), &headers, true, CLUSTER)
+                    .unwrap()
+                    .0
+                    .next,
+                flow.next
+            );
         }
         assert!(find_flow("other", &headers, true, CLUSTER).is_none());
     }
@@ -148,17 +194,30 @@ mod tests {
         let read = |lines: &[&str], secure| {
             let mut headers = HeaderMap::new();
             for line in lines {
-                headers.append(header::COOKIE, HeaderValue::from_bytes(line.as_bytes()).unwrap());
+                headers.append(
+                    header::COOKIE,
+                    HeaderValue::from_bytes(line.as_bytes()).unwrap(),
+                );
             }
             read(&headers, secure, CLUSTER).map(str::to_owned)
         };
         let mine = format!("ringfort-{CLUSTER}=b");
         let secure = format!("__Host-ringfort-{CLUSTER}=x=y");
         let of_another_cluster = format!("__Host-ringfort-{}=z", ClusterId(8));
-        assert_eq!(read(&[&format!("city=Köln; {secure} ; c; {of_another_cluster}")], true), Some("x=y".to_owned()));
+        assert_eq!(
+            read(
+                &[&format!("city=Köln; {secure} ; c; {of_another_cluster}")],
+                true
+            ),
+            Some("x=y".to_owned())
+        );
         assert_eq!(read(&["a=1", &mine], false), Some("b".to_owned()));
         assert_eq!(read(&[&mine, &of_another_cluster], true), None);
-        assert_eq!(read(&[&secure], false), None, "it would not have come over plain HTTP");
+        assert_eq!(
+            read(&[&secure], false),
+            None,
+            "it would not have come over plain HTTP"
+        );
         assert_eq!(read(&[&format!("{secure}; {secure}")], true), None);
         assert_eq!(read(&[&secure, &secure], true), None);
         assert_eq!(read(&[], true), None);

@@ -75,8 +75,9 @@ pub struct CorkingExecutor;
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for CorkingExecutor {
     fn execute(&self, task: F) {
         let mut task = Box::pin(task);
-        TokioExecutor::new()
-            .execute(poll_fn(move |context| HOLD.sync_scope(Cell::new(None), || task.as_mut().poll(context))));
+        TokioExecutor::new().execute(poll_fn(move |context| {
+            HOLD.sync_scope(Cell::new(None), || task.as_mut().poll(context))
+        }));
     }
 }
 
@@ -87,13 +88,21 @@ pub struct Corked<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(context, to)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        from: &[u8],
+    ) -> Poll<io::Result<usize>> {
         ready!(self.cork.poll_open(context));
         Pin::new(&mut self.stream).poll_write(context, from)
     }

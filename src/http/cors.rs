@@ -31,27 +31,41 @@ pub(super) fn allowed_origin(node: &Node, request: &Request, is_web: bool) -> Op
     .any(|start| path.starts_with(start))
         || matches!(path, "/app" | "/v1/app/call" | "/v1/batch" | "/v1/nodes");
     let is_it = |named: &String| named.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
-    ((is_data || is_web) && node.configuration.now().cors_origins.iter().any(is_it)).then(|| origin.clone())
+    ((is_data || is_web) && node.configuration.now().cors_origins.iter().any(is_it))
+        .then(|| origin.clone())
 }
 
 /// Lets a page of this origin read a response and its headers.
 pub(super) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+    headers.insert(
+        header::ACCESS_CONTROL_EXPOSE_HEADERS,
+        HeaderValue::from_static("*"),
+    );
     headers.append(header::VARY, HeaderValue::from_static("origin"));
 }
 
 /// Answers the preflight of an allowed origin for a path that takes these methods. `None` for any other request.
 pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option<Response> {
-    if request.method() != Method::OPTIONS || !request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD) {
+    if request.method() != Method::OPTIONS
+        || !request
+            .headers()
+            .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+    {
         return None;
     }
     allowed_origin(node, request, false)?;
     let mut headers = HeaderMap::new();
-    headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_str(methods).ok()?);
+    headers.insert(
+        header::ACCESS_CONTROL_ALLOW_METHODS,
+        HeaderValue::from_str(methods).ok()?,
+    );
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE);
     // A `*` would not cover `Authorization`.
-    if let Some(asked) = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+    if let Some(asked) = request
+        .headers()
+        .get(header::ACCESS_CONTROL_REQUEST_HEADERS)
+    {
         headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
     }
     Some((StatusCode::NO_CONTENT, headers).into_response())

@@ -27,7 +27,8 @@ use ringfort_base::time::WallTime;
 use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
-    APP_CALLS, BROKE_OFF, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series, TASK_POLLS, VISITOR_REFUSED,
+    APP_CALLS, BROKE_OFF, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series, TASK_POLLS,
+    VISITOR_REFUSED,
 };
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
@@ -80,30 +81,64 @@ struct RequestSummary {
 
 impl Activity {
     fn outcome<'r>(&self, summary: &'r RequestSummary, result: &'static str) -> Outcome<'r> {
-        let object = match self.object_offset.and_then(|at| summary.uri.path().get(at..)) {
-            Some(rest) => rest.bytes().position(|byte| byte == b'/').and_then(|end| rest.get(..end)).unwrap_or(rest),
+        let object = match self
+            .object_offset
+            .and_then(|at| summary.uri.path().get(at..))
+        {
+            Some(rest) => rest
+                .bytes()
+                .position(|byte| byte == b'/')
+                .and_then(|end| rest.get(..end))
+                .unwrap_or(rest),
             None if self.name == ROUTED_REQUESTS => routes::NAME,
             None => "",
         };
-        let token = if let PresentedCredential::Token(name) = &summary.credential { name } else { "" };
-        Outcome { activity: self.name, kind: self.kind, object, token, result, detail: "", took: Duration::ZERO }
+        let token = if let PresentedCredential::Token(name) = &summary.credential {
+            name
+        } else {
+            ""
+        };
+        Outcome {
+            activity: self.name,
+            kind: self.kind,
+            object,
+            token,
+            result,
+            detail: "",
+            took: Duration::ZERO,
+        }
     }
 }
 
 impl OutcomeOverride {
     /// Marks a list response that has no items.
     pub fn empty_if(is_empty: bool) -> Option<Extension<Self>> {
-        is_empty.then(|| Extension(Self { result: Some(EMPTY), ..Self::default() }))
+        is_empty.then(|| {
+            Extension(Self {
+                result: Some(EMPTY),
+                ..Self::default()
+            })
+        })
     }
 
     /// Marks a poll for work that found none.
     pub fn nothing_new_if(is_empty: bool) -> Option<Extension<Self>> {
-        is_empty.then(|| Extension(Self { result: Some(NOTHING_NEW), ..Self::default() }))
+        is_empty.then(|| {
+            Extension(Self {
+                result: Some(NOTHING_NEW),
+                ..Self::default()
+            })
+        })
     }
 }
 
 /// Counts one operation of a batch, which can fail although its request succeeds.
-pub fn record_batch_operation(node: &Node, caller: &Caller, outcome: &Outcome<'_>, problem: Option<&Problem>) {
+pub fn record_batch_operation(
+    node: &Node,
+    caller: &Caller,
+    outcome: &Outcome<'_>,
+    problem: Option<&Problem>,
+) {
     record_outcome(node, outcome);
     if let Some(problem) = problem {
         refusals::count_refused_operation(node, caller, outcome.object, problem);
@@ -120,13 +155,22 @@ fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
 /// Counts a request that matches no route, but only if it has a valid token. Browsers and scanners request unknown
 /// paths all day.
 pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str, detail: &str) {
-    let Some(bearer) = &peer::token(request.headers()) else { return };
+    let Some(bearer) = &peer::token(request.headers()) else {
+        return;
+    };
     let caller = match fleets::is_device_token(bearer) {
         true => node.fleets.admit(bearer, None).ok(),
         false => node.access.caller_of(bearer, None).ok(),
     };
     if let Some(caller) = caller {
-        node.outcomes.add(&Outcome { token: &caller.name, detail, ..Outcome::new("requests", ("", ""), code) }, 1);
+        node.outcomes.add(
+            &Outcome {
+                token: &caller.name,
+                detail,
+                ..Outcome::new("requests", ("", ""), code)
+            },
+            1,
+        );
     }
 }
 
@@ -140,7 +184,10 @@ fn without_unknown_object<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t>
         "task" => state.tasks.all.contains_key(name),
         _ => state.buckets.contains_key(name),
     };
-    Outcome { object: if exists { name } else { "" }, ..*outcome }
+    Outcome {
+        object: if exists { name } else { "" },
+        ..*outcome
+    }
 }
 
 impl<'r> RequestTracker<'r> {
@@ -162,7 +209,10 @@ impl<'r> RequestTracker<'r> {
     /// Records who has sent the request, after the gate has checked its credential.
     pub(super) fn identify(&mut self, request: &Request) {
         let caller = request.extensions().get::<Caller>();
-        let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
+        let from = request
+            .extensions()
+            .get::<Peer>()
+            .and_then(|peer| peer.ip());
         let is_for_devices = is_for_devices(self.row.route.need);
         if is_for_devices && let Some(caller) = caller {
             self.node.clients.record_request(caller);
@@ -174,7 +224,9 @@ impl<'r> RequestTracker<'r> {
         if is_program {
             self.summarize(
                 request,
-                PresentedCredential::from_request(caller, || peer::token(request.headers()).map(String::from)),
+                PresentedCredential::from_request(caller, || {
+                    peer::token(request.headers()).map(String::from)
+                }),
                 from,
             );
         }
@@ -183,7 +235,10 @@ impl<'r> RequestTracker<'r> {
     /// Like [`Self::identify_token`], for a request of the app.
     pub(super) fn identify_app(&mut self, request: &Request, app: &Caller) {
         self.is_nested = true;
-        self.is_of_visitor = app.share.as_ref().is_some_and(|share| share.is_of_visitor());
+        self.is_of_visitor = app
+            .share
+            .as_ref()
+            .is_some_and(|share| share.is_of_visitor());
         self.summarize(request, PresentedCredential::Token(app.name.clone()), None);
     }
 
@@ -191,14 +246,27 @@ impl<'r> RequestTracker<'r> {
     pub(super) fn identify_browser(&mut self, request: &Request, caller: &WebCaller) {
         self.is_of_visitor = matches!(caller, WebCaller::Visitor { .. });
         let label = if self.is_of_visitor { VISITORS } else { USERS };
-        let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
+        let from = request
+            .extensions()
+            .get::<Peer>()
+            .and_then(|peer| peer.ip());
         self.summarize(request, PresentedCredential::Token(label.into()), from);
     }
 
-    fn summarize(&mut self, request: &Request, credential: PresentedCredential, from: Option<IpAddr>) {
+    fn summarize(
+        &mut self,
+        request: &Request,
+        credential: PresentedCredential,
+        from: Option<IpAddr>,
+    ) {
         let is_head = request.method() == Method::HEAD;
-        self.summary =
-            Some(RequestSummary { route: self.row.route, uri: request.uri().clone(), is_head, credential, from });
+        self.summary = Some(RequestSummary {
+            route: self.row.route,
+            uri: request.uri().clone(),
+            is_head,
+            credential,
+            from,
+        });
     }
 
     /// Counts the response. `waited` is the time spent in a deliberate wait, which is subtracted from the latency.
@@ -223,17 +291,28 @@ impl<'r> RequestTracker<'r> {
         }
 
         let route = self.row.route;
-        self.node.telemetry.record_response(route.operation, status.as_u16(), took);
+        self.node
+            .telemetry
+            .record_response(route.operation, status.as_u16(), took);
         if route.operation == Operation::Other && is_for_devices(route.need) {
             self.node.telemetry.record_other_data_request();
         }
     }
 
-    fn count_outcome(&self, activity: &Activity, summary: &RequestSummary, response: &mut Response, took: Duration) {
+    fn count_outcome(
+        &self,
+        activity: &Activity,
+        summary: &RequestSummary,
+        response: &mut Response,
+        took: Duration,
+    ) {
         let node = self.node;
         let status = response.status();
         let mut outcome = activity.outcome(summary, OK);
-        if activity.has_key && extremes::is_sampled(took.subsec_nanos().into()) && status.as_u16() != 401 {
+        if activity.has_key
+            && extremes::is_sampled(took.subsec_nanos().into())
+            && status.as_u16() != 401
+        {
             sample_key(node, summary, &outcome);
         }
 
@@ -255,8 +334,12 @@ impl<'r> RequestTracker<'r> {
             (state, refused_token) = node.refusals.identify_token(&summary.credential);
             // All unauthenticated callers share one series, or they could fill the table. The table of refusals has the
             // details.
-            if status == StatusCode::UNAUTHORIZED && matches!(state, TokenState::None | TokenState::Unknown) {
-                return node.outcomes.add(&Outcome::new("requests", ("", ""), "no_token"), 1);
+            if status == StatusCode::UNAUTHORIZED
+                && matches!(state, TokenState::None | TokenState::Unknown)
+            {
+                return node
+                    .outcomes
+                    .add(&Outcome::new("requests", ("", ""), "no_token"), 1);
             }
             outcome.token = refused_token.as_deref().unwrap_or_default();
         }
@@ -280,10 +363,16 @@ impl<'r> RequestTracker<'r> {
     }
 
     /// Derives the outcome's result from the response, and applies the handler's [`OutcomeOverride`].
-    fn classify<'t>(&self, outcome: &mut Outcome<'t>, response: &'t Response, status: &'t StatusCode) {
+    fn classify<'t>(
+        &self,
+        outcome: &mut Outcome<'t>,
+        response: &'t Response,
+        status: &'t StatusCode,
+    ) {
         outcome.result = match (response.extensions().get::<ProblemNote>(), status.as_u16()) {
             (_, 304 | 404)
-                if self.is_long_poll && ![APP_CALLS, OBJECT_CALLS, CACHE_LOOKUPS].contains(&outcome.activity) =>
+                if self.is_long_poll
+                    && ![APP_CALLS, OBJECT_CALLS, CACHE_LOOKUPS].contains(&outcome.activity) =>
             {
                 NOTHING_NEW
             }
@@ -299,7 +388,12 @@ impl<'r> RequestTracker<'r> {
             (None, _) => OK,
         };
         self.label_long_poll(outcome);
-        if let Some(OutcomeOverride { activity, result, detail }) = response.extensions().get() {
+        if let Some(OutcomeOverride {
+            activity,
+            result,
+            detail,
+        }) = response.extensions().get()
+        {
             outcome.activity = activity.unwrap_or(outcome.activity);
             outcome.result = result.unwrap_or(outcome.result);
             outcome.detail = detail;
@@ -309,7 +403,11 @@ impl<'r> RequestTracker<'r> {
     /// Gives long polls their own activity, because their outcomes would be lost among those of plain reads.
     fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
         if self.is_long_poll && [READS, DOWNLOADS, DOCUMENT_FETCHES].contains(&outcome.activity) {
-            outcome.activity = if outcome.kind == "document" { "waits for a version" } else { "waits for a change" };
+            outcome.activity = if outcome.kind == "document" {
+                "waits for a version"
+            } else {
+                "waits for a change"
+            };
         }
     }
 
@@ -317,19 +415,27 @@ impl<'r> RequestTracker<'r> {
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let is_same_series = |it: &Series| {
             [&it.activity, &it.object, &it.token, &it.result]
-                == [outcome.activity, outcome.object, outcome.token, outcome.result]
+                == [
+                    outcome.activity,
+                    outcome.object,
+                    outcome.token,
+                    outcome.result,
+                ]
         };
 
         let admission_us = us(self.admission_time.min(took));
-        self.node.outcomes.extremes.note_slow(us(took), is_same_series, || SlowRequest {
-            at: WallTime::now().rfc3339(),
-            machine: self.node.cluster.who.name.clone(),
-            series: outcome.series(),
-            time_us: us(took),
-            admission_us,
-            body_us: us(self.body_time),
-            work_us: us(took).saturating_sub(admission_us + us(self.body_time)),
-        });
+        self.node
+            .outcomes
+            .extremes
+            .note_slow(us(took), is_same_series, || SlowRequest {
+                at: WallTime::now().rfc3339(),
+                machine: self.node.cluster.who.name.clone(),
+                series: outcome.series(),
+                time_us: us(took),
+                admission_us,
+                body_us: us(self.body_time),
+                work_us: us(took).saturating_sub(admission_us + us(self.body_time)),
+            });
     }
 }
 
@@ -343,7 +449,9 @@ impl Drop for RequestTracker<'_> {
             self.count_latency(StatusCode::INTERNAL_SERVER_ERROR, self.started.elapsed());
         }
 
-        let (Some(activity), Some(summary)) = (&self.row.activity, &self.summary) else { return };
+        let (Some(activity), Some(summary)) = (&self.row.activity, &self.summary) else {
+            return;
+        };
         if std::thread::panicking() {
             return record_outcome(self.node, &activity.outcome(summary, "internal"));
         }
@@ -356,7 +464,10 @@ impl Drop for RequestTracker<'_> {
             35_500..65_500 => "after 36 to 65 s",
             _ => "after more than 65 s",
         };
-        let mut outcome = Outcome { detail, ..activity.outcome(summary, BROKE_OFF) };
+        let mut outcome = Outcome {
+            detail,
+            ..activity.outcome(summary, BROKE_OFF)
+        };
         self.label_long_poll(&mut outcome);
 
         // The slowest calls are those that the client gives up on. Other routes may have waited at its request.
@@ -375,6 +486,8 @@ fn sample_key(node: &Node, summary: &RequestSummary, outcome: &Outcome<'_>) {
     if !without_unknown_object(node, outcome).object.is_empty()
         && let Ok((bucket, key)) = path::bucket_and_id(summary.uri.path())
     {
-        node.outcomes.extremes.note_key((bucket, key.as_bytes().to_vec()));
+        node.outcomes
+            .extremes
+            .note_key((bucket, key.as_bytes().to_vec()));
     }
 }

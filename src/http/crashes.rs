@@ -13,13 +13,23 @@ pub const PARAMETERS: [&str; 6] = ["kind", "node", "since", "until", "text", "re
 /// An empty parameter counts as absent. An error names the invalid one.
 pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
     let bad = |detail: String| Problem::bad_request("bad_parameter", detail);
-    let given = |name: &'static str| Ok::<_, Problem>(query.text(name)?.map(str::trim).filter(|text| !text.is_empty()));
+    let given = |name: &'static str| {
+        Ok::<_, Problem>(
+            query
+                .text(name)?
+                .map(str::trim)
+                .filter(|text| !text.is_empty()),
+        )
+    };
     let kind = given("kind")?.map(|kind| {
         let known = Kind::ALL.map(Kind::name).join(", ");
         Kind::parse(kind).ok_or_else(|| bad(format!("`kind` is none of {known}")))
     });
     let owned = |text: Option<&str>| text.map(str::to_owned);
-    let search = CrashSearch { text: owned(given("text")?), regex: owned(given("regex")?) };
+    let search = CrashSearch {
+        text: owned(given("text")?),
+        regex: owned(given("regex")?),
+    };
     Filter::new(&search).map_err(|error| bad(error.to_string()))?;
     Ok(CrashQuery {
         kind: kind.transpose()?,
@@ -42,18 +52,27 @@ mod tests {
     fn what_is_given_is_read_and_what_is_no_such_thing_is_named() {
         let asked = |query: &str| {
             let uri = format!("/crashes?{query}").parse().unwrap();
-            read(&Query::parse(&uri, &super::PARAMETERS).map_err(|_unknown| ()).unwrap())
+            read(
+                &Query::parse(&uri, &super::PARAMETERS)
+                    .map_err(|_unknown| ())
+                    .unwrap(),
+            )
         };
-        let all = asked("kind=panic&node=n2&since=2026-11-29&until=2026-11-29&text=%20slow%20&regex=a.b").unwrap();
+        let all =
+            asked("kind=panic&node=n2&since=2026-11-29&until=2026-11-29&text=%20slow%20&regex=a.b")
+                .unwrap();
         assert_eq!(
             (all.kind, all.node.as_deref(), all.search.text.as_deref()),
             (Some(Kind::Panic), Some("n2"), Some("slow"))
         );
         assert_eq!(all.until_ms.unwrap() - all.since_ms.unwrap(), DAY_MS - 1);
         assert!(asked("kind=&text=&regex=").unwrap().search.text.is_none());
-        for (bad, says) in
-            [("kind=x", "`kind`"), ("since=x", "`since`"), ("regex=(", "`regex`"), ("until=x", "`until`")]
-        {
+        for (bad, says) in [
+            ("kind=x", "`kind`"),
+            ("since=x", "`since`"),
+            ("regex=(", "`regex`"),
+            ("until=x", "`until`"),
+        ] {
             assert!(asked(bad).unwrap_err().detail.contains(says), "{bad}");
         }
     }

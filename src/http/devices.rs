@@ -14,23 +14,48 @@ const PERIOD_S_MAX: u32 = 180 * 24 * 3600;
 pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
     let text = |name| match query.text(name)?.unwrap_or_default() {
         text if text.len() <= TEXT_BYTES_MAX => Ok(text.to_owned()),
-        _ => Err(Problem::bad_request("bad_parameter", format!("`{name}` is longer than any id"))),
+        _ => Err(Problem::bad_request(
+            "bad_parameter",
+            format!("`{name}` is longer than any id"),
+        )),
     };
 
     let only = query.text("only")?.unwrap_or(Filter::All.name());
-    let filter = Filter::ALL.into_iter().find(|filter| filter.name() == only).ok_or_else(|| {
-        Problem::bad_request("bad_parameter", format!("`only` is one of {}", Filter::ALL.map(Filter::name).join(", ")))
-    })?;
+    let filter = Filter::ALL
+        .into_iter()
+        .find(|filter| filter.name() == only)
+        .ok_or_else(|| {
+            Problem::bad_request(
+                "bad_parameter",
+                format!(
+                    "`only` is one of {}",
+                    Filter::ALL.map(Filter::name).join(", ")
+                ),
+            )
+        })?;
 
     let within = Some(text("within")?).filter(|within| !within.is_empty());
-    let active_s = within.as_deref().map(parse_period).transpose()?.filter(|seconds| *seconds != ACTIVE_S);
+    let active_s = within
+        .as_deref()
+        .map(parse_period)
+        .transpose()?
+        .filter(|seconds| *seconds != ACTIVE_S);
 
     let fleet = Some(text("fleet")?).filter(|name| !name.is_empty());
-    Ok(DeviceQuery { fleet, text: text("search")?.trim().to_owned(), filter, active_s, after: text("after")?, limit })
+    Ok(DeviceQuery {
+        fleet,
+        text: text("search")?.trim().to_owned(),
+        filter,
+        active_s,
+        after: text("after")?,
+        limit,
+    })
 }
 
 fn parse_period(text: &str) -> Result<u32, Problem> {
-    let seconds = units::parse_duration_ms(text).ok().and_then(|ms| u32::try_from(ms / 1000).ok());
+    let seconds = units::parse_duration_ms(text)
+        .ok()
+        .and_then(|ms| u32::try_from(ms / 1000).ok());
     let seconds = seconds.filter(|seconds| (ACTIVE_S..=PERIOD_S_MAX).contains(seconds));
     seconds.ok_or_else(|| query::bad_parameter("within", "a duration from 15m to 180d"))
 }

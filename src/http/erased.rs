@@ -11,11 +11,15 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 
 #[derive(Clone)]
-pub(crate) struct ErasedHandler<S>(Arc<dyn Fn(Request, S) -> BoxFuture<'static, Response> + Send + Sync>);
+pub(crate) struct ErasedHandler<S>(
+    Arc<dyn Fn(Request, S) -> BoxFuture<'static, Response> + Send + Sync>,
+);
 
 impl<S> ErasedHandler<S> {
     pub(crate) fn new<T>(handler: impl Handler<T, S>) -> Self {
-        Self(Arc::new(move |request, state| Box::pin(handler.clone().call(request, state))))
+        Self(Arc::new(move |request, state| {
+            Box::pin(handler.clone().call(request, state))
+        }))
     }
 }
 

@@ -38,8 +38,14 @@ impl Frames {
     pub fn inspect(&mut self, bytes: &mut [u8]) {
         let mut rest = bytes;
         while !rest.is_empty() && !self.over {
-            let used = if self.payload_left > 0 { self.skip(rest.len()) } else { self.read_head(rest) };
-            rest = rest.split_at_mut_checked(used).map_or(&mut [][..], |(_, rest)| rest);
+            let used = if self.payload_left > 0 {
+                self.skip(rest.len())
+            } else {
+                self.read_head(rest)
+            };
+            rest = rest
+                .split_at_mut_checked(used)
+                .map_or(&mut [][..], |(_, rest)| rest);
         }
     }
 
@@ -51,7 +57,9 @@ impl Frames {
 
     fn read_head(&mut self, rest: &mut [u8]) -> usize {
         let used = (HEAD_BYTES - self.head_len).min(rest.len());
-        let Some(here) = rest.get_mut(..used) else { return used };
+        let Some(here) = rest.get_mut(..used) else {
+            return used;
+        };
         if let Some(to) = self.head.get_mut(self.head_len..self.head_len + used) {
             to.copy_from_slice(here);
         }
@@ -84,7 +92,10 @@ impl Count {
     fn is_too_many(&mut self, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
         if now.saturating_duration_since(since) >= H2_CONTROL_FRAMES_EVERY {
-            *self = Self { since: Some(now), frames: 0 };
+            *self = Self {
+                since: Some(now),
+                frames: 0,
+            };
         }
         self.frames += 1;
         self.frames > H2_CONTROL_FRAMES_MAX
@@ -113,7 +124,9 @@ mod tests {
     fn inspected(bytes: &[u8], piece: usize) -> Vec<u8> {
         let mut frames = Frames::default();
         let mut bytes = bytes.to_vec();
-        bytes.chunks_mut(piece).for_each(|piece| frames.inspect(piece));
+        bytes
+            .chunks_mut(piece)
+            .for_each(|piece| frames.inspect(piece));
         bytes
     }
 
@@ -124,7 +137,9 @@ mod tests {
             let flood = one.repeat(MAX + 10);
             for piece in [1, 2, 9, 17, 4096, flood.len()] {
                 let read = inspected(&flood, piece);
-                let changed: Vec<_> = (0..flood.len()).filter(|at| read[*at] != flood[*at]).collect();
+                let changed: Vec<_> = (0..flood.len())
+                    .filter(|at| read[*at] != flood[*at])
+                    .collect();
                 assert_eq!(changed, [MAX * one.len() + 8], "in pieces of {piece}");
             }
         }
@@ -133,8 +148,18 @@ mod tests {
     #[test]
     fn frames_that_ask_for_something_and_what_is_in_them_are_left_alone() {
         let looks_like_pings = frame(PING, b"a frame!").repeat(MAX + 10);
-        let other = [frame(DATA, &looks_like_pings), frame(HEADERS, &[]).repeat(3 * MAX)].concat();
-        let within = [frame(SETTINGS, &[]), other.clone(), frame(PING, b"a frame!").repeat(MAX - 1), other].concat();
+        let other = [
+            frame(DATA, &looks_like_pings),
+            frame(HEADERS, &[]).repeat(3 * MAX),
+        ]
+        .concat();
+        let within = [
+            frame(SETTINGS, &[]),
+            other.clone(),
+            frame(PING, b"a frame!").repeat(MAX - 1),
+            other,
+        ]
+        .concat();
         for piece in [1, 10, 4096] {
             assert!(inspected(&within, piece) == within, "in pieces of {piece}");
         }

@@ -38,7 +38,14 @@ pub struct Framing {
 
 impl Default for Framing {
     fn default() -> Self {
-        Self { state: State::Before, line: Vec::new(), line_len: 0, last: 0, length: None, chunked: false }
+        Self {
+            state: State::Before,
+            line: Vec::new(),
+            line_len: 0,
+            last: 0,
+            length: None,
+            chunked: false,
+        }
     }
 }
 
@@ -52,13 +59,19 @@ impl Framing {
         while !rest.is_empty() && self.state != State::Over {
             let used = match self.state {
                 State::Body(left) => self.skip(left, rest.len(), State::Body, State::Before),
-                State::ChunkData(left) => self.skip(left, rest.len(), State::ChunkData, State::ChunkEnd),
-                State::Before | State::Head | State::ChunkSize | State::ChunkEnd | State::Trailers => {
-                    self.read_line(rest)
+                State::ChunkData(left) => {
+                    self.skip(left, rest.len(), State::ChunkData, State::ChunkEnd)
                 }
+                State::Before
+                | State::Head
+                | State::ChunkSize
+                | State::ChunkEnd
+                | State::Trailers => self.read_line(rest),
                 State::Over => return,
             };
-            rest = rest.split_at_mut_checked(used).map_or(&mut [][..], |(_, rest)| rest);
+            rest = rest
+                .split_at_mut_checked(used)
+                .map_or(&mut [][..], |(_, rest)| rest);
         }
     }
 
@@ -79,14 +92,23 @@ impl Framing {
         let end = rest.iter().position(|byte| *byte == b'\n');
         let line = rest.get(..end.unwrap_or(rest.len())).unwrap_or_default();
         let room = LINE_BYTES.saturating_sub(self.line.len());
-        self.line.extend_from_slice(line.get(..room.min(line.len())).unwrap_or_default());
+        self.line
+            .extend_from_slice(line.get(..room.min(line.len())).unwrap_or_default());
         self.line_len += line.len();
         self.last = line.last().copied().unwrap_or(self.last);
         let Some(end) = end else { return rest.len() };
-        let ended = if self.last == b'\r' { self.end_of_line() } else { Err(Ambiguous) };
+        let ended = if self.last == b'\r' {
+            self.end_of_line()
+        } else {
+            Err(Ambiguous)
+        };
         if ended.is_err() {
             // Spare the line ending if possible, because hyper answers only once it has the end of the head.
-            let at = if matches!(rest.first(), Some(b'\r' | b'\n')) { end } else { 0 };
+            let at = if matches!(rest.first(), Some(b'\r' | b'\n')) {
+                end
+            } else {
+                0
+            };
             if let Some(byte) = rest.get_mut(at) {
                 *byte = SPOILT;
             }
@@ -129,7 +151,9 @@ impl Framing {
 
     /// Handles a header field. Only the two that give the body's length matter.
     fn field(&mut self) -> Result<(), Ambiguous> {
-        let Some(colon) = self.line.iter().position(|byte| *byte == b':') else { return Ok(()) };
+        let Some(colon) = self.line.iter().position(|byte| *byte == b':') else {
+            return Ok(());
+        };
         let (name, value) = self.line.split_at_checked(colon).unwrap_or_default();
         let name = name.trim_ascii();
         let value = value.get(1..).unwrap_or_default().trim_ascii();
@@ -144,7 +168,11 @@ impl Framing {
         }
         if is_coding {
             self.chunked = true;
-            return if value.eq_ignore_ascii_case(b"chunked") { Ok(()) } else { Err(Ambiguous) };
+            return if value.eq_ignore_ascii_case(b"chunked") {
+                Ok(())
+            } else {
+                Err(Ambiguous)
+            };
         }
         self.length = Some(number(value, 10).ok_or(Ambiguous)?);
         Ok(())
@@ -152,7 +180,10 @@ impl Framing {
 }
 
 fn chunk_size(line: &[u8]) -> Result<u64, Ambiguous> {
-    let digits = line.iter().take_while(|byte| byte.is_ascii_hexdigit()).count();
+    let digits = line
+        .iter()
+        .take_while(|byte| byte.is_ascii_hexdigit())
+        .count();
     let (size, rest) = line.split_at_checked(digits).unwrap_or_default();
     // An extension may follow.
     if !matches!(rest.first(), Some(b'\r' | b';' | b' ' | b'\t')) {
@@ -178,8 +209,14 @@ mod tests {
     fn spoilt(text: &str, piece: usize) -> bool {
         let mut framing = Framing::default();
         let mut bytes = text.as_bytes().to_vec();
-        bytes.chunks_mut(piece).for_each(|piece| framing.inspect(piece));
-        assert_eq!(bytes != text.as_bytes(), framing.state == State::Over, "{text:?}");
+        bytes
+            .chunks_mut(piece)
+            .for_each(|piece| framing.inspect(piece));
+        assert_eq!(
+            bytes != text.as_bytes(),
+            framing.state == State::Over,
+            "{text:?}"
+        );
         framing.state == State::Over
     }
 

@@ -70,7 +70,8 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
     let Some(row) = gate.table.find(request.method(), matched.as_str()) else {
         return method_not_allowed(&gate, matched.as_str(), &request);
     };
-    gate.admit_and_run(row, started, request, |request| next.run(request)).await
+    gate.admit_and_run(row, started, request, |request| next.run(request))
+        .await
 }
 
 impl Gate {
@@ -83,9 +84,9 @@ impl Gate {
     ) -> BoxFuture<'g, Response> {
         let started = time::mono();
         match host::check(&self.node, &request) {
-            Ok(()) => {
-                Box::pin(self.admit_and_run(row, started, request, move |request| handler(self.node.clone(), request)))
-            }
+            Ok(()) => Box::pin(self.admit_and_run(row, started, request, move |request| {
+                handler(self.node.clone(), request)
+            })),
             Err(problem) => Box::pin(std::future::ready(wrong_host_response(problem))),
         }
     }
@@ -113,7 +114,10 @@ impl Gate {
 
         let work = flight::begin_work(route.operation as usize);
         drill::meet_request();
-        let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
+        let from = request
+            .extensions()
+            .get::<Peer>()
+            .and_then(|peer| peer.ip());
         // A deliberate wait does not count as latency.
         let mut waited = Duration::ZERO;
         let (slot_need, admitted) = if let Some(caller) = request.extensions().get::<WebCaller>() {
@@ -129,9 +133,10 @@ impl Gate {
 
         let slot = match slot_need {
             Ok(SlotNeed::Exempt) => Ok(None),
-            Ok(SlotNeed::Required) => {
-                admission::take_slot(&gate.node, route, &mut request).await.map(Some).map_err(Problem::from)
-            }
+            Ok(SlotNeed::Required) => admission::take_slot(&gate.node, route, &mut request)
+                .await
+                .map(Some)
+                .map_err(Problem::from),
             Err(problem) => Err(problem),
         };
         let mut response = match slot {
@@ -140,7 +145,8 @@ impl Gate {
                 let credential = caller.and_then(Caller::credential);
                 let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run(request).await;
-                (count.admission_time, count.body_time) = slot.map(Held::release).unwrap_or_default();
+                (count.admission_time, count.body_time) =
+                    slot.map(Held::release).unwrap_or_default();
                 if let Some(pending) = long_poll::take(&response) {
                     let began = time::mono();
                     drop(work);
@@ -162,7 +168,12 @@ impl Gate {
     }
 }
 
-fn add_headers(node: &Node, route: &Route, (from, admitted): (Option<IpAddr>, bool), response: &mut Response) {
+fn add_headers(
+    node: &Node,
+    route: &Route,
+    (from, admitted): (Option<IpAddr>, bool),
+    response: &mut Response,
+) {
     add_security_headers(response, cache_control(route));
     if node.cluster.sends_away() {
         steer_to_other_nodes(node, from, admitted && is_for_devices(route.need), response);
@@ -185,20 +196,36 @@ fn is_rate_limited(problem: &Problem) -> bool {
 
 /// Takes one of the device's permits for waiting requests. Returns `None` if the device has no permit left.
 fn take_wait_permit(node: &Node, request: &Request) -> Option<Part> {
-    node.fleets.share_of(&peer::token(request.headers())?)?.take(Pool::Waits, 1).ok()
+    node.fleets
+        .share_of(&peer::token(request.headers())?)?
+        .take(Pool::Waits, 1)
+        .ok()
 }
 
 /// Identifies the caller, checks its rights and attaches it to the request. Adds rate-limit delays to `waited`. Public
 /// routes need no slot, so that a busy node still passes health probes.
-async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut Duration) -> Result<SlotNeed, Problem> {
+async fn admit(
+    node: &Node,
+    request: &mut Request,
+    route: &Route,
+    waited: &mut Duration,
+) -> Result<SlotNeed, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
-    if route.need == Need::Site && bearer(request.headers()).is_some_and(|secret| node.site.admits(secret)) {
-        request.extensions_mut().insert(Caller::anonymous(peer.and_then(Peer::ip)));
+    if route.need == Need::Site
+        && bearer(request.headers()).is_some_and(|secret| node.site.admits(secret))
+    {
+        request
+            .extensions_mut()
+            .insert(Caller::anonymous(peer.and_then(Peer::ip)));
         return Ok(SlotNeed::Required);
     }
 
     let is_local_scrape = route.need == Need::Metrics && peer::is_local(request);
-    let need = if is_local_scrape { Need::Nothing } else { route.need };
+    let need = if is_local_scrape {
+        Need::Nothing
+    } else {
+        route.need
+    };
     // Behind a load balancer, the session may have begun at another node a moment ago.
     if need != Need::Nothing && has_unknown_session(node, request, peer) {
         node.control.catch_up_if_possible().await;
@@ -211,7 +238,11 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
         };
 
         let is_range = route.method == "GET" && request.headers().contains_key(header::RANGE);
-        let permit = if is_range { take_wait_permit(node, request) } else { None };
+        let permit = if is_range {
+            take_wait_permit(node, request)
+        } else {
+            None
+        };
         Box::pin(tokio::time::sleep(RATE_LIMIT_DELAY)).await;
         *waited += RATE_LIMIT_DELAY;
         if *waited >= RANGE_WAIT_MAX || permit.is_none() {
@@ -219,12 +250,20 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
         }
     };
 
-    let allowed = caller.check(need).map_err(|error| Problem::from(error).quoting_nothing());
-    let allowed = allowed.and_then(|()| reach::check(&caller, route.need, route.touches, request.uri()));
+    let allowed = caller
+        .check(need)
+        .map_err(|error| Problem::from(error).quoting_nothing());
     let allowed =
-        allowed.and_then(|()| reach::check_rows_in_path(node, &caller, route.need, route.touches, request.uri()));
+        allowed.and_then(|()| reach::check(&caller, route.need, route.touches, request.uri()));
+    let allowed = allowed.and_then(|()| {
+        reach::check_rows_in_path(node, &caller, route.need, route.touches, request.uri())
+    });
     let authorized = match allowed {
-        Ok(()) => node.control.check_contact(&caller, need).await.map_err(Problem::from),
+        Ok(()) => node
+            .control
+            .check_contact(&caller, need)
+            .await
+            .map_err(Problem::from),
         Err(problem) => {
             log_forbidden(node, &caller, route);
             Err(problem)
@@ -235,13 +274,20 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
     authorized?;
     // The machine owner, who uses the control socket, is admitted even when all request slots are taken.
     let is_exempt = route.need == Need::Nothing || peer == Some(Peer::Local);
-    Ok(if is_exempt { SlotNeed::Exempt } else { SlotNeed::Required })
+    Ok(if is_exempt {
+        SlotNeed::Exempt
+    } else {
+        SlotNeed::Required
+    })
 }
 
 /// Authorizes a request that the app sends to its own node. It takes no request slot, because the app engine has its
 /// own limit. Its writes are charged to the device that called the app.
 fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem> {
-    let NestedCaller(caller) = request.extensions_mut().remove().ok_or_else(|| unauthorized("this needs a token"))?;
+    let NestedCaller(caller) = request
+        .extensions_mut()
+        .remove()
+        .ok_or_else(|| unauthorized("this needs a token"))?;
     caller.check(route.need)?;
     reach::check(&caller, route.need, route.touches, request.uri())?;
 
@@ -253,7 +299,8 @@ fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem
         && let Some(share) = &caller.share
     {
         share.admit_write(
-            request.uri().path().len() + usize::try_from(request.body().size_hint().lower()).unwrap_or(0),
+            request.uri().path().len()
+                + usize::try_from(request.body().size_hint().lower()).unwrap_or(0),
         )?;
     }
     request.extensions_mut().insert(caller);
@@ -265,19 +312,33 @@ fn add_control_age(node: &Node, response: &mut Response) {
     if let Some(age) = node.control.age() {
         // Rounded up, so that the header never understates the age.
         let age_ms = u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
-        response.headers_mut().insert(CONTROL_AGE_HEADER, HeaderValue::from(age_ms));
+        response
+            .headers_mut()
+            .insert(CONTROL_AGE_HEADER, HeaderValue::from(age_ms));
     }
 }
 
 /// Closes the connection, so that the client reconnects through its load balancer. An admitted device also gets the
 /// addresses of other nodes. Other callers do not, because strangers must not learn them.
-fn steer_to_other_nodes(node: &Node, from: Option<IpAddr>, lists_nodes: bool, response: &mut Response) {
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+fn steer_to_other_nodes(
+    node: &Node,
+    from: Option<IpAddr>,
+    lists_nodes: bool,
+    response: &mut Response,
+) {
+    response
+        .headers_mut()
+        .insert(header::CONNECTION, HeaderValue::from_static("close"));
     if !lists_nodes {
         return;
     }
 
-    let urls = node.membership.nodes_for(from, None).into_iter().map(|node| node.url).filter(|url| !url.contains(','));
+    let urls = node
+        .membership
+        .nodes_for(from, None)
+        .into_iter()
+        .map(|node| node.url)
+        .filter(|url| !url.contains(','));
     let urls: Vec<String> = urls.take(NODES_LISTED_MAX).collect();
     if !urls.is_empty()
         && let Ok(value) = HeaderValue::try_from(urls.join(", "))
@@ -290,13 +351,22 @@ fn has_unknown_session(node: &Node, request: &Request, peer: Option<Peer>) -> bo
     let headers = request.headers();
     headers.contains_key(header::COOKIE)
         && !headers.contains_key(header::AUTHORIZATION)
-        && cookie::read(headers, peer::is_secure(peer, headers), node.cluster.who.cluster)
-            .is_some_and(|secret| node.access.caller_of_session(secret, None).is_err())
+        && cookie::read(
+            headers,
+            peer::is_secure(peer, headers),
+            node.cluster.who.cluster,
+        )
+        .is_some_and(|secret| node.access.caller_of_session(secret, None).is_err())
 }
 
 /// Authenticates the caller. A modifying request from a browser session or to a public route must also pass the CSRF
 /// check.
-fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> Result<Caller, Problem> {
+fn identify(
+    node: &Node,
+    request: &Request,
+    peer: Option<Peer>,
+    need: Need,
+) -> Result<Caller, Problem> {
     if peer == Some(Peer::Local) {
         return Ok(Caller::local());
     }
@@ -317,7 +387,10 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
     if headers.contains_key(header::AUTHORIZATION) {
         let bearer = &peer::token(headers).ok_or_else(no_token)?;
         if fleets::is_device_token(bearer) {
-            return node.fleets.admit(bearer, from).map_err(|why| device_refusal(node, why));
+            return node
+                .fleets
+                .admit(bearer, from)
+                .map_err(|why| device_refusal(node, why));
         }
         return node
             .access
@@ -327,13 +400,17 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
 
     let secret = cookie::read(headers, secure(), node.cluster.who.cluster).ok_or_else(no_token)?;
     let caller = node.access.caller_of_session(secret, from);
-    let caller = caller.map_err(|reason| reject_credential(node, reason, "this session has ended; sign in again"))?;
+    let caller = caller.map_err(|reason| {
+        reject_credential(node, reason, "this session has ended; sign in again")
+    })?;
     if is_change {
         check_origin(request, secure())?;
     }
 
     // Another origin may link to a page of the console, but neither embed data nor start a download.
-    if origin::is_foreign(headers) && (!origin::is_top_level(headers) || request.uri().path().starts_with("/v1/")) {
+    if origin::is_foreign(headers)
+        && (!origin::is_top_level(headers) || request.uri().path().starts_with("/v1/"))
+    {
         let detail = "a page of another origin cannot use the console's session; programs use a token instead";
         return Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
     }
@@ -355,26 +432,40 @@ fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
 pub fn device_refusal(node: &Node, why: ShutOut) -> Problem {
     match why {
         ShutOut::Invalid(why) => reject_credential(node, BadToken::Unknown, &why),
-        ShutOut::Blocked => {
-            Problem::new(StatusCode::UNAUTHORIZED, "device_blocked", "an admin has blocked this device")
-        }
+        ShutOut::Blocked => Problem::new(
+            StatusCode::UNAUTHORIZED,
+            "device_blocked",
+            "an admin has blocked this device",
+        ),
         ShutOut::TooFast { rate, wait_s } => {
-            let detail = format!("this device may send {rate} requests a second; nothing was changed");
+            let detail =
+                format!("this device may send {rate} requests a second; nothing was changed");
             Problem {
                 retry_after_s: wait_s.try_into().ok(),
-                ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail).quoting_nothing()
+                ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail)
+                    .quoting_nothing()
             }
         }
     }
 }
 
 fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
-    let Route { method, path, need, .. } = route;
+    let Route {
+        method, path, need, ..
+    } = route;
 
     if let Some(dropped) = node.refusals.not_enough.admit(time::mono()) {
         let via = caller.via;
         let caller = &*caller.name;
-        tracing::info!(caller, ?via, method, path, ?need, dropped, "a caller's rights were not enough");
+        tracing::info!(
+            caller,
+            ?via,
+            method,
+            path,
+            ?need,
+            dropped,
+            "a caller's rights were not enough"
+        );
     }
 }
 
@@ -398,15 +489,24 @@ pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Proble
 /// and no caching of private responses.
 pub(super) fn add_security_headers(response: &mut Response, cache: Option<HeaderValue>) {
     // A 304 stands for the client's cached 200, and a different `Cache-Control` would replace the cached one.
-    let is_cacheable = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
-    let cache = if is_cacheable { cache } else { Some(const { HeaderValue::from_static("no-store") }) };
+    let is_cacheable =
+        response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
+    let cache = if is_cacheable {
+        cache
+    } else {
+        Some(const { HeaderValue::from_static("no-store") })
+    };
 
     let headers = response.headers_mut();
-    headers.entry(header::X_CONTENT_TYPE_OPTIONS).or_insert(const { HeaderValue::from_static("nosniff") });
+    headers
+        .entry(header::X_CONTENT_TYPE_OPTIONS)
+        .or_insert(const { HeaderValue::from_static("nosniff") });
     // A response with a content security policy needs no default referrer policy: console pages set their own, and
     // stored values may not load anything.
     if !headers.contains_key(header::CONTENT_SECURITY_POLICY) {
-        headers.entry(header::REFERRER_POLICY).or_insert(const { HeaderValue::from_static("same-origin") });
+        headers
+            .entry(header::REFERRER_POLICY)
+            .or_insert(const { HeaderValue::from_static("same-origin") });
     }
     if let Some(cache) = cache {
         headers.entry(header::CACHE_CONTROL).or_insert(cache);
@@ -465,8 +565,14 @@ fn method_not_allowed(gate: &Gate, path: &str, request: &Request) -> Response {
 
     let detail = format!("this path takes {methods}; nothing was changed; see /v1/openapi.json");
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail);
-    count::record_unrouted(&gate.node, request, problem.code, &format!("(`{path}` takes {methods})"));
-    let mut response = gate.table.refusal_for_route(path)(&gate.node, problem, &RefusedRequest::of(request));
+    count::record_unrouted(
+        &gate.node,
+        request,
+        problem.code,
+        &format!("(`{path}` takes {methods})"),
+    );
+    let mut response =
+        gate.table.refusal_for_route(path)(&gate.node, problem, &RefusedRequest::of(request));
     if let Ok(methods) = HeaderValue::from_str(&methods) {
         response.headers_mut().insert(header::ALLOW, methods);
     }

@@ -9,8 +9,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::OnceLock;
 
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
 
 use ringfort_base::memory;
@@ -26,7 +26,12 @@ pub struct Pair(OwnedFd, OwnedFd);
 impl Pair {
     /// Creates a pair that child processes inherit. `None` if the system refuses.
     pub fn new() -> Option<Self> {
-        let pair = socketpair(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::empty(), None);
+        let pair = socketpair(
+            AddressFamily::UNIX,
+            SocketType::DGRAM,
+            SocketFlags::empty(),
+            None,
+        );
         pair.ok().map(|(one, other)| Self(one, other))
     }
 
@@ -49,26 +54,48 @@ impl Pair {
 
 /// Leaves listeners for the next worker. Without a socket pair they close, and that worker binds again.
 pub fn leave(listeners: &[OwnedFd]) {
-    let Some(pair) = Pair::inherited() else { return };
-    let fds: Vec<BorrowedFd<'_>> = listeners.iter().take(LISTENERS_MAX).map(AsFd::as_fd).collect();
+    let Some(pair) = Pair::inherited() else {
+        return;
+    };
+    let fds: Vec<BorrowedFd<'_>> = listeners
+        .iter()
+        .take(LISTENERS_MAX)
+        .map(AsFd::as_fd)
+        .collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
     let mut message = SendAncillaryBuffer::new(&mut space);
     message.push(SendAncillaryMessage::ScmRights(&fds));
-    if let Err(error) = sendmsg(&pair.0, &[IoSlice::new(b"l")], &mut message, SendFlags::DONTWAIT) {
+    if let Err(error) = sendmsg(
+        &pair.0,
+        &[IoSlice::new(b"l")],
+        &mut message,
+        SendFlags::DONTWAIT,
+    ) {
         tracing::warn!(%error, "the listening sockets cannot be handed over; clients are refused for a moment");
     }
 }
 
 /// Takes the listeners that the previous worker left.
 pub fn take() -> Vec<TcpListener> {
-    let Some(pair) = Pair::inherited() else { return Vec::new() };
+    let Some(pair) = Pair::inherited() else {
+        return Vec::new();
+    };
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
     let mut message = RecvAncillaryBuffer::new(&mut space);
     let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
-    let received = recvmsg(&pair.1, &mut [IoSliceMut::new(&mut [0])], &mut message, flags);
-    let fds = message
-        .drain()
-        .filter_map(|part| if let RecvAncillaryMessage::ScmRights(fds) = part { Some(fds) } else { None });
+    let received = recvmsg(
+        &pair.1,
+        &mut [IoSliceMut::new(&mut [0])],
+        &mut message,
+        flags,
+    );
+    let fds = message.drain().filter_map(|part| {
+        if let RecvAncillaryMessage::ScmRights(fds) = part {
+            Some(fds)
+        } else {
+            None
+        }
+    });
     let listeners = fds.flatten().map(TcpListener::from).collect();
     received.map_or_else(|_nothing| Vec::new(), |_byte| listeners)
 }

@@ -8,29 +8,51 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::OnceCell;
 
-const NAMES: [&str; 6] = ["Accept-Ranges", "Connection", "Content-Length", "Content-Range", "Content-Type", "Location"];
+const NAMES: [&str; 6] = [
+    "Accept-Ranges",
+    "Connection",
+    "Content-Length",
+    "Content-Range",
+    "Content-Type",
+    "Location",
+];
 
 pub(super) fn spelling_of(name: &str) -> &str {
-    NAMES.into_iter().find(|known| known.eq_ignore_ascii_case(name)).unwrap_or(name)
+    NAMES
+        .into_iter()
+        .find(|known| known.eq_ignore_ascii_case(name))
+        .unwrap_or(name)
 }
 
 /// Makes hyper use these spellings for a response that has it.
 pub(super) async fn extension() -> &'static Extensions {
     static EXTENSION: OnceCell<Extensions> = OnceCell::const_new();
-    EXTENSION.get_or_init(|| Box::pin(async { parse_sample().await.unwrap_or_default() })).await
+    EXTENSION
+        .get_or_init(|| Box::pin(async { parse_sample().await.unwrap_or_default() }))
+        .await
 }
 
 /// hyper's map of spellings is private. It can only be passed on from a message that hyper has parsed.
 async fn parse_sample() -> Option<Extensions> {
-    let sample = format!("HTTP/1.1 200 OK\r\n{}\r\n", NAMES.map(|name| format!("{name}: 0\r\n")).concat());
+    let sample = format!(
+        "HTTP/1.1 200 OK\r\n{}\r\n",
+        NAMES.map(|name| format!("{name}: 0\r\n")).concat()
+    );
     let (ours, mut theirs) = tokio::io::duplex(1024);
-    let (mut client, connection) =
-        http1::Builder::new().preserve_header_case(true).handshake(TokioIo::new(ours)).await.ok()?;
+    let (mut client, connection) = http1::Builder::new()
+        .preserve_header_case(true)
+        .handshake(TokioIo::new(ours))
+        .await
+        .ok()?;
 
     let respond = async move {
         theirs.read_u8().await?;
         theirs.write_all(sample.as_bytes()).await
     };
-    let (response, ..) = tokio::join!(client.send_request(Request::new(Body::empty())), respond, connection);
+    let (response, ..) = tokio::join!(
+        client.send_request(Request::new(Body::empty())),
+        respond,
+        connection
+    );
     Some(response.ok()?.into_parts().0.extensions)
 }

@@ -47,7 +47,10 @@ fn named<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Named<'r> {
 /// Refuses a plain HTTP request for another host with a 421. Allocates nothing on success.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
     check_by(request, |name| node.configuration.is_called(name)).inspect_err(|problem| {
-        let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
+        let from = request
+            .extensions()
+            .get::<Peer>()
+            .and_then(|peer| peer.ip());
         let code = problem.code;
         let text = "it names another host than this node";
         node.refusals.record_rejection(Rejection {
@@ -72,26 +75,41 @@ pub(super) fn check_by(request: &Request, is_called: impl Fn(&str) -> bool) -> R
     let said = match named(request.headers(), request.uri()) {
         Named::Nobody => return Ok(()),
         Named::One(host) if is_ours(host, is_called) => return Ok(()),
-        Named::One(host) if is_plausible(host) => format!("names `{host}` as its host, which is not this node"),
-        Named::One(_) | Named::Unclear => "does not name one host that could be this node".to_owned(),
+        Named::One(host) if is_plausible(host) => {
+            format!("names `{host}` as its host, which is not this node")
+        }
+        Named::One(_) | Named::Unclear => {
+            "does not name one host that could be this node".to_owned()
+        }
     };
     let detail = format!(
         "this request {said}; nothing was done; ask by an address or as `localhost`, or add the host's name to `names` \
          in the configuration and reload it"
     );
-    Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, "misdirected", detail))
+    Err(Problem::new(
+        StatusCode::MISDIRECTED_REQUEST,
+        "misdirected",
+        detail,
+    ))
 }
 
 /// Whether a host, with its port or without, is an address, `localhost`, or one of our own.
 fn is_ours(host: &str, is_called: impl Fn(&str) -> bool) -> bool {
     if let Some(rest) = host.strip_prefix('[') {
-        let Some((address, port)) = rest.split_once(']') else { return false };
-        return address.parse::<Ipv6Addr>().is_ok() && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port));
+        let Some((address, port)) = rest.split_once(']') else {
+            return false;
+        };
+        return address.parse::<Ipv6Addr>().is_ok()
+            && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port));
     }
     let (name, port) = host.split_once(':').unwrap_or((host, ""));
     // A trailing dot does not change the name.
     let name = name.strip_suffix('.').unwrap_or(name);
-    let known = || name.parse::<Ipv4Addr>().is_ok() || name.eq_ignore_ascii_case("localhost") || is_called(name);
+    let known = || {
+        name.parse::<Ipv4Addr>().is_ok()
+            || name.eq_ignore_ascii_case("localhost")
+            || is_called(name)
+    };
     is_port(port) && !name.is_empty() && known()
 }
 
@@ -103,17 +121,29 @@ fn is_port(port: &str) -> bool {
 /// The origin under which the visitor reaches this node, such as `https://store.example:7480`. It uses the host that
 /// the gate has checked, or that the certificate proved to the browser.
 pub fn origin(node: &Node, parts: &Parts) -> String {
-    let peer = parts.extensions.get::<Peer>().filter(|peer| peer.ip().is_some());
-    let scheme = if is_secure(peer.copied(), &parts.headers) { "https" } else { "http" };
+    let peer = parts
+        .extensions
+        .get::<Peer>()
+        .filter(|peer| peer.ip().is_some());
+    let scheme = if is_secure(peer.copied(), &parts.headers) {
+        "https"
+    } else {
+        "http"
+    };
     match peer.and(plausible(&parts.headers, &parts.uri)) {
         Some(host) => format!("{scheme}://{host}"),
-        None => node.addresses.first_to_open().unwrap_or_else(|| "http://127.0.0.1:7480".to_owned()),
+        None => node
+            .addresses
+            .first_to_open()
+            .unwrap_or_else(|| "http://127.0.0.1:7480".to_owned()),
     }
 }
 
 /// The request's host with its port, if that is safe to put into a URL.
 pub(super) fn plausible<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<&'r str> {
-    let Named::One(host) = named(headers, uri) else { return None };
+    let Named::One(host) = named(headers, uri) else {
+        return None;
+    };
     (is_plausible(host) && fits_into_url(host)).then_some(host)
 }
 
@@ -124,7 +154,9 @@ fn fits_into_url(host: &str) -> bool {
 
 /// Whether the text looks like a host. It comes from the client, and is inserted into pages and scripts.
 fn is_plausible(host: &str) -> bool {
-    let letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']');
+    let letter = |byte: u8| {
+        byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')
+    };
     (1..=LETTERS_MAX).contains(&host.len()) && host.bytes().all(letter)
 }
 
@@ -137,15 +169,42 @@ mod tests {
     #[test]
     fn only_addresses_and_names_of_our_own_are_ours() {
         let ours = |host: &str| is_ours(host, |name| name.eq_ignore_ascii_case("n1"));
-        for host in ["127.0.0.1", "10.0.0.5:7480", "[::1]", "[::1]:7480", "localhost:", "LOCALHOST.", "N1:80", "n1.:1"]
-        {
+        for host in [
+            "127.0.0.1",
+            "10.0.0.5:7480",
+            "[::1]",
+            "[::1]:7480",
+            "localhost:",
+            "LOCALHOST.",
+            "N1:80",
+            "n1.:1",
+        ] {
             assert!(ours(host), "{host}");
         }
-        for host in ["", ":", ".", "::1", "[]", "[::1", "[::1]7480", "[::1]:x", "[127.0.0.1]", "n1..", "n1:1:1", "n1:x"]
-        {
+        for host in [
+            "",
+            ":",
+            ".",
+            "::1",
+            "[]",
+            "[::1",
+            "[::1]7480",
+            "[::1]:x",
+            "[127.0.0.1]",
+            "n1..",
+            "n1:1:1",
+            "n1:x",
+        ] {
             assert!(!ours(host), "{host}");
         }
-        for host in ["evil.example", "127.0.0.1.nip.io", "localhost.evil.example", "2130706433", "0x7f.1", "127.1"] {
+        for host in [
+            "evil.example",
+            "127.0.0.1.nip.io",
+            "localhost.evil.example",
+            "2130706433",
+            "0x7f.1",
+            "127.1",
+        ] {
             assert!(!ours(host), "{host}");
         }
     }
@@ -172,10 +231,23 @@ mod tests {
 
     #[test]
     fn a_host_that_could_not_be_one_goes_into_no_page_or_program() {
-        for host in ["10.0.0.5:7480", "localhost:7481", "store.example", "[::1]:7480", "my_box"] {
+        for host in [
+            "10.0.0.5:7480",
+            "localhost:7481",
+            "store.example",
+            "[::1]:7480",
+            "my_box",
+        ] {
             assert!(is_plausible(host), "{host}");
         }
-        for host in ["", "a.b/';rm -rf ~;'", "a.b\"", "a.b\n", "me@a.b", &"a.".repeat(200)] {
+        for host in [
+            "",
+            "a.b/';rm -rf ~;'",
+            "a.b\"",
+            "a.b\n",
+            "me@a.b",
+            &"a.".repeat(200),
+        ] {
             assert!(!is_plausible(host), "{host}");
         }
     }

@@ -67,6 +67,12 @@ where
         };
         let _gone = lines.send(line(last)).await;
     });
-    let body = Body::from_stream(stream::unfold(body, async |mut body| Some((body.recv().await?, body))));
-    ([(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON))], body).into_response()
+    let body = Body::from_stream(stream::unfold(body, async |mut body| {
+        Some((body.recv().await?, body))
+    }));
+    (
+        [(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON))],
+        body,
+    )
+        .into_response()
 }

@@ -103,14 +103,17 @@ impl<S> Lingering<S> {
                 Protocol::Preface(seen + new.len())
             } else {
                 // What looked like a preface was a method.
-                self.framing.inspect(&mut H2_PREFACE.get(..seen).unwrap_or_default().to_vec());
+                self.framing
+                    .inspect(&mut H2_PREFACE.get(..seen).unwrap_or_default().to_vec());
                 Protocol::Http1
             };
         }
         match self.speaks {
             Protocol::Preface(_) => {}
             Protocol::Http1 => self.framing.inspect(new),
-            Protocol::Http2 => self.frames.inspect(new.get_mut(begin..).unwrap_or_default()),
+            Protocol::Http2 => self
+                .frames
+                .inspect(new.get_mut(begin..).unwrap_or_default()),
         }
         let head_follows = self.speaks == Protocol::Http1 && self.connection.idle_since().is_some();
         match self.speaks {
@@ -133,14 +136,20 @@ impl<S> Lingering<S> {
             return false;
         }
         if self.ended_until.is_none() {
-            self.ended_until = half_close::patience(self.heard_at.elapsed()).map(tokio::time::sleep).map(Box::pin);
+            self.ended_until = half_close::patience(self.heard_at.elapsed())
+                .map(tokio::time::sleep)
+                .map(Box::pin);
         }
-        self.ended_until.as_mut().is_some_and(|until| until.as_mut().poll(context).is_pending())
+        self.ended_until
+            .as_mut()
+            .is_some_and(|until| until.as_mut().poll(context).is_pending())
     }
 
     /// Whether the deadline for the head has passed.
     fn is_late(&mut self, context: &mut Context<'_>) -> bool {
-        let Some(until) = &mut self.head_until else { return false };
+        let Some(until) = &mut self.head_until else {
+            return false;
+        };
         if self.connection.idle_since().is_none() {
             // The head became a request.
             self.head_until = None;
@@ -155,7 +164,11 @@ fn head_timer() -> Pin<Box<Sleep>> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = to.filled().len();
         let read = if self.before.is_empty() {
             Pin::new(&mut self.stream).poll_read(context, to)
@@ -164,7 +177,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
             to.put_slice(&self.before.split_to(bytes));
             Poll::Ready(Ok(()))
         };
-        if matches!(read, Poll::Ready(Ok(()))) && to.filled().len() == before && self.awaits_answer(context) {
+        if matches!(read, Poll::Ready(Ok(())))
+            && to.filled().len() == before
+            && self.awaits_answer(context)
+        {
             return Poll::Pending;
         }
         if read.is_ready() {
@@ -180,11 +196,16 @@ impl<S: AsyncWrite + Unpin> Lingering<S> {
     /// Replaces a refusal that hyper generated with one that has a problem document. hyper writes nothing after it.
     fn takes_over(&mut self, answer: &[u8]) -> bool {
         // The bytes of a value may look like a refusal, so no other response may be in progress.
-        if !malformed::may_be_refusal(answer) || self.speaks != Protocol::Http1 || !self.connection.is_answered() {
+        if !malformed::may_be_refusal(answer)
+            || self.speaks != Protocol::Http1
+            || !self.connection.is_answered()
+        {
             return false;
         }
         let explained = malformed::explain(answer, self.framing.is_over());
-        explained.map(|explained| self.refusal = explained.into()).is_some()
+        explained
+            .map(|explained| self.refusal = explained.into())
+            .is_some()
     }
 
     fn poll_refusal(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -200,7 +221,11 @@ impl<S: AsyncWrite + Unpin> Lingering<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        from: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.takes_over(from) {
             return Poll::Ready(Ok(from.len()));
         }
@@ -246,7 +271,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
         if *this.stop.borrow() {
             return Poll::Ready(Ok(()));
         }
-        let until = this.until.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
+        let until = this
+            .until
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
         let mut waste = [0; WASTE_BYTES];
         while until.as_mut().poll(context).is_pending() {
             let mut waste = ReadBuf::new(&mut waste);
@@ -282,7 +309,12 @@ mod tests {
         let (client, server) = tokio::io::duplex(64);
         let (stop, stopped) = watch::channel(false);
         let connection = Arc::new(OpenConnection::new(time::mono()));
-        Line { client, server: Lingering::new(server, Arc::clone(&connection), stopped), connection, _stop: stop }
+        Line {
+            client,
+            server: Lingering::new(server, Arc::clone(&connection), stopped),
+            connection,
+            _stop: stop,
+        }
     }
 
     async fn end(line: &mut Line) -> io::ErrorKind {
@@ -306,7 +338,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_head_that_comes_byte_by_byte_is_given_up_too() {
-        let Line { mut client, mut server, .. } = line();
+        let Line {
+            mut client,
+            mut server,
+            ..
+        } = line();
         let began = tokio::time::Instant::now();
         let trickle = async {
             while client.write_all(b"G").await.is_ok() {
@@ -329,7 +365,9 @@ mod tests {
             let mut read = vec![0; begun.len()];
             line.server.read_exact(&mut read).await.unwrap();
             let _request = line.connection.begin();
-            let late = tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
+            let late =
+                tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read))
+                    .await;
             assert!(late.is_err(), "nothing more came, and nothing is wrong");
         }
     }
@@ -344,12 +382,18 @@ mod tests {
             line.server.read_exact(&mut read).await.unwrap();
             let request = line.connection.begin();
             let began = tokio::time::Instant::now();
-            let end = tokio::time::timeout(super::LINGER_TIMEOUT / 2, line.server.read(&mut read)).await;
+            let end =
+                tokio::time::timeout(super::LINGER_TIMEOUT / 2, line.server.read(&mut read)).await;
             assert!(end.is_err(), "the answer is still to come");
             if answered {
                 drop(request);
-                let end = tokio::time::timeout(super::LINGER_TIMEOUT / 4, line.server.read(&mut read)).await;
-                assert!(end.is_err(), "the last bytes of the answer are not sent yet");
+                let end =
+                    tokio::time::timeout(super::LINGER_TIMEOUT / 4, line.server.read(&mut read))
+                        .await;
+                assert!(
+                    end.is_err(),
+                    "the last bytes of the answer are not sent yet"
+                );
                 line.server.flush().await.unwrap();
             }
             assert_eq!(line.server.read(&mut read).await.unwrap(), 0);
@@ -365,10 +409,12 @@ mod tests {
         line.server.read_exact(&mut read).await.unwrap();
         drop(line.connection.begin());
         let request = line.connection.begin();
-        let rest = tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
+        let rest =
+            tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
         assert!(rest.is_err());
         drop(request);
-        let rest = tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
+        let rest =
+            tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
         assert!(rest.is_err(), "between two requests it may rest");
         line.client.write_all(b"G").await.unwrap();
         assert_eq!(end(&mut line).await, io::ErrorKind::TimedOut);

@@ -11,7 +11,9 @@ use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 
-pub const PARAMETERS: [&str; 9] = ["node", "level", "target", "text", "regex", "since", "until", "after", "before"];
+pub const PARAMETERS: [&str; 9] = [
+    "node", "level", "target", "text", "regex", "since", "until", "after", "before",
+];
 
 /// An empty parameter counts as absent. An error names the invalid one.
 pub fn read(node: &Node, query: &Query) -> Result<LogQuery, Problem> {
@@ -23,13 +25,16 @@ pub fn read_by(
     query: &Query,
     named: impl FnOnce(Option<&str>) -> Result<Option<NodeId>, Problem>,
 ) -> Result<LogQuery, Problem> {
-    let given = |name: &'static str| Ok::<_, Problem>(query.text(name)?.filter(|text| !text.is_empty()));
+    let given =
+        |name: &'static str| Ok::<_, Problem>(query.text(name)?.filter(|text| !text.is_empty()));
     let level = given("level")?.map(|level| {
-        Level::parse(level).ok_or_else(|| bad_parameter("level", "one of error, warn, info, debug and trace"))
+        Level::parse(level)
+            .ok_or_else(|| bad_parameter("level", "one of error, warn, info, debug and trace"))
     });
     let cursor = |name: &'static str| {
-        let cursor =
-            given(name)?.map(|text| Key::parse(text).ok_or_else(|| bad_parameter(name, "the `next` of a page before")));
+        let cursor = given(name)?.map(|text| {
+            Key::parse(text).ok_or_else(|| bad_parameter(name, "the `next` of a page before"))
+        });
         cursor.transpose()
     };
     let owned = |text: Option<&str>| text.map(str::to_owned);
@@ -44,20 +49,34 @@ pub fn read_by(
     let after = cursor("after")?;
     let before = cursor("before")?;
     if after.is_some() && before.is_some() {
-        return Err(Problem::bad_request("bad_parameter", "`after` and `before` are for one direction each; give one"));
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            "`after` and `before` are for one direction each; give one",
+        ));
     }
     let lines_max = query.number::<usize>("limit")?.unwrap_or(LOG_PAGE_LINES);
     if !(1..=LOG_PAGE_LINES_MAX).contains(&lines_max) {
         return Err(bad_parameter("limit", format!("1 to {LOG_PAGE_LINES_MAX}")));
     }
-    Ok(LogQuery { node: named(given("node")?)?, search, after, before, lines_max })
+    Ok(LogQuery {
+        node: named(given("node")?)?,
+        search,
+        after,
+        before,
+        lines_max,
+    })
 }
 
 /// Finds a node by id or name. `None` for `all`. Removed nodes count too, because their last lines may be of interest.
 pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem> {
-    let Some(named) = named.filter(|named| *named != "all") else { return Ok(None) };
+    let Some(named) = named.filter(|named| *named != "all") else {
+        return Ok(None);
+    };
     let state = node.control.state();
-    let by_name = state.members.iter().find(|(id, member)| id.to_string() == named || member.name == named);
+    let by_name = state
+        .members
+        .iter()
+        .find(|(id, member)| id.to_string() == named || member.name == named);
     let me = &node.cluster.who;
     let is_me = me.node.to_string() == named || me.name == named;
     let found = by_name.map(|(id, _)| *id).or(is_me.then_some(me.node));
@@ -69,7 +88,9 @@ pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem
 pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     let bad = || bad_parameter(name, FORMS_OR_AGO);
     let given = query.text(name)?.filter(|text| !text.is_empty());
-    given.map(|text| Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(bad)).transpose()
+    given
+        .map(|text| Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(bad))
+        .transpose()
 }
 
 /// The cursor before all lines logged from now on, where following the log starts.

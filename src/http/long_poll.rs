@@ -28,10 +28,14 @@ struct Later(Arc<Mutex<Option<BoxFuture<'static, Response>>>>);
 /// How long the client wants to wait, by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to a twentieth is taken off,
 /// so that devices that came together do not return together. An invalid or too long `?wait=` is a 422.
 pub fn wanted(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
-    let out_of_range = |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
+    let out_of_range =
+        |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
     let wait_ms = match query.text("wait")? {
         Some(text) => units::parse_duration_ms(text).map_err(|reason| out_of_range(&reason))?,
-        None => preferred_s(headers).unwrap_or(0).saturating_mul(1000).min(WAIT_MS_MAX),
+        None => preferred_s(headers)
+            .unwrap_or(0)
+            .saturating_mul(1000)
+            .min(WAIT_MS_MAX),
     };
     if wait_ms > WAIT_MS_MAX {
         return Err(out_of_range("5m is the longest"));
@@ -41,9 +45,20 @@ pub fn wanted(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Pr
 }
 
 fn preferred_s(headers: &HeaderMap) -> Option<u64> {
-    let lists = headers.get_all("prefer").into_iter().filter_map(|list| list.to_str().ok());
-    let mut pairs = lists.flat_map(|list| list.split(',')).filter_map(|one| one.split(';').next()?.split_once('='));
-    pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?.1.trim().trim_matches('"').parse().ok()
+    let lists = headers
+        .get_all("prefer")
+        .into_iter()
+        .filter_map(|list| list.to_str().ok());
+    let mut pairs = lists
+        .flat_map(|list| list.split(','))
+        .filter_map(|one| one.split(';').next()?.split_once('='));
+    pairs
+        .find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?
+        .1
+        .trim()
+        .trim_matches('"')
+        .parse()
+        .ok()
 }
 
 /// Answers with `later`. If too many requests already wait, or this node sends devices away, it answers with `now` and
@@ -56,11 +71,17 @@ pub fn answer(
 ) -> Response {
     let place = match node.permits.enter_long_poll(caller) {
         Ok(place) if !node.cluster.sends_away() => place,
-        Err(error @ NodeError::ShareUsedUp { owner: Owner::Device(_), .. }) => {
+        Err(
+            error @ NodeError::ShareUsedUp {
+                owner: Owner::Device(_),
+                ..
+            },
+        ) => {
             return Problem::from(error).into_response();
         }
         Ok(_) | Err(_) => {
-            now.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+            now.headers_mut()
+                .insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
             return now;
         }
     };
@@ -73,11 +94,14 @@ pub fn answer(
 /// Answers with `later`, which must have a limit of its own, after the request's slot is released.
 pub fn without_slot(later: BoxFuture<'static, Response>) -> Response {
     let mut placeholder = PLACEHOLDER.into_response();
-    placeholder.extensions_mut().insert(Later(Arc::new(Mutex::new(Some(later)))));
+    placeholder
+        .extensions_mut()
+        .insert(Later(Arc::new(Mutex::new(Some(later)))));
     placeholder
 }
 
 /// The future behind a placeholder. `None` for any other response.
 pub(super) fn take(response: &Response) -> Option<BoxFuture<'static, Response>> {
-    (response.status() == PLACEHOLDER).then(|| response.extensions().get::<Later>()?.0.lock().take())?
+    (response.status() == PLACEHOLDER)
+        .then(|| response.extensions().get::<Later>()?.0.lock().take())?
 }

@@ -21,7 +21,9 @@ pub(super) fn explain(answer: &[u8], is_ambiguous: bool) -> Option<Vec<u8>> {
     let head = std::str::from_utf8(answer).ok()?.strip_suffix("\r\n\r\n")?;
     let (begin, end) = head.split_once("\r\ncontent-length: 0")?;
     let status = StatusCode::from_bytes(head.get(9..12)?.as_bytes()).ok()?;
-    let document = of(status, is_ambiguous).document(&problem::request_id()).to_string();
+    let document = of(status, is_ambiguous)
+        .document(&problem::request_id())
+        .to_string();
     let fields = format!(
         "content-type: application/problem+json\r\ncontent-length: {}\r\nx-content-type-options: nosniff\r\n\
          cache-control: no-store",
@@ -44,14 +46,19 @@ fn of(status: StatusCode, is_ambiguous: bool) -> Problem {
         ),
         _ => ("bad_head", "the first line of the request or one of its header fields cannot be read".to_owned()),
     };
-    Problem::new(status, code, format!("{what}; nothing was changed, and the connection is closed"))
+    Problem::new(
+        status,
+        code,
+        format!("{what}; nothing was changed, and the connection is closed"),
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::{explain, may_be_refusal};
 
-    const HYPERS: &str = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\ndate: today\r\n\r\n";
+    const HYPERS: &str =
+        "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\ndate: today\r\n\r\n";
 
     #[test]
     fn hypers_refusal_is_explained_and_keeps_its_fields() {
@@ -61,23 +68,36 @@ mod tests {
             (HYPERS.to_owned(), true, "bad_framing"),
             (HYPERS.replace("400", "431"), false, "head_too_large"),
         ] {
-            let explained = String::from_utf8(explain(answer.as_bytes(), is_ambiguous).unwrap()).unwrap();
+            let explained =
+                String::from_utf8(explain(answer.as_bytes(), is_ambiguous).unwrap()).unwrap();
             let (head, body) = explained.split_once("\r\n\r\n").unwrap();
             let document: serde_json::Value = serde_json::from_str(body).unwrap();
             assert_eq!(document["code"], code);
             assert_eq!(document["status"].to_string(), answer[9..12]);
             assert_eq!(head.matches("content-length").count(), 1);
             assert!(head.contains(&format!("content-length: {}", body.len())));
-            assert!(head.contains("\r\nconnection: close\r\ndate: today\r\n"), "{head}");
+            assert!(
+                head.contains("\r\nconnection: close\r\ndate: today\r\n"),
+                "{head}"
+            );
         }
     }
 
     #[test]
     fn nothing_else_is() {
         let ours = "HTTP/1.1 404 Not Found\r\ncontent-type: application/problem+json\r\ncontent-length: 2\r\n\r\n";
-        for answer in [ours, &format!("{ours}{{}}"), "HTTP/1.1 400 Bad Request\r\n", ""] {
+        for answer in [
+            ours,
+            &format!("{ours}{{}}"),
+            "HTTP/1.1 400 Bad Request\r\n",
+            "",
+        ] {
             assert_eq!(explain(answer.as_bytes(), false), None, "{answer}");
         }
-        assert!(!may_be_refusal(b"HTTP/1.1 200 OK\r\n\r\n") && !may_be_refusal(b"a value: 4") && !may_be_refusal(b""));
+        assert!(
+            !may_be_refusal(b"HTTP/1.1 200 OK\r\n\r\n")
+                && !may_be_refusal(b"a value: 4")
+                && !may_be_refusal(b"")
+        );
     }
 }

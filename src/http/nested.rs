@@ -23,17 +23,32 @@ pub fn api(served: Served) -> Api {
     Arc::new(move |request| {
         let served = Arc::clone(&served);
         Box::pin(async move {
-            let too_slow =
-                || Problem::new(StatusCode::GATEWAY_TIMEOUT, "too_slow", "the request exceeded the app call's timeout");
+            let too_slow = || {
+                Problem::new(
+                    StatusCode::GATEWAY_TIMEOUT,
+                    "too_slow",
+                    "the request exceeded the app call's timeout",
+                )
+            };
 
             // A queue job's request gets a longer timeout, so that a slow object method times out first. Only that
             // failure uses up one of the job's tries; without it the job would be retried forever.
-            let limit = if request.extensions().get::<Arc<JobRun>>().is_some() { 3 * REPLY_TIME } else { REPLY_TIME };
-            match timeout(limit, handle(&served, request)).await.unwrap_or_else(|_late| Err(too_slow())) {
+            let limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
+                3 * REPLY_TIME
+            } else {
+                REPLY_TIME
+            };
+            match timeout(limit, handle(&served, request))
+                .await
+                .unwrap_or_else(|_late| Err(too_slow()))
+            {
                 Ok(response) => response,
                 Err(problem) => {
                     let (head, body) = problem.into_response().into_parts();
-                    Response::from_parts(head, to_bytes(body, REPLY_BYTES_MAX).await.unwrap_or_default())
+                    Response::from_parts(
+                        head,
+                        to_bytes(body, REPLY_BYTES_MAX).await.unwrap_or_default(),
+                    )
                 }
             }
         })
@@ -41,14 +56,23 @@ pub fn api(served: Served) -> Api {
 }
 
 async fn handle(served: &Served, request: Request<Bytes>) -> Result<Response<Bytes>, Problem> {
-    let response =
-        conversation::answered(AssertUnwindSafe(served.answer(request.map(Body::from))).catch_unwind().await);
+    let response = conversation::answered(
+        AssertUnwindSafe(served.answer(request.map(Body::from)))
+            .catch_unwind()
+            .await,
+    );
 
     // A long poll or an event stream would hold a permit that the requests of other app calls need.
     if long_poll::take(&response).is_some()
-        || response.headers().get(header::CONTENT_TYPE).is_some_and(|it| it == "text/event-stream")
+        || response
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|it| it == "text/event-stream")
     {
-        return Err(Problem::unprocessable("unsuitable", "an app cannot wait for changes; nothing was changed"));
+        return Err(Problem::unprocessable(
+            "unsuitable",
+            "an app cannot wait for changes; nothing was changed",
+        ));
     }
 
     let (head, body) = response.into_parts();

@@ -6,7 +6,11 @@ use axum::http::{HeaderMap, HeaderName, Uri, header};
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The media types that our pages send. `text/plain` is absent because a foreign form can send it without a preflight.
-const FORMS: [&str; 3] = ["application/x-www-form-urlencoded", "multipart/form-data", "application/json"];
+const FORMS: [&str; 3] = [
+    "application/x-www-form-urlencoded",
+    "multipart/form-data",
+    "application/json",
+];
 
 /// Whether the browser reports that a page with the same scheme, host and port sent the request. False if it reports
 /// nothing.
@@ -15,8 +19,11 @@ pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
     if let Some(site) = said.next() {
         return site == "same-origin" && said.next().is_none();
     }
-    let Some(origin) = single(headers, &header::ORIGIN) else { return false };
-    let host = single(headers, &header::HOST).or_else(|| uri.authority().map(axum::http::uri::Authority::as_str));
+    let Some(origin) = single(headers, &header::ORIGIN) else {
+        return false;
+    };
+    let host = single(headers, &header::HOST)
+        .or_else(|| uri.authority().map(axum::http::uri::Authority::as_str));
     let scheme = if secure { "https" } else { "http" };
     let there = origin.split_once("://");
     matches!((there, host), (Some((said, at)), Some(host)) if said == scheme && at.eq_ignore_ascii_case(host))
@@ -25,26 +32,40 @@ pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
 /// Whether the browser reports that a page of another origin has sent the request. The app's pages are such an origin,
 /// and `SameSite` does not keep the session cookie from their requests.
 pub fn is_foreign(headers: &HeaderMap) -> bool {
-    headers.get_all(SEC_FETCH_SITE).iter().any(|site| site != "same-origin" && site != "none")
+    headers
+        .get_all(SEC_FETCH_SITE)
+        .iter()
+        .any(|site| site != "same-origin" && site != "none")
 }
 
 /// Whether the response replaces a whole tab, so that the page which has sent the request cannot use it.
 pub(super) fn is_top_level(headers: &HeaderMap) -> bool {
-    headers.get("sec-fetch-dest").is_some_and(|destination| destination == "document")
+    headers
+        .get("sec-fetch-dest")
+        .is_some_and(|destination| destination == "document")
 }
 
 /// Whether the body has one of the types in [`FORMS`], or is absent.
 pub(super) fn is_form(headers: &HeaderMap, has_body: bool) -> bool {
-    let Some(value) = headers.get(header::CONTENT_TYPE) else { return !has_body };
+    let Some(value) = headers.get(header::CONTENT_TYPE) else {
+        return !has_body;
+    };
     let one = headers.get_all(header::CONTENT_TYPE).iter().count() == 1;
-    let essence = value.to_str().ok().and_then(|text| text.split(';').next()).unwrap_or_default().trim();
+    let essence = value
+        .to_str()
+        .ok()
+        .and_then(|text| text.split(';').next())
+        .unwrap_or_default()
+        .trim();
     one && FORMS.iter().any(|form| essence.eq_ignore_ascii_case(form))
 }
 
 /// Where to go after a sign-in or a change of theme: a path of ours, never another host.
 pub fn local_path(next: &str) -> &str {
     let ours = next.starts_with('/') && !next.starts_with("//");
-    let plain = next.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+    let plain = next
+        .bytes()
+        .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
     if ours && plain { next } else { "/" }
 }
 
@@ -63,20 +84,28 @@ mod tests {
     fn headers(lines: &[(&str, &str)]) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for (name, value) in lines {
-            headers.append(name.parse::<HeaderName>().unwrap(), HeaderValue::from_str(value).unwrap());
+            headers.append(
+                name.parse::<HeaderName>().unwrap(),
+                HeaderValue::from_str(value).unwrap(),
+            );
         }
         headers
     }
 
     #[test]
     fn only_a_page_of_our_own_is_of_the_same_origin() {
-        let same = |lines: &[(&str, &str)], secure| is_same(&headers(lines), &Uri::from_static("/x"), secure);
+        let same = |lines: &[(&str, &str)], secure| {
+            is_same(&headers(lines), &Uri::from_static("/x"), secure)
+        };
         let host = ("host", "node.example:7480");
         for (lines, secure) in [
             (vec![host, ("sec-fetch-site", "same-origin")], true),
             (vec![host, ("origin", "https://node.example:7480")], true),
             (vec![host, ("origin", "http://NODE.example:7480")], false),
-            (vec![("host", "node.example"), ("origin", "https://node.example")], true),
+            (
+                vec![("host", "node.example"), ("origin", "https://node.example")],
+                true,
+            ),
         ] {
             assert!(same(&lines, secure), "{lines:?}");
         }
@@ -86,31 +115,57 @@ mod tests {
             vec![host, ("sec-fetch-site", "cross-site")],
             vec![host, ("sec-fetch-site", "none")],
             vec![host, ("sec-fetch-site", "")],
-            vec![host, ("sec-fetch-site", "same-origin"), ("sec-fetch-site", "cross-site")],
-            vec![host, ("sec-fetch-site", "cross-site"), ("origin", "https://node.example:7480")],
+            vec![
+                host,
+                ("sec-fetch-site", "same-origin"),
+                ("sec-fetch-site", "cross-site"),
+            ],
+            vec![
+                host,
+                ("sec-fetch-site", "cross-site"),
+                ("origin", "https://node.example:7480"),
+            ],
             vec![host, ("origin", "http://node.example:7480")],
             vec![host, ("origin", "https://node.example")],
             vec![host, ("origin", "https://node.example:7481")],
             vec![host, ("origin", "https://evil.example")],
             vec![host, ("origin", "null")],
             vec![host, ("origin", "")],
-            vec![host, ("origin", "https://node.example:7480"), ("origin", "https://evil.example")],
+            vec![
+                host,
+                ("origin", "https://node.example:7480"),
+                ("origin", "https://evil.example"),
+            ],
             vec![("origin", "https://node.example:7480")],
         ] {
             assert!(!same(&lines, true), "{lines:?}");
         }
         // HTTP/2 names the host in the URI.
         let uri = Uri::from_static("https://node.example:7480/x");
-        assert!(is_same(&headers(&[("origin", "https://node.example:7480")]), &uri, true));
+        assert!(is_same(
+            &headers(&[("origin", "https://node.example:7480")]),
+            &uri,
+            true
+        ));
     }
 
     #[test]
     fn a_body_is_a_form_or_a_document_or_absent() {
-        let form = |content_type, has_body| is_form(&headers(&[("content-type", content_type)]), has_body);
+        let form =
+            |content_type, has_body| is_form(&headers(&[("content-type", content_type)]), has_body);
         assert!(form("application/json", true) && form("multipart/form-data; boundary=x", true));
-        assert!(form("Application/X-WWW-Form-URLencoded;charset=utf-8", true) && is_form(&headers(&[]), false));
+        assert!(
+            form("Application/X-WWW-Form-URLencoded;charset=utf-8", true)
+                && is_form(&headers(&[]), false)
+        );
         assert!(!form("text/plain", true) && !form("text/plain", false) && !form("", true));
         assert!(!is_form(&headers(&[]), true) && !form("text/plain; application/json", true));
-        assert!(!is_form(&headers(&[("content-type", "application/json"), ("content-type", "text/plain")]), true));
+        assert!(!is_form(
+            &headers(&[
+                ("content-type", "application/json"),
+                ("content-type", "text/plain")
+            ]),
+            true
+        ));
     }
 }

@@ -32,7 +32,10 @@ impl Param {
     /// If the pattern does not end with a parameter. For a constant, that fails the build.
     pub const fn from_pattern(pattern: &str) -> Self {
         let mut rest = pattern.as_bytes();
-        assert!(matches!(rest, [b'/', .., b'}']), "the pattern must end with its parameter");
+        assert!(
+            matches!(rest, [b'/', .., b'}']),
+            "the pattern must end with its parameter"
+        );
 
         let mut slashes = 0;
         while let [first, tail @ ..] = rest {
@@ -68,7 +71,10 @@ pub fn bucket_and_id(path: &str) -> Result<(String, Key), Problem> {
 /// Bucket and id of `/v1/register/{bucket}/{id}` and the paths below it. The id is one segment.
 pub fn register_and_id(path: &str) -> Result<(String, Key), Problem> {
     let rest = path.strip_prefix(REGISTER_PREFIX).unwrap_or_default();
-    let end = rest.match_indices('/').nth(1).map_or(rest.len(), |(at, _)| at);
+    let end = rest
+        .match_indices('/')
+        .nth(1)
+        .map_or(rest.len(), |(at, _)| at);
     split_bucket_and_key(rest.get(..end).unwrap_or_default())
 }
 
@@ -85,7 +91,12 @@ pub fn bucket(path: &str) -> Result<String, Problem> {
 
 /// The `index`-th segment of a path, from 0: `buckets` is segment 1 of `/v1/buckets/a`.
 fn segment(path: &str, index: usize) -> Result<String, Problem> {
-    decode_text(path.trim_start_matches('/').split('/').nth(index).unwrap_or_default())
+    decode_text(
+        path.trim_start_matches('/')
+            .split('/')
+            .nth(index)
+            .unwrap_or_default(),
+    )
 }
 
 /// Percent-decodes once. A `%` without two hexadecimal digits is refused rather than taken literally.
@@ -96,8 +107,10 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
 
     let mut rest = text;
     while let Some((_, after)) = rest.split_once('%') {
-        let is_valid_escape =
-            after.as_bytes().first_chunk::<2>().is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+        let is_valid_escape = after
+            .as_bytes()
+            .first_chunk::<2>()
+            .is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
         if !is_valid_escape {
             return Err(Problem::bad_request(
                 "bad_escape",
@@ -110,7 +123,8 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
 }
 
 fn decode_text(text: &str) -> Result<String, Problem> {
-    String::from_utf8(decode(text)?).map_err(|_invalid| Problem::bad_request("bad_name", "this name is not UTF-8"))
+    String::from_utf8(decode(text)?)
+        .map_err(|_invalid| Problem::bad_request("bad_name", "this name is not UTF-8"))
 }
 
 #[cfg(test)]
@@ -128,12 +142,19 @@ mod tests {
         assert_eq!(key("/v1/kv/b//"), Ok(b"/".to_vec()));
         assert_eq!(key("/v1/kv/b/").unwrap_err().status.as_u16(), 400);
         assert_eq!(key("/v1/kv/b/%2").unwrap_err().code, "bad_escape");
-        assert_eq!(key(&format!("/v1/kv/b/{}", "k".repeat(1025))).unwrap_err().status.as_u16(), 414);
+        assert_eq!(
+            key(&format!("/v1/kv/b/{}", "k".repeat(1025)))
+                .unwrap_err()
+                .status
+                .as_u16(),
+            414
+        );
         assert_eq!(bucket_and_key("/v1/kv/b%C3%A4/k").unwrap().0, "bä");
         let (bucket, key) = parse_where_path("/v1/where/b/a%2Fb/c").unwrap();
         assert_eq!((bucket.as_str(), key.as_bytes()), ("b", &b"a/b/c"[..]));
         assert_eq!(
-            Param::from_pattern("/v1/buckets/{name}").extract(&"/v1/buckets/air%20ports/export".parse().unwrap()),
+            Param::from_pattern("/v1/buckets/{name}")
+                .extract(&"/v1/buckets/air%20ports/export".parse().unwrap()),
             Ok("air ports".to_owned())
         );
     }

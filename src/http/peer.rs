@@ -49,25 +49,37 @@ pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     if !request.headers().contains_key(FORWARDED_FOR) {
         return Some(peer);
     }
-    Some(client_address(peer, request.headers(), &node.configuration.now().web.proxies))
+    Some(client_address(
+        peer,
+        request.headers(),
+        &node.configuration.now().web.proxies,
+    ))
 }
 
 /// Whether a program on this machine has sent the request itself. A proxy here passes on the requests of strangers.
 pub fn is_local(request: &Request) -> bool {
     let is_forwarded = |name: &HeaderName| {
-        name.as_str().starts_with("x-forwarded-") || ["forwarded", "via", "x-real-ip"].contains(&name.as_str())
+        name.as_str().starts_with("x-forwarded-")
+            || ["forwarded", "via", "x-real-ip"].contains(&name.as_str())
     };
-    request.extensions().get::<Peer>().is_some_and(|peer| peer.is_loopback())
+    request
+        .extensions()
+        .get::<Peer>()
+        .is_some_and(|peer| peer.is_loopback())
         && !request.headers().keys().any(is_forwarded)
 }
 
 /// Follows `X-Forwarded-For` from its end through the trusted proxies. The client itself may have written the rest.
 fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAddr {
     let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
-    let mut hops = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(|hop| {
-        let hop = std::str::from_utf8(hop).ok()?.trim();
-        hop.parse().or_else(|_| hop.parse().map(|with_port: SocketAddr| with_port.ip())).ok()
-    });
+    let mut hops = lines
+        .flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','))
+        .map_while(|hop| {
+            let hop = std::str::from_utf8(hop).ok()?.trim();
+            hop.parse()
+                .or_else(|_| hop.parse().map(|with_port: SocketAddr| with_port.ip()))
+                .ok()
+        });
 
     let mut address = peer.to_canonical();
     while proxies.contains(&address)
@@ -80,7 +92,17 @@ fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAd
 
 /// Whether the browser uses HTTPS, to this node or to a proxy on this machine.
 pub fn is_secure(peer: Option<Peer>, headers: &HeaderMap) -> bool {
-    let forwarded = || Some(headers.get("x-forwarded-proto")?.to_str().ok()?.split(',').next()?.trim());
+    let forwarded = || {
+        Some(
+            headers
+                .get("x-forwarded-proto")?
+                .to_str()
+                .ok()?
+                .split(',')
+                .next()?
+                .trim(),
+        )
+    };
     peer.is_some_and(Peer::is_tls) || forwarded() == Some("https")
 }
 
@@ -100,7 +122,10 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
     bearer(headers).map(Cow::Borrowed).or_else(|| {
         let login = codec::from_base64(credentials(headers, "basic")?)?;
-        let password = String::from_utf8_lossy(&login).rsplit_once(':')?.1.to_owned();
+        let password = String::from_utf8_lossy(&login)
+            .rsplit_once(':')?
+            .1
+            .to_owned();
         fleets::is_device_token(&password).then_some(Cow::Owned(password))
     })
 }
@@ -112,13 +137,19 @@ mod tests {
     #[test]
     fn only_a_trusted_proxy_names_the_client() {
         let client = |peer: &str, forwarded: &str| {
-            let headers = HeaderMap::from_iter([("x-forwarded-for".parse().unwrap(), forwarded.parse().unwrap())]);
+            let headers = HeaderMap::from_iter([(
+                "x-forwarded-for".parse().unwrap(),
+                forwarded.parse().unwrap(),
+            )]);
             let proxies = ["10.0.0.1", "10.0.0.2"].map(|it| it.parse().unwrap());
             super::client_address(peer.parse().unwrap(), &headers, &proxies).to_string()
         };
 
         assert_eq!(client("192.0.2.1", "192.0.2.9"), "192.0.2.1");
-        assert_eq!(client("::ffff:10.0.0.1", "192.0.2.9, 192.0.2.1:500, 10.0.0.2"), "192.0.2.1");
+        assert_eq!(
+            client("::ffff:10.0.0.1", "192.0.2.9, 192.0.2.1:500, 10.0.0.2"),
+            "192.0.2.1"
+        );
         assert_eq!(client("10.0.0.1", "192.0.2.9, unknown"), "10.0.0.1");
     }
 }

@@ -79,7 +79,11 @@ fn shortened(detail: String) -> String {
 }
 
 impl Problem {
-    pub fn new(status: StatusCode, code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
+    pub fn new(
+        status: StatusCode,
+        code: &'static str,
+        detail: impl Into<Cow<'static, str>>,
+    ) -> Self {
         let detail = detail.into();
         // A constant cannot quote the request.
         let reason = matches!(detail, Cow::Borrowed(_)).then(|| detail.clone());
@@ -98,7 +102,10 @@ impl Problem {
     /// Lets the detail into support bundles. It must hold only numbers, constants and names that the cluster defines.
     #[must_use]
     pub fn quoting_nothing(self) -> Self {
-        Self { reason: Some(self.detail.clone().into()), ..self }
+        Self {
+            reason: Some(self.detail.clone().into()),
+            ..self
+        }
     }
 
     pub fn bad_request(code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
@@ -110,23 +117,37 @@ impl Problem {
     }
 
     fn outcome(self, outcome: &'static str) -> Self {
-        Self { outcome: Some(outcome), ..self }
+        Self {
+            outcome: Some(outcome),
+            ..self
+        }
     }
 
     fn retry_after(self, seconds: u32) -> Self {
-        Self { retry_after_s: Some(seconds), ..self }
+        Self {
+            retry_after_s: Some(seconds),
+            ..self
+        }
     }
 
     /// Adds the members of a JSON object to the document.
     #[must_use]
     pub fn with_members(self, members: Value) -> Self {
-        let Value::Object(members) = members else { return self };
-        Self { members: Some(Box::new(members)), ..self }
+        let Value::Object(members) = members else {
+            return self;
+        };
+        Self {
+            members: Some(Box::new(members)),
+            ..self
+        }
     }
 
     #[must_use]
     pub fn in_field(self, field: &str) -> Self {
-        Self { field: Some(field.into()), ..self }
+        Self {
+            field: Some(field.into()),
+            ..self
+        }
     }
 
     pub fn document(&self, request_id: &str) -> Value {
@@ -170,14 +191,29 @@ impl IntoResponse for Problem {
         }
         // The rescue console refuses every device. A line for each would push the cause of the crash out of the log.
         if self.status.is_server_error() && self.code != IN_RESCUE {
-            tracing::warn!(request_id, problem = self.code, detail = self.detail, "a request was not served");
+            tracing::warn!(
+                request_id,
+                problem = self.code,
+                detail = self.detail,
+                "a request was not served"
+            );
         }
         let mut response = (self.status, body).into_response();
-        response.extensions_mut().insert(ProblemNote { code: self.code, detail: self.detail, reason: self.reason });
+        response.extensions_mut().insert(ProblemNote {
+            code: self.code,
+            detail: self.detail,
+            reason: self.reason,
+        });
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/problem+json"),
+        );
         if self.status == StatusCode::UNAUTHORIZED {
-            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"ringfort\""));
+            headers.insert(
+                header::WWW_AUTHENTICATE,
+                HeaderValue::from_static("Bearer realm=\"ringfort\""),
+            );
         }
         if let Some(seconds) = self.retry_after_s {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds));
@@ -191,27 +227,46 @@ fn of_object(error: &ObjectError, detail: String) -> Problem {
     let new = |status, code| Problem::new(status, code, detail.clone()).outcome("failed");
     match error {
         ObjectError::Refused(Threw(_)) => new(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED),
-        ObjectError::Refused(NewerFormat(_) | Unreadable) => new(StatusCode::CONFLICT, "object_unreadable"),
+        ObjectError::Refused(NewerFormat(_) | Unreadable) => {
+            new(StatusCode::CONFLICT, "object_unreadable")
+        }
         ObjectError::Refused(OnceReused) => new(StatusCode::CONFLICT, "idempotency_key_reused"),
-        ObjectError::Refused(Absent) | ObjectError::NotFound(_) => new(StatusCode::NOT_FOUND, "not_found"),
-        ObjectError::Refused(Undelivered(_)) | ObjectError::NotRunning | ObjectError::Unavailable(_) => {
+        ObjectError::Refused(Absent) | ObjectError::NotFound(_) => {
+            new(StatusCode::NOT_FOUND, "not_found")
+        }
+        ObjectError::Refused(Undelivered(_))
+        | ObjectError::NotRunning
+        | ObjectError::Unavailable(_) => {
             new(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").retry_after(1)
         }
-        ObjectError::Barred => used_up("share_used_up", detail, ringfort_apps::call::DEVICE_BAN_DURATION.as_secs()),
+        ObjectError::Barred => used_up(
+            "share_used_up",
+            detail,
+            ringfort_apps::call::DEVICE_BAN_DURATION.as_secs(),
+        ),
         ObjectError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").retry_after(10),
         ObjectError::DiskFull => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").retry_after(10),
-        ObjectError::Unknown => new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown"),
+        ObjectError::Unknown => {
+            new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
+        }
     }
 }
 
 impl From<NodeError> for Problem {
     fn from(error: NodeError) -> Self {
         let reason = error.reason_for_support().map(Cow::Owned);
-        Self { reason, field: field_at_fault(&error).map(Box::from), ..Self::of_error(error) }
+        Self {
+            reason,
+            field: field_at_fault(&error).map(Box::from),
+            ..Self::of_error(error)
+        }
     }
 }
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "few errors are about one field")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "few errors are about one field"
+)]
 fn field_at_fault(error: &NodeError) -> Option<&str> {
     let refused = match error {
         NodeError::OutOfRange { field, .. } => return Some(field),
@@ -223,7 +278,9 @@ fn field_at_fault(error: &NodeError) -> Option<&str> {
 
     match refused {
         Refused::OutOfRange(range) => Some(range.field),
-        Refused::BadName(_) | Refused::Taken { .. } | Refused::Task(TaskError::NameTaken(_)) => Some("name"),
+        Refused::BadName(_) | Refused::Taken { .. } | Refused::Task(TaskError::NameTaken(_)) => {
+            Some("name")
+        }
         Refused::Task(TaskError::Invalid { field, .. }) => Some(field),
         Refused::LastAdmin(_) => Some("scopes"),
         Refused::Rejected { field, .. } => field.as_deref(),
@@ -238,9 +295,11 @@ impl Problem {
         let not_done = |code| new(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");
         match error {
             // For the devices that share a token this node is full, but another may have room.
-            NodeError::Busy | NodeError::ShareUsedUp { owner: Owner::Token(_) | Owner::AllVisitors, .. } => {
-                not_done(BUSY).retry_after(1)
-            }
+            NodeError::Busy
+            | NodeError::ShareUsedUp {
+                owner: Owner::Token(_) | Owner::AllVisitors,
+                ..
+            } => not_done(BUSY).retry_after(1),
             NodeError::ShareUsedUp { .. } => used_up("share_used_up", detail, 1),
             NodeError::VolumeUsedUp { wait_s, .. } => used_up("volume_used_up", detail, wait_s),
             NodeError::Forbidden(_) => new(StatusCode::FORBIDDEN, "forbidden"),
@@ -251,19 +310,33 @@ impl Problem {
             // Not 404, because a restore in place gives the name to another bucket.
             NodeError::BucketGone => not_done("bucket_changed").retry_after(1),
             NodeError::NotFound { .. } => new(StatusCode::NOT_FOUND, "not_found"),
-            NodeError::BadKey(KeyError::TooLong { .. }) => new(StatusCode::URI_TOO_LONG, "key_too_long"),
-            NodeError::BadKey(KeyError::Empty | KeyError::BucketName) => new(StatusCode::BAD_REQUEST, "bad_key"),
+            NodeError::BadKey(KeyError::TooLong { .. }) => {
+                new(StatusCode::URI_TOO_LONG, "key_too_long")
+            }
+            NodeError::BadKey(KeyError::Empty | KeyError::BucketName) => {
+                new(StatusCode::BAD_REQUEST, "bad_key")
+            }
             NodeError::BadContentType(_) => new(StatusCode::BAD_REQUEST, "bad_content_type"),
             NodeError::BadContext(_) => new(StatusCode::BAD_REQUEST, "bad_context"),
             NodeError::OutOfRange { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
             NodeError::Refused(refusal) => refused(refusal, detail),
             NodeError::BadPatch(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_patch"),
             NodeError::Field { fault, .. } => refused(Refusal::Field { edit: None, fault }, detail),
-            NodeError::IndexBuilding(_) => new(StatusCode::SERVICE_UNAVAILABLE, "index_building").retry_after(1),
-            NodeError::Corrupt { .. } => new(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").outcome("failed"),
-            NodeError::WrongDigest { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "wrong_digest").outcome("failed"),
-            NodeError::UploadBroken(_) => new(StatusCode::BAD_REQUEST, "body_broken").outcome("failed"),
-            NodeError::FileChanged => new(StatusCode::SERVICE_UNAVAILABLE, "file_changed").retry_after(1),
+            NodeError::IndexBuilding(_) => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "index_building").retry_after(1)
+            }
+            NodeError::Corrupt { .. } => {
+                new(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").outcome("failed")
+            }
+            NodeError::WrongDigest { .. } => {
+                new(StatusCode::UNPROCESSABLE_ENTITY, "wrong_digest").outcome("failed")
+            }
+            NodeError::UploadBroken(_) => {
+                new(StatusCode::BAD_REQUEST, "body_broken").outcome("failed")
+            }
+            NodeError::FileChanged => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "file_changed").retry_after(1)
+            }
             NodeError::TooLarge { .. } | NodeError::FileTooLarge => {
                 new(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed")
             }
@@ -271,14 +344,24 @@ impl Problem {
             // Not 401: a device must try another node, not discard its token.
             NodeError::NotAMember => not_done("not_a_member"),
             NodeError::IndexFailed { .. } => not_done("index_failed").retry_after(10),
-            NodeError::Unknown => new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown"),
+            NodeError::Unknown => {
+                new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
+            }
             NodeError::Control(refused) => not_so(&refused, detail),
-            NodeError::NoSpace => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").outcome("failed").retry_after(10),
-            NodeError::OutcomeUnknown { .. } => new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown"),
+            NodeError::NoSpace => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
+                .outcome("failed")
+                .retry_after(10),
+            NodeError::OutcomeUnknown { .. } => {
+                new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
+            }
             NodeError::TooFewOwners { .. } => not_done("no_quorum").retry_after(1),
-            NodeError::NotSettled => new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").retry_after(1),
+            NodeError::NotSettled => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").retry_after(1)
+            }
             NodeError::NoControl { .. } => not_done("no_control").retry_after(1),
-            NodeError::PeerUnavailable { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1),
+            NodeError::PeerUnavailable { .. } => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1)
+            }
             NodeError::StillUp(_) => new(StatusCode::CONFLICT, "still_up"),
             NodeError::MayReturn { .. } => new(StatusCode::CONFLICT, "may_return"),
             NodeError::NoContact { .. } => not_done("no_contact").retry_after(1),
@@ -286,20 +369,34 @@ impl Problem {
             NodeError::NoQuorum { .. } => not_done("no_quorum"),
             NodeError::FilesGone => not_done("files_gone"),
             NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
-                new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").outcome("failed").retry_after(10)
+                new(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
+                    .outcome("failed")
+                    .retry_after(10)
             }
-            NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").outcome("failed").retry_after(10),
+            NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full")
+                .outcome("failed")
+                .retry_after(10),
             NodeError::OutboxFull => not_done("outbox_full").retry_after(1),
             NodeError::ClockDisputed => not_done("clock_disputed").retry_after(5),
-            NodeError::GroupFull => new(StatusCode::TOO_MANY_REQUESTS, "group_full").outcome("failed").retry_after(1),
+            NodeError::GroupFull => new(StatusCode::TOO_MANY_REQUESTS, "group_full")
+                .outcome("failed")
+                .retry_after(1),
             NodeError::StaleReceipt => new(StatusCode::CONFLICT, "stale_receipt"),
-            NodeError::TooSlow { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1),
+            NodeError::TooSlow { .. } => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1)
+            }
             // The outcome of the failed write does not apply to the rows before it.
             NodeError::Interrupted { source, .. }
             | NodeError::RestoreStopped(source)
             | NodeError::ReplaceStopped(source)
-            | NodeError::DeploymentStopped(source) => Self { detail, outcome: None, ..Self::from(*source) },
-            NodeError::RestoreIncomplete { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete"),
+            | NodeError::DeploymentStopped(source) => Self {
+                detail,
+                outcome: None,
+                ..Self::from(*source)
+            },
+            NodeError::RestoreIncomplete { .. } => {
+                new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete")
+            }
             NodeError::Object(error) => of_object(&error, detail),
             NodeError::OtherSite(_) => new(StatusCode::BAD_GATEWAY, "other_site"),
             NodeError::S3(_) => new(StatusCode::BAD_GATEWAY, "s3_failed"),
@@ -315,13 +412,22 @@ impl From<SignInError> for Problem {
         let detail = error.to_string();
         match error {
             // Not 401, because the password is not a credential of the request itself.
-            SignInError::Wrong => Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).in_field("password"),
-            SignInError::WrongCurrent => Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).in_field("current"),
-            SignInError::WrongCode => Self::new(StatusCode::FORBIDDEN, "wrong_code", detail).in_field("code"),
+            SignInError::Wrong => {
+                Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).in_field("password")
+            }
+            SignInError::WrongCurrent => {
+                Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).in_field("current")
+            }
+            SignInError::WrongCode => {
+                Self::new(StatusCode::FORBIDDEN, "wrong_code", detail).in_field("code")
+            }
             SignInError::Refused(_) => Self::new(StatusCode::FORBIDDEN, "sign_on_refused", detail),
-            SignInError::ProviderFails => Self::new(StatusCode::BAD_GATEWAY, "provider_fails", detail),
+            SignInError::ProviderFails => {
+                Self::new(StatusCode::BAD_GATEWAY, "provider_fails", detail)
+            }
             SignInError::TooMany { retry_after_s } => {
-                Self::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", detail).retry_after(retry_after_s)
+                Self::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", detail)
+                    .retry_after(retry_after_s)
             }
             SignInError::Node(error) => Self::from(error),
         }
@@ -330,7 +436,9 @@ impl From<SignInError> for Problem {
 
 fn used_up(code: &'static str, detail: String, wait_s: u64) -> Problem {
     let wait_s = wait_s.try_into().unwrap_or(u32::MAX);
-    Problem::new(StatusCode::TOO_MANY_REQUESTS, code, detail).outcome("failed").retry_after(wait_s)
+    Problem::new(StatusCode::TOO_MANY_REQUESTS, code, detail)
+        .outcome("failed")
+        .retry_after(wait_s)
 }
 
 fn refused(refusal: Refusal, detail: String) -> Problem {
@@ -340,7 +448,12 @@ fn refused(refusal: Refusal, detail: String) -> Problem {
         Refusal::ContextNeeded => (StatusCode::PRECONDITION_REQUIRED, "context_needed"),
         Refusal::OpReused => (StatusCode::CONFLICT, "idempotency_key_reused"),
         Refusal::TooManyOps => {
-            return Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_idempotency_keys", detail).retry_after(5);
+            return Problem::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too_many_idempotency_keys",
+                detail,
+            )
+            .retry_after(5);
         }
         Refusal::TooManySiblings => (StatusCode::CONFLICT, "too_many_siblings"),
         Refusal::ConditionOnMap => (StatusCode::UNPROCESSABLE_ENTITY, "condition_on_map"),
@@ -352,7 +465,9 @@ fn refused(refusal: Refusal, detail: String) -> Problem {
             }
             Fault::Overflow => (StatusCode::UNPROCESSABLE_ENTITY, "overflow"),
             Fault::TooManyItems => (StatusCode::UNPROCESSABLE_ENTITY, "too_many_items"),
-            Fault::TooLarge | Fault::TooDeep => (StatusCode::UNPROCESSABLE_ENTITY, "record_too_large"),
+            Fault::TooLarge | Fault::TooDeep => {
+                (StatusCode::UNPROCESSABLE_ENTITY, "record_too_large")
+            }
         },
     };
     Problem::new(status, code, detail)
@@ -405,7 +520,8 @@ fn of_task(error: &TaskError, detail: String) -> Problem {
         TaskError::NameTaken(_) => (StatusCode::CONFLICT, "name_taken"),
         TaskError::LifeOver(_) => (StatusCode::CONFLICT, "life_over"),
         TaskError::Fenced { latest, .. } => {
-            return Problem::new(StatusCode::CONFLICT, "fenced", detail).with_members(json!({ "fence": latest }));
+            return Problem::new(StatusCode::CONFLICT, "fenced", detail)
+                .with_members(json!({ "fence": latest }));
         }
     };
     Problem::new(status, code, detail)

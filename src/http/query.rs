@@ -23,16 +23,31 @@ impl Query {
         list: &str,
     ) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
-        for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+        for pair in uri
+            .query()
+            .unwrap_or_default()
+            .split('&')
+            .filter(|pair| !pair.is_empty())
+        {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             if !known.clone().any(|known| known == name) {
                 let known: Vec<&str> = known.collect();
-                let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-                let detail = format!("`{}` is not a parameter here; known: {known}", name.escape_default());
+                let known = if known.is_empty() {
+                    "none".to_owned()
+                } else {
+                    known.join(", ")
+                };
+                let detail = format!(
+                    "`{}` is not a parameter here; known: {known}",
+                    name.escape_default()
+                );
                 return Err(Problem::bad_request("unknown_parameter", detail));
             }
             if name != list && parameters.iter().any(|(given, _)| given == name) {
-                return Err(Problem::bad_request("repeated_parameter", format!("`{name}` is given twice")));
+                return Err(Problem::bad_request(
+                    "repeated_parameter",
+                    format!("`{name}` is given twice"),
+                ));
             }
             parameters.push((name.to_owned(), decode(value)?));
         }
@@ -40,17 +55,26 @@ impl Query {
     }
 
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
-        self.0.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_slice())
+        self.0
+            .iter()
+            .find(|(given, _)| given == name)
+            .map(|(_, value)| value.as_slice())
     }
 
     /// The bytes of each repetition of a parameter.
     pub fn all<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q [u8]> {
-        self.0.iter().filter(move |(given, _)| given == name).map(|(_, value)| value.as_slice())
+        self.0
+            .iter()
+            .filter(move |(given, _)| given == name)
+            .map(|(_, value)| value.as_slice())
     }
 
     /// Fails with a 400 if the value is not UTF-8.
     pub fn text(&self, name: &'static str) -> Result<Option<&str>, Problem> {
-        self.bytes(name).map(std::str::from_utf8).transpose().map_err(|_invalid| bad_parameter(name, "not UTF-8"))
+        self.bytes(name)
+            .map(std::str::from_utf8)
+            .transpose()
+            .map_err(|_invalid| bad_parameter(name, "not UTF-8"))
     }
 
     /// A parameter that is `true` or `false`. A missing one is false, and anything else is a 400.
@@ -67,7 +91,10 @@ impl Query {
         let parse = |text: &str| {
             let bad = || match text {
                 "" => bad_parameter(name, "empty, and must be a number"),
-                _ => bad_parameter(name, format!("`{}`, not a number in range", text.escape_default())),
+                _ => bad_parameter(
+                    name,
+                    format!("`{}`, not a number in range", text.escape_default()),
+                ),
             };
             text.parse().map_err(|_invalid| bad())
         };
@@ -87,13 +114,24 @@ pub fn bad_parameter(name: &str, is: impl std::fmt::Display) -> Problem {
 }
 
 fn out_of_range(name: &str, why: &str) -> Problem {
-    Problem::unprocessable("out_of_range", format!("{name}: {why}; nothing was changed")).in_field(name)
+    Problem::unprocessable(
+        "out_of_range",
+        format!("{name}: {why}; nothing was changed"),
+    )
+    .in_field(name)
 }
 
 /// One parameter's bytes, without validating the others.
 pub fn bytes_of(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem> {
-    let mut pairs = uri.query().unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.find(|(given, _)| *given == name).map(|(_, value)| decode(value)).transpose()
+    let mut pairs = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs
+        .find(|(given, _)| *given == name)
+        .map(|(_, value)| decode(value))
+        .transpose()
 }
 
 /// Most clients encode a space in a query as `+`.
@@ -103,14 +141,19 @@ fn decode(value: &str) -> Result<Vec<u8>, Problem> {
 
 /// Fails with a 422 if a duration is given and invalid.
 pub fn duration_ms(name: &str, text: Option<&str>) -> Result<Option<u64>, Problem> {
-    text.map(units::parse_duration_ms).transpose().map_err(|why| out_of_range(name, &why))
+    text.map(units::parse_duration_ms)
+        .transpose()
+        .map_err(|why| out_of_range(name, &why))
 }
 
 /// Parses a time to live. Fails with a 422 if it is invalid, zero, or longer than ten years.
 pub fn ttl_ms(name: &'static str, text: &str) -> Result<u64, Problem> {
     match units::parse_duration_ms(text) {
         Ok(ms) if (1..=TTL_MS_MAX).contains(&ms) => Ok(ms),
-        Ok(_) => Err(out_of_range(name, &format!("`{text}` is not between 1ms and 3660d"))),
+        Ok(_) => Err(out_of_range(
+            name,
+            &format!("`{text}` is not between 1ms and 3660d"),
+        )),
         Err(reason) => Err(out_of_range(name, &reason)),
     }
 }

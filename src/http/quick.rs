@@ -45,7 +45,11 @@ impl From<Overstayed> for Ended {
 }
 
 /// Answers requests as long as they are simple.
-pub(super) async fn serve<S>(stream: &mut S, conversation: &Conversation, mut stop: watch::Receiver<bool>) -> Ended
+pub(super) async fn serve<S>(
+    stream: &mut S,
+    conversation: &Conversation,
+    mut stop: watch::Receiver<bool>,
+) -> Ended
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -59,7 +63,9 @@ where
             let reading = async {
                 // The first request has a deadline. Between requests the connection may idle.
                 if is_first {
-                    timeout(HEAD_READ_TIMEOUT, read(stream, &mut came)).await.unwrap_or(Ok(0))
+                    timeout(HEAD_READ_TIMEOUT, read(stream, &mut came))
+                        .await
+                        .unwrap_or(Ok(0))
                 } else {
                     read(stream, &mut came).await
                 }
@@ -75,9 +81,14 @@ where
             }
             is_first = false;
         }
-        let request =
-            if conversation.served.is_web { simple::take_for_web(&mut came) } else { simple::take(&mut came) };
-        let Some(request) = request else { return Ended::Library(came) };
+        let request = if conversation.served.is_web {
+            simple::take_for_web(&mut came)
+        } else {
+            simple::take(&mut came)
+        };
+        let Some(request) = request else {
+            return Ended::Library(came);
+        };
         if came.is_empty() {
             came = BytesMut::new();
         }
@@ -90,7 +101,9 @@ where
                 () = closed(stream, &mut came) => return Ok(true),
             };
             if *stopped.borrow() {
-                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             say(stream, response, &mut came).await
         });
@@ -145,14 +158,20 @@ where
 {
     let (parts, mut body) = response.into_parts();
     let length = body.size_hint().exact();
-    let small_length = length.and_then(|length| usize::try_from(length).ok()).filter(|length| *length <= SMALL_BYTES);
+    let small_length = length
+        .and_then(|length| usize::try_from(length).ok())
+        .filter(|length| *length <= SMALL_BYTES);
     let mut buffer = Vec::with_capacity(HEAD_BYTES_USUAL + small_length.unwrap_or(0));
 
     let mut put = |text: &[u8]| buffer.extend_from_slice(text);
     put(b"HTTP/1.1 ");
     put(parts.status.as_str().as_bytes());
     put(b" ");
-    put(parts.status.canonical_reason().unwrap_or_default().as_bytes());
+    put(parts
+        .status
+        .canonical_reason()
+        .unwrap_or_default()
+        .as_bytes());
     put(b"\r\n");
     for (name, value) in &parts.headers {
         put(header_case::spelling_of(name.as_str()).as_bytes());
@@ -160,7 +179,10 @@ where
         put(value.as_bytes());
         put(b"\r\n");
     }
-    let has_body = !matches!(parts.status, StatusCode::NOT_MODIFIED | StatusCode::NO_CONTENT);
+    let has_body = !matches!(
+        parts.status,
+        StatusCode::NOT_MODIFIED | StatusCode::NO_CONTENT
+    );
     // A response from the router has its length already, and strict clients reject a second one.
     let needs_framing = has_body && !parts.headers.contains_key(header::CONTENT_LENGTH);
     match length {
@@ -174,20 +196,29 @@ where
     }
     put(b"\r\n");
 
-    let is_last = parts.headers.get(header::CONNECTION).is_some_and(|value| value == "close");
+    let is_last = parts
+        .headers
+        .get(header::CONNECTION)
+        .is_some_and(|value| value == "close");
     drop(parts);
     if length.is_none() {
         stream.write_all(&buffer).await?;
         drop(buffer);
-        return Box::pin(write_streamed(stream, body, needs_framing, came)).await.map(|()| is_last);
+        return Box::pin(write_streamed(stream, body, needs_framing, came))
+            .await
+            .map(|()| is_last);
     }
 
     while let Some(frame) = body.frame().await {
-        let Ok(piece) = frame.map_err(io::Error::other)?.into_data() else { continue };
+        let Ok(piece) = frame.map_err(io::Error::other)?.into_data() else {
+            continue;
+        };
         if small_length.is_some() {
             buffer.extend_from_slice(&piece);
         } else {
-            stream.write_all_buf(&mut buffer.as_slice().chain(piece)).await?;
+            stream
+                .write_all_buf(&mut buffer.as_slice().chain(piece))
+                .await?;
             buffer.clear();
         }
     }
@@ -197,7 +228,12 @@ where
 }
 
 /// Writes each piece of a file or an event stream as soon as it is ready.
-async fn write_streamed<S>(stream: &mut S, mut body: Answer, is_chunked: bool, came: &mut BytesMut) -> io::Result<()>
+async fn write_streamed<S>(
+    stream: &mut S,
+    mut body: Answer,
+    is_chunked: bool,
+    came: &mut BytesMut,
+) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -211,12 +247,17 @@ where
         };
 
         let Some(frame) = frame else { break };
-        let piece = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        let piece = frame
+            .map_err(io::Error::other)?
+            .into_data()
+            .unwrap_or_default();
         if !is_chunked {
             stream.write_all(&piece).await?;
         } else if !piece.is_empty() {
             let size = format!("{:x}\r\n", piece.len());
-            stream.write_all_buf(&mut size.as_bytes().chain(piece).chain(&b"\r\n"[..])).await?;
+            stream
+                .write_all_buf(&mut size.as_bytes().chain(piece).chain(&b"\r\n"[..]))
+                .await?;
         }
     }
 

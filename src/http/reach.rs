@@ -46,8 +46,9 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
         return Ok(());
     }
     let bucket = || path::RESOURCE.extract(uri);
-    let reaches_whole =
-        |kind: &str| bucket().map(|name| caller.reaches(need, &format!("{kind}{name}"), Target::Prefix(b"")));
+    let reaches_whole = |kind: &str| {
+        bucket().map(|name| caller.reaches(need, &format!("{kind}{name}"), Target::Prefix(b"")))
+    };
     let (reaches, why) = match touches {
         Touches::Nothing => (true, ""),
         Touches::Each => (!caller.reaches_only_sinks(), "it can only pull"),
@@ -56,11 +57,17 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
         Touches::Everything => (false, "what was asked for is about the whole cluster"),
         Touches::Key => {
             let (bucket, key) = path::bucket_and_id(uri.path())?;
-            (caller.reaches(need, &bucket, Target::Key(key.as_bytes())), "this key is outside")
+            (
+                caller.reaches(need, &bucket, Target::Key(key.as_bytes())),
+                "this key is outside",
+            )
         }
         Touches::Id => {
             let (bucket, id) = path::register_and_id(uri.path())?;
-            (caller.reaches(need, &bucket, Target::Key(id.as_bytes())), "this id is outside")
+            (
+                caller.reaches(need, &bucket, Target::Key(id.as_bytes())),
+                "this id is outside",
+            )
         }
         Touches::Keys => {
             let prefix = query::bytes_of(uri, "prefix")?.unwrap_or_default();
@@ -69,16 +76,25 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
                 "ask for keys within that: `--prefix`, in the API `?prefix=`",
             )
         }
-        Touches::Bucket => (caller.reaches(need, &bucket()?, Target::Prefix(b"")), "this needs the whole bucket"),
+        Touches::Bucket => (
+            caller.reaches(need, &bucket()?, Target::Prefix(b"")),
+            "this needs the whole bucket",
+        ),
         Touches::Definition => (caller.reaches_into(&bucket()?), "this bucket is outside"),
     };
-    let why =
-        if caller.is_app() && matches!(touches, Touches::Key | Touches::Keys) { "this bucket is outside" } else { why };
+    let why = if caller.is_app() && matches!(touches, Touches::Key | Touches::Keys) {
+        "this bucket is outside"
+    } else {
+        why
+    };
     if reaches {
         Ok(())
     } else {
         let reason = format!("the token is limited to a part of the data; {why}");
-        Err(Problem { reason: Some(reason.into()), ..caller.out_of_reach(why).into() })
+        Err(Problem {
+            reason: Some(reason.into()),
+            ..caller.out_of_reach(why).into()
+        })
     }
 }
 
@@ -90,7 +106,8 @@ pub(super) fn check_rows_in_path(
     touches: Touches,
     uri: &Uri,
 ) -> Result<(), Problem> {
-    let names_values = matches!(touches, Touches::Key | Touches::Keys) && !uri.path().starts_with("/v1/presence/");
+    let names_values =
+        matches!(touches, Touches::Key | Touches::Keys) && !uri.path().starts_with("/v1/presence/");
     if !names_values || caller.may(Need::Data) {
         return Ok(());
     }
@@ -100,10 +117,15 @@ pub(super) fn check_rows_in_path(
 /// Objects and jobs are stored as values. That must not let a device pass the app's handler, or read delayed jobs.
 pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Result<(), Problem> {
     let state = node.control.state();
-    let Some(bucket) = state.buckets.get(name) else { return Ok(()) };
+    let Some(bucket) = state.buckets.get(name) else {
+        return Ok(());
+    };
     let has_index = |index| state.schema(bucket.id).indexes.contains_key(index);
     let holds_objects = || match node.app.package() {
-        Some(package) => package.manifest.object_buckets().any(|bucket| bucket == name),
+        Some(package) => package
+            .manifest
+            .object_buckets()
+            .any(|bucket| bucket == name),
         // Until this node has loaded the app, only the indexes show it.
         None => state.current_app().is_ok() && has_index(ALARMS_INDEX) && has_index(due::FIELD),
     };
@@ -113,7 +135,9 @@ pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Resul
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
         // A row has the results of other callers' calls. A token that names the bucket was meant to read it.
-        (Need::ReadValues, Kind::Strong) if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() => {
+        (Need::ReadValues, Kind::Strong)
+            if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() =>
+        {
             "this bucket holds the app's objects; read them with a token that names the bucket, or with the scope data:read"
         }
         (Need::ReadValues, Kind::Queue) if !caller.may(Need::ReadData) => {
@@ -132,9 +156,17 @@ mod tests {
 
     fn status(only: &[&str], touches: Touches, uri: &str) -> u16 {
         let only = only.iter().map(|text| Area::parse(text).unwrap()).collect();
-        let caller = Caller { only, ..Caller::anonymous(None) };
-        check(&caller, super::Need::ReadValues, touches, &uri.parse().unwrap())
-            .map_or_else(|problem| problem.status.as_u16(), |()| 200)
+        let caller = Caller {
+            only,
+            ..Caller::anonymous(None)
+        };
+        check(
+            &caller,
+            super::Need::ReadValues,
+            touches,
+            &uri.parse().unwrap(),
+        )
+        .map_or_else(|problem| problem.status.as_u16(), |()| 200)
     }
 
     #[test]
@@ -170,9 +202,21 @@ mod tests {
         ] {
             assert_eq!(site(Touches::Keys, uri), expected, "{uri}");
         }
-        for (bucket, whole, definition) in [("logs", 200, 200), ("readings", 403, 200), ("other", 403, 403)] {
-            assert_eq!(site(Touches::Bucket, &format!("/v1/buckets/{bucket}/import")), whole, "{bucket}");
-            assert_eq!(site(Touches::Definition, &format!("/v1/buckets/{bucket}")), definition, "{bucket}");
+        for (bucket, whole, definition) in [
+            ("logs", 200, 200),
+            ("readings", 403, 200),
+            ("other", 403, 403),
+        ] {
+            assert_eq!(
+                site(Touches::Bucket, &format!("/v1/buckets/{bucket}/import")),
+                whole,
+                "{bucket}"
+            );
+            assert_eq!(
+                site(Touches::Definition, &format!("/v1/buckets/{bucket}")),
+                definition,
+                "{bucket}"
+            );
         }
     }
 

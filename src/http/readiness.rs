@@ -11,26 +11,39 @@ use ringfort_proto::control::part::Drain;
 pub const READY: &str = "ready\n";
 
 pub fn check(node: &Node) -> Result<(), Problem> {
-    let unavailable = |code, detail: String| Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail));
+    let unavailable =
+        |code, detail: String| Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail));
 
     if node.stopping.has_begun() {
         unavailable("draining", "this node is stopping; use another".to_owned())
     } else if let Some(Drain { reason, .. }) = node.cluster.diverted() {
-        let detail = format!("this node is drained ({}); it answers, but use another", private(&reason));
+        let detail = format!(
+            "this node is drained ({}); it answers, but use another",
+            private(&reason)
+        );
         unavailable("draining", detail)
     } else if !node.cluster.is_serving() || !node.cluster.has_met() {
-        let detail = match node.durability.loss().map(|loss| (loss.why, loss.merged, loss.partitions)) {
+        let detail = match node
+            .durability
+            .loss()
+            .map(|loss| (loss.why, loss.merged, loss.partitions))
+        {
             Some((Some(why), merged, partitions)) => format!(
                 "this node gets back what it lost ({why}): {merged} of {partitions} partitions are merged; use another"
             ),
-            Some((None, ..)) => "this node asks the others whether it has lost anything; use another".to_owned(),
+            Some((None, ..)) => {
+                "this node asks the others whether it has lost anything; use another".to_owned()
+            }
             None => "this node has not caught up with its cluster; use another".to_owned(),
         };
         unavailable("recovering", detail)
     } else if let missing = node.cluster.misses()
         && !missing.is_empty()
     {
-        let names: Vec<String> = missing.iter().map(|node| format!("machine {node}")).collect();
+        let names: Vec<String> = missing
+            .iter()
+            .map(|node| format!("machine {node}"))
+            .collect();
         let detail = format!(
             "this node does not reach {}, which the others do: it refuses requests that others take; use another",
             names.join(" and ")

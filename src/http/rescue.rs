@@ -42,13 +42,21 @@ struct Gate {
 
 /// Joins the route sets into one router behind the gate. The last set answers browsers for unknown routes.
 pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
-    let rows = sets.iter().flat_map(|set| set.rows.iter().map(|route| (route, set.refuse)));
+    let rows = sets
+        .iter()
+        .flat_map(|set| set.rows.iter().map(|route| (route, set.refuse)));
     let elsewhere = sets.last().map_or(as_document as Refuse, |set| set.refuse);
-    let gate = Gate { rescue: rescue.clone(), rows: rows.collect(), elsewhere };
-    let router = sets
-        .into_iter()
-        .fold(Router::new(), |router, set| router.merge((set.layers)(&rescue, route::router_of(set.rows))));
-    let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), enter)).with_state(rescue);
+    let gate = Gate {
+        rescue: rescue.clone(),
+        rows: rows.collect(),
+        elsewhere,
+    };
+    let router = sets.into_iter().fold(Router::new(), |router, set| {
+        router.merge((set.layers)(&rescue, route::router_of(set.rows)))
+    });
+    let router = router
+        .route_layer(middleware::from_fn_with_state(gate.clone(), enter))
+        .with_state(rescue);
     router.merge(Router::new().fallback(not_served).with_state(gate))
 }
 
@@ -61,9 +69,17 @@ async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Re
     if let Err(problem) = host::check_by(&request, |name| gate.rescue.is_called(name)) {
         return gate::wrong_host_response(problem);
     }
-    let matched = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
-    let method = if request.method() == "HEAD" { "GET" } else { request.method().as_str() };
-    let is_row = |(route, _): &&Row| route.method == method && Some(route.path) == matched.as_deref();
+    let matched = request
+        .extensions()
+        .get::<MatchedPath>()
+        .map(|path| path.as_str().to_owned());
+    let method = if request.method() == "HEAD" {
+        "GET"
+    } else {
+        request.method().as_str()
+    };
+    let is_row =
+        |(route, _): &&Row| route.method == method && Some(route.path) == matched.as_deref();
     let Some((route, refuse)) = gate.rows.iter().find(is_row).copied() else {
         return elsewhere(&gate, &request);
     };
@@ -121,8 +137,14 @@ async fn not_served(State(gate): State<Gate>, request: Request) -> Response {
 /// Refuses every route that the rescue console does not serve.
 fn elsewhere(gate: &Gate, request: &Request) -> Response {
     let asked = RefusedRequest::of(request);
-    let is_for_programs = ["/v1/", "/d/", "/metrics"].iter().any(|path| asked.path_and_query.starts_with(path));
-    let refuse = if is_for_programs || !asked.accepts_html { as_document } else { gate.elsewhere };
+    let is_for_programs = ["/v1/", "/d/", "/metrics"]
+        .iter()
+        .any(|path| asked.path_and_query.starts_with(path));
+    let refuse = if is_for_programs || !asked.accepts_html {
+        as_document
+    } else {
+        gate.elsewhere
+    };
     let mut response = refuse(&gate.rescue, in_rescue(), &asked);
     gate::add_security_headers(&mut response, None);
     response

@@ -51,24 +51,79 @@ pub type DirectHandler = fn(Node, Request) -> BoxFuture<'static, Response>;
 const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER_PREFIX, false)];
 
 impl<S: Clone + Send + Sync> Route<S> {
-    pub fn get<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
-        Self::new(("GET", MethodFilter::GET), path, need, summary, ErasedHandler::new(handler))
+    pub fn get<T>(
+        path: &'static str,
+        need: Need,
+        summary: &'static str,
+        handler: impl Handler<T, S>,
+    ) -> Self {
+        Self::new(
+            ("GET", MethodFilter::GET),
+            path,
+            need,
+            summary,
+            ErasedHandler::new(handler),
+        )
     }
 
-    pub fn post<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
-        Self::new(("POST", MethodFilter::POST), path, need, summary, ErasedHandler::new(handler))
+    pub fn post<T>(
+        path: &'static str,
+        need: Need,
+        summary: &'static str,
+        handler: impl Handler<T, S>,
+    ) -> Self {
+        Self::new(
+            ("POST", MethodFilter::POST),
+            path,
+            need,
+            summary,
+            ErasedHandler::new(handler),
+        )
     }
 
-    pub fn put<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
-        Self::new(("PUT", MethodFilter::PUT), path, need, summary, ErasedHandler::new(handler))
+    pub fn put<T>(
+        path: &'static str,
+        need: Need,
+        summary: &'static str,
+        handler: impl Handler<T, S>,
+    ) -> Self {
+        Self::new(
+            ("PUT", MethodFilter::PUT),
+            path,
+            need,
+            summary,
+            ErasedHandler::new(handler),
+        )
     }
 
-    pub fn patch<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
-        Self::new(("PATCH", MethodFilter::PATCH), path, need, summary, ErasedHandler::new(handler))
+    pub fn patch<T>(
+        path: &'static str,
+        need: Need,
+        summary: &'static str,
+        handler: impl Handler<T, S>,
+    ) -> Self {
+        Self::new(
+            ("PATCH", MethodFilter::PATCH),
+            path,
+            need,
+            summary,
+            ErasedHandler::new(handler),
+        )
     }
 
-    pub fn delete<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
-        Self::new(("DELETE", MethodFilter::DELETE), path, need, summary, ErasedHandler::new(handler))
+    pub fn delete<T>(
+        path: &'static str,
+        need: Need,
+        summary: &'static str,
+        handler: impl Handler<T, S>,
+    ) -> Self {
+        Self::new(
+            ("DELETE", MethodFilter::DELETE),
+            path,
+            need,
+            summary,
+            ErasedHandler::new(handler),
+        )
     }
 
     fn new(
@@ -82,19 +137,36 @@ impl<S: Clone + Send + Sync> Route<S> {
         let touches = Touches::Everything;
         let operation = Operation::Other;
         let stores = matches!(need, Need::WriteValues);
-        Self { method, path, need, touches, operation, stores, takes_file: false, summary, handler, direct: None }
+        Self {
+            method,
+            path,
+            need,
+            touches,
+            operation,
+            stores,
+            takes_file: false,
+            summary,
+            handler,
+            direct: None,
+        }
     }
 
     /// Exempts the route from the device's write quota, because it leaves nothing on disk for long.
     #[must_use]
     pub fn without_write_quota(self) -> Self {
-        Self { stores: false, ..self }
+        Self {
+            stores: false,
+            ..self
+        }
     }
 
     /// Marks the route as a file upload; see [`Self::takes_file`].
     #[must_use]
     pub fn with_file_body(self) -> Self {
-        Self { takes_file: true, ..self }
+        Self {
+            takes_file: true,
+            ..self
+        }
     }
 
     /// Gives the route its own counter in the metrics.
@@ -106,7 +178,10 @@ impl<S: Clone + Send + Sync> Route<S> {
     /// Adds a handler that bypasses the router.
     #[must_use]
     pub fn with_direct_handler(self, direct: DirectHandler) -> Self {
-        Self { direct: Some(direct), ..self }
+        Self {
+            direct: Some(direct),
+            ..self
+        }
     }
 
     /// Declares which data the route touches, which opens it to callers that are limited to part of the data.
@@ -117,7 +192,9 @@ impl<S: Clone + Send + Sync> Route<S> {
 }
 
 pub fn router_of<S: Clone + Send + Sync + 'static>(rows: &[Route<S>]) -> Router<S> {
-    rows.iter().fold(Router::new(), |router, row| router.route(row.path, row.handler.clone()))
+    rows.iter().fold(Router::new(), |router, row| {
+        router.route(row.path, row.handler.clone())
+    })
 }
 
 /// The parts of a request that are needed to render its error response when the middleware refuses it.
@@ -135,8 +212,15 @@ pub struct RefusedRequest {
 
 impl RefusedRequest {
     pub fn of(request: &Request) -> Self {
-        let path_and_query = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
-        let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+        let path_and_query = request
+            .uri()
+            .path_and_query()
+            .map_or("/", |path| path.as_str())
+            .to_owned();
+        let accept = request
+            .headers()
+            .get(header::ACCEPT)
+            .and_then(|accept| accept.to_str().ok());
         let accepts_html = accept.is_some_and(|accept| accept.contains("text/html"));
         Self {
             method: request.method().clone(),
@@ -195,14 +279,27 @@ impl Table {
 
         let under = sets.iter().map(|set| (set.under, set.refuse));
         let rows: Arc<[RouteEntry]> = sets.iter().flat_map(rows).collect();
-        let direct = rows.iter().filter_map(|row| Some((*row, row.route.direct?))).collect();
-        Self { rows, direct, under: under.collect() }
+        let direct = rows
+            .iter()
+            .filter_map(|row| Some((*row, row.route.direct?)))
+            .collect();
+        Self {
+            rows,
+            direct,
+            under: under.collect(),
+        }
     }
 
     /// The row for a request whose path matched.
     pub fn find(&self, method: &Method, path: &str) -> Option<&RouteEntry> {
-        let method = if method == Method::HEAD { "GET" } else { method.as_str() };
-        self.rows.iter().find(|row| row.route.method == method && row.route.path == path)
+        let method = if method == Method::HEAD {
+            "GET"
+        } else {
+            method.as_str()
+        };
+        self.rows
+            .iter()
+            .find(|row| row.route.method == method && row.route.path == path)
     }
 
     /// The row and handler of a request that can bypass the router.
@@ -210,10 +307,9 @@ impl Table {
         let path = request.uri().path();
         let method = request.method().as_str();
         if let Some(verb) = queue_verb(path) {
-            return self
-                .direct
-                .iter()
-                .find(|(row, _)| row.route.method == method && queue_verb(row.route.path) == Some(verb));
+            return self.direct.iter().find(|(row, _)| {
+                row.route.method == method && queue_verb(row.route.path) == Some(verb)
+            });
         }
 
         let prefix = match path {
@@ -221,24 +317,45 @@ impl Table {
             _ if path.starts_with(path::APP_PREFIX) => path::APP_PREFIX,
             _ => direct_prefix(path)?,
         };
-        self.direct.iter().find(|(row, _)| row.route.method == method && row.route.path.starts_with(prefix))
+        self.direct
+            .iter()
+            .find(|(row, _)| row.route.method == method && row.route.path.starts_with(prefix))
     }
 
     /// The methods that a path accepts.
     pub fn methods(&self, path: &str) -> Vec<&'static str> {
-        let rows = self.rows.iter().map(|row| row.route).filter(|route| route.path == path);
-        rows.flat_map(|route| if route.method == "GET" { vec!["GET", "HEAD"] } else { vec![route.method] }).collect()
+        let rows = self
+            .rows
+            .iter()
+            .map(|row| row.route)
+            .filter(|route| route.path == path);
+        rows.flat_map(|route| {
+            if route.method == "GET" {
+                vec!["GET", "HEAD"]
+            } else {
+                vec![route.method]
+            }
+        })
+        .collect()
     }
 
     /// The refusal format of the route set that has this path.
     pub fn refusal_for_route(&self, path: &str) -> RefusalRenderer {
-        self.rows.iter().find(|row| row.route.path == path).map_or(refuse_as_json, |row| row.refuse)
+        self.rows
+            .iter()
+            .find(|row| row.route.path == path)
+            .map_or(refuse_as_json, |row| row.refuse)
     }
 
     /// The refusal format for an unknown path.
     pub fn refusal_for_unknown_path(&self, path: &str) -> RefusalRenderer {
-        let matching = self.under.iter().filter(|(under, _)| path.starts_with(under));
-        matching.max_by_key(|(under, _)| under.len()).map_or(refuse_as_json, |(_, refuse)| *refuse)
+        let matching = self
+            .under
+            .iter()
+            .filter(|(under, _)| path.starts_with(under));
+        matching
+            .max_by_key(|(under, _)| under.len())
+            .map_or(refuse_as_json, |(_, refuse)| *refuse)
     }
 }
 
@@ -251,9 +368,12 @@ fn queue_verb(path: &str) -> Option<&str> {
 
 /// The prefix in [`DIRECT_PREFIXES`], if the path names a bucket and a key below it.
 fn direct_prefix(path: &str) -> Option<&'static str> {
-    let (prefix, allows_slashes) = DIRECT_PREFIXES.into_iter().find(|(prefix, _)| path.starts_with(prefix))?;
+    let (prefix, allows_slashes) = DIRECT_PREFIXES
+        .into_iter()
+        .find(|(prefix, _)| path.starts_with(prefix))?;
     let (bucket, key) = path.strip_prefix(prefix)?.split_once('/')?;
-    (!bucket.is_empty() && !key.is_empty() && (allows_slashes || !key.contains('/'))).then_some(prefix)
+    (!bucket.is_empty() && !key.is_empty() && (allows_slashes || !key.contains('/')))
+        .then_some(prefix)
 }
 
 /// Whether a route that requires these rights is one through which devices read or write values.

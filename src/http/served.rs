@@ -22,13 +22,21 @@ pub struct Served {
 
 impl From<Router> for Served {
     fn from(router: Router) -> Self {
-        Self { router, gate: None, is_web: false }
+        Self {
+            router,
+            gate: None,
+            is_web: false,
+        }
     }
 }
 
 impl Served {
     pub(super) fn for_web_port(&self) -> Self {
-        Self { router: Router::new(), gate: self.gate.clone(), is_web: true }
+        Self {
+            router: Router::new(),
+            gate: self.gate.clone(),
+            is_web: true,
+        }
     }
 
     pub(super) fn node(&self) -> Option<&Node> {
@@ -41,19 +49,41 @@ impl Served {
             return Box::pin(web::respond(gate, request));
         }
 
-        let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.find_direct(&request)?)));
+        let direct = self
+            .gate
+            .as_ref()
+            .and_then(|gate| Some((gate, gate.table.find_direct(&request)?)));
         match direct {
             Some((gate, (row, answer))) => gate.enter_directly(row, request, *answer),
-            None => Box::pin(self.router.clone().call(request).map(|Ok(response)| response)),
+            None => Box::pin(
+                self.router
+                    .clone()
+                    .call(request)
+                    .map(|Ok(response)| response),
+            ),
         }
     }
 }
 
 pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
-    let gate = Gate { node: node.clone(), table: Table::of(&sets) };
-    let router =
-        sets.into_iter().fold(Router::new(), |router, set| router.merge((set.layers)(&node, router_of(set.rows))));
-    let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter)).with_state(node);
-    let router = router.merge(Router::new().fallback(gate::unknown_path_fallback).with_state(gate.clone()));
-    Served { router, gate: Some(gate), is_web: false }
+    let gate = Gate {
+        node: node.clone(),
+        table: Table::of(&sets),
+    };
+    let router = sets.into_iter().fold(Router::new(), |router, set| {
+        router.merge((set.layers)(&node, router_of(set.rows)))
+    });
+    let router = router
+        .route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter))
+        .with_state(node);
+    let router = router.merge(
+        Router::new()
+            .fallback(gate::unknown_path_fallback)
+            .with_state(gate.clone()),
+    );
+    Served {
+        router,
+        gate: Some(gate),
+        is_web: false,
+    }
 }

@@ -37,8 +37,8 @@ use crate::served::Served;
 use crate::tls::Tls;
 use crate::{handover, quick};
 use ringfort_base::limits::{
-    ANSWER_TIMEOUT, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT,
-    OWNER_CONNECTIONS_MAX,
+    ANSWER_TIMEOUT, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT,
+    LINGER_TIMEOUT, OWNER_CONNECTIONS_MAX,
 };
 use ringfort_base::listen::Listen;
 use ringfort_base::socket_path::SocketPath;
@@ -90,7 +90,12 @@ pub struct Duplicates {
 
 impl Duplicates {
     pub fn hand_over(&mut self) {
-        self.fixed.extend(self.web.lock().iter().filter_map(|listener| listener.as_fd().try_clone_to_owned().ok()));
+        self.fixed.extend(
+            self.web
+                .lock()
+                .iter()
+                .filter_map(|listener| listener.as_fd().try_clone_to_owned().ok()),
+        );
         handover::leave(&self.fixed);
     }
 }
@@ -104,17 +109,27 @@ pub struct BindError {
 
 /// Binds all addresses and the control socket. Fails at the first address that cannot be bound, or that needs HTTPS
 /// without `tls`. A failure of the control socket is only a warning, and the node serves without it.
-pub async fn bind(addresses: &[Listen], tls: Option<&Tls>, control: Option<&Path>) -> Result<Listeners, BindError> {
+pub async fn bind(
+    addresses: &[Listen],
+    tls: Option<&Tls>,
+    control: Option<&Path>,
+) -> Result<Listeners, BindError> {
     let mut tcp = Vec::with_capacity(addresses.len());
     let mut left = handover::take();
     for listen in addresses {
-        let failed = |source| BindError { address: listen.to_string(), source };
+        let failed = |source| BindError {
+            address: listen.to_string(),
+            source,
+        };
         let tls = match (listen.tls, tls) {
             (true, Some(tls)) => Some(tls.clone()),
             (true, None) => return Err(failed(io::Error::other("there is no certificate"))),
             (false, _) => None,
         };
-        tcp.push((inherit_or_bind(listen.address, &mut left).map_err(failed)?, tls));
+        tcp.push((
+            inherit_or_bind(listen.address, &mut left).map_err(failed)?,
+            tls,
+        ));
     }
     let mut no_control = None;
     let control = control.and_then(|path| match bind_control(path) {
@@ -125,14 +140,28 @@ pub async fn bind(addresses: &[Listen], tls: Option<&Tls>, control: Option<&Path
             None
         }
     });
-    std::future::ready(Ok(Listeners { tcp, control, no_control, inherited: left, web: OpenSockets::default() })).await
+    std::future::ready(Ok(Listeners {
+        tcp,
+        control,
+        no_control,
+        inherited: left,
+        web: OpenSockets::default(),
+    }))
+    .await
 }
 
-fn inherit_or_bind(address: SocketAddr, inherited: &mut Vec<std::net::TcpListener>) -> io::Result<TcpListener> {
+fn inherit_or_bind(
+    address: SocketAddr,
+    inherited: &mut Vec<std::net::TcpListener>,
+) -> io::Result<TcpListener> {
     // Their order tells several listeners apart for which the system has chosen the port.
-    let found = inherited.iter().position(|listener| listener.local_addr().is_ok_and(|at| is_meant(address, at)));
+    let found = inherited
+        .iter()
+        .position(|listener| listener.local_addr().is_ok_and(|at| is_meant(address, at)));
     let listener = match found.map(|at| inherited.remove(at)) {
-        Some(listener) => listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener))?,
+        Some(listener) => listener
+            .set_nonblocking(true)
+            .and_then(|()| TcpListener::from_std(listener))?,
         None => bind_tcp(address)?,
     };
 
@@ -147,7 +176,11 @@ fn is_meant(wanted: SocketAddr, there: SocketAddr) -> bool {
 }
 
 fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     socket.set_reuseaddr(true)?;
     // Accepted sockets inherit it.
     socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES)?;
@@ -156,7 +189,10 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn bind_control(path: &Path) -> io::Result<UnixListener> {
-    if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()) {
+    if let Some(dir) = path
+        .parent()
+        .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
+    {
         // A service manager creates this directory, but a manual start has none. Only the owner can use the socket in
         // it.
         std::fs::DirBuilder::new().mode(0o755).create(dir)?;
@@ -165,11 +201,25 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
     let address = SocketPath::new(path)?;
     match std::fs::symlink_metadata(path) {
         // A socket that nobody listens on was left by a process that is gone; anything else is not ours to remove.
-        Ok(there) if there.file_type().is_socket() => match std::os::unix::net::UnixStream::connect(&address) {
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path)?,
-            Ok(_) | Err(_) => return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there")),
-        },
-        Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "a file that is no socket is there")),
+        Ok(there) if there.file_type().is_socket() => {
+            match std::os::unix::net::UnixStream::connect(&address) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                    std::fs::remove_file(path)?
+                }
+                Ok(_) | Err(_) => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::AddrInUse,
+                        "another process listens there",
+                    ));
+                }
+            }
+        }
+        Ok(_) => {
+            return Err(io::Error::new(
+                io::ErrorKind::AlreadyExists,
+                "a file that is no socket is there",
+            ));
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
@@ -185,41 +235,75 @@ impl Listeners {
     }
 
     pub fn duplicates(&self) -> Duplicates {
-        let fixed = self.tcp.iter().filter_map(|(listener, _)| listener.as_fd().try_clone_to_owned().ok()).collect();
-        Duplicates { fixed, web: Arc::clone(&self.web) }
+        let fixed = self
+            .tcp
+            .iter()
+            .filter_map(|(listener, _)| listener.as_fd().try_clone_to_owned().ok())
+            .collect();
+        Duplicates {
+            fixed,
+            web: Arc::clone(&self.web),
+        }
     }
 
     /// The TCP addresses, with the ports the system chose.
     pub fn addresses(&self) -> Vec<Listen> {
-        let bound = self.tcp.iter().filter_map(|(listener, tls)| Some((listener.local_addr().ok()?, tls.is_some())));
-        bound.map(|(address, tls)| Listen { address, tls }).collect()
+        let bound = self
+            .tcp
+            .iter()
+            .filter_map(|(listener, tls)| Some((listener.local_addr().ok()?, tls.is_some())));
+        bound
+            .map(|(address, tls)| Listen { address, tls })
+            .collect()
     }
 
     /// Serves until `stop` is true, then gives requests in flight `SHUTDOWN_GRACE` to finish. Connections that are
     /// refused before their first request are reported to `node`.
-    pub async fn serve(self, served: impl Into<Served>, node: Option<Node>, stop: watch::Receiver<bool>) {
-        let connections = node
-            .as_ref()
-            .map_or_else(|| ConnectionTable::new(ConnectionLimits::of_machine(None)), ConnectionTable::of_node);
-        let server = Server { served: Arc::new(served.into()), node, connections, stop: stop.clone() };
+    pub async fn serve(
+        self,
+        served: impl Into<Served>,
+        node: Option<Node>,
+        stop: watch::Receiver<bool>,
+    ) {
+        let connections = node.as_ref().map_or_else(
+            || ConnectionTable::new(ConnectionLimits::of_machine(None)),
+            ConnectionTable::of_node,
+        );
+        let server = Server {
+            served: Arc::new(served.into()),
+            node,
+            connections,
+            stop: stop.clone(),
+        };
         // The owner gets in even when all other connection slots are taken.
-        let owner =
-            Server { connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)), ..server.clone() };
+        let owner = Server {
+            connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)),
+            ..server.clone()
+        };
 
         // Before the other listeners, so that a node which reports that it is ready also serves the pages.
         let web_port = WebPort::open(&server, &self.tcp, self.web, self.inherited);
-        let mut accepting = Vec::from_iter(web_port.map(|port| worker::vital("web port", port.run())));
+        let mut accepting =
+            Vec::from_iter(web_port.map(|port| worker::vital("web port", port.run())));
 
         for (listener, tls) in self.tcp {
             let server = server.clone();
             let listener = Arc::new(listener);
-            let accept = move || server.clone().accept_tcp(Arc::clone(&listener), tls.clone());
+            let accept = move || {
+                server
+                    .clone()
+                    .accept_tcp(Arc::clone(&listener), tls.clone())
+            };
             accepting.push(worker::keep("accept", accept));
         }
         if let Some((listener, path)) = self.control {
             let owner = owner.clone();
             let listener = Arc::new(listener);
-            let accept = move || owner.clone().accept_control(Arc::clone(&listener), path.clone());
+            let accept = move || {
+                owner
+                    .clone()
+                    .accept_control(Arc::clone(&listener), path.clone())
+            };
             accepting.push(worker::keep("accept-control", accept));
         }
         for task in accepting {
@@ -277,12 +361,14 @@ impl Server {
                     }
                     let server = self.clone();
                     match tls.clone() {
-                        Some(tls) => {
-                            worker::spawn_for_request("connection", server.converse_tls(stream, tls, address, slot))
-                        }
-                        None => {
-                            worker::spawn_for_request("connection", server.converse(stream, Peer::Tcp(address), slot))
-                        }
+                        Some(tls) => worker::spawn_for_request(
+                            "connection",
+                            server.converse_tls(stream, tls, address, slot),
+                        ),
+                        None => worker::spawn_for_request(
+                            "connection",
+                            server.converse(stream, Peer::Tcp(address), slot),
+                        ),
                     };
                 }
                 Err(error) => pause(&error).await,
@@ -303,10 +389,15 @@ impl Server {
                 Ok((stream, _)) => {
                     // A second check, in addition to the file's mode.
                     let me = rustix::process::geteuid().as_raw();
-                    if stream.peer_cred().is_ok_and(|peer| peer.uid() == me || peer.uid() == 0)
+                    if stream
+                        .peer_cred()
+                        .is_ok_and(|peer| peer.uid() == me || peer.uid() == 0)
                         && let Some(slot) = self.connections.admit(Ipv4Addr::LOCALHOST.into()).await
                     {
-                        worker::spawn("connection", self.clone().converse(stream, Peer::Local, slot));
+                        worker::spawn(
+                            "connection",
+                            self.clone().converse(stream, Peer::Local, slot),
+                        );
                     }
                 }
                 Err(error) => pause(&error).await,
@@ -328,7 +419,13 @@ impl Server {
     }
 
     /// The handshake runs in the connection's own task, so a slow one holds a slot but delays nobody.
-    async fn converse_tls(self, stream: TcpStream, tls: Tls, address: SocketAddr, slot: ConnectionSlot) {
+    async fn converse_tls(
+        self,
+        stream: TcpStream,
+        tls: Tls,
+        address: SocketAddr,
+        slot: ConnectionSlot,
+    ) {
         let stream = tokio::select! {
             stream = Box::pin(tls.handshake(stream, Arc::clone(&slot.connection), self.stop.clone())) => stream.map(Box::new),
             _how = slot.connection.overstayed() => return,
@@ -344,14 +441,32 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { served, connections, stop, .. } = self;
+        let Self {
+            served,
+            connections,
+            stop,
+            ..
+        } = self;
         let connection = Arc::clone(&slot.connection);
-        let conversation = Conversation { served, connections, connection, peer, standstills: pulse::standstills() };
+        let conversation = Conversation {
+            served,
+            connections,
+            connection,
+            peer,
+            standstills: pulse::standstills(),
+        };
         let mut stream = stream;
         // Everything after the fast path is boxed, so that an idle connection does not pay for its size.
         match quick::serve(&mut stream, &conversation, stop.clone()).await {
             quick::Ended::Library(before) => {
-                Box::pin(Self::converse_by_library(Box::new(stream), before, conversation, &slot, stop)).await
+                Box::pin(Self::converse_by_library(
+                    Box::new(stream),
+                    before,
+                    conversation,
+                    &slot,
+                    stop,
+                ))
+                .await
             }
             quick::Ended::Over => {
                 let _gone = Box::new(Lingering::new(
@@ -375,19 +490,29 @@ impl Server {
     ) {
         let spellings = crate::header_case::extension().await;
         let cork = Cork::default();
-        let stream = Corked { stream, cork: cork.clone() };
+        let stream = Corked {
+            stream,
+            cork: cork.clone(),
+        };
         let service = service_fn(move |request: Request<Incoming>| {
             let is_http_1 = request.version() <= Version::HTTP_11;
             let is_http_2_upload = !is_http_1 && !request.body().is_end_stream();
             let upload_cork = is_http_2_upload.then(|| cork.clone());
-            let request =
-                request.map(|body| if is_http_2_upload { Body::new(DrainingBody::new(body)) } else { Body::new(body) });
+            let request = request.map(|body| {
+                if is_http_2_upload {
+                    Body::new(DrainingBody::new(body))
+                } else {
+                    Body::new(body)
+                }
+            });
 
             conversation.answer(request).map_ok(move |mut response| {
                 // hyper closes the connection after an unread body, but may decide that after it has sent the head. The
                 // client would then lose its next request.
                 if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
-                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                    response
+                        .headers_mut()
+                        .insert(header::CONNECTION, HeaderValue::from_static("close"));
                 }
                 if let Some(cork) = upload_cork.filter(|_| !response.status().is_success()) {
                     cork.hold_until_yield();
@@ -398,7 +523,9 @@ impl Server {
         });
 
         let builder = builder();
-        let stream = TokioIo::new(Lingering::new(stream, Arc::clone(&slot.connection), stop.clone()).behind(before));
+        let stream = TokioIo::new(
+            Lingering::new(stream, Arc::clone(&slot.connection), stop.clone()).behind(before),
+        );
         let mut connection = pin!(builder.serve_connection(stream, service));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
@@ -491,7 +618,10 @@ mod tests {
         // The connection's task runs while the request's task is between the head and the body.
         let refuse = async || {
             let reason = futures_util::stream::once(async {
-                #[expect(clippy::disallowed_methods, reason = "stands for a preempted thread, which does not yield")]
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "stands for a preempted thread, which does not yield"
+                )]
                 tokio::task::block_in_place(|| std::thread::sleep(Duration::from_millis(100)));
                 Ok::<_, std::io::Error>("the reason")
             });
@@ -499,9 +629,17 @@ mod tests {
         };
         let (_stop, stop) = watch::channel(false);
         let served = Arc::new(Router::new().fallback(refuse).into());
-        let server =
-            Server { served, node: None, connections: ConnectionTable::new(super::ConnectionLimits::of(4)), stop };
-        let slot = server.connections.admit([127, 0, 0, 1].into()).await.unwrap();
+        let server = Server {
+            served,
+            node: None,
+            connections: ConnectionTable::new(super::ConnectionLimits::of(4)),
+            stop,
+        };
+        let slot = server
+            .connections
+            .admit([127, 0, 0, 1].into())
+            .await
+            .unwrap();
         let (mut client, stream) = tokio::io::duplex(4096);
         ringfort_runtime::worker::spawn("connection", server.converse(stream, Peer::Local, slot));
 
@@ -511,7 +649,8 @@ mod tests {
         client.write_all(request).await.unwrap();
 
         // HEADERS with END_HEADERS on stream 1, and the static index of status 404.
-        let contains = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        let contains =
+            |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         let mut received = Vec::with_capacity(4096);
         while !contains(&received, b"\x01\x04\0\0\0\x01\x8d") {
             assert_ne!(client.read_buf(&mut received).await.unwrap(), 0);
@@ -523,20 +662,34 @@ mod tests {
     async fn both_paths_drop_a_request_when_its_client_gives_up_and_wait_after_a_half_close() {
         let (_stop, stop) = watch::channel(false);
         let served = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
-        let server =
-            Server { served, node: None, connections: ConnectionTable::new(super::ConnectionLimits::of(4)), stop };
+        let server = Server {
+            served,
+            node: None,
+            connections: ConnectionTable::new(super::ConnectionLimits::of(4)),
+            stop,
+        };
         let second = Duration::from_secs(1);
         for path in ["/v1/kv/b/k", "/through/hyper"] {
             for (closes_after, ends_after) in [(second, second), (Duration::ZERO, LINGER_TIMEOUT)] {
                 let (mut client, stream) = tokio::io::duplex(100);
-                client.write_all(format!("DELETE {path} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes()).await.unwrap();
-                let slot = server.connections.admit([127, 0, 0, 1].into()).await.unwrap();
+                client
+                    .write_all(format!("DELETE {path} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes())
+                    .await
+                    .unwrap();
+                let slot = server
+                    .connections
+                    .admit([127, 0, 0, 1].into())
+                    .await
+                    .unwrap();
                 let began = Instant::now();
                 let closing = async {
                     sleep(closes_after).await;
                     drop(client);
                 };
-                tokio::join!(Box::pin(server.clone().converse(stream, Peer::Local, slot)), closing);
+                tokio::join!(
+                    Box::pin(server.clone().converse(stream, Peer::Local, slot)),
+                    closing
+                );
                 assert_eq!(began.elapsed().as_secs(), ends_after.as_secs(), "{path}");
             }
         }

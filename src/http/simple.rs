@@ -37,7 +37,11 @@ pub fn take(came: &mut BytesMut) -> Option<Request> {
 
 /// Like [`take`], on the port of the app's pages.
 pub(super) fn take_for_web(came: &mut BytesMut) -> Option<Request> {
-    if came.starts_with(b"GET /") { take_any_path(came) } else { take(came) }
+    if came.starts_with(b"GET /") {
+        take_any_path(came)
+    } else {
+        take(came)
+    }
 }
 
 fn take_any_path(came: &mut BytesMut) -> Option<Request> {
@@ -84,7 +88,11 @@ fn read(head: &Bytes) -> Option<(Request, usize)> {
         let name = HeaderName::from_bytes(field.name.as_bytes()).ok()?;
         if name == header::CONTENT_LENGTH {
             let is_number = !field.value.is_empty() && field.value.iter().all(u8::is_ascii_digit);
-            let length = std::str::from_utf8(field.value).ok().filter(|_| is_number)?.parse().ok()?;
+            let length = std::str::from_utf8(field.value)
+                .ok()
+                .filter(|_| is_number)?
+                .parse()
+                .ok()?;
             // `framing` refuses a padded length.
             let line = head.get(field.name.as_ptr().addr() - head.as_ptr().addr()..)?;
             let is_short = line.iter().take(LINE_BYTES).any(|byte| *byte == b'\n');
@@ -96,7 +104,10 @@ fn read(head: &Bytes) -> Option<(Request, usize)> {
         } else if is_of_the_connection(&name) {
             return None;
         }
-        headers.append(name, HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok()?);
+        headers.append(
+            name,
+            HeaderValue::from_maybe_shared(head.slice_ref(field.value)).ok()?,
+        );
     }
     *request.headers_mut() = headers;
     Some((request, body_bytes.unwrap_or(0)))
@@ -104,8 +115,15 @@ fn read(head: &Bytes) -> Option<(Request, usize)> {
 
 /// Whether a field affects the connection or the body's framing.
 fn is_of_the_connection(name: &HeaderName) -> bool {
-    [header::CONNECTION, header::TRANSFER_ENCODING, header::EXPECT, header::UPGRADE, header::TE, header::TRAILER]
-        .contains(name)
+    [
+        header::CONNECTION,
+        header::TRANSFER_ENCODING,
+        header::EXPECT,
+        header::UPGRADE,
+        header::TE,
+        header::TRAILER,
+    ]
+    .contains(name)
 }
 
 #[cfg(test)]
@@ -122,8 +140,17 @@ mod tests {
     fn simple_requests_are_taken_one_after_another() {
         let mut came = BytesMut::from(format!("{GET}{PUT}GET /v1").as_str());
         let get = take(&mut came).unwrap();
-        assert_eq!((get.method().as_str(), get.uri().path(), get.uri().query()), ("GET", "/v1/kv/b/k", Some("r=2")));
-        assert_eq!((get.headers()["host"].as_bytes(), get.body().size_hint().exact()), (&b"a"[..], Some(0)));
+        assert_eq!(
+            (get.method().as_str(), get.uri().path(), get.uri().query()),
+            ("GET", "/v1/kv/b/k", Some("r=2"))
+        );
+        assert_eq!(
+            (
+                get.headers()["host"].as_bytes(),
+                get.body().size_hint().exact()
+            ),
+            (&b"a"[..], Some(0))
+        );
         assert_eq!(take(&mut came).unwrap().body().size_hint().exact(), Some(3));
         assert!(take(&mut came).is_none() && came == "GET /v1");
     }
@@ -149,7 +176,10 @@ mod tests {
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(),
         ] {
             let mut came = BytesMut::from(other.as_str());
-            assert!(take(&mut came).is_none() && came == other.as_str(), "{other:?}");
+            assert!(
+                take(&mut came).is_none() && came == other.as_str(),
+                "{other:?}"
+            );
         }
     }
 }

@@ -31,20 +31,34 @@ pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), 
 }
 
 fn period(field: &str, text: &str) -> Result<Period, Problem> {
-    let wrong = || format!("{field}: `{}` is no time; write {FORMS}", text.escape_debug());
-    Period::parse(text).ok_or_else(|| Problem::unprocessable("out_of_range", wrong()).in_field(field))
+    let wrong = || {
+        format!(
+            "{field}: `{}` is no time; write {FORMS}",
+            text.escape_debug()
+        )
+    };
+    Period::parse(text)
+        .ok_or_else(|| Problem::unprocessable("out_of_range", wrong()).in_field(field))
 }
 
 /// A time span that includes both ends. Without `to` it ends an hour from now. Without `from` it starts 24 hours before
 /// `to` or now. Fails with a 422 for an invalid time, or for ends in the wrong order.
 pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u64), Problem> {
-    let to_ms = to.map(|to| period("to", to)).transpose()?.map(|to| to.last_ms);
+    let to_ms = to
+        .map(|to| period("to", to))
+        .transpose()?
+        .map(|to| to.last_ms);
     let day_before = to_ms.map_or(now_ms, |last| last + 1).saturating_sub(DAY_MS);
-    let from_ms = from.map(|from| period("from", from)).transpose()?.map_or(day_before, |from| from.first_ms);
+    let from_ms = from
+        .map(|from| period("from", from))
+        .transpose()?
+        .map_or(day_before, |from| from.first_ms);
     // A writer whose clock is ahead may have begun the next hour.
     let to_ms = to_ms.unwrap_or(now_ms.max(from_ms) + HOUR_MS);
     if from_ms > to_ms {
-        return Err(Problem::unprocessable("out_of_range", "`from` is later than `to`").in_field("from"));
+        return Err(
+            Problem::unprocessable("out_of_range", "`from` is later than `to`").in_field("from"),
+        );
     }
     Ok((from_ms, to_ms))
 }
@@ -56,11 +70,20 @@ mod tests {
     #[test]
     fn a_date_or_an_hour_counts_whole() {
         let of = |from, to| span(from, to, 9 * DAY_MS).ok();
-        assert_eq!(of(Some("1970-01-02"), Some("1970-01-02")), Some((DAY_MS, 2 * DAY_MS - 1)));
-        assert_eq!(of(Some("1970-01-01T03:00:00+01:00"), Some("1970-01-01T02")), Some((2 * HOUR_MS, 3 * HOUR_MS - 1)));
+        assert_eq!(
+            of(Some("1970-01-02"), Some("1970-01-02")),
+            Some((DAY_MS, 2 * DAY_MS - 1))
+        );
+        assert_eq!(
+            of(Some("1970-01-01T03:00:00+01:00"), Some("1970-01-01T02")),
+            Some((2 * HOUR_MS, 3 * HOUR_MS - 1))
+        );
         assert_eq!(of(None, Some("1970-01-02")), Some((DAY_MS, 2 * DAY_MS - 1)));
         assert_eq!(of(None, None), Some((8 * DAY_MS, 9 * DAY_MS + HOUR_MS)));
-        assert_eq!(of(Some("1970-01-01 02:00"), Some("1970-01-01")), Some((2 * HOUR_MS, DAY_MS - 1)));
+        assert_eq!(
+            of(Some("1970-01-01 02:00"), Some("1970-01-01")),
+            Some((2 * HOUR_MS, DAY_MS - 1))
+        );
         for wrong in ["", "1970-02-30", "1970-01-01T24", "ü", "1970-01-04"] {
             assert_eq!(of(Some(wrong), Some("1970-01-03")), None, "{wrong}");
         }

@@ -7,5 +7,9 @@ use axum::response::{IntoResponse, Response};
 pub fn answer(body: Body) -> Response {
     // This header asks reverse proxies not to buffer the events.
     let unbuffered = (HeaderName::from_static("x-accel-buffering"), "no");
-    ([(header::CONTENT_TYPE, "text/event-stream"), unbuffered], body).into_response()
+    (
+        [(header::CONTENT_TYPE, "text/event-stream"), unbuffered],
+        body,
+    )
+        .into_response()
 }

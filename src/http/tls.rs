@@ -50,7 +50,9 @@ impl Configs {
     /// SHA-384. A client that prefers ChaCha20 has no AES hardware, and keeps its choice.
     fn for_client(&self, offered: &[CipherSuite]) -> Arc<ServerConfig> {
         let known = &self.by_client.crypto_provider().cipher_suites;
-        let first = offered.iter().find(|suite| known.iter().any(|it| it.suite() == **suite));
+        let first = offered
+            .iter()
+            .find(|suite| known.iter().any(|it| it.suite() == **suite));
         Arc::clone(if first == Some(&CipherSuite::TLS13_AES_256_GCM_SHA384) {
             &self.by_server
         } else {
@@ -61,9 +63,15 @@ impl Configs {
 
 impl Tls {
     /// `record_bytes` limits the content of one TLS record. Fails if there is no randomness for session tickets.
-    pub fn new(certificate: Arc<CertifiedKey>, record_bytes: Option<usize>) -> Result<Self, rustls::Error> {
+    pub fn new(
+        certificate: Arc<CertifiedKey>,
+        record_bytes: Option<usize>,
+    ) -> Result<Self, rustls::Error> {
         let fragment_bytes = record_bytes.map(|bytes| bytes + RECORD_HEADER_BYTES);
-        Ok(Self(Arc::new(RwLock::new(configure(certificate, fragment_bytes)?))))
+        Ok(Self(Arc::new(RwLock::new(configure(
+            certificate,
+            fragment_bytes,
+        )?))))
     }
 
     /// Presents this certificate from the next handshake on. Earlier sessions are not resumed. After an error the
@@ -102,18 +110,25 @@ impl Tls {
         }
         if first != [HANDSHAKE_RECORD] {
             refuse_plain(stream, connection, stop).await;
-            return Err(Some("it does not speak TLS: http:// was asked where https:// is served".to_owned()));
+            return Err(Some(
+                "it does not speak TLS: http:// was asked where https:// is served".to_owned(),
+            ));
         }
         let shaken = async {
             let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-            let config = self.0.read().for_client(start.client_hello().cipher_suites());
+            let config = self
+                .0
+                .read()
+                .for_client(start.client_hello().cipher_suites());
             start.into_stream(config).await
         }
         .await;
         shaken.map_err(|error| {
             tracing::debug!(%error, "a TLS handshake failed");
             // Report only TLS errors. A disconnect says nothing about its cause.
-            let told = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
+            let told = error
+                .get_ref()
+                .is_some_and(|inner| inner.is::<rustls::Error>());
             told.then(|| error.to_string())
         })
     }
@@ -121,13 +136,18 @@ impl Tls {
 
 /// TLS 1.3 and 1.2 with rustls' default ciphers, and HTTP/2 before HTTP/1.1. Sessions resume by ticket, so that
 /// millions of returning devices cost no memory here.
-fn configure(certificate: Arc<CertifiedKey>, fragment_bytes: Option<usize>) -> Result<Configs, rustls::Error> {
+fn configure(
+    certificate: Arc<CertifiedKey>,
+    fragment_bytes: Option<usize>,
+) -> Result<Configs, rustls::Error> {
     #[expect(
         deprecated,
         reason = "ring has no post-quantum key exchange, but the binary has only this provider (ADR 2)"
     )]
     let mut provider = ring::default_provider();
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     let builder = ServerConfig::builder_with_provider(Arc::new(provider));
     let mut config = builder
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
@@ -140,11 +160,18 @@ fn configure(certificate: Arc<CertifiedKey>, fragment_bytes: Option<usize>) -> R
     config.send_tls13_tickets = 1;
     let by_client = Arc::new(config.clone());
     config.ignore_client_order = true;
-    Ok(Configs { by_client, by_server: Arc::new(config) })
+    Ok(Configs {
+        by_client,
+        by_server: Arc::new(config),
+    })
 }
 
 /// Sends a short refusal to a client that speaks plain HTTP on this port, and closes the connection.
-async fn refuse_plain(stream: TcpStream, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) {
+async fn refuse_plain(
+    stream: TcpStream,
+    connection: Arc<OpenConnection>,
+    stop: watch::Receiver<bool>,
+) {
     let answer = format!(
         "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{PLAIN_HTTP}",
         PLAIN_HTTP.len()

@@ -43,14 +43,18 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
         request.headers_mut().remove(header::RANGE);
     }
 
-    let mut response = dispatch(gate, &mut request).await.unwrap_or_else(|problem| {
-        count_refusal(node, &request, &problem);
-        sign_in::refuse(node, &request, problem)
-    });
+    let mut response = dispatch(gate, &mut request)
+        .await
+        .unwrap_or_else(|problem| {
+            count_refusal(node, &request, &problem);
+            sign_in::refuse(node, &request, problem)
+        });
 
     gate::add_security_headers(&mut response, None);
     if node.cluster.sends_away() {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     if is_head {
         remove_body(&mut response);
@@ -66,11 +70,22 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
 
     node.web.count_refusal();
     // A webhook whose path is no longer public gets 401. A browser that is led to the sign-in is routine.
-    let is_shut_out =
-        problem.status == StatusCode::UNAUTHORIZED && is_handler_path(request.uri().path()) && !shows_response(request);
+    let is_shut_out = problem.status == StatusCode::UNAUTHORIZED
+        && is_handler_path(request.uri().path())
+        && !shows_response(request);
     if problem.status.is_server_error() || is_shut_out {
-        let token = if sign_in::authorize(node, request).is_ok() { USERS } else { VISITORS };
-        node.outcomes.add(&Outcome { token, ..Outcome::new(APP_CALLS, ("", ""), problem.code) }, 1);
+        let token = if sign_in::authorize(node, request).is_ok() {
+            USERS
+        } else {
+            VISITORS
+        };
+        node.outcomes.add(
+            &Outcome {
+                token,
+                ..Outcome::new(APP_CALLS, ("", ""), problem.code)
+            },
+            1,
+        );
     }
 }
 
@@ -82,7 +97,11 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
     let path = request.uri().path();
     if path == READY_PATH {
         readiness::check(node)?;
-        return node.web.pages().map(|_| readiness::READY.into_response()).ok_or_else(app_unavailable);
+        return node
+            .web
+            .pages()
+            .map(|_| readiness::READY.into_response())
+            .ok_or_else(app_unavailable);
     }
     if path.starts_with(RESERVED_PREFIX) {
         return Box::pin(sign_in::respond(node, request)).await;
@@ -90,11 +109,14 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
 
     // The browser may have its page from a node that has switched to a new version a moment earlier.
     let is_navigation = is_navigation(request);
-    let knows_path =
-        |pages: &Pages| is_handler_path(path) || !matches!(pages.find(path, is_navigation).target, Target::Missing);
+    let knows_path = |pages: &Pages| {
+        is_handler_path(path) || !matches!(pages.find(path, is_navigation).target, Target::Missing)
+    };
     let pages = match node.web.pages() {
         Some(pages) if knows_path(&pages) => pages,
-        Some(_) | None => Box::pin(node.web.latest_pages()).await.map_err(|error| no_pages(&error))?,
+        Some(_) | None => Box::pin(node.web.latest_pages())
+            .await
+            .map_err(|error| no_pages(&error))?,
     };
 
     if is_handler_path(path) {
@@ -108,17 +130,23 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
     files::respond(request, &found, pages.policy()).inspect(|_| node.web.count_file())
 }
 
-async fn call_handler(gate: &Gate, pages: &Pages, request: &mut Request) -> Result<Response, Problem> {
+async fn call_handler(
+    gate: &Gate,
+    pages: &Pages,
+    request: &mut Request,
+) -> Result<Response, Problem> {
     let node = &gate.node;
     let row = gate.table.find(request.method(), path::APP_PREFIX);
     let Some((row, handler)) = row.and_then(|row| Some((row, row.route.direct?))) else {
-        return Ok(cors::preflight(node, request, HANDLER_METHODS).unwrap_or_else(|| wrong_method(HANDLER_METHODS)));
+        return Ok(cors::preflight(node, request, HANDLER_METHODS)
+            .unwrap_or_else(|| wrong_method(HANDLER_METHODS)));
     };
 
     // The gate checks a program's token as on any other port.
     let token = peer::token(request.headers());
     if token.as_deref().is_some_and(fleets::is_device_token) {
-        let detail = "the port of the app's pages takes no token of a device; use the port of the API";
+        let detail =
+            "the port of the app's pages takes no token of a device; use the port of the API";
         return Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail));
     }
     if token.is_none() {
@@ -134,12 +162,21 @@ async fn call_handler(gate: &Gate, pages: &Pages, request: &mut Request) -> Resu
         request.extensions_mut().insert(web_caller);
     }
 
-    request.extensions_mut().insert(PagePolicy(pages.policy().clone()));
-    let wants_page = shows_response(request) && !request.headers().contains_key(header::AUTHORIZATION);
-    let mut response = gate.enter_directly(row, std::mem::take(request), handler).await;
+    request
+        .extensions_mut()
+        .insert(PagePolicy(pages.policy().clone()));
+    let wants_page =
+        shows_response(request) && !request.headers().contains_key(header::AUTHORIZATION);
+    let mut response = gate
+        .enter_directly(row, std::mem::take(request), handler)
+        .await;
 
-    if let Some(ProblemNote { code, detail, .. }) = response.extensions().get().filter(|_| wants_page) {
-        let (page, body) = sign_in::notice(&Problem::new(response.status(), code, detail.clone()), None).into_parts();
+    if let Some(ProblemNote { code, detail, .. }) =
+        response.extensions().get().filter(|_| wants_page)
+    {
+        let (page, body) =
+            sign_in::notice(&Problem::new(response.status(), code, detail.clone()), None)
+                .into_parts();
         response.headers_mut().extend(page.headers);
         *response.body_mut() = body;
     }
@@ -150,12 +187,18 @@ async fn call_handler(gate: &Gate, pages: &Pages, request: &mut Request) -> Resu
 fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, WebCaller), Problem> {
     match sign_in::authorize(node, request) {
         Ok(caller) => {
-            let user = WebCaller::user(&node.control.state(), &caller.name).ok_or_else(sign_in::required)?;
+            let user = WebCaller::user(&node.control.state(), &caller.name)
+                .ok_or_else(sign_in::required)?;
             Ok((caller, user))
         }
         Err(_) if pages.is_public(request.uri().path()) => {
-            let address = peer::client_ip(node, request).unwrap_or(Ipv4Addr::LOCALHOST.into()).to_canonical();
-            Ok((Caller::anonymous(Some(address)), WebCaller::Visitor { address }))
+            let address = peer::client_ip(node, request)
+                .unwrap_or(Ipv4Addr::LOCALHOST.into())
+                .to_canonical();
+            Ok((
+                Caller::anonymous(Some(address)),
+                WebCaller::Visitor { address },
+            ))
         }
         Err(problem) => Err(problem),
     }
@@ -163,19 +206,28 @@ fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, We
 
 fn normalize_path(request: &mut Request) -> Result<(), Problem> {
     let invalid = || {
-        let detail = "this path has `.`, `..`, `//`, a backslash, a control character or an invalid escape";
+        let detail =
+            "this path has `.`, `..`, `//`, a backslash, a control character or an invalid escape";
         Problem::bad_request("bad_path", detail)
     };
-    let Cow::Owned(path) = normalize(request.uri().path()).ok_or_else(invalid)? else { return Ok(()) };
+    let Cow::Owned(path) = normalize(request.uri().path()).ok_or_else(invalid)? else {
+        return Ok(());
+    };
 
     let mut parts = request.uri().clone().into_parts();
-    parts.path_and_query = Some(with_query(path, request.uri()).parse().map_err(|_too_long| invalid())?);
+    parts.path_and_query = Some(
+        with_query(path, request.uri())
+            .parse()
+            .map_err(|_too_long| invalid())?,
+    );
     *request.uri_mut() = Uri::from_parts(parts).map_err(|_incomplete| invalid())?;
     Ok(())
 }
 
 fn with_query(path: String, uri: &Uri) -> String {
-    uri.query().map(|query| format!("{path}?{query}")).unwrap_or(path)
+    uri.query()
+        .map(|query| format!("{path}?{query}"))
+        .unwrap_or(path)
 }
 
 fn is_read(request: &Request) -> bool {
@@ -184,36 +236,61 @@ fn is_read(request: &Request) -> bool {
 
 /// Whether the browser loads a whole page. Scripts, images and `fetch` do not ask for HTML.
 fn is_navigation(request: &Request) -> bool {
-    let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+    let accept = request
+        .headers()
+        .get(header::ACCEPT)
+        .and_then(|accept| accept.to_str().ok());
     is_read(request) && accept.is_some_and(|accept| accept.contains("text/html"))
 }
 
 /// Whether a person sees the response: that of a navigation, or of a form.
 fn shows_response(request: &Request) -> bool {
-    is_navigation(request) || request.headers().get("sec-fetch-mode").is_some_and(|mode| mode == "navigate")
+    is_navigation(request)
+        || request
+            .headers()
+            .get("sec-fetch-mode")
+            .is_some_and(|mode| mode == "navigate")
 }
 
 fn remove_body(response: &mut Response) {
-    let length = std::mem::replace(response.body_mut(), Body::empty()).size_hint().exact();
+    let length = std::mem::replace(response.body_mut(), Body::empty())
+        .size_hint()
+        .exact();
     if let Some(length) = length.filter(|length| *length > 0) {
-        response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+        response
+            .headers_mut()
+            .insert(header::CONTENT_LENGTH, length.into());
     }
 }
 
 fn wrong_method(allowed: &'static str) -> Response {
     let detail = format!("this path takes {allowed}; nothing was changed");
-    ([(header::ALLOW, allowed)], Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail)).into_response()
+    (
+        [(header::ALLOW, allowed)],
+        Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail),
+    )
+        .into_response()
 }
 
 fn too_many_calls(wait_s: u64) -> Problem {
-    let detail = format!("a user or visitor may make {} calls a second; nothing was changed", ringfort_apps::web::RATE);
+    let detail = format!(
+        "a user or visitor may make {} calls a second; nothing was changed",
+        ringfort_apps::web::RATE
+    );
     let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail);
-    Problem { retry_after_s: wait_s.try_into().ok(), ..problem }
+    Problem {
+        retry_after_s: wait_s.try_into().ok(),
+        ..problem
+    }
 }
 
 fn no_pages(error: &CallError) -> Problem {
     if matches!(error, CallError::NoApp) {
-        return Problem::new(StatusCode::NOT_FOUND, "no_app", "this cluster has no app with web pages");
+        return Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_app",
+            "this cluster has no app with web pages",
+        );
     }
     app_unavailable()
 }
@@ -221,5 +298,9 @@ fn no_pages(error: &CallError) -> Problem {
 fn app_unavailable() -> Problem {
     let detail = "the app does not run on this machine yet; nothing was changed; try again";
     let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "app_unavailable", detail);
-    Problem { retry_after_s: Some(1), outcome: Some("failed"), ..problem }
+    Problem {
+        retry_after_s: Some(1),
+        outcome: Some("failed"),
+        ..problem
+    }
 }

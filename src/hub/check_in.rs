@@ -15,7 +15,9 @@ use ringfort_proto::control::difference::private;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::hub::schedule::{Pace, Schedule};
-use ringfort_proto::hub::{BundleRequest, Consent, HubCommand, HubResponse, News, Offer, OfferKind, VersionId};
+use ringfort_proto::hub::{
+    BundleRequest, Consent, HubCommand, HubResponse, News, Offer, OfferKind, VersionId,
+};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker;
@@ -59,7 +61,13 @@ impl Hub {
         let mut watch = self.configuration.watch();
         loop {
             self.ledger.clear_alarm();
-            let Ok(settings) = watch.wait_for(|it| is_used(it)).await.map(|it| Arc::clone(&it)) else { return };
+            let Ok(settings) = watch
+                .wait_for(|it| is_used(it))
+                .await
+                .map(|it| Arc::clone(&it))
+            else {
+                return;
+            };
 
             let begun = time::mono();
             let mut timers = Timers {
@@ -67,7 +75,8 @@ impl Hub {
                 reported: None,
                 mail: Schedule::new(0),
                 mailed_alarms: [].into(),
-                daily_first_ms: DAILY_FIRST_MS.saturating_sub(time::millis(self.cluster.started.elapsed())),
+                daily_first_ms: DAILY_FIRST_MS
+                    .saturating_sub(time::millis(self.cluster.started.elapsed())),
             };
             while self.is_sender() && is_same_route(&settings, &self.configuration.now()) {
                 self.save().await;
@@ -86,7 +95,10 @@ impl Hub {
 
     /// The summary as a check-in would send it now.
     pub async fn summary(&self) -> Summary {
-        Summary { check_in: Some(self.details()), ..self.summaries.collect().await }
+        Summary {
+            check_in: Some(self.details()),
+            ..self.summaries.collect().await
+        }
     }
 
     /// Checks in from this machine, whether or not it is the sender. [`Self::view`] has the result.
@@ -96,7 +108,9 @@ impl Hub {
         self.configuration.change_machine(|_| {});
         let settings = self.configuration.now();
         if !is_used(&settings) {
-            return Err(Reason::Conflict.because("neither `hub_url` nor `update_url` is set").into());
+            return Err(Reason::Conflict
+                .because("neither `hub_url` nor `update_url` is set")
+                .into());
         }
 
         let mailed = self.mail_summary(&settings).await;
@@ -107,16 +121,32 @@ impl Hub {
     /// Asks the hub, or else the list, what it has for this site now. This installs nothing, so the hub must not take
     /// it for the trial of an offer.
     pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), String> {
-        let result = self.contact_server(settings, CheckInDetails { installs_now: false, ..self.details() }).await;
+        let result = self
+            .contact_server(
+                settings,
+                CheckInDetails {
+                    installs_now: false,
+                    ..self.details()
+                },
+            )
+            .await;
         if settings.hub.client.is_some() || settings.vendor.is_some() {
-            self.ledger.record_check_in(Route::Server, result.clone().err());
+            self.ledger
+                .record_check_in(Route::Server, result.clone().err());
         }
         result.map(drop)
     }
 
     /// Asks again what the update window may install. Otherwise the hub could respond with a version that is on trial.
     pub(crate) async fn refresh_for_window(&self) -> Result<Vec<Offer>, String> {
-        self.contact_server(&self.configuration.now(), CheckInDetails { installs_now: true, ..self.details() }).await
+        self.contact_server(
+            &self.configuration.now(),
+            CheckInDetails {
+                installs_now: true,
+                ..self.details()
+            },
+        )
+        .await
     }
 
     /// Stores what has happened while the cluster had no majority.
@@ -137,9 +167,14 @@ impl Hub {
     fn is_sender(&self) -> bool {
         let reached = self.cluster.live_members();
         let state = self.control.state();
-        let has_met_all = state.members.keys().all(|node| state.member(*node).is_none() || reached.contains(node));
+        let has_met_all = state
+            .members
+            .keys()
+            .all(|node| state.member(*node).is_none() || reached.contains(node));
 
-        let mut earlier = reached.iter().take_while(|node| **node != self.cluster.who.node);
+        let mut earlier = reached
+            .iter()
+            .take_while(|node| **node != self.cluster.who.node);
         (has_met_all || self.cluster.started.elapsed() >= MEET_TIMEOUT)
             && self.control.check_membership().is_ok()
             && earlier.all(|node| self.cluster.has_alarm(*node, Code::CheckInFailing))
@@ -154,10 +189,16 @@ impl Hub {
         // An admin's own check-in starts or ends the retries too.
         let mail_failure = self.ledger.last_check_in().mail_failure;
         if mail_failure.is_some() != timers.mail.is_failing() {
-            timers.mail.record(&mail_failure.map_or(Ok(()), Err), now_ms());
+            timers
+                .mail
+                .record(&mail_failure.map_or(Ok(()), Err), now_ms());
         }
 
-        let pace = Pace { every_ms, first_ms: timers.daily_first_ms, spacing_ms: MAIL_SPACING_MS };
+        let pace = Pace {
+            every_ms,
+            first_ms: timers.daily_first_ms,
+            spacing_ms: MAIL_SPACING_MS,
+        };
         let has_new_alarm = !watched.alarms.is_subset(&timers.mailed_alarms);
         if settings.hub.mail_to.is_some() && timers.mail.is_due(pace, has_new_alarm, now_ms()) {
             let result = self.mail_summary(&settings).await;
@@ -168,27 +209,44 @@ impl Hub {
         // The list is read again only when the window opens.
         let installs_now = watched.details.installs_now;
         let (first_ms, has_changed) = match (&settings.hub.client, &settings.vendor) {
-            (Some(_), _) => {
-                (0, timers.reported.as_ref() != Some(&watched) || self.has_reported_failing.load(Ordering::Relaxed))
-            }
+            (Some(_), _) => (
+                0,
+                timers.reported.as_ref() != Some(&watched)
+                    || self.has_reported_failing.load(Ordering::Relaxed),
+            ),
             (None, Some(_)) => (
                 timers.daily_first_ms,
-                installs_now && timers.reported.as_ref().is_none_or(|it| !it.details.installs_now),
+                installs_now
+                    && timers
+                        .reported
+                        .as_ref()
+                        .is_none_or(|it| !it.details.installs_now),
             ),
             (None, None) => return,
         };
-        if !timers.server.is_due(Pace { every_ms, first_ms, spacing_ms: SPACING_MS }, has_changed, now_ms()) {
+        if !timers.server.is_due(
+            Pace {
+                every_ms,
+                first_ms,
+                spacing_ms: SPACING_MS,
+            },
+            has_changed,
+            now_ms(),
+        ) {
             if settings.hub.client.is_none() && !installs_now {
                 timers.reported = None;
             }
             return;
         }
 
-        let result = self.contact_server(&settings, watched.details.clone()).await;
+        let result = self
+            .contact_server(&settings, watched.details.clone())
+            .await;
         timers.server.record(&result, now_ms());
         let skipped = watched.details.skipped.clone();
         timers.reported = Some(watched);
-        self.ledger.record_check_in(Route::Server, result.clone().err());
+        self.ledger
+            .record_check_in(Route::Server, result.clone().err());
 
         if let Ok(mut offers) = result {
             // The hub sends a skipped offer only for the banner, and has not chosen this site for its trial.
@@ -199,7 +257,9 @@ impl Hub {
 
     /// A transfer can take an hour, in which the check-ins must go on.
     fn act_in_background(self: &Arc<Self>, offers: Vec<Offer>) {
-        let Ok(acting) = Arc::clone(&self.acting).try_lock_owned() else { return };
+        let Ok(acting) = Arc::clone(&self.acting).try_lock_owned() else {
+            return;
+        };
 
         let this = Arc::clone(self);
         worker::spawn("acting on a check-in", async move {
@@ -225,37 +285,61 @@ impl Hub {
     fn details(&self) -> CheckInDetails {
         let now_ms = self.cluster.time_ms();
         let state = self.ledger.state();
-        let requests =
-            state.requests.iter().map(|it| RequestOutcome { id: it.request.id.clone(), status: it.status_at(now_ms) });
+        let requests = state.requests.iter().map(|it| RequestOutcome {
+            id: it.request.id.clone(),
+            status: it.status_at(now_ms),
+        });
 
         CheckInDetails {
             consent: self.configuration.now().hub.consent,
             requests: requests.collect(),
             installs_now: self.window_obstacle().is_none() && self.may_try_install(),
-            skipped: state.offers.iter().filter(|offer| self.skips(offer)).map(|offer| offer.id.clone()).collect(),
+            skipped: state
+                .offers
+                .iter()
+                .filter(|offer| self.skips(offer))
+                .map(|offer| offer.id.clone())
+                .collect(),
         }
     }
 
     async fn encode_summary(&self, details: CheckInDetails) -> Result<Vec<u8>, String> {
-        let summary = Summary { check_in: Some(details), ..self.summaries.collect().await };
-        self.has_reported_failing.store(summary.health == verdict::State::Failing, Ordering::Relaxed);
-        self.summaries.encode(&summary).await.map_err(|error| error.to_string())
+        let summary = Summary {
+            check_in: Some(details),
+            ..self.summaries.collect().await
+        };
+        self.has_reported_failing
+            .store(summary.health == verdict::State::Failing, Ordering::Relaxed);
+        self.summaries
+            .encode(&summary)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     async fn mail_summary(&self, settings: &Settings) -> Result<(), String> {
-        let Some(to) = &settings.hub.mail_to else { return Ok(()) };
+        let Some(to) = &settings.hub.mail_to else {
+            return Ok(());
+        };
         let sending = async {
             let summary = self.encode_summary(self.details()).await?;
-            self.mailer.mail_summary(to, summary).await.map_err(|error| error.to_string())
+            self.mailer
+                .mail_summary(to, summary)
+                .await
+                .map_err(|error| error.to_string())
         };
 
         let result = sending.await;
-        self.ledger.record_check_in(Route::Mail, result.clone().err());
+        self.ledger
+            .record_check_in(Route::Mail, result.clone().err());
         result
     }
 
     /// Returns the offers in the response.
-    async fn contact_server(&self, settings: &Settings, details: CheckInDetails) -> Result<Vec<Offer>, String> {
+    async fn contact_server(
+        &self,
+        settings: &Settings,
+        details: CheckInDetails,
+    ) -> Result<Vec<Offer>, String> {
         let _alone = self.checking_in.lock().await;
         let origin = ledger::origin(settings);
 
@@ -268,17 +352,35 @@ impl Hub {
                 (None, Some(list)) => Box::new(move || {
                     let id = list
                         .newest_version(release::own())?
-                        .map(|version| VersionId { kind: OfferKind::Release, version });
-                    let offers = Vec::from_iter(id.map(|id| Offer { id, notes: String::new(), file: None }));
-                    Ok(HubResponse { origin, request: None, offers })
+                        .map(|version| VersionId {
+                            kind: OfferKind::Release,
+                            version,
+                        });
+                    let offers = Vec::from_iter(id.map(|id| Offer {
+                        id,
+                        notes: String::new(),
+                        file: None,
+                    }));
+                    Ok(HubResponse {
+                        origin,
+                        request: None,
+                        offers,
+                    })
                 }),
                 (None, None) => return Ok(Vec::new()),
             };
-        let response =
-            worker::block("checking in", move || Ok(request())).await.map_err(|error| error.to_string())??;
+        let response = worker::block("checking in", move || Ok(request()))
+            .await
+            .map_err(|error| error.to_string())??;
 
         let offers = response.offers.clone();
-        let news = self.ledger.apply(HubCommand::Receive { response, at_ms: self.cluster.time_ms() }).await;
+        let news = self
+            .ledger
+            .apply(HubCommand::Receive {
+                response,
+                at_ms: self.cluster.time_ms(),
+            })
+            .await;
         self.announce(news, settings).await;
         Ok(offers)
     }
@@ -286,23 +388,41 @@ impl Hub {
     async fn announce(&self, News { request, offers }: News, settings: &Settings) {
         let mut notices = Vec::new();
         if let Some(BundleRequest { id, reason }) = request {
-            let what = format!("requests a diagnostics bundle (request {id}): {}", private(&reason));
-            self.bundles.note_bundle(&automatic("the vendor's hub"), what).await;
+            let what = format!(
+                "requests a diagnostics bundle (request {id}): {}",
+                private(&reason)
+            );
+            self.bundles
+                .note_bundle(&automatic("the vendor's hub"), what)
+                .await;
 
             let next = match (settings.hub.consent, &settings.support.key) {
                 (Consent::Never, _) => "It is declined, because `hub_bundles` is `never`.",
-                (Consent::Always, Some(_)) => "`hub_bundles` is `always`, so up to four a day are sent without you.",
-                (Consent::Ask | Consent::Always, _) => "Send or decline it in the console, under Diagnostics, Support.",
+                (Consent::Always, Some(_)) => {
+                    "`hub_bundles` is `always`, so up to four a day are sent without you."
+                }
+                (Consent::Ask | Consent::Always, _) => {
+                    "Send or decline it in the console, under Diagnostics, Support."
+                }
             };
-            let text = format!("Your vendor's support gives this reason:\n\n> {reason}\n\n{next}\n");
+            let text =
+                format!("Your vendor's support gives this reason:\n\n> {reason}\n\n{next}\n");
             notices.push(("Ringfort: your vendor requests a bundle".to_owned(), text));
         }
 
         let state = self.control.state();
-        for Offer { id, notes, .. } in offers.into_iter().filter(|offer| state.is_upgrade(&offer.id)) {
-            let notes = if notes.is_empty() { notes } else { format!("> {notes}\n\n") };
-            let text =
-                format!("Your vendor offers {id}.\n\n{notes}The console's overview and `ringfort hub` show it.\n");
+        for Offer { id, notes, .. } in offers
+            .into_iter()
+            .filter(|offer| state.is_upgrade(&offer.id))
+        {
+            let notes = if notes.is_empty() {
+                notes
+            } else {
+                format!("> {notes}\n\n")
+            };
+            let text = format!(
+                "Your vendor offers {id}.\n\n{notes}The console's overview and `ringfort hub` show it.\n"
+            );
             notices.push((format!("Ringfort: {id} is available"), text));
         }
 
@@ -316,6 +436,7 @@ impl Hub {
 
 /// Whether check-ins go the same way with both settings. After an admin's fix, the next one must not wait for a backoff.
 fn is_same_route(one: &Settings, other: &Settings) -> bool {
-    (&one.hub.client, &one.hub.mail_to, &one.vendor) == (&other.hub.client, &other.hub.mail_to, &other.vendor)
+    (&one.hub.client, &one.hub.mail_to, &one.vendor)
+        == (&other.hub.client, &other.hub.mail_to, &other.vendor)
         && (one.hub.mail_to.is_none() || one.mail == other.mail)
 }

@@ -85,8 +85,19 @@ pub struct Ledger {
 
 /// Identifies where requests and offers come from. Empty if the site has no such server.
 pub(crate) fn origin(settings: &Settings) -> String {
-    let of_list = || settings.vendor.as_ref().map(|list| ringfort_base::redact::addresses(&list.url));
-    settings.hub.client.as_ref().map(|client| client.origin()).or_else(of_list).unwrap_or_default()
+    let of_list = || {
+        settings
+            .vendor
+            .as_ref()
+            .map(|list| ringfort_base::redact::addresses(&list.url))
+    };
+    settings
+        .hub
+        .client
+        .as_ref()
+        .map(|client| client.origin())
+        .or_else(of_list)
+        .unwrap_or_default()
 }
 
 impl Ledger {
@@ -108,7 +119,10 @@ impl Ledger {
     pub(crate) fn state(&self) -> HubState {
         let mut state = self.stored_and_unsaved();
         if state.origin != origin(&self.configuration.now()) {
-            state.apply(HubCommand::Receive { response: Default::default(), at_ms: 0 });
+            state.apply(HubCommand::Receive {
+                response: Default::default(),
+                at_ms: 0,
+            });
         }
         state
     }
@@ -134,9 +148,13 @@ impl Ledger {
     pub(crate) async fn save(&self) {
         let _alone = self.saving.lock().await;
         loop {
-            let Some(command) = self.unsaved.lock().first().cloned() else { return };
-            let proposed =
-                tokio::time::timeout(SAVE_TIMEOUT, self.control.group.propose(Command::Hub(command.clone())));
+            let Some(command) = self.unsaved.lock().first().cloned() else {
+                return;
+            };
+            let proposed = tokio::time::timeout(
+                SAVE_TIMEOUT,
+                self.control.group.propose(Command::Hub(command.clone())),
+            );
             if !matches!(proposed.await, Ok(Ok(_))) {
                 return;
             }
@@ -154,13 +172,18 @@ impl Ledger {
 
     /// That of each machine that responds, beginning with this one.
     pub(crate) async fn last_check_ins(&self) -> (Vec<LastCheckIn>, Vec<Unanswered>) {
-        self.cluster.ask_all(Question::CheckIn, ASK_WITHIN, async { self.last_check_in() }).await
+        self.cluster
+            .ask_all(Question::CheckIn, ASK_WITHIN, async {
+                self.last_check_in()
+            })
+            .await
     }
 
     pub(crate) fn record_check_in(&self, route: Route, failure: Option<String>) {
         let now_ms = WallTime::now().as_millis();
         self.check_ins.fetch_add(1, Ordering::Relaxed);
-        self.failures.fetch_add(failure.is_some().into(), Ordering::Relaxed);
+        self.failures
+            .fetch_add(failure.is_some().into(), Ordering::Relaxed);
 
         let has_failed = self.update(|last| {
             let recorded = match route {
@@ -172,9 +195,16 @@ impl Ledger {
             }
             *recorded = failure;
 
-            last.failure = last.server_failure.clone().or_else(|| last.mail_failure.clone());
+            last.failure = last
+                .server_failure
+                .clone()
+                .or_else(|| last.mail_failure.clone());
             last.at_ms = Some(now_ms);
-            last.succeeded_ms = if last.failure.is_some() { last.succeeded_ms } else { Some(now_ms) };
+            last.succeeded_ms = if last.failure.is_some() {
+                last.succeeded_ms
+            } else {
+                Some(now_ms)
+            };
             last.failure.is_some()
         });
 
@@ -190,11 +220,19 @@ impl Ledger {
     /// Changes this machine's record, which begins anew for another server.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut LastCheckIn) -> T) -> T {
         let settings = self.configuration.now();
-        let origin = format!("{} {}", origin(&settings), settings.hub.mail_to.as_deref().unwrap_or_default());
+        let origin = format!(
+            "{} {}",
+            origin(&settings),
+            settings.hub.mail_to.as_deref().unwrap_or_default()
+        );
 
         let mut last = self.last.lock();
         if last.origin != origin {
-            *last = LastCheckIn { machine: self.cluster.who.name.clone(), origin, ..LastCheckIn::default() };
+            *last = LastCheckIn {
+                machine: self.cluster.who.name.clone(),
+                origin,
+                ..LastCheckIn::default()
+            };
         }
         change(&mut last)
     }
@@ -213,28 +251,56 @@ impl Ledger {
 impl Subsystem for Ledger {
     fn gauges(&self) -> Vec<Gauge> {
         [
-            ("ringfort_check_ins_total", "Check-ins with the vendor that this machine has tried.", &self.check_ins),
-            ("ringfort_check_in_failures_total", "Those that failed.", &self.failures),
+            (
+                "ringfort_check_ins_total",
+                "Check-ins with the vendor that this machine has tried.",
+                &self.check_ins,
+            ),
+            (
+                "ringfort_check_in_failures_total",
+                "Those that failed.",
+                &self.failures,
+            ),
         ]
-        .map(|(name, help, value)| Gauge { name, help, value: value.load(Ordering::Relaxed) })
+        .map(|(name, help, value)| Gauge {
+            name,
+            help,
+            value: value.load(Ordering::Relaxed),
+        })
         .into()
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let Some(since) = *self.failing_since.lock() else { return Vec::new() };
+        let Some(since) = *self.failing_since.lock() else {
+            return Vec::new();
+        };
         let is_lasting = since.elapsed() >= self.configuration.now().hub.every * ALARM_INTERVALS;
 
-        let to_do =
-            "Devices and data are not affected. Fix the cause or tell your vendor, then run `ringfort hub check-in`.";
-        let finding = |why| Finding::new(Code::CheckInFailing, me, format!("Its check-ins fail: {why}."), to_do);
-        Vec::from_iter(self.last_check_in().failure.filter(|_| is_lasting).map(finding))
+        let to_do = "Devices and data are not affected. Fix the cause or tell your vendor, then run `ringfort hub check-in`.";
+        let finding = |why| {
+            Finding::new(
+                Code::CheckInFailing,
+                me,
+                format!("Its check-ins fail: {why}."),
+                to_do,
+            )
+        };
+        Vec::from_iter(
+            self.last_check_in()
+                .failure
+                .filter(|_| is_lasting)
+                .map(finding),
+        )
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         let settings = self.configuration.now();
         let document = async {
             let describe = |last: LastCheckIn| {
-                let refused = last.refusals.iter().map(|it| json!({ "version": it.offer.id.version, "why": it.why }));
+                let refused = last
+                    .refusals
+                    .iter()
+                    .map(|it| json!({ "version": it.offer.id.version, "why": it.why }));
                 json!({ "machine": last.machine, "at": last.at_ms.map(time::rfc3339), "failure": last.failure,
                     "problem": last.upload_failure, "refused": Vec::from_iter(refused) })
             };

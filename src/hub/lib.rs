@@ -60,7 +60,10 @@ pub struct Hub {
 }
 
 impl Hub {
-    #[expect(clippy::too_many_arguments, reason = "a subsystem names each of its dependencies")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "a subsystem names each of its dependencies"
+    )]
     pub fn new(
         runtime: &Runtime,
         ledger: Arc<Ledger>,
@@ -96,5 +99,8 @@ impl Hub {
 
 /// The author that the audit names for a step that no person takes.
 fn automatic(name: &str) -> Caller {
-    Caller { name: name.into(), ..Caller::local() }
+    Caller {
+        name: name.into(),
+        ..Caller::local()
+    }
 }

@@ -61,15 +61,23 @@ impl Hub {
         (version, sha256): (Option<&str>, Option<&str>),
     ) -> Result<TakenOffer, NodeError> {
         let offer = self.current_offer(kind).await?;
-        let offer =
-            offer.ok_or_else(|| Reason::NotFound.because("the vendor offers no such update to this site now"))?;
+        let offer = offer.ok_or_else(|| {
+            Reason::NotFound.because("the vendor offers no such update to this site now")
+        })?;
         let digest = offer.file.as_ref().map(|file| codec::hex(&file.sha256));
-        if version.is_some_and(|it| it != offer.id.version) || sha256.is_some_and(|it| Some(it) != digest.as_deref()) {
-            return Err(Reason::Conflict.because("the vendor has changed its offer; look at it again").into());
+        if version.is_some_and(|it| it != offer.id.version)
+            || sha256.is_some_and(|it| Some(it) != digest.as_deref())
+        {
+            return Err(Reason::Conflict
+                .because("the vendor has changed its offer; look at it again")
+                .into());
         }
 
         let (hub, caller) = (Arc::clone(self), caller.clone());
-        worker::complete("taking an offer", async move { hub.take(&caller, offer, step, digest).await }).await
+        worker::complete("taking an offer", async move {
+            hub.take(&caller, offer, step, digest).await
+        })
+        .await
     }
 
     async fn take(
@@ -82,11 +90,19 @@ impl Hub {
         let taken = match offer.id.kind {
             OfferKind::Release => {
                 let update = self.take_release(caller, &offer, step).await;
-                update.map(|update| TakenOffer { plan: None, update: Some(update), sha256: digest })
+                update.map(|update| TakenOffer {
+                    plan: None,
+                    update: Some(update),
+                    sha256: digest,
+                })
             }
             OfferKind::App => {
                 let plan = self.take_package(caller, &offer, step).await;
-                plan.map(|plan| TakenOffer { plan: Some(plan), update: None, sha256: digest })
+                plan.map(|plan| TakenOffer {
+                    plan: Some(plan),
+                    update: None,
+                    sha256: digest,
+                })
             }
         };
         self.record_result(&offer, taken.as_ref().err());
@@ -94,29 +110,54 @@ impl Hub {
     }
 
     /// Fails unless the vendor still offers the file that an admin has checked, which may have been days ago.
-    pub async fn confirm_offer(&self, kind: OfferKind, version: &str, sha256: &str) -> Result<(), NodeError> {
-        let id = VersionId { kind, version: version.to_owned() };
-        let is_checked =
-            |offer: Offer| offer.id == id && offer.file.is_some_and(|file| codec::hex(&file.sha256) == sha256);
+    pub async fn confirm_offer(
+        &self,
+        kind: OfferKind,
+        version: &str,
+        sha256: &str,
+    ) -> Result<(), NodeError> {
+        let id = VersionId {
+            kind,
+            version: version.to_owned(),
+        };
+        let is_checked = |offer: Offer| {
+            offer.id == id
+                && offer
+                    .file
+                    .is_some_and(|file| codec::hex(&file.sha256) == sha256)
+        };
         if self.current_offer(kind).await?.is_some_and(is_checked) {
             return Ok(());
         }
 
         let why = match kind {
-            _ if self.control.state().running_version(kind) == Some(version) => format!("{id} already runs here"),
+            _ if self.control.state().running_version(kind) == Some(version) => {
+                format!("{id} already runs here")
+            }
             OfferKind::App => format!("the hub no longer offers this file of {id}"),
-            OfferKind::Release => format!("the hub no longer offers this file of {id}, so cancel the update"),
+            OfferKind::Release => {
+                format!("the hub no longer offers this file of {id}, so cancel the update")
+            }
         };
         Err(Reason::Conflict.because(why).into())
     }
 
     /// Like `Updates::order`, but a waiting release from the vendor begins only if it is still offered.
-    pub async fn order_update(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
+    pub async fn order_update(
+        &self,
+        caller: &Caller,
+        order: Order,
+    ) -> Result<UpdateView, NodeError> {
         if order == Order::Resume {
             self.control.group.catch_up().await?;
             match self.control.state().waiting_origin() {
                 Some((version, Origin::Hub(sha256))) => {
-                    Box::pin(self.confirm_offer(OfferKind::Release, &version, &codec::hex(&sha256))).await?;
+                    Box::pin(self.confirm_offer(
+                        OfferKind::Release,
+                        &version,
+                        &codec::hex(&sha256),
+                    ))
+                    .await?;
                 }
                 Some((version, Origin::List)) => self.confirm_listed(version).await?,
                 Some((_, Origin::Upload)) | None => {}
@@ -127,7 +168,9 @@ impl Hub {
 
     async fn confirm_listed(&self, version: String) -> Result<(), NodeError> {
         self.control.state().check_not_copy()?;
-        let withdrawn = format!("the list at `update_url` no longer has release {version}, so cancel the update");
+        let withdrawn = format!(
+            "the list at `update_url` no longer has release {version}, so cancel the update"
+        );
 
         let Some(list) = self.configuration.now().vendor.clone() else {
             let why = "`update_url` is not set on this machine; begin the update where it was checked, or cancel it";
@@ -135,10 +178,16 @@ impl Hub {
         };
         let is_listed = worker::block("reading the list of releases", move || {
             list.lists(&version).map_err(|why| {
-                NodeError::Unsuitable(format!("{why}; nothing was changed; an uploaded file needs no list"))
+                NodeError::Unsuitable(format!(
+                    "{why}; nothing was changed; an uploaded file needs no list"
+                ))
             })
         });
-        if is_listed.await? { Ok(()) } else { Err(Reason::Conflict.because(withdrawn).into()) }
+        if is_listed.await? {
+            Ok(())
+        } else {
+            Err(Reason::Conflict.because(withdrawn).into())
+        }
     }
 
     /// Asks the vendor again, because another site may have rolled an offer back since the last check-in.
@@ -154,19 +203,35 @@ impl Hub {
     /// Why the update window would install nothing now, as a phrase after "waits for". `None` if it would.
     pub(crate) fn window_obstacle(&self) -> Option<&'static str> {
         let now_ms = self.cluster.time_ms();
-        if !self.configuration.now().hub.window.as_ref().is_some_and(|(window, _)| window.is_open_at(now_ms)) {
+        if !self
+            .configuration
+            .now()
+            .hub
+            .window
+            .as_ref()
+            .is_some_and(|(window, _)| window.is_open_at(now_ms))
+        {
             return Some("its hours");
         }
 
         let state = self.control.state();
         let reached = self.cluster.reached();
-        if state.members.keys().any(|node| state.member(*node).is_some() && !reached.contains(node)) {
+        if state
+            .members
+            .keys()
+            .any(|node| state.member(*node).is_some() && !reached.contains(node))
+        {
             return Some("all machines to be up");
         }
         if !is_synced(&state) {
             return Some("data that is being copied");
         }
-        if self.alarms.list().iter().any(|alarm| alarm.severity == Severity::Critical) {
+        if self
+            .alarms
+            .list()
+            .iter()
+            .any(|alarm| alarm.severity == Severity::Critical)
+        {
             return Some("the end of a critical alarm");
         }
         state.install_obstacle(now_ms)
@@ -174,13 +239,17 @@ impl Hub {
 
     /// One attempt in an interval, so that a hub with ever new offers causes no stream of downloads.
     pub(crate) fn may_try_install(&self) -> bool {
-        self.last_install.lock().is_none_or(|at| at.elapsed() >= self.configuration.now().hub.every)
+        self.last_install
+            .lock()
+            .is_none_or(|at| at.elapsed() >= self.configuration.now().hub.every)
     }
 
     /// Whether the update window leaves this offer alone.
     pub(crate) fn skips(&self, offer: &Offer) -> bool {
         let state = self.control.state();
-        let retry_ms = time::millis((self.configuration.now().hub.every * RETRY_INTERVALS).min(RETRY_DELAY_MAX));
+        let retry_ms = time::millis(
+            (self.configuration.now().hub.every * RETRY_INTERVALS).min(RETRY_DELAY_MAX),
+        );
         let still_holds = |refusal: &OfferRefusal| match refusal.needs_admin_at {
             Some(revision) => revision == state.sections.app.revision,
             None => refusal.at_ms.abs_diff(WallTime::now().as_millis()) < retry_ms,
@@ -188,13 +257,20 @@ impl Hub {
 
         !state.is_upgrade(&offer.id)
             || state.sections.hub.rolled_back.contains(&offer.id)
-            || self.ledger.last_check_in().refusals.iter().any(|it| it.is_about(offer) && still_holds(it))
+            || self
+                .ledger
+                .last_check_in()
+                .refusals
+                .iter()
+                .any(|it| it.is_about(offer) && still_holds(it))
     }
 
     /// Installs one offer of the check-in that has just ended. A release comes first, because a package may need it.
     pub(crate) async fn install_automatically(&self, offers: &[Offer]) {
         let candidates = offers.iter().filter(|offer| !self.skips(offer));
-        let Some(offer) = candidates.min_by_key(|offer| offer.id.kind) else { return };
+        let Some(offer) = candidates.min_by_key(|offer| offer.id.kind) else {
+            return;
+        };
         *self.last_install.lock() = Some(time::mono());
 
         let caller = automatic("update window");
@@ -208,7 +284,11 @@ impl Hub {
         }
     }
 
-    async fn begin_update_in_window(&self, caller: &Caller, offer: &Offer) -> Result<(), NodeError> {
+    async fn begin_update_in_window(
+        &self,
+        caller: &Caller,
+        offer: &Offer,
+    ) -> Result<(), NodeError> {
         let preview = self.download_release(offer).await?;
         self.recheck(offer).await?;
         self.updates.begin(caller, preview).await?;
@@ -231,22 +311,41 @@ impl Hub {
 
     /// A download can outlast the offer, the window, or the cluster's health.
     async fn recheck(&self, offer: &Offer) -> Result<(), NodeError> {
-        let offers = self.refresh_for_window().await.map_err(NodeError::Unsuitable)?;
-        if !offers.iter().any(|it| it.id == offer.id && it.file == offer.file) {
+        let offers = self
+            .refresh_for_window()
+            .await
+            .map_err(NodeError::Unsuitable)?;
+        if !offers
+            .iter()
+            .any(|it| it.id == offer.id && it.file == offer.file)
+        {
             return Err(withdrawn());
         }
 
-        let refuse =
-            |what| Err(NodeError::Unsuitable(format!("after the download, the update window waits for {what}")));
+        let refuse = |what| {
+            Err(NodeError::Unsuitable(format!(
+                "after the download, the update window waits for {what}"
+            )))
+        };
         self.window_obstacle().map_or(Ok(()), refuse)
     }
 
-    async fn take_release(&self, caller: &Caller, offer: &Offer, step: Step) -> Result<UpdateView, NodeError> {
+    async fn take_release(
+        &self,
+        caller: &Caller,
+        offer: &Offer,
+        step: Step,
+    ) -> Result<UpdateView, NodeError> {
         let preview = self.download_release(offer).await?;
         match step {
             Step::Check => {
-                let origin = offer.file.as_ref().map_or(Origin::List, |file| Origin::Hub(file.sha256));
-                self.updates.await_confirmation(caller, preview, origin).await
+                let origin = offer
+                    .file
+                    .as_ref()
+                    .map_or(Origin::List, |file| Origin::Hub(file.sha256));
+                self.updates
+                    .await_confirmation(caller, preview, origin)
+                    .await
             }
             Step::Install => {
                 self.confirm_after_download(offer).await?;
@@ -255,7 +354,12 @@ impl Hub {
         }
     }
 
-    async fn take_package(&self, caller: &Caller, offer: &Offer, step: Step) -> Result<Plan, NodeError> {
+    async fn take_package(
+        &self,
+        caller: &Caller,
+        offer: &Offer,
+        step: Step,
+    ) -> Result<Plan, NodeError> {
         let review = self.download_package(offer).await?;
         match step {
             Step::Check => Ok(review.plan),
@@ -268,51 +372,89 @@ impl Hub {
 
     async fn confirm_after_download(&self, offer: &Offer) -> Result<(), NodeError> {
         let current = self.current_offer(offer.id.kind).await?;
-        if current.is_some_and(|it| it.id == offer.id && it.file == offer.file) { Ok(()) } else { Err(withdrawn()) }
+        if current.is_some_and(|it| it.id == offer.id && it.file == offer.file) {
+            Ok(())
+        } else {
+            Err(withdrawn())
+        }
     }
 
-    async fn deploy(&self, caller: &Caller, Review { plan, package, .. }: Review) -> Result<Plan, NodeError> {
-        let options = ApplyOptions { revision: Some(plan.revision), rolls_back: true };
+    async fn deploy(
+        &self,
+        caller: &Caller,
+        Review { plan, package, .. }: Review,
+    ) -> Result<Plan, NodeError> {
+        let options = ApplyOptions {
+            revision: Some(plan.revision),
+            rolls_back: true,
+        };
         Box::pin(self.deployments.apply(caller, package, options)).await
     }
 
     async fn download_release(&self, offer: &Offer) -> Result<Preview, NodeError> {
         self.check_upgrade(offer)?;
         let settings = self.configuration.now();
-        let download: Download = match (offer.file.clone(), settings.hub.client.clone(), settings.vendor.clone()) {
+        let download: Download = match (
+            offer.file.clone(),
+            settings.hub.client.clone(),
+            settings.vendor.clone(),
+        ) {
             (Some(file), Some(client), _) => Box::new(move |data: &Path| {
-                client.download(OfferKind::Release, &file, RELEASE_FILE_BYTES_MAX, data).map(Some)
+                client
+                    .download(OfferKind::Release, &file, RELEASE_FILE_BYTES_MAX, data)
+                    .map(Some)
             }),
-            (None, None, Some(list)) => {
-                Box::new(move |data: &Path| list.fetch_newest_release(release::own(), Channel::Stable, Some(data)))
-            }
+            (None, None, Some(list)) => Box::new(move |data: &Path| {
+                list.fetch_newest_release(release::own(), Channel::Stable, Some(data))
+            }),
             _ => return Err(withdrawn()),
         };
 
-        let expected = Expected { release: offer.id.version.clone(), sha256: offer.file.as_ref().map(|it| it.sha256) };
-        self.updates.download(download, Some(expected)).await?.ok_or_else(withdrawn)
+        let expected = Expected {
+            release: offer.id.version.clone(),
+            sha256: offer.file.as_ref().map(|it| it.sha256),
+        };
+        self.updates
+            .download(download, Some(expected))
+            .await?
+            .ok_or_else(withdrawn)
     }
 
     async fn download_package(&self, offer: &Offer) -> Result<Review, NodeError> {
         self.check_upgrade(offer)?;
-        let (file, client) =
-            offer.file.clone().zip(self.configuration.now().hub.client.clone()).ok_or_else(withdrawn)?;
+        let (file, client) = offer
+            .file
+            .clone()
+            .zip(self.configuration.now().hub.client.clone())
+            .ok_or_else(withdrawn)?;
         let data = self.disk.dir().to_owned();
         let download = move || {
-            let downloaded = client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data);
+            let downloaded =
+                client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data);
             let mut bytes = Vec::new();
-            let read = downloaded.map_err(NodeError::Unsuitable)?.read_to_end(&mut bytes);
-            read.map_err(|source| NodeError::Io { doing: "reading a package", source })?;
+            let read = downloaded
+                .map_err(NodeError::Unsuitable)?
+                .read_to_end(&mut bytes);
+            read.map_err(|source| NodeError::Io {
+                doing: "reading a package",
+                source,
+            })?;
 
             if checksum::sha256(&[&bytes]) != file.sha256 {
-                return Err(NodeError::Unsuitable("the file does not have the SHA-256 of the offer".to_owned()));
+                return Err(NodeError::Unsuitable(
+                    "the file does not have the SHA-256 of the offer".to_owned(),
+                ));
             }
             Ok(bytes)
         };
         let bytes = worker::block("downloading a package", download).await?;
 
         // The review names the revision that a deployment replaces, so this order leaves no gap for another one.
-        let review = Box::pin(self.deployments.review_offer(bytes.into(), &offer.id.version)).await?;
+        let review = Box::pin(
+            self.deployments
+                .review_offer(bytes.into(), &offer.id.version),
+        )
+        .await?;
         self.check_upgrade(offer).map(|()| review)
     }
 
@@ -323,21 +465,32 @@ impl Hub {
         }
 
         let running = state.running_version(offer.id.kind).unwrap_or_default();
-        Err(Reason::Conflict.because(format!("{} is not higher than {running}, which runs here", offer.id)).into())
+        Err(Reason::Conflict
+            .because(format!(
+                "{} is not higher than {running}, which runs here",
+                offer.id
+            ))
+            .into())
     }
 
     /// An admin's successful check does not change whether the window may install the offer.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),
-            None => {
-                self.ledger.update(|last| last.refusals.retain(|it| !it.is_about(offer) || it.needs_admin_at.is_some()))
-            }
+            None => self.ledger.update(|last| {
+                last.refusals
+                    .retain(|it| !it.is_about(offer) || it.needs_admin_at.is_some())
+            }),
         }
     }
 
     fn record_refusal(&self, offer: &Offer, why: String, needs_admin_at: Option<u64>) {
-        let refusal = OfferRefusal { offer: offer.clone(), at_ms: WallTime::now().as_millis(), why, needs_admin_at };
+        let refusal = OfferRefusal {
+            offer: offer.clone(),
+            at_ms: WallTime::now().as_millis(),
+            why,
+            needs_admin_at,
+        };
         self.ledger.update(|last| {
             last.refusals.retain(|it| it.offer.id.kind != offer.id.kind);
             last.refusals.push(refusal);
@@ -353,5 +506,7 @@ impl OfferRefusal {
 }
 
 fn withdrawn() -> NodeError {
-    Reason::Conflict.because("the vendor no longer offers that version").into()
+    Reason::Conflict
+        .because("the vendor no longer offers that version")
+        .into()
 }

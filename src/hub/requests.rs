@@ -17,17 +17,27 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 impl Hub {
     /// Uploads a bundle that this machine keeps.
-    pub async fn send(self: &Arc<Self>, caller: &Caller, request: &str, bundle: &str) -> Result<(), NodeError> {
+    pub async fn send(
+        self: &Arc<Self>,
+        caller: &Caller,
+        request: &str,
+        bundle: &str,
+    ) -> Result<(), NodeError> {
         let bundle = self.bundles.get(bundle)?;
         // The vendor may have withdrawn the request since the last check-in. If the hub is down, the upload says so.
         let _unreachable = Box::pin(self.refresh(&self.configuration.now())).await;
 
-        self.upload(caller, request, bundle, RequestStatus::Sent).await?;
+        self.upload(caller, request, bundle, RequestStatus::Sent)
+            .await?;
         self.report_decision();
         Ok(())
     }
 
-    pub async fn decline(self: &Arc<Self>, caller: &Caller, request: &str) -> Result<(), NodeError> {
+    pub async fn decline(
+        self: &Arc<Self>,
+        caller: &Caller,
+        request: &str,
+    ) -> Result<(), NodeError> {
         self.record_decline(caller, request).await?;
         self.report_decision();
         Ok(())
@@ -35,13 +45,21 @@ impl Hub {
 
     /// Decides the open request if `hub_bundles` has decided in advance.
     pub(crate) async fn decide_automatically(&self) {
-        let open = self.ledger.state().open_request(self.cluster.time_ms()).map(|it| it.request.id.clone());
+        let open = self
+            .ledger
+            .state()
+            .open_request(self.cluster.time_ms())
+            .map(|it| it.request.id.clone());
         let result = match (open, self.configuration.now().hub.consent) {
             (None, _) | (_, Consent::Ask) => Ok(()),
-            (Some(id), Consent::Never) => self.record_decline(&automatic("hub_bundles = never"), &id).await,
+            (Some(id), Consent::Never) => {
+                self.record_decline(&automatic("hub_bundles = never"), &id)
+                    .await
+            }
             (Some(id), Consent::Always) => self.send_automatically(&id).await,
         };
-        self.ledger.update(|last| last.upload_failure = result.err().map(|error| error.to_string()));
+        self.ledger
+            .update(|last| last.upload_failure = result.err().map(|error| error.to_string()));
     }
 
     async fn send_automatically(&self, request: &str) -> Result<(), NodeError> {
@@ -49,16 +67,22 @@ impl Hub {
             return Ok(());
         }
         if self.configuration.now().support.key.is_none() {
-            let why = "`hub_bundles = always` sends only encrypted bundles, and `support_key` is not set";
+            let why =
+                "`hub_bundles = always` sends only encrypted bundles, and `support_key` is not set";
             return Err(NodeError::Unsuitable(why.to_owned()));
         }
 
-        let recorded = self.ledger.state().automatic_bundles_today(self.cluster.time_ms());
+        let recorded = self
+            .ledger
+            .state()
+            .automatic_bundles_today(self.cluster.time_ms());
         {
             let mut uploads = self.automatic_uploads.lock();
             uploads.retain(|at| at.elapsed() < DAY);
             if uploads.len().max(recorded) >= AUTOMATIC_BUNDLES_MAX {
-                let why = format!("the site has sent or tried its {AUTOMATIC_BUNDLES_MAX} automatic bundles of a day");
+                let why = format!(
+                    "the site has sent or tried its {AUTOMATIC_BUNDLES_MAX} automatic bundles of a day"
+                );
                 return Err(NodeError::Unsuitable(why));
             }
             uploads.push(time::mono());
@@ -70,13 +94,19 @@ impl Hub {
         if !bundle.view.encrypted || !self.has_current_consent().await? {
             return Ok(());
         }
-        self.upload(&caller, request, bundle, RequestStatus::SentAutomatically).await
+        self.upload(&caller, request, bundle, RequestStatus::SentAutomatically)
+            .await
     }
 
     /// Only a majority knows whether an admin has withdrawn the consent while this machine was away.
     async fn has_current_consent(&self) -> Result<bool, NodeError> {
-        let why = "`hub_bundles = always` needs a majority of the machines; an admin can send the bundle";
-        self.control.group.catch_up().await.map_err(|_no_majority| NodeError::Unsuitable(why.to_owned()))?;
+        let why =
+            "`hub_bundles = always` needs a majority of the machines; an admin can send the bundle";
+        self.control
+            .group
+            .catch_up()
+            .await
+            .map_err(|_no_majority| NodeError::Unsuitable(why.to_owned()))?;
 
         self.configuration.change_machine(|_| {});
         Ok(self.configuration.now().hub.consent == Consent::Always)
@@ -95,18 +125,44 @@ impl Hub {
         let client = client.ok_or_else(|| Reason::Conflict.because("`hub_url` names no server"))?;
 
         // The request names the file, so that the hub can match the two.
-        let name = format!("{request}.{}", if bundle.view.encrypted { "zip.age" } else { "zip" });
-        let what =
-            format!("diagnostics bundle {} to {} (request {request})", bundle.view.id, private(&client.address()));
-        let explain = |why| NodeError::Unsuitable(format!("{why}; `ringfort config test hub` may name the cause"));
+        let name = format!(
+            "{request}.{}",
+            if bundle.view.encrypted {
+                "zip.age"
+            } else {
+                "zip"
+            }
+        );
+        let what = format!(
+            "diagnostics bundle {} to {} (request {request})",
+            bundle.view.id,
+            private(&client.address())
+        );
+        let explain = |why| {
+            NodeError::Unsuitable(format!(
+                "{why}; `ringfort config test hub` may name the cause"
+            ))
+        };
         let upload = move || client.inbox().upload(&name, &bundle.bytes).map_err(explain);
         if let Err(error) = worker::block("sending a bundle", upload).await {
-            self.bundles.note_bundle(caller, format!("tries to send {what}; the hub has not confirmed it")).await;
+            self.bundles
+                .note_bundle(
+                    caller,
+                    format!("tries to send {what}; the hub has not confirmed it"),
+                )
+                .await;
             return Err(error);
         }
 
-        self.bundles.note_bundle(caller, format!("sends {what}")).await;
-        self.ledger.apply(HubCommand::Decide { id: request.to_owned(), status }).await;
+        self.bundles
+            .note_bundle(caller, format!("sends {what}"))
+            .await;
+        self.ledger
+            .apply(HubCommand::Decide {
+                id: request.to_owned(),
+                status,
+            })
+            .await;
         Ok(())
     }
 
@@ -114,25 +170,41 @@ impl Hub {
         let _alone = self.deciding.lock().await;
         self.check_open(request).await?;
 
-        self.ledger.apply(HubCommand::Decide { id: request.to_owned(), status: RequestStatus::Declined }).await;
-        self.bundles.note_bundle(caller, format!("declines to send a diagnostics bundle (request {request})")).await;
+        self.ledger
+            .apply(HubCommand::Decide {
+                id: request.to_owned(),
+                status: RequestStatus::Declined,
+            })
+            .await;
+        self.bundles
+            .note_bundle(
+                caller,
+                format!("declines to send a diagnostics bundle (request {request})"),
+            )
+            .await;
         Ok(())
     }
 
     async fn check_open(&self, request: &str) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         let state = self.ledger.state();
-        let record = state.requests.iter().find(|record| record.request.id == request);
-        let record = record.ok_or_else(|| NodeError::NotFound { what: "request", name: request.to_owned() })?;
+        let record = state
+            .requests
+            .iter()
+            .find(|record| record.request.id == request);
+        let record = record.ok_or_else(|| NodeError::NotFound {
+            what: "request",
+            name: request.to_owned(),
+        })?;
 
         match record.status_at(self.cluster.time_ms()) {
             RequestStatus::Open => Ok(()),
             status @ (RequestStatus::Sent
             | RequestStatus::SentAutomatically
             | RequestStatus::Declined
-            | RequestStatus::Withdrawn) => {
-                Err(Reason::Conflict.because(format!("this request is already {}", status.label())).into())
-            }
+            | RequestStatus::Withdrawn) => Err(Reason::Conflict
+                .because(format!("this request is already {}", status.label()))
+                .into()),
         }
     }
 

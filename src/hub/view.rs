@@ -82,7 +82,9 @@ pub struct Pending {
 
 impl HubView {
     pub fn open_request(&self) -> Option<&RequestView> {
-        self.requests.iter().find(|request| request.status == RequestStatus::Open)
+        self.requests
+            .iter()
+            .find(|request| request.status == RequestStatus::Open)
     }
 
     pub fn offer(&self, kind: OfferKind) -> Option<&OfferView> {
@@ -98,7 +100,11 @@ impl Hub {
     pub async fn view(&self) -> HubView {
         let (machines, unanswered) = self.ledger.last_check_ins().await;
         let settings = self.configuration.now();
-        let (hub, state, now_ms) = (self.ledger.state(), self.control.state(), self.cluster.time_ms());
+        let (hub, state, now_ms) = (
+            self.ledger.state(),
+            self.control.state(),
+            self.cluster.time_ms(),
+        );
 
         let latest = machines.iter().max_by_key(|last| last.at_ms);
         let last_check_in = latest.and_then(|last| {
@@ -115,25 +121,47 @@ impl Hub {
             reason: record.request.reason.clone(),
             received: time::rfc3339(record.received_ms),
             status: record.status_at(now_ms),
-            problem: upload_failure.clone().filter(|_| record.status_at(now_ms) == RequestStatus::Open),
+            problem: upload_failure
+                .clone()
+                .filter(|_| record.status_at(now_ms) == RequestStatus::Open),
         };
 
         let refusals = Vec::from_iter(machines.iter().flat_map(|last| &last.refusals));
-        let offers = hub.offers.iter().filter(|offer| state.running_version(offer.id.kind) != Some(&offer.id.version));
+        let offers = hub
+            .offers
+            .iter()
+            .filter(|offer| state.running_version(offer.id.kind) != Some(&offer.id.version));
 
         let window = settings.hub.window.as_ref();
         HubView {
-            address: settings.hub.client.as_ref().map(|it| it.address()).or_else(|| settings.hub.mail_to.clone()),
-            site: settings.hub.client.as_ref().map(|client| client.site.clone()),
+            address: settings
+                .hub
+                .client
+                .as_ref()
+                .map(|it| it.address())
+                .or_else(|| settings.hub.mail_to.clone()),
+            site: settings
+                .hub
+                .client
+                .as_ref()
+                .map(|client| client.site.clone()),
             reads_list: settings.hub.client.is_none() && settings.vendor.is_some(),
             every_s: settings.hub.every.as_secs(),
             consent: settings.hub.consent,
             update_window: window.map(|(_, text)| text.clone()),
-            window_waits_for: window.and_then(|_| self.window_obstacle()).map(str::to_owned),
+            window_waits_for: window
+                .and_then(|_| self.window_obstacle())
+                .map(str::to_owned),
             last_check_in,
-            last_success: machines.iter().filter_map(|last| last.succeeded_ms).max().map(time::rfc3339),
+            last_success: machines
+                .iter()
+                .filter_map(|last| last.succeeded_ms)
+                .max()
+                .map(time::rfc3339),
             requests: hub.requests.iter().rev().map(describe_request).collect(),
-            offers: offers.map(|offer| describe_offer(offer, &state, &refusals)).collect(),
+            offers: offers
+                .map(|offer| describe_offer(offer, &state, &refusals))
+                .collect(),
             unanswered,
         }
     }
@@ -141,23 +169,41 @@ impl Hub {
     pub fn pending(&self) -> Pending {
         let (hub, state) = (self.ledger.state(), self.control.state());
         let is_under_way = |id: &VersionId| {
-            id.kind == OfferKind::Release && state.update.rollout.as_ref().is_some_and(|it| it.release == id.version)
+            id.kind == OfferKind::Release
+                && state
+                    .update
+                    .rollout
+                    .as_ref()
+                    .is_some_and(|it| it.release == id.version)
         };
-        let awaits_admin = |id: &VersionId| state.is_upgrade(id) && !hub.rolled_back.contains(id) && !is_under_way(id);
+        let awaits_admin = |id: &VersionId| {
+            state.is_upgrade(id) && !hub.rolled_back.contains(id) && !is_under_way(id)
+        };
 
         Pending {
             has_request: hub.open_request(self.cluster.time_ms()).is_some(),
-            offers: hub.offers.iter().map(|offer| offer.id.clone()).filter(awaits_admin).collect(),
+            offers: hub
+                .offers
+                .iter()
+                .map(|offer| offer.id.clone())
+                .filter(awaits_admin)
+                .collect(),
         }
     }
 }
 
 fn describe_offer(offer: &Offer, state: &State, refusals: &[&OfferRefusal]) -> OfferView {
     let is_upgrade = state.is_upgrade(&offer.id);
-    let refusal = refusals.iter().filter(|it| it.is_about(offer)).max_by_key(|it| it.at_ms);
+    let refusal = refusals
+        .iter()
+        .filter(|it| it.is_about(offer))
+        .max_by_key(|it| it.at_ms);
 
     let problem = if !is_upgrade {
-        Some("it is not higher than the version that runs here, so it cannot be installed".to_owned())
+        Some(
+            "it is not higher than the version that runs here, so it cannot be installed"
+                .to_owned(),
+        )
     } else if state.sections.hub.rolled_back.contains(&offer.id) {
         Some("it has failed or was rolled back here, so only an admin installs it again".to_owned())
     } else {

@@ -19,20 +19,45 @@ const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 
 impl Keys {
     /// The keys that became durable on this node after the cursor. `None` if this node cannot answer the poll.
-    async fn changes(&self, poller: NodeId, bucket: BucketId, after: Option<Cursor>) -> Option<Page> {
-        let poll = || self.0.store.feeds().poll(bucket, poller, after).filter(|_| self.0.cluster.is_serving());
+    async fn changes(
+        &self,
+        poller: NodeId,
+        bucket: BucketId,
+        after: Option<Cursor>,
+    ) -> Option<Page> {
+        let poll = || {
+            self.0
+                .store
+                .feeds()
+                .poll(bucket, poller, after)
+                .filter(|_| self.0.cluster.is_serving())
+        };
         let mut polled = poll()?;
         if polled.keys.is_empty() && !polled.has_gap {
             let _nothing_came = timeout(POLL_WAIT, polled.more.changed()).await;
             polled = poll()?;
         }
-        let Polled { keys, next, has_gap, .. } = polled;
+        let Polled {
+            keys,
+            next,
+            has_gap,
+            ..
+        } = polled;
         let is_strong = self.view().bucket(bucket)?.kind.is_strong();
-        let mut page = Page { changes: Vec::with_capacity(keys.len()), next, has_gap, layout: 0 };
+        let mut page = Page {
+            changes: Vec::with_capacity(keys.len()),
+            next,
+            has_gap,
+            layout: 0,
+        };
         for key in keys {
-            let Ok(name) = Key::new(key.0.to_vec()) else { continue };
+            let Ok(name) = Key::new(key.0.to_vec()) else {
+                continue;
+            };
             match self.0.store.read(&IndexKey::new(bucket, &name)) {
-                Ok(Some(held)) if is_strong => page.changes.extend(cell::report(&held).map(|context| (key, context))),
+                Ok(Some(held)) if is_strong => page
+                    .changes
+                    .extend(cell::report(&held).map(|context| (key, context))),
                 Ok(held) => page.add(key, held.map(|held| held.context.clone())),
                 // The other owners report the same write.
                 Err(StoreError::Corrupt { .. }) => {}
@@ -40,23 +65,47 @@ impl Keys {
                 Err(_) => page.has_gap = true,
             }
         }
-        Some(Page { layout: self.view().state.layout.version, ..page })
+        Some(Page {
+            layout: self.view().state.layout.version,
+            ..page
+        })
     }
 
-    pub async fn tell_changes(&self, poller: NodeId, bucket: BucketId, after: Option<Cursor>) -> Response {
+    pub async fn tell_changes(
+        &self,
+        poller: NodeId,
+        bucket: BucketId,
+        after: Option<Cursor>,
+    ) -> Response {
         self.changes(poller, bucket, after)
             .await
-            .map_or(Response::Refused(Why::NotYet), |page| Response::Changes(Box::new(page)))
+            .map_or(Response::Refused(Why::NotYet), |page| {
+                Response::Changes(Box::new(page))
+            })
     }
 
     /// Polls any node, including this one.
-    pub async fn changes_at(&self, node: NodeId, bucket: BucketId, after: Option<Cursor>) -> Option<Page> {
+    pub async fn changes_at(
+        &self,
+        node: NodeId,
+        bucket: BucketId,
+        after: Option<Cursor>,
+    ) -> Option<Page> {
         if node == self.me() {
             return self.changes(node, bucket, after).await;
         }
         let request = Request::Changes { bucket, after };
         let body = self.0.cluster.frame(request, ANSWER_BUDGET).encode();
-        let answer = self.0.cluster.ask(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET).await.ok()?;
-        if let Response::Changes(page) = answer.response { Some(*page) } else { None }
+        let answer = self
+            .0
+            .cluster
+            .ask(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET)
+            .await
+            .ok()?;
+        if let Response::Changes(page) = answer.response {
+            Some(*page)
+        } else {
+            None
+        }
     }
 }

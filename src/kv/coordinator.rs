@@ -38,7 +38,14 @@ pub struct WriteRequest {
 impl WriteRequest {
     /// A request whose deadline is the full [`OPERATION_BUDGET`].
     pub fn new(key: IndexKey, update: Update, w: Option<u8>) -> Self {
-        Self { key, update, w, deadline: SteadyTime::now() + OPERATION_BUDGET, may_repeat: true, is_forwarded: false }
+        Self {
+            key,
+            update,
+            w,
+            deadline: SteadyTime::now() + OPERATION_BUDGET,
+            may_repeat: true,
+            is_forwarded: false,
+        }
     }
 }
 
@@ -54,18 +61,37 @@ pub struct Done {
 fn write_rules(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
     let known = view.bucket(key.bucket())?;
     let raised = |quorum: Quorum| {
-        let need = quorum.need.max(w.map_or(0, usize::from)).min(quorum.owners.len());
+        let need = quorum
+            .need
+            .max(w.map_or(0, usize::from))
+            .min(quorum.owners.len());
         Quorum { need, ..quorum }
     };
-    Some(view.assignment(key.partition()).writes(known.numbers).map(rule).map(raised).collect())
+    Some(
+        view.assignment(key.partition())
+            .writes(known.numbers)
+            .map(rule)
+            .map(raised)
+            .collect(),
+    )
 }
 
 /// The result of a write, as reported to the node that forwarded it.
 pub fn ended(result: Result<Done, NodeError>) -> Ended {
     match result {
-        Ok(Done { context, stamp, acked_by }) => Ended::Ok { context, stamp, acked_by },
+        Ok(Done {
+            context,
+            stamp,
+            acked_by,
+        }) => Ended::Ok {
+            context,
+            stamp,
+            acked_by,
+        },
         Err(NodeError::OutcomeUnknown { acked_by }) => Ended::Unknown { acked_by },
-        Err(NodeError::Unknown) => Ended::Unknown { acked_by: Vec::new() },
+        Err(NodeError::Unknown) => Ended::Unknown {
+            acked_by: Vec::new(),
+        },
         Err(error) => Ended::Failed(failure(error)),
     }
 }
@@ -79,13 +105,16 @@ fn failure(error: NodeError) -> Failure {
     match error {
         NodeError::Refused(refusal) => Failure::Refused(refusal),
         NodeError::DiskFull { reserve_mib } => Failure::DiskFull { reserve_mib },
-        NodeError::NoSpace | NodeError::NoFiles { .. } | NodeError::FilesGone => Failure::DiskFull { reserve_mib: 0 },
+        NodeError::NoSpace | NodeError::NoFiles { .. } | NodeError::FilesGone => {
+            Failure::DiskFull { reserve_mib: 0 }
+        }
         NodeError::TooLarge { len } => Failure::TooLarge { len: len as u64 },
         NodeError::LogFull => Failure::LogFull,
         NodeError::Corrupt { detail } => Failure::Corrupt(detail),
-        NodeError::TooFewOwners { answered, need } => {
-            Failure::NoQuorum { answered: small(answered), need: small(need) }
-        }
+        NodeError::TooFewOwners { answered, need } => Failure::NoQuorum {
+            answered: small(answered),
+            need: small(need),
+        },
         _ => Failure::Busy,
     }
 }

@@ -46,40 +46,95 @@ impl Keys {
     }
 
     pub fn check_log_room(&self, log: BucketId) -> Result<(), NodeError> {
-        if self.0.entries.full.read().contains(&log) { Err(NodeError::LogFull) } else { Ok(()) }
+        if self.0.entries.full.read().contains(&log) {
+            Err(NodeError::LogFull)
+        } else {
+            Ok(())
+        }
     }
 
     pub fn check_log_of(&self, key: &IndexKey) -> Result<(), NodeError> {
-        self.view().log_of(key.bucket()).map_or(Ok(()), |(log, _)| self.check_log_room(log))
+        self.view()
+            .log_of(key.bucket())
+            .map_or(Ok(()), |(log, _)| self.check_log_room(log))
     }
 
-    fn next_entry(&self, (log, addressees): (BucketId, Addressees), partition: PartitionId, wall_ms: u64) -> EntryId {
-        let count =
-            *self.0.entries.counts.lock().entry((log, partition, addressees)).and_modify(|it| *it += 1).or_insert(1);
+    fn next_entry(
+        &self,
+        (log, addressees): (BucketId, Addressees),
+        partition: PartitionId,
+        wall_ms: u64,
+    ) -> EntryId {
+        let count = *self
+            .0
+            .entries
+            .counts
+            .lock()
+            .entry((log, partition, addressees))
+            .and_modify(|it| *it += 1)
+            .or_insert(1);
         EntryId {
             segment: Segment::at(log, partition, wall_ms),
             number: addressees.number(self.0.store.actor(), count),
         }
     }
 
-    pub(super) fn new_entry(&self, to: (BucketId, Addressees), partition: PartitionId, change: &Change) -> Logged {
+    pub(super) fn new_entry(
+        &self,
+        to: (BucketId, Addressees),
+        partition: PartitionId,
+        change: &Change,
+    ) -> Logged {
         let id = self.next_entry(to, partition, change.logged_ms);
         let mut context = Context::new();
         context.add_run(id.number);
-        let content = Content::Value { content_type: String::new(), body: change.encode() };
-        let siblings = vec![Sibling { dot: id.number, stamp: change.version.stamp, expires_ms: None, content }];
-        Logged { to, key: id.index_key(), object: Arc::new(Object { context, siblings, ops: Vec::new() }) }
+        let content = Content::Value {
+            content_type: String::new(),
+            body: change.encode(),
+        };
+        let siblings = vec![Sibling {
+            dot: id.number,
+            stamp: change.version.stamp,
+            expires_ms: None,
+            content,
+        }];
+        Logged {
+            to,
+            key: id.index_key(),
+            object: Arc::new(Object {
+                context,
+                siblings,
+                ops: Vec::new(),
+            }),
+        }
     }
 
     /// Writes a log entry without a value write, for these sinks of a bucket. Returns when a quorum holds it.
-    pub async fn log_for(&self, to: (BucketId, Addressees), bucket: BucketId, change: Change) -> Result<(), NodeError> {
-        let id = self.next_entry(to, ring::partition_of(bucket, &change.key.0), change.logged_ms);
-        self.write_to_log(id.index_key(), change.encode(), None, Context::new()).await
+    pub async fn log_for(
+        &self,
+        to: (BucketId, Addressees),
+        bucket: BucketId,
+        change: Change,
+    ) -> Result<(), NodeError> {
+        let id = self.next_entry(
+            to,
+            ring::partition_of(bucket, &change.key.0),
+            change.logged_ms,
+        );
+        self.write_to_log(id.index_key(), change.encode(), None, Context::new())
+            .await
     }
 
     /// [`Self::log_for`] for all sinks of a bucket, if it has any.
-    pub async fn log_entry(&self, view: &View, bucket: BucketId, change: Change) -> Result<(), NodeError> {
-        let Some(to) = view.log_of(bucket) else { return Ok(()) };
+    pub async fn log_entry(
+        &self,
+        view: &View,
+        bucket: BucketId,
+        change: Change,
+    ) -> Result<(), NodeError> {
+        let Some(to) = view.log_of(bucket) else {
+            return Ok(());
+        };
         self.check_log_room(to.0)?;
         self.log_for(to, bucket, change).await
     }
@@ -91,7 +146,13 @@ impl Keys {
         progress: &Progress,
         replaced: Context,
     ) -> Result<(), NodeError> {
-        self.write_to_log(segment.index_key(), progress.encode(), Some(PROGRESS_TTL_MS), replaced).await
+        self.write_to_log(
+            segment.index_key(),
+            progress.encode(),
+            Some(PROGRESS_TTL_MS),
+            replaced,
+        )
+        .await
     }
 
     async fn write_to_log(
@@ -103,14 +164,21 @@ impl Keys {
     ) -> Result<(), NodeError> {
         let update = Update {
             kind: Kind::Siblings,
-            action: Action::Put { content_type: String::new(), body, ttl_ms },
+            action: Action::Put {
+                content_type: String::new(),
+                body,
+                ttl_ms,
+            },
             basis: Basis::Read(Some(replaced)),
             condition: Condition::None,
             op: self.0.ops.next(),
             keyed: false,
             op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         };
-        let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(key, update, None) };
+        let wanted = WriteRequest {
+            may_repeat: false,
+            ..WriteRequest::new(key, update, None)
+        };
         self.write(&self.view(), wanted).await.map(drop)
     }
 }
@@ -120,6 +188,9 @@ pub struct Unsent(pub BTreeMap<BucketId, Option<BTreeSet<Vec<u8>>>>);
 
 impl Unsent {
     pub fn contains(&self, key: &IndexKey) -> bool {
-        self.0.get(&key.bucket()).is_some_and(|keys| keys.as_ref().is_none_or(|keys| keys.contains(key.user_key())))
+        self.0.get(&key.bucket()).is_some_and(|keys| {
+            keys.as_ref()
+                .is_none_or(|keys| keys.contains(key.user_key()))
+        })
     }
 }

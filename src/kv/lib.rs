@@ -98,17 +98,35 @@ impl Keys {
     }
 
     fn is_strong(&self, key: &IndexKey) -> bool {
-        self.view().bucket(key.bucket()).is_some_and(|known| known.kind.is_strong())
+        self.view()
+            .bucket(key.bucket())
+            .is_some_and(|known| known.kind.is_strong())
     }
 
     /// Encodes a request about a partition, with this view's epoch and the partition's current floor.
-    pub fn question(&self, view: &View, partition: PartitionId, left_ms: u64, request: Request) -> Vec<u8> {
-        self.0.cluster.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
+    pub fn question(
+        &self,
+        view: &View,
+        partition: PartitionId,
+        left_ms: u64,
+        request: Request,
+    ) -> Vec<u8> {
+        self.0.cluster.question_at(
+            view,
+            partition,
+            self.0.store.floor(partition),
+            left_ms,
+            request,
+        )
     }
 
     pub fn wait_for_whole_index(&self) -> Result<(), NodeError> {
         let store = &self.0.store;
-        let caught_up = store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
-        caught_up.map_err(|_stalled| NodeError::TooSlow { budget: OPERATION_BUDGET })
+        let caught_up = store
+            .progress()
+            .wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
+        caught_up.map_err(|_stalled| NodeError::TooSlow {
+            budget: OPERATION_BUDGET,
+        })
     }
 }

@@ -69,9 +69,16 @@ impl Range {
             Way::Forward => (from.iter().chain([&self.after]).max(), before.as_ref()),
             Way::Back => (from.as_ref(), before.iter().chain([&self.after]).min()),
         };
-        let Some((lower, upper)) = lower.zip(upper) else { return };
+        let Some((lower, upper)) = lower.zip(upper) else {
+            return;
+        };
 
-        let common: Vec<u8> = lower.iter().zip(upper).take_while(|(a, b)| a == b).map(|(byte, _)| *byte).collect();
+        let common: Vec<u8> = lower
+            .iter()
+            .zip(upper)
+            .take_while(|(a, b)| a == b)
+            .map(|(byte, _)| *byte)
+            .collect();
         if common.starts_with(&self.prefix) {
             self.prefix = common;
         }
@@ -119,8 +126,16 @@ enum Taken {
 
 impl Keys {
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
-        let bucket = self.0.control.view_with_bucket(bucket).await?.named(bucket)?.id;
-        self.list_bucket(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
+        let bucket = self
+            .0
+            .control
+            .view_with_bucket(bucket)
+            .await?
+            .named(bucket)?
+            .id;
+        self.list_bucket(bucket, range, limit, Depth::Brief)
+            .await
+            .map(|(page, _)| page)
     }
 
     /// Visits whole objects in order, including tombstones, until `visit` returns false. Fetches `step` objects at
@@ -132,7 +147,8 @@ impl Keys {
         step: usize,
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
-        self.visit_objects_at(None, bucket, range, step, visit).await
+        self.visit_objects_at(None, bucket, range, step, visit)
+            .await
     }
 
     /// Like [`Self::visit_objects`], in this snapshot if one is given.
@@ -145,7 +161,11 @@ impl Keys {
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
         let turn = Arc::new(self.0.permits.list_turn().await?);
-        Self::visit_walk(Walk::new(self, bucket, range, Depth::Whole, step, turn).at(snapshot), visit).await
+        Self::visit_walk(
+            Walk::new(self, bucket, range, Depth::Whole, step, turn).at(snapshot),
+            visit,
+        )
+        .await
     }
 
     /// Like [`Self::visit_objects`], but no earlier write of a strong key can take effect after its visit.
@@ -157,10 +177,17 @@ impl Keys {
         visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
         let turn = Arc::new(self.0.permits.list_turn().await?);
-        Self::visit_walk(Walk::new(self, bucket, range, Depth::Whole, step, turn).settling_every_row(), visit).await
+        Self::visit_walk(
+            Walk::new(self, bucket, range, Depth::Whole, step, turn).settling_every_row(),
+            visit,
+        )
+        .await
     }
 
-    async fn visit_walk(mut walk: Walk, mut visit: impl FnMut(&[u8], &Object) -> bool) -> Result<(), NodeError> {
+    async fn visit_walk(
+        mut walk: Walk,
+        mut visit: impl FnMut(&[u8], &Object) -> bool,
+    ) -> Result<(), NodeError> {
         loop {
             match walk.ready() {
                 Ready::Entry(entry) if visit(entry.key(), &entry.object) => {}
@@ -194,7 +221,9 @@ impl Keys {
             }
             Taken::Yes
         };
-        let next = self.walk_page(bucket, (range, None), (depth, limit), take).await?;
+        let next = self
+            .walk_page(bucket, (range, None), (depth, limit), take)
+            .await?;
         Ok((Page { keys, next }, values))
     }
 
@@ -207,13 +236,21 @@ impl Keys {
         limit: usize,
         with_values: bool,
     ) -> Result<Found, NodeError> {
-        let bucket = self.0.control.view_with_bucket(bucket).await?.named(bucket)?.id;
+        let bucket = self
+            .0
+            .control
+            .view_with_bucket(bucket)
+            .await?
+            .named(bucket)?
+            .id;
         range.narrow_prefix(&bounds);
 
         let Bounds { from, before } = bounds;
         let end = match range.way {
             Way::Forward => {
-                range.after = range.after.max(from.as_deref().map(key_before).unwrap_or_default());
+                range.after = range
+                    .after
+                    .max(from.as_deref().map(key_before).unwrap_or_default());
                 before
             }
             Way::Back => {
@@ -222,10 +259,21 @@ impl Keys {
             }
         };
         let mut found = Found::new(limit, with_values);
-        let depth = if with_values { Depth::Whole } else { Depth::Brief };
-        let take =
-            |entry: Entry, listed| if found.push(listed, Arc::new(entry.object)) { Taken::Yes } else { Taken::Full };
-        found.next = self.walk_page(bucket, (range, end), (depth, limit), take).await?;
+        let depth = if with_values {
+            Depth::Whole
+        } else {
+            Depth::Brief
+        };
+        let take = |entry: Entry, listed| {
+            if found.push(listed, Arc::new(entry.object)) {
+                Taken::Yes
+            } else {
+                Taken::Full
+            }
+        };
+        found.next = self
+            .walk_page(bucket, (range, end), (depth, limit), take)
+            .await?;
         Ok(found)
     }
 
@@ -237,7 +285,13 @@ impl Keys {
         limit: usize,
         test: impl Fn(&[u8], &Object) -> bool,
     ) -> Result<(Found, u64), NodeError> {
-        let bucket = self.0.control.view_with_bucket(bucket).await?.named(bucket)?.id;
+        let bucket = self
+            .0
+            .control
+            .view_with_bucket(bucket)
+            .await?
+            .named(bucket)?
+            .id;
         let mut found = Found::new(limit, true);
         let mut read = 0;
         let take = |entry: Entry, listed| {
@@ -248,7 +302,9 @@ impl Keys {
             read += 1;
             if is_hit { Taken::Yes } else { Taken::No }
         };
-        found.next = self.walk_page(bucket, (range, None), (Depth::Whole, limit), take).await?;
+        found.next = self
+            .walk_page(bucket, (range, None), (Depth::Whole, limit), take)
+            .await?;
         Ok((found, read))
     }
 
@@ -275,9 +331,17 @@ impl Keys {
         let mut walk = Joined::new(self, bucket, range, depth, limit + 1, turn);
         loop {
             match walk.ready() {
-                Ready::Entry(entry) if end.as_ref().is_none_or(|end| way.is_before(entry.key(), end)) => {
+                Ready::Entry(entry)
+                    if end
+                        .as_ref()
+                        .is_none_or(|end| way.is_before(entry.key(), end)) =>
+                {
                     let key = entry.key.clone();
-                    let listed = entry.live(wall_ms).map(|(size, at_ms)| Listed { key: user_key(&key), size, at_ms });
+                    let listed = entry.live(wall_ms).map(|(size, at_ms)| Listed {
+                        key: user_key(&key),
+                        size,
+                        at_ms,
+                    });
                     match listed.map_or(Taken::No, |listed| take(*entry, listed)) {
                         Taken::Full => return Ok(taken.as_ref().map(user_key)),
                         Taken::Yes => taken = Some(key.clone()),
@@ -295,7 +359,9 @@ impl Keys {
                     }
                     match walk.fill(until).await {
                         // The page is complete up to that key.
-                        Err(NodeError::TooSlow { .. }) if passed.is_some() => return Ok(passed.as_ref().map(user_key)),
+                        Err(NodeError::TooSlow { .. }) if passed.is_some() => {
+                            return Ok(passed.as_ref().map(user_key));
+                        }
                         filled => filled?,
                     }
                 }
@@ -306,6 +372,12 @@ impl Keys {
 
 /// The value of a key that has a single short one.
 pub fn short_value(object: &Object, wall_ms: u64) -> Option<Blob> {
-    let mut bodies = object.siblings.iter().filter_map(|sibling| Some(sibling.live(wall_ms)?.1));
-    bodies.next().filter(|body| body.0.len() <= SHORT_BYTES_MAX && bodies.next().is_none()).cloned()
+    let mut bodies = object
+        .siblings
+        .iter()
+        .filter_map(|sibling| Some(sibling.live(wall_ms)?.1));
+    bodies
+        .next()
+        .filter(|body| body.0.len() <= SHORT_BYTES_MAX && bodies.next().is_none())
+        .cloned()
 }

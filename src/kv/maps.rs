@@ -32,8 +32,13 @@ fn unfit(why: String) -> NodeError {
 
 /// Whether a patch is for strong fields.
 fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, NodeError> {
-    let is_named = |path: &[String]| names.zip(path.first()).is_some_and(|(names, first)| names.contains(first));
-    let (strong, merged): (Vec<_>, Vec<_>) = patch.edits.iter().partition(|(path, _)| is_named(path));
+    let is_named = |path: &[String]| {
+        names
+            .zip(path.first())
+            .is_some_and(|(names, first)| names.contains(first))
+    };
+    let (strong, merged): (Vec<_>, Vec<_>) =
+        patch.edits.iter().partition(|(path, _)| is_named(path));
     if let Some(((strong, _), (merged, _))) = strong.first().zip(merged.first()) {
         let [strong, merged] = [strong, merged].map(|path| patch::named(path));
         return Err(unfit(format!(
@@ -72,22 +77,42 @@ impl Keys {
             return Err(Refusal::ConditionOnMap.into());
         }
         let strong = view.state.strong_fields(bucket.id);
-        if let Some(why) = options.ttl_ms.and_then(|_| view.state.why_no_ttl(bucket.id)) {
-            return Err(NodeError::OutOfRange { field: "ttl", reason: why.to_owned() });
+        if let Some(why) = options
+            .ttl_ms
+            .and_then(|_| view.state.why_no_ttl(bucket.id))
+        {
+            return Err(NodeError::OutOfRange {
+                field: "ttl",
+                reason: why.to_owned(),
+            });
         }
-        let for_strong = WriteOptions { idempotency: options.idempotency.clone(), ..WriteOptions::default() };
+        let for_strong = WriteOptions {
+            idempotency: options.idempotency.clone(),
+            ..WriteOptions::default()
+        };
         match (&action, strong) {
             (Action::Patch(patch), _) => {
                 let is_strong = is_strong(patch, strong.map(|(names, _)| names))?;
                 let written = match strong.filter(|_| is_strong) {
-                    Some((_, strong)) => {
-                        self.put_into(view, strong, key, action.clone(), for_strong).await.map(|receipt| {
-                            let context =
-                                token::encode(&self.0.context_secret, &IndexKey::new(bucket.id, key), &Context::new());
-                            Receipt { context, etag: None, ..receipt }
-                        })
+                    Some((_, strong)) => self
+                        .put_into(view, strong, key, action.clone(), for_strong)
+                        .await
+                        .map(|receipt| {
+                            let context = token::encode(
+                                &self.0.context_secret,
+                                &IndexKey::new(bucket.id, key),
+                                &Context::new(),
+                            );
+                            Receipt {
+                                context,
+                                etag: None,
+                                ..receipt
+                            }
+                        }),
+                    None => {
+                        self.put_into(view, bucket, key, action.clone(), options)
+                            .await
                     }
-                    None => self.put_into(view, bucket, key, action.clone(), options).await,
                 };
                 written.map_err(|error| name_field(error, patch))
             }
@@ -105,10 +130,17 @@ impl Keys {
                 // needs only a majority, and this read shows that there is one.
                 self.read_strong(&IndexKey::new(strong.id, key)).await?;
                 let receipt = self.put_into(view, bucket, key, action, options).await?;
-                let rest = self.put_into(view, strong, key, Action::Delete, for_strong).await;
-                rest.map(|_| receipt).map_err(|_half_done| NodeError::OutcomeUnknown { acked_by: Vec::new() })
+                let rest = self
+                    .put_into(view, strong, key, Action::Delete, for_strong)
+                    .await;
+                rest.map(|_| receipt)
+                    .map_err(|_half_done| NodeError::OutcomeUnknown {
+                        acked_by: Vec::new(),
+                    })
             }
-            (Action::Put { .. } | Action::Delete, None) => self.put_into(view, bucket, key, action, options).await,
+            (Action::Put { .. } | Action::Delete, None) => {
+                self.put_into(view, bucket, key, action, options).await
+            }
         }
     }
 
@@ -123,7 +155,9 @@ impl Keys {
     ) -> Result<Option<Value>, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         let merged = self.get_from(view, bucket, key, options);
-        let Some((names, strong)) = view.state.strong_fields(bucket.id) else { return merged.await };
+        let Some((names, strong)) = view.state.strong_fields(bucket.id) else {
+            return merged.await;
+        };
         let (merged, strong) = join(merged, self.read_strong(&IndexKey::new(strong.id, key))).await;
         let merged = merged?.unwrap_or_else(|| self.value_of(&index_key, Arc::default()));
         let (strong, unavailable) = match strong {
@@ -131,28 +165,54 @@ impl Keys {
             Err(error) if merged.object.live(merged.now_ms).next().is_none() => return Err(error),
             Err(_) => (None, names.iter().cloned().collect()),
         };
-        let object = map::joined(Some(&merged.object), strong.as_deref(), names, merged.now_ms);
-        Ok(Some(Value { object: Arc::new(object), unavailable, ..merged }))
+        let object = map::joined(
+            Some(&merged.object),
+            strong.as_deref(),
+            names,
+            merged.now_ms,
+        );
+        Ok(Some(Value {
+            object: Arc::new(object),
+            unavailable,
+            ..merged
+        }))
     }
 
     /// Whether so many owners are known to be down that asking them would only cost time.
     pub(super) fn lacks_read_quorum(&self, key: &IndexKey) -> bool {
         let view = self.view();
-        let Some(known) = view.bucket(key.bucket()) else { return false };
+        let Some(known) = view.bucket(key.bucket()) else {
+            return false;
+        };
         let rule = view.assignment(key.partition()).reads(known.numbers);
-        rule.owners.iter().filter(|owner| self.0.cluster.is_up(**owner)).count() < rule.need
+        rule.owners
+            .iter()
+            .filter(|owner| self.0.cluster.is_up(**owner))
+            .count()
+            < rule.need
     }
 
     /// Reads from a bucket whose reads may miss a write anyway. Falls back to one owner, so that a minority can read
     /// what it writes.
-    pub(super) async fn read_weak_record(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
+    pub(super) async fn read_weak_record(
+        &self,
+        key: &IndexKey,
+    ) -> Result<Option<Arc<Object>>, NodeError> {
         if !self.lacks_read_quorum(key) {
-            match self.read_object(key, Level::default(), SteadyTime::now() + OPTIONAL_QUORUM_BUDGET).await {
+            match self
+                .read_object(
+                    key,
+                    Level::default(),
+                    SteadyTime::now() + OPTIONAL_QUORUM_BUDGET,
+                )
+                .await
+            {
                 Err(NodeError::TooFewOwners { .. } | NodeError::NotSettled) => {}
                 found => return found,
             }
         }
-        self.read_one(key, SteadyTime::now() + OPERATION_BUDGET).await
+        self.read_one(key, SteadyTime::now() + OPERATION_BUDGET)
+            .await
     }
 
     /// Sees every acknowledged write, even in a bucket whose normal reads may miss one. It asks all live owners if the
@@ -163,14 +223,26 @@ impl Keys {
         key: &IndexKey,
         writes: &[Dot],
     ) -> Result<Option<Arc<Object>>, NodeError> {
-        let owners = self.view().assignment(key.partition()).reads(bucket.numbers).owners.len();
+        let owners = self
+            .view()
+            .assignment(key.partition())
+            .reads(bucket.numbers)
+            .owners
+            .len();
         let overlapping = (owners + 1).saturating_sub(bucket.definition.w.into());
         let read = |owners_min: usize| {
-            let level = Level { r: u8::try_from(overlapping.max(owners_min).min(owners)).ok(), ..Level::default() };
+            let level = Level {
+                r: u8::try_from(overlapping.max(owners_min).min(owners)).ok(),
+                ..Level::default()
+            };
             self.read_object(key, level, SteadyTime::now() + OPERATION_BUDGET)
         };
         let found = read(0).await?;
-        if writes.iter().all(|dot| found.as_ref().is_some_and(|object| object.context.covers(*dot))) {
+        if writes.iter().all(|dot| {
+            found
+                .as_ref()
+                .is_some_and(|object| object.context.covers(*dot))
+        }) {
             return Ok(found);
         }
         read(self.0.cluster.live_owners(key).len()).await
@@ -178,10 +250,16 @@ impl Keys {
 }
 
 fn name_field(error: NodeError, patch: &Patch) -> NodeError {
-    if let NodeError::Refused(Refusal::Field { edit: Some(nth), fault }) = error
+    if let NodeError::Refused(Refusal::Field {
+        edit: Some(nth),
+        fault,
+    }) = error
         && let Some((path, _)) = patch.edits.get(usize::from(nth))
     {
-        return NodeError::Field { named: patch::named(path), fault };
+        return NodeError::Field {
+            named: patch::named(path),
+            fault,
+        };
     }
     error
 }

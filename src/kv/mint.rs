@@ -17,7 +17,9 @@ use ringfort_proto::kv::causal::{Actor, Context, Dot};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::map::KeyedAdds;
 use ringfort_proto::kv::object::apply::Outcome;
-use ringfort_proto::kv::object::{Action, Memory, NewVersion, Object, Stamp, Update, apply, restored};
+use ringfort_proto::kv::object::{
+    Action, Memory, NewVersion, Object, Stamp, Update, apply, restored,
+};
 use ringfort_proto::log::change::{Cause, Change};
 use ringfort_proto::log::entry::{self, Addressees};
 use ringfort_runtime::cluster::view::View;
@@ -65,10 +67,17 @@ impl Version {
                 WallTime::now().as_millis(),
             );
         }
-        let stored = self.object.siblings.iter().find(|sibling| sibling.dot == self.dot).cloned();
+        let stored = self
+            .object
+            .siblings
+            .iter()
+            .find(|sibling| sibling.dot == self.dot)
+            .cloned();
         Change {
             key: Blob(index_key.user_key().to_vec().into()),
-            version: stored.unwrap_or_else(|| apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)),
+            version: stored.unwrap_or_else(|| {
+                apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)
+            }),
             replaces: self.replaces.clone(),
             cause: Cause::Write(update.op),
             logged_ms: WallTime::now().as_millis(),
@@ -77,7 +86,10 @@ impl Version {
 }
 
 fn replaced(old: &Object, new: &Object) -> Vec<(Stamp, Dot)> {
-    let gone = old.siblings.iter().filter(|old| new.siblings.iter().all(|new| new.dot != old.dot));
+    let gone = old
+        .siblings
+        .iter()
+        .filter(|old| new.siblings.iter().all(|new| new.dot != old.dot));
     gone.map(|sibling| (sibling.stamp, sibling.dot)).collect()
 }
 
@@ -103,11 +115,23 @@ impl Keys {
         let room = self.check_room(key, update, rule, log.map(|(log, _)| log));
         let (pending, version) = self.0.store.update(key, |old, next| {
             let above = next.above.max(view.state.stamp_floor(key.bucket()));
-            let fixed = if let Rule::At(stamp) = rule { Some(stamp) } else { None };
-            let new = NewVersion { fixed, ..self.next_version(view, key, update, Next { above, ..next }) };
-            let dot = Dot { actor: new.actor, counter: new.counter };
+            let fixed = if let Rule::At(stamp) = rule {
+                Some(stamp)
+            } else {
+                None
+            };
+            let new = NewVersion {
+                fixed,
+                ..self.next_version(view, key, update, Next { above, ..next })
+            };
+            let dot = Dot {
+                actor: new.actor,
+                counter: new.counter,
+            };
             let outcome = match rule {
-                Rule::Unless(is_there) if old.is_some_and(is_there) => return Decision::Confirm(Ok(None)),
+                Rule::Unless(is_there) if old.is_some_and(is_there) => {
+                    return Decision::Confirm(Ok(None));
+                }
                 Rule::Always | Rule::At(_) | Rule::Unless(_) => apply::apply(old, update, new),
                 Rule::Above { stamp, repeats } => {
                     let empty = Object::default();
@@ -116,35 +140,69 @@ impl Keys {
                         return Decision::Leave(Ok(None));
                     }
                     let (object, context, stamp) = apply::remint(old, update, stamp, new);
-                    Outcome::Applied { object, context, stamp }
+                    Outcome::Applied {
+                        object,
+                        context,
+                        stamp,
+                    }
                 }
             };
             match (outcome, room) {
                 // Room is checked this late so that a retry of a stored write succeeds even on a full disk.
                 (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
-                (Outcome::Applied { object, context, stamp }, Ok(())) => {
+                (
+                    Outcome::Applied {
+                        object,
+                        context,
+                        stamp,
+                    },
+                    Ok(()),
+                ) => {
                     let object = Arc::new(object);
                     let replaces = old
                         .filter(|_| log.is_some() && update.kind == Kind::Siblings)
                         .map(|old| replaced(old, &object))
                         .unwrap_or_default();
-                    let version = Version { object, dot, context, stamp, is_repeat: false, replaces, entry: None };
+                    let version = Version {
+                        object,
+                        dot,
+                        context,
+                        stamp,
+                        is_repeat: false,
+                        replaces,
+                        entry: None,
+                    };
                     self.decide(key, update, log, version)
                 }
                 (Outcome::Duplicate { context, stamp }, _) => {
                     let seen = old.and_then(|old| {
-                        Some((Arc::new(old.clone()), old.ops.iter().find(|seen| seen.id == update.op)?.dot))
+                        Some((
+                            Arc::new(old.clone()),
+                            old.ops.iter().find(|seen| seen.id == update.op)?.dot,
+                        ))
                     });
-                    let Some((object, dot)) = seen else { return Decision::Confirm(Err(NodeError::Unknown)) };
-                    let version =
-                        Version { object, dot, context, stamp, is_repeat: true, replaces: Vec::new(), entry: None };
+                    let Some((object, dot)) = seen else {
+                        return Decision::Confirm(Err(NodeError::Unknown));
+                    };
+                    let version = Version {
+                        object,
+                        dot,
+                        context,
+                        stamp,
+                        is_repeat: true,
+                        replaces: Vec::new(),
+                        entry: None,
+                    };
                     let is_answered = || self.0.answered.find((key.bucket(), update.op)).is_some();
                     self.decide(key, update, log.filter(|_| !is_answered()), version)
                 }
                 (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
             }
         })?;
-        Ok(Minted { version: version?, pending })
+        Ok(Minted {
+            version: version?,
+            pending,
+        })
     }
 
     fn check_room(
@@ -160,8 +218,13 @@ impl Keys {
         }
         log.map_or(Ok(()), |log| self.check_log_room(log))?;
         // Deletes and progress records free space.
-        let is_progress = entry::is_log(key.bucket()) && key.user_key().first() == Some(&entry::PROGRESS);
-        if update.action == Action::Delete || is_progress { Ok(()) } else { self.0.disk.check_space() }
+        let is_progress =
+            entry::is_log(key.bucket()) && key.user_key().first() == Some(&entry::PROGRESS);
+        if update.action == Action::Delete || is_progress {
+            Ok(())
+        } else {
+            self.0.disk.check_space()
+        }
     }
 
     /// A retry that this node has not answered gets a log entry too: its value may have arrived by repair, without one.
@@ -194,61 +257,111 @@ impl Keys {
         version: &mut Version,
     ) -> Result<Option<Pending>, NodeError> {
         let logged = self.new_entry(to, key.partition(), &version.change(key, update));
-        let (pending, ()) = self.0.store.update(&logged.key, |_, _| Decision::Store(Arc::clone(&logged.object), ()))?;
+        let (pending, ()) = self.0.store.update(&logged.key, |_, _| {
+            Decision::Store(Arc::clone(&logged.object), ())
+        })?;
         version.entry = Some(Box::new(logged));
         Ok(pending)
     }
 
     /// The object of a restored key, for a merge. It has an actor of its own, because no partition counts its dots.
-    pub(super) fn mint_restored(&self, key: &IndexKey, kind: Kind, values: &[Action]) -> Result<Object, NodeError> {
-        let random = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "restoring a key", source })?;
-        let actor = Actor { node: self.me(), incarnation: Incarnation(random) };
+    pub(super) fn mint_restored(
+        &self,
+        key: &IndexKey,
+        kind: Kind,
+        values: &[Action],
+    ) -> Result<Object, NodeError> {
+        let random = rng::nonzero_u64().map_err(|source| NodeError::Io {
+            doing: "restoring a key",
+            source,
+        })?;
+        let actor = Actor {
+            node: self.me(),
+            incarnation: Incarnation(random),
+        };
         let now_ms = WallTime::now().as_millis();
         let view = self.view();
         let floor = view.state.stamp_floor(key.bucket());
-        let stamp = Stamp::after(self.stamp_ms(&view, key.bucket()), self.0.store.purged(key.partition()).max(floor));
+        let stamp = Stamp::after(
+            self.stamp_ms(&view, key.bucket()),
+            self.0.store.purged(key.partition()).max(floor),
+        );
         Ok(restored::object(kind, values, actor, stamp, now_ms)?)
     }
 
-    fn next_version(&self, view: &View, key: &IndexKey, update: &Update, Next { counter, above }: Next) -> NewVersion {
+    fn next_version(
+        &self,
+        view: &View,
+        key: &IndexKey,
+        update: &Update,
+        Next { counter, above }: Next,
+    ) -> NewVersion {
         NewVersion {
             actor: self.0.store.actor().in_bucket(key.bucket()),
             counter,
             stamp_ms: self.stamp_ms(view, key.bucket()),
             fixed: None,
             now_ms: WallTime::now().as_millis(),
-            behind_ms: update.action.ttl_ms().map_or(0, |_| self.0.cluster.own_clock_behind_ms()),
+            behind_ms: update
+                .action
+                .ttl_ms()
+                .map_or(0, |_| self.0.cluster.own_clock_behind_ms()),
             above,
             memory: memory(),
-            keyed_adds: if update.kind == Kind::Map { self.keyed_adds(view, key) } else { KeyedAdds::Unnoted },
+            keyed_adds: if update.kind == Kind::Map {
+                self.keyed_adds(view, key)
+            } else {
+                KeyedAdds::Unnoted
+            },
         }
     }
 
     /// The time that orders new versions in a bucket.
     pub fn stamp_ms(&self, view: &View, bucket: BucketId) -> u64 {
-        let offset_ms = if view.is_linked(bucket) { view.state.sections.site.clock_offset_ms } else { 0 };
+        let offset_ms = if view.is_linked(bucket) {
+            view.state.sections.site.clock_offset_ms
+        } else {
+            0
+        };
         self.0.cluster.stamp_ms().saturating_add_signed(offset_ms)
     }
 
     fn keyed_adds(&self, view: &View, key: &IndexKey) -> KeyedAdds {
-        let Some(known) = view.bucket(key.bucket()).filter(|_| view.state.level() >= Level::FOUR) else {
+        let Some(known) = view
+            .bucket(key.bucket())
+            .filter(|_| view.state.level() >= Level::FOUR)
+        else {
             return KeyedAdds::Unnoted;
         };
 
         // An owner that has been up for this long has passed on what only it had.
-        let up_since_ms = SteadyTime::now().as_millis().saturating_sub(time::millis(KEYED_OP_TTL));
+        let up_since_ms = SteadyTime::now()
+            .as_millis()
+            .saturating_sub(time::millis(KEYED_OP_TTL));
         let peers = self.0.cluster.peer_status();
         let is_settled = |owner: NodeId| {
             owner == self.me()
-                || peers.get(&owner).is_some_and(|peer| peer.status == Status::Up && peer.since_ms <= up_since_ms)
+                || peers
+                    .get(&owner)
+                    .is_some_and(|peer| peer.status == Status::Up && peer.since_ms <= up_since_ms)
         };
-        let are_all_settled = view.assignment(key.partition()).write_owners(known.numbers).all(is_settled);
-        if are_all_settled && !view.is_linked(key.bucket()) { KeyedAdds::Noted } else { KeyedAdds::Retained }
+        let are_all_settled = view
+            .assignment(key.partition())
+            .write_owners(known.numbers)
+            .all(is_settled);
+        if are_all_settled && !view.is_linked(key.bucket()) {
+            KeyedAdds::Noted
+        } else {
+            KeyedAdds::Retained
+        }
     }
 }
 
 /// The time by which stored operation ids expire, and whether this process has only just started.
 pub fn memory() -> Memory {
     let now = SteadyTime::now();
-    Memory { now_ms: now.as_millis(), just_begun: now.since(SteadyTime::origin()) < MEMORY_GRACE }
+    Memory {
+        now_ms: now.as_millis(),
+        just_begun: now.since(SteadyTime::origin()) < MEMORY_GRACE,
+    }
 }

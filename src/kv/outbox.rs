@@ -28,27 +28,61 @@ const PLACE_BYTES: usize = 16 << 10;
 const FULL_PAUSES_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
 
 impl Keys {
-    pub(crate) async fn write_and_log(&self, key: &IndexKey, write: Operation) -> Result<Written, NodeError> {
+    pub(crate) async fn write_and_log(
+        &self,
+        key: &IndexKey,
+        write: Operation,
+    ) -> Result<Written, NodeError> {
         let (bytes, content) = match &write {
-            Operation::Write { action: Action::Put { content_type, body, .. }, .. } => {
-                (body.0.len(), Content::Value { content_type: content_type.clone(), body: body.clone() })
-            }
-            Operation::Write { action: Action::Delete, .. } => (0, Content::Tombstone),
+            Operation::Write {
+                action: Action::Put {
+                    content_type, body, ..
+                },
+                ..
+            } => (
+                body.0.len(),
+                Content::Value {
+                    content_type: content_type.clone(),
+                    body: body.clone(),
+                },
+            ),
+            Operation::Write {
+                action: Action::Delete,
+                ..
+            } => (0, Content::Tombstone),
             // Only the owners know what these leave, and they log it.
-            Operation::Write { .. } | Operation::Read | Operation::Trim(_) | Operation::Queue(_) => {
+            Operation::Write { .. }
+            | Operation::Read
+            | Operation::Trim(_)
+            | Operation::Queue(_) => {
                 return self.0.strong.write(key, write).await;
             }
         };
-        let places = Arc::clone(&self.0.unlogged).acquire_many_owned((1 + bytes / PLACE_BYTES).try_into().unwrap_or(1));
-        let places = timeout(ANSWER_BUDGET, places).await.ok().and_then(Result::ok).ok_or(NodeError::Busy)?;
+        let places = Arc::clone(&self.0.unlogged)
+            .acquire_many_owned((1 + bytes / PLACE_BYTES).try_into().unwrap_or(1));
+        let places = timeout(ANSWER_BUDGET, places)
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or(NodeError::Busy)?;
         let mut pauses_ms = FULL_PAUSES_MS.into_iter();
         let written = loop {
-            match (self.0.strong.write(key, write.clone()).await, pauses_ms.next()) {
-                (Err(NodeError::OutboxFull), Some(pause_ms)) => sleep(Duration::from_millis(pause_ms)).await,
+            match (
+                self.0.strong.write(key, write.clone()).await,
+                pauses_ms.next(),
+            ) {
+                (Err(NodeError::OutboxFull), Some(pause_ms)) => {
+                    sleep(Duration::from_millis(pause_ms)).await
+                }
                 (written, _) => break written?,
             }
         };
-        let version = Sibling { dot: written.dot, stamp: written.stamp, expires_ms: None, content };
+        let version = Sibling {
+            dot: written.dot,
+            stamp: written.stamp,
+            expires_ms: None,
+            content,
+        };
         self.clone().log_later(key.clone(), version, places);
         Ok(written)
     }
@@ -61,15 +95,30 @@ impl Keys {
     }
 
     /// Logs chosen versions, and trims them from their outbox. A full log takes them too, because they are acknowledged.
-    pub async fn log_versions(&self, key: &IndexKey, versions: Vec<Sibling>) -> Result<(), NodeError> {
-        let to = self.view().logs.get(&key.bucket()).and_then(|log| Some((log.id, log.sinks.last()?)));
-        let trim =
-            Trim { logged: versions.iter().map(|version| version.dot).collect(), sink: to.map(|(_, sink)| sink) };
+    pub async fn log_versions(
+        &self,
+        key: &IndexKey,
+        versions: Vec<Sibling>,
+    ) -> Result<(), NodeError> {
+        let to = self
+            .view()
+            .logs
+            .get(&key.bucket())
+            .and_then(|log| Some((log.id, log.sinks.last()?)));
+        let trim = Trim {
+            logged: versions.iter().map(|version| version.dot).collect(),
+            sink: to.map(|(_, sink)| sink),
+        };
         if let Some((log, sink)) = to {
-            let changes =
-                versions.into_iter().map(|it| Change::of_strong(key.user_key(), it, WallTime::now().as_millis()));
-            try_join_all(changes.map(|change| self.log_for((log, Addressees::UpTo(sink)), key.bucket(), change)))
-                .await?;
+            let changes = versions
+                .into_iter()
+                .map(|it| Change::of_strong(key.user_key(), it, WallTime::now().as_millis()));
+            try_join_all(
+                changes.map(|change| {
+                    self.log_for((log, Addressees::UpTo(sink)), key.bucket(), change)
+                }),
+            )
+            .await?;
         }
         self.0.strong.trim(key, trim).await.map(drop)
     }

@@ -20,21 +20,43 @@ impl Keys {
         match self.0.control.find_bucket(name).await {
             Ok(_) => {
                 self.0.control.state().check_not_declared(declared, name)?;
-                self.0.control.submit(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
+                self.0
+                    .control
+                    .submit(
+                        caller,
+                        Command::RemoveBucket {
+                            name: name.to_owned(),
+                        },
+                    )
+                    .await?;
             }
             // The restore has not created it yet.
             Err(NodeError::Restoring { .. }) => {}
             Err(error) => return Err(error),
         }
-        let restore = self.0.control.state().unfinished_restores().find(|restore| restore.closed.contains(name));
+        let restore = self
+            .0
+            .control
+            .state()
+            .unfinished_restores()
+            .find(|restore| restore.closed.contains(name));
         if let Some(restore) = restore {
             let give_up = restore.retaining(|closed| closed != name);
             self.0
                 .control
-                .submit_with_record(caller, AuditAction::Restore, format!("gives up the restore of `{name}`"), give_up)
+                .submit_with_record(
+                    caller,
+                    AuditAction::Restore,
+                    format!("gives up the restore of `{name}`"),
+                    give_up,
+                )
                 .await?;
         }
-        tracing::info!(bucket = name, at = WallTime::now().rfc3339(), "bucket removed");
+        tracing::info!(
+            bucket = name,
+            at = WallTime::now().rfc3339(),
+            "bucket removed"
+        );
         Ok(())
     }
 }

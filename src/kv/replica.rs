@@ -13,7 +13,9 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Update;
-use ringfort_proto::message::{Forwarded, Holding, Merge, Merged, Notice, Response, Sealed, Why, WireKey};
+use ringfort_proto::message::{
+    Forwarded, Holding, Merge, Merged, Notice, Response, Sealed, Why, WireKey,
+};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{Known, View};
 use ringfort_runtime::control::Control;
@@ -40,7 +42,12 @@ pub struct Replica {
 
 impl Replica {
     pub fn new(runtime: &Runtime, keys: Keys) -> Self {
-        Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), keys, store: runtime.store.clone() }
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            keys,
+            store: runtime.store.clone(),
+        }
     }
 
     /// A summary of what this node holds durably for a key.
@@ -51,17 +58,32 @@ impl Replica {
             Err(_damaged) => return Holding::Damaged,
         };
         let now_ms = WallTime::now().as_millis();
-        let bodies = object.live(now_ms).filter_map(|sibling| sibling.live(now_ms));
-        let (values, size) = bodies.fold((0, 0), |(values, size), (_, body)| (values + 1, size + body.0.len() as u64));
-        Holding::Object { digest: object.fingerprint(), size, values }
+        let bodies = object
+            .live(now_ms)
+            .filter_map(|sibling| sibling.live(now_ms));
+        let (values, size) = bodies.fold((0, 0), |(values, size), (_, body)| {
+            (values + 1, size + body.0.len() as u64)
+        });
+        Holding::Object {
+            digest: object.fingerprint(),
+            size,
+            values,
+        }
     }
 
     /// Reports [`Self::holding`] for diagnostics. Only an owner answers, so that the remains of a partition that has
     /// moved are not mistaken for a replica.
     pub fn show(&self, view: &View, key: &WireKey) -> Response {
-        let Some(key) = key.get() else { return Response::Refused(Why::NotYet) };
-        let Some(Known { numbers, .. }) = view.bucket(key.bucket()) else { return Response::Refused(Why::NotYet) };
-        if !view.assignment(key.partition()).is_owner(self.cluster.who.node, numbers) {
+        let Some(key) = key.get() else {
+            return Response::Refused(Why::NotYet);
+        };
+        let Some(Known { numbers, .. }) = view.bucket(key.bucket()) else {
+            return Response::Refused(Why::NotYet);
+        };
+        if !view
+            .assignment(key.partition())
+            .is_owner(self.cluster.who.node, numbers)
+        {
             return Response::Refused(Why::NotOwner);
         }
         Response::Where(self.holding(&key))
@@ -70,17 +92,24 @@ impl Replica {
     /// The durable object of a key. Other owners can serve one that is damaged here.
     pub fn object(&self, key: &WireKey) -> Result<Option<Sealed>, Why> {
         self.store
-            .read_sealed(&key.get().ok_or_else(|| self.refuse(PeerError::MalformedKey))?)
+            .read_sealed(
+                &key.get()
+                    .ok_or_else(|| self.refuse(PeerError::MalformedKey))?,
+            )
             .map_err(|error| self.refuse(error.into()))
     }
 
     /// The context of the durable object, for a reader in this epoch.
     pub fn context(&self, view: &View, key: &WireKey, epoch: u64) -> Result<Option<Context>, Why> {
-        let key = key.get().ok_or_else(|| self.refuse(PeerError::MalformedKey))?;
+        let key = key
+            .get()
+            .ok_or_else(|| self.refuse(PeerError::MalformedKey))?;
         if view.assignment(key.partition()).is_over(epoch) {
             return Err(Why::Stale);
         }
-        self.store.read_context(&key).map_err(|error| self.refuse(error.into()))
+        self.store
+            .read_context(&key)
+            .map_err(|error| self.refuse(error.into()))
     }
 
     fn refuse(&self, error: PeerError) -> Why {
@@ -91,10 +120,16 @@ impl Replica {
     pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<Merged> {
         let clocks = (sent_ms, SteadyTime::now());
         let start = |merge| self.start_merge(view, &merge, clocks);
-        let mut all: Vec<_> = self.store.journal().together(|| merges.into_iter().map(start).collect());
+        let mut all: Vec<_> = self
+            .store
+            .journal()
+            .together(|| merges.into_iter().map(start).collect());
         // The newest record goes first, so that the task wakes once.
         for one in all.iter_mut().rev() {
-            if let Some(pending) = one.as_mut().ok().and_then(|started| started.merging.pending.take())
+            if let Some(pending) = one
+                .as_mut()
+                .ok()
+                .and_then(|started| started.merging.pending.take())
                 && pending.durable().await.is_err()
             {
                 *one = Err(Merged::Refused);
@@ -105,7 +140,9 @@ impl Replica {
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let outcome = |one| match one {
-            Ok(Started { partition, epoch, .. }) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
+            Ok(Started {
+                partition, epoch, ..
+            }) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
             _ if !is_serving => Merged::Refused,
             Ok(Started { merging, .. }) => Merged::Held(merging.top),
             Err(refused) => refused,
@@ -113,42 +150,103 @@ impl Replica {
         all.into_iter().map(outcome).collect()
     }
 
-    fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now): (u64, SteadyTime)) -> Result<Started, Merged> {
+    fn start_merge(
+        &self,
+        view: &View,
+        merge: &Merge,
+        (sent_ms, now): (u64, SteadyTime),
+    ) -> Result<Started, Merged> {
         let key = merge.key.get().ok_or(Merged::Refused)?;
         if view.assignment(key.partition()).is_over(merge.epoch) {
             return Err(Merged::Stale);
         }
         let Known { kind, .. } = view.bucket(key.bucket()).ok_or(Merged::Refused)?;
-        let mut object = merge.object.open(&key).map_err(|_damaged| Merged::Refused)?;
+        let mut object = merge
+            .object
+            .open(&key)
+            .map_err(|_damaged| Merged::Refused)?;
         object.rebase(sent_ms, now.as_millis());
         // The rebase changes only remembered operations.
         let sealed = object.ops.is_empty().then_some(&merge.object);
-        match self.store.merge_sealed(&key, &object, sealed, kind, merge.floor) {
+        match self
+            .store
+            .merge_sealed(&key, &object, sealed, kind, merge.floor)
+        {
             Ok(Merging { pending, top }) => {
-                let merging = Merging { pending, top: top.filter(|_| kind == Kind::Lww) };
-                Ok(Started { partition: key.partition(), epoch: merge.epoch, merging })
+                let merging = Merging {
+                    pending,
+                    top: top.filter(|_| kind == Kind::Lww),
+                };
+                Ok(Started {
+                    partition: key.partition(),
+                    epoch: merge.epoch,
+                    merging,
+                })
             }
-            Err(StoreError::BelowFloor) => Err(Merged::BelowFloor(self.store.floor(key.partition()))),
+            Err(StoreError::BelowFloor) => {
+                Err(Merged::BelowFloor(self.store.floor(key.partition())))
+            }
             Err(_) => Err(Merged::Refused),
         }
     }
 
     /// Coordinates a write that another node forwarded. Only an owner may, and it never forwards the write again.
-    pub fn take_forward(&self, from: NodeId, view: &View, forwarded: Forwarded, deadline: SteadyTime) -> Response {
+    pub fn take_forward(
+        &self,
+        from: NodeId,
+        view: &View,
+        forwarded: Forwarded,
+        deadline: SteadyTime,
+    ) -> Response {
         // The request may have waited while this process was paused, and its sender has then tried another owner.
         if pulse::just_stood_still() {
             return Response::Refused(Why::NotYet);
         }
-        let Forwarded { job, key, action, basis, condition, op, keyed, w } = forwarded;
-        let Some(key) = key.get() else { return Response::Refused(Why::NotYet) };
-        let Some(Known { kind, numbers }) = view.bucket(key.bucket()) else { return Response::Refused(Why::NotYet) };
-        if !view.assignment(key.partition()).is_owner(self.cluster.who.node, numbers) {
+        let Forwarded {
+            job,
+            key,
+            action,
+            basis,
+            condition,
+            op,
+            keyed,
+            w,
+        } = forwarded;
+        let Some(key) = key.get() else {
+            return Response::Refused(Why::NotYet);
+        };
+        let Some(Known { kind, numbers }) = view.bucket(key.bucket()) else {
+            return Response::Refused(Why::NotYet);
+        };
+        if !view
+            .assignment(key.partition())
+            .is_owner(self.cluster.who.node, numbers)
+        {
             return Response::Refused(Why::NotOwner);
         }
-        let kept = if keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };
+        let kept = if keyed {
+            KEYED_OP_TTL
+        } else {
+            OPERATION_BUDGET
+        };
         let op_until_ms = Some((SteadyTime::now() + kept).as_millis());
-        let update = Update { kind, action, basis, condition, op, keyed, op_until_ms };
-        let wanted = WriteRequest { key, update, w, deadline, may_repeat: true, is_forwarded: true };
+        let update = Update {
+            kind,
+            action,
+            basis,
+            condition,
+            op,
+            keyed,
+            op_until_ms,
+        };
+        let wanted = WriteRequest {
+            key,
+            update,
+            w,
+            deadline,
+            may_repeat: true,
+            is_forwarded: true,
+        };
         let keys = self.keys.clone();
         let cluster = Arc::clone(&self.cluster);
         worker::spawn_for_request("forwarded write", async move {

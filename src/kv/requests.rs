@@ -42,11 +42,17 @@ pub struct OpIds {
 
 impl OpIds {
     pub fn new() -> std::io::Result<Self> {
-        Ok(Self { start: rng::u128()?, count: AtomicU64::new(0) })
+        Ok(Self {
+            start: rng::u128()?,
+            count: AtomicU64::new(0),
+        })
     }
 
     pub fn next(&self) -> OpId {
-        OpId(self.start.wrapping_add(u128::from(self.count.fetch_add(1, Ordering::Relaxed))))
+        OpId(
+            self.start
+                .wrapping_add(u128::from(self.count.fetch_add(1, Ordering::Relaxed))),
+        )
     }
 }
 
@@ -160,11 +166,20 @@ impl Keys {
         options: &WriteOptions,
     ) -> Result<Vec<NodeId>, NodeError> {
         let owners = owners_of(view, bucket, key);
-        if bucket.definition.kind.is_strong() && options.w.is_some_and(|w| w != bucket.definition.w) {
-            let reason = "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
+        if bucket.definition.kind.is_strong() && options.w.is_some_and(|w| w != bucket.definition.w)
+        {
+            let reason =
+                "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
             return Err(NodeError::OutOfRange { field: "w", reason });
         }
-        check_raised("w", options.w, bucket.definition.w, bucket.definition.n, owners.len()).map(|()| owners)
+        check_raised(
+            "w",
+            options.w,
+            bucket.definition.w,
+            bucket.definition.n,
+            owners.len(),
+        )
+        .map(|()| owners)
     }
 
     pub(super) async fn put_into(
@@ -179,16 +194,35 @@ impl Keys {
         let owners = Self::check_write(view, bucket, &index_key, &options)?;
         let w = options.w;
         let update = self.update_of(bucket, &index_key, action, options)?;
-        let (Done { context, stamp, acked_by }, etag, siblings) = if bucket.definition.kind.is_strong() {
+        let (
+            Done {
+                context,
+                stamp,
+                acked_by,
+            },
+            etag,
+            siblings,
+        ) = if bucket.definition.kind.is_strong() {
             let stores = update.action != Action::Delete;
             let (done, etag) = Box::pin(self.write_strong(&index_key, update)).await?;
             (done, stores.then_some(etag), None)
         } else {
-            let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(index_key.clone(), update, w) };
+            let wanted = WriteRequest {
+                may_repeat: false,
+                ..WriteRequest::new(index_key.clone(), update, w)
+            };
             let deadline = wanted.deadline;
             let counts = bucket.definition.kind == Kind::Siblings;
             let done = self.write(view, wanted).await?;
-            (done, None, if counts { Box::pin(self.count_siblings(&index_key, deadline)).await } else { None })
+            (
+                done,
+                None,
+                if counts {
+                    Box::pin(self.count_siblings(&index_key, deadline)).await
+                } else {
+                    None
+                },
+            )
         };
         Ok(Receipt {
             outcome: "ok".into(),
@@ -204,7 +238,11 @@ impl Keys {
     }
 
     /// Writes a strong key. Also returns the ETag of the new value.
-    pub async fn write_strong(&self, key: &IndexKey, update: Update) -> Result<(Done, String), NodeError> {
+    pub async fn write_strong(
+        &self,
+        key: &IndexKey,
+        update: Update,
+    ) -> Result<(Done, String), NodeError> {
         self.check_log_of(key)?;
         self.write_strong_despite_a_full_log(key, update).await
     }
@@ -214,19 +252,42 @@ impl Keys {
         key: &IndexKey,
         update: Update,
     ) -> Result<(Done, String), NodeError> {
-        let Update { action, condition, op, keyed, .. } = update;
+        let Update {
+            action,
+            condition,
+            op,
+            keyed,
+            ..
+        } = update;
         match action {
-            Action::Put { ttl_ms: Some(_), .. } => {
-                return Err(NodeError::OutOfRange { field: "ttl", reason: NO_TTL.to_owned() });
+            Action::Put {
+                ttl_ms: Some(_), ..
+            } => {
+                return Err(NodeError::OutOfRange {
+                    field: "ttl",
+                    reason: NO_TTL.to_owned(),
+                });
             }
             Action::Put { .. } | Action::Patch(_) => self.0.disk.check_space()?,
             Action::Delete => {}
         }
-        let archive = if action == Action::Delete { Box::pin(self.stored_archive(key)).await? } else { None };
+        let archive = if action == Action::Delete {
+            Box::pin(self.stored_archive(key)).await?
+        } else {
+            None
+        };
 
-        let operation = Operation::Write { action, condition, name: keyed.then_some(op) };
+        let operation = Operation::Write {
+            action,
+            condition,
+            name: keyed.then_some(op),
+        };
         let log = self.view().log_of(key.bucket());
-        let Written { dot, stamp, accepted_by } = match log {
+        let Written {
+            dot,
+            stamp,
+            accepted_by,
+        } = match log {
             Some(_) => Box::pin(self.write_and_log(key, operation)).await?,
             None => self.0.strong.write(key, operation).await?,
         };
@@ -239,23 +300,58 @@ impl Keys {
 
         let mut context = Context::new();
         context.add(dot);
-        Ok((Done { context, stamp, acked_by: accepted_by }, operation::etag(dot)))
+        Ok((
+            Done {
+                context,
+                stamp,
+                acked_by: accepted_by,
+            },
+            operation::etag(dot),
+        ))
     }
 
     /// The key and the ETag of the archive of an app's object, which holds results of its calls.
-    async fn stored_archive(&self, row: &IndexKey) -> Result<Option<(IndexKey, String)>, NodeError> {
-        let Some(key) = self.view().state.archive_of(row).map(|(_, key)| key) else { return Ok(None) };
-        Ok(self.0.strong.read(&key).await?.map(|value| (key, operation::etag(value.dot))))
+    async fn stored_archive(
+        &self,
+        row: &IndexKey,
+    ) -> Result<Option<(IndexKey, String)>, NodeError> {
+        let Some(key) = self.view().state.archive_of(row).map(|(_, key)| key) else {
+            return Ok(None);
+        };
+        Ok(self
+            .0
+            .strong
+            .read(&key)
+            .await?
+            .map(|value| (key, operation::etag(value.dot))))
     }
 
     /// Deletes the archive of a deleted row. The condition spares that of an object that has been created again.
-    async fn delete_archive(&self, row: &IndexKey, archive: (IndexKey, String)) -> Result<(), NodeError> {
+    async fn delete_archive(
+        &self,
+        row: &IndexKey,
+        archive: (IndexKey, String),
+    ) -> Result<(), NodeError> {
         let mut stored = Some(archive);
         while let Some((key, etag)) = stored {
             let condition = Condition::Matches(vec![etag]);
-            match self.0.strong.write(&key, Operation::Write { action: Action::Delete, condition, name: None }).await {
+            match self
+                .0
+                .strong
+                .write(
+                    &key,
+                    Operation::Write {
+                        action: Action::Delete,
+                        condition,
+                        name: None,
+                    },
+                )
+                .await
+            {
                 // A turn writes the archive after its response, so the last one may have done that just now.
-                Err(NodeError::Refused(Refusal::ConditionFailed)) => stored = self.stored_archive(row).await?,
+                Err(NodeError::Refused(Refusal::ConditionFailed)) => {
+                    stored = self.stored_archive(row).await?
+                }
                 done => return done.map(drop),
             }
             if self.0.strong.read(row).await?.is_some() {
@@ -266,15 +362,31 @@ impl Keys {
     }
 
     /// Reads a strong key, and returns it as an object like those of other bucket kinds.
-    pub(super) async fn read_strong(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
-        Ok(self.0.strong.read(key).await?.map(|value| Arc::new(cell::plain(value))))
+    pub(super) async fn read_strong(
+        &self,
+        key: &IndexKey,
+    ) -> Result<Option<Arc<Object>>, NodeError> {
+        Ok(self
+            .0
+            .strong
+            .read(key)
+            .await?
+            .map(|value| Arc::new(cell::plain(value))))
     }
 
     /// Stores a value in an internal bucket, which clients cannot address.
-    pub async fn put_internal(&self, view: &View, bucket: &Bucket, key: &Key, action: Action) -> Result<(), NodeError> {
+    pub async fn put_internal(
+        &self,
+        view: &View,
+        bucket: &Bucket,
+        key: &Key,
+        action: Action,
+    ) -> Result<(), NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         let update = self.update_of(bucket, &index_key, action, WriteOptions::default())?;
-        self.write(view, WriteRequest::new(index_key, update, None)).await.map(drop)
+        self.write(view, WriteRequest::new(index_key, update, None))
+            .await
+            .map(drop)
     }
 
     /// Replaces some siblings of a key in an internal bucket.
@@ -286,26 +398,48 @@ impl Keys {
         replaced: Context,
     ) -> Result<(), NodeError> {
         let view = self.view();
-        let bucket = view.state.buckets.get(bucket).ok_or(NodeError::BucketGone)?;
+        let bucket = view
+            .state
+            .buckets
+            .get(bucket)
+            .ok_or(NodeError::BucketGone)?;
         let update = Update {
             basis: Basis::Read(Some(replaced)),
             ..self.update_of(bucket, key, action, WriteOptions::default())?
         };
-        self.write(&view, WriteRequest { may_repeat: false, ..WriteRequest::new(key.clone(), update, None) })
-            .await
-            .map(drop)
+        self.write(
+            &view,
+            WriteRequest {
+                may_repeat: false,
+                ..WriteRequest::new(key.clone(), update, None)
+            },
+        )
+        .await
+        .map(drop)
     }
 
     /// Reads a value from an internal bucket.
     pub async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
-        let Some(id) = self.view().state.buckets.get(bucket).map(|bucket| bucket.id) else { return Ok(None) };
+        let Some(id) = self
+            .view()
+            .state
+            .buckets
+            .get(bucket)
+            .map(|bucket| bucket.id)
+        else {
+            return Ok(None);
+        };
         let object = self.read_key(&IndexKey::new(id, key), None).await?;
         let wall_ms = WallTime::now().as_millis();
         Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
     }
 
     /// Reads a key from a read quorum, which includes the owner `including` if one is given.
-    pub async fn read_key(&self, key: &IndexKey, including: Option<NodeId>) -> Result<Option<Arc<Object>>, NodeError> {
+    pub async fn read_key(
+        &self,
+        key: &IndexKey,
+        including: Option<NodeId>,
+    ) -> Result<Option<Arc<Object>>, NodeError> {
         if self.is_strong(key) {
             let value = Box::pin(self.0.strong.read_including(key, including.as_slice())).await?;
             return Ok(value.map(|value| Arc::new(cell::plain(value))));
@@ -313,23 +447,42 @@ impl Keys {
         if self.is_alone(self.view().assignment(key.partition())) {
             return Ok(self.0.store.read(key)?);
         }
-        self.read_object(key, Level { including, ..Level::default() }, SteadyTime::now() + OPERATION_BUDGET).await
+        self.read_object(
+            key,
+            Level {
+                including,
+                ..Level::default()
+            },
+            SteadyTime::now() + OPERATION_BUDGET,
+        )
+        .await
     }
 
     /// The number of siblings on the nearest owner, if there are several.
     async fn count_siblings(&self, key: &IndexKey, deadline: SteadyTime) -> Option<usize> {
         // The write is done, so the count is not worth a long wait.
-        let object = timeout(COUNT_BUDGET, self.read_one(key, deadline)).await.ok()?.ok()??;
+        let object = timeout(COUNT_BUDGET, self.read_one(key, deadline))
+            .await
+            .ok()?
+            .ok()??;
         Some(object.live(WallTime::now().as_millis()).count()).filter(|count| *count > 1)
     }
 
     /// Writes locally, coordinates the write, or forwards it to an owner.
-    pub(crate) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
+    pub(crate) async fn write(
+        &self,
+        view: &View,
+        mut wanted: WriteRequest,
+    ) -> Result<Done, NodeError> {
         let key = &wanted.key;
         let assignment = view.assignment(key.partition());
-        let Some(known) = view.bucket(key.bucket()) else { return Err(NodeError::BucketGone) };
+        let Some(known) = view.bucket(key.bucket()) else {
+            return Err(NodeError::BucketGone);
+        };
         if known.kind.is_strong() {
-            return Ok(Box::pin(self.write_strong(&wanted.key, wanted.update)).await?.0);
+            return Ok(Box::pin(self.write_strong(&wanted.key, wanted.update))
+                .await?
+                .0);
         }
         let me = self.me();
         let stored_here = self.is_alone(assignment);
@@ -346,14 +499,22 @@ impl Keys {
             }
             // If other nodes became owners meanwhile, the write continues below as a retry, which replicates it.
             if self.view().assignment(key.partition()).epoch == assignment.epoch {
-                return Ok(Done { context, stamp, acked_by: vec![me] });
+                return Ok(Done {
+                    context,
+                    stamp,
+                    acked_by: vec![me],
+                });
             }
             if is_once {
                 return Err(NodeError::OutcomeUnknown { acked_by: vec![me] });
             }
         }
         let can_coordinate = self.0.cluster.is_serving() && assignment.is_owner(me, known.numbers);
-        let has_other_owner = || assignment.write_owners(known.numbers).any(|owner| owner != me);
+        let has_other_owner = || {
+            assignment
+                .write_owners(known.numbers)
+                .any(|owner| owner != me)
+        };
         let written = if can_coordinate {
             let op_until_ms = wanted.update.op_until_ms;
             if !wanted.may_repeat && !stored_here {
@@ -382,7 +543,10 @@ impl Keys {
     pub fn owns(&self, key: &IndexKey) -> bool {
         let view = self.view();
         let known = view.bucket(key.bucket());
-        known.is_some_and(|known| view.assignment(key.partition()).is_owner(self.me(), known.numbers))
+        known.is_some_and(|known| {
+            view.assignment(key.partition())
+                .is_owner(self.me(), known.numbers)
+        })
     }
 
     /// Whether this node is the partition's only owner, is synced and serving, and no move is planned.
@@ -397,7 +561,8 @@ impl Keys {
     /// A tag that identifies the live values of a key, for [`Keys::put_unchanged`]. Empty if there are none.
     pub fn state_of(value: Option<&Value>) -> String {
         let some = value.filter(|value| value.object.live(value.now_ms).next().is_some());
-        some.map(|value| value.object.etag(value.now_ms)).unwrap_or_default()
+        some.map(|value| value.object.etag(value.now_ms))
+            .unwrap_or_default()
     }
 
     /// Stores or deletes only if the key's live values still match `state`, which a user saw. Otherwise it fails with
@@ -411,18 +576,39 @@ impl Keys {
         state: String,
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
-        let options = match self.0.control.view_with_bucket(bucket).await?.named(bucket)?.definition.kind {
+        let options = match self
+            .0
+            .control
+            .view_with_bucket(bucket)
+            .await?
+            .named(bucket)?
+            .definition
+            .kind
+        {
             Kind::Lww | Kind::Map => {
-                if Self::state_of(self.get(bucket, &key, ReadOptions::default()).await?.as_ref()) != state {
+                if Self::state_of(
+                    self.get(bucket, &key, ReadOptions::default())
+                        .await?
+                        .as_ref(),
+                ) != state
+                {
                     return Err(Refusal::ConditionFailed.into());
                 }
                 options
             }
-            Kind::Siblings | Kind::Strong | Kind::Register | Kind::File | Kind::Queue if state.is_empty() => {
-                WriteOptions { if_absent: true, ..options }
+            Kind::Siblings | Kind::Strong | Kind::Register | Kind::File | Kind::Queue
+                if state.is_empty() =>
+            {
+                WriteOptions {
+                    if_absent: true,
+                    ..options
+                }
             }
             Kind::Siblings | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => {
-                WriteOptions { if_match: Some(vec![state]), ..options }
+                WriteOptions {
+                    if_match: Some(vec![state]),
+                    ..options
+                }
             }
         };
         self.put(bucket, key, action, options).await
@@ -435,11 +621,16 @@ impl Keys {
         action: Action,
         options: WriteOptions,
     ) -> Result<Update, NodeError> {
-        let read = options.context.map(|text| token::decode(&self.0.context_secret, key, &text)).transpose()?;
+        let read = options
+            .context
+            .map(|text| token::decode(&self.0.context_secret, key, &text))
+            .transpose()?;
         let condition = match (options.if_absent, options.if_match) {
             (true, _) => Condition::Absent,
             (false, Some(etags)) => Condition::Matches(etags),
-            (false, None) => options.if_older_than.map_or(Condition::None, Condition::OlderThan),
+            (false, None) => options
+                .if_older_than
+                .map_or(Condition::None, Condition::OlderThan),
         };
         let action = action.living(options.ttl_ms.or(bucket.definition.ttl_ms));
         let (op, keyed, lives) = match options.idempotency {
@@ -451,12 +642,25 @@ impl Keys {
         };
         let op_until_ms = Some((SteadyTime::now() + lives).as_millis());
         let basis = read.map_or(Basis::Current, |read| Basis::Read(Some(read)));
-        Ok(Update { kind: bucket.definition.kind, action, basis, condition, op, keyed, op_until_ms })
+        Ok(Update {
+            kind: bucket.definition.kind,
+            action,
+            basis,
+            condition,
+            op,
+            keyed,
+            op_until_ms,
+        })
     }
 
     /// Reads the durable object of a key from enough owners. `None` if they hold none. The object may have no live
     /// value.
-    pub async fn get(&self, bucket: &str, key: &Key, options: ReadOptions) -> Result<Option<Value>, NodeError> {
+    pub async fn get(
+        &self,
+        bucket: &str,
+        key: &Key,
+        options: ReadOptions,
+    ) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
         let bucket = view.named(bucket)?;
         if bucket.definition.kind == Kind::Map {
@@ -468,7 +672,13 @@ impl Keys {
     /// [`Self::get`] without the strong fields of a record, which a watch does not see. Of a file it reads the row.
     pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
-        self.get_from(&view, view.of_any_kind(bucket)?, key, ReadOptions::default()).await
+        self.get_from(
+            &view,
+            view.of_any_kind(bucket)?,
+            key,
+            ReadOptions::default(),
+        )
+        .await
     }
 
     pub(super) async fn get_from(
@@ -480,8 +690,17 @@ impl Keys {
     ) -> Result<Option<Value>, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         if options.r.is_some() && !bucket.definition.kind.is_strong() {
-            let owners = view.assignment(index_key.partition()).write_owners(bucket.numbers).count();
-            check_raised("r", options.r, bucket.definition.r, bucket.definition.n, owners)?;
+            let owners = view
+                .assignment(index_key.partition())
+                .write_owners(bucket.numbers)
+                .count();
+            check_raised(
+                "r",
+                options.r,
+                bucket.definition.r,
+                bucket.definition.n,
+                owners,
+            )?;
         }
         let object = if bucket.definition.kind.is_strong() {
             Box::pin(self.read_strong(&index_key)).await?
@@ -493,11 +712,17 @@ impl Keys {
         {
             Box::pin(self.read_weak_record(&index_key)).await?
         } else {
-            let level = Level { r: options.r, all: options.consistency == Consistency::All, including: None };
+            let level = Level {
+                r: options.r,
+                all: options.consistency == Consistency::All,
+                including: None,
+            };
             let deadline = SteadyTime::now() + OPERATION_BUDGET;
             match options.consistency {
                 Consistency::Local => self.read_one(&index_key, deadline).await?,
-                Consistency::Quorum | Consistency::All => self.read_object(&index_key, level, deadline).await?,
+                Consistency::Quorum | Consistency::All => {
+                    self.read_object(&index_key, level, deadline).await?
+                }
             }
         };
         Ok(object.map(|object| self.value_of(&index_key, object)))
@@ -509,7 +734,9 @@ impl Keys {
             Some(known) if object.context.includes(&known.context) => true,
             // An absent strong key has no history to compare with.
             None => !self.is_strong(key),
-            Some(known) => self.is_strong(key) && object.top().map(|top| top.0) > known.top().map(|top| top.0),
+            Some(known) => {
+                self.is_strong(key) && object.top().map(|top| top.0) > known.top().map(|top| top.0)
+            }
         }
     }
 
@@ -518,38 +745,63 @@ impl Keys {
         let (context, unavailable) = if map::top(&object).is_some() {
             (
                 encode(&map::client_context(&object)),
-                self.view().state.schema(key.bucket()).strong.iter().cloned().collect(),
+                self.view()
+                    .state
+                    .schema(key.bucket())
+                    .strong
+                    .iter()
+                    .cloned()
+                    .collect(),
             )
         } else {
             (encode(&object.context), Vec::new())
         };
-        Value { object, context, now_ms: WallTime::now().as_millis(), unavailable }
+        Value {
+            object,
+            context,
+            now_ms: WallTime::now().as_millis(),
+            unavailable,
+        }
     }
 
     pub fn key_owners(&self, bucket: &str, key: &Key) -> Result<KeyOwners, NodeError> {
         let view = self.view();
         let bucket = view.named(bucket)?;
         let index_key = IndexKey::new(bucket.id, key);
-        Ok(KeyOwners { partition: index_key.partition(), owners: owners_of(&view, bucket, &index_key) })
+        Ok(KeyOwners {
+            partition: index_key.partition(),
+            owners: owners_of(&view, bucket, &index_key),
+        })
     }
 }
 
 fn owners_of(view: &View, bucket: &Bucket, key: &IndexKey) -> Vec<NodeId> {
-    view.assignment(key.partition()).write_owners(bucket.numbers).collect()
+    view.assignment(key.partition())
+        .write_owners(bucket.numbers)
+        .collect()
 }
 
 /// `?w=` and `?r=` may only raise the bucket's number.
-fn check_raised(field: &'static str, asked: Option<u8>, least: u8, most: u8, owners: usize) -> Result<(), NodeError> {
+fn check_raised(
+    field: &'static str,
+    asked: Option<u8>,
+    least: u8,
+    most: u8,
+    owners: usize,
+) -> Result<(), NodeError> {
     match asked {
         Some(asked) if asked < least || asked > most => Err(NodeError::OutOfRange {
             field,
-            reason: format!("{asked} is not within {least} to {most}; it may only raise the bucket's number"),
+            reason: format!(
+                "{asked} is not within {least} to {most}; it may only raise the bucket's number"
+            ),
         }),
         // With fewer than N nodes, all are owners and the bucket's number shrinks to their majority. A number above the
         // bucket's is taken literally.
-        Some(asked) if asked > least && usize::from(asked) > owners => {
-            Err(NodeError::NoQuorum { wanted: asked, owners: u8::try_from(owners).unwrap_or(u8::MAX) })
-        }
+        Some(asked) if asked > least && usize::from(asked) > owners => Err(NodeError::NoQuorum {
+            wanted: asked,
+            owners: u8::try_from(owners).unwrap_or(u8::MAX),
+        }),
         Some(_) | None => Ok(()),
     }
 }

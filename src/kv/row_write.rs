@@ -58,19 +58,29 @@ impl Comparison {
         let now_ms = WallTime::now().as_millis();
         let live: Vec<&Sibling> = old.into_iter().flat_map(|old| old.live(now_ms)).collect();
         let has_content = |sibling: &&&Sibling| match (&sibling.content, row) {
-            (Content::Value { content_type: old_type, body: old_body }, Action::Put { content_type, body, .. }) => {
-                old_type == content_type && old_body == body
-            }
+            (
+                Content::Value {
+                    content_type: old_type,
+                    body: old_body,
+                },
+                Action::Put {
+                    content_type, body, ..
+                },
+            ) => old_type == content_type && old_body == body,
             (Content::Tombstone, _) | (_, Action::Delete | Action::Patch(_)) => false,
         };
         let ends_alike = |sibling: &Sibling| match (sibling.expires_ms, row.ttl_ms()) {
-            (Some(old_ms), Some(ttl_ms)) => old_ms.abs_diff(now_ms.saturating_add(ttl_ms)) <= EXPIRY_TOLERANCE_MS,
+            (Some(old_ms), Some(ttl_ms)) => {
+                old_ms.abs_diff(now_ms.saturating_add(ttl_ms)) <= EXPIRY_TOLERANCE_MS
+            }
             (old_ms, ttl_ms) => old_ms == ttl_ms,
         };
         let (effect, must_write) = match (existing, live.iter().find(has_content)) {
             _ if live.is_empty() => (Effect::Added, true),
             (ExistingRow::Keep, _) | (ExistingRow::Beside, Some(_)) => (Effect::Unchanged, false),
-            (ExistingRow::Replace, Some(same)) if live.len() == 1 => (Effect::Unchanged, !ends_alike(same)),
+            (ExistingRow::Replace, Some(same)) if live.len() == 1 => {
+                (Effect::Unchanged, !ends_alike(same))
+            }
             (ExistingRow::Replace | ExistingRow::Beside, _) => (Effect::Changed, true),
         };
         Self { effect, must_write }
@@ -95,9 +105,18 @@ pub enum RowWrite {
     /// Nothing to wait for.
     Stored(Effect),
     /// This node was the only owner in that epoch.
-    Alone { effect: Effect, pending: Pending, epoch: u64, wanted: WriteRequest },
+    Alone {
+        effect: Effect,
+        pending: Pending,
+        epoch: u64,
+        wanted: WriteRequest,
+    },
     /// The row is in a write batch for the other owners.
-    Batched { effect: Effect, pending: PendingWrite, wanted: WriteRequest },
+    Batched {
+        effect: Effect,
+        pending: PendingWrite,
+        wanted: WriteRequest,
+    },
     /// A task reads, forwards or retries the row.
     InTask(oneshot::Receiver<Result<Effect, NodeError>>),
 }
@@ -105,17 +124,34 @@ pub enum RowWrite {
 impl RowWrite {
     /// What the row counts towards an import's bytes in flight.
     pub fn weight(&self, action: &Action) -> usize {
-        let value = if let Action::Put { body, .. } = action { body.0.len() } else { 0 };
+        let value = if let Action::Put { body, .. } = action {
+            body.0.len()
+        } else {
+            0
+        };
         // Even the largest rows share a sync with some others.
         value.min(IMPORT_BYTES_IN_FLIGHT / 8)
-            + if matches!(self, Self::InTask(_)) { IMPORT_TASK_WEIGHT } else { IMPORT_ROW_WEIGHT }
+            + if matches!(self, Self::InTask(_)) {
+                IMPORT_TASK_WEIGHT
+            } else {
+                IMPORT_ROW_WEIGHT
+            }
     }
 
     /// Blocks until the row's batch ends, and starts a retry after a transient failure.
     pub fn after_first_try(self, kv: &Keys) -> Result<Self, NodeError> {
-        let Self::Batched { effect, pending, wanted } = self else { return Ok(self) };
+        let Self::Batched {
+            effect,
+            pending,
+            wanted,
+        } = self
+        else {
+            return Ok(self);
+        };
         match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
-            Err(error) if is_transient(&error) => Ok(kv.write_row_in_task(wanted, Need::Known(effect))),
+            Err(error) if is_transient(&error) => {
+                Ok(kv.write_row_in_task(wanted, Need::Known(effect)))
+            }
             written => written.map(|_done| Self::Stored(effect)),
         }
     }
@@ -124,11 +160,17 @@ impl RowWrite {
     pub fn durable_blocking(self, kv: &Keys) -> Result<Effect, NodeError> {
         match self {
             Self::Stored(effect) => Ok(effect),
-            Self::Alone { effect, pending, epoch, wanted } => {
+            Self::Alone {
+                effect,
+                pending,
+                epoch,
+                wanted,
+            } => {
                 pending.durable_blocking()?;
                 // Nodes that became owners before it was durable need it too.
                 if kv.view().assignment(wanted.key.partition()).epoch != epoch {
-                    kv.write_row_in_task(wanted, Need::Known(effect)).durable_blocking(kv)?;
+                    kv.write_row_in_task(wanted, Need::Known(effect))
+                        .durable_blocking(kv)?;
                 }
                 Ok(effect)
             }
@@ -160,11 +202,24 @@ impl Keys {
         let view = self.view();
         let assignment = view.assignment(index_key.partition());
         if view.state.strong_fields(bucket.id).is_some() {
-            return Ok(self.write_both_in_task(WriteRequest::new(index_key, update, None), existing));
+            return Ok(
+                self.write_both_in_task(WriteRequest::new(index_key, update, None), existing)
+            );
         }
         if update.kind.is_strong() {
-            let condition = if existing == ExistingRow::Keep { Condition::Absent } else { Condition::None };
-            let wanted = WriteRequest::new(index_key, Update { condition, ..update }, None);
+            let condition = if existing == ExistingRow::Keep {
+                Condition::Absent
+            } else {
+                Condition::None
+            };
+            let wanted = WriteRequest::new(
+                index_key,
+                Update {
+                    condition,
+                    ..update
+                },
+                None,
+            );
             return Ok(self.write_row_in_task(wanted, Need::AskOwners(existing)));
         }
         if !self.is_alone(assignment) {
@@ -176,11 +231,23 @@ impl Keys {
             written.set(comparison.effect);
             !comparison.must_write
         };
-        let Minted { version, pending } = self.mint(&view, &index_key, &update, Rule::Unless(&is_there))?;
-        let effect = if version.is_some_and(|version| !version.is_repeat) { written.get() } else { Effect::Unchanged };
+        let Minted { version, pending } =
+            self.mint(&view, &index_key, &update, Rule::Unless(&is_there))?;
+        let effect = if version.is_some_and(|version| !version.is_repeat) {
+            written.get()
+        } else {
+            Effect::Unchanged
+        };
         let epoch = assignment.epoch;
         let wanted = WriteRequest::new(index_key, update, None);
-        Ok(pending.map_or(RowWrite::Stored(effect), |pending| RowWrite::Alone { effect, pending, epoch, wanted }))
+        Ok(
+            pending.map_or(RowWrite::Stored(effect), |pending| RowWrite::Alone {
+                effect,
+                pending,
+                epoch,
+                wanted,
+            }),
+        )
     }
 
     fn row_update(&self, kind: Kind, action: Action, existing: ExistingRow) -> Update {
@@ -212,13 +279,24 @@ impl Keys {
                 !comparison.must_write
             };
             match self.start_write(wanted.clone(), Rule::Unless(&is_there)) {
-                Ok(Some(pending)) => return RowWrite::Batched { effect: effect.get(), pending, wanted },
+                Ok(Some(pending)) => {
+                    return RowWrite::Batched {
+                        effect: effect.get(),
+                        pending,
+                        wanted,
+                    };
+                }
                 Ok(None) => return self.write_row_in_task(wanted, Need::AskOwners(existing)),
                 Err(_the_task_tries_again) => {}
             }
         }
-        let here = trusts_own.then(|| self.0.store.newest(&wanted.key)).and_then(Result::ok);
-        let known = here.map(|here| compare(here.as_deref())).filter(|it| it.must_write).map(|it| it.effect);
+        let here = trusts_own
+            .then(|| self.0.store.newest(&wanted.key))
+            .and_then(Result::ok);
+        let known = here
+            .map(|here| compare(here.as_deref()))
+            .filter(|it| it.must_write)
+            .map(|it| it.effect);
         self.write_row_in_task(wanted, known.map_or(Need::AskOwners(existing), Need::Known))
     }
 
@@ -249,22 +327,41 @@ impl Keys {
         let index_key = IndexKey::new(bucket.id, key);
         let kind = bucket.definition.kind;
         in_task(async move {
-            let strong = values.first_mut().map_or(Ok(None), |first| kv.take_strong_fields(&index_key, first))?;
+            let strong = values
+                .first_mut()
+                .map_or(Ok(None), |first| kv.take_strong_fields(&index_key, first))?;
             let is_kept = existing == ExistingRow::Keep
                 && kv
                     .read_key(&index_key, None)
                     .await?
                     .is_some_and(|old| old.live(WallTime::now().as_millis()).next().is_some());
             if !is_kept {
-                kv.merge_row(index_key.clone(), kv.mint_restored(&index_key, kind, &values)?).await?;
+                kv.merge_row(
+                    index_key.clone(),
+                    kv.mint_restored(&index_key, kind, &values)?,
+                )
+                .await?;
             }
-            kv.write_strong_fields(strong, existing, if is_kept { Effect::Unchanged } else { Effect::Added }).await
+            kv.write_strong_fields(
+                strong,
+                existing,
+                if is_kept {
+                    Effect::Unchanged
+                } else {
+                    Effect::Added
+                },
+            )
+            .await
         })
     }
 
     async fn merge_row(&self, key: IndexKey, object: Object) -> Result<(), NodeError> {
         let until = SteadyTime::now() + MERGED_ROW_BUDGET;
-        let mut row = [Foreign { key, object, floor: 0 }];
+        let mut row = [Foreign {
+            key,
+            object,
+            floor: 0,
+        }];
         loop {
             self.0.disk.check_space()?;
             row[0].floor = self.0.store.floor(row[0].key.partition());
@@ -278,9 +375,15 @@ impl Keys {
     }
 
     /// Takes the strong fields out of a record. None if it has none.
-    fn take_strong_fields(&self, key: &IndexKey, record: &mut Action) -> Result<Option<StrongFields>, NodeError> {
+    fn take_strong_fields(
+        &self,
+        key: &IndexKey,
+        record: &mut Action,
+    ) -> Result<Option<StrongFields>, NodeError> {
         let view = self.view();
-        let (Some((names, strong)), Action::Put { body, .. }) = (view.state.strong_fields(key.bucket()), record) else {
+        let (Some((names, strong)), Action::Put { body, .. }) =
+            (view.state.strong_fields(key.bucket()), record)
+        else {
             return Ok(None);
         };
         let (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), names);
@@ -296,17 +399,27 @@ impl Keys {
         existing: ExistingRow,
         effect: Effect,
     ) -> Result<Effect, NodeError> {
-        let Some(StrongFields { key, patch }) = fields else { return Ok(effect) };
+        let Some(StrongFields { key, patch }) = fields else {
+            return Ok(effect);
+        };
         let there = self.read_key(&key, None).await?;
-        let old = there.as_ref().and_then(|there| Some(&*there.siblings.first()?.live(0)?.1.0));
+        let old = there
+            .as_ref()
+            .and_then(|there| Some(&*there.siblings.first()?.live(0)?.1.0));
         if old.is_some()
-            && (existing == ExistingRow::Keep || map::patch_plain(old, &patch)?.as_deref().map(str::as_bytes) == old)
+            && (existing == ExistingRow::Keep
+                || map::patch_plain(old, &patch)?.as_deref().map(str::as_bytes) == old)
         {
             return Ok(effect);
         }
         let update = self.row_update(Kind::Strong, Action::Patch(patch), existing);
-        let effect = if effect == Effect::Unchanged { Effect::Changed } else { effect };
-        self.write_row(&WriteRequest::new(key, update, None), Need::Known(effect)).await
+        let effect = if effect == Effect::Unchanged {
+            Effect::Changed
+        } else {
+            effect
+        };
+        self.write_row(&WriteRequest::new(key, update, None), Need::Known(effect))
+            .await
     }
 
     async fn write_row(&self, wanted: &WriteRequest, need: Need) -> Result<Effect, NodeError> {
@@ -323,10 +436,21 @@ impl Keys {
         };
         // The budget starts here, because the importer may reach a failed row late. The operation id stays the same.
         let until = SteadyTime::now() + OPERATION_BUDGET;
-        let update = Update { op_until_ms: Some(until.as_millis()), ..wanted.update.clone() };
+        let update = Update {
+            op_until_ms: Some(until.as_millis()),
+            ..wanted.update.clone()
+        };
         loop {
-            match self.write(&self.view(), WriteRequest::new(wanted.key.clone(), update.clone(), None)).await {
-                Err(error) if is_transient(&error) && SteadyTime::now() < until => tokio::time::sleep(ROW_PAUSE).await,
+            match self
+                .write(
+                    &self.view(),
+                    WriteRequest::new(wanted.key.clone(), update.clone(), None),
+                )
+                .await
+            {
+                Err(error) if is_transient(&error) && SteadyTime::now() < until => {
+                    tokio::time::sleep(ROW_PAUSE).await
+                }
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => return Ok(Effect::Unchanged),
                 written => return written.map(|_done| effect),
             }

@@ -51,7 +51,9 @@ fn is_same_setup(before: &State, after: &State) -> bool {
 }
 
 fn check_quorums(view: &View, nodes: &[NodeId]) -> Result<(), NodeError> {
-    view.state.visible_buckets().try_for_each(|(_, bucket)| view.check_read_quorums(bucket.id, nodes))
+    view.state
+        .visible_buckets()
+        .try_for_each(|(_, bucket)| view.check_read_quorums(bucket.id, nodes))
 }
 
 impl Keys {
@@ -59,7 +61,12 @@ impl Keys {
         let began = time::mono();
         loop {
             let view = self.view();
-            let members = view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some());
+            let members = view
+                .state
+                .members
+                .keys()
+                .copied()
+                .filter(|node| view.state.member(*node).is_some());
             let nodes: Vec<_> = members.filter(|node| self.0.cluster.is_up(*node)).collect();
             check_quorums(&view, &nodes)?;
 
@@ -73,29 +80,47 @@ impl Keys {
     async fn try_snapshot(&self, before: &View, asked: Vec<NodeId>) -> Result<Snapshot, NodeError> {
         let id = draw();
         let (in_use, dropped) = oneshot::channel();
-        worker::spawn_for_request("snapshot", self.clone().keep_alive(id, asked.clone(), dropped));
+        worker::spawn_for_request(
+            "snapshot",
+            self.clone().keep_alive(id, asked.clone(), dropped),
+        );
 
-        let frozen = self.broadcast(&asked, id, SnapshotRequest::Freeze, FREEZE_TIMEOUT).await;
-        let resumed = self.broadcast(&asked, id, SnapshotRequest::Resume, ANSWER_BUDGET).await;
+        let frozen = self
+            .broadcast(&asked, id, SnapshotRequest::Freeze, FREEZE_TIMEOUT)
+            .await;
+        let resumed = self
+            .broadcast(&asked, id, SnapshotRequest::Resume, ANSWER_BUDGET)
+            .await;
         let mut nodes: Vec<_> = frozen.iter().map(|(node, _)| *node).collect();
         nodes.retain(|node| resumed.iter().any(|(other, _)| other == node));
         check_quorums(before, &nodes)?;
 
         // Another node may already have acted on a change that this one has not seen.
         let newest = frozen.iter().map(|(_, view)| *view).max().unwrap_or(0);
-        let has_caught_up = self.0.control.wait_for_index(newest, SteadyTime::now() + ANSWER_BUDGET).await;
+        let has_caught_up = self
+            .0
+            .control
+            .wait_for_index(newest, SteadyTime::now() + ANSWER_BUDGET)
+            .await;
         let view = self.view();
         if !has_caught_up || !is_same_setup(&before.state, &view.state) {
             return Err(NodeError::Busy);
         }
-        Ok(Snapshot { id, view, nodes, _in_use: in_use })
+        Ok(Snapshot {
+            id,
+            view,
+            nodes,
+            _in_use: in_use,
+        })
     }
 
     async fn keep_alive(self, id: u64, nodes: Vec<NodeId>, mut dropped: oneshot::Receiver<()>) {
         while timeout(KEEP_ALIVE_EVERY, &mut dropped).await.is_err() {
-            self.broadcast(&nodes, id, SnapshotRequest::KeepAlive, ANSWER_BUDGET).await;
+            self.broadcast(&nodes, id, SnapshotRequest::KeepAlive, ANSWER_BUDGET)
+                .await;
         }
-        self.broadcast(&nodes, id, SnapshotRequest::Release, ANSWER_BUDGET).await;
+        self.broadcast(&nodes, id, SnapshotRequest::Release, ANSWER_BUDGET)
+            .await;
     }
 
     /// Returns the nodes that have carried the request out, each with the index of its view.
@@ -110,15 +135,26 @@ impl Keys {
         let request = &request;
         let send = |node| async move {
             let (response, view) = if node == self.me() {
-                (timeout(within, self.handle_snapshot_request(id, request.clone())).await.ok()?, 0)
+                (
+                    timeout(within, self.handle_snapshot_request(id, request.clone()))
+                        .await
+                        .ok()?,
+                    0,
+                )
             } else {
-                let body = cluster.frame(Request::Snapshot(id, request.clone()), within).encode();
+                let body = cluster
+                    .frame(Request::Snapshot(id, request.clone()), within)
+                    .encode();
                 let frame = cluster.ask(node, Lane::Requests, body, within).await.ok()?;
                 (frame.response, frame.view)
             };
             matches!(response, Response::Received).then_some((node, view))
         };
-        join_all(nodes.iter().copied().map(send)).await.into_iter().flatten().collect()
+        join_all(nodes.iter().copied().map(send))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     pub async fn handle_snapshot_request(&self, id: u64, request: SnapshotRequest) -> Response {
@@ -126,7 +162,9 @@ impl Keys {
         let is_done = match request {
             // After a pause of this process the coordinator has gone on without it.
             SnapshotRequest::Freeze => {
-                self.0.cluster.is_serving() && !pulse::just_stood_still() && local.freeze(id).await.is_ok()
+                self.0.cluster.is_serving()
+                    && !pulse::just_stood_still()
+                    && local.freeze(id).await.is_ok()
             }
             SnapshotRequest::Resume => self.0.store.journal().resume(id),
             SnapshotRequest::Rows(request) => match local.get(id) {
@@ -139,6 +177,10 @@ impl Keys {
                 true
             }
         };
-        if is_done { Response::Received } else { Response::Refused(Why::NotYet) }
+        if is_done {
+            Response::Received
+        } else {
+            Response::Refused(Why::NotYet)
+        }
     }
 }

@@ -106,8 +106,10 @@ pub struct Written {
 fn rules_of(view: &View, key: &IndexKey) -> Option<(Rules, u64)> {
     let numbers = view.bucket(key.bucket())?.numbers;
     let assignment = view.assignment(key.partition());
-    let rules =
-        Rules { writes: assignment.writes(numbers).map(rule).collect(), reads: rule(assignment.reads(numbers)) };
+    let rules = Rules {
+        writes: assignment.writes(numbers).map(rule).collect(),
+        reads: rule(assignment.reads(numbers)),
+    };
     Some((rules, assignment.epoch))
 }
 
@@ -141,15 +143,25 @@ impl Strong {
 
     /// Like [`Self::read`], but also decides every earlier proposal, so that none takes effect later. That costs a
     /// proposal, because a read in one round misses a write that is still in the network or waiting for a disk.
-    pub async fn read_settled(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
+    pub async fn read_settled(
+        self: &Arc<Self>,
+        key: &IndexKey,
+    ) -> Result<Option<Sibling>, NodeError> {
         self.read_by_proposal(key, SteadyTime::now()).await
     }
 
     /// Like [`Self::read_settled`], but the owner that made the key's last proposal needs only a majority. No other node
     /// can have skipped a first round since then, and its own proposals show in its replica or its cache.
-    pub async fn read_settled_as_writer(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
-        let is_own = |cell: Option<&Object>| cell.is_none() || cell::ballots(cell).1.dot.actor == self.store.actor();
-        if self.local_cell(key).is_some_and(|local| is_own(local.as_deref()))
+    pub async fn read_settled_as_writer(
+        self: &Arc<Self>,
+        key: &IndexKey,
+    ) -> Result<Option<Sibling>, NodeError> {
+        let is_own = |cell: Option<&Object>| {
+            cell.is_none() || cell::ballots(cell).1.dot.actor == self.store.actor()
+        };
+        if self
+            .local_cell(key)
+            .is_some_and(|local| is_own(local.as_deref()))
             && !self.promises.is_spent(key)
             && let Verdict::Chosen(chosen) = self.fast_read(key, &[self.cluster.who.node]).await?
             && is_own(chosen.as_deref())
@@ -162,13 +174,22 @@ impl Strong {
     /// The newest value in this node's replica, which may be stale or may never be chosen. The outer `None` means that
     /// this node has no readable replica.
     pub fn read_local(&self, key: &IndexKey) -> Option<Option<Sibling>> {
-        Some(self.local_cell(key)?.as_deref().and_then(cell::value).cloned())
+        Some(
+            self.local_cell(key)?
+                .as_deref()
+                .and_then(cell::value)
+                .cloned(),
+        )
     }
 
     fn local_cell(&self, key: &IndexKey) -> Option<Option<Arc<Object>>> {
         let view = self.control.view();
         let numbers = view.bucket(key.bucket())?.numbers;
-        if !self.cluster.is_serving() || !view.assignment(key.partition()).is_owner(self.cluster.who.node, numbers) {
+        if !self.cluster.is_serving()
+            || !view
+                .assignment(key.partition())
+                .is_owner(self.cluster.who.node, numbers)
+        {
             return None;
         }
         self.store.newest(key).ok()
@@ -203,16 +224,30 @@ impl Strong {
         }
     }
 
-    pub async fn write(self: &Arc<Self>, key: &IndexKey, operation: Operation) -> Result<Written, NodeError> {
+    pub async fn write(
+        self: &Arc<Self>,
+        key: &IndexKey,
+        operation: Operation,
+    ) -> Result<Written, NodeError> {
         let began = SteadyTime::now();
         let _room = match &operation {
-            Operation::Write { action: Action::Put { body, .. }, .. } if body.0.len() >= LARGE_BYTES_MIN => {
+            Operation::Write {
+                action: Action::Put { body, .. },
+                ..
+            } if body.0.len() >= LARGE_BYTES_MIN => {
                 Some(Box::pin(self.room(key, body.0.len(), began)).await?)
             }
-            Operation::Write { .. } | Operation::Read | Operation::Trim(_) | Operation::Queue(_) => None,
+            Operation::Write { .. }
+            | Operation::Read
+            | Operation::Trim(_)
+            | Operation::Queue(_) => None,
         };
         match self.decide(key, operation, began).await? {
-            (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written { dot, stamp, accepted_by }),
+            (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written {
+                dot,
+                stamp,
+                accepted_by,
+            }),
             (Outcome::Refused(refusal, _), _) => Err(refusal.into()),
             (Outcome::OutboxFull, _) => Err(NodeError::OutboxFull),
             _ => Err(NodeError::Unknown),
@@ -225,17 +260,31 @@ impl Strong {
         let assignment = view.assignment(key.partition());
 
         // Only a serving owner knows the stamps that were purged. A ballot below them would leave a retry's outcome unknown.
-        let is_owner =
-            view.bucket(key.bucket()).is_some_and(|it| assignment.is_owner(self.cluster.who.node, it.numbers));
+        let is_owner = view
+            .bucket(key.bucket())
+            .is_some_and(|it| assignment.is_owner(self.cluster.who.node, it.numbers));
         if is_owner && self.cluster.is_serving() {
             let basis = (assignment.epoch, self.store.floor(key.partition()));
-            self.promises.insert(key, CachedPromise { promise: Promise::of_unused_key(basis), cell: None });
+            self.promises.insert(
+                key,
+                CachedPromise {
+                    promise: Promise::of_unused_key(basis),
+                    cell: None,
+                },
+            );
         }
     }
 
     /// Takes a step of a queue.
-    pub async fn step(self: &Arc<Self>, key: &IndexKey, step: step::Step) -> Result<step::Reply, NodeError> {
-        match self.decide(key, Operation::Queue(Box::new(step)), SteadyTime::now()).await? {
+    pub async fn step(
+        self: &Arc<Self>,
+        key: &IndexKey,
+        step: step::Step,
+    ) -> Result<step::Reply, NodeError> {
+        match self
+            .decide(key, Operation::Queue(Box::new(step)), SteadyTime::now())
+            .await?
+        {
             (Outcome::Stepped { reply, .. }, _) => Ok(*reply),
             _ => Err(NodeError::Unknown),
         }
@@ -251,16 +300,31 @@ impl Strong {
         }
     }
 
-    pub(crate) async fn trim(self: &Arc<Self>, key: &IndexKey, trim: Trim) -> Result<Vec<Sibling>, NodeError> {
-        match self.decide(key, Operation::Trim(trim), SteadyTime::now()).await? {
+    pub(crate) async fn trim(
+        self: &Arc<Self>,
+        key: &IndexKey,
+        trim: Trim,
+    ) -> Result<Vec<Sibling>, NodeError> {
+        match self
+            .decide(key, Operation::Trim(trim), SteadyTime::now())
+            .await?
+        {
             (Outcome::Outbox(versions), _) => Ok(versions),
             _ => Err(NodeError::Unknown),
         }
     }
 
     /// Queues behind other large values, but leaves a third of the request's time for the proposal.
-    async fn room(&self, key: &IndexKey, bytes: usize, began: SteadyTime) -> Result<SemaphorePermit<'_>, NodeError> {
-        let mut turn = pin!(self.large.acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0)));
+    async fn room(
+        &self,
+        key: &IndexKey,
+        bytes: usize,
+        began: SteadyTime,
+    ) -> Result<SemaphorePermit<'_>, NodeError> {
+        let mut turn = pin!(
+            self.large
+                .acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0))
+        );
         loop {
             if let Ok(permit) = timeout(CHECK_EVERY, &mut turn).await {
                 return permit.map_err(|_closed| NodeError::Stopping);
@@ -280,7 +344,8 @@ impl Strong {
         let (rules, epoch) = rules_of(&self.control.view(), key).ok_or(NodeError::BucketGone)?;
         let me = self.cluster.who.node;
         let owners = rules.owners();
-        let mut core = FastRead::new(rules, SteadyTime::now().as_millis()).including(included.into());
+        let mut core =
+            FastRead::new(rules, SteadyTime::now().as_millis()).including(included.into());
         let mut known = None;
         if owners.contains(&me) {
             let verdict = match self.acceptor.look_here(key, epoch) {
@@ -288,20 +353,38 @@ impl Strong {
                     known = own.clone().filter(|own| cell::settled(Some(own)).is_some());
                     core.holds(me, own, SteadyTime::now().as_millis())
                 }
-                Err(damaged @ NodeError::Corrupt { .. }) if owners.len() == 1 => return Err(damaged),
+                Err(damaged @ NodeError::Corrupt { .. }) if owners.len() == 1 => {
+                    return Err(damaged);
+                }
                 Err(_) => core.fails(me, SteadyTime::now().as_millis()),
             };
             if let Some(verdict) = verdict {
                 return Ok(verdict);
             }
         }
-        let step = Step::Look { known: known.as_deref().and_then(|own| cell::settled(Some(own))) };
-        let question = Question { key: WireKey::from(key), epoch, floor: 0, step };
+        let step = Step::Look {
+            known: known.as_deref().and_then(|own| cell::settled(Some(own))),
+        };
+        let question = Question {
+            key: WireKey::from(key),
+            epoch,
+            floor: 0,
+            step,
+        };
         let to = owners.into_iter().filter(|owner| *owner != me).collect();
         let (back, mut replies) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
-        self.batcher.send(Letter { to, question, ballot: Ballot::ZERO, known, back });
-        while let Ok(Some(Mail::Reply(Reply { from, heard, .. }))) =
-            timeout(SteadyTime::from_millis(core.until_ms()).remaining(), replies.recv()).await
+        self.batcher.send(Letter {
+            to,
+            question,
+            ballot: Ballot::ZERO,
+            known,
+            back,
+        });
+        while let Ok(Some(Mail::Reply(Reply { from, heard, .. }))) = timeout(
+            SteadyTime::from_millis(core.until_ms()).remaining(),
+            replies.recv(),
+        )
+        .await
         {
             let verdict = if let Heard::Holds(object) = heard {
                 core.holds(from, object, SteadyTime::now().as_millis())
@@ -331,25 +414,43 @@ impl Strong {
             };
         }
         let error = match ending {
-            Some(Ending::Decided(Decided { end: End::Done(outcome), accepted_by, .. })) => {
+            Some(Ending::Decided(Decided {
+                end: End::Done(outcome),
+                accepted_by,
+                ..
+            })) => {
                 return Ok((outcome, accepted_by));
             }
-            Some(Ending::Decided(Decided { end: End::Failed, .. })) => self.why_failed(key),
+            Some(Ending::Decided(Decided {
+                end: End::Failed, ..
+            })) => self.why_failed(key),
             _ if self.control.view().bucket(key.bucket()).is_none() => NodeError::BucketGone,
-            Some(_) | None => NodeError::OutcomeUnknown { acked_by: Vec::new() },
+            Some(_) | None => NodeError::OutcomeUnknown {
+                acked_by: Vec::new(),
+            },
         };
         count(&self.counts.failures);
         Err(error)
     }
 
     fn why_failed(&self, key: &IndexKey) -> NodeError {
-        let Some((rules, _)) = rules_of(&self.control.view(), key) else { return NodeError::BucketGone };
+        let Some((rules, _)) = rules_of(&self.control.view(), key) else {
+            return NodeError::BucketGone;
+        };
         let need = rules.reads.need;
-        let reached = rules.reads.owners.iter().filter(|owner| self.reaches(**owner)).count();
+        let reached = rules
+            .reads
+            .owners
+            .iter()
+            .filter(|owner| self.reaches(**owner))
+            .count();
         match self.store.read(key) {
             Err(damaged) if rules.reads.owners == [self.cluster.who.node] => damaged.into(),
             // Reachable owners may have refused, so it is not known which of them failed.
-            Ok(_) | Err(_) => NodeError::TooFewOwners { answered: reached.min(need.saturating_sub(1)), need },
+            Ok(_) | Err(_) => NodeError::TooFewOwners {
+                answered: reached.min(need.saturating_sub(1)),
+                need,
+            },
         }
     }
 
@@ -362,16 +463,41 @@ impl Strong {
         stays: bool,
     ) -> Option<Ending> {
         let (tell, told) = oneshot::channel();
-        let ticket = Ticket { tell, began, writes: request.operation != Operation::Read };
-        queue::push(self, key, Push { ticket, request, stays });
+        let ticket = Ticket {
+            tell,
+            began,
+            writes: request.operation != Operation::Read,
+        };
+        queue::push(
+            self,
+            key,
+            Push {
+                ticket,
+                request,
+                stays,
+            },
+        );
         told.await.ok()
     }
 
-    async fn hand_over(&self, to: NodeId, key: &IndexKey, request: &Request) -> Result<Decided, NotAnswered> {
+    async fn hand_over(
+        &self,
+        to: NodeId,
+        key: &IndexKey,
+        request: &Request,
+    ) -> Result<Decided, NotAnswered> {
         count(&self.counts.hand_overs);
-        let request = message::Request::HandOver { key: WireKey::from(key), request: Box::new(request.clone()) };
-        let body =
-            self.cluster.question_at(&self.control.view(), key.partition(), 0, time::millis(CHECK_EVERY), request);
+        let request = message::Request::HandOver {
+            key: WireKey::from(key),
+            request: Box::new(request.clone()),
+        };
+        let body = self.cluster.question_at(
+            &self.control.view(),
+            key.partition(),
+            0,
+            time::millis(CHECK_EVERY),
+            request,
+        );
         let mut answer = self.cluster.ask(to, Lane::Requests, body, OPERATION_BUDGET);
         let frame = loop {
             match timeout(CHECK_EVERY, &mut answer).await {
@@ -381,7 +507,9 @@ impl Strong {
                 Err(_) => return Err(NotAnswered::Silent),
             }
         };
-        let Response::Decided(decided) = frame.response else { return Err(NotAnswered::NotSent) };
+        let Response::Decided(decided) = frame.response else {
+            return Err(NotAnswered::NotSent);
+        };
         if decided.was_crowded {
             self.note_rival(key);
         }
@@ -390,16 +518,22 @@ impl Strong {
 
     /// Proposes a request of another node.
     pub async fn take_over(self: &Arc<Self>, key: &WireKey, request: Request) -> Response {
-        let lacks_time = matches!(request.operation, Operation::Queue(_)) && self.cluster.time().is_none();
+        let lacks_time =
+            matches!(request.operation, Operation::Queue(_)) && self.cluster.time().is_none();
         // After a pause of this process the sender has given up, and its client may have written again.
-        let Some(key) = key.get().filter(|_| !pulse::just_stood_still() && !lacks_time) else {
+        let Some(key) = key
+            .get()
+            .filter(|_| !pulse::just_stood_still() && !lacks_time)
+        else {
             return Response::Refused(Why::NotYet);
         };
         let decided = match self.enqueue(&key, request, SteadyTime::now(), true).await {
             Some(Ending::Decided(decided)) => decided,
-            Some(Ending::HandOver(..)) | None => {
-                Decided { end: End::Unknown, accepted_by: Vec::new(), was_crowded: false }
-            }
+            Some(Ending::HandOver(..)) | None => Decided {
+                end: End::Unknown,
+                accepted_by: Vec::new(),
+                was_crowded: false,
+            },
         };
         Response::Decided(Box::new(decided))
     }
@@ -416,16 +550,24 @@ impl Strong {
 
     pub fn reaches(&self, node: NodeId) -> bool {
         node == self.cluster.who.node
-            || self.cluster.wire().and_then(|wire| wire.heard_ago(node)).is_some_and(|ago| ago < HEARD_WITHIN)
+            || self
+                .cluster
+                .wire()
+                .and_then(|wire| wire.heard_ago(node))
+                .is_some_and(|ago| ago < HEARD_WITHIN)
     }
 
     fn reaches_majority(&self, key: &IndexKey, without: &[NodeId]) -> bool {
-        rules_of(&self.control.view(), key).is_some_and(|(rules, _)| self.reaches_quorums(&rules, without))
+        rules_of(&self.control.view(), key)
+            .is_some_and(|(rules, _)| self.reaches_quorums(&rules, without))
     }
 
     fn reaches_quorums(&self, rules: &Rules, without: &[NodeId]) -> bool {
         // An owner that is heard but cannot be called is not merely slow, as behind a firewall that blocks one direction.
-        let is_down = |node| node != self.cluster.who.node && self.cluster.wire().is_none_or(|wire| wire.is_down(node));
+        let is_down = |node| {
+            node != self.cluster.who.node
+                && self.cluster.wire().is_none_or(|wire| wire.is_down(node))
+        };
         let mut owners = rules.owners();
         owners.retain(|owner| self.reaches(*owner) && !is_down(*owner) && !without.contains(owner));
         rules.can_read(&owners)
@@ -434,23 +576,37 @@ impl Strong {
     /// The node that proposes for a contended key, and runs its calls and timers. `None` if this node does.
     pub fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
         let me = self.cluster.who.node;
-        self.responsive_owners(key).first().copied().filter(|first| *first != me)
+        self.responsive_owners(key)
+            .first()
+            .copied()
+            .filter(|first| *first != me)
     }
 
     /// The owners that would respond to this node at once, in the order in which they take work.
     pub fn responsive_owners(&self, key: &IndexKey) -> Vec<NodeId> {
-        let Some((rules, _)) = rules_of(&self.control.view(), key) else { return Vec::new() };
+        let Some((rules, _)) = rules_of(&self.control.view(), key) else {
+            return Vec::new();
+        };
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.who.node;
-        let is_up = |node| peer_status.get(&node).is_some_and(|peer| peer.status == Status::Up);
+        let is_up = |node| {
+            peer_status
+                .get(&node)
+                .is_some_and(|peer| peer.status == Status::Up)
+        };
 
         let mut owners = rules.reads.owners;
-        owners.retain(|node| *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node)));
+        owners.retain(|node| {
+            *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node))
+        });
         self.cluster.by_fitness(owners)
     }
 
     fn is_contended(&self, key: &IndexKey) -> bool {
-        self.contended.lock().get(key).is_some_and(|until| *until > SteadyTime::now())
+        self.contended
+            .lock()
+            .get(key)
+            .is_some_and(|until| *until > SteadyTime::now())
     }
 
     fn note_rival(&self, key: &IndexKey) {
@@ -465,19 +621,45 @@ impl Strong {
 
 impl Subsystem for Strong {
     fn gauges(&self) -> Vec<Gauge> {
-        let Counts { proposals, prepares, rejections, hand_overs, failures } = &self.counts;
+        let Counts {
+            proposals,
+            prepares,
+            rejections,
+            hand_overs,
+            failures,
+        } = &self.counts;
         [
-            ("ringfort_strong_proposals_total", "Proposals for strong keys.", proposals),
-            ("ringfort_strong_prepares_total", "Proposals that needed two rounds instead of one.", prepares),
-            ("ringfort_strong_rejections_total", "Votes against a proposal, because another came later.", rejections),
+            (
+                "ringfort_strong_proposals_total",
+                "Proposals for strong keys.",
+                proposals,
+            ),
+            (
+                "ringfort_strong_prepares_total",
+                "Proposals that needed two rounds instead of one.",
+                prepares,
+            ),
+            (
+                "ringfort_strong_rejections_total",
+                "Votes against a proposal, because another came later.",
+                rejections,
+            ),
             (
                 "ringfort_strong_hand_overs_total",
                 "Requests that went to the first owner of a contended key.",
                 hand_overs,
             ),
-            ("ringfort_strong_failures_total", "Requests for strong keys that found no majority in time.", failures),
+            (
+                "ringfort_strong_failures_total",
+                "Requests for strong keys that found no majority in time.",
+                failures,
+            ),
         ]
-        .map(|(name, help, value)| Gauge { name, help, value: value.load(Ordering::Relaxed) })
+        .map(|(name, help, value)| Gauge {
+            name,
+            help,
+            value: value.load(Ordering::Relaxed),
+        })
         .into()
     }
 }

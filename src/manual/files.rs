@@ -31,34 +31,100 @@ struct Internals;
 /// Pages outside the four folders.
 static OTHER_PAGES: [(&str, &str); 7] = [
     ("docs/README.md", include_str!("../../docs/README.md")),
-    ("docs/examples/metering/README.md", include_str!("../../docs/examples/metering/README.md")),
-    ("docs/examples/lockers/README.md", include_str!("../../docs/examples/lockers/README.md")),
-    ("docs/examples/chat/README.md", include_str!("../../docs/examples/chat/README.md")),
-    ("clients/python/README.md", include_str!("../../clients/python/README.md")),
-    ("clients/js/README.md", include_str!("../../clients/js/README.md")),
+    (
+        "docs/examples/metering/README.md",
+        include_str!("../../docs/examples/metering/README.md"),
+    ),
+    (
+        "docs/examples/lockers/README.md",
+        include_str!("../../docs/examples/lockers/README.md"),
+    ),
+    (
+        "docs/examples/chat/README.md",
+        include_str!("../../docs/examples/chat/README.md"),
+    ),
+    (
+        "clients/python/README.md",
+        include_str!("../../clients/python/README.md"),
+    ),
+    (
+        "clients/js/README.md",
+        include_str!("../../clients/js/README.md"),
+    ),
     ("CHANGELOG.md", include_str!("../../CHANGELOG.md")),
 ];
 
 /// The examples that pages link to, by address. They are listed one by one because people run them in their folder,
 /// and what a run leaves there must not get into the binary.
 static EXAMPLES: [(&str, &str); 17] = [
-    ("examples/gateway.py", include_str!("../../docs/examples/gateway.py")),
-    ("examples/sink_receiver.py", include_str!("../../docs/examples/sink_receiver.py")),
-    ("examples/metering/app/app.js", include_str!("../../docs/examples/metering/app/app.js")),
-    ("examples/metering/app/app.toml", include_str!("../../docs/examples/metering/app/app.toml")),
-    ("examples/metering/meters.py", include_str!("../../docs/examples/metering/meters.py")),
-    ("examples/metering/office.py", include_str!("../../docs/examples/metering/office.py")),
-    ("examples/metering/setup", include_str!("../../docs/examples/metering/setup")),
-    ("examples/lockers/app/app.js", include_str!("../../docs/examples/lockers/app/app.js")),
-    ("examples/lockers/app/app.toml", include_str!("../../docs/examples/lockers/app/app.toml")),
-    ("examples/lockers/locker.py", include_str!("../../docs/examples/lockers/locker.py")),
-    ("examples/lockers/office.py", include_str!("../../docs/examples/lockers/office.py")),
-    ("examples/lockers/setup", include_str!("../../docs/examples/lockers/setup")),
-    ("examples/chat/app.js", include_str!("../../docs/examples/chat/app.js")),
-    ("examples/chat/app.toml", include_str!("../../docs/examples/chat/app.toml")),
-    ("examples/chat/pages/widget/connection.js", include_str!("../../docs/examples/chat/pages/widget/connection.js")),
-    ("examples/hub/app.js", include_str!("../../docs/examples/hub/app.js")),
-    ("examples/hub/app.toml", include_str!("../../docs/examples/hub/app.toml")),
+    (
+        "examples/gateway.py",
+        include_str!("../../docs/examples/gateway.py"),
+    ),
+    (
+        "examples/sink_receiver.py",
+        include_str!("../../docs/examples/sink_receiver.py"),
+    ),
+    (
+        "examples/metering/app/app.js",
+        include_str!("../../docs/examples/metering/app/app.js"),
+    ),
+    (
+        "examples/metering/app/app.toml",
+        include_str!("../../docs/examples/metering/app/app.toml"),
+    ),
+    (
+        "examples/metering/meters.py",
+        include_str!("../../docs/examples/metering/meters.py"),
+    ),
+    (
+        "examples/metering/office.py",
+        include_str!("../../docs/examples/metering/office.py"),
+    ),
+    (
+        "examples/metering/setup",
+        include_str!("../../docs/examples/metering/setup"),
+    ),
+    (
+        "examples/lockers/app/app.js",
+        include_str!("../../docs/examples/lockers/app/app.js"),
+    ),
+    (
+        "examples/lockers/app/app.toml",
+        include_str!("../../docs/examples/lockers/app/app.toml"),
+    ),
+    (
+        "examples/lockers/locker.py",
+        include_str!("../../docs/examples/lockers/locker.py"),
+    ),
+    (
+        "examples/lockers/office.py",
+        include_str!("../../docs/examples/lockers/office.py"),
+    ),
+    (
+        "examples/lockers/setup",
+        include_str!("../../docs/examples/lockers/setup"),
+    ),
+    (
+        "examples/chat/app.js",
+        include_str!("../../docs/examples/chat/app.js"),
+    ),
+    (
+        "examples/chat/app.toml",
+        include_str!("../../docs/examples/chat/app.toml"),
+    ),
+    (
+        "examples/chat/pages/widget/connection.js",
+        include_str!("../../docs/examples/chat/pages/widget/connection.js"),
+    ),
+    (
+        "examples/hub/app.js",
+        include_str!("../../docs/examples/hub/app.js"),
+    ),
+    (
+        "examples/hub/app.toml",
+        include_str!("../../docs/examples/hub/app.toml"),
+    ),
 ];
 
 /// Where a link in a page leads.
@@ -75,7 +141,11 @@ pub enum Target {
 /// Each page's file and Markdown.
 pub fn pages() -> impl Iterator<Item = (Cow<'static, str>, String)> {
     let others = OTHER_PAGES.iter().map(|(file, _)| Cow::Borrowed(*file));
-    let files = Guides::iter().chain(Operation::iter()).chain(Reference::iter()).chain(Internals::iter()).chain(others);
+    let files = Guides::iter()
+        .chain(Operation::iter())
+        .chain(Reference::iter())
+        .chain(Internals::iter())
+        .chain(others);
     files.filter_map(|file| {
         let text = String::from_utf8_lossy(&markdown(&file)?).into_owned();
         Some((file, text))
@@ -88,18 +158,26 @@ fn markdown(file: &str) -> Option<Cow<'static, [u8]>> {
     }
     // An editor may have left its own files in a folder.
     file.strip_suffix(".md")?;
-    [Guides::get, Operation::get, Reference::get, Internals::get].iter().find_map(|get| Some(get(file)?.data))
+    [Guides::get, Operation::get, Reference::get, Internals::get]
+        .iter()
+        .find_map(|get| Some(get(file)?.data))
 }
 
 /// The source of the example at an address.
 pub fn example(address: &str) -> Option<&'static str> {
-    EXAMPLES.iter().find(|(known, _)| *known == address).map(|(_, source)| *source)
+    EXAMPLES
+        .iter()
+        .find(|(known, _)| *known == address)
+        .map(|(_, source)| *source)
 }
 
 /// The address of a file. A `README.md` has that of its folder.
 pub fn address(file: &str) -> String {
     let name = file.strip_prefix("docs/").unwrap_or(file);
-    let name = name.strip_suffix("README.md").or_else(|| name.strip_suffix(".md")).unwrap_or(name);
+    let name = name
+        .strip_suffix("README.md")
+        .or_else(|| name.strip_suffix(".md"))
+        .unwrap_or(name);
     name.trim_end_matches('/').to_ascii_lowercase()
 }
 
@@ -109,7 +187,11 @@ pub fn target(from: &str, link: &str) -> Target {
         return Target::Web(link.to_owned());
     }
     let (path, anchor) = link.split_at(link.find('#').unwrap_or(link.len()));
-    let file = if path.is_empty() { from.to_owned() } else { resolve(from, path) };
+    let file = if path.is_empty() {
+        from.to_owned()
+    } else {
+        resolve(from, path)
+    };
     let address = address(&file);
     if markdown(&file).is_some() || example(&address).is_some() {
         Target::Served(format!("{HOME}{address}{anchor}"))

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use rust_embed::Embed;
 
-pub const MISSING: &str = "this build has none, because `installer/bill-of-materials` did not run before it";
+pub const MISSING: &str =
+    "this build has none, because `installer/bill-of-materials` did not run before it";
 
 #[derive(Embed)]
 #[folder = "../../static/legal/"]

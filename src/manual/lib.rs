@@ -22,7 +22,9 @@ pub const HOME: &str = "/manual/";
 
 /// All pages, in the order of their addresses. So the index is the first.
 static PAGES: LazyLock<Vec<Page>> = LazyLock::new(|| {
-    let mut pages: Vec<Page> = files::pages().map(|(file, text)| markdown::render(&file, &text)).collect();
+    let mut pages: Vec<Page> = files::pages()
+        .map(|(file, text)| markdown::render(&file, &text))
+        .collect();
     pages.sort_by(|one, other| one.address.cmp(&other.address));
     pages
 });
@@ -76,7 +78,10 @@ pub fn content(visit: Visit<'_>) -> Result<Content, askama::Error> {
 /// The plain text of the section that a link such as `/manual/operation/alarms#disk` leads to, with its heading.
 pub fn section_text(link: &str) -> Option<&'static str> {
     let (address, anchor) = link.strip_prefix(HOME)?.split_once('#')?;
-    let section = page_at(address)?.sections.iter().find(|section| section.anchor == anchor)?;
+    let section = page_at(address)?
+        .sections
+        .iter()
+        .find(|section| section.anchor == anchor)?;
     Some(&section.text)
 }
 

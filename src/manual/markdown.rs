@@ -11,10 +11,17 @@ use crate::page::{Link, Page, Section};
 /// Renders the Markdown of a file.
 pub fn render(file: &str, markdown: &str) -> Page {
     let events: Vec<Event<'_>> = Parser::new_ext(markdown, Options::ENABLE_TABLES).collect();
-    let mut page = Page { address: files::address(file), html: String::new(), sections: Vec::new() };
+    let mut page = Page {
+        address: files::address(file),
+        html: String::new(),
+        sections: Vec::new(),
+    };
     for events in events.chunk_by(|_, next| !matches!(next, Event::Start(Tag::Heading { .. }))) {
         let section = section(file, events, &page.sections);
-        html::push_html(&mut page.html, rewrite(file, &section.anchor, events).into_iter());
+        html::push_html(
+            &mut page.html,
+            rewrite(file, &section.anchor, events).into_iter(),
+        );
         page.sections.push(section);
     }
     page.html.shrink_to_fit();
@@ -22,18 +29,34 @@ pub fn render(file: &str, markdown: &str) -> Page {
 }
 
 fn section(file: &str, events: &[Event<'_>], earlier: &[Section]) -> Section {
-    let level =
-        if let Some(Event::Start(Tag::Heading { level, .. })) = events.first() { *level } else { HeadingLevel::H1 };
-    let heading = plain_text(events.iter().take_while(|event| !matches!(event, Event::End(TagEnd::Heading(_)))));
+    let level = if let Some(Event::Start(Tag::Heading { level, .. })) = events.first() {
+        *level
+    } else {
+        HeadingLevel::H1
+    };
+    let heading = plain_text(
+        events
+            .iter()
+            .take_while(|event| !matches!(event, Event::End(TagEnd::Heading(_)))),
+    );
     let anchor = anchor(&heading, earlier);
     let text = plain_text(events.iter());
     let lowercase = text.to_ascii_lowercase();
-    Section { level, heading, anchor, text, lowercase, links: links(file, events) }
+    Section {
+        level,
+        heading,
+        anchor,
+        text,
+        lowercase,
+        links: links(file, events),
+    }
 }
 
 /// The anchor that GitHub gives a heading, so that one link works in the repository and here.
 fn anchor(heading: &str, earlier: &[Section]) -> String {
-    let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+    let kept = heading
+        .chars()
+        .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
     let plain = kept.collect::<String>().to_lowercase().replace(' ', "-");
     let mut anchor = plain.clone();
     let mut repeats = 0;
@@ -49,8 +72,14 @@ fn links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
     let mut rest = events.iter();
     while let Some(event) = rest.next() {
         if let Event::Start(Tag::Link { dest_url, .. }) = event {
-            let text = plain_text(rest.by_ref().take_while(|event| !matches!(event, Event::End(TagEnd::Link))));
-            links.push(Link { text, target: files::target(file, dest_url) });
+            let text = plain_text(
+                rest.by_ref()
+                    .take_while(|event| !matches!(event, Event::End(TagEnd::Link))),
+            );
+            links.push(Link {
+                text,
+                target: files::target(file, dest_url),
+            });
         }
     }
     links
@@ -60,7 +89,11 @@ fn links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
 fn plain_text<'e>(events: impl Iterator<Item = &'e Event<'e>>) -> String {
     let mut text = String::new();
     for event in events {
-        if let Event::Text(words) | Event::Code(words) | Event::Html(words) | Event::InlineHtml(words) = event {
+        if let Event::Text(words)
+        | Event::Code(words)
+        | Event::Html(words)
+        | Event::InlineHtml(words) = event
+        {
             text.push_str(words);
         } else if matches!(event, Event::End(TagEnd::TableCell)) {
             text.push_str(" · ");
@@ -80,16 +113,23 @@ fn is_inline_markup(event: &Event<'_>) -> bool {
 }
 
 /// The events of one section, with our own HTML in place of the library's where that differs.
-#[expect(clippy::wildcard_enum_match_arm, reason = "the library renders all other events")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the library renders all other events"
+)]
 fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>> {
     let raw = |html: String| Event::InlineHtml(html.into());
     let mut rewritten = Vec::with_capacity(events.len());
     let mut link_end = "";
     for event in events {
         match event {
-            Event::Text(text) | Event::Html(text) | Event::InlineHtml(text) => rewritten.push(raw(escape(text))),
+            Event::Text(text) | Event::Html(text) | Event::InlineHtml(text) => {
+                rewritten.push(raw(escape(text)))
+            }
             Event::Code(code) => rewritten.push(raw(format!("<code>{}</code>", escape(code)))),
-            Event::Start(Tag::Heading { level, .. }) => rewritten.push(raw(format!("<{level} id=\"{anchor}\">"))),
+            Event::Start(Tag::Heading { level, .. }) => {
+                rewritten.push(raw(format!("<{level} id=\"{anchor}\">")))
+            }
             Event::Start(Tag::Link { dest_url, .. }) => match files::target(file, dest_url) {
                 Target::Served(to) | Target::Web(to) => {
                     rewritten.push(raw(format!("<a href=\"{}\">", escape(&to))));
@@ -100,13 +140,20 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
             Event::End(TagEnd::Link) => rewritten.push(raw(link_end.to_owned())),
             Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => {}
             // What scrolls sideways needs the focus, or a keyboard cannot scroll it.
-            Event::Start(Tag::CodeBlock(_)) => rewritten.push(raw("<pre tabindex=\"0\"><code>".to_owned())),
+            Event::Start(Tag::CodeBlock(_)) => {
+                rewritten.push(raw("<pre tabindex=\"0\"><code>".to_owned()))
+            }
             Event::Start(Tag::Table(columns)) => {
                 rewritten.push(raw("<div class=\"scroll\" tabindex=\"0\">".to_owned()));
                 // The library aligns columns with inline styles.
-                rewritten.push(Event::Start(Tag::Table(vec![Alignment::None; columns.len()])));
+                rewritten.push(Event::Start(Tag::Table(vec![
+                    Alignment::None;
+                    columns.len()
+                ])));
             }
-            Event::End(TagEnd::Table) => rewritten.extend([event.clone(), raw("</div>".to_owned())]),
+            Event::End(TagEnd::Table) => {
+                rewritten.extend([event.clone(), raw("</div>".to_owned())])
+            }
             other => rewritten.push(other.clone()),
         }
     }
@@ -116,5 +163,8 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
 /// Unlike the library, this escapes quotes in text too. Behind a proxy the console takes each `="/` for the start of
 /// an address and rewrites it, which would change the examples.
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }

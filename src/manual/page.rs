@@ -40,6 +40,8 @@ impl Page {
 
     /// Its sections of the second level, which make up its table of contents.
     pub fn chapters(&self) -> impl Iterator<Item = &Section> {
-        self.sections.iter().filter(|section| section.level == HeadingLevel::H2)
+        self.sections
+            .iter()
+            .filter(|section| section.level == HeadingLevel::H2)
     }
 }

@@ -12,7 +12,9 @@ pub const QUERY_CHARS_MAX: usize = 100;
 /// Words of a query that count. Each costs at most one scan of the manual.
 const WORDS_MAX: usize = 8;
 /// People type whole questions, and a section need not contain these words of them.
-const FILLERS: [&str; 12] = ["a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which"];
+const FILLERS: [&str; 12] = [
+    "a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which",
+];
 /// Results that are shown. Whoever gets more adds a word.
 const HITS_MAX: usize = 30;
 /// Occurrences of a word that raise a section's rank, so that long sections do not always win.
@@ -50,21 +52,40 @@ pub struct Piece<'m> {
 /// Searches the pages.
 pub fn find<'m>(pages: &'m [Page], query: &str) -> Results<'m> {
     let query: String = query.trim_start().chars().take(QUERY_CHARS_MAX).collect();
-    let query = query.split_whitespace().take(WORDS_MAX).collect::<Vec<_>>().join(" ");
+    let query = query
+        .split_whitespace()
+        .take(WORDS_MAX)
+        .collect::<Vec<_>>()
+        .join(" ");
     let phrase = query.to_ascii_lowercase();
     // People paste words with their quotes and full stops.
-    let words = phrase.split(' ').map(|word| word.trim_matches(|c: char| !c.is_alphanumeric()));
+    let words = phrase
+        .split(' ')
+        .map(|word| word.trim_matches(|c: char| !c.is_alphanumeric()));
     let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
     if !words.iter().all(|word| FILLERS.contains(word)) {
         words.retain(|word| !FILLERS.contains(word));
     }
-    let sections = pages.iter().flat_map(|page| page.sections.iter().map(move |section| (page, section)));
-    let mut ranked: Vec<_> =
-        sections.filter_map(|(page, section)| Some((rank(page, section, &words, &phrase)?, page, section))).collect();
+    let sections = pages
+        .iter()
+        .flat_map(|page| page.sections.iter().map(move |section| (page, section)));
+    let mut ranked: Vec<_> = sections
+        .filter_map(|(page, section)| Some((rank(page, section, &words, &phrase)?, page, section)))
+        .collect();
     ranked.sort_by_key(|(rank, page, _)| (is_background(page), Reverse(*rank)));
     let best = ranked.iter().take(HITS_MAX);
-    let hits = best.map(|(_, page, section)| Hit { page, section, excerpt: excerpt(section, &words) }).collect();
-    Results { query, hits, count: ranked.len() }
+    let hits = best
+        .map(|(_, page, section)| Hit {
+            page,
+            section,
+            excerpt: excerpt(section, &words),
+        })
+        .collect();
+    Results {
+        query,
+        hits,
+        count: ranked.len(),
+    }
 }
 
 /// Most readers use or operate Ringfort, so its internals and its history come last.
@@ -76,12 +97,23 @@ fn is_background(page: &Page) -> bool {
 fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<usize> {
     let mut rank = 0;
     for word in words {
-        let occurrences = matches(&section.lowercase, word).take(OCCURRENCES_MAX).count();
+        let occurrences = matches(&section.lowercase, word)
+            .take(OCCURRENCES_MAX)
+            .count();
         if occurrences == 0 {
             return None;
         }
-        let has_word = |heading: &&str| matches(&heading.to_ascii_lowercase(), word).next().is_some();
-        rank += occurrences + BONUS * [section.heading.as_str(), page.title()].into_iter().filter(has_word).count();
+        let has_word = |heading: &&str| {
+            matches(&heading.to_ascii_lowercase(), word)
+                .next()
+                .is_some()
+        };
+        rank += occurrences
+            + BONUS
+                * [section.heading.as_str(), page.title()]
+                    .into_iter()
+                    .filter(has_word)
+                    .count();
     }
     if words.len() > 1 && section.lowercase.contains(phrase) {
         rank += BONUS * words.len();
@@ -91,7 +123,9 @@ fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<
 
 /// The offsets at which a word of the text begins with `word`.
 fn matches<'t>(text: &'t str, word: &'t str) -> impl Iterator<Item = usize> + 't {
-    text.match_indices(word).map(|(at, _)| at).filter(|at| begins_word(text, *at))
+    text.match_indices(word)
+        .map(|(at, _)| at)
+        .filter(|at| begins_word(text, *at))
 }
 
 fn begins_word(text: &str, at: usize) -> bool {
@@ -100,19 +134,42 @@ fn begins_word(text: &str, at: usize) -> bool {
 
 /// The text around the first match of the longest word, which is likely the rarest.
 fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<Piece<'m>> {
-    let text = section.text.strip_prefix(&section.heading).unwrap_or(&section.text).trim_start();
-    let lowercase = section.lowercase.split_at(section.text.len() - text.len()).1;
+    let text = section
+        .text
+        .strip_prefix(&section.heading)
+        .unwrap_or(&section.text)
+        .trim_start();
+    let lowercase = section
+        .lowercase
+        .split_at(section.text.len() - text.len())
+        .1;
     let longest = words.iter().max_by_key(|word| word.len());
-    let first = longest.and_then(|word| matches(lowercase, word).next()).unwrap_or(0);
-    let start = blank_before(text, first.saturating_sub(EXCERPT_LEAD_BYTES)).map_or(0, |blank| blank + 1);
+    let first = longest
+        .and_then(|word| matches(lowercase, word).next())
+        .unwrap_or(0);
+    let start =
+        blank_before(text, first.saturating_sub(EXCERPT_LEAD_BYTES)).map_or(0, |blank| blank + 1);
     let end = blank_after(text, start + EXCERPT_BYTES).unwrap_or(text.len());
-    let plain = |text| Piece { text, is_match: false };
+    let plain = |text| Piece {
+        text,
+        is_match: false,
+    };
     let mut pieces = Vec::from_iter((start > 0).then(|| plain("… ")));
     let mut done = start;
     for at in (start..end).filter(|at| text.is_char_boundary(*at) && begins_word(text, *at)) {
-        let found = words.iter().filter(|word| lowercase[at..end].starts_with(**word)).map(|word| word.len()).max();
+        let found = words
+            .iter()
+            .filter(|word| lowercase[at..end].starts_with(**word))
+            .map(|word| word.len())
+            .max();
         if let Some(length) = found.filter(|_| at >= done) {
-            pieces.extend([plain(&text[done..at]), Piece { text: &text[at..at + length], is_match: true }]);
+            pieces.extend([
+                plain(&text[done..at]),
+                Piece {
+                    text: &text[at..at + length],
+                    is_match: true,
+                },
+            ]);
             done = at + length;
         }
     }
@@ -126,5 +183,8 @@ fn blank_before(text: &str, at: usize) -> Option<usize> {
 }
 
 fn blank_after(text: &str, at: usize) -> Option<usize> {
-    text.bytes().skip(at).position(|byte| byte == b' ').map(|distance| at + distance)
+    text.bytes()
+        .skip(at)
+        .position(|byte| byte == b' ')
+        .map(|distance| at + distance)
 }

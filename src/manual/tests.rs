@@ -8,16 +8,28 @@ use crate::page::Page;
 use crate::{Content, HOME, PAGES, Visit, content, files, markdown, page_at, search, section_text};
 
 fn ask(path: &str, query: &str) -> Content {
-    content(Visit { path, query, here: path, theme: "dark", asset: |name| format!("/static/0/{name}") }).unwrap()
+    content(Visit {
+        path,
+        query,
+        here: path,
+        theme: "dark",
+        asset: |name| format!("/static/0/{name}"),
+    })
+    .unwrap()
 }
 
 fn html(path: &str, query: &str) -> String {
-    let Content::Page(html) = ask(path, query) else { panic!("{path} is no page") };
+    let Content::Page(html) = ask(path, query) else {
+        panic!("{path} is no page")
+    };
     html
 }
 
 fn targets(page: &Page) -> impl Iterator<Item = &Target> {
-    page.sections.iter().flat_map(|section| &section.links).map(|link| &link.target)
+    page.sections
+        .iter()
+        .flat_map(|section| &section.links)
+        .map(|link| &link.target)
 }
 
 fn repository() -> &'static Path {
@@ -34,21 +46,35 @@ fn is_dead(target: &Target) -> bool {
 
 /// The values of one attribute in a document.
 fn attributes<'h>(html: &'h str, name: &str) -> Vec<&'h str> {
-    html.split(&format!(" {name}=\"")).skip(1).map(|rest| rest.split('"').next().unwrap()).collect()
+    html.split(&format!(" {name}=\""))
+        .skip(1)
+        .map(|rest| rest.split('"').next().unwrap())
+        .collect()
 }
 
 #[test]
 fn every_link_and_anchor_resolves() {
-    let read = |file| markdown::render(file, &std::fs::read_to_string(repository().join(file)).unwrap());
+    let read = |file| {
+        markdown::render(
+            file,
+            &std::fs::read_to_string(repository().join(file)).unwrap(),
+        )
+    };
     let unserved = ["README.md", "ARCHITECTURE.md", "installer/README.md"].map(read);
-    let links = PAGES.iter().chain(&unserved).flat_map(|page| targets(page).map(|target| (page.title(), target)));
+    let links = PAGES
+        .iter()
+        .chain(&unserved)
+        .flat_map(|page| targets(page).map(|target| (page.title(), target)));
     let dead: Vec<_> = links.filter(|(_, target)| is_dead(target)).collect();
     assert!(dead.is_empty(), "{dead:#?}");
 }
 
 #[test]
 fn a_dead_link_would_be_noticed() {
-    let page = markdown::render("docs/guides/new.md", "# New\n[a](none.md) [b](start.md#none) [c](../../start.md)");
+    let page = markdown::render(
+        "docs/guides/new.md",
+        "# New\n[a](none.md) [b](start.md#none) [c](../../start.md)",
+    );
     assert_eq!(targets(&page).map(is_dead).collect::<Vec<_>>(), [true; 3]);
 }
 
@@ -67,28 +93,64 @@ fn every_page_is_in_the_index() {
     let indexes = ["", "internals/adr"].map(|address| page_at(address).unwrap());
     for page in PAGES.iter().filter(|page| !page.address.is_empty()) {
         let own = Target::Served(format!("{HOME}{}", page.address));
-        assert!(indexes.iter().any(|index| targets(index).any(|target| *target == own)), "{own:?}");
+        assert!(
+            indexes
+                .iter()
+                .any(|index| targets(index).any(|target| *target == own)),
+            "{own:?}"
+        );
     }
 }
 
 #[test]
 fn no_page_lies_outside_the_folders() {
     let entries = std::fs::read_dir(repository().join("docs")).unwrap();
-    let names: BTreeSet<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    let names: BTreeSet<_> = entries
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .collect();
     let names: Vec<_> = names.iter().filter(|name| !name.starts_with('.')).collect();
-    assert_eq!(names, ["README.md", "console.png", "examples", "guides", "internals", "operation", "reference"]);
+    assert_eq!(
+        names,
+        [
+            "README.md",
+            "console.png",
+            "examples",
+            "guides",
+            "internals",
+            "operation",
+            "reference"
+        ]
+    );
 }
 
 #[test]
 fn every_page_has_one_title_and_unique_ids_and_loads_nothing_from_outside() {
     for page in PAGES.iter() {
         let html = html(&format!("{HOME}{}", page.address), "");
-        assert!(page.html.starts_with("<h1 ") && html.matches("<h1").count() == 1, "{}", page.address);
+        assert!(
+            page.html.starts_with("<h1 ") && html.matches("<h1").count() == 1,
+            "{}",
+            page.address
+        );
         let ids = attributes(&html, "id");
-        assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len(), "{}: {ids:?}", page.address);
-        for tag in html.split('<').skip(1).map(|rest| rest.split('>').next().unwrap()) {
-            assert!(!tag.starts_with("script") && !tag.contains(" src=") && !tag.contains(" style="), "<{tag}>");
-            let is_ours = attributes(tag, "href").iter().all(|address| address.starts_with("/static/"));
+        assert_eq!(
+            ids.iter().collect::<BTreeSet<_>>().len(),
+            ids.len(),
+            "{}: {ids:?}",
+            page.address
+        );
+        for tag in html
+            .split('<')
+            .skip(1)
+            .map(|rest| rest.split('>').next().unwrap())
+        {
+            assert!(
+                !tag.starts_with("script") && !tag.contains(" src=") && !tag.contains(" style="),
+                "<{tag}>"
+            );
+            let is_ours = attributes(tag, "href")
+                .iter()
+                .all(|address| address.starts_with("/static/"));
             assert!(tag.starts_with("a ") || is_ours, "<{tag}>");
         }
     }
@@ -102,26 +164,48 @@ fn markup_that_would_load_or_run_something_becomes_text() {
     for banned in ["<script", "<img", "<a ", "</a>", "style=", "=\"/"] {
         assert!(!html.contains(banned), "{banned}: {html}");
     }
-    assert!(html.contains("a picture &lt;img src=x&gt; run source <code>a=&quot;/b&quot;</code>"), "{html}");
+    assert!(
+        html.contains("a picture &lt;img src=x&gt; run source <code>a=&quot;/b&quot;</code>"),
+        "{html}"
+    );
 }
 
 #[test]
 fn headings_get_the_anchors_that_github_gives_them() {
-    let page = markdown::render("docs/guides/new.md", "# A, b\n## The report (`--json`)\n## `log_full`\n## A b\n");
-    let anchors: Vec<_> = page.sections.iter().map(|section| &section.anchor).collect();
+    let page = markdown::render(
+        "docs/guides/new.md",
+        "# A, b\n## The report (`--json`)\n## `log_full`\n## A b\n",
+    );
+    let anchors: Vec<_> = page
+        .sections
+        .iter()
+        .map(|section| &section.anchor)
+        .collect();
     assert_eq!(anchors, ["a-b", "the-report---json", "log_full", "a-b-1"]);
 }
 
 #[test]
 fn a_path_gives_a_page_an_example_or_nothing() {
     let start = html("/manual/guides/start", "");
-    assert!(start.contains("<a href=\"/manual/guides/start\" aria-current=\"page\">"), "{start}");
-    assert!(start.contains("data-theme=\"dark\"") && start.contains("value=\"dark\" aria-pressed=\"true\""));
+    assert!(
+        start.contains("<a href=\"/manual/guides/start\" aria-current=\"page\">"),
+        "{start}"
+    );
+    assert!(
+        start.contains("data-theme=\"dark\"")
+            && start.contains("value=\"dark\" aria-pressed=\"true\"")
+    );
     assert_eq!(
         ask("/manual/examples/gateway.py", ""),
         Content::Example(files::example("examples/gateway.py").unwrap())
     );
-    for path in ["/manual/guides", "/manual/guides/start.md", "/manual/../Cargo.toml", "/manual//", "/other"] {
+    for path in [
+        "/manual/guides",
+        "/manual/guides/start.md",
+        "/manual/../Cargo.toml",
+        "/manual//",
+        "/other",
+    ] {
         std::assert_matches!(ask(path, ""), Content::NotFound(_), "{path}");
     }
 }
@@ -129,38 +213,72 @@ fn a_path_gives_a_page_an_example_or_nothing() {
 #[test]
 fn the_search_puts_the_section_about_a_subject_first() {
     for (query, link) in [
-        ("Two of three machines", "operation/cluster#two-of-three-machines-are-gone"),
-        ("How do I restore a backup?", "operation/backup#restore-a-backup"),
-        ("I forgot my password", "operation/access#a-forgotten-password"),
+        (
+            "Two of three machines",
+            "operation/cluster#two-of-three-machines-are-gone",
+        ),
+        (
+            "How do I restore a backup?",
+            "operation/backup#restore-a-backup",
+        ),
+        (
+            "I forgot my password",
+            "operation/access#a-forgotten-password",
+        ),
         ("DRAIN", "operation/cluster#draining-a-machine"),
         ("`link_flaps`.", "operation/alarms#network"),
     ] {
         let results = search::find(&PAGES, query);
         let best = &results.hits[0];
-        assert_eq!(format!("{}#{}", best.page.address, best.section.anchor), link, "{query}");
+        assert_eq!(
+            format!("{}#{}", best.page.address, best.section.anchor),
+            link,
+            "{query}"
+        );
     }
     assert!(html(HOME, "link_flaps").contains("<mark>link_flaps</mark>"));
 }
 
 #[test]
 fn the_search_needs_all_words_at_the_beginning_of_words() {
-    let pages = [markdown::render("docs/guides/new.md", "# One\nA **re**store.\n## Two\nA store, größer als ä.")];
+    let pages = [markdown::render(
+        "docs/guides/new.md",
+        "# One\nA **re**store.\n## Two\nA store, größer als ä.",
+    )];
     let count = |query| search::find(&pages, query).count;
-    assert_eq!(["a", "store", "rest", "restore größer", "größ ä", "?!", ""].map(count), [2, 1, 1, 0, 1, 0, 0]);
+    assert_eq!(
+        ["a", "store", "rest", "restore größer", "größ ä", "?!", ""].map(count),
+        [2, 1, 1, 0, 1, 0, 0]
+    );
 }
 
 #[test]
 fn the_search_escapes_the_query_and_the_excerpts() {
     let hostile = html(HOME, "\"><script>alert(1)</script>");
-    assert!(!hostile.contains("<script") && hostile.contains("No section has all"), "{hostile}");
+    assert!(
+        !hostile.contains("<script") && hostile.contains("No section has all"),
+        "{hostile}"
+    );
     let found = html(HOME, "ringfort ca ca.pem");
-    assert!(found.contains("<mark>ca</mark> &#62; <mark>ca.pem</mark>"), "{found}");
+    assert!(
+        found.contains("<mark>ca</mark> &#62; <mark>ca.pem</mark>"),
+        "{found}"
+    );
 }
 
 #[test]
 fn a_long_query_and_a_frequent_word_give_a_short_page() {
-    assert_eq!(search::find(&PAGES, &"ä".repeat(50_000)).query.chars().count(), search::QUERY_CHARS_MAX);
-    assert_eq!(search::find(&PAGES, &"a ".repeat(50_000)).query, "a a a a a a a a");
+    assert_eq!(
+        search::find(&PAGES, &"ä".repeat(50_000))
+            .query
+            .chars()
+            .count(),
+        search::QUERY_CHARS_MAX
+    );
+    assert_eq!(
+        search::find(&PAGES, &"a ".repeat(50_000)).query,
+        "a a a a a a a a"
+    );
     // Among them letters of several bytes, at whose middle no excerpt may be cut.
     for query in ["a", "the a t e", "µ", "µs ÷", "1"] {
         assert!(html(HOME, query).len() < 40_000, "{query}");

@@ -53,21 +53,43 @@ struct NotFoundView<'v> {
 }
 
 pub fn page(visit: Visit<'_>, page: &Page) -> askama::Result<String> {
-    PageView { frame: Frame::new(visit, page.title()), html: &page.html, chapters: page.chapters().collect() }.render()
+    PageView {
+        frame: Frame::new(visit, page.title()),
+        html: &page.html,
+        chapters: page.chapters().collect(),
+    }
+    .render()
 }
 
 pub fn results(visit: Visit<'_>, results: &Results<'_>) -> askama::Result<String> {
-    ResultsView { frame: Frame { query: &results.query, ..Frame::new(visit, "Search") }, results }.render()
+    ResultsView {
+        frame: Frame {
+            query: &results.query,
+            ..Frame::new(visit, "Search")
+        },
+        results,
+    }
+    .render()
 }
 
 pub fn not_found(visit: Visit<'_>) -> askama::Result<String> {
-    NotFoundView { frame: Frame::new(visit, "No such page") }.render()
+    NotFoundView {
+        frame: Frame::new(visit, "No such page"),
+    }
+    .render()
 }
 
 impl<'f> Frame<'f> {
     fn new(visit: Visit<'f>, title: &'f str) -> Self {
         let chapters = crate::page_at("").into_iter().flat_map(Page::chapters);
-        Self { visit, title, query: "", groups: chapters.map(|chapter| Group::new(chapter, visit.path)).collect() }
+        Self {
+            visit,
+            title,
+            query: "",
+            groups: chapters
+                .map(|chapter| Group::new(chapter, visit.path))
+                .collect(),
+        }
     }
 
     fn asset(&self, name: &str) -> String {
@@ -77,8 +99,14 @@ impl<'f> Frame<'f> {
 
 impl Group {
     fn new(chapter: &'static Section, current: &str) -> Self {
-        let entries = chapter.links.iter().filter_map(|link| Entry::new(link, current));
-        Self { heading: &chapter.heading, entries: entries.collect() }
+        let entries = chapter
+            .links
+            .iter()
+            .filter_map(|link| Entry::new(link, current));
+        Self {
+            heading: &chapter.heading,
+            entries: entries.collect(),
+        }
     }
 
     fn is_open(&self) -> bool {
@@ -89,8 +117,16 @@ impl Group {
 impl Entry {
     /// Only a link to a whole page is an entry. It is also the current one on the pages below it.
     fn new(link: &'static Link, current: &str) -> Option<Self> {
-        let Target::Served(path) = &link.target else { return None };
-        let is_current = current.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-        (!path.contains('#') && path != HOME).then_some(Self { name: &link.text, path, is_current })
+        let Target::Served(path) = &link.target else {
+            return None;
+        };
+        let is_current = current
+            .strip_prefix(path)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        (!path.contains('#') && path != HOME).then_some(Self {
+            name: &link.text,
+            path,
+            is_current,
+        })
     }
 }

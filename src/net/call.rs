@@ -36,7 +36,8 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let wait = if let Ok(seconds) = text(header::RETRY_AFTER)?.parse() {
         Duration::from_secs(seconds)
     } else {
-        let now = date(header::DATE).unwrap_or(UNIX_EPOCH + Duration::from_millis(WallTime::now().as_millis()));
+        let now = date(header::DATE)
+            .unwrap_or(UNIX_EPOCH + Duration::from_millis(WallTime::now().as_millis()));
         date(header::RETRY_AFTER)?.duration_since(now).ok()?
     };
     Some(wait.min(RETRY_AFTER_MAX))
@@ -48,7 +49,8 @@ pub fn is_redirect(response: &Response) -> bool {
 
 /// Resolves the `Location` of a response to a request for `from`.
 pub fn location(from: &str, response: &Response) -> Option<String> {
-    let location = std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
+    let location =
+        std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
     let mut url = Url::parse(from).ok()?.join(location).ok()?;
     url.set_fragment(None);
     Some(url.into())
@@ -99,7 +101,11 @@ pub fn is_link_local(address: &SocketAddr) -> bool {
 }
 
 fn describe_io_error(error: &io::Error) -> String {
-    if error.kind() == io::ErrorKind::TimedOut { "no answer".to_owned() } else { error.to_string() }
+    if error.kind() == io::ErrorKind::TimedOut {
+        "no answer".to_owned()
+    } else {
+        error.to_string()
+    }
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -109,37 +115,65 @@ fn is_loopback(host: &str) -> bool {
 impl Endpoint {
     /// Parses `url`, which must point to loopback or to a `HOST:PORT` in the allowlist `may_call`.
     pub fn new(url: &str, may_call: &[String]) -> Result<Self, String> {
-        const FORMAT_HINT: &str = "write it as http://127.0.0.1:8000/path, without a user or password";
+        const FORMAT_HINT: &str =
+            "write it as http://127.0.0.1:8000/path, without a user or password";
         let uri: Uri = url.parse().map_err(|_invalid| FORMAT_HINT)?;
-        let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
+        let (Some(scheme @ ("http" | "https")), Some(authority)) =
+            (uri.scheme_str(), uri.authority())
+        else {
             return Err(FORMAT_HINT.to_owned());
         };
 
         let is_tls = scheme == "https";
-        let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
+        let port = authority
+            .port_u16()
+            .unwrap_or(if is_tls { 443 } else { 80 });
         let host_port = format!("{}:{port}", authority.host());
         if ![authority.host(), &host_port].contains(&authority.as_str()) {
             return Err(FORMAT_HINT.to_owned());
         }
 
-        let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
-        if !is_loopback(&host) && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&host_port)) {
+        let host = authority
+            .host()
+            .trim_matches(['[', ']'])
+            .to_ascii_lowercase();
+        if !is_loopback(&host)
+            && !may_call
+                .iter()
+                .any(|allowed| allowed.eq_ignore_ascii_case(&host_port))
+        {
             return Err(format!(
                 "Ringfort calls only its own machine, unless its owner allows more: `may_call = [\"{host_port}\"]` \
                  in ringfort.toml, or `sudo ringfort config add may_call {host_port}`"
             ));
         }
-        Ok(Self { uri, host, port, is_tls, proxy: None })
+        Ok(Self {
+            uri,
+            host,
+            port,
+            is_tls,
+            proxy: None,
+        })
     }
 
     /// Parses a URL that an admin has configured. Like the mail relay, it needs no entry in `may_call`, but it must not
     /// be link-local.
     pub fn from_admin_url(url: &str) -> Result<Self, String> {
         let uri: Uri = url.parse().map_err(|_invalid| "the address is not a URL")?;
-        let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
+        let port = uri
+            .port_u16()
+            .unwrap_or(if uri.scheme_str() == Some("https") {
+                443
+            } else {
+                80
+            });
         let endpoint = Self::new(url, &[format!("{}:{port}", uri.host().unwrap_or_default())])?;
 
-        if endpoint.host.parse().is_ok_and(|ip| is_link_local(&SocketAddr::new(ip, port))) {
+        if endpoint
+            .host
+            .parse()
+            .is_ok_and(|ip| is_link_local(&SocketAddr::new(ip, port)))
+        {
             return Err("a link-local address is not allowed".to_owned());
         }
         Ok(endpoint)
@@ -156,7 +190,8 @@ impl Endpoint {
 
     /// The target of a redirect from this server. The error message quotes only the host and port of `url`.
     pub fn redirect_target(&self, url: &str, may_call: &[String]) -> Result<Self, String> {
-        let next = Self::new(url, may_call).map_err(|why| format!("its new address is refused: {why}"))?;
+        let next =
+            Self::new(url, may_call).map_err(|why| format!("its new address is refused: {why}"))?;
         if self.is_tls && !next.is_tls {
             return Err("its new address has no HTTPS".to_owned());
         }
@@ -177,7 +212,10 @@ impl Endpoint {
     }
 
     /// Connects, and verifies HTTPS against `authorities`. After an error the server has received no request.
-    pub async fn connect(&self, authorities: Arc<RootCertStore>) -> Result<Box<dyn Stream>, ConnectError> {
+    pub async fn connect(
+        &self,
+        authorities: Arc<RootCertStore>,
+    ) -> Result<Box<dyn Stream>, ConnectError> {
         self.connect_with_tls_name(&self.host, authorities).await
     }
 
@@ -187,7 +225,8 @@ impl Endpoint {
         name: &str,
         authorities: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
-        self.wrap_in_tls(self.connect_tcp().await?, name, authorities).await
+        self.wrap_in_tls(self.connect_tcp().await?, name, authorities)
+            .await
     }
 
     /// Like [`Self::connect`], through a tunnel on `stream`, which is connected to `proxy`. It tunnels plain HTTP too.
@@ -197,7 +236,9 @@ impl Endpoint {
         proxy: &Proxy,
         authorities: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
-        tunnel::open(&mut stream, proxy, &self.address()).await.map_err(|reason| self.proxy_error(reason))?;
+        tunnel::open(&mut stream, proxy, &self.address())
+            .await
+            .map_err(|reason| self.proxy_error(reason))?;
         self.wrap_in_tls(stream, &self.host, authorities).await
     }
 
@@ -212,28 +253,43 @@ impl Endpoint {
         }
 
         let provider = crate::tls::provider();
-        let verifier =
-            Arc::new(pinned::Verifier { authorities, algorithms: provider.signature_verification_algorithms });
+        let verifier = Arc::new(pinned::Verifier {
+            authorities,
+            algorithms: provider.signature_verification_algorithms,
+        });
         let config = ClientConfig::builder_with_provider(provider);
-        let config =
-            config.with_safe_default_protocol_versions().map_err(|error| self.io_error(io::Error::other(error)))?;
-        let config = Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
+        let config = config
+            .with_safe_default_protocol_versions()
+            .map_err(|error| self.io_error(io::Error::other(error)))?;
+        let config = Arc::new(
+            config
+                .dangerous()
+                .with_custom_certificate_verifier(verifier)
+                .with_no_client_auth(),
+        );
 
-        let name = ServerName::try_from(name.to_owned()).map_err(|error| self.io_error(io::Error::other(error)))?;
-        client::tls_handshake(stream, config, name).await.map_err(|error| self.io_error(error))
+        let name = ServerName::try_from(name.to_owned())
+            .map_err(|error| self.io_error(io::Error::other(error)))?;
+        client::tls_handshake(stream, config, name)
+            .await
+            .map_err(|error| self.io_error(error))
     }
 
     /// Opens the TCP connection. With a proxy, HTTPS gets a tunnel to the server, and plain HTTP gets a connection to
     /// the proxy itself.
     pub async fn connect_tcp(&self) -> Result<TcpStream, ConnectError> {
         if let Some(proxy) = &self.proxy {
-            let unreachable = |why: String| self.proxy_error(format!("the proxy {proxy} is not reached: {why}"));
+            let unreachable =
+                |why: String| self.proxy_error(format!("the proxy {proxy} is not reached: {why}"));
             let addresses = resolve::resolve(proxy.host.trim_matches(['[', ']']), proxy.port).await;
             let addresses = addresses.map_err(|error| unreachable(error.to_string()))?;
-            let mut stream =
-                client::connect(&addresses).await.map_err(|error| unreachable(describe_io_error(&error)))?;
+            let mut stream = client::connect(&addresses)
+                .await
+                .map_err(|error| unreachable(describe_io_error(&error)))?;
             if self.is_tls {
-                tunnel::open(&mut stream, proxy, &self.address()).await.map_err(|reason| self.proxy_error(reason))?;
+                tunnel::open(&mut stream, proxy, &self.address())
+                    .await
+                    .map_err(|reason| self.proxy_error(reason))?;
             }
             return Ok(stream);
         }
@@ -241,13 +297,20 @@ impl Endpoint {
         let mut addresses = resolve::resolve(&self.host, self.port).await?;
         addresses.retain(|address| self.may_resolve_to(address));
         if addresses.is_empty() {
-            return Err(ConnectError::LinkLocal { address: self.address() });
+            return Err(ConnectError::LinkLocal {
+                address: self.address(),
+            });
         }
-        client::connect(&addresses).await.map_err(|error| self.io_error(error))
+        client::connect(&addresses)
+            .await
+            .map_err(|error| self.io_error(error))
     }
 
     fn proxy_error(&self, reason: String) -> ConnectError {
-        ConnectError::Proxy { address: self.address(), reason }
+        ConnectError::Proxy {
+            address: self.address(),
+            reason,
+        }
     }
 
     fn io_error(&self, source: io::Error) -> ConnectError {
@@ -257,9 +320,15 @@ impl Endpoint {
                 ConnectError::UnknownIssuer { address, source }
             }
             // The library's text has the current time, so each attempt would count as another error.
-            Some(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { not_after, .. })) => {
+            Some(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext {
+                not_after,
+                ..
+            })) => {
                 let ended = ringfort_base::time::rfc3339(not_after.as_secs().saturating_mul(1000));
-                ConnectError::Io { address, source: io::Error::other(format!("its certificate expired at {ended}")) }
+                ConnectError::Io {
+                    address,
+                    source: io::Error::other(format!("its certificate expired at {ended}")),
+                }
             }
             _ if source.kind() == io::ErrorKind::TimedOut => ConnectError::Timeout { address },
             _ => ConnectError::Io { address, source },
@@ -275,7 +344,9 @@ impl Endpoint {
         headers: &[(&str, String)],
         body: Bytes,
     ) -> Result<Response, String> {
-        self.exchange(stream, method, headers, body).await.map_err(|error| error.text)
+        self.exchange(stream, method, headers, body)
+            .await
+            .map_err(|error| error.text)
     }
 
     /// Like [`Self::request`], but the error reports whether the server may have received the request.
@@ -286,11 +357,26 @@ impl Endpoint {
         headers: &[(&str, String)],
         body: Bytes,
     ) -> Result<Response, RequestError> {
-        let query = self.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let host = self.uri.authority().map_or("", |authority| authority.as_str());
+        let query = self
+            .uri
+            .query()
+            .map(|query| format!("?{query}"))
+            .unwrap_or_default();
+        let host = self
+            .uri
+            .authority()
+            .map_or("", |authority| authority.as_str());
         // Proxies allow CONNECT only to the ports of TLS, so they get a plain request with its whole URL.
-        let proxy = if self.is_tls { None } else { self.proxy.as_ref() };
-        let origin = if proxy.is_some() { format!("http://{host}") } else { String::new() };
+        let proxy = if self.is_tls {
+            None
+        } else {
+            self.proxy.as_ref()
+        };
+        let origin = if proxy.is_some() {
+            format!("http://{host}")
+        } else {
+            String::new()
+        };
 
         let mut request = Request::builder()
             .uri(format!("{origin}{}{query}", self.uri.path()))
@@ -307,14 +393,24 @@ impl Endpoint {
             request = request.header(header::CONTENT_LENGTH, body.len());
         }
         // Web application firewalls refuse a request without a `User-Agent`.
-        if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent")) {
+        if !headers
+            .iter()
+            .any(|(name, _)| name.eq_ignore_ascii_case("user-agent"))
+        {
             request = request.header(header::USER_AGENT, format!("ringfort/{}", release::own()));
         }
 
-        let failed = |text| RequestError { text, may_have_arrived: true };
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value.as_bytes()));
-        let request =
-            request.method(method).body(client::full_body(body)).map_err(|error| failed(error.to_string()))?;
+        let failed = |text| RequestError {
+            text,
+            may_have_arrived: true,
+        };
+        let request = headers.iter().fold(request, |request, (name, value)| {
+            request.header(*name, value.as_bytes())
+        });
+        let request = request
+            .method(method)
+            .body(client::full_body(body))
+            .map_err(|error| failed(error.to_string()))?;
         let sent = async { Connection::open(stream).await?.send(request).await };
         let response = sent.await.map_err(|error| failed(error.to_string()))?;
 
@@ -322,10 +418,14 @@ impl Endpoint {
         let head = &response.head;
         match &self.proxy {
             Some(proxy) if head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
-                Err(RequestError { text: tunnel::auth_required_message(proxy), may_have_arrived: false })
+                Err(RequestError {
+                    text: tunnel::auth_required_message(proxy),
+                    may_have_arrived: false,
+                })
             }
             _ if proxy.is_some() || head.headers.contains_key("x-squid-error") => {
-                proxy_error::from_headers(head.status.as_u16(), &head.headers).map_or(Ok(response), Err)
+                proxy_error::from_headers(head.status.as_u16(), &head.headers)
+                    .map_or(Ok(response), Err)
             }
             _ => Ok(response),
         }
@@ -333,7 +433,12 @@ impl Endpoint {
 
     /// Sends a HEAD, and returns the status.
     pub async fn head(&self, stream: Box<dyn Stream>) -> Result<u16, String> {
-        Ok(self.request(stream, Method::HEAD, &[], Bytes::new()).await?.head.status.as_u16())
+        Ok(self
+            .request(stream, Method::HEAD, &[], Bytes::new())
+            .await?
+            .head
+            .status
+            .as_u16())
     }
 
     /// Sends a POST without a body. Returns the status, the beginning of the response and its [`retry_after`]. After an
@@ -344,7 +449,10 @@ impl Endpoint {
         headers: &[(&str, String)],
     ) -> Result<(StatusCode, String, Option<Duration>), String> {
         let incomplete = |error: String| format!("the program sent no complete response: {error}");
-        let mut response = self.request(stream, Method::POST, headers, Bytes::new()).await.map_err(incomplete)?;
+        let mut response = self
+            .request(stream, Method::POST, headers, Bytes::new())
+            .await
+            .map_err(incomplete)?;
 
         let mut text = Vec::new();
         // Read to the end even when `text` is full, because a program may stream its progress until it has finished.
@@ -370,15 +478,25 @@ mod tests {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         for (length, is_whole) in [("", true), ("content-length: 9\r\n", false)] {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let endpoint = Endpoint::new(&format!("http://{}", listener.local_addr().unwrap()), &[]).unwrap();
+            let endpoint =
+                Endpoint::new(&format!("http://{}", listener.local_addr().unwrap()), &[]).unwrap();
             let program = async {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 // A socket with unread bytes closes with a reset.
                 stream.read_u8().await.unwrap();
-                stream.write_all(format!("HTTP/1.0 200 OK\r\n{length}\r\nfine").as_bytes()).await.unwrap();
+                stream
+                    .write_all(format!("HTTP/1.0 200 OK\r\n{length}\r\nfine").as_bytes())
+                    .await
+                    .unwrap();
             };
             let (answer, ()) = tokio::join!(
-                endpoint.post(endpoint.connect(crate::roots::store(Vec::new())).await.unwrap(), &[]),
+                endpoint.post(
+                    endpoint
+                        .connect(crate::roots::store(Vec::new()))
+                        .await
+                        .unwrap(),
+                    &[]
+                ),
                 program
             );
             assert_eq!(answer.is_ok(), is_whole, "{answer:?}");
@@ -388,24 +506,54 @@ mod tests {
     #[test]
     fn retry_after_is_seconds_or_a_date_by_the_clock_of_the_server() {
         let wait_s = |value: &str| {
-            let headers = [(DATE, "Sun, 06 Nov 1994 08:49:37 GMT"), (RETRY_AFTER, value)];
-            let headers = headers.into_iter().map(|(name, value)| (name, value.parse().unwrap())).collect();
+            let headers = [
+                (DATE, "Sun, 06 Nov 1994 08:49:37 GMT"),
+                (RETRY_AFTER, value),
+            ];
+            let headers = headers
+                .into_iter()
+                .map(|(name, value)| (name, value.parse().unwrap()))
+                .collect();
             retry_after(&headers).map(|wait| wait.as_secs())
         };
-        let values = ["20", "999999", "Sun, 06 Nov 1994 08:50:37 GMT", "Sun, 06 Nov 1994 08:00:00 GMT", "soon", "-1"];
-        assert_eq!(values.map(wait_s), [Some(20), Some(3600), Some(60), None, None, None]);
+        let values = [
+            "20",
+            "999999",
+            "Sun, 06 Nov 1994 08:50:37 GMT",
+            "Sun, 06 Nov 1994 08:00:00 GMT",
+            "soon",
+            "-1",
+        ];
+        assert_eq!(
+            values.map(wait_s),
+            [Some(20), Some(3600), Some(60), None, None, None]
+        );
     }
 
     #[test]
     fn only_loopback_and_named_hosts_are_endpoints() {
         let may_call = ["erp.example:443".to_owned()];
-        for url in ["http://127.0.0.1:8000/a?b", "http://LOCALHOST", "http://[::1]:1/", "https://ERP.example/in"] {
+        for url in [
+            "http://127.0.0.1:8000/a?b",
+            "http://LOCALHOST",
+            "http://[::1]:1/",
+            "https://ERP.example/in",
+        ] {
             assert!(Endpoint::new(url, &may_call).is_ok(), "{url}");
         }
-        let others = ["http://erp.example", "https://erp.example:444", "http://192.0.2.1", "http://localhost.example"];
-        for url in
-            others.into_iter().chain(["http://a:b@127.0.0.1", "http://127.0.0.1:99999", "ftp://127.0.0.1", "/a", ""])
-        {
+        let others = [
+            "http://erp.example",
+            "https://erp.example:444",
+            "http://192.0.2.1",
+            "http://localhost.example",
+        ];
+        for url in others.into_iter().chain([
+            "http://a:b@127.0.0.1",
+            "http://127.0.0.1:99999",
+            "ftp://127.0.0.1",
+            "/a",
+            "",
+        ]) {
             assert!(Endpoint::new(url, &may_call).is_err(), "{url}");
         }
         assert!(
@@ -413,8 +561,8 @@ mod tests {
                 && Endpoint::from_admin_url("http://[fe80::1]/b").is_err()
         );
         let named = Endpoint::new("https://erp.example", &may_call).unwrap();
-        let leads_to =
-            ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"].map(|it| named.may_resolve_to(&it.parse().unwrap()));
+        let leads_to = ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"]
+            .map(|it| named.may_resolve_to(&it.parse().unwrap()));
         assert_eq!(leads_to, [true, false, false]);
     }
 }

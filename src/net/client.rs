@@ -33,7 +33,9 @@ pub type RequestBody = BoxBody<Bytes, io::Error>;
 
 /// A request body that is completely in memory.
 pub fn full_body(bytes: impl Into<Bytes>) -> RequestBody {
-    Full::new(bytes.into()).map_err(|never| match never {}).boxed()
+    Full::new(bytes.into())
+        .map_err(|never| match never {})
+        .boxed()
 }
 
 /// Connects to the first address that accepts the connection.
@@ -58,7 +60,11 @@ pub async fn tls_handshake(
 ) -> io::Result<Box<dyn Stream>> {
     // Boxed, because the state of a handshake is large.
     let handshake = Box::pin(TlsConnector::from(config).connect(name, stream));
-    Ok(Box::new(timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_elapsed| io::ErrorKind::TimedOut)??))
+    Ok(Box::new(
+        timeout(CONNECT_TIMEOUT, handshake)
+            .await
+            .map_err(|_elapsed| io::ErrorKind::TimedOut)??,
+    ))
 }
 
 /// The task that reads and writes a connection. It ends when the connection and its last response are dropped.
@@ -79,11 +85,16 @@ pub struct Connection {
 impl Connection {
     pub async fn open(stream: Box<dyn Stream>) -> hyper::Result<Self> {
         // Some small servers recognise header names only in title case.
-        let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
+        let handshake = http1::Builder::new()
+            .title_case_headers(true)
+            .handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await?;
         // The result can be dropped, because a connection error also fails the pending request.
         let driver = task::spawn("client-connection", async move { drop(connection.await) });
-        Ok(Self { sender, driver: Arc::new(Driver(driver)) })
+        Ok(Self {
+            sender,
+            driver: Arc::new(Driver(driver)),
+        })
     }
 
     /// Sends a request and waits, without a timeout, for the response headers. The previous response must have been
@@ -91,7 +102,11 @@ impl Connection {
     pub async fn send(&mut self, request: Request<RequestBody>) -> hyper::Result<Response> {
         self.sender.ready().await?;
         let (head, body) = self.sender.send_request(request).await?.into_parts();
-        Ok(Response { head, body, _driver: Arc::clone(&self.driver) })
+        Ok(Response {
+            head,
+            body,
+            _driver: Arc::clone(&self.driver),
+        })
     }
 }
 
@@ -106,21 +121,41 @@ impl Response {
     /// Whether the body is delimited by `Content-Length` or chunked encoding. Otherwise a broken connection looks like
     /// the end of the body.
     pub fn is_delimited(&self) -> bool {
-        match self.head.headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
-            Some(codings) => codings.as_bytes().to_ascii_lowercase().ends_with(b"chunked"),
+        match self
+            .head
+            .headers
+            .get_all(header::TRANSFER_ENCODING)
+            .iter()
+            .next_back()
+        {
+            Some(codings) => codings
+                .as_bytes()
+                .to_ascii_lowercase()
+                .ends_with(b"chunked"),
             None => self.head.headers.contains_key(header::CONTENT_LENGTH),
         }
     }
 
     /// The next chunk of the body, or `None` at its end. A broken connection is always an error.
     pub async fn next_chunk_strict(&mut self) -> Result<Option<Bytes>, String> {
-        let frame = self.body.frame().await.transpose().map_err(|error| error.to_string())?;
+        let frame = self
+            .body
+            .frame()
+            .await
+            .transpose()
+            .map_err(|error| error.to_string())?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
     /// Like [`Self::next_chunk_strict`], but a broken connection just ends an undelimited body, because many servers close
     /// without a TLS `close_notify`.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
-        self.next_chunk_strict().await.or_else(|error| if self.is_delimited() { Err(error) } else { Ok(None) })
+        self.next_chunk_strict().await.or_else(|error| {
+            if self.is_delimited() {
+                Err(error)
+            } else {
+                Ok(None)
+            }
+        })
     }
 }

@@ -15,8 +15,11 @@ const SYN_RECEIVED: &str = "03";
 /// The remote addresses of half-open connections. Empty if the kernel's lists cannot be read. Blocks.
 pub fn callers() -> BTreeSet<IpAddr> {
     let lists = LISTS.into_iter().filter_map(|list| File::open(list).ok());
-    let lines =
-        lists.flat_map(|list| BufReader::new(list.take(CONNECTIONS_LIST_BYTES_MAX)).lines().map_while(Result::ok));
+    let lines = lists.flat_map(|list| {
+        BufReader::new(list.take(CONNECTIONS_LIST_BYTES_MAX))
+            .lines()
+            .map_while(Result::ok)
+    });
     lines.filter_map(|line| caller(&line)).collect()
 }
 
@@ -26,11 +29,20 @@ fn caller(line: &str) -> Option<IpAddr> {
     let mut columns = line.split_whitespace().skip(2);
     let (hex, _port) = columns.next()?.split_once(':')?;
     columns.next().filter(|state| *state == SYN_RECEIVED)?;
-    let word = |at: usize| Some(u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16).ok()?.to_ne_bytes());
+    let word = |at: usize| {
+        Some(
+            u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        )
+    };
     if hex.len() == 8 {
         return word(0).map(IpAddr::from);
     }
-    let bytes: [u8; 16] = [word(0)?, word(1)?, word(2)?, word(3)?].concat().try_into().ok()?;
+    let bytes: [u8; 16] = [word(0)?, word(1)?, word(2)?, word(3)?]
+        .concat()
+        .try_into()
+        .ok()?;
     Some(IpAddr::from(bytes).to_canonical())
 }
 
@@ -41,9 +53,18 @@ mod tests {
     #[test]
     fn only_a_half_open_connection_names_its_caller() {
         let address = Some([10, 77, 0, 2].into());
-        assert_eq!(caller("  1: 01004D0A:1CE8 02004D0A:9C40 03 00000000:00000000"), address);
-        assert_eq!(caller("  1: 0:1CE8 0000000000000000FFFF000002004D0A:9C40 03 0"), address);
-        assert_eq!(caller("  1: 01004D0A:1CE8 02004D0A:9C40 01 00000000:00000000"), None);
+        assert_eq!(
+            caller("  1: 01004D0A:1CE8 02004D0A:9C40 03 00000000:00000000"),
+            address
+        );
+        assert_eq!(
+            caller("  1: 0:1CE8 0000000000000000FFFF000002004D0A:9C40 03 0"),
+            address
+        );
+        assert_eq!(
+            caller("  1: 01004D0A:1CE8 02004D0A:9C40 01 00000000:00000000"),
+            None
+        );
         assert_eq!(caller("  sl  local_address rem_address   st"), None);
     }
 }

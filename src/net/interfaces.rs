@@ -7,7 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 const PASSING: u32 = 0x01 | 0x20 | 0x40;
 
 /// Many machines have the same address on these devices. A site without a default route needs this list.
-const CONTAINER_BRIDGES: [&str; 7] = ["cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr"];
+const CONTAINER_BRIDGES: [&str; 7] = [
+    "cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr",
+];
 
 /// Remote addresses for finding the source address. They are reserved for documentation (RFC 5737, RFC 3849).
 const FAR_4: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
@@ -16,8 +18,10 @@ const FAR_6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))
 /// The addresses at which other machines may reach this one, sorted. Excludes loopback, link-local and temporary ones.
 pub fn addresses() -> Vec<IpAddr> {
     let read = |path: &str| std::fs::read_to_string(path).ok();
-    let four = read("/proc/net/fib_trie").map(|list| ipv4(&list).map(IpAddr::from).collect::<Vec<_>>());
-    let six = read("/proc/net/if_inet6").map(|list| ipv6(&list).map(IpAddr::from).collect::<Vec<_>>());
+    let four =
+        read("/proc/net/fib_trie").map(|list| ipv4(&list).map(IpAddr::from).collect::<Vec<_>>());
+    let six =
+        read("/proc/net/if_inet6").map(|list| ipv6(&list).map(IpAddr::from).collect::<Vec<_>>());
     let mut all = four.unwrap_or_else(|| sends_from(FAR_4).into_iter().collect());
     all.extend(six.unwrap_or_else(|| sends_from(FAR_6).into_iter().collect()));
     all.sort_unstable();
@@ -28,12 +32,22 @@ pub fn addresses() -> Vec<IpAddr> {
 /// The addresses that this machine gives others, that of the default route first.
 pub fn announced(shared: &[IpAddr]) -> Vec<IpAddr> {
     let routed = Vec::from_iter([FAR_4, FAR_6].into_iter().filter_map(sends_from));
-    choose(addresses(), &routed, shared, &std::fs::read_to_string("/proc/net/route").unwrap_or_default())
+    choose(
+        addresses(),
+        &routed,
+        shared,
+        &std::fs::read_to_string("/proc/net/route").unwrap_or_default(),
+    )
 }
 
 /// Bridges of containers and shared addresses count only if the machine has no other.
 fn choose(mut all: Vec<IpAddr>, routed: &[IpAddr], shared: &[IpAddr], routes: &str) -> Vec<IpAddr> {
-    let unfitness = |ip: &IpAddr| (!routed.contains(ip) && is_of_containers(*ip, routes), shared.contains(ip));
+    let unfitness = |ip: &IpAddr| {
+        (
+            !routed.contains(ip) && is_of_containers(*ip, routes),
+            shared.contains(ip),
+        )
+    };
     let least = all.iter().map(unfitness).min();
 
     all.retain(|ip| Some(unfitness(ip)) == least);
@@ -45,15 +59,20 @@ fn choose(mut all: Vec<IpAddr>, routed: &[IpAddr], shared: &[IpAddr], routes: &s
 fn is_of_containers(ip: IpAddr, routes: &str) -> bool {
     let IpAddr::V4(ip) = ip else { return false };
     let is_bridge = |device: &str| {
-        let is_docker_network =
-            device.strip_prefix("br-").is_some_and(|id| id.len() == 12 && u64::from_str_radix(id, 16).is_ok());
-        is_docker_network || CONTAINER_BRIDGES.iter().any(|name| device.starts_with(name))
+        let is_docker_network = device
+            .strip_prefix("br-")
+            .is_some_and(|id| id.len() == 12 && u64::from_str_radix(id, 16).is_ok());
+        is_docker_network
+            || CONTAINER_BRIDGES
+                .iter()
+                .any(|name| device.starts_with(name))
     };
 
     let covers = |route: &str| {
         let mut columns = route.split_whitespace();
         columns.next().filter(|device| is_bridge(device))?;
-        let [network, mask] = [columns.next()?, columns.nth(5)?].map(|hex| u32::from_str_radix(hex, 16).ok());
+        let [network, mask] =
+            [columns.next()?, columns.nth(5)?].map(|hex| u32::from_str_radix(hex, 16).ok());
         Some(u32::from_ne_bytes(ip.octets()) & mask? == network?)
     };
     routes.lines().any(|route| covers(route) == Some(true))
@@ -61,7 +80,11 @@ fn is_of_containers(ip: IpAddr, routes: &str) -> bool {
 
 /// The source address for packets to `to`. Connecting a UDP socket selects it and sends nothing (udp(7)).
 fn sends_from(to: IpAddr) -> Option<IpAddr> {
-    let any = if to.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
+    let any = if to.is_ipv4() {
+        IpAddr::from(Ipv4Addr::UNSPECIFIED)
+    } else {
+        IpAddr::from(Ipv6Addr::UNSPECIFIED)
+    };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
     // The port does not matter.
     socket.connect(SocketAddr::new(to, 9)).ok()?;
@@ -76,7 +99,10 @@ fn sends_from(to: IpAddr) -> Option<IpAddr> {
 /// A local address is a line such as `|-- 10.0.0.5` followed by `/32 host LOCAL`.
 fn ipv4(fib_trie: &str) -> impl Iterator<Item = Ipv4Addr> {
     let lines = fib_trie.lines().map(str::trim_start);
-    let pairs = lines.clone().zip(lines.skip(1)).filter(|(_, next)| next.starts_with("/32 host LOCAL"));
+    let pairs = lines
+        .clone()
+        .zip(lines.skip(1))
+        .filter(|(_, next)| next.starts_with("/32 host LOCAL"));
     let found = pairs.filter_map(|(line, _)| line.strip_prefix("|-- ")?.parse::<Ipv4Addr>().ok());
     found.filter(|address| !address.is_loopback() && !address.is_link_local())
 }
@@ -87,7 +113,8 @@ fn ipv6(if_inet6: &str) -> impl Iterator<Item = Ipv6Addr> {
         let mut words = line.split_whitespace();
         let address = Ipv6Addr::from(u128::from_str_radix(words.next()?, 16).ok()?);
         let flags = u32::from_str_radix(words.nth(3)?, 16).ok()?;
-        let to_reach = !address.is_loopback() && !address.is_unicast_link_local() && flags & PASSING == 0;
+        let to_reach =
+            !address.is_loopback() && !address.is_unicast_link_local() && flags & PASSING == 0;
         to_reach.then_some(address)
     })
 }
@@ -98,19 +125,32 @@ mod tests {
 
     #[test]
     fn the_default_route_leads_and_bridges_and_shared_addresses_are_left_out() {
-        let all = ["10.0.0.5", "172.17.0.1", "192.168.7.10", "192.168.7.11"].map(|ip| ip.parse().unwrap());
+        let all = ["10.0.0.5", "172.17.0.1", "192.168.7.10", "192.168.7.11"]
+            .map(|ip| ip.parse().unwrap());
         let [other, docker, shared, own] = all;
         let routes = "Iface Destination\ndocker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n";
 
-        assert_eq!(choose(all.to_vec(), &[own], &[shared], routes), [own, other]);
-        assert_eq!(choose(vec![docker, shared, own], &[], &[shared], routes), [own]);
-        assert_eq!(choose(vec![shared, own], &[shared], &[shared], routes), [own]);
+        assert_eq!(
+            choose(all.to_vec(), &[own], &[shared], routes),
+            [own, other]
+        );
+        assert_eq!(
+            choose(vec![docker, shared, own], &[], &[shared], routes),
+            [own]
+        );
+        assert_eq!(
+            choose(vec![shared, own], &[shared], &[shared], routes),
+            [own]
+        );
         assert_eq!(choose(vec![docker, own], &[], &[own], routes), [own]);
     }
 
     #[test]
     fn the_address_that_is_sent_from_is_known_without_the_kernels_lists() {
-        assert_eq!(sends_from([127, 0, 0, 9].into()), Some([127, 0, 0, 1].into()));
+        assert_eq!(
+            sends_from([127, 0, 0, 9].into()),
+            Some([127, 0, 0, 1].into())
+        );
         // A machine may have no IPv6 at all.
         let six = sends_from(std::net::Ipv6Addr::LOCALHOST.into());
         assert!(six.is_none_or(|from| from.is_loopback()), "{six:?}");
@@ -119,10 +159,16 @@ mod tests {
     #[test]
     fn the_kernels_lists_are_understood() {
         let fib_trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 0.0.0.0\n        /0 universe UNICAST\n     +-- 10.0.0.0/24 2 0 2\n        |-- 10.0.0.0\n           /24 link UNICAST\n        |-- 10.0.0.5\n           /32 host LOCAL\n        |-- 10.0.0.255\n           /32 link BROADCAST\n        |-- 127.0.0.1\n           /32 host LOCAL\n        |-- 169.254.1.1\n           /32 host LOCAL\n";
-        assert_eq!(ipv4(fib_trie).map(|a| a.to_string()).collect::<Vec<_>>(), ["10.0.0.5"]);
+        assert_eq!(
+            ipv4(fib_trie).map(|a| a.to_string()).collect::<Vec<_>>(),
+            ["10.0.0.5"]
+        );
         let if_inet6 = "00000000000000000000000000000001 01 80 10 80       lo\nfe80000000000000021122fffe334455 02 40 20 80     eth0\n\
             fd000000000000000000000000000005 02 40 00 80     eth0\nfd000000000000001111222233334444 02 40 00 01     eth0\nshort\n";
-        assert_eq!(ipv6(if_inet6).map(|a| a.to_string()).collect::<Vec<_>>(), ["fd00::5"]);
+        assert_eq!(
+            ipv6(if_inet6).map(|a| a.to_string()).collect::<Vec<_>>(),
+            ["fd00::5"]
+        );
         assert_eq!((ipv4("").count(), ipv6("zz 1 2 3 4").count()), (0, 0));
     }
 }

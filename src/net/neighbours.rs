@@ -12,13 +12,15 @@ const LIST: &str = "/proc/net/arp";
 /// Whether the kernel's ARP request for this address got no reply. ARP covers only IPv4 addresses on directly attached
 /// networks.
 pub fn is_unassigned(address: IpAddr) -> bool {
-    matches!(address.to_canonical(), IpAddr::V4(_)) && is_unanswered(&read(), address.to_canonical())
+    matches!(address.to_canonical(), IpAddr::V4(_))
+        && is_unanswered(&read(), address.to_canonical())
 }
 
 /// Empty if the table cannot be read, so that no address counts as unassigned.
 fn read() -> String {
     let mut list = String::new();
-    let read = File::open(LIST).and_then(|file| file.take(NEIGHBOURS_BYTES_MAX).read_to_string(&mut list));
+    let read =
+        File::open(LIST).and_then(|file| file.take(NEIGHBOURS_BYTES_MAX).read_to_string(&mut list));
     read.map_or_else(|_| String::new(), |_| list)
 }
 

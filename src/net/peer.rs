@@ -236,7 +236,11 @@ struct Peer {
 
 impl Peers {
     /// Starts listening, with no known peers. Needs a tokio runtime.
-    pub fn start(settings: Settings, identity: &PeerIdentity, inbox: Arc<dyn Inbox>) -> io::Result<Self> {
+    pub fn start(
+        settings: Settings,
+        identity: &PeerIdentity,
+        inbox: Arc<dyn Inbox>,
+    ) -> io::Result<Self> {
         let tls = PeerTls::new(identity).map_err(io::Error::other)?;
         settings.listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(settings.listener)?;
@@ -260,7 +264,9 @@ impl Peers {
             address: listener.local_addr()?,
             changes: watch::Sender::new(0),
         });
-        shared.tasks.vital("peers", arrive::listen(Arc::clone(&shared), listener));
+        shared
+            .tasks
+            .vital("peers", arrive::listen(Arc::clone(&shared), listener));
         Ok(Self(shared))
     }
 
@@ -285,7 +291,9 @@ impl Peers {
             let mut known = peer.addresses.lock();
             if *known != addresses {
                 *known = addresses;
-                Lane::ALL.into_iter().for_each(|lane| peer.out.of(lane).redial.notify_one());
+                Lane::ALL
+                    .into_iter()
+                    .for_each(|lane| peer.out.of(lane).redial.notify_one());
             }
             return true;
         }
@@ -312,15 +320,24 @@ impl Peers {
         let peer = self.0.peers.write().remove(&node);
         if let Some(peer) = peer {
             peer.gone.send_replace(true);
-            Lane::ALL.into_iter().for_each(|lane| peer.out.of(lane).end());
+            Lane::ALL
+                .into_iter()
+                .for_each(|lane| peer.out.of(lane).end());
             self.0.changed();
         }
     }
 
     /// Makes the nodes that are not known as members prove themselves again.
     pub fn forget_unnamed(&self) {
-        let is_unnamed = |node: &NodeId| self.0.peer(*node).is_some_and(|peer| !peer.named.load(Ordering::Relaxed));
-        self.known().into_iter().filter(is_unnamed).for_each(|node| self.forget(node));
+        let is_unnamed = |node: &NodeId| {
+            self.0
+                .peer(*node)
+                .is_some_and(|peer| !peer.named.load(Ordering::Relaxed))
+        };
+        self.known()
+            .into_iter()
+            .filter(is_unnamed)
+            .for_each(|node| self.forget(node));
     }
 
     /// Sorted by id.
@@ -331,7 +348,11 @@ impl Peers {
     /// Queues a message. Delivery is not confirmed.
     pub fn send(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<(), NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
-        let dropped = peer.out.of(lane).say(body).inspect_err(|error| self.0.count_unsent(*error))?;
+        let dropped = peer
+            .out
+            .of(lane)
+            .say(body)
+            .inspect_err(|error| self.0.count_unsent(*error))?;
         self.0.count_dropped(dropped);
         Ok(())
     }
@@ -358,7 +379,11 @@ impl Peers {
 
     fn ask(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<PendingCall, NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
-        let asked = peer.out.of(lane).ask(body).inspect_err(|error| self.0.count_unsent(*error));
+        let asked = peer
+            .out
+            .of(lane)
+            .ask(body)
+            .inspect_err(|error| self.0.count_unsent(*error));
         let (id, answer, dropped) = asked?;
         self.0.count_dropped(dropped);
         Ok(PendingCall::new(peer, lane, id, answer))
@@ -377,7 +402,12 @@ impl Peers {
     }
 
     pub fn pings(&self, node: NodeId) -> round_trips::Pings {
-        self.0.peers.read().get(&node).map(|peer| peer.out.of(dial::TIMED).pings()).unwrap_or_default()
+        self.0
+            .peers
+            .read()
+            .get(&node)
+            .map(|peer| peer.out.of(dial::TIMED).pings())
+            .unwrap_or_default()
     }
 
     /// Time since anything arrived from a peer, including pings. `None` if nothing ever did.
@@ -388,13 +418,18 @@ impl Peers {
 
     /// Whether dialling a peer has failed on this lane, so that calls are refused.
     pub fn is_down(&self, node: NodeId, lane: Lane) -> bool {
-        self.0.peer(node).is_none_or(|peer| peer.out.of(lane).seen().link == LaneState::Down)
+        self.0
+            .peer(node)
+            .is_none_or(|peer| peer.out.of(lane).seen().link == LaneState::Down)
     }
 
     /// Bytes queued for all peers.
     pub fn waiting_bytes(&self) -> usize {
         let peers = self.0.peers.read();
-        peers.values().flat_map(|peer| Lane::ALL.map(|lane| peer.out.of(lane).waiting_bytes())).sum()
+        peers
+            .values()
+            .flat_map(|peer| Lane::ALL.map(|lane| peer.out.of(lane).waiting_bytes()))
+            .sum()
     }
 
     /// Changes whenever a connection opens or closes.
@@ -413,16 +448,22 @@ impl Peers {
         let peers = self.0.peers.read();
         let mut cuts = self.0.cuts.lock();
         cuts.set(lane, node, cut);
-        for (peer, lane) in peers.values().flat_map(|peer| Lane::ALL.map(|lane| (peer, lane))) {
+        for (peer, lane) in peers
+            .values()
+            .flat_map(|peer| Lane::ALL.map(|lane| (peer, lane)))
+        {
             let out = peer.out.of(lane);
-            out.cut.store(cuts.is_cut(lane, peer.node), Ordering::Relaxed);
+            out.cut
+                .store(cuts.is_cut(lane, peer.node), Ordering::Relaxed);
             out.redial.notify_one();
         }
     }
 
     /// For tests and drills: drops each incoming request, response and message with this probability.
     pub fn lose(&self, percent: u8) {
-        self.0.lost_percent.store(percent.min(100), Ordering::Relaxed);
+        self.0
+            .lost_percent
+            .store(percent.min(100), Ordering::Relaxed);
     }
 
     /// Stops accepting, flushes the queues, and briefly waits for running requests.
@@ -475,7 +516,10 @@ impl Shared {
         });
         peers.insert(node, Arc::clone(&peer));
         for lane in Lane::ALL {
-            shared.tasks.dial(lane, dial::keep(Arc::clone(shared), Arc::clone(&peer), lane));
+            shared.tasks.dial(
+                lane,
+                dial::keep(Arc::clone(shared), Arc::clone(&peer), lane),
+            );
         }
         Some(peer)
     }
@@ -558,11 +602,18 @@ impl Peer {
     /// Makes every lane that is down redial at once.
     fn redial_lost(&self) {
         let all = Lane::ALL.into_iter().map(|lane| self.out.of(lane));
-        all.filter(|out| out.seen().link == LaneState::Down).for_each(|out| out.redial.notify_one());
+        all.filter(|out| out.seen().link == LaneState::Down)
+            .for_each(|out| out.redial.notify_one());
     }
 
     fn last_heard(&self) -> Option<Instant> {
-        let heard = Lane::ALL.map(|lane| self.out.of(lane).heard.last().max(self.inbound.of(lane).heard.last()));
+        let heard = Lane::ALL.map(|lane| {
+            self.out
+                .of(lane)
+                .heard
+                .last()
+                .max(self.inbound.of(lane).heard.last())
+        });
         heard.into_iter().flatten().max()
     }
 
@@ -572,8 +623,20 @@ impl Peer {
             let inbound = self.inbound.of(lane).is_connected();
             let state = seen.link;
             let since = seen.since;
-            LaneView { lane, state, since, address: seen.address, inbound, why: seen.why }
+            LaneView {
+                lane,
+                state,
+                since,
+                address: seen.address,
+                inbound,
+                why: seen.why,
+            }
         });
-        LinkView { node: self.node, addresses: self.addresses(), lanes: lanes.to_vec(), last_heard: self.last_heard() }
+        LinkView {
+            node: self.node,
+            addresses: self.addresses(),
+            lanes: lanes.to_vec(),
+            last_heard: self.last_heard(),
+        }
     }
 }

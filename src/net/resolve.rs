@@ -23,31 +23,61 @@ pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveEr
     if bare.eq_ignore_ascii_case("localhost") {
         return Ok(vec![SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)]);
     }
-    let listed = Hosts::from_system().map_or_else(|_unreadable| Vec::new(), |hosts| listed(&hosts, bare));
+    let listed =
+        Hosts::from_system().map_or_else(|_unreadable| Vec::new(), |hosts| listed(&hosts, bare));
     if !listed.is_empty() {
-        return Ok(listed.into_iter().map(|address| SocketAddr::new(address, port)).collect());
+        return Ok(listed
+            .into_iter()
+            .map(|address| SocketAddr::new(address, port))
+            .collect());
     }
-    let failed = |reason: String| ResolveError { name: host.to_owned(), reason };
+    let failed = |reason: String| ResolveError {
+        name: host.to_owned(),
+        reason,
+    };
     let builder = TokioResolver::builder_tokio().map_err(|error| failed(error.to_string()))?;
     let resolver = builder.build().map_err(|error| failed(error.to_string()))?;
-    let found = resolver.lookup_ip(bare).await.map_err(|error| failed(error.to_string()))?;
-    let addresses: Vec<_> = found.iter().map(|address| SocketAddr::new(address, port)).collect();
-    if addresses.is_empty() { Err(failed("it has no address".to_owned())) } else { Ok(addresses) }
+    let found = resolver
+        .lookup_ip(bare)
+        .await
+        .map_err(|error| failed(error.to_string()))?;
+    let addresses: Vec<_> = found
+        .iter()
+        .map(|address| SocketAddr::new(address, port))
+        .collect();
+    if addresses.is_empty() {
+        Err(failed("it has no address".to_owned()))
+    } else {
+        Ok(addresses)
+    }
 }
 
 /// The DNS servers that [`resolve`] asks. It asks none if their list cannot be read. Blocks.
 pub fn servers() -> Vec<SocketAddr> {
-    let Ok((config, _)) = hickory_resolver::system_conf::read_system_conf() else { return Vec::new() };
-    config.name_servers().iter().map(|server| SocketAddr::new(server.ip, 53)).collect()
+    let Ok((config, _)) = hickory_resolver::system_conf::read_system_conf() else {
+        return Vec::new();
+    };
+    config
+        .name_servers()
+        .iter()
+        .map(|server| SocketAddr::new(server.ip, 53))
+        .collect()
 }
 
 /// Looks up a name in the hosts file. The resolver does that too, but it queries DNS for the address family that the
 /// file lacks, and does not start without a configured server.
 fn listed(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
-    let Ok(name) = Name::from_utf8(name) else { return Vec::new() };
-    let lookups =
-        [RecordType::A, RecordType::AAAA].map(|kind| hosts.lookup_static_host(&Query::query(name.clone(), kind)));
-    lookups.iter().flatten().flat_map(|lookup| lookup.answers()).filter_map(|record| record.data.ip_addr()).collect()
+    let Ok(name) = Name::from_utf8(name) else {
+        return Vec::new();
+    };
+    let lookups = [RecordType::A, RecordType::AAAA]
+        .map(|kind| hosts.lookup_static_host(&Query::query(name.clone(), kind)));
+    lookups
+        .iter()
+        .flatten()
+        .flat_map(|lookup| lookup.answers())
+        .filter_map(|record| record.data.ip_addr())
+        .collect()
 }
 
 #[cfg(test)]
@@ -61,11 +91,19 @@ mod tests {
         let mut hosts = Hosts::default();
         let file = "192.0.2.2 box2.example box2 # the second\n2001:db8::3 Box3\n192.0.2.4 box4\n2001:db8::4 box4\n";
         hosts.read_hosts_conf(file.as_bytes()).unwrap();
-        let found = |name: &str| listed(&hosts, name).iter().map(ToString::to_string).collect::<Vec<_>>();
+        let found = |name: &str| {
+            listed(&hosts, name)
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(found("box2"), ["192.0.2.2"]);
         assert_eq!(found("BOX2.example."), ["192.0.2.2"]);
         assert_eq!(found("box3"), ["2001:db8::3"]);
         assert_eq!(found("box4"), ["192.0.2.4", "2001:db8::4"]);
-        assert_eq!((found("box5").len(), found("").len(), found("a..b").len()), (0, 0, 0));
+        assert_eq!(
+            (found("box5").len(), found("").len(), found("a..b").len()),
+            (0, 0, 0)
+        );
     }
 }

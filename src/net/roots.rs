@@ -17,8 +17,14 @@ pub fn store(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
 /// `SSL_CERT_DIR` replace the system's. Fails if it finds none. Blocks.
 pub fn load(given: Option<&str>) -> Result<Vec<CertificateDer<'static>>, String> {
     if let Some(text) = given.filter(|text| text.contains("-----BEGIN")) {
-        let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap_or_default();
-        return if found.is_empty() { Err("the PEM text has no whole certificate".to_owned()) } else { Ok(found) };
+        let found = CertificateDer::pem_slice_iter(text.as_bytes())
+            .collect::<Result<Vec<_>, _>>()
+            .unwrap_or_default();
+        return if found.is_empty() {
+            Err("the PEM text has no whole certificate".to_owned())
+        } else {
+            Ok(found)
+        };
     }
     let file = given.map(Path::new);
     let found = match file {
@@ -27,7 +33,13 @@ pub fn load(given: Option<&str>) -> Result<Vec<CertificateDer<'static>>, String>
     };
     match file {
         _ if !found.certs.is_empty() => Ok(found.certs),
-        Some(file) => Err(format!("no certificate authority can be read from {}", file.display())),
-        None => Err("this machine has no list of certificate authorities (the package `ca-certificates`)".to_owned()),
+        Some(file) => Err(format!(
+            "no certificate authority can be read from {}",
+            file.display()
+        )),
+        None => Err(
+            "this machine has no list of certificate authorities (the package `ca-certificates`)"
+                .to_owned(),
+        ),
     }
 }

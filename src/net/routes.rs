@@ -14,9 +14,15 @@ const UP: u32 = 1;
 
 /// Consults only the main table, and ignores policy rules for particular sources or users.
 pub fn interface_to(address: IpAddr) -> Option<String> {
-    let IpAddr::V4(address) = address.to_canonical() else { return None };
+    let IpAddr::V4(address) = address.to_canonical() else {
+        return None;
+    };
     let mut table = String::new();
-    File::open(TABLE).ok()?.take(ROUTES_BYTES_MAX).read_to_string(&mut table).ok()?;
+    File::open(TABLE)
+        .ok()?
+        .take(ROUTES_BYTES_MAX)
+        .read_to_string(&mut table)
+        .ok()?;
     out_of(&table, address).map(ToOwned::to_owned)
 }
 
@@ -31,9 +37,15 @@ fn out_of(table: &str, address: Ipv4Addr) -> Option<&str> {
         let flags = number(3)?;
         let mask = number(7)?;
         let metric: u32 = parts.get(6)?.parse().ok()?;
-        (flags & UP != 0 && address & mask == to).then_some((*parts.first()?, mask.count_ones(), metric))
+        (flags & UP != 0 && address & mask == to).then_some((
+            *parts.first()?,
+            mask.count_ones(),
+            metric,
+        ))
     });
-    routes.max_by_key(|(_, bits, metric)| (*bits, std::cmp::Reverse(*metric))).map(|(interface, ..)| interface)
+    routes
+        .max_by_key(|(_, bits, metric)| (*bits, std::cmp::Reverse(*metric)))
+        .map(|(interface, ..)| interface)
 }
 
 #[cfg(all(test, target_endian = "little"))]
@@ -49,8 +61,17 @@ mod tests {
                      vpn0\t0300000A\t00000000\t0005\t0\t0\t0\tFFFFFFFF\t0\t0\t0\n\
                      old0\t0400000A\t00000000\t0000\t0\t0\t0\tFFFFFFFF\t0\t0\t0\n";
         let to = |last: u8| out_of(table, [10, 0, 0, last].into());
-        assert_eq!((to(2), to(3), to(4)), (Some("eth0"), Some("vpn0"), Some("eth0")));
+        assert_eq!(
+            (to(2), to(3), to(4)),
+            (Some("eth0"), Some("vpn0"), Some("eth0"))
+        );
         assert_eq!(out_of(table, [192, 0, 2, 1].into()), Some("eth1"));
-        assert_eq!((out_of("", [10, 0, 0, 2].into()), out_of("a b\nc", [10, 0, 0, 2].into())), (None, None));
+        assert_eq!(
+            (
+                out_of("", [10, 0, 0, 2].into()),
+                out_of("a b\nc", [10, 0, 0, 2].into())
+            ),
+            (None, None)
+        );
     }
 }

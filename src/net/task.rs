@@ -27,22 +27,36 @@ impl Drop for Counted {
 
 impl Tasks {
     pub(super) fn new() -> Self {
-        Self { stop: Arc::new(watch::Sender::new(false)), running: Arc::new(watch::Sender::new(0)) }
+        Self {
+            stop: Arc::new(watch::Sender::new(false)),
+            running: Arc::new(watch::Sender::new(0)),
+        }
     }
 
     /// Spawns a task that [`Tasks::close`] waits for. It must end by itself when [`Tasks::stopped`] returns.
-    pub(super) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    pub(super) fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
         run(self.counted(tasks::once(name, task)))
     }
 
     /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in it restarts the process.
-    pub(super) fn vital(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    pub(super) fn vital(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
         run(self.counted(tasks::vital(name, task, end)))
     }
 
     /// Like [`Tasks::vital`], for the task of an outgoing lane.
     pub(super) fn dial(&self, lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
-        run_for(lane, self.counted(tasks::vital("lane to a peer", task, end)));
+        run_for(
+            lane,
+            self.counted(tasks::vital("lane to a peer", task, end)),
+        );
     }
 
     /// Like [`Tasks::spawn`], for the task of an incoming lane.
@@ -79,7 +93,10 @@ impl Tasks {
 }
 
 /// Spawns a task that nothing waits for.
-pub(super) fn spawn(name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+pub(super) fn spawn(
+    name: &'static str,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<()> {
     run(tasks::once(name, task))
 }
 
@@ -105,7 +122,10 @@ fn end(name: &'static str, why: &str) {
     exit::die(Exit::Internal)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the one place of this layer that spawns")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the one place of this layer that spawns"
+)]
 fn run(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(task)
 }

@@ -14,8 +14,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError,
+    RootCertStore, ServerConfig, SignatureScheme,
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -61,21 +61,31 @@ impl PeerTls {
             .map_err(|error| Error::General(format!("the node's key: {error}")))?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
-        following(&identity.authority)?.into_iter().try_for_each(|other| roots.add(other))?;
-        let peers = Arc::new(Peers { cluster: Some(identity.cluster), authority: verifier(roots)? });
+        following(&identity.authority)?
+            .into_iter()
+            .try_for_each(|other| roots.add(other))?;
+        let peers = Arc::new(Peers {
+            cluster: Some(identity.cluster),
+            authority: verifier(roots)?,
+        });
         // Include the authority, because a guest knows only its fingerprint.
         let chain = [vec![own, authority], following(&identity.certificate)?].concat();
-        let server = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
+        let server =
+            ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let listening = Arc::<Peers>::clone(&peers);
-        let mut server =
-            server.with_client_cert_verifier(listening).with_single_cert(chain.clone(), key.clone_key())?;
+        let mut server = server
+            .with_client_cert_verifier(listening)
+            .with_single_cert(chain.clone(), key.clone_key())?;
         server.alpn_protocols = vec![PROTOCOL.to_vec()];
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
-        let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
+        let client =
+            ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let client = client
             .dangerous()
-            .with_custom_certificate_verifier(verify::servers_by(move |shown| peers.check_server(shown)))
+            .with_custom_certificate_verifier(verify::servers_by(move |shown| {
+                peers.check_server(shown)
+            }))
             .with_client_auth_cert(chain, key)?;
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(server)),
@@ -85,7 +95,10 @@ impl PeerTls {
     }
 
     /// Performs the server's handshake. Also returns the caller's id if it presented a valid certificate.
-    pub async fn accept(&self, tcp: TcpStream) -> io::Result<(server::TlsStream<TcpStream>, Option<NodeId>)> {
+    pub async fn accept(
+        &self,
+        tcp: TcpStream,
+    ) -> io::Result<(server::TlsStream<TcpStream>, Option<NodeId>)> {
         let stream = self.acceptor.accept(tcp).await?;
         let (_, session) = stream.get_ref();
         if session.alpn_protocol() != Some(PROTOCOL) {
@@ -95,28 +108,44 @@ impl PeerTls {
             None => None,
             Some(shown) => {
                 let who = named(shown).filter(|(cluster, _)| *cluster == self.cluster);
-                Some(who.ok_or_else(|| io::Error::other(Error::InvalidCertificate(CertificateError::NotValidForName)))?)
+                Some(who.ok_or_else(|| {
+                    io::Error::other(Error::InvalidCertificate(CertificateError::NotValidForName))
+                })?)
             }
         };
         Ok((stream, caller.map(|(_, node)| node)))
     }
 
     /// Performs the client's handshake, and fails unless the server is `node`.
-    pub async fn dial(&self, tcp: TcpStream, node: NodeId) -> io::Result<client::TlsStream<TcpStream>> {
-        let name = ServerName::try_from(certificate::peer_name(self.cluster, node)).map_err(io::Error::other)?;
+    pub async fn dial(
+        &self,
+        tcp: TcpStream,
+        node: NodeId,
+    ) -> io::Result<client::TlsStream<TcpStream>> {
+        let name = ServerName::try_from(certificate::peer_name(self.cluster, node))
+            .map_err(io::Error::other)?;
         connect(&self.connector, name, tcp).await
     }
 }
 
 /// Performs the handshake without a client certificate. Accepts any node of the cluster whose authority has this
 /// SHA-256.
-pub(super) async fn dial_as_guest(tcp: TcpStream, sha256: [u8; 32]) -> io::Result<client::TlsStream<TcpStream>> {
+pub(super) async fn dial_as_guest(
+    tcp: TcpStream,
+    sha256: [u8; 32],
+) -> io::Result<client::TlsStream<TcpStream>> {
     let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let client = client.map_err(io::Error::other)?.dangerous();
     let pinned = verify::servers_by(move |shown| {
-        Peers { cluster: None, authority: verifier(shown.authority(sha256)?)? }.check_server(shown)
+        Peers {
+            cluster: None,
+            authority: verifier(shown.authority(sha256)?)?,
+        }
+        .check_server(shown)
     });
-    let client = client.with_custom_certificate_verifier(pinned).with_no_client_auth();
+    let client = client
+        .with_custom_certificate_verifier(pinned)
+        .with_no_client_auth();
     let name = ServerName::try_from("join.peer.ringfort").map_err(io::Error::other)?;
     connect(&TlsConnector::from(Arc::new(ready(client))), name, tcp).await
 }
@@ -134,7 +163,11 @@ pub(super) fn other_node(error: &io::Error) -> Option<NodeId> {
 /// The authenticated node on the other side.
 pub(super) fn node_of(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
     let (_, session) = stream.get_ref();
-    session.peer_certificates().and_then(<[_]>::first).and_then(named).map(|(_, node)| node)
+    session
+        .peer_certificates()
+        .and_then(<[_]>::first)
+        .and_then(named)
+        .map(|(_, node)| node)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -171,7 +204,10 @@ async fn connect(
 }
 
 /// The cryptography of every TLS connection.
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but the binary has only this provider (ADR 2)")]
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but the binary has only this provider (ADR 2)"
+)]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
@@ -185,12 +221,15 @@ fn ready(mut client: ClientConfig) -> ClientConfig {
 }
 
 fn certificate(pem: &str) -> Result<CertificateDer<'static>, Error> {
-    CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| Error::General(format!("a certificate: {error}")))
+    CertificateDer::from_pem_slice(pem.as_bytes())
+        .map_err(|error| Error::General(format!("a certificate: {error}")))
 }
 
 /// All certificates but the first.
 fn following(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let all = CertificateDer::pem_slice_iter(pem.as_bytes()).skip(1).collect::<Result<_, _>>();
+    let all = CertificateDer::pem_slice_iter(pem.as_bytes())
+        .skip(1)
+        .collect::<Result<_, _>>();
     all.map_err(|error| Error::General(format!("a certificate: {error}")))
 }
 
@@ -201,7 +240,10 @@ fn named(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {
 /// Checks chain, validity period and usage. Peer certificates are client certificates, on both sides of a connection.
 fn verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-    builder.allow_unauthenticated().build().map_err(|error| Error::General(error.to_string()))
+    builder
+        .allow_unauthenticated()
+        .build()
+        .map_err(|error| Error::General(error.to_string()))
 }
 
 /// Accepts node certificates from the authority: those of `cluster`, or of any cluster if that is `None`.
@@ -218,17 +260,28 @@ impl Peers {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(ClusterId, NodeId), Error> {
-        self.authority.verify_client_cert(end_entity, intermediates, now)?;
-        let who = named(end_entity).filter(|(cluster, _)| self.cluster.is_none_or(|own| own == *cluster));
-        who.ok_or(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
+        self.authority
+            .verify_client_cert(end_entity, intermediates, now)?;
+        let who =
+            named(end_entity).filter(|(cluster, _)| self.cluster.is_none_or(|own| own == *cluster));
+        who.ok_or(Error::InvalidCertificate(
+            CertificateError::ApplicationVerificationFailure,
+        ))
     }
 
     fn check_server(&self, shown: &Shown<'_>) -> Result<ServerCertVerified, Error> {
-        let (cluster, node) = self.check(shown.certificate, shown.intermediates, shown.now).map_err(|error| {
-            let names_ours = named(shown.certificate).is_some_and(|(cluster, _)| Some(cluster) == self.cluster);
-            let is_replaced = names_ours && error == CertificateError::UnknownIssuer.into();
-            if is_replaced { CertificateError::Other(OtherError(Arc::new(OtherAuthority))).into() } else { error }
-        })?;
+        let (cluster, node) = self
+            .check(shown.certificate, shown.intermediates, shown.now)
+            .map_err(|error| {
+                let names_ours = named(shown.certificate)
+                    .is_some_and(|(cluster, _)| Some(cluster) == self.cluster);
+                let is_replaced = names_ours && error == CertificateError::UnknownIssuer.into();
+                if is_replaced {
+                    CertificateError::Other(OtherError(Arc::new(OtherAuthority))).into()
+                } else {
+                    error
+                }
+            })?;
         if self.cluster.is_some() && shown.name.to_str() != certificate::peer_name(cluster, node) {
             let other = OtherError(Arc::new(OtherNode(node)));
             return Err(Error::InvalidCertificate(CertificateError::Other(other)));
@@ -252,7 +305,8 @@ impl ClientCertVerifier for Peers {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.check(end_entity, intermediates, now).map(|_| ClientCertVerified::assertion())
+        self.check(end_entity, intermediates, now)
+            .map(|_| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -261,7 +315,8 @@ impl ClientCertVerifier for Peers {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authority.verify_tls12_signature(message, certificate, signature)
+        self.authority
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -270,7 +325,8 @@ impl ClientCertVerifier for Peers {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authority.verify_tls13_signature(message, certificate, signature)
+        self.authority
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

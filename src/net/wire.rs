@@ -115,7 +115,11 @@ impl Kind {
 
     /// Bytes before the body.
     fn head(self) -> usize {
-        if self.is_numbered() { LONG_HEAD } else { SHORT_HEAD }
+        if self.is_numbered() {
+            LONG_HEAD
+        } else {
+            SHORT_HEAD
+        }
     }
 }
 
@@ -138,7 +142,11 @@ impl Silence {
 
     /// An unknown code counts as `Failed`, the safer assumption.
     pub fn decode(body: &[u8]) -> Self {
-        if body == Self::Busy.encode() { Self::Busy } else { Self::Failed }
+        if body == Self::Busy.encode() {
+            Self::Busy
+        } else {
+            Self::Failed
+        }
     }
 }
 
@@ -193,10 +201,21 @@ impl<'a> Piece<'a> {
         let length = u32::try_from(head_len - LENGTH_BYTES + body.len()).ok()?;
         let mut head = [0; LONG_HEAD];
         let (before, checksum) = head.get_mut(..head_len)?.split_last_chunk_mut::<4>()?;
-        let numbers = length.to_le_bytes().into_iter().chain([LAYOUT, kind.code()]).chain(id.to_le_bytes());
-        before.iter_mut().zip(numbers).for_each(|(to, from)| *to = from);
+        let numbers = length
+            .to_le_bytes()
+            .into_iter()
+            .chain([LAYOUT, kind.code()])
+            .chain(id.to_le_bytes());
+        before
+            .iter_mut()
+            .zip(numbers)
+            .for_each(|(to, from)| *to = from);
         *checksum = checksum::crc32c(&[before, body]).to_le_bytes();
-        Some(Self { head, head_len, body })
+        Some(Self {
+            head,
+            head_len,
+            body,
+        })
     }
 
     fn len(&self) -> usize {
@@ -229,7 +248,10 @@ impl<'a> Ready<'a> {
             parts.push(Piece::new(Kind::Part, 0, part)?);
             body = rest;
         }
-        Some(Self { parts, last: Piece::new(kind, id, body)? })
+        Some(Self {
+            parts,
+            last: Piece::new(kind, id, body)?,
+        })
     }
 
     /// Bytes of all of its frames.
@@ -247,7 +269,10 @@ impl<'a> Ready<'a> {
     }
 
     pub fn append(&self, to: &mut Vec<u8>) {
-        self.parts.iter().chain([&self.last]).for_each(|piece| piece.append(to));
+        self.parts
+            .iter()
+            .chain([&self.last])
+            .for_each(|piece| piece.append(to));
     }
 }
 
@@ -261,6 +286,10 @@ pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
 
 /// The length of the first of these locally encoded frames, if there is one.
 pub fn first_len(frames: &[u8]) -> Option<usize> {
-    let length = frames.first_chunk::<LENGTH_BYTES>().map(|bytes| u32::from_le_bytes(*bytes))?;
-    usize::try_from(length).ok().map(|length| length + LENGTH_BYTES)
+    let length = frames
+        .first_chunk::<LENGTH_BYTES>()
+        .map(|bytes| u32::from_le_bytes(*bytes))?;
+    usize::try_from(length)
+        .ok()
+        .map(|length| length + LENGTH_BYTES)
 }

@@ -115,26 +115,62 @@ pub(crate) struct Stored {
     pub(crate) context_secret: Redacted<HmacKey>,
 }
 
-#[expect(clippy::too_many_lines, reason = "a list: one statement for each subsystem, one line for each field")]
+#[expect(
+    clippy::too_many_lines,
+    reason = "a list: one statement for each subsystem, one line for each field"
+)]
 pub(crate) fn assemble(
     options: NodeOptions,
     identity: Identity,
     authority: Authority,
     stored: Stored,
 ) -> Result<Node, NodeOpenError> {
-    let Stored { store, group, marks, memory, opened, clock, context_secret } = stored;
-    let no_entropy = |source| NodeOpenError::Io { doing: "asking for randomness", source };
-    let who = Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() };
+    let Stored {
+        store,
+        group,
+        marks,
+        memory,
+        opened,
+        clock,
+        context_secret,
+    } = stored;
+    let no_entropy = |source| NodeOpenError::Io {
+        doing: "asking for randomness",
+        source,
+    };
+    let who = Who {
+        cluster: identity.cluster,
+        node: identity.node,
+        name: identity.name.clone(),
+    };
     let stopping = Stopping::default();
     let peer_status = watch::Sender::default();
-    let control = Arc::new(Control::new(group, departure::remembered(&options.data), peer_status.subscribe()));
+    let control = Arc::new(Control::new(
+        group,
+        departure::remembered(&options.data),
+        peer_status.subscribe(),
+    ));
     let hints = Hints::open(HintFiles::new(options.data.join("index/hints")));
-    let cluster =
-        Cluster::new(who, control.clone(), stopping.clone(), marks, hints, memory, peer_status).map_err(no_entropy)?;
+    let cluster = Cluster::new(
+        who,
+        control.clone(),
+        stopping.clone(),
+        marks,
+        hints,
+        memory,
+        peer_status,
+    )
+    .map_err(no_entropy)?;
     let cluster = Arc::new(cluster);
-    let permits = Arc::new(Permits::new(ConnectionLimits::of_machine(Some(&options.config))));
-    let configuration =
-        Arc::new(Configuration::new(options.config, options.data.clone(), control.clone(), cluster.clone()));
+    let permits = Arc::new(Permits::new(ConnectionLimits::of_machine(Some(
+        &options.config,
+    ))));
+    let configuration = Arc::new(Configuration::new(
+        options.config,
+        options.data.clone(),
+        control.clone(),
+        cluster.clone(),
+    ));
     let runtime = &Runtime {
         addresses: Arc::new(Addresses::new(configuration.clone())),
         authority: Arc::new(CurrentAuthority::new(authority)),
@@ -162,7 +198,12 @@ pub(crate) fn assemble(
     let app_servers = Arc::new(Servers::new(runtime));
     let app = Arc::new(Host::new(runtime, packages.clone(), app_servers.clone()));
     let web = Arc::new(Web::new(runtime, app.clone()));
-    let tasks = Arc::new(TaskService::open(runtime, keys.clone(), sources.clone(), app.clone()));
+    let tasks = Arc::new(TaskService::open(
+        runtime,
+        keys.clone(),
+        sources.clone(),
+        app.clone(),
+    ));
     let documents = Arc::new(DocumentService::open(runtime, keys.clone()));
     let watches = Arc::new(Watches::new(runtime, keys.clone()));
     let sinks = Arc::new(SinkService::new(runtime, keys.clone(), app.clone()));
@@ -177,26 +218,64 @@ pub(crate) fn assemble(
     ));
     let s3_backups = Arc::new(S3Backups::new(backups.clone()));
     let presence = Arc::new(Presence::new(runtime, keys.clone(), watches.clone()));
-    let last_seen = Arc::new(LastSeen::new(runtime, options.data.join(blackbox::DIR).join("devices")));
-    let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone(), files.clone(), last_seen.clone()));
+    let last_seen = Arc::new(LastSeen::new(
+        runtime,
+        options.data.join(blackbox::DIR).join("devices"),
+    ));
+    let fleets = Arc::new(Fleets::new(
+        runtime,
+        keys.clone(),
+        presence.clone(),
+        files.clone(),
+        last_seen.clone(),
+    ));
     let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
     let indexes = Arc::new(Indexes::new(runtime, keys.clone()));
-    let queues = Arc::new(Queues::new(runtime, keys.clone(), watches.clone(), indexes.clone()));
+    let queues = Arc::new(Queues::new(
+        runtime,
+        keys.clone(),
+        watches.clone(),
+        indexes.clone(),
+    ));
     let app_workers = Arc::new(Workers::new(runtime, queues.clone(), app.clone()));
-    let objects = Arc::new(Objects::new(runtime, keys.clone(), indexes.clone(), queues.clone(), app.clone()));
+    let objects = Arc::new(Objects::new(
+        runtime,
+        keys.clone(),
+        indexes.clone(),
+        queues.clone(),
+        app.clone(),
+    ));
     let registers = Arc::new(Registers::new(runtime, keys.clone(), tasks.clone()));
     let cache = Arc::new(Cache::new(runtime, keys.clone()));
 
-    let durability = Durability::open(runtime, opened, &identity)
-        .map_err(|source| NodeOpenError::Io { doing: "noting how this node stands", source })?;
+    let durability =
+        Durability::open(runtime, opened, &identity).map_err(|source| NodeOpenError::Io {
+            doing: "noting how this node stands",
+            source,
+        })?;
     let durability = Arc::new(durability);
     let black_box = Arc::new(BlackBox::new(runtime));
-    let handoff = Arc::new(Handoff::new(runtime, keys.clone(), replica.clone(), durability.clone()));
-    let repair = Arc::new(Repair::new(runtime, keys.clone(), handoff.clone(), unsent_of(site.clone())));
+    let handoff = Arc::new(Handoff::new(
+        runtime,
+        keys.clone(),
+        replica.clone(),
+        durability.clone(),
+    ));
+    let repair = Arc::new(Repair::new(
+        runtime,
+        keys.clone(),
+        handoff.clone(),
+        unsent_of(site.clone()),
+    ));
     let ends = Arc::new(Ends::new(runtime));
     let membership = Arc::new(Membership::new(runtime, durability.clone(), ends.clone()));
-    let ring =
-        Arc::new(Ring::new(runtime, keys.clone(), replica.clone(), handoff.clone(), last_logged_in(black_box.clone())));
+    let ring = Arc::new(Ring::new(
+        runtime,
+        keys.clone(),
+        replica.clone(),
+        handoff.clone(),
+        last_logged_in(black_box.clone()),
+    ));
 
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
     let updates = Arc::new(Updates::new(runtime));
@@ -265,7 +344,11 @@ pub(crate) fn assemble(
         sampler.clone(),
         clients.clone(),
     ));
-    let introspection = Arc::new(Introspection::new(runtime, membership.clone(), clients.clone()));
+    let introspection = Arc::new(Introspection::new(
+        runtime,
+        membership.clone(),
+        clients.clone(),
+    ));
     let last_minutes = Arc::new(LastMinutes::new(
         runtime,
         black_box.clone(),
@@ -274,7 +357,12 @@ pub(crate) fn assemble(
         crash_reports.clone(),
         introspection.clone(),
     ));
-    let activities = Arc::new(Activities::new(runtime, repair.clone(), timeline.clone(), sampler.clone()));
+    let activities = Arc::new(Activities::new(
+        runtime,
+        repair.clone(),
+        timeline.clone(),
+        sampler.clone(),
+    ));
     let status = Arc::new(StatusReporter::new(
         runtime,
         subsystems.clone(),
@@ -283,7 +371,12 @@ pub(crate) fn assemble(
         ring.clone(),
         alarms.clone(),
     ));
-    let trends = Arc::new(Trends::new(runtime, subsystems.clone(), timeline.clone(), crash_reports.clone()));
+    let trends = Arc::new(Trends::new(
+        runtime,
+        subsystems.clone(),
+        timeline.clone(),
+        crash_reports.clone(),
+    ));
     let verdicts = Arc::new(Verdicts::new(runtime, alarms.clone(), trends.clone()));
     let summaries = Arc::new(Summaries::new(
         runtime,
@@ -319,7 +412,12 @@ pub(crate) fn assemble(
         bundles.clone(),
         objects.clone(),
     ));
-    let deployments = Arc::new(Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()));
+    let deployments = Arc::new(Deployments::new(
+        runtime,
+        app.clone(),
+        sources.clone(),
+        sinks.clone(),
+    ));
     let hub = Arc::new(Hub::new(
         runtime,
         hub_ledger,
@@ -354,7 +452,13 @@ pub(crate) fn assemble(
         uploads: Uploads::new(runtime),
         access,
         certificates: Arc::new(Certificates::new(runtime, identity)),
-        snmp: Arc::new(SnmpAgent::new(runtime, snmp_failure, membership.clone(), alarms.clone(), status.clone())),
+        snmp: Arc::new(SnmpAgent::new(
+            runtime,
+            snmp_failure,
+            membership.clone(),
+            alarms.clone(),
+            status.clone(),
+        )),
         joins: Arc::new(Joins::new(runtime, ring.clone())),
         identity_files: Arc::new(IdentityFiles::new(runtime)),
         disk_monitor: Arc::new(DiskMonitor::new(runtime)),

@@ -57,24 +57,39 @@ pub fn keep_services(node: &Node) {
     kept("ring", &node.handoff, Handoff::run);
     kept("settings", &node.configuration, Configuration::run);
     kept("availability", &node.availability, Availability::run);
-    kept("removed buckets", &node.handoff, Handoff::run_bucket_removals);
+    kept(
+        "removed buckets",
+        &node.handoff,
+        Handoff::run_bucket_removals,
+    );
     kept("scrub", &node.repair.scrubber, Scrubber::run);
     kept("lost keys", &node.handoff, Handoff::run_gap_refills);
     kept("missing files", &node.rebuilder, Rebuilder::run);
     kept("repair", &node.repair, Repair::run);
     kept("events", &node.event_watcher, EventWatcher::run);
-    worker::spawn("following a recovery", node.restarts.clone().follow_recovery());
+    worker::spawn(
+        "following a recovery",
+        node.restarts.clone().follow_recovery(),
+    );
     kept("tombstones", &node.repair, Repair::run_purges);
     let stopping = node.stopping.clone();
-    kept("clock", &node.clock, move |clock| clock.run(stopping.clone()));
-    worker::spawn("trusted time", node.clock.clone().adopt_trusted_time(node.cluster.clone()));
+    kept("clock", &node.clock, move |clock| {
+        clock.run(stopping.clone())
+    });
+    worker::spawn(
+        "trusted time",
+        node.clock.clone().adopt_trusted_time(node.cluster.clone()),
+    );
     kept("backups", &node.backups, Backups::run);
     kept("backups to S3", &node.s3_backups, S3Backups::run);
     kept("black box", &node.black_box, BlackBox::run);
     kept("operators", &node.identity_files, IdentityFiles::run);
     kept("trust", &node.trust, TrustService::run);
     kept("updates", &node.updates, Updates::run);
-    worker::spawn("installed program", node.updates.clone().run_program_update());
+    worker::spawn(
+        "installed program",
+        node.updates.clone().run_program_update(),
+    );
     kept("tasks", &node.tasks, TaskService::run);
     kept("documents", &node.documents, DocumentService::run);
     kept("indexes", &node.indexes, Indexes::run);
@@ -84,21 +99,38 @@ pub fn keep_services(node: &Node) {
     kept("timers", &node.objects, Objects::run);
     kept("queues", &node.queues, Queues::run);
     kept("app workers", &node.app_workers, Workers::run);
-    kept("app failures", &(node.app.clone(), node.crash_reports.clone()), |(app, reports)| async move {
-        while let Some((failure, stack)) = app.next_failure().await {
-            let stack = stack.map(|it| StackCopy::new(it.snapshot.registers, it.snapshot.start, it.memory.into()));
-            reports
-                .report_app(failure.version, failure.reason, failure.backtrace, failure.log, stack, failure.repeats)
-                .await;
-        }
-    });
+    kept(
+        "app failures",
+        &(node.app.clone(), node.crash_reports.clone()),
+        |(app, reports)| async move {
+            while let Some((failure, stack)) = app.next_failure().await {
+                let stack = stack.map(|it| {
+                    StackCopy::new(it.snapshot.registers, it.snapshot.start, it.memory.into())
+                });
+                reports
+                    .report_app(
+                        failure.version,
+                        failure.reason,
+                        failure.backtrace,
+                        failure.log,
+                        stack,
+                        failure.repeats,
+                    )
+                    .await;
+            }
+        },
+    );
     kept("presence", &node.presence, Presence::run);
     kept("sinks", &node.sinks, SinkService::run);
     kept("site", &node.site, SiteService::run);
     kept("mail", &node.mailer, Mailer::run);
     kept("check-ins", &node.hub, Hub::run);
     kept("snmp", &node.snmp, SnmpAgent::run);
-    kept("syslog", &(node.syslog.clone(), node.alarms.clone()), |(syslog, alarms)| syslog.run(alarms));
+    kept(
+        "syslog",
+        &(node.syslog.clone(), node.alarms.clone()),
+        |(syslog, alarms)| syslog.run(alarms),
+    );
 }
 
 fn kept<S, F>(name: &'static str, subsystem: &S, run: impl Fn(S) -> F + Send + 'static)

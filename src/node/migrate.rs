@@ -49,20 +49,28 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
                 seen.insert(*peer, (is_up, time::mono()));
             }
         }
-        let liveness = |peer| match seen.get(&peer).filter(|(_, since)| since.elapsed() >= SETTLED_AFTER) {
+        let liveness = |peer| match seen
+            .get(&peer)
+            .filter(|(_, since)| since.elapsed() >= SETTLED_AFTER)
+        {
             Some((true, _)) => Liveness::Up,
             Some((false, _)) => Liveness::Absent,
             None => Liveness::Unsettled,
         };
 
-        let obstacle = take_step(node, liveness).await.unwrap_or_else(|error| Some(error.to_string()));
+        let obstacle = take_step(node, liveness)
+            .await
+            .unwrap_or_else(|error| Some(error.to_string()));
         if let Some(obstacle) = obstacle
             && time::mono() >= remind_at
         {
             // Otherwise `systemctl start` would block until the operator has started the next machine.
             service::is_ready();
             remind_at = time::mono() + REMINDER_EVERY;
-            tracing::warn!(obstacle, "this data is of an earlier release, and is not served yet");
+            tracing::warn!(
+                obstacle,
+                "this data is of an earlier release, and is not served yet"
+            );
         }
         tokio::time::sleep(TICK).await;
     }
@@ -76,14 +84,20 @@ fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
         if let Some((news, member)) = status.news.as_ref().zip(state.member(*peer))
             && news.is_unsupported()
         {
-            return Err(OlderPeer { name: member.name.clone(), release: news.release.clone() });
+            return Err(OlderPeer {
+                name: member.name.clone(),
+                release: news.release.clone(),
+            });
         }
     }
     Ok(())
 }
 
 /// Returns what this node waits for.
-async fn take_step(node: &Node, liveness: impl Fn(NodeId) -> Liveness) -> Result<Option<String>, NodeError> {
+async fn take_step(
+    node: &Node,
+    liveness: impl Fn(NodeId) -> Liveness,
+) -> Result<Option<String>, NodeError> {
     let control = &node.control;
     if let Err(error) = control.group.catch_up().await {
         tracing::debug!(%error, "the control group cannot be reached");
@@ -94,7 +108,11 @@ async fn take_step(node: &Node, liveness: impl Fn(NodeId) -> Liveness) -> Result
 
     let command = match raise::next_step(&control.state(), liveness) {
         RaiseStep::Done => return Ok(None),
-        RaiseStep::WaitFor(peer) => return Ok(Some(format!("node {peer} has not announced a newer release"))),
+        RaiseStep::WaitFor(peer) => {
+            return Ok(Some(format!(
+                "node {peer} has not announced a newer release"
+            )));
+        }
         RaiseStep::WayBackOpen(peer) => {
             return Ok(Some(format!(
                 "the last update is open on node {peer}; run `ringfort update finish` there, or start it with this release"
@@ -106,7 +124,13 @@ async fn take_step(node: &Node, liveness: impl Fn(NodeId) -> Liveness) -> Result
     let applied = control.group.propose(command.clone()).await?;
     if matches!(command, Command::RaiseLevel(_)) && applied == Applied::Changed {
         // An audited command needs the level that this one has just set.
-        control.record_audit(&Caller::local(), command.audit_record(&control.state()), command.in_words()).await?;
+        control
+            .record_audit(
+                &Caller::local(),
+                command.audit_record(&control.state()),
+                command.in_words(),
+            )
+            .await?;
     }
     Ok(None)
 }

@@ -102,7 +102,10 @@ pub enum NodeOpenError {
         "this directory is of cluster {cluster}, and the join token of another one; only an unused machine can join, and \
          {holds}; nothing was changed; start the machine with an empty --data to have it join, or without --join to go on"
     )]
-    OtherCluster { cluster: ClusterId, holds: &'static str },
+    OtherCluster {
+        cluster: ClusterId,
+        holds: &'static str,
+    },
     /// Another machine runs with this node's id.
     #[error(
         "machine {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
@@ -121,7 +124,10 @@ pub enum NodeOpenError {
     )]
     Deaf { why: String, may_pass: bool },
     #[error("{address}: {source}; nothing was started; choose another with --peer-listen")]
-    PeerListen { address: SocketAddr, source: std::io::Error },
+    PeerListen {
+        address: SocketAddr,
+        source: std::io::Error,
+    },
     #[error(transparent)]
     Marks(#[from] MarksError),
     /// The control group's first command failed.
@@ -131,7 +137,10 @@ pub enum NodeOpenError {
     #[error("signing in: {0}")]
     SignIns(NodeError),
     #[error("{doing}: {source}")]
-    Io { doing: &'static str, source: std::io::Error },
+    Io {
+        doing: &'static str,
+        source: std::io::Error,
+    },
 }
 
 const LOCK_POLL: Duration = Duration::from_millis(10);
@@ -167,7 +176,9 @@ impl NodeOpenError {
             | Self::Double { .. }
             | Self::Outgrown(_) => Exit::BadData,
             Self::OtherCluster { .. }
-            | Self::Deaf { may_pass: false, .. }
+            | Self::Deaf {
+                may_pass: false, ..
+            }
             | Self::Identity(IdentityError::Newer { .. }) => Exit::Config,
             Self::Join(JoinError::Refused(_)) => Exit::Denied,
             Self::Join(_) | Self::Deaf { .. } => Exit::Unavailable,
@@ -185,7 +196,10 @@ impl NodeOpenError {
 }
 
 fn is_denied(error: &std::io::Error) -> bool {
-    matches!(error.kind(), std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::ReadOnlyFilesystem)
+    matches!(
+        error.kind(),
+        std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::ReadOnlyFilesystem
+    )
 }
 
 /// An open node and the lock on its directory.
@@ -200,7 +214,10 @@ pub struct OpenNode {
 }
 
 /// Opens or creates a node. Returns when every acknowledged write is readable.
-pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Result<OpenNode, NodeOpenError> {
+pub async fn open(
+    options: NodeOptions,
+    on_poison: impl Fn() -> OnPoison,
+) -> Result<OpenNode, NodeOpenError> {
     let dir = hold(&options.data).await?;
     unused::finish(&dir)?;
     let identity_dir = dir.sub("identity");
@@ -210,14 +227,31 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     if let Ok(Some(known)) = identity::read(&identity_dir)
         && known.born
     {
-        check_owner(&[dir.sub("journal"), dir.sub("control")], known.cluster, known.node)?;
+        check_owner(
+            &[dir.sub("journal"), dir.sub("control")],
+            known.cluster,
+            known.node,
+        )?;
         others = copies::others_there(&known, &identity_dir, options.join.as_ref()).await?;
     }
     flight::note_stage(Stage::Holds);
     let arrival = arrive(&options, &dir, &identity_dir).await?;
-    let Arrival { identity, neighbours, listener, reached, advertised } = arrival;
-    let work = OPERATIONS.iter().map(|(_, name)| (*name).to_owned()).collect();
-    flight::note_who(&WorkerIdentity { node: identity.node.0, name: identity.name.clone(), work });
+    let Arrival {
+        identity,
+        neighbours,
+        listener,
+        reached,
+        advertised,
+    } = arrival;
+    let work = OPERATIONS
+        .iter()
+        .map(|(_, name)| (*name).to_owned())
+        .collect();
+    flight::note_who(&WorkerIdentity {
+        node: identity.node.0,
+        name: identity.name.clone(),
+        work,
+    });
     let said = said(&options, reached, advertised);
     for path in identity::close_to_others(&identity_dir)? {
         tracing::warn!(path = %path.display(), "other users could read this file; it is closed to them now (mode 0600)");
@@ -225,7 +259,12 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let authority = Authority::read(&identity_dir)?;
     let io = |doing| move |source| NodeOpenError::Io { doing, source };
     let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
-    let birth = recovery::Birth { cluster: identity.cluster, node: identity.node, generation: 0, tag };
+    let birth = recovery::Birth {
+        cluster: identity.cluster,
+        node: identity.node,
+        generation: 0,
+        tag,
+    };
     control_files::prepare(&dir, &identity, birth)?;
     let (memory, marks) = damaged_files::open_notes(&dir, &identity)?;
     let last_start_ms = identity.born.then(|| marks.read(|marks| marks.starts));
@@ -233,12 +272,19 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     if identity.born {
         incarnation::note_start(&marks, start);
     }
-    let incarnation = Incarnation { start, draw: rng::nonzero_u64().map_err(io("asking for randomness"))? };
+    let incarnation = Incarnation {
+        start,
+        draw: rng::nonzero_u64().map_err(io("asking for randomness"))?,
+    };
     let (way, post) = way(&identity_dir, &identity, listener, incarnation)?;
     let lanes = Arc::new(Lanes::new(way.peers.clone()));
     let (group, report) = open_group(&dir, &identity, birth, &lanes, on_poison()).await?;
-    let opened =
-        Opened { start, data: 0, control: report.last, others_vote: hold_vote_guard(&group, &identity, &memory) };
+    let opened = Opened {
+        start,
+        data: 0,
+        control: report.last,
+        others_vote: hold_vote_guard(&group, &identity, &memory),
+    };
     refuse_to_be_deaf(&options, &way, &group.state())?;
     copies::refuse_to_be_outgrown(identity.node, &others, &group.state())?;
     post.group_is(group.clone());
@@ -248,9 +294,14 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     }
     drill::kept::begin();
     tell("control", &report);
-    let owner = Owner { cluster: identity.cluster, node: identity.node, newborn: !identity.born };
+    let owner = Owner {
+        cluster: identity.cluster,
+        node: identity.node,
+        newborn: !identity.born,
+    };
     let state = group.state();
-    let open_store = || damaged_files::open_store(&dir, &identity, owner, &state, &memory, &on_poison);
+    let open_store =
+        || damaged_files::open_store(&dir, &identity, owner, &state, &memory, &on_poison);
     control_files::drop_disputed_buckets(&dir, &state, owner, || Ok(open_store()?.0))?;
     let (store, report) = open_store()?;
     tell("store", &report);
@@ -259,17 +310,36 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     begin_incarnation(&marks, start, &store);
     // A joining node receives values that are older than itself.
     let before_ms = last_start_ms.or(identity.joined.then_some(0));
-    let clock = WallClock::open(&dir.sub("journal"), before_ms).map_err(io("reading what is known of the clock"))?;
+    let clock = WallClock::open(&dir.sub("journal"), before_ms)
+        .map_err(io("reading what is known of the clock"))?;
     let context_secret = first::begin(&group, &identity).await?.context_secret();
     confirm(&identity_dir, &identity)?;
-    let opened = Opened { data: report.last, ..opened };
-    let stored = Stored { store, group, marks, memory, opened, clock, context_secret };
+    let opened = Opened {
+        data: report.last,
+        ..opened
+    };
+    let stored = Stored {
+        store,
+        group,
+        marks,
+        memory,
+        opened,
+        clock,
+        context_secret,
+    };
     let node = assemble(options, identity, authority, stored)?;
-    node.disk_monitor.check_disk().map_err(io("looking at free space"))?;
+    node.disk_monitor
+        .check_disk()
+        .map_err(io("looking at free space"))?;
     lanes.cluster.get_or_init(|| node.cluster.clone());
     node.cluster.joins_by(lanes);
     post.node_is(node.clone());
-    Ok(OpenNode { node, dir, way, said })
+    Ok(OpenNode {
+        node,
+        dir,
+        way,
+        said,
+    })
 }
 
 /// This node's identity and addresses, as known before it is open.
@@ -282,14 +352,20 @@ struct Arrival {
 }
 
 /// Reads this node's identity. A new node founds a cluster or joins one.
-async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Result<Arrival, NodeOpenError> {
+async fn arrive(
+    options: &NodeOptions,
+    dir: &DataDir,
+    identity_dir: &Path,
+) -> Result<Arrival, NodeOpenError> {
     let known = identity::read(identity_dir)?;
     // Bind before anything is created or requested, because a port in use is the most common mistake.
     let listener = listen(options, known.as_ref())?;
     let reached = reached(options, listener.as_ref());
     let advertised = advertised(&reached);
     let (identity, neighbours) = match (known, &options.join) {
-        (Some(identity), Some(token)) if !identity::replacement::is_or_was(identity_dir, token.authority)? => {
+        (Some(identity), Some(token))
+            if !identity::replacement::is_or_was(identity_dir, token.authority)? =>
+        {
             unused::join_instead(dir, &identity, token, &applicant(options, &advertised)).await?
         }
         // The node was admitted, but exited before the cluster's state arrived. Its advertised address may have been
@@ -312,13 +388,22 @@ async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Re
             join::join(identity_dir, token, &applicant(options, &advertised)).await?
         }
     };
-    Ok(Arrival { identity, neighbours, listener, reached, advertised })
+    Ok(Arrival {
+        identity,
+        neighbours,
+        listener,
+        reached,
+        advertised,
+    })
 }
 
 fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
     Applicant {
         name: options.name.clone(),
-        zone: options.zone.clone().unwrap_or_else(|| ZONE_DEFAULT.to_owned()),
+        zone: options
+            .zone
+            .clone()
+            .unwrap_or_else(|| ZONE_DEFAULT.to_owned()),
         weight: options.weight.unwrap_or(NODE_WEIGHT_DEFAULT),
         addresses: advertised.to_vec(),
         url: None,
@@ -326,8 +411,13 @@ fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
 }
 
 /// A single node starts even if it cannot listen for peers: another node on this machine may have the port.
-fn listen(options: &NodeOptions, known: Option<&Identity>) -> Result<Option<Settings>, NodeOpenError> {
-    let Some(address) = options.peer_listen else { return Ok(None) };
+fn listen(
+    options: &NodeOptions,
+    known: Option<&Identity>,
+) -> Result<Option<Settings>, NodeOpenError> {
+    let Some(address) = options.peer_listen else {
+        return Ok(None);
+    };
     let joins = options.join.is_some() || known.is_some_and(|identity| identity.joined);
     match Settings::bind(address) {
         Ok(settings) => Ok(Some(settings)),
@@ -346,14 +436,27 @@ fn confirm(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError
     }
     identity::confirm(identity_dir, identity)?;
     join::forget_join_request(identity_dir);
-    let what = if identity.joined { "this node is one of a cluster now" } else { "a new cluster of one begins" };
+    let what = if identity.joined {
+        "this node is one of a cluster now"
+    } else {
+        "a new cluster of one begins"
+    };
     tracing::info!(cluster = %identity.cluster, "{what}");
     Ok(())
 }
 
 /// Refuses to start a cluster member without a peer listener. It would look healthy and take part in nothing.
-fn refuse_to_be_deaf(options: &NodeOptions, way: &Way, state: &control::State) -> Result<(), NodeOpenError> {
-    let others = state.members.keys().filter(|node| state.member(**node).is_some()).count() > 1;
+fn refuse_to_be_deaf(
+    options: &NodeOptions,
+    way: &Way,
+    state: &control::State,
+) -> Result<(), NodeOpenError> {
+    let others = state
+        .members
+        .keys()
+        .filter(|node| state.member(**node).is_some())
+        .count()
+        > 1;
     if way.peers.is_some() || !others {
         return Ok(());
     }
@@ -362,30 +465,59 @@ fn refuse_to_be_deaf(options: &NodeOptions, way: &Way, state: &control::State) -
         None => "peer_listen is `none`".to_owned(),
     };
     // An address may appear late after a boot, and systemd does not restart after a configuration error.
-    Err(NodeOpenError::Deaf { why, may_pass: options.peer_listen.is_some() })
+    Err(NodeOpenError::Deaf {
+        why,
+        may_pass: options.peer_listen.is_some(),
+    })
 }
 
 fn said(options: &NodeOptions, reached: Reached, addresses: Vec<String>) -> Declaration {
-    let commit = |waits| if waits { LayoutCommit::Manual } else { LayoutCommit::Auto };
+    let commit = |waits| {
+        if waits {
+            LayoutCommit::Manual
+        } else {
+            LayoutCommit::Auto
+        }
+    };
     let layout_commit = options.plans_wait.map(commit);
-    Declaration { reached, addresses, zone: options.zone.clone(), weight: options.weight, layout_commit }
+    Declaration {
+        reached,
+        addresses,
+        zone: options.zone.clone(),
+        weight: options.weight,
+        layout_commit,
+    }
 }
 
 /// Where others reach this node: at the advertised addresses, or else at the listener's. A wildcard listener stands for
 /// all addresses of this machine.
 fn reached(options: &NodeOptions, listener: Option<&Settings>) -> Reached {
     let at = listener.and_then(|settings| settings.listener.local_addr().ok());
-    let Some(at) = at else { return Reached::At(Vec::new()) };
+    let Some(at) = at else {
+        return Reached::At(Vec::new());
+    };
     if !options.advertise.is_empty() {
-        return Reached::At(options.advertise.iter().map(|name| with_port(name, at.port())).collect());
+        return Reached::At(
+            options
+                .advertise
+                .iter()
+                .map(|name| with_port(name, at.port()))
+                .collect(),
+        );
     }
-    if at.ip().is_unspecified() { Reached::Anywhere { port: at.port() } } else { Reached::At(vec![at.to_string()]) }
+    if at.ip().is_unspecified() {
+        Reached::Anywhere { port: at.port() }
+    } else {
+        Reached::At(vec![at.to_string()])
+    }
 }
 
 fn advertised(reached: &Reached) -> Vec<String> {
     match reached {
         // The network may come up later. Until then only nodes on this machine can reach it.
-        Reached::Anywhere { port } if reached.addresses(&[]).is_empty() => vec![format!("127.0.0.1:{port}")],
+        Reached::Anywhere { port } if reached.addresses(&[]).is_empty() => {
+            vec![format!("127.0.0.1:{port}")]
+        }
         Reached::Anywhere { .. } | Reached::At(_) => reached.addresses(&[]),
     }
 }
@@ -397,7 +529,10 @@ fn begin_incarnation(marks: &MarksFile, start: u64, store: &DiskStore) {
         for (partition, floor) in &marks.floors {
             store.raise_floor(*partition, *floor);
         }
-        marks.purged.iter().for_each(|(partition, stamp)| store.raise_purged(*partition, Some(*stamp)));
+        marks
+            .purged
+            .iter()
+            .for_each(|(partition, stamp)| store.raise_purged(*partition, Some(*stamp)));
     });
 }
 
@@ -409,13 +544,47 @@ fn way(
 ) -> Result<(Way, Arc<Post>), NodeOpenError> {
     let (post, gossip) = Post::new();
     let post = Arc::new(post);
-    let Some(listener) = listener else { return Ok((Way { peers: None, gossip }, post)) };
-    let PeerFiles { authority, certificate, key } = peer::read(identity_dir, identity)?;
-    let proof = PeerIdentity { cluster: identity.cluster, node: identity.node, authority, certificate, key };
+    let Some(listener) = listener else {
+        return Ok((
+            Way {
+                peers: None,
+                gossip,
+            },
+            post,
+        ));
+    };
+    let PeerFiles {
+        authority,
+        certificate,
+        key,
+    } = peer::read(identity_dir, identity)?;
+    let proof = PeerIdentity {
+        cluster: identity.cluster,
+        node: identity.node,
+        authority,
+        certificate,
+        key,
+    };
     let inbox = Arc::clone(&post) as Arc<dyn Inbox>;
-    let started = Peers::start(Settings { incarnation: Some(incarnation), ..listener }, &proof, inbox);
-    let peers = started.map_err(|source| NodeOpenError::Io { doing: "listening to other nodes", source })?;
-    Ok((Way { peers: Some(peers), gossip }, post))
+    let started = Peers::start(
+        Settings {
+            incarnation: Some(incarnation),
+            ..listener
+        },
+        &proof,
+        inbox,
+    );
+    let peers = started.map_err(|source| NodeOpenError::Io {
+        doing: "listening to other nodes",
+        source,
+    })?;
+    Ok((
+        Way {
+            peers: Some(peers),
+            gossip,
+        },
+        post,
+    ))
 }
 
 async fn open_group(
@@ -435,7 +604,9 @@ async fn open_group(
     let (group, report) = opened.map_err(NodeOpenError::Control)?;
     group.keep_copy(&dir.sub("control"), identity.cluster);
     let marked = dir.sub("identity");
-    group.level_mark().set(Box::new(move |format| identity::mark(&marked, format).map_err(std::io::Error::other)));
+    group.level_mark().set(Box::new(move |format| {
+        identity::mark(&marked, format).map_err(std::io::Error::other)
+    }));
     Ok((group, report))
 }
 
@@ -445,7 +616,11 @@ fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> b
     let others_vote = identity.born && group.has_other_voters();
     if others_vote {
         let broken = memory.read(|known| known.pledge_broken);
-        group.set_vote_guard(if broken { VoteGuard::Broken } else { VoteGuard::Asking });
+        group.set_vote_guard(if broken {
+            VoteGuard::Broken
+        } else {
+            VoteGuard::Asking
+        });
     }
     others_vote
 }
@@ -455,7 +630,11 @@ fn know(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
     for neighbour in neighbours {
         peers.know(neighbour.node, neighbour.addresses);
     }
-    for (id, member) in state.members.iter().filter(|(id, _)| state.member(**id).is_some()) {
+    for (id, member) in state
+        .members
+        .iter()
+        .filter(|(id, _)| state.member(**id).is_some())
+    {
         peers.know(*id, member.addresses.clone());
     }
 }
@@ -465,7 +644,9 @@ async fn hold(path: &Path) -> Result<DataDir, DataDirError> {
     let deadline = time::mono() + LOCK_TIMEOUT;
     loop {
         match DataDir::open(path) {
-            Err(DataDirError::InUse { .. }) if time::mono() < deadline => tokio::time::sleep(LOCK_POLL).await,
+            Err(DataDirError::InUse { .. }) if time::mono() < deadline => {
+                tokio::time::sleep(LOCK_POLL).await
+            }
             held_or_not => return held_or_not,
         }
     }
@@ -476,8 +657,12 @@ fn check_unused(dir: &DataDir) -> Result<(), IdentityError> {
     let path = dir.sub("identity").join("node.json");
     for name in ["journal", "control", "index"] {
         let files = std::fs::read_dir(dir.sub(name)).map(|mut files| files.next().is_some());
-        if files.map_err(|source| IdentityError::Io { path: dir.sub(name), source })? {
-            let reason = format!("it is missing, though {name} holds a node's data; nothing was changed");
+        if files.map_err(|source| IdentityError::Io {
+            path: dir.sub(name),
+            source,
+        })? {
+            let reason =
+                format!("it is missing, though {name} holds a node's data; nothing was changed");
             return Err(IdentityError::Damaged { path, reason });
         }
     }
@@ -497,5 +682,10 @@ fn tell(what: &'static str, report: &Report) {
     for mended in &report.mended {
         tracing::warn!(journal = what, "{mended}");
     }
-    tracing::info!(journal = what, groups = report.groups, records = report.records, "journal replayed");
+    tracing::info!(
+        journal = what,
+        groups = report.groups,
+        records = report.records,
+        "journal replayed"
+    );
 }

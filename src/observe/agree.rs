@@ -75,10 +75,19 @@ pub fn digest(value: &impl Serialize) -> u64 {
 
 /// Judges each node by its report, which is `None` if the node was not heard recently.
 pub fn judge(said: &[Option<NodeClaim<'_>>]) -> Vec<Judged> {
-    let furthest = said.iter().flatten().map(|said| said.applied).max().unwrap_or(0);
+    let furthest = said
+        .iter()
+        .flatten()
+        .map(|said| said.applied)
+        .max()
+        .unwrap_or(0);
     said.iter()
         .map(|one| match one {
-            None => Judged { verdict: Verdict::Silent, differs_in: Vec::new(), behind: 0 },
+            None => Judged {
+                verdict: Verdict::Silent,
+                differs_in: Vec::new(),
+                behind: 0,
+            },
             Some(one) => of(one, said, furthest.saturating_sub(one.applied)),
         })
         .collect()
@@ -92,20 +101,31 @@ fn of(one: &NodeClaim<'_>, all: &[Option<NodeClaim<'_>>], behind: u64) -> Judged
         Part::Data => one.digests.differing > 0,
     };
     let differs_in: Vec<Part> = Part::ALL.into_iter().filter(|part| odd(*part)).collect();
-    let is_split = differs_in.iter().any(|part| matches!(part, Part::Control | Part::Layout));
+    let is_split = differs_in
+        .iter()
+        .any(|part| matches!(part, Part::Control | Part::Layout));
     let verdict = match (is_split, behind, differs_in.is_empty()) {
         (true, ..) => Verdict::Differs,
         (false, 1.., _) => Verdict::Behind,
         (false, 0, false) => Verdict::Differs,
         (false, 0, true) => Verdict::Same,
     };
-    Judged { verdict, differs_in, behind }
+    Judged {
+        verdict,
+        differs_in,
+        behind,
+    }
 }
 
 /// Whether a node lacks a majority among the comparable nodes. If two nodes differ, both are odd.
-fn is_odd(one: &NodeClaim<'_>, all: &[Option<NodeClaim<'_>>], digest: impl Fn(&Digests) -> u64) -> bool {
-    let comparable =
-        |other: &&NodeClaim<'_>| other.release == one.release && other.digests.applied == one.digests.applied;
+fn is_odd(
+    one: &NodeClaim<'_>,
+    all: &[Option<NodeClaim<'_>>],
+    digest: impl Fn(&Digests) -> u64,
+) -> bool {
+    let comparable = |other: &&NodeClaim<'_>| {
+        other.release == one.release && other.digests.applied == one.digests.applied
+    };
     let others = all.iter().flatten().filter(comparable);
     let mut like_it = 0;
     let mut count = 0;
@@ -122,17 +142,32 @@ mod tests {
     use ringfort_proto::cluster::member::message::Digests;
 
     fn said(applied: u64, control: u64) -> NodeClaim<'static> {
-        let digests = Digests { applied, control, layout: control, ..Digests::default() };
-        NodeClaim { release: "1.1.0", applied, digests }
+        let digests = Digests {
+            applied,
+            control,
+            layout: control,
+            ..Digests::default()
+        };
+        NodeClaim {
+            release: "1.1.0",
+            applied,
+            digests,
+        }
     }
 
     fn verdicts(said: &[Option<NodeClaim<'_>>]) -> Vec<Verdict> {
-        judge(said).into_iter().map(|judged| judged.verdict).collect()
+        judge(said)
+            .into_iter()
+            .map(|judged| judged.verdict)
+            .collect()
     }
 
     #[test]
     fn who_applied_the_same_and_holds_the_same_is_the_same() {
-        assert_eq!(verdicts(&[Some(said(7, 1)), Some(said(7, 1)), Some(said(7, 1))]), [Verdict::Same; 3]);
+        assert_eq!(
+            verdicts(&[Some(said(7, 1)), Some(said(7, 1)), Some(said(7, 1))]),
+            [Verdict::Same; 3]
+        );
         assert_eq!(verdicts(&[Some(said(7, 1))]), [Verdict::Same], "alone");
         assert!(judge(&[]).is_empty());
     }
@@ -140,8 +175,15 @@ mod tests {
     #[test]
     fn who_applied_the_same_and_holds_something_else_differs() {
         let judged = judge(&[Some(said(7, 1)), Some(said(7, 2)), Some(said(7, 1))]);
-        let differs_in: Vec<_> = judged.iter().map(|judged| judged.differs_in.as_slice()).collect();
-        assert_eq!(differs_in, [&[][..], &[Part::Control, Part::Layout], &[]], "the one that most do not agree with");
+        let differs_in: Vec<_> = judged
+            .iter()
+            .map(|judged| judged.differs_in.as_slice())
+            .collect();
+        assert_eq!(
+            differs_in,
+            [&[][..], &[Part::Control, Part::Layout], &[]],
+            "the one that most do not agree with"
+        );
         assert_eq!(judged[1].verdict, Verdict::Differs);
         assert_eq!(
             verdicts(&[Some(said(7, 1)), Some(said(7, 2))]),
@@ -153,22 +195,43 @@ mod tests {
     #[test]
     fn who_applied_less_is_behind_and_not_compared() {
         let judged = judge(&[Some(said(7, 1)), Some(said(4, 2)), None]);
-        assert_eq!(judged.iter().map(|judged| judged.behind).collect::<Vec<_>>(), [0, 3, 0]);
+        assert_eq!(
+            judged
+                .iter()
+                .map(|judged| judged.behind)
+                .collect::<Vec<_>>(),
+            [0, 3, 0]
+        );
         assert_eq!(judged[1].verdict, Verdict::Behind);
         // Its digests are a moment older than what it has applied.
-        let late = NodeClaim { applied: 7, ..said(4, 2) };
-        assert_eq!(verdicts(&[Some(said(7, 1)), Some(late)]), [Verdict::Same; 2]);
+        let late = NodeClaim {
+            applied: 7,
+            ..said(4, 2)
+        };
+        assert_eq!(
+            verdicts(&[Some(said(7, 1)), Some(late)]),
+            [Verdict::Same; 2]
+        );
     }
 
     #[test]
     fn of_whom_nothing_is_heard_is_silent() {
-        assert_eq!(verdicts(&[Some(said(7, 1)), None]), [Verdict::Same, Verdict::Silent]);
+        assert_eq!(
+            verdicts(&[Some(said(7, 1)), None]),
+            [Verdict::Same, Verdict::Silent]
+        );
     }
 
     #[test]
     fn another_release_may_store_the_same_in_another_form() {
-        let other = NodeClaim { release: "1.2.0", ..said(7, 2) };
-        assert_eq!(verdicts(&[Some(said(7, 1)), Some(other)]), [Verdict::Same; 2]);
+        let other = NodeClaim {
+            release: "1.2.0",
+            ..said(7, 2)
+        };
+        assert_eq!(
+            verdicts(&[Some(said(7, 1)), Some(other)]),
+            [Verdict::Same; 2]
+        );
     }
 
     #[test]
@@ -177,7 +240,10 @@ mod tests {
         let mut two = said(7, 1);
         (one.digests.members, two.digests.differing) = (9, 1);
         let judged = judge(&[Some(said(7, 1)), Some(one), Some(two)]);
-        assert_eq!([&judged[1].differs_in[..], &judged[2].differs_in], [&[Part::Members][..], &[Part::Data]]);
+        assert_eq!(
+            [&judged[1].differs_in[..], &judged[2].differs_in],
+            [&[Part::Members][..], &[Part::Data]]
+        );
         assert_eq!(judged[0].verdict, Verdict::Same);
         // Stored data is not compared, because the nodes own different partitions.
         (one, two) = (said(7, 1), said(7, 1));

@@ -25,7 +25,9 @@ mod tests;
 /// The most resources that one alarm lists. Every timeline entry about the alarm repeats the list.
 const RESOURCES_MAX: usize = 12;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 pub enum Subject {
     Cluster,
     Node(NodeId),
@@ -90,7 +92,9 @@ impl Finding {
     #[must_use]
     pub fn about(mut self, resources: impl IntoIterator<Item = Resource>) -> Self {
         for resource in resources {
-            if self.facts.resources.len() < RESOURCES_MAX && !self.facts.resources.contains(&resource) {
+            if self.facts.resources.len() < RESOURCES_MAX
+                && !self.facts.resources.contains(&resource)
+            {
                 self.facts.resources.push(resource);
             }
         }
@@ -150,7 +154,9 @@ pub struct AlarmDocument {
 
 impl AlarmDocument {
     pub fn facts(&self) -> AlarmFacts {
-        self.facts.clone().unwrap_or_else(|| AlarmFacts::from_cause(&self.cause))
+        self.facts
+            .clone()
+            .unwrap_or_else(|| AlarmFacts::from_cause(&self.cause))
     }
 }
 
@@ -231,7 +237,10 @@ impl Board {
         for entry in self.entries.values_mut() {
             // If the wall clock has jumped, recompute the alarm's start from the new time.
             let since_ms = wall_ms.saturating_sub(steady_ms.saturating_sub(entry.first_ms));
-            if entry.raised_at_ms.is_some_and(|at_ms| at_ms.abs_diff(since_ms) >= millis(CLOCK_SKEW_MAX)) {
+            if entry
+                .raised_at_ms
+                .is_some_and(|at_ms| at_ms.abs_diff(since_ms) >= millis(CLOCK_SKEW_MAX))
+            {
                 entry.raised_at_ms = Some(since_ms);
             }
         }
@@ -239,7 +248,12 @@ impl Board {
 
     /// The active alarms, worst first, each root before its consequences.
     pub fn alarms(&self) -> Vec<Alarm> {
-        fold(self.entries.values().filter_map(|entry| entry.raised_at_ms.map(|at_ms| entry.alarm(at_ms))).collect())
+        fold(
+            self.entries
+                .values()
+                .filter_map(|entry| entry.raised_at_ms.map(|at_ms| entry.alarm(at_ms)))
+                .collect(),
+        )
     }
 }
 
@@ -252,7 +266,13 @@ impl Entry {
 impl Alarm {
     /// An alarm without links to others. `since_ms` is wall time.
     pub fn new(finding: Finding, since_ms: u64) -> Self {
-        let Finding { key: Key { code, subject }, cause, to_do, facts, .. } = finding;
+        let Finding {
+            key: Key { code, subject },
+            cause,
+            to_do,
+            facts,
+            ..
+        } = finding;
         Self {
             code,
             severity: code.severity(),
@@ -271,20 +291,32 @@ impl Alarm {
     }
 
     pub fn key(&self) -> Key {
-        Key { code: self.code, subject: self.subject }
+        Key {
+            code: self.code,
+            subject: self.subject,
+        }
     }
 
     /// Like [`Self::key`], but a shared alarm has the same key on every node, so that it causes only one SNMP trap.
     pub fn key_of_cause(&self) -> Key {
         let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
         // No node has the number 0.
-        if is_merged { Key { code: self.code, subject: Subject::Node(NodeId(0)) } } else { self.key() }
+        if is_merged {
+            Key {
+                code: self.code,
+                subject: Subject::Node(NodeId(0)),
+            }
+        } else {
+            self.key()
+        }
     }
 
     /// Whether both alarms have the same cause, and should be shown as one.
     pub fn has_cause_of(&self, other: &Self) -> bool {
         self.key_of_cause() == other.key_of_cause()
-            && (self.lacks_details() || other.lacks_details() || is_same_cause(self.code, &self.facts, &other.facts))
+            && (self.lacks_details()
+                || other.lacks_details()
+                || is_same_cause(self.code, &self.facts, &other.facts))
     }
 
     /// Whether only the alarm's code is known, because the alarm arrived by gossip.
@@ -307,7 +339,11 @@ impl Alarm {
         let causes = self.code.follows_from();
         causes
             .iter()
-            .find_map(|cause| all.iter().filter(has_matching_subject).find(|other| other.code == *cause))
+            .find_map(|cause| {
+                all.iter()
+                    .filter(has_matching_subject)
+                    .find(|other| other.code == *cause)
+            })
             .map(Self::key)
     }
 }
@@ -317,11 +353,16 @@ pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
     // These alarms name no resource, such as a sink or a bucket, so compare the digests of their causes.
     if matches!(
         code,
-        Code::BackupFailed | Code::CertificateEnds | Code::MailFailing | Code::SyslogFailing | Code::SignOnFailing
+        Code::BackupFailed
+            | Code::CertificateEnds
+            | Code::MailFailing
+            | Code::SyslogFailing
+            | Code::SignOnFailing
     ) {
         return one.digest == other.digest;
     }
-    resource::contains_all(&one.resources, &other.resources) || resource::contains_all(&other.resources, &one.resources)
+    resource::contains_all(&one.resources, &other.resources)
+        || resource::contains_all(&other.resources, &one.resources)
 }
 
 /// Merges the alarms that several nodes raise for one cause, and keeps the most detailed text.
@@ -333,25 +374,33 @@ pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
             continue;
         };
 
-        if known.lacks_details() || !resource::contains_all(&known.facts.resources, &alarm.facts.resources) {
+        if known.lacks_details()
+            || !resource::contains_all(&known.facts.resources, &alarm.facts.resources)
+        {
             std::mem::swap(known, &mut alarm);
         }
         known.since_ms = known.since_ms.min(alarm.since_ms);
-        known.also_on.extend(alarm.node.into_iter().chain(alarm.also_on));
+        known
+            .also_on
+            .extend(alarm.node.into_iter().chain(alarm.also_on));
     }
     merged
 }
 
 /// Splits the result of [`fold`] into groups of a root and its consequences.
 pub fn groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
-    alarms.chunk_by(|_, next| next.follows_from.is_some()).collect()
+    alarms
+        .chunk_by(|_, next| next.follows_from.is_some())
+        .collect()
 }
 
 /// Sorts each alarm after its root cause. A root ranks by the worst severity in its group.
 pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
     sort::by_key(&mut alarms, Alarm::key);
-    let parents: BTreeMap<Key, Key> =
-        alarms.iter().filter_map(|alarm| Some((alarm.key(), alarm.parent(&alarms)?))).collect();
+    let parents: BTreeMap<Key, Key> = alarms
+        .iter()
+        .filter_map(|alarm| Some((alarm.key(), alarm.parent(&alarms)?)))
+        .collect();
     let root_of = |key: Key| {
         // The causes have no cycle, so no chain is longer than the number of codes.
         (0..CODES.len()).fold(key, |at, _| parents.get(&at).copied().unwrap_or(at))
@@ -359,7 +408,9 @@ pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
 
     let mut worst: BTreeMap<Key, (Severity, usize)> = BTreeMap::new();
     for alarm in &alarms {
-        let (severity, members) = worst.entry(root_of(alarm.key())).or_insert((alarm.severity, 0));
+        let (severity, members) = worst
+            .entry(root_of(alarm.key()))
+            .or_insert((alarm.severity, 0));
         *severity = (*severity).min(alarm.severity);
         *members += 1;
     }
@@ -372,7 +423,9 @@ pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
 
     sort::by_key(&mut alarms, |alarm| {
         let root = root_of(alarm.key());
-        let severity = worst.get(&root).map_or(alarm.severity, |(severity, _)| *severity);
+        let severity = worst
+            .get(&root)
+            .map_or(alarm.severity, |(severity, _)| *severity);
         (severity, root, root != alarm.key(), alarm.key())
     });
     alarms

@@ -46,7 +46,11 @@ impl Record {
     /// Adds a check. Returns whether it begins a new span.
     pub fn look(&mut self, now_ms: u64, since: Since, cause: Option<String>) -> bool {
         // A step of the clock while the machine runs is not a gap.
-        if let Some(last) = self.spans.last_mut().filter(|last| since == Since::Watching && last.from_ms <= now_ms) {
+        if let Some(last) = self
+            .spans
+            .last_mut()
+            .filter(|last| since == Since::Watching && last.from_ms <= now_ms)
+        {
             last.to_ms = now_ms;
             if last.cause == cause {
                 return false;
@@ -55,7 +59,11 @@ impl Record {
         if self.spans.len() >= SPANS_MAX {
             self.spans.remove(0);
         }
-        self.spans.push(Span { from_ms: now_ms, to_ms: now_ms, cause });
+        self.spans.push(Span {
+            from_ms: now_ms,
+            to_ms: now_ms,
+            cause,
+        });
         true
     }
 }
@@ -63,41 +71,76 @@ impl Record {
 impl Summary {
     /// Over the last 30 days, or from the first moment at which a machine saw the cluster up.
     pub fn of(records: &[Record], now_ms: u64) -> Self {
-        let mut spans: Vec<&Span> =
-            records.iter().flat_map(|record| &record.spans).filter(|span| span.from_ms <= now_ms).collect();
+        let mut spans: Vec<&Span> = records
+            .iter()
+            .flat_map(|record| &record.spans)
+            .filter(|span| span.from_ms <= now_ms)
+            .collect();
         sort::by_key(&mut spans, |span| span.from_ms);
         let up = || spans.iter().filter(|span| span.cause.is_none());
         // End where all running machines have checked, because any machine's next check may show that the rest was up.
-        let latest_ms = spans.iter().map(|span| span.to_ms).max().unwrap_or(now_ms).min(now_ms);
-        let last_looks = records.iter().filter_map(|record| Some(record.spans.last()?.to_ms));
-        let to_ms = last_looks.filter(|at_ms| at_ms + NEXT_LOOK_MS > latest_ms).fold(latest_ms, u64::min);
-        let from_ms = up().next().map_or(to_ms, |first| first.from_ms.min(to_ms)).max(to_ms.saturating_sub(WINDOW_MS));
+        let latest_ms = spans
+            .iter()
+            .map(|span| span.to_ms)
+            .max()
+            .unwrap_or(now_ms)
+            .min(now_ms);
+        let last_looks = records
+            .iter()
+            .filter_map(|record| Some(record.spans.last()?.to_ms));
+        let to_ms = last_looks
+            .filter(|at_ms| at_ms + NEXT_LOOK_MS > latest_ms)
+            .fold(latest_ms, u64::min);
+        let from_ms = up()
+            .next()
+            .map_or(to_ms, |first| first.from_ms.min(to_ms))
+            .max(to_ms.saturating_sub(WINDOW_MS));
         let mut outages = Vec::new();
         let mut seen_ms = from_ms;
-        for (begin_ms, end_ms) in up().map(|span| (span.from_ms.min(to_ms), span.to_ms)).chain([(to_ms, to_ms)]) {
+        for (begin_ms, end_ms) in up()
+            .map(|span| (span.from_ms.min(to_ms), span.to_ms))
+            .chain([(to_ms, to_ms)])
+        {
             if begin_ms > seen_ms {
-                outages.push(Span { from_ms: seen_ms, to_ms: begin_ms, cause: Some(cause(&spans, seen_ms, begin_ms)) });
+                outages.push(Span {
+                    from_ms: seen_ms,
+                    to_ms: begin_ms,
+                    cause: Some(cause(&spans, seen_ms, begin_ms)),
+                });
             }
             seen_ms = seen_ms.max(end_ms);
         }
-        Self { from_ms, to_ms, outages }
+        Self {
+            from_ms,
+            to_ms,
+            outages,
+        }
     }
 
     pub fn down_ms(&self) -> u64 {
-        self.outages.iter().map(|outage| outage.to_ms - outage.from_ms).sum()
+        self.outages
+            .iter()
+            .map(|outage| outage.to_ms - outage.from_ms)
+            .sum()
     }
 
     /// Rounded down to three decimals, so that any outage shows.
     pub fn percent(&self) -> f64 {
         let all_ms = self.to_ms.saturating_sub(self.from_ms);
-        let thousandths = (all_ms.saturating_sub(self.down_ms()) * 100_000).checked_div(all_ms).unwrap_or(100_000);
+        let thousandths = (all_ms.saturating_sub(self.down_ms()) * 100_000)
+            .checked_div(all_ms)
+            .unwrap_or(100_000);
         thousandths as f64 / 1000.0
     }
 }
 
 /// The cause that a machine saw for longest, unless most of the time went unseen.
 fn cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
-    let overlap = |span: &Span| span.to_ms.min(to_ms).saturating_sub(span.from_ms.max(from_ms));
+    let overlap = |span: &Span| {
+        span.to_ms
+            .min(to_ms)
+            .saturating_sub(span.from_ms.max(from_ms))
+    };
     let mut seen_ms = from_ms;
     let mut unseen_ms = 0;
     for span in spans.iter().filter(|span| overlap(span) > 0) {
@@ -105,8 +148,13 @@ fn cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
         seen_ms = seen_ms.max(span.to_ms);
     }
     unseen_ms += to_ms.saturating_sub(seen_ms);
-    let longest = spans.iter().max_by_key(|span| overlap(span)).filter(|_| 2 * unseen_ms <= to_ms - from_ms);
-    longest.and_then(|span| span.cause.clone()).unwrap_or_else(|| UNSEEN.to_owned())
+    let longest = spans
+        .iter()
+        .max_by_key(|span| overlap(span))
+        .filter(|_| 2 * unseen_ms <= to_ms - from_ms);
+    longest
+        .and_then(|span| span.cause.clone())
+        .unwrap_or_else(|| UNSEEN.to_owned())
 }
 
 #[cfg(test)]
@@ -119,16 +167,31 @@ mod tests {
         let mut since = Since::Away;
         for (second, letter) in (0..).zip(seconds.chars()) {
             if letter != ' ' {
-                record.look(second * 1000, since, (letter == 'd').then(|| "too few".to_owned()));
+                record.look(
+                    second * 1000,
+                    since,
+                    (letter == 'd').then(|| "too few".to_owned()),
+                );
             }
-            since = if letter == ' ' { Since::Away } else { Since::Watching };
+            since = if letter == ' ' {
+                Since::Away
+            } else {
+                Since::Watching
+            };
         }
         record
     }
 
     fn outages(machines: &[&str]) -> Vec<(u64, u64, String)> {
-        let summary = Summary::of(&machines.iter().map(|it| record(it)).collect::<Vec<_>>(), 60_000);
-        summary.outages.into_iter().map(|it| (it.from_ms / 1000, it.to_ms / 1000, it.cause.unwrap())).collect()
+        let summary = Summary::of(
+            &machines.iter().map(|it| record(it)).collect::<Vec<_>>(),
+            60_000,
+        );
+        summary
+            .outages
+            .into_iter()
+            .map(|it| (it.from_ms / 1000, it.to_ms / 1000, it.cause.unwrap()))
+            .collect()
     }
 
     #[test]
@@ -144,21 +207,38 @@ mod tests {
 
     #[test]
     fn time_that_nobody_saw_is_down() {
-        assert_eq!(outages(&["uuu    duu", "uu     duu"]), [(2, 8, UNSEEN.to_owned())]);
-        assert_eq!(outages(&["uuudddddd", "uu       "]), [(3, 8, "too few".to_owned())]);
+        assert_eq!(
+            outages(&["uuu    duu", "uu     duu"]),
+            [(2, 8, UNSEEN.to_owned())]
+        );
+        assert_eq!(
+            outages(&["uuudddddd", "uu       "]),
+            [(3, 8, "too few".to_owned())]
+        );
     }
 
     #[test]
     fn the_measurement_begins_when_the_cluster_first_serves() {
         let summary = Summary::of(&[record("dduuuudduuu")], 10_500);
-        assert_eq!((summary.from_ms, summary.to_ms, summary.down_ms(), summary.percent()), (2000, 10_000, 2000, 75.0));
+        assert_eq!(
+            (
+                summary.from_ms,
+                summary.to_ms,
+                summary.down_ms(),
+                summary.percent()
+            ),
+            (2000, 10_000, 2000, 75.0)
+        );
     }
 
     #[test]
     fn an_outage_leaves_the_window_and_a_step_of_the_clock_is_none() {
         let mut record = record("uudduu");
         record.look(WINDOW_MS + 3000, Since::Watching, None);
-        assert_eq!(Summary::of(&[record.clone()], WINDOW_MS + 3000).down_ms(), 1000);
+        assert_eq!(
+            Summary::of(&[record.clone()], WINDOW_MS + 3000).down_ms(),
+            1000
+        );
         assert!(Summary::of(&[record.clone()], WINDOW_MS + 3000).percent() < 100.0);
         record.look(2 * WINDOW_MS, Since::Watching, None);
         assert_eq!(Summary::of(&[record], 2 * WINDOW_MS).outages, []);
@@ -168,6 +248,9 @@ mod tests {
     fn golden_json_of_a_record() {
         let golden = r#"{"spans":[{"from_ms":0,"to_ms":1000},{"from_ms":1000,"to_ms":2000,"cause":"too few"}]}"#;
         assert_eq!(serde_json::to_string(&record("udd")).unwrap(), golden);
-        assert_eq!(serde_json::from_str::<Record>(golden).unwrap(), record("udd"));
+        assert_eq!(
+            serde_json::from_str::<Record>(golden).unwrap(),
+            record("udd")
+        );
     }
 }

@@ -55,8 +55,15 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub const ALL: [Self; 7] =
-        [Self::Panic, Self::Signal, Self::Oom, Self::Watchdog, Self::Exit, Self::Power, Self::App];
+    pub const ALL: [Self; 7] = [
+        Self::Panic,
+        Self::Signal,
+        Self::Oom,
+        Self::Watchdog,
+        Self::Exit,
+        Self::Power,
+        Self::App,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -83,7 +90,10 @@ pub struct CrashId(String);
 
 impl CrashId {
     pub fn new(at_ms: u64, node: NodeId, draw: u32) -> Self {
-        Self(format!("{:0TIME_DIGITS$}-{node}-{draw:0DRAW_DIGITS$x}", at_ms.min(9_999_999_999_999)))
+        Self(format!(
+            "{:0TIME_DIGITS$}-{node}-{draw:0DRAW_DIGITS$x}",
+            at_ms.min(9_999_999_999_999)
+        ))
     }
 
     /// Accepts only the exact format, so an id can never be a path.
@@ -92,10 +102,21 @@ impl CrashId {
         let time = parts.next()?;
         let node = parts.next()?;
         let draw = parts.next()?;
-        let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        let is_hex = |text: &str| text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-        let node_fits = digits(node) && node.parse::<u64>().is_ok_and(|number| number.to_string() == node);
-        let fits = time.len() == TIME_DIGITS && digits(time) && node_fits && draw.len() == DRAW_DIGITS && is_hex(draw);
+        let digits =
+            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let is_hex = |text: &str| {
+            text.bytes()
+                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        };
+        let node_fits = digits(node)
+            && node
+                .parse::<u64>()
+                .is_ok_and(|number| number.to_string() == node);
+        let fits = time.len() == TIME_DIGITS
+            && digits(time)
+            && node_fits
+            && draw.len() == DRAW_DIGITS
+            && is_hex(draw);
         (fits && parts.next().is_none()).then(|| Self(text.to_owned()))
     }
 
@@ -103,17 +124,29 @@ impl CrashId {
     /// would stay the newest, and push real ones out. A peer in the wrong time zone is less than a day ahead.
     pub fn rank(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
-        (!dates::is_future(self.made_ms().saturating_sub(DAY_MS), now_ms), self.clone())
+        (
+            !dates::is_future(self.made_ms().saturating_sub(DAY_MS), now_ms),
+            self.clone(),
+        )
     }
 
     /// When the report was made. For a run whose end was not recorded, that is the next start, long after
     /// [`Report::at`].
     pub fn made_ms(&self) -> u64 {
-        self.0.get(..TIME_DIGITS).and_then(|time| time.parse().ok()).unwrap_or(0)
+        self.0
+            .get(..TIME_DIGITS)
+            .and_then(|time| time.parse().ok())
+            .unwrap_or(0)
     }
 
     pub fn node(&self) -> NodeId {
-        NodeId(self.0.split('-').nth(1).and_then(|node| node.parse().ok()).unwrap_or(0))
+        NodeId(
+            self.0
+                .split('-')
+                .nth(1)
+                .and_then(|node| node.parse().ok())
+                .unwrap_or(0),
+        )
     }
 
     pub fn as_str(&self) -> &str {
@@ -333,11 +366,17 @@ impl Report {
     pub fn finish(self) -> Self {
         // The reason names the app's version, and `2.0` or `2.0.0-beta` must give the same fingerprint as `1.0.0`.
         let reason = match &self.app_version {
-            Some(version) => self.reason.replacen(&format!(" {version}: "), " 0.0.0: ", 1),
+            Some(version) => self
+                .reason
+                .replacen(&format!(" {version}: "), " 0.0.0: ", 1),
             None => self.reason.clone(),
         };
         let fingerprint = fingerprint(self.kind, &reason, &self.backtrace);
-        Self { fingerprint, ..self }.bounded()
+        Self {
+            fingerprint,
+            ..self
+        }
+        .bounded()
     }
 
     /// At most [`CRASH_BYTES_MAX`] bytes.
@@ -350,8 +389,8 @@ impl Report {
         if bytes.len() > CRASH_BYTES_MAX {
             return Err(CrashError::TooLarge(bytes.len()));
         }
-        let report: Self =
-            serde_json::from_slice(bytes).map_err(|error| CrashError::Content(cut(error.to_string(), 200)))?;
+        let report: Self = serde_json::from_slice(bytes)
+            .map_err(|error| CrashError::Content(cut(error.to_string(), 200)))?;
         if report.id.node() != report.node {
             return Err(CrashError::OtherNode);
         }
@@ -360,7 +399,9 @@ impl Report {
 
     pub fn short(&self) -> Short {
         Short {
-            exit_status: self.exit_status.or_else(|| migrate::texts::exit_status(&self.reason)),
+            exit_status: self
+                .exit_status
+                .or_else(|| migrate::texts::exit_status(&self.reason)),
             id: self.id.clone(),
             node: self.node,
             name: self.name.clone(),
@@ -411,15 +452,26 @@ impl Report {
             })
             .collect();
         if self.backtrace.len() < deep {
-            said.push(format!("{} of {deep} frames of the backtrace", deep - self.backtrace.len()));
+            said.push(format!(
+                "{} of {deep} frames of the backtrace",
+                deep - self.backtrace.len()
+            ));
         }
         self.doing.truncate(CRASH_ROWS);
-        self.doing.iter_mut().for_each(|doing| doing.what = line(std::mem::take(&mut doing.what), 64));
+        self.doing
+            .iter_mut()
+            .for_each(|doing| doing.what = line(std::mem::take(&mut doing.what), 64));
         let short = |text: &mut String, max| *text = line(std::mem::take(text), max);
         short(&mut self.reason, CRASH_LINE_BYTES);
-        [&mut self.name, &mut self.at, &mut self.release, &mut self.build, &mut self.fingerprint]
-            .into_iter()
-            .for_each(|text| short(text, 256));
+        [
+            &mut self.name,
+            &mut self.at,
+            &mut self.release,
+            &mut self.build,
+            &mut self.fingerprint,
+        ]
+        .into_iter()
+        .for_each(|text| short(text, 256));
         self.thread = self.thread.map(|text| line(text, 256));
         self.task = self.task.map(|text| line(text, 256));
         self.app_version = self.app_version.map(|text| line(text, 256));
@@ -458,7 +510,10 @@ impl Short {
 /// This also runs when a report is read, because older releases stored the code.
 fn hide_code(line: &mut String) {
     if let Some((before, rest)) = line.split_once(" code=\"") {
-        *line = format!("{before} code=(not written){}", rest.split_once('"').map_or("", |(_code, behind)| behind));
+        *line = format!(
+            "{before} code=(not written){}",
+            rest.split_once('"').map_or("", |(_code, behind)| behind)
+        );
     }
 }
 
@@ -490,18 +545,39 @@ pub fn line(text: String, max: usize) -> String {
 
 /// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of Ringfort or the app.
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
-    let own = own_frames(kind, backtrace).map(|frame| if kind == Kind::App { without_position(frame) } else { frame });
+    let own = own_frames(kind, backtrace).map(|frame| {
+        if kind == Kind::App {
+            without_position(frame)
+        } else {
+            frame
+        }
+    });
     let own = Vec::from_iter(own);
-    let digest =
-        checksum::sha256(&[kind.name().as_bytes(), b"\n", normal(reason).as_bytes(), b"\n", own.join("\n").as_bytes()]);
+    let digest = checksum::sha256(&[
+        kind.name().as_bytes(),
+        b"\n",
+        normal(reason).as_bytes(),
+        b"\n",
+        own.join("\n").as_bytes(),
+    ]);
     codec::hex(digest.get(..8).unwrap_or_default())
 }
 
 /// The innermost frames of Ringfort, or for a failure of the app those of the app.
 pub fn own_frames(kind: Kind, backtrace: &[String]) -> impl Iterator<Item = &str> {
-    let own = backtrace.iter().filter(move |frame| kind == Kind::App || frame.contains("ringfort::"));
-    let own = own.filter(|frame| !is_ours_to_report(frame)).take(OWN_FRAMES);
-    own.map(move |frame| if kind == Kind::App { frame.as_str() } else { bare(frame) })
+    let own = backtrace
+        .iter()
+        .filter(move |frame| kind == Kind::App || frame.contains("ringfort::"));
+    let own = own
+        .filter(|frame| !is_ours_to_report(frame))
+        .take(OWN_FRAMES);
+    own.map(move |frame| {
+        if kind == Kind::App {
+            frame.as_str()
+        } else {
+            bare(frame)
+        }
+    })
 }
 
 /// The panic hook is in the backtrace of every panic.
@@ -518,7 +594,11 @@ fn without_position(frame: &str) -> &str {
 fn bare(frame: &str) -> &str {
     let frame = frame.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':' || c == ' ');
     match frame.rsplit_once("::h") {
-        Some((name, hash)) if hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()) => name,
+        Some((name, hash))
+            if hash.len() == 16 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()) =>
+        {
+            name
+        }
         Some(_) | None => frame,
     }
 }
@@ -545,7 +625,12 @@ pub fn frames(backtrace: &str) -> Vec<String> {
         let number = line.split(':').next().unwrap_or_default();
         !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
     };
-    backtrace.lines().map(str::trim).filter(is_frame).map(module_name::for_users).collect()
+    backtrace
+        .lines()
+        .map(str::trim)
+        .filter(is_frame)
+        .map(module_name::for_users)
+        .collect()
 }
 
 pub fn signal_in_words(signal: i32) -> String {
@@ -556,12 +641,18 @@ pub fn signal_in_words(signal: i32) -> String {
         4 => ("SIGILL", "an instruction that this processor does not have"),
         5 => ("SIGTRAP", "a trap for a debugger"),
         6 => ("SIGABRT", "it gave up by itself (abort)"),
-        7 => ("SIGBUS", "memory behind which there is no file or no page any more"),
+        7 => (
+            "SIGBUS",
+            "memory behind which there is no file or no page any more",
+        ),
         8 => ("SIGFPE", "a calculation that has no result"),
         9 => ("SIGKILL", "killed from outside, or by the kernel"),
         11 => ("SIGSEGV", "it touched memory that is not its own"),
         13 => ("SIGPIPE", "it wrote to somebody who is gone"),
-        15 => ("SIGTERM", "told to stop, and did not come to do it in order"),
+        15 => (
+            "SIGTERM",
+            "told to stop, and did not come to do it in order",
+        ),
         24 => ("SIGXCPU", "it used more processor time than it may"),
         25 => ("SIGXFSZ", "a file became larger than it may"),
         31 => ("SIGSYS", "a system call that it may not make"),

@@ -221,23 +221,51 @@ pub struct Event {
 
 impl Event {
     pub fn of_node(kind: Kind, node: NodeId, text: String) -> Self {
-        Self { node: Some(node), ..Self::of_cluster(kind, text) }
+        Self {
+            node: Some(node),
+            ..Self::of_cluster(kind, text)
+        }
     }
 
     pub fn of_cluster(kind: Kind, text: String) -> Self {
-        Self { kind, node: None, code: None, text, epoch: 0, by: None, facts: EventFacts::default() }
+        Self {
+            kind,
+            node: None,
+            code: None,
+            text,
+            epoch: 0,
+            by: None,
+            facts: EventFacts::default(),
+        }
     }
 
     /// An operator's command.
     pub fn ordered(entry: &audit::Entry) -> Self {
         let event = Self::of_cluster(Kind::Ordered, format!("{}: {}", entry.by.name, entry.what));
-        Self { epoch: entry.seq, by: Some(entry.by.name.clone()), facts: entry.record.clone().into(), ..event }
+        Self {
+            epoch: entry.seq,
+            by: Some(entry.by.name.clone()),
+            facts: entry.record.clone().into(),
+            ..event
+        }
     }
 
     pub fn repaired(node: NodeId, name: &str, repaired: Repaired) -> Self {
-        let Repaired { keys, times, over_ms } = repaired;
-        let keys = if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") };
-        let times = if times > 1 { format!(", {times} times in {}", lasting(over_ms)) } else { String::new() };
+        let Repaired {
+            keys,
+            times,
+            over_ms,
+        } = repaired;
+        let keys = if keys == 1 {
+            "1 key".to_owned()
+        } else {
+            format!("{keys} keys")
+        };
+        let times = if times > 1 {
+            format!(", {times} times in {}", lasting(over_ms))
+        } else {
+            String::new()
+        };
         Self::of_node(
             Kind::Repaired,
             node,
@@ -261,35 +289,62 @@ pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> 
 
 fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     let machine = |node: NodeId| {
-        let member = after.members.get(&node).or_else(|| before.members.get(&node));
+        let member = after
+            .members
+            .get(&node)
+            .or_else(|| before.members.get(&node));
         machine_label(node, member.map(|member| member.name.as_str()))
     };
 
     if let (Some((was, _)), Some((now, term))) = (before.leader, after.leader)
         && was != now
     {
-        let text = format!("{} now manages the settings instead of {}, in term {term}", machine(now), machine(was));
-        let facts = EventFacts { node: Some(was), ..EventFacts::default() };
-        events.push(Event { epoch: term, facts, ..Event::of_node(Kind::LeaderChanged, now, text) });
+        let text = format!(
+            "{} now manages the settings instead of {}, in term {term}",
+            machine(now),
+            machine(was)
+        );
+        let facts = EventFacts {
+            node: Some(was),
+            ..EventFacts::default()
+        };
+        events.push(Event {
+            epoch: term,
+            facts,
+            ..Event::of_node(Kind::LeaderChanged, now, text)
+        });
     }
 
     match (&before.paused, &after.paused) {
         (was, Some(why)) if was.as_ref() != Some(why) => {
-            events.push(Event::of_cluster(Kind::HandoffPaused, format!("the copying of data is paused: {why}")));
+            events.push(Event::of_cluster(
+                Kind::HandoffPaused,
+                format!("the copying of data is paused: {why}"),
+            ));
         }
         (Some(_), None) => {
-            events.push(Event::of_cluster(Kind::HandoffResumed, "the copying of data continues".to_owned()));
+            events.push(Event::of_cluster(
+                Kind::HandoffResumed,
+                "the copying of data continues".to_owned(),
+            ));
         }
         (_, _) => {}
     }
 
     match (&before.recovering, &after.recovering) {
         (None, Some((node, why))) => {
-            let text = format!("{} lost data and gets it back from the others: {why}", machine(*node));
+            let text = format!(
+                "{} lost data and gets it back from the others: {why}",
+                machine(*node)
+            );
             events.push(Event::of_node(Kind::RecoveryBegun, *node, text));
         }
         (Some((node, _)), None) => {
-            events.push(Event::of_node(Kind::RecoveryEnded, *node, format!("{} has its data back", machine(*node))));
+            events.push(Event::of_node(
+                Kind::RecoveryEnded,
+                *node,
+                format!("{} has its data back", machine(*node)),
+            ));
         }
         (_, _) => {}
     }
@@ -323,17 +378,34 @@ impl Repairs {
         let new = count.saturating_sub(self.last_total);
         if new > 0 {
             let new_bursts = u64::from(self.idle_checks >= REPAIR_IDLE_CHECKS);
-            let (pending, since_ms) =
-                self.unreported.unwrap_or((Repaired { keys: 0, times: 1 - new_bursts, over_ms: 0 }, now_ms));
+            let (pending, since_ms) = self.unreported.unwrap_or((
+                Repaired {
+                    keys: 0,
+                    times: 1 - new_bursts,
+                    over_ms: 0,
+                },
+                now_ms,
+            ));
             let over_ms = now_ms.saturating_sub(since_ms);
-            self.unreported =
-                Some((Repaired { keys: pending.keys + new, times: pending.times + new_bursts, over_ms }, since_ms));
+            self.unreported = Some((
+                Repaired {
+                    keys: pending.keys + new,
+                    times: pending.times + new_bursts,
+                    over_ms,
+                },
+                since_ms,
+            ));
         }
-        self.idle_checks = if new == 0 { self.idle_checks.saturating_add(1) } else { 0 };
+        self.idle_checks = if new == 0 {
+            self.idle_checks.saturating_add(1)
+        } else {
+            0
+        };
         self.last_total = count;
 
-        let was_just_reported =
-            self.told_ms.is_some_and(|told_ms| now_ms.saturating_sub(told_ms) < REPAIRS_TOGETHER_MS);
+        let was_just_reported = self
+            .told_ms
+            .is_some_and(|told_ms| now_ms.saturating_sub(told_ms) < REPAIRS_TOGETHER_MS);
         if self.idle_checks < REPAIR_IDLE_CHECKS || was_just_reported {
             return None;
         }
@@ -349,21 +421,45 @@ impl Repairs {
     }
 }
 
-fn member_events(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, events: &mut Vec<Event>) {
-    let MemberSnapshot { name, state, addresses, status, reason, drained } = now;
-    let mut emit = |kind, text: String| events.push(Event::of_node(kind, node, format!("machine `{name}` {text}")));
+fn member_events(
+    node: NodeId,
+    was: Option<&MemberSnapshot>,
+    now: &MemberSnapshot,
+    events: &mut Vec<Event>,
+) {
+    let MemberSnapshot {
+        name,
+        state,
+        addresses,
+        status,
+        reason,
+        drained,
+    } = now;
+    let mut emit = |kind, text: String| {
+        events.push(Event::of_node(
+            kind,
+            node,
+            format!("machine `{name}` {text}"),
+        ))
+    };
 
     let previous_state = was.map(|was| was.state);
     match state {
         MemberState::Removed => {
             // A removed node causes no other events.
             if previous_state.is_some_and(|was| was != MemberState::Removed) {
-                emit(Kind::MemberRemoved, "is removed from the cluster".to_owned());
+                emit(
+                    Kind::MemberRemoved,
+                    "is removed from the cluster".to_owned(),
+                );
             }
             return;
         }
         MemberState::Leaving if previous_state != Some(MemberState::Leaving) => {
-            emit(Kind::MemberLeaving, "leaves: its data is copied to the others".to_owned());
+            emit(
+                Kind::MemberLeaving,
+                "leaves: its data is copied to the others".to_owned(),
+            );
         }
         MemberState::Joining | MemberState::Member | MemberState::Leaving => {}
     }
@@ -371,10 +467,21 @@ fn member_events(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapsho
         emit(Kind::MemberJoined, "joined the cluster".to_owned());
     }
 
-    let is_known = |was: &&MemberSnapshot| !was.addresses.is_empty() && was.state != MemberState::Removed;
-    if let Some(was) = was.filter(is_known).filter(|was| was.addresses != *addresses) {
+    let is_known =
+        |was: &&MemberSnapshot| !was.addresses.is_empty() && was.state != MemberState::Removed;
+    if let Some(was) = was
+        .filter(is_known)
+        .filter(|was| was.addresses != *addresses)
+    {
         let list = |addresses: &[String]| addresses.join(", ");
-        emit(Kind::MemberMoved, format!("has another address: {}, before {}", list(addresses), list(&was.addresses)));
+        emit(
+            Kind::MemberMoved,
+            format!(
+                "has another address: {}, before {}",
+                list(addresses),
+                list(&was.addresses)
+            ),
+        );
     }
 
     // A node that was just admitted and has not sent anything yet is not reported as down.
@@ -391,7 +498,9 @@ fn member_events(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapsho
     }
 
     match (was.and_then(|was| was.drained.as_ref()), drained) {
-        (before, Some(why)) if before != Some(why) => emit(Kind::MemberDrained, format!("sends devices away: {why}")),
+        (before, Some(why)) if before != Some(why) => {
+            emit(Kind::MemberDrained, format!("sends devices away: {why}"))
+        }
         (Some(_), None) => emit(Kind::MemberUndrained, "takes devices again".to_owned()),
         (_, _) => {}
     }
@@ -401,20 +510,34 @@ fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut V
     match (before.staged, after.staged) {
         (was, Some(number)) if was != Some(number) => {
             let text = format!("plan {number} waits to be committed");
-            events.push(Event { epoch: number, ..Event::of_cluster(Kind::PlanStaged, text) });
+            events.push(Event {
+                epoch: number,
+                ..Event::of_cluster(Kind::PlanStaged, text)
+            });
         }
         (Some(number), None) if before.layout.planned == after.layout.planned => {
-            events.push(Event::of_cluster(Kind::PlanCleared, format!("plan {number} was dropped")));
+            events.push(Event::of_cluster(
+                Kind::PlanCleared,
+                format!("plan {number} was dropped"),
+            ));
         }
         (_, _) => {}
     }
 }
 
 fn layout_events(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
-    let LayoutSnapshot { planned, settled, both, read_next } = now;
+    let LayoutSnapshot {
+        planned,
+        settled,
+        both,
+        read_next,
+    } = now;
     if was.planned != planned {
         let text = format!("data is distributed anew, in layout version {planned}");
-        events.push(Event { epoch: planned, ..Event::of_cluster(Kind::LayoutCommitted, text) });
+        events.push(Event {
+            epoch: planned,
+            ..Event::of_cluster(Kind::LayoutCommitted, text)
+        });
     }
 
     let phases = |seen: LayoutSnapshot| (seen.both > 0, seen.read_next > 0);
@@ -429,24 +552,53 @@ fn layout_events(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Even
 
     // This also reports a transition that began and ended between two snapshots.
     if !is_moving && (was.both + was.read_next > 0 || was.planned != planned) {
-        events.push(Event::of_cluster(Kind::LayoutAtRest, "all data is in place".to_owned()));
+        events.push(Event::of_cluster(
+            Kind::LayoutAtRest,
+            "all data is in place".to_owned(),
+        ));
     }
 }
 
 fn alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     let event = |kind, key: &Key, alarm: &AlarmSnapshot, text: String| {
-        let facts = EventFacts { resources: alarm.resources.clone(), ..EventFacts::default() };
-        Event { node: key.subject.node(), code: Some(key.code.name()), facts, ..Event::of_cluster(kind, text) }
+        let facts = EventFacts {
+            resources: alarm.resources.clone(),
+            ..EventFacts::default()
+        };
+        Event {
+            node: key.subject.node(),
+            code: Some(key.code.name()),
+            facts,
+            ..Event::of_cluster(kind, text)
+        }
     };
 
-    for (key, alarm) in after.alarms.iter().filter(|(key, _)| !before.alarms.contains_key(key)) {
-        events.push(event(Kind::AlarmRaised, key, alarm, format!("{} {}", alarm.cause, alarm.to_do)));
+    for (key, alarm) in after
+        .alarms
+        .iter()
+        .filter(|(key, _)| !before.alarms.contains_key(key))
+    {
+        events.push(event(
+            Kind::AlarmRaised,
+            key,
+            alarm,
+            format!("{} {}", alarm.cause, alarm.to_do),
+        ));
     }
 
-    for (key, alarm) in before.alarms.iter().filter(|(key, _)| !after.alarms.contains_key(key)) {
+    for (key, alarm) in before
+        .alarms
+        .iter()
+        .filter(|(key, _)| !after.alarms.contains_key(key))
+    {
         // The advice is left out, because nothing is left to do.
         let duration = lasting(after.at_ms.saturating_sub(alarm.since_ms));
-        events.push(event(Kind::AlarmCleared, key, alarm, format!("Over after {duration}: {}", alarm.cause)));
+        events.push(event(
+            Kind::AlarmCleared,
+            key,
+            alarm,
+            format!("Over after {duration}: {}", alarm.cause),
+        ));
     }
 }
 
@@ -495,7 +647,8 @@ impl RecentEvents {
         self.last = event.seq;
         self.events.push_back(event);
         let expired = self.expired();
-        self.events.retain(|numbered| numbered.seq > expired || numbered.event.kind.is_kept());
+        self.events
+            .retain(|numbered| numbered.seq > expired || numbered.event.kind.is_kept());
         if self.persistent().count() > EVENTS_KEPT {
             self.events.pop_front();
         }
@@ -503,7 +656,9 @@ impl RecentEvents {
 
     /// The events of the kinds that go to disk, oldest first.
     pub fn persistent(&self) -> impl Iterator<Item = &NumberedEvent> {
-        self.events.iter().filter(|numbered| numbered.event.kind.is_kept())
+        self.events
+            .iter()
+            .filter(|numbered| numbered.event.kind.is_kept())
     }
 
     /// The sequence number of the newest event that is too old to be replayed.
@@ -520,6 +675,14 @@ impl RecentEvents {
     pub fn after(&self, seq: u64) -> EventReplay {
         let missed = seq > self.last || seq < self.expired();
         let from = if missed { self.expired() } else { seq };
-        EventReplay { missed, events: self.events.iter().filter(|numbered| numbered.seq > from).cloned().collect() }
+        EventReplay {
+            missed,
+            events: self
+                .events
+                .iter()
+                .filter(|numbered| numbered.seq > from)
+                .cloned()
+                .collect(),
+        }
     }
 }

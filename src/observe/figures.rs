@@ -95,7 +95,9 @@ impl Look {
     }
 
     pub fn to_record(&self, node: NodeId, n: u64) -> Record {
-        let known = FIGURES.iter().map(|(figure, name)| (*name, self.of(*figure)));
+        let known = FIGURES
+            .iter()
+            .map(|(figure, name)| (*name, self.of(*figure)));
         let some = known.filter(|(_, value)| value.is_finite() && value.abs() >= LEAST);
         Record {
             stamp: self.stamp,
@@ -104,7 +106,9 @@ impl Look {
             level: Level::Info,
             target: TARGET.to_owned(),
             message: String::new(),
-            fields: some.map(|(name, value)| (name.to_owned(), text(value))).collect(),
+            fields: some
+                .map(|(name, value)| (name.to_owned(), text(value)))
+                .collect(),
             spans: Vec::new(),
         }
     }
@@ -116,7 +120,10 @@ impl Look {
             value.is_finite().then_some((*figure, value))
         };
         let figures = FIGURES.iter().filter_map(read).collect();
-        (record.target == TARGET).then_some(Self { stamp: record.stamp, figures })
+        (record.target == TARGET).then_some(Self {
+            stamp: record.stamp,
+            figures,
+        })
     }
 }
 
@@ -138,26 +145,54 @@ mod tests {
 
     #[test]
     fn a_look_is_a_line_and_a_line_a_look() {
-        let values = FIGURES.iter().enumerate().map(|(at, (figure, _))| (*figure, at as f64 * -1234.5 - 1.0));
-        let look = Look { stamp: Stamp::of_ms(1_790_000_000_000), figures: values.collect() };
+        let values = FIGURES
+            .iter()
+            .enumerate()
+            .map(|(at, (figure, _))| (*figure, at as f64 * -1234.5 - 1.0));
+        let look = Look {
+            stamp: Stamp::of_ms(1_790_000_000_000),
+            figures: values.collect(),
+        };
         let line = look.to_record(NodeId(3), 7).encode();
         assert!(head(&line).is_some_and(|head| head.key.node == NodeId(3) && head.key.n == 7));
         let read = Record::parse(&line).unwrap();
         assert_eq!(Look::of_record(&read), Some(look), "{read:?}");
-        assert!(FIGURES.len() <= LOG_FIELDS_MAX && line.len() < 1024, "{} bytes", line.len());
+        assert!(
+            FIGURES.len() <= LOG_FIELDS_MAX && line.len() < 1024,
+            "{} bytes",
+            line.len()
+        );
     }
 
     #[test]
     fn nothing_is_not_written_and_what_is_no_figure_is_not_read() {
-        let figures = [(Figure::Gets, 0.0), (Figure::Lag, f64::NAN), (Figure::Puts, 0.04), (Figure::Tasks, 60.0)];
-        let look = Look { stamp: Stamp::of_ms(5), figures: figures.into() };
+        let figures = [
+            (Figure::Gets, 0.0),
+            (Figure::Lag, f64::NAN),
+            (Figure::Puts, 0.04),
+            (Figure::Tasks, 60.0),
+        ];
+        let look = Look {
+            stamp: Stamp::of_ms(5),
+            figures: figures.into(),
+        };
         let mut record = look.to_record(NodeId(1), 1);
-        assert_eq!(record.fields.clone().into_iter().collect::<Vec<_>>(), [("tasks".to_owned(), "60".to_owned())]);
+        assert_eq!(
+            record.fields.clone().into_iter().collect::<Vec<_>>(),
+            [("tasks".to_owned(), "60".to_owned())]
+        );
         for (name, value) in [("get_per_s", "many"), ("lag_ms", "inf"), ("of_later", "1")] {
             record.fields.insert(name.to_owned(), value.to_owned());
         }
         let read = Look::of_record(&record).unwrap();
-        assert_eq!((read.figures.len(), read.of(Figure::Tasks), read.of(Figure::Lag)), (1, 60.0, 0.0));
+        assert_eq!(
+            (
+                read.figures.len(),
+                read.of(Figure::Tasks),
+                read.of(Figure::Lag)
+            ),
+            (1, 60.0, 0.0)
+        );
         record.target = "timeline".to_owned();
         assert_eq!(Look::of_record(&record), None);
     }

@@ -42,23 +42,40 @@ pub struct Flood<P> {
 
 impl<P> Default for Flood<P> {
     fn default() -> Self {
-        Self { places: BTreeMap::new(), dropped: 0 }
+        Self {
+            places: BTreeMap::new(),
+            dropped: 0,
+        }
     }
 }
 
 impl<P: Ord + Copy> Flood<P> {
     pub fn handle_line(&mut self, place: P, now_ms: u64) -> Verdict {
         let full = u64::from(LOG_SITE_BURST) * LINE;
-        let bucket =
-            self.places.entry(place).or_insert(Bucket { tokens: full, at_ms: now_ms, dropped: 0, told_ms: None });
+        let bucket = self.places.entry(place).or_insert(Bucket {
+            tokens: full,
+            at_ms: now_ms,
+            dropped: 0,
+            told_ms: None,
+        });
         let since_ms = now_ms.saturating_sub(bucket.at_ms);
-        bucket.tokens = full.min(bucket.tokens.saturating_add(since_ms.saturating_mul(u64::from(LOG_SITE_PER_SECOND))));
+        bucket.tokens = full.min(
+            bucket
+                .tokens
+                .saturating_add(since_ms.saturating_mul(u64::from(LOG_SITE_PER_SECOND))),
+        );
         bucket.at_ms = now_ms.max(bucket.at_ms);
         if let Some(tokens) = bucket.tokens.checked_sub(LINE) {
             bucket.tokens = tokens;
             // In a flood few lines pass, and a count with each would double the volume.
-            let due = bucket.told_ms.is_none_or(|told_ms| now_ms.saturating_sub(told_ms) >= LOG_SITE_TELL_MS);
-            let dropped = if due { std::mem::take(&mut bucket.dropped) } else { 0 };
+            let due = bucket
+                .told_ms
+                .is_none_or(|told_ms| now_ms.saturating_sub(told_ms) >= LOG_SITE_TELL_MS);
+            let dropped = if due {
+                std::mem::take(&mut bucket.dropped)
+            } else {
+                0
+            };
             if dropped > 0 {
                 bucket.told_ms = Some(now_ms);
             }
@@ -92,8 +109,13 @@ mod tests {
     #[test]
     fn a_place_gets_its_burst_then_its_rate_and_what_is_dropped_is_told_once() {
         let mut flood = Flood::default();
-        let taken = |flood: &mut Flood<u8>, place, now_ms| flood.handle_line(place, now_ms) != Verdict::Dropped;
-        assert_eq!((0..1000).filter(|_| taken(&mut flood, 1, 0)).count(), LOG_SITE_BURST as usize);
+        let taken = |flood: &mut Flood<u8>, place, now_ms| {
+            flood.handle_line(place, now_ms) != Verdict::Dropped
+        };
+        assert_eq!(
+            (0..1000).filter(|_| taken(&mut flood, 1, 0)).count(),
+            LOG_SITE_BURST as usize
+        );
         assert!(taken(&mut flood, 2, 0), "another place is not harmed");
         assert_eq!(flood.handle_line(1, 1000), Verdict::Taken { dropped: 500 });
         let more = (0..1000).filter(|_| taken(&mut flood, 1, 1000)).count();
@@ -117,7 +139,12 @@ mod tests {
             }
         }
         assert!((4..=6).contains(&told.len()), "{told:?}");
-        told.extend(flood.handle_timeout(9000).iter().map(|(_, dropped)| dropped));
+        told.extend(
+            flood
+                .handle_timeout(9000)
+                .iter()
+                .map(|(_, dropped)| dropped),
+        );
         assert_eq!(taken + told.iter().sum::<u64>(), 500_000, "{told:?}");
     }
 

@@ -59,7 +59,11 @@ pub struct Head {
 
 impl Record {
     pub fn key(&self) -> Key {
-        Key { stamp: self.stamp, node: self.node, n: self.n }
+        Key {
+            stamp: self.stamp,
+            node: self.node,
+            n: self.n,
+        }
     }
 
     /// The line without a newline, at most [`LOG_LINE_BYTES_MAX`] bytes. Text that is too long is cut, with a note.
@@ -87,7 +91,9 @@ impl Record {
             self.fields.insert(name, value);
         }
         self.spans.truncate(LOG_FIELDS_MAX);
-        self.spans.iter_mut().for_each(|span| text::cut(span, field_max));
+        self.spans
+            .iter_mut()
+            .for_each(|span| text::cut(span, field_max));
     }
 
     /// `None` if the line is invalid or too long.
@@ -107,23 +113,44 @@ pub fn head(line: &[u8]) -> Option<Head> {
     let (node, rest) = number(rest.strip_prefix(b"\",\"node\":")?)?;
     let (n, rest) = number(rest.strip_prefix(b",\"n\":")?)?;
     let rest = rest.strip_prefix(b",\"level\":\"")?;
-    let level = Level::ALL.into_iter().find(|level| rest.starts_with(level.name().as_bytes()))?;
-    let rest = rest.get(level.name().len()..)?.strip_prefix(b"\",\"target\":\"")?;
+    let level = Level::ALL
+        .into_iter()
+        .find(|level| rest.starts_with(level.name().as_bytes()))?;
+    let rest = rest
+        .get(level.name().len()..)?
+        .strip_prefix(b"\",\"target\":\"")?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     let target = std::str::from_utf8(rest.get(..end)?).ok()?;
-    line.ends_with(b"}").then(|| Head { key: Key { stamp, node: NodeId(node), n }, level, marks: target_marks(target) })
+    line.ends_with(b"}").then(|| Head {
+        key: Key {
+            stamp,
+            node: NodeId(node),
+            n,
+        },
+        level,
+        marks: target_marks(target),
+    })
 }
 
 fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let digits = bytes.iter().take(20).take_while(|byte| byte.is_ascii_digit()).count();
+    let digits = bytes
+        .iter()
+        .take(20)
+        .take_while(|byte| byte.is_ascii_digit())
+        .count();
     let (number, rest) = bytes.split_at_checked(digits)?;
     Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
 }
 
 /// One bit for the target and one for each parent path, so that a search by any of them can skip blocks.
 pub fn target_marks(target: &str) -> u128 {
-    let above = target.match_indices("::").filter_map(|(at, _)| target.get(..at));
-    above.chain([target]).map(|path| 1_u128 << (xxh3_64(path.as_bytes()) % 128)).fold(0, |marks, bit| marks | bit)
+    let above = target
+        .match_indices("::")
+        .filter_map(|(at, _)| target.get(..at));
+    above
+        .chain([target])
+        .map(|path| 1_u128 << (xxh3_64(path.as_bytes()) % 128))
+        .fold(0, |marks, bit| marks | bit)
 }
 
 /// The bit that every line under this path has.

@@ -17,7 +17,11 @@ fn a_report_of_version_one_is_read_for_ever() {
         task: Some("repair".to_owned()),
         backtrace: vec!["0: ringfort::node::x::h0123456789abcdef".to_owned()],
         log: vec!["a line".to_owned()],
-        doing: vec![WorkInProgress { what: "get".to_owned(), running: 1, done: 2 }],
+        doing: vec![WorkInProgress {
+            what: "get".to_owned(),
+            running: 1,
+            done: 2,
+        }],
         uptime_ms: 5,
         ..Report::new(
             id,
@@ -33,5 +37,8 @@ fn a_report_of_version_one_is_read_for_ever() {
     let mut written: Value = serde_json::from_str(golden).unwrap();
     let unused = written.as_object_mut().unwrap().remove("recorder");
     assert!(unused.is_some());
-    assert_eq!(written, serde_json::from_slice::<Value>(&full.encode()).unwrap());
+    assert_eq!(
+        written,
+        serde_json::from_slice::<Value>(&full.encode()).unwrap()
+    );
 }

@@ -58,7 +58,9 @@ pub const PRESENT: &str = "present";
 pub const WAITING: &str = "waiting";
 
 /// Whether a series is a counter or a gauge. Histories store this, so variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Measure {
     /// How often something happened.
@@ -72,7 +74,9 @@ pub enum Measure {
 
 /// Identifies one series. Its texts come from the program or from configured names, never from a request. Any of them
 /// may be empty.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
+)]
 pub struct Series {
     /// What is counted, such as `reads` or `devices`.
     pub activity: String,
@@ -104,9 +108,21 @@ enum Meaning {
 }
 
 impl Series {
-    pub fn new(activity: &str, (kind, object): (&str, &str), result: &str, measure: Measure) -> Self {
+    pub fn new(
+        activity: &str,
+        (kind, object): (&str, &str),
+        result: &str,
+        measure: Measure,
+    ) -> Self {
         let [activity, kind, object, result] = [activity, kind, object, result].map(str::to_owned);
-        Self { activity, kind, object, result, measure, ..Self::default() }
+        Self {
+            activity,
+            kind,
+            object,
+            result,
+            measure,
+            ..Self::default()
+        }
     }
 
     /// The catch-all series for outcomes that get no series of their own because the table is full.
@@ -144,7 +160,9 @@ impl Series {
             EMPTY => (Meaning::Missed, "come back empty"),
             "cache_miss" => (Meaning::Missed, "find no cached result"),
             "no_version" => (Meaning::Missed, "find no version in force"),
-            "not_present" | "no_state" | "held" | "still_computing" => return (Meaning::Missed, None),
+            "not_present" | "no_state" | "held" | "still_computing" => {
+                return (Meaning::Missed, None);
+            }
             "condition_failed" => (Meaning::Failed, "fail their condition (412)"),
             "siblings" => (Meaning::Failed, "find conflicting values (300)"),
             BROKE_OFF => (Meaning::Failed, "get broken off by the client or a proxy"),
@@ -155,7 +173,10 @@ impl Series {
             "unfinished" => (Meaning::Failed, "end before their last byte"),
             "rejected" => (Meaning::Failed, "get rejected"),
             "repeated" => (Meaning::Failed, "are retries"),
-            "duplicate" => (Meaning::Missed, "are dropped as duplicates of an idempotency key"),
+            "duplicate" => (
+                Meaning::Missed,
+                "are dropped as duplicates of an idempotency key",
+            ),
             "taken_over" => (Meaning::Failed, "are taken from a silent holder"),
             _ => return (Meaning::Failed, None),
         };
@@ -164,7 +185,8 @@ impl Series {
 
     /// What the series is about. The caller comes last.
     pub fn resources(&self) -> Vec<Resource> {
-        let app = (self.activity == APP_CALLS || self.kind == EXPORT || self.kind == SERVER).then_some(Resource::APP);
+        let app = (self.activity == APP_CALLS || self.kind == EXPORT || self.kind == SERVER)
+            .then_some(Resource::APP);
         let object = ResourceKind::parse(&self.kind)
             .map(|kind| kind.named(&self.object))
             .filter(|it| !it.name.is_empty() || *it == Resource::SITE);
@@ -210,12 +232,17 @@ impl Series {
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
             // Anybody can send these.
-            _ if self.token == VISITORS && (self.is_client_error() || self.result == BROKE_OFF) => false,
+            _ if self.token == VISITORS && (self.is_client_error() || self.result == BROKE_OFF) => {
+                false
+            }
             "failed" => true,
             // A source may reject some rows of every file.
             "rejected" => self.kind == "sink",
             "status" if self.detail.starts_with('5') => true,
-            "status" => self.kind == SERVER && ["401", "403", "407", "408", "429"].contains(&self.detail.as_str()),
+            "status" => {
+                self.kind == SERVER
+                    && ["401", "403", "407", "408", "429"].contains(&self.detail.as_str())
+            }
             BROKE_OFF => [APP_CALLS, OBJECT_CALLS, READS, WRITES].contains(&self.activity.as_str()),
             "too_low" | "too_high" | "sources_changed" | "device_blocked" => false,
             _ => self.is_refusal() && self.meaning() == Meaning::Failed,
@@ -225,15 +252,30 @@ impl Series {
     /// Whether a device or program has sent a request that is invalid, or beyond its rights or limits.
     pub fn is_client_error(&self) -> bool {
         let code = self.result.as_str();
-        let is_4xx = ["bad_", "no_such_", "too_many_"].iter().any(|family| code.starts_with(family))
+        let is_4xx = ["bad_", "no_such_", "too_many_"]
+            .iter()
+            .any(|family| code.starts_with(family))
             || code.ends_with("_used_up")
-            || ["unauthorized", "forbidden", "not_found", "too_large", "too_deep"].contains(&code);
+            || [
+                "unauthorized",
+                "forbidden",
+                "not_found",
+                "too_large",
+                "too_deep",
+            ]
+            .contains(&code);
         is_4xx && self.is_request()
     }
 
     /// Whether the result comes from the state of the machines, and from nothing that a user has defined or written.
     pub fn is_outage(&self) -> bool {
-        ["no_quorum", "no_contact", "outcome_unknown", "object_unavailable"].contains(&self.result.as_str())
+        [
+            "no_quorum",
+            "no_contact",
+            "outcome_unknown",
+            "object_unavailable",
+        ]
+        .contains(&self.result.as_str())
     }
 
     /// Whether the result is the code of a problem document.
@@ -265,21 +307,30 @@ impl Series {
             (SERVER, name) => format!(" to server `{name}`"),
             (kind, name) => format!(" of {kind} `{name}`"),
         };
-        let caller = if self.token.is_empty() { String::new() } else { format!(" by {}", CallerName(&self.token)) };
+        let caller = if self.token.is_empty() {
+            String::new()
+        } else {
+            format!(" by {}", CallerName(&self.token))
+        };
         format!("{}{object}{caller}", self.activity)
     }
 
     /// The [`Self::subject`] with the result.
     pub fn in_words(&self) -> String {
         if self.result == OK {
-            return format!("Successful {} {}", self.lowercase_subject(), self.detail).trim_end().to_owned();
+            return format!("Successful {} {}", self.lowercase_subject(), self.detail)
+                .trim_end()
+                .to_owned();
         }
         format!("{} that {}", self.subject(), self.predicate())
     }
 
     /// The result as a verb phrase, such as "find no such key".
     fn predicate(&self) -> String {
-        let result = self.interpret().1.map_or_else(|| format!("get the answer `{}`", self.result), str::to_owned);
+        let result = self.interpret().1.map_or_else(
+            || format!("get the answer `{}`", self.result),
+            str::to_owned,
+        );
         format!("{result} {}", self.detail).trim_end().to_owned()
     }
 
@@ -289,6 +340,7 @@ impl Series {
     }
 
     fn has_same_object(&self, other: &Self) -> bool {
-        (&self.activity, &self.object, self.measure) == (&other.activity, &other.object, other.measure)
+        (&self.activity, &self.object, self.measure)
+            == (&other.activity, &other.object, other.measure)
     }
 }

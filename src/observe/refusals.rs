@@ -23,7 +23,9 @@ const MANY: (u64, u64) = (20, 30_000);
 const FEW: (u64, u64) = (5, 120_000);
 
 /// What the cluster knows of a request's token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum TokenState {
     None,
@@ -85,19 +87,28 @@ struct Streak {
 
 impl Streak {
     fn new(now_ms: u64) -> Self {
-        Self { count: 0, began_ms: now_ms, last_ms: now_ms, longest_pause_ms: 0 }
+        Self {
+            count: 0,
+            began_ms: now_ms,
+            last_ms: now_ms,
+            longest_pause_ms: 0,
+        }
     }
 
     fn is_long(self, group: &Group) -> bool {
-        let reaches = |(count, ms): (u64, u64)| self.count >= count && self.last_ms - self.began_ms >= ms;
+        let reaches =
+            |(count, ms): (u64, u64)| self.count >= count && self.last_ms - self.began_ms >= ms;
         reaches(MANY) || (group.token.is_some() && reaches(FEW))
     }
 
     fn is_over(self, group: &Group, now_ms: u64) -> bool {
         // A burst has shown its pace. A slow device may need minutes for its next try.
         let has_pace = self.is_long(group) || self.count >= MANY.0;
-        let allowed_ms =
-            if has_pace { (3 * self.longest_pause_ms).clamp(OVER_MS_MIN, PAUSE_MS_MAX) } else { PAUSE_MS_MAX };
+        let allowed_ms = if has_pace {
+            (3 * self.longest_pause_ms).clamp(OVER_MS_MIN, PAUSE_MS_MAX)
+        } else {
+            PAUSE_MS_MAX
+        };
         now_ms.saturating_sub(self.last_ms) > allowed_ms
     }
 }
@@ -130,15 +141,22 @@ impl Table {
             };
             self.rows.insert(group.clone(), row);
         }
-        let Some(row) = self.rows.get_mut(group) else { return };
+        let Some(row) = self.rows.get_mut(group) else {
+            return;
+        };
         row.count += 1;
         row.last_ms = wall_ms;
-        row.last = Last { from: last.from.map(|from| from.to_canonical()), ..last };
+        row.last = Last {
+            from: last.from.map(|from| from.to_canonical()),
+            ..last
+        };
         let streak = &mut row.streak;
         if streak.is_over(group, steady_ms) {
             *streak = Streak::new(steady_ms);
         }
-        streak.longest_pause_ms = streak.longest_pause_ms.max(steady_ms.saturating_sub(streak.last_ms));
+        streak.longest_pause_ms = streak
+            .longest_pause_ms
+            .max(steady_ms.saturating_sub(streak.last_ms));
         (streak.count, streak.last_ms) = (streak.count + 1, streak.last_ms.max(steady_ms));
     }
 
@@ -147,10 +165,21 @@ impl Table {
         if self.rows.len() < GROUPS_MAX {
             return;
         }
-        let worth =
-            |(group, row): &(&Group, &Row)| (!row.streak.is_over(group, steady_ms), row.count, row.streak.last_ms);
-        let least = self.rows.iter().min_by_key(worth).map(|(group, _)| group.clone());
-        self.dropped += least.and_then(|group| self.rows.remove(&group)).map_or(0, |row| row.count);
+        let worth = |(group, row): &(&Group, &Row)| {
+            (
+                !row.streak.is_over(group, steady_ms),
+                row.count,
+                row.streak.last_ms,
+            )
+        };
+        let least = self
+            .rows
+            .iter()
+            .min_by_key(worth)
+            .map(|(group, _)| group.clone());
+        self.dropped += least
+            .and_then(|group| self.rows.remove(&group))
+            .map_or(0, |row| row.count);
     }
 }
 
@@ -162,16 +191,26 @@ mod tests {
     fn group(token: Option<&str>, bucket: &str) -> Group {
         let token = token.map(Into::into);
         let bucket = Some(bucket.to_owned());
-        Group { code: "no_such_bucket", token_state: TokenState::Valid, token, bucket }
+        Group {
+            code: "no_such_bucket",
+            token_state: TokenState::Valid,
+            token,
+            bucket,
+        }
     }
 
     fn at(second: u64) -> Moment {
-        Moment { steady_ms: second * 1000, wall_ms: 1_000_000 + second * 1000 }
+        Moment {
+            steady_ms: second * 1000,
+            wall_ms: 1_000_000 + second * 1000,
+        }
     }
 
     fn fails(group: &Group, seconds: impl IntoIterator<Item = u64>, now: u64) -> bool {
         let mut table = Table::default();
-        seconds.into_iter().for_each(|second| table.count(group, super::Last::default(), at(second)));
+        seconds
+            .into_iter()
+            .for_each(|second| table.count(group, super::Last::default(), at(second)));
         table.rows[group].keeps_failing(group, now * 1000)
     }
 
@@ -184,9 +223,15 @@ mod tests {
         assert!(!fails(&stranger, (0..=120).step_by(30), 140), "a scanner");
         assert!(!fails(&named, [0, 10, 25, 40, 50], 51), "a person");
         assert!(!fails(&named, [5; 1000], 6), "a burst");
-        assert!(!fails(&named, [5; 1000].into_iter().chain([200]), 201), "a burst and a straggler");
+        assert!(
+            !fails(&named, [5; 1000].into_iter().chain([200]), 201),
+            "a burst and a straggler"
+        );
         assert!(!fails(&named, 0..=60, 80), "it has stopped");
-        assert!(!fails(&named, (0..=60).chain([100]), 101), "one more does not bring it back");
+        assert!(
+            !fails(&named, (0..=60).chain([100]), 101),
+            "one more does not bring it back"
+        );
     }
 
     #[test]
@@ -196,11 +241,21 @@ mod tests {
         for second in 0..100 {
             table.count(&real, super::Last::default(), at(second));
             (0..100).for_each(|number| {
-                table.count(&group(Some("fuzzer"), &format!("b{second}-{number}")), super::Last::default(), at(second))
+                table.count(
+                    &group(Some("fuzzer"), &format!("b{second}-{number}")),
+                    super::Last::default(),
+                    at(second),
+                )
             });
         }
         let row = &table.rows[&real];
-        assert_eq!((table.rows.len(), row.count, row.first_ms, row.last_ms), (GROUPS_MAX, 100, 1_000_000, 1_099_000));
-        assert_eq!(table.dropped + table.rows.values().map(|row| row.count).sum::<u64>(), 10_100);
+        assert_eq!(
+            (table.rows.len(), row.count, row.first_ms, row.last_ms),
+            (GROUPS_MAX, 100, 1_000_000, 1_099_000)
+        );
+        assert_eq!(
+            table.dropped + table.rows.values().map(|row| row.count).sum::<u64>(),
+            10_100
+        );
     }
 }

@@ -28,7 +28,11 @@ const BACKOFF: [Duration; 5] = [
 /// The pause before a restart after this many exits in a row.
 pub fn pause(ends_before: u32) -> Duration {
     let at = usize::try_from(ends_before).unwrap_or(usize::MAX);
-    BACKOFF.get(at).or(BACKOFF.last()).copied().unwrap_or_default()
+    BACKOFF
+        .get(at)
+        .or(BACKOFF.last())
+        .copied()
+        .unwrap_or_default()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +62,11 @@ impl Lives {
         }
         let before = self.ends;
         self.ends = self.ends.saturating_add(1);
-        if self.ends >= RESCUE_AFTER_ENDS { Next::Rescue } else { Next::Again(pause(before)) }
+        if self.ends >= RESCUE_AFTER_ENDS {
+            Next::Rescue
+        } else {
+            Next::Again(pause(before))
+        }
     }
 
     /// Consecutive early exits.
@@ -150,7 +158,10 @@ const RELEASE: Step = step(
     "If it began with an update that is not finished, go back to the previous release; stored data stays.",
     "ringfort rescue --back",
 );
-const LOOK: Step = step("Have everything stored read and checked; nothing is changed by it.", "ringfort doctor");
+const LOOK: Step = step(
+    "Have everything stored read and checked; nothing is changed by it.",
+    "ringfort doctor",
+);
 const AGAIN: Step = step("Then start it again at once.", "ringfort rescue --again");
 
 impl Cause {
@@ -159,7 +170,12 @@ impl Cause {
         if lacks_room {
             return Self::DiskFull;
         }
-        let Some(LastEnd { kind, exit_status, .. }) = last else { return Self::Unknown };
+        let Some(LastEnd {
+            kind, exit_status, ..
+        }) = last
+        else {
+            return Self::Unknown;
+        };
         let exit = exit_status.and_then(Exit::from_code);
         match kind {
             Kind::Oom => Self::OutOfMemory,
@@ -177,11 +193,15 @@ impl Cause {
         match self {
             Self::DiskFull => "The disk is full, and a node that cannot write cannot start.",
             Self::OutOfMemory => "The kernel ends it because memory runs out.",
-            Self::Store => "The disk takes a write and does not make it durable, or cannot be read.",
+            Self::Store => {
+                "The disk takes a write and does not make it durable, or cannot be read."
+            }
             Self::NotYet => "It cannot start as things are, and says why in its log.",
             Self::Exit => "It ends itself with a status.",
             Self::Panic => "The program comes upon something that it was not made for.",
-            Self::Signal => "A signal ends it: a bug in the program, damaged memory, or somebody on this machine.",
+            Self::Signal => {
+                "A signal ends it: a bug in the program, damaged memory, or somebody on this machine."
+            }
             Self::Stuck => "It lives and stands still, so that its supervisor ends it.",
             Self::Unknown => "Nothing is known of why it ends.",
         }
@@ -189,18 +209,29 @@ impl Cause {
 
     /// The advice, in order.
     pub fn steps(self) -> &'static [Step] {
-        const DISK_FULL: &[Step] =
-            &[step("Make room on the disk of the data directory; remove nothing under it by hand.", "df -h"), AGAIN];
+        const DISK_FULL: &[Step] = &[
+            step(
+                "Make room on the disk of the data directory; remove nothing under it by hand.",
+                "df -h",
+            ),
+            AGAIN,
+        ];
         const OUT_OF_MEMORY: &[Step] = &[
             step(
                 "Give it more memory, or take away what else runs in its control group.",
                 "systemctl show ringfort -p MemoryMax",
             ),
-            step("See what it did before: the report has its memory and its last lines.", "ringfort crashes show ID"),
+            step(
+                "See what it did before: the report has its memory and its last lines.",
+                "ringfort crashes show ID",
+            ),
             AGAIN,
         ];
         const STORE: &[Step] = &[
-            step("Look at the disk: the kernel says what it met.", "dmesg --level=err,warn"),
+            step(
+                "Look at the disk: the kernel says what it met.",
+                "dmesg --level=err,warn",
+            ),
             LOOK,
             step(
                 "In a cluster: replace the disk and let the machine come back empty; the others give it all back.",
@@ -213,13 +244,25 @@ impl Cause {
             AGAIN,
         ];
         const NOT_YET: &[Step] = &[
-            step("Read the last lines of the log: they say what is missing.", "ringfort rescue"),
-            step("Check the configuration; put the one of before back where it was changed.", "ringfort config check"),
+            step(
+                "Read the last lines of the log: they say what is missing.",
+                "ringfort rescue",
+            ),
+            step(
+                "Check the configuration; put the one of before back where it was changed.",
+                "ringfort config check",
+            ),
             AGAIN,
         ];
         const EXIT: &[Step] = &[
-            step("Read the last lines of the log and the report.", "ringfort crashes show ID"),
-            step("Check the configuration; put the one of before back where it was changed.", "ringfort config check"),
+            step(
+                "Read the last lines of the log and the report.",
+                "ringfort crashes show ID",
+            ),
+            step(
+                "Check the configuration; put the one of before back where it was changed.",
+                "ringfort config check",
+            ),
             RELEASE,
             AGAIN,
         ];
@@ -249,7 +292,9 @@ impl Cause {
 mod tests {
     use std::time::Duration;
 
-    use super::{Cause, LastEnd, Lives, Next, RESCUE_WORD_BYTES_MAX, RescueHandover, WELL_AFTER, pause};
+    use super::{
+        Cause, LastEnd, Lives, Next, RESCUE_WORD_BYTES_MAX, RescueHandover, WELL_AFTER, pause,
+    };
     use crate::crash::Kind;
     use ringfort_base::limits::RESCUE_AFTER_ENDS;
 
@@ -267,7 +312,10 @@ mod tests {
         assert_eq!(ends(&mut lives, &[SHORT]), [Next::Rescue]);
         assert_eq!((lives.ends(), lives.since_ms()), (RESCUE_AFTER_ENDS, 7));
         let until_then: Duration = (0..RESCUE_AFTER_ENDS).map(pause).sum();
-        assert!(until_then < Duration::from_secs(60) && pause(1000) == Duration::from_secs(5), "{until_then:?}");
+        assert!(
+            until_then < Duration::from_secs(60) && pause(1000) == Duration::from_secs(5),
+            "{until_then:?}"
+        );
     }
 
     #[test]
@@ -276,7 +324,11 @@ mod tests {
         ends(&mut lives, &[SHORT; 4]);
         assert_eq!(ends(&mut lives, &[WELL_AFTER]), [Next::Again(pause(0))]);
         assert_eq!(lives.ends(), 0);
-        assert!(ends(&mut lives, &[SHORT; 4]).iter().all(|next| *next != Next::Rescue));
+        assert!(
+            ends(&mut lives, &[SHORT; 4])
+                .iter()
+                .all(|next| *next != Next::Rescue)
+        );
         assert_eq!(ends(&mut lives, &[SHORT]), [Next::Rescue]);
     }
 
@@ -284,29 +336,60 @@ mod tests {
     fn a_try_from_the_rescue_console_that_ends_early_leads_back_at_once_and_a_long_one_out_of_it() {
         let mut lives = Lives::default();
         ends(&mut lives, &[SHORT; 5]);
-        assert_eq!(ends(&mut lives, &[SHORT, Duration::ZERO]), [Next::Rescue; 2]);
+        assert_eq!(
+            ends(&mut lives, &[SHORT, Duration::ZERO]),
+            [Next::Rescue; 2]
+        );
         assert_eq!((lives.ends(), lives.since_ms()), (7, 7));
-        assert_eq!(ends(&mut lives, &[WELL_AFTER, SHORT]), [Next::Again(pause(0)); 2]);
+        assert_eq!(
+            ends(&mut lives, &[WELL_AFTER, SHORT]),
+            [Next::Again(pause(0)); 2]
+        );
     }
 
     #[test]
     fn what_is_told_fits_into_a_word_and_is_read_as_it_was() {
-        let last =
-            LastEnd { exit_status: None, id: None, kind: Kind::Exit, reason: "\u{0}é\"".repeat(10_000), at_ms: 3 };
-        let handover = RescueHandover { ends: 5, since_ms: 1, next_ms: 2, last: Some(last) };
+        let last = LastEnd {
+            exit_status: None,
+            id: None,
+            kind: Kind::Exit,
+            reason: "\u{0}é\"".repeat(10_000),
+            at_ms: 3,
+        };
+        let handover = RescueHandover {
+            ends: 5,
+            since_ms: 1,
+            next_ms: 2,
+            last: Some(last),
+        };
         let word = handover.encode();
         assert!(word.len() <= RESCUE_WORD_BYTES_MAX, "{}", word.len());
         let read = RescueHandover::parse(&word).unwrap();
         assert_eq!((read.ends, read.since_ms, read.next_ms), (5, 1, 2));
-        assert!(handover.last.unwrap().reason.starts_with(read.last.unwrap().reason.trim_end_matches('…')));
+        assert!(
+            handover
+                .last
+                .unwrap()
+                .reason
+                .starts_with(read.last.unwrap().reason.trim_end_matches('…'))
+        );
         assert_eq!(RescueHandover::parse(""), None);
-        assert_eq!(RescueHandover::parse(&" ".repeat(RESCUE_WORD_BYTES_MAX + 1)), None);
+        assert_eq!(
+            RescueHandover::parse(&" ".repeat(RESCUE_WORD_BYTES_MAX + 1)),
+            None
+        );
     }
 
     #[test]
     fn what_to_do_is_chosen_by_the_reason_and_always_ends_with_a_start() {
         let of = |kind, exit_status, lacks_room| {
-            let last = LastEnd { exit_status, id: None, kind, reason: String::new(), at_ms: 0 };
+            let last = LastEnd {
+                exit_status,
+                id: None,
+                kind,
+                reason: String::new(),
+                at_ms: 0,
+            };
             Cause::judge(Some(&last), lacks_room)
         };
         let cases = [
@@ -321,7 +404,10 @@ mod tests {
         ];
         for (judged, cause) in cases {
             assert_eq!(judged, cause);
-            assert_eq!(cause.steps().last().unwrap().command, "ringfort rescue --again");
+            assert_eq!(
+                cause.steps().last().unwrap().command,
+                "ringfort rescue --again"
+            );
         }
     }
 }

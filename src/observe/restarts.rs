@@ -30,7 +30,11 @@ pub struct Restarts {
 impl Restarts {
     pub fn failed(&mut self, now_ms: u64) -> Verdict {
         let old_ms = now_ms.saturating_sub(time::millis(RESTARTS_WITHIN));
-        while self.failed_ms.front().is_some_and(|failed| *failed < old_ms) {
+        while self
+            .failed_ms
+            .front()
+            .is_some_and(|failed| *failed < old_ms)
+        {
             self.failed_ms.pop_front();
         }
         self.failed_ms.push_back(now_ms);
@@ -40,7 +44,9 @@ impl Restarts {
         }
         // None, then 100, 200, 400, 800 ms.
         let doublings = u32::try_from(failed).unwrap_or(u32::MAX).checked_sub(2);
-        Verdict::Again(doublings.map_or(Duration::ZERO, |doublings| Duration::from_millis(100 << doublings.min(4))))
+        Verdict::Again(doublings.map_or(Duration::ZERO, |doublings| {
+            Duration::from_millis(100 << doublings.min(4))
+        }))
     }
 }
 
@@ -54,7 +60,9 @@ mod tests {
     #[test]
     fn one_failure_is_mended_at_once_and_many_in_a_while_by_whoever_is_above() {
         let mut restarts = Restarts::default();
-        let verdicts: Vec<_> = (0..=RESTARTS_MAX as u64).map(|at| restarts.failed(at)).collect();
+        let verdicts: Vec<_> = (0..=RESTARTS_MAX as u64)
+            .map(|at| restarts.failed(at))
+            .collect();
         assert_eq!(verdicts[0], Verdict::Again(Duration::ZERO));
         let pauses = [100, 200, 400, 800].map(|ms| Verdict::Again(Duration::from_millis(ms)));
         assert_eq!(verdicts[1..5], pauses);
@@ -66,13 +74,20 @@ mod tests {
         let mut restarts = Restarts::default();
         let apart = time::millis(RESTARTS_WITHIN) + 1;
         for at in 0..20 {
-            assert_eq!(restarts.failed(at * apart), Verdict::Again(Duration::ZERO), "{at}");
+            assert_eq!(
+                restarts.failed(at * apart),
+                Verdict::Again(Duration::ZERO),
+                "{at}"
+            );
         }
         // Failures at the very edge of the window count.
         let mut restarts = Restarts::default();
         for _ in 0..RESTARTS_MAX {
             restarts.failed(0);
         }
-        assert_eq!(restarts.failed(time::millis(RESTARTS_WITHIN)), Verdict::GiveUp);
+        assert_eq!(
+            restarts.failed(time::millis(RESTARTS_WITHIN)),
+            Verdict::GiveUp
+        );
     }
 }

@@ -21,7 +21,9 @@ pub use pieces::PIECES;
 const ALWAYS_STORED_SETTINGS: u64 = 2;
 
 /// How a piece of state is kept consistent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "SharedKind")]
 pub enum Kind {
@@ -49,9 +51,15 @@ impl Kind {
 
     pub fn meaning(self) -> &'static str {
         match self {
-            Self::Consensus => "The control group orders every change. Each node reads its own copy.",
-            Self::Quorum => "A request goes to all owners of a key, and succeeds once a quorum has responded.",
-            Self::Gossip => "Nodes exchange observations, which may be late or lost. Ownership never depends on them.",
+            Self::Consensus => {
+                "The control group orders every change. Each node reads its own copy."
+            }
+            Self::Quorum => {
+                "A request goes to all owners of a key, and succeeds once a quorum has responded."
+            }
+            Self::Gossip => {
+                "Nodes exchange observations, which may be late or lost. Ownership never depends on them."
+            }
             Self::Local => "Only this node has it, and no other node waits for it.",
         }
     }
@@ -166,24 +174,51 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         update: _,
     } = state;
     let session_audit = &sections.session_audit;
-    let audit_entries = [audit, access_audit, session_audit].iter().map(|chain| chain.entries().count()).sum();
+    let audit_entries = [audit, access_audit, session_audit]
+        .iter()
+        .map(|chain| chain.entries().count())
+        .sum();
     let audit_bytes = bytes(&(audit, access_audit))
         + bytes_if_used(&[audit.records(), access_audit.records()])
         + bytes_if_used(session_audit)
         + bytes_if_used(&session_audit.records());
 
     let counted = [
-        (Id::Identity, usize::from(birth.is_some()), bytes(&(birth, generation))),
+        (
+            Id::Identity,
+            usize::from(birth.is_some()),
+            bytes(&(birth, generation)),
+        ),
         (Id::Buckets, buckets.len(), bytes(&(buckets, next_bucket))),
-        (Id::Tokens, tokens.len(), bytes(&(tokens, tokens_by_hash, next_token))),
+        (
+            Id::Tokens,
+            tokens.len(),
+            bytes(&(tokens, tokens_by_hash, next_token)),
+        ),
         (Id::Users, users.len(), bytes(users)),
         (Id::Sessions, sessions.len(), bytes(sessions)),
-        (Id::Members, members.len(), bytes(&(members, next_node, partings))),
-        (Id::Layout, layout.assignments().count(), bytes(&(layout, gone))),
-        (Id::Plan, usize::from(staged.is_some()), bytes(&(staged, next_plan))),
+        (
+            Id::Members,
+            members.len(),
+            bytes(&(members, next_node, partings)),
+        ),
+        (
+            Id::Layout,
+            layout.assignments().count(),
+            bytes(&(layout, gone)),
+        ),
+        (
+            Id::Plan,
+            usize::from(staged.is_some()),
+            bytes(&(staged, next_plan)),
+        ),
         (Id::Invites, invites.len(), bytes(&(invites, next_invite))),
         (Id::Audit, audit_entries, audit_bytes),
-        (Id::Tasks, tasks.all.len(), bytes_if_used(tasks) + bytes_if_used(&tasks.lives)),
+        (
+            Id::Tasks,
+            tasks.all.len(),
+            bytes_if_used(tasks) + bytes_if_used(&tasks.lives),
+        ),
         // These are stored only in sections.
         (Id::App, sections.app.versions.len(), 0),
         (Id::Documents, sections.documents.all.len(), 0),
@@ -194,13 +229,25 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
     ];
     let in_sections = section_bytes(sections);
     let mut pieces = Vec::from(counted.map(|(id, entries, bytes)| {
-        (id, Held { entries: entries as u64, bytes: bytes + in_sections.get(&id).unwrap_or(&0) })
+        (
+            id,
+            Held {
+                entries: entries as u64,
+                bytes: bytes + in_sections.get(&id).unwrap_or(&0),
+            },
+        )
     }));
 
     // The settings take the remainder, which includes the tags and lengths of the sections.
     let remainder = bytes(state).saturating_sub(pieces.iter().map(|(_, held)| held.bytes).sum());
     let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
-    pieces.push((Id::Settings, Held { entries, bytes: remainder }));
+    pieces.push((
+        Id::Settings,
+        Held {
+            entries,
+            bytes: remainder,
+        },
+    ));
     pieces
 }
 
@@ -237,26 +284,45 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
     } = sections;
 
     BTreeMap::from([
-        (Id::Buckets, bytes_if_used(schemas) + bytes_if_used(fences) + bytes_if_used(stamp_floors)),
+        (
+            Id::Buckets,
+            bytes_if_used(schemas) + bytes_if_used(fences) + bytes_if_used(stamp_floors),
+        ),
         (Id::Identity, bytes_if_used(history)),
         (Id::Tokens, bytes_if_used(removed_tokens)),
         (Id::Members, bytes_if_used(trust)),
         (
             Id::App,
-            bytes_if_used(app) + bytes_if_used(app_site) + bytes_if_used(app_secrets) + bytes_if_used(app_buckets),
+            bytes_if_used(app)
+                + bytes_if_used(app_site)
+                + bytes_if_used(app_secrets)
+                + bytes_if_used(app_buckets),
         ),
         (Id::Users, bytes_if_used(user_groups)),
         (Id::Documents, bytes_if_used(documents)),
         (Id::Sources, bytes_if_used(sources)),
-        (Id::Sinks, bytes_if_used(sinks) + bytes_if_used(sink_authorizations)),
-        (Id::Fleets, bytes_if_used(fleets) + bytes_if_used(fleet_volumes)),
-        (Id::Site, bytes_if_used(site) + bytes_if_used(&site.without_ttl)),
+        (
+            Id::Sinks,
+            bytes_if_used(sinks) + bytes_if_used(sink_authorizations),
+        ),
+        (
+            Id::Fleets,
+            bytes_if_used(fleets) + bytes_if_used(fleet_volumes),
+        ),
+        (
+            Id::Site,
+            bytes_if_used(site) + bytes_if_used(&site.without_ttl),
+        ),
     ])
 }
 
 /// A part that has its default value is not stored.
 fn bytes_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
-    if *part == T::default() { 0 } else { bytes(part) }
+    if *part == T::default() {
+        0
+    } else {
+        bytes(part)
+    }
 }
 
 /// The serialized size, computed without serializing.

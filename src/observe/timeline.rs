@@ -85,9 +85,13 @@ impl Entry {
             ("facts", serde_json::to_string(&self.facts).ok()),
         ];
         let level = match self.kind() {
-            Some(Kind::AlarmRaised | Kind::MemberDown | Kind::Crash | Kind::Failure | Kind::RecoveryBegun) => {
-                Level::Warn
-            }
+            Some(
+                Kind::AlarmRaised
+                | Kind::MemberDown
+                | Kind::Crash
+                | Kind::Failure
+                | Kind::RecoveryBegun,
+            ) => Level::Warn,
             Some(_) | None => Level::Info,
         };
 
@@ -98,18 +102,31 @@ impl Entry {
             level,
             target: TARGET.to_owned(),
             message: self.text.clone(),
-            fields: fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect(),
+            fields: fields
+                .into_iter()
+                .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+                .collect(),
             spans: Vec::new(),
         }
     }
 
     /// `None` if the record is not an entry. Escapes unsafe characters.
     pub fn of_record(record: Record) -> Option<Self> {
-        let Record { stamp, node, n, target, message, mut fields, .. } = text::plain_record(record);
+        let Record {
+            stamp,
+            node,
+            n,
+            target,
+            message,
+            mut fields,
+            ..
+        } = text::plain_record(record);
         let number = |text: String| text.parse::<u64>().ok();
         let kind = fields.remove("kind")?;
         let start_number = number(fields.remove("life")?)?;
-        let facts = fields.remove("facts").and_then(|json| serde_json::from_str(&json).ok());
+        let facts = fields
+            .remove("facts")
+            .and_then(|json| serde_json::from_str(&json).ok());
         let facts = facts.unwrap_or_else(|| migrate::texts::event_facts(&kind, &message));
 
         (target == TARGET).then(|| Self {
@@ -143,12 +160,17 @@ impl Entry {
     fn is_same_change(&self, other: &Self) -> bool {
         (&self.kind, self.merge_node(), &self.code, self.epoch)
             == (&other.kind, other.merge_node(), &other.code, other.epoch)
-            && (self.node == other.node || resource::contains_all(&self.facts.resources, &other.facts.resources))
+            && (self.node == other.node
+                || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
     /// The node by which reports are matched. `None` for a shared alarm, which many nodes raise for one cause.
     fn merge_node(&self) -> Option<NodeId> {
-        if self.code().is_some_and(Code::is_shared) { None } else { self.node }
+        if self.code().is_some_and(Code::is_shared) {
+            None
+        } else {
+            self.node
+        }
     }
 }
 
@@ -159,11 +181,15 @@ pub fn stamp_after(last: u64, clock: u64) -> u64 {
 
 /// Merges the entries of all nodes, oldest first, and links each to its cause.
 pub fn link(mut entries: Vec<Entry>) -> Vec<Linked> {
-    sort::by(&mut entries, |one, other| (one.stamp, &one.id).cmp(&(other.stamp, &other.id)));
+    sort::by(&mut entries, |one, other| {
+        (one.stamp, &one.id).cmp(&(other.stamp, &other.id))
+    });
     entries.dedup_by(|one, other| one.id == other.id);
 
     let mut linked = merge_reports(entries);
-    let found: Vec<_> = (0..linked.len()).map(|at| (find_cause(&linked, at), find_raise(&linked, at))).collect();
+    let found: Vec<_> = (0..linked.len())
+        .map(|at| (find_cause(&linked, at), find_raise(&linked, at)))
+        .collect();
     for (link, (cause, ends)) in linked.iter_mut().zip(found) {
         (link.cause, link.ends) = (cause, ends);
     }
@@ -178,20 +204,34 @@ fn find_raise(linked: &[Linked], at: usize) -> Option<EntryId> {
     }
 
     let is_raise = |entry: &Entry| {
-        entry.kind() == Some(Kind::AlarmRaised) && entry.code == end.code && entry.merge_node() == end.merge_node()
+        entry.kind() == Some(Kind::AlarmRaised)
+            && entry.code == end.code
+            && entry.merge_node() == end.merge_node()
     };
-    let raise = linked.get(..at)?.iter().rev().find(|link| is_raise(&link.entry));
+    let raise = linked
+        .get(..at)?
+        .iter()
+        .rev()
+        .find(|link| is_raise(&link.entry));
     raise.map(|link| link.entry.id.clone())
 }
 
 /// Merges different nodes' reports of one change. A second report from the same node means that it happened again.
 fn merge_reports(entries: Vec<Entry>) -> Vec<Linked> {
     let mut linked: Vec<Linked> = Vec::new();
-    let mut latest_by_key: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> = BTreeMap::new();
+    let mut latest_by_key: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> =
+        BTreeMap::new();
     for entry in entries {
-        let key = (entry.kind.clone(), entry.merge_node(), entry.code.clone(), entry.epoch);
-        let known =
-            latest_by_key.get(&key).filter(|at| is_duplicate(&linked, **at, &entry)).and_then(|at| linked.get_mut(*at));
+        let key = (
+            entry.kind.clone(),
+            entry.merge_node(),
+            entry.code.clone(),
+            entry.epoch,
+        );
+        let known = latest_by_key
+            .get(&key)
+            .filter(|at| is_duplicate(&linked, **at, &entry))
+            .and_then(|at| linked.get_mut(*at));
         match known {
             Some(known) => {
                 known.told_by.push(entry.reporter);
@@ -202,7 +242,12 @@ fn merge_reports(entries: Vec<Entry>) -> Vec<Linked> {
             }
             None => {
                 latest_by_key.insert(key, linked.len());
-                linked.push(Linked { told_by: vec![entry.reporter], entry, cause: None, ends: None });
+                linked.push(Linked {
+                    told_by: vec![entry.reporter],
+                    entry,
+                    cause: None,
+                    ends: None,
+                });
             }
         }
     }
@@ -211,7 +256,9 @@ fn merge_reports(entries: Vec<Entry>) -> Vec<Linked> {
 
 /// Whether `entry` reports the same change as `linked[at]`.
 fn is_duplicate(linked: &[Linked], at: usize, entry: &Entry) -> bool {
-    let Some(known) = linked.get(at) else { return false };
+    let Some(known) = linked.get(at) else {
+        return false;
+    };
     let apart_ms = |before: &Linked| entry.at_ms().saturating_sub(before.entry.at_ms());
     let near = entry.epoch > 0 || apart_ms(known) <= TIMELINE_TOGETHER_MS;
 
@@ -221,7 +268,8 @@ fn is_duplicate(linked: &[Linked], at: usize, entry: &Entry) -> bool {
         let is_restart = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
         is_restart && link.entry.node == entry.node && apart_ms(link) > TIMELINE_OVER_MS
     };
-    let is_latest_crash = || apart_ms(known) <= TIMELINE_CAUSE_MS && !linked.iter().skip(at + 1).any(is_restart);
+    let is_latest_crash =
+        || apart_ms(known) <= TIMELINE_CAUSE_MS && !linked.iter().skip(at + 1).any(is_restart);
 
     (near || entry.is_presumed_crash() && is_latest_crash())
         && !known.told_by.contains(&entry.reporter)
@@ -244,16 +292,29 @@ struct Rule {
 
 impl Rule {
     fn of(kind: Kind) -> Self {
-        Self { kind, code: None, same_node: false, may_follow_until_up: false, may_follow_shortly: false, lag_ms: None }
+        Self {
+            kind,
+            code: None,
+            same_node: false,
+            may_follow_until_up: false,
+            may_follow_shortly: false,
+            lag_ms: None,
+        }
     }
 
     fn on_same_node(kind: Kind) -> Self {
-        Self { same_node: true, ..Self::of(kind) }
+        Self {
+            same_node: true,
+            ..Self::of(kind)
+        }
     }
 
     /// A node's start or admission, which peers may see just before the node reports it.
     fn arrival(kind: Kind) -> Self {
-        Self { may_follow_shortly: true, ..Self::on_same_node(kind) }
+        Self {
+            may_follow_shortly: true,
+            ..Self::on_same_node(kind)
+        }
     }
 
     /// A crash, which is often reported only afterwards.
@@ -263,16 +324,27 @@ impl Rule {
 
     /// A cause on the same node that may be reported afterwards.
     fn later(kind: Kind) -> Self {
-        Self { may_follow_until_up: true, ..Self::on_same_node(kind) }
+        Self {
+            may_follow_until_up: true,
+            ..Self::on_same_node(kind)
+        }
     }
 
     /// A machine's failure that is recorded just after the alarm that it caused.
     fn member_down_soon_after(same_node: bool) -> Self {
-        Self { same_node, lag_ms: Some(TIMELINE_LAG_MS), ..Self::of(Kind::MemberDown) }
+        Self {
+            same_node,
+            lag_ms: Some(TIMELINE_LAG_MS),
+            ..Self::of(Kind::MemberDown)
+        }
     }
 
     fn raised(code: Code, same_node: bool) -> Self {
-        Self { code: Some(code), same_node, ..Self::of(Kind::AlarmRaised) }
+        Self {
+            code: Some(code),
+            same_node,
+            ..Self::of(Kind::AlarmRaised)
+        }
     }
 
     fn matches(&self, effect: &Entry, cause: &Entry) -> bool {
@@ -281,7 +353,9 @@ impl Rule {
             && (!self.same_node || cause.node == effect.node)
             && (self.kind != Kind::Ordered || changes::has_caused(&cause.facts, effect))
             && (effect.kind() != Some(Kind::LeaderChanged)
-                || cause.node.is_some_and(|node| effect.facts.node == Some(node)))
+                || cause
+                    .node
+                    .is_some_and(|node| effect.facts.node == Some(node)))
             && (effect.kind() != Some(Kind::Crash) || explains_crash(effect, cause))
     }
 }
@@ -289,20 +363,32 @@ impl Rule {
 /// Whether the cause had ended before the effect: the machine was up again, the alarm was cleared, or the machine that
 /// raised it had restarted.
 fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool {
-    let Some(cause) = linked.get(cause_at).map(|link| &link.entry) else { return true };
+    let Some(cause) = linked.get(cause_at).map(|link| &link.entry) else {
+        return true;
+    };
     let between = linked.get(cause_at + 1..effect_at).unwrap_or_default();
     let effect_ms = linked.get(effect_at).map_or(0, |link| link.entry.at_ms());
     // An effect that is seen just after its cause ended may have begun earlier.
     let long_ago = |link: &&Linked| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_OVER_MS;
-    let mut ends = between.iter().take_while(|link| long_ago(link)).map(|link| &link.entry);
+    let mut ends = between
+        .iter()
+        .take_while(|link| long_ago(link))
+        .map(|link| &link.entry);
 
     match cause.kind() {
-        Some(Kind::Crash | Kind::MemberDown | Kind::MemberGone | Kind::MemberStopping | Kind::NodeStopped) => {
-            ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
-        }
+        Some(
+            Kind::Crash
+            | Kind::MemberDown
+            | Kind::MemberGone
+            | Kind::MemberStopping
+            | Kind::NodeStopped,
+        ) => ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node),
         Some(Kind::AlarmRaised) => ends.any(|end| {
-            let cleared = end.kind() == Some(Kind::AlarmCleared) && end.code == cause.code && end.node == cause.node;
-            let restarted = end.kind() == Some(Kind::NodeStarted) && end.node == Some(cause.reporter);
+            let cleared = end.kind() == Some(Kind::AlarmCleared)
+                && end.code == cause.code
+                && end.node == cause.node;
+            let restarted =
+                end.kind() == Some(Kind::NodeStarted) && end.node == Some(cause.reporter);
             cleared || restarted
         }),
         Some(_) | None => false,
@@ -321,28 +407,45 @@ fn explains_crash(crash: &Entry, alarm: &Entry) -> bool {
 /// Finds the cause of `linked[at]`: tries the rules in order, and returns the nearest entry that matches.
 fn find_cause(linked: &[Linked], at: usize) -> Option<EntryId> {
     let effect = &linked.get(at)?.entry;
-    let mut found = rules(effect).into_iter().filter_map(|rule| rule.find(linked, at, effect));
+    let mut found = rules(effect)
+        .into_iter()
+        .filter_map(|rule| rule.find(linked, at, effect));
 
     // A layout follows its cause at once, so a bucket that was defined before a join has not caused it.
     let is_layout = effect.kind() == Some(Kind::LayoutCommitted);
-    let cause = if is_layout { found.rev().max_by_key(|link| link.entry.at_ms()) } else { found.next() };
+    let cause = if is_layout {
+        found.rev().max_by_key(|link| link.entry.at_ms())
+    } else {
+        found.next()
+    };
     cause.map(|link| link.entry.id.clone())
 }
 
 impl Rule {
     fn find<'l>(&self, linked: &'l [Linked], at: usize, effect: &Entry) -> Option<&'l Linked> {
-        let is_node_event = |link: &Linked, kind| link.entry.kind() == Some(kind) && link.entry.node == effect.node;
+        let is_node_event =
+            |link: &Linked, kind| link.entry.kind() == Some(kind) && link.entry.node == effect.node;
         let apart_ms = |link: &Linked| effect.at_ms().abs_diff(link.entry.at_ms());
         if let Some(lag_ms) = self.lag_ms {
-            let mut soon = linked.get(at + 1..)?.iter().take_while(|link| apart_ms(link) <= lag_ms);
+            let mut soon = linked
+                .get(at + 1..)?
+                .iter()
+                .take_while(|link| apart_ms(link) <= lag_ms);
             return soon.find(|link| self.matches(effect, &link.entry));
         }
 
         // Search backwards from the effect first.
         let near = |link: &&Linked| apart_ms(link) <= TIMELINE_CAUSE_MS;
-        let gone = |link: &&Linked| is_node_event(link, Kind::MemberDown) || is_node_event(link, Kind::MemberSuspect);
+        let gone = |link: &&Linked| {
+            is_node_event(link, Kind::MemberDown) || is_node_event(link, Kind::MemberSuspect)
+        };
         let lost = |link: &&Linked| self.may_follow_shortly && gone(link);
-        let earlier = linked.get(..at)?.iter().enumerate().rev().take_while(|(_, link)| near(link) && !lost(link));
+        let earlier = linked
+            .get(..at)?
+            .iter()
+            .enumerate()
+            .rev()
+            .take_while(|(_, link)| near(link) && !lost(link));
         let matches = |(cause_at, link): &(usize, &Linked)| {
             self.matches(effect, &link.entry) && !cause_has_ended(linked, *cause_at, at)
         };
@@ -363,14 +466,21 @@ impl Rule {
             }
             up_ms.is_some_and(|up_ms| link.entry.at_ms().saturating_sub(up_ms) > TIMELINE_OVER_MS)
         };
-        let following = linked.get(at + 1..)?.iter().take_while(|link| !is_too_late(link));
-        following.into_iter().find(|link| self.matches(effect, &link.entry))
+        let following = linked
+            .get(at + 1..)?
+            .iter()
+            .take_while(|link| !is_too_late(link));
+        following
+            .into_iter()
+            .find(|link| self.matches(effect, &link.entry))
     }
 }
 
 /// The possible causes of `effect`, in the order in which they are tried.
 fn rules(effect: &Entry) -> Vec<Rule> {
-    let Some(kind) = effect.kind() else { return Vec::new() };
+    let Some(kind) = effect.kind() else {
+        return Vec::new();
+    };
     match kind {
         Kind::AlarmRaised => effect.code().map_or_else(Vec::new, rules_for_raised),
         Kind::AlarmCleared => effect.code().map_or_else(Vec::new, rules_for_cleared),
@@ -382,10 +492,19 @@ fn rules(effect: &Entry) -> Vec<Rule> {
         ],
         Kind::MemberMoved => vec![Rule::arrival(Kind::NodeStarted)],
         Kind::MemberGone | Kind::MemberStopping => {
-            vec![Rule::on_same_node(Kind::NodeStopped), Rule::on_same_node(Kind::MemberStopping)]
+            vec![
+                Rule::on_same_node(Kind::NodeStopped),
+                Rule::on_same_node(Kind::MemberStopping),
+            ]
         }
-        Kind::MemberUp => vec![Rule::arrival(Kind::NodeStarted), Rule::arrival(Kind::MemberJoined)],
-        Kind::NodeStarted => vec![Rule::on_same_node(Kind::Crash), Rule::on_same_node(Kind::NodeStopped)],
+        Kind::MemberUp => vec![
+            Rule::arrival(Kind::NodeStarted),
+            Rule::arrival(Kind::MemberJoined),
+        ],
+        Kind::NodeStarted => vec![
+            Rule::on_same_node(Kind::Crash),
+            Rule::on_same_node(Kind::NodeStopped),
+        ],
         Kind::MemberJoined
         | Kind::MemberLeaving
         | Kind::MemberDrained
@@ -393,7 +512,10 @@ fn rules(effect: &Entry) -> Vec<Rule> {
         | Kind::PlanCleared
         | Kind::HandoffPaused
         | Kind::HandoffResumed => vec![Rule::of(Kind::Ordered)],
-        Kind::MemberRemoved => vec![Rule::of(Kind::Ordered), Rule::on_same_node(Kind::MemberLeaving)],
+        Kind::MemberRemoved => vec![
+            Rule::of(Kind::Ordered),
+            Rule::on_same_node(Kind::MemberLeaving),
+        ],
         Kind::PlanStaged | Kind::LayoutCommitted => vec![
             Rule::of(Kind::Ordered),
             Rule::of(Kind::MemberRemoved),
@@ -409,7 +531,10 @@ fn rules(effect: &Entry) -> Vec<Rule> {
         ],
         Kind::RecoveryBegun => vec![Rule::on_same_node(Kind::NodeStarted)],
         Kind::RecoveryEnded => vec![Rule::on_same_node(Kind::RecoveryBegun)],
-        Kind::Crash => vec![Rule::raised(Code::DiskFull, true), Rule::raised(Code::SlowDisk, true)],
+        Kind::Crash => vec![
+            Rule::raised(Code::DiskFull, true),
+            Rule::raised(Code::SlowDisk, true),
+        ],
         Kind::LeaderChanged => vec![
             Rule::of(Kind::Crash),
             Rule::of(Kind::MemberDown),
@@ -453,7 +578,10 @@ fn rules_for_raised(code: Code) -> Vec<Rule> {
             Rule::of(Kind::RecoveryBegun),
             Rule::member_down_soon_after(false),
         ],
-        Code::Recovering => vec![Rule::on_same_node(Kind::RecoveryBegun), Rule::on_same_node(Kind::NodeStarted)],
+        Code::Recovering => vec![
+            Rule::on_same_node(Kind::RecoveryBegun),
+            Rule::on_same_node(Kind::NodeStarted),
+        ],
         Code::HandoffPaused => vec![Rule::of(Kind::HandoffPaused)],
         Code::TransferStuck => vec![Rule::of(Kind::MemberDown), Rule::of(Kind::LayoutCommitted)],
         Code::Removed => vec![Rule::on_same_node(Kind::MemberRemoved)],
@@ -515,7 +643,11 @@ fn rules_for_raised(code: Code) -> Vec<Rule> {
         | Code::ClockSkew => Vec::new(),
     };
 
-    rules.extend(code.follows_from().iter().map(|parent| Rule::raised(*parent, requires_same_node(code, *parent))));
+    rules.extend(
+        code.follows_from()
+            .iter()
+            .map(|parent| Rule::raised(*parent, requires_same_node(code, *parent))),
+    );
     rules
 }
 
@@ -546,7 +678,10 @@ fn requires_same_node(code: Code, parent: Code) -> bool {
                 | Code::ThreadsUsedUp
                 | Code::MemoryShort
                 | Code::Starved
-        ) | (Code::IndexBehind | Code::TransferStuck, Code::DiskFull | Code::SlowDisk | Code::IndexFailed)
+        ) | (
+            Code::IndexBehind | Code::TransferStuck,
+            Code::DiskFull | Code::SlowDisk | Code::IndexFailed
+        )
     )
 }
 
@@ -554,14 +689,19 @@ fn requires_same_node(code: Code, parent: Code) -> bool {
 fn rules_for_cleared(code: Code) -> Vec<Rule> {
     match code {
         Code::CrashLoop | Code::MemberDown | Code::MemberVanished | Code::VoterLost => {
-            vec![Rule::on_same_node(Kind::MemberUp), Rule::on_same_node(Kind::MemberRemoved)]
+            vec![
+                Rule::on_same_node(Kind::MemberUp),
+                Rule::on_same_node(Kind::MemberRemoved),
+            ]
         }
         Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => {
             vec![Rule::of(Kind::MemberUp), Rule::of(Kind::LayoutCommitted)]
         }
         Code::Recovering => vec![Rule::on_same_node(Kind::RecoveryEnded)],
         Code::HandoffPaused => vec![Rule::of(Kind::HandoffResumed), Rule::of(Kind::LayoutAtRest)],
-        Code::CertificateEnds | Code::ConfigRefused => vec![Rule::on_same_node(Kind::ConfigReloaded)],
+        Code::CertificateEnds | Code::ConfigRefused => {
+            vec![Rule::on_same_node(Kind::ConfigReloaded)]
+        }
         Code::Removed
         | Code::FilesGone
         | Code::FilesUsedUp

@@ -48,9 +48,14 @@ impl ClientCounts {
         self.look(now_ms);
         let is_new = |last: &Step| now_ms.saturating_sub(last.began_ms) >= millis(ASKERS_STEP);
         if self.steps.back().is_none_or(is_new) {
-            self.steps.push_back(Step { began_ms: now_ms, ..Step::default() });
+            self.steps.push_back(Step {
+                began_ms: now_ms,
+                ..Step::default()
+            });
         }
-        let Some(Step { all, by, .. }) = self.steps.back_mut() else { return };
+        let Some(Step { all, by, .. }) = self.steps.back_mut() else {
+            return;
+        };
         *all += 1;
         if let Some(count) = by.get_mut(&asker) {
             *count += 1;
@@ -80,10 +85,16 @@ impl ClientCounts {
         for (asker, count) in self.steps.iter().flat_map(|step| &step.by) {
             *sums.entry(asker).or_default() += count;
         }
-        let mut most: Vec<_> = sums.into_iter().map(|(asker, count)| (asker.clone(), count)).collect();
+        let mut most: Vec<_> = sums
+            .into_iter()
+            .map(|(asker, count)| (asker.clone(), count))
+            .collect();
         sort::by_key(&mut most, |(_, count)| std::cmp::Reverse(*count));
         most.truncate(count);
-        TopClients { all: self.steps.iter().map(|step| step.all).sum(), most }
+        TopClients {
+            all: self.steps.iter().map(|step| step.all).sum(),
+            most,
+        }
     }
 }
 
@@ -92,7 +103,10 @@ mod tests {
     use super::{ASKERS_KEPT, Client, ClientCounts};
 
     fn asker(number: u32) -> Client {
-        Client { from: Some(core::net::Ipv4Addr::from(number).into()), name: "devices".into() }
+        Client {
+            from: Some(core::net::Ipv4Addr::from(number).into()),
+            name: "devices".into(),
+        }
     }
 
     #[test]
@@ -107,7 +121,10 @@ mod tests {
         let lately = askers.lately(3, 50_000);
         let (who, count) = lately.most.first().unwrap();
         assert_eq!((lately.all, who), (50_000, &asker(7)));
-        assert!((5_000 - 50_000 / ASKERS_KEPT as u64..=5_000).contains(count), "{lately:?}");
+        assert!(
+            (5_000 - 50_000 / ASKERS_KEPT as u64..=5_000).contains(count),
+            "{lately:?}"
+        );
     }
 
     #[test]

@@ -97,11 +97,16 @@ impl Server {
 /// The name of the app's exported function, if a task's `call` or a sink's `to` has the form `app:EXPORT`. `None` for
 /// other targets, such as URLs.
 pub fn export_of(target: &str) -> Option<&str> {
-    target.strip_prefix("app:").filter(|name| is_export_name(name))
+    target
+        .strip_prefix("app:")
+        .filter(|name| is_export_name(name))
 }
 
 pub fn is_export_name(name: &str) -> bool {
-    (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+    (1..=64).contains(&name.len())
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,13 +206,18 @@ impl App {
     }
 
     pub fn is_on_trial_at(&self, now_ms: u64) -> bool {
-        self.is_on_trial && self.current().is_some_and(|current| current.at_ms.abs_diff(now_ms) < TRIAL_MS)
+        self.is_on_trial
+            && self
+                .current()
+                .is_some_and(|current| current.at_ms.abs_diff(now_ms) < TRIAL_MS)
     }
 
     /// Whether a node's local state of an alarm is newer than the cluster's and differs from it, so must replace it.
     pub fn should_publish_alarm(&self, alarm: &str, own: AppAlarmState, now_ms: u64) -> bool {
         let known = self.alarms.get(alarm).copied().unwrap_or_default();
-        let time = |switch: AppAlarmState| Some(switch.at_ms).filter(|at_ms| *at_ms <= now_ms + CLOCK_SKEW_MS);
+        let time = |switch: AppAlarmState| {
+            Some(switch.at_ms).filter(|at_ms| *at_ms <= now_ms + CLOCK_SKEW_MS)
+        };
         own.is_on != known.is_on && (time(own), own.is_on) > (time(known), known.is_on)
     }
 }
@@ -217,21 +227,40 @@ impl AppCommand {
     pub fn in_words(&self) -> String {
         match self {
             Self::Prepare => "makes room for the packages of an app".to_owned(),
-            Self::Activate { version, .. } => format!("deploys app `{}` {}", version.name, version.version),
+            Self::Activate { version, .. } => {
+                format!("deploys app `{}` {}", version.name, version.version)
+            }
             Self::RollBack { rollback, .. } => format!("rolls the app back {}", rollback.why),
             Self::Remove { .. } => "removes the app; its data stays".to_owned(),
-            Self::SetServer { name, server: None } => format!("removes the address of the app's server `{name}`"),
-            Self::SetServer { name, server: Some(server) } => {
-                let secret = if server.secret.is_some() { ", and its secret" } else { "" };
-                format!("sets the app's server `{name}` to {}{secret}", server.origin())
+            Self::SetServer { name, server: None } => {
+                format!("removes the address of the app's server `{name}`")
             }
-            Self::SetSecret { name, value: Some(_) } => format!("sets the app's secret `{name}`"),
+            Self::SetServer {
+                name,
+                server: Some(server),
+            } => {
+                let secret = if server.secret.is_some() {
+                    ", and its secret"
+                } else {
+                    ""
+                };
+                format!(
+                    "sets the app's server `{name}` to {}{secret}",
+                    server.origin()
+                )
+            }
+            Self::SetSecret {
+                name,
+                value: Some(_),
+            } => format!("sets the app's secret `{name}`"),
             Self::SetSecret { name, value: None } => format!("removes the app's secret `{name}`"),
             Self::Hold(true) => "holds the app".to_owned(),
             Self::Hold(false) => "starts the app".to_owned(),
             Self::AddOutputs(_) => "records the buckets that the app's objects fill".to_owned(),
             Self::Declare { .. } => "records the buckets that the app declares".to_owned(),
-            Self::StartArchives(_) => "adds a bucket for the `once` keys of the app's objects".to_owned(),
+            Self::StartArchives(_) => {
+                "adds a bucket for the `once` keys of the app's objects".to_owned()
+            }
             Self::SetAlarms(_) => "sets alarms of the app".to_owned(),
         }
     }

@@ -55,12 +55,16 @@ impl LastDrop {
 
 impl State {
     /// ETags alone are not enough, because they repeat after a value has been created and deleted.
-    pub fn of<'s>(sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>, now_ms: u64) -> Self {
+    pub fn of<'s>(
+        sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>,
+        now_ms: u64,
+    ) -> Self {
         let mut sum = Running::default();
         for (key, object) in sources {
             sum.add(&checksum::sha256(&[key.as_bytes()]));
-            let version =
-                object.map(|object| (object.fingerprint().to_le_bytes(), object.etag(now_ms))).unwrap_or_default();
+            let version = object
+                .map(|object| (object.fingerprint().to_le_bytes(), object.etag(now_ms)))
+                .unwrap_or_default();
             sum.add(&checksum::sha256(&[&version.0, version.1.as_bytes()]));
         }
         Self(checksum::sha256_16(&[&sum.sum()]))
@@ -73,13 +77,19 @@ impl State {
 
     /// The content type under which a result is stored. So a result stays an ordinary value, also in exports and backups.
     pub fn mark(self, content_type: &str) -> String {
-        let content_type = if content_type.is_empty() { "application/octet-stream" } else { content_type };
+        let content_type = if content_type.is_empty() {
+            "application/octet-stream"
+        } else {
+            content_type
+        };
         format!("{content_type}{PARAMETER}{}", codec::hex(&self.0))
     }
 
     /// Reverses [`Self::mark`]; none for a value that is no result of this state.
     pub fn unmark(self, stored: &str) -> Option<&str> {
-        stored.strip_suffix(&codec::hex(&self.0))?.strip_suffix(PARAMETER)
+        stored
+            .strip_suffix(&codec::hex(&self.0))?
+            .strip_suffix(PARAMETER)
     }
 }
 
@@ -95,11 +105,19 @@ pub struct Ticket {
 
 impl Ticket {
     fn signature(secret: &HmacKey, result: &IndexKey, body: &[u8]) -> [u8; 16] {
-        secret.mac_16(&[b"cache ticket", &checksum::sha256(&[result.as_bytes()]), body])
+        secret.mac_16(&[
+            b"cache ticket",
+            &checksum::sha256(&[result.as_bytes()]),
+            body,
+        ])
     }
 
     pub fn encode(&self, secret: &HmacKey, result: &IndexKey) -> String {
-        let Self { sources, state, last_drop } = self;
+        let Self {
+            sources,
+            state,
+            last_drop,
+        } = self;
         let body = match last_drop {
             Some(last_drop) => codec::seal(2, b"", &(sources, state, last_drop)),
             None => codec::seal(1, b"", &(sources, state)),
@@ -112,11 +130,24 @@ impl Ticket {
         let bytes = codec::from_base64url(text)?;
         let (body, signature) = bytes.split_last_chunk::<16>()?;
         // Compared as numbers, so that the timing does not reveal how many bytes match.
-        let fits = u128::from_le_bytes(*signature) == u128::from_le_bytes(Self::signature(secret, result, body));
-        let first = || codec::unseal(1, b"", body).map(|(sources, state)| Self { sources, state, last_drop: None });
-        let second =
-            codec::unseal(2, b"", body).map(|(sources, state, it)| Self { sources, state, last_drop: Some(it) });
-        second.or_else(|_other_version| first()).ok().filter(|_| fits)
+        let fits = u128::from_le_bytes(*signature)
+            == u128::from_le_bytes(Self::signature(secret, result, body));
+        let first = || {
+            codec::unseal(1, b"", body).map(|(sources, state)| Self {
+                sources,
+                state,
+                last_drop: None,
+            })
+        };
+        let second = codec::unseal(2, b"", body).map(|(sources, state, it)| Self {
+            sources,
+            state,
+            last_drop: Some(it),
+        });
+        second
+            .or_else(|_other_version| first())
+            .ok()
+            .filter(|_| fits)
     }
 }
 
@@ -175,19 +206,38 @@ mod tests {
     }
 
     fn object(counter: u64, content: Content) -> Object {
-        let dot = Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(1) }, counter };
+        let dot = Dot {
+            actor: Actor {
+                node: NodeId(1),
+                incarnation: Incarnation(1),
+            },
+            counter,
+        };
         Object {
-            siblings: vec![Sibling { dot, stamp: Stamp(counter), expires_ms: Some(10), content }],
+            siblings: vec![Sibling {
+                dot,
+                stamp: Stamp(counter),
+                expires_ms: Some(10),
+                content,
+            }],
             ..Object::default()
         }
     }
 
     #[test]
     fn every_change_of_a_source_changes_the_state() {
-        let value =
-            |counter| object(counter, Content::Value { content_type: String::new(), body: codec::Blob::default() });
-        let state =
-            |key, object: Option<Object>, now_ms| State::of([(&place(key), object.as_ref())].into_iter(), now_ms);
+        let value = |counter| {
+            object(
+                counter,
+                Content::Value {
+                    content_type: String::new(),
+                    body: codec::Blob::default(),
+                },
+            )
+        };
+        let state = |key, object: Option<Object>, now_ms| {
+            State::of([(&place(key), object.as_ref())].into_iter(), now_ms)
+        };
         let all = [
             state("a", None, 0),
             state("b", None, 0),
@@ -196,30 +246,58 @@ mod tests {
             state("a", Some(value(2)), 10),
             state("a", Some(object(3, Content::Tombstone)), 0),
         ];
-        assert!(all.iter().all(|one| all.iter().filter(|other| *other == one).count() == 1));
+        assert!(
+            all.iter()
+                .all(|one| all.iter().filter(|other| *other == one).count() == 1)
+        );
         assert_eq!(state("a", Some(value(1)), 9), all[2]);
     }
 
     #[test]
     fn a_mark_has_golden_text_and_fits_only_its_state() {
         let marked = State([1; 16]).mark("text/csv");
-        assert_eq!(marked, "text/csv; ringfort-sources=01010101010101010101010101010101");
-        assert_eq!((State([1; 16]).unmark(&marked), State([2; 16]).unmark(&marked)), (Some("text/csv"), None));
+        assert_eq!(
+            marked,
+            "text/csv; ringfort-sources=01010101010101010101010101010101"
+        );
+        assert_eq!(
+            (
+                State([1; 16]).unmark(&marked),
+                State([2; 16]).unmark(&marked)
+            ),
+            (Some("text/csv"), None)
+        );
         assert!(
-            crate::kv::object::check_content_type(&State([1; 16]).mark(&"x".repeat(CONTENT_TYPE_BYTES_MAX))).is_ok()
+            crate::kv::object::check_content_type(
+                &State([1; 16]).mark(&"x".repeat(CONTENT_TYPE_BYTES_MAX))
+            )
+            .is_ok()
         );
     }
 
     #[test]
     fn a_ticket_fits_one_result_of_one_cluster() {
         let secret = HmacKey::new(&[1; 32]);
-        let older = Ticket { sources: vec![("b".into(), "k".into())], state: State([7; 16]), last_drop: None };
-        assert_eq!(Ticket::decode(&older.encode(&secret, &place("a")), &secret, &place("a")).as_ref(), Some(&older));
-        let ticket = Ticket { last_drop: Some(LastDrop(9)), ..older };
+        let older = Ticket {
+            sources: vec![("b".into(), "k".into())],
+            state: State([7; 16]),
+            last_drop: None,
+        };
+        assert_eq!(
+            Ticket::decode(&older.encode(&secret, &place("a")), &secret, &place("a")).as_ref(),
+            Some(&older)
+        );
+        let ticket = Ticket {
+            last_drop: Some(LastDrop(9)),
+            ..older
+        };
         let text = ticket.encode(&secret, &place("a"));
         assert_eq!(Ticket::decode(&text, &secret, &place("a")), Some(ticket));
         assert_eq!(Ticket::decode(&text, &secret, &place("b")), None);
-        assert_eq!(Ticket::decode(&text, &HmacKey::new(&[2; 32]), &place("a")), None);
+        assert_eq!(
+            Ticket::decode(&text, &HmacKey::new(&[2; 32]), &place("a")),
+            None
+        );
         assert_eq!(Ticket::decode(&text[4..], &secret, &place("a")), None);
     }
 
@@ -227,11 +305,18 @@ mod tests {
     fn one_caller_has_a_lease_until_it_is_released_or_over() {
         let mut leases = Leases::default();
         let job = Job(1);
-        assert!(leases.ask(job, Ask::Look, 0) && leases.ask(job, Ask::Take, 0) && leases.ask(Job(2), Ask::Take, 0));
+        assert!(
+            leases.ask(job, Ask::Look, 0)
+                && leases.ask(job, Ask::Take, 0)
+                && leases.ask(Job(2), Ask::Take, 0)
+        );
         assert!(!leases.ask(job, Ask::Take, 1));
         leases.ask(job, Ask::Release, 2);
         assert!(leases.ask(job, Ask::Take, 5));
-        assert!(!leases.ask(job, Ask::Take, LEASE_MS + 4), "the end of the first lease is not that of the second");
+        assert!(
+            !leases.ask(job, Ask::Take, LEASE_MS + 4),
+            "the end of the first lease is not that of the second"
+        );
         assert!(leases.ask(job, Ask::Take, LEASE_MS + 5));
         assert_eq!(leases.until_ms.len(), 1);
     }

@@ -198,7 +198,11 @@ pub struct ClusterIdentity {
 
 impl std::fmt::Debug for ClusterIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Birth {{ cluster: {}, node: {}, at_ms: {} }}", self.cluster, self.node, self.at_ms)
+        write!(
+            f,
+            "Birth {{ cluster: {}, node: {}, at_ms: {} }}",
+            self.cluster, self.node, self.at_ms
+        )
     }
 }
 
@@ -393,9 +397,11 @@ pub enum Applied {
 impl Applied {
     fn outcome(self) -> Option<Outcome> {
         match self {
-            Self::Made | Self::TokenAdded(_) | Self::InviteAdded(_) | Self::Admitted(_) | Self::VersionAdded(_) => {
-                Some(Outcome::Made)
-            }
+            Self::Made
+            | Self::TokenAdded(_)
+            | Self::InviteAdded(_)
+            | Self::Admitted(_)
+            | Self::VersionAdded(_) => Some(Outcome::Made),
             Self::Changed => Some(Outcome::Changed),
             Self::Unchanged | Self::AdmittedBefore(_) => None,
             Self::Removed => Some(Outcome::Removed),
@@ -423,7 +429,9 @@ pub enum Refused {
     OutOfRange(#[from] OutOfRange),
     #[error("{0}")]
     BadName(String),
-    #[error("bucket `{0}` keeps its kind: what is stored in it would change its meaning; make a new bucket")]
+    #[error(
+        "bucket `{0}` keeps its kind: what is stored in it would change its meaning; make a new bucket"
+    )]
     KindFixed(String),
     #[error("there are {max} {what} already, which is the most; remove one first")]
     Full {
@@ -452,7 +460,9 @@ pub enum Refused {
     NotInvited,
     #[error(transparent)]
     Layout(#[from] transition::Refused),
-    #[error("machine {0} is the last that owns data; nothing was changed; let another node join first")]
+    #[error(
+        "machine {0} is the last that owns data; nothing was changed; let another node join first"
+    )]
     LastNode(NodeId),
     /// Acked writes may exist only on this node.
     #[error(
@@ -476,9 +486,13 @@ pub enum Refused {
         "another node was ordered to leave concurrently; nothing was changed; check `ringfort members` and try again"
     )]
     Outrun,
-    #[error("machine {0} is still a member; nothing was changed; remove it first if it is gone for ever")]
+    #[error(
+        "machine {0} is still a member; nothing was changed; remove it first if it is gone for ever"
+    )]
     StillMember(NodeId),
-    #[error("the cluster is in generation {known} already, {given} is not above it; nothing was changed")]
+    #[error(
+        "the cluster is in generation {known} already, {given} is not above it; nothing was changed"
+    )]
     OldGeneration { given: u64, known: u64 },
     #[error("{0}; nothing was changed")]
     Update(String),
@@ -523,20 +537,34 @@ impl State {
             Command::SetGroups { name, groups } => self.set_groups(name, groups),
             Command::RestoreUserId { name, made_ms } => self.restore_user_id(name, made_ms),
             Command::AddSession { key, session } => self.add_session(key, session),
-            Command::SetPassword { name, password_hash } => self.set_password(name, password_hash),
-            Command::SignIn { key, session, password_hash } => {
+            Command::SetPassword {
+                name,
+                password_hash,
+            } => self.set_password(name, password_hash),
+            Command::SignIn {
+                key,
+                session,
+                password_hash,
+            } => {
                 self.check_proved(&session.user, &password_hash)?;
                 self.add_session(key, session)
             }
-            Command::ChangePassword { key, session, proved_hash, password_hash } => {
+            Command::ChangePassword {
+                key,
+                session,
+                proved_hash,
+                password_hash,
+            } => {
                 self.check_proved(&session.user, &proved_hash)?;
                 self.set_password(session.user.clone(), password_hash)?;
                 self.add_session(key, session)?;
                 Ok(Applied::Changed)
             }
-            Command::RemoveSession { key } => {
-                Ok(if self.sessions.remove(&key).is_some() { Applied::Removed } else { Applied::Unchanged })
-            }
+            Command::RemoveSession { key } => Ok(if self.sessions.remove(&key).is_some() {
+                Applied::Removed
+            } else {
+                Applied::Unchanged
+            }),
             Command::Note | Command::NoteAccess => Ok(Applied::Noted),
             Command::Cluster(change) => self.change(change),
             Command::Recovered { generation } if generation > self.generation => {
@@ -566,7 +594,12 @@ impl State {
             Command::Hub(command) => Ok(self.apply_to_hub(command)),
             Command::Trust(command) => self.apply_to_trust(command),
             Command::Ordered { by, what, command } => self.apply_audited(by, what, None, *command),
-            Command::Audited { by, what, record, command } => self.apply_audited(by, what, Some(*record), *command),
+            Command::Audited {
+                by,
+                what,
+                record,
+                command,
+            } => self.apply_audited(by, what, Some(*record), *command),
         }
     }
 
@@ -588,14 +621,22 @@ impl State {
         let is_audited = command.is_audited();
         let is_of_session = self.level() >= format::Level::FOUR
             && !concerns_access
-            && (record.as_ref().is_some_and(|record| record.action == AuditAction::Session) || self.is_reader(&by));
+            && (record
+                .as_ref()
+                .is_some_and(|record| record.action == AuditAction::Session)
+                || self.is_reader(&by));
         let applied = self.apply(command)?;
 
         if is_audited && let Some(outcome) = applied.outcome() {
             if concerns_access {
-                self.access_audit.push(by.clone(), what.clone(), record.clone(), outcome);
+                self.access_audit
+                    .push(by.clone(), what.clone(), record.clone(), outcome);
             }
-            let chain = if is_of_session { &mut self.sections.session_audit } else { &mut self.audit };
+            let chain = if is_of_session {
+                &mut self.sections.session_audit
+            } else {
+                &mut self.audit
+            };
             chain.push(by, what, record, outcome);
         }
         Ok(applied)
@@ -605,10 +646,19 @@ impl State {
     fn is_reader(&self, by: &Attribution) -> bool {
         let scopes = match by.via {
             Via::Session => self.users.get(&by.name).map(|user| &user.scopes),
-            Via::Token => self.tokens.values().find(|token| token.name == by.name).map(|token| &token.rights.scopes),
+            Via::Token => self
+                .tokens
+                .values()
+                .find(|token| token.name == by.name)
+                .map(|token| &token.rights.scopes),
             Via::Local | Via::Anonymous => None,
         };
-        let may_change = |scope: &Scope| matches!(scope, Scope::Admin | Scope::Operate | Scope::Data | Scope::Routes);
+        let may_change = |scope: &Scope| {
+            matches!(
+                scope,
+                Scope::Admin | Scope::Operate | Scope::Data | Scope::Routes
+            )
+        };
         scopes.is_some_and(|scopes| !scopes.iter().any(may_change))
     }
 

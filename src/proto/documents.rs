@@ -118,24 +118,42 @@ impl DocumentCommand {
     pub fn in_words(&self) -> String {
         match self {
             Self::Put { name, draft } => {
-                let from = draft.from_ms.map(|ms| format!(" from {}", tick_text(ms))).unwrap_or_default();
+                let from = draft
+                    .from_ms
+                    .map(|ms| format!(" from {}", tick_text(ms)))
+                    .unwrap_or_default();
                 match &draft.content {
-                    Some(content) => format!("sets document `{name}`{from}: {} bytes", content.bytes),
+                    Some(content) => {
+                        format!("sets document `{name}`{from}: {} bytes", content.bytes)
+                    }
                     None => format!("removes document `{name}`{from}"),
                 }
             }
-            Self::Cancel { name, number, .. } => format!("cancels version {number} of document `{name}`"),
+            Self::Cancel { name, number, .. } => {
+                format!("cancels version {number} of document `{name}`")
+            }
             Self::Seal { .. } => "seals the history of documents".to_owned(),
-            Self::ResetSeal { at_ms } => format!("resets the seal of documents to {}", tick_text(*at_ms)),
-            Self::Archive { name, number } => format!("archives version {number} of document `{name}`"),
-            Self::Restore { name, version, .. } => format!("restores version {} of document `{name}`", version.number),
+            Self::ResetSeal { at_ms } => {
+                format!("resets the seal of documents to {}", tick_text(*at_ms))
+            }
+            Self::Archive { name, number } => {
+                format!("archives version {number} of document `{name}`")
+            }
+            Self::Restore { name, version, .. } => {
+                format!("restores version {} of document `{name}`", version.number)
+            }
         }
     }
 }
 
 impl Content {
     pub fn new(content_type: String, body: Blob) -> Self {
-        Self { content_type, bytes: body.0.len() as u64, sha256: checksum::sha256(&[&body.0]), body: Some(body) }
+        Self {
+            content_type,
+            bytes: body.0.len() as u64,
+            sha256: checksum::sha256(&[&body.0]),
+            body: Some(body),
+        }
     }
 
     /// Its key in [`BUCKET`].
@@ -157,8 +175,15 @@ impl Version {
 
     /// Whether both are the same version, one perhaps from a backup.
     pub fn is_copy_of(&self, other: &Self) -> bool {
-        (self.number, self.made_ms, Self::identity(self.content.as_ref()))
-            == (other.number, other.made_ms, Self::identity(other.content.as_ref()))
+        (
+            self.number,
+            self.made_ms,
+            Self::identity(self.content.as_ref()),
+        ) == (
+            other.number,
+            other.made_ms,
+            Self::identity(other.content.as_ref()),
+        )
     }
 }
 
@@ -177,7 +202,9 @@ impl Document {
     }
 
     fn position(&self, number: u64) -> Option<usize> {
-        self.versions.binary_search_by_key(&number, |version| version.number).ok()
+        self.versions
+            .binary_search_by_key(&number, |version| version.number)
+            .ok()
     }
 
     /// 0 without a version.
@@ -186,7 +213,9 @@ impl Document {
     }
 
     pub fn in_force(&self, at_ms: u64) -> Option<&Version> {
-        self.valid().filter(|version| version.from_ms <= at_ms).max_by_key(|version| (version.from_ms, version.number))
+        self.valid()
+            .filter(|version| version.from_ms <= at_ms)
+            .max_by_key(|version| (version.from_ms, version.number))
     }
 
     /// The versions whose time is after this moment.
@@ -201,21 +230,30 @@ impl Document {
 
     /// Whether it has content now or will have.
     pub fn is_in_use(&self, at_ms: u64) -> bool {
-        self.in_force(at_ms).into_iter().chain(self.staged(at_ms)).any(|version| version.content.is_some())
+        self.in_force(at_ms)
+            .into_iter()
+            .chain(self.staged(at_ms))
+            .any(|version| version.content.is_some())
     }
 
     /// The existing version that this draft would only repeat.
     pub fn same_as(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
         let holds = self.in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
-        let is_timed_alike = draft.from_ms.is_none_or(|from_ms| from_ms <= now_ms || from_ms == holds.from_ms);
-        (is_timed_alike && Version::identity(holds.content.as_ref()) == Version::identity(draft.content.as_ref()))
-            .then_some(holds)
+        let is_timed_alike = draft
+            .from_ms
+            .is_none_or(|from_ms| from_ms <= now_ms || from_ms == holds.from_ms);
+        (is_timed_alike
+            && Version::identity(holds.content.as_ref())
+                == Version::identity(draft.content.as_ref()))
+        .then_some(holds)
     }
 
     /// A staged version will override a change made before its time, so the author must show that they know of it.
     fn check_basis(&self, name: &str, based_on: Option<u64>, now_ms: u64) -> Result<(), Refused> {
-        let current =
-            self.in_force(now_ms).filter(|version| version.content.is_some()).map_or(0, |version| version.number);
+        let current = self
+            .in_force(now_ms)
+            .filter(|version| version.content.is_some())
+            .map_or(0, |version| version.number);
         let staged = self.staged(now_ms).max_by_key(|version| version.number);
         match (based_on, staged) {
             (None, None) => Ok(()),
@@ -240,7 +278,10 @@ impl Documents {
     }
 
     pub fn named(&self, name: &str) -> Result<&Document, Refused> {
-        self.all.get(name).map(|document| &**document).ok_or_else(|| missing(name))
+        self.all
+            .get(name)
+            .map(|document| &**document)
+            .ok_or_else(|| missing(name))
     }
 
     fn versions(&self) -> impl Iterator<Item = &Version> {
@@ -249,15 +290,21 @@ impl Documents {
 
     /// The `from` of each version that is not sealed yet.
     pub fn unsealed(&self) -> impl Iterator<Item = u64> {
-        self.all.values().flat_map(|document| document.staged(self.sealed_ms)).map(|version| version.from_ms)
+        self.all
+            .values()
+            .flat_map(|document| document.staged(self.sealed_ms))
+            .map(|version| version.from_ms)
     }
 
     /// The versions whose body is still held although they will never be in force again.
     pub fn to_archive(&self) -> impl Iterator<Item = (&String, &Version)> {
         self.all.iter().flat_map(move |(name, document)| {
-            let current = document.in_force(self.sealed_ms).map(|version| version.number);
+            let current = document
+                .in_force(self.sealed_ms)
+                .map(|version| version.number);
             let is_over = move |version: &&Version| {
-                version.is_cancelled || (version.from_ms <= self.sealed_ms && Some(version.number) != current)
+                version.is_cancelled
+                    || (version.from_ms <= self.sealed_ms && Some(version.number) != current)
             };
             document
                 .versions
@@ -272,7 +319,11 @@ impl Documents {
     pub fn apply(&mut self, command: DocumentCommand, floor: u64) -> Result<Applied, Refused> {
         match command {
             DocumentCommand::Put { name, draft } => self.put(name, *draft, floor),
-            DocumentCommand::Cancel { name, number, at_ms } => self.cancel(&name, number, at_ms),
+            DocumentCommand::Cancel {
+                name,
+                number,
+                at_ms,
+            } => self.cancel(&name, number, at_ms),
             DocumentCommand::Seal { at_ms } if self.is_used() && at_ms > self.sealed_ms => {
                 self.sealed_ms = at_ms;
                 Ok(Applied::Changed)
@@ -280,13 +331,22 @@ impl Documents {
             DocumentCommand::Seal { .. } => Ok(Applied::Unchanged),
             DocumentCommand::ResetSeal { at_ms } => Ok(self.reset_seal(at_ms)),
             DocumentCommand::Archive { name, number } => {
-                let is_due = self.to_archive().any(|(of, version)| *of == name && version.number == number);
-                let version =
-                    self.all.get_mut(&name).filter(|_| is_due).and_then(|document| document.version_mut(number));
+                let is_due = self
+                    .to_archive()
+                    .any(|(of, version)| *of == name && version.number == number);
+                let version = self
+                    .all
+                    .get_mut(&name)
+                    .filter(|_| is_due)
+                    .and_then(|document| document.version_mut(number));
                 let body = version.and_then(|version| version.content.as_mut()?.body.take());
                 Ok(body.map_or(Applied::Unchanged, |_| Applied::Changed))
             }
-            DocumentCommand::Restore { name, version, sealed_ms } => self.restore(name, *version, sealed_ms),
+            DocumentCommand::Restore {
+                name,
+                version,
+                sealed_ms,
+            } => self.restore(name, *version, sealed_ms),
         }
     }
 
@@ -294,7 +354,11 @@ impl Documents {
         check_name(&name)?;
         let empty = Document::default();
         let now_ms = draft.at_ms.max(self.sealed_ms);
-        let document = if draft.content.is_some() { self.named(&name).unwrap_or(&empty) } else { self.named(&name)? };
+        let document = if draft.content.is_some() {
+            self.named(&name).unwrap_or(&empty)
+        } else {
+            self.named(&name)?
+        };
         if document.same_as(&draft, now_ms).is_some() {
             return Ok(Applied::Unchanged);
         }
@@ -304,18 +368,37 @@ impl Documents {
             self.check_room(content, !document.is_in_use(now_ms), now_ms)?;
         }
         let number = document.last_number().max(floor) + 1;
-        let from_ms = draft.from_ms.unwrap_or(0).max(draft.at_ms).max(self.sealed_ms.saturating_add(1));
+        let from_ms = draft
+            .from_ms
+            .unwrap_or(0)
+            .max(draft.at_ms)
+            .max(self.sealed_ms.saturating_add(1));
         let was_staged = draft.from_ms.is_some_and(|wanted_ms| wanted_ms > now_ms);
         // The seal puts a version for "now" in force also on a node whose clock is behind.
         self.sealed_ms = if was_staged { now_ms } else { from_ms };
-        let Draft { content, author, at_ms, .. } = draft;
-        let version = Version { number, from_ms, made_ms: at_ms, author, was_staged, is_cancelled: false, content };
+        let Draft {
+            content,
+            author,
+            at_ms,
+            ..
+        } = draft;
+        let version = Version {
+            number,
+            from_ms,
+            made_ms: at_ms,
+            author,
+            was_staged,
+            is_cancelled: false,
+            content,
+        };
         self.all.entry(name).or_default().versions.push(version);
         Ok(Applied::VersionAdded(number))
     }
 
     fn check_from(&self, draft: &Draft) -> Result<(), Refused> {
-        let Some(from_ms) = draft.from_ms else { return Ok(()) };
+        let Some(from_ms) = draft.from_ms else {
+            return Ok(());
+        };
         let from = tick_text(from_ms);
         let now = tick_text(draft.at_ms);
         if from_ms.saturating_add(LATE_MS_MAX) < draft.at_ms {
@@ -334,10 +417,23 @@ impl Documents {
     }
 
     fn check_room(&self, content: &Content, is_new: bool, now_ms: u64) -> Result<(), Refused> {
-        let held: u64 = self.versions().filter_map(Version::body).map(|body| body.0.len() as u64).sum();
+        let held: u64 = self
+            .versions()
+            .filter_map(Version::body)
+            .map(|body| body.0.len() as u64)
+            .sum();
         let full = |text: String| Err(Reason::Full.because(text));
-        if is_new && self.all.values().filter(|document| document.is_in_use(now_ms)).count() >= DOCUMENTS_MAX {
-            return full(format!("there are {DOCUMENTS_MAX} documents already, which is the most; remove one first"));
+        if is_new
+            && self
+                .all
+                .values()
+                .filter(|document| document.is_in_use(now_ms))
+                .count()
+                >= DOCUMENTS_MAX
+        {
+            return full(format!(
+                "there are {DOCUMENTS_MAX} documents already, which is the most; remove one first"
+            ));
         }
         if held + content.bytes > HELD_BYTES_MAX {
             return full(format!(
@@ -346,22 +442,32 @@ impl Documents {
             ));
         }
         if self.versions().count() >= VERSIONS_MAX {
-            return full(format!("all documents together may have {VERSIONS_MAX} versions"));
+            return full(format!(
+                "all documents together may have {VERSIONS_MAX} versions"
+            ));
         }
         Ok(())
     }
 
     fn cancel(&mut self, name: &str, number: u64, at_ms: u64) -> Result<Applied, Refused> {
-        let version = self.named(name)?.version(number).ok_or_else(|| missing_version(name, number))?;
+        let version = self
+            .named(name)?
+            .version(number)
+            .ok_or_else(|| missing_version(name, number))?;
         if version.is_cancelled {
             return Ok(Applied::Unchanged);
         }
         if version.from_ms <= at_ms.max(self.sealed_ms) {
             let from = tick_text(version.from_ms);
-            return Err(Reason::Conflict
-                .because(format!("the time of version {number}, {from}, has come; replace it with a new version")));
+            return Err(Reason::Conflict.because(format!(
+                "the time of version {number}, {from}, has come; replace it with a new version"
+            )));
         }
-        if let Some(version) = self.all.get_mut(name).and_then(|document| document.version_mut(number)) {
+        if let Some(version) = self
+            .all
+            .get_mut(name)
+            .and_then(|document| document.version_mut(number))
+        {
             version.is_cancelled = true;
         }
         Ok(Applied::Removed)
@@ -373,17 +479,26 @@ impl Documents {
             return Applied::Unchanged;
         }
         for document in self.all.values_mut() {
-            let immediate = document.versions.iter_mut().filter(|version| !version.was_staged);
+            let immediate = document
+                .versions
+                .iter_mut()
+                .filter(|version| !version.was_staged);
             immediate.for_each(|version| version.from_ms = version.from_ms.min(at_ms));
         }
         (self.sealed_ms, self.resets) = (self.sealed_ms.min(at_ms), self.resets + 1);
         Applied::Changed
     }
 
-    fn restore(&mut self, name: String, version: Version, sealed_ms: u64) -> Result<Applied, Refused> {
+    fn restore(
+        &mut self,
+        name: String,
+        version: Version,
+        sealed_ms: u64,
+    ) -> Result<Applied, Refused> {
         check_name(&name)?;
         if self.named(&name).map_or(0, Document::last_number) >= version.number {
-            return Err(Reason::Conflict.because(format!("document `{name}` was changed during the restore")));
+            return Err(Reason::Conflict
+                .because(format!("document `{name}` was changed during the restore")));
         }
         self.sealed_ms = self.sealed_ms.max(sealed_ms);
         self.all.entry(name).or_default().versions.push(version);

@@ -22,12 +22,17 @@ pub fn index() -> Definition {
 
 /// The index of any field that holds a time.
 pub fn time_index(field: &str) -> Definition {
-    Definition { field: format!("/{field}"), of_type: Type::Number }
+    Definition {
+        field: format!("/{field}"),
+        of_type: Type::Number,
+    }
 }
 
 /// Whether this node should handle a row now: the first owner does as soon as it is due, other owners after a delay.
 pub fn should_handle(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
-    now_ms.checked_sub(due_ms).is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
+    now_ms
+        .checked_sub(due_ms)
+        .is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
 }
 
 /// Where the next search starts. It lets most searches avoid the tombstones at the start of the index, which are slow
@@ -49,12 +54,17 @@ impl Cursor {
         }
 
         // A row that was written just before a jump is long overdue when it reaches the index.
-        if let Some(before_ms) =
-            self.searched_ms.replace(now_ms).filter(|before_ms| now_ms >= before_ms + SWEEP_EVERY_MS)
+        if let Some(before_ms) = self
+            .searched_ms
+            .replace(now_ms)
+            .filter(|before_ms| now_ms >= before_ms + SWEEP_EVERY_MS)
         {
             self.jump_ms = Some((before_ms, now_ms));
         }
-        if let Some((before_ms, _)) = self.jump_ms.filter(|(_, after_ms)| now_ms.abs_diff(*after_ms) < LOOK_BACK_MS) {
+        if let Some((before_ms, _)) = self
+            .jump_ms
+            .filter(|(_, after_ms)| now_ms.abs_diff(*after_ms) < LOOK_BACK_MS)
+        {
             self.rewind_to(before_ms.saturating_sub(LOOK_BACK_MS));
         }
 
@@ -73,7 +83,8 @@ mod tests {
     #[test]
     fn searches_leave_no_gap_whatever_the_clock_does() {
         let mut cursor = super::Cursor::default();
-        let starts = [100, 101, 130, 110, 160, 9_000, 161, 162].map(|now| cursor.advance(now * 1000).start() / 1000);
+        let starts = [100, 101, 130, 110, 160, 9_000, 161, 162]
+            .map(|now| cursor.advance(now * 1000).start() / 1000);
         assert_eq!(starts, [0, 95, 96, 105, 0, 0, 0, 156]);
         cursor.rewind_to(7);
         assert_eq!(cursor.advance(163_000), 7..=163_000);
@@ -82,7 +93,8 @@ mod tests {
     #[test]
     fn a_row_from_before_a_jump_of_the_clock_may_reach_the_index_after_it() {
         let mut cursor = super::Cursor::default();
-        let starts = [100, 9_000, 9_001, 9_004, 9_005].map(|now| cursor.advance(now * 1000).start() / 1000);
+        let starts =
+            [100, 9_000, 9_001, 9_004, 9_005].map(|now| cursor.advance(now * 1000).start() / 1000);
         assert_eq!(starts, [0, 0, 95, 95, 8_999]);
     }
 }

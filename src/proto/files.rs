@@ -61,14 +61,24 @@ pub struct Chunk {
 impl Chunk {
     /// `[upload: 16 bytes][number: 4 bytes][the file's key]`, with big-endian numbers.
     pub fn key(self, file: &Key) -> Result<Key, KeyError> {
-        Key::new([&self.upload.0.to_be_bytes()[..], &self.number.to_be_bytes(), file.as_bytes()].concat())
+        Key::new(
+            [
+                &self.upload.0.to_be_bytes()[..],
+                &self.number.to_be_bytes(),
+                file.as_bytes(),
+            ]
+            .concat(),
+        )
     }
 
     /// The inverse of [`Self::key`].
     pub fn parse(key: &[u8]) -> Option<(Self, Key)> {
         let (upload, rest) = key.split_first_chunk()?;
         let (number, file) = rest.split_first_chunk()?;
-        let chunk = Self { upload: UploadId(u128::from_be_bytes(*upload)), number: u32::from_be_bytes(*number) };
+        let chunk = Self {
+            upload: UploadId(u128::from_be_bytes(*upload)),
+            number: u32::from_be_bytes(*number),
+        };
         Some((chunk, Key::new(file.to_vec()).ok()?))
     }
 }
@@ -89,7 +99,10 @@ impl Version {
     }
 
     fn extent(&self) -> Extent {
-        Extent { upload: self.upload, chunks: chunk_count(self.size) }
+        Extent {
+            upload: self.upload,
+            chunks: chunk_count(self.size),
+        }
     }
 }
 
@@ -102,7 +115,10 @@ pub struct Extent {
 
 impl Extent {
     pub fn iter_chunks(self) -> impl Iterator<Item = Chunk> {
-        (0..self.chunks).map(move |number| Chunk { upload: self.upload, number })
+        (0..self.chunks).map(move |number| Chunk {
+            upload: self.upload,
+            number,
+        })
     }
 }
 
@@ -138,9 +154,17 @@ pub struct Precondition {
 
 impl Precondition {
     pub fn check(&self, current: Option<&Version>) -> Result<(), Refusal> {
-        let matches_current = |etag: &String| current.is_some_and(|version| etag == "*" || *etag == version.etag());
-        let matches = self.if_match.as_ref().is_none_or(|etags| etags.iter().any(matches_current));
-        if matches && !(self.if_absent && current.is_some()) { Ok(()) } else { Err(Refusal::ConditionFailed) }
+        let matches_current =
+            |etag: &String| current.is_some_and(|version| etag == "*" || *etag == version.etag());
+        let matches = self
+            .if_match
+            .as_ref()
+            .is_none_or(|etags| etags.iter().any(matches_current));
+        if matches && !(self.if_absent && current.is_some()) {
+            Ok(())
+        } else {
+            Err(Refusal::ConditionFailed)
+        }
     }
 }
 
@@ -187,12 +211,17 @@ impl Row {
     }
 
     fn extents(&self) -> impl Iterator<Item = Extent> {
-        self.current.iter().map(Version::extent).chain(self.kept.iter().map(|kept| kept.extent))
+        self.current
+            .iter()
+            .map(Version::extent)
+            .chain(self.kept.iter().map(|kept| kept.extent))
     }
 
     /// The uploads whose chunks may be deleted once `next` has replaced this row.
     pub fn uploads_dropped_by(&self, next: &Self) -> Vec<Extent> {
-        self.extents().filter(|extent| !next.refers_to(extent.upload)).collect()
+        self.extents()
+            .filter(|extent| !next.refers_to(extent.upload))
+            .collect()
     }
 
     /// Whether [`Edit::Expire`] would change the row.
@@ -207,7 +236,11 @@ impl Row {
     /// Returns a copy of the row with `edit` applied.
     pub fn with_edit(&self, edit: &Edit, now_ms: u64) -> Result<Self, Refusal> {
         let mut row = self.clone();
-        let kept = |extent, reason| RetainedUpload { extent, reason, since_ms: now_ms };
+        let kept = |extent, reason| RetainedUpload {
+            extent,
+            reason,
+            since_ms: now_ms,
+        };
         let current = self.current.as_ref();
 
         match edit {
@@ -223,22 +256,27 @@ impl Row {
                 row.kept.push(kept(extent, RetentionReason::Uploading));
             }
             Edit::Commit(version, precondition) => {
-                if row.take_unfinished(version.upload).is_none() && !Mutant::CommitADroppedUpload.is_on() {
+                if row.take_unfinished(version.upload).is_none()
+                    && !Mutant::CommitADroppedUpload.is_on()
+                {
                     return Err(Refusal::Dropped);
                 }
                 precondition.check(current)?;
                 row.current = Some(version.clone());
-                row.kept.extend(current.map(|old| kept(old.extent(), RetentionReason::Replaced)));
+                row.kept
+                    .extend(current.map(|old| kept(old.extent(), RetentionReason::Replaced)));
                 row.drop_excess(RetentionReason::Replaced);
             }
             Edit::Abort(upload) => _ = row.take_unfinished(*upload),
             Edit::Delete(precondition) => {
                 precondition.check(current)?;
                 row.current = None;
-                row.kept.retain(|kept| kept.reason != RetentionReason::Replaced);
+                row.kept
+                    .retain(|kept| kept.reason != RetentionReason::Replaced);
             }
             Edit::Pin => {
-                row.kept.extend(current.map(|version| kept(version.extent(), RetentionReason::Pinned)));
+                row.kept
+                    .extend(current.map(|version| kept(version.extent(), RetentionReason::Pinned)));
                 row.drop_excess(RetentionReason::Pinned);
             }
             Edit::Expire => row.kept.retain(|kept| !kept.has_expired(now_ms)),
@@ -247,14 +285,16 @@ impl Row {
     }
 
     fn count(&self, reason: RetentionReason) -> usize {
-        self.kept.iter().filter(|kept| kept.reason == reason).count()
+        self.kept
+            .iter()
+            .filter(|kept| kept.reason == reason)
+            .count()
     }
 
     fn take_unfinished(&mut self, upload: UploadId) -> Option<Extent> {
-        let index = self
-            .kept
-            .iter()
-            .position(|kept| kept.reason == RetentionReason::Uploading && kept.extent.upload == upload)?;
+        let index = self.kept.iter().position(|kept| {
+            kept.reason == RetentionReason::Uploading && kept.extent.upload == upload
+        })?;
         Some(self.kept.remove(index).extent)
     }
 
@@ -272,8 +312,11 @@ impl RetainedUpload {
     /// A timestamp far in the future also counts as expired. Otherwise an entry written by a wrong clock would hold its
     /// space until that time.
     fn has_expired(&self, now_ms: u64) -> bool {
-        let limit_ms =
-            if self.reason == RetentionReason::Uploading { UPLOAD_STALL_TIMEOUT_MS } else { VERSION_RETENTION_MS };
+        let limit_ms = if self.reason == RetentionReason::Uploading {
+            UPLOAD_STALL_TIMEOUT_MS
+        } else {
+            VERSION_RETENTION_MS
+        };
         now_ms.abs_diff(self.since_ms) >= limit_ms
     }
 }

@@ -28,7 +28,9 @@ pub const AUTOMATIC_BUNDLES_MAX: usize = 4;
 const OFFER_MAILS_MAX: usize = 4;
 
 /// Stored: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum OfferKind {
     /// A release of Ringfort.
@@ -136,7 +138,9 @@ pub enum Consent {
 
 impl Consent {
     pub fn named(name: &str) -> Option<Self> {
-        [Self::Ask, Self::Always, Self::Never].into_iter().find(|consent| consent.name() == name)
+        [Self::Ask, Self::Always, Self::Never]
+            .into_iter()
+            .find(|consent| consent.name() == name)
     }
 
     pub fn name(self) -> &'static str {
@@ -150,7 +154,9 @@ impl Consent {
 
 impl OfferKind {
     pub fn named(name: &str) -> Option<Self> {
-        [Self::Release, Self::App].into_iter().find(|kind| kind.name() == name)
+        [Self::Release, Self::App]
+            .into_iter()
+            .find(|kind| kind.name() == name)
     }
 
     pub fn name(self) -> &'static str {
@@ -185,7 +191,11 @@ impl RequestStatus {
 impl RequestRecord {
     pub fn status_at(&self, now_ms: u64) -> RequestStatus {
         let has_expired = now_ms.saturating_sub(self.received_ms) >= REQUEST_LIFETIME_MS;
-        if self.status == RequestStatus::Open && has_expired { RequestStatus::Withdrawn } else { self.status }
+        if self.status == RequestStatus::Open && has_expired {
+            RequestStatus::Withdrawn
+        } else {
+            self.status
+        }
     }
 }
 
@@ -200,12 +210,19 @@ impl HubState {
                 self.origin = response.origin;
 
                 let request = self.receive_request(response.request, at_ms);
-                News { request, offers: self.receive_offers(response.offers, at_ms) }
+                News {
+                    request,
+                    offers: self.receive_offers(response.offers, at_ms),
+                }
             }
             HubCommand::Decide { id, status } => {
                 // Two admins may decide at once. A bundle that has left must show as sent.
-                let is_sent = |it| matches!(it, RequestStatus::Sent | RequestStatus::SentAutomatically);
-                let record = self.requests.iter_mut().find(|it| it.request.id == id && !is_sent(it.status));
+                let is_sent =
+                    |it| matches!(it, RequestStatus::Sent | RequestStatus::SentAutomatically);
+                let record = self
+                    .requests
+                    .iter_mut()
+                    .find(|it| it.request.id == id && !is_sent(it.status));
                 record.into_iter().for_each(|record| record.status = status);
                 News::default()
             }
@@ -213,7 +230,9 @@ impl HubState {
     }
 
     pub fn open_request(&self, now_ms: u64) -> Option<&RequestRecord> {
-        self.requests.iter().find(|record| record.status_at(now_ms) == RequestStatus::Open)
+        self.requests
+            .iter()
+            .find(|record| record.status_at(now_ms) == RequestStatus::Open)
     }
 
     pub fn offer(&self, kind: OfferKind) -> Option<&Offer> {
@@ -227,24 +246,49 @@ impl HubState {
         self.requests.iter().filter(is_counted).count()
     }
 
-    fn receive_request(&mut self, request: Option<BundleRequest>, at_ms: u64) -> Option<BundleRequest> {
+    fn receive_request(
+        &mut self,
+        request: Option<BundleRequest>,
+        at_ms: u64,
+    ) -> Option<BundleRequest> {
         // A withdrawn request reopens, because an older response may have been stored late. It keeps its first reason.
         let undecided = [RequestStatus::Open, RequestStatus::Withdrawn];
-        for record in self.requests.iter_mut().filter(|it| undecided.contains(&it.status)) {
-            let is_asked = request.as_ref().is_some_and(|it| it.id == record.request.id);
-            record.status = if is_asked { RequestStatus::Open } else { RequestStatus::Withdrawn };
+        for record in self
+            .requests
+            .iter_mut()
+            .filter(|it| undecided.contains(&it.status))
+        {
+            let is_asked = request
+                .as_ref()
+                .is_some_and(|it| it.id == record.request.id);
+            record.status = if is_asked {
+                RequestStatus::Open
+            } else {
+                RequestStatus::Withdrawn
+            };
             // The hub ends its requests by its own clock, and this site's may have been wrong.
             if is_asked && record.status_at(at_ms) != RequestStatus::Open {
                 record.received_ms = at_ms;
             }
         }
 
-        let request = request.filter(|new| self.requests.iter().all(|known| known.request.id != new.id))?;
-        if self.requests.iter().filter(|it| is_within_day(it.received_ms, at_ms)).count() >= RECORDS_MAX {
+        let request =
+            request.filter(|new| self.requests.iter().all(|known| known.request.id != new.id))?;
+        if self
+            .requests
+            .iter()
+            .filter(|it| is_within_day(it.received_ms, at_ms))
+            .count()
+            >= RECORDS_MAX
+        {
             return None;
         }
 
-        let record = RequestRecord { request: request.clone(), received_ms: at_ms, status: RequestStatus::Open };
+        let record = RequestRecord {
+            request: request.clone(),
+            received_ms: at_ms,
+            status: RequestStatus::Open,
+        };
         push_bounded(&mut self.requests, record);
         Some(request)
     }
@@ -256,7 +300,13 @@ impl HubState {
                 continue;
             }
 
-            if self.seen.iter().filter(|(_, seen_ms)| is_within_day(*seen_ms, at_ms)).count() < OFFER_MAILS_MAX {
+            if self
+                .seen
+                .iter()
+                .filter(|(_, seen_ms)| is_within_day(*seen_ms, at_ms))
+                .count()
+                < OFFER_MAILS_MAX
+            {
                 new.push(offer.clone());
             }
             push_bounded(&mut self.seen, (offer.id.clone(), at_ms));
@@ -292,7 +342,10 @@ impl State {
         match kind {
             OfferKind::App => self.sections.app.current().map(|app| app.version.as_str()),
             OfferKind::Release => {
-                let releases = self.members.keys().filter_map(|node| Some(self.member(*node)?.release.as_str()));
+                let releases = self
+                    .members
+                    .keys()
+                    .filter_map(|node| Some(self.member(*node)?.release.as_str()));
                 releases.min_by(|one, other| release::compare(one, other))
             }
         }
@@ -300,30 +353,57 @@ impl State {
 
     /// Whether this version would be an upgrade. Any version of an app is one for a site that has no app.
     pub fn is_upgrade(&self, id: &VersionId) -> bool {
-        self.running_version(id.kind).is_none_or(|running| version::is_higher(&id.version, running))
+        self.running_version(id.kind)
+            .is_none_or(|running| version::is_higher(&id.version, running))
     }
 
     /// The rolled-back versions, without one that an admin has since installed again.
     pub fn rolled_back_versions(&self) -> Vec<VersionId> {
         // During a rollback of Ringfort, all machines may still run the bad release.
-        let leaving = self.update.rollout.as_ref().filter(|it| it.is_back).map(|it| it.before.as_str());
+        let leaving = self
+            .update
+            .rollout
+            .as_ref()
+            .filter(|it| it.is_back)
+            .map(|it| it.before.as_str());
         let is_back_in_use = |id: &&VersionId| {
             let is_leaving = id.kind == OfferKind::Release && leaving == Some(&id.version);
             self.running_version(id.kind) == Some(&id.version) && !is_leaving
         };
-        self.sections.hub.rolled_back.iter().filter(|id| !is_back_in_use(id)).cloned().collect()
+        self.sections
+            .hub
+            .rolled_back
+            .iter()
+            .filter(|id| !is_back_in_use(id))
+            .cloned()
+            .collect()
     }
 
     /// What in the control state keeps the update window from installing anything, as a phrase after "waits for".
     pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
-        let is_updating = self.update.rollout.as_ref().is_some_and(|it| !it.is_complete(&self.members));
+        let is_updating = self
+            .update
+            .rollout
+            .as_ref()
+            .is_some_and(|it| !it.is_complete(&self.members));
         let obstacles = [
-            (self.is_being_restored() || self.is_app_held(), "the end of a restore"),
+            (
+                self.is_being_restored() || self.is_app_held(),
+                "the end of a restore",
+            ),
             (is_updating, "the end of an update"),
-            (self.waiting_release().is_some(), "a decision on the release that an admin has checked"),
-            (self.sections.app.is_on_trial_at(now_ms), "the end of the app's first ten minutes"),
+            (
+                self.waiting_release().is_some(),
+                "a decision on the release that an admin has checked",
+            ),
+            (
+                self.sections.app.is_on_trial_at(now_ms),
+                "the end of the app's first ten minutes",
+            ),
         ];
-        obstacles.into_iter().find_map(|(applies, what)| applies.then_some(what))
+        obstacles
+            .into_iter()
+            .find_map(|(applies, what)| applies.then_some(what))
     }
 }
 

@@ -501,24 +501,32 @@ macro_rules! travels {
     };
 }
 
-travels!(RequestFrame, QUESTION, |frame| if let Request::Merge { object, .. } = &frame.request {
-    object.len() + 64
-} else if let Request::Merges(merges) = &frame.request {
-    merges.iter().map(Merge::approx_size).sum()
-} else if let Request::Votes(questions) = &frame.request {
-    questions.iter().map(Question::approx_size).sum()
-} else if let Request::Contexts(keys) = &frame.request {
-    keys.iter().map(|(key, _)| key.len() + 4).sum()
-} else {
-    0
-});
-travels!(ResponseFrame, ANSWER, |frame| if let Response::Object(Some(object)) = &frame.response {
-    object.len()
-} else if let Response::Contexts(contexts) = &frame.response {
-    48 * contexts.len()
-} else {
-    0
-});
+travels!(
+    RequestFrame,
+    QUESTION,
+    |frame| if let Request::Merge { object, .. } = &frame.request {
+        object.len() + 64
+    } else if let Request::Merges(merges) = &frame.request {
+        merges.iter().map(Merge::approx_size).sum()
+    } else if let Request::Votes(questions) = &frame.request {
+        questions.iter().map(Question::approx_size).sum()
+    } else if let Request::Contexts(keys) = &frame.request {
+        keys.iter().map(|(key, _)| key.len() + 4).sum()
+    } else {
+        0
+    }
+);
+travels!(
+    ResponseFrame,
+    ANSWER,
+    |frame| if let Response::Object(Some(object)) = &frame.response {
+        object.len()
+    } else if let Response::Contexts(contexts) = &frame.response {
+        48 * contexts.len()
+    } else {
+        0
+    }
+);
 travels!(Notice, WORD, |_| 0);
 
 /// A response on the control lane with the node's journal positions, which the control layer itself does not know.
@@ -569,7 +577,9 @@ impl RequestFrame {
             | Request::Queue(..)
             | Request::Snapshot(..)
             | Request::Merges(_) => None,
-            Request::Retired1(never) | Request::Retired2(never) | Request::Retired3(never) => match *never {},
+            Request::Retired1(never) | Request::Retired2(never) | Request::Retired3(never) => {
+                match *never {}
+            }
         }
     }
 }

@@ -55,7 +55,9 @@ impl State {
             | Rule::SkipsDocumentVersions
             | Rule::RefusesTtlOnLinkedMaps
             | Rule::RefusedStatesFollowRegister => LEVEL_TWO,
-            Rule::TypesRecoveryRecords | Rule::KeepsSinksOfOpenBuckets | Rule::RecordsRollbacks => Level::OLDEST,
+            Rule::TypesRecoveryRecords | Rule::KeepsSinksOfOpenBuckets | Rule::RecordsRollbacks => {
+                Level::OLDEST
+            }
         };
         self.level() >= first
     }
@@ -69,21 +71,38 @@ pub(crate) fn after_raise(state: &mut State, old: Level) {
     state.sections.first_bucket_scoped_by_name = Some(BucketId(state.next_bucket));
 
     // A register's internal bucket of refused states did not follow a change of `n`.
-    let registers = state.user_buckets().filter(|(_, bucket)| bucket.definition.kind == Kind::Register);
-    let registers: Vec<_> = registers.map(|(name, bucket)| (name.clone(), bucket.definition.clone())).collect();
+    let registers = state
+        .user_buckets()
+        .filter(|(_, bucket)| bucket.definition.kind == Kind::Register);
+    let registers: Vec<_> = registers
+        .map(|(name, bucket)| (name.clone(), bucket.definition.clone()))
+        .collect();
     for (name, definition) in registers {
         // Refused while partitions move. The register's next `bucket set` does it then.
         let _busy = state.apply(Command::PutBucket { name, definition });
     }
 
     // Fleets had no limit, and keep none until an admin sets one.
-    state.sections.fleet_volumes.extend(state.sections.fleets.keys().map(|name| (name.clone(), 0)));
+    state
+        .sections
+        .fleet_volumes
+        .extend(state.sections.fleets.keys().map(|name| (name.clone(), 0)));
 }
 
 /// [`Command::with_audit`] for a stopped node, whose directory may be of any release.
-pub fn with_audit(state: &State, command: Command, by: Attribution, what: String, record: AuditRecord) -> Command {
+pub fn with_audit(
+    state: &State,
+    command: Command,
+    by: Attribution,
+    what: String,
+    record: AuditRecord,
+) -> Command {
     if is_pending(state) {
-        return Command::Ordered { by, what, command: Box::new(command) };
+        return Command::Ordered {
+            by,
+            what,
+            command: Box::new(command),
+        };
     }
     command.with_audit(by, what, record)
 }
@@ -91,13 +110,19 @@ pub fn with_audit(state: &State, command: Command, by: Attribution, what: String
 // A log also has the commands that its release has refused. The following checks refuse them again.
 
 pub(crate) fn check_offer(state: &State, release: &str) -> Result<(), Refused> {
-    if let Some(Member { name, release, .. }) = members(state).find(|it| is_first_release(&it.release)) {
-        return Err(Refused::Update(format!("machine {name} runs release {release}, which takes no updates")));
+    if let Some(Member { name, release, .. }) =
+        members(state).find(|it| is_first_release(&it.release))
+    {
+        return Err(Refused::Update(format!(
+            "machine {name} runs release {release}, which takes no updates"
+        )));
     }
 
     let newest = &state.update.newest;
     if state.level() < LEVEL_ONE && release::is_newer(newest, release) {
-        return Err(Refused::Update(format!("{release} is too old: this cluster has run release {newest} already")));
+        return Err(Refused::Update(format!(
+            "{release} is too old: this cluster has run release {newest} already"
+        )));
     }
     Ok(())
 }

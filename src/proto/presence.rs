@@ -84,7 +84,10 @@ impl Row {
 
 /// Since when an id is present, and its value; none without a row.
 pub fn fold(rows: &[Row]) -> Option<(u64, &Blob)> {
-    Some((rows.iter().map(|row| row.since_ms).min()?, &rows.last()?.value))
+    Some((
+        rows.iter().map(|row| row.since_ms).min()?,
+        &rows.last()?.value,
+    ))
 }
 
 /// Whether a row has timed out. `away_ms` is how long its node has been silent; `None` while it is up.
@@ -114,20 +117,31 @@ pub struct Write {
 
 /// The write that makes this change; `None` if `stored` needs none. It names the siblings that it replaces, so a row
 /// that another node writes meanwhile stays.
-pub fn plan(stored: &Object, wish: &Intent, away_ms: impl Fn(NodeId) -> Option<u64>) -> Option<Write> {
+pub fn plan(
+    stored: &Object,
+    wish: &Intent,
+    away_ms: impl Fn(NodeId) -> Option<u64>,
+) -> Option<Write> {
     let goes = |old: &Row| match wish {
-        Intent::Hold(new) => old.node == new.node || old.value != new.value || away_ms(old.node).is_some(),
+        Intent::Hold(new) => {
+            old.node == new.node || old.value != new.value || away_ms(old.node).is_some()
+        }
         Intent::Release(node) => old.node == *node,
         Intent::Sweep => is_abandoned(old.ttl_ms, away_ms(old.node)),
         Intent::Remove => true,
     };
     let rows = Row::all_of(stored);
     let row = if let Intent::Hold(new) = wish {
-        let is_stored = rows.iter().any(|old| old.node == new.node && old.ttl_ms == new.ttl_ms);
+        let is_stored = rows
+            .iter()
+            .any(|old| old.node == new.node && old.ttl_ms == new.ttl_ms);
         if is_stored && rows.iter().all(|old| old.value == new.value) {
             return None;
         }
-        Some(Row { since_ms: fold(&rows).map_or(new.since_ms, |(since_ms, _)| since_ms), ..new.clone() })
+        Some(Row {
+            since_ms: fold(&rows).map_or(new.since_ms, |(since_ms, _)| since_ms),
+            ..new.clone()
+        })
     } else if rows.iter().any(goes) {
         None
     } else {
@@ -135,7 +149,10 @@ pub fn plan(stored: &Object, wish: &Intent, away_ms: impl Fn(NodeId) -> Option<u
     };
     let mut replaces = Context::new();
     // Tombstones go too, or they would pile up beside the rows.
-    let replaced = stored.siblings.iter().filter(|sibling| Row::of(sibling).is_none_or(|old| goes(&old)));
+    let replaced = stored
+        .siblings
+        .iter()
+        .filter(|sibling| Row::of(sibling).is_none_or(|old| goes(&old)));
     replaced.for_each(|sibling| replaces.add(sibling.dot));
     Some(Write { replaces, row })
 }

@@ -41,10 +41,13 @@ pub const DIED_FIELD: &str = "died";
 
 /// The fixed set of indexes that every queue has.
 pub fn indexes() -> BTreeMap<String, Definition> {
-    [READY_FIELD, due::FIELD, DIED_FIELD].map(|field| (field.to_owned(), due::time_index(field))).into()
+    [READY_FIELD, due::FIELD, DIED_FIELD]
+        .map(|field| (field.to_owned(), due::time_index(field)))
+        .into()
 }
 
 /// Whether the row with this key holds a job without a group.
 pub fn is_ungrouped(key: &[u8]) -> bool {
-    key.first().is_some_and(|first| char::from(*first) == UNGROUPED_PREFIX)
+    key.first()
+        .is_some_and(|first| char::from(*first) == UNGROUPED_PREFIX)
 }

@@ -65,14 +65,20 @@ pub struct Row {
     pub content_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_encoding: Option<String>,
-    #[serde(default, deserialize_with = "also_null", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "also_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     state: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     state_b64: Option<String>,
 }
 
 /// `null` is a state, not the lack of one.
-fn also_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
+fn also_null<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<RawValue>>, D::Error> {
     Box::deserialize(deserializer).map(Some)
 }
 
@@ -96,28 +102,54 @@ impl Row {
     }
 
     pub fn state(&self) -> Option<Stored> {
-        let json = self.state.as_ref().map(|json| json.get().as_bytes().to_vec());
+        let json = self
+            .state
+            .as_ref()
+            .map(|json| json.get().as_bytes().to_vec());
         let body = json.or_else(|| codec::from_base64(self.state_b64.as_ref()?))?;
-        let [content_type, coded] =
-            [&self.content_type, &self.content_encoding].map(|it| it.as_deref().unwrap_or_default());
-        Some(Stored { content_type: coding::join(content_type, coded).ok()?, body: Blob(body.into()) })
+        let [content_type, coded] = [&self.content_type, &self.content_encoding]
+            .map(|it| it.as_deref().unwrap_or_default());
+        Some(Stored {
+            content_type: coding::join(content_type, coded).ok()?,
+            body: Blob(body.into()),
+        })
     }
 
     /// Bytes of the state.
     pub fn size(&self) -> Option<u64> {
-        let of_base64 = || self.state_b64.as_ref().map(|text| text.trim_end_matches('=').len() * 3 / 4);
-        self.state.as_ref().map(|json| json.get().len()).or_else(of_base64).map(|size| size as u64)
+        let of_base64 = || {
+            self.state_b64
+                .as_ref()
+                .map(|text| text.trim_end_matches('=').len() * 3 / 4)
+        };
+        self.state
+            .as_ref()
+            .map(|json| json.get().len())
+            .or_else(of_base64)
+            .map(|size| size as u64)
     }
 
     pub fn set_state(&mut self, state: Option<&Stored>) {
-        (self.content_type, self.content_encoding, self.state, self.state_b64) = (None, None, None, None);
-        let Some(Stored { content_type, body }) = state else { return };
+        (
+            self.content_type,
+            self.content_encoding,
+            self.state,
+            self.state_b64,
+        ) = (None, None, None, None);
+        let Some(Stored { content_type, body }) = state else {
+            return;
+        };
         let (content_type, coded) = coding::split(content_type);
         self.content_type = Some(content_type.to_owned());
         self.content_encoding = Some(coded.to_owned()).filter(|coded| !coded.is_empty());
         // The state must come back byte for byte, also from a backup, which has one line for each row.
-        let is_exact = |json: &&RawValue| json.get().len() == body.0.len() && !json.get().contains(['\n', '\r']);
-        self.state = serde_json::from_slice(&body.0).ok().filter(is_exact).map(RawValue::to_owned);
+        let is_exact = |json: &&RawValue| {
+            json.get().len() == body.0.len() && !json.get().contains(['\n', '\r'])
+        };
+        self.state = serde_json::from_slice(&body.0)
+            .ok()
+            .filter(is_exact)
+            .map(RawValue::to_owned);
         self.state_b64 = self.state.is_none().then(|| codec::base64(&body.0));
     }
 }

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::log::sink::SITE;
 
 /// The type of a resource. It is stored, so variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum ResourceKind {
     /// Includes queues and registers.
@@ -48,7 +50,10 @@ impl ResourceKind {
         } else if self == Self::Sink && name == SITE {
             Resource::SITE
         } else {
-            Resource { kind: self, name: name.to_owned() }
+            Resource {
+                kind: self,
+                name: name.to_owned(),
+            }
         }
     }
 
@@ -93,12 +98,24 @@ impl ResourceKind {
 }
 
 impl Resource {
-    pub const APP: Self = Self { kind: ResourceKind::App, name: String::new() };
-    pub const SITE: Self = Self { kind: ResourceKind::Site, name: String::new() };
+    pub const APP: Self = Self {
+        kind: ResourceKind::App,
+        name: String::new(),
+    };
+    pub const SITE: Self = Self {
+        kind: ResourceKind::Site,
+        name: String::new(),
+    };
     /// The objects of all classes.
-    pub const OBJECTS: Self = Self { kind: ResourceKind::Class, name: String::new() };
+    pub const OBJECTS: Self = Self {
+        kind: ResourceKind::Class,
+        name: String::new(),
+    };
     /// The settings that apply to the calls to all servers.
-    pub const CALL_SETTINGS: Self = Self { kind: ResourceKind::Server, name: String::new() };
+    pub const CALL_SETTINGS: Self = Self {
+        kind: ResourceKind::Server,
+        name: String::new(),
+    };
 }
 
 impl fmt::Display for Resource {
@@ -133,7 +150,9 @@ impl CallerName<'_> {
         }
 
         let (kind, name) = self.split();
-        ResourceKind::parse(kind).unwrap_or(ResourceKind::Token).named(name)
+        ResourceKind::parse(kind)
+            .unwrap_or(ResourceKind::Token)
+            .named(name)
     }
 }
 

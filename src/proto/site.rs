@@ -19,7 +19,8 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::ClusterId;
 
 /// Why a linked map has no time to live.
-pub const NO_TTL: &str = "a linked map takes no ttl, because one site could end a record that the other still writes";
+pub const NO_TTL: &str =
+    "a linked map takes no ttl, because one site could end a record that the other still writes";
 
 /// Which way changes go, as one site sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -42,7 +43,9 @@ impl Direction {
     }
 
     pub fn named(name: &str) -> Option<Self> {
-        [Self::Both, Self::Send, Self::Receive].into_iter().find(|direction| direction.name() == name)
+        [Self::Both, Self::Send, Self::Receive]
+            .into_iter()
+            .find(|direction| direction.name() == name)
     }
 
     pub fn sends(self) -> bool {
@@ -75,12 +78,23 @@ pub struct Terms {
 
 impl Terms {
     pub fn reversed(&self) -> Self {
-        Self { direction: self.direction.reversed(), ..self.clone() }
+        Self {
+            direction: self.direction.reversed(),
+            ..self.clone()
+        }
     }
 
     fn in_words(&self) -> String {
-        let buckets: Vec<String> = self.buckets.iter().map(|name| format!("`{name}`")).collect();
-        format!("{}, direction {}", buckets.join(", "), self.direction.name())
+        let buckets: Vec<String> = self
+            .buckets
+            .iter()
+            .map(|name| format!("`{name}`"))
+            .collect();
+        format!(
+            "{}, direction {}",
+            buckets.join(", "),
+            self.direction.name()
+        )
     }
 }
 
@@ -121,7 +135,11 @@ pub struct Link {
 
 impl Link {
     pub fn dial(&self) -> Option<&Dial> {
-        if let Role::Calls(dial) = &self.role { Some(dial) } else { None }
+        if let Role::Calls(dial) = &self.role {
+            Some(dial)
+        } else {
+            None
+        }
     }
 }
 
@@ -162,10 +180,16 @@ pub enum SiteCommand {
 impl SiteCommand {
     pub fn in_words(&self) -> String {
         match self {
-            Self::Invite(invite) => format!("invites a second site for {}", invite.terms.in_words()),
-            Self::Link { link, .. } => format!("links site {} for {}", link.other, link.terms.in_words()),
+            Self::Invite(invite) => {
+                format!("invites a second site for {}", invite.terms.in_words())
+            }
+            Self::Link { link, .. } => {
+                format!("links site {} for {}", link.other, link.terms.in_words())
+            }
             Self::Remove => "removes the link and the invite for a second site".to_owned(),
-            Self::FollowClock { offset_ms } => format!("follows the second site's clock, at {offset_ms:+} ms"),
+            Self::FollowClock { offset_ms } => {
+                format!("follows the second site's clock, at {offset_ms:+} ms")
+            }
         }
     }
 }

@@ -35,7 +35,9 @@ pub enum TaskError {
     Conflict { task: String, reason: String },
     #[error("the try with fence {given} is over, so stop its work; the latest fence is {latest}")]
     Fenced { given: u64, latest: u64 },
-    #[error("another process is the program `{0}` until it falls silent; give each process a name of its own")]
+    #[error(
+        "another process is the program `{0}` until it falls silent; give each process a name of its own"
+    )]
     NameTaken(String),
     /// The leader decided on a state that has changed since.
     #[error("the task changed at the same moment")]
@@ -43,16 +45,24 @@ pub enum TaskError {
     /// Only for the replay of an old log.
     #[error("a machine runs release {0}, which has no tasks")]
     OldRelease(String),
-    #[error("this life of program `{0}` is over, and others may hold its ids; forget them all, and begin a new life")]
+    #[error(
+        "this life of program `{0}` is over, and others may hold its ids; forget them all, and begin a new life"
+    )]
     LifeOver(String),
 }
 
 impl TaskError {
     pub fn invalid(field: &str, reason: impl ToString) -> Self {
-        Self::Invalid { field: field.to_owned(), reason: reason.to_string() }
+        Self::Invalid {
+            field: field.to_owned(),
+            reason: reason.to_string(),
+        }
     }
 
     pub fn conflict(task: &str, reason: &str) -> Self {
-        Self::Conflict { task: task.to_owned(), reason: reason.to_owned() }
+        Self::Conflict {
+            task: task.to_owned(),
+            reason: reason.to_owned(),
+        }
     }
 }

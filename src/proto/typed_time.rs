@@ -5,8 +5,7 @@ use jiff::tz::Offset;
 use ringfort_base::units;
 
 /// The forms, for messages.
-pub const FORMS: &str =
-    "a day such as 2026-12-20, or a time such as 2026-12-20 14:05 (UTC) or 2026-12-20T15:05:00+01:00";
+pub const FORMS: &str = "a day such as 2026-12-20, or a time such as 2026-12-20 14:05 (UTC) or 2026-12-20T15:05:00+01:00";
 /// The forms that [`Period::parse_or_ago`] accepts.
 pub const FORMS_OR_AGO: &str = "a day such as 2026-12-20, a time such as 2026-12-20 14:05 (UTC) or \
                                 2026-12-20T15:05:00+01:00, or how long ago such as 10m";
@@ -34,26 +33,52 @@ impl Period {
             return None;
         }
         let civil = pieces.date().to_datetime(pieces.time().unwrap_or_default());
-        let first_ms = u64::try_from(offset.unwrap_or(Offset::UTC).to_timestamp(civil).ok()?.as_millisecond()).ok()?;
+        let first_ms = u64::try_from(
+            offset
+                .unwrap_or(Offset::UTC)
+                .to_timestamp(civil)
+                .ok()?
+                .as_millisecond(),
+        )
+        .ok()?;
         let length_ms = match pieces.time() {
             None => 24 * HOUR_MS,
-            Some(_) if text.len() == "2026-12-20T14".len() && !text.contains(':') && offset.is_none() => HOUR_MS,
+            Some(_)
+                if text.len() == "2026-12-20T14".len()
+                    && !text.contains(':')
+                    && offset.is_none() =>
+            {
+                HOUR_MS
+            }
             Some(_) => 1,
         };
-        Some(Self { first_ms, last_ms: first_ms + length_ms - 1, has_offset: offset.is_some() })
+        Some(Self {
+            first_ms,
+            last_ms: first_ms + length_ms - 1,
+            has_offset: offset.is_some(),
+        })
     }
 
     /// Also takes how long ago, such as `10m`.
     pub fn parse_or_ago(text: &str, now_ms: u64) -> Option<Self> {
-        let Ok(ago_ms) = units::parse_duration_ms(text.trim()) else { return Self::parse(text) };
+        let Ok(ago_ms) = units::parse_duration_ms(text.trim()) else {
+            return Self::parse(text);
+        };
         let at_ms = now_ms.saturating_sub(ago_ms);
-        Some(Self { first_ms: at_ms, last_ms: at_ms, has_offset: true })
+        Some(Self {
+            first_ms: at_ms,
+            last_ms: at_ms,
+            has_offset: true,
+        })
     }
 }
 
 /// Removes a blank before the offset, as `date` and `git` print it. In a URL's query the `+` itself arrives as a blank.
 fn with_plain_offset(text: &str) -> String {
-    match text.rsplit_once(' ').filter(|(before, _)| before.len() > DATE_LETTERS) {
+    match text
+        .rsplit_once(' ')
+        .filter(|(before, _)| before.len() > DATE_LETTERS)
+    {
         None => text.to_owned(),
         Some((before, "UTC" | "GMT" | "Z")) => format!("{before}Z"),
         Some((before, offset)) if offset.starts_with(['+', '-']) => format!("{before}{offset}"),
@@ -100,9 +125,23 @@ mod tests {
 
     #[test]
     fn what_could_be_misread_is_refused() {
-        let unclear = ["2026-11-20 15:36 CET", "2026-11-20T15:36[Europe/Berlin]", "2026-11-20 3:36 PM", "20.11.2026"];
-        for wrong in
-            ["", "yesterday", "10", "ü", "2026-02-30", "2026-11-20T24", "1969-12-31"].into_iter().chain(unclear)
+        let unclear = [
+            "2026-11-20 15:36 CET",
+            "2026-11-20T15:36[Europe/Berlin]",
+            "2026-11-20 3:36 PM",
+            "20.11.2026",
+        ];
+        for wrong in [
+            "",
+            "yesterday",
+            "10",
+            "ü",
+            "2026-02-30",
+            "2026-11-20T24",
+            "1969-12-31",
+        ]
+        .into_iter()
+        .chain(unclear)
         {
             assert_eq!(ends(wrong), None, "{wrong}");
         }

@@ -35,12 +35,21 @@ pub struct WebListener {
 
 impl Addresses {
     pub fn new(configuration: Arc<Configuration>) -> Self {
-        Self { configuration, listening: OnceLock::new(), web: watch::Sender::default() }
+        Self {
+            configuration,
+            listening: OnceLock::new(),
+            web: watch::Sender::default(),
+        }
     }
 
     /// The addresses that any node may hold, and that none announces.
     pub fn shared(&self) -> Vec<IpAddr> {
-        self.configuration.now().cluster_names.iter().filter_map(|name| name.parse().ok()).collect()
+        self.configuration
+            .now()
+            .cluster_names
+            .iter()
+            .filter_map(|name| name.parse().ok())
+            .collect()
     }
 
     /// Only the first call counts.
@@ -61,7 +70,12 @@ impl Addresses {
     /// Where a browser finds the app's pages on this node.
     pub fn web_url(&self) -> Option<String> {
         let first = self.web.borrow().bound.first()?.listen.to_string();
-        self.configuration.now().web.url.clone().or_else(|| self.openable(&[first]).pop())
+        self.configuration
+            .now()
+            .web
+            .url
+            .clone()
+            .or_else(|| self.openable(&[first]).pop())
     }
 
     fn openable(&self, listening: &[String]) -> Vec<String> {
@@ -69,27 +83,35 @@ impl Addresses {
         let shared = self.shared();
         let mine = interfaces::announced(&shared);
 
-        let mut urls =
-            Vec::from_iter(listening.iter().map(|url| match (Listen::parse(url), &settings.advertised_host) {
+        let mut urls = Vec::from_iter(listening.iter().map(|url| {
+            match (Listen::parse(url), &settings.advertised_host) {
                 (Ok(Listen { address, .. }), Some(host))
-                    if address.ip().is_unspecified() && (address.is_ipv6() || !host.contains(':')) =>
+                    if address.ip().is_unspecified()
+                        && (address.is_ipv6() || !host.contains(':')) =>
                 {
                     format!("https://{}", listen::with_port(host, address.port()))
                 }
                 _ => listen::to_open(url, &mine),
-            }));
-        urls.sort_by_key(|url| Listen::parse(url).is_ok_and(|it| shared.contains(&it.address.ip())));
+            }
+        }));
+        urls.sort_by_key(|url| {
+            Listen::parse(url).is_ok_and(|it| shared.contains(&it.address.ip()))
+        });
         urls
     }
 
     /// The URL to display: the first that other machines can reach, or else the first of all.
     pub fn first_to_open(&self) -> Option<String> {
         let all = self.to_open();
-        all.iter().find(|url| !listen::is_loopback(url)).or(all.first()).cloned()
+        all.iter()
+            .find(|url| !listen::is_loopback(url))
+            .or(all.first())
+            .cloned()
     }
 
     /// Whether devices on other machines cannot reach this node.
     pub fn is_loopback_only(&self) -> bool {
-        self.first_to_open().is_some_and(|url| listen::is_loopback(&url))
+        self.first_to_open()
+            .is_some_and(|url| listen::is_loopback(&url))
     }
 }

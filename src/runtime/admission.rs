@@ -129,18 +129,35 @@ impl Permits {
         let _in_line = take(&self.waiting, 1)?;
         let before = pauses();
         let turn = timeout(REQUEST_WAIT_MAX, Arc::clone(&self.requests).acquire_owned());
-        turn.await.ok().and_then(Result::ok).filter(|_| pauses() == before).ok_or(NodeError::Busy)
+        turn.await
+            .ok()
+            .and_then(Result::ok)
+            .filter(|_| pauses() == before)
+            .ok_or(NodeError::Busy)
     }
 }
 
-fn take_place(places: &Arc<Semaphore>, caller: &Caller, pool: Pool) -> Result<WaitPlace, NodeError> {
-    let of_share = caller.share.as_ref().map(|share| share.take(pool, 1)).transpose()?;
-    Ok(WaitPlace { _of_all: take(places, 1)?, _of_share: of_share })
+fn take_place(
+    places: &Arc<Semaphore>,
+    caller: &Caller,
+    pool: Pool,
+) -> Result<WaitPlace, NodeError> {
+    let of_share = caller
+        .share
+        .as_ref()
+        .map(|share| share.take(pool, 1))
+        .transpose()?;
+    Ok(WaitPlace {
+        _of_all: take(places, 1)?,
+        _of_share: of_share,
+    })
 }
 
 fn take(places: &Arc<Semaphore>, many: usize) -> Result<Permit, NodeError> {
     let many = u32::try_from(many).unwrap_or(u32::MAX);
-    Arc::clone(places).try_acquire_many_owned(many).map_err(|_full| NodeError::Busy)
+    Arc::clone(places)
+        .try_acquire_many_owned(many)
+        .map_err(|_full| NodeError::Busy)
 }
 
 impl Permits {
@@ -185,7 +202,11 @@ impl Permits {
 
     /// The owner's streams have their own pool. Others cannot exhaust it, and it leaves room on the control socket.
     fn streams_of<'a>(&'a self, caller: &Caller, others: &'a Arc<Semaphore>) -> &'a Arc<Semaphore> {
-        if caller.via == Via::Local { &self.owner_streams } else { others }
+        if caller.via == Via::Local {
+            &self.owner_streams
+        } else {
+            others
+        }
     }
 
     pub fn connections_now(&self) -> usize {
@@ -196,9 +217,17 @@ impl Permits {
     pub fn pools(&self) -> [(&'static str, usize, usize); 5] {
         let all = self.connections.all;
         [
-            ("Connections (`connections_max`)", self.connections_now(), all),
+            (
+                "Connections (`connections_max`)",
+                self.connections_now(),
+                all,
+            ),
             ("Requests at once", self.inside_now(), REQUESTS_MAX),
-            ("Waiting requests and streams", self.waits_now(), waits_max(all)),
+            (
+                "Waiting requests and streams",
+                self.waits_now(),
+                waits_max(all),
+            ),
             ("Downloads", self.downloads_now(), downloads_max(all)),
             ("Uploads", self.uploads_now(), UPLOADS_MAX),
         ]
@@ -211,24 +240,44 @@ impl Permits {
     /// A slot for one request, or `None` if the request has to wait.
     #[must_use]
     pub fn enter(&self, share: Option<&Share>) -> Option<Slot> {
-        let of_share = share.map(|share| take(&share.at_work, 1)).transpose().ok()?;
-        Some(Slot { _of_all: take(&self.requests, 1).ok()?, _of_share: of_share })
+        let of_share = share
+            .map(|share| take(&share.at_work, 1))
+            .transpose()
+            .ok()?;
+        Some(Slot {
+            _of_all: take(&self.requests, 1).ok()?,
+            _of_share: of_share,
+        })
     }
 
     /// Waits briefly for a slot: first behind the caller's own requests ([`NodeError::ShareUsedUp`] on a timeout), then
     /// in the common queue ([`NodeError::Busy`] if it is full or too slow).
-    pub async fn wait_to_enter(self: Arc<Self>, share: Option<Arc<Share>>) -> Result<Slot, NodeError> {
+    pub async fn wait_to_enter(
+        self: Arc<Self>,
+        share: Option<Arc<Share>>,
+    ) -> Result<Slot, NodeError> {
         let pauses = pulse::standstills();
         let mut of_share = None;
         if let Some(share) = share {
-            let within = if share.is_of_device() { DEVICE_WAIT_MAX } else { REQUEST_WAIT_MAX };
+            let within = if share.is_of_device() {
+                DEVICE_WAIT_MAX
+            } else {
+                REQUEST_WAIT_MAX
+            };
             let turn = timeout(within, Arc::clone(&share.at_work).acquire_owned()).await;
-            of_share = Some(turn.ok().and_then(Result::ok).ok_or_else(|| share.refuse_turn())?);
+            of_share = Some(
+                turn.ok()
+                    .and_then(Result::ok)
+                    .ok_or_else(|| share.refuse_turn())?,
+            );
         }
         if pulse::standstills() != pauses {
             return Err(NodeError::Busy);
         }
-        Ok(Slot { _of_all: self.wait_in_line(pulse::standstills).await?, _of_share: of_share })
+        Ok(Slot {
+            _of_all: self.wait_in_line(pulse::standstills).await?,
+            _of_share: of_share,
+        })
     }
 
     /// Whether the request queue is full.
@@ -238,7 +287,14 @@ impl Permits {
 
     /// Reserves `more` bytes for a request body that already has `before` bytes in memory.
     pub fn reserve_body(&self, before: usize, more: usize) -> Result<Permit, NodeError> {
-        take(if before + more <= SMALL_BYTES { &self.small_bodies } else { &self.bodies }, more)
+        take(
+            if before + more <= SMALL_BYTES {
+                &self.small_bodies
+            } else {
+                &self.bodies
+            },
+            more,
+        )
     }
 
     /// Waits for a permit to list keys.
@@ -276,16 +332,27 @@ mod tests {
         let mut at_work = take(&permits.requests, REQUESTS_MAX).unwrap();
         let mut first = pin!(wait());
         let mut second = pin!(wait());
-        assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+        assert!(
+            first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none()
+        );
         let others = take(&permits.waiting, REQUESTS_WAITING_MAX - 2).unwrap();
         assert!(wait().now_or_never().unwrap().is_err(), "the line is full");
         drop((others, at_work.split(1)));
-        assert!(take(&permits.requests, 1).is_err(), "a newcomer does not pass the line");
+        assert!(
+            take(&permits.requests, 1).is_err(),
+            "a newcomer does not pass the line"
+        );
         let first = first.await.unwrap();
         pauses.set(1);
         drop(first);
         assert!(second.await.is_err(), "it waited through a pause");
         let _last = wait().await.unwrap();
-        assert!(timeout(2 * REQUEST_WAIT_MAX, wait()).await.unwrap().is_err(), "no slot came free");
+        assert!(
+            timeout(2 * REQUEST_WAIT_MAX, wait())
+                .await
+                .unwrap()
+                .is_err(),
+            "no slot came free"
+        );
     }
 }

@@ -30,5 +30,9 @@ pub trait AppAlarms: Send + Sync {
     fn list(&self) -> Vec<AppAlarm>;
 
     /// The objects that have this alarm. One without a class has a single empty id.
-    fn objects<'a>(&'a self, alarm: &'a AppAlarm, after: Option<Vec<u8>>) -> BoxFuture<'a, Result<IdPage, NodeError>>;
+    fn objects<'a>(
+        &'a self,
+        alarm: &'a AppAlarm,
+        after: Option<Vec<u8>>,
+    ) -> BoxFuture<'a, Result<IdPage, NodeError>>;
 }

@@ -55,7 +55,10 @@ pub struct Budget(Mutex<Spent>);
 
 impl Default for Budget {
     fn default() -> Self {
-        Self(Mutex::new(Spent { urgent: time::mono(), routine: time::mono() }))
+        Self(Mutex::new(Spent {
+            urgent: time::mono(),
+            routine: time::mono(),
+        }))
     }
 }
 
@@ -97,11 +100,15 @@ mod tests {
 
     #[test]
     fn long_work_keeps_to_its_share_and_only_urgent_work_delays_the_other_kind() {
-        for (priority, other, seconds) in
-            [(Priority::Urgent, Priority::Routine, 295), (Priority::Routine, Priority::Urgent, 4995)]
-        {
+        for (priority, other, seconds) in [
+            (Priority::Urgent, Priority::Routine, 295),
+            (Priority::Routine, Priority::Urgent, 4995),
+        ] {
             let began = time::mono();
-            let mut spent = Spent { urgent: began, routine: began };
+            let mut spent = Spent {
+                urgent: began,
+                routine: began,
+            };
             let mut now = began;
             for _ in 0..1000 {
                 spent.charge(priority, now, Duration::from_millis(100));

@@ -13,10 +13,17 @@ fn main() {
     println!("cargo:rerun-if-changed=../../installer/keys");
     let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
     let flags = env::var("CARGO_ENCODED_RUSTFLAGS").unwrap_or_default();
-    let is_static = features.split(',').any(|feature| feature == "crt-static") && flags.contains("linux_getrandom");
-    println!("cargo:rustc-env=RINGFORT_LINKED={}", if is_static { "static" } else { "dynamic" });
+    let is_static = features.split(',').any(|feature| feature == "crt-static")
+        && flags.contains("linux_getrandom");
+    println!(
+        "cargo:rustc-env=RINGFORT_LINKED={}",
+        if is_static { "static" } else { "dynamic" }
+    );
     println!("cargo:rustc-env=RINGFORT_COMMIT={}", commit());
-    println!("cargo:rustc-env=RINGFORT_TARGET={}", env::var("TARGET").unwrap_or_default());
+    println!(
+        "cargo:rustc-env=RINGFORT_TARGET={}",
+        env::var("TARGET").unwrap_or_default()
+    );
 }
 
 /// The commit of the sources, or `unknown` where they are not in a git checkout.
@@ -35,6 +42,10 @@ fn commit() -> String {
 }
 
 fn git(words: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(words).output().ok().filter(|output| output.status.success())?;
+    let output = Command::new("git")
+        .args(words)
+        .output()
+        .ok()
+        .filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }

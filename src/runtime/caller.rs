@@ -47,7 +47,12 @@ pub struct Caller {
 impl Caller {
     /// The owner of this node, through the local control socket.
     pub fn local() -> Self {
-        Self { name: "local owner".into(), scopes: [Scope::Admin].into(), via: Via::Local, ..Self::anonymous(None) }
+        Self {
+            name: "local owner".into(),
+            scopes: [Scope::Admin].into(),
+            via: Via::Local,
+            ..Self::anonymous(None)
+        }
     }
 
     pub fn anonymous(from: Option<IpAddr>) -> Self {
@@ -67,15 +72,25 @@ impl Caller {
 
     /// The token or session; `None` for the local owner and for anonymous callers.
     pub fn credential(&self) -> Option<Credential> {
-        let session = || self.session.map(|key| Credential::Session(key, Arc::clone(&self.scopes)));
-        self.token.map(Credential::Token).or_else(|| self.device.clone().map(Credential::Device)).or_else(session)
+        let session = || {
+            self.session
+                .map(|key| Credential::Session(key, Arc::clone(&self.scopes)))
+        };
+        self.token
+            .map(Credential::Token)
+            .or_else(|| self.device.clone().map(Credential::Device))
+            .or_else(session)
     }
 
     /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in `state`.
     pub fn as_maker(&self, state: &State) -> Result<IssuingAdmin, NodeError> {
         let now_ms = WallTime::now().as_millis();
-        let valid = self.credential().is_none_or(|credential| credential.is_valid(state, now_ms));
-        IssuingAdmin::current(state, self.via, &self.name, now_ms).filter(|_| valid).ok_or_else(access_revoked_error)
+        let valid = self
+            .credential()
+            .is_none_or(|credential| credential.is_valid(state, now_ms));
+        IssuingAdmin::current(state, self.via, &self.name, now_ms)
+            .filter(|_| valid)
+            .ok_or_else(access_revoked_error)
     }
 
     pub fn may(&self, need: Need) -> bool {
@@ -87,15 +102,28 @@ impl Caller {
         if self.may(need) {
             return Ok(());
         }
-        let has = if self.scopes.is_empty() { "none".to_owned() } else { scope::in_words(&self.scopes) };
+        let has = if self.scopes.is_empty() {
+            "none".to_owned()
+        } else {
+            scope::in_words(&self.scopes)
+        };
         Err(NodeError::Forbidden(match (need.scopes(), self.via) {
-            ([], _) if need == Need::Site => "only the second site may, with the secret of its link".to_owned(),
-            ([], _) => "only the node's owner may, on its own machine, through the control socket".to_owned(),
+            ([], _) if need == Need::Site => {
+                "only the second site may, with the secret of its link".to_owned()
+            }
+            ([], _) => "only the node's owner may, on its own machine, through the control socket"
+                .to_owned(),
             (needed, Via::Session) => {
-                format!("this needs the scope {}; you have {has}; an admin can change that", scope::one_of(needed))
+                format!(
+                    "this needs the scope {}; you have {has}; an admin can change that",
+                    scope::one_of(needed)
+                )
             }
             (needed, Via::Local | Via::Anonymous | Via::Token) => {
-                format!("this needs the scope {}; this token has {has}", scope::one_of(needed))
+                format!(
+                    "this needs the scope {}; this token has {has}",
+                    scope::one_of(needed)
+                )
             }
         }))
     }
@@ -106,7 +134,8 @@ impl Caller {
 
     /// Stands for this caller's token in stored keys. Its id cannot, because a restore gives tokens new ones.
     pub fn token_identity(&self) -> Option<u64> {
-        self.token.map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
+        self.token
+            .map(|_| ringfort_base::checksum::sha256_u64(&[self.name.as_bytes()]))
     }
 
     /// Keeps the idempotency keys of different callers apart. The app's are those of whoever has called it.
@@ -115,12 +144,23 @@ impl Caller {
             (Some(device), _) => format!("/{}", device.id),
             // A visitor's address is no identity: a webhook is retried from another one.
             (None, Some(share)) if share.is_of_visitor() => "/visitors".to_owned(),
-            (None, Some(share)) if self.is_app() && self.outer_token.is_none() => format!("/{}", share.number()),
+            (None, Some(share)) if self.is_app() && self.outer_token.is_none() => {
+                format!("/{}", share.number())
+            }
             (None, _) => String::new(),
         };
         // The discriminant of `via` is safe to store: the audit log's hash chain already requires it to be stable.
-        let token = self.outer_token.map(|id| format!("#{id}")).unwrap_or_default();
-        [&[self.via as u8], self.name.as_bytes(), device.as_bytes(), token.as_bytes()].concat()
+        let token = self
+            .outer_token
+            .map(|id| format!("#{id}"))
+            .unwrap_or_default();
+        [
+            &[self.via as u8],
+            self.name.as_bytes(),
+            device.as_bytes(),
+            token.as_bytes(),
+        ]
+        .concat()
     }
 
     /// Whether this caller may access only a part of the data.
@@ -133,7 +173,13 @@ impl Caller {
     pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
         match &self.device {
             Some(device) => device.reaches(need, bucket, target),
-            None => self.only.is_empty() || self.only.iter().any(|area| area.covers(bucket, target.bytes())),
+            None => {
+                self.only.is_empty()
+                    || self
+                        .only
+                        .iter()
+                        .any(|area| area.covers(bucket, target.bytes()))
+            }
         }
     }
 
@@ -149,12 +195,18 @@ impl Caller {
 
     /// Whether this caller may do nothing but pull sinks.
     pub fn reaches_only_sinks(&self) -> bool {
-        !self.only.is_empty() && self.only.iter().all(|area| matches!(area.subject(), Subject::Sink(_)))
+        !self.only.is_empty()
+            && self
+                .only
+                .iter()
+                .all(|area| matches!(area.subject(), Subject::Sink(_)))
     }
 
     /// Refuses a patch whose `least` or `most` would reveal a number that this caller may not read.
     pub fn check_bounds(&self, action: &Action, bucket: &str, key: &Key) -> Result<(), NodeError> {
-        if matches!(action, Action::Patch(patch) if patch.has_bound()) && !self.may_at(Need::ReadValues, bucket, key) {
+        if matches!(action, Action::Patch(patch) if patch.has_bound())
+            && !self.may_at(Need::ReadValues, bucket, key)
+        {
             let why = "`least` and `most` need the right to read this key, because their answer tells of its value";
             return Err(NodeError::Forbidden(format!("{why}; nothing was changed")));
         }
@@ -177,11 +229,19 @@ impl Caller {
 
     /// This caller as recorded in the audit, with the current time.
     pub fn by(&self) -> Attribution {
-        Attribution { name: self.name.to_string(), via: self.via, from: self.from, at_ms: WallTime::now().as_millis() }
+        Attribution {
+            name: self.name.to_string(),
+            via: self.via,
+            from: self.from,
+            at_ms: WallTime::now().as_millis(),
+        }
     }
 }
 
 /// 256 random bits. Fails if the kernel has no entropy yet.
 pub fn random_secret() -> Result<[u8; 32], NodeError> {
-    rng::array().map_err(|source| NodeError::Io { doing: "asking for randomness", source })
+    rng::array().map_err(|source| NodeError::Io {
+        doing: "asking for randomness",
+        source,
+    })
 }

@@ -49,7 +49,8 @@ impl CertificateView {
 
     /// A warning if a customer's certificate expires soon. The cluster renews its own certificates automatically.
     pub fn warning(&self, now_ms: u64) -> Option<String> {
-        self.expiry(now_ms).map(|(cause, to_do)| format!("{cause}; {to_do}"))
+        self.expiry(now_ms)
+            .map(|(cause, to_do)| format!("{cause}; {to_do}"))
     }
 
     /// The two parts of [`Self::warning`]: the cause, and what to do.
@@ -59,12 +60,21 @@ impl CertificateView {
             return None;
         }
         let (which, to_do) = match self.origin.as_str() {
-            UPLOADED => ("uploaded certificate", "upload a new one under Settings, Certificates"),
-            _ => ("certificate in tls_cert", "replace the files and run `ringfort config reload`"),
+            UPLOADED => (
+                "uploaded certificate",
+                "upload a new one under Settings, Certificates",
+            ),
+            _ => (
+                "certificate in tls_cert",
+                "replace the files and run `ringfort config reload`",
+            ),
         };
         let until = time::rfc3339(self.not_after_ms);
         Some(if left.is_zero() {
-            (format!("The {which} ended at {until}, and devices that check it do not connect"), to_do)
+            (
+                format!("The {which} ended at {until}, and devices that check it do not connect"),
+                to_do,
+            )
         } else {
             (format!("The {which} is valid until {until} only"), to_do)
         })
@@ -105,9 +115,18 @@ impl Authority {
         let _settled = replacement::settled(identity_dir)?;
         let other = replacement::other(identity_dir)?;
         let pem = server::authority(identity_dir)?;
-        let der = CertificateDer::from_pem_slice(pem.as_bytes())
-            .map_err(|error| IdentityError::Damaged { path: identity_dir.join("ca.pem"), reason: error.to_string() })?;
-        Ok(Self { fingerprint: fingerprint(&der), sha256: Sha256::digest(&der).into(), pem, other })
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| {
+            IdentityError::Damaged {
+                path: identity_dir.join("ca.pem"),
+                reason: error.to_string(),
+            }
+        })?;
+        Ok(Self {
+            fingerprint: fingerprint(&der),
+            sha256: Sha256::digest(&der).into(),
+            pem,
+            other,
+        })
     }
 }
 
@@ -118,7 +137,10 @@ pub fn fingerprint(der: &[u8]) -> String {
 
 pub fn in_groups(sha256: &[u8]) -> String {
     let hex = codec::hex(sha256);
-    let groups: Vec<String> =
-        hex.as_bytes().chunks(4).map(|group| String::from_utf8_lossy(group).into_owned()).collect();
+    let groups: Vec<String> = hex
+        .as_bytes()
+        .chunks(4)
+        .map(|group| String::from_utf8_lossy(group).into_owned())
+        .collect();
     format!("sha256:{}", groups.join(":"))
 }

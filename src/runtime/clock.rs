@@ -40,14 +40,22 @@ impl WallClock {
     /// the first start.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
         let name = procfs::boot_id();
-        let boot = if name.is_empty() { 0 } else { checksum::sha256_u64(&[name.as_bytes()]) };
+        let boot = if name.is_empty() {
+            0
+        } else {
+            checksum::sha256_u64(&[name.as_bytes()])
+        };
         let now = read(boot);
         let known = match (store::clock::read(dir)?, last_start_ms) {
             (Some(clock), _) => clock,
             (None, Some(last_start_ms)) => Clock::after(last_start_ms, now),
             (None, None) => Clock::begin(now),
         };
-        Ok(Self { dir: dir.to_owned(), boot, known: Mutex::new(known) })
+        Ok(Self {
+            dir: dir.to_owned(),
+            boot,
+            known: Mutex::new(known),
+        })
     }
 
     /// Reads the clocks, and returns the updated state.
@@ -58,7 +66,10 @@ impl WallClock {
         let clock = *known;
         drop(known);
         if let Some(jumped_ms) = jumped_ms {
-            tracing::warn!(seconds = jumped_ms / 1000, "the clock of this machine jumped");
+            tracing::warn!(
+                seconds = jumped_ms / 1000,
+                "the clock of this machine jumped"
+            );
         }
         clock
     }
@@ -78,7 +89,9 @@ impl WallClock {
     pub async fn adopt_trusted_time(self: Arc<Self>, cluster: Arc<Cluster>) {
         while self.trusted_ms().is_none() {
             tick::next(ADOPT_RETRY).await;
-            let (times, _) = cluster.ask_all(Question::TrustedTime, ASK_WITHIN, async { None::<u64> }).await;
+            let (times, _) = cluster
+                .ask_all(Question::TrustedTime, ASK_WITHIN, async { None::<u64> })
+                .await;
             if let Some(trusted_ms) = times.into_iter().flatten().min() {
                 self.known.lock().adopt(trusted_ms);
             }
@@ -95,7 +108,8 @@ impl WallClock {
         let mut kept = None;
         let mut was_trusted = false;
         loop {
-            let is_due = kept.is_none_or(|at| time::mono().saturating_duration_since(at) >= CLOCK_KEPT_EVERY);
+            let is_due = kept
+                .is_none_or(|at| time::mono().saturating_duration_since(at) >= CLOCK_KEPT_EVERY);
             let stops = stopping.has_begun();
             let clock = self.look();
             let is_trusted = clock.trusted_ms().is_some();
@@ -104,7 +118,10 @@ impl WallClock {
                 let this = Arc::clone(&self);
                 let written = worker::block(KEEPING, move || {
                     let kept = store::clock::write(&this.dir, &clock);
-                    kept.map_err(|source| NodeError::Io { doing: KEEPING, source })
+                    kept.map_err(|source| NodeError::Io {
+                        doing: KEEPING,
+                        source,
+                    })
                 });
                 if let Err(error) = written.await {
                     tracing::warn!(%error, "after the next start expired values are removed later");
@@ -124,5 +141,9 @@ impl WallClock {
 
 fn read(boot: u64) -> Reading {
     let (steady_ms, wall) = drill::age::read_clocks();
-    Reading { boot, steady_ms, wall_ms: wall.as_millis() }
+    Reading {
+        boot,
+        steady_ms,
+        wall_ms: wall.as_millis(),
+    }
 }

@@ -152,7 +152,8 @@ impl Cluster {
         }
 
         let state = self.control.state();
-        let serving = self.marks.read(|marks| marks.adopted) <= state.layout.version && !migrate::is_pending(&state);
+        let serving = self.marks.read(|marks| marks.adopted) <= state.layout.version
+            && !migrate::is_pending(&state);
         if serving {
             self.caught_up.store(true, Ordering::Release);
         }
@@ -164,7 +165,12 @@ impl Cluster {
         let me = self.who.node;
         let now = time::mono();
         let silent = self.silent.lock();
-        owners.sort_by_key(|node| (*node != me, silent.get(node).is_some_and(|until| *until > now)));
+        owners.sort_by_key(|node| {
+            (
+                *node != me,
+                silent.get(node).is_some_and(|until| *until > now),
+            )
+        });
         owners
     }
 
@@ -175,11 +181,16 @@ impl Cluster {
 
     /// Whether a recent request to the node got no answer.
     pub fn is_silent(&self, node: NodeId) -> bool {
-        self.silent.lock().get(&node).is_some_and(|until| *until > time::mono())
+        self.silent
+            .lock()
+            .get(&node)
+            .is_some_and(|until| *until > time::mono())
     }
 
     fn was_silent(&self, node: NodeId) {
-        self.silent.lock().insert(node, time::mono() + SILENCE_REMEMBERED);
+        self.silent
+            .lock()
+            .insert(node, time::mono() + SILENCE_REMEMBERED);
     }
 
     /// Encodes a request about a partition. `floor` is the purge floor from before its objects were read.
@@ -218,7 +229,8 @@ impl Cluster {
 
         // The view is at least as new as the one that the request was made under.
         let view = self.control.view();
-        let marked = HistoryMark::of(&view.state.sections.history, view.needed).map(|mark| mark.before(body.as_ref()));
+        let marked = HistoryMark::of(&view.state.sections.history, view.needed)
+            .map(|mark| mark.before(body.as_ref()));
         let answer = wire.ask(to, lane, marked.as_deref().unwrap_or(body.as_ref()), within);
 
         let this = Arc::clone(self);
@@ -227,7 +239,8 @@ impl Cluster {
                 Ok(bytes) => {
                     this.heard(to);
                     // An answer that does not decode is from another release, or is empty.
-                    let answer = ResponseFrame::decode(&bytes).map_err(|_unreadable| NotAnswered::Silent)?;
+                    let answer =
+                        ResponseFrame::decode(&bytes).map_err(|_unreadable| NotAnswered::Silent)?;
                     this.hear_stamp(answer.stamp);
                     // This must happen before the answer counts towards a quorum.
                     if let Some(durable_positions) = answer.durable_positions {
@@ -248,12 +261,35 @@ impl Cluster {
         let view = self.control.view().needed;
         let steady_ms = SteadyTime::now().as_millis();
         let left_ms = time::millis(within);
-        RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request }
+        RequestFrame {
+            epoch: 0,
+            view,
+            steady_ms,
+            left_ms,
+            floor: 0,
+            stamp: self.stamp(),
+            request,
+        }
     }
 
     /// Sends a request that concerns no partition. `None` if no answer comes.
-    pub async fn request(self: &Arc<Self>, to: NodeId, request: Request, within: Duration) -> Option<Response> {
-        Some(self.ask(to, Lane::Requests, self.frame(request, within).encode(), within).await.ok()?.response)
+    pub async fn request(
+        self: &Arc<Self>,
+        to: NodeId,
+        request: Request,
+        within: Duration,
+    ) -> Option<Response> {
+        Some(
+            self.ask(
+                to,
+                Lane::Requests,
+                self.frame(request, within).encode(),
+                within,
+            )
+            .await
+            .ok()?
+            .response,
+        )
     }
 
     /// Whether a node is this one, or gossip reports it as up or suspect.
@@ -278,7 +314,10 @@ impl Cluster {
     }
 
     pub fn pings(&self, to: NodeId) -> Pings {
-        self.wire.get().map(|wire| wire.pings(to)).unwrap_or_default()
+        self.wire
+            .get()
+            .map(|wire| wire.pings(to))
+            .unwrap_or_default()
     }
 
     /// Whether anything arrived from a node recently, on any connection. A node that receives nothing sends little
@@ -306,7 +345,11 @@ impl Cluster {
         // One slot for each owner that may be asked. A moving partition has two lists of owners.
         let (ends, ended) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
         self.forwards.lock().insert(job, ends);
-        Forwarding { cluster: Arc::clone(self), job, ended }
+        Forwarding {
+            cluster: Arc::clone(self),
+            job,
+            ended,
+        }
     }
 
     pub fn peer_status(&self) -> Arc<PeerStatuses> {
@@ -315,10 +358,9 @@ impl Cluster {
 
     /// Whether a peer runs a release that cannot follow the control state, and so judges by old tokens and buckets.
     pub fn is_unsupported(&self, node: NodeId) -> bool {
-        self.peer_status
-            .borrow()
-            .get(&node)
-            .is_some_and(|peer| peer.reason == ringfort_proto::cluster::member::view::Reason::Unsupported)
+        self.peer_status.borrow().get(&node).is_some_and(|peer| {
+            peer.reason == ringfort_proto::cluster::member::view::Reason::Unsupported
+        })
     }
 
     /// Records a hint: an owner missed a write, and gets the key when it returns.

@@ -37,19 +37,28 @@ impl ConnectionLimits {
                 "fewer connections are served, because this process may not open more files; raise LimitNOFILE"
             );
         }
-        Self { all, per_address: number("connections_per_address").unwrap_or(CONNECTIONS_PER_ADDRESS) }
+        Self {
+            all,
+            per_address: number("connections_per_address").unwrap_or(CONNECTIONS_PER_ADDRESS),
+        }
     }
 
     pub fn of(all: usize) -> Self {
-        Self { all, per_address: CONNECTIONS_PER_ADDRESS }
+        Self {
+            all,
+            per_address: CONNECTIONS_PER_ADDRESS,
+        }
     }
 }
 
 fn most(configured: Option<usize>, memory: Option<u64>, files: usize) -> usize {
-    let by_memory = usize::try_from(memory.unwrap_or(0) / MEMORY_SHARE / CONNECTION_BYTES).unwrap_or(CONNECTIONS_MAX);
+    let by_memory = usize::try_from(memory.unwrap_or(0) / MEMORY_SHARE / CONNECTION_BYTES)
+        .unwrap_or(CONNECTIONS_MAX);
     // A small file limit is split evenly between connections and the rest.
     let by_files = files.saturating_sub(OPEN_FILES_RESERVE).max(files / 2);
-    configured.unwrap_or(by_memory.clamp(BY_MEMORY_MIN, CONNECTIONS_MAX)).min(by_files)
+    configured
+        .unwrap_or(by_memory.clamp(BY_MEMORY_MIN, CONNECTIONS_MAX))
+        .min(by_files)
 }
 
 #[cfg(test)]
@@ -61,11 +70,16 @@ mod tests {
         let gib = 1 << 30;
         let files = 1 << 20;
         assert_eq!(
-            [None, Some(gib / 2), Some(4 * gib), Some(32 * gib)].map(|memory| most(None, memory, files)),
+            [None, Some(gib / 2), Some(4 * gib), Some(32 * gib)]
+                .map(|memory| most(None, memory, files)),
             [10_000, 10_000, 34_952, 279_620]
         );
         assert_eq!(
-            [most(Some(250_000), Some(gib), files), most(Some(250_000), None, 20_000), most(None, None, 600)],
+            [
+                most(Some(250_000), Some(gib), files),
+                most(Some(250_000), None, 20_000),
+                most(None, None, 600)
+            ],
             [250_000, 19_488, 300]
         );
     }

@@ -82,7 +82,8 @@ impl Control {
         // Two threads may arrive here in the opposite order of their reads.
         if index >= view.index {
             *view = Arc::clone(&next);
-            self.moved.send_if_modified(|moved| std::mem::replace(moved, index) != index);
+            self.moved
+                .send_if_modified(|moved| std::mem::replace(moved, index) != index);
         }
         next
     }
@@ -132,7 +133,9 @@ impl Control {
         }
         let mut moved = self.watch_index();
         let left = until.remaining();
-        tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index)).await.is_ok_and(|moved| moved.is_ok())
+        tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index))
+            .await
+            .is_ok_and(|moved| moved.is_ok())
     }
 
     /// Looks up a bucket in this node's copy of the control state.
@@ -162,7 +165,8 @@ impl Control {
         command: Command,
     ) -> Result<Applied, NodeError> {
         let record = command.audit_record(&self.state());
-        self.submit_with_record(caller, record, audit_text, command).await
+        self.submit_with_record(caller, record, audit_text, command)
+            .await
     }
 
     /// [`Self::submit`] with a custom audit record and text, for a command that is only a step of what the caller does.
@@ -174,7 +178,8 @@ impl Control {
         command: Command,
     ) -> Result<Applied, NodeError> {
         Box::pin(self.require_level(caller, command.level())).await?;
-        self.commit(caller, record.into(), audit_text, command).await
+        self.commit(caller, record.into(), audit_text, command)
+            .await
     }
 
     /// Adds an audit entry for an action that changes no control state.
@@ -184,25 +189,38 @@ impl Control {
         record: impl Into<AuditRecord>,
         audit_text: String,
     ) -> Result<(), NodeError> {
-        self.commit(caller, record.into(), audit_text, Command::Note).await.map(drop)
+        self.commit(caller, record.into(), audit_text, Command::Note)
+            .await
+            .map(drop)
     }
 
     /// The gate for new formats: raises the cluster's format level to `level` if it is lower. Call it before a feature
     /// stores or sends anything that the previous release cannot read. [`Self::submit`] does so for commands. Fails with
     /// a 409 while a machine is down or runs an older release, or a rollback to one is still possible.
     pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
-        let Some(format) = level.format() else { return Ok(()) };
+        let Some(format) = level.format() else {
+            return Ok(());
+        };
         if self.state().level() >= level {
             return Ok(());
         }
 
         // Checked here too, because an older release cannot even decode the command.
         self.group.catch_up().await?;
-        self.state().check_raise(&format).map_err(NodeError::Control)?;
+        self.state()
+            .check_raise(&format)
+            .map_err(NodeError::Control)?;
         self.check_all_are_up()?;
 
         let command = Command::RaiseLevel(format);
-        self.commit(caller, command.audit_record(&self.state()), command.in_words(), command).await.map(drop)
+        self.commit(
+            caller,
+            command.audit_record(&self.state()),
+            command.in_words(),
+            command,
+        )
+        .await
+        .map(drop)
     }
 
     /// Fails if any member is not up. Such a node may not know that the last update was finished, and could still roll
@@ -210,11 +228,17 @@ impl Control {
     fn check_all_are_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());
-        let mut down = peer_status.iter().filter(|(_, peer)| peer.status != Status::Up);
-        let Some(member) = down.find_map(|(node, _)| state.member(*node)) else { return Ok(()) };
+        let mut down = peer_status
+            .iter()
+            .filter(|(_, peer)| peer.status != Status::Up);
+        let Some(member) = down.find_map(|(node, _)| state.member(*node)) else {
+            return Ok(());
+        };
 
-        let why =
-            format!("this needs a new format, and {} must be up for its first use; start or remove it", member.name);
+        let why = format!(
+            "this needs a new format, and {} must be up for its first use; start or remove it",
+            member.name
+        );
         Err(NodeError::Control(Refused::Level(why)))
     }
 
@@ -231,7 +255,9 @@ impl Control {
 
     /// Checks that the caller of an open request has not lost access since the request began.
     pub fn recheck_access(&self, caller: &Caller) -> Result<(), NodeError> {
-        caller.credential().map_or(Ok(()), |credential| self.check_credential(&credential))
+        caller
+            .credential()
+            .map_or(Ok(()), |credential| self.check_credential(&credential))
     }
 
     /// [`Self::recheck_access`] for a credential alone.
@@ -247,7 +273,11 @@ impl Control {
     /// Fails if this node is no longer a member. It would never learn that a token or user was removed, so it must
     /// accept no credentials.
     pub fn check_membership(&self) -> Result<(), NodeError> {
-        if self.departure_reason.get().is_some() { Err(NodeError::NotAMember) } else { Ok(()) }
+        if self.departure_reason.get().is_some() {
+            Err(NodeError::NotAMember)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns when a change of the control state leaves the caller without access.
@@ -266,21 +296,45 @@ impl Control {
     /// Finds a node by its id, or by its name. A current member comes before a removed one of the same name.
     pub fn node_named(&self, id_or_name: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
-        let by_number = id_or_name.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
-        let by_name =
-            || state.members.keys().find(|id| state.member(**id).is_some_and(|member| member.name == id_or_name));
-        let removed = || state.members.iter().rfind(|(_, member)| member.name == id_or_name).map(|(id, _)| id);
+        let by_number = id_or_name
+            .parse()
+            .ok()
+            .map(NodeId)
+            .filter(|node| state.members.contains_key(node));
+        let by_name = || {
+            state.members.keys().find(|id| {
+                state
+                    .member(**id)
+                    .is_some_and(|member| member.name == id_or_name)
+            })
+        };
+        let removed = || {
+            state
+                .members
+                .iter()
+                .rfind(|(_, member)| member.name == id_or_name)
+                .map(|(id, _)| id)
+        };
 
         let found = by_number.or_else(|| by_name().or_else(removed).copied());
-        found.ok_or_else(|| NodeError::NotFound { what: "machine", name: id_or_name.to_owned() })
+        found.ok_or_else(|| NodeError::NotFound {
+            what: "machine",
+            name: id_or_name.to_owned(),
+        })
     }
 
     /// The names of all nodes, including removed ones.
     pub fn node_names(&self) -> BTreeMap<NodeId, String> {
-        self.state().members.iter().map(|(node, member)| (*node, member.name.clone())).collect()
+        self.state()
+            .members
+            .iter()
+            .map(|(node, member)| (*node, member.name.clone()))
+            .collect()
     }
 }
 
 pub fn access_revoked_error() -> NodeError {
-    NodeError::Forbidden("the token or session lost its access while this request was open".to_owned())
+    NodeError::Forbidden(
+        "the token or session lost its access while this request was open".to_owned(),
+    )
 }

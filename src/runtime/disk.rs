@@ -58,7 +58,12 @@ impl DataDisk {
     }
 
     pub fn new(dir: PathBuf, reserve: u64) -> Self {
-        Self { dir, reserve: AtomicU64::new(reserve), reclaimable: AtomicU64::new(0), health: RwLock::default() }
+        Self {
+            dir,
+            reserve: AtomicU64::new(reserve),
+            reclaimable: AtomicU64::new(0),
+            health: RwLock::default(),
+        }
     }
 
     /// Refuses new data while free bytes or inodes are below the reserve, or the node's files are gone.
@@ -67,12 +72,16 @@ impl DataDisk {
         if health.keeps_nothing() {
             return Err(NodeError::FilesGone);
         }
-        let Health { space, disk_full, .. } = health;
+        let Health {
+            space, disk_full, ..
+        } = health;
         if let Some(left) = space.and_then(|space| space.short_of_files()) {
             return Err(NodeError::NoFiles { left });
         }
         if disk_full {
-            return Err(NodeError::DiskFull { reserve_mib: self.reserve() / (1024 * 1024) });
+            return Err(NodeError::DiskFull {
+                reserve_mib: self.reserve() / (1024 * 1024),
+            });
         }
         Ok(())
     }
@@ -107,11 +116,19 @@ impl DataDisk {
 
     /// Writes a body to an unnamed file, which disappears when it is closed.
     pub async fn take_in(&self, mut body: Pieces) -> Result<File, NodeError> {
-        let failed = |source| NodeError::Io { doing: "keeping the upload", source };
+        let failed = |source| NodeError::Io {
+            doing: "keeping the upload",
+            source,
+        };
         let dir = self.dir.clone();
-        let mut file = worker::block("keeping the upload", move || data_dir::unnamed(&dir).map_err(failed)).await?;
+        let mut file = worker::block("keeping the upload", move || {
+            data_dir::unnamed(&dir).map_err(failed)
+        })
+        .await?;
         while let Some(piece) = body.recv().await {
-            let broke = |error| NodeError::Unsuitable(format!("the upload broke off: {error}; nothing was stored"));
+            let broke = |error| {
+                NodeError::Unsuitable(format!("the upload broke off: {error}; nothing was stored"))
+            };
             let mut pieces = vec![piece.map_err(broke)?];
             while pieces.len() < PIECES_AT_ONCE
                 && let Ok(piece) = body.try_recv()
@@ -120,7 +137,10 @@ impl DataDisk {
             }
             self.check_space()?;
             let written = worker::block("keeping the upload", move || {
-                pieces.iter().try_for_each(|piece| file.write_all(piece)).map_err(failed)?;
+                pieces
+                    .iter()
+                    .try_for_each(|piece| file.write_all(piece))
+                    .map_err(failed)?;
                 Ok(file)
             });
             file = written.await?;

@@ -42,7 +42,9 @@ const STORM_AT_ONCE: u32 = 1000;
 ///
 /// A suffix such as `@2` limits a word to that node.
 pub fn begin(peers: &Peers, node: NodeId) {
-    let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else { return };
+    let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else {
+        return;
+    };
     tracing::error!(
         path = %path.display(),
         "{CUT_FILE} is set: lanes to other nodes are cut and messages lost as this file says; unset it on a machine that \
@@ -74,7 +76,11 @@ async fn follow(peers: Peers, node: NodeId, path: PathBuf) {
         for lane in Lane::ALL {
             let name = lane.name();
             if wanted.contains(name) != cut.contains(name) {
-                tracing::warn!(lane = name, cut = wanted.contains(name), "a drill changed a lane");
+                tracing::warn!(
+                    lane = name,
+                    cut = wanted.contains(name),
+                    "a drill changed a lane"
+                );
                 peers.cut(Some(lane), None, wanted.contains(name));
             }
         }
@@ -86,17 +92,23 @@ async fn follow(peers: Peers, node: NodeId, path: PathBuf) {
 
 /// The words that apply to a node: those without a suffix, and those with its id.
 fn said_to(node: NodeId, text: &str) -> String {
-    let words = text.split_whitespace().filter_map(|word| match word.split_once('@') {
-        Some((word, number)) => (number == node.to_string()).then_some(word),
-        None => Some(word),
-    });
+    let words = text
+        .split_whitespace()
+        .filter_map(|word| match word.split_once('@') {
+            Some((word, number)) => (number == node.to_string()).then_some(word),
+            None => Some(word),
+        });
     words.collect::<Vec<_>>().join(" ")
 }
 
 /// The lanes that the text names.
 fn listed(text: &str) -> BTreeSet<&'static str> {
     let named = |lane: &Lane| text.split_whitespace().any(|word| word == lane.name());
-    Lane::ALL.into_iter().filter(named).map(Lane::name).collect()
+    Lane::ALL
+        .into_iter()
+        .filter(named)
+        .map(Lane::name)
+        .collect()
 }
 
 /// Logs at this rate for a tenth of a second, from several call sites, as a failing node would.
@@ -119,19 +131,25 @@ fn storm(lines_per_s: u32) {
 
 /// The number after a prefix, or 0 if the prefix is absent.
 fn number_of(text: &str, word: &str) -> u32 {
-    let said = text.split_whitespace().find_map(|given| given.strip_prefix(word));
+    let said = text
+        .split_whitespace()
+        .find_map(|given| given.strip_prefix(word));
     said.and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
 /// The wall clock's offset in seconds. Negative means behind.
 fn clock_of(text: &str) -> i64 {
-    let said = text.split_whitespace().find_map(|word| word.strip_prefix("clock="));
+    let said = text
+        .split_whitespace()
+        .find_map(|word| word.strip_prefix("clock="));
     said.and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
 }
 
 /// The percentage of messages to drop.
 fn loss_of(text: &str) -> u8 {
-    let said = text.split_whitespace().find_map(|word| word.strip_prefix("loss="));
+    let said = text
+        .split_whitespace()
+        .find_map(|word| word.strip_prefix("loss="));
     said.and_then(|percent| percent.parse().ok()).unwrap_or(0)
 }
 
@@ -153,11 +171,26 @@ mod tests {
     #[test]
     fn only_lanes_that_are_named_are_cut() {
         assert_eq!(listed(""), BTreeSet::new());
-        assert_eq!(listed("bulk\n control\tcontrols x\n"), BTreeSet::from(["bulk", "control"]));
-        assert_eq!(["", "loss=x", "bulk loss=50", "loss=300"].map(loss_of), [0, 0, 50, 0]);
-        assert_eq!(["", "clock=x", "clock=32400", "bulk clock=-60"].map(clock_of), [0, 0, 32_400, -60]);
-        assert_eq!(["", "storm=x", "bulk storm=5 loss=1"].map(|text| number_of(text, "storm=")), [0, 0, 5]);
-        assert_eq!(said_to(NodeId(2), "bulk loss=5@2 gossip@12 storm=3@1 control@2"), "bulk loss=5 control");
+        assert_eq!(
+            listed("bulk\n control\tcontrols x\n"),
+            BTreeSet::from(["bulk", "control"])
+        );
+        assert_eq!(
+            ["", "loss=x", "bulk loss=50", "loss=300"].map(loss_of),
+            [0, 0, 50, 0]
+        );
+        assert_eq!(
+            ["", "clock=x", "clock=32400", "bulk clock=-60"].map(clock_of),
+            [0, 0, 32_400, -60]
+        );
+        assert_eq!(
+            ["", "storm=x", "bulk storm=5 loss=1"].map(|text| number_of(text, "storm=")),
+            [0, 0, 5]
+        );
+        assert_eq!(
+            said_to(NodeId(2), "bulk loss=5@2 gossip@12 storm=3@1 control@2"),
+            "bulk loss=5 control"
+        );
         assert_eq!(read(std::path::Path::new("/nothing/here")), "");
     }
 }

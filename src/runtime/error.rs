@@ -23,7 +23,9 @@ use ringfort_store::partition::StoreError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    #[error("this node has as many requests as it takes; nothing was changed; try again in a moment")]
+    #[error(
+        "this node has as many requests as it takes; nothing was changed; try again in a moment"
+    )]
     Busy,
     /// A device or token has reached its share: the part of this node's capacity that one caller may use. `has`
     /// describes what it is using.
@@ -35,15 +37,27 @@ pub enum NodeError {
         owner.label(),
         owner.volume_advice()
     )]
-    VolumeUsedUp { owner: Owner, volume: String, wait_s: u64 },
-    #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
+    VolumeUsedUp {
+        owner: Owner,
+        volume: String,
+        wait_s: u64,
+    },
+    #[error(
+        "there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`"
+    )]
     NoSuchBucket { name: String },
     /// The request had resolved the bucket's name to an id that no longer exists.
-    #[error("the bucket was removed or replaced during the request; nothing was changed; try again")]
+    #[error(
+        "the bucket was removed or replaced during the request; nothing was changed; try again"
+    )]
     BucketGone,
-    #[error("there is no queue `{name}`; nothing was changed; make it with `ringfort queue create {name}`")]
+    #[error(
+        "there is no queue `{name}`; nothing was changed; make it with `ringfort queue create {name}`"
+    )]
     NoSuchQueue { name: String },
-    #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
+    #[error(
+        "bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done"
+    )]
     Restoring { name: String },
     #[error(
         "the restore stopped ({}); once that is fixed, run the same command again to finish it",
@@ -86,15 +100,21 @@ pub enum NodeError {
     /// The damaged stored object is neither served nor replaced.
     #[error("what is stored for this key is damaged: {detail}")]
     Corrupt { detail: String },
-    #[error("the key's values together have {len} bytes, more than one record may have; nothing was stored")]
+    #[error(
+        "the key's values together have {len} bytes, more than one record may have; nothing was stored"
+    )]
     TooLarge { len: usize },
     #[error("this node is stopping; nothing was changed; use another")]
     Stopping,
     /// This node left the cluster or was removed, so its copy of tokens and users is no longer updated.
-    #[error("this machine is no longer in the cluster and accepts no token or sign-in; use another machine")]
+    #[error(
+        "this machine is no longer in the cluster and accepts no token or sign-in; use another machine"
+    )]
     NotAMember,
     /// The storage index cannot be read.
-    #[error("{detail}; nothing was changed; try again, and check the disk of this machine if it persists")]
+    #[error(
+        "{detail}; nothing was changed; try again, and check the disk of this machine if it persists"
+    )]
     IndexFailed { detail: String },
     /// The outcome is unknown, because the node or the operation stopped before it was confirmed.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
@@ -106,7 +126,9 @@ pub enum NodeError {
     )]
     TooFewOwners { answered: usize, need: usize },
     /// A read could not write its result back to enough owners (the nodes that store the key) in time.
-    #[error("the value is on too few machines to be safe, and could not be copied to more in time; try again")]
+    #[error(
+        "the value is on too few machines to be safe, and could not be copied to more in time; try again"
+    )]
     NotSettled,
     #[error(
         "too few owners (machines that store this key) confirmed the write in time ({}); it may or may not be \
@@ -140,23 +162,35 @@ pub enum NodeError {
     StillUp(String),
     /// The node may return soon. A removed node can never rejoin, and a replaced one would return only to be emptied.
     #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
-    MayReturn { name: String, why: MayReturn, attempt: Retirement },
-    #[error("{wanted} copies were requested, but only {owners} machine(s) store this key; nothing was changed")]
+    MayReturn {
+        name: String,
+        why: MayReturn,
+        attempt: Retirement,
+    },
+    #[error(
+        "{wanted} copies were requested, but only {owners} machine(s) store this key; nothing was changed"
+    )]
     NoQuorum { wanted: u8, owners: u8 },
-    #[error("less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on")]
+    #[error(
+        "less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on"
+    )]
     DiskFull { reserve_mib: u64 },
     #[error(
         "the change log of this bucket is full; nothing was changed; writes go on when its sinks have caught up \
          (`ringfort sink ls`)"
     )]
     LogFull,
-    #[error("this key has too many changes that are not in its sinks' log yet; nothing was changed; try again")]
+    #[error(
+        "this key has too many changes that are not in its sinks' log yet; nothing was changed; try again"
+    )]
     OutboxFull,
     #[error(
         "the clocks of the machines disagree, and this needs the time; nothing was changed; correct the wrong clock"
     )]
     ClockDisputed,
-    #[error("this group has 256 jobs or 256 KiB of them; nothing was changed; wait until some are done")]
+    #[error(
+        "this group has 256 jobs or 256 KiB of them; nothing was changed; wait until some are done"
+    )]
     GroupFull,
     #[error(
         "this receipt is no longer valid: the job has failed, has ended, or has gone to another worker; nothing \
@@ -183,7 +217,9 @@ pub enum NodeError {
     #[error("there is no {what} `{name}`; nothing was changed")]
     NotFound { what: &'static str, name: String },
     /// A request to another node got no usable response.
-    #[error("{machine} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
+    #[error(
+        "{machine} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)"
+    )]
     PeerUnavailable { machine: String, why: &'static str },
     /// The second site refused the request, or was unreachable.
     #[error("{0}")]
@@ -193,7 +229,9 @@ pub enum NodeError {
     S3(String),
     #[error("a file has at most 1 GiB; nothing was changed")]
     FileTooLarge,
-    #[error("the upload has the SHA-256 {found}, and not the digest that it named; nothing was changed")]
+    #[error(
+        "the upload has the SHA-256 {found}, and not the digest that it named; nothing was changed"
+    )]
     WrongDigest { found: String },
     #[error("the upload is incomplete: {0}; nothing was changed")]
     UploadBroken(String),
@@ -208,13 +246,19 @@ pub enum NodeError {
     #[error("the new configuration is not used: {0}; the old one stays in use")]
     BadConfig(String),
     #[error("{doing}: {source}; nothing was changed")]
-    Io { doing: &'static str, source: std::io::Error },
+    Io {
+        doing: &'static str,
+        source: std::io::Error,
+    },
 }
 
 impl NodeError {
     /// The error text for support bundles, without anything that could quote a request. `None` if no part is known to
     /// be safe.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "a new error must not reach bundles unnoticed")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "a new error must not reach bundles unnoticed"
+    )]
     pub fn reason_for_support(&self) -> Option<String> {
         Some(match self {
             Self::ShareUsedUp { .. }
@@ -229,7 +273,8 @@ impl NodeError {
             | Self::StaleReceipt
             | Self::FileTooLarge
             | Self::Control(Refused::Rejected {
-                reason: ringfort_proto::control::rejection::Reason::Conflict, ..
+                reason: ringfort_proto::control::rejection::Reason::Conflict,
+                ..
             }) => self.to_string(),
             Self::OutOfRange { field, .. } => format!("`{field}` is out of range"),
             Self::NotFound { what, .. } | Self::Control(Refused::NotFound { what, .. }) => {
@@ -275,7 +320,10 @@ fn describe_may_return(name: &str, why: MayReturn) -> String {
         MayReturn::IsUp => format!("machine `{name}` is up"),
         MayReturn::Restarts => format!("machine `{name}` is restarting"),
         MayReturn::WasThere { ago_ms } => {
-            format!("machine `{name}` was there {} ago and may come back", lasting(ago_ms))
+            format!(
+                "machine `{name}` was there {} ago and may come back",
+                lasting(ago_ms)
+            )
         }
         MayReturn::TooEarly { watched_ms } => {
             format!(
@@ -295,11 +343,14 @@ pub enum Retirement {
 
 /// The advice for a node that should not be removed or replaced yet.
 fn removal_advice(name: &str, why: MayReturn, attempt: Retirement) -> String {
-    const IF_GONE: &str = "it never comes back, add `--gone-for-good` (in the API, `\"gone_for_good\": true`)";
+    const IF_GONE: &str =
+        "it never comes back, add `--gone-for-good` (in the API, `\"gone_for_good\": true`)";
 
     match (why, attempt) {
         (MayReturn::IsUp | MayReturn::Restarts, _) => {
-            format!("wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if {IF_GONE}")
+            format!(
+                "wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if {IF_GONE}"
+            )
         }
         (MayReturn::WasThere { .. } | MayReturn::TooEarly { .. }, Retirement::Removal) => format!(
             "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that {IF_GONE}"
@@ -312,12 +363,19 @@ fn removal_advice(name: &str, why: MayReturn, attempt: Retirement) -> String {
 
 fn describe_acks(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(|node| format!("machine {node}")).collect();
-    if names.is_empty() { "none did".to_owned() } else { format!("{} did", names.join(", ")) }
+    if names.is_empty() {
+        "none did".to_owned()
+    } else {
+        format!("{} did", names.join(", "))
+    }
 }
 
 impl From<InvalidJobOption> for NodeError {
     fn from(InvalidJobOption { field, rule }: InvalidJobOption) -> Self {
-        Self::OutOfRange { field, reason: rule.to_owned() }
+        Self::OutOfRange {
+            field,
+            reason: rule.to_owned(),
+        }
     }
 }
 
@@ -332,7 +390,9 @@ impl From<StoreError> for NodeError {
             StoreError::NoSpace => Self::NoSpace,
             StoreError::Adrift => Self::FilesGone,
             StoreError::Closed => Self::Stopping,
-            StoreError::Index(error) => Self::IndexFailed { detail: error.to_string() },
+            StoreError::Index(error) => Self::IndexFailed {
+                detail: error.to_string(),
+            },
             StoreError::Unknown => Self::Unknown,
         }
     }
@@ -341,8 +401,13 @@ impl From<StoreError> for NodeError {
 impl From<ProposeError> for NodeError {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::Refused(Refused::NotFound { what: "bucket", name }) => Self::NoSuchBucket { name },
-            ProposeError::Refused(Refused::NotFound { what, name }) => Self::NotFound { what, name },
+            ProposeError::Refused(Refused::NotFound {
+                what: "bucket",
+                name,
+            }) => Self::NoSuchBucket { name },
+            ProposeError::Refused(Refused::NotFound { what, name }) => {
+                Self::NotFound { what, name }
+            }
             ProposeError::Refused(refused) => Self::Control(refused),
             ProposeError::NoSpace => Self::NoSpace,
             ProposeError::Unavailable { reason } => Self::NoControl { reason },
@@ -371,9 +436,14 @@ impl From<Failure> for NodeError {
             Failure::LogFull => Self::LogFull,
             Failure::DiskFull { reserve_mib: 0 } => Self::NoSpace,
             Failure::DiskFull { reserve_mib } => Self::DiskFull { reserve_mib },
-            Failure::TooLarge { len } => Self::TooLarge { len: usize::try_from(len).unwrap_or(usize::MAX) },
+            Failure::TooLarge { len } => Self::TooLarge {
+                len: usize::try_from(len).unwrap_or(usize::MAX),
+            },
             Failure::Corrupt(detail) => Self::Corrupt { detail },
-            Failure::NoQuorum { answered, need } => Self::TooFewOwners { answered: answered.into(), need: need.into() },
+            Failure::NoQuorum { answered, need } => Self::TooFewOwners {
+                answered: answered.into(),
+                need: need.into(),
+            },
         }
     }
 }

@@ -27,8 +27,10 @@ const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 const TEXT_BYTES_MAX: usize = 1000;
 const ID_BYTES_MAX: usize = 64;
 const KEY_BYTES_MAX: usize = 200;
-const WRONG_PORT: &str = "check that `hub_url` has the port of the hub's API, not that of its pages";
-const BLOCKED: &str = "the response is not that of a hub; check whether a proxy or web filter blocks the address";
+const WRONG_PORT: &str =
+    "check that `hub_url` has the port of the hub's API, not that of its pages";
+const BLOCKED: &str =
+    "the response is not that of a hub; check whether a proxy or web filter blocks the address";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubClient {
@@ -58,7 +60,11 @@ struct WireOffer {
 
 impl HubClient {
     pub(crate) fn new(server: Vendor, site: &str, token: &str) -> Self {
-        Self { server, site: site.to_owned(), token: Redacted::new(token.to_owned()) }
+        Self {
+            server,
+            site: site.to_owned(),
+            token: Redacted::new(token.to_owned()),
+        }
     }
 
     /// The hub's address without the login.
@@ -86,28 +92,59 @@ impl HubClient {
 
         // The port of the pages of a hub on 0.5.0 takes check-ins too, but serves no files.
         let files = self.at("v1/files/offers?limit=1");
-        let head = files.exchange(Method::GET, Bytes::new(), CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut io::sink());
+        let head = files.exchange(
+            Method::GET,
+            Bytes::new(),
+            CHECK_IN_TIMEOUT,
+            RESPONSE_BYTES_MAX,
+            &mut io::sink(),
+        );
         let head @ Parts { status, .. } = &head.map_err(|why| self.failure(&why))?;
         // Only the port of the API knows this path, even if it refuses the site.
         if is_block_page(head) || ![StatusCode::OK, StatusCode::FORBIDDEN].contains(status) {
-            let advice = if is_block_page(head) { BLOCKED } else { WRONG_PORT };
-            return Err(format!("{} takes check-ins, but answers {status} for files; {advice}", self.address()));
+            let advice = if is_block_page(head) {
+                BLOCKED
+            } else {
+                WRONG_PORT
+            };
+            return Err(format!(
+                "{} takes check-ins, but answers {status} for files; {advice}",
+                self.address()
+            ));
         }
-        Ok(format!("{} knows this site as {}; no summary was sent", self.address(), self.site))
+        Ok(format!(
+            "{} knows this site as {}; no summary was sent",
+            self.address(),
+            self.site
+        ))
     }
 
     /// A failed download leaves its beginning in the data directory, for the next call.
-    pub fn download(&self, kind: OfferKind, file: &OfferFile, bytes_max: u64, data: &Path) -> Result<File, String> {
+    pub fn download(
+        &self,
+        kind: OfferKind,
+        file: &OfferFile,
+        bytes_max: u64,
+        data: &Path,
+    ) -> Result<File, String> {
         let mut partial = Partial::open(data, kind, &file.sha256)?;
         let mut download = |path: &str| {
             let server = &self.at(&format!("{path}{}", file.key.replace('+', "%2B")));
-            Download { server, url: &server.url, redirects: Redirects::Refuse, bytes_max, silence_max: SILENCE_MAX }
-                .run(&mut partial.file)
+            Download {
+                server,
+                url: &server.url,
+                redirects: Redirects::Refuse,
+                bytes_max,
+                silence_max: SILENCE_MAX,
+            }
+            .run(&mut partial.file)
         };
 
         // The hub of 0.5.0 refuses the first path, and lets every site read its bucket.
         let result = match download("app/offered-file?key=") {
-            Err(DownloadError::Refused(head)) if head.status == StatusCode::FORBIDDEN => download("v1/files/offers/"),
+            Err(DownloadError::Refused(head)) if head.status == StatusCode::FORBIDDEN => {
+                download("v1/files/offers/")
+            }
             result => result,
         };
         let head = match result {
@@ -118,7 +155,11 @@ impl HubClient {
             }
         };
 
-        let refused = format!("{} answers {} for the offered file", self.address(), head.status);
+        let refused = format!(
+            "{} answers {} for the offered file",
+            self.address(),
+            head.status
+        );
         match head.status {
             _ if is_block_page(&head) => Err(format!("{refused}; {BLOCKED}")),
             StatusCode::UNAUTHORIZED => Err(format!("{refused}; {WRONG_PORT}")),
@@ -129,38 +170,63 @@ impl HubClient {
     fn call(&self, method: Method, body: Bytes) -> Result<HubResponse, String> {
         let server = self.at(&format!("app/check-in?site={}", self.site));
         let mut response = Vec::new();
-        let head = server.exchange(method, body, CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut response);
+        let head = server.exchange(
+            method,
+            body,
+            CHECK_IN_TIMEOUT,
+            RESPONSE_BYTES_MAX,
+            &mut response,
+        );
         let head = head.map_err(|why| self.failure(&why))?;
 
         match head.status {
             StatusCode::OK => parse(&response, self.origin()).map_err(|why| self.failure(&why)),
-            status if is_block_page(&head) => Err(format!("{} answers {status}: {BLOCKED}", self.address())),
-            status => Err(format!("{} answers {status}{}", self.address(), likely_cause(status))),
+            status if is_block_page(&head) => {
+                Err(format!("{} answers {status}: {BLOCKED}", self.address()))
+            }
+            status => Err(format!(
+                "{} answers {status}{}",
+                self.address(),
+                likely_cause(status)
+            )),
         }
     }
 
     fn at(&self, path: &str) -> Vendor {
-        Vendor { url: format!("{}/{path}", self.server.url.trim_end_matches('/')), ..self.server.clone() }
+        Vendor {
+            url: format!("{}/{path}", self.server.url.trim_end_matches('/')),
+            ..self.server.clone()
+        }
     }
 
     fn failure(&self, why: &str) -> String {
-        self.server.explain_failure(&format!("{}: {why}", self.address()))
+        self.server
+            .explain_failure(&format!("{}: {why}", self.address()))
     }
 }
 
 /// Whether something between the site and the hub has refused the request. A hub's own refusals are JSON.
 fn is_block_page(head: &Parts) -> bool {
-    let media_type = head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    matches!(head.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
-        && !media_type.is_some_and(|media_type| media_type.contains("json"))
+    let media_type = head
+        .headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
+    matches!(
+        head.status,
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+    ) && !media_type.is_some_and(|media_type| media_type.contains("json"))
 }
 
 fn likely_cause(status: StatusCode) -> &'static str {
     match status.as_u16() {
-        _ if status.is_redirection() => ": a site follows no redirect, so `hub_url` must be the final address",
+        _ if status.is_redirection() => {
+            ": a site follows no redirect, so `hub_url` must be the final address"
+        }
         400 => ": check whether `hub_url` must begin with https",
         401 => ": it does not accept the token in `hub_url`; ask your vendor for a new one",
-        403 => ": `hub_url` needs the token of a site, and the port of the hub's API, not that of its pages",
+        403 => {
+            ": `hub_url` needs the token of a site, and the port of the hub's API, not that of its pages"
+        }
         404 => ": no hub runs at that address",
         409 => ": the token in `hub_url` belongs to a site of another name",
         _ => "",
@@ -170,34 +236,71 @@ fn likely_cause(status: StatusCode) -> &'static str {
 fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, String> {
     // A struct also deserializes from an array.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
-    let response = serde_json::from_slice::<WireResponse>(bytes).ok().filter(|it| is_object && it.hub >= 1);
-    let response = response.ok_or_else(|| format!("its response of {} bytes is not that of a hub", bytes.len()))?;
+    let response = serde_json::from_slice::<WireResponse>(bytes)
+        .ok()
+        .filter(|it| is_object && it.hub >= 1);
+    let response = response
+        .ok_or_else(|| format!("its response of {} bytes is not that of a hub", bytes.len()))?;
 
     let request = response.request.map(parse_request).transpose()?;
-    let offers = [(OfferKind::Release, response.release), (OfferKind::App, response.app)];
-    let offers = offers.into_iter().filter_map(|(kind, offer)| Some(parse_offer(kind, offer?)));
-    Ok(HubResponse { origin, request, offers: offers.collect::<Result<_, _>>()? })
+    let offers = [
+        (OfferKind::Release, response.release),
+        (OfferKind::App, response.app),
+    ];
+    let offers = offers
+        .into_iter()
+        .filter_map(|(kind, offer)| Some(parse_offer(kind, offer?)));
+    Ok(HubResponse {
+        origin,
+        request,
+        offers: offers.collect::<Result<_, _>>()?,
+    })
 }
 
 fn parse_request(BundleRequest { id, reason }: BundleRequest) -> Result<BundleRequest, String> {
     if id.len() > ID_BYTES_MAX || !is_plain_name(&id) {
         return Err("its request for a bundle has an invalid id".to_owned());
     }
-    Ok(BundleRequest { id, reason: one_line(&reason) })
+    Ok(BundleRequest {
+        id,
+        reason: one_line(&reason),
+    })
 }
 
-fn parse_offer(kind: OfferKind, WireOffer { version, key, sha256, notes }: WireOffer) -> Result<Offer, String> {
+fn parse_offer(
+    kind: OfferKind,
+    WireOffer {
+        version,
+        key,
+        sha256,
+        notes,
+    }: WireOffer,
+) -> Result<Offer, String> {
     // A semantic version may have a plus.
-    let is_name = |name: &str, bytes_max| name.len() <= bytes_max && is_plain_name(&name.replace('+', "-"));
-    let sha256 = codec::from_hex(&sha256).filter(|_| is_name(&version, ID_BYTES_MAX) && is_name(&key, KEY_BYTES_MAX));
-    let sha256 = sha256.ok_or_else(|| format!("its offer `{}` has an invalid version, key or digest", kind.name()))?;
+    let is_name =
+        |name: &str, bytes_max| name.len() <= bytes_max && is_plain_name(&name.replace('+', "-"));
+    let sha256 = codec::from_hex(&sha256)
+        .filter(|_| is_name(&version, ID_BYTES_MAX) && is_name(&key, KEY_BYTES_MAX));
+    let sha256 = sha256.ok_or_else(|| {
+        format!(
+            "its offer `{}` has an invalid version, key or digest",
+            kind.name()
+        )
+    })?;
 
     let notes = one_line(&notes.unwrap_or_default());
-    Ok(Offer { id: VersionId { kind, version }, notes, file: Some(OfferFile { key, sha256 }) })
+    Ok(Offer {
+        id: VersionId { kind, version },
+        notes,
+        file: Some(OfferFile { key, sha256 }),
+    })
 }
 
 fn one_line(text: &str) -> String {
-    line(Vec::from_iter(text.split_whitespace()).join(" "), TEXT_BYTES_MAX)
+    line(
+        Vec::from_iter(text.split_whitespace()).join(" "),
+        TEXT_BYTES_MAX,
+    )
 }
 
 #[cfg(test)]
@@ -212,8 +315,7 @@ mod tests {
 
     #[test]
     fn nonsense_is_no_response_and_is_not_quoted() {
-        let offer =
-            |key: &str| json!({ "hub": 1, "app": { "version": "1.0.0", "key": key, "sha256": "07".repeat(32) } });
+        let offer = |key: &str| json!({ "hub": 1, "app": { "version": "1.0.0", "key": key, "sha256": "07".repeat(32) } });
         assert_eq!(parse(&offer("app-1.0.0+7.tar.gz")).unwrap().offers.len(), 1);
 
         for response in [
@@ -227,16 +329,24 @@ mod tests {
             offer("s3cret?x"),
             offer(".."),
         ] {
-            assert!(parse(&response).is_err_and(|why| !why.contains("s3cret")), "{response}");
+            assert!(
+                parse(&response).is_err_and(|why| !why.contains("s3cret")),
+                "{response}"
+            );
         }
     }
 
     #[test]
     fn unknown_fields_are_ignored_and_a_reason_becomes_one_short_line() {
         let reason = format!("a\r\nb\u{1b}[2J{}", "x".repeat(5000));
-        let response = parse(&json!({ "hub": 2, "run": "rm", "request": { "id": "1", "reason": reason, "new": 1 } }));
+        let response = parse(
+            &json!({ "hub": 2, "run": "rm", "request": { "id": "1", "reason": reason, "new": 1 } }),
+        );
 
         let reason = response.unwrap().request.unwrap().reason;
-        assert!(reason.starts_with("a b\u{fffd}[2J") && reason.len() <= TEXT_BYTES_MAX + 3, "{reason}");
+        assert!(
+            reason.starts_with("a b\u{fffd}[2J") && reason.len() <= TEXT_BYTES_MAX + 3,
+            "{reason}"
+        );
     }
 }

@@ -26,7 +26,9 @@ where
 
         let mut outputs = Vec::with_capacity(slots.len());
         for slot in &mut slots {
-            let Some(output) = slot.as_mut().take_output() else { unreachable!("all futures have completed") };
+            let Some(output) = slot.as_mut().take_output() else {
+                unreachable!("all futures have completed")
+            };
             outputs.push(output);
         }
         outputs

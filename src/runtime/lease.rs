@@ -19,11 +19,14 @@ pub struct LeaseWatch(watch::Receiver<BootTime>);
 
 impl LeaseRenewer {
     pub fn new(good_for_ms: u64) -> Self {
-        Self(watch::Sender::new(BootTime::now() + Duration::from_millis(good_for_ms)))
+        Self(watch::Sender::new(
+            BootTime::now() + Duration::from_millis(good_for_ms),
+        ))
     }
 
     pub fn renew(&self, good_for_ms: u64) {
-        self.0.send_replace(BootTime::now() + Duration::from_millis(good_for_ms));
+        self.0
+            .send_replace(BootTime::now() + Duration::from_millis(good_for_ms));
     }
 
     pub fn watch(&self) -> LeaseWatch {
@@ -45,7 +48,9 @@ impl LeaseWatch {
     }
 
     pub fn block_until_valid(&mut self) -> Result<(), NodeError> {
-        self.wait_until_valid().now_or_never().unwrap_or_else(|| Handle::current().block_on(self.wait_until_valid()))
+        self.wait_until_valid()
+            .now_or_never()
+            .unwrap_or_else(|| Handle::current().block_on(self.wait_until_valid()))
     }
 }
 
@@ -58,9 +63,15 @@ mod tests {
     #[tokio::test]
     async fn a_thread_waits_for_a_lapsed_lease_and_stops_when_the_try_is_over() {
         let renewer = LeaseRenewer::new(0);
-        let check = |mut watch: LeaseWatch| tokio::task::spawn_blocking(move || watch.block_until_valid().is_ok());
+        let check = |mut watch: LeaseWatch| {
+            tokio::task::spawn_blocking(move || watch.block_until_valid().is_ok())
+        };
         let mut waiting = check(renewer.watch());
-        assert!(tokio::time::timeout(Duration::from_millis(50), &mut waiting).await.is_err());
+        assert!(
+            tokio::time::timeout(Duration::from_millis(50), &mut waiting)
+                .await
+                .is_err()
+        );
         renewer.renew(60_000);
         assert!(waiting.await.unwrap());
         let watch = renewer.watch();

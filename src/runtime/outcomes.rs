@@ -49,27 +49,61 @@ pub struct Outcomes {
 }
 
 impl<'t> Outcome<'t> {
-    pub fn new(activity: &'static str, (kind, object): (&'static str, &'t str), result: &'static str) -> Self {
-        Self { activity, kind, object, token: "", result, detail: "", took: Duration::ZERO }
+    pub fn new(
+        activity: &'static str,
+        (kind, object): (&'static str, &'t str),
+        result: &'static str,
+    ) -> Self {
+        Self {
+            activity,
+            kind,
+            object,
+            token: "",
+            result,
+            detail: "",
+            took: Duration::ZERO,
+        }
     }
 
     pub fn series(&self) -> Series {
-        let series = Series::new(self.activity, (self.kind, self.object), self.result, Measure::Count);
-        Series { token: self.token.to_owned(), detail: self.detail.to_owned(), ..series }
+        let series = Series::new(
+            self.activity,
+            (self.kind, self.object),
+            self.result,
+            Measure::Count,
+        );
+        Series {
+            token: self.token.to_owned(),
+            detail: self.detail.to_owned(),
+            ..series
+        }
     }
 
     /// Hashes the static labels by address, for speed. If equal strings have different addresses, their series gets two
     /// rows, which the history adds up.
     fn hash(&self, seed: u64) -> u64 {
-        let seed = seed ^ self.activity.as_ptr().addr() as u64 ^ (self.result.as_ptr().addr() as u64).rotate_left(32);
-        let hash = xxh3_64_with_seed(self.token.as_bytes(), xxh3_64_with_seed(self.object.as_bytes(), seed));
-        if self.detail.is_empty() { hash } else { xxh3_64_with_seed(self.detail.as_bytes(), hash) }
+        let seed = seed
+            ^ self.activity.as_ptr().addr() as u64
+            ^ (self.result.as_ptr().addr() as u64).rotate_left(32);
+        let hash = xxh3_64_with_seed(
+            self.token.as_bytes(),
+            xxh3_64_with_seed(self.object.as_bytes(), seed),
+        );
+        if self.detail.is_empty() {
+            hash
+        } else {
+            xxh3_64_with_seed(self.detail.as_bytes(), hash)
+        }
     }
 }
 
 impl Default for Outcomes {
     fn default() -> Self {
-        Self { seed: rng::nonzero_u64().unwrap_or(1), counts: Mutex::default(), extremes: Extremes::default() }
+        Self {
+            seed: rng::nonzero_u64().unwrap_or(1),
+            counts: Mutex::default(),
+            extremes: Extremes::default(),
+        }
     }
 }
 
@@ -82,7 +116,13 @@ impl Outcomes {
         let hash = outcome.hash(self.seed);
         let mut counts = self.counts.lock();
         let has_room = counts.len() < SERIES_MAX || counts.contains_key(&hash);
-        let series = || if has_room { outcome.series() } else { Series::overflow() };
+        let series = || {
+            if has_room {
+                outcome.series()
+            } else {
+                Series::overflow()
+            }
+        };
         counts
             .entry(if has_room { hash } else { 0 })
             .or_insert_with(|| (series(), Sum::default()))
@@ -94,7 +134,11 @@ impl Outcomes {
     /// validate names only for a new series.
     pub fn add_to_known(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
-        self.counts.lock().get_mut(&hash).map(|(_, sum)| sum.add(1, outcome.took)).is_some()
+        self.counts
+            .lock()
+            .get_mut(&hash)
+            .map(|(_, sum)| sum.add(1, outcome.took))
+            .is_some()
     }
 
     /// Returns the counts since the last call, and resets them.

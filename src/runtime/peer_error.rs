@@ -26,7 +26,8 @@ impl PeerError {
     /// Logs the cause, and returns the refusal for the peer.
     pub fn into_refusal(self) -> Why {
         let why = match self {
-            Self::NotReady | Self::Failed(NodeError::Busy | NodeError::Stopping | NodeError::TooSlow { .. }) => {
+            Self::NotReady
+            | Self::Failed(NodeError::Busy | NodeError::Stopping | NodeError::TooSlow { .. }) => {
                 tracing::debug!(error = %self, "a peer's request is refused for now");
                 return Why::NotYet;
             }
@@ -50,8 +51,17 @@ mod tests {
 
     #[test]
     fn a_failed_read_differs_from_a_busy_node() {
-        let errors =
-            [NodeError::Busy.into(), PeerError::MalformedKey, StoreError::Corrupt { detail: String::new() }.into()];
-        assert_eq!(errors.map(PeerError::into_refusal), [Why::NotYet, Why::Invalid, Why::Failed]);
+        let errors = [
+            NodeError::Busy.into(),
+            PeerError::MalformedKey,
+            StoreError::Corrupt {
+                detail: String::new(),
+            }
+            .into(),
+        ];
+        assert_eq!(
+            errors.map(PeerError::into_refusal),
+            [Why::NotYet, Why::Invalid, Why::Failed]
+        );
     }
 }

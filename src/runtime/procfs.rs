@@ -63,55 +63,106 @@ pub fn major_faults() -> Option<u64> {
 
 /// The bytes of this process that are in swap.
 pub fn swapped_bytes() -> Option<u64> {
-    status_bytes(Process::myself().ok()?.status().ok().as_ref(), |it| it.vmswap)
+    status_bytes(Process::myself().ok()?.status().ok().as_ref(), |it| {
+        it.vmswap
+    })
 }
 
 pub fn open_file_count(pid: u32) -> Option<u64> {
-    fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|files| files.count() as u64)
+    fs::read_dir(format!("/proc/{pid}/fd"))
+        .ok()
+        .map(|files| files.count() as u64)
 }
 
 /// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not report.
 pub fn prometheus_metrics(started_s: u64) -> String {
     let status = Process::myself().and_then(|it| it.status()).ok();
     // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing a million sockets.
-    let fd_count = fs::metadata("/proc/self/fd").ok().map(|it| it.len()).filter(|count| *count > 0);
+    let fd_count = fs::metadata("/proc/self/fd")
+        .ok()
+        .map(|it| it.len())
+        .filter(|count| *count > 0);
     let gauges = [
-        ("resident_memory_bytes", "Resident memory.", status_bytes(status.as_ref(), |it| it.vmrss)),
-        ("virtual_memory_bytes", "Virtual memory.", status_bytes(status.as_ref(), |it| it.vmsize)),
-        ("threads", "Threads of the operating system.", status.as_ref().map(|it| it.threads)),
-        ("open_fds", "Open file descriptors.", fd_count.or_else(|| open_file_count(std::process::id()))),
-        ("max_fds", "The limit of file descriptors.", Some(ringfort_base::open_files::limit() as u64)),
-        ("start_time_seconds", "The start, in seconds since 1970.", Some(started_s)),
+        (
+            "resident_memory_bytes",
+            "Resident memory.",
+            status_bytes(status.as_ref(), |it| it.vmrss),
+        ),
+        (
+            "virtual_memory_bytes",
+            "Virtual memory.",
+            status_bytes(status.as_ref(), |it| it.vmsize),
+        ),
+        (
+            "threads",
+            "Threads of the operating system.",
+            status.as_ref().map(|it| it.threads),
+        ),
+        (
+            "open_fds",
+            "Open file descriptors.",
+            fd_count.or_else(|| open_file_count(std::process::id())),
+        ),
+        (
+            "max_fds",
+            "The limit of file descriptors.",
+            Some(ringfort_base::open_files::limit() as u64),
+        ),
+        (
+            "start_time_seconds",
+            "The start, in seconds since 1970.",
+            Some(started_s),
+        ),
     ];
 
     let metric = |name: &str, help: &str, kind: &str, value: String| {
-        format!("# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}\n")
+        format!(
+            "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}\n"
+        )
     };
     let cpu_time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let cpu_time = format!("{}.{:09}", cpu_time.tv_sec, cpu_time.tv_nsec);
-    let gauges =
-        gauges.into_iter().filter_map(|(name, help, value)| Some(metric(name, help, "gauge", value?.to_string())));
-    gauges.chain([metric("cpu_seconds_total", "User and system processor time.", "counter", cpu_time)]).collect()
+    let gauges = gauges
+        .into_iter()
+        .filter_map(|(name, help, value)| Some(metric(name, help, "gauge", value?.to_string())));
+    gauges
+        .chain([metric(
+            "cpu_seconds_total",
+            "User and system processor time.",
+            "counter",
+            cpu_time,
+        )])
+        .collect()
 }
 
 /// Whether a process is stopped (SIGSTOP, or by a debugger).
 pub fn is_stopped(pid: u32) -> bool {
-    let state = process(pid).and_then(|it| it.stat().ok()).map(|stat| stat.state);
+    let state = process(pid)
+        .and_then(|it| it.stat().ok())
+        .map(|stat| stat.state);
     matches!(state, Some('T' | 't'))
 }
 
 /// The threads of a process: name, state, and what each waits for in the kernel.
 pub fn describe_threads(pid: u32) -> Vec<String> {
-    let Some(tasks) = process(pid).and_then(|it| it.tasks().ok()) else { return Vec::new() };
+    let Some(tasks) = process(pid).and_then(|it| it.tasks().ok()) else {
+        return Vec::new();
+    };
     let describe = |task: Task| {
         let Status { name, state, .. } = task.status().ok()?;
-        Some(match read(format!("/proc/{pid}/task/{}/wchan", task.tid)).trim() {
-            "" | "0" => format!("{} {name}: {state}", task.tid),
-            function => format!("{} {name}: {state}, in {function}", task.tid),
-        })
+        Some(
+            match read(format!("/proc/{pid}/task/{}/wchan", task.tid)).trim() {
+                "" | "0" => format!("{} {name}: {state}", task.tid),
+                function => format!("{} {name}: {state}, in {function}", task.tid),
+            },
+        )
     };
 
-    let mut threads: Vec<String> = tasks.flatten().take(CRASH_ROWS).filter_map(describe).collect();
+    let mut threads: Vec<String> = tasks
+        .flatten()
+        .take(CRASH_ROWS)
+        .filter_map(describe)
+        .collect();
     threads.sort_unstable();
     threads
 }
@@ -119,7 +170,11 @@ pub fn describe_threads(pid: u32) -> Vec<String> {
 /// The kernel's log lines about the OOM kill of a process. Empty if the log cannot be read.
 pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or(0);
-    let Ok(mut log) = fs::OpenOptions::new().read(true).custom_flags(flags).open("/dev/kmsg") else {
+    let Ok(mut log) = fs::OpenOptions::new()
+        .read(true)
+        .custom_flags(flags)
+        .open("/dev/kmsg")
+    else {
         return Vec::new();
     };
 
@@ -131,7 +186,9 @@ pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
         let read = match log.read(&mut record) {
             Ok(read @ 1..) => read,
             // The record was overwritten before it was read. Continue with the next one.
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::PIPE.raw_os_error()) => continue,
+            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::PIPE.raw_os_error()) => {
+                continue;
+            }
             Ok(_) | Err(_) => break,
         };
 
@@ -151,16 +208,29 @@ mod tests {
     #[test]
     fn the_address_limit_is_the_soft_limit_of_the_process() {
         let limit = rustix::process::getrlimit(rustix::process::Resource::As);
-        assert_eq!(super::address_space_limit(std::process::id()), limit.current);
+        assert_eq!(
+            super::address_space_limit(std::process::id()),
+            limit.current
+        );
     }
 
     #[test]
     fn the_kernel_tells_of_this_process() {
         let me = std::process::id();
-        assert!(memory(me, None).resident.is_some_and(|bytes| bytes > 1024 * 1024));
+        assert!(
+            memory(me, None)
+                .resident
+                .is_some_and(|bytes| bytes > 1024 * 1024)
+        );
         assert!(open_file_count(me).is_some_and(|count| count >= 3) && !is_stopped(me));
         assert!(super::major_faults().is_some_and(|faults| faults < 1 << 40));
         assert!(super::swapped_bytes().is_some_and(|bytes| bytes < 1 << 40));
-        assert!(describe_threads(me).iter().any(|thread| thread.contains("(running)")), "{:?}", describe_threads(me));
+        assert!(
+            describe_threads(me)
+                .iter()
+                .any(|thread| thread.contains("(running)")),
+            "{:?}",
+            describe_threads(me)
+        );
     }
 }

@@ -119,13 +119,24 @@ impl Settings {
     fn isolated(self, data: &Path) -> Self {
         Self {
             // The site may share any other directory.
-            backups: self.backups.clone().filter(|schedule| schedule.dir.starts_with(data)),
+            backups: self
+                .backups
+                .clone()
+                .filter(|schedule| schedule.dir.starts_with(data)),
             s3_backups: None,
             calls: Arc::new(calls::Calls::refusing()),
             mail: None,
-            support: Support { key: self.support.key.clone(), ..Support::default() },
+            support: Support {
+                key: self.support.key.clone(),
+                ..Support::default()
+            },
             vendor: None,
-            hub: hub::HubSettings { client: None, mail_to: None, window: None, ..self.hub.clone() },
+            hub: hub::HubSettings {
+                client: None,
+                mail_to: None,
+                window: None,
+                ..self.hub.clone()
+            },
             snmp: None,
             syslog: None,
             after_promotion: Some(Arc::new(self.clone())),
@@ -191,10 +202,26 @@ pub struct Configuration {
 }
 
 impl Configuration {
-    pub fn new(config: Config, data: PathBuf, control: Arc<Control>, cluster: Arc<Cluster>) -> Self {
-        let machine = Mutex::new(Machine { in_force: config.clone(), read: config, certificate: None, refused: None });
-        let this =
-            Self { control, cluster, data, machine, in_force: watch::Sender::default(), reloads: OnceLock::new() };
+    pub fn new(
+        config: Config,
+        data: PathBuf,
+        control: Arc<Control>,
+        cluster: Arc<Cluster>,
+    ) -> Self {
+        let machine = Mutex::new(Machine {
+            in_force: config.clone(),
+            read: config,
+            certificate: None,
+            refused: None,
+        });
+        let this = Self {
+            control,
+            cluster,
+            data,
+            machine,
+            in_force: watch::Sender::default(),
+            reloads: OnceLock::new(),
+        };
         this.change_machine(|_| {});
         this
     }
@@ -213,12 +240,18 @@ impl Configuration {
         let mut machine = self.machine.lock();
         change(&mut machine);
         let state = self.control.state();
-        let settings = combine(&machine, &state.sections.settings, &self.data, &self.cluster.who.name);
-        self.in_force.send_replace(Arc::new(if state.is_restored_copy() {
-            settings.isolated(&self.data)
-        } else {
-            settings
-        }));
+        let settings = combine(
+            &machine,
+            &state.sections.settings,
+            &self.data,
+            &self.cluster.who.name,
+        );
+        self.in_force
+            .send_replace(Arc::new(if state.is_restored_copy() {
+                settings.isolated(&self.data)
+            } else {
+                settings
+            }));
     }
 
     /// Follows the settings of the cluster.
@@ -231,9 +264,15 @@ impl Configuration {
             if known.as_ref() != Some(&inputs) {
                 self.change_machine(|_| {});
                 let data = self.data.clone();
-                let key = state.sections.settings.get("support_key").map(|key| key.reveal().to_owned());
-                if let Err(error) =
-                    worker::block("noting the vendor's key", move || support::keep_key(&data, key.as_deref())).await
+                let key = state
+                    .sections
+                    .settings
+                    .get("support_key")
+                    .map(|key| key.reveal().to_owned());
+                if let Err(error) = worker::block("noting the vendor's key", move || {
+                    support::keep_key(&data, key.as_deref())
+                })
+                .await
                 {
                     tracing::warn!(%error, "a rescue console would not know the vendor's key");
                 }
@@ -258,8 +297,13 @@ impl Configuration {
     pub async fn reload(&self, what: Reload) -> Result<Reloaded, NodeError> {
         let (request, answer) = oneshot::channel();
         let reloads = self.reloads.get().ok_or(NodeError::Stopping)?;
-        reloads.try_send((what, request)).map_err(|_full_or_gone| NodeError::Busy)?;
-        answer.await.map_err(|_gone| NodeError::Stopping)?.map_err(NodeError::BadConfig)
+        reloads
+            .try_send((what, request))
+            .map_err(|_full_or_gone| NodeError::Busy)?;
+        answer
+            .await
+            .map_err(|_gone| NodeError::Stopping)?
+            .map_err(NodeError::BadConfig)
     }
 
     /// Whether this is the node's own name or one of the configured ones.
@@ -268,20 +312,32 @@ impl Configuration {
         let settings = self.now();
         is(&self.cluster.who.name)
             || settings.names.iter().chain(&settings.cluster_names).any(is)
-            || settings.web.host().is_some_and(|host| host.eq_ignore_ascii_case(name))
+            || settings
+                .web
+                .host()
+                .is_some_and(|host| host.eq_ignore_ascii_case(name))
     }
 }
 
 fn advertised_host(config: &Config) -> Option<String> {
     let shared = config.list("cluster_names");
     let is_own = |host: &String| {
-        let is_local =
-            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
+        let is_local = host == "localhost"
+            || host
+                .parse::<IpAddr>()
+                .is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
         !is_local && !shared.iter().any(|name| name.eq_ignore_ascii_case(host))
     };
 
-    let host_of =
-        |given: &String| Some(listen::with_port(given, 0).rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned());
+    let host_of = |given: &String| {
+        Some(
+            listen::with_port(given, 0)
+                .rsplit_once(':')?
+                .0
+                .trim_matches(['[', ']'])
+                .to_owned(),
+        )
+    };
     config.advertise().iter().filter_map(host_of).find(is_own)
 }
 
@@ -290,26 +346,42 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
     let vendor = |key, url: String| {
         // An admin must not get the owner's secret through a proxy or an authority of their own.
         let is_owners = !config.is_of_cluster(key);
-        let is_ignored = |way: &&str| is_owners && config.is_of_cluster(way) && secrets::reveals(way, &url);
+        let is_ignored =
+            |way: &&str| is_owners && config.is_of_cluster(way) && secrets::reveals(way, &url);
         let ignored = secrets::WAYS.into_iter().find(is_ignored);
         let way = |way| config.named(way).filter(|_| ignored != Some(way));
-        Vendor { proxy: way("update_proxy"), authorities: way("update_ca"), ignored, url }
+        Vendor {
+            proxy: way("update_proxy"),
+            authorities: way("update_ca"),
+            ignored,
+            url,
+        }
     };
     let read = machine.read.with_cluster(shared);
-    let entries = config.rows().zip(read.rows()).map(|(row, read)| ConfigEntry {
-        key: row.key.to_owned(),
-        value: short(row.value),
-        source: row.source.to_string(),
-        pending: (read.value != row.value).then(|| short(read.value)),
-        live: row.live,
-        help: row.help.to_owned(),
-    });
+    let entries = config
+        .rows()
+        .zip(read.rows())
+        .map(|(row, read)| ConfigEntry {
+            key: row.key.to_owned(),
+            value: short(row.value),
+            source: row.source.to_string(),
+            pending: (read.value != row.value).then(|| short(read.value)),
+            live: row.live,
+            help: row.help.to_owned(),
+        });
     // For compatibility, a relative path in a machine's file starts at the working directory.
-    let base = if config.is_of_cluster("backup_dir") { data } else { Path::new("") };
+    let base = if config.is_of_cluster("backup_dir") {
+        data
+    } else {
+        Path::new("")
+    };
     let backups = if config.has_default_backups() {
         config.backup_schedule(data.join(DEFAULT_BACKUPS))
     } else {
-        config.backups().map(|schedule| Schedule { dir: base.join(schedule.dir), ..schedule })
+        config.backups().map(|schedule| Schedule {
+            dir: base.join(schedule.dir),
+            ..schedule
+        })
     };
     let hub = hub::HubSettings::of(&config, |url| vendor("hub_url", url));
     let support = Support::of(&config, &hub, |url| vendor("support_url", url));
@@ -326,24 +398,38 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         web: web::WebSettings::of(&config),
         token_volume: config.token_volume(),
         backups,
-        backup_every: config.backup_schedule(()).map(|schedule| schedule.every).unwrap_or_default(),
+        backup_every: config
+            .backup_schedule(())
+            .map(|schedule| schedule.every)
+            .unwrap_or_default(),
         backup_space: config.backup_space(),
-        s3_backups: s3::S3Folder::of(&config, shared).and_then(|folder| config.backup_schedule(folder)),
-        backup_keys: config.list("backup_key").iter().filter_map(|checked| checked.parse().ok()).collect(),
+        s3_backups: s3::S3Folder::of(&config, shared)
+            .and_then(|folder| config.backup_schedule(folder)),
+        backup_keys: config
+            .list("backup_key")
+            .iter()
+            .filter_map(|checked| checked.parse().ok())
+            .collect(),
         backup_without: config.list("backup_without").into_iter().collect(),
         mail: MailOptions::of(&config, shared.get(MAIL_PASSWORD), name),
         support,
         hub,
         vendor: config.update_url().map(|url| vendor("update_url", url)),
         update_keys: config.list("update_keys"),
-        app_unsigned: config.named("app_unsigned").is_some_and(|value| value == "true"),
+        app_unsigned: config
+            .named("app_unsigned")
+            .is_some_and(|value| value == "true"),
         snmp: config.named("snmp_master").map(Into::into),
         sign_on: sign_on::SignOnOptions::of(&config, shared),
         syslog: config.named("syslog_url").map(|url| SyslogServer {
             url,
             authorities: config.named("syslog_ca"),
-            has_line_ends: config.named("syslog_framing").is_some_and(|it| it == "lines"),
-            resend_from: config.named("syslog_resend_from").and_then(|it| it.parse().ok()),
+            has_line_ends: config
+                .named("syslog_framing")
+                .is_some_and(|it| it == "lines"),
+            resend_from: config
+                .named("syslog_resend_from")
+                .and_then(|it| it.parse().ok()),
         }),
         config: entries.collect(),
         certificate: machine.certificate.clone(),

@@ -16,9 +16,18 @@ pub enum SignatureStatus {
 
 /// Checks the archive's signature against `keys`. `context` is a text that the signature covers in addition to the
 /// archive.
-pub fn verify(mut archive: impl Read + Seek, keys: &[[u8; 32]], context: &[u8]) -> io::Result<SignatureStatus> {
-    let keys: Vec<_> = keys.iter().filter_map(|key| VerifyingKey::from_bytes(key).ok()).collect();
-    let Err(error) = verify_tar(&mut archive, &keys, Some(context)) else { return Ok(SignatureStatus::Trusted) };
+pub fn verify(
+    mut archive: impl Read + Seek,
+    keys: &[[u8; 32]],
+    context: &[u8],
+) -> io::Result<SignatureStatus> {
+    let keys: Vec<_> = keys
+        .iter()
+        .filter_map(|key| VerifyingKey::from_bytes(key).ok())
+        .collect();
+    let Err(error) = verify_tar(&mut archive, &keys, Some(context)) else {
+        return Ok(SignatureStatus::Trusted);
+    };
 
     // zipsign's error variants are private, so distinguish them by their source. Only "no matching key" has none.
     match error.source() {

@@ -63,10 +63,20 @@ pub struct BundlePart<'s> {
 
 impl<'s> BundlePart<'s> {
     pub fn new(name: &'static str, document: impl Future<Output = Value> + Send + 's) -> Self {
-        Self { name, asks_all: false, document: Box::pin(document) }
+        Self {
+            name,
+            asks_all: false,
+            document: Box::pin(document),
+        }
     }
 
-    pub fn of_all_machines(name: &'static str, document: impl Future<Output = Value> + Send + 's) -> Self {
-        Self { asks_all: true, ..Self::new(name, document) }
+    pub fn of_all_machines(
+        name: &'static str,
+        document: impl Future<Output = Value> + Send + 's,
+    ) -> Self {
+        Self {
+            asks_all: true,
+            ..Self::new(name, document)
+        }
     }
 }

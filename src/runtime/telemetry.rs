@@ -45,23 +45,35 @@ struct OperationCounters {
 impl Default for OperationCounters {
     fn default() -> Self {
         let zero = |_| AtomicU64::new(0);
-        Self { classes: std::array::from_fn(zero), latency: std::array::from_fn(zero), latency_us: AtomicU64::new(0) }
+        Self {
+            classes: std::array::from_fn(zero),
+            latency: std::array::from_fn(zero),
+            latency_us: AtomicU64::new(0),
+        }
     }
 }
 
 /// The histogram bucket of a latency. Each power of two has four buckets.
 fn bucket_of(us: u64) -> usize {
-    let Some(power) = us.checked_ilog2().filter(|power| *power >= 2) else { return usize::try_from(us).unwrap_or(0) };
+    let Some(power) = us.checked_ilog2().filter(|power| *power >= 2) else {
+        return usize::try_from(us).unwrap_or(0);
+    };
     let step = (us >> (power - 2)) & 3;
     let bucket = u64::from(power - 1) * 4 + step;
-    usize::try_from(bucket).map_or(LATENCY_BUCKETS - 1, |bucket| bucket.min(LATENCY_BUCKETS - 1))
+    usize::try_from(bucket).map_or(LATENCY_BUCKETS - 1, |bucket| {
+        bucket.min(LATENCY_BUCKETS - 1)
+    })
 }
 
 /// The least latency of a bucket in microseconds: the inverse of `bucket_of`.
 pub fn bucket_floor_us(bucket: usize) -> u64 {
     let power = bucket / BUCKETS_PER_POWER;
     let step = (bucket % BUCKETS_PER_POWER) as u64;
-    if power == 0 { step } else { (4 + step) << (power - 1) }
+    if power == 0 {
+        step
+    } else {
+        (4 + step) << (power - 1)
+    }
 }
 
 /// The counts of one operation since the start.
@@ -92,9 +104,13 @@ impl Telemetry {
     /// Records the status and latency of one response.
     pub fn record_response(&self, operation: Operation, status: u16, took: Duration) {
         let index = OPERATIONS.iter().position(|(known, _)| *known == operation);
-        let Some(counters) = index.and_then(|index| self.operations.get(index)) else { return };
+        let Some(counters) = index.and_then(|index| self.operations.get(index)) else {
+            return;
+        };
 
-        let class = usize::from(status / 100).saturating_sub(1).min(STATUS_CLASS_COUNT - 1);
+        let class = usize::from(status / 100)
+            .saturating_sub(1)
+            .min(STATUS_CLASS_COUNT - 1);
         if let Some(counter) = counters.classes.get(class) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
@@ -113,22 +129,38 @@ impl Telemetry {
 
     /// The number of requests served so far.
     pub fn requests_total(&self) -> u64 {
-        let classes = self.operations.iter().flat_map(|counters| &counters.classes);
+        let classes = self
+            .operations
+            .iter()
+            .flat_map(|counters| &counters.classes);
         classes.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
     /// The number of data requests served so far, which excludes the console and the management API.
     pub fn data_requests_total(&self) -> u64 {
-        let values = OPERATIONS.iter().zip(&self.operations).filter(|((known, _), _)| *known != Operation::Other);
-        let counters = values.flat_map(|(_, counters)| &counters.classes).chain([&self.other_data_requests]);
-        counters.map(|counter| counter.load(Ordering::Relaxed)).sum()
+        let values = OPERATIONS
+            .iter()
+            .zip(&self.operations)
+            .filter(|((known, _), _)| *known != Operation::Other);
+        let counters = values
+            .flat_map(|(_, counters)| &counters.classes)
+            .chain([&self.other_data_requests]);
+        counters
+            .map(|counter| counter.load(Ordering::Relaxed))
+            .sum()
     }
 
     /// The counts so far, in the order of [`OPERATIONS`].
     pub fn counts(&self) -> [Counts; OPERATION_COUNT] {
         self.operations.each_ref().map(|counters| Counts {
-            classes: counters.classes.each_ref().map(|counter| counter.load(Ordering::Relaxed)),
-            latency: counters.latency.each_ref().map(|counter| counter.load(Ordering::Relaxed)),
+            classes: counters
+                .classes
+                .each_ref()
+                .map(|counter| counter.load(Ordering::Relaxed)),
+            latency: counters
+                .latency
+                .each_ref()
+                .map(|counter| counter.load(Ordering::Relaxed)),
         })
     }
 
@@ -141,16 +173,25 @@ impl Telemetry {
     }
 
     fn write(&self, text: &mut String, gauges: &[Gauge]) -> std::fmt::Result {
-        writeln!(text, "# HELP ringfort_requests_total Requests answered, by operation and response class.")?;
+        writeln!(
+            text,
+            "# HELP ringfort_requests_total Requests answered, by operation and response class."
+        )?;
         writeln!(text, "# TYPE ringfort_requests_total counter")?;
         for ((_, name), counters) in OPERATIONS.iter().zip(&self.operations) {
             for (class, counter) in (1..).zip(&counters.classes) {
                 let count = counter.load(Ordering::Relaxed);
-                writeln!(text, "ringfort_requests_total{{operation=\"{name}\",class=\"{class}xx\"}} {count}")?;
+                writeln!(
+                    text,
+                    "ringfort_requests_total{{operation=\"{name}\",class=\"{class}xx\"}} {count}"
+                )?;
             }
         }
 
-        writeln!(text, "# HELP ringfort_request_seconds Time from the request headers to the response headers.")?;
+        writeln!(
+            text,
+            "# HELP ringfort_request_seconds Time from the request headers to the response headers."
+        )?;
         writeln!(text, "# TYPE ringfort_request_seconds histogram")?;
         for ((_, name), counters) in OPERATIONS.iter().zip(&self.operations) {
             let mut sum = 0;
@@ -159,20 +200,39 @@ impl Telemetry {
                 // Export only the powers of two. Four times as many series would not help an alert.
                 while bucket_floor_us(bucket) >= 1 << power {
                     let le = format_seconds(1 << power);
-                    writeln!(text, "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"{le}\"}} {sum}")?;
+                    writeln!(
+                        text,
+                        "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"{le}\"}} {sum}"
+                    )?;
                     power += 1;
                 }
                 sum += counter.load(Ordering::Relaxed);
             }
-            writeln!(text, "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"+Inf\"}} {sum}")?;
+            writeln!(
+                text,
+                "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"+Inf\"}} {sum}"
+            )?;
             let total = format_seconds(counters.latency_us.load(Ordering::Relaxed));
-            writeln!(text, "ringfort_request_seconds_sum{{operation=\"{name}\"}} {total}")?;
-            writeln!(text, "ringfort_request_seconds_count{{operation=\"{name}\"}} {sum}")?;
+            writeln!(
+                text,
+                "ringfort_request_seconds_sum{{operation=\"{name}\"}} {total}"
+            )?;
+            writeln!(
+                text,
+                "ringfort_request_seconds_count{{operation=\"{name}\"}} {sum}"
+            )?;
         }
 
         for Gauge { name, help, value } in gauges {
-            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-            writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}")?;
+            let kind = if name.ends_with("_total") {
+                "counter"
+            } else {
+                "gauge"
+            };
+            writeln!(
+                text,
+                "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}"
+            )?;
         }
         Ok(())
     }
@@ -194,7 +254,10 @@ mod tests {
         for us in (0..70_000).chain([1 << 22, (1 << 23) - 1, 1 << 23, u64::MAX]) {
             let bucket = bucket_of(us);
             assert!(bucket_floor_us(bucket) <= us, "{us}");
-            assert!(bucket == LATENCY_BUCKETS - 1 || us < bucket_floor_us(bucket + 1), "{us}");
+            assert!(
+                bucket == LATENCY_BUCKETS - 1 || us < bucket_floor_us(bucket + 1),
+                "{us}"
+            );
         }
         assert_eq!(bucket_of(1 << 23), LATENCY_BUCKETS - 1);
         assert_eq!(bucket_floor_us(LATENCY_BUCKETS - 1), 1 << 23);
@@ -216,7 +279,10 @@ mod tests {
             "ringfort_request_seconds_bucket{operation=\"put\",le=\"+Inf\"} 2",
             "ringfort_request_seconds_count{operation=\"get\"} 0",
         ] {
-            assert!(text.lines().any(|have| have == line), "{line} not in\n{text}");
+            assert!(
+                text.lines().any(|have| have == line),
+                "{line} not in\n{text}"
+            );
         }
     }
 }

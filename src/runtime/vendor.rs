@@ -36,7 +36,8 @@ const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
 const REDIRECTS_MAX: usize = 10;
 /// The size limit of the release list, enough for thousands of releases.
 const LIST_BYTES_MAX: usize = 4 << 20;
-const LIST_FORM: &str = r#"{"schema": 1, "releases": [{"version": "…", "assets": [{"name": "…", "url": "…"}]}]}"#;
+const LIST_FORM: &str =
+    r#"{"schema": 1, "releases": [{"version": "…", "assets": [{"name": "…", "url": "…"}]}]}"#;
 
 /// Which releases in the vendor's list are candidates for an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,8 +70,12 @@ impl Vendor {
     /// Redacts secrets in a failure's text, and adds a likely cause.
     pub(crate) fn explain_failure(&self, failure: &str) -> String {
         let failure = redact::addresses(failure);
-        let Some(key) = self.ignored else { return failure };
-        format!("{failure}; this machine's own address has a secret, so set `{key}` in its file too")
+        let Some(key) = self.ignored else {
+            return failure;
+        };
+        format!(
+            "{failure}; this machine's own address has a secret, so set `{key}` in its file too"
+        )
     }
 
     /// Downloads the newest release above `current`. `None` if there is none. A failed download leaves its beginning in the
@@ -82,8 +87,13 @@ impl Vendor {
         data: Option<&Path>,
     ) -> Result<Option<File>, String> {
         // Redact the whole message, because errors from libraries quote URLs too.
-        let failed = |url: &str, why: &str| self.explain_failure(&format!("{url} failed: {why}; nothing was changed"));
-        let Some((version, url)) = self.newest(current, channel).map_err(|why| failed(&self.url, &why))? else {
+        let failed = |url: &str, why: &str| {
+            self.explain_failure(&format!("{url} failed: {why}; nothing was changed"))
+        };
+        let Some((version, url)) = self
+            .newest(current, channel)
+            .map_err(|why| failed(&self.url, &why))?
+        else {
             return Ok(None);
         };
 
@@ -94,31 +104,46 @@ impl Vendor {
             None => Partial::in_memory()?,
         };
         let (redirects, bytes_max) = (Redirects::Follow, RELEASE_FILE_BYTES_MAX);
-        let download = Download { server: self, url: &url, redirects, bytes_max, silence_max: SILENCE_MAX };
+        let download = Download {
+            server: self,
+            url: &url,
+            redirects,
+            bytes_max,
+            silence_max: SILENCE_MAX,
+        };
 
         match download.run(&mut partial.file) {
             Ok(()) => {}
-            Err(DownloadError::Refused(head)) => return Err(failed(&url, &format!("it answers {}", head.status))),
-            Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => return Err(failed(&url, &why)),
+            Err(DownloadError::Refused(head)) => {
+                return Err(failed(&url, &format!("it answers {}", head.status)));
+            }
+            Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => {
+                return Err(failed(&url, &why));
+            }
         }
         let file = partial.finish()?;
 
         if !self.lists(&version)? {
-            return Err(format!("the vendor has withdrawn release {version} during its download; nothing was changed"));
+            return Err(format!(
+                "the vendor has withdrawn release {version} during its download; nothing was changed"
+            ));
         }
         Ok(Some(file))
     }
 
     /// Whether the list has this release. Blocks.
     pub fn lists(&self, version: &str) -> Result<bool, String> {
-        let releases = self.releases().map_err(|why| self.explain_failure(&format!("the list of releases: {why}")))?;
+        let releases = self
+            .releases()
+            .map_err(|why| self.explain_failure(&format!("the list of releases: {why}")))?;
         Ok(releases.iter().any(|listed| listed.version() == version))
     }
 
     /// The version of the newest stable release that is newer than `current`. Blocks.
     pub fn newest_version(&self, current: &str) -> Result<Option<String>, String> {
         let newest = self.newest(current, Channel::Stable);
-        let newest = newest.map_err(|why| self.explain_failure(&format!("the list of releases: {why}")))?;
+        let newest =
+            newest.map_err(|why| self.explain_failure(&format!("the list of releases: {why}")))?;
         Ok(newest.map(|(version, _url)| version))
     }
 
@@ -137,7 +162,9 @@ impl Vendor {
 
         let head = response.head.clone();
         if head.status.is_success() {
-            copy_body(response, bytes_max, writer, &|| within(RESPONSE_TIMEOUT, Some(deadline)))?;
+            copy_body(response, bytes_max, writer, &|| {
+                within(RESPONSE_TIMEOUT, Some(deadline))
+            })?;
         }
         Ok(head)
     }
@@ -145,12 +172,18 @@ impl Vendor {
     /// Tests the connection by reading the list. Blocks.
     pub fn probe_release_list(&self) -> Result<String, String> {
         let releases = self.releases().map_err(|why| self.explain_failure(&why))?;
-        let Some(newest) = releases.iter().max_by(|one, other| release::compare(one.version(), other.version())) else {
+        let Some(newest) = releases
+            .iter()
+            .max_by(|one, other| release::compare(one.version(), other.version()))
+        else {
             return Ok("the vendor's list has no release".to_owned());
         };
 
         file_url(newest)?;
-        Ok(format!("the vendor's newest release is {}", newest.version()))
+        Ok(format!(
+            "the vendor's newest release is {}",
+            newest.version()
+        ))
     }
 
     /// Tests the connection without an upload, because a presigned URL may accept only one file. Any response counts as
@@ -175,12 +208,17 @@ impl Vendor {
 
         // File names are relative to the list's URL after redirects. The query is cut off because it may contain
         // slashes.
-        let releases =
-            parse_manifest(plain.as_deref().unwrap_or(&list), final_url.split('?').next().unwrap_or_default());
+        let releases = parse_manifest(
+            plain.as_deref().unwrap_or(&list),
+            final_url.split('?').next().unwrap_or_default(),
+        );
         // Drop the parser's error. It quotes the response, which would let an admin read from any server on the site's
         // network.
         releases.map_err(|_parse_error| {
-            format!("its answer of {} bytes is no list of releases, such as {LIST_FORM}", list.len())
+            format!(
+                "its answer of {} bytes is no list of releases, such as {LIST_FORM}",
+                list.len()
+            )
         })
     }
 
@@ -188,10 +226,15 @@ impl Vendor {
     fn newest(&self, current: &str, channel: Channel) -> Result<Option<(String, String)>, String> {
         let releases = self.releases()?;
         let is_candidate = |name: &str| {
-            release::is_newer(name, current) && (channel == Channel::PreReleases || !release::is_pre_release(name))
+            release::is_newer(name, current)
+                && (channel == Channel::PreReleases || !release::is_pre_release(name))
         };
-        let releases = releases.iter().filter(|listed| is_candidate(listed.version()));
-        let Some(newest) = releases.max_by(|one, other| release::compare(one.version(), other.version())) else {
+        let releases = releases
+            .iter()
+            .filter(|listed| is_candidate(listed.version()));
+        let Some(newest) =
+            releases.max_by(|one, other| release::compare(one.version(), other.version()))
+        else {
             return Ok(None);
         };
 
@@ -201,15 +244,28 @@ impl Vendor {
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name` appended. Blocks.
     pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
         // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a directory.
-        let (path, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
+        let (path, query) = self
+            .url
+            .split_at(self.url.find('?').unwrap_or(self.url.len()));
         let is_exact = !query.is_empty() && !path.ends_with('/');
-        let target = if is_exact { self.url.clone() } else { format!("{}/{name}{query}", path.trim_end_matches('/')) };
+        let target = if is_exact {
+            self.url.clone()
+        } else {
+            format!("{}/{name}{query}", path.trim_end_matches('/'))
+        };
         let url = redact::addresses(&target);
 
         // No redirects: the file must not go to another host.
         let response = self.request(Method::PUT, &target, Bytes::copy_from_slice(bytes));
-        let status = response.map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?.head.status;
-        if status.is_success() { Ok(()) } else { Err(format!("{url} answers {status}: it was not taken")) }
+        let status = response
+            .map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?
+            .head
+            .status;
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(format!("{url} answers {status}: it was not taken"))
+        }
     }
 
     /// Follows redirects, writes the body to `writer`, and returns the last URL.
@@ -220,7 +276,10 @@ impl Vendor {
         }
 
         let deadline = Some(time::mono() + TRANSFER_TIMEOUT);
-        copy_body(response, bytes_max, writer, &|| within(RESPONSE_TIMEOUT, deadline)).map(|()| url)
+        copy_body(response, bytes_max, writer, &|| {
+            within(RESPONSE_TIMEOUT, deadline)
+        })
+        .map(|()| url)
     }
 
     /// Asks for the bytes from `offset` on. Returns the head of the last response, and its URL.
@@ -235,13 +294,18 @@ impl Vendor {
         let mut url = url.to_owned();
 
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.request_until(Method::GET, &url, range.clone(), Bytes::new(), deadline)?;
+            let response =
+                self.request_until(Method::GET, &url, range.clone(), Bytes::new(), deadline)?;
             match absolute_location(&response).or_else(|| call::location(&url, &response)) {
-                Some(next) if redirects == Redirects::Follow && call::is_redirect(&response) => url = next,
+                Some(next) if redirects == Redirects::Follow && call::is_redirect(&response) => {
+                    url = next
+                }
                 Some(_) | None => return Ok((response, url)),
             }
         }
-        Err(format!("the server redirects more than {REDIRECTS_MAX} times"))
+        Err(format!(
+            "the server redirects more than {REDIRECTS_MAX} times"
+        ))
     }
 
     /// Blocks until the head of the response has arrived.
@@ -269,38 +333,76 @@ impl Vendor {
         }
 
         let stream = self.connect(&endpoint, deadline)?;
-        let upload_time = Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN).min(TRANSFER_TIMEOUT);
-        block_on(within(RESPONSE_TIMEOUT + upload_time, deadline), endpoint.request(stream, method, &headers, body))
+        let upload_time =
+            Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN).min(TRANSFER_TIMEOUT);
+        block_on(
+            within(RESPONSE_TIMEOUT + upload_time, deadline),
+            endpoint.request(stream, method, &headers, body),
+        )
     }
 
-    fn connect(&self, endpoint: &Endpoint, deadline: Option<Instant>) -> Result<Box<dyn Stream>, String> {
-        let proxy_endpoint =
-            self.proxy.as_deref().map(split_login).transpose().map_err(|error| format!("the proxy: {error}"))?;
+    fn connect(
+        &self,
+        endpoint: &Endpoint,
+        deadline: Option<Instant>,
+    ) -> Result<Box<dyn Stream>, String> {
+        let proxy_endpoint = self
+            .proxy
+            .as_deref()
+            .map(split_login)
+            .transpose()
+            .map_err(|error| format!("the proxy: {error}"))?;
         let mut authorities = Vec::new();
-        if endpoint.is_tls || proxy_endpoint.as_ref().is_some_and(|(proxy, _)| proxy.is_tls) {
+        if endpoint.is_tls
+            || proxy_endpoint
+                .as_ref()
+                .is_some_and(|(proxy, _)| proxy.is_tls)
+        {
             authorities = roots::load(self.authorities.as_deref())
                 .map_err(|error| format!("{error}; name a file of them in `update_ca`"))?;
         }
         let authorities = roots::store(authorities);
 
         let Some((proxy_endpoint, login)) = proxy_endpoint else {
-            return block_on(within(RESPONSE_TIMEOUT, deadline), endpoint.connect(authorities));
+            return block_on(
+                within(RESPONSE_TIMEOUT, deadline),
+                endpoint.connect(authorities),
+            );
         };
         let address = proxy_endpoint.address();
-        let (host, port) = proxy::host_and_port(&address).ok_or("the proxy has no valid address")?;
-        let proxy = Proxy { host: host.to_owned(), port, authorization: login.map(redact::Redacted::new) };
+        let (host, port) =
+            proxy::host_and_port(&address).ok_or("the proxy has no valid address")?;
+        let proxy = Proxy {
+            host: host.to_owned(),
+            port,
+            authorization: login.map(redact::Redacted::new),
+        };
 
-        let stream = block_on(within(RESPONSE_TIMEOUT, deadline), proxy_endpoint.connect(authorities.clone()))
-            .map_err(|error| format!("the proxy {error}"))?;
-        block_on(within(RESPONSE_TIMEOUT, deadline), endpoint.connect_via_proxy(stream, &proxy, authorities))
+        let stream = block_on(
+            within(RESPONSE_TIMEOUT, deadline),
+            proxy_endpoint.connect(authorities.clone()),
+        )
+        .map_err(|error| format!("the proxy {error}"))?;
+        block_on(
+            within(RESPONSE_TIMEOUT, deadline),
+            endpoint.connect_via_proxy(stream, &proxy, authorities),
+        )
     }
 }
 
 /// Rewrites `v1.0.0` as `1.0.0`, because the parser skips such an entry. `None` if this is no list.
 fn without_version_prefixes(list: &str) -> Option<String> {
     let mut list: Value = serde_json::from_str(list).ok()?;
-    for version in list.get_mut("releases")?.as_array_mut()?.iter_mut().filter_map(|it| it.get_mut("version")) {
-        if let Some(plain) = version.as_str().and_then(|text| text.strip_prefix(['v', 'V'])) {
+    for version in list
+        .get_mut("releases")?
+        .as_array_mut()?
+        .iter_mut()
+        .filter_map(|it| it.get_mut("version"))
+    {
+        if let Some(plain) = version
+            .as_str()
+            .and_then(|text| text.strip_prefix(['v', 'V']))
+        {
             *version = plain.into();
         }
     }
@@ -309,8 +411,12 @@ fn without_version_prefixes(list: &str) -> Option<String> {
 
 /// The URL of a release's file for this kind of processor.
 fn file_url(release: &Release) -> Result<String, String> {
-    let asset = release.assets().iter().find(|asset| asset.name().contains(TARGET));
-    let asset = asset.ok_or_else(|| format!("release {} has no file for {TARGET}", release.version()))?;
+    let asset = release
+        .assets()
+        .iter()
+        .find(|asset| asset.name().contains(TARGET));
+    let asset =
+        asset.ok_or_else(|| format!("release {} has no file for {TARGET}", release.version()))?;
     Ok(asset.download_url().to_owned())
 }
 
@@ -318,25 +424,37 @@ fn file_url(release: &Release) -> Result<String, String> {
 fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-    let (login, host) = authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
+    let (login, host) = authority
+        .rsplit_once('@')
+        .map_or((None, authority), |(login, host)| (Some(login), host));
 
     let basic = login.map(|login| {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         proxy::basic_authorization(&format!("{user}:{password}"))
     });
-    Ok((Endpoint::from_admin_url(&format!("{scheme}://{host}{path}"))?, basic))
+    Ok((
+        Endpoint::from_admin_url(&format!("{scheme}://{host}{path}"))?,
+        basic,
+    ))
 }
 
 /// A `Location` that is a complete URL, as written. Normalizing it could invalidate a signature over its query.
 fn absolute_location(response: &Response) -> Option<String> {
-    let location = response.head.headers.get(http::header::LOCATION)?.to_str().ok()?;
+    let location = response
+        .head
+        .headers
+        .get(http::header::LOCATION)?
+        .to_str()
+        .ok()?;
     let is_absolute = location.starts_with("https://") || location.starts_with("http://");
     (is_absolute && !location.contains([' ', '#'])).then(|| location.to_owned())
 }
 
 /// `timeout`, shortened so that it ends by the deadline.
 fn within(timeout: Duration, deadline: Option<Instant>) -> Duration {
-    deadline.map_or(timeout, |deadline| timeout.min(deadline.saturating_duration_since(time::mono())))
+    deadline.map_or(timeout, |deadline| {
+        timeout.min(deadline.saturating_duration_since(time::mono()))
+    })
 }
 
 fn copy_body(
@@ -349,16 +467,26 @@ fn copy_body(
     while let Some(chunk) = block_on(chunk_timeout(), response.next_chunk())? {
         bytes += chunk.len() as u64;
         if bytes > bytes_max {
-            return Err(format!("the response is larger than {} MiB", bytes_max >> 20));
+            return Err(format!(
+                "the response is larger than {} MiB",
+                bytes_max >> 20
+            ));
         }
-        writer.write_all(&chunk).map_err(|error| error.to_string())?;
+        writer
+            .write_all(&chunk)
+            .map_err(|error| error.to_string())?;
     }
     Ok(())
 }
 
-fn block_on<T>(limit: Duration, future: impl Future<Output = Result<T, impl ToString>>) -> Result<T, String> {
+fn block_on<T>(
+    limit: Duration,
+    future: impl Future<Output = Result<T, impl ToString>>,
+) -> Result<T, String> {
     let result = Handle::current().block_on(async { timeout(limit, Box::pin(future)).await });
-    result.map_err(|_elapsed| "the request timed out")?.map_err(|error| error.to_string())
+    result
+        .map_err(|_elapsed| "the request timed out")?
+        .map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -371,13 +499,28 @@ mod tests {
     #[test]
     fn a_login_in_a_url_becomes_basic_credentials() {
         for (url, address, login) in [
-            ("https://a:b@vendor.example/list?c@d", "vendor.example:443", Some("Basic YTpi")),
-            ("http://a@[fd00::1]:3128", "[fd00::1]:3128", Some("Basic YTo=")),
-            ("http://u:p%40w@proxy.example", "proxy.example:80", Some("Basic dTpwQHc=")),
+            (
+                "https://a:b@vendor.example/list?c@d",
+                "vendor.example:443",
+                Some("Basic YTpi"),
+            ),
+            (
+                "http://a@[fd00::1]:3128",
+                "[fd00::1]:3128",
+                Some("Basic YTo="),
+            ),
+            (
+                "http://u:p%40w@proxy.example",
+                "proxy.example:80",
+                Some("Basic dTpwQHc="),
+            ),
             ("http://proxy.example/a@b", "proxy.example:80", None),
         ] {
             let (endpoint, basic) = super::split_login(url).unwrap();
-            assert_eq!((endpoint.address().as_str(), basic.as_deref()), (address, login));
+            assert_eq!(
+                (endpoint.address().as_str(), basic.as_deref()),
+                (address, login)
+            );
         }
     }
 
@@ -385,7 +528,10 @@ mod tests {
     async fn a_redirect_keeps_its_query_as_written() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
-        let responses = [format!("302 Found\r\nlocation: {url}?f=UTF-8''a"), "200 OK".to_owned()];
+        let responses = [
+            format!("302 Found\r\nlocation: {url}?f=UTF-8''a"),
+            "200 OK".to_owned(),
+        ];
         let server = tokio::task::spawn_blocking(move || {
             responses.map(|response| {
                 let (mut stream, _) = listener.accept().unwrap();
@@ -396,11 +542,24 @@ mod tests {
             })
         });
 
-        let vendor = Vendor { url, proxy: None, authorities: None, ignored: None };
-        tokio::task::spawn_blocking(move || vendor.get(&vendor.url, 1, &mut Vec::new())).await.unwrap().unwrap();
+        let vendor = Vendor {
+            url,
+            proxy: None,
+            authorities: None,
+            ignored: None,
+        };
+        tokio::task::spawn_blocking(move || vendor.get(&vendor.url, 1, &mut Vec::new()))
+            .await
+            .unwrap()
+            .unwrap();
 
         let [_, redirected] = server.await.unwrap();
         assert_eq!(redirected[0], "GET /?f=UTF-8''a HTTP/1.1");
-        assert!(redirected.iter().any(|line| line.eq_ignore_ascii_case("accept: */*")), "{redirected:?}");
+        assert!(
+            redirected
+                .iter()
+                .any(|line| line.eq_ignore_ascii_case("accept: */*")),
+            "{redirected:?}"
+        );
     }
 }

@@ -38,7 +38,10 @@ pub fn running() -> usize {
 }
 
 /// Runs a task that ends by itself. A panic in it is reported by the panic hook of `app`, and counted.
-pub fn spawn<T: Send + 'static>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+pub fn spawn<T: Send + 'static>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
     start(name, tasks::once(name, task))
 }
 
@@ -47,7 +50,10 @@ pub async fn complete<T: Send + 'static>(
     doing: &'static str,
     task: impl Future<Output = Result<T, NodeError>> + Send + 'static,
 ) -> Result<T, NodeError> {
-    spawn(doing, task).await.map_err(|panic| NodeError::Io { doing, source: panic.into() })?
+    spawn(doing, task).await.map_err(|panic| NodeError::Io {
+        doing,
+        source: panic.into(),
+    })?
 }
 
 /// Like [`spawn`], for a task that clients wait for and whose polls are short. See [`tasks::request_queue`].
@@ -57,7 +63,10 @@ pub fn spawn_for_request(name: &'static str, task: impl Future<Output = ()> + Se
 
 fn start<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<T> {
     tracing::trace!(task = name, "task started");
-    #[expect(clippy::disallowed_methods, reason = "the one place of this layer and above that spawns")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the one place of this layer and above that spawns"
+    )]
     tokio::spawn(NAME.scope(name, task))
 }
 
@@ -71,7 +80,11 @@ pub fn feed<P: Send + 'static>(
     spawn(name, async move {
         if let Err(panic) = Caught::new(task).await {
             // A receiver that has gone needs no error.
-            let _gone = to.send(Err(io::Error::other("this node failed in the middle of it"))).await;
+            let _gone = to
+                .send(Err(io::Error::other(
+                    "this node failed in the middle of it",
+                )))
+                .await;
             resume_unwind(panic);
         }
     })
@@ -104,14 +117,21 @@ where
 }
 
 /// Runs a task that the node needs and cannot restart. A panic in it ends the process.
-pub fn vital<T: Send + 'static>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+pub fn vital<T: Send + 'static>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
     let gone = |name, why: &str| end(name, why, "failed, and the node cannot be without it");
     start(name, tasks::vital(name, task, gone))
 }
 
 /// Ends the process, so that the supervisor restarts it.
 fn end(name: &'static str, why: &str, what: &'static str) -> ! {
-    tracing::error!(task = name, why, "task {name} {what}; the process ends and starts anew");
+    tracing::error!(
+        task = name,
+        why,
+        "task {name} {what}; the process ends and starts anew"
+    );
     exit::die(Exit::Internal)
 }
 
@@ -136,7 +156,10 @@ async fn blocked(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(
         NAME.sync_scope(name, work);
         turn.over();
     });
-    done.await.map_err(|source| NodeError::Io { doing: name, source })
+    done.await.map_err(|source| NodeError::Io {
+        doing: name,
+        source,
+    })
 }
 
 #[cfg(test)]

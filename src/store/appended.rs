@@ -13,7 +13,10 @@ const CONTEXT: &[u8] = b"appended until";
 
 /// Returns 0 if the file is unreadable, so the node uses its clock.
 pub fn read(dir: &Path) -> u64 {
-    fs::read(dir.join(NAME)).ok().and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok()).unwrap_or_default()
+    fs::read(dir.join(NAME))
+        .ok()
+        .and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok())
+        .unwrap_or_default()
 }
 
 /// Replaces the file atomically and durably. Blocks.
@@ -30,7 +33,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 300).unwrap();
         assert_eq!(
-            (codec::hex(&fs::read(dir.path().join(NAME)).unwrap()).as_str(), read(dir.path())),
+            (
+                codec::hex(&fs::read(dir.path().join(NAME)).unwrap()).as_str(),
+                read(dir.path())
+            ),
             ("01ac02450eaa40", 300)
         );
     }

@@ -3,8 +3,9 @@
 
 use std::sync::LazyLock;
 
-static ARE_SMALL: LazyLock<bool> =
-    LazyLock::new(|| cfg!(debug_assertions) && std::env::var_os("RINGFORT_TEST_SMALL_CACHES").is_some());
+static ARE_SMALL: LazyLock<bool> = LazyLock::new(|| {
+    cfg!(debug_assertions) && std::env::var_os("RINGFORT_TEST_SMALL_CACHES").is_some()
+});
 
 /// The limit of a cache or memtable, in bytes or entries.
 pub fn scaled(usual: u64) -> u64 {

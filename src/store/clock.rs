@@ -36,8 +36,16 @@ mod tests {
     fn what_is_written_is_read_also_by_later_releases() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        let mut clock = Clock::begin(Reading { boot: 1, steady_ms: 200_002, wall_ms: 3 });
-        clock.look(Reading { boot: 1, steady_ms: 200_302, wall_ms: 1_000_000 });
+        let mut clock = Clock::begin(Reading {
+            boot: 1,
+            steady_ms: 200_002,
+            wall_ms: 3,
+        });
+        clock.look(Reading {
+            boot: 1,
+            steady_ms: 200_302,
+            wall_ms: 1_000_000,
+        });
         write(dir.path(), &clock).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some(clock));
         let path = dir.path().join(NAME);

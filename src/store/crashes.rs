@@ -40,7 +40,9 @@ pub struct Listing {
 
 impl Crashes {
     pub fn of(data: &Path) -> Self {
-        Self { dir: data.join("crashes") }
+        Self {
+            dir: data.join("crashes"),
+        }
     }
 
     fn path(&self, id: &CrashId, extension: &str) -> PathBuf {
@@ -52,8 +54,15 @@ impl Crashes {
     pub fn keep(&self, report: &Report) -> io::Result<()> {
         let path = self.path(&report.id, REPORT);
         if path.exists() {
-            let is_newer = report.repeats > 0 && self.read(&report.id)?.is_none_or(|it| it.repeats < report.repeats);
-            return if is_newer { data_dir::write_whole(&path, &report.encode()) } else { Ok(()) };
+            let is_newer = report.repeats > 0
+                && self
+                    .read(&report.id)?
+                    .is_none_or(|it| it.repeats < report.repeats);
+            return if is_newer {
+                data_dir::write_whole(&path, &report.encode())
+            } else {
+                Ok(())
+            };
         }
 
         data_dir::make(&self.dir)?;
@@ -67,9 +76,23 @@ impl Crashes {
 
     /// The app gets half of a node's places, so that it cannot push the node's own reports out.
     fn limit_reports_of_app(&self, node: NodeId) -> io::Result<()> {
-        let is_of_app =
-            |id: &CrashId| id.node() == node && matches!(self.read(id), Ok(Some(Report { kind: Kind::App, .. })));
-        for old in self.names(REPORT)?.into_iter().rev().filter(is_of_app).skip(CRASHES_PER_NODE_MAX / 2 - 1) {
+        let is_of_app = |id: &CrashId| {
+            id.node() == node
+                && matches!(
+                    self.read(id),
+                    Ok(Some(Report {
+                        kind: Kind::App,
+                        ..
+                    }))
+                )
+        };
+        for old in self
+            .names(REPORT)?
+            .into_iter()
+            .rev()
+            .filter(is_of_app)
+            .skip(CRASHES_PER_NODE_MAX / 2 - 1)
+        {
             fs::remove_file(self.path(&old, REPORT))?;
             self.delivered(&old);
         }
@@ -82,13 +105,19 @@ impl Crashes {
         if !nodes.contains(&node) && nodes.len() >= CRASH_NODES_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
-        let size = |id: &CrashId| fs::metadata(self.path(id, REPORT)).map_or(0, |metadata| metadata.len());
-        let mut theirs: Vec<(CrashId, u64)> =
-            all.into_iter().filter(|id| id.node() == node).map(|id| (id.clone(), size(&id))).collect();
+        let size =
+            |id: &CrashId| fs::metadata(self.path(id, REPORT)).map_or(0, |metadata| metadata.len());
+        let mut theirs: Vec<(CrashId, u64)> = all
+            .into_iter()
+            .filter(|id| id.node() == node)
+            .map(|id| (id.clone(), size(&id)))
+            .collect();
         theirs.reverse();
         let mut total = bytes + theirs.iter().map(|(_, size)| size).sum::<u64>();
         while theirs.len() >= CRASHES_PER_NODE_MAX || total > CRASH_BYTES_PER_NODE_MAX {
-            let Some((oldest, size)) = theirs.pop() else { break };
+            let Some((oldest, size)) = theirs.pop() else {
+                break;
+            };
             fs::remove_file(self.path(&oldest, REPORT))?;
             self.delivered(&oldest);
             total -= size;
@@ -97,8 +126,15 @@ impl Crashes {
     }
 
     pub fn bytes_of(&self, node: NodeId) -> u64 {
-        let theirs = self.names(REPORT).unwrap_or_default().into_iter().filter(|id| id.node() == node);
-        theirs.filter_map(|id| fs::metadata(self.path(&id, REPORT)).ok()).map(|metadata| metadata.len()).sum()
+        let theirs = self
+            .names(REPORT)
+            .unwrap_or_default()
+            .into_iter()
+            .filter(|id| id.node() == node);
+        theirs
+            .filter_map(|id| fs::metadata(self.path(&id, REPORT)).ok())
+            .map(|metadata| metadata.len())
+            .sum()
     }
 
     /// Marks a report as still to be sent to peers.
@@ -124,8 +160,10 @@ impl Crashes {
             Err(error) => return Err(error),
         };
         let mut bytes = Vec::new();
-        file.take(CRASH_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-        let report = Report::parse(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        file.take(CRASH_BYTES_MAX as u64 + 1)
+            .read_to_end(&mut bytes)?;
+        let report = Report::parse(&bytes)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         Ok(Some(report))
     }
 
@@ -135,12 +173,21 @@ impl Crashes {
 
     /// The readable reports that were made since then. It opens no older file.
     pub fn made_since(&self, since_ms: u64) -> io::Result<Vec<Short>> {
-        let recent = self.names(REPORT)?.into_iter().filter(|id| id.made_ms() >= since_ms);
-        Ok(recent.filter_map(|id| Some(self.read(&id).ok()??.short())).collect())
+        let recent = self
+            .names(REPORT)?
+            .into_iter()
+            .filter(|id| id.made_ms() >= since_ms);
+        Ok(recent
+            .filter_map(|id| Some(self.read(&id).ok()??.short()))
+            .collect())
     }
 
     /// The reports that `takes` accepts, searched from the newest until the deadline.
-    pub fn find(&self, takes: &dyn Fn(&Report) -> bool, deadline: Option<Instant>) -> io::Result<Listing> {
+    pub fn find(
+        &self,
+        takes: &dyn Fn(&Report) -> bool,
+        deadline: Option<Instant>,
+    ) -> io::Result<Listing> {
         let mut listing = Listing::default();
         for id in self.names(REPORT)?.into_iter().rev() {
             if deadline.is_some_and(|deadline| time::mono() >= deadline) {
@@ -168,7 +215,9 @@ impl Crashes {
         let mut names = Vec::new();
         for file in files {
             let name = file?.file_name();
-            let id = name.to_str().and_then(|name| name.strip_suffix(extension)?.strip_suffix('.'));
+            let id = name
+                .to_str()
+                .and_then(|name| name.strip_suffix(extension)?.strip_suffix('.'));
             names.extend(id.and_then(CrashId::parse));
         }
         let now_ms = WallTime::now().as_millis();
@@ -187,7 +236,14 @@ mod tests {
 
     fn report(at_ms: u64, node: u64) -> Report {
         let id = CrashId::new(at_ms, NodeId(node), 7);
-        Report::new(id, "then".to_owned(), at_ms, Kind::Exit, "exit status 1".to_owned()).finish()
+        Report::new(
+            id,
+            "then".to_owned(),
+            at_ms,
+            Kind::Exit,
+            "exit status 1".to_owned(),
+        )
+        .finish()
     }
 
     #[test]
@@ -195,19 +251,38 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let crashes = Crashes::of(dir.path());
         crashes.keep(&report(1, 1)).unwrap();
-        (2..60).for_each(|at_ms| crashes.keep(&Report { kind: Kind::App, ..report(at_ms, 1) }).unwrap());
-        assert!([1, 59].iter().all(|at_ms| crashes.read(&report(*at_ms, 1).id).unwrap().is_some()));
+        (2..60).for_each(|at_ms| {
+            crashes
+                .keep(&Report {
+                    kind: Kind::App,
+                    ..report(at_ms, 1)
+                })
+                .unwrap()
+        });
+        assert!(
+            [1, 59]
+                .iter()
+                .all(|at_ms| crashes.read(&report(*at_ms, 1).id).unwrap().is_some())
+        );
     }
 
     #[test]
     fn a_report_is_kept_once_and_read_as_it_was() {
         let dir = tempfile::tempdir().unwrap();
         let crashes = Crashes::of(dir.path());
-        assert!(crashes.list().unwrap().reports.is_empty(), "before there is a directory");
+        assert!(
+            crashes.list().unwrap().reports.is_empty(),
+            "before there is a directory"
+        );
         let one = report(2, 1);
         let other = report(1, 2);
-        [&one, &other, &one].into_iter().for_each(|report| crashes.keep(report).unwrap());
-        assert_eq!(crashes.list().unwrap().reports, [other.short(), one.short()]);
+        [&one, &other, &one]
+            .into_iter()
+            .for_each(|report| crashes.keep(report).unwrap());
+        assert_eq!(
+            crashes.list().unwrap().reports,
+            [other.short(), one.short()]
+        );
         assert_eq!(crashes.read(&one.id).unwrap(), Some(one));
         assert_eq!(crashes.read(&report(3, 1).id).unwrap(), None);
     }
@@ -219,7 +294,13 @@ mod tests {
         crashes.keep(&report(0, 2)).unwrap();
         let count = CRASHES_PER_NODE_MAX as u64 + 3;
         (1..=count).for_each(|at_ms| crashes.keep(&report(at_ms, 1)).unwrap());
-        let kept: Vec<CrashId> = crashes.list().unwrap().reports.into_iter().map(|short| short.id).collect();
+        let kept: Vec<CrashId> = crashes
+            .list()
+            .unwrap()
+            .reports
+            .into_iter()
+            .map(|short| short.id)
+            .collect();
         assert_eq!(kept.len(), CRASHES_PER_NODE_MAX + 1);
         assert_eq!((&kept[0], &kept[1]), (&report(0, 2).id, &report(4, 1).id));
     }

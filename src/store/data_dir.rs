@@ -11,7 +11,9 @@ use ringfort_base::rng;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    #[error("{path} is in use by another ringfort process; nothing was changed; stop that one first")]
+    #[error(
+        "{path} is in use by another ringfort process; nothing was changed; stop that one first"
+    )]
     InUse { path: PathBuf },
     #[error(
         "{path} belongs to user {owner}, not to user {me} who runs this; nothing was changed; run as its owner, or \
@@ -40,11 +42,17 @@ impl Drop for DataDir {
 /// file of such a copy holds an inode number other than its own.
 pub fn is_torn_copy(dir: &Path) -> bool {
     let path = dir.join("LOCK");
-    let named = fs::read_to_string(&path).ok().and_then(|text| text.parse::<u64>().ok());
-    named.zip(fs::metadata(&path).ok()).is_some_and(|(named, file)| named != file.ino())
+    let named = fs::read_to_string(&path)
+        .ok()
+        .and_then(|text| text.parse::<u64>().ok());
+    named
+        .zip(fs::metadata(&path).ok())
+        .is_some_and(|(named, file)| named != file.ino())
 }
 
-const SUBDIRS: [&str; 8] = ["identity", "journal", "control", "index", "blackbox", "crashes", "bundles", "slots"];
+const SUBDIRS: [&str; 8] = [
+    "identity", "journal", "control", "index", "blackbox", "crashes", "bundles", "slots",
+];
 
 impl DataDir {
     /// Creates missing directories, restricts their permissions and takes the lock.
@@ -70,9 +78,18 @@ impl DataDir {
             }
         }
         // See `is_torn_copy`.
-        unless_disk_is_full(lock.metadata().and_then(|file| write!(&lock, "{}", file.ino()))).map_err(io(path))?;
-        fs::File::open(path).and_then(|dir| dir.sync_all()).map_err(io(path))?;
-        Ok(Self { path: path.to_owned(), lock })
+        unless_disk_is_full(
+            lock.metadata()
+                .and_then(|file| write!(&lock, "{}", file.ino())),
+        )
+        .map_err(io(path))?;
+        fs::File::open(path)
+            .and_then(|dir| dir.sync_all())
+            .map_err(io(path))?;
+        Ok(Self {
+            path: path.to_owned(),
+            lock,
+        })
     }
 
     pub fn path(&self) -> &Path {
@@ -88,7 +105,10 @@ impl DataDir {
 /// Checks that this process may trust an existing data directory, and closes it to others.
 pub fn claim(dir: &Path) -> Result<(), DataDirError> {
     refuse_root(dir)?;
-    let metadata = fs::metadata(dir).map_err(|source| DataDirError::Io { path: dir.to_owned(), source })?;
+    let metadata = fs::metadata(dir).map_err(|source| DataDirError::Io {
+        path: dir.to_owned(),
+        source,
+    })?;
     if is_lent(dir, &metadata) {
         return Ok(());
     }
@@ -107,14 +127,30 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    let slots = fs::read_dir(dir.join("slots")).into_iter().flatten().flatten().map(|entry| entry.path());
+    let slots = fs::read_dir(dir.join("slots"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     let layout = SUBDIRS.iter().chain(&["LOCK"]).map(|name| dir.join(name));
     let releases = slots.flat_map(|slot| [slot.join("ringfort"), slot]);
     // Strip a trailing slash, which would hide a symbolic link.
-    for path in [dir.components().collect::<PathBuf>()].into_iter().chain(layout).chain(releases) {
+    for path in [dir.components().collect::<PathBuf>()]
+        .into_iter()
+        .chain(layout)
+        .chain(releases)
+    {
         let link_and_target = [fs::symlink_metadata(&path), fs::metadata(&path)];
-        if let Some(foreign) = link_and_target.into_iter().flatten().find(|metadata| metadata.uid() != 0) {
-            return Err(DataDirError::NotOurs { path, owner: foreign.uid(), me: 0 });
+        if let Some(foreign) = link_and_target
+            .into_iter()
+            .flatten()
+            .find(|metadata| metadata.uid() != 0)
+        {
+            return Err(DataDirError::NotOurs {
+                path,
+                owner: foreign.uid(),
+                me: 0,
+            });
         }
     }
     Ok(())
@@ -124,21 +160,34 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
 fn is_lent(dir: &Path, metadata: &fs::Metadata) -> bool {
     let asked = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
     let is_open = rustix::fs::access(dir, asked).is_ok();
-    metadata.uid() == 0 && !rustix::process::geteuid().is_root() && metadata.mode() & 0o002 == 0 && is_open
+    metadata.uid() == 0
+        && !rustix::process::geteuid().is_root()
+        && metadata.mode() & 0o002 == 0
+        && is_open
 }
 
 fn close_to_others(dir: &Path, me: u32) -> Result<(), DataDirError> {
-    let io = |source| DataDirError::Io { path: dir.to_owned(), source };
+    let io = |source| DataDirError::Io {
+        path: dir.to_owned(),
+        source,
+    };
     let metadata = fs::metadata(dir).map_err(io)?;
     if metadata.uid() != me {
-        return Err(DataDirError::NotOurs { path: dir.to_owned(), owner: metadata.uid(), me });
+        return Err(DataDirError::NotOurs {
+            path: dir.to_owned(),
+            owner: metadata.uid(),
+            me,
+        });
     }
     fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).map_err(io)
 }
 
 /// Whether a write failed for lack of space or quota.
 pub fn is_disk_full(kind: io::ErrorKind) -> bool {
-    matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        kind,
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
 /// For a write that a start can do without, because a node must start and serve reads on a full disk.
@@ -152,13 +201,24 @@ pub fn unless_disk_is_full(written: io::Result<()>) -> io::Result<()> {
 /// Keeps other processes out of a directory for as long as the file is open.
 pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
     let path = dir.join("LOCK");
-    let failed = |source| DataDirError::Io { path: path.clone(), source };
+    let failed = |source| DataDirError::Io {
+        path: path.clone(),
+        source,
+    };
     // In another user's directory root only finds out whether a node runs.
     let writes = refuse_root(dir).is_ok();
-    let lock = no_link().read(true).write(writes).create(writes).truncate(false).open(&path).map_err(failed)?;
+    let lock = no_link()
+        .read(true)
+        .write(writes)
+        .create(writes)
+        .truncate(false)
+        .open(&path)
+        .map_err(failed)?;
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(lock),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse { path: dir.to_owned() }),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse {
+            path: dir.to_owned(),
+        }),
         Err(errno) => Err(failed(errno.into())),
     }
 }
@@ -174,19 +234,27 @@ fn no_link() -> fs::OpenOptions {
 pub fn troubles(dir: &Path) -> Vec<String> {
     let me = rustix::process::geteuid().as_raw();
     let mut troubles = Vec::new();
-    for path in [dir.to_owned()].into_iter().chain(SUBDIRS.iter().map(|name| dir.join(name))) {
+    for path in [dir.to_owned()]
+        .into_iter()
+        .chain(SUBDIRS.iter().map(|name| dir.join(name)))
+    {
         let shown = path.display();
         match fs::metadata(&path) {
             Err(error) => troubles.push(format!("{shown}: {error}")),
             Ok(metadata) if !metadata.is_dir() => troubles.push(format!("{shown} is no directory")),
             Ok(metadata) if metadata.uid() != me && !(path == dir && is_lent(dir, &metadata)) => {
                 let owner = metadata.uid();
-                troubles.push(format!("{shown} belongs to user {owner}, not to user {me}; run `chown {me} {shown}`"));
+                troubles.push(format!(
+                    "{shown} belongs to user {owner}, not to user {me}; run `chown {me} {shown}`"
+                ));
             }
             Ok(_) => {
                 let asked = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
                 if let Err(error) = rustix::fs::access(&path, asked) {
-                    troubles.push(format!("{shown} cannot be written to: {}", io::Error::from(error)));
+                    troubles.push(format!(
+                        "{shown} cannot be written to: {}",
+                        io::Error::from(error)
+                    ));
                 }
             }
         }
@@ -203,20 +271,31 @@ pub fn unnamed(dir: &Path) -> io::Result<fs::File> {
     }
     // Some file systems lack `O_TMPFILE`.
     let path = dir.join(format!("upload-{:032x}", rng::u128()?));
-    let file = fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+    let file = fs::OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)?;
     fs::remove_file(&path)?;
     Ok(file)
 }
 
 /// Creates a directory and its missing parents with mode 0700.
 pub fn make(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
 }
 
 /// An unused `.lost-N` name beside a file or directory.
 pub fn aside_name(path: &Path) -> PathBuf {
     let name = |n: u32| path.with_extension(format!("lost-{n}"));
-    (1..).map(name).find(|name| !name.exists()).unwrap_or_else(|| name(0))
+    (1..)
+        .map(name)
+        .find(|name| !name.exists())
+        .unwrap_or_else(|| name(0))
 }
 
 /// Renames a file or directory to an unused `.lost-N` name, and returns that name.
@@ -238,7 +317,12 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let begun = PathBuf::from(begun);
     let mut options = fs::OpenOptions::new();
     options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&begun)?;
+    let mut file = options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&begun)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&begun, path)?;

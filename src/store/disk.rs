@@ -93,11 +93,19 @@ impl Disk for FsDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<fs::File> {
-        fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(self.dir.join(name))
+        fs::OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(self.dir.join(name))
     }
 
     fn open(&self, name: &str) -> io::Result<fs::File> {
-        let file = fs::OpenOptions::new().read(true).write(true).open(self.dir.join(name))?;
+        let file = fs::OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(self.dir.join(name))?;
 
         // Readahead would cache the file in large folios, and each small write would then dirty up to 2 MiB.
         let _only_advice = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
@@ -135,7 +143,12 @@ impl DiskFile for fs::File {
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
-        Ok(rustix::fs::fallocate(self, rustix::fs::FallocateFlags::empty(), 0, size)?)
+        Ok(rustix::fs::fallocate(
+            self,
+            rustix::fs::FallocateFlags::empty(),
+            0,
+            size,
+        )?)
     }
 }
 
@@ -145,7 +158,12 @@ mod tests {
 
     fn dirtied_bytes() -> u64 {
         let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
-        counts.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap().parse().unwrap()
+        counts
+            .lines()
+            .find_map(|line| line.strip_prefix("write_bytes: "))
+            .unwrap()
+            .parse()
+            .unwrap()
     }
 
     #[test]

@@ -22,7 +22,10 @@ pub struct Served {
 
 /// Without a readable file, the node uses the cluster's seal and its clock.
 pub fn read(dir: &Path) -> Served {
-    fs::read(dir.join(NAME)).ok().and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok()).unwrap_or_default()
+    fs::read(dir.join(NAME))
+        .ok()
+        .and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok())
+        .unwrap_or_default()
 }
 
 /// Replaces the file atomically and durably. Blocks.
@@ -37,9 +40,15 @@ mod tests {
     #[test]
     fn the_file_has_these_bytes() {
         let dir = tempfile::tempdir().unwrap();
-        let served = Served { resets: 1, from_ms: 300 };
+        let served = Served {
+            resets: 1,
+            from_ms: 300,
+        };
         write(dir.path(), served).unwrap();
-        assert_eq!(codec::hex(&fs::read(dir.path().join(NAME)).unwrap()), "0101ac0263cfbe0c");
+        assert_eq!(
+            codec::hex(&fs::read(dir.path().join(NAME)).unwrap()),
+            "0101ac0263cfbe0c"
+        );
         assert_eq!(read(dir.path()), served);
     }
 }

@@ -70,15 +70,22 @@ impl Gap {
 
     /// Whether `other` is this gap, or a part of it.
     pub fn includes(&self, other: &Self) -> bool {
-        self.keys.start <= other.keys.start && other.keys.end <= self.keys.end && self.leaves == other.leaves
+        self.keys.start <= other.keys.start
+            && other.keys.end <= self.keys.end
+            && self.leaves == other.leaves
     }
 
     /// The part of the gap that lies in a bucket.
     pub fn in_bucket(&self, bucket: BucketId) -> Option<Self> {
-        let start = IndexKey::in_partition(self.partition(), bucket, &[]).as_bytes().to_vec();
-        let keys =
-            start.max(self.keys.start.clone())..end_of_bucket(self.partition(), bucket).min(self.keys.end.clone());
-        (!keys.is_empty()).then(|| Self { keys, ..self.clone() })
+        let start = IndexKey::in_partition(self.partition(), bucket, &[])
+            .as_bytes()
+            .to_vec();
+        let keys = start.max(self.keys.start.clone())
+            ..end_of_bucket(self.partition(), bucket).min(self.keys.end.clone());
+        (!keys.is_empty()).then(|| Self {
+            keys,
+            ..self.clone()
+        })
     }
 
     /// The narrowest `after` and `until` of a listing that has all keys of the gap, except `after` itself. `None` where the
@@ -86,7 +93,10 @@ impl Gap {
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.keys;
-        [IndexKey::parse(start).or_else(|| predecessor(start)), predecessor(end).or_else(|| IndexKey::parse(end))]
+        [
+            IndexKey::parse(start).or_else(|| predecessor(start)),
+            predecessor(end).or_else(|| IndexKey::parse(end)),
+        ]
     }
 
     pub(crate) fn keys(&self) -> &Range<Vec<u8>> {
@@ -99,9 +109,14 @@ impl Gap {
 
     fn split(lost: &LostRange, extent: Extent) -> impl Iterator<Item = Self> {
         PartitionId::all().filter_map(move |partition| {
-            let keys =
-                lost.keys.start.clone().max(vec![partition.0])..lost.keys.end.clone().min(end_of_partition(partition));
-            (!keys.is_empty()).then_some(Self { keys, leaves: Leaves::ALL, hides_newer: lost.hides_newer, extent })
+            let keys = lost.keys.start.clone().max(vec![partition.0])
+                ..lost.keys.end.clone().min(end_of_partition(partition));
+            (!keys.is_empty()).then_some(Self {
+                keys,
+                leaves: Leaves::ALL,
+                hides_newer: lost.hides_newer,
+                extent,
+            })
         })
     }
 }
@@ -135,7 +150,12 @@ impl Gaps {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(from_io(&error)),
         };
-        Ok(Self { path: Some(path), has_any: (!all.is_empty()).into(), all: all.into(), writing: Mutex::new(()) })
+        Ok(Self {
+            path: Some(path),
+            has_any: (!all.is_empty()).into(),
+            all: all.into(),
+            writing: Mutex::new(()),
+        })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -148,7 +168,12 @@ impl Gaps {
 
     /// The partitions with gaps that the scrub has yet to narrow.
     pub fn unverified(&self) -> Partitions {
-        self.all.read().iter().filter(|gap| gap.extent == Extent::Unverified).map(Gap::partition).collect()
+        self.all
+            .read()
+            .iter()
+            .filter(|gap| gap.extent == Extent::Unverified)
+            .map(Gap::partition)
+            .collect()
     }
 
     /// Whether a key that is absent may have existed.
@@ -185,7 +210,9 @@ impl Gaps {
         self.any(|gap| {
             gap.partition() == partition
                 && gap.leaves.overlaps(leaves)
-                && gap.in_bucket(bucket).is_some_and(|part| part.overlaps(&from, &to))
+                && gap
+                    .in_bucket(bucket)
+                    .is_some_and(|part| part.overlaps(&from, &to))
         })
     }
 
@@ -195,7 +222,12 @@ impl Gaps {
 
     /// Records what a salvage has lost.
     pub(crate) fn add(&self, lost: &[LostRange]) -> Result<(), IndexError> {
-        self.change(|all| all.extend(lost.iter().flat_map(|lost| Gap::split(lost, Extent::Unverified))))
+        self.change(|all| {
+            all.extend(
+                lost.iter()
+                    .flat_map(|lost| Gap::split(lost, Extent::Unverified)),
+            )
+        })
     }
 
     pub(crate) fn add_damaged_objects(&self, keys: &[Vec<u8>]) -> Result<(), IndexError> {
@@ -209,21 +241,39 @@ impl Gaps {
     }
 
     /// Narrows the unverified gaps of a partition to where `stored` differs from `written`.
-    pub(crate) fn verify(&self, partition: PartitionId, written: &Summary, stored: &Summary) -> Result<(), IndexError> {
-        let differences = Difference::between(&written.trees(|_| true), &stored.trees(|_| true)).leaves_by_bucket();
+    pub(crate) fn verify(
+        &self,
+        partition: PartitionId,
+        written: &Summary,
+        stored: &Summary,
+    ) -> Result<(), IndexError> {
+        let differences = Difference::between(&written.trees(|_| true), &stored.trees(|_| true))
+            .leaves_by_bucket();
 
         self.change(|all| {
-            let is_unverified = |gap: &mut Gap| gap.extent == Extent::Unverified && gap.partition() == partition;
+            let is_unverified =
+                |gap: &mut Gap| gap.extent == Extent::Unverified && gap.partition() == partition;
             let unverified: Vec<_> = all.extract_if(.., is_unverified).collect();
 
             for (bucket, leaves) in differences {
-                let missing = written.bucket(bucket).keys.saturating_sub(stored.bucket(bucket).keys);
-                let joined = unverified.iter().filter_map(|gap| gap.in_bucket(bucket)).reduce(|one, other| Gap {
-                    keys: one.keys.start.min(other.keys.start)..one.keys.end.max(other.keys.end),
-                    hides_newer: one.hides_newer || other.hides_newer,
-                    ..one
-                });
-                all.extend(joined.map(|gap| Gap { leaves, extent: Extent::Missing(missing), ..gap }));
+                let missing = written
+                    .bucket(bucket)
+                    .keys
+                    .saturating_sub(stored.bucket(bucket).keys);
+                let joined = unverified
+                    .iter()
+                    .filter_map(|gap| gap.in_bucket(bucket))
+                    .reduce(|one, other| Gap {
+                        keys: one.keys.start.min(other.keys.start)
+                            ..one.keys.end.max(other.keys.end),
+                        hides_newer: one.hides_newer || other.hides_newer,
+                        ..one
+                    });
+                all.extend(joined.map(|gap| Gap {
+                    leaves,
+                    extent: Extent::Missing(missing),
+                    ..gap
+                }));
             }
         })
     }
@@ -231,7 +281,10 @@ impl Gaps {
     /// Keeps the unverified gaps of these partitions as they are. A summary that is built from what is left proves nothing.
     pub(crate) fn give_up_verifying(&self, partitions: Partitions) -> Result<(), IndexError> {
         self.change(|all| {
-            for gap in all.iter_mut().filter(|gap| gap.extent == Extent::Unverified) {
+            for gap in all
+                .iter_mut()
+                .filter(|gap| gap.extent == Extent::Unverified)
+            {
                 if partitions.contains(gap.partition()) {
                     gap.extent = Extent::Unknown;
                 }
@@ -250,7 +303,10 @@ impl Gaps {
             for (gap, kept) in closed {
                 // In place, so that a gap that stays as it is causes no write.
                 if let Some(position) = all.iter().position(|other| other == gap) {
-                    all.splice(position..=position, kept.iter().filter_map(|bucket| gap.in_bucket(*bucket)));
+                    all.splice(
+                        position..=position,
+                        kept.iter().filter_map(|bucket| gap.in_bucket(*bucket)),
+                    );
                 }
             }
         })
@@ -285,12 +341,21 @@ fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
     }
 
     fs::remove_file(path)?;
-    path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
+    path.parent()
+        .map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
 }
 
 fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
-    let ranges = gaps.iter().map(|gap| (codec::base64url(&gap.keys.start), codec::base64url(&gap.keys.end)));
-    let ranges = gaps.iter().all(|gap| !gap.hides_newer).then(|| ranges.collect());
+    let ranges = gaps.iter().map(|gap| {
+        (
+            codec::base64url(&gap.keys.start),
+            codec::base64url(&gap.keys.end),
+        )
+    });
+    let ranges = gaps
+        .iter()
+        .all(|gap| !gap.hides_newer)
+        .then(|| ranges.collect());
     let gaps = Some(codec::base64url(&codec::seal(VERSION, CONTEXT, &gaps)));
     Ok(serde_json::to_vec(&GapsFile { ranges, gaps })?)
 }
@@ -303,7 +368,10 @@ fn decode(bytes: &[u8]) -> Option<Vec<Gap>> {
 
     let mut gaps = Vec::new();
     for (from, to) in &file.ranges? {
-        let lost = LostRange { keys: codec::from_base64url(from)?..codec::from_base64url(to)?, hides_newer: false };
+        let lost = LostRange {
+            keys: codec::from_base64url(from)?..codec::from_base64url(to)?,
+            hides_newer: false,
+        };
         gaps.extend(Gap::split(&lost, Extent::Unknown));
     }
     Some(gaps)

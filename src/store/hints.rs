@@ -54,7 +54,11 @@ impl HintFiles {
     pub fn append(&self, node: NodeId, segment: u64, keys: &[IndexKey]) -> io::Result<()> {
         let mut bytes = Vec::new();
         for key in keys {
-            bytes.extend(u16::try_from(key.as_bytes().len()).map_err(io::Error::other)?.to_le_bytes());
+            bytes.extend(
+                u16::try_from(key.as_bytes().len())
+                    .map_err(io::Error::other)?
+                    .to_le_bytes(),
+            );
             bytes.extend(key.as_bytes());
         }
 
@@ -62,7 +66,11 @@ impl HintFiles {
         if !self.dir.try_exists()? {
             fs::create_dir(&self.dir)?;
         }
-        fs::File::options().create(true).append(true).open(self.path(node, segment))?.write_all(&bytes)
+        fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.path(node, segment))?
+            .write_all(&bytes)
     }
 
     /// Skips what a power cut has torn.
@@ -99,7 +107,10 @@ mod tests {
     fn a_file_keeps_its_format_and_a_torn_end_loses_only_that_end() {
         let dir = tempfile::tempdir().unwrap();
         let files = HintFiles::new(dir.path().to_owned());
-        let keys = [IndexKey::new(BucketId(1), &Key::new(b"EDDF".into()).unwrap())];
+        let keys = [IndexKey::new(
+            BucketId(1),
+            &Key::new(b"EDDF".into()).unwrap(),
+        )];
         files.append(NodeId(2), 5, &keys).unwrap();
         assert_eq!(fs::read(dir.path().join("2-5")).unwrap(), GOLDEN);
 

@@ -106,22 +106,46 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(IdentityError::Io { path, source }),
     };
-    let damaged = |reason: String| IdentityError::Damaged { path: path.clone(), reason };
-    if let Ok(Marked { format: Some(Format { level, release }), .. }) = serde_json::from_slice(&text)
+    let damaged = |reason: String| IdentityError::Damaged {
+        path: path.clone(),
+        reason,
+    };
+    if let Ok(Marked {
+        format: Some(Format { level, release }),
+        ..
+    }) = serde_json::from_slice(&text)
         && level > Level::of(release::own())
     {
         return Err(IdentityError::Newer { needs: release });
     }
-    let file: NodeFile = serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+    let file: NodeFile =
+        serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
     match &file.version {
         Version::Number(VERSION) => {}
         Version::Notice(_) if file.format.is_some() => {}
-        Version::Number(other) => return Err(damaged(format!("version {other} is not known to this release"))),
+        Version::Number(other) => {
+            return Err(damaged(format!(
+                "version {other} is not known to this release"
+            )));
+        }
         Version::Notice(_) => return Err(damaged("it has no format level".to_owned())),
     }
-    let cluster = u128::from_str_radix(&file.cluster, 16).map_err(|error| damaged(error.to_string()))?;
-    let NodeFile { node, name, born, joined, .. } = file;
-    Ok(Some(Identity { cluster: ClusterId(cluster), node: NodeId(node), name, born, joined }))
+    let cluster =
+        u128::from_str_radix(&file.cluster, 16).map_err(|error| damaged(error.to_string()))?;
+    let NodeFile {
+        node,
+        name,
+        born,
+        joined,
+        ..
+    } = file;
+    Ok(Some(Identity {
+        cluster: ClusterId(cluster),
+        node: NodeId(node),
+        name,
+        born,
+        joined,
+    }))
 }
 
 /// Creates the ids, authority and certificate of a new cluster's first node. [`confirm`] completes it. After an error
@@ -132,7 +156,13 @@ pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
         move |source| IdentityError::Io { path, source }
     };
     let cluster = ClusterId(rng::u128().map_err(io(dir))?);
-    let identity = Identity { cluster, node: NodeId(1), name: name.to_owned(), born: false, joined: false };
+    let identity = Identity {
+        cluster,
+        node: NodeId(1),
+        name: name.to_owned(),
+        born: false,
+        joined: false,
+    };
     for (file, content) in make_certificates(&identity)? {
         let path = dir.join(file);
         data_dir::write_whole(&path, content.as_bytes()).map_err(io(&path))?;
@@ -160,8 +190,18 @@ pub fn join(
     name: &str,
     given: &IssuedIdentity,
 ) -> Result<Identity, IdentityError> {
-    let identity = Identity { cluster, node, name: name.to_owned(), born: false, joined: true };
-    let second = given.authority.match_indices("-----BEGIN").nth(1).map_or(given.authority.len(), |(at, _)| at);
+    let identity = Identity {
+        cluster,
+        node,
+        name: name.to_owned(),
+        born: false,
+        joined: true,
+    };
+    let second = given
+        .authority
+        .match_indices("-----BEGIN")
+        .nth(1)
+        .map_or(given.authority.len(), |(at, _)| at);
     let (authority, old) = given.authority.split_at(second);
     if !old.is_empty() {
         write_text(dir.join(replacement::OLD_FILE), old)?;
@@ -173,7 +213,10 @@ pub fn join(
         (peer::CERTIFICATE_FILE, &given.certificate),
     ] {
         let path = dir.join(file);
-        let io = |source| IdentityError::Io { path: path.clone(), source };
+        let io = |source| IdentityError::Io {
+            path: path.clone(),
+            source,
+        };
         data_dir::write_whole(&path, content.as_bytes()).map_err(io)?;
     }
     write(dir, &identity)?;
@@ -183,21 +226,39 @@ pub fn join(
 /// Issues the credentials for a joining node.
 pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdentity, IdentityError> {
     let _settled = replacement::settled(dir)?;
-    let peer::PeerFiles { authority, certificate, key } = peer::issue(dir, cluster, node)?;
+    let peer::PeerFiles {
+        authority,
+        certificate,
+        key,
+    } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
     // A member that was down at the switch still shows the old one.
     let authority = authority + &replacement::read(dir, replacement::OLD_FILE)?.unwrap_or_default();
-    Ok(IssuedIdentity { authority, authority_key, certificate, key })
+    Ok(IssuedIdentity {
+        authority,
+        authority_key,
+        certificate,
+        key,
+    })
 }
 
 /// Records that the node's journals exist. After an error the next start resumes the initialization.
 pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    write(dir, &Identity { born: true, ..identity.clone() })
+    write(
+        dir,
+        &Identity {
+            born: true,
+            ..identity.clone()
+        },
+    )
 }
 
 /// The highest format level that anything in the data directory may have.
 pub fn level(dir: &Path) -> Level {
-    marked(dir).and_then(|marked| marked.format).map(|format| format.level).unwrap_or_default()
+    marked(dir)
+        .and_then(|marked| marked.format)
+        .map(|format| format.level)
+        .unwrap_or_default()
 }
 
 /// Records a format level before any data of that level is stored, so that an older release does not mistake it for
@@ -220,10 +281,17 @@ fn write(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     write_with(dir, identity, known.and_then(|marked| marked.format))
 }
 
-fn write_with(dir: &Path, identity: &Identity, format: Option<Format>) -> Result<(), IdentityError> {
+fn write_with(
+    dir: &Path,
+    identity: &Identity,
+    format: Option<Format>,
+) -> Result<(), IdentityError> {
     let path = dir.join("node.json");
     let notice = |format: &Format| {
-        Version::Notice(format!("This data is intact and needs no backup: install release {} or newer", format.release))
+        Version::Notice(format!(
+            "This data is intact and needs no backup: install release {} or newer",
+            format.release
+        ))
     };
     let file = NodeFile {
         version: format.as_ref().map_or(Version::Number(VERSION), notice),
@@ -245,7 +313,8 @@ fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4],
     let ca_certificate = ca.self_signed(&ca_key)?;
     let node_key = new_key()?;
     let issuer = Issuer::from_params(&ca, &ca_key);
-    let node_certificate = peer::params(identity.cluster, identity.node)?.signed_by(&node_key, &issuer)?;
+    let node_certificate =
+        peer::params(identity.cluster, identity.node)?.signed_by(&node_key, &issuer)?;
     Ok([
         (AUTHORITY_KEY_FILE, ca_key.serialize_pem()),
         (AUTHORITY_FILE, ca_certificate.pem()),
@@ -265,7 +334,10 @@ fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
 }
 
 fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
-    issuer(&read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?, &server::authority(dir)?)
+    issuer(
+        &read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?,
+        &server::authority(dir)?,
+    )
 }
 
 /// Always P-256, whatever rcgen's default is: the pins of peers and the bundle's search for secrets know only this curve,
@@ -276,18 +348,27 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
 
 fn issuer(key: &str, pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes());
-    let facts = der.ok().and_then(|der| certificate::read(&der)).ok_or(rcgen::Error::CouldNotParseCertificate)?;
-    Ok(Issuer::new(authority_params(facts.issuer)?, KeyPair::from_pem(key)?))
+    let facts = der
+        .ok()
+        .and_then(|der| certificate::read(&der))
+        .ok_or(rcgen::Error::CouldNotParseCertificate)?;
+    Ok(Issuer::new(
+        authority_params(facts.issuer)?,
+        KeyPair::from_pem(key)?,
+    ))
 }
 
 fn write_text(path: PathBuf, text: &str) -> Result<(), IdentityError> {
-    data_dir::write_whole(&path, text.as_bytes()).map_err(|source| IdentityError::Io { path, source })
+    data_dir::write_whole(&path, text.as_bytes())
+        .map_err(|source| IdentityError::Io { path, source })
 }
 
 fn read_text(path: &Path, privacy: Privacy) -> Result<String, IdentityError> {
     let bytes = file::read(path, PEM_BYTES_MAX, privacy)?;
-    String::from_utf8(bytes)
-        .map_err(|error| IdentityError::Damaged { path: path.to_owned(), reason: error.to_string() })
+    String::from_utf8(bytes).map_err(|error| IdentityError::Damaged {
+        path: path.to_owned(),
+        reason: error.to_string(),
+    })
 }
 
 /// Sets mode 0600 on files that other users could access, as after a careless copy. Returns those files.

@@ -56,7 +56,13 @@ pub struct Change<'a> {
 
 impl<'a> Change<'a> {
     pub fn all_of(changes: &'a [(&[u8], Option<RecordBytes>)]) -> Vec<Self> {
-        changes.iter().map(|(key, object)| Self { key, object: object.as_deref() }).collect()
+        changes
+            .iter()
+            .map(|(key, object)| Self {
+                key,
+                object: object.as_deref(),
+            })
+            .collect()
     }
 }
 
@@ -64,7 +70,8 @@ impl<'a> Change<'a> {
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// [`Index::scan`] over the keys of one moment.
-pub type FrozenScan = Box<dyn Fn(&[u8], &[u8], &mut Visit<'_>) -> Result<(), IndexError> + Send + Sync>;
+pub type FrozenScan =
+    Box<dyn Fn(&[u8], &[u8], &mut Visit<'_>) -> Result<(), IndexError> + Send + Sync>;
 
 /// A sorted map on disk. Reads from any thread, writes from one at a time.
 pub trait Index: Send + Sync + 'static {

@@ -41,9 +41,14 @@ pub struct Position {
 pub enum JournalError {
     /// A read failed, or a write before the journal was in use. No stored data changed.
     #[error("the journal failed while {doing}: {source}")]
-    Io { doing: &'static str, source: io::Error },
+    Io {
+        doing: &'static str,
+        source: io::Error,
+    },
     /// A write or sync failed, so the state of the disk is unknown. The process must exit.
-    #[error("the journal could not be made durable: {source}; what of the last group is on disk is unknown")]
+    #[error(
+        "the journal could not be made durable: {source}; what of the last group is on disk is unknown"
+    )]
     Poisoned { source: io::Error },
     /// The write did not happen and may be retried.
     #[error("the disk has no room for the journal: {source}; nothing was stored")]
@@ -59,7 +64,10 @@ impl JournalError {
     }
 
     fn corrupt(place: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self::Corrupt { place: place.into(), reason: reason.into() }
+        Self::Corrupt {
+            place: place.into(),
+            reason: reason.into(),
+        }
     }
 }
 

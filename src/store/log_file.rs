@@ -69,12 +69,23 @@ impl Writer {
     pub fn open(dir: &Path, bounds: Bounds, read: ReadMark) -> io::Result<Self> {
         data_dir::make(dir)?;
         let bases = read::bases(dir)?;
-        let (last, sealed) = bases.split_last().map_or((0, [].as_slice()), |(last, sealed)| (*last, sealed));
+        let (last, sealed) = bases
+            .split_last()
+            .map_or((0, [].as_slice()), |(last, sealed)| (*last, sealed));
         for base in sealed {
             complete(dir, *base, read)?;
         }
         let (log, index, open) = reopen(dir, last, read)?;
-        let mut writer = Self { dir: dir.to_owned(), bounds, read, base: last, log, index, waiting: Vec::new(), open };
+        let mut writer = Self {
+            dir: dir.to_owned(),
+            bounds,
+            read,
+            base: last,
+            log,
+            index,
+            waiting: Vec::new(),
+            open,
+        };
         writer.make_room()?;
         Ok(writer)
     }
@@ -147,8 +158,14 @@ impl Writer {
 
     /// Removes the oldest segments until a whole new one has room.
     fn make_room(&mut self) -> io::Result<()> {
-        let sealed: Vec<u64> = read::bases(&self.dir)?.into_iter().filter(|base| *base < self.base).collect();
-        let limit = self.bounds.total_bytes.saturating_sub(self.bounds.segment_bytes);
+        let sealed: Vec<u64> = read::bases(&self.dir)?
+            .into_iter()
+            .filter(|base| *base < self.base)
+            .collect();
+        let limit = self
+            .bounds
+            .total_bytes
+            .saturating_sub(self.bounds.segment_bytes);
         for base in sealed {
             if self.base.saturating_sub(base) <= limit {
                 break;

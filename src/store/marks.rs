@@ -42,7 +42,9 @@ pub struct Marks {
 pub enum MarksError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
-    #[error("{path} is damaged; start with `ringfort doctor --accept-loss`, which lets the node merge its part anew")]
+    #[error(
+        "{path} is damaged; start with `ringfort doctor --accept-loss`, which lets the node merge its part anew"
+    )]
     Damaged { path: PathBuf },
 }
 
@@ -61,8 +63,19 @@ fn unseal(bytes: &[u8]) -> Option<Marks> {
     if let Ok(marks) = codec::unseal(VERSION, CONTEXT, bytes) {
         return Some(marks);
     }
-    let MarksBefore { adopted, synced, starts, missed } = codec::unseal(VERSION_BEFORE, CONTEXT, bytes).ok()?;
-    Some(Marks { adopted, synced, starts, missed, ..Marks::default() })
+    let MarksBefore {
+        adopted,
+        synced,
+        starts,
+        missed,
+    } = codec::unseal(VERSION_BEFORE, CONTEXT, bytes).ok()?;
+    Some(Marks {
+        adopted,
+        synced,
+        starts,
+        missed,
+        ..Marks::default()
+    })
 }
 
 pub struct MarksFile {
@@ -81,7 +94,11 @@ impl MarksFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Marks::default(),
             Err(source) => return Err(MarksError::Io { path, source }),
         };
-        Ok(Self { dir: dir.to_owned(), marks: Mutex::new(marks), writing: Mutex::new(()) })
+        Ok(Self {
+            dir: dir.to_owned(),
+            marks: Mutex::new(marks),
+            writing: Mutex::new(()),
+        })
     }
 
     /// Renames a damaged file so that the node starts with empty marks. Returns the new name.
@@ -114,10 +131,11 @@ impl MarksFile {
         if next == before {
             return Ok(());
         }
-        self.write(&codec::seal(VERSION, CONTEXT, &next)).map_err(|source| {
-            let path = self.dir.join(NAME);
-            MarksError::Io { path, source }
-        })?;
+        self.write(&codec::seal(VERSION, CONTEXT, &next))
+            .map_err(|source| {
+                let path = self.dir.join(NAME);
+                MarksError::Io { path, source }
+            })?;
         *self.lock() = next;
         Ok(())
     }
@@ -145,14 +163,40 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let synced = [(PartitionId(3), 5)].into();
         let missed = [(NodeId(2), [PartitionId(9)].into())].into();
-        let before = MarksBefore { adopted: 7, synced, starts: 2, missed };
-        fs::write(dir.path().join(NAME), codec::seal(VERSION_BEFORE, CONTEXT, &before)).unwrap();
-        let MarksBefore { adopted, synced, starts, missed } = before;
-        let expected = Marks { adopted, synced, starts, missed, ..Marks::default() };
+        let before = MarksBefore {
+            adopted: 7,
+            synced,
+            starts: 2,
+            missed,
+        };
+        fs::write(
+            dir.path().join(NAME),
+            codec::seal(VERSION_BEFORE, CONTEXT, &before),
+        )
+        .unwrap();
+        let MarksBefore {
+            adopted,
+            synced,
+            starts,
+            missed,
+        } = before;
+        let expected = Marks {
+            adopted,
+            synced,
+            starts,
+            missed,
+            ..Marks::default()
+        };
         let marks = MarksFile::open(dir.path()).unwrap();
         assert_eq!(marks.read(Marks::clone), expected);
         marks.change(|marks| marks.starts = 3).unwrap();
-        assert_eq!(MarksFile::open(dir.path()).unwrap().read(Marks::clone), Marks { starts: 3, ..expected });
+        assert_eq!(
+            MarksFile::open(dir.path()).unwrap().read(Marks::clone),
+            Marks {
+                starts: 3,
+                ..expected
+            }
+        );
     }
 
     #[test]
@@ -167,16 +211,26 @@ mod tests {
                 marks.adopted = 7;
                 marks.synced.insert(PartitionId(3), 5);
                 marks.floors.insert(PartitionId(3), 2);
-                marks.missed.entry(NodeId(2)).or_default().insert(PartitionId(9));
+                marks
+                    .missed
+                    .entry(NodeId(2))
+                    .or_default()
+                    .insert(PartitionId(9));
             })
             .unwrap();
         let before = marks.read(Marks::clone);
-        assert_eq!(MarksFile::open(dir.path()).unwrap().read(Marks::clone), before);
+        assert_eq!(
+            MarksFile::open(dir.path()).unwrap().read(Marks::clone),
+            before
+        );
         let path = dir.path().join(NAME);
         let mut bytes = fs::read(&path).unwrap();
         bytes[2] ^= 1;
         fs::write(&path, &bytes).unwrap();
-        assert!(matches!(MarksFile::open(dir.path()), Err(MarksError::Damaged { .. })));
+        assert!(matches!(
+            MarksFile::open(dir.path()),
+            Err(MarksError::Damaged { .. })
+        ));
         let aside = MarksFile::set_aside(dir.path()).unwrap();
         assert_eq!(fs::read(aside).unwrap(), bytes);
         let anew = MarksFile::open(dir.path()).unwrap();
@@ -184,6 +238,11 @@ mod tests {
         anew.change(|marks| *marks = before.clone()).unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
         MarksFile::carry_over(dir.path(), elsewhere.path()).unwrap();
-        assert_eq!(MarksFile::open(elsewhere.path()).unwrap().read(Marks::clone), before);
+        assert_eq!(
+            MarksFile::open(elsewhere.path())
+                .unwrap()
+                .read(Marks::clone),
+            before
+        );
     }
 }

@@ -85,15 +85,32 @@ impl MemoryFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => (None, None),
             Err(error) => return Err(error),
         };
-        let own = || Ok::<_, io::Error>(Own { journal: rng::nonzero_u64()?, doubt: None });
+        let own = || {
+            Ok::<_, io::Error>(Own {
+                journal: rng::nonzero_u64()?,
+                doubt: None,
+            })
+        };
         let known = match &found {
             Some(known) => Known::clone(known),
-            None => {
-                Known { data: own()?, control: own()?, loss: None, pledge_broken: false, others: Memory::default() }
-            }
+            None => Known {
+                data: own()?,
+                control: own()?,
+                loss: None,
+                pledge_broken: false,
+                others: Memory::default(),
+            },
         };
         let is_loss_accepted = dir.join(LOSS_ACCEPTED).try_exists()?.into();
-        Ok((Self { path, known: Mutex::new(known), writing: Mutex::new(found), is_loss_accepted }, aside))
+        Ok((
+            Self {
+                path,
+                known: Mutex::new(known),
+                writing: Mutex::new(found),
+                is_loss_accepted,
+            },
+            aside,
+        ))
     }
 
     /// Holds until the recorded loss is refilled. Blocks.
@@ -167,15 +184,26 @@ mod tests {
         let own = memory.read(|known| (known.data.journal, known.control.journal));
         assert!(aside.is_none() && !dir.path().join(NAME).exists());
         memory.change(|known| known.data.doubt = Some(7)).unwrap();
-        let reach = Reach { journal: 1, opened: 2, group: 3 };
-        let said = DurablePositions { start: 1, data: Some(reach), control: None };
+        let reach = Reach {
+            journal: 1,
+            opened: 2,
+            group: 3,
+        };
+        let said = DurablePositions {
+            start: 1,
+            data: Some(reach),
+            control: None,
+        };
         assert_eq!(memory.hear(NodeId(2), said), None);
         memory.write().unwrap();
         let before = memory.read(Known::clone);
         let (again, _) = MemoryFile::open(dir.path()).unwrap();
         assert_eq!(again.read(Known::clone), before);
         assert_eq!(
-            again.read(|known| (known.data.journal, known.others.of(NodeId(2)).data.map(|said| said.reach))),
+            again.read(|known| (
+                known.data.journal,
+                known.others.of(NodeId(2)).data.map(|said| said.reach)
+            )),
             (own.0, Some(reach))
         );
         let path = dir.path().join(NAME);
@@ -187,6 +215,12 @@ mod tests {
         let fresh = anew.read(|known| (known.data.journal, known.control.journal));
         assert!(fresh.0 != own.0 && fresh.1 != own.1);
         anew.write_again().unwrap();
-        assert_eq!(MemoryFile::open(dir.path()).unwrap().0.read(|known| known.data.journal), fresh.0);
+        assert_eq!(
+            MemoryFile::open(dir.path())
+                .unwrap()
+                .0
+                .read(|known| known.data.journal),
+            fresh.0
+        );
     }
 }

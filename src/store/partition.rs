@@ -58,7 +58,9 @@ pub enum StoreError {
     Corrupt { detail: String },
     #[error("too many writes are under way; nothing was stored")]
     Busy,
-    #[error("the key's values together have {len} bytes, more than one record may have; nothing was stored")]
+    #[error(
+        "the key's values together have {len} bytes, more than one record may have; nothing was stored"
+    )]
     TooLarge { len: usize },
     /// The data was read below this partition's floor, so it may have been deleted and purged since.
     #[error("what came is older than what was purged here since; nothing was stored")]
@@ -80,14 +82,20 @@ pub enum StoreError {
 /// For a scan that must get past a damaged object. The store has reported the damage, and the other replicas process that
 /// key. Any other failure stays an error.
 pub fn skip_damaged<T>(read: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
-    if matches!(read, Err(StoreError::Corrupt { .. })) { Ok(None) } else { read }
+    if matches!(read, Err(StoreError::Corrupt { .. })) {
+        Ok(None)
+    } else {
+        read
+    }
 }
 
 impl From<IndexError> for StoreError {
     fn from(error: IndexError) -> Self {
         match error {
             IndexError::Corrupt { detail } => Self::Corrupt { detail },
-            other @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled) => Self::Index(other),
+            other @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled) => {
+                Self::Index(other)
+            }
         }
     }
 }
@@ -114,31 +122,49 @@ pub struct Pending {
 
 impl Pending {
     fn of(own: oneshot::Receiver<Result<(), NotCommitted>>) -> Self {
-        Self { own, entry: None, sealed: None }
+        Self {
+            own,
+            entry: None,
+            sealed: None,
+        }
     }
 
     /// The last object of this write as the journal gets it, so that a message need not encode it again.
     pub fn take_sealed(&mut self) -> Option<Sealed> {
-        self.sealed.take().map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed)))
+        self.sealed
+            .take()
+            .map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed)))
     }
 
     /// Waits until the write is durable. Fails with `NoSpace` or `Unknown`.
     pub async fn durable(self) -> Result<(), StoreError> {
         let own = self.own.await.ok();
-        let entry = if let Some(entry) = self.entry { entry.await.ok() } else { own };
+        let entry = if let Some(entry) = self.entry {
+            entry.await.ok()
+        } else {
+            own
+        };
         committed(own, entry)
     }
 
     pub fn durable_blocking(self) -> Result<(), StoreError> {
         let own = self.own.blocking_recv().ok();
-        committed(own, self.entry.map_or(own, |entry| entry.blocking_recv().ok()))
+        committed(
+            own,
+            self.entry.map_or(own, |entry| entry.blocking_recv().ok()),
+        )
     }
 }
 
-fn committed(own: Option<Result<(), NotCommitted>>, entry: Option<Result<(), NotCommitted>>) -> Result<(), StoreError> {
+fn committed(
+    own: Option<Result<(), NotCommitted>>,
+    entry: Option<Result<(), NotCommitted>>,
+) -> Result<(), StoreError> {
     match (own, entry) {
         (Some(Ok(())), Some(Ok(()))) => Ok(()),
-        (Some(Err(NotCommitted::NoSpace)), Some(Err(NotCommitted::NoSpace))) => Err(StoreError::NoSpace),
+        (Some(Err(NotCommitted::NoSpace)), Some(Err(NotCommitted::NoSpace))) => {
+            Err(StoreError::NoSpace)
+        }
         _ => Err(StoreError::Unknown),
     }
 }
@@ -231,7 +257,10 @@ struct Shared<I> {
 
 impl<I> Shared<I> {
     fn lock(&self, id: PartitionId) -> MutexGuard<'_, Partition> {
-        let partition = self.partitions.get(usize::from(id.0)).unwrap_or_else(|| unreachable!("256 partitions"));
+        let partition = self
+            .partitions
+            .get(usize::from(id.0))
+            .unwrap_or_else(|| unreachable!("256 partitions"));
         partition.lock()
     }
 
@@ -245,13 +274,19 @@ impl<I> Shared<I> {
     /// What the index holds for a key that is in the overlay, if memory can tell.
     fn before(&self, key: &IndexKey) -> Before {
         let partition = self.lock(key.partition());
-        if let Some(Entry { before: known @ Before::Known(_), .. }) =
-            partition.overlay.get(key).and_then(|it| it.first())
+        if let Some(Entry {
+            before: known @ Before::Known(_),
+            ..
+        }) = partition.overlay.get(key).and_then(|it| it.first())
         {
             return *known;
         }
 
-        match partition.recent.get(key).map(|sealed| Footprint::of_verified(&sealed)) {
+        match partition
+            .recent
+            .get(key)
+            .map(|sealed| Footprint::of_verified(&sealed))
+        {
             Some(Ok(cached)) => Before::Known(Some(cached)),
             Some(Err(_)) | None => Before::Unknown,
         }
@@ -275,10 +310,13 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Switches to a new actor and waits until it is on disk. An actor must know all it ever wrote to a key, so the
     /// node calls this before it drops keys. On an error the old actor stays.
     pub async fn renew(&self) -> Result<(), StoreError> {
-        let incarnation = rng::nonzero_u64().map(Incarnation).map_err(|_none| StoreError::Busy)?;
+        let incarnation = rng::nonzero_u64()
+            .map(Incarnation)
+            .map_err(|_none| StoreError::Busy)?;
         let (ack, acked) = oneshot::channel();
         let [first, second] = record::encode_start(incarnation);
-        self.journal.submit_all([(first.into(), ack), (second.into(), oneshot::channel().0)])?;
+        self.journal
+            .submit_all([(first.into(), ack), (second.into(), oneshot::channel().0)])?;
         Pending::of(acked).durable().await?;
         self.actor.write().incarnation = incarnation;
         self.shared.burnt.store(false, Ordering::Release);
@@ -314,7 +352,12 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Reports to the index whether free space is below the reserve.
     pub fn set_short_of_space(&self, is_short: bool) {
-        if !self.shared.is_short_of_space.swap(is_short, Ordering::Relaxed) && is_short {
+        if !self
+            .shared
+            .is_short_of_space
+            .swap(is_short, Ordering::Relaxed)
+            && is_short
+        {
             self.progress.wake();
         }
         self.shared.index.set_short_of_space(is_short);
@@ -348,26 +391,46 @@ impl<D: Disk, I: Index> Store<D, I> {
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
         let (mut partition, old) = self.begin_change(origin, key)?;
-        let next = Next { counter: partition.minted + 1, above: partition.purged };
+        let next = Next {
+            counter: partition.minted + 1,
+            above: partition.purged,
+        };
         let (entry, record, answer) = match decide(old.as_ref(), next) {
             Decision::Leave(answer) => return Ok((None, answer)),
             Decision::Confirm(answer) => return Ok((self.confirm(&partition, key)?, answer)),
             // Checked under the partition's lock: the flag is set before refused writes leave the overlay.
-            Decision::Store(..) | Decision::Log(..) if origin == Origin::Here && self.is_burnt() => {
+            Decision::Store(..) | Decision::Log(..)
+                if origin == Origin::Here && self.is_burnt() =>
+            {
                 return Err(StoreError::NoSpace);
             }
             Decision::Store(object, answer) => (None, record::encode(key, &object), answer),
-            Decision::Log(entry, Some(object), answer) => (Some(*entry), record::encode(key, &object), answer),
+            Decision::Log(entry, Some(object), answer) => {
+                (Some(*entry), record::encode(key, &object), answer)
+            }
             Decision::Log(entry, None, answer) => {
                 let record = record::encode(&entry.0, &entry.1);
-                return Ok((Some(self.submit(&mut partition, origin, None, &entry.0, None, record)?), answer));
+                return Ok((
+                    Some(self.submit(&mut partition, origin, None, &entry.0, None, record)?),
+                    answer,
+                ));
             }
             Decision::Remove(answer) => {
                 partition.floor.enforce();
                 (None, record::encode_removal(key).into(), answer)
             }
         };
-        Ok((Some(self.submit(&mut partition, origin, entry, key, Some(old.as_ref()), record)?), answer))
+        Ok((
+            Some(self.submit(
+                &mut partition,
+                origin,
+                entry,
+                key,
+                Some(old.as_ref()),
+                record,
+            )?),
+            answer,
+        ))
     }
 
     /// Locks a key's partition, and reads the newest object.
@@ -392,7 +455,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         if self.shared.adrift.load(Ordering::Relaxed) {
             return Err(StoreError::Adrift);
         }
-        if self.overlay_bytes() > OVERLAY_BYTES_MAX { Err(StoreError::Busy) } else { Ok(()) }
+        if self.overlay_bytes() > OVERLAY_BYTES_MAX {
+            Err(StoreError::Busy)
+        } else {
+            Ok(())
+        }
     }
 
     /// Queues a record, preceded by its change log entry if it has one. Queues both or neither. `old` is the newest object
@@ -413,14 +480,19 @@ impl<D: Disk, I: Index> Store<D, I> {
         let charged_bytes = self.shared.fields.charge(key, &record);
         let mut bytes = charged_bytes;
         let (ack, acked) = oneshot::channel();
-        let mut pending = Pending { sealed: object.clone(), ..Pending::of(acked) };
+        let mut pending = Pending {
+            sealed: object.clone(),
+            ..Pending::of(acked)
+        };
         let sequence = if let Some((key, entry)) = entry {
             let first = record::encode(&key, &entry);
             let object = record::object_in(&first);
             let (first_ack, first_acked) = oneshot::channel();
             let first_bytes = first.len();
             (bytes, pending.entry) = (bytes + first_bytes, Some(first_acked));
-            let last = self.journal.submit_all([(first, first_ack), (record, ack)])?;
+            let last = self
+                .journal
+                .submit_all([(first, first_ack), (record, ack)])?;
             partition.overlay.entry(key).or_default().push(Entry {
                 sequence: last - 1,
                 object,
@@ -432,14 +504,21 @@ impl<D: Disk, I: Index> Store<D, I> {
             self.journal.submit(record, ack)?
         };
         partition.minted += 1;
-        self.shared.overlay_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.shared
+            .overlay_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
 
         let entries = partition.overlay.entry(key.clone()).or_default();
         let before = match old {
             Some(old) if entries.is_empty() => Before::Known(old.map(Footprint::of)),
             Some(_) | None => Before::Unknown,
         };
-        entries.push(Entry { sequence, object, before, charged_bytes });
+        entries.push(Entry {
+            sequence,
+            object,
+            before,
+            charged_bytes,
+        });
         Ok(pending)
     }
 
@@ -491,8 +570,15 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Queues a barrier to wait on, if the newest version of the key is not yet durable.
-    fn confirm(&self, partition: &Partition, key: &IndexKey) -> Result<Option<Pending>, StoreError> {
-        let newest = partition.overlay.get(key).and_then(|entries| entries.last());
+    fn confirm(
+        &self,
+        partition: &Partition,
+        key: &IndexKey,
+    ) -> Result<Option<Pending>, StoreError> {
+        let newest = partition
+            .overlay
+            .get(key)
+            .and_then(|entries| entries.last());
         if newest.is_none_or(|entry| entry.sequence <= self.journal.durable()) {
             return Ok(None);
         }
@@ -543,5 +629,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 fn empty_partitions() -> Vec<Mutex<Partition>> {
-    (0..PARTITIONS).map(|_| Mutex::new(Partition::default())).collect()
+    (0..PARTITIONS)
+        .map(|_| Mutex::new(Partition::default()))
+        .collect()
 }

@@ -61,7 +61,12 @@ pub fn stored_buckets(journal: &Path, index: &Path) -> Result<StoredBuckets, Ope
     directory::visit_salvaged(index, open::checkpoint_of(journal), &mut add)?;
 
     let salvage = salvage::read(&Arc::new(FsDisk::new(journal.to_owned())))?;
-    for bytes in salvage.groups.values().chain(salvage.remnants.values()).flatten() {
+    for bytes in salvage
+        .groups
+        .values()
+        .chain(salvage.remnants.values())
+        .flatten()
+    {
         if let Some(Record::Object { key, object }) = record::decode(bytes) {
             add(key, object);
         }
@@ -85,7 +90,13 @@ pub fn compare_positions(
     examined: &Examined,
     last_group: u64,
 ) -> Result<Fit, IndexError> {
-    let (Examined::Intact { position, last_change }, Some(checkpoint)) = (examined, open::checkpoint_of(journal))
+    let (
+        Examined::Intact {
+            position,
+            last_change,
+        },
+        Some(checkpoint),
+    ) = (examined, open::checkpoint_of(journal))
     else {
         return Ok(Fit::Current);
     };
@@ -94,12 +105,18 @@ pub fn compare_positions(
         return Ok(Fit::JournalIsOlder(error));
     }
 
-    let next_group = summaries::exact_position(&index.join(directory::DB), *last_change)?.or(recorded);
-    let Some(first) = next_group.filter(|next_group| replay::is_behind(*next_group, checkpoint)) else {
+    let next_group =
+        summaries::exact_position(&index.join(directory::DB), *last_change)?.or(recorded);
+    let Some(first) = next_group.filter(|next_group| replay::is_behind(*next_group, checkpoint))
+    else {
         return Ok(Fit::Current);
     };
     let tail = JournalTail::read(&Arc::new(FsDisk::new(journal.to_owned())), checkpoint)?;
-    Ok(if tail.groups_from(first).is_some() { Fit::Current } else { Fit::IndexIsOlder })
+    Ok(if tail.groups_from(first).is_some() {
+        Fit::Current
+    } else {
+        Fit::IndexIsOlder
+    })
 }
 
 /// What the index has lost, after everything readable was salvaged.
@@ -113,13 +130,20 @@ pub struct LostKeys {
 impl LostKeys {
     /// Opens the store, and checks every table and object. Blocks.
     pub fn find(journal: &Path, index: &Path, owner: Owner) -> Result<Self, RepairError> {
-        let io = |source| OpenError::Io { doing: "requesting a check of the tables", source };
+        let io = |source| OpenError::Io {
+            doing: "requesting a check of the tables",
+            source,
+        };
         directory::request_check(index, "doctor").map_err(io)?;
         let on_poison = Box::new(|error: &_| tracing::error!(%error, "the journal failed"));
         let (store, _) = open::open_dir(journal, index, owner, on_poison)?;
 
         match find_damaged(&store) {
-            Ok(damaged) => Ok(Self { gaps: store.gaps().all(), store, damaged }),
+            Ok(damaged) => Ok(Self {
+                gaps: store.gaps().all(),
+                store,
+                damaged,
+            }),
             Err(error) => {
                 store.close_and_wait();
                 Err(error.into())
@@ -129,7 +153,11 @@ impl LostKeys {
 
     /// Gives the lost keys up: they become absent, or keep the older values that are left. Blocks.
     pub fn accept(self, index: &Path) -> Result<(), RepairError> {
-        let Self { store, gaps, damaged } = self;
+        let Self {
+            store,
+            gaps,
+            damaged,
+        } = self;
         let removed = remove_all(&store, &damaged);
         store.close_and_wait();
         removed?;
@@ -138,7 +166,9 @@ impl LostKeys {
         if gaps.iter().any(|gap| gap.hides_newer) {
             indexer::remove_tree(&index.join(open::FIELDS_DIR)).map_err(OpenError::from)?;
         }
-        Ok(Gaps::open(index).and_then(|gaps| gaps.clear()).map_err(OpenError::from)?)
+        Ok(Gaps::open(index)
+            .and_then(|gaps| gaps.clear())
+            .map_err(OpenError::from)?)
     }
 }
 
@@ -167,14 +197,19 @@ fn remove_all(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
 
     for page in keys.chunks(PAGE_KEYS) {
         let pending: Result<Vec<_>, _> = page.iter().map(|key| store.remove_entry(key)).collect();
-        pending?.into_iter().try_for_each(Pending::durable_blocking)?;
+        pending?
+            .into_iter()
+            .try_for_each(Pending::durable_blocking)?;
     }
     Ok(())
 }
 
 /// How much of the journal the index under `dir` holds: the first group that it may lack, and whether its derived data
 /// describes exactly that state.
-fn position_of_index(dir: &Path, checkpoint: Option<u64>) -> Result<(Option<u64>, bool), IndexError> {
+fn position_of_index(
+    dir: &Path,
+    checkpoint: Option<u64>,
+) -> Result<(Option<u64>, bool), IndexError> {
     let index = directory::open(dir, checkpoint)?.index;
     match summaries::exact_position(&dir.join(directory::DB), index.last_change())? {
         Some(next_group) => Ok((Some(next_group), true)),
@@ -184,13 +219,23 @@ fn position_of_index(dir: &Path, checkpoint: Option<u64>) -> Result<(Option<u64>
 
 /// Makes the tables record that they hold all groups before `next_group`. After groups without a change, only the summaries
 /// know that.
-fn advance_position(dir: &Path, checkpoint: Option<u64>, next_group: u64) -> Result<(), IndexError> {
+fn advance_position(
+    dir: &Path,
+    checkpoint: Option<u64>,
+    next_group: u64,
+) -> Result<(), IndexError> {
     /// It writes one entry.
     const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
     let index = directory::open(dir, checkpoint)?.index;
-    if index.position()?.is_some_and(|position| position.next_group < next_group) {
-        index.record_position(IndexPosition { next_group, fields_list: 0 });
+    if index
+        .position()?
+        .is_some_and(|position| position.next_group < next_group)
+    {
+        index.record_position(IndexPosition {
+            next_group,
+            fields_list: 0,
+        });
         index.settle(time::mono() + FLUSH_TIMEOUT)?;
     }
     Ok(())

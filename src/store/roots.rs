@@ -28,7 +28,12 @@ fn who(path: &Path) -> io::Result<Who> {
 impl Roots {
     /// Records the watched directories that exist.
     pub fn note(data: &Path) -> Self {
-        Self(WATCHED.into_iter().filter_map(|name| Some((name, who(&data.join(name)).ok()?))).collect())
+        Self(
+            WATCHED
+                .into_iter()
+                .filter_map(|name| Some((name, who(&data.join(name)).ok()?)))
+                .collect(),
+        )
     }
 
     /// The first directory that is missing or was replaced. One that cannot be checked counts as present. A missing
@@ -38,7 +43,9 @@ impl Roots {
             let path = data.join(name);
             match who(&path) {
                 Ok(now) => (now != *was).then_some(path),
-                Err(error) => (error.kind() == io::ErrorKind::NotFound && *name != JOURNAL).then_some(path),
+                Err(error) => {
+                    (error.kind() == io::ErrorKind::NotFound && *name != JOURNAL).then_some(path)
+                }
             }
         };
         self.0.iter().find_map(is_gone)
@@ -64,7 +71,8 @@ impl Files {
     /// which excludes files that the node removes itself. One that cannot be checked counts as present.
     pub fn taken(&mut self, needed: impl Fn() -> Needed) -> Option<Taken> {
         let before = needed();
-        self.0.retain(|path, _| before.journal.contains(path) || before.index.contains(path));
+        self.0
+            .retain(|path, _| before.journal.contains(path) || before.index.contains(path));
         let mut journal = before.journal;
         let mut index = before.index;
         journal.retain(|path| self.is_taken(path));
@@ -73,15 +81,28 @@ impl Files {
             return None;
         }
         let after = needed();
-        let of_journal = journal.intersection(&after.journal).next().cloned().map(Taken::Journal);
-        of_journal.or_else(|| index.intersection(&after.index).next().cloned().map(Taken::Index))
+        let of_journal = journal
+            .intersection(&after.journal)
+            .next()
+            .cloned()
+            .map(Taken::Journal);
+        of_journal.or_else(|| {
+            index
+                .intersection(&after.index)
+                .next()
+                .cloned()
+                .map(Taken::Index)
+        })
     }
 
     fn is_taken(&mut self, path: &Path) -> bool {
         let is_renewed = RENEWED.iter().any(|name| path.ends_with(name));
         match who(path) {
             Ok(now) => *self.0.entry(path.to_owned()).or_insert(now) != now && !is_renewed,
-            Err(error) => error.kind() == io::ErrorKind::NotFound && (!is_renewed || self.0.contains_key(path)),
+            Err(error) => {
+                error.kind() == io::ErrorKind::NotFound
+                    && (!is_renewed || self.0.contains_key(path))
+            }
         }
     }
 }
@@ -101,18 +122,32 @@ mod tests {
         for name in ["1", "2", "marks"] {
             std::fs::write(path(name), "x").unwrap();
         }
-        let needed =
-            |names: &[&str]| names.iter().map(|name| path(name)).collect::<std::collections::BTreeSet<PathBuf>>();
-        let of = |journal: &[&str], index: &[&str]| Needed { journal: needed(journal), index: needed(index) };
+        let needed = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| path(name))
+                .collect::<std::collections::BTreeSet<PathBuf>>()
+        };
+        let of = |journal: &[&str], index: &[&str]| Needed {
+            journal: needed(journal),
+            index: needed(index),
+        };
         let mut files = Files::default();
         assert_eq!(files.taken(|| of(&["1", "marks"], &["2"])), None);
         std::fs::remove_file(path("2")).unwrap();
-        assert_eq!(files.taken(|| of(&["1", "marks"], &["2"])), Some(Taken::Index(path("2"))));
+        assert_eq!(
+            files.taken(|| of(&["1", "marks"], &["2"])),
+            Some(Taken::Index(path("2")))
+        );
         // The node itself removed the file between the two calls.
         let looks = Cell::new(0);
         let purged = || {
             looks.set(looks.get() + 1);
-            if looks.get() == 1 { of(&["1"], &["2"]) } else { of(&["1"], &[]) }
+            if looks.get() == 1 {
+                of(&["1"], &["2"])
+            } else {
+                of(&["1"], &[])
+            }
         };
         assert_eq!((files.taken(purged), looks.get()), (None, 2));
         // A replaced file counts as taken, unless it is one of `RENEWED`.
@@ -121,10 +156,17 @@ mod tests {
             std::fs::rename(path("new"), path(name)).unwrap();
         }
         assert_eq!(files.taken(|| of(&["marks"], &[])), None);
-        assert_eq!(files.taken(|| of(&["1", "marks"], &[])), None, "it was forgotten while it was not needed");
+        assert_eq!(
+            files.taken(|| of(&["1", "marks"], &[])),
+            None,
+            "it was forgotten while it was not needed"
+        );
         std::fs::write(path("new"), "x").unwrap();
         std::fs::rename(path("new"), path("1")).unwrap();
-        assert_eq!(files.taken(|| of(&["1", "marks"], &[])), Some(Taken::Journal(path("1"))));
+        assert_eq!(
+            files.taken(|| of(&["1", "marks"], &[])),
+            Some(Taken::Journal(path("1")))
+        );
         std::fs::remove_file(path("marks")).unwrap();
         assert_eq!(
             files.taken(|| of(&["marks", "current"], &[])),
@@ -139,7 +181,11 @@ mod tests {
         let data = dir.path().join("data");
         std::fs::create_dir_all(data.join("journal")).unwrap();
         let roots = Roots::note(&data);
-        assert_eq!(roots.gone(&data), None, "one that was never there is not missed");
+        assert_eq!(
+            roots.gone(&data),
+            None,
+            "one that was never there is not missed"
+        );
         std::fs::rename(data.join("journal"), dir.path().join("aside")).unwrap();
         assert_eq!(roots.gone(&data), None, "its files are reported");
         std::fs::create_dir(data.join("journal")).unwrap();

@@ -85,7 +85,10 @@ impl Slots {
             }
             None => {}
         }
-        let newer = self.current.as_ref().filter(|current| release::is_newer(current, installed));
+        let newer = self
+            .current
+            .as_ref()
+            .filter(|current| release::is_newer(current, installed));
         newer.map_or(Choice::Installed, |current| Choice::Slot(current.clone()))
     }
 
@@ -98,33 +101,56 @@ impl Slots {
 
     /// Whether this machine has rolled back from this release and starts another one next.
     pub fn has_left(&self, release: &str) -> bool {
-        self.refused.as_ref().is_some_and(|refused| refused.release == release)
+        self.refused
+            .as_ref()
+            .is_some_and(|refused| refused.release == release)
             && self.current.as_deref() != Some(release)
     }
 
     /// Ends the probation as failed.
     pub fn give_up(&mut self, reason: &str) {
         if let Some(trial) = self.trial.take() {
-            self.refused = Some(Refused { release: trial.release, reason: reason.to_owned() });
+            self.refused = Some(Refused {
+                release: trial.release,
+                reason: reason.to_owned(),
+            });
         }
     }
 }
 
 /// The release that this machine can roll back to on its own.
 pub fn way_back(data: &Path) -> Option<String> {
-    let Slots { current, previous, trial, .. } = Slots::read(data);
+    let Slots {
+        current,
+        previous,
+        trial,
+        ..
+    } = Slots::read(data);
     // The format level may have risen just before the worker could record that the update is finished.
-    let reads_the_data = |previous: &String| Level::of(previous) >= identity::level(&data.join("identity"));
-    previous.filter(|_| current.is_some() && trial.is_none()).filter(reads_the_data)
+    let reads_the_data =
+        |previous: &String| Level::of(previous) >= identity::level(&data.join("identity"));
+    previous
+        .filter(|_| current.is_some() && trial.is_none())
+        .filter(reads_the_data)
 }
 
 /// Makes the previous release the one that starts next, and returns it. Returns `None` if there is none to roll back
 /// to.
 pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
-    let Some(previous) = way_back(data) else { return Ok(None) };
+    let Some(previous) = way_back(data) else {
+        return Ok(None);
+    };
     let mut slots = Slots::read(data);
-    let Some(left) = slots.current.replace(previous.clone()) else { return Ok(None) };
-    (slots.refused, slots.previous) = (Some(Refused { release: left, reason: reason.to_owned() }), None);
+    let Some(left) = slots.current.replace(previous.clone()) else {
+        return Ok(None);
+    };
+    (slots.refused, slots.previous) = (
+        Some(Refused {
+            release: left,
+            reason: reason.to_owned(),
+        }),
+        None,
+    );
     slots.write(data).map(|()| Some(previous))
 }
 
@@ -144,8 +170,15 @@ pub fn program(data: &Path, release: &str) -> PathBuf {
 pub fn keep_only(data: &Path, releases: &[&str]) -> io::Result<()> {
     for entry in fs::read_dir(data.join("slots"))? {
         let entry = entry?;
-        let is_new = entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age < NEW);
-        if entry.file_type()?.is_dir() && !is_new && !releases.iter().any(|release| entry.file_name() == *release) {
+        let is_new = entry
+            .metadata()?
+            .modified()?
+            .elapsed()
+            .is_ok_and(|age| age < NEW);
+        if entry.file_type()?.is_dir()
+            && !is_new
+            && !releases.iter().any(|release| entry.file_name() == *release)
+        {
             fs::remove_dir_all(entry.path())?;
         }
     }
@@ -157,8 +190,15 @@ mod tests {
     use super::{Choice, Level, Refused, Slots, Trial, identity};
 
     fn on_trial(release: &str) -> Slots {
-        let trial = Trial { release: release.to_owned(), ..Trial::default() };
-        Slots { current: Some("0.6.0".to_owned()), trial: Some(trial), ..Slots::default() }
+        let trial = Trial {
+            release: release.to_owned(),
+            ..Trial::default()
+        };
+        Slots {
+            current: Some("0.6.0".to_owned()),
+            trial: Some(trial),
+            ..Slots::default()
+        }
     }
 
     #[test]
@@ -168,7 +208,12 @@ mod tests {
             std::assert_matches!(slots.choose("0.5.0"), Choice::Trial(trial) if trial.starts == starts);
         }
         assert_eq!(slots.choose("0.5.0"), Choice::Slot("0.6.0".to_owned()));
-        assert!(slots.trial.is_none() && slots.refused.is_some_and(|refused| refused.release == "0.7.0"));
+        assert!(
+            slots.trial.is_none()
+                && slots
+                    .refused
+                    .is_some_and(|refused| refused.release == "0.7.0")
+        );
     }
 
     #[test]
@@ -176,9 +221,16 @@ mod tests {
         let mut slots = on_trial("0.7.0");
         slots.approve();
         assert_eq!(slots.choose("0.5.0"), Choice::Slot("0.7.0".to_owned()));
-        assert_eq!(slots.choose("0.8.0"), Choice::Installed, "installed by hand later");
+        assert_eq!(
+            slots.choose("0.8.0"),
+            Choice::Installed,
+            "installed by hand later"
+        );
         let mut slots = on_trial("0.5.0");
-        assert_eq!((slots.choose("0.5.0"), slots.current), (Choice::Installed, None));
+        assert_eq!(
+            (slots.choose("0.5.0"), slots.current),
+            (Choice::Installed, None)
+        );
     }
 
     #[test]
@@ -200,9 +252,16 @@ mod tests {
         std::fs::create_dir_all(data.join("slots/0.6.0")).unwrap();
         std::fs::create_dir(&identity_dir).unwrap();
         let who = identity::create(&identity_dir, "n1").unwrap();
-        let open = Slots { current: Some("0.6.0".to_owned()), previous: Some("0.5.0".to_owned()), ..Slots::default() };
+        let open = Slots {
+            current: Some("0.6.0".to_owned()),
+            previous: Some("0.5.0".to_owned()),
+            ..Slots::default()
+        };
         open.write(data).unwrap();
-        assert_eq!([(); 2].map(|()| super::fall_back(data, "why").unwrap()), [Some("0.5.0".to_owned()), None]);
+        assert_eq!(
+            [(); 2].map(|()| super::fall_back(data, "why").unwrap()),
+            [Some("0.5.0".to_owned()), None]
+        );
         assert_eq!(Slots::read(data).choose("0.5.0"), Choice::Installed);
         open.write(data).unwrap();
         identity::mark(&identity_dir, &Level::FOUR.format().unwrap()).unwrap();
@@ -214,10 +273,24 @@ mod tests {
     #[test]
     fn what_was_written_in_another_release_is_read() {
         let written = r#"{"current":"0.6.0","trial":{"release":"0.7.0","starts":1,"memory":7},"refused":{"release":"0.6.5","reason":"bad"},"stopped_ms":9}"#;
-        let slots = Slots { stopped_ms: 9, ..on_trial("0.7.0") };
-        let trial = Trial { starts: 1, memory: 7, ..slots.trial.clone().unwrap() };
-        let refused = Refused { release: "0.6.5".to_owned(), reason: "bad".to_owned() };
-        let slots = Slots { trial: Some(trial), refused: Some(refused), ..slots };
+        let slots = Slots {
+            stopped_ms: 9,
+            ..on_trial("0.7.0")
+        };
+        let trial = Trial {
+            starts: 1,
+            memory: 7,
+            ..slots.trial.clone().unwrap()
+        };
+        let refused = Refused {
+            release: "0.6.5".to_owned(),
+            reason: "bad".to_owned(),
+        };
+        let slots = Slots {
+            trial: Some(trial),
+            refused: Some(refused),
+            ..slots
+        };
         assert_eq!(serde_json::to_string(&slots).unwrap(), written);
         assert_eq!(serde_json::from_str::<Slots>(written).unwrap(), slots);
     }

@@ -35,7 +35,9 @@ impl Space {
 
     /// The number of free inodes, if it is too low.
     pub fn short_of_files(&self) -> Option<u64> {
-        self.files.filter(|files| files.free < FILES_RESERVE.min(files.total / 10)).map(|files| files.free)
+        self.files
+            .filter(|files| files.free < FILES_RESERVE.min(files.total / 10))
+            .map(|files| files.free)
     }
 
     /// Whether there are enough inodes for an index checkpoint.
@@ -48,8 +50,15 @@ pub fn look(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
     // A file system that allocates inodes on demand, such as btrfs, reports 0 of 0.
-    let files = (stat.f_files > 0).then_some(Files { free: stat.f_favail, total: stat.f_files });
-    Ok(Space { free: bytes(stat.f_bavail), total: bytes(stat.f_blocks), files })
+    let files = (stat.f_files > 0).then_some(Files {
+        free: stat.f_favail,
+        total: stat.f_files,
+    });
+    Ok(Space {
+        free: bytes(stat.f_bavail),
+        total: bytes(stat.f_blocks),
+        files,
+    })
 }
 
 #[cfg(test)]
@@ -66,10 +75,19 @@ mod tests {
         let many = 1 << 20;
         assert!(!space(9, None).is_short(9) && space(8, None).is_short(9));
         assert!(!space(9, Some((FILES_RESERVE, many))).is_short(9));
-        assert_eq!(space(9, Some((FILES_RESERVE - 1, many))).short_of_files(), Some(FILES_RESERVE - 1));
-        assert!(!space(9, Some((20, 100))).is_short(9), "a small file system has fewer from the start");
+        assert_eq!(
+            space(9, Some((FILES_RESERVE - 1, many))).short_of_files(),
+            Some(FILES_RESERVE - 1)
+        );
+        assert!(
+            !space(9, Some((20, 100))).is_short(9),
+            "a small file system has fewer from the start"
+        );
         assert!(space(9, Some((9, 100))).is_short(9));
         assert!(!space(9, Some((PROOF_FILES - 1, many))).has_files_for_a_proof());
-        assert!(space(9, Some((PROOF_FILES, many))).has_files_for_a_proof() && space(9, None).has_files_for_a_proof());
+        assert!(
+            space(9, Some((PROOF_FILES, many))).has_files_for_a_proof()
+                && space(9, None).has_files_for_a_proof()
+        );
     }
 }

@@ -23,8 +23,8 @@ pub struct LocalTasks {
 
 /// Without a readable file, the tasks go on with their next tick.
 pub fn read(dir: &Path) -> LocalTasks {
-    let read =
-        fs::read(dir.join(NAME)).and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).map_err(io::Error::other));
+    let read = fs::read(dir.join(NAME))
+        .and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).map_err(io::Error::other));
     read.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             tracing::warn!(%error, "the file `tasks` cannot be read; tasks on this machine go on with their next tick");

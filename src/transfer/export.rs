@@ -61,13 +61,27 @@ pub struct Exports {
 
 impl Exports {
     pub fn new(runtime: &Runtime, keys: Keys) -> Self {
-        Self { control: runtime.control.clone(), keys, permits: runtime.permits.clone() }
+        Self {
+            control: runtime.control.clone(),
+            keys,
+            permits: runtime.permits.clone(),
+        }
     }
 
     /// Starts an export of the keys that begin with `prefix`. An error in the first chunk is returned; a later one
     /// aborts the stream.
-    pub async fn export(&self, name: &str, prefix: Vec<u8>, form: ExportFormat) -> Result<Pieces, NodeError> {
-        let bucket = self.control.view_with_bucket(name).await?.named(name)?.clone();
+    pub async fn export(
+        &self,
+        name: &str,
+        prefix: Vec<u8>,
+        form: ExportFormat,
+    ) -> Result<Pieces, NodeError> {
+        let bucket = self
+            .control
+            .view_with_bucket(name)
+            .await?
+            .named(name)?
+            .clone();
         let permit = Arc::new(self.permits.long_job()?);
         let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
 
@@ -80,13 +94,19 @@ impl Exports {
                     partition_by: PartitionBy::of(bucket.id),
                 };
                 Encoder::Lines {
-                    definition: Some(origin).filter(|it| !it.definition.is_usual() || !it.partition_by.is_key()),
+                    definition: Some(origin)
+                        .filter(|it| !it.definition.is_usual() || !it.partition_by.is_key()),
                     spacing: Spacing::Flattened,
                 }
             }
             ExportFormat::Csv(style) => {
-                let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&permit)).await?;
-                Encoder::Table { columns: found, style }
+                let found = self
+                    .find_columns(&bucket, prefix.clone(), Arc::clone(&permit))
+                    .await?;
+                Encoder::Table {
+                    columns: found,
+                    style,
+                }
             }
         };
 
@@ -114,7 +134,12 @@ impl Exports {
     }
 
     /// Collects the columns of all values. Imported columns come first, in their order.
-    async fn find_columns(&self, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> Result<Columns, NodeError> {
+    async fn find_columns(
+        &self,
+        bucket: &Bucket,
+        prefix: Vec<u8>,
+        permit: Arc<Permit>,
+    ) -> Result<Columns, NodeError> {
         let mut walk = walk_all(&self.keys, bucket, prefix, permit);
         let mut columns = Columns::default();
         loop {
@@ -155,18 +180,48 @@ pub fn backup_lines(
     at_ms: u64,
     permit: Arc<Permit>,
 ) -> Lines {
-    let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-    let walk = Joined::at(keys, snapshot, bucket.id, range, Depth::Whole, READ_AHEAD_ENTRIES, permit).in_any_order();
+    let range = Range {
+        prefix: Vec::new(),
+        after: Vec::new(),
+        way: Way::Forward,
+    };
+    let walk = Joined::at(
+        keys,
+        snapshot,
+        bucket.id,
+        range,
+        Depth::Whole,
+        READ_AHEAD_ENTRIES,
+        permit,
+    )
+    .in_any_order();
     Lines(ExportState {
         at_ms: Some(at_ms),
         retries_pages: true,
-        ..ExportState::new(Encoder::Lines { definition: None, spacing: Spacing::Exact }, walk)
+        ..ExportState::new(
+            Encoder::Lines {
+                definition: None,
+                spacing: Spacing::Exact,
+            },
+            walk,
+        )
     })
 }
 
 fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> Joined {
-    let range = Range { prefix, after: Vec::new(), way: Way::Forward };
-    Joined::new(keys, bucket.id, range, Depth::Whole, READ_AHEAD_ENTRIES, permit)
+    let range = Range {
+        prefix,
+        after: Vec::new(),
+        way: Way::Forward,
+    };
+    Joined::new(
+        keys,
+        bucket.id,
+        range,
+        Depth::Whole,
+        READ_AHEAD_ENTRIES,
+        permit,
+    )
 }
 
 /// The lines of a bucket, for a backup.
@@ -180,7 +235,9 @@ impl Lines {
 
     /// The next chunk, or `None` at the end, and the remaining lines.
     pub async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
-        next_chunk(self.0).await.map(|(chunk, job)| (chunk, Self(job)))
+        next_chunk(self.0)
+            .await
+            .map(|(chunk, job)| (chunk, Self(job)))
     }
 }
 
@@ -188,7 +245,9 @@ impl Lines {
 async fn next_chunk(mut job: ExportState) -> Result<(Option<Bytes>, ExportState), NodeError> {
     let mut chunk = Vec::new();
     loop {
-        let written = worker::block("exporting", move || Ok((job.write(&mut chunk)?, job, chunk)));
+        let written = worker::block("exporting", move || {
+            Ok((job.write(&mut chunk)?, job, chunk))
+        });
         let next_step;
         (next_step, job, chunk) = written.await?;
         match next_step {
@@ -233,7 +292,14 @@ enum NextStep {
 
 impl ExportState {
     fn new(format: Encoder, walk: Joined) -> Self {
-        Self { format, walk, wrote_header: false, retries_pages: false, at_ms: None, highest_stamp: None }
+        Self {
+            format,
+            walk,
+            wrote_header: false,
+            retries_pages: false,
+            at_ms: None,
+            highest_stamp: None,
+        }
     }
 
     /// Fetches the next page. A retry is safe, because a failed walk resumes after its last complete key.
@@ -270,13 +336,30 @@ impl ExportState {
         Ok(NextStep::Done)
     }
 
-    fn write_entry(&mut self, key: &Key, object: &Object, now_ms: u64, to: &mut Vec<u8>) -> Result<(), NodeError> {
+    fn write_entry(
+        &mut self,
+        key: &Key,
+        object: &Object,
+        now_ms: u64,
+        to: &mut Vec<u8>,
+    ) -> Result<(), NodeError> {
         match &mut self.format {
-            Encoder::Lines { definition, spacing } => {
+            Encoder::Lines {
+                definition,
+                spacing,
+            } => {
                 let live: Vec<&Sibling> = object.live(now_ms).collect();
-                let definition = if live.is_empty() { None } else { definition.take() };
-                exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to)
-                    .map_err(|source| NodeError::Io { doing: "writing an export", source })
+                let definition = if live.is_empty() {
+                    None
+                } else {
+                    definition.take()
+                };
+                exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to).map_err(
+                    |source| NodeError::Io {
+                        doing: "writing an export",
+                        source,
+                    },
+                )
             }
             Encoder::Table { columns, style } => match only_value(key, object, now_ms)? {
                 Some(body) => style.write_row(columns, key, body, to),
@@ -287,9 +370,16 @@ impl ExportState {
 }
 
 /// The value of a key for a CSV row. Fails if the key has siblings (several concurrent values).
-fn only_value<'o>(key: &Key, object: &'o Object, now_ms: u64) -> Result<Option<&'o [u8]>, NodeError> {
+fn only_value<'o>(
+    key: &Key,
+    object: &'o Object,
+    now_ms: u64,
+) -> Result<Option<&'o [u8]>, NodeError> {
     let mut live = object.live(now_ms);
-    let first = live.next().and_then(|sibling| sibling.live(now_ms)).map(|(_, body)| &*body.0);
+    let first = live
+        .next()
+        .and_then(|sibling| sibling.live(now_ms))
+        .map(|(_, body)| &*body.0);
     match live.count() {
         0 => Ok(first),
         others => Err(NodeError::Unsuitable(format!(

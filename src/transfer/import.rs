@@ -178,13 +178,19 @@ impl SurveyedFile {
         bucket: &Bucket,
         keys: &FileKeys,
     ) -> Result<Option<String>, NodeError> {
-        let Survey { sample, columns, .. } = &self.survey;
+        let Survey {
+            sample, columns, ..
+        } = &self.survey;
         let drift = match sample.compare(&imports.keys, name, &bucket.columns).await? {
             Some(drift) if drift.loses_column => Some(drift),
             Some(_) | None => {
-                drift::find_lost_column(&imports.keys, bucket, columns, self.options.shape.key.is_none(), |key| {
-                    keys.contains(key)
-                })
+                drift::find_lost_column(
+                    &imports.keys,
+                    bucket,
+                    columns,
+                    self.options.shape.key.is_none(),
+                    |key| keys.contains(key),
+                )
                 .await?
             }
         };
@@ -192,14 +198,29 @@ impl SurveyedFile {
     }
 
     pub fn take_keys(&mut self) -> FileKeys {
-        let Survey { rows, rejected, seed, .. } = self.survey;
-        FileKeys { rows, rejected, seed, digests: std::mem::take(&mut self.survey.digests) }
+        let Survey {
+            rows,
+            rejected,
+            seed,
+            ..
+        } = self.survey;
+        FileKeys {
+            rows,
+            rejected,
+            seed,
+            digests: std::mem::take(&mut self.survey.digests),
+        }
     }
 }
 
 impl Imports {
     pub fn new(runtime: &Runtime, keys: Keys) -> Self {
-        Self { control: runtime.control.clone(), keys, disk: runtime.disk.clone(), permits: runtime.permits.clone() }
+        Self {
+            control: runtime.control.clone(),
+            keys,
+            disk: runtime.disk.clone(),
+            permits: runtime.permits.clone(),
+        }
     }
 
     /// Receives a file, checks it, and creates the bucket if it is missing. Stores no rows.
@@ -210,7 +231,8 @@ impl Imports {
         options: ImportOptions,
         body: Pieces,
     ) -> Result<Import, NodeError> {
-        check_bucket_name(name).map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))?;
+        check_bucket_name(name)
+            .map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))?;
         self.control.view().check_writable(name)?;
         self.control.state().check_no_files(name)?;
         self.control.state().check_no_objects(name)?;
@@ -239,7 +261,11 @@ impl Imports {
     }
 
     /// The first pass: unpacks and validates the file without changing anything.
-    pub async fn survey(&self, file: File, options: ImportOptions) -> Result<SurveyedFile, FileRefusal> {
+    pub async fn survey(
+        &self,
+        file: File,
+        options: ImportOptions,
+    ) -> Result<SurveyedFile, FileRefusal> {
         let permit = self.permits.long_job()?;
         let shape = options.shape;
         let disk = Arc::clone(&self.disk);
@@ -254,7 +280,12 @@ impl Imports {
 
         let options = ImportOptions { shape, ..options };
         survey.check(&options.shape)?;
-        Ok(SurveyedFile { options, file, survey, permit })
+        Ok(SurveyedFile {
+            options,
+            file,
+            survey,
+            permit,
+        })
     }
 
     /// Creates the bucket if it is missing. With a lease, the import writes only while the lease is valid.
@@ -265,11 +296,17 @@ impl Imports {
         surveyed: SurveyedFile,
         lease: Option<LeaseWatch>,
     ) -> Result<Import, NodeError> {
-        let SurveyedFile { options, file, survey, permit } = surveyed;
+        let SurveyedFile {
+            options,
+            file,
+            survey,
+            permit,
+        } = surveyed;
         let created = match self.control.view_with_bucket(name).await {
             Ok(_) => false,
             Err(_missing) if caller.is_limited() => {
-                let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
+                let why =
+                    format!("bucket `{name}` does not exist, and a limited token cannot create it");
                 return Err(caller.out_of_reach(&why));
             }
             Err(_missing) if survey.bucket_options().kind == Some(Kind::Register) => {
@@ -282,12 +319,21 @@ impl Imports {
                     create a bucket of another kind";
                 return Err(NodeError::Unsuitable(why.to_owned()));
             }
-            Err(_missing) => self.control.put_bucket(caller, name, survey.bucket_options()).await?,
+            Err(_missing) => {
+                self.control
+                    .put_bucket(caller, name, survey.bucket_options())
+                    .await?
+            }
         };
 
         self.control.view().check_takes_values(name)?;
         self.control.state().check_no_objects(name)?;
-        let bucket = self.control.view_with_bucket(name).await?.named(name)?.clone();
+        let bucket = self
+            .control
+            .view_with_bucket(name)
+            .await?
+            .named(name)?
+            .clone();
         let report = ImportReport {
             bucket: name.to_owned(),
             bucket_made: created,
@@ -312,20 +358,42 @@ impl Import {
     /// Stores the rows and waits until they are durable. Dropping the receiver of `to` ends the import. After an error
     /// the earlier rows are stored, and repeating the import resumes it.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<ImportReport, NodeError> {
-        let Self { imports, lease, caller, bucket, options, file, survey, mut report, permit } = self;
+        let Self {
+            imports,
+            lease,
+            caller,
+            bucket,
+            options,
+            file,
+            survey,
+            mut report,
+            permit,
+        } = self;
         let columns = merge_columns(&bucket.columns, &survey.columns);
         let name = report.bucket.clone();
         let existing = options.existing;
         if matches!(existing, ExistingRow::Replace) && !report.bucket_made {
-            match survey.sample.compare(&imports.keys, &name, &bucket.columns).await {
+            match survey
+                .sample
+                .compare(&imports.keys, &name, &bucket.columns)
+                .await
+            {
                 Ok(drift) => report.columns = drift.map(|drift| drift.text),
-                Err(error) => report.notes.push(format!("the columns were not compared with the stored ones: {error}")),
+                Err(error) => report.notes.push(format!(
+                    "the columns were not compared with the stored ones: {error}"
+                )),
             }
         }
 
         let shape = options.shape;
-        let storing =
-            ImportWriter::new(imports.keys, bucket, existing, report, Progress::new(to, survey.rows)).with_lease(lease);
+        let storing = ImportWriter::new(
+            imports.keys,
+            bucket,
+            existing,
+            report,
+            Progress::new(to, survey.rows),
+        )
+        .with_lease(lease);
         let stored = worker::block("importing", move || {
             let _permit = permit;
             store_all(storing, &survey, &file, &shape)
@@ -345,7 +413,16 @@ impl Import {
         if let Some(columns) = columns
             && report.stored + report.unchanged > 0
         {
-            imports.control.submit(&caller, Command::SetColumns { bucket: name, columns }).await?;
+            imports
+                .control
+                .submit(
+                    &caller,
+                    Command::SetColumns {
+                        bucket: name,
+                        columns,
+                    },
+                )
+                .await?;
         }
         Ok(report)
     }
@@ -360,7 +437,11 @@ impl Import {
 
 /// Appends a file's new columns to those of the bucket. Returns `None` if there are none.
 fn merge_columns(known: &[String], new: &[String]) -> Option<Vec<String>> {
-    let more: Vec<_> = new.iter().filter(|column| !known.contains(column)).cloned().collect();
+    let more: Vec<_> = new
+        .iter()
+        .filter(|column| !known.contains(column))
+        .cloned()
+        .collect();
     if more.is_empty() {
         return None;
     }
@@ -371,9 +452,16 @@ fn merge_columns(known: &[String], new: &[String]) -> Option<Vec<String>> {
     Some(if fits { all } else { new.to_vec() })
 }
 
-fn open_rows<'f>(mut file: &'f File, shape: &ParseOptions) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
+fn open_rows<'f>(
+    mut file: &'f File,
+    shape: &ParseOptions,
+) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
     file.rewind()?;
-    Rows::open(compressed::gunzipped(file)?, shape, WallTime::now().as_millis())
+    Rows::open(
+        compressed::gunzipped(file)?,
+        shape,
+        WallTime::now().as_millis(),
+    )
 }
 
 /// The result of the first pass.
@@ -404,11 +492,16 @@ struct Survey {
 impl Survey {
     /// Runs the first pass. If the file is one JSON object that is not itself a row, searches it for an array of rows.
     /// Returns the shape with which the second pass must read the file.
-    fn scan_any_layout(file: &File, shape: ParseOptions) -> Result<(ParseOptions, Self), FileRefusal> {
+    fn scan_any_layout(
+        file: &File,
+        shape: ParseOptions,
+    ) -> Result<(ParseOptions, Self), FileRefusal> {
         let plain = Self::scan(file, &shape);
         let key = shape.key.as_deref();
         let is_one_object = match &plain {
-            Ok(survey) => survey.rows == 1 && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER)),
+            Ok(survey) => {
+                survey.rows == 1 && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER))
+            }
             Err(_no_export) => key.is_none(),
         };
         if shape.format != Format::Ndjson
@@ -423,12 +516,19 @@ impl Survey {
             file.rewind()?;
             rows::open_text(compressed::gunzipped(file)?, &shape).map(|(text, _)| text)
         };
-        let Some(key) = wrapper::find_nested_key(open, key).map_err(|error| FileRefusal::unreadable(&error))? else {
+        let Some(key) =
+            wrapper::find_nested_key(open, key).map_err(|error| FileRefusal::unreadable(&error))?
+        else {
             return Ok((shape, plain?));
         };
 
-        let note = format!("the file is one object, so the rows inside it were read, as with `--key '{key}'`");
-        let shape = ParseOptions { key: Some(key), ..shape };
+        let note = format!(
+            "the file is one object, so the rows inside it were read, as with `--key '{key}'`"
+        );
+        let shape = ParseOptions {
+            key: Some(key),
+            ..shape
+        };
         let mut survey = Self::scan(file, &shape)?;
         survey.layout_notes.push(note);
         Ok((shape, survey))
@@ -438,8 +538,15 @@ impl Survey {
     fn scan(file: &File, shape: &ParseOptions) -> Result<Self, FileRefusal> {
         let failed = |error: io::Error| FileRefusal::unreadable(&error);
         let mut rows = open_rows(file, shape).map_err(failed)?;
-        let seed = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "reading a file", source })?;
-        let mut survey = Self { columns: rows.columns().to_vec(), seed, ..Self::default() };
+        let seed = rng::nonzero_u64().map_err(|source| NodeError::Io {
+            doing: "reading a file",
+            source,
+        })?;
+        let mut survey = Self {
+            columns: rows.columns().to_vec(),
+            seed,
+            ..Self::default()
+        };
 
         let mut seen = HashSet::new();
         while let Some(Row { line, entry }) = rows.next_row().map_err(failed)? {
@@ -448,7 +555,11 @@ impl Survey {
                 Ok(entry) => survey.add_entry(line, &entry, &mut seen),
                 Err((column, reason)) => {
                     survey.rejected += 1;
-                    survey.first_error.get_or_insert(RowError { line, column, reason });
+                    survey.first_error.get_or_insert(RowError {
+                        line,
+                        column,
+                        reason,
+                    });
                 }
             }
         }
@@ -456,7 +567,9 @@ impl Survey {
         survey.digests = seen;
         survey.layout_notes = rows.notes();
         if let ([first, _, ..], None) = (survey.columns.as_slice(), &shape.key) {
-            survey.layout_notes.push(format!("the keys are from the first column, `{first}`; `--key` chooses another"));
+            survey.layout_notes.push(format!(
+                "the keys are from the first column, `{first}`; `--key` chooses another"
+            ));
         }
         survey.definition = rows.take_definition();
         Ok(survey)
@@ -470,7 +583,8 @@ impl Survey {
 
         if !seen.insert(digest) {
             self.repeated.insert(digest, (self.rows, line));
-            self.first_repeated.get_or_insert_with(|| (line, key.escape_ascii().to_string()));
+            self.first_repeated
+                .get_or_insert_with(|| (line, key.escape_ascii().to_string()));
         }
         if key.trim_ascii() != key {
             self.padded_keys.get_or_insert((0, line)).0 += 1;
@@ -483,11 +597,20 @@ impl Survey {
 
     /// Refuses a file with too few valid rows, or whose default key column is not unique.
     fn check(&self, shape: &ParseOptions) -> Result<(), FileRefusal> {
-        if let Some(RowError { line, column, reason }) = &self.first_error
-            && let Some(others) = rows::too_few_valid_message(self.rows, self.rejected, shape.format)
+        if let Some(RowError {
+            line,
+            column,
+            reason,
+        }) = &self.first_error
+            && let Some(others) =
+                rows::too_few_valid_message(self.rows, self.rejected, shape.format)
         {
-            let message = format!("line {line}, column {column}: {reason}{others}; nothing was stored");
-            let summary = format!("{} of its {} rows are invalid, the first in line {line}", self.rejected, self.rows);
+            let message =
+                format!("line {line}, column {column}: {reason}{others}; nothing was stored");
+            let summary = format!(
+                "{} of its {} rows are invalid, the first in line {line}",
+                self.rejected, self.rows
+            );
             return Err(FileRefusal::unsuitable(message, summary));
         }
 
@@ -499,7 +622,8 @@ impl Survey {
                      Choose the column with the keys (`--key`): {others}. `--key A,B` joins several columns, and \
                      `--key :row` numbers the rows. If you choose `{first}`, the last row of each key is stored"
                 );
-                let summary = format!("no key is set, and line {line} repeats a value of the first column");
+                let summary =
+                    format!("no key is set, and line {line} repeats a value of the first column");
                 Err(FileRefusal::unsuitable(message, summary))
             }
             _ => Ok(()),
@@ -508,11 +632,26 @@ impl Survey {
 
     /// The options for creating a missing bucket.
     fn bucket_options(&self) -> BucketOptions {
-        let kind = if self.has_siblings { Kind::Siblings } else { Kind::Lww };
+        let kind = if self.has_siblings {
+            Kind::Siblings
+        } else {
+            Kind::Lww
+        };
         match &self.definition {
-            None => BucketOptions { kind: Some(kind), ..BucketOptions::default() },
+            None => BucketOptions {
+                kind: Some(kind),
+                ..BucketOptions::default()
+            },
             Some(exported::SourceBucket {
-                definition: Definition { kind, n, r, w, ttl_ms, class },
+                definition:
+                    Definition {
+                        kind,
+                        n,
+                        r,
+                        w,
+                        ttl_ms,
+                        class,
+                    },
                 strong_fields,
                 partition_by,
             }) => BucketOptions {
@@ -532,7 +671,11 @@ impl Survey {
         let padded_keys = self.padded_keys.map(|(count, line)| {
             format!("{count} keys begin or end with a space and are stored so; the first is in line {line}")
         });
-        self.layout_notes.iter().cloned().chain(padded_keys).collect()
+        self.layout_notes
+            .iter()
+            .cloned()
+            .chain(padded_keys)
+            .collect()
     }
 }
 
@@ -545,15 +688,27 @@ fn store_all(
 ) -> Result<ImportReport, NodeError> {
     let mut rows = open_rows(file, shape).map_err(|error| FileRefusal::unreadable(&error))?;
     let mut number = 0;
-    while let Some(Row { line, entry }) = rows.next_row().map_err(|error| FileRefusal::unreadable(&error))? {
+    while let Some(Row { line, entry }) = rows
+        .next_row()
+        .map_err(|error| FileRefusal::unreadable(&error))?
+    {
         number += 1;
         let text = || rows.text();
         match entry {
             Ok(entry) => match survey.repeated.get(&survey.digest(entry.key.as_bytes())) {
-                Some((last, at)) if *last != number => storing.record_replaced_row(line, *at, &text)?,
+                Some((last, at)) if *last != number => {
+                    storing.record_replaced_row(line, *at, &text)?
+                }
                 Some(_) | None => storing.import_entry(line, entry, &text)?,
             },
-            Err((column, reason)) => storing.record_invalid_row(RowError { line, column, reason }, &text)?,
+            Err((column, reason)) => storing.record_invalid_row(
+                RowError {
+                    line,
+                    column,
+                    reason,
+                },
+                &text,
+            )?,
         }
     }
     storing.finish()
@@ -564,7 +719,9 @@ pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
     file.rewind()?;
     let plain = compressed::ImportLimit::of_file(file.metadata()?.len()).gunzipped(file)?;
     // The import reads the file again, and reports what else is wrong with it.
-    Ok(text::TextReader::open(plain, None).and_then(|mut text| io::copy(&mut text, &mut io::sink())).is_ok())
+    Ok(text::TextReader::open(plain, None)
+        .and_then(|mut text| io::copy(&mut text, &mut io::sink()))
+        .is_ok())
 }
 
 /// For the fuzzer: parses a file without a node. Panics if a row's value is not valid JSON.
@@ -583,14 +740,21 @@ pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
         let _refused = wrapper::find_nested_key(|| Ok(bytes), key);
     }
 
-    let Ok(mut rows) = Rows::open(bytes, &shape, 0) else { return };
+    let Ok(mut rows) = Rows::open(bytes, &shape, 0) else {
+        return;
+    };
     while let Ok(Some(row)) = rows.next_row() {
         for value in row.entry.into_iter().flat_map(|entry| entry.values) {
-            if let Action::Put { content_type, body, .. } = value
+            if let Action::Put {
+                content_type, body, ..
+            } = value
                 && (format == Format::Csv || key.is_some())
             {
                 let json = serde_json::from_slice::<&serde_json::value::RawValue>(&body.0);
-                assert!(content_type == "application/json" && json.is_ok(), "a row is one JSON value");
+                assert!(
+                    content_type == "application/json" && json.is_ok(),
+                    "a row is one JSON value"
+                );
             }
         }
     }

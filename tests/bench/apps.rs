@@ -48,18 +48,30 @@ async fn round(processes: &Processes, port: u16, tokens: &[String]) -> f64 {
         let mut done: u32 = 0;
         while Instant::now() < end {
             let reading = format!(r#"{{"room":"{device}-{done}","celsius":21.5}}"#);
-            let answer = client.send(Method::POST, "/app/readings", reading.into()).await.expect("a good answer");
-            assert_eq!(answer, format!(r#"{{"room":"{device}-{done}","isWarm":true}}"#));
+            let answer = client
+                .send(Method::POST, "/app/readings", reading.into())
+                .await
+                .expect("a good answer");
+            assert_eq!(
+                answer,
+                format!(r#"{{"room":"{device}-{done}","isWarm":true}}"#)
+            );
             done += 1;
         }
         done
     };
-    let done: u32 = join_all(clients.into_iter().enumerate().map(call)).await.into_iter().sum();
+    let done: u32 = join_all(clients.into_iter().enumerate().map(call))
+        .await
+        .into_iter()
+        .sum();
     (processes.processor_us() - before) / f64::from(done)
 }
 
 pub async fn run(binary: &Path) {
-    for (what, handler) in [("a JSON handler", "bench-plain.js"), ("with Hono and zod", "bench-hono.js")] {
+    for (what, handler) in [
+        ("a JSON handler", "bench-plain.js"),
+        ("with Hono and zod", "bench-hono.js"),
+    ] {
         let ours = Ringfort::start(binary, 1, None).await;
         let tokens = ours.fleet(DEVICES);
         let workerd = peers::workerd(&deploy(&ours, handler)).await;
@@ -71,9 +83,17 @@ pub async fn run(binary: &Path) {
                 theirs.push(round(&workerd.processes, workerd.ports[0], &tokens[..clients]).await);
             }
             // The first round lets workerd compile its hot code.
-            compare(&format!("{what}, {clients} at once, processor µs for each"), &own[1..], "workerd", &theirs[1..]);
+            compare(
+                &format!("{what}, {clients} at once, processor µs for each"),
+                &own[1..],
+                "workerd",
+                &theirs[1..],
+            );
         }
         let status: Value = serde_json::from_str(&ours.run("app status --json")).unwrap();
-        assert_eq!(status["machines"][0]["restarts"], 0, "the time of an engine that has ended is not counted");
+        assert_eq!(
+            status["machines"][0]["restarts"], 0,
+            "the time of an engine that has ended is not counted"
+        );
     }
 }

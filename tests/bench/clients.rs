@@ -31,7 +31,10 @@ impl Certificate {
     pub fn new() -> Self {
         let signing_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-        let made = rcgen::CertifiedKey { cert: params.self_signed(&signing_key).unwrap(), signing_key };
+        let made = rcgen::CertifiedKey {
+            cert: params.self_signed(&signing_key).unwrap(),
+            signing_key,
+        };
         let mut roots = RootCertStore::empty();
         roots.add(made.cert.der().clone()).unwrap();
         #[expect(deprecated, reason = "the provider that the product uses")]
@@ -42,7 +45,10 @@ impl Certificate {
             .with_root_certificates(roots)
             .with_no_client_auth();
         config.resumption = Resumption::disabled();
-        Self { made, connector: Arc::new(config).into() }
+        Self {
+            made,
+            connector: Arc::new(config).into(),
+        }
     }
 
     pub fn write(&self, dir: &Path) -> (PathBuf, PathBuf) {
@@ -74,18 +80,31 @@ impl Http {
         let stream = connect(port).await?;
         match tls {
             Some(tls) => {
-                Self::over(tls.connector.connect("127.0.0.1".try_into().unwrap(), stream).await.ok()?, token).await
+                Self::over(
+                    tls.connector
+                        .connect("127.0.0.1".try_into().unwrap(), stream)
+                        .await
+                        .ok()?,
+                    token,
+                )
+                .await
             }
             None => Self::over(stream, token).await,
         }
     }
 
-    async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, token: &str) -> Option<Self> {
+    async fn over(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        token: &str,
+    ) -> Option<Self> {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         tokio::spawn(connection);
         Some(Self {
             sender,
-            headers: vec![(header::AUTHORIZATION, format!("Bearer {token}").try_into().unwrap())],
+            headers: vec![(
+                header::AUTHORIZATION,
+                format!("Bearer {token}").try_into().unwrap(),
+            )],
             etag: None,
             last_refusal: Bytes::new(),
         })
@@ -93,22 +112,38 @@ impl Http {
 
     /// Sends the headers of a page's own requests in place of the token.
     pub fn into_browser(self, cookie: Option<&str>) -> Self {
-        let headers = [("accept-encoding", "gzip, deflate, br"), ("sec-fetch-site", "same-origin")]
-            .into_iter()
-            .chain(cookie.map(|cookie| ("cookie", cookie)))
-            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
-            .collect();
+        let headers = [
+            ("accept-encoding", "gzip, deflate, br"),
+            ("sec-fetch-site", "same-origin"),
+        ]
+        .into_iter()
+        .chain(cookie.map(|cookie| ("cookie", cookie)))
+        .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+        .collect();
         Self { headers, ..self }
     }
 
-    pub async fn exchange(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
+    pub async fn exchange(
+        &mut self,
+        request: request::Builder,
+        body: Bytes,
+    ) -> Option<Response<Incoming>> {
         let request = request.header(header::HOST, "127.0.0.1");
-        let request = self.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        let request = self.headers.iter().fold(request, |request, (name, value)| {
+            request.header(name, value)
+        });
         self.sender.ready().await.ok()?;
-        self.sender.send_request(request.body(Full::new(body)).unwrap()).await.ok()
+        self.sender
+            .send_request(request.body(Full::new(body)).unwrap())
+            .await
+            .ok()
     }
 
-    pub async fn begin(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
+    pub async fn begin(
+        &mut self,
+        request: request::Builder,
+        body: Bytes,
+    ) -> Option<Response<Incoming>> {
         let response = self.exchange(request, body).await?;
         if matches!(response.status().as_u16(), 200 | 204) {
             return Some(response);
@@ -120,7 +155,11 @@ impl Http {
     /// Prints a refusal, and tries up to ten times.
     pub async fn post_patiently(&mut self, path: &str, body: Bytes) -> Bytes {
         for _ in 0..10 {
-            let (head, answer) = self.exchange(Request::post(path), body.clone()).await.unwrap().into_parts();
+            let (head, answer) = self
+                .exchange(Request::post(path), body.clone())
+                .await
+                .unwrap()
+                .into_parts();
             let answer = answer.collect().await.unwrap().to_bytes();
             if head.status == 200 {
                 return answer;
@@ -136,30 +175,52 @@ impl Http {
     }
 
     pub async fn send(&mut self, method: Method, path: &str, body: Bytes) -> Option<Bytes> {
-        Some(self.ask(Request::builder().method(method).uri(path), body).await?.1)
+        Some(
+            self.ask(Request::builder().method(method).uri(path), body)
+                .await?
+                .1,
+        )
     }
 
     /// The error is the answer's status and code.
     pub async fn put(&mut self, path: &str, body: Bytes) -> Result<(), String> {
-        let (head, answer) = self.exchange(Request::put(path), body).await.ok_or("no answer")?.into_parts();
-        let answer = answer.collect().await.map_err(|error| error.to_string())?.to_bytes();
+        let (head, answer) = self
+            .exchange(Request::put(path), body)
+            .await
+            .ok_or("no answer")?
+            .into_parts();
+        let answer = answer
+            .collect()
+            .await
+            .map_err(|error| error.to_string())?
+            .to_bytes();
         if head.status.is_success() {
             return Ok(());
         }
-        let problem: serde_json::Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
-        Err(format!("{} {}", head.status.as_u16(), problem["code"].as_str().unwrap_or("without a code")))
+        let problem: serde_json::Value =
+            serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
+        Err(format!(
+            "{} {}",
+            head.status.as_u16(),
+            problem["code"].as_str().unwrap_or("without a code")
+        ))
     }
 
     /// Replaces the value that this connection wrote last. The first write has no condition.
     pub async fn compare_and_set(&mut self, path: &str, body: Bytes) -> Option<()> {
-        let request = self.etag.iter().fold(Request::put(path), |request, etag| request.header(header::IF_MATCH, etag));
+        let request = self.etag.iter().fold(Request::put(path), |request, etag| {
+            request.header(header::IF_MATCH, etag)
+        });
         self.etag = Some(self.ask(request, body).await?.0.remove(header::ETAG)?);
         Some(())
     }
 
     /// Counts the bytes of an answer without keeping them.
     pub async fn download(&mut self, path: &str) -> Option<usize> {
-        let mut body = self.begin(Request::get(path), Bytes::new()).await?.into_body();
+        let mut body = self
+            .begin(Request::get(path), Bytes::new())
+            .await?
+            .into_body();
         let mut bytes = 0;
         while let Some(frame) = body.frame().await {
             bytes += frame.ok()?.data_ref()?.len();
@@ -168,8 +229,14 @@ impl Http {
     }
 
     pub async fn metric(&mut self, name: &str) -> u64 {
-        let text = self.send(Method::GET, "/metrics", Bytes::new()).await.unwrap();
-        let value = str::from_utf8(&text).unwrap().lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        let text = self
+            .send(Method::GET, "/metrics", Bytes::new())
+            .await
+            .unwrap();
+        let value = str::from_utf8(&text)
+            .unwrap()
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value.expect(name).parse().unwrap()
     }
 
@@ -187,7 +254,10 @@ impl Redis {
 
     /// An inline command and `WAIT 1` in one packet. Returns the values of the answer, none of which may have a line end.
     pub async fn durably(&mut self, command: &str) -> Vec<String> {
-        self.0.write_all(format!("{command}\r\nWAIT 1 5000\r\n").as_bytes()).await.unwrap();
+        self.0
+            .write_all(format!("{command}\r\nWAIT 1 5000\r\n").as_bytes())
+            .await
+            .unwrap();
         let mut values = Vec::new();
         let mut left = 2;
         while left > 0 {
@@ -207,13 +277,26 @@ impl Redis {
 
     /// `SET` and `WAIT` in one packet.
     pub async fn set(&mut self, key: &str, value: &[u8], replicas: u8) -> Option<()> {
-        let set = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", key.len(), value.len());
+        let set = format!(
+            "*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n",
+            key.len(),
+            value.len()
+        );
         let wait = format!("\r\n*3\r\n$4\r\nWAIT\r\n$1\r\n{replicas}\r\n$4\r\n5000\r\n");
-        self.0.write_all(&[set.as_bytes(), value, wait.as_bytes()].concat()).await.ok()?;
+        self.0
+            .write_all(&[set.as_bytes(), value, wait.as_bytes()].concat())
+            .await
+            .ok()?;
         let mut answers = String::new();
         for _ in 0..2 {
             self.0.read_line(&mut answers).await.ok()?;
         }
-        (answers.strip_prefix("+OK\r\n:")?.trim().parse::<u8>().ok()? >= replicas).then_some(())
+        (answers
+            .strip_prefix("+OK\r\n:")?
+            .trim()
+            .parse::<u8>()
+            .ok()?
+            >= replicas)
+            .then_some(())
     }
 }

@@ -13,7 +13,8 @@ use crate::clients::{Http, VALUE_BYTES};
 use crate::process::Processes;
 use crate::ringfort::{Ringfort, output};
 
-const COLUMNS: &str = "allocations, copies of the value, locks and atomic operations, task wake-ups, system calls";
+const COLUMNS: &str =
+    "allocations, copies of the value, locks and atomic operations, task wake-ups, system calls";
 type Counts = [f64; 5];
 /// The column that holds copied bytes at first.
 const COPIES: usize = 1;
@@ -46,18 +47,33 @@ fn under_callgrind(processes: &Processes, node: Command) -> Command {
     // rustix asks `prctl` where the vDSO is, which valgrind has unmapped. With an empty answer it does without.
     let strace = "-D -f -o /dev/null --seccomp-bpf -e trace=prctl -e inject=prctl:retval=0";
     let mut command = processes.command("strace", &format!("{strace} valgrind {options}"));
-    command.arg(node.get_program()).args(node.get_args()).env("RINGFORT_WORKER_OF", std::process::id().to_string());
+    command
+        .arg(node.get_program())
+        .args(node.get_args())
+        .env("RINGFORT_WORKER_OF", std::process::id().to_string());
     // Every store of `memcpy` then has the width of a vector.
-    command.env("GLIBC_TUNABLES", "glibc.cpu.x86_rep_movsb_threshold=1000000000");
+    command.env(
+        "GLIBC_TUNABLES",
+        "glibc.cpu.x86_rep_movsb_threshold=1000000000",
+    );
     command
 }
 
 /// Adds up one of callgrind's dumps.
 fn add(dump: &str, [allocations, copied_bytes, atomics, polls, system_calls]: &mut Counts) {
-    let events = dump.lines().find(|line| line.starts_with("events:")).unwrap();
+    let events = dump
+        .lines()
+        .find(|line| line.starts_with("events:"))
+        .unwrap();
     let event = |costs: &str, name| {
-        let at = events.split_whitespace().position(|event| event == name).expect(name);
-        costs.split_whitespace().nth(at).map_or(0.0, |count| count.parse::<f64>().unwrap())
+        let at = events
+            .split_whitespace()
+            .position(|event| event == name)
+            .expect(name);
+        costs
+            .split_whitespace()
+            .nth(at)
+            .map_or(0.0, |count| count.parse::<f64>().unwrap())
     };
     let mut function = "";
     let mut callee = "";
@@ -80,7 +96,8 @@ fn add(dump: &str, [allocations, copied_bytes, atomics, polls, system_calls]: &m
         } else if line.starts_with(|first: char| first.is_ascii_digit() || "+-*".contains(first)) {
             *atomics += event(line, "Ge");
             if function.starts_with("__memcpy_") || function.starts_with("__memmove_") {
-                *copied_bytes += event(line, "Dw") * if function.contains("avx") { 32.0 } else { 16.0 };
+                *copied_bytes +=
+                    event(line, "Dw") * if function.contains("avx") { 32.0 } else { 16.0 };
             }
             // Without valgrind, the vDSO reads the clock.
             if !function.contains("clock_gettime") {
@@ -92,7 +109,10 @@ fn add(dump: &str, [allocations, copied_bytes, atomics, polls, system_calls]: &m
 
 fn tell(ours: &Ringfort, order: &str) {
     for pid in ours.processes.ids() {
-        output(ours.processes.command("vgdb", &format!("--max-invoke-ms=0 --pid={pid} {order}")));
+        output(
+            ours.processes
+                .command("vgdb", &format!("--max-invoke-ms=0 --pid={pid} {order}")),
+        );
     }
 }
 
@@ -104,13 +124,19 @@ async fn during(ours: &Ringfort, work: impl Future) -> (Counts, f64) {
     tell(ours, "dump");
     let seconds = began.elapsed().as_secs_f64();
     let mut counts = Counts::default();
-    for file in fs::read_dir(ours.processes.dir()).unwrap().map(Result::unwrap) {
+    for file in fs::read_dir(ours.processes.dir())
+        .unwrap()
+        .map(Result::unwrap)
+    {
         if file.file_name().to_string_lossy().matches('.').count() == 2 {
             add(&fs::read_to_string(file.path()).unwrap(), &mut counts);
             fs::remove_file(file.path()).unwrap();
         }
     }
-    assert!(counts.iter().all(|count| *count > 0.0), "callgrind did not see all of {COLUMNS}: {counts:?}");
+    assert!(
+        counts.iter().all(|count| *count > 0.0),
+        "callgrind did not see all of {COLUMNS}: {counts:?}"
+    );
     (counts, seconds)
 }
 
@@ -125,7 +151,13 @@ async fn send(ours: &Ringfort, method: &Method, clients: usize, bytes: usize) ->
             }
             let body = vec![7; if method == Method::PUT { bytes } else { 0 }];
             let path = format!("/v1/kv/bench/k{}", at % KEYS);
-            if http.as_mut().unwrap().send(method.clone(), &path, body.into()).await.is_none() {
+            if http
+                .as_mut()
+                .unwrap()
+                .send(method.clone(), &path, body.into())
+                .await
+                .is_none()
+            {
                 http = None;
                 failed += 1;
             }
@@ -136,11 +168,20 @@ async fn send(ours: &Ringfort, method: &Method, clients: usize, bytes: usize) ->
 }
 
 /// The counts for each request, without what idle nodes do in the same time.
-async fn each(ours: &Ringfort, idle: Counts, method: &Method, clients: usize, bytes: usize) -> Counts {
+async fn each(
+    ours: &Ringfort,
+    idle: Counts,
+    method: &Method,
+    clients: usize,
+    bytes: usize,
+) -> Counts {
     // Callgrind pauses a node to translate new code or to write a dump. The node then drops its connections.
     for _ in 0..5 {
         let mut failed = 0;
-        let (counts, seconds) = during(ours, async { failed = send(ours, method, clients, bytes).await }).await;
+        let (counts, seconds) = during(ours, async {
+            failed = send(ours, method, clients, bytes).await
+        })
+        .await;
         if failed == 0 {
             return std::array::from_fn(|at| (counts[at] - idle[at] * seconds) / REQUESTS as f64);
         }
@@ -168,7 +209,8 @@ async fn count(ours: &Ringfort) -> Vec<(String, Counts)> {
         }
         for (at, name) in ["write", "read"].into_iter().enumerate() {
             // Only the copies of the value grow with its size.
-            found[at][COPIES] = (found[at + 2][COPIES] - found[at][COPIES]) / (6 * VALUE_BYTES) as f64;
+            found[at][COPIES] =
+                (found[at + 2][COPIES] - found[at][COPIES]) / (6 * VALUE_BYTES) as f64;
             all.push((format!("{name}, {clients} at once:"), found[at]));
         }
     }
@@ -185,9 +227,15 @@ pub async fn run(binaries: &[PathBuf]) {
         }
         let Some(limits) = &limits else { continue };
         for (name, counts) in &all {
-            let known = limits.lines().find_map(|line| line.strip_prefix(name)).expect(name);
+            let known = limits
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .expect(name);
             let known: Counts = serde_json::from_str(known).unwrap();
-            let holds = counts.iter().zip(known).all(|(count, known)| (0.0..=known * TOLERANCE + 1.0).contains(count));
+            let holds = counts
+                .iter()
+                .zip(known)
+                .all(|(count, known)| (0.0..=known * TOLERANCE + 1.0).contains(count));
             assert!(holds, "{name} {counts:.1?} does not fit {known:?}");
         }
     }

@@ -38,7 +38,11 @@ impl Server<'_> {
                 done
             })
         };
-        let done: usize = join_all(clients.into_iter().map(start)).await.into_iter().map(Result::unwrap).sum();
+        let done: usize = join_all(clients.into_iter().map(start))
+            .await
+            .into_iter()
+            .map(Result::unwrap)
+            .sum();
         done as f64 / began.elapsed().as_secs_f64()
     }
 }
@@ -55,12 +59,24 @@ pub async fn run(binary: &Path) {
             io::copy(&mut noise, &mut File::create(&image).unwrap()).unwrap();
             let began = Instant::now();
             ours.run(&format!("file put firmware {mib} {}", image.display()));
-            println!("upload of {mib} MiB, MiB a second: {:.0}", mib as f64 / began.elapsed().as_secs_f64());
+            println!(
+                "upload of {mib} MiB, MiB a second: {:.0}",
+                mib as f64 / began.elapsed().as_secs_f64()
+            );
             // By then the chunks have left the memtable.
             tokio::time::sleep(Duration::from_secs(15)).await;
-            let ours =
-                Server { ports: &ours.ports, token: &ours.token, path: format!("/v1/files/firmware/{mib}"), tls };
-            let theirs = Server { ports: &nginx.ports, token: "none", path: format!("/image{mib}"), tls };
+            let ours = Server {
+                ports: &ours.ports,
+                token: &ours.token,
+                path: format!("/v1/files/firmware/{mib}"),
+                tls,
+            };
+            let theirs = Server {
+                ports: &nginx.ports,
+                token: "none",
+                path: format!("/image{mib}"),
+                tls,
+            };
             for clients in [1, 12] {
                 let mut our_rates = Vec::new();
                 let mut their_rates = Vec::new();

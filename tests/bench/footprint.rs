@@ -19,8 +19,16 @@ use crate::{median, setting, speed};
 async fn start_ms(binary: &Path) -> f64 {
     let ports = free_ports(2);
     let mut processes = Processes::new();
-    let line = format!("run --data n0 --listen http://127.0.0.1:{} --peer-listen 127.0.0.1:{}", ports[0], ports[1]);
-    let ready = async || Http::open(ports[0], "none", None).await?.send(Method::GET, "/readyz", Bytes::new()).await;
+    let line = format!(
+        "run --data n0 --listen http://127.0.0.1:{} --peer-listen 127.0.0.1:{}",
+        ports[0], ports[1]
+    );
+    let ready = async || {
+        Http::open(ports[0], "none", None)
+            .await?
+            .send(Method::GET, "/readyz", Bytes::new())
+            .await
+    };
     let began = Instant::now();
     processes.spawn(processes.command(binary, &line));
     while ready().await.is_none() {
@@ -31,12 +39,18 @@ async fn start_ms(binary: &Path) -> f64 {
 }
 
 pub async fn start(binary: &Path) {
-    println!("MB of the binary: {:.1}", fs::metadata(binary).unwrap().len() as f64 / 1e6);
+    println!(
+        "MB of the binary: {:.1}",
+        fs::metadata(binary).unwrap().len() as f64 / 1e6
+    );
     let mut times = Vec::new();
     for _ in 0..setting("ROUNDS", 5) {
         times.push(start_ms(binary).await);
     }
-    println!("ms from the start until a node is ready: {:.0} {times:.0?}", median(times.clone()));
+    println!(
+        "ms from the start until a node is ready: {:.0} {times:.0?}",
+        median(times.clone())
+    );
     let with_airports = async |nodes| {
         let ours = Ringfort::start(binary, nodes, None).await;
         let airports = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/airports.csv");
@@ -49,9 +63,14 @@ pub async fn start(binary: &Path) {
     let ours = with_airports(3).await;
     sleep(Duration::from_secs(60)).await;
     for node in 0..3 {
-        let status: Value = serde_json::from_str(&output(ours.as_owner(node, "status --json"))).unwrap();
+        let status: Value =
+            serde_json::from_str(&output(ours.as_owner(node, "status --json"))).unwrap();
         let mib = |field| status_mib(&status["worker_pid"].to_string(), field);
-        println!("  MiB of a worker a minute later: {:.0} resident, {:.0} anonymous", mib("VmRSS:"), mib("RssAnon:"));
+        println!(
+            "  MiB of a worker a minute later: {:.0} resident, {:.0} anonymous",
+            mib("VmRSS:"),
+            mib("RssAnon:")
+        );
     }
 }
 
@@ -63,13 +82,29 @@ pub async fn reclaim(binary: &Path) {
         let to_each_key = async |method: Method, body: &'static [u8]| {
             let mut http = Http::open(ours.ports[0], &ours.token, None).await.unwrap();
             for key in 0..VALUES {
-                http.send(method.clone(), &format!("/v1/kv/bench/k{key}"), Bytes::from_static(body)).await.unwrap();
+                http.send(
+                    method.clone(),
+                    &format!("/v1/kv/bench/k{key}"),
+                    Bytes::from_static(body),
+                )
+                .await
+                .unwrap();
             }
         };
         // `du` fails if a file vanishes while it counts.
         let mib = || {
-            let counted = ours.processes.command("du", "-sm n0").output().ok().filter(|du| du.status.success())?;
-            String::from_utf8(counted.stdout).ok()?.split_whitespace().next()?.parse::<u64>().ok()
+            let counted = ours
+                .processes
+                .command("du", "-sm n0")
+                .output()
+                .ok()
+                .filter(|du| du.status.success())?;
+            String::from_utf8(counted.stdout)
+                .ok()?
+                .split_whitespace()
+                .next()?
+                .parse::<u64>()
+                .ok()
         };
         to_each_key(Method::PUT, &speed::NOISE[..100 * 1024]).await;
         // Until the index has taken everything from the journal.
@@ -81,7 +116,15 @@ pub async fn reclaim(binary: &Path) {
             _ => drop(ours.run("bucket rm bench")),
         }
         let began = Instant::now();
-        let after = ours.processes.until("free space", async || mib().filter(|now| now + 200 <= before)).await;
-        println!("{way}: from {before} to {after} MiB in {:.0} s", began.elapsed().as_secs_f64());
+        let after = ours
+            .processes
+            .until("free space", async || {
+                mib().filter(|now| now + 200 <= before)
+            })
+            .await;
+        println!(
+            "{way}: from {before} to {after} MiB in {:.0} s",
+            began.elapsed().as_secs_f64()
+        );
     }
 }

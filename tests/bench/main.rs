@@ -30,15 +30,20 @@ use std::process::ExitCode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The parts that take `BESIDE`.
-const COMPARED: [&str; 11] =
-    ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts", "calls", "in-turn", "jobs"];
+const COMPARED: [&str; 11] = [
+    "writes", "reads", "strong", "latency", "node", "import", "quiet", "counts", "calls",
+    "in-turn", "jobs",
+];
 const SINGLE: [&str; 18] = [
-    "files", "apps", "web", "layout", "timers", "objects", "waiters", "delayed", "sink", "tls", "idle", "keys",
-    "backup", "devices", "storm", "overload", "start", "reclaim",
+    "files", "apps", "web", "layout", "timers", "objects", "waiters", "delayed", "sink", "tls",
+    "idle", "keys", "backup", "devices", "storm", "overload", "start", "reclaim",
 ];
 
 pub fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
+    std::env::var(name).map_or(default, |text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} is no number"))
+    })
 }
 
 pub fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
@@ -49,9 +54,16 @@ pub fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
 
 /// Prints the medians of two series of interleaved rounds, their ratio, and the ratio in each round.
 pub fn compare(what: &str, ours: &[f64], peer: &str, theirs: &[f64]) {
-    let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
+    let ratios: Vec<f64> = ours
+        .iter()
+        .zip(theirs)
+        .map(|(ours, theirs)| ours / theirs)
+        .collect();
     let [ours, theirs] = [ours, theirs].map(|all| median(all.iter().copied()));
-    println!("{what}: {ours:.2}; {peer} {theirs:.2}; ratio {:.2} {ratios:.2?}", ours / theirs);
+    println!(
+        "{what}: {ours:.2}; {peer} {theirs:.2}; ratio {:.2} {ratios:.2?}",
+        ours / theirs
+    );
 }
 
 /// Compares the first series with each of the others.
@@ -71,16 +83,33 @@ async fn main() -> ExitCode {
     let wanted = words.collect::<Vec<_>>();
     let binary = binary.and_then(|binary| binary.canonicalize().ok());
     let others = std::env::var("BESIDE").unwrap_or_default();
-    let parts = if others.is_empty() { [&COMPARED[..], &SINGLE].concat() } else { COMPARED.to_vec() };
-    let Some(binary) = binary.filter(|_| wanted.iter().all(|part| parts.contains(&part.as_str()))) else {
+    let parts = if others.is_empty() {
+        [&COMPARED[..], &SINGLE].concat()
+    } else {
+        COMPARED.to_vec()
+    };
+    let Some(binary) = binary.filter(|_| wanted.iter().all(|part| parts.contains(&part.as_str())))
+    else {
         eprintln!("usage: ringfort-bench BINARY [{}]...", parts.join("|"));
         return ExitCode::from(64);
     };
     let files = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
-    let others = others.split_whitespace().map(|other| PathBuf::from(other).canonicalize().expect(other));
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: files.maximum,
+            ..files
+        },
+    )
+    .unwrap();
+    let others = others
+        .split_whitespace()
+        .map(|other| PathBuf::from(other).canonicalize().expect(other));
     let all: Vec<_> = [binary.clone()].into_iter().chain(others).collect();
-    for part in parts.into_iter().filter(|part| wanted.is_empty() || wanted.iter().any(|it| it == part)) {
+    for part in parts
+        .into_iter()
+        .filter(|part| wanted.is_empty() || wanted.iter().any(|it| it == part))
+    {
         match part {
             "writes" => speed::writes(&all).await,
             "reads" => speed::reads(&all).await,

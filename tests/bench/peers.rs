@@ -18,7 +18,9 @@ pub async fn etcd() -> Peer {
     let mut processes = Processes::new();
     let mut ports = free_ports(6);
     let url = |at: usize| format!("http://127.0.0.1:{}", ports[at]);
-    let all = [0, 1, 2].map(|at| format!("e{at}={}", url(3 + at))).join(",");
+    let all = [0, 1, 2]
+        .map(|at| format!("e{at}={}", url(3 + at)))
+        .join(",");
     for at in 0..3 {
         let client = url(at);
         let peer = url(3 + at);
@@ -30,7 +32,11 @@ pub async fn etcd() -> Peer {
     }
     ports.truncate(3);
     for port in &ports {
-        processes.until("etcd", async || Channel::open(*port).await?.put("ready", b"").await).await;
+        processes
+            .until("etcd", async || {
+                Channel::open(*port).await?.put("ready", b"").await
+            })
+            .await;
     }
     Peer { processes, ports }
 }
@@ -40,7 +46,11 @@ pub async fn redis() -> Peer {
     let mut processes = Processes::new();
     let mut ports = free_ports(3);
     for port in &ports {
-        let role = if *port == ports[0] { String::new() } else { format!("--replicaof 127.0.0.1 {}", ports[0]) };
+        let role = if *port == ports[0] {
+            String::new()
+        } else {
+            format!("--replicaof 127.0.0.1 {}", ports[0])
+        };
         fs::create_dir(processes.dir().join(port.to_string())).unwrap();
         let line = format!(
             "--bind 127.0.0.1 --port {port} --dir {port} --appendonly yes --appendfsync always --repl-diskless-sync-delay 0 {role}"
@@ -50,7 +60,11 @@ pub async fn redis() -> Peer {
         processes.spawn(command);
     }
     ports.truncate(1);
-    processes.until("Redis", async || Redis::open(ports[0]).await?.set("ready", b"", 2).await).await;
+    processes
+        .until("Redis", async || {
+            Redis::open(ports[0]).await?.set("ready", b"", 2).await
+        })
+        .await;
     Peer { processes, ports }
 }
 
@@ -67,13 +81,15 @@ pub async fn nginx_with(tls: Option<&Certificate>, directives: &str) -> Peer {
     // Its workers are not root.
     fs::set_permissions(&dir, Permissions::from_mode(0o711)).unwrap();
     fs::write(dir.join("value"), [b'x'; VALUE_BYTES]).unwrap();
-    let secure = tls.map(|tls| tls.write(&dir)).map_or_else(String::new, |(certificate, key)| {
-        format!(
-            "ssl; ssl_protocols TLSv1.3; ssl_certificate {}; ssl_certificate_key {}",
-            certificate.display(),
-            key.display()
-        )
-    });
+    let secure = tls
+        .map(|tls| tls.write(&dir))
+        .map_or_else(String::new, |(certificate, key)| {
+            format!(
+                "ssl; ssl_protocols TLSv1.3; ssl_certificate {}; ssl_certificate_key {}",
+                certificate.display(),
+                key.display()
+            )
+        });
     let port = ports[0];
     let dir = dir.display();
     let configuration = format!(
@@ -84,7 +100,11 @@ pub async fn nginx_with(tls: Option<&Certificate>, directives: &str) -> Peer {
     );
     fs::write(processes.dir().join("nginx.conf"), configuration).unwrap();
     processes.spawn(processes.command("nginx", &format!("-p {dir} -c nginx.conf")));
-    processes.until("nginx", async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+    processes
+        .until("nginx", async || {
+            TcpStream::connect(("127.0.0.1", port)).await.ok()
+        })
+        .await;
     Peer { processes, ports }
 }
 
@@ -103,6 +123,10 @@ pub async fn workerd(code: &str) -> Peer {
     fs::write(processes.dir().join("app.js"), code).unwrap();
     fs::write(processes.dir().join("config.capnp"), configuration).unwrap();
     processes.spawn(processes.command("workerd", "serve config.capnp"));
-    processes.until("workerd", async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+    processes
+        .until("workerd", async || {
+            TcpStream::connect(("127.0.0.1", port)).await.ok()
+        })
+        .await;
     Peer { processes, ports }
 }

@@ -20,7 +20,10 @@ pub struct Processes {
 
 impl Processes {
     pub fn new() -> Self {
-        Self { children: Vec::new(), dir: tempfile::tempdir().unwrap() }
+        Self {
+            children: Vec::new(),
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     pub fn dir(&self) -> &Path {
@@ -30,14 +33,21 @@ impl Processes {
     /// `line` has no quoting.
     pub fn command(&self, program: impl AsRef<Path>, line: &str) -> Command {
         let mut command = Command::new(program.as_ref());
-        command.args(line.split_whitespace()).current_dir(self.dir());
+        command
+            .args(line.split_whitespace())
+            .current_dir(self.dir());
         command
     }
 
     pub fn spawn(&mut self, mut command: Command) {
-        let log = File::options().create(true).append(true).open(self.dir().join("log")).unwrap();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir().join("log"))
+            .unwrap();
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn();
-        self.children.push(child.unwrap_or_else(|error| panic!("{command:?}: {error}")));
+        self.children
+            .push(child.unwrap_or_else(|error| panic!("{command:?}: {error}")));
     }
 
     pub fn ids(&self) -> impl Iterator<Item = u32> {
@@ -64,7 +74,14 @@ impl Processes {
                 .sum::<f64>()
         };
         self.ids()
-            .map(|pid| with_descendants(&pid.to_string()).iter().map(ticks).sum::<f64>() / TICKS_A_SECOND * 1e6)
+            .map(|pid| {
+                with_descendants(&pid.to_string())
+                    .iter()
+                    .map(ticks)
+                    .sum::<f64>()
+                    / TICKS_A_SECOND
+                    * 1e6
+            })
             .collect()
     }
 
@@ -75,11 +92,16 @@ impl Processes {
 
     pub fn memory_mib_of_each(&self) -> Vec<f64> {
         let mib = |pid: &String| status_mib(pid, "RssAnon:");
-        self.ids().map(|pid| with_descendants(&pid.to_string()).iter().map(mib).sum()).collect()
+        self.ids()
+            .map(|pid| with_descendants(&pid.to_string()).iter().map(mib).sum())
+            .collect()
     }
 
     pub fn kill(&self, at: usize) {
-        for pid in with_descendants(&self.children[at].id().to_string()).iter().rev() {
+        for pid in with_descendants(&self.children[at].id().to_string())
+            .iter()
+            .rev()
+        {
             let _gone = kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::KILL);
         }
     }
@@ -103,24 +125,46 @@ impl Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         for child in &mut self.children {
-            drop((kill_process(Pid::from_child(child), Signal::TERM), child.wait()));
+            drop((
+                kill_process(Pid::from_child(child), Signal::TERM),
+                child.wait(),
+            ));
         }
     }
 }
 
 pub fn status_mib(pid: &str, field: &str) -> f64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    status.split_once(field).unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
+    status
+        .split_once(field)
+        .unwrap()
+        .1
+        .split_whitespace()
+        .next()
+        .unwrap()
+        .parse::<f64>()
+        .unwrap()
+        / 1024.0
 }
 
 fn with_descendants(pid: &str) -> Vec<String> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
-    let children: String =
-        threads.map(|it| fs::read_to_string(it.path().join("children")).unwrap_or_default()).collect();
-    children.split_whitespace().flat_map(with_descendants).chain([pid.to_owned()]).collect()
+    let children: String = threads
+        .map(|it| fs::read_to_string(it.path().join("children")).unwrap_or_default())
+        .collect();
+    children
+        .split_whitespace()
+        .flat_map(with_descendants)
+        .chain([pid.to_owned()])
+        .collect()
 }
 
 pub fn free_ports(count: usize) -> Vec<u16> {
-    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
-    listeners.iter().map(|listener| listener.local_addr().unwrap().port()).collect()
+    let listeners: Vec<_> = (0..count)
+        .map(|_| TcpListener::bind("127.0.0.1:0").unwrap())
+        .collect();
+    listeners
+        .iter()
+        .map(|listener| listener.local_addr().unwrap().port())
+        .collect()
 }

@@ -13,8 +13,7 @@ use crate::ringfort::Ringfort;
 use crate::scale::until_idle;
 use crate::{compare, median, setting};
 
-pub const JOB: &str =
-    r#"{"command":"open","door":7,"by":"reception","reason":"a delivery waits at the back entrance"}"#;
+pub const JOB: &str = r#"{"command":"open","door":7,"by":"reception","reason":"a delivery waits at the back entrance"}"#;
 
 pub async fn start(binary: &Path) -> Ringfort {
     let ours = Ringfort::start(binary, 3, None).await;
@@ -23,19 +22,32 @@ pub async fn start(binary: &Path) -> Ringfort {
 }
 
 async fn open(ours: &Ringfort, number: usize) -> Http {
-    Http::open(ours.ports[number % 3], &ours.token, None).await.unwrap()
+    Http::open(ours.ports[number % 3], &ours.token, None)
+        .await
+        .unwrap()
 }
 
 pub async fn put(client: &mut Http, query: &str) {
-    client.post_patiently(&format!("/v1/queue/q?{query}"), JOB.into()).await;
+    client
+        .post_patiently(&format!("/v1/queue/q?{query}"), JOB.into())
+        .await;
 }
 
 /// Takes one job and reports it as done. Returns when the job arrived.
 pub async fn work(client: &mut Http, query: &str) -> Option<Instant> {
-    let taken = client.send(Method::POST, &format!("/v1/queue/q/take?wait=5m&{query}"), "".into()).await?;
+    let taken = client
+        .send(
+            Method::POST,
+            &format!("/v1/queue/q/take?wait=5m&{query}"),
+            "".into(),
+        )
+        .await?;
     let arrived = Instant::now();
     let done = json!({ "receipt": serde_json::from_slice::<Value>(&taken).ok()?["jobs"][0]["receipt"].as_str()? });
-    client.send(Method::POST, "/v1/queue/q/done", done.to_string().into()).await.map(|_| arrived)
+    client
+        .send(Method::POST, "/v1/queue/q/done", done.to_string().into())
+        .await
+        .map(|_| arrived)
 }
 
 async fn sum_of(ours: &Ringfort, metric: &str) -> u64 {
@@ -54,7 +66,11 @@ pub async fn waiters(binary: &Path) {
     for (what, is_grouped) in [("any job", false), ("its group", true)] {
         let mut times = Vec::new();
         for nth in 0..1000 {
-            let query = if is_grouped { format!("group={nth}") } else { String::new() };
+            let query = if is_grouped {
+                format!("group={nth}")
+            } else {
+                String::new()
+            };
             let (arrived, began) = tokio::join!(work(&mut worker, &query), async {
                 sleep(Duration::from_millis(10)).await;
                 let began = Instant::now();
@@ -64,7 +80,10 @@ pub async fn waiters(binary: &Path) {
             times.push(arrived.unwrap() - began);
         }
         times.sort_unstable();
-        println!("from a put to a worker that waits for {what}: median {:.1?}, p99 {:.1?}", times[500], times[990]);
+        println!(
+            "from a put to a worker that waits for {what}: median {:.1?}, p99 {:.1?}",
+            times[500], times[990]
+        );
     }
     // A new cluster, because this one still has tombstones to purge.
     drop(ours);
@@ -72,13 +91,20 @@ pub async fn waiters(binary: &Path) {
     let mut all = Vec::new();
     for nth in 0..5000 {
         let mut client = open(&ours, nth).await;
-        let query = if nth % 2 == 0 { format!("group={nth}") } else { String::new() };
+        let query = if nth % 2 == 0 {
+            format!("group={nth}")
+        } else {
+            String::new()
+        };
         all.push(tokio::spawn(async move { work(&mut client, &query).await }));
     }
     sleep(Duration::from_secs(5)).await;
     let before_us = ours.processes.processor_us();
     sleep(Duration::from_secs(20)).await;
-    assert!(!all.iter().any(tokio::task::JoinHandle::is_finished), "all still wait");
+    assert!(
+        !all.iter().any(tokio::task::JoinHandle::is_finished),
+        "all still wait"
+    );
     println!(
         "5,000 idle waiters: {} syncs since the nodes began, {:.1} % of a core for each node, MiB {:.0?}",
         sum_of(&ours, "ringfort_journal_syncs_total").await,
@@ -102,7 +128,10 @@ pub async fn delayed(binary: &Path) {
             }
         };
         join_all((0..LANES).map(lane)).await;
-        println!("{jobs} delayed jobs in {:.0?}; MiB of each node before: {empty:.0?}", began.elapsed());
+        println!(
+            "{jobs} delayed jobs in {:.0?}; MiB of each node before: {empty:.0?}",
+            began.elapsed()
+        );
         until_idle(&ours).await;
         all.push((ours, Vec::new()));
     }
@@ -118,7 +147,12 @@ pub async fn delayed(binary: &Path) {
             rounds.push(median(times));
         }
     }
-    compare("ms of a take among 1,000,000 delayed jobs", &all[0].1, "among 100,000", &all[1].1);
+    compare(
+        "ms of a take among 1,000,000 delayed jobs",
+        &all[0].1,
+        "among 100,000",
+        &all[1].1,
+    );
     for (ours, _) in &all {
         let began = Instant::now();
         let counts = ours.run("queue ls q");

@@ -56,12 +56,24 @@ struct Series {
 
 impl Subject {
     async fn new(cluster: Ringfort) -> Self {
-        let mut client = Http::open(cluster.ports[0], &cluster.token, None).await.unwrap();
-        let openapi = client.send(Method::GET, "/v1/openapi.json", "".into()).await.unwrap();
-        let has_next =
-            serde_json::from_slice::<Value>(&openapi).unwrap()["components"]["schemas"]["NextJob"].is_object();
+        let mut client = Http::open(cluster.ports[0], &cluster.token, None)
+            .await
+            .unwrap();
+        let openapi = client
+            .send(Method::GET, "/v1/openapi.json", "".into())
+            .await
+            .unwrap();
+        let has_next = serde_json::from_slice::<Value>(&openapi).unwrap()["components"]["schemas"]
+            ["NextJob"]
+            .is_object();
         let receipts = vec![RefCell::default(); CLIENTS];
-        Self { name: cluster.name().to_owned(), cluster, requests: Cell::new(0), has_next, receipts }
+        Self {
+            name: cluster.name().to_owned(),
+            cluster,
+            requests: Cell::new(0),
+            has_next,
+            receipts,
+        }
     }
 
     async fn with_app(binaries: &[PathBuf]) -> Vec<Self> {
@@ -75,11 +87,25 @@ impl Subject {
         let (method, path, body) = match load {
             Load::CallsOf64Objects => (Method::PUT, format!("/app/{id}"), "".into()),
             Load::CallsOfOneObject => (Method::PUT, "/app/0".to_owned(), "".into()),
-            Load::CallsOfManyObjectsInTurn => (Method::PUT, format!("/app/meter-{}", nth % MANY_OBJECTS), "".into()),
-            Load::CompareAndSet => return client.compare_and_set(&format!("/v1/kv/strong/{id}"), ROW.into()).await,
+            Load::CallsOfManyObjectsInTurn => (
+                Method::PUT,
+                format!("/app/meter-{}", nth % MANY_OBJECTS),
+                "".into(),
+            ),
+            Load::CompareAndSet => {
+                return client
+                    .compare_and_set(&format!("/v1/kv/strong/{id}"), ROW.into())
+                    .await;
+            }
             Load::StrongReads => (Method::GET, format!("/v1/kv/strong/{id}"), "".into()),
-            Load::FirstStrongWrites => (Method::PUT, format!("/v1/kv/strong/new-{nth}"), ROW.into()),
-            Load::Writes => (Method::PUT, format!("/v1/kv/bench/{id}"), vec![7; VALUE_BYTES].into()),
+            Load::FirstStrongWrites => {
+                (Method::PUT, format!("/v1/kv/strong/new-{nth}"), ROW.into())
+            }
+            Load::Writes => (
+                Method::PUT,
+                format!("/v1/kv/bench/{id}"),
+                vec![7; VALUE_BYTES].into(),
+            ),
             Load::Reads => (Method::GET, format!("/v1/kv/bench/{id}"), "".into()),
             Load::UngroupedJobs => return self.job(client, id, None, None).await,
             Load::JobsIn1000Groups => return self.job(client, id, Some(nth % 1000), None).await,
@@ -89,8 +115,18 @@ impl Subject {
     }
 
     /// Puts a job into one group, reports one, and takes one from another group.
-    async fn job(&self, client: &mut Http, id: usize, into: Option<usize>, from: Option<usize>) -> Option<()> {
-        let query = |group: Option<usize>| group.map(|group| format!("group={group}")).unwrap_or_default();
+    async fn job(
+        &self,
+        client: &mut Http,
+        id: usize,
+        into: Option<usize>,
+        from: Option<usize>,
+    ) -> Option<()> {
+        let query = |group: Option<usize>| {
+            group
+                .map(|group| format!("group={group}"))
+                .unwrap_or_default()
+        };
         queues::put(client, &query(into)).await;
         if !self.has_next {
             return queues::work(client, &query(from)).await.map(drop);
@@ -99,13 +135,24 @@ impl Subject {
         let mut taken = Bytes::new();
         if let Some(receipt) = self.receipts[id].take() {
             let done = json!({ "receipt": receipt, "next": { "group": from.map(|group| group.to_string()) } });
-            taken = client.send(Method::POST, "/v1/queue/q/done", done.to_string().into()).await?;
+            taken = client
+                .send(Method::POST, "/v1/queue/q/done", done.to_string().into())
+                .await?;
         }
         if taken.is_empty() {
-            taken = client.send(Method::POST, &format!("/v1/queue/q/take?wait=5m&{}", query(from)), "".into()).await?;
+            taken = client
+                .send(
+                    Method::POST,
+                    &format!("/v1/queue/q/take?wait=5m&{}", query(from)),
+                    "".into(),
+                )
+                .await?;
         }
 
-        let receipt = serde_json::from_slice::<Value>(&taken).ok()?.pointer_mut("/jobs/0/receipt")?.take();
+        let receipt = serde_json::from_slice::<Value>(&taken)
+            .ok()?
+            .pointer_mut("/jobs/0/receipt")?
+            .take();
         self.receipts[id].replace(Some(receipt));
         Some(())
     }
@@ -113,7 +160,10 @@ impl Subject {
     async fn report_last_job(&self, client: &mut Http, id: usize) {
         if let Some(receipt) = self.receipts[id].take() {
             let done = json!({ "receipt": receipt }).to_string();
-            client.send(Method::POST, "/v1/queue/q/done", done.into()).await.unwrap();
+            client
+                .send(Method::POST, "/v1/queue/q/done", done.into())
+                .await
+                .unwrap();
         }
     }
 
@@ -121,10 +171,14 @@ impl Subject {
         let (requests, processor_us) = (self.requests.get(), self.cluster.processes.processor_us());
         let request = async |client: &mut Http, id| self.request(load, client, id).await;
         let finish = async |client: &mut Http, id| self.report_last_job(client, id).await;
-        series.rates.push(rate_with_finish(&self.cluster, request, finish).await);
+        series
+            .rates
+            .push(rate_with_finish(&self.cluster, request, finish).await);
 
         let used_us = self.cluster.processes.processor_us() - processor_us;
-        series.processor_us.push(used_us / (self.requests.get() - requests) as f64);
+        series
+            .processor_us
+            .push(used_us / (self.requests.get() - requests) as f64);
     }
 }
 
@@ -139,8 +193,14 @@ async fn race(load: Load, subjects: &[Subject], mut after_round: impl AsyncFnMut
     }
 
     let names = subjects.iter().map(|subject| subject.name.as_str());
-    compare_all(&format!("{load:?} a second"), names.zip(all.iter().map(|series| series.rates.clone())));
-    let costs: Vec<_> = all.iter().map(|series| median(series.processor_us.clone())).collect();
+    compare_all(
+        &format!("{load:?} a second"),
+        names.zip(all.iter().map(|series| series.rates.clone())),
+    );
+    let costs: Vec<_> = all
+        .iter()
+        .map(|series| median(series.processor_us.clone()))
+        .collect();
     println!("  processor µs for each, on all nodes together: {costs:.0?}");
     all
 }
@@ -176,30 +236,57 @@ async fn redis_rate(port: u16) -> f64 {
         let mut done = 0.0;
         while began.elapsed().as_secs() < setting("SECONDS_EACH", 3) {
             redis.durably(&format!("XADD q * job '{JOB}'")).await;
-            let taken = redis.durably(&format!("XREADGROUP GROUP all w{number} COUNT 1 BLOCK 0 STREAMS q >")).await;
-            assert_eq!(redis.durably(&format!("XACK q all {}", taken[1])).await, [":1"]);
+            let taken = redis
+                .durably(&format!(
+                    "XREADGROUP GROUP all w{number} COUNT 1 BLOCK 0 STREAMS q >"
+                ))
+                .await;
+            assert_eq!(
+                redis.durably(&format!("XACK q all {}", taken[1])).await,
+                [":1"]
+            );
             done += 1.0;
         }
         done
     };
-    join_all((0..CLIENTS).map(work)).await.into_iter().sum::<f64>() / began.elapsed().as_secs_f64()
+    join_all((0..CLIENTS).map(work))
+        .await
+        .into_iter()
+        .sum::<f64>()
+        / began.elapsed().as_secs_f64()
 }
 
 /// Each client puts a job, takes one and reports it, in a loop.
 pub async fn jobs(binaries: &[PathBuf]) {
     let redis = peers::redis().await;
-    Redis::open(redis.ports[0]).await.unwrap().durably("XGROUP CREATE q all 0 MKSTREAM").await;
+    Redis::open(redis.ports[0])
+        .await
+        .unwrap()
+        .durably("XGROUP CREATE q all 0 MKSTREAM")
+        .await;
     let mut subjects = Vec::new();
     for binary in binaries {
         subjects.push(Subject::new(queues::start(binary).await).await);
     }
 
     // Jobs without groups come last, because purging their keys would slow the other loads.
-    for load in [Load::JobsOfOwnGroup, Load::JobsIn1000Groups, Load::UngroupedJobs] {
+    for load in [
+        Load::JobsOfOwnGroup,
+        Load::JobsIn1000Groups,
+        Load::UngroupedJobs,
+    ] {
         let mut streams = Vec::new();
-        let all = race(load, &subjects, async || streams.push(redis_rate(redis.ports[0]).await)).await;
+        let all = race(load, &subjects, async || {
+            streams.push(redis_rate(redis.ports[0]).await)
+        })
+        .await;
         for (subject, series) in subjects.iter().zip(all) {
-            compare(&format!("  {}", subject.name), &series.rates, "Redis Streams", &streams);
+            compare(
+                &format!("  {}", subject.name),
+                &series.rates,
+                "Redis Streams",
+                &streams,
+            );
         }
     }
 }
@@ -211,15 +298,28 @@ pub async fn layout(binary: &Path) {
         let cluster = Ringfort::start(binary, nodes, None).await;
         deploy(&cluster);
         cluster.run("bucket create q --kind queue");
-        subjects.push(Subject { name: name.to_owned(), ..Subject::new(cluster).await });
+        subjects.push(Subject {
+            name: name.to_owned(),
+            ..Subject::new(cluster).await
+        });
     }
 
-    for load in [Load::Writes, Load::Reads, Load::CompareAndSet, Load::CallsOf64Objects, Load::UngroupedJobs] {
+    for load in [
+        Load::Writes,
+        Load::Reads,
+        Load::CompareAndSet,
+        Load::CallsOf64Objects,
+        Load::UngroupedJobs,
+    ] {
         let before = subjects[0].cluster.processes.processor_us_of_each();
         race(load, &subjects, async || {}).await;
 
         let after = subjects[0].cluster.processes.processor_us_of_each();
-        let used: Vec<_> = after.iter().zip(before).map(|(after, before)| after - before).collect();
+        let used: Vec<_> = after
+            .iter()
+            .zip(before)
+            .map(|(after, before)| after - before)
+            .collect();
         let share = used[..3].iter().sum::<f64>() / used.iter().sum::<f64>();
         println!("  share of the storing nodes in 3 + 3: {share:.2}");
     }

@@ -33,7 +33,10 @@ pub async fn strong(binary: &Path) {
     let ours = Ringfort::start(binary, 3, None).await;
     ours.run("bucket create sent --kind strong");
     ours.run("bucket create plain --kind strong");
-    ours.run(&format!("sink create erp --bucket sent --to http://{}/in", listener.local_addr().unwrap()));
+    ours.run(&format!(
+        "sink create erp --bucket sent --to http://{}/in",
+        listener.local_addr().unwrap()
+    ));
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(discard(BufReader::new(stream)));
@@ -41,16 +44,31 @@ pub async fn strong(binary: &Path) {
     });
     let writes = Cell::new(0);
     let write = async |client: &mut Http, bucket: &str| {
-        let path = format!("/v1/kv/{bucket}/{}", writes.replace(writes.get() + 1) % 10_000);
-        client.send(Method::PUT, &path, vec![b'v'; VALUE_BYTES].into()).await.map(drop)
+        let path = format!(
+            "/v1/kv/{bucket}/{}",
+            writes.replace(writes.get() + 1) % 10_000
+        );
+        client
+            .send(Method::PUT, &path, vec![b'v'; VALUE_BYTES].into())
+            .await
+            .map(drop)
     };
     let mut with = Vec::new();
     let mut without = Vec::new();
     for _ in 0..setting("ROUNDS", 5) {
         without.push(rate(&ours, async |client, _| write(client, "plain").await).await);
         with.push(rate(&ours, async |client, _| write(client, "sent").await).await);
-        ours.processes.until("an empty backlog", async || ours.run("sink ls").contains("idle").then_some(())).await;
+        ours.processes
+            .until("an empty backlog", async || {
+                ours.run("sink ls").contains("idle").then_some(())
+            })
+            .await;
         until_idle(&ours).await;
     }
-    compare("strong writes a second with a sink", &with, "without", &without);
+    compare(
+        "strong writes a second with a sink",
+        &with,
+        "without",
+        &without,
+    );
 }

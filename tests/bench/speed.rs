@@ -70,7 +70,11 @@ impl Client {
             (Load::Writes, client) => client.write(key).await,
             (Load::Reads, client) => client.read(key).await,
             (Load::CompareAndSet, Self::Ringfort(http)) => {
-                http.compare_and_set(&format!("/v1/kv/strong/k{number}"), Bytes::from_static(value_of(key))).await
+                http.compare_and_set(
+                    &format!("/v1/kv/strong/k{number}"),
+                    Bytes::from_static(value_of(key)),
+                )
+                .await
             }
             (Load::CompareAndSet, _) => None,
         }
@@ -79,9 +83,14 @@ impl Client {
     async fn write(&mut self, key: usize) -> Option<()> {
         let value = value_of(key);
         match self {
-            Self::Ringfort(http) => {
-                http.send(Method::PUT, &format!("/v1/kv/bench/k{key}"), Bytes::from_static(value)).await.map(drop)
-            }
+            Self::Ringfort(http) => http
+                .send(
+                    Method::PUT,
+                    &format!("/v1/kv/bench/k{key}"),
+                    Bytes::from_static(value),
+                )
+                .await
+                .map(drop),
             Self::Etcd(channel) => channel.put(&format!("k{key}"), value).await,
             Self::Redis(redis) => redis.set(&format!("k{key}"), value, 1).await,
             Self::Nginx(_) => None,
@@ -118,7 +127,9 @@ impl<'a> Server<'a> {
     async fn open(self, number: usize) -> Option<Client> {
         let port = |ports: &[u16]| ports[number % ports.len()];
         Some(match self {
-            Self::Ringfort(ours) => Client::Ringfort(Http::open(port(&ours.ports), &ours.token, None).await?),
+            Self::Ringfort(ours) => {
+                Client::Ringfort(Http::open(port(&ours.ports), &ours.token, None).await?)
+            }
             Self::Etcd(peer) => Client::Etcd(Channel::open(port(&peer.ports)).await?),
             Self::Redis(peer) => Client::Redis(Redis::open(port(&peer.ports)).await?),
             Self::Nginx(peer) => Client::Nginx(Http::open(port(&peer.ports), "none", None).await?),
@@ -146,13 +157,19 @@ impl<'a> Server<'a> {
                 let mut random = number;
                 let mut times_us = Vec::new();
                 loop {
-                    random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                    random = random
+                        .wrapping_mul(6_364_136_223_846_793_005)
+                        .wrapping_add(1_442_695_040_888_963_407);
                     let key = (random >> 33) % KEYS;
                     let began = Instant::now();
-                    client.request(load, number, key).await.expect("a good answer");
+                    client
+                        .request(load, number, key)
+                        .await
+                        .expect("a good answer");
                     match Instant::now() {
                         now if now >= from + span => return times_us,
-                        now => times_us.extend((now >= from).then(|| (now - began).as_secs_f64() * 1e6)),
+                        now => times_us
+                            .extend((now >= from).then(|| (now - began).as_secs_f64() * 1e6)),
                     }
                 }
             })
@@ -160,10 +177,18 @@ impl<'a> Server<'a> {
         let tasks: Vec<_> = clients.into_iter().enumerate().map(start).collect();
         tokio::time::sleep_until(from.into()).await;
         let before = self.processes().processor_us();
-        let times_us: Vec<f64> = join_all(tasks).await.into_iter().flat_map(Result::unwrap).collect();
+        let times_us: Vec<f64> = join_all(tasks)
+            .await
+            .into_iter()
+            .flat_map(Result::unwrap)
+            .collect();
         let done = times_us.len() as f64;
         let processor_us = (self.processes().processor_us() - before) / done;
-        Round { per_second: done / span.as_secs_f64(), processor_us, median_us: median(times_us) }
+        Round {
+            per_second: done / span.as_secs_f64(),
+            processor_us,
+            median_us: median(times_us),
+        }
     }
 }
 
@@ -175,7 +200,12 @@ async fn race(what: &str, load: Load, clients: usize, servers: &[Server<'_>]) {
         }
     }
     let print = |what: &str, figure: fn(&Round) -> f64| {
-        compare_all(what, series.iter().map(|(server, rounds)| (server.name(), rounds.iter().map(figure).collect())));
+        compare_all(
+            what,
+            series
+                .iter()
+                .map(|(server, rounds)| (server.name(), rounds.iter().map(figure).collect())),
+        );
     };
     if clients == 1 {
         return print(&format!("{what}, median µs"), |round| round.median_us);
@@ -185,10 +215,17 @@ async fn race(what: &str, load: Load, clients: usize, servers: &[Server<'_>]) {
 }
 
 async fn peer(start: impl Future<Output = Peer>) -> Option<Peer> {
-    if setting("PEERS", 1) == 0 { None } else { Some(start.await) }
+    if setting("PEERS", 1) == 0 {
+        None
+    } else {
+        Some(start.await)
+    }
 }
 
-async fn filled<'a>(ours: &'a [Ringfort], peers: impl IntoIterator<Item = Server<'a>>) -> Vec<Server<'a>> {
+async fn filled<'a>(
+    ours: &'a [Ringfort],
+    peers: impl IntoIterator<Item = Server<'a>>,
+) -> Vec<Server<'a>> {
     let servers: Vec<_> = ours.iter().map(Server::Ringfort).chain(peers).collect();
     for server in &servers {
         server.fill().await;
@@ -200,14 +237,32 @@ pub async fn writes(binaries: &[PathBuf]) {
     let ours = Ringfort::start_each(binaries, 3).await;
     let etcd = peer(peers::etcd()).await;
     let redis = peer(peers::redis()).await;
-    let servers = filled(&ours, etcd.iter().map(Server::Etcd).chain(redis.iter().map(Server::Redis))).await;
-    race("three nodes: durable writes", Load::Writes, CLIENTS, &servers).await;
+    let servers = filled(
+        &ours,
+        etcd.iter()
+            .map(Server::Etcd)
+            .chain(redis.iter().map(Server::Redis)),
+    )
+    .await;
+    race(
+        "three nodes: durable writes",
+        Load::Writes,
+        CLIENTS,
+        &servers,
+    )
+    .await;
 }
 
 pub async fn reads(binaries: &[PathBuf]) {
     let ours = Ringfort::start_each(binaries, 3).await;
     let etcd = peer(peers::etcd()).await;
-    race("three nodes: quorum reads", Load::Reads, CLIENTS, &filled(&ours, etcd.iter().map(Server::Etcd)).await).await;
+    race(
+        "three nodes: quorum reads",
+        Load::Reads,
+        CLIENTS,
+        &filled(&ours, etcd.iter().map(Server::Etcd)).await,
+    )
+    .await;
 }
 
 pub async fn compare_and_set(binaries: &[PathBuf]) {
@@ -216,29 +271,62 @@ pub async fn compare_and_set(binaries: &[PathBuf]) {
         cluster.run("bucket create strong --kind strong");
     }
     let servers: Vec<_> = ours.iter().map(Server::Ringfort).collect();
-    race("three nodes: compare-and-sets", Load::CompareAndSet, CLIENTS, &servers).await;
+    race(
+        "three nodes: compare-and-sets",
+        Load::CompareAndSet,
+        CLIENTS,
+        &servers,
+    )
+    .await;
 }
 
 pub async fn latency(binaries: &[PathBuf]) {
     let ours = Ringfort::start_each(binaries, 3).await;
     let servers = filled(&ours, []).await;
-    race("three nodes, one client: a durable write", Load::Writes, 1, &servers).await;
-    race("three nodes, one client: a quorum read", Load::Reads, 1, &servers).await;
+    race(
+        "three nodes, one client: a durable write",
+        Load::Writes,
+        1,
+        &servers,
+    )
+    .await;
+    race(
+        "three nodes, one client: a quorum read",
+        Load::Reads,
+        1,
+        &servers,
+    )
+    .await;
 }
 
 pub async fn node(binaries: &[PathBuf]) {
     let ours = Ringfort::start_each(binaries, 1).await;
     let nginx = peer(peers::nginx(None)).await;
     let writers = filled(&ours, []).await;
-    let readers: Vec<_> = writers.iter().copied().chain(nginx.iter().map(Server::Nginx)).collect();
+    let readers: Vec<_> = writers
+        .iter()
+        .copied()
+        .chain(nginx.iter().map(Server::Nginx))
+        .collect();
     race("one node: reads", Load::Reads, CLIENTS, &readers).await;
     race("one node: durable writes", Load::Writes, CLIENTS, &writers).await;
 }
 
 /// One node with TLS and one value, and the tokens of so many devices.
-pub async fn with_fleet(binary: &Path, tls: &Certificate, devices: usize) -> (Ringfort, Vec<String>) {
+pub async fn with_fleet(
+    binary: &Path,
+    tls: &Certificate,
+    devices: usize,
+) -> (Ringfort, Vec<String>) {
     let ours = Ringfort::start(binary, 1, Some(tls)).await;
-    Client::Ringfort(Http::open(ours.ports[0], &ours.token, Some(tls)).await.unwrap()).write(0).await.unwrap();
+    Client::Ringfort(
+        Http::open(ours.ports[0], &ours.token, Some(tls))
+            .await
+            .unwrap(),
+    )
+    .write(0)
+    .await
+    .unwrap();
     let tokens = ours.fleet(devices);
     (ours, tokens)
 }
@@ -252,7 +340,12 @@ pub async fn new_connections(binary: &Path) {
         let before = processes.processor_us();
         join_all(tokens.chunks(HANDSHAKES / CLIENTS).map(async |tokens| {
             for token in tokens {
-                Http::open(port, token, Some(&tls)).await.unwrap().read(path).await.expect("the value");
+                Http::open(port, token, Some(&tls))
+                    .await
+                    .unwrap()
+                    .read(path)
+                    .await
+                    .expect("the value");
             }
         }))
         .await;
@@ -264,7 +357,12 @@ pub async fn new_connections(binary: &Path) {
         own.push(cost(&ours.processes, ours.ports[0], "/v1/kv/bench/k0", tokens).await);
         theirs.push(cost(&nginx.processes, nginx.ports[0], "/value", tokens).await);
     }
-    compare("processor µs for a new TLS connection with a fleet's token and one GET", &own, "nginx", &theirs);
+    compare(
+        "processor µs for a new TLS connection with a fleet's token and one GET",
+        &own,
+        "nginx",
+        &theirs,
+    );
 }
 
 /// Writers on three nodes send their next request at once, also after a refusal. The last round shows the recovery.
@@ -274,7 +372,11 @@ pub async fn overload(binary: &Path) {
     for writers in [640, 10_000, 640] {
         let mut clients = Vec::new();
         for number in 0..writers {
-            clients.push(Http::open(ours.ports[number % 3], &ours.token, None).await.unwrap());
+            clients.push(
+                Http::open(ours.ports[number % 3], &ours.token, None)
+                    .await
+                    .unwrap(),
+            );
         }
         let began = Instant::now();
         let write = |(number, mut client): (usize, Http)| {
@@ -283,7 +385,12 @@ pub async fn overload(binary: &Path) {
                 while began.elapsed() < SPAN {
                     let sent = Instant::now();
                     let key = (number + times.len() * writers) % KEYS;
-                    let answer = client.put(&format!("/v1/kv/bench/k{key}"), Bytes::from_static(value_of(key))).await;
+                    let answer = client
+                        .put(
+                            &format!("/v1/kv/bench/k{key}"),
+                            Bytes::from_static(value_of(key)),
+                        )
+                        .await;
                     times.push(answer.map(|()| sent.elapsed()));
                 }
                 times
@@ -299,6 +406,9 @@ pub async fn overload(binary: &Path) {
         for cause in all.iter().filter_map(|answer| answer.as_ref().err()) {
             *failed.entry(cause).or_insert(0) += 1;
         }
-        println!("{writers} writers: {rate:.0} a second, p99 {p99:.2?}; of {} failed {failed:?}", all.len());
+        println!(
+            "{writers} writers: {rate:.0} a second, p99 {p99:.2?}; of {} failed {failed:?}",
+            all.len()
+        );
     }
 }

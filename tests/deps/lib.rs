@@ -2,5 +2,9 @@
 
 /// The number of rounds or seeds of an expensive unit test: `quick` by default, and `full` in `tests/run --rounds`.
 pub fn rounds<T>(quick: T, full: T) -> T {
-    if std::env::var_os("RINGFORT_ALL_ROUNDS").is_some() { full } else { quick }
+    if std::env::var_os("RINGFORT_ALL_ROUNDS").is_some() {
+        full
+    } else {
+        quick
+    }
 }

@@ -75,7 +75,13 @@ impl Campaign {
         looks_for: Option<Promise>,
     ) -> Self {
         Self::like(
-            &Plan { seed: from, faults: faults.map(<[Fault]>::to_vec), mutant, looks_for, ..Plan::default() },
+            &Plan {
+                seed: from,
+                faults: faults.map(<[Fault]>::to_vec),
+                mutant,
+                looks_for,
+                ..Plan::default()
+            },
             count,
         )
     }
@@ -95,7 +101,11 @@ impl Campaign {
         let began = processor_time();
         let seeds = from..from + count + count * REJECTED_PERCENT_MAX / 100 + 5;
         for seed in seeds {
-            let report = run(&Plan { seed, traced: false, ..plan.clone() });
+            let report = run(&Plan {
+                seed,
+                traced: false,
+                ..plan.clone()
+            });
             campaign.simulated += Duration::from_micros(report.simulated);
             campaign.events += report.events;
             campaign.checked += report.checked;
@@ -113,8 +123,15 @@ impl Campaign {
             campaign.outlived_a_removal += report.outlived_a_removal;
             campaign.refused_payments += report.refused_payments;
             if report.violation.is_some() {
-                let traced = run(&Plan { seed, traced: true, ..plan.clone() });
-                assert_eq!(traced.fingerprint, report.fingerprint, "seed {seed}: the same seed gave another run");
+                let traced = run(&Plan {
+                    seed,
+                    traced: true,
+                    ..plan.clone()
+                });
+                assert_eq!(
+                    traced.fingerprint, report.fingerprint,
+                    "seed {seed}: the same seed gave another run"
+                );
                 campaign.violation = Some((seed, traced));
                 break;
             }
@@ -152,7 +169,10 @@ impl Campaign {
             self.purged,
         );
         if self.announced > 0 {
-            text += &format!("; {} changes announced, {} cache entries checked", self.announced, self.cached);
+            text += &format!(
+                "; {} changes announced, {} cache entries checked",
+                self.announced, self.cached
+            );
         }
         if self.delivered > 0 {
             text += &format!("; {} log entries delivered", self.delivered);
@@ -173,7 +193,10 @@ impl Campaign {
             text += &format!("; {:?}", self.queues);
         }
         if self.has_outboxes {
-            text += &format!("; {} versions logged by owners, {} never chosen", self.leftovers, self.lost_versions);
+            text += &format!(
+                "; {} versions logged by owners, {} never chosen",
+                self.leftovers, self.lost_versions
+            );
         }
         if let Some((seed, report)) = &self.violation {
             let watched = if self.has_outboxes {
@@ -195,7 +218,10 @@ impl Campaign {
             } else {
                 ""
             };
-            text += &format!("\n{}\nreplay it with: cargo sim --seed {seed}{watched} --trace", report.in_words());
+            text += &format!(
+                "\n{}\nreplay it with: cargo sim --seed {seed}{watched} --trace",
+                report.in_words()
+            );
         }
         text
     }
@@ -208,7 +234,9 @@ pub fn yardstick() -> f64 {
     let began = processor_time();
     let mut number = 1_u64;
     for _ in 0..2_000_000 {
-        number = number.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        number = number
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         if map.insert(number >> 48, vec![number; 4]).is_some() {
             map.pop_first();
         }
@@ -219,7 +247,10 @@ pub fn yardstick() -> f64 {
 /// What this thread has used of a processor: others may use the machine as well.
 fn processor_time() -> Duration {
     let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
+    Duration::new(
+        used.tv_sec.unsigned_abs(),
+        u32::try_from(used.tv_nsec).unwrap_or(0),
+    )
 }
 
 impl Report {
@@ -230,7 +261,10 @@ impl Report {
             None if self.missed.is_empty() => "all promises held".to_owned(),
             None => format!("rejected: {:?} never hit", self.missed),
         };
-        format!("{:?}, {} events, fingerprint {:016x}: {verdict}", self.faults, self.events, self.fingerprint)
+        format!(
+            "{:?}, {} events, fingerprint {:016x}: {verdict}",
+            self.faults, self.events, self.fingerprint
+        )
     }
 }
 
@@ -252,16 +286,33 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
 
 /// A fault by its name.
 pub fn fault_named(name: &str) -> Option<Fault> {
-    Fault::ALL.into_iter().chain([Fault::LostDisk, Fault::Receiver]).find(|fault| format!("{fault:?}") == name)
+    Fault::ALL
+        .into_iter()
+        .chain([Fault::LostDisk, Fault::Receiver])
+        .find(|fault| format!("{fault:?}") == name)
 }
 
 /// A promise by its name.
 pub fn promise_named(name: &str) -> Option<Promise> {
     use Promise::*;
-    [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh, Delivered, Balance, Linearizable]
-        .into_iter()
-        .chain([Merged, Bounded, Whole, Woken, Queued, Chosen])
-        .find(|promise| format!("{promise:?}") == name)
+    [
+        Durable,
+        Kept,
+        Gone,
+        Once,
+        Failed,
+        Dot,
+        Well,
+        Answered,
+        Announced,
+        Fresh,
+        Delivered,
+        Balance,
+        Linearizable,
+    ]
+    .into_iter()
+    .chain([Merged, Bounded, Whole, Woken, Queued, Chosen])
+    .find(|promise| format!("{promise:?}") == name)
 }
 
 /// All of them.
@@ -323,12 +374,18 @@ pub const MAP_MUTANTS: [Mutant; 5] = [
 ];
 
 /// Those that only a world with two sites can catch.
-pub const SITE_MUTANTS: [Mutant; 3] =
-    [Mutant::OneActorForAllBuckets, Mutant::LinkIgnoresDeletes, Mutant::PurgeARemovedCounter];
+pub const SITE_MUTANTS: [Mutant; 3] = [
+    Mutant::OneActorForAllBuckets,
+    Mutant::LinkIgnoresDeletes,
+    Mutant::PurgeARemovedCounter,
+];
 
 /// Those that only a world with files can catch.
-pub const FILE_MUTANTS: [Mutant; 3] =
-    [Mutant::SweepReadsTheRowFirst, Mutant::CommitADroppedUpload, Mutant::DeleteAfterAnUnknownCommit];
+pub const FILE_MUTANTS: [Mutant; 3] = [
+    Mutant::SweepReadsTheRowFirst,
+    Mutant::CommitADroppedUpload,
+    Mutant::DeleteAfterAnUnknownCommit,
+];
 
 /// Those that only a world with objects can catch, each with the promise that it breaks.
 pub const OBJECT_MUTANTS: [(Mutant, Promise); 7] = [
@@ -342,8 +399,12 @@ pub const OBJECT_MUTANTS: [(Mutant, Promise); 7] = [
 ];
 
 /// Those that only a world with a queue can catch.
-pub const QUEUE_MUTANTS: [Mutant; 4] =
-    [Mutant::TakeFromTheOwnCopy, Mutant::CountAStaleReceipt, Mutant::SkipTheFirstJob, Mutant::PutRenewsTheLease];
+pub const QUEUE_MUTANTS: [Mutant; 4] = [
+    Mutant::TakeFromTheOwnCopy,
+    Mutant::CountAStaleReceipt,
+    Mutant::SkipTheFirstJob,
+    Mutant::PutRenewsTheLease,
+];
 
 /// Those that only a world with strong keys and sinks can catch, each with the promise that it breaks.
 pub const OUTBOX_MUTANTS: [(Mutant, Promise); 5] = [

@@ -154,7 +154,14 @@ impl Reference {
     }
 
     /// A client sends a write, or sends it again.
-    pub fn write_begins(&mut self, at: Us, index_key: usize, op: OpId, basis: &Context, delete: bool) {
+    pub fn write_begins(
+        &mut self,
+        at: Us,
+        index_key: usize,
+        op: OpId,
+        basis: &Context,
+        delete: bool,
+    ) {
         let key = &mut self.keys[index_key];
         if key.writes.contains_key(&op) {
             return;
@@ -178,7 +185,11 @@ impl Reference {
     /// An owner is about to mint a write that names no read: whatever stands there may go.
     pub fn replaces(&mut self, index_key: usize, seen: &Context) {
         let key = &mut self.keys[index_key];
-        for other in key.writes.values_mut().filter(|other| other.dots.iter().any(|dot| seen.covers(*dot))) {
+        for other in key
+            .writes
+            .values_mut()
+            .filter(|other| other.dots.iter().any(|dot| seen.covers(*dot)))
+        {
             other.may_go = true;
         }
         let writes = &key.writes;
@@ -186,16 +197,30 @@ impl Reference {
     }
 
     /// An owner mints a dot for an operation.
-    pub fn minted(&mut self, at: Us, index_key: usize, op: OpId, dot: Dot) -> Result<(), Violation> {
+    pub fn minted(
+        &mut self,
+        at: Us,
+        index_key: usize,
+        op: OpId,
+        dot: Dot,
+    ) -> Result<(), Violation> {
         let key = &mut self.keys[index_key];
         if let Some(other) = key.by_dot.insert(dot, op)
             && other != op
         {
-            return Err(Violation(Promise::Dot, format!("{dot:?} was minted for {other:?} and again for {op:?}")));
+            return Err(Violation(
+                Promise::Dot,
+                format!("{dot:?} was minted for {other:?} and again for {op:?}"),
+            ));
         }
-        let Some(write) = key.writes.get_mut(&op) else { return Ok(()) };
+        let Some(write) = key.writes.get_mut(&op) else {
+            return Ok(());
+        };
         if write.failed {
-            return Err(Violation(Promise::Failed, format!("{op:?} was answered `failed`, and {dot:?} minted for it")));
+            return Err(Violation(
+                Promise::Failed,
+                format!("{op:?} was answered `failed`, and {dot:?} minted for it"),
+            ));
         }
         if !write.dots.contains(&dot) {
             write.dots.push(dot);
@@ -203,7 +228,10 @@ impl Reference {
         }
         let seen = key.writes.values().any(|other| other.basis.covers(dot));
         if seen {
-            return Err(Violation(Promise::Dot, format!("{dot:?} of {op:?} was seen before it was minted")));
+            return Err(Violation(
+                Promise::Dot,
+                format!("{dot:?} of {op:?} was seen before it was minted"),
+            ));
         }
         if key.kind == Kind::Siblings && !key.writes[&op].may_go {
             key.stay.insert(op);
@@ -215,12 +243,20 @@ impl Reference {
     pub fn write_acked(&mut self, at: Us, index_key: usize, op: OpId) -> Result<(), Violation> {
         self.checked += 1;
         let key = &mut self.keys[index_key];
-        let Some(write) = key.writes.get_mut(&op) else { return Ok(()) };
+        let Some(write) = key.writes.get_mut(&op) else {
+            return Ok(());
+        };
         if write.failed {
-            return Err(Violation(Promise::Failed, format!("{op:?} was answered `failed` and then `ok`")));
+            return Err(Violation(
+                Promise::Failed,
+                format!("{op:?} was answered `failed` and then `ok`"),
+            ));
         }
         if write.dots.is_empty() {
-            return Err(Violation(Promise::Dot, format!("{op:?} was acked, but no owner minted it")));
+            return Err(Violation(
+                Promise::Dot,
+                format!("{op:?} was acked, but no owner minted it"),
+            ));
         }
         write.acked.get_or_insert(at);
         let began = write.began;
@@ -238,8 +274,11 @@ impl Reference {
             // Copies of a write that nobody remembers as one are several.
             let forgotten = write.minted.saturating_add(memory) < at;
             let mut seen = write.dots.iter().map(|dot| basis.covers(*dot));
-            let replaced =
-                if forgotten { !write.dots.is_empty() && seen.all(|seen| seen) } else { seen.any(|seen| seen) };
+            let replaced = if forgotten {
+                !write.dots.is_empty() && seen.all(|seen| seen)
+            } else {
+                seen.any(|seen| seen)
+            };
             let earlier = lww && write.acked.is_some_and(|acked| acked < began);
             if earlier {
                 write.overwritten.get_or_insert(at);
@@ -255,11 +294,16 @@ impl Reference {
     pub fn write_failed(&mut self, index_key: usize, op: OpId) -> Result<(), Violation> {
         self.checked += 1;
         let key = &mut self.keys[index_key];
-        let Some(write) = key.writes.get_mut(&op) else { return Ok(()) };
+        let Some(write) = key.writes.get_mut(&op) else {
+            return Ok(());
+        };
         if !write.dots.is_empty() {
             return Err(Violation(
                 Promise::Failed,
-                format!("{op:?} was answered `failed`, but an owner took it as {:?}", write.dots),
+                format!(
+                    "{op:?} was answered `failed`, but an owner took it as {:?}",
+                    write.dots
+                ),
             ));
         }
         write.failed = true;
@@ -270,16 +314,26 @@ impl Reference {
     pub fn purged(&mut self, index_key: usize, tombstone: &Object) -> Result<(), Violation> {
         let is_dead = |sibling: &Sibling| sibling.live(0).is_none();
         if !tombstone.siblings.iter().all(is_dead) {
-            let text = format!("what went as a tombstone is none: {}", words::object(Some(tombstone)));
+            let text = format!(
+                "what went as a tombstone is none: {}",
+                words::object(Some(tombstone))
+            );
             return Err(Violation(Promise::Kept, text));
         }
         self.records.purged(index_key, tombstone);
         let key = &mut self.keys[index_key];
         let covers = |op: &&OpId| {
-            !key.writes[*op].delete && key.writes[*op].dots.iter().any(|dot| tombstone.context.covers(*dot))
+            !key.writes[*op].delete
+                && key.writes[*op]
+                    .dots
+                    .iter()
+                    .any(|dot| tombstone.context.covers(*dot))
         };
         if let Some(op) = key.stay.iter().find(covers) {
-            return Err(Violation(Promise::Kept, format!("{op:?} was not replaced, and its tombstone went")));
+            return Err(Violation(
+                Promise::Kept,
+                format!("{op:?} was not replaced, and its tombstone went"),
+            ));
         }
         key.purged.merge(&tombstone.context);
         Ok(())
@@ -288,7 +342,11 @@ impl Reference {
     /// A client sends a read.
     pub fn read_begins(&self, at: Us, index_key: usize) -> Began {
         let key = &self.keys[index_key];
-        Began { at, floor: key.floor.clone(), one_of: key.one_of.len() }
+        Began {
+            at,
+            floor: key.floor.clone(),
+            one_of: key.one_of.len(),
+        }
     }
 
     /// A client gets what it read.
@@ -311,7 +369,9 @@ impl Reference {
             let found = words::object(Some(found));
             return Err(Violation(
                 Promise::Durable,
-                format!("a read lacks what was answered before it began: {missing}; it found {found}"),
+                format!(
+                    "a read lacks what was answered before it began: {missing}; it found {found}"
+                ),
             ));
         }
         let lacks_all = |dots: &&Vec<Dot>| !dots.iter().any(knows);
@@ -320,7 +380,9 @@ impl Reference {
             let found = words::object(Some(found));
             return Err(Violation(
                 Promise::Durable,
-                format!("a read lacks what was answered before it began, one of {dots}; it found {found}"),
+                format!(
+                    "a read lacks what was answered before it began, one of {dots}; it found {found}"
+                ),
             ));
         }
         key.has_a_value(began, found)?;
@@ -333,23 +395,35 @@ impl Reference {
             let Some(op) = key.by_dot.get(&sibling.dot) else {
                 return Err(Violation(
                     Promise::Once,
-                    format!("a read found {}, which nobody wrote", words::dot(sibling.dot)),
+                    format!(
+                        "a read found {}, which nobody wrote",
+                        words::dot(sibling.dot)
+                    ),
                 ));
             };
             if let Content::Value { body, .. } = &sibling.content
                 && body_of(*op) != *body
             {
-                return Err(Violation(Promise::Once, format!("a read found another value than {op:?} wrote")));
+                return Err(Violation(
+                    Promise::Once,
+                    format!("a read found another value than {op:?} wrote"),
+                ));
             }
             let write = &key.writes[op];
             if write.delete != matches!(sibling.content, Content::Tombstone) {
                 return Err(Violation(
                     Promise::Once,
-                    format!("{op:?} deletes: {}; a read found the opposite", write.delete),
+                    format!(
+                        "{op:?} deletes: {}; a read found the opposite",
+                        write.delete
+                    ),
                 ));
             }
             if write.failed {
-                return Err(Violation(Promise::Failed, format!("a read found {op:?}, which was answered `failed`")));
+                return Err(Violation(
+                    Promise::Failed,
+                    format!("a read found {op:?}, which was answered `failed`"),
+                ));
             }
             // A read that saw one copy of a write lose to a concurrent write may be followed by one that sees another win.
             let gone = match (key.kind, write.dots.len()) {
@@ -359,11 +433,17 @@ impl Reference {
             if let Some(gone) = gone.filter(|gone| *gone < began.at) {
                 return Err(Violation(
                     Promise::Gone,
-                    format!("a read begun at {} found {op:?}, gone since {gone}", began.at),
+                    format!(
+                        "a read begun at {} found {op:?}, gone since {gone}",
+                        began.at
+                    ),
                 ));
             }
             if !seen.insert(*op) {
-                return Err(Violation(Promise::Once, format!("{op:?} took effect twice")));
+                return Err(Violation(
+                    Promise::Once,
+                    format!("{op:?} took effect twice"),
+                ));
             }
         }
         for op in &key.stay {
@@ -371,7 +451,10 @@ impl Reference {
             // A deletion whose tombstone went leaves nothing to be seen.
             let covered = write.dots.iter().filter(|dot| found.context.covers(**dot));
             let went = write.delete && covered.into_iter().all(|dot| key.purged.covers(*dot));
-            if !seen.contains(op) && !went && write.dots.iter().any(|dot| found.context.covers(*dot)) {
+            if !seen.contains(op)
+                && !went
+                && write.dots.iter().any(|dot| found.context.covers(*dot))
+            {
                 let dots = words::dots(&write.dots);
                 let found = words::object(Some(found));
                 return Err(Violation(
@@ -394,16 +477,27 @@ impl Key {
     /// In an `lww` bucket something wins: after an acked value a read finds a value of then or later, or a deletion that
     /// was not acked before the value's write began.
     fn has_a_value(&self, began: &Began, found: &Object) -> Result<(), Violation> {
-        let acked = self.values.iter().rev().find(|(acked, _)| *acked < began.at);
-        let Some((acked, op)) = acked.filter(|_| found.siblings.is_empty()) else { return Ok(()) };
+        let acked = self
+            .values
+            .iter()
+            .rev()
+            .find(|(acked, _)| *acked < began.at);
+        let Some((acked, op)) = acked.filter(|_| found.siblings.is_empty()) else {
+            return Ok(());
+        };
         let since = self.writes[op].began;
         let deletes = |write: &Write| {
-            write.delete && !write.dots.is_empty() && (write.dots.len() > 1 || write.acked.is_none_or(|at| at >= since))
+            write.delete
+                && !write.dots.is_empty()
+                && (write.dots.len() > 1 || write.acked.is_none_or(|at| at >= since))
         };
         if self.writes.values().any(deletes) {
             return Ok(());
         }
-        let text = format!("a read begun at {} found nothing, but {op:?} was acked at {acked}", began.at);
+        let text = format!(
+            "a read begun at {} found nothing, but {op:?} was acked at {acked}",
+            began.at
+        );
         Err(Violation(Promise::Kept, text))
     }
 }

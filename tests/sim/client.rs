@@ -61,11 +61,22 @@ pub struct Client {
 impl Client {
     /// Has seen nothing of so many keys.
     pub fn new(keys: usize, pause: Us) -> Self {
-        Self { seen: vec![None; keys], doing: None, turn: 0, pause }
+        Self {
+            seen: vec![None; keys],
+            doing: None,
+            turn: 0,
+            pause,
+        }
     }
 
     /// The next wish.
-    pub fn intent(&mut self, rng: &mut Rng, op: OpId, keys: Range<usize>, tombstones: bool) -> Doing {
+    pub fn intent(
+        &mut self,
+        rng: &mut Rng,
+        op: OpId,
+        keys: Range<usize>,
+        tombstones: bool,
+    ) -> Doing {
         let key = keys.start + rng.below(keys.len() as u64) as usize;
         let seen = self.seen[key].clone();
         let (intent, basis) = match rng.below(20) {
@@ -79,6 +90,15 @@ impl Client {
         };
         // A name is promised to be remembered for longer than tombstones are kept here.
         let keyed = rng.chance(300_000) && !tombstones;
-        Doing { key, intent, op, basis, began: None, tries: 0, keyed, perhaps_done: false }
+        Doing {
+            key,
+            intent,
+            op,
+            basis,
+            began: None,
+            tries: 0,
+            keyed,
+            perhaps_done: false,
+        }
     }
 }

@@ -75,7 +75,9 @@ pub struct Log {
 impl Log {
     /// Begins with a first view.
     pub fn new(first: View) -> Self {
-        Self { views: vec![Arc::new(first)] }
+        Self {
+            views: vec![Arc::new(first)],
+        }
     }
 
     /// How many views there are.
@@ -124,13 +126,28 @@ fn change_view(view: &mut View, change: &Change) -> bool {
     let numbers = view.numbers();
     match change {
         Change::Machines(machines) => {
-            let candidate = |node: &NodeId| (*node, Candidate { zone: node.to_string(), weight: 1 });
-            let make = |layout: &Layout| Plan::new(layout, machines.iter().map(candidate).collect());
-            let plan =
-                if view.layout.version == 1 { first_plan(machines, || make(&view.layout)) } else { make(&view.layout) };
+            let candidate = |node: &NodeId| {
+                (
+                    *node,
+                    Candidate {
+                        zone: node.to_string(),
+                        weight: 1,
+                    },
+                )
+            };
+            let make =
+                |layout: &Layout| Plan::new(layout, machines.iter().map(candidate).collect());
+            let plan = if view.layout.version == 1 {
+                first_plan(machines, || make(&view.layout))
+            } else {
+                make(&view.layout)
+            };
             view.layout.commit(plan, &numbers).is_ok()
         }
-        Change::Numbers(bucket, to) => match view.layout.change_numbers(view.buckets[*bucket].numbers, *to) {
+        Change::Numbers(bucket, to) => match view
+            .layout
+            .change_numbers(view.buckets[*bucket].numbers, *to)
+        {
             Ok(changed) => {
                 let before = std::mem::replace(&mut view.buckets[*bucket].numbers, changed);
                 before != changed
@@ -139,7 +156,8 @@ fn change_view(view: &mut View, change: &Change) -> bool {
         },
         Change::Sink(sink, keys) => {
             view.sinks.add(*sink);
-            view.to_copy.extend((0..).take(*keys).map(|key| (*sink, key)));
+            view.to_copy
+                .extend((0..).take(*keys).map(|key| (*sink, key)));
             if !Mutant::CopyInTheOldEpoch.is_on() {
                 view.layout.raise_epochs();
             }
@@ -151,7 +169,11 @@ fn change_view(view: &mut View, change: &Change) -> bool {
             view.layout.lost(*node);
             is_news
         }
-        Change::Report { node, adopted, synced } => {
+        Change::Report {
+            node,
+            adopted,
+            synced,
+        } => {
             let before = view.layout.clone();
             view.layout.report(*node, *adopted, synced, &numbers);
             for bucket in &mut view.buckets {
@@ -167,7 +189,10 @@ fn change_view(view: &mut View, change: &Change) -> bool {
 impl View {
     /// The first machine alone owns everything; the others are told to join.
     pub fn first(machines: &[NodeId], buckets: Vec<Bucket>) -> Self {
-        let candidate = Candidate { zone: "1".to_owned(), weight: 1 };
+        let candidate = Candidate {
+            zone: "1".to_owned(),
+            weight: 1,
+        };
         Self {
             layout: Layout::first(machines[0], candidate),
             buckets,

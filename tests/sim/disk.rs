@@ -44,7 +44,9 @@ impl Content {
             self.prints[usize::from(*key)].set(None);
         }
         match record {
-            Record::Object(key, object) => self.objects[usize::from(*key)] = Some(Arc::clone(object)),
+            Record::Object(key, object) => {
+                self.objects[usize::from(*key)] = Some(Arc::clone(object))
+            }
             Record::Forgotten(key) => self.objects[usize::from(*key)] = None,
             Record::Barrier => {}
         }
@@ -73,7 +75,10 @@ impl Disk {
 
     /// An empty disk in a world of so many places.
     pub fn new(keys: usize) -> Self {
-        let empty = Content { objects: vec![None; keys], prints: vec![Cell::new(None); keys] };
+        let empty = Content {
+            objects: vec![None; keys],
+            prints: vec![Cell::new(None); keys],
+        };
         Self {
             durable: empty.clone(),
             newest: empty,
@@ -102,7 +107,13 @@ impl Disk {
     pub fn being_written(&self) -> Vec<KeyId> {
         self.writing
             .iter()
-            .filter_map(|record| if let Record::Object(key, _) = record { Some(*key) } else { None })
+            .filter_map(|record| {
+                if let Record::Object(key, _) = record {
+                    Some(*key)
+                } else {
+                    None
+                }
+            })
             .collect()
     }
 

@@ -129,7 +129,12 @@ pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<usize, String> {
 fn run_one(seed: u64, is_unused_key: bool) -> Result<usize, String> {
     let mut rng = Rng::new(seed);
     let skew_ms = *rng.pick(&[1, 500, 50_000]);
-    let owners = (0..*rng.pick(&[3, 5])).map(|_| Owner { clock_ms: rng.below(skew_ms), ..Owner::default() }).collect();
+    let owners = (0..*rng.pick(&[3, 5]))
+        .map(|_| Owner {
+            clock_ms: rng.below(skew_ms),
+            ..Owner::default()
+        })
+        .collect();
     let weather = Weather {
         loss: *rng.pick(&[0, 50_000, 250_000]),
         late: *rng.pick(&[0, 50_000, 200_000]),
@@ -142,7 +147,10 @@ fn run_one(seed: u64, is_unused_key: bool) -> Result<usize, String> {
         think: *rng.pick(&[30, 150]),
         sync: *rng.pick(&[2, 40]),
     };
-    let mut duel = Duel { is_unused_key, ..Duel::new(rng, owners, weather) };
+    let mut duel = Duel {
+        is_unused_key,
+        ..Duel::new(rng, owners, weather)
+    };
     (0..3).for_each(|_| duel.queue.after(1, Event::Request));
     while let Some(event) = duel.queue.next() {
         duel.handle(event);
@@ -150,7 +158,8 @@ fn run_one(seed: u64, is_unused_key: bool) -> Result<usize, String> {
             duel.disturb();
         }
     }
-    duel.verdict().map_err(|flaw| format!("seed {seed}: {flaw}"))
+    duel.verdict()
+        .map_err(|flaw| format!("seed {seed}: {flaw}"))
 }
 
 impl Duel {
@@ -178,18 +187,31 @@ impl Duel {
     }
 
     fn has_requests_left(&self) -> bool {
-        self.steps.len() < if self.is_unused_key { REQUESTS_OF_UNUSED_KEY } else { REQUESTS }
+        self.steps.len()
+            < if self.is_unused_key {
+                REQUESTS_OF_UNUSED_KEY
+            } else {
+                REQUESTS
+            }
     }
 
     fn verdict(&self) -> Result<usize, String> {
         let steps: Vec<Step> = self.steps.iter().map(|(step, _)| *step).collect();
-        find_flaw(&steps).map_or(Ok(steps.iter().filter(|step| step.ended.is_some()).count()), Err)
+        find_flaw(&steps).map_or(
+            Ok(steps.iter().filter(|step| step.ended.is_some()).count()),
+            Err,
+        )
     }
 
     fn rules(&self) -> Rules {
-        let majority =
-            Quorum { owners: (0..self.owners.len()).map(node_of).collect(), need: self.owners.len() / 2 + 1 };
-        Rules { writes: vec![majority.clone()], reads: majority }
+        let majority = Quorum {
+            owners: (0..self.owners.len()).map(node_of).collect(),
+            need: self.owners.len() / 2 + 1,
+        };
+        Rules {
+            writes: vec![majority.clone()],
+            reads: majority,
+        }
     }
 
     fn basis(&self, at: usize) -> Basis {
@@ -206,18 +228,32 @@ impl Duel {
         }
         let is_doubled = !matches!(message, Message::HandOver(..)) && self.rng.chance(30_000);
         for _ in 0..=u8::from(is_doubled) {
-            let most = if self.rng.chance(self.weather.late) { 400 } else { 10 };
-            let is_cut = self.owners[from].side.zip(self.owners[to].side).is_some_and(|(one, other)| one != other);
+            let most = if self.rng.chance(self.weather.late) {
+                400
+            } else {
+                10
+            };
+            let is_cut = self.owners[from]
+                .side
+                .zip(self.owners[to].side)
+                .is_some_and(|(one, other)| one != other);
             if !is_cut && !self.rng.chance(self.weather.loss) {
-                self.queue
-                    .after(pause + self.rng.within(1, most), Event::Message { from, to, message: message.clone() });
+                self.queue.after(
+                    pause + self.rng.within(1, most),
+                    Event::Message {
+                        from,
+                        to,
+                        message: message.clone(),
+                    },
+                );
             }
         }
     }
 
     fn send_all(&mut self, from: usize, message: &Message) {
         // A process that stands still delays all of them.
-        let pause = if matches!(message, Message::Accept(..)) && self.rng.chance(self.weather.late) {
+        let pause = if matches!(message, Message::Accept(..)) && self.rng.chance(self.weather.late)
+        {
             self.rng.below(300)
         } else {
             0
@@ -227,7 +263,8 @@ impl Duel {
 
     fn store(&mut self, at: usize, object: Held) {
         self.owners[at].newest = object;
-        self.queue.after(self.rng.within(1, self.weather.sync), Event::Sync(at));
+        self.queue
+            .after(self.rng.within(1, self.weather.sync), Event::Sync(at));
     }
 
     fn handle(&mut self, event: Event) {
@@ -237,19 +274,32 @@ impl Duel {
                 let owner = &mut self.owners[at];
                 owner.durable.clone_from(&owner.newest);
                 for (to, epoch, ballot, input) in std::mem::take(&mut owner.votes) {
-                    let input = if epoch < self.owners[at].epoch { Input::Outdated } else { input };
+                    let input = if epoch < self.owners[at].epoch {
+                        Input::Outdated
+                    } else {
+                        input
+                    };
                     self.send(at, to, Message::Vote(self.basis(at), ballot, input));
                 }
             }
-            Event::Timer(at) if self.owners[at].proposer.poll_timeout().is_some_and(|due| due <= self.queue.now()) => {
+            Event::Timer(at)
+                if self.owners[at]
+                    .proposer
+                    .poll_timeout()
+                    .is_some_and(|due| due <= self.queue.now()) =>
+            {
                 self.owners[at].proposer.handle_timeout(self.queue.now());
                 self.drive(at);
             }
             Event::Request if self.has_requests_left() => self.request(),
             Event::GiveUp(ticket) => self.end(ticket, End::Unknown),
-            Event::Doubt(ticket, at) if self.fast_reads.remove(&ticket).is_some() => {
-                self.push(at, ticket, Operation::Read.into(), self.queue.now() + TIMEOUT, false)
-            }
+            Event::Doubt(ticket, at) if self.fast_reads.remove(&ticket).is_some() => self.push(
+                at,
+                ticket,
+                Operation::Read.into(),
+                self.queue.now() + TIMEOUT,
+                false,
+            ),
             Event::Timer(_) | Event::Request | Event::Doubt(..) => {}
         }
     }
@@ -270,30 +320,61 @@ impl Duel {
         } else if self.is_unused_key && self.last_seen.is_none() {
             // A proposal that finds no value, as a take does that outruns the put.
             let ticket = self.begin(None, None);
-            self.push(at, ticket, Operation::Read.into(), self.queue.now() + TIMEOUT, false);
+            self.push(
+                at,
+                ticket,
+                Operation::Read.into(),
+                self.queue.now() + TIMEOUT,
+                false,
+            );
         } else {
-            self.write(at, (kind >= 13).then_some(value), self.is_unused_key || kind.is_multiple_of(2));
+            self.write(
+                at,
+                (kind >= 13).then_some(value),
+                self.is_unused_key || kind.is_multiple_of(2),
+            );
         }
     }
 
     fn begin(&mut self, expects: Option<Value>, writes: Option<Value>) -> usize {
-        self.queue.after(TIMEOUT + 1, Event::GiveUp(self.steps.len()));
-        self.steps.push((Step { began: self.queue.now(), ended: None, expects, writes }, false));
+        self.queue
+            .after(TIMEOUT + 1, Event::GiveUp(self.steps.len()));
+        self.steps.push((
+            Step {
+                began: self.queue.now(),
+                ended: None,
+                expects,
+                writes,
+            },
+            false,
+        ));
         self.steps.len() - 1
     }
 
     fn read(&mut self, at: usize) {
         let ticket = self.begin(None, None);
         let fast_read = FastRead::new(self.rules(), self.queue.now());
-        self.queue.after(fast_read.until_ms() - self.queue.now(), Event::Doubt(ticket, at));
+        self.queue.after(
+            fast_read.until_ms() - self.queue.now(),
+            Event::Doubt(ticket, at),
+        );
         self.fast_reads.insert(ticket, fast_read);
         self.send_all(at, &Message::Look(self.owners[at].epoch, ticket));
     }
 
     fn write(&mut self, at: usize, value: Value, if_unchanged: bool) {
-        let ticket = self.begin(if_unchanged.then_some(self.last_seen.map(|(op, _)| op)), Some(value));
-        let unchanged = self.last_seen.map_or(Condition::Absent, |(_, dot)| Condition::Matches(vec![etag(dot)]));
-        let condition = if if_unchanged { unchanged } else { Condition::None };
+        let ticket = self.begin(
+            if_unchanged.then_some(self.last_seen.map(|(op, _)| op)),
+            Some(value),
+        );
+        let unchanged = self.last_seen.map_or(Condition::Absent, |(_, dot)| {
+            Condition::Matches(vec![etag(dot)])
+        });
+        let condition = if if_unchanged {
+            unchanged
+        } else {
+            Condition::None
+        };
         let action = value.map_or(Action::Delete, |op| Action::Put {
             content_type: String::new(),
             body: body_of(op),
@@ -302,14 +383,21 @@ impl Duel {
         self.push(
             at,
             ticket,
-            Operation::Write { action, condition, name: None }.into(),
+            Operation::Write {
+                action,
+                condition,
+                name: None,
+            }
+            .into(),
             self.queue.now() + TIMEOUT,
             false,
         );
     }
 
     fn push(&mut self, at: usize, ticket: usize, request: Request, deadline_ms: u64, stays: bool) {
-        self.owners[at].proposer.push(ticket, request, deadline_ms, stays);
+        self.owners[at]
+            .proposer
+            .push(ticket, request, deadline_ms, stays);
         self.drive(at);
     }
 
@@ -324,13 +412,20 @@ impl Duel {
                 self.last_seen = found.and_then(|sibling| Some((value_of(&sibling)?, sibling.dot)));
                 step.expects = Some(self.last_seen.map(|(op, _)| op));
             }
-            End::Done(Outcome::Written { dot, .. }) => self.last_seen = step.writes.flatten().map(|op| (op, dot)),
-            End::Done(Outcome::Refused(_, None)) => (step.expects, step.writes) = (Some(None), None),
-            End::Done(Outcome::Refused(..)) | End::Failed => (step.expects, step.writes) = (None, None),
+            End::Done(Outcome::Written { dot, .. }) => {
+                self.last_seen = step.writes.flatten().map(|op| (op, dot))
+            }
+            End::Done(Outcome::Refused(_, None)) => {
+                (step.expects, step.writes) = (Some(None), None)
+            }
+            End::Done(Outcome::Refused(..)) | End::Failed => {
+                (step.expects, step.writes) = (None, None)
+            }
             End::Done(other) => unreachable!("{other:?}"),
             End::Unknown => {}
         }
-        self.queue.after(self.rng.within(1, self.weather.think), Event::Request);
+        self.queue
+            .after(self.rng.within(1, self.weather.think), Event::Request);
     }
 
     fn drive(&mut self, at: usize) {
@@ -343,12 +438,22 @@ impl Duel {
                     let rules = self.rules();
                     let basis = self.basis(at);
                     let owner = &mut self.owners[at];
-                    let memory = Memory { now_ms: now, just_begun: false };
+                    let memory = Memory {
+                        now_ms: now,
+                        just_begun: false,
+                    };
                     let dot = Dot {
-                        actor: Actor { node: node_of(at), incarnation: Incarnation(owner.life) },
+                        actor: Actor {
+                            node: node_of(at),
+                            incarnation: Incarnation(owner.life),
+                        },
                         counter: self.dots,
                     };
-                    let keeping = Keeping { memory, proposal_ms: self.weather.think, name_ms: 0 };
+                    let keeping = Keeping {
+                        memory,
+                        proposal_ms: self.weather.think,
+                        name_ms: 0,
+                    };
                     owner.basis = basis;
                     let promise = if Mutant::PromiseOutlivesATimeout.is_on() {
                         owner.promise.clone()
@@ -357,8 +462,9 @@ impl Duel {
                     };
                     owner.proposer.start(
                         Start {
-                            chosen: promise
-                                .and_then(|(promise, held)| promise.redeem(held.as_deref(), dot.actor, basis)),
+                            chosen: promise.and_then(|(promise, held)| {
+                                promise.redeem(held.as_deref(), dot.actor, basis)
+                            }),
                             rules,
                             dot,
                             wall_ms: now + owner.clock_ms,
@@ -379,15 +485,25 @@ impl Duel {
                     self.send_all(at, &Message::Accept(basis, proposal));
                 }
                 Effect::Chosen(ballot) => {
-                    let promise = Promise { ballot, epoch: basis.0, floor: basis.1 };
+                    let promise = Promise {
+                        ballot,
+                        epoch: basis.0,
+                        floor: basis.1,
+                    };
                     self.owners[at].promise = Some((promise, self.owners[at].proposed.take()));
                 }
-                Effect::HandOver { ticket, request, deadline_ms } if !self.rng.chance(self.weather.hand_overs) => {
+                Effect::HandOver {
+                    ticket,
+                    request,
+                    deadline_ms,
+                } if !self.rng.chance(self.weather.hand_overs) => {
                     self.push(at, ticket, request, deadline_ms, true)
                 }
-                Effect::HandOver { ticket, request, deadline_ms } => {
-                    self.send(at, 0, Message::HandOver(ticket, request, deadline_ms))
-                }
+                Effect::HandOver {
+                    ticket,
+                    request,
+                    deadline_ms,
+                } => self.send(at, 0, Message::HandOver(ticket, request, deadline_ms)),
                 Effect::End(ticket, end) => self.end(ticket, end),
             }
         }
@@ -421,8 +537,8 @@ impl Duel {
                 );
             }
             Message::Accept(basis, proposal) => {
-                let accepted =
-                    cell::accept(held.as_deref(), &proposal).map(|()| (Arc::clone(&proposal), Input::Accepted));
+                let accepted = cell::accept(held.as_deref(), &proposal)
+                    .map(|()| (Arc::clone(&proposal), Input::Accepted));
                 self.vote(from, at, basis, cell::ballots(Some(&proposal)).1, accepted);
             }
             Message::Vote((epoch, floor), ballot, input) => {
@@ -435,10 +551,16 @@ impl Duel {
                 self.drive(at);
             }
             Message::Look(epoch, ticket) if !self.refuses(at, (epoch, u64::MAX)) => {
-                self.send(at, from, Message::Seen(ticket, self.owners[at].durable.clone()));
+                self.send(
+                    at,
+                    from,
+                    Message::Seen(ticket, self.owners[at].durable.clone()),
+                );
             }
             Message::Seen(ticket, object) => {
-                let Some(fast_read) = self.fast_reads.get_mut(&ticket) else { return };
+                let Some(fast_read) = self.fast_reads.get_mut(&ticket) else {
+                    return;
+                };
                 let Some(verdict) = fast_read
                     .holds(node_of(from), object, now)
                     .or((fast_read.until_ms() <= now).then_some(Verdict::Doubt))
@@ -447,15 +569,25 @@ impl Duel {
                 };
                 self.fast_reads.remove(&ticket);
                 match verdict {
-                    Verdict::Chosen(object) => {
-                        self.end(ticket, End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)))
+                    Verdict::Chosen(object) => self.end(
+                        ticket,
+                        End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)),
+                    ),
+                    Verdict::Doubt => {
+                        self.push(at, ticket, Operation::Read.into(), now + TIMEOUT, false)
                     }
-                    Verdict::Doubt => self.push(at, ticket, Operation::Read.into(), now + TIMEOUT, false),
                 }
             }
-            Message::HandOver(ticket, request, deadline_ms) => self.push(at, ticket, request, deadline_ms, true),
+            Message::HandOver(ticket, request, deadline_ms) => {
+                self.push(at, ticket, request, deadline_ms, true)
+            }
             Message::Copy(basis, object) if !self.refuses(at, basis) => {
-                self.store(at, Some(held.map_or(Arc::clone(&object), |held| Arc::new(cell::merge(&held, &object)))));
+                self.store(
+                    at,
+                    Some(held.map_or(Arc::clone(&object), |held| {
+                        Arc::new(cell::merge(&held, &object))
+                    })),
+                );
             }
             Message::Remove(print) if held.is_some_and(|held| held.fingerprint() == print) => {
                 self.owners[at].floor.enforce();
@@ -496,14 +628,19 @@ impl Duel {
             Some(at) if self.rng.chance(self.weather.wipes * 10) => self.wipe(at),
             _ => {}
         }
-        if let Some(object) = self.owners[at].durable.clone().filter(|_| self.rng.chance(self.weather.copies / 2)) {
+        if let Some(object) = self.owners[at]
+            .durable
+            .clone()
+            .filter(|_| self.rng.chance(self.weather.copies / 2))
+        {
             let to = (at + self.rng.within(1, count as u64) as usize) % count;
             self.send(at, to, Message::Copy(self.basis(at), object));
         }
         if self.rng.chance(self.weather.splits) {
             let is_healed = self.rng.chance(400_000);
             for (nth, owner) in self.owners.iter_mut().enumerate() {
-                owner.side = (!is_healed && nth != at).then_some((nth + count - at) % count > count / 2);
+                owner.side =
+                    (!is_healed && nth != at).then_some((nth + count - at) % count > count / 2);
             }
         }
         if self.rng.chance(self.weather.crashes / 10) {
@@ -518,18 +655,25 @@ impl Duel {
     fn crash(&mut self, at: usize) {
         let owner = &mut self.owners[at];
         owner.newest.clone_from(&owner.durable);
-        (owner.votes, owner.proposer, owner.life) = (Vec::new(), Proposer::default(), owner.life + 1);
+        (owner.votes, owner.proposer, owner.life) =
+            (Vec::new(), Proposer::default(), owner.life + 1);
 
         owner.promise = None;
         let (_, ballot) = cell::ballots(owner.durable.as_deref());
         if Mutant::PromiseOutlivesARestart.is_on() && ballot.dot.actor.node == node_of(at) {
-            let promise = Promise { ballot, epoch: owner.epoch, floor: owner.floor.get() };
+            let promise = Promise {
+                ballot,
+                epoch: owner.epoch,
+                floor: owner.floor.get(),
+            };
             owner.promise = Some((promise, owner.durable.clone()));
         }
     }
 
     fn wipe(&mut self, at: usize) {
-        let mut sources: Vec<usize> = (0..self.owners.len()).filter(|source| *source != at).collect();
+        let mut sources: Vec<usize> = (0..self.owners.len())
+            .filter(|source| *source != at)
+            .collect();
         while sources.len() > self.owners.len() - self.owners.len() / 2 {
             let other = sources.remove(self.rng.below(sources.len() as u64) as usize);
             self.owners[other].lags_until = self.queue.now() + self.rng.below(600);
@@ -541,16 +685,33 @@ impl Duel {
     fn refill(&mut self, at: usize, sources: &[usize]) {
         self.crash(at);
         let epoch = self.owners.iter().map(|it| it.epoch + 1).max().unwrap_or(0);
-        let mut new =
-            Owner { epoch, life: self.owners[at].life, clock_ms: self.owners[at].clock_ms, ..Owner::default() };
+        let mut new = Owner {
+            epoch,
+            life: self.owners[at].life,
+            clock_ms: self.owners[at].clock_ms,
+            ..Owner::default()
+        };
         for source in sources {
             let source = &mut self.owners[*source];
             (source.epoch, new.purged) = (epoch, new.purged.max(source.purged));
             new.floor.raise(source.floor.get());
-            let Some(mut cell) = source.durable.as_deref().map(|object| Cell::of(Some(object))) else { continue };
-            cell.promised = if Mutant::RefillWithoutPromise.is_on() { cell.accepted } else { cell.promised };
+            let Some(mut cell) = source
+                .durable
+                .as_deref()
+                .map(|object| Cell::of(Some(object)))
+            else {
+                continue;
+            };
+            cell.promised = if Mutant::RefillWithoutPromise.is_on() {
+                cell.accepted
+            } else {
+                cell.promised
+            };
             let object = cell.into_object();
-            new.newest = Some(Arc::new(new.newest.map_or(object.clone(), |held| cell::merge(&held, &object))));
+            new.newest = Some(Arc::new(
+                new.newest
+                    .map_or(object.clone(), |held| cell::merge(&held, &object)),
+            ));
         }
         new.durable.clone_from(&new.newest);
         self.owners[at] = new;
@@ -558,10 +719,28 @@ impl Duel {
 
     fn purge(&mut self, at: usize) {
         let epoch = self.owners[at].epoch;
-        let floor = self.owners.iter().map(|it| it.floor.get() + 1).max().unwrap_or(0);
-        let Some(tombstone) = self.owners[at].durable.clone().filter(|it| it.live(0).next().is_none()) else { return };
-        let holds = |held: &Held| held.as_ref().is_some_and(|held| held.siblings == tombstone.siblings);
-        if self.owners.iter().all(|it| it.epoch == epoch && holds(&it.durable) && holds(&it.newest)) {
+        let floor = self
+            .owners
+            .iter()
+            .map(|it| it.floor.get() + 1)
+            .max()
+            .unwrap_or(0);
+        let Some(tombstone) = self.owners[at]
+            .durable
+            .clone()
+            .filter(|it| it.live(0).next().is_none())
+        else {
+            return;
+        };
+        let holds = |held: &Held| {
+            held.as_ref()
+                .is_some_and(|held| held.siblings == tombstone.siblings)
+        };
+        if self
+            .owners
+            .iter()
+            .all(|it| it.epoch == epoch && holds(&it.durable) && holds(&it.newest))
+        {
             for owner in &mut self.owners {
                 owner.floor.agree(floor);
                 owner.purged = owner.purged.max(tombstone.highest_stamp());

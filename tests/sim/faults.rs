@@ -75,14 +75,18 @@ impl Faults {
     pub fn draw_for_strong_keys(rng: &mut Rng) -> Self {
         let mut faults = Self::draw(rng);
         faults.enabled.retain(|fault| *fault != Fault::Vanish);
-        faults.enabled.extend((faults.enabled.is_empty() || rng.chance(600_000)).then_some(Fault::LostDisk));
+        faults
+            .enabled
+            .extend((faults.enabled.is_empty() || rng.chance(600_000)).then_some(Fault::LostDisk));
         faults
     }
 
     /// For a world with sinks. Other numbers may allow a write on one disk, which no log can protect.
     pub fn draw_for_sinks(rng: &mut Rng) -> Self {
         let mut faults = Self::draw(rng);
-        faults.enabled.retain(|fault| ![Fault::Numbers, Fault::Vanish].contains(fault));
+        faults
+            .enabled
+            .retain(|fault| ![Fault::Numbers, Fault::Vanish].contains(fault));
         faults.enabled.extend([Fault::LostDisk, Fault::Receiver]);
         faults
     }
@@ -103,7 +107,11 @@ impl Faults {
 
     /// Only these.
     pub fn only(enabled: &[Fault]) -> Self {
-        Self { enabled: enabled.to_vec(), hits: Default::default(), are_disks_healed: false }
+        Self {
+            enabled: enabled.to_vec(),
+            hits: Default::default(),
+            are_disks_healed: false,
+        }
     }
 
     /// Those of this run.
@@ -157,6 +165,10 @@ impl Faults {
             Fault::Split => net.split,
             other => self.hits[other as usize],
         };
-        self.enabled.iter().copied().filter(|fault| hits(*fault) == 0).collect()
+        self.enabled
+            .iter()
+            .copied()
+            .filter(|fault| hits(*fault) == 0)
+            .collect()
     }
 }

@@ -36,10 +36,17 @@ pub struct Histories {
 /// The first step that no order explains; none if one explains all.
 pub fn find_flaw(steps: &[Step]) -> Option<String> {
     // A value of an unknown outcome that nobody saw explains nothing.
-    let seen: BTreeSet<Value> =
-        steps.iter().filter(|step| step.ended.is_some()).filter_map(|step| step.expects).collect();
-    let matters =
-        |step: &&Step| step.ended.is_some() || step.writes.is_some_and(|it| it.is_none() || seen.contains(&it));
+    let seen: BTreeSet<Value> = steps
+        .iter()
+        .filter(|step| step.ended.is_some())
+        .filter_map(|step| step.expects)
+        .collect();
+    let matters = |step: &&Step| {
+        step.ended.is_some()
+            || step
+                .writes
+                .is_some_and(|it| it.is_none() || seen.contains(&it))
+    };
     let mut steps: Vec<Step> = steps.iter().filter(matters).copied().collect();
     steps.sort_by_key(|step| step.began);
     let mut todo = vec![(vec![false; steps.len()], None)];
@@ -50,9 +57,13 @@ pub fn find_flaw(steps: &[Step]) -> Option<String> {
         let first_end = left().filter_map(|(_, step)| step.ended).min()?;
         furthest = furthest.max((first_end, value));
         // Those with a known outcome are tried first.
-        let mut possible: Vec<_> = left().take_while(|(_, step)| step.began <= first_end).collect();
+        let mut possible: Vec<_> = left()
+            .take_while(|(_, step)| step.began <= first_end)
+            .collect();
         possible.sort_by_key(|(_, step)| step.ended.is_some());
-        for (at, step) in possible.into_iter().filter(|(_, step)| step.expects.is_none_or(|expected| expected == value))
+        for (at, step) in possible
+            .into_iter()
+            .filter(|(_, step)| step.expects.is_none_or(|expected| expected == value))
         {
             let mut next = (done.clone(), step.writes.unwrap_or(value));
             next.0[at] = true;
@@ -63,5 +74,8 @@ pub fn find_flaw(steps: &[Step]) -> Option<String> {
     }
     let (at, value) = furthest;
     let stuck = steps.iter().filter(|step| step.ended == Some(at));
-    Some(format!("no order explains {:?}; one reaches it with {value:?}", stuck.collect::<Vec<_>>()))
+    Some(format!(
+        "no order explains {:?}; one reaches it with {value:?}",
+        stuck.collect::<Vec<_>>()
+    ))
 }

@@ -158,7 +158,10 @@ pub struct Io {
 
 impl Io {
     /// Nothing has happened.
-    #[expect(clippy::too_many_arguments, reason = "the parts of a world, put together once")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the parts of a world, put together once"
+    )]
     pub fn new(
         net: Net,
         rng: Rng,
@@ -227,9 +230,19 @@ impl Io {
                 && self.net.is_up(from, to)
                 && self.net.is_up(to, from)
             {
-                let unreachable = Word::Unreachable { from: node_of(to), job };
+                let unreachable = Word::Unreachable {
+                    from: node_of(to),
+                    job,
+                };
                 let life = self.lives[from].0;
-                self.queue.after(500, Event::Word { to: from, life, word: unreachable });
+                self.queue.after(
+                    500,
+                    Event::Word {
+                        to: from,
+                        life,
+                        word: unreachable,
+                    },
+                );
             }
             return;
         }
@@ -238,10 +251,23 @@ impl Io {
             Fate::Arrives(delay, again) => {
                 // A forward has effects of its own each time: the lanes bring a question once, and nothing else makes it
                 // harmless where the first copy was refused. All other questions may come twice.
-                let once = matches!(&word, Word::Ask { ask: Ask::Forward(..) | Ask::HandOver(..), .. });
-                let may_straggle =
-                    matches!(&word, Word::Ask { ask: Ask::Prepare(..) | Ask::Accept(..) | Ask::Merge(..), .. });
-                let straggles = may_straggle && self.strong.stragglers > 0 && self.rng.chance(self.strong.stragglers);
+                let once = matches!(
+                    &word,
+                    Word::Ask {
+                        ask: Ask::Forward(..) | Ask::HandOver(..),
+                        ..
+                    }
+                );
+                let may_straggle = matches!(
+                    &word,
+                    Word::Ask {
+                        ask: Ask::Prepare(..) | Ask::Accept(..) | Ask::Merge(..),
+                        ..
+                    }
+                );
+                let straggles = may_straggle
+                    && self.strong.stragglers > 0
+                    && self.rng.chance(self.strong.stragglers);
                 let delay = if straggles {
                     let most = *self.rng.pick(&[100_000, 1_000_000, 8_000_000]);
                     self.rng.within(1_000, most)
@@ -249,7 +275,14 @@ impl Io {
                     delay
                 };
                 if let Some(again) = again.filter(|_| !once) {
-                    self.queue.after(again, Event::Word { to, life, word: word.clone() });
+                    self.queue.after(
+                        again,
+                        Event::Word {
+                            to,
+                            life,
+                            word: word.clone(),
+                        },
+                    );
                 }
                 self.queue.after(delay, Event::Word { to, life, word });
             }
@@ -279,7 +312,9 @@ impl Io {
 
     /// Mixes a number into the fingerprint.
     pub fn mix(&mut self, number: u64) {
-        self.fingerprint = (self.fingerprint ^ number).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23);
+        self.fingerprint = (self.fingerprint ^ number)
+            .wrapping_mul(0x0000_0100_0000_01b3)
+            .rotate_left(23);
     }
 
     /// The last lines of the trace.

@@ -29,7 +29,8 @@ mod world;
 
 pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
 pub use campaign::{
-    FILE_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS,
+    FILE_MUTANTS, LOG_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS,
+    SITE_MUTANTS, STRONG_MUTANTS,
 };
 pub use check::Promise;
 pub use faults::Fault;

@@ -30,12 +30,21 @@ pub struct Lineage {
 }
 
 fn ballot_of(version: Dot) -> Dot {
-    Dot { counter: version.counter / BATCH_MAX * BATCH_MAX, ..version }
+    Dot {
+        counter: version.counter / BATCH_MAX * BATCH_MAX,
+        ..version
+    }
 }
 
 impl Lineage {
     pub fn begin(&mut self, ballot: Dot, sink: Option<SinkId>) {
-        self.proposals.insert(ballot, Proposal { sink, ..Proposal::default() });
+        self.proposals.insert(
+            ballot,
+            Proposal {
+                sink,
+                ..Proposal::default()
+            },
+        );
     }
 
     pub fn promised(&mut self, ballot: Dot, accepted: Ballot) {
@@ -50,7 +59,9 @@ impl Lineage {
         batch: impl Iterator<Item = (&'p Operation, &'p End)>,
     ) -> Result<(), Violation> {
         let ballot = cell.accepted.dot;
-        let parent = self.proposals[&ballot].parent.and_then(|parent| self.proposals.get(&parent.dot));
+        let parent = self.proposals[&ballot]
+            .parent
+            .and_then(|parent| self.proposals.get(&parent.dot));
         let queue = parent.map(|it| it.queue.clone()).unwrap_or_default();
         let proposal = self.proposals.entry(ballot).or_default();
         proposal.queue = queue;
@@ -67,11 +78,21 @@ impl Lineage {
                 _ => {}
             }
         }
-        if !cell.state.outbox.0.is_sorted_by_key(|it| (it.stamp, it.dot)) {
-            return Err(Violation(Promise::Delivered, format!("a later write of {ballot:?} has the lower version")));
+        if !cell
+            .state
+            .outbox
+            .0
+            .is_sorted_by_key(|it| (it.stamp, it.dot))
+        {
+            return Err(Violation(
+                Promise::Delivered,
+                format!("a later write of {ballot:?} has the lower version"),
+            ));
         }
 
-        steps.into_values().try_for_each(|(step, reply, at_ms)| proposal.queue.follow(step, reply, *at_ms))
+        steps
+            .into_values()
+            .try_for_each(|(step, reply, at_ms)| proposal.queue.follow(step, reply, *at_ms))
     }
 
     /// A majority has accepted it, and with it all that it builds on.
@@ -90,6 +111,10 @@ impl Lineage {
 
     /// Versions that were proposed and never chosen.
     pub fn lost_versions(&self) -> usize {
-        self.proposals.values().flat_map(|it| &it.versions).filter(|it| !self.chosen.contains(it)).count()
+        self.proposals
+            .values()
+            .flat_map(|it| &it.versions)
+            .filter(|it| !self.chosen.contains(it))
+            .count()
     }
 }

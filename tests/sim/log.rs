@@ -77,13 +77,19 @@ impl ChangeLog {
             return Answer::of_status(422);
         }
         receiver.table.extend(entries.map(|entry| entry.id));
-        if now < crate::world::ROUGH && rng.chance(50_000) { Answer::Failed } else { Answer::of_status(200) }
+        if now < crate::world::ROUGH && rng.chance(50_000) {
+            Answer::Failed
+        } else {
+            Answer::of_status(200)
+        }
     }
 }
 
 /// The union of what the senders have written.
 pub fn progress_in<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Progress {
     let mut all = Progress::default();
-    objects.into_iter().for_each(|object| all.merge(&Progress::of(Some(object))));
+    objects
+        .into_iter()
+        .for_each(|object| all.merge(&Progress::of(Some(object))));
     all
 }

@@ -69,16 +69,25 @@ fn main() -> ExitCode {
         let mut counts = ringfort_sim::sites::Counts::default();
         let mut seeds = seed.map_or(from..from + count, |seed| seed..seed + 1);
         let ended = seeds.try_for_each(|seed| ringfort_sim::sites::run(seed, mutant, &mut counts));
-        println!("{}", ended.as_ref().map_or_else(String::clone, |()| format!("no violation: {counts:?}")));
+        println!(
+            "{}",
+            ended
+                .as_ref()
+                .map_or_else(String::clone, |()| format!("no violation: {counts:?}"))
+        );
         return verdict(ended.is_ok());
     }
     if duels {
-        let answered = (from..from + count).map(|seed| ringfort_sim::duel::run(seed, mutant)).sum::<Result<usize, _>>();
+        let answered = (from..from + count)
+            .map(|seed| ringfort_sim::duel::run(seed, mutant))
+            .sum::<Result<usize, _>>();
         println!(
             "{}",
             answered
                 .as_ref()
-                .map_or_else(String::clone, |answered| format!("{count} duels, {answered} answers checked"))
+                .map_or_else(String::clone, |answered| format!(
+                    "{count} duels, {answered} answers checked"
+                ))
         );
         return verdict(answered.is_ok());
     }
@@ -111,5 +120,9 @@ fn main() -> ExitCode {
 
 /// 3 = a check failed, as everywhere in the product.
 fn verdict(good: bool) -> ExitCode {
-    if good { ExitCode::SUCCESS } else { ExitCode::from(3) }
+    if good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(3)
+    }
 }

@@ -62,7 +62,12 @@ pub struct Counts {
 impl Net {
     /// All links up.
     pub fn new(weather: Weather) -> Self {
-        Self { weather, cut: BTreeMap::new(), slow: None, counts: Counts::default() }
+        Self {
+            weather,
+            cut: BTreeMap::new(),
+            slow: None,
+            counts: Counts::default(),
+        }
     }
 
     /// Cuts one direction, for this cause.
@@ -73,7 +78,12 @@ impl Net {
     /// All links are up again, and none loses anything any more.
     pub fn heal(&mut self) {
         self.mend();
-        self.weather = Weather { loss: 0, twice: 0, late: 0, ..self.weather };
+        self.weather = Weather {
+            loss: 0,
+            twice: 0,
+            late: 0,
+            ..self.weather
+        };
     }
 
     /// All links are up again.
@@ -98,7 +108,11 @@ impl Net {
             return Fate::Arrives(1, None);
         }
         if let Some(cause) = self.cut.get(&(from, to)) {
-            let lost = if *cause == Fault::Split { &mut self.counts.split } else { &mut self.counts.one_way };
+            let lost = if *cause == Fault::Split {
+                &mut self.counts.split
+            } else {
+                &mut self.counts.one_way
+            };
             *lost += 1;
             return Fate::Lost;
         }
@@ -107,7 +121,10 @@ impl Net {
             self.counts.lost += 1;
             return Fate::Lost;
         }
-        let held = self.slow.filter(|(host, _)| *host == from).map_or(0, |(_, by)| by);
+        let held = self
+            .slow
+            .filter(|(host, _)| *host == from)
+            .map_or(0, |(_, by)| by);
         let (from, to) = weather.delay;
         let mut delay = held + rng.within(from, to);
         if weather.late > 0 && rng.chance(weather.late) {

@@ -63,7 +63,14 @@ pub enum Then {
         top: Option<(Stamp, Dot)>,
     },
     /// A promise or an accepted cell is durable.
-    Voted { epoch: u64, to: NodeId, job: u64, key: KeyId, ballot: Ballot, input: Input },
+    Voted {
+        epoch: u64,
+        to: NodeId,
+        job: u64,
+        key: KeyId,
+        ballot: Ballot,
+        input: Input,
+    },
     /// The own copy of a write counts.
     OwnHeld {
         /// The job.
@@ -181,7 +188,10 @@ impl Node {
             disk,
             marks: MarksFile::default(),
             hints: BTreeSet::new(),
-            actor: Actor { node: id, incarnation: Incarnation(1) },
+            actor: Actor {
+                node: id,
+                incarnation: Incarnation(1),
+            },
             minted: BTreeMap::new(),
             view: 0,
             jobs: BTreeMap::new(),
@@ -218,18 +228,34 @@ impl Node {
         let life = *life;
         self.actor.incarnation = Incarnation(u64::from(life) << 16);
         self.begin_incarnation();
-        self.floors =
-            self.marks.durable.floors.iter().map(|(partition, floor)| (*partition, Floor::at(*floor))).collect();
+        self.floors = self
+            .marks
+            .durable
+            .floors
+            .iter()
+            .map(|(partition, floor)| (*partition, Floor::at(*floor)))
+            .collect();
         self.highest = self.marks.durable.purged.clone();
         (self.started_ms, self.steady_at_start_ms) = (io.now_ms(), self.wall_ms(io));
         // Jobs of an earlier life must not get answers that are meant for it.
         self.next_job = u64::from(life) << 32 | 1;
         let delay = io.rng.within(1, TICK);
-        io.queue.after(delay, Event::Tick { host: self.host, life });
+        io.queue.after(
+            delay,
+            Event::Tick {
+                host: self.host,
+                life,
+            },
+        );
         // Of what others missed only the partitions are known: everything in them is told.
         for (number, partition) in io.partition_of.iter().enumerate() {
             let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
-            let missed = self.marks.durable.missed.iter().filter(|(_, assignment)| assignment == partition);
+            let missed = self
+                .marks
+                .durable
+                .missed
+                .iter()
+                .filter(|(_, assignment)| assignment == partition);
             self.hints.extend(missed.map(|(to, _)| (*to, key)));
         }
         self.start_watch(io);
@@ -240,7 +266,11 @@ impl Node {
     /// not any more.
     fn begin_incarnation(&mut self) {
         let next = self.actor.incarnation.0 + 1;
-        self.actor.incarnation = Incarnation(if Mutant::ReuseAnIncarnation.is_on() { 1 } else { next });
+        self.actor.incarnation = Incarnation(if Mutant::ReuseAnIncarnation.is_on() {
+            1
+        } else {
+            next
+        });
         self.minted.clear();
     }
 
@@ -285,7 +315,11 @@ impl Node {
         }
 
         let true_ms = self.wall_ms(io).saturating_add_signed(-self.clock_ms);
-        let known_ms = io.clocks_ms.iter().map(|off_ms| true_ms.saturating_add_signed(*off_ms)).collect();
+        let known_ms = io
+            .clocks_ms
+            .iter()
+            .map(|off_ms| true_ms.saturating_add_signed(*off_ms))
+            .collect();
         ClusterTime::stamp_ms(self.wall_ms(io), known_ms, io.clocks_ms.len())
     }
 
@@ -296,9 +330,16 @@ impl Node {
 
     /// Which operations are remembered.
     fn memory(&self, io: &Io) -> Memory {
-        let grace_ms = if io.tombstones { tombstones::MEMORY_MS } else { MEMORY_GRACE.as_millis() as u64 };
+        let grace_ms = if io.tombstones {
+            tombstones::MEMORY_MS
+        } else {
+            MEMORY_GRACE.as_millis() as u64
+        };
         let just_begun = io.now_ms() - self.started_ms < grace_ms;
-        Memory { now_ms: self.steady_ms(io), just_begun }
+        Memory {
+            now_ms: self.steady_ms(io),
+            just_begun,
+        }
     }
 
     /// Whether the process is still there for one more effect.
@@ -306,7 +347,9 @@ impl Node {
         if self.dying {
             return false;
         }
-        let Some(left) = &mut self.crash_in else { return true };
+        let Some(left) = &mut self.crash_in else {
+            return true;
+        };
         if *left == 0 {
             self.dying = true;
             io.faults.hit(Fault::Crash);
@@ -329,7 +372,15 @@ impl Node {
 
     /// Asks with what was read at a floor.
     fn ask_at(&mut self, io: &mut Io, to: NodeId, job: u64, (epoch, floor): (u64, u64), ask: Ask) {
-        let word = Word::Ask { from: self.id, job, epoch, view: self.view, steady_ms: self.steady_ms(io), floor, ask };
+        let word = Word::Ask {
+            from: self.id,
+            job,
+            epoch,
+            view: self.view,
+            steady_ms: self.steady_ms(io),
+            floor,
+            ask,
+        };
         self.send(io, host_of(to), word);
     }
 
@@ -338,9 +389,23 @@ impl Node {
     }
 
     /// Answers what is about a partition with this floor.
-    fn tell_at(&mut self, io: &mut Io, to: NodeId, job: u64, (floor, purged): (u64, Option<Stamp>), tell: Tell) {
-        let word =
-            Word::Tell { from: self.id, job, view: self.view, steady_ms: self.steady_ms(io), floor, purged, tell };
+    fn tell_at(
+        &mut self,
+        io: &mut Io,
+        to: NodeId,
+        job: u64,
+        (floor, purged): (u64, Option<Stamp>),
+        tell: Tell,
+    ) {
+        let word = Word::Tell {
+            from: self.id,
+            job,
+            view: self.view,
+            steady_ms: self.steady_ms(io),
+            floor,
+            purged,
+            tell,
+        };
         self.send(io, host_of(to), word);
     }
 
@@ -358,15 +423,28 @@ impl Node {
 
     fn sync(&mut self, io: &mut Io) {
         if self.disk.begin() {
-            let took = io.faults.sync_time(&mut io.rng).max(self.stuck_until.saturating_sub(io.queue.now()));
+            let took = io
+                .faults
+                .sync_time(&mut io.rng)
+                .max(self.stuck_until.saturating_sub(io.queue.now()));
             let life = io.lives[self.host].0;
-            io.queue.after(took, Event::Synced { host: self.host, life });
+            io.queue.after(
+                took,
+                Event::Synced {
+                    host: self.host,
+                    life,
+                },
+            );
         }
     }
 
     /// A group is durable.
     pub fn synced(&mut self, io: &mut Io) {
-        let written = if io.is_watched { self.disk.being_written() } else { Vec::new() };
+        let written = if io.is_watched {
+            self.disk.being_written()
+        } else {
+            Vec::new()
+        };
         self.disk.end();
         self.feed_keys(io, &written);
         while let Some((number, _)) = self.waiters.front()
@@ -391,7 +469,13 @@ impl Node {
             // The file, and then its directory.
             let took = io.faults.sync_time(&mut io.rng) + io.rng.within(200, 1_500);
             let life = io.lives[self.host].0;
-            io.queue.after(took, Event::Noted { host: self.host, life });
+            io.queue.after(
+                took,
+                Event::Noted {
+                    host: self.host,
+                    life,
+                },
+            );
         }
     }
 
@@ -405,17 +489,40 @@ impl Node {
 
     fn durable(&mut self, io: &mut Io, then: Then) {
         match then {
-            Then::Held { epoch, to, job, key, round, top } => {
-                self.tell_held(io, epoch, to, job, key, Tell::Held(top, round))
-            }
-            Then::Voted { epoch, to, job, key, ballot, input } => {
-                self.tell_vote(io, (to, job), epoch, key, ballot, input)
-            }
+            Then::Held {
+                epoch,
+                to,
+                job,
+                key,
+                round,
+                top,
+            } => self.tell_held(io, epoch, to, job, key, Tell::Held(top, round)),
+            Then::Voted {
+                epoch,
+                to,
+                job,
+                key,
+                ballot,
+                input,
+            } => self.tell_vote(io, (to, job), epoch, key, ballot, input),
             Then::OwnHeld { job, round } => self.own_held(io, job, round),
-            Then::Pulled { partition, question } => self.pulled(io, partition, question),
+            Then::Pulled {
+                partition,
+                question,
+            } => self.pulled(io, partition, question),
             Then::Purged { to } => self.purged(io, to),
-            Then::Repaired { other, partition, question } => self.repaired(io, other, partition, question),
-            Then::Compared { partition, question, differing, last, more } => {
+            Then::Repaired {
+                other,
+                partition,
+                question,
+            } => self.repaired(io, other, partition, question),
+            Then::Compared {
+                partition,
+                question,
+                differing,
+                last,
+                more,
+            } => {
                 self.compared(io, partition, question, differing, last, more);
             }
         }
@@ -448,7 +555,11 @@ impl Node {
     /// Questions from a future that did not come in time.
     fn refuse_early(&mut self, io: &mut Io) {
         let now = io.queue.now();
-        for (_, word) in self.early.extract_if(.., |(until, _)| *until <= now).collect::<Vec<_>>() {
+        for (_, word) in self
+            .early
+            .extract_if(.., |(until, _)| *until <= now)
+            .collect::<Vec<_>>()
+        {
             if let Word::Ask { from, job, .. } = word {
                 self.tell(io, from, job, Tell::Refused(Why::NotYet));
             }
@@ -466,20 +577,51 @@ impl Node {
     /// A message arrives.
     pub fn word(&mut self, io: &mut Io, word: Word) {
         match word {
-            Word::Ask { from, job, epoch, view, steady_ms, floor, mut ask } => {
+            Word::Ask {
+                from,
+                job,
+                epoch,
+                view,
+                steady_ms,
+                floor,
+                mut ask,
+            } => {
                 // A question from the future waits for the layout that it speaks of.
                 if view > self.view {
                     let until = io.queue.now() + BUDGET;
-                    self.early.push((until, Word::Ask { from, job, epoch, view, steady_ms, floor, ask }));
+                    self.early.push((
+                        until,
+                        Word::Ask {
+                            from,
+                            job,
+                            epoch,
+                            view,
+                            steady_ms,
+                            floor,
+                            ask,
+                        },
+                    ));
                     return;
                 }
-                let merge = if let Ask::Logged(_, _, merge) = &mut ask { &mut **merge } else { &mut ask };
+                let merge = if let Ask::Logged(_, _, merge) = &mut ask {
+                    &mut **merge
+                } else {
+                    &mut ask
+                };
                 if let Ask::Merge(_, object, _) | Ask::Accept(_, object) = merge {
                     Arc::make_mut(object).rebase(steady_ms, self.steady_ms(io));
                 }
                 self.answer(io, from, job, (epoch, floor), ask);
             }
-            Word::Tell { from, job, view, steady_ms, floor, purged, mut tell } => {
+            Word::Tell {
+                from,
+                job,
+                view,
+                steady_ms,
+                floor,
+                purged,
+                mut tell,
+            } => {
                 if let Some(partition) = self.pulled_by(job) {
                     // Before anything is minted on what is not here any more.
                     self.raise_highest(partition, purged);
@@ -490,7 +632,9 @@ impl Node {
                         Arc::make_mut(object).rebase(steady_ms, mine_ms)
                     }
                     Tell::Objects(objects, _) => {
-                        objects.iter_mut().for_each(|(_, object)| Arc::make_mut(object).rebase(steady_ms, mine_ms));
+                        objects.iter_mut().for_each(|(_, object)| {
+                            Arc::make_mut(object).rebase(steady_ms, mine_ms)
+                        });
                     }
                     _ => {}
                 }
@@ -505,11 +649,23 @@ impl Node {
                 self.silent_until.insert(from, io.queue.now() + 1_000_000);
                 self.unreachable(io, from, job);
             }
-            Word::Read { client, turn, key, all } => self.read(io, ReplyTo::Client { client, turn }, key, all),
-            Word::Write { client, turn, wanted } => self.write(io, ReplyTo::Client { client, turn }, *wanted, None),
-            Word::Strong { client, turn, key, operation } => {
-                self.strong_request(io, ReplyTo::Client { client, turn }, key, operation)
-            }
+            Word::Read {
+                client,
+                turn,
+                key,
+                all,
+            } => self.read(io, ReplyTo::Client { client, turn }, key, all),
+            Word::Write {
+                client,
+                turn,
+                wanted,
+            } => self.write(io, ReplyTo::Client { client, turn }, *wanted, None),
+            Word::Strong {
+                client,
+                turn,
+                key,
+                operation,
+            } => self.strong_request(io, ReplyTo::Client { client, turn }, key, operation),
             Word::Found { .. } | Word::Became { .. } | Word::Decided { .. } => {}
         }
     }
@@ -524,18 +680,33 @@ impl Node {
 
     /// Sees to it that a job is called when its time is over.
     fn set_timer(&mut self, io: &mut Io, id: u64) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
-        let Some(at) = job.timeout().map(|ms| ms.saturating_mul(1000)) else { return };
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
+        let Some(at) = job.timeout().map(|ms| ms.saturating_mul(1000)) else {
+            return;
+        };
         if at < job.timer_at {
             job.timer_at = at;
             let life = io.lives[self.host].0;
-            io.queue.after(at.saturating_sub(io.queue.now()), Event::Timer { host: self.host, life, job: id });
+            io.queue.after(
+                at.saturating_sub(io.queue.now()),
+                Event::Timer {
+                    host: self.host,
+                    life,
+                    job: id,
+                },
+            );
         }
     }
 
     /// The nodes of a list in the order in which they should be asked: this one first, those that were silent last.
     fn nearest(&self, io: &Io, mut owners: Vec<NodeId>) -> Vec<NodeId> {
-        let silent = |node: &NodeId| self.silent_until.get(node).is_some_and(|until| *until > io.queue.now());
+        let silent = |node: &NodeId| {
+            self.silent_until
+                .get(node)
+                .is_some_and(|until| *until > io.queue.now())
+        };
         owners.sort_by_key(|node| (*node != self.id, silent(node)));
         owners
     }
@@ -543,7 +714,13 @@ impl Node {
     /// Looks after reports, partitions and hints.
     pub fn tick(&mut self, io: &mut Io) {
         let life = io.lives[self.host].0;
-        io.queue.after(TICK, Event::Tick { host: self.host, life });
+        io.queue.after(
+            TICK,
+            Event::Tick {
+                host: self.host,
+                life,
+            },
+        );
         self.refuse_early(io);
         let view = self.view(io);
         if self.refills {
@@ -576,8 +753,14 @@ impl Node {
         let known = view.layout.adopted.get(&self.id).copied().unwrap_or(0);
         let synced = self.marks.durable.synced.iter();
         if known < adopted || synced.clone().any(|one| unknown(&one)) {
-            let synced = synced.map(|(partition, since)| (*partition, *since)).collect();
-            let change = Change::Report { node: self.id, adopted, synced };
+            let synced = synced
+                .map(|(partition, since)| (*partition, *since))
+                .collect();
+            let change = Change::Report {
+                node: self.id,
+                adopted,
+                synced,
+            };
             let delay = io.rng.within(1_000, 50_000);
             if self.lives_on(io) {
                 io.queue.after(delay, Event::Change(change));
@@ -591,16 +774,23 @@ impl Node {
         // No answer came: they are due again.
         self.jobs.retain(|_, job| !job.is_given_up(io.queue.now()));
         self.hints.retain(|(_, key)| {
-            !io.changes.entries.contains_key(key) || self.disk.newest.objects[usize::from(*key)].is_some()
+            !io.changes.entries.contains_key(key)
+                || self.disk.newest.objects[usize::from(*key)].is_some()
         });
         let under_way = self.jobs.values().filter(|job| job.is_hint()).count();
-        let partitions: BTreeSet<_> =
-            self.hints.iter().map(|(to, key)| (*to, io.partition_of[usize::from(*key)])).collect();
+        let partitions: BTreeSet<_> = self
+            .hints
+            .iter()
+            .map(|(to, key)| (*to, io.partition_of[usize::from(*key)]))
+            .collect();
         if partitions != self.marks.newest.missed {
             self.note(io, Note::Missed(partitions));
         }
         let due: Vec<_> = self.hints.iter().copied().collect();
-        for (to, key) in due.into_iter().take(HINTS_AT_ONCE.saturating_sub(under_way)) {
+        for (to, key) in due
+            .into_iter()
+            .take(HINTS_AT_ONCE.saturating_sub(under_way))
+        {
             self.deliver_hint(io, view, to, key);
         }
     }

@@ -18,7 +18,13 @@ pub struct Queue<E> {
 impl<E> Queue<E> {
     /// Nothing happens.
     pub fn new() -> Self {
-        Self { heap: BinaryHeap::new(), events: Vec::new(), free: Vec::new(), made: 0, now: 0 }
+        Self {
+            heap: BinaryHeap::new(),
+            events: Vec::new(),
+            free: Vec::new(),
+            made: 0,
+            now: 0,
+        }
     }
 
     /// The present.

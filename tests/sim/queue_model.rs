@@ -40,7 +40,8 @@ impl Job {
     }
 
     fn is_over(&self, now: u64) -> bool {
-        let is_young = |ttl| (self.put_ms.saturating_sub(ttl + SKEW_MS)..self.put_ms + ttl).contains(&now);
+        let is_young =
+            |ttl| (self.put_ms.saturating_sub(ttl + SKEW_MS)..self.put_ms + ttl).contains(&now);
         let runs = matches!(self.phase, Phase::Held(_)) && self.pauses(now);
         !runs && (self.used >= self.tries || !self.ttl_ms.is_none_or(is_young))
     }
@@ -48,8 +49,18 @@ impl Job {
 
 impl Model {
     pub fn follow(&mut self, step: &Step, reply: &Reply, now: u64) -> Result<(), Violation> {
-        if let Step::ReportAndTake { job, take, report, next } = step {
-            let report = Step::Report { job: *job, take: *take, report: report.clone() };
+        if let Step::ReportAndTake {
+            job,
+            take,
+            report,
+            next,
+        } = step
+        {
+            let report = Step::Report {
+                job: *job,
+                take: *take,
+                report: report.clone(),
+            };
             let taken = match reply {
                 Reply::Taken(_) => reply,
                 Reply::Noted => &Reply::Nothing,
@@ -61,7 +72,10 @@ impl Model {
 
         self.pass_time(now);
         if !self.allows(step, reply, now) {
-            return Err(Violation(Promise::Queued, format!("{step:?} at {now} got {reply:?}, in {self:?}")));
+            return Err(Violation(
+                Promise::Queued,
+                format!("{step:?} at {now} got {reply:?}, in {self:?}"),
+            ));
         }
         self.pass_time(now);
         Ok(())
@@ -69,14 +83,25 @@ impl Model {
 
     fn enter(&mut self, job: Job) {
         self.entered += 1;
-        self.line.push(Job { number: self.entered, ..job });
+        self.line.push(Job {
+            number: self.entered,
+            ..job
+        });
     }
 
     fn pass_time(&mut self, now: u64) {
-        for Job { pause: (began, counts, _), .. } in &mut self.line {
-            *counts = [*began, *counts].into_iter().find(|at| *at <= now + SKEW_MS).unwrap_or(now);
+        for Job {
+            pause: (began, counts, _),
+            ..
+        } in &mut self.line
+        {
+            *counts = [*began, *counts]
+                .into_iter()
+                .find(|at| *at <= now + SKEW_MS)
+                .unwrap_or(now);
         }
-        self.dead.extend(self.line.extract_if(.., |job| job.is_over(now)));
+        self.dead
+            .extend(self.line.extract_if(.., |job| job.is_over(now)));
     }
 
     fn allows(&mut self, step: &Step, reply: &Reply, now: u64) -> bool {
@@ -98,20 +123,40 @@ impl Model {
             }
             (Step::Put(new), Reply::Duplicate(_), _) => new.name.is_some(),
             (Step::Take { lease_ms }, Reply::Taken(taken), Some(job)) => {
-                *job = Job { used: job.used + 1, phase: Phase::Held(taken.take), pause: (now, now, *lease_ms), ..*job };
+                *job = Job {
+                    used: job.used + 1,
+                    phase: Phase::Held(taken.take),
+                    pause: (now, now, *lease_ms),
+                    ..*job
+                };
                 (taken.job, taken.nth_try) == (job.id, job.used)
             }
             (Step::Lease { lease_ms }, Reply::Taken(taken), Some(job)) => {
-                *job = Job { phase: Phase::Held(taken.take), pause: (now, now, *lease_ms), ..*job };
+                *job = Job {
+                    phase: Phase::Held(taken.take),
+                    pause: (now, now, *lease_ms),
+                    ..*job
+                };
                 (taken.job, taken.nth_try) == (job.id, job.used + 1)
             }
-            (Step::Take { .. } | Step::Lease { .. }, Reply::Nothing, None) | (Step::Advance, Reply::Nothing, _) => true,
-            (Step::Report { job, take, report }, ..) => *reply == self.report(*job, *take, report, now),
+            (Step::Take { .. } | Step::Lease { .. }, Reply::Nothing, None)
+            | (Step::Advance, Reply::Nothing, _) => true,
+            (Step::Report { job, take, report }, ..) => {
+                *reply == self.report(*job, *take, report, now)
+            }
             (Step::Order(order, TargetJobs::All), Reply::Ordered { jobs, left: 0 }, _) => {
                 let mut dead = std::mem::take(&mut self.dead);
                 dead.sort_by_key(|job| job.number);
-                let anew = |job: &Job| Job { put_ms: now, used: 0, phase: Phase::New, pause: (0, 0, 0), ..*job };
-                dead.iter().filter(|_| *order == JobCommand::Retry).for_each(|job| self.enter(anew(job)));
+                let anew = |job: &Job| Job {
+                    put_ms: now,
+                    used: 0,
+                    phase: Phase::New,
+                    pause: (0, 0, 0),
+                    ..*job
+                };
+                dead.iter()
+                    .filter(|_| *order == JobCommand::Retry)
+                    .for_each(|job| self.enter(anew(job)));
                 *jobs == dead.len()
             }
             _ => false,
@@ -120,7 +165,11 @@ impl Model {
 
     fn report(&mut self, id: Tag, take: Tag, report: &Report, now: u64) -> Reply {
         let is_dead = self.dead.iter().any(|job| job.id == id);
-        let list = if is_dead { &mut self.dead } else { &mut self.line };
+        let list = if is_dead {
+            &mut self.dead
+        } else {
+            &mut self.line
+        };
         match (list.iter_mut().find(|job| job.id == id), report) {
             (None, Report::Done | Report::Fail { .. } | Report::Defer { .. } | Report::Release) => {
                 return Reply::Nothing;
@@ -134,16 +183,31 @@ impl Model {
             (Some(_), Report::Done) => list.retain(|job| job.id != id),
             (Some(job), Report::Extend { .. }) if !is_dead => job.pause = (now, now, job.pause.2),
             (Some(job), Report::Fail { .. }) => {
-                *job = Job { phase: Phase::Failed(take), pause: (now, now, job.backoff_ms << (job.used - 1)), ..*job };
+                *job = Job {
+                    phase: Phase::Failed(take),
+                    pause: (now, now, job.backoff_ms << (job.used - 1)),
+                    ..*job
+                };
             }
             (Some(job), Report::Defer { delay_ms, .. }) => {
-                *job = Job { phase: Phase::Failed(take), pause: (now, now, *delay_ms), ..*job };
+                *job = Job {
+                    phase: Phase::Failed(take),
+                    pause: (now, now, *delay_ms),
+                    ..*job
+                };
             }
             (Some(job), Report::Release) if !is_dead => {
-                *job = Job { used: job.used - 1, phase: Phase::Failed(take), pause: (now, now, 1000), ..*job };
+                *job = Job {
+                    used: job.used - 1,
+                    phase: Phase::Failed(take),
+                    pause: (now, now, 1000),
+                    ..*job
+                };
             }
             (_, Report::Extend { .. } | Report::Release) => return Reply::Stale,
-            (_, Report::Charge { .. } | Report::Save(_)) => unreachable!("no simulated job of an app fails"),
+            (_, Report::Charge { .. } | Report::Save(_)) => {
+                unreachable!("no simulated job of an app fails")
+            }
         }
         Reply::Noted
     }

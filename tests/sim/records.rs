@@ -76,46 +76,82 @@ pub struct Records {
 }
 
 impl Records {
-    pub fn applied(&mut self, key: usize, (op, dot): (OpId, Dot), edit: Edit, seen: Context) -> Result<(), Violation> {
+    pub fn applied(
+        &mut self,
+        key: usize,
+        (op, dot): (OpId, Dot),
+        edit: Edit,
+        seen: Context,
+    ) -> Result<(), Violation> {
         let record = self.keys.entry(key).or_default();
         record.applied.push((dot, edit, seen));
         record.ops.insert(dot, op);
         if self.applied.insert(op) || self.may_repeat.contains(&op) {
             return Ok(());
         }
-        Err(Violation(Promise::Once, format!("{op:?} of k{key} took effect twice, and no answer to it was unknown")))
+        Err(Violation(
+            Promise::Once,
+            format!("{op:?} of k{key} took effect twice, and no answer to it was unknown"),
+        ))
     }
 
     pub fn purged(&mut self, index_key: usize, tombstone: &Object) {
-        let Some(key) = self.keys.get_mut(&index_key) else { return };
+        let Some(key) = self.keys.get_mut(&index_key) else {
+            return;
+        };
         let mut all = tombstone.context.clone();
-        key.purged.last().into_iter().for_each(|earlier| all.merge(earlier));
+        key.purged
+            .last()
+            .into_iter()
+            .for_each(|earlier| all.merge(earlier));
         key.purged.push(all);
     }
 
     pub fn check(&mut self, index_key: usize, found: Option<&Object>) -> Result<(), Violation> {
-        let (Some(key), Some(found)) = (self.keys.get(&index_key), found) else { return Ok(()) };
-        let shown = found.siblings.iter().find_map(|sibling| serde_json::from_slice(&sibling.live(0)?.1.0).ok());
+        let (Some(key), Some(found)) = (self.keys.get(&index_key), found) else {
+            return Ok(());
+        };
+        let shown = found
+            .siblings
+            .iter()
+            .find_map(|sibling| serde_json::from_slice(&sibling.live(0)?.1.0).ok());
         let shown: Value = shown.unwrap_or_default();
         let none = Context::new();
-        let tags: BTreeSet<u64> = shown["tags"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
+        let tags: BTreeSet<u64> = shown["tags"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_u64)
+            .collect();
         let mut expected = String::new();
         // The read may be of before any purge.
         for purged in key.purged.iter().rev().chain([&none]) {
-            let known: Vec<_> =
-                key.applied.iter().filter(|(dot, ..)| found.context.covers(*dot) && !purged.covers(*dot)).collect();
+            let known: Vec<_> = key
+                .applied
+                .iter()
+                .filter(|(dot, ..)| found.context.covers(*dot) && !purged.covers(*dot))
+                .collect();
             let mut copies = BTreeMap::<OpId, Vec<Dot>>::new();
-            known.iter().for_each(|(dot, ..)| copies.entry(key.ops[dot]).or_default().push(*dot));
+            known
+                .iter()
+                .for_each(|(dot, ..)| copies.entry(key.ops[dot]).or_default().push(*dot));
             let is_removed = |dot: Dot, edit| {
-                let has_seen = |seen: &Context| copies[&key.ops[&dot]].iter().any(|copy| seen.covers(*copy));
-                known.iter().rev().any(|(_, other, seen)| other.removes(edit) && has_seen(seen))
+                let has_seen =
+                    |seen: &Context| copies[&key.ops[&dot]].iter().any(|copy| seen.covers(*copy));
+                known
+                    .iter()
+                    .rev()
+                    .any(|(_, other, seen)| other.removes(edit) && has_seen(seen))
             };
             let mut added = BTreeSet::new();
             let mut sum = 0;
             let mut put = BTreeSet::new();
             let mut names = Vec::new();
             let mut outlived = 0;
-            for (dot, edit, seen) in known.iter().filter(|(dot, edit, _)| !is_removed(*dot, *edit)) {
+            for (dot, edit, seen) in known
+                .iter()
+                .filter(|(dot, edit, _)| !is_removed(*dot, *edit))
+            {
                 match edit {
                     Edit::Add(amount) if added.insert(key.ops[dot]) => sum += amount,
                     Edit::Put(tag) => drop(put.insert(u64::from(*tag))),
@@ -127,13 +163,18 @@ impl Records {
                 };
                 outlived += u64::from(known.iter().any(is_beside));
             }
-            let has_name = shown["name"].as_u64().map_or(names.is_empty(), |name| names.contains(&name));
+            let has_name = shown["name"]
+                .as_u64()
+                .map_or(names.is_empty(), |name| names.contains(&name));
             if shown["in"]["n"].as_i64().unwrap_or(0) == sum && tags == put && has_name {
                 self.outlived_a_removal += outlived;
                 return Ok(());
             }
             expected += &format!(" [sum {sum}, tags {put:?}, a name of {names:?}]");
         }
-        Err(Violation(Promise::Merged, format!("k{index_key} shows {shown}, and its operations give{expected}")))
+        Err(Violation(
+            Promise::Merged,
+            format!("k{index_key} shows {shown}, and its operations give{expected}"),
+        ))
     }
 }

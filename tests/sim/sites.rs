@@ -18,7 +18,11 @@ use ringfort_proto::site::exchange::{self, Floors, Frame, Parcel};
 use ringfort_proto::site::first_link::{self, Obstacle};
 
 const STEPS: usize = 1500;
-const BUCKETS: [(&str, Kind); 3] = [("lww", Kind::Lww), ("siblings", Kind::Siblings), ("map", Kind::Map)];
+const BUCKETS: [(&str, Kind); 3] = [
+    ("lww", Kind::Lww),
+    ("siblings", Kind::Siblings),
+    ("map", Kind::Map),
+];
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
 /// A bucket's name and a key.
@@ -91,7 +95,9 @@ pub fn run(seed: u64, mutant: Option<Mutant>, counts: &mut Counts) -> Result<(),
         counts,
         trace: Vec::new(),
     };
-    let ended = (0..STEPS).try_for_each(|_| world.step()).and_then(|()| world.settle());
+    let ended = (0..STEPS)
+        .try_for_each(|_| world.step())
+        .and_then(|()| world.settle());
     ended.map_err(|broken| format!("{}\nseed {seed}: {broken}", world.trace.join("\n")))
 }
 
@@ -105,7 +111,9 @@ impl World<'_> {
             250..420 => self.send(at),
             420..750 => return self.arrive(),
             750..780 => self.ask_for_floors(at),
-            780..910 => KEYS.into_iter().for_each(|key| self.purge(at, (name.0, key))),
+            780..910 => KEYS
+                .into_iter()
+                .for_each(|key| self.purge(at, (name.0, key))),
             910..920 => self.unreadable[at] = self.unreadable[at].xor(Some(name.0)),
             920..950 => self.cut_or_heal(at),
             950..953 => self.sites[at].restart(&mut self.rng),
@@ -133,8 +141,11 @@ impl World<'_> {
             return Ok(());
         }
         self.now_ms += 1;
-        let value = self.history.record(change, self.sites[at].known.entry(name).or_default());
-        self.trace.push(format!("site {at}: {change:?} {value} at {name:?}"));
+        let value = self
+            .history
+            .record(change, self.sites[at].known.entry(name).or_default());
+        self.trace
+            .push(format!("site {at}: {change:?} {value} at {name:?}"));
         self.sites[at].write(name, change, value, self.now_ms, &mut self.rng);
         self.counts.writes += 1;
         self.check(at, name)
@@ -143,14 +154,23 @@ impl World<'_> {
     /// Compares each copy of a key with the model, and its ETag with all that any site gave before.
     fn check(&mut self, at: usize, name: Name) -> Result<(), String> {
         let site = &self.sites[at];
-        let expected = self.history.values(name.0, site.known.get(&name).unwrap_or(&Known::new()));
+        let expected = self
+            .history
+            .values(name.0, site.known.get(&name).unwrap_or(&Known::new()));
         for (values, etag) in site.copies(name, self.now_ms) {
             if values != expected {
-                return Err(format!("site {at} has {values:?} at {name:?}, and must have {expected:?}"));
+                return Err(format!(
+                    "site {at} has {values:?} at {name:?}, and must have {expected:?}"
+                ));
             }
-            let earlier = self.etags.entry((name, etag)).or_insert_with(|| values.clone());
+            let earlier = self
+                .etags
+                .entry((name, etag))
+                .or_insert_with(|| values.clone());
             if *earlier != values {
-                return Err(format!("one ETag of {name:?} names {earlier:?} and {values:?}"));
+                return Err(format!(
+                    "one ETag of {name:?} names {earlier:?} and {values:?}"
+                ));
             }
         }
         Ok(())
@@ -166,26 +186,63 @@ impl World<'_> {
     }
 
     fn ask_for_floors(&mut self, from: usize) {
-        let by_partition = PartitionId::all().map(|partition| self.sites[1 - from].floor(partition).get()).collect();
-        self.floors[from] = Some(Floors { layout: 0, by_partition });
+        let by_partition = PartitionId::all()
+            .map(|partition| self.sites[1 - from].floor(partition).get())
+            .collect();
+        self.floors[from] = Some(Floors {
+            layout: 0,
+            by_partition,
+        });
     }
 
     fn send(&mut self, from: usize) {
-        let Some(floors) = self.floors[from].clone().filter(|_| self.is_linked) else { return };
+        let Some(floors) = self.floors[from].clone().filter(|_| self.is_linked) else {
+            return;
+        };
         let site = &mut self.sites[from];
         site.copy();
-        let skipped = if self.rng.chance(300_000) { self.rng.below(site.log.len() as u64) as usize } else { 0 };
-        let readable = site.log.iter().skip(skipped).filter(|entry| self.unreadable[from] != Some(entry.name.0));
-        let entries: Vec<Entry> = readable.take(self.paces[from].entries_max()).cloned().collect();
+        let skipped = if self.rng.chance(300_000) {
+            self.rng.below(site.log.len() as u64) as usize
+        } else {
+            0
+        };
+        let readable = site
+            .log
+            .iter()
+            .skip(skipped)
+            .filter(|entry| self.unreadable[from] != Some(entry.name.0));
+        let entries: Vec<Entry> = readable
+            .take(self.paces[from].entries_max())
+            .cloned()
+            .collect();
         let names: BTreeSet<Name> = entries.iter().map(|entry| entry.name).collect();
-        let known = names.iter().map(|name| (*name, site.known.get(name).cloned().unwrap_or_default())).collect();
-        let bytes = Frame { cluster: site.cluster(), level: exchange::LEVEL, body: site.pack(&entries) }.encode();
-        let load = Load { entries: entries.len(), bytes: bytes.len() };
+        let known = names
+            .iter()
+            .map(|name| (*name, site.known.get(name).cloned().unwrap_or_default()))
+            .collect();
+        let bytes = Frame {
+            cluster: site.cluster(),
+            level: exchange::LEVEL,
+            body: site.pack(&entries),
+        }
+        .encode();
+        let load = Load {
+            entries: entries.len(),
+            bytes: bytes.len(),
+        };
         if self.is_cut[1 - from] {
             self.paces[from].failed(load, 0);
         } else if !entries.is_empty() {
             self.paces[from].succeeded(load, 0);
-            self.in_flight.push((1 - from, Message::Parcel { floors, bytes, known, entries }));
+            self.in_flight.push((
+                1 - from,
+                Message::Parcel {
+                    floors,
+                    bytes,
+                    known,
+                    entries,
+                },
+            ));
         }
     }
 
@@ -195,28 +252,47 @@ impl World<'_> {
         }
         // Mostly the newest, so that some messages stay behind for long.
         let last = self.in_flight.len() - 1;
-        let nth = if self.rng.chance(200_000) { self.rng.below(last as u64) as usize } else { last };
-        let (to, message) =
-            if self.rng.chance(150_000) { self.in_flight[nth].clone() } else { self.in_flight.remove(nth) };
-        if self.is_cut[to] || self.rng.chance(50_000) { Ok(()) } else { self.receive(to, message) }
+        let nth = if self.rng.chance(200_000) {
+            self.rng.below(last as u64) as usize
+        } else {
+            last
+        };
+        let (to, message) = if self.rng.chance(150_000) {
+            self.in_flight[nth].clone()
+        } else {
+            self.in_flight.remove(nth)
+        };
+        if self.is_cut[to] || self.rng.chance(50_000) {
+            Ok(())
+        } else {
+            self.receive(to, message)
+        }
     }
 
     fn receive(&mut self, to: usize, message: Message) -> Result<(), String> {
         let (floors, bytes, known, mut entries) = match message {
-            Message::Parcel { floors, bytes, known, entries } => (floors, bytes, known, entries),
+            Message::Parcel {
+                floors,
+                bytes,
+                known,
+                entries,
+            } => (floors, bytes, known, entries),
             Message::Confirmation(entries) => {
                 self.sites[to].log.retain(|entry| !entries.contains(entry));
                 return Ok(());
             }
         };
         for (wanted, object) in Frame::<Parcel>::decode(&bytes)?.body.objects {
-            let (name, known) =
-                known.iter().find(|(name, _)| site::is_named(&wanted, **name)).ok_or("an unknown key")?;
+            let (name, known) = known
+                .iter()
+                .find(|(name, _)| site::is_named(&wanted, **name))
+                .ok_or("an unknown key")?;
             if !exchange::is_sound(&object, site::kind_of(name.0)) {
                 return Err(format!("site {to} gets a malformed object for {name:?}"));
             }
             if self.sites[to].merge(*name, &object, &floors) {
-                self.trace.push(format!("site {to}: merges {known:?} at {name:?}"));
+                self.trace
+                    .push(format!("site {to}: merges {known:?} at {name:?}"));
                 self.sites[to].known.entry(*name).or_default().extend(known);
                 self.counts.merges += 1;
                 self.check(to, *name)?;
@@ -225,7 +301,8 @@ impl World<'_> {
                 self.counts.late += 1;
             }
         }
-        self.in_flight.push((1 - to, Message::Confirmation(entries)));
+        self.in_flight
+            .push((1 - to, Message::Confirmation(entries)));
         Ok(())
     }
 
@@ -248,12 +325,14 @@ impl World<'_> {
 
     /// An operator deletes all keys of a bucket.
     fn empty(&mut self, at: usize, bucket: &'static str) -> Result<(), String> {
-        KEYS.into_iter().try_for_each(|key| self.change(at, (bucket, key), Change::Delete))
+        KEYS.into_iter()
+            .try_for_each(|key| self.change(at, (bucket, key), Change::Delete))
     }
 
     fn recreate(&mut self, at: usize, bucket: &'static str) {
         if self.sites[at].recreate(bucket) {
-            self.trace.push(format!("site {at}: removes and creates {bucket}"));
+            self.trace
+                .push(format!("site {at}: removes and creates {bucket}"));
             self.counts.recreated += 1;
         }
     }
@@ -264,7 +343,10 @@ impl World<'_> {
             return;
         }
         for (bucket, _) in BUCKETS {
-            let [here, there] = self.sites.each_ref().map(|site| site.contents(bucket, self.now_ms));
+            let [here, there] = self
+                .sites
+                .each_ref()
+                .map(|site| site.contents(bucket, self.now_ms));
             // After a purge the result of a merge depends on what each site has forgotten. The manual warns of that.
             let is_exact = self.sites.iter().all(|site| !site.has_forgotten(bucket));
             let either = self.rng.below(2) as usize;
@@ -314,7 +396,13 @@ impl World<'_> {
     }
 
     fn check_equal(&mut self, name: Name) -> Result<(), String> {
-        let all: Known = self.sites.iter().filter_map(|site| site.known.get(&name)).flatten().copied().collect();
+        let all: Known = self
+            .sites
+            .iter()
+            .filter_map(|site| site.known.get(&name))
+            .flatten()
+            .copied()
+            .collect();
         (0..2).try_for_each(|at| {
             self.sites[at].known.insert(name, all.clone());
             self.check(at, name)

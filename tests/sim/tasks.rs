@@ -103,9 +103,13 @@ pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<Counts, String> {
     Mutant::switch(mutant);
     let mut world = World::new(seed);
     while let Some(event) = world.queue.next().filter(|_| world.now() < END_MS) {
-        world.step(event).map_err(|broken| format!("seed {seed} at {} ms: {broken}", world.now()))?;
+        world
+            .step(event)
+            .map_err(|broken| format!("seed {seed} at {} ms: {broken}", world.now()))?;
     }
-    world.check_ledgers().map_err(|broken| format!("seed {seed}: {broken}"))?;
+    world
+        .check_ledgers()
+        .map_err(|broken| format!("seed {seed}: {broken}"))?;
     Ok(world.counts)
 }
 
@@ -123,13 +127,31 @@ impl World {
                 limit: Some("15s".to_owned()),
                 ..Document::default()
             };
-            let definition = Box::new(if name == "always" { Document::always() } else { scheduled }.parse().unwrap());
-            log.apply(TaskCommand::Put { name: name.to_owned(), definition, fence_floor: 0, at_ms: START_MS }).unwrap();
+            let definition = Box::new(
+                if name == "always" {
+                    Document::always()
+                } else {
+                    scheduled
+                }
+                .parse()
+                .unwrap(),
+            );
+            log.apply(TaskCommand::Put {
+                name: name.to_owned(),
+                definition,
+                fence_floor: 0,
+                at_ms: START_MS,
+            })
+            .unwrap();
         }
         let log = Rc::new(log);
         let queue = Queue::new();
         let has_wild_clocks = seed.is_multiple_of(4);
-        let nodes = [(); 3].map(|()| Node { view: Rc::clone(&log), clock: 1, ..Node::default() });
+        let nodes = [(); 3].map(|()| Node {
+            view: Rc::clone(&log),
+            clock: 1,
+            ..Node::default()
+        });
         let workers = Default::default();
         let fences = Default::default();
         let ledgers = Default::default();
@@ -150,7 +172,10 @@ impl World {
             counts,
         };
         world.elect(0);
-        (0..9).map(Event::Work).chain([Event::Poll, Event::Fault]).for_each(|event| world.after(1, event));
+        (0..9)
+            .map(Event::Work)
+            .chain([Event::Poll, Event::Fault])
+            .for_each(|event| world.after(1, event));
         world
     }
 
@@ -159,7 +184,11 @@ impl World {
     }
 
     fn wall_ms(&self) -> u64 {
-        let clocks_ms = self.nodes.iter().map(|node| START_MS + self.now() + node.clock * DAY_MS - DAY_MS).collect();
+        let clocks_ms = self
+            .nodes
+            .iter()
+            .map(|node| START_MS + self.now() + node.clock * DAY_MS - DAY_MS)
+            .collect();
         ClusterTime::of(0, clocks_ms, self.nodes.len()).map_or(0, |time| time.now_ms)
     }
 
@@ -185,18 +214,28 @@ impl World {
     }
 
     fn is_reached(&self, node: usize) -> bool {
-        self.now() >= self.nodes[node].still_until_ms.max(self.nodes[node].cut_until_ms)
+        self.now()
+            >= self.nodes[node]
+                .still_until_ms
+                .max(self.nodes[node].cut_until_ms)
     }
 
     fn elect(&mut self, node: usize) {
         (self.leader, self.term) = (node, self.term + 1);
-        let leader = Leader { term: self.term, node: node as u64 };
+        let leader = Leader {
+            term: self.term,
+            node: node as u64,
+        };
         self.nodes[node].scheduler = Some(Scheduler::new(leader, On::One, &self.nodes[node].view));
         self.nodes[node].confirmed_ms = self.now();
         self.count("elections");
     }
 
-    fn schedule<T>(&mut self, node: usize, run: impl FnOnce(&mut Scheduler, &Tasks, Now) -> T) -> Option<T> {
+    fn schedule<T>(
+        &mut self,
+        node: usize,
+        run: impl FnOnce(&mut Scheduler, &Tasks, Now) -> T,
+    ) -> Option<T> {
         let now_ms = self.now();
         let wall_ms = self.wall_ms();
         let it = &mut self.nodes[node];
@@ -206,7 +245,13 @@ impl World {
             wall_ms,
             confirmed_ago_ms: now_ms - it.confirmed_ms,
         };
-        Some(run(it.scheduler.as_mut().filter(|_| now_ms >= it.still_until_ms)?, &it.view, now))
+        Some(run(
+            it.scheduler
+                .as_mut()
+                .filter(|_| now_ms >= it.still_until_ms)?,
+            &it.view,
+            now,
+        ))
     }
 
     fn step(&mut self, event: Event) -> Result<(), String> {
@@ -217,15 +262,19 @@ impl World {
             Event::Request(node, ..) if self.now() < self.nodes[node].still_until_ms => {
                 self.after(self.nodes[node].still_until_ms - self.now(), event);
             }
-            Event::Request(node, asker, request) => match self
-                .schedule(node, |it, tasks, now| it.handle(tasks, request, now))
-            {
-                Some(Step::Propose { command, then }) => self.send(Event::Commit(command, Some((node, asker, then)))),
-                Some(Step::Answer(response)) => self.send(Event::Response(asker, response)),
-                None => {}
-            },
+            Event::Request(node, asker, request) => {
+                match self.schedule(node, |it, tasks, now| it.handle(tasks, request, now)) {
+                    Some(Step::Propose { command, then }) => {
+                        self.send(Event::Commit(command, Some((node, asker, then))))
+                    }
+                    Some(Step::Answer(response)) => self.send(Event::Response(asker, response)),
+                    None => {}
+                }
+            }
             Event::Response(asker, TaskResponse::Lease(lease)) => return self.lease(asker, lease),
-            Event::Response(asker, TaskResponse::Refused(_)) if !asker.takes => self.workers[asker.worker].holds = None,
+            Event::Response(asker, TaskResponse::Refused(_)) if !asker.takes => {
+                self.workers[asker.worker].holds = None
+            }
             Event::Response(..) => {}
             Event::Commit(command, then) => return self.commit(command, then),
             Event::Apply(node, applied, view) if applied > self.nodes[node].applied => {
@@ -238,7 +287,10 @@ impl World {
 
     fn poll(&mut self) {
         let reached: Vec<usize> = (0..3).filter(|node| self.is_reached(*node)).collect();
-        if reached.len() >= 2 && reached.contains(&self.leader) && self.nodes[self.leader].scheduler.is_some() {
+        if reached.len() >= 2
+            && reached.contains(&self.leader)
+            && self.nodes[self.leader].scheduler.is_some()
+        {
             self.nodes[self.leader].confirmed_ms = self.now();
         } else if reached.len() >= 2 && self.rng.chance(200_000) {
             let next = *self.rng.pick(&reached);
@@ -255,8 +307,17 @@ impl World {
             if self.rng.chance(5000) {
                 let view = Rc::clone(&self.nodes[node].view);
                 for (task, name) in NAMES.into_iter().enumerate() {
-                    self.ledgers[task].extend(view.all[name].rows.settled().map(|row| (row.number, row.clone())));
-                    let copied = view.all[name].rows.settled().last().map_or(0, |row| row.number);
+                    self.ledgers[task].extend(
+                        view.all[name]
+                            .rows
+                            .settled()
+                            .map(|row| (row.number, row.clone())),
+                    );
+                    let copied = view.all[name]
+                        .rows
+                        .settled()
+                        .last()
+                        .map_or(0, |row| row.number);
                     self.send(Event::Commit(Change::Trim { copied }.of(name), None));
                 }
             }
@@ -268,13 +329,29 @@ impl World {
         if self.now() >= ROUGH_MS {
             self.nodes.iter_mut().for_each(|node| node.clock = 1);
             for name in NAMES {
-                self.after(0, Event::Commit(Change::Resume { at_ms: self.wall_ms() }.of(name), None));
+                self.after(
+                    0,
+                    Event::Commit(
+                        Change::Resume {
+                            at_ms: self.wall_ms(),
+                        }
+                        .of(name),
+                        None,
+                    ),
+                );
             }
             return;
         }
         let node = self.rng.below(3) as usize;
         let until_ms = self.now() + self.rng.within(500, 12_000);
-        let kind = *self.rng.pick(&["kills", "pauses", "splits", "depositions", "wrong clocks", "operators"]);
+        let kind = *self.rng.pick(&[
+            "kills",
+            "pauses",
+            "splits",
+            "depositions",
+            "wrong clocks",
+            "operators",
+        ]);
         self.count(kind);
         match kind {
             "kills" => {
@@ -283,16 +360,27 @@ impl World {
                     .iter_mut()
                     .skip(node)
                     .step_by(3)
-                    .for_each(|it| *it = Worker { life: it.life + 1, holds: None });
+                    .for_each(|it| {
+                        *it = Worker {
+                            life: it.life + 1,
+                            holds: None,
+                        }
+                    });
             }
             "pauses" => self.nodes[node].still_until_ms = until_ms,
             "splits" => self.nodes[node].cut_until_ms = until_ms,
             "depositions" => self.elect(node),
-            "wrong clocks" => self.nodes[if self.has_wild_clocks { node } else { 0 }].clock = self.rng.below(3),
+            "wrong clocks" => {
+                self.nodes[if self.has_wild_clocks { node } else { 0 }].clock = self.rng.below(3)
+            }
             _ => {
                 let at_ms = self.wall_ms();
-                let changes =
-                    [Change::Pause, Change::Resume { at_ms }, Change::Resume { at_ms }, Change::RunNow { at_ms }];
+                let changes = [
+                    Change::Pause,
+                    Change::Resume { at_ms },
+                    Change::Resume { at_ms },
+                    Change::RunNow { at_ms },
+                ];
                 let change = self.rng.pick(&changes).clone();
                 self.after(0, Event::Commit(change.of(NAMES[node]), None));
             }
@@ -313,31 +401,63 @@ impl World {
         }
         let request = match holds {
             Some((fence, done_ms)) if self.now() >= done_ms => {
-                let failures = if name == "called" { [Outcome::Failed, Outcome::Missed] } else { [Outcome::Failed; 2] };
-                let outcome = if self.mishap(25) { *self.rng.pick(&failures) } else { Outcome::Ok };
+                let failures = if name == "called" {
+                    [Outcome::Failed, Outcome::Missed]
+                } else {
+                    [Outcome::Failed; 2]
+                };
+                let outcome = if self.mishap(25) {
+                    *self.rng.pick(&failures)
+                } else {
+                    Outcome::Ok
+                };
                 self.workers[worker].holds = None;
                 return self.send(Event::Commit(
-                    Change::Report { fence, end: End::new(outcome, "", self.wall_ms()) }.of(&name),
+                    Change::Report {
+                        fence,
+                        end: End::new(outcome, "", self.wall_ms()),
+                    }
+                    .of(&name),
                     None,
                 ));
             }
             Some((fence, _)) => TaskRequest::Beat { name, fence },
             None => {
-                let life = (name != "called").then(|| Life::new(&format!("w{worker}"), 3000, life).unwrap());
+                let life = (name != "called")
+                    .then(|| Life::new(&format!("w{worker}"), 3000, life).unwrap());
                 TaskRequest::Take {
                     name,
-                    holder: Holder { node: format!("n{node}"), life, ticket: self.now() },
+                    holder: Holder {
+                        node: format!("n{node}"),
+                        life,
+                        ticket: self.now(),
+                    },
                     is_repeated: false,
                 }
             }
         };
-        let to =
-            if self.is_reached(node) && self.is_reached(self.leader) && !self.mishap(5) { self.leader } else { node };
-        self.send(Event::Request(to, Asker { worker, life, sent_ms: self.now(), takes: holds.is_none() }, request));
+        let to = if self.is_reached(node) && self.is_reached(self.leader) && !self.mishap(5) {
+            self.leader
+        } else {
+            node
+        };
+        self.send(Event::Request(
+            to,
+            Asker {
+                worker,
+                life,
+                sent_ms: self.now(),
+                takes: holds.is_none(),
+            },
+            request,
+        ));
     }
 
     fn lease(&mut self, asker: Asker, lease: Lease) -> Result<(), String> {
-        let fence = self.fences.entry((asker.worker / 3, lease.fence)).or_default();
+        let fence = self
+            .fences
+            .entry((asker.worker / 3, lease.fence))
+            .or_default();
         fence.leased_until_ms = fence.leased_until_ms.max(asker.sent_ms + lease.good_for_ms);
         fence.check()?;
         if asker.takes && std::mem::replace(&mut fence.is_started, true) {
@@ -345,15 +465,20 @@ impl World {
         }
         if asker.takes && self.workers[asker.worker].life == asker.life {
             let most_ms = if self.mishap(30) { 25_000 } else { 2000 };
-            self.workers[asker.worker].holds = Some((lease.fence, self.now() + self.rng.below(most_ms)));
+            self.workers[asker.worker].holds =
+                Some((lease.fence, self.now() + self.rng.below(most_ms)));
         }
         Ok(())
     }
 
-    fn commit(&mut self, command: TaskCommand, then: Option<(usize, Asker, TaskRequest)>) -> Result<(), String> {
-        let tries = |log: &Tasks| NAMES.map(|name| log.all[name].current().map(|current| current.fence));
-        let is_report =
-            matches!(&command, TaskCommand::Change { change, .. } if matches!(**change, Change::Report { .. }));
+    fn commit(
+        &mut self,
+        command: TaskCommand,
+        then: Option<(usize, Asker, TaskRequest)>,
+    ) -> Result<(), String> {
+        let tries =
+            |log: &Tasks| NAMES.map(|name| log.all[name].current().map(|current| current.fence));
+        let is_report = matches!(&command, TaskCommand::Change { change, .. } if matches!(**change, Change::Report { .. }));
         let before = tries(&self.log);
         let now_ms = self.now();
         if Rc::make_mut(&mut self.log).apply(command.clone()).is_err() {
@@ -378,43 +503,83 @@ impl World {
 
     /// Ticks are decided in rising order. Only a rewind goes back, and only when most clocks went back.
     fn check_order(&mut self, command: TaskCommand) -> Result<(), String> {
-        let TaskCommand::Change { name, change } = command else { return Ok(()) };
-        let Change::Decide { at_ms, decision, .. } = *change else { return Ok(()) };
+        let TaskCommand::Change { name, change } = command else {
+            return Ok(());
+        };
+        let Change::Decide {
+            at_ms, decision, ..
+        } = *change
+        else {
+            return Ok(());
+        };
         let decided_ms = self.decided_ms.entry(name.clone()).or_insert(START_MS);
-        let (is_allowed, last_ms) = if let Decision::Begin { tick_ms, by_hand: false, .. } = decision {
+        let (is_allowed, last_ms) = if let Decision::Begin {
+            tick_ms,
+            by_hand: false,
+            ..
+        } = decision
+        {
             (tick_ms > *decided_ms || name == "always", tick_ms)
-        } else if let Decision::Pass { ticks, by_hand: false, .. } = decision {
+        } else if let Decision::Pass {
+            ticks,
+            by_hand: false,
+            ..
+        } = decision
+        {
             (ticks.first_ms > *decided_ms, ticks.last_ms)
         } else if decision == Decision::Rewind {
-            (self.has_wild_clocks && at_ms + DAY_MS / 2 < *decided_ms, at_ms)
+            (
+                self.has_wild_clocks && at_ms + DAY_MS / 2 < *decided_ms,
+                at_ms,
+            )
         } else {
             return Ok(());
         };
         let before_ms = std::mem::replace(decided_ms, last_ms);
-        if is_allowed { Ok(()) } else { Err(format!("`{name}`: {decision:?} after tick {before_ms}")) }
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(format!("`{name}`: {decision:?} after tick {before_ms}"))
+        }
     }
 
     /// The rows of a task, with its open run, cover all ticks from the first to the present: each once, unless it was rewound.
     fn check_ledgers(&mut self) -> Result<(), String> {
         let log = Rc::clone(&self.log);
         for (mut rows, name) in std::mem::take(&mut self.ledgers).into_iter().zip(NAMES) {
-            rows.extend(log.all[name].rows.all().iter().map(|row| (row.number, row.clone())));
-            if !rows
-                .values()
-                .any(|row| row.end.outcome == Outcome::Ok && row.end.at_ms + 2 * INTERVAL_MS > self.wall_ms())
-            {
-                return Err(format!("`{name}` does not run after the faults: {:?}", log.all[name]));
+            rows.extend(
+                log.all[name]
+                    .rows
+                    .all()
+                    .iter()
+                    .map(|row| (row.number, row.clone())),
+            );
+            if !rows.values().any(|row| {
+                row.end.outcome == Outcome::Ok && row.end.at_ms + 2 * INTERVAL_MS > self.wall_ms()
+            }) {
+                return Err(format!(
+                    "`{name}` does not run after the faults: {:?}",
+                    log.all[name]
+                ));
             }
             if name == "always" {
                 continue;
             }
             let was_rewound = rows.values().any(|row| row.ticks.count == 0);
             rows.retain(|_, row| !row.by_hand && row.ticks.count > 0);
-            rows.values().for_each(|row| self.count(row.end.outcome.name()));
+            rows.values()
+                .for_each(|row| self.count(row.end.outcome.name()));
             *self.counts.entry("rows of ticks").or_default() += rows.len() as u64;
-            let open = log.all[name].run.iter().filter(|run| !run.by_hand).map(|run| (run.tick_ms, run.tick_ms, 1));
-            let mut spans: Vec<_> =
-                rows.values().map(|row| (row.ticks.first_ms, row.ticks.last_ms, row.ticks.count)).chain(open).collect();
+            let open = log.all[name]
+                .run
+                .iter()
+                .filter(|run| !run.by_hand)
+                .map(|run| (run.tick_ms, run.tick_ms, 1));
+            let mut spans: Vec<_> = rows
+                .values()
+                .map(|row| (row.ticks.first_ms, row.ticks.last_ms, row.ticks.count))
+                .chain(open)
+                .collect();
             spans.sort_unstable();
             let mut next_ms = START_MS + INTERVAL_MS;
             for (first_ms, last_ms, count) in spans {
@@ -430,7 +595,10 @@ impl World {
                 next_ms = next_ms.min(self.decided_ms[name] + INTERVAL_MS);
             }
             if !(self.wall_ms() - 2000..=self.wall_ms() + INTERVAL_MS).contains(&next_ms) {
-                return Err(format!("`{name}`: the rows end before tick {next_ms}, and it is {}", self.wall_ms()));
+                return Err(format!(
+                    "`{name}`: the rows end before tick {next_ms}, and it is {}",
+                    self.wall_ms()
+                ));
             }
         }
         Ok(())
@@ -439,10 +607,14 @@ impl World {
 
 impl Fence {
     fn check(&self) -> Result<(), String> {
-        match self.taken_away_ms.filter(|at_ms| *at_ms < self.leased_until_ms) {
-            Some(at_ms) => {
-                Err(format!("a try was taken away at {at_ms} ms, within its lease until {} ms", self.leased_until_ms))
-            }
+        match self
+            .taken_away_ms
+            .filter(|at_ms| *at_ms < self.leased_until_ms)
+        {
+            Some(at_ms) => Err(format!(
+                "a try was taken away at {at_ms} ms, within its lease until {} ms",
+                self.leased_until_ms
+            )),
             None => Ok(()),
         }
     }

@@ -4,19 +4,21 @@
 use ringfort_base::id::OpId;
 use ringfort_sim::duel::schedules;
 use ringfort_sim::{
-    ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
-    yardstick,
+    ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel,
+    run, tasks, yardstick,
 };
 use ringfort_sim::{
-    FILE_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS, SITE_MUTANTS, Stall, Step, find_flaw,
-    sites,
+    FILE_MUTANTS, MAP_MUTANTS, OBJECT_MUTANTS, OUTBOX_MUTANTS, QUEUE_MUTANTS, SITE_MUTANTS, Stall,
+    Step, find_flaw, sites,
 };
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
 /// Drawn faults hardly ever catch these, so each has a scenario.
-const RARE: [(Mutant, Stall); 2] =
-    [(Mutant::CountWhatCameTooLate, Stall::OldOwners), (Mutant::SyncedBeforeItIsDurable, Stall::NewOwners)];
+const RARE: [(Mutant, Stall); 2] = [
+    (Mutant::CountWhatCameTooLate, Stall::OldOwners),
+    (Mutant::SyncedBeforeItIsDurable, Stall::NewOwners),
+];
 
 #[test]
 fn no_seed_breaks_a_promise() {
@@ -27,15 +29,27 @@ fn no_seed_breaks_a_promise() {
         report.trace.iter().for_each(|line| println!("{line}"));
     }
     assert!(campaign.violation.is_none(), "{}", campaign.in_words());
-    assert_eq!(campaign.accepted, seeds, "too many runs in which a fault never hit");
+    assert_eq!(
+        campaign.accepted, seeds,
+        "too many runs in which a fault never hit"
+    );
 }
 
 /// Runs a seed that was chosen for a rare situation. Any change to the simulator or the cores may take the situation out
 /// of it; then the failure names a seed that has it.
 fn keeps_the_promises_in(seed: u64, situations: fn(&Report) -> u64) {
-    let run = |seed| run(&Plan { seed, ..Plan::default() });
+    let run = |seed| {
+        run(&Plan {
+            seed,
+            ..Plan::default()
+        })
+    };
     let report = run(seed);
-    assert!(report.violation.is_none(), "seed {seed}: {}", report.in_words());
+    assert!(
+        report.violation.is_none(),
+        "seed {seed}: {}",
+        report.in_words()
+    );
     assert!(
         situations(&report) > 0,
         "seed {seed} no longer has its situation; the next that has it: {:?}",
@@ -59,7 +73,15 @@ fn a_tombstone_that_a_read_brings_back_is_purged_again() {
 #[test]
 fn timed_a_thousand_seconds_pass_in_one() {
     // Three nodes, fifty operations a second, and whatever may go wrong with them.
-    let rough = [Fault::Loss, Fault::Twice, Fault::Late, Fault::Crash, Fault::Split, Fault::Pause, Fault::SlowDisk];
+    let rough = [
+        Fault::Loss,
+        Fault::Twice,
+        Fault::Late,
+        Fault::Crash,
+        Fault::Split,
+        Fault::Pause,
+        Fault::SlowDisk,
+    ];
     let paces = (0..5).map(|_| {
         let campaign = Campaign::of(0, 20, None, Some(&rough));
         assert!(campaign.violation.is_none(), "{}", campaign.in_words());
@@ -71,7 +93,11 @@ fn timed_a_thousand_seconds_pass_in_one() {
 }
 
 fn late_copies() -> Plan {
-    Plan { late_copies: true, faults: Some(vec![Fault::Clock]), ..Plan::default() }
+    Plan {
+        late_copies: true,
+        faults: Some(vec![Fault::Clock]),
+        ..Plan::default()
+    }
 }
 
 #[test]
@@ -154,13 +180,20 @@ fn every_mutant_is_caught() {
         | Mutant::PurgeWithAnOutbox
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
-    for mutant in ALL_MUTANTS.into_iter().filter(|mutant| RARE.iter().all(|(rare, _)| rare != mutant)) {
+    for mutant in ALL_MUTANTS
+        .into_iter()
+        .filter(|mutant| RARE.iter().all(|(rare, _)| rare != mutant))
+    {
         let plan = if matches!(mutant, Mutant::StampByTheOwnClock | Mutant::RaiseALateCopy) {
             late_copies()
         } else {
             Plan::default()
         };
-        let plan = Plan { mutant: Some(mutant), looks_for: Some(broken(mutant)), ..plan };
+        let plan = Plan {
+            mutant: Some(mutant),
+            looks_for: Some(broken(mutant)),
+            ..plan
+        };
         let campaign = Campaign::like(&plan, MUTANT_SEEDS);
         let Some((seed, report)) = &campaign.violation else {
             panic!("{mutant:?} lived through {MUTANT_SEEDS} seeds");
@@ -173,12 +206,26 @@ fn every_mutant_is_caught() {
 fn every_mutant_that_needs_a_stalled_journal_is_caught() {
     for (mutant, stall) in RARE {
         let is_caught = |seed| {
-            let shipped = stall.run(Plan { seed, ..Plan::default() });
-            assert!(shipped.violation.is_none(), "{stall:?}, seed {seed}: {}", shipped.in_words());
-            let plan = Plan { seed, mutant: Some(mutant), looks_for: Some(Promise::Durable), ..Plan::default() };
+            let shipped = stall.run(Plan {
+                seed,
+                ..Plan::default()
+            });
+            assert!(
+                shipped.violation.is_none(),
+                "{stall:?}, seed {seed}: {}",
+                shipped.in_words()
+            );
+            let plan = Plan {
+                seed,
+                mutant: Some(mutant),
+                looks_for: Some(Promise::Durable),
+                ..Plan::default()
+            };
             stall.run(plan).violation.is_some()
         };
-        let seed = (0..MUTANT_SEEDS).position(is_caught).unwrap_or_else(|| panic!("{mutant:?} is not caught"));
+        let seed = (0..MUTANT_SEEDS)
+            .position(is_caught)
+            .unwrap_or_else(|| panic!("{mutant:?} is not caught"));
         println!("{mutant:?} is caught by seed {seed}");
     }
 }
@@ -186,12 +233,20 @@ fn every_mutant_that_needs_a_stalled_journal_is_caught() {
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in 0..5 {
-        let plan = |traced| Plan { seed, traced, ..Plan::default() };
+        let plan = |traced| Plan {
+            seed,
+            traced,
+            ..Plan::default()
+        };
         let one = run(&plan(true));
         let two = run(&plan(true));
         let silent = run(&plan(false));
         assert_eq!((one.fingerprint, &one.trace), (two.fingerprint, &two.trace));
-        assert_eq!((one.fingerprint, one.events), (silent.fingerprint, silent.events), "looking changes nothing");
+        assert_eq!(
+            (one.fingerprint, one.events),
+            (silent.fingerprint, silent.events),
+            "looking changes nothing"
+        );
         assert!(!one.trace.is_empty());
     }
 }
@@ -199,11 +254,19 @@ fn the_same_seed_is_the_same_run() {
 #[test]
 fn a_run_whose_fault_never_hits_is_known_for_it() {
     // With one fault after another, each hits in some seed; and a run without any is rejected by none.
-    let calm = run(&Plan { seed: 1, faults: Some(vec![]), ..Plan::default() });
+    let calm = run(&Plan {
+        seed: 1,
+        faults: Some(vec![]),
+        ..Plan::default()
+    });
     assert_eq!((calm.violation, calm.missed), (None, vec![]));
     for fault in Fault::ALL {
         let hit = (0..20).any(|seed| {
-            let report = run(&Plan { seed, faults: Some(vec![fault]), ..Plan::default() });
+            let report = run(&Plan {
+                seed,
+                faults: Some(vec![fault]),
+                ..Plan::default()
+            });
             assert_eq!(report.violation, None, "{fault:?}, seed {seed}");
             report.missed.is_empty()
         });
@@ -221,7 +284,11 @@ fn each_tick_of_a_task_has_one_row_and_each_fence_one_holder() {
     }
     println!("{all:?}");
     // Six faults, five outcomes, elections, tries taken away, and rows.
-    assert!(all["rows of ticks"] >= 100_000 && all.values().filter(|count| **count >= 1000).count() == 14, "{all:?}");
+    assert!(
+        all["rows of ticks"] >= 100_000
+            && all.values().filter(|count| **count >= 1000).count() == 14,
+        "{all:?}"
+    );
 }
 
 #[test]
@@ -233,13 +300,22 @@ fn every_mutant_of_tasks_is_caught() {
         Mutant::ObeyADeposedLeader,
     ] {
         let broken = (0..2000).find_map(|seed| tasks::run(seed, Some(mutant)).err());
-        println!("{mutant:?}: {}", broken.unwrap_or_else(|| panic!("{mutant:?} is not caught")));
+        println!(
+            "{mutant:?}: {}",
+            broken.unwrap_or_else(|| panic!("{mutant:?} is not caught"))
+        );
     }
 }
 
 #[test]
 fn a_cache_that_follows_the_watch_is_right_after_the_faults() {
-    let campaign = Campaign::like(&Plan { watched: true, ..Plan::default() }, 100);
+    let campaign = Campaign::like(
+        &Plan {
+            watched: true,
+            ..Plan::default()
+        },
+        100,
+    );
     assert!(campaign.violation.is_none(), "{}", campaign.in_words());
     assert!(
         campaign.accepted == 100 && campaign.announced > 50_000 && campaign.cached > 3600,
@@ -250,9 +326,16 @@ fn a_cache_that_follows_the_watch_is_right_after_the_faults() {
 
 #[test]
 fn a_cache_loses_a_key_whose_tombstone_is_purged_before_the_next_poll() {
-    let report = run(&Plan { seed: 1021, watched: true, ..Plan::default() });
+    let report = run(&Plan {
+        seed: 1021,
+        watched: true,
+        ..Plan::default()
+    });
     assert!(report.violation.is_none(), "{}", report.in_words());
-    assert!(report.purged_before_poll > 0, "the seed no longer has its situation");
+    assert!(
+        report.purged_before_poll > 0,
+        "the seed no longer has its situation"
+    );
 }
 
 #[test]
@@ -265,15 +348,29 @@ fn a_watch_that_announces_too_early_is_caught() {
             ..Plan::default()
         };
         let campaign = Campaign::like(&plan, MUTANT_SEEDS);
-        assert!(campaign.violation.is_some(), "{promise:?}: {}", campaign.in_words());
+        assert!(
+            campaign.violation.is_some(),
+            "{promise:?}: {}",
+            campaign.in_words()
+        );
     }
 }
 
 #[test]
 fn every_acknowledged_change_reaches_each_sink() {
-    let campaign = Campaign::like(&Plan { sinks: true, ..Plan::default() }, 60);
+    let campaign = Campaign::like(
+        &Plan {
+            sinks: true,
+            ..Plan::default()
+        },
+        60,
+    );
     assert!(campaign.violation.is_none(), "{}", campaign.in_words());
-    assert!(campaign.accepted == 60 && campaign.delivered > 10_000, "{}", campaign.in_words());
+    assert!(
+        campaign.accepted == 60 && campaign.delivered > 10_000,
+        "{}",
+        campaign.in_words()
+    );
 }
 
 #[test]
@@ -286,14 +383,29 @@ fn every_mutant_of_the_change_log_is_caught() {
             Mutant::RefillFromOneOwner => (22, Promise::Durable),
             _ => (0, Promise::Delivered),
         };
-        let plan = Plan { seed, sinks: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
-        assert!(Campaign::like(&plan, 1000).violation.is_some(), "{mutant:?} is not caught");
+        let plan = Plan {
+            seed,
+            sinks: true,
+            mutant: Some(mutant),
+            looks_for: Some(promise),
+            ..Plan::default()
+        };
+        assert!(
+            Campaign::like(&plan, 1000).violation.is_some(),
+            "{mutant:?} is not caught"
+        );
     }
 }
 
 #[test]
 fn strong_keys_are_linearizable() {
-    let campaign = Campaign::like(&Plan { strong: true, ..Plan::default() }, 40);
+    let campaign = Campaign::like(
+        &Plan {
+            strong: true,
+            ..Plan::default()
+        },
+        40,
+    );
     assert!(
         campaign.violation.is_none() && campaign.accepted == 40 && campaign.purged > 100,
         "{}",
@@ -305,7 +417,14 @@ fn strong_keys_are_linearizable() {
 
 #[test]
 fn a_crowd_on_one_strong_key_gets_only_definite_answers() {
-    let campaign = Campaign::like(&Plan { strong: true, faults: Some(Vec::new()), ..Plan::default() }, 3);
+    let campaign = Campaign::like(
+        &Plan {
+            strong: true,
+            faults: Some(Vec::new()),
+            ..Plan::default()
+        },
+        3,
+    );
     assert!(campaign.violation.is_none(), "{}", campaign.in_words());
 }
 
@@ -322,10 +441,14 @@ fn every_mutant_of_strong_keys_is_caught() {
 
     for mutant in STRONG_MUTANTS {
         let is_caught = match mutant {
-            Mutant::RefillWithoutPromise => schedules::refill_behind_a_promise(Some(mutant)).is_err(),
+            Mutant::RefillWithoutPromise => {
+                schedules::refill_behind_a_promise(Some(mutant)).is_err()
+            }
             Mutant::PromiseOutlivesAPurge => schedules::write_after_a_purge(Some(mutant)).is_err(),
             Mutant::PromiseOutlivesItsEpoch => schedules::write_after_a_move(Some(mutant)).is_err(),
-            Mutant::StoreTheNextPromise => schedules::rounds_of_repeated_writes(Some(mutant)) != Ok((1, 10)),
+            Mutant::StoreTheNextPromise => {
+                schedules::rounds_of_repeated_writes(Some(mutant)) != Ok((1, 10))
+            }
             _ => (0..20_000).any(|seed| duel::run(seed, Some(mutant)).is_err()),
         };
         assert!(is_caught, "{mutant:?} is not caught");
@@ -334,14 +457,28 @@ fn every_mutant_of_strong_keys_is_caught() {
 
 #[test]
 fn a_late_answer_leaves_no_copy_on_a_former_owner() {
-    let report = run(&Plan { seed: 2220, sinks: true, ..Plan::default() });
+    let report = run(&Plan {
+        seed: 2220,
+        sinks: true,
+        ..Plan::default()
+    });
     assert!(report.violation.is_none(), "{}", report.in_words());
 }
 
 #[test]
 fn records_show_what_their_operations_give_and_a_strong_field_keeps_its_bound() {
-    let campaign = Campaign::like(&Plan { maps: true, ..Plan::default() }, 25);
-    assert!(campaign.violation.is_none() && campaign.accepted == 25, "{}", campaign.in_words());
+    let campaign = Campaign::like(
+        &Plan {
+            maps: true,
+            ..Plan::default()
+        },
+        25,
+    );
+    assert!(
+        campaign.violation.is_none() && campaign.accepted == 25,
+        "{}",
+        campaign.in_words()
+    );
     assert!(
         campaign.outlived_a_removal > 100 && campaign.refused_payments > 100 && campaign.purged > 0,
         "{}",
@@ -358,8 +495,16 @@ fn every_mutant_of_maps_is_caught() {
         Promise::Once,
         Promise::Bounded,
     ]) {
-        let plan = Plan { maps: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
-        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+        let plan = Plan {
+            maps: true,
+            mutant: Some(mutant),
+            looks_for: Some(promise),
+            ..Plan::default()
+        };
+        assert!(
+            Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(),
+            "{mutant:?} is not caught"
+        );
     }
 }
 
@@ -369,40 +514,95 @@ fn two_sites_lose_nothing_and_count_nothing_twice() {
     for seed in 0..100 {
         sites::run(seed, None, &mut counts).unwrap_or_else(|broken| panic!("{broken}"));
     }
-    let sites::Counts { writes, merges, cuts, purges, late, links, merged_links, refused_links, recreated } = counts;
-    let all = [writes, merges, cuts, purges, late, links, merged_links, refused_links, recreated];
+    let sites::Counts {
+        writes,
+        merges,
+        cuts,
+        purges,
+        late,
+        links,
+        merged_links,
+        refused_links,
+        recreated,
+    } = counts;
+    let all = [
+        writes,
+        merges,
+        cuts,
+        purges,
+        late,
+        links,
+        merged_links,
+        refused_links,
+        recreated,
+    ];
     assert!(all.iter().all(|count| *count >= 100), "{counts:?}");
 }
 
 #[test]
 fn every_mutant_of_sites_is_caught() {
     for mutant in SITE_MUTANTS {
-        let is_caught = |seed| sites::run(seed, Some(mutant), &mut sites::Counts::default()).is_err();
+        let is_caught =
+            |seed| sites::run(seed, Some(mutant), &mut sites::Counts::default()).is_err();
         assert!((0..MUTANT_SEEDS).any(is_caught), "{mutant:?} is not caught");
     }
 }
 
 #[test]
 fn no_current_file_loses_a_chunk_and_all_other_chunks_go() {
-    let campaign = Campaign::like(&Plan { files: true, ..Plan::default() }, 40);
-    assert!(campaign.violation.is_none() && campaign.accepted == 40, "{}", campaign.in_words());
+    let campaign = Campaign::like(
+        &Plan {
+            files: true,
+            ..Plan::default()
+        },
+        40,
+    );
+    assert!(
+        campaign.violation.is_none() && campaign.accepted == 40,
+        "{}",
+        campaign.in_words()
+    );
     let counts = campaign.files;
-    let all = [counts.commits, counts.unknown_commits, counts.refused_commits, counts.chunks_read, counts.orphans];
+    let all = [
+        counts.commits,
+        counts.unknown_commits,
+        counts.refused_commits,
+        counts.chunks_read,
+        counts.orphans,
+    ];
     assert!(all.iter().all(|count| *count >= 10), "{counts:?}");
 }
 
 #[test]
 fn every_mutant_of_files_is_caught() {
     for mutant in FILE_MUTANTS {
-        let plan = Plan { files: true, mutant: Some(mutant), looks_for: Some(Promise::Whole), ..Plan::default() };
-        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+        let plan = Plan {
+            files: true,
+            mutant: Some(mutant),
+            looks_for: Some(Promise::Whole),
+            ..Plan::default()
+        };
+        assert!(
+            Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(),
+            "{mutant:?} is not caught"
+        );
     }
 }
 
 #[test]
 fn calls_of_objects_have_one_order_and_no_put_or_timer_is_lost() {
-    let campaign = Campaign::like(&Plan { objects: true, ..Plan::default() }, 40);
-    assert!(campaign.violation.is_none() && campaign.accepted == 40, "{}", campaign.in_words());
+    let campaign = Campaign::like(
+        &Plan {
+            objects: true,
+            ..Plan::default()
+        },
+        40,
+    );
+    assert!(
+        campaign.violation.is_none() && campaign.accepted == 40,
+        "{}",
+        campaign.in_words()
+    );
     let counts = campaign.objects;
     let all = [
         counts.calls,
@@ -419,61 +619,143 @@ fn calls_of_objects_have_one_order_and_no_put_or_timer_is_lost() {
 #[test]
 fn every_mutant_of_objects_is_caught() {
     for (mutant, promise) in OBJECT_MUTANTS {
-        let plan = Plan { objects: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
-        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+        let plan = Plan {
+            objects: true,
+            mutant: Some(mutant),
+            looks_for: Some(promise),
+            ..Plan::default()
+        };
+        assert!(
+            Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(),
+            "{mutant:?} is not caught"
+        );
     }
 }
 
 #[test]
 fn a_queue_answers_as_a_sequential_one_and_every_job_ends() {
-    let campaign = Campaign::like(&Plan { queues: true, ..Plan::default() }, 60);
-    assert!(campaign.violation.is_none() && campaign.accepted == 60, "{}", campaign.in_words());
+    let campaign = Campaign::like(
+        &Plan {
+            queues: true,
+            ..Plan::default()
+        },
+        60,
+    );
+    assert!(
+        campaign.violation.is_none() && campaign.accepted == 60,
+        "{}",
+        campaign.in_words()
+    );
     let counts = campaign.queues;
-    let all =
-        [counts.puts, counts.duplicates, counts.further_tries, counts.stale_receipts, counts.dead, counts.taken_over];
+    let all = [
+        counts.puts,
+        counts.duplicates,
+        counts.further_tries,
+        counts.stale_receipts,
+        counts.dead,
+        counts.taken_over,
+    ];
     assert!(all.iter().all(|count| *count >= 5), "{counts:?}");
 }
 
 #[test]
 fn every_mutant_of_queues_is_caught() {
     for mutant in QUEUE_MUTANTS {
-        let plan = Plan { queues: true, mutant: Some(mutant), looks_for: Some(Promise::Queued), ..Plan::default() };
-        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+        let plan = Plan {
+            queues: true,
+            mutant: Some(mutant),
+            looks_for: Some(Promise::Queued),
+            ..Plan::default()
+        };
+        assert!(
+            Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(),
+            "{mutant:?} is not caught"
+        );
     }
 }
 
 #[test]
 fn each_sink_gets_exactly_the_chosen_versions_of_strong_keys() {
-    let campaign = Campaign::like(&Plan { strong: true, sinks: true, ..Plan::default() }, 20);
-    assert!(campaign.violation.is_none() && campaign.accepted == 20, "{}", campaign.in_words());
-    assert!(campaign.leftovers > 20 && campaign.lost_versions > 20 && campaign.purged > 20, "{}", campaign.in_words());
+    let campaign = Campaign::like(
+        &Plan {
+            strong: true,
+            sinks: true,
+            ..Plan::default()
+        },
+        20,
+    );
+    assert!(
+        campaign.violation.is_none() && campaign.accepted == 20,
+        "{}",
+        campaign.in_words()
+    );
+    assert!(
+        campaign.leftovers > 20 && campaign.lost_versions > 20 && campaign.purged > 20,
+        "{}",
+        campaign.in_words()
+    );
 }
 
 #[test]
 fn every_mutant_of_outboxes_is_caught() {
     for (mutant, promise) in OUTBOX_MUTANTS {
         // This one needs a write that stalls while the sink is created, so the search begins where it succeeded last.
-        let seed = if mutant == Mutant::CopyWithoutSettling { 4871 } else { 0 };
-        let plan =
-            Plan { seed, strong: true, sinks: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
-        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+        let seed = if mutant == Mutant::CopyWithoutSettling {
+            4871
+        } else {
+            0
+        };
+        let plan = Plan {
+            seed,
+            strong: true,
+            sinks: true,
+            mutant: Some(mutant),
+            looks_for: Some(promise),
+            ..Plan::default()
+        };
+        assert!(
+            Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(),
+            "{mutant:?} is not caught"
+        );
     }
 }
 
 #[test]
 fn a_stale_read_is_a_flaw_and_a_late_unknown_write_is_none() {
-    let write = |began, ended, value| Step { began, ended, expects: None, writes: Some(Some(OpId(value))) };
-    let read = |began, value| Step { began, ended: Some(began + 1), expects: Some(Some(OpId(value))), writes: None };
+    let write = |began, ended, value| Step {
+        began,
+        ended,
+        expects: None,
+        writes: Some(Some(OpId(value))),
+    };
+    let read = |began, value| Step {
+        began,
+        ended: Some(began + 1),
+        expects: Some(Some(OpId(value))),
+        writes: None,
+    };
     assert!(find_flaw(&[write(0, Some(1), 1), write(2, Some(3), 2), read(4, 1)]).is_some());
     assert!(find_flaw(&[write(0, None, 1), write(2, Some(3), 2), read(4, 1)]).is_none());
-    assert!(find_flaw(&[write(0, None, 1), write(2, Some(3), 2), read(4, 1), read(6, 2)]).is_some());
+    assert!(
+        find_flaw(&[
+            write(0, None, 1),
+            write(2, Some(3), 2),
+            read(4, 1),
+            read(6, 2)
+        ])
+        .is_some()
+    );
 }
 
 /// The first run ends with a slow disk. In the second, a member loses its disk between the two steps of a purge.
 #[test]
 fn tombstones_are_purged_soon_after_the_last_fault() {
     for seed in [11_984, 20_508] {
-        let report = ringfort_sim::run(&Plan { seed, strong: true, ..Plan::default() });
+        let report = ringfort_sim::run(&Plan {
+            seed,
+            strong: true,
+            ..Plan::default()
+        });
         assert!(report.violation.is_none(), "{}", report.in_words());
     }
 }

@@ -202,7 +202,12 @@ pub enum Word {
         wanted: Box<Wanted>,
     },
     /// A device asks about a strong key.
-    Strong { client: usize, turn: u64, key: KeyId, operation: Operation },
+    Strong {
+        client: usize,
+        turn: u64,
+        key: KeyId,
+        operation: Operation,
+    },
     /// It gets the answer.
     Decided { turn: u64, end: Box<End> },
     /// A device gets what it read.
@@ -225,7 +230,9 @@ impl Word {
     /// For an answer to a device: its turn.
     pub fn turn(&self) -> Option<u64> {
         match self {
-            Self::Found { turn, .. } | Self::Became { turn, .. } | Self::Decided { turn, .. } => Some(*turn),
+            Self::Found { turn, .. } | Self::Became { turn, .. } | Self::Decided { turn, .. } => {
+                Some(*turn)
+            }
             _ => None,
         }
     }

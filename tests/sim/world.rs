@@ -214,21 +214,41 @@ fn run_world(mut world: World, plan: &Plan) -> Report {
         queues: world.queues.counts,
         leftovers: world.io.changes.leftovers,
         lost_versions: world.io.strong.lineage.lost_versions(),
-        delivered: world.io.changes.receivers.values().map(|receiver| receiver.table.len() as u64).sum(),
+        delivered: world
+            .io
+            .changes
+            .receivers
+            .values()
+            .map(|receiver| receiver.table.len() as u64)
+            .sum(),
         trace: world.io.take_trace(),
     }
 }
 
 /// The buckets of this world.
 fn buckets() -> Vec<Bucket> {
-    let bucket = |kind, n, r, w| Bucket { kind, numbers: Numbers { n, r, w }.into() };
-    vec![bucket(Kind::Siblings, 3, 2, 2), bucket(Kind::Lww, 3, 2, 2), bucket(Kind::Siblings, 5, 3, 3)]
+    let bucket = |kind, n, r, w| Bucket {
+        kind,
+        numbers: Numbers { n, r, w }.into(),
+    };
+    vec![
+        bucket(Kind::Siblings, 3, 2, 2),
+        bucket(Kind::Lww, 3, 2, 2),
+        bucket(Kind::Siblings, 5, 3, 3),
+    ]
 }
 
 /// The second one takes writes in any minority.
 fn map_buckets() -> Vec<Bucket> {
-    let bucket = |kind, r, w| Bucket { kind, numbers: Numbers { n: 3, r, w }.into() };
-    vec![bucket(Kind::Map, 2, 2), bucket(Kind::Map, 3, 1), bucket(Kind::Strong, 2, 2)]
+    let bucket = |kind, r, w| Bucket {
+        kind,
+        numbers: Numbers { n: 3, r, w }.into(),
+    };
+    vec![
+        bucket(Kind::Map, 2, 2),
+        bucket(Kind::Map, 3, 1),
+        bucket(Kind::Strong, 2, 2),
+    ]
 }
 
 impl World {
@@ -242,35 +262,73 @@ impl World {
         } else {
             Faults::draw
         };
-        let faults = plan.faults.as_deref().map_or_else(|| draw(&mut rng), Faults::only);
+        let faults = plan
+            .faults
+            .as_deref()
+            .map_or_else(|| draw(&mut rng), Faults::only);
         let moves = faults.enabled().contains(&Fault::Layout);
         let hosts = if moves { 6 } else { *rng.pick(&[3, 3, 5]) };
         let mut buckets = if plan.maps { map_buckets() } else { buckets() };
-        buckets.iter_mut().filter(|_| is_strong).for_each(|bucket| bucket.kind = Kind::Strong);
+        buckets
+            .iter_mut()
+            .filter(|_| is_strong)
+            .for_each(|bucket| bucket.kind = Kind::Strong);
         let mut counts = vec![KEYS; buckets.len()];
         if plan.files {
-            buckets = [Kind::File, Kind::Lww].map(|kind| Bucket { kind, ..buckets[0] }).into();
+            buckets = [Kind::File, Kind::Lww]
+                .map(|kind| Bucket { kind, ..buckets[0] })
+                .into();
             counts = vec![KEYS, files::CHUNK_KEYS];
         }
         let (partition_of, bucket_of) = keys(&counts);
-        let kinds: Vec<_> = bucket_of.iter().map(|bucket| buckets[*bucket].kind).collect();
+        let kinds: Vec<_> = bucket_of
+            .iter()
+            .map(|bucket| buckets[*bucket].kind)
+            .collect();
         let first_machines = if moves { 3 } else { hosts };
-        let logs: Vec<_> =
-            buckets.iter().filter(|_| plan.sinks).map(|bucket| Bucket { kind: Kind::Siblings, ..*bucket }).collect();
+        let logs: Vec<_> = buckets
+            .iter()
+            .filter(|_| plan.sinks)
+            .map(|bucket| Bucket {
+                kind: Kind::Siblings,
+                ..*bucket
+            })
+            .collect();
         buckets.extend(logs);
         let index_keys = partition_of.len() + if plan.sinks { LOG_PLACES } else { 0 };
         let log = Log::new(View::first(&[node_of(0)], buckets));
         let net = Net::new(faults.weather());
-        let nodes = (0..hosts).map(|host| Node::new(host, Disk::new(index_keys))).collect();
-        let (clients, pause) =
-            if faults.enabled().is_empty() { CROWD } else { (CLIENTS, if plan.maps { PAUSE / 3 } else { PAUSE }) };
-        let clients = (0..clients).map(|_| Client::new(bucket_of.len(), pause)).collect();
+        let nodes = (0..hosts)
+            .map(|host| Node::new(host, Disk::new(index_keys)))
+            .collect();
+        let (clients, pause) = if faults.enabled().is_empty() {
+            CROWD
+        } else {
+            (CLIENTS, if plan.maps { PAUSE / 3 } else { PAUSE })
+        };
+        let clients = (0..clients)
+            .map(|_| Client::new(bucket_of.len(), pause))
+            .collect();
         let last_reads = vec![plan.files || plan.objects || plan.queues; bucket_of.len()];
         let tombstones = rng.chance(500_000) && (is_strong || !plan.sinks);
-        let memory = if tombstones { MEMORY_MS * 1000 } else { Us::MAX };
+        let memory = if tombstones {
+            MEMORY_MS * 1000
+        } else {
+            Us::MAX
+        };
         let mut reference = Reference::new(&kinds, memory);
         reference.has_several_wrong_clocks = plan.seed % 4 == 3;
-        let mut io = Io::new(net, rng, log, reference, faults, hosts, partition_of, bucket_of, plan.traced);
+        let mut io = Io::new(
+            net,
+            rng,
+            log,
+            reference,
+            faults,
+            hosts,
+            partition_of,
+            bucket_of,
+            plan.traced,
+        );
         io.tombstones = tombstones;
         io.next_late_copy = plan.late_copies.then_some(0);
         io.is_watched = plan.watched;
@@ -329,13 +387,17 @@ impl World {
         }
         for client in 0..self.clients.len() {
             let delay = self.io.rng.within(1, PAUSE);
-            self.io.queue.after(delay, Event::Client { client, turn: 0 });
+            self.io
+                .queue
+                .after(delay, Event::Client { client, turn: 0 });
         }
         self.io.queue.after(1_000_000, Event::Nemesis);
         self.io.queue.after(ROUGH, Event::Calm);
         self.io.queue.after(ROUGH + CALM, Event::End);
         if self.io.is_watched {
-            self.io.queue.after(ROUGH + caches::FRESH_AFTER, Event::Caches);
+            self.io
+                .queue
+                .after(ROUGH + caches::FRESH_AFTER, Event::Caches);
         }
     }
 
@@ -388,7 +450,10 @@ impl World {
             Event::Calm => self.calm(),
             Event::Caches => self.check_caches(),
             Event::End => self.end(),
-            Event::Synced { .. } | Event::Noted { .. } | Event::Timer { .. } | Event::Tick { .. } => {}
+            Event::Synced { .. }
+            | Event::Noted { .. }
+            | Event::Timer { .. }
+            | Event::Tick { .. } => {}
         }
     }
 
@@ -412,7 +477,8 @@ impl World {
             return;
         }
         let index = self.io.log.len() - 1;
-        self.io.trace(|| format!("log {index}: {}", words::change(change)));
+        self.io
+            .trace(|| format!("log {index}: {}", words::change(change)));
         for host in 0..self.nodes.len() {
             let delay = self.io.rng.within(1_000, 200_000);
             self.io.queue.after(delay, Event::View { host, index });
@@ -421,9 +487,12 @@ impl World {
 
     fn resume(&mut self, host: Host) {
         let node = &mut self.nodes[host];
-        let Some(since) = node.paused.take() else { return };
+        let Some(since) = node.paused.take() else {
+            return;
+        };
         let stood = self.io.queue.now() - since;
-        self.io.trace(|| format!("n{} goes on after {stood} us", node_of(host)));
+        self.io
+            .trace(|| format!("n{} goes on after {stood} us", node_of(host)));
         let deferred = std::mem::take(&mut node.deferred);
         // After a gap it drops its connections: whoever asked has moved on.
         let keeps = |event: &Event| stood < 500_000 || !matches!(event, Event::Word { .. });
@@ -436,7 +505,8 @@ impl World {
         self.calm = true;
         self.io.strong.stragglers = 0;
         self.io.fanout = Fanout::All;
-        self.io.trace(|| "from now on nothing goes wrong".to_owned());
+        self.io
+            .trace(|| "from now on nothing goes wrong".to_owned());
         self.io.net.heal();
         self.io.next_late_copy = None;
         self.io.faults.heal_disks();
@@ -444,7 +514,13 @@ impl World {
         for host in 0..self.nodes.len() {
             // The views that were held back are queued for the planned end of that fault.
             if std::mem::take(&mut self.io.old_view_until[host]) > self.io.queue.now() {
-                self.io.queue.after(0, Event::View { host, index: self.io.log.len() - 1 });
+                self.io.queue.after(
+                    0,
+                    Event::View {
+                        host,
+                        index: self.io.log.len() - 1,
+                    },
+                );
             }
             self.nodes[host].crash_in = None;
             (self.nodes[host].clock_ms, self.io.clocks_ms[host]) = (0, 0);
@@ -459,9 +535,15 @@ impl World {
 
     /// Every key must answer a last read by now.
     fn end(&mut self) {
-        self.disturbed_at = self.disturbed_at.max(self.io.changes.busy_until.min(10 * ROUGH));
+        self.disturbed_at = self
+            .disturbed_at
+            .max(self.io.changes.busy_until.min(10 * ROUGH));
         let going = |node: &Node| node.is_purging() || !node.disk.is_idle();
-        let extra = if self.nodes.iter().any(going) { PURGE_TIME } else { 0 };
+        let extra = if self.nodes.iter().any(going) {
+            PURGE_TIME
+        } else {
+            0
+        };
         if self.io.queue.now() < self.disturbed_at + CALM + extra {
             // Tombstones that go are gone from one owner, and from one disk, before the other.
             return self.io.queue.after(PURGE_LOOK, Event::End);
@@ -488,7 +570,9 @@ impl World {
             self.io.check(checked);
             return;
         }
-        let silent: Vec<_> = (0..self.last_reads.len()).filter(|key| !self.last_reads[*key]).collect();
+        let silent: Vec<_> = (0..self.last_reads.len())
+            .filter(|key| !self.last_reads[*key])
+            .collect();
         self.io.check(Err(Violation(
             Promise::Well,
             format!("long after all is well, nobody can read the keys {silent:?}"),

@@ -16,33 +16,55 @@ const README: &str = include_str!("../../README.md");
 #[test]
 fn the_readme_shows_the_app_that_it_runs() {
     let source = include_str!("../../docs/examples/sensors/app.js");
-    let code: Vec<_> =
-        source.lines().filter(|line| !line.starts_with("/**")).skip_while(|line| line.is_empty()).collect();
+    let code: Vec<_> = source
+        .lines()
+        .filter(|line| !line.starts_with("/**"))
+        .skip_while(|line| line.is_empty())
+        .collect();
 
-    assert_eq!(code_blocks(README, "js")[0].lines().collect::<Vec<_>>(), code);
+    assert_eq!(
+        code_blocks(README, "js")[0].lines().collect::<Vec<_>>(),
+        code
+    );
 }
 
 #[tokio::test]
 async fn the_first_command_of_the_readme_serves_the_airports_and_the_app() {
-    let arguments = README.lines().find_map(|line| line.strip_prefix("    cargo dev ")).unwrap();
+    let arguments = README
+        .lines()
+        .find_map(|line| line.strip_prefix("    cargo dev "))
+        .unwrap();
     let dir = tempfile::tempdir().unwrap();
     for folder in ["docs", "tests"] {
-        symlink(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder), dir.path().join(folder)).unwrap();
+        symlink(
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(folder),
+            dir.path().join(folder),
+        )
+        .unwrap();
     }
 
-    let cluster = Cluster::start_in(dir, Command::new(BINARY), &Vec::from_iter(arguments.split(' '))).await;
+    let cluster = Cluster::start_in(
+        dir,
+        Command::new(BINARY),
+        &Vec::from_iter(arguments.split(' ')),
+    )
+    .await;
     assert_eq!(cluster.urls().len(), 3);
 
     // Each node reaches the same object, so the count continues from node to node.
     let (mut calls, mut count) = (0, 0);
     for url in &cluster.urls() {
         let device = client(url, cluster.document["device_token"].as_str());
-        assert_eq!(request(&device, "GET", "airports/EDDF", "").await.json()["iata"], "FRA");
+        assert_eq!(
+            request(&device, "GET", "airports/EDDF", "").await.json()["iata"],
+            "FRA"
+        );
 
         let sensor = client(url, cluster.document["app_tokens"]["sensors"].as_str());
         let reply = eventually("the app's response", async || {
             calls += 1;
-            Some(call(&sensor, "GET", "/app/", &[], "").await).filter(|reply| !matches!(reply.status, 503 | 504))
+            Some(call(&sensor, "GET", "/app/", &[], "").await)
+                .filter(|reply| !matches!(reply.status, 503 | 504))
         })
         .await;
 
@@ -59,13 +81,30 @@ async fn three_nodes_lose_one_and_keep_every_acknowledged_write() {
     let mut cluster = Cluster::start(3).await;
     for kind in KINDS {
         cluster.bucket(kind, json!({ "kind": kind })).await;
-        request(&cluster.client(0), "PUT", &format!("{kind}/before"), "before").await;
+        request(
+            &cluster.client(0),
+            "PUT",
+            &format!("{kind}/before"),
+            "before",
+        )
+        .await;
     }
 
     kill(&cluster, 0).await;
     for kind in KINDS {
-        assert_eq!(request(&cluster.client(1), "GET", &format!("{kind}/before"), "").await.text(), "before");
-        request(&cluster.client(1), "PUT", &format!("{kind}/during"), "during").await;
+        assert_eq!(
+            request(&cluster.client(1), "GET", &format!("{kind}/before"), "")
+                .await
+                .text(),
+            "before"
+        );
+        request(
+            &cluster.client(1),
+            "PUT",
+            &format!("{kind}/during"),
+            "during",
+        )
+        .await;
     }
 
     // The only quorum left includes the node that missed the second write.
@@ -74,7 +113,12 @@ async fn three_nodes_lose_one_and_keep_every_acknowledged_write() {
     kill(&cluster, 1).await;
     for kind in KINDS {
         for key in ["before", "during"] {
-            assert_eq!(request(&cluster.client(0), "GET", &format!("{kind}/{key}"), "").await.text(), key);
+            assert_eq!(
+                request(&cluster.client(0), "GET", &format!("{kind}/{key}"), "")
+                    .await
+                    .text(),
+                key
+            );
         }
     }
 }

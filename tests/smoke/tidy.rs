@@ -19,20 +19,44 @@ const LAYERS: [(&str, &str); 24] = [
     ("runtime", "base config control net observe proto store"),
     ("kv", "base proto runtime store"),
     ("transfer", "base kv proto runtime store"),
-    ("features", "base control kv net observe proto runtime store transfer"),
-    ("backup", "base config features kv net observe proto runtime store transfer"),
+    (
+        "features",
+        "base control kv net observe proto runtime store transfer",
+    ),
+    (
+        "backup",
+        "base config features kv net observe proto runtime store transfer",
+    ),
     ("engine", ""),
-    ("apps", "backup base control engine features kv net observe proto runtime store transfer"),
+    (
+        "apps",
+        "backup base control engine features kv net observe proto runtime store transfer",
+    ),
     ("cluster", "base control kv net observe proto runtime store"),
-    ("admin", "base cluster control features net observe proto runtime store"),
-    ("diagnostics", "admin backup base cluster config control features kv net observe proto runtime store"),
-    ("hub", "admin apps base control diagnostics observe proto runtime"),
+    (
+        "admin",
+        "base cluster control features net observe proto runtime store",
+    ),
+    (
+        "diagnostics",
+        "admin backup base cluster config control features kv net observe proto runtime store",
+    ),
+    (
+        "hub",
+        "admin apps base control diagnostics observe proto runtime",
+    ),
     (
         "node",
         "admin apps backup base cluster config control diagnostics features hub kv net proto runtime store transfer",
     ),
-    ("http", "admin apps base diagnostics features node observe proto runtime transfer"),
-    ("api", "admin apps backup base cluster diagnostics features http hub kv node observe proto runtime transfer"),
+    (
+        "http",
+        "admin apps base diagnostics features node observe proto runtime transfer",
+    ),
+    (
+        "api",
+        "admin apps backup base cluster diagnostics features http hub kv node observe proto runtime transfer",
+    ),
     ("manual", ""),
     (
         "console",
@@ -64,30 +88,60 @@ fn rust_files(dir: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     walk(&root.join(dir), &mut found);
     found.sort();
-    let name = |path: &Path| path.strip_prefix(root).unwrap().to_str().unwrap().to_owned();
-    found.iter().map(|path| (name(path), fs::read_to_string(path).unwrap())).collect()
+    let name = |path: &Path| {
+        path.strip_prefix(root)
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .to_owned()
+    };
+    found
+        .iter()
+        .map(|path| (name(path), fs::read_to_string(path).unwrap()))
+        .collect()
 }
 
 #[test]
 fn only_their_owners_use_the_crates_that_touch_disk_and_consensus() {
     for (file, text) in sources() {
-        let code: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+        let code: String = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"))
+            .collect();
         let index = file.starts_with("src/store/index/");
-        assert!(index || (!code.contains("use fjall::") && !code.contains("use lsm_tree::")), "{file} uses fjall");
-        assert!(file.starts_with("src/control/") || !code.contains("openraft::"), "{file} uses openraft");
+        assert!(
+            index || (!code.contains("use fjall::") && !code.contains("use lsm_tree::")),
+            "{file} uses fjall"
+        );
+        assert!(
+            file.starts_with("src/control/") || !code.contains("openraft::"),
+            "{file} uses openraft"
+        );
         let member = file.starts_with("src/proto/cluster/member");
-        assert!(member || (!code.contains("use foca::") && !code.contains("use rand_core::")), "{file} uses foca");
+        assert!(
+            member || (!code.contains("use foca::") && !code.contains("use rand_core::")),
+            "{file} uses foca"
+        );
     }
 }
 
 #[test]
 fn the_pure_cores_do_no_io_and_read_no_clock() {
-    for (file, text) in
-        sources().iter().filter(|(file, _)| file.starts_with("src/proto") || file.starts_with("src/observe"))
+    for (file, text) in sources()
+        .iter()
+        .filter(|(file, _)| file.starts_with("src/proto") || file.starts_with("src/observe"))
     {
-        for banned in
-            ["std::fs", "std::net", "tokio::", "std::thread", "Instant", "SystemTime", "async fn", "Mutex", "rng::"]
-        {
+        for banned in [
+            "std::fs",
+            "std::net",
+            "tokio::",
+            "std::thread",
+            "Instant",
+            "SystemTime",
+            "async fn",
+            "Mutex",
+            "rng::",
+        ] {
             assert!(!text.contains(banned), "{file} contains {banned}");
         }
     }
@@ -96,18 +150,35 @@ fn the_pure_cores_do_no_io_and_read_no_clock() {
 #[test]
 fn every_file_says_what_it_owns_and_fits_a_sitting() {
     for (file, text) in sources() {
-        assert!(text.starts_with("//!"), "{file} does not begin with what it owns");
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("//")).count();
+        assert!(
+            text.starts_with("//!"),
+            "{file} does not begin with what it owns"
+        );
+        let lines = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with("//"))
+            .count();
         assert!(lines <= CODE_LINES_MAX, "{file} has {lines} lines of code");
-        assert!(!file.ends_with("/mod.rs"), "{file}: modules are named, not mod.rs");
+        assert!(
+            !file.ends_with("/mod.rs"),
+            "{file}: modules are named, not mod.rs"
+        );
     }
 }
 
 #[test]
 fn node_only_holds_its_parts_and_dispatches_messages() {
-    let files = sources().into_iter().filter(|(_, text)| text.contains("\nimpl Node {")).map(|(file, _)| file);
+    let files = sources()
+        .into_iter()
+        .filter(|(_, text)| text.contains("\nimpl Node {"))
+        .map(|(file, _)| file);
     let files: Vec<_> = files.filter(|file| !file.ends_with("/tests.rs")).collect();
-    assert_eq!(files, ["src/node/dispatch.rs", "src/node/lib.rs"], "a subsystem is a struct of its own");
+    assert_eq!(
+        files,
+        ["src/node/dispatch.rs", "src/node/lib.rs"],
+        "a subsystem is a struct of its own"
+    );
 }
 
 #[test]
@@ -121,18 +192,43 @@ fn the_modules_of_http_api_and_apps_import_each_other_in_no_circle() {
 fn assert_no_circle(dir: &str, known: (&str, &str)) {
     let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
     for (file, text) in sources() {
-        let Some(module) = file.strip_prefix(dir).and_then(|name| name.split(['.', '/']).next()) else {
+        let Some(module) = file
+            .strip_prefix(dir)
+            .and_then(|name| name.split(['.', '/']).next())
+        else {
             continue;
         };
-        let text: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-        let used = text.split("crate::").skip(1).flat_map(|path| match path.strip_prefix('{') {
-            Some(list) => list.split('}').next().unwrap().split(',').map(str::trim).collect(),
-            None => vec![path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap()],
-        });
-        imports.entry(module.to_owned()).or_default().extend(used.filter(|used| *used != module).map(str::to_owned));
+        let text: String = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"))
+            .collect();
+        let used = text
+            .split("crate::")
+            .skip(1)
+            .flat_map(|path| match path.strip_prefix('{') {
+                Some(list) => list
+                    .split('}')
+                    .next()
+                    .unwrap()
+                    .split(',')
+                    .map(str::trim)
+                    .collect(),
+                None => vec![
+                    path.split(|c: char| !c.is_alphanumeric() && c != '_')
+                        .next()
+                        .unwrap(),
+                ],
+            });
+        imports
+            .entry(module.to_owned())
+            .or_default()
+            .extend(used.filter(|used| *used != module).map(str::to_owned));
     }
     assert!(imports[known.0].contains(known.1), "{imports:?}");
-    while let Some(leaf) = imports.iter().find(|(_, used)| !used.iter().any(|it| imports.contains_key(it))) {
+    while let Some(leaf) = imports
+        .iter()
+        .find(|(_, used)| !used.iter().any(|it| imports.contains_key(it)))
+    {
         let leaf = leaf.0.clone();
         imports.remove(&leaf);
     }
@@ -143,25 +239,43 @@ fn assert_no_circle(dir: &str, known: (&str, &str)) {
 fn integration_tests_share_code_only_through_support() {
     for (file, text) in rust_files("tests/it") {
         for path in text.split("crate::").skip(1) {
-            assert!(path.starts_with("support"), "{file} imports crate::{}", path.lines().next().unwrap());
+            assert!(
+                path.starts_with("support"),
+                "{file} imports crate::{}",
+                path.lines().next().unwrap()
+            );
         }
 
         let has_tests = text.contains("#[test]") || text.contains("#[tokio::test");
         if file.starts_with("tests/it/support") {
-            assert!(!has_tests, "{file} has a test, which would run in two targets");
+            assert!(
+                !has_tests,
+                "{file} has a test, which would run in two targets"
+            );
         } else if has_tests {
             // An indented `use super::` belongs to an inline module, and stays within the file.
-            assert!(!text.contains("\nuse super::") && !text.contains("\npub "), "{file} shares code");
+            assert!(
+                !text.contains("\nuse super::") && !text.contains("\npub "),
+                "{file} shares code"
+            );
         }
     }
 }
 
 #[test]
 fn only_migrations_name_an_unsupported_release() {
-    for (file, text) in sources().iter().filter(|(file, _)| !file.contains("/migrate")) {
+    for (file, text) in sources()
+        .iter()
+        .filter(|(file, _)| !file.contains("/migrate"))
+    {
         for release in (1..5).map(|minor| format!("0.{minor}.0")) {
-            let is_release = |(at, _): &(usize, &str)| !text[..*at].ends_with(|c: char| c == '.' || c.is_ascii_digit());
-            assert!(!text.match_indices(&release).any(|found| is_release(&found)), "{file} names {release}");
+            let is_release = |(at, _): &(usize, &str)| {
+                !text[..*at].ends_with(|c: char| c == '.' || c.is_ascii_digit())
+            };
+            assert!(
+                !text.match_indices(&release).any(|found| is_release(&found)),
+                "{file} names {release}"
+            );
         }
     }
 }
@@ -169,17 +283,26 @@ fn only_migrations_name_an_unsupported_release() {
 #[test]
 fn one_function_mints_versions() {
     let mints = |text: &str| text.contains("apply::apply(") || text.contains("apply::remint(");
-    let files = sources().into_iter().filter(|(file, text)| !file.starts_with("src/proto/") && mints(text));
-    assert_eq!(files.map(|(file, _)| file).collect::<Vec<_>>(), ["src/kv/mint.rs"]);
+    let files = sources()
+        .into_iter()
+        .filter(|(file, text)| !file.starts_with("src/proto/") && mints(text));
+    assert_eq!(
+        files.map(|(file, _)| file).collect::<Vec<_>>(),
+        ["src/kv/mint.rs"]
+    );
 }
 
 /// A write that bypasses the summaries leaves the Merkle trees and the field indexes behind.
 #[test]
 fn one_path_writes_the_storage_index() {
-    let writes =
-        |text: &str| text.contains("apply_shared(") || (text.contains("Change {") && text.contains("::index::"));
-    let is_candidate = |file: &str| !file.starts_with("src/store/index") && !file.ends_with("tests.rs");
-    let writers = sources().into_iter().filter(|(file, text)| is_candidate(file) && writes(text));
+    let writes = |text: &str| {
+        text.contains("apply_shared(") || (text.contains("Change {") && text.contains("::index::"))
+    };
+    let is_candidate =
+        |file: &str| !file.starts_with("src/store/index") && !file.ends_with("tests.rs");
+    let writers = sources()
+        .into_iter()
+        .filter(|(file, text)| is_candidate(file) && writes(text));
 
     // The first two write trees of their own.
     let expected = ["fields/indexer.rs", "summaries/due.rs", "summaries.rs"];
@@ -191,8 +314,17 @@ fn one_path_writes_the_storage_index() {
 
 /// The keys of one table of the manifest in `dir`.
 fn keys(dir: &str, table: &str) -> BTreeSet<String> {
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(dir).join("Cargo.toml")).unwrap();
-    let lines = text.lines().skip_while(|line| *line != table).skip(1).take_while(|line| !line.starts_with('['));
+    let text = fs::read_to_string(
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join(dir)
+            .join("Cargo.toml"),
+    )
+    .unwrap();
+    let lines = text
+        .lines()
+        .skip_while(|line| *line != table)
+        .skip(1)
+        .take_while(|line| !line.starts_with('['));
     lines
         .filter(|line| !line.starts_with('#'))
         .filter_map(|line| Some(line.split_once(['.', ' '])?.0.to_owned()))
@@ -203,7 +335,10 @@ fn keys(dir: &str, table: &str) -> BTreeSet<String> {
 fn each_layer_uses_only_the_layers_that_it_may() {
     for (layer, allowed) in LAYERS {
         let dependencies = keys(&format!("src/{layer}"), "[dependencies]");
-        let used: Vec<&str> = dependencies.iter().filter_map(|name| name.strip_prefix("ringfort-")).collect();
+        let used: Vec<&str> = dependencies
+            .iter()
+            .filter_map(|name| name.strip_prefix("ringfort-"))
+            .collect();
         assert_eq!(used.join(" "), allowed, "{layer}");
     }
 }

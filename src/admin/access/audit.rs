@@ -17,7 +17,10 @@ pub struct AuditPosition {
 
 impl From<Anchor> for AuditPosition {
     fn from(anchor: Anchor) -> Self {
-        Self { seq: anchor.seq, hash: codec::hex(&anchor.hash) }
+        Self {
+            seq: anchor.seq,
+            hash: codec::hex(&anchor.hash),
+        }
     }
 }
 
@@ -39,10 +42,21 @@ impl Access {
         let log = state.audit_chain(chain);
         let anchor = log.anchor();
         let head = log.head();
-        let entries: Vec<AuditEntryView> =
-            log.entries_after(after).take(limit).map(|(before, entry)| AuditEntryView::new(before, entry)).collect();
-        let next = entries.last().map(|last| last.seq).filter(|seq| *seq < head.seq);
-        AuditPage { anchor: anchor.into(), entries, head: head.into(), next }
+        let entries: Vec<AuditEntryView> = log
+            .entries_after(after)
+            .take(limit)
+            .map(|(before, entry)| AuditEntryView::new(before, entry))
+            .collect();
+        let next = entries
+            .last()
+            .map(|last| last.seq)
+            .filter(|seq| *seq < head.seq);
+        AuditPage {
+            anchor: anchor.into(),
+            entries,
+            head: head.into(),
+            next,
+        }
     }
 
     /// Whether the hashes of a whole chain verify.

@@ -25,7 +25,9 @@ use ringfort_net::interfaces;
 use ringfort_proto::access::certificate;
 use ringfort_proto::access::certificate::Facts;
 use ringfort_runtime::Runtime;
-use ringfort_runtime::certificate::{CertificateView, CurrentAuthority, FILE, OWN, UPLOADED, fingerprint};
+use ringfort_runtime::certificate::{
+    CertificateView, CurrentAuthority, FILE, OWN, UPLOADED, fingerprint,
+};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::identity::{Identity, IdentityError, server};
@@ -89,7 +91,10 @@ impl Certificates {
     }
 
     /// The certificate to serve. Reissues the node's own if its names changed or it expires soon. Blocks.
-    pub fn choose(&self, wanted: &CertificateOptions) -> Result<ServerCertificate, CertificateError> {
+    pub fn choose(
+        &self,
+        wanted: &CertificateOptions,
+    ) -> Result<ServerCertificate, CertificateError> {
         match &wanted.files {
             Some(files) => customers(files),
             None => self.own(wanted),
@@ -101,7 +106,10 @@ impl Certificates {
         let names = self.names(wanted);
         let now_ms = WallTime::now().as_millis();
         if let Some(shown) = self.issued(&server::read(&dir)?.unwrap_or_default(), now_ms) {
-            let same_names = shown.certified.end_entity_cert().is_ok_and(|der| server::is_for(der, &names));
+            let same_names = shown
+                .certified
+                .end_entity_cert()
+                .is_ok_and(|der| server::is_for(der, &names));
             let left_ms = shown.view.not_after_ms.saturating_sub(now_ms);
             if same_names && left_ms > time::millis(SERVER_CERTIFICATE_VALID / 3) {
                 return Ok(shown);
@@ -109,19 +117,32 @@ impl Certificates {
         }
         let pem = server::issue(&dir, &self.identity, &names, now_ms)?;
         tracing::info!(?names, "a server certificate was issued");
-        self.issued(&pem, now_ms).ok_or_else(|| CertificateError::Unfit {
-            path: dir.join("ca.key"),
-            reason: "does not belong to ca.pem beside it; restore identity/ from a backup".to_owned(),
-        })
+        self.issued(&pem, now_ms)
+            .ok_or_else(|| CertificateError::Unfit {
+                path: dir.join("ca.key"),
+                reason: "does not belong to ca.pem beside it; restore identity/ from a backup"
+                    .to_owned(),
+            })
     }
 
     /// The names and addresses of this node, the most certain first, up to [`SERVER_NAMES_MAX`].
     fn names(&self, wanted: &CertificateOptions) -> Vec<String> {
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let host = rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned();
         let given = wanted.names.iter().map(String::as_str);
-        let words = ["localhost", "127.0.0.1", "::1"].into_iter().chain(given).chain([&*host, &*self.cluster.who.name]);
+        let words = ["localhost", "127.0.0.1", "::1"]
+            .into_iter()
+            .chain(given)
+            .chain([&*host, &*self.cluster.who.name]);
         let mut names: Vec<String> = words.map(canonical).collect();
-        for address in wanted.listen.iter().filter(|listen| listen.tls).map(|listen| listen.address.ip()) {
+        for address in wanted
+            .listen
+            .iter()
+            .filter(|listen| listen.tls)
+            .map(|listen| listen.address.ip())
+        {
             if address.is_unspecified() {
                 let all = interfaces::addresses().into_iter();
                 let reached = all.filter(|found| address.is_ipv6() || found.is_ipv4());
@@ -131,7 +152,9 @@ impl Certificates {
             }
         }
         let mut seen = BTreeSet::new();
-        names.retain(|name| ServerName::try_from(name.as_str()).is_ok() && seen.insert(name.clone()));
+        names.retain(|name| {
+            ServerName::try_from(name.as_str()).is_ok() && seen.insert(name.clone())
+        });
         names.truncate(SERVER_NAMES_MAX);
         names
     }
@@ -146,11 +169,21 @@ impl Certificates {
     fn issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
         let shown = parse(pem, pem, OWN).ok()?;
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.authority.now().pem.as_bytes()).ok()?).ok()?;
+        roots
+            .add(CertificateDer::from_pem_slice(self.authority.now().pem.as_bytes()).ok()?)
+            .ok()?;
         let parsed = ParsedCertificate::try_from(shown.certified.end_entity_cert().ok()?).ok()?;
-        let algorithms = ringfort_net::tls::provider().signature_verification_algorithms.all;
+        let algorithms = ringfort_net::tls::provider()
+            .signature_verification_algorithms
+            .all;
         let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
-        let good = rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], now, algorithms);
+        let good = rustls::client::verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &roots,
+            &[],
+            now,
+            algorithms,
+        );
         good.is_ok().then_some(shown)
     }
 }
@@ -158,8 +191,11 @@ impl Certificates {
 /// The certificate for a node that is not running: the customer's, else the last issued one, even if that has expired.
 /// For someone who must inspect a failing node, a browser warning is better than no access.
 pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
-    let given =
-        files.and_then(|files| customers(files).inspect_err(|error| tracing::error!(%error, "certificate")).ok());
+    let given = files.and_then(|files| {
+        customers(files)
+            .inspect_err(|error| tracing::error!(%error, "certificate"))
+            .ok()
+    });
     given.or_else(|| {
         let pem = server::read(&data.join("identity")).ok()??;
         parse(&pem, &pem, OWN).ok()
@@ -168,20 +204,32 @@ pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<ServerCertificat
 
 /// Normalizes a name, because neither case nor the notation of an address matters.
 fn canonical(name: &str) -> String {
-    name.parse::<IpAddr>().map_or_else(|_| name.to_ascii_lowercase(), |address| address.to_string())
+    name.parse::<IpAddr>()
+        .map_or_else(|_| name.to_ascii_lowercase(), |address| address.to_string())
 }
 
 /// The customer's certificate, if it is valid now.
 pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let shown = customers_of_any_date(files)?;
     let now_ms = WallTime::now().as_millis();
-    let unfit = |reason| Err(CertificateError::Unfit { path: files.certificate.clone(), reason });
+    let unfit = |reason| {
+        Err(CertificateError::Unfit {
+            path: files.certificate.clone(),
+            reason,
+        })
+    };
     if now_ms > shown.view.not_after_ms {
-        return unfit(format!("is out of date since {}; get a new one", time::rfc3339(shown.view.not_after_ms)));
+        return unfit(format!(
+            "is out of date since {}; get a new one",
+            time::rfc3339(shown.view.not_after_ms)
+        ));
     }
     if now_ms < shown.view.not_before_ms {
         let from = time::rfc3339(shown.view.not_before_ms);
-        return unfit(format!("is valid from {from} only, and this machine's clock says {}", time::rfc3339(now_ms)));
+        return unfit(format!(
+            "is valid from {from} only, and this machine's clock says {}",
+            time::rfc3339(now_ms)
+        ));
     }
     Ok(shown)
 }
@@ -191,12 +239,24 @@ pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
 pub fn customers_of_any_date(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;
-    parse(&certificate, &key, if uploaded::is_it(files) { UPLOADED } else { FILE }).map_err(|unfit| {
+    parse(
+        &certificate,
+        &key,
+        if uploaded::is_it(files) {
+            UPLOADED
+        } else {
+            FILE
+        },
+    )
+    .map_err(|unfit| {
         let (path, reason) = match unfit {
             InvalidFile::Certificate(reason) => (&files.certificate, reason),
             InvalidFile::Key(reason) => (&files.key, reason),
         };
-        CertificateError::Unfit { path: path.clone(), reason }
+        CertificateError::Unfit {
+            path: path.clone(),
+            reason,
+        }
     })
 }
 
@@ -206,14 +266,27 @@ enum InvalidFile {
 }
 
 /// Parses the PEM text and checks that the key matches the certificate.
-fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<ServerCertificate, InvalidFile> {
+fn parse(
+    certificate: &[u8],
+    key: &[u8],
+    origin: &'static str,
+) -> Result<ServerCertificate, InvalidFile> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(certificate)
         .collect::<Result<_, _>>()
         .map_err(|error| InvalidFile::Certificate(format!("is not PEM text: {error}")))?;
-    let first = chain.first().ok_or_else(|| InvalidFile::Certificate("holds no certificate in PEM form".to_owned()))?;
+    let first = chain
+        .first()
+        .ok_or_else(|| InvalidFile::Certificate("holds no certificate in PEM form".to_owned()))?;
     let facts = certificate::read(first);
-    let facts = facts.ok_or_else(|| InvalidFile::Certificate("holds a certificate that cannot be read".to_owned()))?;
-    let Facts { issuer, mut names, not_before_ms, not_after_ms } = facts;
+    let facts = facts.ok_or_else(|| {
+        InvalidFile::Certificate("holds a certificate that cannot be read".to_owned())
+    })?;
+    let Facts {
+        issuer,
+        mut names,
+        not_before_ms,
+        not_after_ms,
+    } = facts;
     // An address may also be listed as a DNS name.
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
@@ -230,16 +303,20 @@ fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<ServerC
             "holds no private key in PEM form ({error}); one with a passphrase must be decrypted first"
         ))
     })?;
-    let certified = CertifiedKey::from_der(chain, key, &ringfort_net::tls::provider()).map_err(|error| {
-        if let rustls::Error::InvalidCertificate(reason) = error {
-            return InvalidFile::Certificate(format!("cannot be used: {reason}"));
-        }
-        let differ = matches!(error, rustls::Error::InconsistentKeys(_));
-        InvalidFile::Key(if differ {
-            "is not the key of that certificate".to_owned()
-        } else {
-            format!("cannot be used: {error}")
-        })
-    })?;
-    Ok(ServerCertificate { certified: Arc::new(certified), view })
+    let certified =
+        CertifiedKey::from_der(chain, key, &ringfort_net::tls::provider()).map_err(|error| {
+            if let rustls::Error::InvalidCertificate(reason) = error {
+                return InvalidFile::Certificate(format!("cannot be used: {reason}"));
+            }
+            let differ = matches!(error, rustls::Error::InconsistentKeys(_));
+            InvalidFile::Key(if differ {
+                "is not the key of that certificate".to_owned()
+            } else {
+                format!("cannot be used: {error}")
+            })
+        })?;
+    Ok(ServerCertificate {
+        certified: Arc::new(certified),
+        view,
+    })
 }

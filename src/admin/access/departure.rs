@@ -22,7 +22,9 @@ const REFUTED_AFTER: Duration = Duration::from_secs(5);
 
 /// Why this node is no longer a member, if an earlier run recorded that.
 pub fn remembered(data: &Path) -> OnceLock<String> {
-    removed::reason(&data.join("identity")).map(OnceLock::from).unwrap_or_default()
+    removed::reason(&data.join("identity"))
+        .map(OnceLock::from)
+        .unwrap_or_default()
 }
 
 /// Runs until the node stops.
@@ -33,11 +35,22 @@ pub async fn watch(identity_files: Arc<IdentityFiles>) {
     let mut is_refuted = false;
     loop {
         if identity_files.control.departure_reason.get().is_some() {
-            is_refuted |=
-                refutes(identity_files.control.group.contact(), claimed_at.get_or_insert_with(time::mono).elapsed());
+            is_refuted |= refutes(
+                identity_files.control.group.contact(),
+                claimed_at.get_or_insert_with(time::mono).elapsed(),
+            );
         }
         if let Some(reason) = confirmed_reason(&identity_files, is_refuted) {
-            match mark(&identity_files, identity_files.control.departure_reason.get_or_init(|| reason).clone()).await {
+            match mark(
+                &identity_files,
+                identity_files
+                    .control
+                    .departure_reason
+                    .get_or_init(|| reason)
+                    .clone(),
+            )
+            .await
+            {
                 Ok(()) => break,
                 Err(_) if warned => {}
                 Err(error) => {
@@ -55,7 +68,9 @@ pub async fn watch(identity_files: Arc<IdentityFiles>) {
             _changed = tokio::time::timeout(CHECK_EVERY, moved.changed()) => {}
         }
     }
-    tracing::info!("this machine is no longer in the cluster; it has deleted the authority's key and accepts no token");
+    tracing::info!(
+        "this machine is no longer in the cluster; it has deleted the authority's key and accepts no token"
+    );
     identity_files.stopping.begun().await;
 }
 
@@ -69,15 +84,27 @@ fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<
     if let Some(me) = me.filter(|me| me.state == MemberState::Removed) {
         return Some(me.reason.clone());
     }
-    let claim = identity_files.control.departure_reason.get().filter(|_| !is_refuted)?;
+    let claim = identity_files
+        .control
+        .departure_reason
+        .get()
+        .filter(|_| !is_refuted)?;
     let expected = me.is_some_and(|me| me.state == MemberState::Leaving);
-    (expected || identity_files.control.age().is_some_and(|age| age >= WITHOUT_CONTROL_MIN)).then(|| claim.clone())
+    (expected
+        || identity_files
+            .control
+            .age()
+            .is_some_and(|age| age >= WITHOUT_CONTROL_MIN))
+    .then(|| claim.clone())
 }
 
 async fn mark(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
     let dir = identity_files.disk.dir().join("identity");
     let doing = "marking this machine as removed";
-    worker::block(doing, move || removed::mark(&dir, &reason).map_err(|source| NodeError::Io { doing, source })).await
+    worker::block(doing, move || {
+        removed::mark(&dir, &reason).map_err(|source| NodeError::Io { doing, source })
+    })
+    .await
 }
 
 #[cfg(test)]
@@ -89,7 +116,14 @@ mod tests {
     #[test]
     fn only_contact_well_after_a_claim_refutes_it() {
         let ago = Duration::from_secs;
-        assert!(refutes(Some(ago(20)), ago(60)), "the majority was lost long after the claim");
-        assert!(!refutes(Some(ago(59)), ago(60)) && !refutes(Some(ago(90)), ago(60)) && !refutes(None, ago(60)));
+        assert!(
+            refutes(Some(ago(20)), ago(60)),
+            "the majority was lost long after the claim"
+        );
+        assert!(
+            !refutes(Some(ago(59)), ago(60))
+                && !refutes(Some(ago(90)), ago(60))
+                && !refutes(None, ago(60))
+        );
     }
 }

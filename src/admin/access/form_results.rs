@@ -34,12 +34,18 @@ struct FormResult {
 
 impl FormResults {
     pub fn new(runtime: &Runtime) -> Self {
-        Self { cluster: runtime.cluster.clone(), waiting: Mutex::default() }
+        Self {
+            cluster: runtime.cluster.clone(),
+            waiting: Mutex::default(),
+        }
     }
 
     /// Returns the result's id, which begins with that of this node.
     pub fn store(&self, user: &str, html: String) -> Result<String, NodeError> {
-        let random = rng::array::<16>().map_err(|source| NodeError::Io { doing: "keeping a result", source })?;
+        let random = rng::array::<16>().map_err(|source| NodeError::Io {
+            doing: "keeping a result",
+            source,
+        })?;
         let id = format!("{}-{}", self.cluster.who.node, codec::hex(&random));
 
         let mut waiting = self.waiting.lock();
@@ -47,26 +53,46 @@ impl FormResults {
         if waiting.len() == RESULTS_MAX {
             waiting.pop_front();
         }
-        waiting.push_back(FormResult { id: id.clone(), user: user.to_owned(), html, stored_at: time::mono() });
+        waiting.push_back(FormResult {
+            id: id.clone(),
+            user: user.to_owned(),
+            html,
+            stored_at: time::mono(),
+        });
         Ok(id)
     }
 
     /// Removes a result from the node that has it. `None` if it has been taken, has expired or is another user's.
     pub async fn take(&self, user: &str, id: &str) -> Result<Option<String>, String> {
-        let Some(holder) = id.split('-').next().and_then(|node| node.parse().ok()).map(NodeId) else { return Ok(None) };
+        let Some(holder) = id
+            .split('-')
+            .next()
+            .and_then(|node| node.parse().ok())
+            .map(NodeId)
+        else {
+            return Ok(None);
+        };
         if holder == self.cluster.who.node {
             return Ok(self.take_local(user, id));
         }
 
-        let request = Question::FormResult { user: user.to_owned(), id: id.to_owned() };
-        let json = self.cluster.ask_json(holder, request, FETCH_TIMEOUT).await?;
+        let request = Question::FormResult {
+            user: user.to_owned(),
+            id: id.to_owned(),
+        };
+        let json = self
+            .cluster
+            .ask_json(holder, request, FETCH_TIMEOUT)
+            .await?;
         serde_json::from_slice(&json.0).map_err(|error| error.to_string())
     }
 
     pub fn take_local(&self, user: &str, id: &str) -> Option<String> {
         let mut waiting = self.waiting.lock();
         waiting.retain(|result| result.stored_at.elapsed() < LIFETIME);
-        let position = waiting.iter().position(|result| result.id == id && result.user == user)?;
+        let position = waiting
+            .iter()
+            .position(|result| result.id == id && result.user == user)?;
         waiting.remove(position).map(|result| result.html)
     }
 }

@@ -17,8 +17,7 @@ const PASSWORD_HASHES_MAX: usize = 2;
 const PASSWORD_HASHES_WAITING_MAX: usize = 32;
 
 /// A dummy hash that matches no password. Verifying it makes an unknown name take as long as a known one.
-const NOBODYS: &str =
-    "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+const NOBODYS: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 pub struct Hasher {
     /// Counts both running and queued hashes.
@@ -29,7 +28,9 @@ pub struct Hasher {
 impl Default for Hasher {
     fn default() -> Self {
         Self {
-            places: Arc::new(Semaphore::new(PASSWORD_HASHES_MAX + PASSWORD_HASHES_WAITING_MAX)),
+            places: Arc::new(Semaphore::new(
+                PASSWORD_HASHES_MAX + PASSWORD_HASHES_WAITING_MAX,
+            )),
             working: Arc::new(Semaphore::new(PASSWORD_HASHES_MAX)),
         }
     }
@@ -38,12 +39,20 @@ impl Default for Hasher {
 impl Hasher {
     /// Hashes a password with a fresh salt.
     pub async fn hash(&self, password: Redacted<String>) -> Result<String, NodeError> {
-        self.work("hashing a password", move || hash(password.reveal())).await
+        self.work("hashing a password", move || hash(password.reveal()))
+            .await
     }
 
     /// Without a hash, returns false after the same time.
-    pub async fn verify(&self, password: Redacted<String>, hash: Option<String>) -> Result<bool, NodeError> {
-        self.work("checking a password", move || Ok(verify(password.reveal(), hash.as_deref()))).await
+    pub async fn verify(
+        &self,
+        password: Redacted<String>,
+        hash: Option<String>,
+    ) -> Result<bool, NodeError> {
+        self.work("checking a password", move || {
+            Ok(verify(password.reveal(), hash.as_deref()))
+        })
+        .await
     }
 
     async fn work<T: Send + 'static>(
@@ -51,8 +60,13 @@ impl Hasher {
         doing: &'static str,
         work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let place = Arc::clone(&self.places).try_acquire_owned().map_err(|_full| NodeError::Busy)?;
-        let turn = Arc::clone(&self.working).acquire_owned().await.map_err(|_closed| NodeError::Stopping)?;
+        let place = Arc::clone(&self.places)
+            .try_acquire_owned()
+            .map_err(|_full| NodeError::Busy)?;
+        let turn = Arc::clone(&self.working)
+            .acquire_owned()
+            .await
+            .map_err(|_closed| NodeError::Stopping)?;
         // The work holds both permits, because it continues even if the caller gives up.
         worker::block(doing, move || {
             let _held = (place, turn);
@@ -63,17 +77,25 @@ impl Hasher {
 }
 
 fn hash(password: &str) -> Result<String, NodeError> {
-    let failed = |source| NodeError::Io { doing: "hashing a password", source };
+    let failed = |source| NodeError::Io {
+        doing: "hashing a password",
+        source,
+    };
     let salt: [u8; 16] = rng::array().map_err(failed)?;
     let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &salt);
-    hash.map(|hash| hash.to_string()).map_err(|error| failed(std::io::Error::other(error.to_string())))
+    hash.map(|hash| hash.to_string())
+        .map_err(|error| failed(std::io::Error::other(error.to_string())))
 }
 
 fn verify(password: &str, known: Option<&str>) -> bool {
     let parsed = known.and_then(|hash| PasswordHash::new(hash).ok());
     let is_known = parsed.is_some();
     let against = parsed.or_else(|| PasswordHash::new(NOBODYS).ok());
-    let fits = |hash: PasswordHash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
+    let fits = |hash: PasswordHash| {
+        Argon2::default()
+            .verify_password(password.as_bytes(), &hash)
+            .is_ok()
+    };
     against.is_some_and(fits) && is_known
 }
 
@@ -99,7 +121,10 @@ mod tests {
         let real = hash("correct horse").unwrap();
         let real = PasswordHash::new(&real).unwrap();
         let nobodys = PasswordHash::new(NOBODYS).unwrap();
-        assert_eq!((real.algorithm, real.version, &real.params), (nobodys.algorithm, nobodys.version, &nobodys.params));
+        assert_eq!(
+            (real.algorithm, real.version, &real.params),
+            (nobodys.algorithm, nobodys.version, &nobodys.params)
+        );
         assert_eq!(real.hash.unwrap().len(), nobodys.hash.unwrap().len());
         assert_eq!(real.salt.unwrap().len(), nobodys.salt.unwrap().len());
     }

@@ -73,21 +73,31 @@ impl IdentityFiles {
             if operators::read(&dir).ok().flatten().as_ref() == Some(&noted) {
                 return Ok(());
             }
-            let failed = |error| NodeError::Io { doing: "noting operators", source: std::io::Error::other(error) };
+            let failed = |error| NodeError::Io {
+                doing: "noting operators",
+                source: std::io::Error::other(error),
+            };
             operators::write(&dir, &noted).map_err(failed)
         });
         match done.await {
             Ok(()) => *written = Some(wanted),
-            Err(error) => tracing::warn!(%error, "who may sign in to the rescue console could not be written down"),
+            Err(error) => {
+                tracing::warn!(%error, "who may sign in to the rescue console could not be written down")
+            }
         }
     }
 }
 
 fn operators_of(state: &State) -> Operators {
     let sees = |user: &&User| user.has_password() && Need::Observe.met_by(&user.scopes);
-    let noted = |user: &User| Operator { scopes: user.scopes.clone(), password_hash: user.password_hash.clone() };
+    let noted = |user: &User| Operator {
+        scopes: user.scopes.clone(),
+        password_hash: user.password_hash.clone(),
+    };
     let people = state.users.iter().filter(|(_, user)| sees(user));
-    people.map(|(name, user)| (name.clone(), noted(user))).collect()
+    people
+        .map(|(name, user)| (name.clone(), noted(user)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -98,7 +108,11 @@ mod tests {
 
     #[test]
     fn only_who_has_a_password_and_may_see_the_node_is_noted() {
-        let user = |hash: &str, scope| User { password_hash: hash.to_owned(), scopes: vec![scope], made_ms: 1 };
+        let user = |hash: &str, scope| User {
+            password_hash: hash.to_owned(),
+            scopes: vec![scope],
+            made_ms: 1,
+        };
         let mut state = State::default();
         for (name, hash, scope) in [
             ("ann", "h", Scope::Operate),
@@ -108,6 +122,9 @@ mod tests {
         ] {
             state.users.insert(name.to_owned(), user(hash, scope));
         }
-        assert_eq!(operators_of(&state).into_keys().collect::<Vec<_>>(), ["ann", "dan"]);
+        assert_eq!(
+            operators_of(&state).into_keys().collect::<Vec<_>>(),
+            ["ann", "dan"]
+        );
     }
 }

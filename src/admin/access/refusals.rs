@@ -74,7 +74,9 @@ impl Refusals {
 
     /// The rejections of the last minute, if they are a large share of the requests.
     pub fn many_rejected(&self, requests_total: u64) -> Option<ManyRejected> {
-        self.rejections.lock().many(requests_total, SteadyTime::now().as_millis())
+        self.rejections
+            .lock()
+            .many(requests_total, SteadyTime::now().as_millis())
     }
 
     /// The refused tokens of the last minute, if there are many.
@@ -86,19 +88,34 @@ impl Refusals {
     /// also added to the table here.
     pub fn record_rejection(&self, rejection: Rejection<'_>) {
         if !rejection.counted {
-            let group = Group { code: rejection.code, token_state: TokenState::None, token: None, bucket: None };
+            let group = Group {
+                code: rejection.code,
+                token_state: TokenState::None,
+                token: None,
+                bucket: None,
+            };
             self.record_in_group(
                 &group,
-                Last { from: rejection.from, route: None, reason: Some(rejection.text.to_owned().into()) },
+                Last {
+                    from: rejection.from,
+                    route: None,
+                    reason: Some(rejection.text.to_owned().into()),
+                },
             );
         }
-        self.rejections.lock().note(rejection, self.telemetry.data_requests_total(), SteadyTime::now().as_millis());
+        self.rejections.lock().note(
+            rejection,
+            self.telemetry.data_requests_total(),
+            SteadyTime::now().as_millis(),
+        );
     }
 }
 
 impl Subsystem for Refusals {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        Some(BundlePart::of_all_machines("refused", async { json!(self.view().await) }))
+        Some(BundlePart::of_all_machines("refused", async {
+            json!(self.view().await)
+        }))
     }
 }
 
@@ -113,7 +130,10 @@ impl LogLimiter {
     /// `Some` if this refusal should be logged, with the number suppressed before it.
     pub fn admit(&self, now: Instant) -> Option<u64> {
         let mut recent = self.0.lock();
-        if recent.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_LIMIT_WINDOW) {
+        if recent
+            .since
+            .is_none_or(|since| now.saturating_duration_since(since) >= LOG_LIMIT_WINDOW)
+        {
             recent.since = Some(now);
             recent.lines = 0;
         }
@@ -136,9 +156,14 @@ mod tests {
     fn a_few_lines_a_minute_count_what_is_left_out() {
         let refusals = LogLimiter::default();
         let start = time::mono();
-        let logged = (0..1000).filter(|_| refusals.admit(start).is_some()).count();
+        let logged = (0..1000)
+            .filter(|_| refusals.admit(start).is_some())
+            .count();
         assert_eq!(logged, LOG_LINES_PER_WINDOW_MAX as usize);
-        assert_eq!(refusals.admit(start + LOG_LIMIT_WINDOW), Some(1000 - u64::from(LOG_LINES_PER_WINDOW_MAX)));
+        assert_eq!(
+            refusals.admit(start + LOG_LIMIT_WINDOW),
+            Some(1000 - u64::from(LOG_LINES_PER_WINDOW_MAX))
+        );
         assert_eq!(refusals.admit(start + LOG_LIMIT_WINDOW), Some(0));
     }
 }

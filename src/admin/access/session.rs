@@ -39,7 +39,9 @@ pub enum SignInError {
     #[error("the current password is not right; nothing was changed")]
     WrongCurrent,
     /// A wrong claim code or one-time link.
-    #[error("this code is not right, was used already or has ended; nothing was changed; ask for a new one")]
+    #[error(
+        "this code is not right, was used already or has ended; nothing was changed; ask for a new one"
+    )]
     WrongCode,
     #[error("{0}; you are not signed in")]
     Refused(String),
@@ -62,7 +64,8 @@ impl Access {
         from: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
         let proved = self.check_password(name, password, from).await?;
-        self.begin_session(name, from, "signs in with a password", Some(proved)).await
+        self.begin_session(name, from, "signs in with a password", Some(proved))
+            .await
     }
 
     /// Creates the first user, an admin, with this run's claim code, and signs it in. Only one of several concurrent
@@ -82,21 +85,39 @@ impl Access {
         self.guard.lock().succeeded(&attempt);
         let user = self.new_user(name, password, vec![Scope::Admin]).await?;
         let caller = signing_in(name, from);
-        self.control.submit(&caller, Command::AddFirstUser { name: name.to_owned(), user }).await?;
+        self.control
+            .submit(
+                &caller,
+                Command::AddFirstUser {
+                    name: name.to_owned(),
+                    user,
+                },
+            )
+            .await?;
         self.close_claim();
-        self.begin_session(name, from, "signs in after the claim", None).await
+        self.begin_session(name, from, "signs in after the claim", None)
+            .await
     }
 
     /// Signs a user in with a one-time link, and consumes the link.
     pub async fn use_link(&self, code: &str, from: Option<IpAddr>) -> Result<Session, SignInError> {
         let attempt = self.attempt(link::THROTTLED_AS, from)?;
-        let taken = self.take_link(code).await.inspect_err(|_| self.guard.lock().not_carried_out(&attempt))?;
+        let taken = self
+            .take_link(code)
+            .await
+            .inspect_err(|_| self.guard.lock().not_carried_out(&attempt))?;
         let Some(link) = taken else {
             self.note_failure(link::THROTTLED_AS, from).await;
             return Err(SignInError::WrongCode);
         };
         self.guard.lock().succeeded(&attempt);
-        self.begin_session(&link.user, from, "signs in with a one-time link", Some(link.password_hash)).await
+        self.begin_session(
+            &link.user,
+            from,
+            "signs in with a one-time link",
+            Some(link.password_hash),
+        )
+        .await
     }
 
     /// Changes the password of a signed-in user. A wrong `current` counts as a failed sign-in. Ends all the user's
@@ -116,14 +137,30 @@ impl Access {
                           changed";
             return Err(NodeError::Unsuitable(reason.to_owned()).into());
         }
-        let wrong = |error| if matches!(error, SignInError::Wrong) { SignInError::WrongCurrent } else { error };
-        let proved_hash = self.check_password(&caller.name, current, caller.from).await.map_err(wrong)?;
+        let wrong = |error| {
+            if matches!(error, SignInError::Wrong) {
+                SignInError::WrongCurrent
+            } else {
+                error
+            }
+        };
+        let proved_hash = self
+            .check_password(&caller.name, current, caller.from)
+            .await
+            .map_err(wrong)?;
         let password_hash = self.hash_new(&caller.name, new).await?;
         let (begun, key, session) = new_session(&caller.name, self.cluster.time_ms())?;
-        let command = Command::ChangePassword { key, session, proved_hash, password_hash };
+        let command = Command::ChangePassword {
+            key,
+            session,
+            proved_hash,
+            password_hash,
+        };
         match self.control.submit(caller, command).await {
             // An admin removed the user or changed its password during the check.
-            Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::WrongCurrent),
+            Err(NodeError::Control(Refused::NotFound { .. })) => {
+                return Err(SignInError::WrongCurrent);
+            }
             ordered => ordered?,
         };
         self.end_revoked(caller).await;
@@ -133,13 +170,19 @@ impl Access {
     /// Ends the caller's session, if it has one.
     pub async fn sign_out(&self, caller: &Caller) -> Result<(), NodeError> {
         if let Some(key) = caller.session {
-            self.control.submit(caller, Command::RemoveSession { key }).await?;
+            self.control
+                .submit(caller, Command::RemoveSession { key })
+                .await?;
         }
         Ok(())
     }
 
     /// The session's user, with its current scopes.
-    pub fn caller_of_session(&self, secret: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
+    pub fn caller_of_session(
+        &self,
+        secret: &str,
+        from: Option<IpAddr>,
+    ) -> Result<Caller, BadToken> {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let state = self.control.state();
         let session = state.sessions.get(&key).ok_or(BadToken::Unknown)?;
@@ -158,12 +201,16 @@ impl Access {
 
     /// Checks a caller again during a long-running request.
     pub fn is_still_allowed(&self, caller: &Caller, need: Need) -> bool {
-        let Some(credential) = caller.credential() else { return caller.may(need) };
+        let Some(credential) = caller.credential() else {
+            return caller.may(need);
+        };
         let state = self.control.state();
         // Streams are not filtered by a token's limits.
         !caller.is_limited()
             && self.control.check_membership().is_ok()
-            && credential.scopes(&state, WallTime::now().as_millis()).is_some_and(|scopes| need.met_by(scopes))
+            && credential
+                .scopes(&state, WallTime::now().as_millis())
+                .is_some_and(|scopes| need.met_by(scopes))
     }
 
     /// Returns the user's hash if the password matches. A wrong password or an unknown name counts as a failure.
@@ -176,9 +223,19 @@ impl Access {
         self.control.check_membership()?;
         let attempt = self.attempt(name, from)?;
         // Overlong input cannot match. Replace it, so that it takes the time of a wrong password without being hashed.
-        let possible = name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
-        let (name, password) = if possible { (name, password) } else { ("", Redacted::new(String::new())) };
-        let hash = self.control.state().users.get(name).map(|user| user.password_hash.clone());
+        let possible =
+            name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
+        let (name, password) = if possible {
+            (name, password)
+        } else {
+            ("", Redacted::new(String::new()))
+        };
+        let hash = self
+            .control
+            .state()
+            .users
+            .get(name)
+            .map(|user| user.password_hash.clone());
         match self.hasher.verify(password, hash.clone()).await {
             Ok(true) => {
                 self.guard.lock().succeeded(&attempt);
@@ -206,10 +263,18 @@ impl Access {
     ) -> Result<Session, SignInError> {
         let (begun, key, session) = new_session(user, self.cluster.time_ms())?;
         let command = match proved {
-            Some(password_hash) => Command::SignIn { key, session, password_hash },
+            Some(password_hash) => Command::SignIn {
+                key,
+                session,
+                password_hash,
+            },
             None => Command::AddSession { key, session },
         };
-        match self.control.submit_with_text(&signing_in(user, from), what.to_owned(), command).await {
+        match self
+            .control
+            .submit_with_text(&signing_in(user, from), what.to_owned(), command)
+            .await
+        {
             // The user was removed or its password changed during the check.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::Wrong),
             ordered => ordered?,
@@ -219,15 +284,34 @@ impl Access {
 }
 
 /// Returns the session for the browser, the hash of its secret, and the record to store.
-fn new_session(user: &str, made_ms: u64) -> Result<(Session, SessionKey, control::Session), NodeError> {
+fn new_session(
+    user: &str,
+    made_ms: u64,
+) -> Result<(Session, SessionKey, control::Session), NodeError> {
     let secret = codec::base64url(&random_secret()?);
     let expires = WallTime::now() + SESSION_TTL;
     let key = checksum::sha256(&[secret.as_bytes()]);
-    let kept = control::Session { user: user.to_owned(), made_ms, expires_ms: expires.as_millis() };
-    Ok((Session { secret: Redacted::new(secret), user: user.to_owned(), expires }, key, kept))
+    let kept = control::Session {
+        user: user.to_owned(),
+        made_ms,
+        expires_ms: expires.as_millis(),
+    };
+    Ok((
+        Session {
+            secret: Redacted::new(secret),
+            user: user.to_owned(),
+            expires,
+        },
+        key,
+        kept,
+    ))
 }
 
 /// The caller that the audit log records for a sign-in.
 fn signing_in(user: &str, from: Option<IpAddr>) -> Caller {
-    Caller { name: user.into(), via: Via::Session, ..Caller::anonymous(from) }
+    Caller {
+        name: user.into(),
+        via: Via::Session,
+        ..Caller::anonymous(from)
+    }
 }

@@ -76,14 +76,23 @@ fn advice(state: &State) -> Vec<String> {
             step == Some(Step::Prepare),
             "Give every device and program both certificates, which `ringfort ca` prints. For a trust store that imports one at a time, `ringfort ca --new` prints the new one. Then run `ringfort ca switch`.",
         ),
-        (step == Some(Step::Switch), "Run `ringfort ca finish`. Earlier invites no longer work."),
+        (
+            step == Some(Step::Switch),
+            "Run `ringfort ca finish`. Earlier invites no longer work.",
+        ),
         (
             is_called && step.is_some_and(|step| !step.is_last()),
             "After the switch, the second site needs a new line from `ringfort site invite`. Its changes wait until then.",
         ),
-        (step == Some(Step::Finish), "A device is safe from the old key once it no longer has the old certificate."),
+        (
+            step == Some(Step::Finish),
+            "A device is safe from the old key once it no longer has the old certificate.",
+        ),
     ];
-    all.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned()).collect()
+    all.into_iter()
+        .filter(|(holds, _)| *holds)
+        .map(|(_, text)| text.to_owned())
+        .collect()
 }
 
 impl TrustService {
@@ -107,7 +116,11 @@ impl TrustService {
             step: last.map(|it| it.step.name().to_owned()),
             new_fingerprint: last.map(|it| certificate::in_groups(&it.authority)),
             waiting_for: state.behind_in_replacement(),
-            unpinned: if has_peers(&state) { state.unpinned() } else { Vec::new() },
+            unpinned: if has_peers(&state) {
+                state.unpinned()
+            } else {
+                Vec::new()
+            },
             advice: advice(&state),
         }
     }
@@ -115,12 +128,26 @@ impl TrustService {
     /// The certificate that will be in use after the open replacement, if there is one.
     pub async fn newest(&self) -> Result<String, NodeError> {
         self.control.catch_up_if_possible().await;
-        let Authority { pem, sha256, other, .. } = Authority::clone(&self.authority.now());
-        let open = self.control.state().sections.trust.replacement.clone().filter(|it| !it.step.is_last());
+        let Authority {
+            pem, sha256, other, ..
+        } = Authority::clone(&self.authority.now());
+        let open = self
+            .control
+            .state()
+            .sections
+            .trust
+            .replacement
+            .clone()
+            .filter(|it| !it.step.is_last());
         let wanted = open.map_or(sha256, |it| it.authority);
-        let found = other.into_iter().chain([pem]).find(|pem| replacement::sha256(pem) == Some(wanted));
+        let found = other
+            .into_iter()
+            .chain([pem])
+            .find(|pem| replacement::sha256(pem) == Some(wanted));
         found.ok_or_else(|| {
-            NodeError::Unsuitable("this machine has yet to get the new authority; ask another".to_owned())
+            NodeError::Unsuitable(
+                "this machine has yet to get the new authority; ask another".to_owned(),
+            )
         })
     }
 
@@ -129,23 +156,34 @@ impl TrustService {
         self.control.group.catch_up().await?;
         if step == Step::Prepare {
             self.pin().await?;
-            self.wait_until(|state| state.sections.trust.is_enforced).await;
+            self.wait_until(|state| state.sections.trust.is_enforced)
+                .await;
         }
         let state = self.control.state();
         state.check_step(step)?;
         let cluster = self.identity.cluster;
         let authority = match &state.sections.trust.replacement {
             Some(open) if step != Step::Prepare || open.step == step => open.authority,
-            Some(_) | None => self.with_files(move |dir| replacement::create(dir, cluster)).await?,
+            Some(_) | None => {
+                self.with_files(move |dir| replacement::create(dir, cluster))
+                    .await?
+            }
         };
-        self.control.submit(caller, Command::Trust(TrustCommand::Begin { authority, step })).await?;
-        self.wait_until(|state| state.behind_in_replacement().is_empty()).await;
+        self.control
+            .submit(
+                caller,
+                Command::Trust(TrustCommand::Begin { authority, step }),
+            )
+            .await?;
+        self.wait_until(|state| state.behind_in_replacement().is_empty())
+            .await;
         Ok(self.status())
     }
 
     async fn wait_until(&self, holds: fn(&State) -> bool) {
         let mut moved = self.control.watch_index();
-        let _the_state_shows_it = timeout(TIMEOUT, moved.wait_for(|_| holds(&self.control.state()))).await;
+        let _the_state_shows_it =
+            timeout(TIMEOUT, moved.wait_for(|_| holds(&self.control.state()))).await;
     }
 
     async fn with_files<T: Send + 'static>(
@@ -155,7 +193,10 @@ impl TrustService {
         let doing = "using the files in identity/";
         let dir = self.dir.clone();
         worker::block(doing, move || {
-            work(&dir).map_err(|error| NodeError::Io { doing, source: std::io::Error::other(error) })
+            work(&dir).map_err(|error| NodeError::Io {
+                doing,
+                source: std::io::Error::other(error),
+            })
         })
         .await
     }
@@ -165,7 +206,10 @@ impl TrustService {
         let mut moved = self.control.watch_index();
         let mut done = None;
         loop {
-            let failure = Box::pin(self.follow(&mut done)).await.err().map(|error| error.to_string());
+            let failure = Box::pin(self.follow(&mut done))
+                .await
+                .err()
+                .map(|error| error.to_string());
             let has_failed = failure.is_some();
             *self.failure.lock() = failure;
             if has_failed {
@@ -186,24 +230,50 @@ impl TrustService {
         if has_peers(&state) {
             self.pin().await?;
         }
-        let is_due = |it: &&Replacement| !it.done.contains(&node) || *done != Some((it.authority, it.step));
-        if state.sections.trust.replacement.as_ref().filter(is_due).is_none() {
+        let is_due =
+            |it: &&Replacement| !it.done.contains(&node) || *done != Some((it.authority, it.step));
+        if state
+            .sections
+            .trust
+            .replacement
+            .as_ref()
+            .filter(is_due)
+            .is_none()
+        {
             return Ok(());
         }
         // A node that replays its log must not repeat an earlier replacement.
         self.control.group.catch_up().await?;
-        let Some(Replacement { authority, step, done: by }) = self.control.state().sections.trust.replacement.clone()
+        let Some(Replacement {
+            authority,
+            step,
+            done: by,
+        }) = self.control.state().sections.trust.replacement.clone()
         else {
             return Ok(());
         };
-        while !self.with_files(move |dir| replacement::take_step(dir, authority, step)).await? {
+        while !self
+            .with_files(move |dir| replacement::take_step(dir, authority, step))
+            .await?
+        {
             let both = self.fetch(authority).await?;
-            self.with_files(move |dir| replacement::receive(dir, both.reveal())).await?;
+            self.with_files(move |dir| replacement::receive(dir, both.reveal()))
+                .await?;
         }
         self.use_files().await?;
         if !by.contains(&node) {
-            self.control.group.propose(Command::Trust(TrustCommand::Done { node, authority, step })).await?;
-            tracing::info!(step = step.name(), "this machine has done its part in replacing the certificate authority");
+            self.control
+                .group
+                .propose(Command::Trust(TrustCommand::Done {
+                    node,
+                    authority,
+                    step,
+                }))
+                .await?;
+            tracing::info!(
+                step = step.name(),
+                "this machine has done its part in replacing the certificate authority"
+            );
         }
         *done = Some((authority, step));
         Ok(())
@@ -213,27 +283,45 @@ impl TrustService {
         let node = self.identity.node;
         if self.control.state().needs_pin_of(node) {
             let key = self.with_files(peer::public_key).await?;
-            self.control.group.propose(Command::Trust(TrustCommand::Pin { node, key })).await?;
+            self.control
+                .group
+                .propose(Command::Trust(TrustCommand::Pin { node, key }))
+                .await?;
         }
         Ok(())
     }
 
     async fn fetch(&self, authority: [u8; 32]) -> Result<Secret, NodeError> {
-        let (answers, _) =
-            self.cluster.ask_all::<Option<Secret>>(Question::NewAuthority(authority), ASK_WITHIN, async { None }).await;
+        let (answers, _) = self
+            .cluster
+            .ask_all::<Option<Secret>>(Question::NewAuthority(authority), ASK_WITHIN, async {
+                None
+            })
+            .await;
         let missing = "no machine that answers has the new key; start the one that ran `ringfort ca prepare`, or run `ringfort ca cancel`";
-        let found = answers.into_iter().flatten().find(|both| replacement::sha256(both.reveal()) == Some(authority));
+        let found = answers
+            .into_iter()
+            .flatten()
+            .find(|both| replacement::sha256(both.reveal()) == Some(authority));
         found.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))
     }
 
     /// Answers [`Question::NewAuthority`]. A state that has the replacement also has every removal before it.
     pub async fn give(&self, to: NodeId, authority: [u8; 32]) -> DiagnosisResponse {
         let state = self.control.state();
-        let is_open = state.sections.trust.replacement.as_ref().is_some_and(|it| it.authority == authority);
+        let is_open = state
+            .sections
+            .trust
+            .replacement
+            .as_ref()
+            .is_some_and(|it| it.authority == authority);
         if !is_open || state.member(to).is_none() {
             return DiagnosisResponse::Refused("it knows no such replacement".to_owned());
         }
-        match self.with_files(move |dir| replacement::find(dir, authority)).await {
+        match self
+            .with_files(move |dir| replacement::find(dir, authority))
+            .await
+        {
             Ok(both) => answer(&both.as_ref().map(|both| both.reveal())),
             Err(error) => DiagnosisResponse::Refused(error.to_string()),
         }
@@ -243,13 +331,37 @@ impl TrustService {
     async fn use_files(&self) -> Result<(), NodeError> {
         let who = self.identity.clone();
         let read = self.with_files(move |dir| Ok((Authority::read(dir)?, peer::read(dir, &who)?)));
-        let (current, PeerFiles { authority, certificate, key }) = read.await?;
-        let identity =
-            PeerIdentity { cluster: self.identity.cluster, node: self.identity.node, authority, certificate, key };
-        let renewed = self.cluster.wire().map_or(Ok(()), |wire| wire.renew(&identity));
-        renewed.map_err(|source| NodeError::Io { doing: "renewing the certificate for other machines", source })?;
+        let (
+            current,
+            PeerFiles {
+                authority,
+                certificate,
+                key,
+            },
+        ) = read.await?;
+        let identity = PeerIdentity {
+            cluster: self.identity.cluster,
+            node: self.identity.node,
+            authority,
+            certificate,
+            key,
+        };
+        let renewed = self
+            .cluster
+            .wire()
+            .map_or(Ok(()), |wire| wire.renew(&identity));
+        renewed.map_err(|source| NodeError::Io {
+            doing: "renewing the certificate for other machines",
+            source,
+        })?;
         self.authority.set(current);
-        if self.configuration.now().certificate.as_ref().is_none_or(|shown| shown.is_own()) {
+        if self
+            .configuration
+            .now()
+            .certificate
+            .as_ref()
+            .is_none_or(|shown| shown.is_own())
+        {
             self.configuration.reload(Reload::Certificate).await?;
         }
         Ok(())
@@ -259,21 +371,43 @@ impl TrustService {
 impl Subsystem for TrustService {
     fn gauges(&self) -> Vec<Gauge> {
         let value = self.status().unpinned.len() as u64;
-        vec![Gauge { name: "ringfort_members_unpinned", help: "Machines whose keys are not pinned yet.", value }]
+        vec![Gauge {
+            name: "ringfort_members_unpinned",
+            help: "Machines whose keys are not pinned yet.",
+            value,
+        }]
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let Some(why) = self.failure.lock().clone() else { return Vec::new() };
+        let Some(why) = self.failure.lock().clone() else {
+            return Vec::new();
+        };
         let state = self.control.state();
-        let open = state.sections.trust.replacement.as_ref().filter(|it| !it.done.contains(&self.identity.node));
-        let cause = open.map(|it| format!("It cannot do its part of the step `{}`: {why}.", it.step.name()));
+        let open = state
+            .sections
+            .trust
+            .replacement
+            .as_ref()
+            .filter(|it| !it.done.contains(&self.identity.node));
+        let cause = open.map(|it| {
+            format!(
+                "It cannot do its part of the step `{}`: {why}.",
+                it.step.name()
+            )
+        });
         let to_do = "Correct that; it tries again by itself. The cluster serves meanwhile.";
         Vec::from_iter(cause.map(|cause| Finding::new(Code::AuthorityStuck, me, cause, to_do)))
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        let AuthorityStatus { step, waiting_for, unpinned, .. } = self.status();
-        let document = json!({ "state": step?, "waiting": waiting_for.len(), "unpinned": unpinned.len() });
+        let AuthorityStatus {
+            step,
+            waiting_for,
+            unpinned,
+            ..
+        } = self.status();
+        let document =
+            json!({ "state": step?, "waiting": waiting_for.len(), "unpinned": unpinned.len() });
         Some(BundlePart::new("authority", std::future::ready(document)))
     }
 }

@@ -46,32 +46,72 @@ impl Access {
         scopes: Vec<Scope>,
     ) -> Result<bool, NodeError> {
         let user = self.new_user(name, password, scopes).await?;
-        let applied = self.control.submit(caller, Command::PutUser { name: name.to_owned(), user }).await?;
+        let applied = self
+            .control
+            .submit(
+                caller,
+                Command::PutUser {
+                    name: name.to_owned(),
+                    user,
+                },
+            )
+            .await?;
         self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
     }
 
     /// Changes a user's password and ends its sessions and sign-in links. Its scopes stay.
-    pub async fn set_password(&self, caller: &Caller, name: &str, password: Redacted<String>) -> Result<(), NodeError> {
+    pub async fn set_password(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: Redacted<String>,
+    ) -> Result<(), NodeError> {
         // Report a missing user before a weak password. The state machine checks again.
         if !self.control.state().users.contains_key(name) {
-            return Err(NodeError::NotFound { what: "user", name: name.to_owned() });
+            return Err(NodeError::NotFound {
+                what: "user",
+                name: name.to_owned(),
+            });
         }
         let password_hash = self.hash_new(name, password).await?;
-        self.control.submit(caller, Command::SetPassword { name: name.to_owned(), password_hash }).await?;
+        self.control
+            .submit(
+                caller,
+                Command::SetPassword {
+                    name: name.to_owned(),
+                    password_hash,
+                },
+            )
+            .await?;
         self.end_revoked(caller).await;
         Ok(())
     }
 
     /// Changes a user's scopes and keeps its sessions. A missing user is added without a password, and signs in with
     /// one-time links. Returns whether the user is new.
-    pub async fn set_scopes(&self, caller: &Caller, name: &str, scopes: Vec<Scope>) -> Result<bool, NodeError> {
+    pub async fn set_scopes(
+        &self,
+        caller: &Caller,
+        name: &str,
+        scopes: Vec<Scope>,
+    ) -> Result<bool, NodeError> {
         let command = if self.control.state().users.contains_key(name) {
-            Command::SetScopes { name: name.to_owned(), scopes }
+            Command::SetScopes {
+                name: name.to_owned(),
+                scopes,
+            }
         } else {
-            let user = User { password_hash: NO_PASSWORD.to_owned(), scopes, made_ms: WallTime::now().as_millis() };
-            Command::PutUser { name: name.to_owned(), user }
+            let user = User {
+                password_hash: NO_PASSWORD.to_owned(),
+                scopes,
+                made_ms: WallTime::now().as_millis(),
+            };
+            Command::PutUser {
+                name: name.to_owned(),
+                user,
+            }
         };
         let applied = self.control.submit(caller, command).await?;
         self.end_revoked(caller).await;
@@ -79,22 +119,45 @@ impl Access {
         Ok(applied == Applied::Made)
     }
 
-    pub async fn set_groups(&self, caller: &Caller, name: &str, groups: BTreeSet<String>) -> Result<(), NodeError> {
+    pub async fn set_groups(
+        &self,
+        caller: &Caller,
+        name: &str,
+        groups: BTreeSet<String>,
+    ) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
         if !state.users.contains_key(name) {
-            return Err(NodeError::NotFound { what: "user", name: name.to_owned() });
+            return Err(NodeError::NotFound {
+                what: "user",
+                name: name.to_owned(),
+            });
         }
 
         if *state.groups_of(name) != groups {
-            self.control.submit(caller, Command::SetGroups { name: name.to_owned(), groups }).await?;
+            self.control
+                .submit(
+                    caller,
+                    Command::SetGroups {
+                        name: name.to_owned(),
+                        groups,
+                    },
+                )
+                .await?;
         }
         Ok(())
     }
 
     /// Removes a user with all its sessions and sign-in links.
     pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        self.control.submit(caller, Command::RemoveUser { name: name.to_owned() }).await?;
+        self.control
+            .submit(
+                caller,
+                Command::RemoveUser {
+                    name: name.to_owned(),
+                },
+            )
+            .await?;
         self.end_revoked(caller).await;
         Ok(())
     }
@@ -102,7 +165,9 @@ impl Access {
     /// Discards the links and invites that a change of a user has made invalid.
     pub(super) async fn end_revoked(&self, caller: &Caller) {
         self.drop_invalid_links();
-        Invites::new(&self.control.group).remove_revoked(caller).await;
+        Invites::new(&self.control.group)
+            .remove_revoked(caller)
+            .await;
     }
 
     /// Sorted by name.
@@ -110,7 +175,11 @@ impl Access {
         let state = self.control.state();
         let now_ms = WallTime::now().as_millis();
         let mut sessions = BTreeMap::<&str, usize>::new();
-        for session in state.sessions.values().filter(|session| session.is_valid_at(now_ms)) {
+        for session in state
+            .sessions
+            .values()
+            .filter(|session| session.is_valid_at(now_ms))
+        {
             *sessions.entry(&session.user).or_default() += 1;
         }
         let view = |(name, user): (&String, &User)| UserView {
@@ -127,7 +196,11 @@ impl Access {
     }
 
     pub fn has_password(&self, name: &str) -> bool {
-        self.control.state().users.get(name).is_some_and(User::has_password)
+        self.control
+            .state()
+            .users
+            .get(name)
+            .is_some_and(User::has_password)
     }
 
     pub(crate) async fn new_user(
@@ -137,20 +210,36 @@ impl Access {
         scopes: Vec<Scope>,
     ) -> Result<User, NodeError> {
         let password_hash = self.hash_new(name, password).await?;
-        Ok(User { password_hash, scopes, made_ms: WallTime::now().as_millis() })
+        Ok(User {
+            password_hash,
+            scopes,
+            made_ms: WallTime::now().as_millis(),
+        })
     }
 
     /// Checks that the password is strong enough, and hashes it.
-    pub(crate) async fn hash_new(&self, name: &str, password: Redacted<String>) -> Result<String, NodeError> {
+    pub(crate) async fn hash_new(
+        &self,
+        name: &str,
+        password: Redacted<String>,
+    ) -> Result<String, NodeError> {
         // With a password, the provider could no longer take this user's rights away.
-        if self.control.state().users.get(name).is_some_and(User::is_of_provider) {
+        if self
+            .control
+            .state()
+            .users
+            .get(name)
+            .is_some_and(User::is_of_provider)
+        {
             let instead = "`ringfort user link` lets them in while the provider is down";
             return Err(NodeError::Unsuitable(format!(
                 "user `{name}` has single sign-on and gets no password; {instead}"
             )));
         }
-        password::check(name, password.reveal())
-            .map_err(|reason| NodeError::OutOfRange { field: "password", reason })?;
+        password::check(name, password.reveal()).map_err(|reason| NodeError::OutOfRange {
+            field: "password",
+            reason,
+        })?;
         self.hasher.hash(password).await
     }
 }

@@ -28,7 +28,9 @@ const NOT_A_RELEASE_MESSAGE: &str = "this file is no release of Ringfort";
 pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
     let inner = upload.with_extension("inner");
     for _ in 1..LAYERS_MAX {
-        let content = || File::open(upload).map(|file| MultiGzDecoder::new(file).take(RELEASE_FILE_BYTES_MAX));
+        let content = || {
+            File::open(upload).map(|file| MultiGzDecoder::new(file).take(RELEASE_FILE_BYTES_MAX))
+        };
         if !compressed::head(content()?).is_ok_and(|head| head.starts_with(GZIP_MAGIC)) {
             break;
         }
@@ -53,9 +55,11 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
     let file_name = format!("{name}.tar.gz");
     let path = directory.join(&file_name);
     fs::rename(upload, &path).map_err(failed)?;
-    check_signature(&path, &file_name, keys).map_err(|why| format!("release {release} is not taken: {why}"))?;
+    check_signature(&path, &file_name, keys)
+        .map_err(|why| format!("release {release} is not taken: {why}"))?;
 
-    let extracted = Extract::from_source(&path).extract_file(directory, Path::new(&name).join("ringfort"));
+    let extracted =
+        Extract::from_source(&path).extract_file(directory, Path::new(&name).join("ringfort"));
     extracted.map_err(|error| format!("the release could not be unpacked: {error}"))?;
 
     let program = directory.join("ringfort");
@@ -64,7 +68,9 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
     fs::set_permissions(&program, Permissions::from_mode(0o700)).map_err(failed)?;
 
     for path in [&path, &program, &directory.to_owned()] {
-        File::open(path).and_then(|file| file.sync_all()).map_err(failed)?;
+        File::open(path)
+            .and_then(|file| file.sync_all())
+            .map_err(failed)?;
     }
     Ok(release)
 }
@@ -72,12 +78,14 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
 fn check_signature(path: &Path, file_name: &str, keys: &[VerifyingKey]) -> Result<(), String> {
     match File::open(path).and_then(|file| signature::verify(file, keys, file_name.as_bytes())) {
         Ok(SignatureStatus::Trusted) => Ok(()),
-        Ok(SignatureStatus::Untrusted) => Err("its signature is of no key that this machine trusts".to_owned()),
-        Ok(SignatureStatus::Missing) => {
-            Err("it is not signed, or it was unpacked and packed again, which removes the \
-            signature; use the vendor's own file"
-                .to_owned())
+        Ok(SignatureStatus::Untrusted) => {
+            Err("its signature is of no key that this machine trusts".to_owned())
         }
+        Ok(SignatureStatus::Missing) => Err(
+            "it is not signed, or it was unpacked and packed again, which removes the \
+            signature; use the vendor's own file"
+                .to_owned(),
+        ),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -93,8 +101,10 @@ fn read_top_directory_name(path: &Path) -> Result<String, String> {
              with \"Save link as\", or with another browser"
                 .to_owned()
         } else {
-            compressed::advice(&head)
-                .map_or_else(|| NOT_A_RELEASE_MESSAGE.to_owned(), |advice| format!("{NOT_A_RELEASE_MESSAGE}: {advice}"))
+            compressed::advice(&head).map_or_else(
+                || NOT_A_RELEASE_MESSAGE.to_owned(),
+                |advice| format!("{NOT_A_RELEASE_MESSAGE}: {advice}"),
+            )
         });
     }
 
@@ -102,16 +112,28 @@ fn read_top_directory_name(path: &Path) -> Result<String, String> {
     let mut unpacked = GzDecoder::new(file);
     let damaged = |error: io::Error| {
         let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
-        let what = if is_truncated { "this file is not whole: its end is missing" } else { "this file is damaged" };
+        let what = if is_truncated {
+            "this file is not whole: its end is missing"
+        } else {
+            "this file is damaged"
+        };
         format!("{what}; download or copy it again")
     };
     let mut head = [0; TAR_NAME_FIELD_BYTES];
     unpacked.read_exact(&mut head).map_err(damaged)?;
-    let rest = io::copy(&mut (&mut unpacked).take(UNPACKED_BYTES_MAX), &mut io::sink()).map_err(damaged)?;
+    let rest = io::copy(
+        &mut (&mut unpacked).take(UNPACKED_BYTES_MAX),
+        &mut io::sink(),
+    )
+    .map_err(damaged)?;
 
     let name = head.split(|byte| *byte == 0).next().unwrap_or_default();
-    let name = std::str::from_utf8(name).ok().and_then(|name| name.split('/').next()).unwrap_or_default();
-    let is_release_name = name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
+    let name = std::str::from_utf8(name)
+        .ok()
+        .and_then(|name| name.split('/').next())
+        .unwrap_or_default();
+    let is_release_name =
+        name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
     if is_release_name && rest < UNPACKED_BYTES_MAX {
         Ok(name.to_owned())
     } else {
@@ -122,10 +144,19 @@ fn read_top_directory_name(path: &Path) -> Result<String, String> {
 /// Extracts RELEASE from `ringfort-RELEASE-TARGET`. Fails if TARGET is not the platform of this build.
 fn parse_release_version(name: &str) -> Result<String, String> {
     let rest = name.trim_start_matches("ringfort-");
-    let Some(release) = rest.strip_suffix(TARGET).and_then(|rest| rest.strip_suffix('-')) else {
-        return Err(format!("{name} is for another kind of machine; here the name ends in {TARGET}"));
+    let Some(release) = rest
+        .strip_suffix(TARGET)
+        .and_then(|rest| rest.strip_suffix('-'))
+    else {
+        return Err(format!(
+            "{name} is for another kind of machine; here the name ends in {TARGET}"
+        ));
     };
-    if release::is_one(release) { Ok(release.to_owned()) } else { Err(NOT_A_RELEASE_MESSAGE.to_owned()) }
+    if release::is_one(release) {
+        Ok(release.to_owned())
+    } else {
+        Err(NOT_A_RELEASE_MESSAGE.to_owned())
+    }
 }
 
 #[cfg(test)]

@@ -21,7 +21,9 @@ use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand};
+use ringfort_proto::control::update::{
+    Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand,
+};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::caller::Caller;
@@ -82,7 +84,10 @@ impl Missing {
     fn down(&mut self, missing: &BTreeSet<NodeId>, rollout: &Rollout) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| missing.contains(node));
         let is_down = |node: &NodeId| {
-            let may_restart = matches!(rollout.machines.get(node), Some(Progress::Ready | Progress::Away));
+            let may_restart = matches!(
+                rollout.machines.get(node),
+                Some(Progress::Ready | Progress::Away)
+            );
             self.0.entry(*node).or_insert_with(time::mono).elapsed()
                 >= if may_restart { RESTART_MAX } else { DOWN_AFTER }
         };
@@ -92,8 +97,12 @@ impl Missing {
 
 /// The release that this machine could start in place of its own.
 fn previous_here(rollout: &Rollout, data: &Path, launcher: &str) -> Option<String> {
-    let is_in_a_slot = |name: &str| release::is_newer(name, launcher) && slots::program(data, name).exists();
-    rollout.previous(release::own()).filter(|name| *name == launcher || is_in_a_slot(name)).map(str::to_owned)
+    let is_in_a_slot =
+        |name: &str| release::is_newer(name, launcher) && slots::program(data, name).exists();
+    rollout
+        .previous(release::own())
+        .filter(|name| *name == launcher || is_in_a_slot(name))
+        .map(str::to_owned)
 }
 
 impl Updates {
@@ -102,7 +111,10 @@ impl Updates {
         let data = self.disk.dir().to_owned();
         let began_ms = WallTime::now().as_millis();
         let mut moved = self.control.watch_index();
-        let slots = worker::block("reading which release runs", move || Ok::<_, NodeError>(Slots::read(&data))).await;
+        let slots = worker::block("reading which release runs", move || {
+            Ok::<_, NodeError>(Slots::read(&data))
+        })
+        .await;
         let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
         let mut missing = Missing::default();
         while !self.stopping.has_begun() {
@@ -125,44 +137,75 @@ impl Updates {
         }
     }
 
-    async fn go_on_updating(&self, away_ms: u64, missing: &mut Missing) -> Result<Duration, NodeError> {
+    async fn go_on_updating(
+        &self,
+        away_ms: u64,
+        missing: &mut Missing,
+    ) -> Result<Duration, NodeError> {
         let state = self.control.state();
         let me = self.cluster.who.node;
-        let Some(rollout) = &state.update.rollout else { return Ok(REST) };
+        let Some(rollout) = &state.update.rollout else {
+            return Ok(REST);
+        };
         let data = self.disk.dir().to_owned();
         let (wanted, digests) = (rollout.clone(), self.slot_digest.clone());
         let look = move || {
             let launcher = launcher_release(&data);
-            let has_release = digests.has_release(&data, &wanted).map_err(io_error)? || wanted.release == launcher;
-            Ok::<_, NodeError>((Slots::read(&data), has_release, previous_here(&wanted, &data, &launcher)))
+            let has_release = digests.has_release(&data, &wanted).map_err(io_error)?
+                || wanted.release == launcher;
+            Ok::<_, NodeError>((
+                Slots::read(&data),
+                has_release,
+                previous_here(&wanted, &data, &launcher),
+            ))
         };
-        let (slots, has_release, previous) = worker::block("reading which release runs", look).await?;
+        let (slots, has_release, previous) =
+            worker::block("reading which release runs", look).await?;
         let has_previous = previous.is_some();
         // The launcher writes the same file at the end of a probation.
         if slots.previous != previous && slots.trial.is_none() {
             self.decide(|slots| slots.previous = previous).await?;
         }
         let reached = self.cluster.reached();
-        let members = state.members.keys().copied().filter(|node| state.member(*node).is_some());
+        let members = state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| state.member(*node).is_some());
         let away: BTreeSet<_> = members.filter(|node| !reached.contains(node)).collect();
         let down = missing.down(&away, rollout);
-        let refused = slots.refused.as_ref().filter(|refused| refused.release == rollout.release);
+        let refused = slots
+            .refused
+            .as_ref()
+            .filter(|refused| refused.release == rollout.release);
         let local = Local {
             running: release::own(),
             on_probation: slots.trial.is_some(),
             has_release,
             refused: refused.map(|refused| refused.reason.as_str()),
-            is_well: self.cluster.is_serving() && self.cluster.has_met() && self.cluster.misses().is_empty(),
+            is_well: self.cluster.is_serving()
+                && self.cluster.has_met()
+                && self.cluster.misses().is_empty(),
             others_are_well: away.is_empty() && is_synced(&state),
             down: &down,
             nobody_restarts: away == down,
             has_previous,
         };
-        self.act(rollout.next_action(me, &state.members, local), rollout, away_ms).await
+        self.act(
+            rollout.next_action(me, &state.members, local),
+            rollout,
+            away_ms,
+        )
+        .await
     }
 
     /// Returns how long to wait before the next check.
-    async fn act(&self, action: Action, rollout: &Rollout, away_ms: u64) -> Result<Duration, NodeError> {
+    async fn act(
+        &self,
+        action: Action,
+        rollout: &Rollout,
+        away_ms: u64,
+    ) -> Result<Duration, NodeError> {
         let state = self.control.state();
         let me = self.cluster.who.node;
         match action {
@@ -181,7 +224,10 @@ impl Updates {
                     self.program.settle().await?
                 } else {
                     let data = self.disk.dir().to_owned();
-                    worker::block("reading which release runs", move || Ok(launcher_release(&data))).await?
+                    worker::block("reading which release runs", move || {
+                        Ok(launcher_release(&data))
+                    })
+                    .await?
                 };
 
                 let progress = match self.preflight(&rollout.release, &launcher).await {
@@ -194,32 +240,54 @@ impl Updates {
                 // Without the 503s of `/readyz`, which the probation itself asks for.
                 let mut counts = Vec::from(self.telemetry.counts());
                 counts.remove(Operation::Other as usize);
-                let failed = counts.iter().filter_map(|counts| counts.classes.last()).sum();
+                let failed = counts
+                    .iter()
+                    .filter_map(|counts| counts.classes.last())
+                    .sum();
                 let was_away = rollout.machines.get(&me) == Some(&Progress::Away);
                 let (away_ms, failed) = if was_away { (away_ms, failed) } else { (0, 0) };
-                self.report(rollout, Progress::Updated { away_ms, failed }).await?;
+                self.report(rollout, Progress::Updated { away_ms, failed })
+                    .await?;
             }
             Action::Report(progress) => self.report(rollout, progress).await?,
             Action::Switch => {
-                let memory = procfs::memory(std::process::id(), None).resident.unwrap_or_default();
-                let trial = Trial { release: rollout.release.clone(), starts: 0, memory };
+                let memory = procfs::memory(std::process::id(), None)
+                    .resident
+                    .unwrap_or_default();
+                let trial = Trial {
+                    release: rollout.release.clone(),
+                    starts: 0,
+                    memory,
+                };
                 self.decide(|slots| {
-                    (slots.trial, slots.refused, slots.stopped_ms) = (Some(trial), None, WallTime::now().as_millis())
+                    (slots.trial, slots.refused, slots.stopped_ms) =
+                        (Some(trial), None, WallTime::now().as_millis())
                 })
                 .await?;
-                tracing::info!(release = rollout.release, "this machine restarts with another release");
+                tracing::info!(
+                    release = rollout.release,
+                    "this machine restarts with another release"
+                );
                 self.switches.send_replace(true);
                 self.stopping.begun().await;
             }
             Action::FallBack { with } => {
-                let name = state.member(with).map_or("another machine", |member| &member.name);
+                let name = state
+                    .member(with)
+                    .map_or("another machine", |member| &member.name);
                 let data = self.disk.dir().to_owned();
                 let reason = format!("it followed {name}, where the release kept crashing");
                 let fall_back = move || slots::fall_back(&data, &reason).map_err(io_error);
-                let Some(previous) = worker::block("deciding which release runs", fall_back).await? else {
+                let Some(previous) =
+                    worker::block("deciding which release runs", fall_back).await?
+                else {
                     return Ok(TICK);
                 };
-                tracing::warn!(previous, with = name, "this machine goes back to the previous release");
+                tracing::warn!(
+                    previous,
+                    with = name,
+                    "this machine goes back to the previous release"
+                );
                 self.switches.send_replace(true);
                 self.stopping.begun().await;
             }
@@ -227,21 +295,38 @@ impl Updates {
         Ok(Duration::ZERO)
     }
 
-    async fn decide(&self, change: impl FnOnce(&mut Slots) + Send + 'static) -> Result<(), NodeError> {
+    async fn decide(
+        &self,
+        change: impl FnOnce(&mut Slots) + Send + 'static,
+    ) -> Result<(), NodeError> {
         let data = self.disk.dir().to_owned();
         worker::block("deciding which release runs", move || {
             let before = Slots::read(&data);
             let mut slots = Slots::read(&data);
             change(&mut slots);
-            if slots == before { Ok(()) } else { slots.write(&data).map_err(io_error) }
+            if slots == before {
+                Ok(())
+            } else {
+                slots.write(&data).map_err(io_error)
+            }
         })
         .await
     }
 
     async fn report(&self, rollout: &Rollout, progress: Progress) -> Result<(), NodeError> {
-        let me = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
-        let command = UpdateCommand::Report { node: self.cluster.who.node, of_ms: rollout.begun_ms, progress };
-        self.control.submit(&me, Command::Update(command)).await.map(|_applied| ())
+        let me = Caller {
+            name: self.cluster.who.name.as_str().into(),
+            ..Caller::local()
+        };
+        let command = UpdateCommand::Report {
+            node: self.cluster.who.node,
+            of_ms: rollout.begun_ms,
+            progress,
+        };
+        self.control
+            .submit(&me, Command::Update(command))
+            .await
+            .map(|_applied| ())
     }
 
     /// Finishes the update when the rollback window expires, and then raises the format level. The first member does this.
@@ -253,15 +338,26 @@ impl Updates {
             self.cluster.started.elapsed(),
         ) > ROLLBACK_OPEN;
         let state = self.control.state();
-        let mut there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
-        let is_first = there.next().is_some_and(|(node, _)| *node == self.cluster.who.node);
-        let me = || Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
+        let mut there = state
+            .members
+            .iter()
+            .filter(|(_, member)| member.state != MemberState::Removed);
+        let is_first = there
+            .next()
+            .is_some_and(|(node, _)| *node == self.cluster.who.node);
+        let me = || Caller {
+            name: self.cluster.who.name.as_str().into(),
+            ..Caller::local()
+        };
         if is_over && is_first && rollout.stage != Stage::Finished {
-            self.control.submit(&me(), Command::Update(UpdateCommand::Finish)).await?;
+            self.control
+                .submit(&me(), Command::Update(UpdateCommand::Finish))
+                .await?;
         }
 
         // Some protections need the new formats, so they must not wait for a feature's first use.
-        let may_raise = rollout.stage == Stage::Finished && Level::of(&rollout.release) == Level::NEWEST;
+        let may_raise =
+            rollout.stage == Stage::Finished && Level::of(&rollout.release) == Level::NEWEST;
         if is_first
             && may_raise
             && let Err(error) = self.control.require_level(&me(), Level::NEWEST).await
@@ -301,11 +397,15 @@ impl Updates {
                 "this machine does not have release {}; install it there with `ringfort install`, then `ringfort update resume`",
                 rollout.release
             );
-            return self.report(rollout, Progress::Failed { reason }).await.map(|()| true);
+            return self
+                .report(rollout, Progress::Failed { reason })
+                .await
+                .map(|()| true);
         };
         let _alone = self.receiving.lock().await;
         let (state, reached) = (self.control.state(), self.cluster.reached());
-        let is_other = |node: &NodeId| *node != self.cluster.who.node && state.member(*node).is_some();
+        let is_other =
+            |node: &NodeId| *node != self.cluster.who.node && state.member(*node).is_some();
 
         let mut may_come_later = false;
         for node in state.members.keys().copied().filter(is_other) {
@@ -318,7 +418,10 @@ impl Updates {
                 Copied::Whole => {
                     return match self.unpack(None, None).await? {
                         Ok(_release) => Ok(true),
-                        Err(reason) => self.report(rollout, Progress::Failed { reason }).await.map(|()| true),
+                        Err(reason) => self
+                            .report(rollout, Progress::Failed { reason })
+                            .await
+                            .map(|()| true),
                     };
                 }
                 Copied::NoResponse => may_come_later = true,
@@ -329,32 +432,55 @@ impl Updates {
             return Ok(false);
         }
 
-        let reason = "no machine has its file any more; upload or install it again, and resume the update".to_owned();
-        self.report(rollout, Progress::Failed { reason }).await.map(|()| true)
+        let reason =
+            "no machine has its file any more; upload or install it again, and resume the update"
+                .to_owned();
+        self.report(rollout, Progress::Failed { reason })
+            .await
+            .map(|()| true)
     }
 
-    async fn copy_release(&self, from: NodeId, release: &str, wanted: ReleaseFile) -> Result<Copied, NodeError> {
+    async fn copy_release(
+        &self,
+        from: NodeId,
+        release: &str,
+        wanted: ReleaseFile,
+    ) -> Result<Copied, NodeError> {
         let path = self.incoming().await?.join("upload");
         let mut offset = 0;
         while offset < wanted.bytes {
-            let request = DiagnosisRequest::ReleasePiece { release: release.to_owned(), offset };
+            let request = DiagnosisRequest::ReleasePiece {
+                release: release.to_owned(),
+                offset,
+            };
             let piece = match self.cluster.diagnose(from, &request, ASK_WITHIN).await {
                 Ok(DiagnosisResponse::ReleasePiece(piece)) if !piece.0.is_empty() => piece,
-                Ok(DiagnosisResponse::ReleasePiece(_) | DiagnosisResponse::Nothing) => return Ok(Copied::Missing),
+                Ok(DiagnosisResponse::ReleasePiece(_) | DiagnosisResponse::Nothing) => {
+                    return Ok(Copied::Missing);
+                }
                 Ok(_) | Err(_) => return Ok(Copied::NoResponse),
             };
 
             offset += piece.0.len() as u64;
             let path = path.clone();
             worker::block("copying a release", move || {
-                let mut file = fs::OpenOptions::new().append(true).create(true).open(path).map_err(io_error)?;
+                let mut file = fs::OpenOptions::new()
+                    .append(true)
+                    .create(true)
+                    .open(path)
+                    .map_err(io_error)?;
                 file.write_all(&piece.0).map_err(io_error)
             })
             .await?;
         }
 
-        let copied = worker::block("copying a release", move || about(&path).map_err(io_error)).await?;
-        Ok(if copied == wanted { Copied::Whole } else { Copied::Missing })
+        let copied =
+            worker::block("copying a release", move || about(&path).map_err(io_error)).await?;
+        Ok(if copied == wanted {
+            Copied::Whole
+        } else {
+            Copied::Missing
+        })
     }
 
     /// A piece of the signed file for another machine, or `Nothing` if this machine lacks it.
@@ -369,12 +495,16 @@ impl Updates {
             let mut file = File::open(signed.unwrap_or_default()).map_err(io_error)?;
             file.seek(SeekFrom::Start(offset)).map_err(io_error)?;
             let mut piece = Vec::new();
-            file.take(RELEASE_PIECE_BYTES).read_to_end(&mut piece).map_err(io_error)?;
+            file.take(RELEASE_PIECE_BYTES)
+                .read_to_end(&mut piece)
+                .map_err(io_error)?;
             Ok::<_, NodeError>(piece)
         };
         worker::block("reading a release", read)
             .await
-            .map_or(DiagnosisResponse::Nothing, |piece| DiagnosisResponse::ReleasePiece(Blob(piece.into())))
+            .map_or(DiagnosisResponse::Nothing, |piece| {
+                DiagnosisResponse::ReleasePiece(Blob(piece.into()))
+            })
     }
 
     /// Has the new program check this machine's configuration and files before anything stops.
@@ -385,20 +515,34 @@ impl Updates {
             return Ok(());
         }
         let mut command = process::Command::new(program);
-        command.args(std::env::args_os().skip(1)).env(PREFLIGHT, release).env_remove(WORKER_OF);
+        command
+            .args(std::env::args_os().skip(1))
+            .env(PREFLIGHT, release)
+            .env_remove(WORKER_OF);
         command.env(LAUNCHER_RELEASE, launcher);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
         let ended = tokio::time::timeout(PREFLIGHT_TIMEOUT, command.output()).await;
         let failed = |why: &str| format!("release {release} does not run on this machine: {why}");
-        let ended =
-            ended.map_err(|_late| failed("it does not answer"))?.map_err(|error| failed(&not_started(&error)))?;
+        let ended = ended
+            .map_err(|_late| failed("it does not answer"))?
+            .map_err(|error| failed(&not_started(&error)))?;
         if ended.status.success() {
             return Ok(());
         }
         let said = String::from_utf8_lossy(&ended.stderr);
         let last = said.lines().last().unwrap_or_default();
-        let last = last.get(..last.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or(last);
-        Err(failed(&if last.is_empty() { ended.status.to_string() } else { last.to_owned() }))
+        let last = last
+            .get(..last.floor_char_boundary(REASON_BYTES_MAX))
+            .unwrap_or(last);
+        Err(failed(&if last.is_empty() {
+            ended.status.to_string()
+        } else {
+            last.to_owned()
+        }))
     }
 }
 
@@ -426,10 +570,22 @@ mod tests {
         let ahead = 21_365 * DAY;
         let behind = 19_000 * DAY;
         let uptime = Duration::from_secs(5);
-        let mut clock = Clock::begin(Reading { boot: 1, steady_ms: 0, wall_ms: now });
-        clock.look(Reading { boot: 2, steady_ms: 0, wall_ms: ahead });
-        assert_eq!(age(now - DAY, clock.time(), ahead, uptime), Duration::from_millis(DAY));
-        let ages = [now - 8 * DAY, ahead, behind].map(|begun_ms| age(begun_ms, Time::right(now), now, uptime));
+        let mut clock = Clock::begin(Reading {
+            boot: 1,
+            steady_ms: 0,
+            wall_ms: now,
+        });
+        clock.look(Reading {
+            boot: 2,
+            steady_ms: 0,
+            wall_ms: ahead,
+        });
+        assert_eq!(
+            age(now - DAY, clock.time(), ahead, uptime),
+            Duration::from_millis(DAY)
+        );
+        let ages = [now - 8 * DAY, ahead, behind]
+            .map(|begun_ms| age(begun_ms, Time::right(now), now, uptime));
         assert_eq!(ages, [Duration::from_millis(8 * DAY), uptime, uptime]);
     }
 }

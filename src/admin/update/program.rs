@@ -45,9 +45,12 @@ const RETRY_AFTER: Duration = Duration::from_secs(300);
 
 /// The release of the launcher that this worker runs under. Blocks.
 pub(super) fn launcher_release(data: &Path) -> String {
-    let at_start = std::env::var(LAUNCHER_RELEASE).unwrap_or_else(|_unset| release::own().to_owned());
+    let at_start =
+        std::env::var(LAUNCHER_RELEASE).unwrap_or_else(|_unset| release::own().to_owned());
     match Takeover::read(data) {
-        Some(takeover) if can_take_over(&at_start) && release::is_newer(&takeover.release, &at_start) => {
+        Some(takeover)
+            if can_take_over(&at_start) && release::is_newer(&takeover.release, &at_start) =>
+        {
             takeover.release
         }
         Some(_) | None => at_start,
@@ -100,7 +103,10 @@ impl InstalledProgram {
         }
 
         loop {
-            let outdated = self.try_update().await.unwrap_or_else(|error| Some(Outdated::Unknown(error.to_string())));
+            let outdated = self
+                .try_update()
+                .await
+                .unwrap_or_else(|error| Some(Outdated::Unknown(error.to_string())));
             self.outdated.lock().clone_from(&outdated);
             if outdated.is_none() {
                 return;
@@ -116,7 +122,10 @@ impl InstalledProgram {
         }
 
         let takeover = self.with_data(|data| Ok(Takeover::read(data))).await?;
-        match takeover.map(|it| it.installed).filter(|path| is_installed_by_root(path)) {
+        match takeover
+            .map(|it| it.installed)
+            .filter(|path| is_installed_by_root(path))
+        {
             Some(path) => self.request_installation(path).await,
             None => Ok(None),
         }
@@ -126,19 +135,33 @@ impl InstalledProgram {
     /// back from this release is closed.
     pub(super) async fn settle(&self) -> Result<String, NodeError> {
         // A machine that joins after an update has finished still tests the release.
-        let is_on_probation = |data: &Path| Ok(Slots::read(data).trial.is_some_and(|it| it.release == release::own()));
+        let is_on_probation = |data: &Path| {
+            Ok(Slots::read(data)
+                .trial
+                .is_some_and(|it| it.release == release::own()))
+        };
         while self.with_data(is_on_probation).await? {
             sleep(TICK).await;
         }
 
         let own = release::own();
         let in_slot = move |data: &Path| slots::program(data, own).exists();
-        self.with_data(move |data| if in_slot(data) { launcher::settle(data, own) } else { Ok(()) }).await?;
+        self.with_data(move |data| {
+            if in_slot(data) {
+                launcher::settle(data, own)
+            } else {
+                Ok(())
+            }
+        })
+        .await?;
 
         let deadline = time::mono() + TAKEOVER_TIMEOUT;
         loop {
             let launcher = self.with_data(|data| Ok(launcher_release(data))).await?;
-            if !release::is_newer(own, &launcher) || !can_take_over(&launcher) || time::mono() >= deadline {
+            if !release::is_newer(own, &launcher)
+                || !can_take_over(&launcher)
+                || time::mono() >= deadline
+            {
                 return Ok(launcher);
             }
             sleep(TICK / 4).await;
@@ -163,8 +186,14 @@ impl InstalledProgram {
             tracing::info!(path = %path.display(), release, "the installed program is updated");
             return Ok(None);
         }
-        let failure = self.with_data(|_| Ok(fs::read_to_string(INSTALL_FAILURE).ok())).await?;
-        Ok(Some(Outdated::Installed { path, release, failure }))
+        let failure = self
+            .with_data(|_| Ok(fs::read_to_string(INSTALL_FAILURE).ok()))
+            .await?;
+        Ok(Some(Outdated::Installed {
+            path,
+            release,
+            failure,
+        }))
     }
 
     async fn with_data<T: Send + 'static>(
@@ -178,7 +207,8 @@ impl InstalledProgram {
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
         let outdated = self.outdated.lock().clone()?;
         let (own, by_hand) = (release::own(), &self.step_by_hand);
-        let retry = format!("Fix the cause; the machine tries again every five minutes. Or {by_hand}");
+        let retry =
+            format!("Fix the cause; the machine tries again every five minutes. Or {by_hand}");
 
         let (cause, to_do) = match outdated {
             Outdated::Launcher { release } => (
@@ -188,24 +218,36 @@ impl InstalledProgram {
                 ),
                 format!("On one machine after another, {by_hand}"),
             ),
-            Outdated::Installed { path, release, failure } => (
+            Outdated::Installed {
+                path,
+                release,
+                failure,
+            } => (
                 format!(
                     "It runs release {own}, but {} and so its commands are still those of {release}: {}.",
                     path.display(),
-                    failure.as_deref().unwrap_or("the unit ringfort-update.path has not installed the release"),
+                    failure
+                        .as_deref()
+                        .unwrap_or("the unit ringfort-update.path has not installed the release"),
                 ),
                 retry,
             ),
-            Outdated::Unknown(error) => {
-                (format!("It runs release {own}, but its commands may be those of an older one: {error}."), retry)
-            }
+            Outdated::Unknown(error) => (
+                format!(
+                    "It runs release {own}, but its commands may be those of an older one: {error}."
+                ),
+                retry,
+            ),
         };
         Some(Finding::new(Code::ProgramOutdated, me, cause, to_do))
     }
 }
 
 fn io_error(source: io::Error) -> NodeError {
-    NodeError::Io { doing: UPDATING, source }
+    NodeError::Io {
+        doing: UPDATING,
+        source,
+    }
 }
 
 /// It never names the program in a slot, which root must not run.
@@ -223,7 +265,9 @@ fn step_by_hand() -> String {
 /// Whether this service is the one of `ringfort install` or of the Debian package.
 fn is_installed_by_root(path: &Path) -> bool {
     let runtime_directory = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    [program::INSTALLED, program::PACKAGED].map(Path::new).contains(&path)
+    [program::INSTALLED, program::PACKAGED]
+        .map(Path::new)
+        .contains(&path)
         && runtime_directory.as_deref() == Path::new(INSTALL_REQUEST).parent()
 }
 
@@ -243,8 +287,13 @@ async fn release_of(program: &Path) -> Result<String, NodeError> {
     }
 
     let mut command = Command::new(program);
-    command.args(["version", "--json"]).stdin(Stdio::null()).kill_on_drop(true);
-    let output = timeout(INSTALL_TIMEOUT, command.output()).await.map_err(|late| io_error(late.into()))?;
+    command
+        .args(["version", "--json"])
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let output = timeout(INSTALL_TIMEOUT, command.output())
+        .await
+        .map_err(|late| io_error(late.into()))?;
 
     let version = serde_json::from_slice::<Version>(&output.map_err(io_error)?.stdout);
     Ok(version.map_err(|error| io_error(error.into()))?.release)

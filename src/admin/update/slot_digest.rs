@@ -27,8 +27,12 @@ impl SlotDigest {
             return Ok(false);
         }
         // The running program cannot be replaced, and a rollback names no file.
-        let Some(wanted) = rollout.file.filter(|_| rollout.release != release::own()) else { return Ok(true) };
-        let Some(path) = signed_file(data, &rollout.release)? else { return Ok(false) };
+        let Some(wanted) = rollout.file.filter(|_| rollout.release != release::own()) else {
+            return Ok(true);
+        };
+        let Some(path) = signed_file(data, &rollout.release)? else {
+            return Ok(false);
+        };
 
         let metadata = fs::metadata(&path)?;
         let identity = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());

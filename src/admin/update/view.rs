@@ -82,9 +82,20 @@ impl Updates {
                 let file = Some(file);
                 let stage = Stage::Paused;
                 let machines = BTreeMap::new();
-                let planned =
-                    Rollout { release, before, file, file_before: None, is_back: false, begun_ms, stage, machines };
-                Some(RolloutView { is_preview: true, ..view(&planned, &state) })
+                let planned = Rollout {
+                    release,
+                    before,
+                    file,
+                    file_before: None,
+                    is_back: false,
+                    begun_ms,
+                    stage,
+                    machines,
+                };
+                Some(RolloutView {
+                    is_preview: true,
+                    ..view(&planned, &state)
+                })
             }
             None => last.map(|rollout| view(rollout, &state)),
         };
@@ -97,21 +108,31 @@ impl Updates {
                 .and_then(|last| last.previous(&last.release))
                 .map(str::to_owned),
             asks_vendor: self.configuration.now().vendor.is_some(),
-            update: update.map(|update| RolloutView { waits_for: self.waits_for(&state), ..update }),
+            update: update.map(|update| RolloutView {
+                waits_for: self.waits_for(&state),
+                ..update
+            }),
         }
     }
 
     fn waits_for(&self, state: &State) -> Option<String> {
         let reached = self.cluster.reached();
-        let missing =
-            state.members.iter().find(|(node, member)| member.state != MemberState::Removed && !reached.contains(node));
+        let missing = state
+            .members
+            .iter()
+            .find(|(node, member)| member.state != MemberState::Removed && !reached.contains(node));
         let moves = (!is_synced(state)).then(|| "data that is being copied".to_owned());
-        missing.map(|(_, member)| format!("machine {}, which does not answer", member.name)).or(moves)
+        missing
+            .map(|(_, member)| format!("machine {}, which does not answer", member.name))
+            .or(moves)
     }
 }
 
 fn view(rollout: &Rollout, state: &State) -> RolloutView {
-    let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+    let there = state
+        .members
+        .iter()
+        .filter(|(_, member)| member.state != MemberState::Removed);
     let machines: Vec<_> = there
         .map(|(node, member)| {
             let mut view = MachineView {
@@ -138,7 +159,10 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
             view
         })
         .collect();
-    let left = machines.iter().filter(|machine| machine.state != "updated").count() as u64;
+    let left = machines
+        .iter()
+        .filter(|machine| machine.state != "updated")
+        .count() as u64;
     let state = match rollout.stage {
         _ if machines.iter().any(|machine| machine.state == "failed") => "stopped",
         Stage::Finished => "finished",

@@ -32,12 +32,22 @@ pub(crate) fn routes() -> Routes {
     const SUMMARY: &str = "Call the app, as a device of its fleets or with the scope data";
     let mut endpoints = Vec::new();
     for path in [ANY_PATH, APP_PREFIX, ROOT_WITHOUT_SLASH] {
-        for method in [Route::get, Route::post, Route::put, Route::patch, Route::delete] {
+        for method in [
+            Route::get,
+            Route::post,
+            Route::put,
+            Route::patch,
+            Route::delete,
+        ] {
             let route = method(path, Need::AnyValues, SUMMARY, call)
                 .touching(Touches::Each)
                 .with_direct_handler(|node, request| Box::pin(call(State(node), request)));
             let has_body = !["GET", "DELETE"].contains(&route.method);
-            endpoints.push(route.described(if has_body { || describe().value_body() } else { describe }));
+            endpoints.push(route.described(if has_body {
+                || describe().value_body()
+            } else {
+                describe
+            }));
         }
     }
 
@@ -54,14 +64,34 @@ pub(crate) fn routes() -> Routes {
 
 fn describe() -> OperationSpec {
     describe::from_responses(&[
-        (200, "The app's response, which may have any status", Content::Stored),
+        (
+            200,
+            "The app's response, which may have any status",
+            Content::Stored,
+        ),
         (404, "The cluster has no app with code", Content::Problem),
         (408, "The body came too slowly", Content::Problem),
-        (413, "The body is larger than the manifest allows", Content::Problem),
-        (415, "The body is compressed, but not with gzip or deflate", Content::Problem),
+        (
+            413,
+            "The body is larger than the manifest allows",
+            Content::Problem,
+        ),
+        (
+            415,
+            "The body is compressed, but not with gzip or deflate",
+            Content::Problem,
+        ),
         (500, "The handler threw or broke a limit", Content::Problem),
-        (504, "Whether the handler has finished is unknown", Content::Problem),
-        (507, "The handler hit a full disk or change log", Content::Problem),
+        (
+            504,
+            "Whether the handler has finished is unknown",
+            Content::Problem,
+        ),
+        (
+            507,
+            "The handler hit a full disk or change log",
+            Content::Problem,
+        ),
     ])
 }
 
@@ -74,30 +104,49 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let caller: Caller = head.extensions.remove().ok_or(NodeError::Unknown)?;
     let mut admitted = node.app.admit(&caller, &head);
     if matches!(admitted, Err(CallError::NotRunning)) {
-        admitted = Box::pin(node.app.wait_until_running()).await.and_then(|()| node.app.admit(&caller, &head));
+        admitted = Box::pin(node.app.wait_until_running())
+            .await
+            .and_then(|()| node.app.admit(&caller, &head));
     }
 
     let bytes_max = admitted.map_err(call_error_to_problem)?;
     let sent = body::whole(&node, &head.headers, body, bytes_max).await?;
-    let body = content_coding::decode(&mut head.headers, sent.bytes, bytes_max).map_err(|error| {
-        let detail = format!("the body cannot be read: {error}; nothing was changed");
-        match error {
-            CodingError::TooLarge => body::too_large(bytes_max),
-            CodingError::Unsupported(_) => Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_encoding", detail),
-            CodingError::Damaged(_) => Problem::bad_request("bad_encoding", detail),
-        }
-    })?;
+    let body =
+        content_coding::decode(&mut head.headers, sent.bytes, bytes_max).map_err(|error| {
+            let detail = format!("the body cannot be read: {error}; nothing was changed");
+            match error {
+                CodingError::TooLarge => body::too_large(bytes_max),
+                CodingError::Unsupported(_) => {
+                    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_encoding", detail)
+                }
+                CodingError::Damaged(_) => Problem::bad_request("bad_encoding", detail),
+            }
+        })?;
     let policy = head.extensions.remove::<PagePolicy>();
 
     // Behind a proxy, a page's redirects must lead back to the proxy.
-    let origin = policy.as_ref().and_then(|_| node.configuration.now().web.url.clone());
+    let origin = policy
+        .as_ref()
+        .and_then(|_| node.configuration.now().web.url.clone());
     let url = origin.unwrap_or_else(|| host::origin(&node, &head))
-        + head.uri.path_and_query().map_or(APP_PREFIX, |path| path.as_str());
+        + head
+            .uri
+            .path_and_query()
+            .map_or(APP_PREFIX, |path| path.as_str());
 
     // Without its signature, the payload of a token is no credential.
-    let token = caller.device.as_ref().and_then(|_| peer::token(&head.headers));
-    let claims = token.as_ref().and_then(|token| token.split('.').nth(1)).unwrap_or_default();
-    let response = node.app.fetch(&caller, &head, url, body, claims).map_err(call_error_to_problem)?;
+    let token = caller
+        .device
+        .as_ref()
+        .and_then(|_| peer::token(&head.headers));
+    let claims = token
+        .as_ref()
+        .and_then(|token| token.split('.').nth(1))
+        .unwrap_or_default();
+    let response = node
+        .app
+        .fetch(&caller, &head, url, body, claims)
+        .map_err(call_error_to_problem)?;
 
     // A slow app must not hold the admission slots that key-value requests need.
     Ok(long_poll::without_slot(Box::pin(async move {
@@ -106,13 +155,24 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             Err(error) => return call_error_to_problem(error).into_response(),
         };
         if let Some(body) = response.extensions_mut().remove::<ServedBody>() {
-            return Box::pin(served::respond(node, caller, head, body, response.headers())).await.into_response();
+            return Box::pin(served::respond(
+                node,
+                caller,
+                head,
+                body,
+                response.headers(),
+            ))
+            .await
+            .into_response();
         }
 
         // On any other port the app shares the console's origin.
         match policy {
             Some(PagePolicy(policy)) => {
-                _ = response.headers_mut().entry(header::CONTENT_SECURITY_POLICY).or_insert(policy)
+                _ = response
+                    .headers_mut()
+                    .entry(header::CONTENT_SECURITY_POLICY)
+                    .or_insert(policy)
             }
             None => value::forbid_execution(response.headers_mut()),
         }
@@ -123,29 +183,44 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
 /// Converts a failed call to a problem document. The app's error text is left out, because it may quote another
 /// device's data.
 fn call_error_to_problem(error: CallError) -> Problem {
-    let retryable = |problem| Problem { retry_after_s: Some(1), ..problem };
+    let retryable = |problem| Problem {
+        retry_after_s: Some(1),
+        ..problem
+    };
     let unavailable = |why: &str| {
         let problem = Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "app_unavailable",
             format!("{why}; nothing was changed; try again"),
         );
-        Problem { outcome: Some("failed"), ..retryable(problem) }
+        Problem {
+            outcome: Some("failed"),
+            ..retryable(problem)
+        }
     };
     let unfinished = |status, code, why: &str| Problem {
         outcome: Some("unknown"),
-        ..Problem::new(status, code, format!("{why}; what it had written until then stays"))
+        ..Problem::new(
+            status,
+            code,
+            format!("{why}; what it had written until then stays"),
+        )
     };
 
     match error {
         CallError::Refused(error) => (*error).into(),
-        CallError::NoApp => {
-            Problem::new(StatusCode::NOT_FOUND, "no_app", "this cluster has no app that answers requests")
-        }
+        CallError::NoApp => Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_app",
+            "this cluster has no app that answers requests",
+        ),
         CallError::NotRunning => unavailable("the app does not run on this machine yet"),
-        CallError::Busy | CallError::Deferred | CallError::Unconfirmed(_) => unavailable("the app has too many calls"),
+        CallError::Busy | CallError::Deferred | CallError::Unconfirmed(_) => {
+            unavailable("the app has too many calls")
+        }
         CallError::Barred => {
-            let why = "an earlier call of this client broke a limit of the app; nothing was changed";
+            let why =
+                "an earlier call of this client broke a limit of the app; nothing was changed";
             Problem {
                 retry_after_s: DEVICE_BAN_DURATION.as_secs().try_into().ok(),
                 ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "share_used_up", why)
@@ -157,15 +232,21 @@ fn call_error_to_problem(error: CallError) -> Problem {
             "app_failed",
             "the app failed, and `ringfort app logs` says why",
         ),
-        CallError::Unknown => unfinished(StatusCode::GATEWAY_TIMEOUT, "app_unfinished", "the app did not answer"),
+        CallError::Unknown => unfinished(
+            StatusCode::GATEWAY_TIMEOUT,
+            "app_unfinished",
+            "the app did not answer",
+        ),
         CallError::Store { status: 429 } => retryable(unfinished(
             StatusCode::TOO_MANY_REQUESTS,
             "app_unfinished",
             "the call met a limit, such as this client's volume",
         )),
-        CallError::Store { status: 507 } => {
-            unfinished(StatusCode::INSUFFICIENT_STORAGE, "app_unfinished", "the app met a full disk or change log")
-        }
+        CallError::Store { status: 507 } => unfinished(
+            StatusCode::INSUFFICIENT_STORAGE,
+            "app_unfinished",
+            "the app met a full disk or change log",
+        ),
         CallError::Store { .. } => retryable(unfinished(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",

@@ -35,32 +35,55 @@ use ringfort_runtime::caller::Caller;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post(path::OBJECT_CALL, Need::Data, "Call a method of an object", call)
-                .with_direct_handler(|node, request| call_without_router(call, node, request))
-                .touching(Touches::Each)
-                .described(|| {
-                    let example = json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
-                    describe_turn().json_body::<MethodCall>(example).with_responses(&[(
-                        413,
-                        "The call is larger than 128 KiB",
-                        Content::Problem,
-                    )])
-                }),
-            Route::post("/v1/app/wake", Need::Data, "Run an object's `wake` now", wake)
-                .touching(Touches::Each)
-                .described(|| describe_turn().json_body::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))),
-            Route::get("/v1/app/object", Need::Data, "An object's state and timer", show)
-                .touching(Touches::Each)
-                .described(|| {
-                    with_error_responses(describe::ok::<ObjectView>("The object")).with_parameters(OBJECT_PARAMETERS)
-                }),
+            Route::post(
+                path::OBJECT_CALL,
+                Need::Data,
+                "Call a method of an object",
+                call,
+            )
+            .with_direct_handler(|node, request| call_without_router(call, node, request))
+            .touching(Touches::Each)
+            .described(|| {
+                let example =
+                    json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
+                describe_turn()
+                    .json_body::<MethodCall>(example)
+                    .with_responses(&[(413, "The call is larger than 128 KiB", Content::Problem)])
+            }),
+            Route::post(
+                "/v1/app/wake",
+                Need::Data,
+                "Run an object's `wake` now",
+                wake,
+            )
+            .touching(Touches::Each)
+            .described(|| {
+                describe_turn().json_body::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))
+            }),
+            Route::get(
+                "/v1/app/object",
+                Need::Data,
+                "An object's state and timer",
+                show,
+            )
+            .touching(Touches::Each)
+            .described(|| {
+                with_error_responses(describe::ok::<ObjectView>("The object"))
+                    .with_parameters(OBJECT_PARAMETERS)
+            }),
         ],
         in_path: Vec::new(),
     }
 }
 
 const OBJECT_PARAMETERS: &[Parameter] = &[
-    parameter::query("class", "The class name in app.toml", ParameterType::Text, "Meter").required(),
+    parameter::query(
+        "class",
+        "The class name in app.toml",
+        ParameterType::Text,
+        "Meter",
+    )
+    .required(),
     parameter::query("id", "The object's id", ParameterType::KEY, "m-1").required(),
 ];
 
@@ -70,7 +93,11 @@ pub struct MethodCall {
     pub class: String,
     pub id: String,
     pub method: String,
-    #[serde(default, deserialize_with = "even_null", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "even_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     #[schemars(with = "Value")]
     pub argument: Option<Box<RawValue>>,
     /// An idempotency key. A repeated call of the same caller with the same method and key returns the first result without
@@ -107,8 +134,16 @@ fn with_error_responses(described: OperationSpec) -> OperationSpec {
 
 fn describe_turn() -> OperationSpec {
     with_error_responses(describe::mutation()).with_responses(&[
-        (200, "State, timer and puts are committed", Content::json::<MethodResult>()),
-        (500, "The method threw or broke a limit; nothing was changed", Content::Problem),
+        (
+            200,
+            "State, timer and puts are committed",
+            Content::json::<MethodResult>(),
+        ),
+        (
+            500,
+            "The method threw or broke a limit; nothing was changed",
+            Content::Problem,
+        ),
     ])
 }
 
@@ -118,10 +153,30 @@ async fn call(
     request: Request,
 ) -> Result<Response, Problem> {
     let (mut parts, body) = request.into_parts();
-    let MethodCall { class, id, method, argument, once } =
-        body::from_json(&body::whole(&node, &parts.headers, body, CALL_BYTES_MAX).await?.bytes)?;
-    let trigger = Trigger::Call { method, argument: argument.map(|json| json.get().to_owned()), once };
-    Ok(run_object_turn(node, caller, ObjectName { class, id }, trigger, parts.extensions.remove()).await)
+    let MethodCall {
+        class,
+        id,
+        method,
+        argument,
+        once,
+    } = body::from_json(
+        &body::whole(&node, &parts.headers, body, CALL_BYTES_MAX)
+            .await?
+            .bytes,
+    )?;
+    let trigger = Trigger::Call {
+        method,
+        argument: argument.map(|json| json.get().to_owned()),
+        once,
+    };
+    Ok(run_object_turn(
+        node,
+        caller,
+        ObjectName { class, id },
+        trigger,
+        parts.extensions.remove(),
+    )
+    .await)
 }
 
 async fn wake(
@@ -145,17 +200,32 @@ async fn run_object_turn(
     let has_slot = !caller.is_app();
     let response = Box::pin(async move {
         let result = match job {
-            Some(run) => Box::pin(node.objects.call_from_job(&run, &caller, class, id, trigger)).await,
+            Some(run) => {
+                Box::pin(
+                    node.objects
+                        .call_from_job(&run, &caller, class, id, trigger),
+                )
+                .await
+            }
             None => node.objects.call(&caller, class, id, trigger).await,
         };
         result
             .map_err(Problem::from)
-            .map(|json| ([(header::CONTENT_TYPE, "application/json")], format!(r#"{{"result":{json}}}"#)))
+            .map(|json| {
+                (
+                    [(header::CONTENT_TYPE, "application/json")],
+                    format!(r#"{{"result":{json}}}"#),
+                )
+            })
             .into_response()
     });
 
     // A busy object must not hold the admission slots that key-value requests need.
-    if has_slot { long_poll::without_slot(response) } else { response.await }
+    if has_slot {
+        long_poll::without_slot(response)
+    } else {
+        response.await
+    }
 }
 
 async fn show(
@@ -165,6 +235,7 @@ async fn show(
 ) -> Result<Json<ObjectView>, Problem> {
     let query = parameter::parse(&uri, OBJECT_PARAMETERS)?;
     let named = query.text("class")?.zip(query.text("id")?);
-    let (class, id) = named.ok_or_else(|| Problem::bad_request("bad_query", "give `class` and `id`"))?;
+    let (class, id) =
+        named.ok_or_else(|| Problem::bad_request("bad_query", "give `class` and `id`"))?;
     Ok(Json(node.objects.view(&caller, class, id).await?))
 }

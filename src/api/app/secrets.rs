@@ -28,13 +28,23 @@ pub(crate) fn routes() -> Routes {
                 describe::resource_mutation()
                     .with_responses(&[
                         (204, "Set", Content::Nothing),
-                        (409, "The app has 32 secrets, or an update is unfinished", Content::Problem),
+                        (
+                            409,
+                            "The app has 32 secrets, or an update is unfinished",
+                            Content::Problem,
+                        ),
                     ])
                     .json_body::<SetSecretRequest>(json!({ "value": "the key of the webhook" }))
             }),
-            Route::delete(PATH, Need::Admin, "Remove a secret of the app", remove).described(describe::removal),
+            Route::delete(PATH, Need::Admin, "Remove a secret of the app", remove)
+                .described(describe::removal),
         ],
-        in_path: vec![parameter::path("name", "The secret's name in app.toml", ParameterType::NAME, "webhook")],
+        in_path: vec![parameter::path(
+            "name",
+            "The secret's name in app.toml",
+            ParameterType::NAME,
+            "webhook",
+        )],
     }
 }
 
@@ -46,7 +56,13 @@ async fn set(
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let SetSecretRequest { value } = body::document(&node, &headers, body).await?;
-    secrets::set(&node.control, &caller, &NAME_PARAM.extract(&uri)?, Some(value)).await?;
+    secrets::set(
+        &node.control,
+        &caller,
+        &NAME_PARAM.extract(&uri)?,
+        Some(value),
+    )
+    .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -17,8 +17,11 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 /// The handler's headers that stay. Any other could make an uploaded file run as a page.
-const KEPT_HEADERS: [HeaderName; 3] =
-    [header::CACHE_CONTROL, header::CONTENT_DISPOSITION, HeaderName::from_static("ringfort-app")];
+const KEPT_HEADERS: [HeaderName; 3] = [
+    header::CACHE_CONTROL,
+    header::CONTENT_DISPOSITION,
+    HeaderName::from_static("ringfort-app"),
+];
 
 pub(super) async fn respond(
     node: Node,
@@ -30,16 +33,31 @@ pub(super) async fn respond(
     let mut response = match body {
         ServedBody::Live { bucket, prefix } => live(node, caller, &request, bucket, prefix).await?,
         ServedBody::File { bucket, key } => {
-            let file = node.files.bucket(&bucket).await?.file(Key::new(key).map_err(NodeError::from)?);
-            let download = FileRequest { node, caller, file, method: request.method, headers: request.headers };
+            let file = node
+                .files
+                .bucket(&bucket)
+                .await?
+                .file(Key::new(key).map_err(NodeError::from)?);
+            let download = FileRequest {
+                node,
+                caller,
+                file,
+                method: request.method,
+                headers: request.headers,
+            };
             let mut response = download.respond_now().await?;
-            response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
+            response.headers_mut().insert(
+                header::CACHE_CONTROL,
+                HeaderValue::from_static("private, no-cache"),
+            );
             response
         }
     };
 
     if response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED {
-        let kept = KEPT_HEADERS.into_iter().filter_map(|name| Some((app_headers.get(&name)?.clone(), name)));
+        let kept = KEPT_HEADERS
+            .into_iter()
+            .filter_map(|name| Some((app_headers.get(&name)?.clone(), name)));
         kept.for_each(|(value, name)| drop(response.headers_mut().insert(name, value)));
     }
     Ok(response)
@@ -54,11 +72,24 @@ async fn live(
 ) -> Result<Response, Problem> {
     if prefix.len() > KEY_BYTES_MAX {
         let detail = format!("the prefix of a stream has at most {KEY_BYTES_MAX} bytes");
-        return Err(Problem::new(StatusCode::URI_TOO_LONG, "key_too_long", detail));
+        return Err(Problem::new(
+            StatusCode::URI_TOO_LONG,
+            "key_too_long",
+            detail,
+        ));
     }
 
-    let after = request.headers.get("last-event-id").and_then(|id| EventId::parse(id.to_str().ok()?));
-    let subscription = node.watches.subscribe(&caller, &bucket, prefix, after).await?;
-    let source = change_stream::Keys { subscription, with_values: true };
+    let after = request
+        .headers
+        .get("last-event-id")
+        .and_then(|id| EventId::parse(id.to_str().ok()?));
+    let subscription = node
+        .watches
+        .subscribe(&caller, &bucket, prefix, after)
+        .await?;
+    let source = change_stream::Keys {
+        subscription,
+        with_values: true,
+    };
     change_stream::answer_for_app(node, caller, source, LiveGrant::new(request, bucket))
 }

@@ -48,10 +48,23 @@ pub(super) async fn read(
     let query = parameter::parse(&uri, PARAMETERS)?;
     let wait = long_poll::wanted(&query, &headers)?;
     let file = super::resolve_bucket(&node, &bucket).await?.file(key);
-    let request = FileRequest { node, caller, file, method, headers };
+    let request = FileRequest {
+        node,
+        caller,
+        file,
+        method,
+        headers,
+    };
 
-    let Some(wait) = wait else { return request.respond_now().await };
-    match request.node.watches.waiter(&request.caller, &bucket, request.file.key()).await {
+    let Some(wait) = wait else {
+        return request.respond_now().await;
+    };
+    match request
+        .node
+        .watches
+        .waiter(&request.caller, &bucket, request.file.key())
+        .await
+    {
         Ok(waiter) => Box::pin(request.poll(&bucket, waiter, wait)).await,
         Err(error) if query.bytes("wait").is_some() => Err(error.into()),
         // The wait came from a `Prefer` header, which a server may ignore.
@@ -66,17 +79,24 @@ fn current_version(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
 
 impl FileRequest {
     pub(crate) async fn respond_now(&self) -> Result<Response, Problem> {
-        self.respond(self.node.files.current_version(&self.file).await?).await
+        self.respond(self.node.files.current_version(&self.file).await?)
+            .await
     }
 
     /// Whether `If-None-Match` matches `version`. If the file does not exist, a client without that header is current.
     fn client_is_current(&self, version: Option<&Version>) -> bool {
-        version.map_or(!self.headers.contains_key(header::IF_NONE_MATCH), |version| {
-            etag::is_known(&self.headers, version.etag().as_bytes())
-        })
+        version.map_or(
+            !self.headers.contains_key(header::IF_NONE_MATCH),
+            |version| etag::is_known(&self.headers, version.etag().as_bytes()),
+        )
     }
 
-    async fn poll(self, bucket: &str, mut waiter: Waiter, wait: Duration) -> Result<Response, Problem> {
+    async fn poll(
+        self,
+        bucket: &str,
+        mut waiter: Waiter,
+        wait: Duration,
+    ) -> Result<Response, Problem> {
         let mut row = self.node.keys.get_watched(bucket, self.file.key()).await?;
         let known = current_version(row.as_ref())?;
         let immediate_response = self.respond(known.clone()).await?;
@@ -84,37 +104,48 @@ impl FileRequest {
             return Ok(immediate_response);
         }
 
-        Ok(long_poll::answer(&self.node.clone(), &self.caller.clone(), immediate_response, async move {
-            // Loop, because the file's metadata row also changes when an upload begins or an old version expires.
-            let changed = async {
-                loop {
-                    row = waiter.changed(row.as_ref()).await?;
-                    let version = current_version(row.as_ref())?;
-                    if !self.client_is_current(version.as_ref()) || waiter.has_ended() {
-                        return Ok::<_, NodeError>(version);
+        Ok(long_poll::answer(
+            &self.node.clone(),
+            &self.caller.clone(),
+            immediate_response,
+            async move {
+                // Loop, because the file's metadata row also changes when an upload begins or an old version expires.
+                let changed = async {
+                    loop {
+                        row = waiter.changed(row.as_ref()).await?;
+                        let version = current_version(row.as_ref())?;
+                        if !self.client_is_current(version.as_ref()) || waiter.has_ended() {
+                            return Ok::<_, NodeError>(version);
+                        }
                     }
-                }
-            };
-            let version = tokio::select! {
-                changed = tokio::time::timeout(wait, changed) => match changed {
-                    Ok(changed) => changed?,
-                    Err(_elapsed) => self.node.files.current_version(&self.file).await?,
-                },
-                dismissed = self.node.watches.dismissed(&self.caller) => dismissed.map(|()| known)?,
-            };
+                };
+                let version = tokio::select! {
+                    changed = tokio::time::timeout(wait, changed) => match changed {
+                        Ok(changed) => changed?,
+                        Err(_elapsed) => self.node.files.current_version(&self.file).await?,
+                    },
+                    dismissed = self.node.watches.dismissed(&self.caller) => dismissed.map(|()| known)?,
+                };
 
-            self.node.control.recheck_access(&self.caller)?;
-            self.respond(version).await
-        }))
+                self.node.control.recheck_access(&self.caller)?;
+                self.respond(version).await
+            },
+        ))
     }
 
     /// Evaluates the conditions in the order of RFC 9110 §13.2.2.
     async fn respond(&self, version: Option<Version>) -> Result<Response, Problem> {
         let Some(version) = version else {
-            return Ok(Problem::new(StatusCode::NOT_FOUND, "no_such_key", "the bucket has no file with this key")
-                .into_response());
+            return Ok(Problem::new(
+                StatusCode::NOT_FOUND,
+                "no_such_key",
+                "the bucket has no file with this key",
+            )
+            .into_response());
         };
-        parse_if_match(&self.headers).check(Some(&version)).map_err(files::refusal_to_error)?;
+        parse_if_match(&self.headers)
+            .check(Some(&version))
+            .map_err(files::refusal_to_error)?;
 
         let etag = version.etag();
         let size = version.size;
@@ -128,12 +159,19 @@ impl FileRequest {
                 response
             }
         };
-        response.headers_mut().insert(header::ETAG, header_value(&etag));
+        response
+            .headers_mut()
+            .insert(header::ETAG, header_value(&etag));
         Ok(response)
     }
 
-    async fn content_response(&self, version: Version, bytes: Range<u64>) -> Result<Response, NodeError> {
-        let mut response = value::non_executable_response(&version.content_type, "", &Blob::default());
+    async fn content_response(
+        &self,
+        version: Version,
+        bytes: Range<u64>,
+    ) -> Result<Response, NodeError> {
+        let mut response =
+            value::non_executable_response(&version.content_type, "", &Blob::default());
         range::advertise(&mut response);
         let digest = codec::base64(&version.sha256);
         let headers = response.headers_mut();
@@ -152,11 +190,16 @@ impl FileRequest {
         download.read_ahead().await?;
 
         // A later failure ends the connection before `Content-Length` is reached, so every client notices it.
-        *response.body_mut() =
-            Body::from_stream(stream::try_unfold((download, permit), |(mut download, permit)| async move {
-                let next = download.next().await.inspect_err(|error| tracing::info!(%error, "a download broke off"))?;
+        *response.body_mut() = Body::from_stream(stream::try_unfold(
+            (download, permit),
+            |(mut download, permit)| async move {
+                let next = download
+                    .next()
+                    .await
+                    .inspect_err(|error| tracing::info!(%error, "a download broke off"))?;
                 Ok::<_, NodeError>(next.map(|bytes| (bytes, (download, permit))))
-            }));
+            },
+        ));
         response.extensions_mut().insert(FileBody);
         Ok(response)
     }
@@ -179,9 +222,21 @@ const PARAMETERS: &[Parameter] = &[
 
 pub(super) fn describe() -> OperationSpec {
     ranges::describe(describe_file().with_parameters(PARAMETERS)).with_responses(&[
-        (200, "The file. Its `ETag` is its SHA-256. `HEAD` gives only the headers", Content::Stored),
-        (304, "The file is still the one with this ETag", Content::Nothing),
+        (
+            200,
+            "The file. Its `ETag` is its SHA-256. `HEAD` gives only the headers",
+            Content::Stored,
+        ),
+        (
+            304,
+            "The file is still the one with this ETag",
+            Content::Nothing,
+        ),
         (404, "There is no such bucket or file", Content::Problem),
-        (409, "With `wait`: too many buckets are watched", Content::Problem),
+        (
+            409,
+            "With `wait`: too many buckets are watched",
+            Content::Problem,
+        ),
     ])
 }

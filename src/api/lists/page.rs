@@ -21,8 +21,16 @@ pub(super) fn write(
     json.extend_from_slice(br#"{"keys":["#);
 
     for (listed, object) in rows {
-        if object.as_ref().and_then(|object| write_common_row(&mut json, &listed, object, now_ms)).is_none() {
-            append(&mut json, b"", &super::build_row(listed, object.as_deref(), now_ms));
+        if object
+            .as_ref()
+            .and_then(|object| write_common_row(&mut json, &listed, object, now_ms))
+            .is_none()
+        {
+            append(
+                &mut json,
+                b"",
+                &super::build_row(listed, object.as_deref(), now_ms),
+            );
         }
         json.push(b',');
     }
@@ -37,10 +45,20 @@ pub(super) fn write(
 }
 
 /// Writes a row that has a UTF-8 key and one live JSON value. For any other row, writes nothing and returns `None`.
-fn write_common_row(json: &mut Vec<u8>, listed: &Listed, object: &Object, now_ms: u64) -> Option<()> {
-    let [sibling] = object.siblings.as_slice() else { return None };
-    let Content::Value { content_type, body } = &sibling.content else { return None };
-    if content_type != "application/json" || sibling.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+fn write_common_row(
+    json: &mut Vec<u8>,
+    listed: &Listed,
+    object: &Object,
+    now_ms: u64,
+) -> Option<()> {
+    let [sibling] = object.siblings.as_slice() else {
+        return None;
+    };
+    let Content::Value { content_type, body } = &sibling.content else {
+        return None;
+    };
+    if content_type != "application/json" || sibling.expires_ms.is_some_and(|at_ms| at_ms <= now_ms)
+    {
         return None;
     }
     let key = std::str::from_utf8(&listed.key).ok()?;
@@ -60,5 +78,6 @@ fn write_common_row(json: &mut Vec<u8>, listed: &Listed, object: &Object, now_ms
 
 fn append<const N: usize>(json: &mut Vec<u8>, before: &[u8; N], value: &impl Serialize) {
     json.extend_from_slice(before);
-    serde_json::to_writer(json, value).unwrap_or_else(|error| unreachable!("a row is JSON: {error}"));
+    serde_json::to_writer(json, value)
+        .unwrap_or_else(|error| unreachable!("a row is JSON: {error}"));
 }

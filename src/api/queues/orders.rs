@@ -26,60 +26,121 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::caller::Caller;
 
-fn command_endpoint<T>(path: &'static str, summary: &'static str, handler: impl Handler<T, Node>) -> Endpoint {
-    Route::post(path, Need::Data, summary, handler).touching(Touches::Each).described(|| {
-        let changed = (200, "How many jobs were changed", Content::json::<JobsChanged>());
-        describe_queue_change().json_body::<JobSelection>(json!({ "group": "door-7" })).with_responses(&[changed])
-    })
+fn command_endpoint<T>(
+    path: &'static str,
+    summary: &'static str,
+    handler: impl Handler<T, Node>,
+) -> Endpoint {
+    Route::post(path, Need::Data, summary, handler)
+        .touching(Touches::Each)
+        .described(|| {
+            let changed = (
+                200,
+                "How many jobs were changed",
+                Content::json::<JobsChanged>(),
+            );
+            describe_queue_change()
+                .json_body::<JobSelection>(json!({ "group": "door-7" }))
+                .with_responses(&[changed])
+        })
 }
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/queue", Need::Observe, "Count the jobs of all queues", list)
-                .touching(Touches::Each)
-                .described(|| describe::ok::<QueueList>("The queues that the caller may access")),
-            Route::get("/v1/queue/{queue}", Need::Observe, "Count the jobs of a queue", count_jobs)
-                .touching(Touches::Bucket)
-                .described(|| with_error_responses(describe::ok::<QueueView>("The counts"))),
-            Route::get("/v1/queue/{queue}/jobs", Need::ReadData, "List the jobs of a group", list_jobs)
-                .touching(Touches::Each)
-                .described(|| {
-                    with_error_responses(describe::ok::<Jobs>("The jobs in their order, then the dead ones"))
-                        .with_parameters(&[GROUP.required()])
-                }),
-            Route::get("/v1/queue/{queue}/waiting", Need::ReadData, "List jobs that are not dead", list_waiting_jobs)
-                .touching(Touches::Bucket)
-                .described(|| {
-                    with_error_responses(describe::ok::<Jobs>("A page, the groups that must wait longest first"))
-                        .with_parameters(PAGE_PARAMETERS)
-                }),
-            command_endpoint("/v1/queue/{queue}/waiting/retry", "End the delay of jobs", |node, caller, request| {
-                run_job_command(node, caller, request, JobCommand::RetryNow)
+            Route::get(
+                "/v1/queue",
+                Need::Observe,
+                "Count the jobs of all queues",
+                list,
+            )
+            .touching(Touches::Each)
+            .described(|| describe::ok::<QueueList>("The queues that the caller may access")),
+            Route::get(
+                "/v1/queue/{queue}",
+                Need::Observe,
+                "Count the jobs of a queue",
+                count_jobs,
+            )
+            .touching(Touches::Bucket)
+            .described(|| with_error_responses(describe::ok::<QueueView>("The counts"))),
+            Route::get(
+                "/v1/queue/{queue}/jobs",
+                Need::ReadData,
+                "List the jobs of a group",
+                list_jobs,
+            )
+            .touching(Touches::Each)
+            .described(|| {
+                with_error_responses(describe::ok::<Jobs>(
+                    "The jobs in their order, then the dead ones",
+                ))
+                .with_parameters(&[GROUP.required()])
             }),
-            Route::get("/v1/queue/{queue}/dead", Need::ReadData, "List dead jobs", list_dead_jobs)
-                .touching(Touches::Bucket)
-                .described(|| {
-                    with_error_responses(describe::ok::<Jobs>("A page, the latest deaths first"))
-                        .with_parameters(PAGE_PARAMETERS)
-                }),
-            command_endpoint("/v1/queue/{queue}/dead/retry", "Retry dead jobs", |node, caller, request| {
-                run_job_command(node, caller, request, JobCommand::Retry)
+            Route::get(
+                "/v1/queue/{queue}/waiting",
+                Need::ReadData,
+                "List jobs that are not dead",
+                list_waiting_jobs,
+            )
+            .touching(Touches::Bucket)
+            .described(|| {
+                with_error_responses(describe::ok::<Jobs>(
+                    "A page, the groups that must wait longest first",
+                ))
+                .with_parameters(PAGE_PARAMETERS)
             }),
-            command_endpoint("/v1/queue/{queue}/dead/drop", "Remove dead jobs", |node, caller, request| {
-                run_job_command(node, caller, request, JobCommand::Drop)
+            command_endpoint(
+                "/v1/queue/{queue}/waiting/retry",
+                "End the delay of jobs",
+                |node, caller, request| {
+                    run_job_command(node, caller, request, JobCommand::RetryNow)
+                },
+            ),
+            Route::get(
+                "/v1/queue/{queue}/dead",
+                Need::ReadData,
+                "List dead jobs",
+                list_dead_jobs,
+            )
+            .touching(Touches::Bucket)
+            .described(|| {
+                with_error_responses(describe::ok::<Jobs>("A page, the latest deaths first"))
+                    .with_parameters(PAGE_PARAMETERS)
             }),
-            command_endpoint("/v1/queue/{queue}/cancel", "Remove jobs that are not dead", |node, caller, request| {
-                run_job_command(node, caller, request, JobCommand::Cancel)
-            }),
+            command_endpoint(
+                "/v1/queue/{queue}/dead/retry",
+                "Retry dead jobs",
+                |node, caller, request| run_job_command(node, caller, request, JobCommand::Retry),
+            ),
+            command_endpoint(
+                "/v1/queue/{queue}/dead/drop",
+                "Remove dead jobs",
+                |node, caller, request| run_job_command(node, caller, request, JobCommand::Drop),
+            ),
+            command_endpoint(
+                "/v1/queue/{queue}/cancel",
+                "Remove jobs that are not dead",
+                |node, caller, request| run_job_command(node, caller, request, JobCommand::Cancel),
+            ),
         ],
         in_path: PATH_PARAMETERS.to_vec(),
     }
 }
 
 const PAGE_PARAMETERS: &[Parameter] = &[
-    parameter::query("after", "The `next` of the previous page", ParameterType::Text, ""),
-    parameter::query("limit", "The maximum number of groups per page", ParameterType::UpTo(PAGE_GROUPS_MAX), "100"),
+    parameter::query(
+        "after",
+        "The `next` of the previous page",
+        ParameterType::Text,
+        "",
+    ),
+    parameter::query(
+        "limit",
+        "The maximum number of groups per page",
+        ParameterType::UpTo(PAGE_GROUPS_MAX),
+        "100",
+    ),
 ];
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<QueueList> {
@@ -89,7 +150,11 @@ async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) ->
 
 async fn count_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<QueueView>, Problem> {
     parameter::parse(&uri, &[])?;
-    Ok(Json(node.queues.view(&*node.queues.by_name(&queue_name(&uri)?).await?).await?))
+    Ok(Json(
+        node.queues
+            .view(&*node.queues.by_name(&queue_name(&uri)?).await?)
+            .await?,
+    ))
 }
 
 async fn list_jobs(
@@ -102,20 +167,36 @@ async fn list_jobs(
     let group = query.text("group")?;
     check_access(&caller, Need::ReadData, &name, group)?;
     let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
-    Ok(Json(node.queues.list_group_jobs(&*node.queues.by_name(&name).await?, group).await?))
+    Ok(Json(
+        node.queues
+            .list_group_jobs(&*node.queues.by_name(&name).await?, group)
+            .await?,
+    ))
 }
 
 async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
     let queue = node.queues.by_name(&queue_name(&uri)?).await?;
     let limit = kv::parse_limit(&query, PAGE_GROUPS_MAX)?;
-    Ok(Json(node.queues.list_waiting_jobs(&queue, query.text("after")?, limit).await?))
+    Ok(Json(
+        node.queues
+            .list_waiting_jobs(&queue, query.text("after")?, limit)
+            .await?,
+    ))
 }
 
 async fn list_dead_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
     let queue = node.queues.by_name(&queue_name(&uri)?).await?;
-    Ok(Json(node.queues.list_dead_jobs(&queue, query.text("after")?, kv::parse_limit(&query, PAGE_GROUPS_MAX)?).await?))
+    Ok(Json(
+        node.queues
+            .list_dead_jobs(
+                &queue,
+                query.text("after")?,
+                kv::parse_limit(&query, PAGE_GROUPS_MAX)?,
+            )
+            .await?,
+    ))
 }
 
 async fn run_job_command(
@@ -133,5 +214,9 @@ async fn run_job_command(
     {
         run.record_cancel();
     }
-    Ok(Json(node.queues.apply_command(&caller, &queue_name(&parts.uri)?, order, selection).await?))
+    Ok(Json(
+        node.queues
+            .apply_command(&caller, &queue_name(&parts.uri)?, order, selection)
+            .await?,
+    ))
 }

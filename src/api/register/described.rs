@@ -25,30 +25,67 @@ const fn if_match(text: &'static str) -> Parameter {
 
 fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let refusals = [
-        (400, "The id, a parameter or a header is malformed", Content::Problem),
-        (404, "There is no such register, or no such state", Content::Problem),
+        (
+            400,
+            "The id, a parameter or a header is malformed",
+            Content::Problem,
+        ),
+        (
+            404,
+            "There is no such register, or no such state",
+            Content::Problem,
+        ),
         (414, "The id is longer than 1 KiB", Content::Problem),
-        (422, "The bucket is not a register, or a parameter is out of range", Content::Problem),
-        (500, "The stored data for this id is corrupt", Content::Problem),
+        (
+            422,
+            "The bucket is not a register, or a parameter is out of range",
+            Content::Problem,
+        ),
+        (
+            500,
+            "The stored data for this id is corrupt",
+            Content::Problem,
+        ),
     ];
-    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
+    describe::from_responses(&refusals)
+        .with_responses(responses)
+        .with_parameters(parameters)
 }
 
 fn write_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let failures = [
-        (504, "Whether the request took effect is unknown; retry it", Content::Problem),
-        (507, "The disk is full; nothing was changed", Content::Problem),
+        (
+            504,
+            "Whether the request took effect is unknown; retry it",
+            Content::Problem,
+        ),
+        (
+            507,
+            "The disk is full; nothing was changed",
+            Content::Problem,
+        ),
     ];
     read_operation(parameters, &[&failures, responses].concat())
 }
 
 pub(super) fn look_up() -> OperationSpec {
-    read_operation(&[], &[(200, "The id's status; its fence is 0 if it was never taken", Content::json::<IdView>())])
+    read_operation(
+        &[],
+        &[(
+            200,
+            "The id's status; its fence is 0 if it was never taken",
+            Content::json::<IdView>(),
+        )],
+    )
 }
 
-pub(super) const TAKE_PARAMETERS: &[Parameter] =
-    &[parameter::query("as", "The program's session (`life`)", ParameterType::Text, "3f9c0a1b2c3d4e5f.10000.gate-1")
-        .required()];
+pub(super) const TAKE_PARAMETERS: &[Parameter] = &[parameter::query(
+    "as",
+    "The program's session (`life`)",
+    ParameterType::Text,
+    "3f9c0a1b2c3d4e5f.10000.gate-1",
+)
+.required()];
 
 pub(super) fn take_id() -> OperationSpec {
     let responses = [
@@ -69,7 +106,11 @@ pub(super) fn take_id() -> OperationSpec {
 
 pub(super) fn save() -> OperationSpec {
     let responses = [
-        (200, "The state is on disk; send the `ETag` with the next save", Content::json::<RegisterReceipt>()),
+        (
+            200,
+            "The state is on disk; send the `ETag` with the next save",
+            Content::json::<RegisterReceipt>(),
+        ),
         (408, "Reading the request body timed out", Content::Problem),
         (
             409,
@@ -82,7 +123,11 @@ pub(super) fn save() -> OperationSpec {
             Content::Problem,
         ),
         (413, "The state is larger than 1 MiB", Content::Problem),
-        (428, "`Ringfort-Fence` or `If-Match` is missing", Content::Problem),
+        (
+            428,
+            "`Ringfort-Fence` or `If-Match` is missing",
+            Content::Problem,
+        ),
     ];
     let etag = if_match("The ETag of the take or of the last save; `*` accepts saves in any order");
     write_operation(&[FENCE, etag.required()], &responses).value_body()
@@ -90,20 +135,36 @@ pub(super) fn save() -> OperationSpec {
 
 pub(super) const RELEASE_PARAMETERS: &[Parameter] = &[
     FENCE,
-    parameter::query("state", "`drop` also removes the state", ParameterType::OneOf(&["keep", "drop"]), "keep"),
+    parameter::query(
+        "state",
+        "`drop` also removes the state",
+        ParameterType::OneOf(&["keep", "drop"]),
+        "keep",
+    ),
 ];
 
 pub(super) fn release() -> OperationSpec {
     let responses = [
         NO_CONTENT_RESPONSE,
-        (409, "`fenced`: the fence is stale, and `fence` is the current one", Content::Problem),
+        (
+            409,
+            "`fenced`: the fence is stale, and `fence` is the current one",
+            Content::Problem,
+        ),
         (428, "`Ringfort-Fence` is missing", Content::Problem),
     ];
     write_operation(RELEASE_PARAMETERS, &responses)
 }
 
 pub(super) fn read_state() -> OperationSpec {
-    read_operation(&[], &[(200, "The state, with the headers `Ringfort-Fence` and `ETag`", Content::Stored)])
+    read_operation(
+        &[],
+        &[(
+            200,
+            "The state, with the headers `Ringfort-Fence` and `ETag`",
+            Content::Stored,
+        )],
+    )
 }
 
 pub(super) const LIST_PARAMETERS: &[Parameter] = &[
@@ -111,7 +172,12 @@ pub(super) const LIST_PARAMETERS: &[Parameter] = &[
     kv::AFTER_KEY,
     kv::AFTER_KEY_B64,
     kv::PAGE_LIMIT,
-    parameter::query("by", "Only ids held by the program with this name", ParameterType::TextUpTo(80), "gate-1"),
+    parameter::query(
+        "by",
+        "Only ids held by the program with this name",
+        ParameterType::TextUpTo(80),
+        "gate-1",
+    ),
 ];
 
 pub(super) fn list() -> OperationSpec {
@@ -126,8 +192,18 @@ pub(super) fn list() -> OperationSpec {
 }
 
 pub(super) const REFUSED_PARAMETERS: &[Parameter] = &[
-    parameter::query("after", "`next` from the previous page", ParameterType::Text, ""),
-    parameter::query("limit", "Maximum states per page", ParameterType::UpTo(REFUSED_PAGE_MAX), "20"),
+    parameter::query(
+        "after",
+        "`next` from the previous page",
+        ParameterType::Text,
+        "",
+    ),
+    parameter::query(
+        "limit",
+        "Maximum states per page",
+        ParameterType::UpTo(REFUSED_PAGE_MAX),
+        "20",
+    ),
 ];
 
 pub(super) fn list_refused_states() -> OperationSpec {
@@ -142,7 +218,14 @@ pub(super) fn list_refused_states() -> OperationSpec {
 }
 
 pub(super) fn refused_state() -> OperationSpec {
-    read_operation(&[], &[(200, "The state as it was sent, with its `Ringfort-Fence`", Content::Stored)])
+    read_operation(
+        &[],
+        &[(
+            200,
+            "The state as it was sent, with its `Ringfort-Fence`",
+            Content::Stored,
+        )],
+    )
 }
 
 /// Describes a write that has no parameters and no response body.
@@ -162,5 +245,11 @@ pub(super) const RESTORE_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn restore() -> OperationSpec {
-    write_operation(RESTORE_PARAMETERS, &[NO_CONTENT_RESPONSE, (412, "The id has changed", Content::Problem)])
+    write_operation(
+        RESTORE_PARAMETERS,
+        &[
+            NO_CONTENT_RESPONSE,
+            (412, "The id has changed", Content::Problem),
+        ],
+    )
 }

@@ -9,14 +9,23 @@ use crate::describe;
 use crate::describe::{Content, OperationSpec, ResponseSpec};
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::sinks::{
-    ParkRequest, ParkedEventsPage, ParkedSelection, ResendRequest, SinkBalance, SinkConfirmation, WaitingEventsPage,
+    ParkRequest, ParkedEventsPage, ParkedSelection, ResendRequest, SinkBalance, SinkConfirmation,
+    WaitingEventsPage,
 };
 use ringfort_features::sinks::view::{Affected, BatchView, IdsView, SinkView};
 use ringfort_proto::log::sink::Document;
 
 const SINK_RESPONSE: ResponseSpec = (200, "The sink", Content::json::<SinkView>());
-const AFFECTED_RESPONSE: ResponseSpec = (200, "The number of affected events", Content::json::<Affected>());
-const OUTCOME_UNKNOWN: ResponseSpec = (504, "Whether the request took effect is unknown; retry it", Content::Problem);
+const AFFECTED_RESPONSE: ResponseSpec = (
+    200,
+    "The number of affected events",
+    Content::json::<Affected>(),
+);
+const OUTCOME_UNKNOWN: ResponseSpec = (
+    504,
+    "Whether the request took effect is unknown; retry it",
+    Content::Problem,
+);
 const DISK_FULL: ResponseSpec = (507, "The disk is full", Content::Problem);
 const EXAMPLE_EVENT_ID: &str = "2026-12-01T14.1.11.1.3f9c.0.4b4";
 
@@ -24,29 +33,46 @@ fn sink_route(parameters: &[Parameter], responses: &[ResponseSpec]) -> Operation
     let refusals = [
         (400, "The request is malformed", Content::Problem),
         (404, "There is no such sink", Content::Problem),
-        (422, "The name, a parameter or a field is out of range", Content::Problem),
+        (
+            422,
+            "The name, a parameter or a field is out of range",
+            Content::Problem,
+        ),
     ];
-    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
+    describe::from_responses(&refusals)
+        .with_responses(responses)
+        .with_parameters(parameters)
 }
 
-fn sink_route_with_body<T: JsonSchema>(example: Value, responses: &[ResponseSpec]) -> OperationSpec {
+fn sink_route_with_body<T: JsonSchema>(
+    example: Value,
+    responses: &[ResponseSpec],
+) -> OperationSpec {
     let too_large = (413, "The document is larger than 2 MiB", Content::Problem);
-    sink_route(&[], responses).with_responses(&[too_large, OUTCOME_UNKNOWN, DISK_FULL]).json_body::<T>(example)
+    sink_route(&[], responses)
+        .with_responses(&[too_large, OUTCOME_UNKNOWN, DISK_FULL])
+        .json_body::<T>(example)
 }
 
 const fn limit_parameter(text: &'static str, max: usize) -> Parameter {
     parameter::query("limit", text, ParameterType::UpTo(max), "100")
 }
 
-const AFTER_PARAMETER: Parameter =
-    parameter::query("after", "`next` from the previous page", ParameterType::Text, EXAMPLE_EVENT_ID);
+const AFTER_PARAMETER: Parameter = parameter::query(
+    "after",
+    "`next` from the previous page",
+    ParameterType::Text,
+    EXAMPLE_EVENT_ID,
+);
 
 pub(super) fn show() -> OperationSpec {
     sink_route(&[], &[SINK_RESPONSE])
 }
 
 pub(super) fn define() -> OperationSpec {
-    describe::create_or_update::<Document, SinkView>(json!({ "buckets": ["airports"], "to": "pull" }))
+    describe::create_or_update::<Document, SinkView>(
+        json!({ "buckets": ["airports"], "to": "pull" }),
+    )
 }
 
 pub(super) const REMOVE_PARAMETERS: &[Parameter] = &[parameter::query(
@@ -58,7 +84,12 @@ pub(super) const REMOVE_PARAMETERS: &[Parameter] = &[parameter::query(
 
 pub(super) fn remove() -> OperationSpec {
     let waiting = (409, "Changes are waiting or parked", Content::Problem);
-    let responses = [(204, "Removed", Content::Nothing), waiting, OUTCOME_UNKNOWN, DISK_FULL];
+    let responses = [
+        (204, "Removed", Content::Nothing),
+        waiting,
+        OUTCOME_UNKNOWN,
+        DISK_FULL,
+    ];
     sink_route(REMOVE_PARAMETERS, &responses)
 }
 
@@ -67,8 +98,16 @@ pub(super) fn apply_action() -> OperationSpec {
 }
 
 pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
-    parameter::query("wait", "How long to wait for an event, at most 5m", ParameterType::DURATION, "1s"),
-    limit_parameter("The most events in the batch; by default 500", BATCH_EVENTS_MAX),
+    parameter::query(
+        "wait",
+        "How long to wait for an event, at most 5m",
+        ParameterType::DURATION,
+        "1s",
+    ),
+    limit_parameter(
+        "The most events in the batch; by default 500",
+        BATCH_EVENTS_MAX,
+    ),
     parameter::query(
         "lease",
         "Unacknowledged events are redelivered after this time: 1s to 1h, by default 60s",
@@ -78,13 +117,30 @@ pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn next_batch() -> OperationSpec {
-    let batch = (200, "A batch of CloudEvents; `batch` is null if there are none", Content::json::<BatchView>());
-    sink_route(NEXT_PARAMETERS, &[batch, (409, "The sink is not a pull sink", Content::Problem)])
+    let batch = (
+        200,
+        "A batch of CloudEvents; `batch` is null if there are none",
+        Content::json::<BatchView>(),
+    );
+    sink_route(
+        NEXT_PARAMETERS,
+        &[
+            batch,
+            (409, "The sink is not a pull sink", Content::Problem),
+        ],
+    )
 }
 
 pub(super) fn acknowledge_batch() -> OperationSpec {
-    let forgotten = (409, "A machine is down or has restarted; its events will be redelivered", Content::Problem);
-    let responses = [(204, "The confirmation is on disk", Content::Nothing), forgotten];
+    let forgotten = (
+        409,
+        "A machine is down or has restarted; its events will be redelivered",
+        Content::Problem,
+    );
+    let responses = [
+        (204, "The confirmation is on disk", Content::Nothing),
+        forgotten,
+    ];
     sink_route_with_body::<SinkConfirmation>(json!({ "batch": "the batch of `next`" }), &responses)
 }
 
@@ -104,34 +160,66 @@ pub(super) const BALANCE_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn balance() -> OperationSpec {
-    sink_route(BALANCE_PARAMETERS, &[(200, "The hours that have changes", Content::json::<SinkBalance>())])
+    sink_route(
+        BALANCE_PARAMETERS,
+        &[(
+            200,
+            "The hours that have changes",
+            Content::json::<SinkBalance>(),
+        )],
+    )
 }
 
 pub(super) const IDS_PARAMETERS: &[Parameter] = &[
-    parameter::query("hour", "An hour from the sink's balance", ParameterType::Text, "2026-12-01T14").required(),
+    parameter::query(
+        "hour",
+        "An hour from the sink's balance",
+        ParameterType::Text,
+        "2026-12-01T14",
+    )
+    .required(),
     AFTER_PARAMETER,
     limit_parameter("The most ids on the page; by default 10,000", IDS_PAGE_MAX),
 ];
 
 pub(super) fn list_delivered_ids() -> OperationSpec {
-    sink_route(IDS_PARAMETERS, &[(200, "A page of ids", Content::json::<IdsView>())])
+    sink_route(
+        IDS_PARAMETERS,
+        &[(200, "A page of ids", Content::json::<IdsView>())],
+    )
 }
 
 pub(super) fn resend() -> OperationSpec {
     sink_route_with_body::<ResendRequest>(json!({ "from": "2026-12-01T14" }), &[AFFECTED_RESPONSE])
 }
 
-pub(super) const PAGE_PARAMETERS: &[Parameter] =
-    &[AFTER_PARAMETER, limit_parameter("The most events on the page; by default 100", PARKED_PAGE_MAX)];
+pub(super) const PAGE_PARAMETERS: &[Parameter] = &[
+    AFTER_PARAMETER,
+    limit_parameter(
+        "The most events on the page; by default 100",
+        PARKED_PAGE_MAX,
+    ),
+];
 
 pub(super) fn list_parked() -> OperationSpec {
-    sink_route(PAGE_PARAMETERS, &[(200, "A page of parked events", Content::json::<ParkedEventsPage>())])
+    sink_route(
+        PAGE_PARAMETERS,
+        &[(
+            200,
+            "A page of parked events",
+            Content::json::<ParkedEventsPage>(),
+        )],
+    )
 }
 
 pub(super) fn list_waiting() -> OperationSpec {
     sink_route(
         PAGE_PARAMETERS,
-        &[(200, "A page of waiting events; their `why` is empty", Content::json::<WaitingEventsPage>())],
+        &[(
+            200,
+            "A page of waiting events; their `why` is empty",
+            Content::json::<WaitingEventsPage>(),
+        )],
     )
 }
 

@@ -38,28 +38,44 @@ impl WebSection {
         }
 
         let policy = self.policy();
-        if !(1..=POLICY_BYTES_MAX).contains(&policy.len()) || !policy.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+        if !(1..=POLICY_BYTES_MAX).contains(&policy.len())
+            || !policy.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         {
-            return Err(format!("content_security_policy: write 1 to {POLICY_BYTES_MAX} characters of ASCII"));
+            return Err(format!(
+                "content_security_policy: write 1 to {POLICY_BYTES_MAX} characters of ASCII"
+            ));
         }
         Ok(())
     }
 
     /// The `Content-Security-Policy`, on one line.
     pub(crate) fn policy(&self) -> String {
-        Vec::from_iter(self.content_security_policy.as_deref().unwrap_or(POLICY_DEFAULT).split_whitespace()).join(" ")
+        Vec::from_iter(
+            self.content_security_policy
+                .as_deref()
+                .unwrap_or(POLICY_DEFAULT)
+                .split_whitespace(),
+        )
+        .join(" ")
     }
 
     /// Whether a normalized path needs no sign-in. The entry "/" opens all files, but not the handler.
     pub fn is_public(&self, path: &str) -> bool {
-        self.public.iter().any(|entry| matches(entry, path) && is_handler_path(entry) == is_handler_path(path))
+        self.public
+            .iter()
+            .any(|entry| matches(entry, path) && is_handler_path(entry) == is_handler_path(path))
     }
 
     /// Whether a device may call this path, as it was sent. The entry "/app" is the root with or without its slash.
     pub(crate) fn admits_devices(&self, path: &str) -> bool {
-        let Some(entries) = &self.devices else { return true };
-        let is_listed =
-            |path: &str| entries.iter().any(|entry| matches(entry, path) || (entry == "/app" && path == "/app/"));
+        let Some(entries) = &self.devices else {
+            return true;
+        };
+        let is_listed = |path: &str| {
+            entries
+                .iter()
+                .any(|entry| matches(entry, path) || (entry == "/app" && path == "/app/"))
+        };
         normalize(path).is_some_and(|path| is_listed(&path) || self.is_public(&path))
     }
 
@@ -73,8 +89,14 @@ fn check_paths(paths: &[String]) -> Result<(), String> {
         return Err(format!("give at most {PATHS_MAX} paths"));
     }
 
-    let is_plain = |path: &str| path.bytes().all(|byte| is_unreserved(byte) || b"/@".contains(&byte));
-    match paths.iter().find(|path| !is_plain(path) || normalize(path).is_none()) {
+    let is_plain = |path: &str| {
+        path.bytes()
+            .all(|byte| is_unreserved(byte) || b"/@".contains(&byte))
+    };
+    match paths
+        .iter()
+        .find(|path| !is_plain(path) || normalize(path).is_none())
+    {
         Some(path) => Err(format!(
             "{path:?} is not a path such as \"/logo.svg\" or a prefix such as \"/assets/\"; use letters, digits and - . _ ~ @"
         )),
@@ -83,7 +105,11 @@ fn check_paths(paths: &[String]) -> Result<(), String> {
 }
 
 fn matches(entry: &str, path: &str) -> bool {
-    if entry.ends_with('/') { path.starts_with(entry) } else { path == entry }
+    if entry.ends_with('/') {
+        path.starts_with(entry)
+    } else {
+        path == entry
+    }
 }
 
 impl Manifest {
@@ -96,7 +122,10 @@ impl Manifest {
 /// What a switch from `current` to `next` would open, as the rest of a sentence that begins with "which".
 pub(crate) fn opened_path(current: &Manifest, next: &Manifest) -> Option<String> {
     let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
-    let public = next.web.as_ref().and_then(|web| web.public.iter().find(|entry| !is_public(entry)));
+    let public = next
+        .web
+        .as_ref()
+        .and_then(|web| web.public.iter().find(|entry| !is_public(entry)));
     match (public, paths_opened_to_devices(current, next).first()) {
         (Some(path), _) => Some(format!("makes `{path}` public again")),
         (None, Some(path)) => Some(format!("lets devices call `{path}` again")),
@@ -106,15 +135,20 @@ pub(crate) fn opened_path(current: &Manifest, next: &Manifest) -> Option<String>
 
 /// The paths that `next` lets devices call, and `current` keeps from them.
 pub(crate) fn paths_opened_to_devices<'m>(current: &Manifest, next: &'m Manifest) -> Vec<&'m str> {
-    let Some(closed) = &current.web else { return Vec::new() };
-    let Some(known) = &closed.devices else { return Vec::new() };
+    let Some(closed) = &current.web else {
+        return Vec::new();
+    };
+    let Some(known) = &closed.devices else {
+        return Vec::new();
+    };
     let paths = match next.web.as_ref().and_then(|web| web.devices.as_ref()) {
         Some(paths) => paths.iter().map(String::as_str).collect(),
         None if next.fleets.is_empty() => Vec::new(),
         None => vec!["/app/"],
     };
 
-    let is_open = |path: &str| known.iter().any(|entry| matches(entry, path)) || closed.is_public(path);
+    let is_open =
+        |path: &str| known.iter().any(|entry| matches(entry, path)) || closed.is_public(path);
     paths.into_iter().filter(|path| !is_open(path)).collect()
 }
 
@@ -128,17 +162,24 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     // An app may decode a parameter that its router has decoded already.
     let once = percent_decode_str(path).decode_utf8().ok()?;
     let twice = percent_decode_str(&once).decode_utf8_lossy();
-    let has_dot_segment = twice.split(['/', '\\', ';']).any(|segment| matches!(segment.trim(), "." | ".."));
-    let is_ambiguous = path.contains("//") || path.contains('\\') || once.contains(char::is_control);
+    let has_dot_segment = twice
+        .split(['/', '\\', ';'])
+        .any(|segment| matches!(segment.trim(), "." | ".."));
+    let is_ambiguous =
+        path.contains("//") || path.contains('\\') || once.contains(char::is_control);
     if !path.starts_with('/') || has_dot_segment || is_ambiguous {
         return None;
     }
 
-    let Some((first, escapes)) = path.split_once('%') else { return Some(path.into()) };
+    let Some((first, escapes)) = path.split_once('%') else {
+        return Some(path.into());
+    };
     let mut normal = first.to_owned();
     for escape in escapes.split('%') {
         let (digits, rest) = escape.split_at_checked(2)?;
-        let byte = u8::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'))?;
+        let byte = u8::from_str_radix(digits, 16)
+            .ok()
+            .filter(|_| !digits.starts_with('+'))?;
         if is_unreserved(byte) {
             normal.push(byte.into());
         } else {
@@ -159,29 +200,51 @@ mod tests {
 
     #[test]
     fn a_device_reaches_only_its_paths() {
-        let web = WebSection { devices: Some(["/app", "/app/in/"].map(str::to_owned).into()), ..WebSection::default() };
+        let web = WebSection {
+            devices: Some(["/app", "/app/in/"].map(str::to_owned).into()),
+            ..WebSection::default()
+        };
         for path in ["/app", "/app/", "/app/in/7", "/app/%69n/7"] {
             assert!(web.admits_devices(path), "{path}");
         }
-        for path in ["/app/door", "/app/in", "/app/in/../door", "/app/in/%2e%2e/door", "/app/in/..\\door"] {
+        for path in [
+            "/app/door",
+            "/app/in",
+            "/app/in/../door",
+            "/app/in/%2e%2e/door",
+            "/app/in/..\\door",
+        ] {
             assert!(!web.admits_devices(path), "{path}");
         }
     }
 
     #[test]
     fn no_spelling_of_a_public_path_resolves_to_a_private_one() {
-        let web = WebSection { public: ["/", "/app/open/"].map(str::to_owned).into(), ..WebSection::default() };
-        let pieces = ["/", "/open", ".", "%2e", "%2F", "%252e", "%25", "\\", "%5c", "%09", "%", "2e", "/private"];
+        let web = WebSection {
+            public: ["/", "/app/open/"].map(str::to_owned).into(),
+            ..WebSection::default()
+        };
+        let pieces = [
+            "/", "/open", ".", "%2e", "%2F", "%252e", "%25", "\\", "%5c", "%09", "%", "2e",
+            "/private",
+        ];
 
         let mut admitted = 0;
         for number in 0..pieces.len().pow(5) {
-            let tail = String::from_iter((0..5).map(|at| pieces[number / pieces.len().pow(at) % pieces.len()]));
+            let tail = String::from_iter(
+                (0..5).map(|at| pieces[number / pieces.len().pow(at) % pieces.len()]),
+            );
             let sent = format!("/%61pp/open{tail}");
-            let Some(path) = normalize(&sent).filter(|path| web.is_public(path)) else { continue };
+            let Some(path) = normalize(&sent).filter(|path| web.is_public(path)) else {
+                continue;
+            };
             assert_eq!(normalize(&path).as_ref(), Some(&path));
 
             // The handler parses the URL, perhaps after decoding it.
-            for seen in [&*path, &percent_encoding::percent_decode_str(&path).decode_utf8_lossy()] {
+            for seen in [
+                &*path,
+                &percent_encoding::percent_decode_str(&path).decode_utf8_lossy(),
+            ] {
                 let url = url::Url::parse(&format!("http://host{seen}")).unwrap();
                 assert!(url.path().starts_with("/app/open/"), "{sent} is {url}");
             }

@@ -50,8 +50,14 @@ impl Objects {
             tick::next(COUNT_INTERVAL).await;
             // If the query fails, keep the previous counts.
             if let Ok(raised) = self.raised_alarms().await {
-                raised.iter().filter(|it| it.alarm == STUCK_ALARM).for_each(|stuck| self.retry_stuck(stuck));
-                *self.alarms.lock() = raised.into_iter().map(|it| ((it.class, it.alarm), it.ids.len())).collect();
+                raised
+                    .iter()
+                    .filter(|it| it.alarm == STUCK_ALARM)
+                    .for_each(|stuck| self.retry_stuck(stuck));
+                *self.alarms.lock() = raised
+                    .into_iter()
+                    .map(|it| ((it.class, it.alarm), it.ids.len()))
+                    .collect();
             }
         }
     }
@@ -60,7 +66,9 @@ impl Objects {
     /// scan for due rows does not find them. Each node retries only the objects whose calls it runs itself, for which
     /// `first_owner` returns `None`.
     fn retry_stuck(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
-        let keys = ids.iter().filter_map(|id| Some(self.resolve(class, id).ok()?.key));
+        let keys = ids
+            .iter()
+            .filter_map(|id| Some(self.resolve(class, id).ok()?.key));
         for key in keys.filter(|key| self.keys.strong().first_owner(key).is_none()) {
             worker::spawn_for_request("due row", Arc::clone(self).fire_timer(class.clone(), key));
         }
@@ -68,19 +76,42 @@ impl Objects {
 
     pub async fn raised_alarms(&self) -> Result<Vec<RaisedAlarm>, NodeError> {
         let mut raised = Vec::new();
-        let Some(package) = self.host.package() else { return Ok(raised) };
+        let Some(package) = self.host.package() else {
+            return Ok(raised);
+        };
         for (class, declared) in &package.manifest.objects {
             if !self.has_class_indexes(&package.manifest, &declared.bucket)
-                || self.query_alarm_index(&declared.bucket, None, None, 1).await?.ids.is_empty()
+                || self
+                    .query_alarm_index(&declared.bucket, None, None, 1)
+                    .await?
+                    .ids
+                    .is_empty()
             {
                 continue;
             }
 
-            for alarm in package.manifest.alarms.keys().cloned().chain([STUCK_ALARM.to_owned()]) {
-                let ids =
-                    self.query_alarm_index(&declared.bucket, Some(alarm.clone()), None, COUNTED_OBJECTS_MAX).await?.ids;
+            for alarm in package
+                .manifest
+                .alarms
+                .keys()
+                .cloned()
+                .chain([STUCK_ALARM.to_owned()])
+            {
+                let ids = self
+                    .query_alarm_index(
+                        &declared.bucket,
+                        Some(alarm.clone()),
+                        None,
+                        COUNTED_OBJECTS_MAX,
+                    )
+                    .await?
+                    .ids;
                 if !ids.is_empty() {
-                    raised.push(RaisedAlarm { class: class.clone(), alarm, ids });
+                    raised.push(RaisedAlarm {
+                        class: class.clone(),
+                        alarm,
+                        ids,
+                    });
                 }
             }
         }
@@ -94,17 +125,36 @@ impl Objects {
         after: Option<Vec<u8>>,
         limit: usize,
     ) -> Result<IdPage, NodeError> {
-        let query = Query { index: ALARMS_INDEX.to_owned(), equals, after, limit, ..Query::default() };
+        let query = Query {
+            index: ALARMS_INDEX.to_owned(),
+            equals,
+            after,
+            limit,
+            ..Query::default()
+        };
         let found = self.indexes.query(bucket, &query).await?;
-        let ids = found.rows.iter().map(|(listed, _)| String::from_utf8_lossy(&listed.key).into_owned()).collect();
-        Ok(IdPage { ids, next: found.next })
+        let ids = found
+            .rows
+            .iter()
+            .map(|(listed, _)| String::from_utf8_lossy(&listed.key).into_owned())
+            .collect();
+        Ok(IdPage {
+            ids,
+            next: found.next,
+        })
     }
 
     fn has_class_indexes(&self, manifest: &Manifest, bucket: &str) -> bool {
         let state = self.control.state();
-        let both = state.buckets.get(bucket).map(|it| &state.schema(it.id).indexes).zip(manifest.indexes.get(bucket));
+        let both = state
+            .buckets
+            .get(bucket)
+            .map(|it| &state.schema(it.id).indexes)
+            .zip(manifest.indexes.get(bucket));
         both.is_some_and(|(has, needs)| {
-            [due::FIELD, ALARMS_INDEX].into_iter().all(|name| has.get(name) == needs.get(name))
+            [due::FIELD, ALARMS_INDEX]
+                .into_iter()
+                .all(|name| has.get(name) == needs.get(name))
         })
     }
 
@@ -112,7 +162,10 @@ impl Objects {
         let view = self.control.view();
         let finding = |class: &String, bucket: &String| {
             let (lost, to_do) = if view.defined(bucket).is_ok() {
-                ("an index that finds its timers and alarms".to_owned(), "Apply the app's package again.".to_owned())
+                (
+                    "an index that finds its timers and alarms".to_owned(),
+                    "Apply the app's package again.".to_owned(),
+                )
             } else {
                 let to_do = format!(
                     "Restore it from a backup: `ringfort restore FILE --bucket {bucket}`. Only if there is none, apply the \
@@ -120,11 +173,19 @@ impl Objects {
                 );
                 (format!("its bucket `{bucket}`"), to_do)
             };
-            Finding::new(Code::AppBehind, alarm_subject(class), format!("Class `{class}` has lost {lost}."), to_do)
+            Finding::new(
+                Code::AppBehind,
+                alarm_subject(class),
+                format!("Class `{class}` has lost {lost}."),
+                to_do,
+            )
         };
 
         // A restore creates its buckets and their indexes step by step.
-        let open = manifest.objects.iter().filter(|(_, class)| view.check_open(&class.bucket).is_ok());
+        let open = manifest
+            .objects
+            .iter()
+            .filter(|(_, class)| view.check_open(&class.bucket).is_ok());
         open.filter(|(_, class)| !self.has_class_indexes(manifest, &class.bucket))
             .map(|(name, class)| finding(name, &class.bucket))
             .collect()
@@ -133,14 +194,20 @@ impl Objects {
 
 impl AppAlarms for Objects {
     fn is_unknown(&self, name: &str) -> bool {
-        self.host.package().is_some_and(|package| !package.manifest.alarms.contains_key(name))
+        self.host
+            .package()
+            .is_some_and(|package| !package.manifest.alarms.contains_key(name))
     }
 
     fn list(&self) -> Vec<AppAlarm> {
-        let Some(package) = self.host.package() else { return Vec::new() };
+        let Some(package) = self.host.package() else {
+            return Vec::new();
+        };
         let describe = |class: Option<&String>, name: &String| {
             let declared = package.manifest.alarms.get(name)?;
-            let subject = alarm_subject(&class.map_or_else(|| name.clone(), |class| format!("{class}/{name}")));
+            let subject = alarm_subject(
+                &class.map_or_else(|| name.clone(), |class| format!("{class}/{name}")),
+            );
             Some(AppAlarm {
                 name: name.clone(),
                 class: class.cloned(),
@@ -151,15 +218,36 @@ impl AppAlarms for Objects {
         };
 
         let cluster_alarms = self.host.raised_alarms(&self.control.state().sections.app);
-        let mut all = Vec::from_iter(cluster_alarms.iter().filter_map(|name| describe(None, name)));
-        all.extend(self.alarms.lock().keys().filter_map(|(class, name)| describe(Some(class), name)));
+        let mut all = Vec::from_iter(
+            cluster_alarms
+                .iter()
+                .filter_map(|name| describe(None, name)),
+        );
+        all.extend(
+            self.alarms
+                .lock()
+                .keys()
+                .filter_map(|(class, name)| describe(Some(class), name)),
+        );
         all
     }
 
-    fn objects<'a>(&'a self, alarm: &'a AppAlarm, after: Option<Vec<u8>>) -> BoxFuture<'a, Result<IdPage, NodeError>> {
+    fn objects<'a>(
+        &'a self,
+        alarm: &'a AppAlarm,
+        after: Option<Vec<u8>>,
+    ) -> BoxFuture<'a, Result<IdPage, NodeError>> {
         Box::pin(async move {
-            let Some(class) = &alarm.class else { return Ok(IdPage { ids: vec![String::new()], next: None }) };
-            let bucket = self.host.package().and_then(|it| Some(it.manifest.objects.get(class)?.bucket.clone()));
+            let Some(class) = &alarm.class else {
+                return Ok(IdPage {
+                    ids: vec![String::new()],
+                    next: None,
+                });
+            };
+            let bucket = self
+                .host
+                .package()
+                .and_then(|it| Some(it.manifest.objects.get(class)?.bucket.clone()));
             self.query_alarm_index(
                 &bucket.ok_or(ObjectError::NotRunning)?,
                 Some(alarm.name.clone()),
@@ -176,22 +264,41 @@ impl Subsystem for Objects {
         let timers = self.host.objects.timers();
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
-            gauge("ringfort_app_timers_total", "Timers of objects that fired on this machine.", timers.fired),
-            gauge("ringfort_app_late_timers_total", "Timers that fired more than 2 s late.", timers.late),
-            gauge("ringfort_app_timer_lag_milliseconds", "How long the oldest due object has waited.", timers.lag_ms),
+            gauge(
+                "ringfort_app_timers_total",
+                "Timers of objects that fired on this machine.",
+                timers.fired,
+            ),
+            gauge(
+                "ringfort_app_late_timers_total",
+                "Timers that fired more than 2 s late.",
+                timers.late,
+            ),
+            gauge(
+                "ringfort_app_timer_lag_milliseconds",
+                "How long the oldest due object has waited.",
+                timers.lag_ms,
+            ),
         ]
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let cause = "Timers of the app's objects have waited for more than a minute.";
         let to_do = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
-        let finding =
-            || Finding { doubt_ms: ALARM_GRACE_MS, ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do) };
-        Vec::from_iter((self.host.objects.timers().lag_ms > TIMER_LAG_ALARM_MS && !self.host.is_held()).then(finding))
+        let finding = || Finding {
+            doubt_ms: ALARM_GRACE_MS,
+            ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do)
+        };
+        Vec::from_iter(
+            (self.host.objects.timers().lag_ms > TIMER_LAG_ALARM_MS && !self.host.is_held())
+                .then(finding),
+        )
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let Some(package) = self.host.package() else { return Vec::new() };
+        let Some(package) = self.host.package() else {
+            return Vec::new();
+        };
         let manifest = &package.manifest;
         let finding = |((class, name), count): (&(String, String), &usize)| {
             let subject = alarm_subject(&format!("{class}/{name}"));
@@ -215,9 +322,20 @@ impl Subsystem for Objects {
             }
 
             let alarm = manifest.alarms.get(name)?;
-            let cause = format!("App {}, alarm `{name}` of {objects}: {}", manifest.name, alarm.text);
-            Some(Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do).about([ResourceKind::Class.named(class)]))
+            let cause = format!(
+                "App {}, alarm `{name}` of {objects}: {}",
+                manifest.name, alarm.text
+            );
+            Some(
+                Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do)
+                    .about([ResourceKind::Class.named(class)]),
+            )
         };
-        self.alarms.lock().iter().filter_map(finding).chain(self.missing_index_findings(manifest)).collect()
+        self.alarms
+            .lock()
+            .iter()
+            .filter_map(finding)
+            .chain(self.missing_index_findings(manifest))
+            .collect()
     }
 }

@@ -27,14 +27,25 @@ impl Objects {
 
         // Another node may have added the bucket a moment ago.
         if row.archive.is_some() && self.control.state().archives_of(objects).is_none() {
-            Box::pin(self.control.group.catch_up()).await.map_err(unavailable)?;
+            Box::pin(self.control.group.catch_up())
+                .await
+                .map_err(unavailable)?;
         }
-        let Some(key) = self.control.state().archive_of(&object.key).map(|(_, key)| key) else { return Ok(None) };
+        let Some(key) = self
+            .control
+            .state()
+            .archive_of(&object.key)
+            .map(|(_, key)| key)
+        else {
+            return Ok(None);
+        };
 
         let local = self.keys.strong().read_local(&key).flatten();
         let value = match (local, &row.archive) {
             (Some(local), Some(known)) if etag(local.dot) == known.etag => Some(local),
-            _ => Box::pin(self.keys.strong().read(&key)).await.map_err(unavailable)?,
+            _ => Box::pin(self.keys.strong().read(&key))
+                .await
+                .map_err(unavailable)?,
         };
         Ok(value.and_then(|value| Some((value.live(0)?.1.clone(), etag(value.dot)))))
     }
@@ -53,8 +64,18 @@ impl Objects {
         };
 
         let written = async {
-            let update = self.keys.update_of(archives, &key, action, WriteOptions::default())?;
-            self.keys.write_strong_despite_a_full_log(&key, Update { condition, ..update }).await
+            let update = self
+                .keys
+                .update_of(archives, &key, action, WriteOptions::default())?;
+            self.keys
+                .write_strong_despite_a_full_log(
+                    &key,
+                    Update {
+                        condition,
+                        ..update
+                    },
+                )
+                .await
         };
         match written.await {
             Ok((_, etag)) => Some(etag),
@@ -72,7 +93,9 @@ impl Objects {
         if state.level() < command.level() || state.archives_of(objects).is_some() {
             return;
         }
-        let Ok(permit) = Arc::clone(&self.archives_proposal).try_acquire_owned() else { return };
+        let Ok(permit) = Arc::clone(&self.archives_proposal).try_acquire_owned() else {
+            return;
+        };
 
         let control = Arc::clone(&self.control);
         worker::spawn("object archives", async move {

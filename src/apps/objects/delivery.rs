@@ -30,15 +30,23 @@ pub(super) fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
     let (content_type, body) = match value {
         Value::Json(json) => ("application/json", json.get().into()),
         Value::Text(text) => ("text/plain;charset=UTF-8", text.as_str().into()),
-        Value::Base64(text) => ("application/octet-stream", codec::from_base64(text).ok_or("a put is damaged")?),
+        Value::Base64(text) => (
+            "application/octet-stream",
+            codec::from_base64(text).ok_or("a put is damaged")?,
+        ),
     };
     Ok((content_type.to_owned(), body))
 }
 
 /// Whether the newest version of a key has the bytes that this put writes.
 fn has_value_of(object: &Object, put: &Put) -> bool {
-    let newest = object.siblings.iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
-    let Some((_, stored)) = newest.and_then(|sibling| sibling.live(0)) else { return false };
+    let newest = object
+        .siblings
+        .iter()
+        .max_by_key(|sibling| (sibling.stamp, sibling.dot));
+    let Some((_, stored)) = newest.and_then(|sibling| sibling.live(0)) else {
+        return false;
+    };
     content_of(&put.value).is_ok_and(|(_, body)| stored.0 == body)
 }
 
@@ -51,8 +59,15 @@ impl Objects {
             return None;
         }
 
-        let elapsed_ms = self.cluster.time_ms().saturating_sub(view.state.sections.restored_ms);
-        Some(if view.state.is_being_restored() { elapsed_ms / 4 } else { BUCKET_RESTORE_RETRY_MS })
+        let elapsed_ms = self
+            .cluster
+            .time_ms()
+            .saturating_sub(view.state.sections.restored_ms);
+        Some(if view.state.is_being_restored() {
+            elapsed_ms / 4
+        } else {
+            BUCKET_RESTORE_RETRY_MS
+        })
     }
 
     /// Delivers puts concurrently, and returns the indexes of the delivered ones with the first error. Puts for the
@@ -64,7 +79,10 @@ impl Objects {
     ) -> (BTreeSet<usize>, Result<(), String>) {
         let mut sequences = BTreeMap::<_, Vec<_>>::new();
         for (index, put) in turn.row().out.iter().enumerate() {
-            sequences.entry((&put.bucket, put.group().unwrap_or(&put.key))).or_default().push((index, put));
+            sequences
+                .entry((&put.bucket, put.group().unwrap_or(&put.key)))
+                .or_default()
+                .push((index, put));
         }
 
         let arrived = &Mutex::new(BTreeSet::new());
@@ -79,32 +97,69 @@ impl Objects {
         (std::mem::take(&mut arrived.lock()), outcome)
     }
 
-    async fn deliver(&self, object: &ResolvedObject, turn: &Turn, (index, put): (usize, &Put)) -> Result<(), String> {
-        let Put { bucket, key, value, job, .. } = put;
+    async fn deliver(
+        &self,
+        object: &ResolvedObject,
+        turn: &Turn,
+        (index, put): (usize, &Put),
+    ) -> Result<(), String> {
+        let Put {
+            bucket,
+            key,
+            value,
+            job,
+            ..
+        } = put;
         let manifest = &object.package.manifest;
         // A client with write access could forge a row, so deliver only to buckets that some version of the app was
         // allowed to write.
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
-            self.control.state().sections.app_site.outputs.contains(bucket)
+            self.control
+                .state()
+                .sections
+                .app_site
+                .outputs
+                .contains(bucket)
         } else if job.is_some() {
             manifest.is_queue(bucket)
         } else {
             manifest.accepts_puts(bucket)
         };
         if !is_allowed {
-            return Err(format!("app.toml allows no puts into bucket `{}`", truncate(bucket, 64).escape_debug()));
+            return Err(format!(
+                "app.toml allows no puts into bucket `{}`",
+                truncate(bucket, 64).escape_debug()
+            ));
         }
-        self.control.view().check_open(bucket).map_err(without_outcome)?;
+        self.control
+            .view()
+            .check_open(bucket)
+            .map_err(without_outcome)?;
 
         let (content_type, body) = content_of(value)?;
         if let Some(options) = job {
             let once = format!("object {key}");
-            let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()), None);
-            return put.await.map(drop).map_err(|error| format!("queue `{bucket}`: {}", without_outcome(error)));
+            let put = self.job_queues.put(
+                bucket,
+                options,
+                (content_type, &body),
+                Some(once.as_bytes()),
+                None,
+            );
+            return put
+                .await
+                .map(drop)
+                .map_err(|error| format!("queue `{bucket}`: {}", without_outcome(error)));
         }
 
-        let action = Action::Put { content_type, body: Blob(body.into()), ttl_ms: None };
-        self.put_in_order(object, turn, (index, put), action).await.map_err(without_outcome)
+        let action = Action::Put {
+            content_type,
+            body: Blob(body.into()),
+            ttl_ms: None,
+        };
+        self.put_in_order(object, turn, (index, put), action)
+            .await
+            .map_err(without_outcome)
     }
 
     /// Follows the steps of [`ringfort_proto::app::put_order`].
@@ -116,15 +171,25 @@ impl Objects {
         action: Action,
     ) -> Result<(), NodeError> {
         let key = Key::new(put.key.as_str().into())?;
-        let write = async |options| self.keys.put(&put.bucket, key.clone(), action.clone(), options).await.map(drop);
-        let older_than = |stamp| WriteOptions { if_older_than: Some(stamp), ..WriteOptions::default() };
+        let write = async |options| {
+            self.keys
+                .put(&put.bucket, key.clone(), action.clone(), options)
+                .await
+                .map(drop)
+        };
+        let older_than = |stamp| WriteOptions {
+            if_older_than: Some(stamp),
+            ..WriteOptions::default()
+        };
         let view = self.control.view();
         if view.state.level() < Level::FOUR {
             return write(WriteOptions::default()).await;
         }
 
         let bucket = view.named(&put.bucket)?;
-        let commit = put.committed.filter(|commit| commit.is_comparable(bucket.id, view.state.sections.restored_ms));
+        let commit = put
+            .committed
+            .filter(|commit| commit.is_comparable(bucket.id, view.state.sections.restored_ms));
         let is_late = commit.is_some() && turn.is_late(index);
         let mut options = commit.map(|commit| older_than(commit.stamp));
         for _ in 0..PUT_TRIES {
@@ -138,7 +203,10 @@ impl Objects {
                 },
             };
 
-            let found = self.keys.read_key(&IndexKey::new(bucket.id, &key), None).await?;
+            let found = self
+                .keys
+                .read_key(&IndexKey::new(bucket.id, &key), None)
+                .await?;
             let top = found.as_ref().and_then(|object| object.top());
             let now_ms = self.keys.stamp_ms(&view, bucket.id);
             let is_superseded = match (commit, top) {
@@ -146,7 +214,10 @@ impl Objects {
                 // A read shows no deletion of a strong key, but the condition has met it.
                 _ => is_refused,
             };
-            let is_own = |object: &Object| turn.earlier_puts(index).any(|earlier| has_value_of(object, earlier));
+            let is_own = |object: &Object| {
+                turn.earlier_puts(index)
+                    .any(|earlier| has_value_of(object, earlier))
+            };
             if is_late && is_superseded && !found.as_deref().is_some_and(is_own) {
                 return Ok(());
             }
@@ -157,7 +228,11 @@ impl Objects {
             }
             options = Some(if bucket.definition.kind.is_strong() {
                 let if_match = top.map(|(_, dot)| vec![etag(dot)]);
-                WriteOptions { if_absent: if_match.is_none(), if_match, ..WriteOptions::default() }
+                WriteOptions {
+                    if_absent: if_match.is_none(),
+                    if_match,
+                    ..WriteOptions::default()
+                }
             } else {
                 older_than(Stamp::after(now_ms, top.map(|(stamp, _)| stamp)))
             });
@@ -168,14 +243,29 @@ impl Objects {
     /// Fixes the order of a method's puts. A bucket that a restore keeps closed has yet to get its values.
     pub(super) fn stamp_puts(&self, puts: &mut [Put]) {
         let view = self.control.view();
-        for put in puts.iter_mut().filter(|put| put.job.is_none() && view.state.level() >= Level::FOUR) {
-            let Ok(bucket) = view.check_open(&put.bucket).and_then(|()| view.named(&put.bucket)) else { continue };
+        for put in puts
+            .iter_mut()
+            .filter(|put| put.job.is_none() && view.state.level() >= Level::FOUR)
+        {
+            let Ok(bucket) = view
+                .check_open(&put.bucket)
+                .and_then(|()| view.named(&put.bucket))
+            else {
+                continue;
+            };
 
             // An object can commit several times in a millisecond.
             let now = Stamp::after(self.keys.stamp_ms(&view, bucket.id), None);
             let mut last = self.last_put_stamp.lock();
-            *last = if last.0 >> 16 == now.0 >> 16 { Stamp(last.0 + 1) } else { now };
-            put.committed = Some(Commit { bucket: bucket.id, stamp: *last });
+            *last = if last.0 >> 16 == now.0 >> 16 {
+                Stamp(last.0 + 1)
+            } else {
+                now
+            };
+            put.committed = Some(Commit {
+                bucket: bucket.id,
+                stamp: *last,
+            });
         }
     }
 }

@@ -63,23 +63,40 @@ fn put_quota_bytes(put: &Put) -> usize {
 
 /// Gives each enqueued job an idempotency key, so that a repeated delivery enqueues it only once. Also validates the
 /// jobs, because a job that its queue would reject must fail the call before the commit.
-fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_ms: u64) -> Result<Change, String> {
-    for Put { key, value, job, .. } in &mut change.out {
+fn prepare_jobs(
+    mut change: Change,
+    call: &ObjectCall,
+    device: Option<Tag>,
+    now_ms: u64,
+) -> Result<Change, String> {
+    for Put {
+        key, value, job, ..
+    } in &mut change.out
+    {
         let Some(options) = job else { continue };
         let (content_type, body) = content_of(value)?;
         options.since = Some(now_ms);
         options.device = device;
-        options.build_job(content_type, &body).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
+        options
+            .build_job(content_type, &body)
+            .map_err(|unfit| format!("me.enqueue: {unfit}"))?;
         *key = format!("{:032x}", rng::u128().map_err(without_outcome)?);
     }
 
     // Derive stable keys only if the call's idempotency key, `once`, is a job id. Other `once` keys may be reused for a
     // new call.
-    if let Trigger::Call { method, once: Some(once), .. } = &call.trigger
+    if let Trigger::Call {
+        method,
+        once: Some(once),
+        ..
+    } = &call.trigger
         && call.once_scope.is_none()
         && JobId::parse(once).is_some()
     {
-        derive_job_keys(&mut change.out, &serde_json::json!([call.class, call.id, method, once]).to_string());
+        derive_job_keys(
+            &mut change.out,
+            &serde_json::json!([call.class, call.id, method, once]).to_string(),
+        );
     }
     Ok(change)
 }
@@ -87,13 +104,24 @@ fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_
 /// Records which buckets and queues a method fills, for the diagnostics.
 fn record_puts(object: &ResolvedObject, export: &str, change: &Result<Change, String>) {
     if let (Ok(change), Some(version)) = (change, &object.current.version) {
-        change.out.iter().for_each(|put| version.record_put(export, &put.bucket));
+        change
+            .out
+            .iter()
+            .for_each(|put| version.record_put(export, &put.bucket));
     }
 }
 
 /// Records a call that has a result although its method did not run, for the diagnostics.
 fn record_repeat(object: &ResolvedObject, call: &ObjectCall) {
-    if let (Trigger::Call { method, once: Some(_), .. }, Some(version)) = (&call.trigger, &object.current.version) {
+    if let (
+        Trigger::Call {
+            method,
+            once: Some(_),
+            ..
+        },
+        Some(version),
+    ) = (&call.trigger, &object.current.version)
+    {
         version.record_repeated_call(&format!("{}.{method}", call.class));
     }
 }
@@ -109,7 +137,9 @@ impl Objects {
         let mut reply = Some(reply);
         let mut answer = |answer: ObjectResponse| {
             if let Err(ObjectError::Refused(Refusal::Threw(error))) = &answer {
-                self.host.objects.record_failure(call, error, self.cluster.time_ms());
+                self.host
+                    .objects
+                    .record_failure(call, error, self.cluster.time_ms());
             }
             let _caller_left = reply.take().map(|reply| reply.send(answer));
         };
@@ -130,8 +160,9 @@ impl Objects {
         self.cluster.wait_for_time().await.map_err(unavailable)?;
 
         let now_ms = || self.cluster.time_ms();
-        let mut turn =
-            Turn::new(call.trigger.clone(), object.format).with_calling_job(job).with_once_scope(call.once_scope);
+        let mut turn = Turn::new(call.trigger.clone(), object.format)
+            .with_calling_job(job)
+            .with_once_scope(call.once_scope);
         let mut step = self.first_step(&object, &mut turn);
         let mut put_bytes = 0;
         let mut just_read = None;
@@ -144,7 +175,10 @@ impl Objects {
                 }
                 answer(
                     result
-                        .map(|json| CallOutput { result: json.get().to_owned(), put_bytes })
+                        .map(|json| CallOutput {
+                            result: json.get().to_owned(),
+                            put_bytes,
+                        })
                         .map_err(ObjectError::Refused),
                 );
             }
@@ -154,7 +188,9 @@ impl Objects {
 
             step = match step {
                 Step::End => return Ok(()),
-                Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(unavailable("the call timed out")),
+                Step::Read if began.elapsed() > CALL_TIMEOUT => {
+                    return Err(unavailable("the call timed out"));
+                }
                 Step::Read | Step::Confirm => {
                     let value = match just_read.take() {
                         Some(value) => value,
@@ -162,15 +198,21 @@ impl Objects {
                     };
                     turn.on_read(row_and_etag(value.as_ref()), now_ms())
                 }
-                Step::ReadArchive => turn.on_archive_read(self.read_archive(&object, turn.row()).await?, now_ms()),
+                Step::ReadArchive => {
+                    turn.on_archive_read(self.read_archive(&object, turn.row()).await?, now_ms())
+                }
                 Step::WriteArchive(action, condition) => {
-                    let Some(etag) = Box::pin(self.write_archive(&object, action, condition)).await else {
+                    let Some(etag) = Box::pin(self.write_archive(&object, action, condition)).await
+                    else {
                         return Ok(());
                     };
                     turn.on_archive_written(etag, now_ms())
                 }
                 Step::Run { wake_at } => {
-                    let Some(outcome) = self.run_method(&object, call, &turn, wake_at, &mut just_read).await? else {
+                    let Some(outcome) = self
+                        .run_method(&object, call, &turn, wake_at, &mut just_read)
+                        .await?
+                    else {
                         step = Step::Read;
                         continue;
                     };
@@ -191,7 +233,10 @@ impl Objects {
                     turn.set_restore_delay(self.restore_retry_delay_ms(&turn.row().out));
                     turn.on_delivered(outcome, now_ms())
                 }
-                Step::Write(action, condition) => match self.write(&object, &turn, action, condition).await {
+                Step::Write(action, condition) => match self
+                    .write(&object, &turn, action, condition)
+                    .await
+                {
                     Ok(etag) => turn.on_written(etag, now_ms()),
                     Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.on_conflict(),
                     Err(error) => return Err(self.write_error(error)),
@@ -209,13 +254,19 @@ impl Objects {
     }
 
     fn write_error(&self, error: NodeError) -> ObjectError {
-        if matches!(error, NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone) {
+        if matches!(
+            error,
+            NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone
+        ) {
             ObjectError::DiskFull
         } else if matches!(error, NodeError::LogFull) {
             ObjectError::LogFull
         } else if matches!(
             error,
-            NodeError::TooFewOwners { .. } | NodeError::Busy | NodeError::OutboxFull | NodeError::Refused(_)
+            NodeError::TooFewOwners { .. }
+                | NodeError::Busy
+                | NodeError::OutboxFull
+                | NodeError::Refused(_)
         ) {
             unavailable(error)
         } else {
@@ -223,11 +274,17 @@ impl Objects {
         }
     }
 
-    async fn read_row(&self, object: &ResolvedObject, call: &ObjectCall) -> Result<Option<Sibling>, ObjectError> {
+    async fn read_row(
+        &self,
+        object: &ResolvedObject,
+        call: &ObjectCall,
+    ) -> Result<Option<Sibling>, ObjectError> {
         let read = match call.trigger {
             Trigger::Timer => self.keys.strong().read(&object.key).await,
             // A call that changes nothing may be meant to undo one that timed out, which must then not take effect.
-            Trigger::Call { .. } | Trigger::Wake => self.keys.strong().read_settled_as_writer(&object.key).await,
+            Trigger::Call { .. } | Trigger::Wake => {
+                self.keys.strong().read_settled_as_writer(&object.key).await
+            }
         };
         read.map_err(unavailable)
     }
@@ -260,13 +317,16 @@ impl Objects {
     /// The bytes that a method's puts charge to a device's write quota. Enqueuing a job also rewrites the row of its
     /// group.
     async fn call_quota_bytes(&self, call: &ObjectCall, puts: &[Put]) -> u64 {
-        let counts_groups = call.sender.is_some() && matches!(call.trigger, Trigger::Call { .. } | Trigger::Wake);
+        let counts_groups =
+            call.sender.is_some() && matches!(call.trigger, Trigger::Call { .. } | Trigger::Wake);
         let mut bytes = 0;
         for put in puts {
             bytes += put_quota_bytes(put);
             if counts_groups && let Some(group) = put.group() {
                 // An unavailable queue must not fail the call, because the job can wait in the object's row.
-                bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group)).await.unwrap_or(0);
+                bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group))
+                    .await
+                    .unwrap_or(0);
             }
         }
         bytes as u64
@@ -283,11 +343,21 @@ impl Objects {
         just_read: &mut Option<Option<Sibling>>,
     ) -> Result<Option<Result<Change, String>>, ObjectError> {
         let row = turn.row();
-        let ObjectCall { class, id, trigger, sender, .. } = call;
+        let ObjectCall {
+            class,
+            id,
+            trigger,
+            sender,
+            ..
+        } = call;
         let method = trigger.method();
         let export = format!("{class}.{method}");
-        let exists =
-            object.current.version.as_ref().and_then(|it| it.methods.get()).is_some_and(|all| all.contains(&export));
+        let exists = object
+            .current
+            .version
+            .as_ref()
+            .and_then(|it| it.methods.get())
+            .is_some_and(|all| all.contains(&export));
 
         let time = self.cluster.time_or_own();
         let mut input = Input {
@@ -304,10 +374,17 @@ impl Objects {
         };
 
         match trigger {
-            Trigger::Timer => self.host.objects.record_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
+            Trigger::Timer => self
+                .host
+                .objects
+                .record_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
             Trigger::Wake if exists => {}
             Trigger::Call { argument, once, .. } if exists && method != "wake" => {
-                input.argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(unavailable)?;
+                input.argument = argument
+                    .as_deref()
+                    .map(serde_json::from_str)
+                    .transpose()
+                    .map_err(unavailable)?;
                 input.is_once = once.is_some();
             }
             Trigger::Wake | Trigger::Call { .. } => {
@@ -318,8 +395,15 @@ impl Objects {
             }
         }
 
-        let bytes: usize = [input.state, input.argument].iter().flatten().map(|json| json.get().len()).sum();
-        let _permits = self.inputs.acquire_many(bytes.min(TOTAL_INPUT_BYTES_MAX).try_into().unwrap_or(0)).await;
+        let bytes: usize = [input.state, input.argument]
+            .iter()
+            .flatten()
+            .map(|json| json.get().len())
+            .sum();
+        let _permits = self
+            .inputs
+            .acquire_many(bytes.min(TOTAL_INPUT_BYTES_MAX).try_into().unwrap_or(0))
+            .await;
         let run = || {
             let work = Work::Method {
                 export: export.clone(),
@@ -336,27 +420,37 @@ impl Objects {
             outcome => outcome,
         };
 
-        let outcome = self.confirm_failure(object, call, turn, outcome, just_read).await?;
+        let outcome = self
+            .confirm_failure(object, call, turn, outcome, just_read)
+            .await?;
 
         let result = match outcome.map(http::Response::into_body) {
             Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
             Ok(json) => self.parse_change(call, &json, time),
-            Err(CallError::Store { .. }) if input.now.is_none() => Err(unavailable(NodeError::ClockDisputed)),
+            Err(CallError::Store { .. }) if input.now.is_none() => {
+                Err(unavailable(NodeError::ClockDisputed))
+            }
             Err(CallError::Failed(why)) => Ok(Err(why)),
             // Record this as a failure in the row, so that the timer backs off. Otherwise it would stay due and starve
             // other timers.
             Err(CallError::Store { status: 503 })
                 if *trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
             {
-                Ok(Err("it could not reach its data during a restore".to_owned()))
+                Ok(Err(
+                    "it could not reach its data during a restore".to_owned()
+                ))
             }
             Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
             Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
             Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),
             Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
-            Err(CallError::Interrupted | CallError::Unknown) => Err(unavailable("the app's process ended")),
+            Err(CallError::Interrupted | CallError::Unknown) => {
+                Err(unavailable("the app's process ended"))
+            }
         };
-        result.inspect(|change| record_puts(object, &export, change)).map(Some)
+        result
+            .inspect(|change| record_puts(object, &export, change))
+            .map(Some)
     }
 
     /// Checks whether a speculative method failed on the current row. Leaves that row in `just_read` for the next step.
@@ -368,7 +462,9 @@ impl Objects {
         outcome: Outcome,
         just_read: &mut Option<Option<Sibling>>,
     ) -> Result<Outcome, ObjectError> {
-        let Err(CallError::Unconfirmed(failure)) = outcome else { return Ok(outcome) };
+        let Err(CallError::Unconfirmed(failure)) = outcome else {
+            return Ok(outcome);
+        };
         let value = just_read.insert(Box::pin(self.read_row(object, call)).await?);
         let is_current = value.as_ref().map(|value| etag(value.dot)).as_ref() == turn.etag();
 
@@ -386,28 +482,46 @@ impl Objects {
         json: &[u8],
         time: ClusterTime,
     ) -> Result<Result<Change, String>, ObjectError> {
-        let change = if json.len() <= CHANGE_BYTES_MAX { serde_json::from_slice(json).ok() } else { None };
-        let change = change
-            .ok_or_else(|| format!("{}.{} left a change that cannot be stored", call.class, call.trigger.method()));
+        let change = if json.len() <= CHANGE_BYTES_MAX {
+            serde_json::from_slice(json).ok()
+        } else {
+            None
+        };
+        let change = change.ok_or_else(|| {
+            format!(
+                "{}.{} left a change that cannot be stored",
+                call.class,
+                call.trigger.method()
+            )
+        });
 
         // A timer has no device to charge: its `sender` identifies the object itself.
         let device = match call.trigger {
             Trigger::Call { .. } | Trigger::Wake => call.sender.map(Tag),
             Trigger::Timer => None,
         };
-        let mut change = match change.and_then(|change| prepare_jobs(change, call, device, time.latest_ms())) {
-            Ok(change) => change,
-            Err(error) => return Ok(Err(error)),
-        };
+        let mut change =
+            match change.and_then(|change| prepare_jobs(change, call, device, time.latest_ms())) {
+                Ok(change) => change,
+                Err(error) => return Ok(Err(error)),
+            };
 
-        if change.out.iter().filter_map(|put| put.job.as_ref()?.ttl).any(|ttl_ms| !time.can_measure(ttl_ms)) {
+        if change
+            .out
+            .iter()
+            .filter_map(|put| put.job.as_ref()?.ttl)
+            .any(|ttl_ms| !time.can_measure(ttl_ms))
+        {
             return Err(unavailable(NodeError::ClockDisputed));
         }
         self.stamp_puts(&mut change.out);
         if change.wake_at.is_some() {
             change.seed = Some(Tag(draw()));
         }
-        Ok(Ok(Change { doubt_ms: time.doubt_ms, ..change }))
+        Ok(Ok(Change {
+            doubt_ms: time.doubt_ms,
+            ..change
+        }))
     }
 
     async fn write(
@@ -418,12 +532,27 @@ impl Objects {
         condition: Condition,
     ) -> Result<String, NodeError> {
         let view = self.control.view();
-        let update = self.keys.update_of(view.named(&object.bucket)?, &object.key, action, WriteOptions::default())?;
+        let update = self.keys.update_of(
+            view.named(&object.bucket)?,
+            &object.key,
+            action,
+            WriteOptions::default(),
+        )?;
         // The cleanup write after the response ignores a full change log. Otherwise delivered puts would stay in the
         // row and be delivered again and again.
         if !turn.is_answered() {
             self.keys.check_log_of(&object.key)?;
         }
-        Ok(self.keys.write_strong_despite_a_full_log(&object.key, Update { condition, ..update }).await?.1)
+        Ok(self
+            .keys
+            .write_strong_despite_a_full_log(
+                &object.key,
+                Update {
+                    condition,
+                    ..update
+                },
+            )
+            .await?
+            .1)
     }
 }

@@ -31,8 +31,14 @@ pub struct ListedObject {
 impl Objects {
     /// The stored row. That of an absent object has no state.
     pub(crate) async fn stored_row(&self, class: &str, id: &str) -> Result<Row, NodeError> {
-        let value = self.keys.strong().read(&self.resolve(class, id)?.key).await?;
-        let Some((_, body)) = value.as_ref().and_then(|value| value.live(0)) else { return Ok(Row::default()) };
+        let value = self
+            .keys
+            .strong()
+            .read(&self.resolve(class, id)?.key)
+            .await?;
+        let Some((_, body)) = value.as_ref().and_then(|value| value.live(0)) else {
+            return Ok(Row::default());
+        };
         Ok(Row::decode(&body.0).ok_or(ObjectError::Refused(Refusal::Unreadable))?)
     }
 
@@ -45,7 +51,11 @@ impl Objects {
     ) -> Result<(Vec<ListedObject>, Option<String>), NodeError> {
         // Any id resolves to the bucket of its class.
         let bucket = self.resolve(class, "-")?.bucket;
-        let range = |prefix: &str| Range { prefix: prefix.into(), after: after.into(), way: Way::Forward };
+        let range = |prefix: &str| Range {
+            prefix: prefix.into(),
+            after: after.into(),
+            way: Way::Forward,
+        };
         let (keys, next) = match search {
             IdSearch::Prefix(prefix) => {
                 let page = self.keys.list(&bucket, range(prefix), limit).await?;
@@ -53,31 +63,54 @@ impl Objects {
             }
             IdSearch::Phrase(phrase) => {
                 let has_phrase = |key: &[u8], _: &_| phrase.is_in(&String::from_utf8_lossy(key));
-                let (found, _) = self.keys.scan(&bucket, range(""), limit, has_phrase).await?;
-                (found.rows.into_iter().map(|(listed, _)| listed).collect(), found.next)
+                let (found, _) = self
+                    .keys
+                    .scan(&bucket, range(""), limit, has_phrase)
+                    .await?;
+                (
+                    found.rows.into_iter().map(|(listed, _)| listed).collect(),
+                    found.next,
+                )
             }
         };
 
         let mut objects = join_all(keys.iter().map(|listed| async move {
             let id = String::from_utf8_lossy(&listed.key).into_owned();
-            ListedObject { row: self.stored_row(class, &id).await, id, written_ms: listed.at_ms }
+            ListedObject {
+                row: self.stored_row(class, &id).await,
+                id,
+                written_ms: listed.at_ms,
+            }
         }))
         .await;
 
         // A removed object keeps its row for a day.
         objects.retain(|it| !it.row.as_ref().is_ok_and(|row| row.state.is_none()));
-        Ok((objects, next.map(|key| String::from_utf8_lossy(&key).into_owned())))
+        Ok((
+            objects,
+            next.map(|key| String::from_utf8_lossy(&key).into_owned()),
+        ))
     }
 
     /// The ids of objects that have an alarm, and whether there are more than those.
     pub(crate) async fn alarmed_ids(&self) -> Result<(BTreeSet<String>, bool), NodeError> {
         let mut ids = BTreeSet::new();
         let mut has_more = false;
-        let Some(package) = self.host.package() else { return Ok((ids, has_more)) };
+        let Some(package) = self.host.package() else {
+            return Ok((ids, has_more));
+        };
 
         for class in package.manifest.objects.values() {
-            for alarm in package.manifest.alarms.keys().cloned().chain([STUCK_ALARM.to_owned()]) {
-                let page = self.query_alarm_index(&class.bucket, Some(alarm), None, ALARMED_MAX).await?;
+            for alarm in package
+                .manifest
+                .alarms
+                .keys()
+                .cloned()
+                .chain([STUCK_ALARM.to_owned()])
+            {
+                let page = self
+                    .query_alarm_index(&class.bucket, Some(alarm), None, ALARMED_MAX)
+                    .await?;
                 has_more |= page.next.is_some();
                 ids.extend(page.ids);
             }

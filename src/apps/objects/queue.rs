@@ -14,7 +14,10 @@ pub(super) struct CallQueue {
 }
 
 impl CallQueue {
-    pub(super) async fn lock(&self, sender: Option<u64>) -> (MutexGuard<'_, ()>, OwnedMutexGuard<()>) {
+    pub(super) async fn lock(
+        &self,
+        sender: Option<u64>,
+    ) -> (MutexGuard<'_, ()>, OwnedMutexGuard<()>) {
         let sender_lock = {
             let mut senders = self.senders.lock();
             senders.retain(|_, lock| Arc::strong_count(lock) > 1);

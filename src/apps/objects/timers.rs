@@ -20,16 +20,18 @@ impl Objects {
     pub async fn run(self: Arc<Self>) {
         loop {
             let classes = self.available_classes();
-            let finders: BTreeMap<_, _> =
-                classes.iter().map(|(class, bucket)| (class.clone(), Arc::new(self.due.finder_for(*bucket)))).collect();
+            let finders: BTreeMap<_, _> = classes
+                .iter()
+                .map(|(class, bucket)| (class.clone(), Arc::new(self.due.finder_for(*bucket))))
+                .collect();
             self.host.objects.finders.lock().clone_from(&finders);
-            self.alarms.lock().retain(|(class, _), _| classes.contains_key(class));
+            self.alarms
+                .lock()
+                .retain(|(class, _), _| classes.contains_key(class));
 
-            let searches = join_all(
-                finders
-                    .iter()
-                    .map(|(class, finder)| finder.run(|key| Arc::clone(&self).fire_timer(class.clone(), key.clone()))),
-            );
+            let searches = join_all(finders.iter().map(|(class, finder)| {
+                finder.run(|key| Arc::clone(&self).fire_timer(class.clone(), key.clone()))
+            }));
             tokio::select! {
             () = self.stopping.begun() => return,
             () = self.wait_for_class_change(&classes) => {}
@@ -48,7 +50,9 @@ impl Objects {
 
         let package = self.host.package();
         let classes = package.iter().flat_map(|package| &package.manifest.objects);
-        classes.filter_map(|(name, class)| Some((name.clone(), view.named(&class.bucket).ok()?.id))).collect()
+        classes
+            .filter_map(|(name, class)| Some((name.clone(), view.named(&class.bucket).ok()?.id)))
+            .collect()
     }
 
     async fn wait_for_class_change(&self, classes: &BTreeMap<String, BucketId>) {
@@ -68,7 +72,16 @@ impl Objects {
         // rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
         match self
-            .route(&key, &Arc::new(ObjectCall { class, id, trigger: Trigger::Timer, sender, once_scope: None }))
+            .route(
+                &key,
+                &Arc::new(ObjectCall {
+                    class,
+                    id,
+                    trigger: Trigger::Timer,
+                    sender,
+                    once_scope: None,
+                }),
+            )
             .await
         {
             Ok(_) | Err(ObjectError::Refused(_)) => {}

@@ -39,18 +39,30 @@ pub struct ObjectView {
 }
 
 impl Objects {
-    pub async fn view(&self, caller: &Caller, class: &str, id: &str) -> Result<ObjectView, NodeError> {
+    pub async fn view(
+        &self,
+        caller: &Caller,
+        class: &str,
+        id: &str,
+    ) -> Result<ObjectView, NodeError> {
         let object = self.resolve_and_authorize(caller, class, id).await?;
         let row = self.stored_row(class, id).await?;
 
-        let request = Question::App(AppRequest::Failure { class: class.to_owned(), id: id.to_owned() });
+        let request = Question::App(AppRequest::Failure {
+            class: class.to_owned(),
+            id: id.to_owned(),
+        });
         let local = async { self.host.objects.last_failure(class, id) };
         let (failures, unanswered) = self.cluster.ask_all(request, ASK_WITHIN, local).await;
-        let timer_failure = row.failure.map(|it| ObjectFailure { at: time::rfc3339(it.at), error: it.error });
+        let timer_failure = row.failure.map(|it| ObjectFailure {
+            at: time::rfc3339(it.at),
+            error: it.error,
+        });
 
         // Delivered puts stay in the row for a moment, so report puts as undelivered only after a failure or when they
         // are overdue.
-        let is_late = timer_failure.is_some() || row.due.is_some_and(|due| due < self.cluster.time_ms());
+        let is_late =
+            timer_failure.is_some() || row.due.is_some_and(|due| due < self.cluster.time_ms());
         let view = ObjectView {
             class: class.to_owned(),
             id: id.to_owned(),
@@ -58,18 +70,30 @@ impl Objects {
             format: row.format,
             state: row.state,
             wake_at: row.wake_at.map(time::rfc3339),
-            next_try: if timer_failure.is_some() { row.due.map(time::rfc3339) } else { None },
+            next_try: if timer_failure.is_some() {
+                row.due.map(time::rfc3339)
+            } else {
+                None
+            },
             undelivered_puts: if is_late { row.out.len() } else { 0 },
             alarms: row.alarms.into_iter().collect(),
             last_failure: failures.into_iter().flatten().chain(timer_failure).max(),
             unanswered,
         };
 
-        let is_known = view.state.is_some() || view.last_failure.is_some() || view.undelivered_puts > 0;
-        if is_known { Ok(view) } else { Err(ObjectError::Refused(Refusal::Absent).into()) }
+        let is_known =
+            view.state.is_some() || view.last_failure.is_some() || view.undelivered_puts > 0;
+        if is_known {
+            Ok(view)
+        } else {
+            Err(ObjectError::Refused(Refusal::Absent).into())
+        }
     }
 
     pub fn classes(&self) -> Vec<String> {
-        self.host.package().map(|package| package.manifest.objects.keys().cloned().collect()).unwrap_or_default()
+        self.host
+            .package()
+            .map(|package| package.manifest.objects.keys().cloned().collect())
+            .unwrap_or_default()
     }
 }

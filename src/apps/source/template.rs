@@ -14,7 +14,8 @@ pub(super) fn near(code: &str, offset: usize, message: &str) -> Option<String> {
 
     let (_callee, arguments) = statement.split_once('(')?;
     let parts = constant_parts(arguments.trim_start())?;
-    (parts.iter().any(|part| !part.is_empty()) && fits(message, &parts)).then(|| parts.join(WITHHELD))
+    (parts.iter().any(|part| !part.is_empty()) && fits(message, &parts))
+        .then(|| parts.join(WITHHELD))
 }
 
 /// Splits the literal at the start of `code` wherever its text is not constant.
@@ -51,10 +52,16 @@ fn constant_parts(code: &str) -> Option<Vec<String>> {
 
 /// Whether the message begins with the first part, and has the others in order.
 fn fits(message: &str, parts: &[String]) -> bool {
-    let Some((first, others)) = parts.split_first() else { return false };
+    let Some((first, others)) = parts.split_first() else {
+        return false;
+    };
     let after_first = message.strip_prefix(first.as_str());
     after_first
-        .and_then(|rest| others.iter().try_fold(rest, |rest, part| Some(rest.split_once(part.as_str())?.1)))
+        .and_then(|rest| {
+            others
+                .iter()
+                .try_fold(rest, |rest, part| Some(rest.split_once(part.as_str())?.1))
+        })
         .is_some()
 }
 
@@ -68,15 +75,31 @@ mod tests {
                 "meter 4711 has no tariff",
                 Some("meter [withheld] has no tariff"),
             ),
-            ("throw new Refusal(\n `${f({ id })} is too old`)", "4711 is too old", Some("[withheld] is too old")),
-            ("reject(RangeError('can\\'t read ' + id))", "can't read 4711", Some("can't read [withheld]")),
-            ("throw Error('zä\\u00e4' + id)", "zää4711", Some("zä[withheld]")),
+            (
+                "throw new Refusal(\n `${f({ id })} is too old`)",
+                "4711 is too old",
+                Some("[withheld] is too old"),
+            ),
+            (
+                "reject(RangeError('can\\'t read ' + id))",
+                "can't read 4711",
+                Some("can't read [withheld]"),
+            ),
+            (
+                "throw Error('zä\\u00e4' + id)",
+                "zää4711",
+                Some("zä[withheld]"),
+            ),
             ("throw new Error(`${id}`)", "4711", None),
             ("throw new Error(id)", "other 4711", None),
             ("throw new Error(`meter ${id}`)", "4711", None),
         ] {
             let code = format!("if (a) throw new Error('other ' + id); {statement}");
-            assert_eq!(super::near(&code, code.rfind("id").unwrap(), message).as_deref(), public, "{statement}");
+            assert_eq!(
+                super::near(&code, code.rfind("id").unwrap(), message).as_deref(),
+                public,
+                "{statement}"
+            );
         }
     }
 }

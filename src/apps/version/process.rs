@@ -31,15 +31,18 @@ use crate::version::{Queue, Version};
 use crate::{messages, served};
 use ringfort_base::{program, time};
 use ringfort_engine::wire::{
-    self, CALL_TIMEOUT, Cause, Content, FRAME_TO_NODE_BYTES_MAX, NESTED_REQUESTS_MAX, ThrownError, ToEngine, ToNode,
+    self, CALL_TIMEOUT, Cause, Content, FRAME_TO_NODE_BYTES_MAX, NESTED_REQUESTS_MAX, ThrownError,
+    ToEngine, ToNode,
 };
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
 /// The most concurrent calls in one process. This is twice the number that may wait for one stored object.
 const OPEN_CALLS_MAX: usize = 512;
-const ALL_NESTED_REQUESTS_MAX: usize =
-    NESTED_REQUESTS_MAX[0] + NESTED_REQUESTS_MAX[1] + SERVERS_MAX * NESTED_REQUESTS_MAX[2] + NESTED_REQUESTS_MAX[3];
+const ALL_NESTED_REQUESTS_MAX: usize = NESTED_REQUESTS_MAX[0]
+    + NESTED_REQUESTS_MAX[1]
+    + SERVERS_MAX * NESTED_REQUESTS_MAX[2]
+    + NESTED_REQUESTS_MAX[3];
 const SIGKILL: i32 = 9;
 const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
@@ -119,7 +122,10 @@ enum Phase {
 
 impl OpenCall {
     fn record_obstacle(&mut self, obstacle: Obstacle) {
-        if let Obstacle::Refusal { detail, .. } | Obstacle::Server(ServerFailure { outage: Some(detail) }) = &obstacle
+        if let Obstacle::Refusal { detail, .. }
+        | Obstacle::Server(ServerFailure {
+            outage: Some(detail),
+        }) = &obstacle
             && let Some(attempt) = self.call.work.attempt()
             && !self.call.reply.is_closed()
         {
@@ -130,15 +136,19 @@ impl OpenCall {
 
     /// The HTTP status of the call's last obstacle, if that was a refusal by Ringfort.
     fn refusal_status(&self) -> Option<u16> {
-        if let Some(Obstacle::Refusal { status, .. }) = self.obstacle { Some(status) } else { None }
+        if let Some(Obstacle::Refusal { status, .. }) = self.obstacle {
+            Some(status)
+        } else {
+            None
+        }
     }
 }
 
 impl Process {
     /// Spawns an engine process, and waits until it has loaded the app's code.
     pub(crate) async fn start(version: &Arc<Version>, role: Role) -> Result<Self, Failure> {
-        let (child, socket) =
-            spawn().map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
+        let (child, socket) = spawn()
+            .map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
 
         let mut ticks = tokio::time::interval_at((time::mono() + TICK).into(), TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -199,7 +209,8 @@ impl Process {
     pub(crate) async fn drain(mut self) {
         let began = time::mono();
         while !self.calls.is_empty()
-            && (began.elapsed() < DRAIN_TIMEOUT || (self.role.runs_jobs() && self.phase != Phase::Broken))
+            && (began.elapsed() < DRAIN_TIMEOUT
+                || (self.role.runs_jobs() && self.phase != Phase::Broken))
         {
             if let Err(failure) = self.handle_next_event(None).await {
                 self.handle_process_loss(failure);
@@ -213,7 +224,10 @@ impl Process {
 
     fn handle_process_loss(&mut self, failure: Failure) {
         if matches!(failure, Failure::Killed(_)) {
-            let attempts = self.calls.values().filter_map(|open| open.call.work.attempt());
+            let attempts = self
+                .calls
+                .values()
+                .filter_map(|open| open.call.work.attempt());
             attempts.for_each(|attempt| attempt.was_killed.store(true, Ordering::Relaxed));
         }
         self.mark_broken(failure, None);
@@ -231,10 +245,19 @@ impl Process {
     }
 
     fn abandon_calls(&mut self) {
-        for OpenCall { call, may_have_written, .. } in std::mem::take(&mut self.calls).into_values() {
+        for OpenCall {
+            call,
+            may_have_written,
+            ..
+        } in std::mem::take(&mut self.calls).into_values()
+        {
             self.version.finish_call(
                 call,
-                Err(if may_have_written { CallError::Unknown } else { CallError::Interrupted }),
+                Err(if may_have_written {
+                    CallError::Unknown
+                } else {
+                    CallError::Interrupted
+                }),
                 false,
             );
         }
@@ -290,8 +313,16 @@ impl Process {
             wire::write(&mut self.output, &ToEngine::Ping);
         }
 
-        if self.silent_ticks > if has_jobs { JOB_SILENT_TICKS_MAX } else { SILENT_TICKS_MAX } {
-            return Err(Failure::Process("its process stopped answering, and was killed".to_owned()));
+        if self.silent_ticks
+            > if has_jobs {
+                JOB_SILENT_TICKS_MAX
+            } else {
+                SILENT_TICKS_MAX
+            }
+        {
+            return Err(Failure::Process(
+                "its process stopped answering, and was killed".to_owned(),
+            ));
         }
         Ok(())
     }
@@ -300,13 +331,18 @@ impl Process {
         self.written += bytes;
         self.reply_ends.retain(|end| *end > self.written);
         if 2 * self.written >= self.output.len() {
-            self.reply_ends.iter_mut().for_each(|end| *end -= self.written);
+            self.reply_ends
+                .iter_mut()
+                .for_each(|end| *end -= self.written);
             self.output.drain(..std::mem::take(&mut self.written));
         }
     }
 
     fn send_call(&mut self, call: Call, now: Instant) {
-        if call.sender.is_some_and(|device| self.version.is_barred(device, now)) {
+        if call
+            .sender
+            .is_some_and(|device| self.version.is_barred(device, now))
+        {
             return call.refuse(CallError::Barred);
         }
         if call.is_stale(now) {
@@ -317,7 +353,10 @@ impl Process {
         }
 
         // An abandoned job is about to be cancelled, so leave the new job to the replacement process.
-        if self.role.runs_jobs() && self.is_replaceable && self.calls.values().any(|open| open.call.reply.is_closed()) {
+        if self.role.runs_jobs()
+            && self.is_replaceable
+            && self.calls.values().any(|open| open.call.reply.is_closed())
+        {
             self.has_cancelled = true;
             return self.version.requeue(call);
         }
@@ -325,7 +364,10 @@ impl Process {
         // Mark the new call and the latest open one as sharing the process. Older open calls are already marked.
         if self.has_cancelled || !self.calls.is_empty() {
             let other = self.calls.last_key_value().map(|(_, open)| &open.call);
-            let attempts = other.into_iter().chain([&call]).filter_map(|call| call.work.attempt());
+            let attempts = other
+                .into_iter()
+                .chain([&call])
+                .filter_map(|call| call.work.attempt());
             attempts.for_each(|attempt| attempt.shared_process.store(true, Ordering::Relaxed));
         }
 
@@ -359,8 +401,17 @@ impl Process {
 
         let secrets = (self.version.shared.secrets)();
         if !Arc::ptr_eq(&secrets, &self.secrets) {
-            let readable = BTreeMap::from_iter(secrets.iter().filter(|(name, _)| declared.contains_key(*name)));
-            wire::write(&mut self.output, &ToEngine::SetSecrets { json: &serde_json::json!(readable).to_string() });
+            let readable = BTreeMap::from_iter(
+                secrets
+                    .iter()
+                    .filter(|(name, _)| declared.contains_key(*name)),
+            );
+            wire::write(
+                &mut self.output,
+                &ToEngine::SetSecrets {
+                    json: &serde_json::json!(readable).to_string(),
+                },
+            );
             self.mask.add(&secrets);
             self.secrets = secrets;
         }
@@ -370,25 +421,38 @@ impl Process {
     fn handle_missing_secret(&mut self, call: u64, name: &str) {
         let is_declared = self.version.package.manifest.secrets.contains_key(name);
         if let Some(open) = self.calls.get_mut(&call).filter(|_| is_declared) {
-            let detail = self.version.record_missing_secret(open.call.work.export(), name);
-            open.record_obstacle(Obstacle::Refusal { status: 503, detail });
+            let detail = self
+                .version
+                .record_missing_secret(open.call.work.export(), name);
+            open.record_obstacle(Obstacle::Refusal {
+                status: 503,
+                detail,
+            });
         }
     }
 
     fn handle_response(&mut self, call: u64, status: u16, content: Content<'_>) {
         let response = messages::response_from_engine(status, content);
-        match response.and_then(|response| served::resolve(response, &self.version.package.manifest)) {
+        match response
+            .and_then(|response| served::resolve(response, &self.version.package.manifest))
+        {
             Some(response) => self.finish_call(call, Ok(response)),
             None => {
-                self.version
-                    .record_failure(Failure::Process("its response has an invalid header, or too many".to_owned()));
+                self.version.record_failure(Failure::Process(
+                    "its response has an invalid header, or too many".to_owned(),
+                ));
                 self.finish_call(call, Err(CallError::Failed(String::new())));
             }
         }
     }
 
     fn send_reply(&mut self, sent: NestedRequest, response: &Response<Bytes>) {
-        let NestedRequest { request, call, is_write, is_to_server } = sent;
+        let NestedRequest {
+            request,
+            call,
+            is_write,
+            is_to_server,
+        } = sent;
         if let Some(open) = self.calls.get_mut(&call) {
             open.awaited_servers -= u32::from(is_to_server);
         }
@@ -400,12 +464,24 @@ impl Process {
             if let Some(open) = self.calls.get_mut(&call) {
                 open.record_obstacle(obstacle);
                 // A refused write had no effect, except after a 504, whose outcome is unknown.
-                open.effects -= u64::from(is_write && open.refusal_status().is_some_and(|status| status != 504));
+                open.effects -= u64::from(
+                    is_write && open.refusal_status().is_some_and(|status| status != 504),
+                );
             }
         }
 
-        let content = Content { headers: &messages::headers_for_engine(response.headers()), body: response.body() };
-        wire::write(&mut self.output, &ToEngine::Reply { request, status: response.status().as_u16(), content });
+        let content = Content {
+            headers: &messages::headers_for_engine(response.headers()),
+            body: response.body(),
+        };
+        wire::write(
+            &mut self.output,
+            &ToEngine::Reply {
+                request,
+                status: response.status().as_u16(),
+                content,
+            },
+        );
         self.reply_ends.push(self.output.len());
     }
 
@@ -413,8 +489,8 @@ impl Process {
         self.silent_ticks = 0;
         let mut input = std::mem::take(&mut self.input);
         let mut rest = input.as_slice();
-        while let Some(message) =
-            wire::read(&mut rest, FRAME_TO_NODE_BYTES_MAX).map_err(|_garbage| protocol_violation())?
+        while let Some(message) = wire::read(&mut rest, FRAME_TO_NODE_BYTES_MAX)
+            .map_err(|_garbage| protocol_violation())?
         {
             self.handle(message)?;
         }
@@ -429,10 +505,13 @@ impl Process {
         match message {
             ToNode::Log { level, parts } => {
                 let parts = Vec::from_iter(parts.iter().map(|part| self.mask.apply(part)));
-                self.version.log(level, &Vec::from_iter(parts.iter().map(String::as_str)));
+                self.version
+                    .log(level, &Vec::from_iter(parts.iter().map(String::as_str)));
             }
             ToNode::Unconfined { why } if is_loading => {
-                return Err(Failure::Process(format!("this machine cannot confine its process with seccomp: {why}")));
+                return Err(Failure::Process(format!(
+                    "this machine cannot confine its process with seccomp: {why}"
+                )));
             }
             ToNode::Pong => {}
             ToNode::SharesError { call, of } => {
@@ -442,34 +521,64 @@ impl Process {
                 }
             }
             ToNode::Responded { content, .. } if is_loading => {
-                let methods = serde_json::from_slice(content.body).map_err(|_garbage| protocol_violation())?;
+                let methods = serde_json::from_slice(content.body)
+                    .map_err(|_garbage| protocol_violation())?;
                 self.version.methods.get_or_init(|| methods);
                 self.phase = Phase::Serving;
             }
-            ToNode::Failed { cause, thrown, .. } if is_loading => return Err(Failure::Call(cause, thrown)),
+            ToNode::Failed { cause, thrown, .. } if is_loading => {
+                return Err(Failure::Call(cause, thrown));
+            }
             ToNode::Snapshot { snapshot, stack } => {
-                self.native_stack = Some(NativeStack { snapshot, memory: Bytes::copy_from_slice(stack) });
+                self.native_stack = Some(NativeStack {
+                    snapshot,
+                    memory: Bytes::copy_from_slice(stack),
+                });
             }
             ToNode::Stuck { call } => return Err(self.handle_stuck_call(call)),
-            ToNode::Returned { call } => {
-                self.calls.remove(&call).into_iter().for_each(|it| self.version.requeue(it.call))
-            }
-            ToNode::Responded { call, status, content } => self.handle_response(call, status, content),
-            ToNode::Failed { call, cause, thrown } => self.fail_call(call, cause, self.without_secrets(&thrown)),
+            ToNode::Returned { call } => self
+                .calls
+                .remove(&call)
+                .into_iter()
+                .for_each(|it| self.version.requeue(it.call)),
+            ToNode::Responded {
+                call,
+                status,
+                content,
+            } => self.handle_response(call, status, content),
+            ToNode::Failed {
+                call,
+                cause,
+                thrown,
+            } => self.fail_call(call, cause, self.without_secrets(&thrown)),
             ToNode::MissingSecret { call, name } => self.handle_missing_secret(call, name),
             ToNode::Refused { call, status } => self.fail_by_obstacle(call, status),
             ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
-            ToNode::Request { request, call, method, path, content }
-                if !is_loading && self.requests.len() + self.reply_ends.len() < ALL_NESTED_REQUESTS_MAX =>
+            ToNode::Request {
+                request,
+                call,
+                method,
+                path,
+                content,
+            } if !is_loading
+                && self.requests.len() + self.reply_ends.len() < ALL_NESTED_REQUESTS_MAX =>
             {
                 let open = self.calls.get_mut(&call).ok_or_else(protocol_violation)?;
                 let is_to_server = path.starts_with(messages::SERVER_PATH_PREFIX);
-                let sent = NestedRequest { request, call, is_write: method != "GET", is_to_server };
+                let sent = NestedRequest {
+                    request,
+                    call,
+                    is_write: method != "GET",
+                    is_to_server,
+                };
                 open.awaited_servers += u32::from(is_to_server);
                 open.may_have_written |= sent.is_write;
                 open.effects += u64::from(sent.is_write);
-                let response = self.version.serve_nested_request(&open.call, method, path, content);
-                self.requests.push(Box::pin(async move { (sent, response.await) }));
+                let response = self
+                    .version
+                    .serve_nested_request(&open.call, method, path, content);
+                self.requests
+                    .push(Box::pin(async move { (sent, response.await) }));
             }
             ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(protocol_violation()),
         }
@@ -479,35 +588,65 @@ impl Process {
     /// Ends a call that has not caught the error of a nested request.
     fn fail_by_obstacle(&mut self, call: u64, status: u16) {
         let shares_error = |open: &&mut OpenCall| open.obstacle.is_none() && status != 500;
-        if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).filter(shares_error).zip(self.obstacles.back()) {
+        if let Some((open, (_, obstacle))) = self
+            .calls
+            .get_mut(&call)
+            .filter(shares_error)
+            .zip(self.obstacles.back())
+        {
             open.record_obstacle(obstacle.clone());
         }
         self.finish_call(call, Err(CallError::Store { status }));
     }
 
     fn without_secrets(&self, thrown: &ThrownError) -> ThrownError {
-        let [class, message, stack] = [&thrown.class, &thrown.message, &thrown.stack].map(|text| self.mask.apply(text));
-        let causes = thrown.causes.iter().map(|cause| self.without_secrets(cause)).collect();
-        ThrownError { class, message, stack, causes, export: None }
+        let [class, message, stack] =
+            [&thrown.class, &thrown.message, &thrown.stack].map(|text| self.mask.apply(text));
+        let causes = thrown
+            .causes
+            .iter()
+            .map(|cause| self.without_secrets(cause))
+            .collect();
+        ThrownError {
+            class,
+            message,
+            stack,
+            causes,
+            export: None,
+        }
     }
 
     fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
         // An `AbortSignal.timeout` of a job ends its wait before the request fails.
         if self.role == Role::Workers
             && thrown.class == "TimeoutError"
-            && let Some(open) = self.calls.get_mut(&call).filter(|open| open.awaited_servers > 0)
+            && let Some(open) = self
+                .calls
+                .get_mut(&call)
+                .filter(|open| open.awaited_servers > 0)
         {
             let outage = Some("a server did not respond within the job's own timeout".to_owned());
             open.record_obstacle(Obstacle::Server(ServerFailure { outage }));
         }
 
-        let open = if matches!(self.role, Role::Handlers | Role::Visitors) { None } else { self.calls.get(&call) };
-        let failure =
-            Failure::Call(cause, ThrownError { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
+        let open = if matches!(self.role, Role::Handlers | Role::Visitors) {
+            None
+        } else {
+            self.calls.get(&call)
+        };
+        let failure = Failure::Call(
+            cause,
+            ThrownError {
+                export: open.map(|it| it.call.work.export().to_owned()),
+                ..thrown
+            },
+        );
         let why = failure.summary_line(&self.version.package);
         let refusal = self.calls.get(&call).and_then(OpenCall::refusal_status);
         let error = match (self.role, cause, refusal) {
-            (Role::Methods | Role::VisitorMethods, Cause::Threw, Some(status)) => CallError::Store { status },
+            (Role::Methods | Role::VisitorMethods, Cause::Threw, Some(status)) => {
+                CallError::Store { status }
+            }
             // Another job may hold the memory.
             (Role::Workers, Cause::OutOfMemory, _) if self.calls.len() > 1 => CallError::Unknown,
             _ => CallError::Failed(why.clone()),
@@ -517,31 +656,51 @@ impl Process {
             // A failure that follows a refusal by Ringfort needs no crash report.
             Cause::Status500 if refusal.is_some() => return,
             Cause::Threw if refusal.is_some() && self.is_speculative(call) => {
-                return self.calls.remove(&call).into_iter().for_each(|open| open.call.refuse(CallError::Deferred));
+                return self
+                    .calls
+                    .remove(&call)
+                    .into_iter()
+                    .for_each(|open| open.call.refuse(CallError::Deferred));
             }
-            Cause::Threw if refusal.is_some() => self.version.log("warn", &["after a refusal by Ringfort,", &why]),
+            Cause::Threw if refusal.is_some() => self
+                .version
+                .log("warn", &["after a refusal by Ringfort,", &why]),
             Cause::Status500 | Cause::Unhandled => return self.version.record_failure(failure),
             _ if self.is_speculative(call) => return self.fail_speculative_call(call, failure),
             Cause::Threw => self.version.record_failure(failure),
             // A timeout also replaces the process, because a promise that later calls need may be stuck too.
-            Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => self.handle_exceeded_limit(call, failure),
+            Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => {
+                self.handle_exceeded_limit(call, failure)
+            }
         }
         self.finish_call(call, Err(error));
     }
 
     fn is_speculative(&self, call: u64) -> bool {
-        self.calls.get(&call).is_some_and(|open| open.call.work.is_speculative())
+        self.calls
+            .get(&call)
+            .is_some_and(|open| open.call.work.is_speculative())
     }
 
     fn fail_speculative_call(&mut self, call: u64, failure: Failure) {
-        let Some(OpenCall { call, obstacle, .. }) = self.calls.remove(&call) else { return };
+        let Some(OpenCall { call, obstacle, .. }) = self.calls.remove(&call) else {
+            return;
+        };
         let mut broke_process = false;
         if !matches!(failure, Failure::Call(Cause::Threw, _)) {
-            tracing::info!("a method exceeded a limit on a row that may be stale; its process is replaced");
+            tracing::info!(
+                "a method exceeded a limit on a row that may be stale; its process is replaced"
+            );
             *self.version.speculation_failed.lock() = Some(time::mono());
             broke_process = std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken;
         }
-        UnconfirmedFailure { call, failure, broke_process, met_obstacle: obstacle.is_some() }.send();
+        UnconfirmedFailure {
+            call,
+            failure,
+            broke_process,
+            met_obstacle: obstacle.is_some(),
+        }
+        .send();
     }
 
     /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device, unless the call only
@@ -568,28 +727,49 @@ impl Process {
         }
 
         self.finish_call(call, Err(CallError::Failed(why.to_owned())));
-        self.calls.extract_if(.., |_, it| !it.may_have_written).for_each(|(_, it)| self.version.requeue(it.call));
+        self.calls
+            .extract_if(.., |_, it| !it.may_have_written)
+            .for_each(|(_, it)| self.version.requeue(it.call));
         failure
     }
 
     fn finish_call(&mut self, call: u64, outcome: Outcome) {
-        let Some(open) = self.calls.remove(&call) else { return };
-        let can_wait = self.role == Role::Tasks && open.refusal_status().is_some() && open.effects == 0;
+        let Some(open) = self.calls.remove(&call) else {
+            return;
+        };
+        let can_wait =
+            self.role == Role::Tasks && open.refusal_status().is_some() && open.effects == 0;
         let outcome = outcome.map_err(|error| if can_wait { CallError::Deferred } else { error });
-        self.version.finish_call(open.call, outcome, open.obstacle.is_some());
+        self.version
+            .finish_call(open.call, outcome, open.obstacle.is_some());
     }
 
     async fn cause_of_death(&mut self) -> Failure {
         if let Some(stack) = self.native_stack.take() {
-            let sender = if stack.snapshot.is_external { "; another process sent the signal" } else { "" };
-            let how = format!("its process ended by {}{sender}", crash::signal_in_words(stack.snapshot.signal));
+            let sender = if stack.snapshot.is_external {
+                "; another process sent the signal"
+            } else {
+                ""
+            };
+            let how = format!(
+                "its process ended by {}{sender}",
+                crash::signal_in_words(stack.snapshot.signal)
+            );
             return Failure::Signal(how, stack);
         }
 
-        let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else { return protocol_violation() };
-        let Some(signal) = status.signal() else { return Failure::Process(format!("its process ended with {status}")) };
+        let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else {
+            return protocol_violation();
+        };
+        let Some(signal) = status.signal() else {
+            return Failure::Process(format!("its process ended with {status}"));
+        };
         let how = format!("its process ended by {}", crash::signal_in_words(signal));
-        if signal == SIGKILL { Failure::Killed(how) } else { Failure::Process(how) }
+        if signal == SIGKILL {
+            Failure::Killed(how)
+        } else {
+            Failure::Process(how)
+        }
     }
 }
 
@@ -602,8 +782,15 @@ fn spawn() -> io::Result<(Child, UnixStream)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     let mut command = Command::new(program::own()?);
     // The node's environment may hold secrets. Every machine gives the app the same time zone.
-    command.arg(ringfort_engine::COMMAND).env_clear().env("TZ", "UTC0").envs([ringfort_base::allocator::settings()]);
-    let child = command.stdin(OwnedFd::from(theirs)).kill_on_drop(true).spawn()?;
+    command
+        .arg(ringfort_engine::COMMAND)
+        .env_clear()
+        .env("TZ", "UTC0")
+        .envs([ringfort_base::allocator::settings()]);
+    let child = command
+        .stdin(OwnedFd::from(theirs))
+        .kill_on_drop(true)
+        .spawn()?;
     ours.set_nonblocking(true)?;
     Ok((child, UnixStream::from_std(ours)?))
 }

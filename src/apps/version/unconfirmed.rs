@@ -11,7 +11,12 @@ use ringfort_engine::wire::Cause;
 impl Version {
     /// Returns the call's error.
     pub(crate) fn confirm_failure(self: &Arc<Self>, unconfirmed: UnconfirmedFailure) -> CallError {
-        let UnconfirmedFailure { call, failure, broke_process, met_obstacle } = unconfirmed;
+        let UnconfirmedFailure {
+            call,
+            failure,
+            broke_process,
+            met_obstacle,
+        } = unconfirmed;
         let why = failure.summary_line(&self.package);
 
         if matches!(failure, Failure::Call(Cause::Threw, _)) {

@@ -49,7 +49,13 @@ pub(super) fn is_charged(outcome: &Result<(), AttemptError>) -> bool {
 
 pub(super) fn new_job_run(queue: &str, job: &JobView) -> Result<Arc<JobRun>, NodeError> {
     let id = JobId::parse(&job.id).ok_or(NodeError::Unknown)?;
-    Ok(Arc::new(JobRun::new(RunningJob { queue: Some(queue.to_owned()), id }, job.progress.clone())))
+    Ok(Arc::new(JobRun::new(
+        RunningJob {
+            queue: Some(queue.to_owned()),
+            id,
+        },
+        job.progress.clone(),
+    )))
 }
 
 impl Workers {
@@ -64,11 +70,21 @@ impl Workers {
     ) -> Result<(), AttemptError> {
         // Wait for a pending version switch, so that a job from the new version does not run on the old export.
         self.host.wait_until_running().await?;
-        let WorkerSettings { export, timeout_ms, .. } =
-            worker(self, queue).filter(|_| time::mono() < latest_start).ok_or(START_DEADLINE_MISSED)?;
-        let version = self.host.current.borrow().version.clone().ok_or(CallError::NotRunning)?;
+        let WorkerSettings {
+            export, timeout_ms, ..
+        } = worker(self, queue)
+            .filter(|_| time::mono() < latest_start)
+            .ok_or(START_DEADLINE_MISSED)?;
+        let version = self
+            .host
+            .current
+            .borrow()
+            .version
+            .clone()
+            .ok_or(CallError::NotRunning)?;
 
-        let json = serde_json::to_string(job).map_err(|error| AttemptError::Failed(error.to_string()))?;
+        let json =
+            serde_json::to_string(job).map_err(|error| AttemptError::Failed(error.to_string()))?;
         let new_attempt = || Arc::new(Attempt::new(Arc::clone(run)));
         // Other jobs can delay the engine process, so the engine checks the start deadline again.
         let work = |attempt: &Arc<Attempt>, start_within_ms: u64| {
@@ -87,20 +103,35 @@ impl Workers {
         let start_within_ms = time::millis(latest_start.saturating_duration_since(time::mono()));
         let mut attempt = new_attempt();
         let revision = self.control.state().sections.app.revision;
-        let queued = self.host.current.borrow().enqueue(work(&attempt, start_within_ms), None)?;
+        let queued = self
+            .host
+            .current
+            .borrow()
+            .enqueue(work(&attempt, start_within_ms), None)?;
         let mut outcome = timeout(limit, queued).await;
 
         let may_be_anothers_fault = match &outcome {
-            Ok(Err(CallError::Interrupted | CallError::Unknown)) => !attempt.was_killed.load(Ordering::Relaxed),
+            Ok(Err(CallError::Interrupted | CallError::Unknown)) => {
+                !attempt.was_killed.load(Ordering::Relaxed)
+            }
             Ok(_) => false,
             Err(_late) => attempt.shared_process.load(Ordering::Relaxed),
         };
         if may_be_anothers_fault {
-            let expires_ms = job.expires_at.as_deref().filter(|_| job.died_at.is_none()).and_then(time::parse_rfc3339);
-            let ttl_left_ms = expires_ms.unwrap_or(u64::MAX).saturating_sub(self.cluster.latest_time_ms());
+            let expires_ms = job
+                .expires_at
+                .as_deref()
+                .filter(|_| job.died_at.is_none())
+                .and_then(time::parse_rfc3339);
+            let ttl_left_ms = expires_ms
+                .unwrap_or(u64::MAX)
+                .saturating_sub(self.cluster.latest_time_ms());
             attempt = new_attempt();
             let alone = Box::pin(version.run_isolated(work(&attempt, ttl_left_ms))).await?;
-            outcome = timeout(limit, async { alone.await.unwrap_or(Err(CallError::Unknown)) }).await;
+            outcome = timeout(limit, async {
+                alone.await.unwrap_or(Err(CallError::Unknown))
+            })
+            .await;
         }
 
         match (outcome, attempt.refusal.get()) {
@@ -110,21 +141,29 @@ impl Workers {
                 Err(AttemptError::Refused(format!("{refusal}; then {why}")))
             }
             (_, Some(refusal)) => Err(AttemptError::Refused(refusal.clone())),
-            _ if attempt.was_killed.load(Ordering::Relaxed) => Err(AttemptError::Interrupted("its process was killed")),
-            // The job may have called a method that the new version has removed.
-            (Ok(Err(_)), None) if self.control.state().sections.app.revision != revision => {
-                Err(AttemptError::Interrupted("the app's version changed while it ran"))
+            _ if attempt.was_killed.load(Ordering::Relaxed) => {
+                Err(AttemptError::Interrupted("its process was killed"))
             }
+            // The job may have called a method that the new version has removed.
+            (Ok(Err(_)), None) if self.control.state().sections.app.revision != revision => Err(
+                AttemptError::Interrupted("the app's version changed while it ran"),
+            ),
             (Ok(Err(error)), None) => Err(error.into()),
             (Err(_late), None) if pulse::stood_still_within(limit) >= limit / 10 => {
                 Err(AttemptError::Interrupted("the machine was frozen"))
             }
             (Err(_late), None) => {
-                let why = format!("the try took longer than {}", units::short_duration(timeout_ms));
+                let why = format!(
+                    "the try took longer than {}",
+                    units::short_duration(timeout_ms)
+                );
                 version.log("error", &[&format!("the app failed: {export}: {why}")]);
                 let mut record = version.record.lock();
                 record.count_unreported(format!("{export}: {why}"));
-                record.errors.record(ResourceKind::Export.named(&export), format!("{export}: {why}"));
+                record.errors.record(
+                    ResourceKind::Export.named(&export),
+                    format!("{export}: {why}"),
+                );
                 Err(AttemptError::Failed(why))
             }
         }

@@ -36,7 +36,11 @@ struct GroupTasks {
 
 impl GroupTasks {
     fn new(at_once: usize) -> Self {
-        Self { at_once, permits: Arc::new(Semaphore::new(at_once)), groups: BTreeMap::new() }
+        Self {
+            at_once,
+            permits: Arc::new(Semaphore::new(at_once)),
+            groups: BTreeMap::new(),
+        }
     }
 }
 
@@ -48,7 +52,12 @@ impl Drop for GroupTasks {
 
 impl Workers {
     fn dead_job_settings(&self, name: &str) -> Option<WorkerSettings> {
-        self.host.package()?.manifest.queues.get(name)?.dead_job_settings()
+        self.host
+            .package()?
+            .manifest
+            .queues
+            .get(name)?
+            .dead_job_settings()
     }
 
     pub(super) async fn watch_dead_jobs(self: Arc<Self>, name: String) {
@@ -57,13 +66,19 @@ impl Workers {
         loop {
             let is_first = self.cluster.works_for_cluster() && self.cluster.is_serving();
             let worker = self.dead_job_settings(&name);
-            let at_once = if is_first { worker.as_ref().map(|it| it.at_once) } else { None };
+            let at_once = if is_first {
+                worker.as_ref().map(|it| it.at_once)
+            } else {
+                None
+            };
             if at_once != handling.as_ref().map(|it| it.at_once) {
                 handling = at_once.map(GroupTasks::new);
             }
 
             let oldest_death = if worker.is_some() {
-                Box::pin(self.poll_dead_jobs(&name, handling.as_mut())).await.ok()
+                Box::pin(self.poll_dead_jobs(&name, handling.as_mut()))
+                    .await
+                    .ok()
             } else {
                 None
             };
@@ -72,7 +87,11 @@ impl Workers {
             });
             self.queues.set_app_handles_dead_jobs(&name, is_handled);
 
-            let interval = if is_first && is_handled { POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
+            let interval = if is_first && is_handled {
+                POLL_INTERVAL
+            } else {
+                SLOW_POLL_INTERVAL
+            };
             tokio::select! {
                 () = self.stopping.begun() => return,
                 _ = switched.changed() => {}
@@ -96,9 +115,16 @@ impl Workers {
         let mut oldest_ms = None;
         let mut after = None;
         loop {
-            let page = self.queues.list_dead_jobs(&queue, after.as_deref(), PAGE_GROUPS_MAX).await?;
-            oldest_ms =
-                page.jobs.iter().filter_map(|job| time::parse_rfc3339(job.died_at.as_ref()?)).chain(oldest_ms).min();
+            let page = self
+                .queues
+                .list_dead_jobs(&queue, after.as_deref(), PAGE_GROUPS_MAX)
+                .await?;
+            oldest_ms = page
+                .jobs
+                .iter()
+                .filter_map(|job| time::parse_rfc3339(job.died_at.as_ref()?))
+                .chain(oldest_ms)
+                .min();
             // Update the flag during the scan, because a long pass over failing jobs would otherwise delay the alarm.
             if oldest_ms.is_some_and(|ms| ms + DEAD_JOB_ALARM_MS < self.cluster.time_ms()) {
                 self.queues.set_app_handles_dead_jobs(name, false);
@@ -122,22 +148,35 @@ impl Workers {
     ) -> Result<(), NodeError> {
         let mut groups = BTreeMap::<String, Vec<JobView>>::new();
         for job in jobs.into_iter().rev() {
-            groups.entry(job.group.clone().unwrap_or_else(|| job.id.clone())).or_default().push(job);
+            groups
+                .entry(job.group.clone().unwrap_or_else(|| job.id.clone()))
+                .or_default()
+                .push(job);
         }
 
         handling.groups.retain(|_, task| !task.is_finished());
         groups.retain(|group, _| !handling.groups.contains_key(group));
         for (group, jobs) in groups {
-            let permit = Arc::clone(&handling.permits).acquire_owned().await.map_err(|_closed| NodeError::Busy)?;
+            let permit = Arc::clone(&handling.permits)
+                .acquire_owned()
+                .await
+                .map_err(|_closed| NodeError::Busy)?;
             let task = Box::pin(Arc::clone(self).handle_group(name.to_owned(), jobs, permit));
-            handling.groups.insert(group, worker::spawn("dead jobs of a group", task));
+            handling
+                .groups
+                .insert(group, worker::spawn("dead jobs of a group", task));
         }
         Ok(())
     }
 
     /// Handles a group's jobs in the order in which they died. The permit is released after each job, so that other
     /// groups can run.
-    async fn handle_group(self: Arc<Self>, name: String, jobs: Vec<JobView>, permit: OwnedSemaphorePermit) {
+    async fn handle_group(
+        self: Arc<Self>,
+        name: String,
+        jobs: Vec<JobView>,
+        permit: OwnedSemaphorePermit,
+    ) {
         let permits = Arc::clone(permit.semaphore());
         let mut first_permit = Some(permit);
         let mut has_failed = false;
@@ -162,16 +201,32 @@ impl Workers {
         }
 
         let run = super::attempt::new_job_run(name, &job)?;
-        let called =
-            self.run_attempt(name, Self::dead_job_settings, &job, &run, time::mono() + SLOW_POLL_INTERVAL).await;
+        let called = self
+            .run_attempt(
+                name,
+                Self::dead_job_settings,
+                &job,
+                &run,
+                time::mono() + SLOW_POLL_INTERVAL,
+            )
+            .await;
         if let Some(device) = job.device.filter(|_| super::attempt::is_charged(&called)) {
             self.queues.charge_run(&queue, &run, device);
         }
         called.map_err(|_already_logged| NodeError::Busy)?;
 
         // Drop the job as the app, so that it gets no audit entry.
-        let app = Caller { name: APP_PREFIX.into(), ..Caller::local() };
-        let selection = JobSelection { id: Some(job.id), ..JobSelection::default() };
-        self.queues.apply_command(&app, name, JobCommand::Drop, selection).await.map(drop)
+        let app = Caller {
+            name: APP_PREFIX.into(),
+            ..Caller::local()
+        };
+        let selection = JobSelection {
+            id: Some(job.id),
+            ..JobSelection::default()
+        };
+        self.queues
+            .apply_command(&app, name, JobCommand::Drop, selection)
+            .await
+            .map(drop)
     }
 }

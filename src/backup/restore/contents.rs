@@ -7,7 +7,9 @@ use std::ops::Range;
 
 use super::RestoreOptions;
 use crate::file_buckets::Verifier;
-use crate::format::{BackupHeader, BucketHeader, FORMAT, Line, Part, Position, Reader, SavedConfiguration};
+use crate::format::{
+    BackupHeader, BucketHeader, FORMAT, Line, Part, Position, Reader, SavedConfiguration,
+};
 use crate::progress::{Job, Step};
 use crate::{app, encryption, refusal_error};
 use ringfort_base::redact::Redacted;
@@ -77,7 +79,10 @@ pub(super) struct Contents {
 impl Contents {
     /// When the backup began, in RFC 3339 format.
     pub(super) fn created_at(&self) -> String {
-        self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
+        self.head
+            .as_ref()
+            .map(|head| head.at.clone())
+            .unwrap_or_default()
     }
 
     /// Raises the saved fencing tokens by the time since the backup. The clock alone is no safe floor, because each
@@ -85,14 +90,32 @@ impl Contents {
     /// have made after the backup.
     pub(super) fn advance_fences(&mut self, now_ms: u64, is_full_restore: bool) {
         let made_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
-        let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
-        self.access.tasks.values_mut().for_each(|task| task.fence = advance(task.fence));
+        let advance =
+            |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
+        self.access
+            .tasks
+            .values_mut()
+            .for_each(|task| task.fence = advance(task.fence));
 
         // Use the highest floor of all registers, because a re-created register starts above every removed register.
-        let highest = self.buckets.iter().filter_map(|section| section.head.fence_floor).max().unwrap_or(0);
-        let above_all = floor_after_restore(advance(highest), now_ms).saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
-        for floor in self.buckets.iter_mut().filter_map(|section| section.head.fence_floor.as_mut()) {
-            *floor = if is_full_restore { above_all } else { advance(*floor) };
+        let highest = self
+            .buckets
+            .iter()
+            .filter_map(|section| section.head.fence_floor)
+            .max()
+            .unwrap_or(0);
+        let above_all = floor_after_restore(advance(highest), now_ms)
+            .saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
+        for floor in self
+            .buckets
+            .iter_mut()
+            .filter_map(|section| section.head.fence_floor.as_mut())
+        {
+            *floor = if is_full_restore {
+                above_all
+            } else {
+                advance(*floor)
+            };
         }
     }
 
@@ -100,23 +123,39 @@ impl Contents {
     /// Without them, a sink's receiver would take new events for older than those that it already has.
     pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<(String, u64)> {
         // The lost cluster kept issuing versions after the backup, and so did each cluster restored from it.
-        let margin_ms = 1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
+        let margin_ms =
+            1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
 
         let raise = |BucketSection { head, .. }: &BucketSection| {
             // In other buckets a floor would only keep the clock from ordering concurrent writes.
-            let has_sink = self.access.sinks.values().any(|sink| sink.buckets.contains(&head.name));
-            let is_restored = options.includes_bucket(&head.name) && !options.without.contains(&head.name);
+            let has_sink = self
+                .access
+                .sinks
+                .values()
+                .any(|sink| sink.buckets.contains(&head.name));
+            let is_restored =
+                options.includes_bucket(&head.name) && !options.without.contains(&head.name);
             let is_needed = is_restored && (has_sink || head.definition.kind == Kind::Strong);
-            let highest_ms = self.highest_ms.get(&head.name).filter(|ms| is_needed && **ms >= now_ms)?;
-            Some((options.restored_name(&head.name), highest_ms.saturating_add(margin_ms)))
+            let highest_ms = self
+                .highest_ms
+                .get(&head.name)
+                .filter(|ms| is_needed && **ms >= now_ms)?;
+            Some((
+                options.restored_name(&head.name),
+                highest_ms.saturating_add(margin_ms),
+            ))
         };
         self.buckets.iter().filter_map(raise).collect()
     }
 
     /// The selected buckets, under their new names.
     pub(super) fn selected_buckets(&self, options: &RestoreOptions) -> Vec<BucketSection> {
-        let mut wanted: Vec<_> =
-            self.buckets.iter().filter(|it| options.includes_bucket(&it.head.name)).cloned().collect();
+        let mut wanted: Vec<_> = self
+            .buckets
+            .iter()
+            .filter(|it| options.includes_bucket(&it.head.name))
+            .cloned()
+            .collect();
         for BucketSection { head, lines } in &mut wanted {
             head.name = options.restored_name(&head.name);
             if options.without.contains(&head.name) {
@@ -127,9 +166,19 @@ impl Contents {
     }
 
     /// The first pass: reads and verifies the whole file.
-    pub(super) fn read_and_verify(file: &Upload, options: &RestoreOptions, job: &Job) -> Result<Self, NodeError> {
-        job.begin_step(Step::Checking, file.file.metadata().map_err(refusal_error)?.len());
-        let mut contents = Self { encrypted_to: file.decrypt()?.public_keys, ..Self::default() };
+    pub(super) fn read_and_verify(
+        file: &Upload,
+        options: &RestoreOptions,
+        job: &Job,
+    ) -> Result<Self, NodeError> {
+        job.begin_step(
+            Step::Checking,
+            file.file.metadata().map_err(refusal_error)?.len(),
+        );
+        let mut contents = Self {
+            encrypted_to: file.decrypt()?.public_keys,
+            ..Self::default()
+        };
         let mut reader = file.open_reader()?;
         let mut verifier = Verifier::default();
         let mut file_offset = 0;
@@ -138,16 +187,23 @@ impl Contents {
             let before = reader.position();
             let number = before.lines + 1;
             let line = reader.next_line().map_err(|reason| match number {
-                1 => refusal_error(format!("this is no backup of ringfort ({reason}); choose a backup file")),
+                1 => refusal_error(format!(
+                    "this is no backup of ringfort ({reason}); choose a backup file"
+                )),
                 _ => refusal_error(reason),
             })?;
 
             match line {
                 None => return verifier.end_file().map(|()| contents),
                 Some(Line::Value(text)) => {
-                    if contents.buckets.last().is_none_or(|last| number - last.lines.start.lines <= PARSED_ROWS_MAX) {
-                        exported::read(text, WallTime::now().as_millis())
-                            .map_err(|(_, reason)| refusal_error(format!("line {number}: {reason}")))?;
+                    if contents
+                        .buckets
+                        .last()
+                        .is_none_or(|last| number - last.lines.start.lines <= PARSED_ROWS_MAX)
+                    {
+                        exported::read(text, WallTime::now().as_millis()).map_err(
+                            |(_, reason)| refusal_error(format!("line {number}: {reason}")),
+                        )?;
                     }
                     contents.extend_last_bucket(reader.position());
                 }
@@ -157,9 +213,13 @@ impl Contents {
                 }
             }
 
-            if before.bytes / PROGRESS_INTERVAL_BYTES != reader.position().bytes / PROGRESS_INTERVAL_BYTES {
-                let earlier =
-                    std::mem::replace(&mut file_offset, (&file.file).stream_position().map_err(refusal_error)?);
+            if before.bytes / PROGRESS_INTERVAL_BYTES
+                != reader.position().bytes / PROGRESS_INTERVAL_BYTES
+            {
+                let earlier = std::mem::replace(
+                    &mut file_offset,
+                    (&file.file).stream_position().map_err(refusal_error)?,
+                );
                 job.advance(file_offset - earlier);
             }
         }
@@ -171,15 +231,26 @@ impl Contents {
         }
     }
 
-    fn add_part(&mut self, part: Part, line: Range<Position>, options: &RestoreOptions) -> Result<(), NodeError> {
+    fn add_part(
+        &mut self,
+        part: Part,
+        line: Range<Position>,
+        options: &RestoreOptions,
+    ) -> Result<(), NodeError> {
         match part {
             Part::Backup(head) if head.format > FORMAT => {
-                let what = format!("release {} made this backup, and this one cannot read it", head.release);
+                let what = format!(
+                    "release {} made this backup, and this one cannot read it",
+                    head.release
+                );
                 return Err(refusal_error(format!("{what}; update this cluster first")));
             }
             Part::Backup(head) => self.head = Some(head),
             Part::Access(access) => self.access = access,
-            Part::Bucket(head) => self.buckets.push(BucketSection { head, lines: line.end..line.end }),
+            Part::Bucket(head) => self.buckets.push(BucketSection {
+                head,
+                lines: line.end..line.end,
+            }),
             Part::Versions { highest_ms } => {
                 if let Some(last) = self.buckets.last() {
                     self.highest_ms.insert(last.head.name.clone(), highest_ms);
@@ -189,13 +260,19 @@ impl Contents {
             Part::App(_) if options.without_app || options.bucket.is_some() => {}
             Part::App(text) => app::append_chunk(&mut self.app, &text)?,
             Part::Undelivered(change) => {
-                let start = if self.undelivered_feeds.is_empty() { line.start } else { self.undelivered.start };
+                let start = if self.undelivered_feeds.is_empty() {
+                    line.start
+                } else {
+                    self.undelivered.start
+                };
                 self.undelivered = start..line.end;
                 self.undelivered_feeds.insert((change.sink, change.bucket));
             }
-            Part::File(_) | Part::Bytes(_) | Part::Refused { .. } | Part::Archives {} | Part::Abandoned {} => {
-                self.extend_last_bucket(line.end)
-            }
+            Part::File(_)
+            | Part::Bytes(_)
+            | Part::Refused { .. }
+            | Part::Archives {}
+            | Part::Abandoned {} => self.extend_last_bucket(line.end),
             Part::Version(_) | Part::End(_) => {}
         }
         Ok(())

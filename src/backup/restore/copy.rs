@@ -18,22 +18,39 @@ pub(super) const COPY_NOTE: &str = "this cluster is a copy: its tasks, sources a
 
 impl RestoreOptions {
     pub(super) fn check_encrypted_to(&self) -> Result<(), NodeError> {
-        if self.encrypted_to.iter().all(|key| key.parse::<AgeKey>().is_ok()) {
+        if self
+            .encrypted_to
+            .iter()
+            .all(|key| key.parse::<AgeKey>().is_ok())
+        {
             return Ok(());
         }
-        Err(refusal_error("`encrypted_to` takes public keys, which `age-keygen -y FILE` prints"))
+        Err(refusal_error(
+            "`encrypted_to` takes public keys, which `age-keygen -y FILE` prints",
+        ))
     }
 }
 
 impl Contents {
     /// The `backup_key` that protects this backup's values. `None` if the backup was not encrypted.
     fn backup_key(&self, options: &RestoreOptions) -> Option<String> {
-        let given: Vec<_> = self.encrypted_to.iter().chain(&options.encrypted_to).map(String::as_str).collect();
+        let given: Vec<_> = self
+            .encrypted_to
+            .iter()
+            .chain(&options.encrypted_to)
+            .map(String::as_str)
+            .collect();
 
         // The saved setting also names the site's other keys, and it is all that a file shows after `age --decrypt`. But
         // a machine's own configuration may have overridden it, and the admin must hold a key for the new backups.
-        let is_usable = |saved: &&String| given.is_empty() || given.iter().any(|key| saved.contains(key));
-        let saved = self.access.settings.get(BACKUP_KEY).filter(is_usable).cloned();
+        let is_usable =
+            |saved: &&String| given.is_empty() || given.iter().any(|key| saved.contains(key));
+        let saved = self
+            .access
+            .settings
+            .get(BACKUP_KEY)
+            .filter(is_usable)
+            .cloned();
         saved.or_else(|| (!given.is_empty()).then(|| given.join(",")))
     }
 }
@@ -46,15 +63,31 @@ impl Backups {
             return Ok(false);
         }
 
-        let applied = self.control.submit(caller, Command::Restore(RestoreCommand::Promote)).await?;
+        let applied = self
+            .control
+            .submit(caller, Command::Restore(RestoreCommand::Promote))
+            .await?;
         self.configuration.change_machine(|_| {});
         Ok(applied == Applied::Changed)
     }
 
-    pub(super) async fn mark_copy(&self, caller: &Caller, contents: &Contents) -> Result<(), NodeError> {
-        let cluster = contents.head.as_ref().map(|head| head.cluster.clone()).unwrap_or_default();
-        let copy = RestoredCopy { cluster, made: contents.created_at() };
-        self.control.submit(caller, Command::Restore(RestoreCommand::MarkCopy(copy))).await?;
+    pub(super) async fn mark_copy(
+        &self,
+        caller: &Caller,
+        contents: &Contents,
+    ) -> Result<(), NodeError> {
+        let cluster = contents
+            .head
+            .as_ref()
+            .map(|head| head.cluster.clone())
+            .unwrap_or_default();
+        let copy = RestoredCopy {
+            cluster,
+            made: contents.created_at(),
+        };
+        self.control
+            .submit(caller, Command::Restore(RestoreCommand::MarkCopy(copy)))
+            .await?;
         self.configuration.change_machine(|_| {});
         Ok(())
     }
@@ -67,10 +100,19 @@ impl Backups {
         options: &RestoreOptions,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
-        let is_unset = !self.control.state().sections.settings.contains_key(BACKUP_KEY);
-        let Some(key) = contents.backup_key(options).filter(|_| is_unset) else { return Ok(()) };
+        let is_unset = !self
+            .control
+            .state()
+            .sections
+            .settings
+            .contains_key(BACKUP_KEY);
+        let Some(key) = contents.backup_key(options).filter(|_| is_unset) else {
+            return Ok(());
+        };
 
-        self.configuration.set(caller, &[(BACKUP_KEY, &key)]).await?;
+        self.configuration
+            .set(caller, &[(BACKUP_KEY, &key)])
+            .await?;
         let note = "the backup was encrypted, so `backup_key` now encrypts this cluster's backups to the same key; keep \
             its key file, or allow plain backups with `ringfort config unset backup_key`";
         report.notes.push(note.to_owned());

@@ -21,9 +21,18 @@ use ringfort_runtime::worker;
 
 impl Backups {
     /// Keeps the app from running until an admin starts it.
-    pub(super) async fn hold_app(&self, caller: &Caller, report: &mut RestoreReport) -> Result<(), NodeError> {
-        self.control.submit(caller, Command::App(AppCommand::Hold(true))).await?;
-        report.notes.push("the app is held until you run `ringfort app start`, or start it on its page".to_owned());
+    pub(super) async fn hold_app(
+        &self,
+        caller: &Caller,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        self.control
+            .submit(caller, Command::App(AppCommand::Hold(true)))
+            .await?;
+        report.notes.push(
+            "the app is held until you run `ringfort app start`, or start it on its page"
+                .to_owned(),
+        );
         Ok(())
     }
 
@@ -37,10 +46,16 @@ impl Backups {
         if options.hold_app {
             self.hold_app(caller, report).await?;
         }
-        if !self.packages.restore(caller, app.package.into(), app.paused).await? {
+        if !self
+            .packages
+            .restore(caller, app.package.into(), app.paused)
+            .await?
+        {
             report.kept.push("the app".to_owned());
         } else if !app.outputs.is_empty() {
-            self.control.submit(caller, Command::App(AppCommand::AddOutputs(app.outputs))).await?;
+            self.control
+                .submit(caller, Command::App(AppCommand::AddOutputs(app.outputs)))
+                .await?;
         }
 
         let note = "`ringfort app status` lists what the app still needs, such as the addresses of its servers";
@@ -67,10 +82,14 @@ impl Backups {
                 if matches!(*part, Part::Bucket(_)) {
                     break;
                 }
-                let Part::Version(saved) = *part else { continue };
+                let Part::Version(saved) = *part else {
+                    continue;
+                };
 
                 let label = format!("document {}", saved.document);
-                let previous = last_numbers.insert(saved.document.clone(), saved.number).unwrap_or(0);
+                let previous = last_numbers
+                    .insert(saved.document.clone(), saved.number)
+                    .unwrap_or(0);
                 backups.control.recheck_access(&caller)?;
                 let restore = Box::pin(backups.documents.restore(&caller, saved, previous));
                 if !kept.contains(&label) && !runtime.block_on(restore)? {
@@ -99,12 +118,23 @@ impl Backups {
         }
 
         report.note_removed_secrets(&format!("source {name}"), &saved.from);
-        report.notes.push(format!("source `{name}` is paused until you run `ringfort source resume {name}`"));
+        report.notes.push(format!(
+            "source `{name}` is paused until you run `ringfort source resume {name}`"
+        ));
 
         let definition = saved.parse()?;
         let task = saved.task(&name)?;
-        let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
-        self.control.submit(caller, Command::Source(SourceCommand::put(name, *put))).await.map(drop)
+        let put = Box::new(Put {
+            definition,
+            task,
+            secret: None,
+            paused: true,
+            at_ms: self.cluster.time_ms(),
+        });
+        self.control
+            .submit(caller, Command::Source(SourceCommand::put(name, *put)))
+            .await
+            .map(drop)
     }
 
     /// Attaches the `filled` buckets to their saved sinks, just before those buckets open. Returns the new (sink,
@@ -118,7 +148,12 @@ impl Backups {
     ) -> Result<BTreeSet<(String, String)>, NodeError> {
         let mut feeds = BTreeSet::new();
         for (name, saved) in sinks {
-            let buckets: Vec<_> = saved.buckets.iter().filter(|it| filled.contains_key(*it)).cloned().collect();
+            let buckets: Vec<_> = saved
+                .buckets
+                .iter()
+                .filter(|it| filled.contains_key(*it))
+                .cloned()
+                .collect();
             if buckets.is_empty() {
                 continue;
             }
@@ -135,7 +170,14 @@ impl Backups {
                 Err(_) => {
                     report.note_removed_secrets(&format!("sink {name}"), &saved.to);
                     self.sinks
-                        .restore(caller, name.clone(), sink::Document { buckets: buckets.clone(), ..saved.clone() })
+                        .restore(
+                            caller,
+                            name.clone(),
+                            sink::Document {
+                                buckets: buckets.clone(),
+                                ..saved.clone()
+                            },
+                        )
                         .await?;
                     report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`; if it pushes, give it a secret first"));
                 }
@@ -150,10 +192,17 @@ impl Backups {
     pub(super) async fn restore_access(
         &self,
         caller: &Caller,
-        Contents { access, fleets, app, .. }: &Contents,
+        Contents {
+            access,
+            fleets,
+            app,
+            ..
+        }: &Contents,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
-        report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
+        report
+            .kept
+            .extend(manage::restore(&self.control, caller, fleets).await?);
 
         let current = self.control.state();
         let brings_app = !app.is_empty() && current.sections.app.current().is_none();
@@ -169,34 +218,68 @@ impl Backups {
                     }
 
                     // An admin has claimed this cluster under their usual name, and the app has data under their id.
-                    let command = Command::RestoreUserId { name: name.clone(), made_ms: user.made_ms };
+                    let command = Command::RestoreUserId {
+                        name: name.clone(),
+                        made_ms: user.made_ms,
+                    };
                     self.control.submit(caller, command).await?;
                 }
                 None => {
-                    self.control.submit(caller, Command::PutUser { name: name.clone(), user }).await?;
+                    self.control
+                        .submit(
+                            caller,
+                            Command::PutUser {
+                                name: name.clone(),
+                                user,
+                            },
+                        )
+                        .await?;
                     report.users += 1;
                 }
             }
 
-            if let Some(groups) = access.user_groups.get(&name).filter(|_| current.groups_of(&name).is_empty()) {
-                self.control.submit(caller, Command::SetGroups { name, groups: groups.clone() }).await?;
+            if let Some(groups) = access
+                .user_groups
+                .get(&name)
+                .filter(|_| current.groups_of(&name).is_empty())
+            {
+                self.control
+                    .submit(
+                        caller,
+                        Command::SetGroups {
+                            name,
+                            groups: groups.clone(),
+                        },
+                    )
+                    .await?;
             }
         }
 
         for token in access.tokens.iter().cloned() {
             self.control.recheck_access(caller)?;
-            match current.tokens.values().find(|known| known.name == token.name) {
+            match current
+                .tokens
+                .values()
+                .find(|known| known.name == token.name)
+            {
                 Some(known) if *known == token => report.tokens += 1,
                 Some(_) => report.kept.push(format!("token {}", token.name)),
                 None => {
-                    self.control.submit(caller, Command::AddToken(token)).await?;
+                    self.control
+                        .submit(caller, Command::AddToken(token))
+                        .await?;
                     report.tokens += 1;
                 }
             }
         }
 
         if current.layout_commit != access.layout_commit {
-            self.control.submit(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
+            self.control
+                .submit(
+                    caller,
+                    Command::Cluster(Change::SetLayoutCommit(access.layout_commit)),
+                )
+                .await?;
         }
         Ok(())
     }

@@ -29,19 +29,34 @@ impl Backups {
             ),
             None => (
                 restore::quoted(&restore.closed),
-                "To give up, remove the closed buckets, which `ringfort status -v` names.".to_owned(),
+                "To give up, remove the closed buckets, which `ringfort status -v` names."
+                    .to_owned(),
             ),
         };
 
-        let of_backup = restore.opened_from.map(|time| format!(" of the backup of {time}")).unwrap_or_default();
-        let cause = format!("A restore{of_backup} was interrupted. These buckets answer 503: {closed}.");
-        let remedy = format!("Run the same `ringfort restore` command again, on any machine. {give_up}");
-        Some(Finding::new(Code::RestoreUnfinished, Subject::Node(node), cause, remedy))
+        let of_backup = restore
+            .opened_from
+            .map(|time| format!(" of the backup of {time}"))
+            .unwrap_or_default();
+        let cause =
+            format!("A restore{of_backup} was interrupted. These buckets answer 503: {closed}.");
+        let remedy =
+            format!("Run the same `ringfort restore` command again, on any machine. {give_up}");
+        Some(Finding::new(
+            Code::RestoreUnfinished,
+            Subject::Node(node),
+            cause,
+            remedy,
+        ))
     }
 
     pub(crate) fn recovered_buckets_finding(&self) -> Option<Finding> {
         let state = self.control.state();
-        let count = state.buckets.keys().filter(|name| is_recovered_bucket(name)).count();
+        let count = state
+            .buckets
+            .keys()
+            .filter(|name| is_recovered_bucket(name))
+            .count();
 
         let cause = format!(
             "A repair has lost the names of buckets, so some are missing or empty. Buckets with their values: {count}."
@@ -58,6 +73,11 @@ impl Backups {
              sinks wait, and it sends no mail and uploads no backup."
         );
         let remedy = "If it replaces that site, run `ringfort promote`. Never do that while the site still runs.";
-        Some(Finding::new(Code::RestoredCopy, Subject::Cluster, cause, remedy))
+        Some(Finding::new(
+            Code::RestoredCopy,
+            Subject::Cluster,
+            cause,
+            remedy,
+        ))
     }
 }

@@ -24,10 +24,16 @@ impl RestoreOptions {
     /// that bucket is missing or is only what an interrupted restore has left.
     pub(super) fn staged(mut self, state: &State) -> (Self, Option<String>) {
         let has_content = |name: &&str| {
-            let is_closed = state.unfinished_restores().any(|restore| restore.closed.contains(*name));
+            let is_closed = state
+                .unfinished_restores()
+                .any(|restore| restore.closed.contains(*name));
             state.buckets.contains_key(*name) && (!is_closed || state.is_being_replaced(name))
         };
-        let replaced = self.target().filter(|_| self.replace).filter(has_content).map(str::to_owned);
+        let replaced = self
+            .target()
+            .filter(|_| self.replace)
+            .filter(has_content)
+            .map(str::to_owned);
 
         if let Some(name) = &replaced {
             self.called = Some(staging_bucket(name));
@@ -38,8 +44,17 @@ impl RestoreOptions {
 
 /// Gives a saved bucket the present settings and indexes of the bucket `name`, on which the app and the clients rely.
 /// Fails if it cannot take that bucket's place.
-pub(super) fn adopt_definition(state: &State, name: &str, saved: &mut BucketHeader) -> Result<(), NodeError> {
-    let present = state.buckets.get(name).ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?;
+pub(super) fn adopt_definition(
+    state: &State,
+    name: &str,
+    saved: &mut BucketHeader,
+) -> Result<(), NodeError> {
+    let present = state
+        .buckets
+        .get(name)
+        .ok_or_else(|| NodeError::NoSuchBucket {
+            name: name.to_owned(),
+        })?;
     let schema = state.schema(present.id);
     // The other site would send its newer values back.
     state.check_not_linked(name)?;
@@ -54,9 +69,18 @@ pub(super) fn adopt_definition(state: &State, name: &str, saved: &mut BucketHead
     }
 
     let differences = [
-        (present.definition.kind != saved.definition.kind, "has another kind than the saved one"),
-        (schema.strong != saved.strong_fields, "has other strong fields than the saved one"),
-        (state.holds_objects(name) && !has_objects, "holds objects, unlike the saved one"),
+        (
+            present.definition.kind != saved.definition.kind,
+            "has another kind than the saved one",
+        ),
+        (
+            schema.strong != saved.strong_fields,
+            "has other strong fields than the saved one",
+        ),
+        (
+            state.holds_objects(name) && !has_objects,
+            "holds objects, unlike the saved one",
+        ),
     ];
     if let Some((_, why)) = differences.into_iter().find(|(differs, _)| *differs) {
         return Err(refusal_error(format!(
@@ -70,7 +94,11 @@ pub(super) fn adopt_definition(state: &State, name: &str, saved: &mut BucketHead
     if saved.definition.kind != Kind::Queue {
         let mut missing = std::mem::replace(&mut saved.indexes, schema.indexes.clone());
         missing.retain(|index, _| !schema.indexes.contains_key(index));
-        saved.indexes.extend(missing.into_iter().take(INDEXES_MAX.saturating_sub(schema.indexes.len())));
+        saved.indexes.extend(
+            missing
+                .into_iter()
+                .take(INDEXES_MAX.saturating_sub(schema.indexes.len())),
+        );
     }
     Ok(())
 }

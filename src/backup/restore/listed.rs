@@ -42,7 +42,11 @@ pub(crate) async fn fetch_and_run(
     to: mpsc::Sender<ImportProgress>,
 ) -> Result<RestoreReport, NodeError> {
     let keep_alive = async {
-        while to.send(ImportProgress::Progress { done: 0, rows: 0 }).await.is_ok() {
+        while to
+            .send(ImportProgress::Progress { done: 0, rows: 0 })
+            .await
+            .is_ok()
+        {
             tokio::time::sleep(KEEP_ALIVE_EVERY).await;
         }
     };
@@ -55,7 +59,9 @@ pub(crate) async fn fetch_and_run(
 }
 
 /// Runs a restore and discards its progress events.
-pub async fn quietly<F: Future>(restore: impl FnOnce(mpsc::Sender<ImportProgress>) -> F) -> F::Output {
+pub async fn quietly<F: Future>(
+    restore: impl FnOnce(mpsc::Sender<ImportProgress>) -> F,
+) -> F::Output {
     let (to, mut events) = mpsc::channel(1);
     let discard = async { while events.recv().await.is_some() {} };
     tokio::join!(restore(to), discard).0
@@ -73,7 +79,11 @@ impl Backups {
     ) -> Result<RestoreReport, NodeError> {
         let begin = async {
             self.check_restorable(&options).await?;
-            let job = self.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, 0);
+            let job = self.jobs.start(
+                options.target().unwrap_or_default().to_owned(),
+                Step::Receiving,
+                0,
+            );
             let file = match self.open_listed(name).await? {
                 Some(file) => file,
                 None => self.fetch_from_peer(name, &job).await?,
@@ -88,15 +98,22 @@ impl Backups {
         self: &Arc<Self>,
         restore: impl Future<Output = Result<RestoreReport, NodeError>> + Send + 'static,
     ) -> Result<(), NodeError> {
-        if matches!(self.detached.lock().replace(DetachedRestore::Running), Some(DetachedRestore::Running)) {
-            return Err(refusal_error("this machine is restoring another backup; wait for it to finish"));
+        if matches!(
+            self.detached.lock().replace(DetachedRestore::Running),
+            Some(DetachedRestore::Running)
+        ) {
+            return Err(refusal_error(
+                "this machine is restoring another backup; wait for it to finish",
+            ));
         }
 
         let restore = worker::spawn("restore", restore);
         let this = Arc::clone(self);
         worker::spawn("restore", async move {
             let outcome = restore.await.unwrap_or(Err(NodeError::Unknown));
-            *this.detached.lock() = Some(DetachedRestore::Ended(outcome.map_err(|error| error.to_string())));
+            *this.detached.lock() = Some(DetachedRestore::Ended(
+                outcome.map_err(|error| error.to_string()),
+            ));
         });
         Ok(())
     }
@@ -108,17 +125,27 @@ impl Backups {
     /// Responds to [`Question::BackupChunk`] with base64 text, which is empty at the end of the file.
     pub async fn handle_chunk_request(&self, name: &str, offset: u64) -> DiagnosisResponse {
         let read = async {
-            let mut file = self.open_listed(name).await?.ok_or_else(|| Reason::NotFound.because("no such backup"))?;
+            let mut file = self
+                .open_listed(name)
+                .await?
+                .ok_or_else(|| Reason::NotFound.because("no such backup"))?;
             worker::block("reading a backup", move || {
                 let mut chunk = Vec::new();
-                let read =
-                    file.seek(SeekFrom::Start(offset)).and_then(|_| file.take(CHUNK_BYTES).read_to_end(&mut chunk));
+                let read = file
+                    .seek(SeekFrom::Start(offset))
+                    .and_then(|_| file.take(CHUNK_BYTES).read_to_end(&mut chunk));
                 read.map(|_| codec::base64(&chunk))
-                    .map_err(|source| NodeError::Io { doing: "reading a backup", source })
+                    .map_err(|source| NodeError::Io {
+                        doing: "reading a backup",
+                        source,
+                    })
             })
             .await
         };
-        read.await.map_or_else(|error| DiagnosisResponse::Refused(error.to_string()), |chunk| answer(&chunk))
+        read.await.map_or_else(
+            |error| DiagnosisResponse::Refused(error.to_string()),
+            |chunk| answer(&chunk),
+        )
     }
 
     /// Opens a file of this machine's backup directory. `None` if there is no such backup.
@@ -126,14 +153,31 @@ impl Backups {
         // Accept only backup names, so that no name can reach another file.
         let is_backup_name = backup::time_of(name).is_some() && !name.contains('/');
         // Default backups stay for a while after an admin has chosen another place.
-        let dirs = self.schedule().map(|schedule| schedule.dir).into_iter().chain([self.default_path()]);
-        let paths: Vec<_> = dirs.filter(|_| is_backup_name).map(|dir| dir.join(name)).collect();
+        let dirs = self
+            .schedule()
+            .map(|schedule| schedule.dir)
+            .into_iter()
+            .chain([self.default_path()]);
+        let paths: Vec<_> = dirs
+            .filter(|_| is_backup_name)
+            .map(|dir| dir.join(name))
+            .collect();
 
         let open = move || {
-            let is_missing =
-                |opened: &io::Result<File>| opened.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
-            let opened = paths.iter().map(File::open).find(|opened| !is_missing(opened)).transpose();
-            opened.map_err(|source| NodeError::Io { doing: "opening a backup", source })
+            let is_missing = |opened: &io::Result<File>| {
+                opened
+                    .as_ref()
+                    .is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
+            };
+            let opened = paths
+                .iter()
+                .map(File::open)
+                .find(|opened| !is_missing(opened))
+                .transpose();
+            opened.map_err(|source| NodeError::Io {
+                doing: "opening a backup",
+                source,
+            })
         };
         worker::block("opening a backup", open).await
     }
@@ -141,10 +185,17 @@ impl Backups {
     /// Copies a backup to this node's disk, from the machine that lists it.
     async fn fetch_from_peer(&self, name: &str, job: &Job) -> Result<File, NodeError> {
         let (machines, unanswered) = self.cluster_status().await;
-        let listed = machines.iter().find_map(|it| Some((it, it.backups.iter().find(|file| file.name == name)?)));
+        let listed = machines
+            .iter()
+            .find_map(|it| Some((it, it.backups.iter().find(|file| file.name == name)?)));
         let Some((holder, file)) = listed else {
-            let silent: String = unanswered.iter().map(|it| format!("; {}: {}", it.machine, it.why)).collect();
-            let why = format!("no machine lists this backup{silent}; give a name that `ringfort backups` shows");
+            let silent: String = unanswered
+                .iter()
+                .map(|it| format!("; {}: {}", it.machine, it.why))
+                .collect();
+            let why = format!(
+                "no machine lists this backup{silent}; give a name that `ringfort backups` shows"
+            );
             return Err(Reason::NotFound.because(why).into());
         };
         let node = self.control.node_named(&holder.machine)?;
@@ -155,7 +206,9 @@ impl Backups {
             let mut offset = 0;
             loop {
                 let chunk = self.request_chunk(node, name, offset).await;
-                let chunk = chunk.map_err(|why| refusal_error(format!("{} cannot send it: {why}", holder.machine)))?;
+                let chunk = chunk.map_err(|why| {
+                    refusal_error(format!("{} cannot send it: {why}", holder.machine))
+                })?;
                 offset += chunk.len() as u64;
                 job.advance(chunk.len() as u64);
                 if chunk.is_empty() || chunks.send(Ok(chunk.into())).await.is_err() {
@@ -166,8 +219,16 @@ impl Backups {
         tokio::try_join!(biased; feed, self.disk.take_in(body)).map(|((), file)| file)
     }
 
-    async fn request_chunk(&self, node: NodeId, name: &str, offset: u64) -> Result<Vec<u8>, String> {
-        let question = Question::BackupChunk { name: name.to_owned(), offset };
+    async fn request_chunk(
+        &self,
+        node: NodeId,
+        name: &str,
+        offset: u64,
+    ) -> Result<Vec<u8>, String> {
+        let question = Question::BackupChunk {
+            name: name.to_owned(),
+            offset,
+        };
         let json = self.cluster.ask_json(node, question, CHUNK_TIMEOUT).await?;
         let text = serde_json::from_slice::<String>(&json.0).map_err(|error| error.to_string())?;
         codec::from_base64(&text).ok_or_else(|| "its response is not base64".to_owned())

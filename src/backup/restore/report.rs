@@ -17,14 +17,21 @@ impl Restore {
         match &self.claim.replaced {
             Some(name) => {
                 report.buckets.push(name.clone());
-                let note = |sink| format!("sink `{sink}` sends the restored values of `{name}` as a copy");
+                let note =
+                    |sink| format!("sink `{sink}` sends the restored values of `{name}` as a copy");
                 report.notes.extend(state.sinks_of(name).map(note));
             }
             None => self.report_buckets(report),
         }
 
         let has_objects = |section: &BucketSection| section.head.indexes.contains_key(ALARMS_INDEX);
-        if self.options.target().is_some() && self.contents.selected_buckets(&self.options).iter().any(has_objects) {
+        if self.options.target().is_some()
+            && self
+                .contents
+                .selected_buckets(&self.options)
+                .iter()
+                .any(has_objects)
+        {
             report.notes.push(OLD_OBJECTS_NOTE.to_owned());
         }
         if state.is_restored_copy() {
@@ -35,12 +42,28 @@ impl Restore {
 
     /// Adds each bucket's outcome.
     fn report_buckets(&self, report: &mut RestoreReport) {
-        let Self { options, contents, claim, .. } = self;
+        let Self {
+            options,
+            contents,
+            claim,
+            ..
+        } = self;
         if options.bucket.is_none() {
-            report.notes.extend(missing_secrets_note(&contents.access.settings, &self.backups.control.state()));
+            report.notes.extend(missing_secrets_note(
+                &contents.access.settings,
+                &self.backups.control.state(),
+            ));
         }
-        let lacks_values = !options.without.is_empty() || contents.buckets.iter().any(|it| it.head.left_out);
-        if lacks_values && self.backups.control.state().app_buckets().is_some_and(|it| !it.of_objects.is_empty()) {
+        let lacks_values =
+            !options.without.is_empty() || contents.buckets.iter().any(|it| it.head.left_out);
+        if lacks_values
+            && self
+                .backups
+                .control
+                .state()
+                .app_buckets()
+                .is_some_and(|it| !it.of_objects.is_empty())
+        {
             report.notes.push(OLD_OBJECTS_NOTE.to_owned());
         }
 
@@ -48,13 +71,17 @@ impl Restore {
             let name = head.name;
             report.notes.extend(self.missing_sink_notes(&name));
             if head.left_out {
-                report.notes.push(format!("the backup has no values of bucket `{name}`, because of `backup_without`"));
+                report.notes.push(format!(
+                    "the backup has no values of bucket `{name}`, because of `backup_without`"
+                ));
             } else if !claim.must_fill(&name) {
                 if self.backups.control.local_bucket(&name).is_ok() {
                     report.kept.push(format!("bucket {name}"));
                 }
             } else if options.without.contains(&name) {
-                report.notes.push(format!("bucket `{name}` was left out, and is empty"));
+                report
+                    .notes
+                    .push(format!("bucket `{name}` was left out, and is empty"));
             } else {
                 report.buckets.push(name);
             }
@@ -63,8 +90,7 @@ impl Restore {
         if claim.is_resumed {
             report.users = contents.access.users.len() as u64;
             report.tokens = contents.access.tokens.len() as u64;
-            let note =
-                "an earlier attempt has restored the definitions; sinks and sources are paused until you resume them";
+            let note = "an earlier attempt has restored the definitions; sinks and sources are paused until you resume them";
             report.notes.push(note.to_owned());
         }
     }
@@ -73,7 +99,12 @@ impl Restore {
     /// bucket that was removed during the restore.
     fn missing_sink_notes(&self, bucket: &String) -> Vec<String> {
         let state = self.backups.control.state();
-        let saved = self.contents.access.sinks.iter().filter(|(_, sink)| sink.buckets.contains(bucket));
+        let saved = self
+            .contents
+            .access
+            .sinks
+            .iter()
+            .filter(|(_, sink)| sink.buckets.contains(bucket));
         saved
             .filter(|(name, _)| !state.sink(name).is_ok_and(|sink| sink.feeds.contains_key(bucket)))
             .map(|(name, _)| {
@@ -89,23 +120,43 @@ impl Restore {
 /// A note that lists the secrets to set again. A backup does not record which secrets it omitted, so they are inferred
 /// from related settings.
 fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
-    let of_hub = ["hub_bundles", "check_in_every"].into_iter().find(|key| settings.contains_key(*key));
+    let of_hub = ["hub_bundles", "check_in_every"]
+        .into_iter()
+        .find(|key| settings.contains_key(*key));
     let secret_by_setting = [
-        (of_hub.unwrap_or("support_key"), "`hub_url` (and `update_window`)"),
+        (
+            of_hub.unwrap_or("support_key"),
+            "`hub_url` (and `update_window`)",
+        ),
         ("mail_user", "`mail_password`"),
         ("oidc_client", "`oidc_secret`"),
         ("backup_s3_access_key", "`backup_s3_secret`"),
-        (if settings.contains_key("may_call") { "may_call" } else { "backup_s3_url" }, "a `call_proxy` with a login"),
+        (
+            if settings.contains_key("may_call") {
+                "may_call"
+            } else {
+                "backup_s3_url"
+            },
+            "a `call_proxy` with a login",
+        ),
         ("may_call", "and the secrets of sinks and sources"),
     ];
 
-    let is_set = |secret: &str| state.sections.settings.contains_key(secret.trim_matches('`'));
+    let is_set = |secret: &str| {
+        state
+            .sections
+            .settings
+            .contains_key(secret.trim_matches('`'))
+    };
     let likely: Vec<_> = secret_by_setting
         .into_iter()
         .filter(|(key, secret)| settings.contains_key(*key) && !is_set(secret))
         .map(|(_, it)| it)
         .collect();
     (!likely.is_empty()).then(|| {
-        format!("a backup has no secrets for other servers; set those that you use again: {}", likely.join(", "))
+        format!(
+            "a backup has no secrets for other servers; set those that you use again: {}",
+            likely.join(", ")
+        )
     })
 }

@@ -51,20 +51,31 @@ impl Target {
 /// Groups the buckets into stages. The first has the app's objects, queues and small buckets. Each other bucket is a
 /// stage of its own, the smaller ones first.
 pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
-    let mut weight_left =
-        FIRST_STAGE_BUDGET_MIN.max(targets.iter().map(Target::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
+    let mut weight_left = FIRST_STAGE_BUDGET_MIN
+        .max(targets.iter().map(Target::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
     sort::by_key(&mut targets, Target::weight);
     let (mut first, mut later): (Vec<_>, Vec<_>) = targets.into_iter().partition(|target| {
         target.section.head.holds_jobs_or_objects()
-            || weight_left.checked_sub(target.weight()).map(|rest| weight_left = rest).is_some()
+            || weight_left
+                .checked_sub(target.weight())
+                .map(|rest| weight_left = rest)
+                .is_some()
     });
 
     // Seeking backwards means decompressing the file from its start, so buckets of similar weight stay in file order.
     sort::by_key(&mut first, |target| target.section.lines.start.bytes);
-    sort::by_key(&mut later, |target| (target.weight().checked_ilog10(), target.section.lines.start.bytes));
+    sort::by_key(&mut later, |target| {
+        (
+            target.weight().checked_ilog10(),
+            target.section.lines.start.bytes,
+        )
+    });
 
     let first = (!first.is_empty() || later.is_empty()).then_some(first);
-    first.into_iter().chain(later.into_iter().map(|target| vec![target])).collect()
+    first
+        .into_iter()
+        .chain(later.into_iter().map(|target| vec![target]))
+        .collect()
 }
 
 /// Reads parts of a file that the first pass has verified.
@@ -77,7 +88,11 @@ pub(super) struct Cursor<'f> {
 
 impl<'f> Cursor<'f> {
     pub fn new(file: &'f Upload) -> Self {
-        Self { file, reader: None, archives: 0 }
+        Self {
+            file,
+            reader: None,
+            archives: 0,
+        }
     }
 
     /// Visits each line with its number. Fails at the end if the lines differ from what the first pass read.
@@ -90,15 +105,31 @@ impl<'f> Cursor<'f> {
             return Ok(());
         }
 
-        let reusable = self.reader.take().filter(|reader| reader.position().bytes <= lines.start.bytes);
-        let reader = self.reader.insert(reusable.map_or_else(|| self.file.open_reader(), Ok)?);
+        let reusable = self
+            .reader
+            .take()
+            .filter(|reader| reader.position().bytes <= lines.start.bytes);
+        let reader = self
+            .reader
+            .insert(reusable.map_or_else(|| self.file.open_reader(), Ok)?);
         reader.skip_to(lines.start).map_err(refusal_error)?;
 
-        let changed = || refusal_error("this machine's copy of the file has changed since its check");
+        let changed =
+            || refusal_error("this machine's copy of the file has changed since its check");
         for number in lines.start.lines + 1..=lines.end.lines {
-            visit(number, reader.next_line().map_err(refusal_error)?.ok_or_else(changed)?)?;
+            visit(
+                number,
+                reader
+                    .next_line()
+                    .map_err(refusal_error)?
+                    .ok_or_else(changed)?,
+            )?;
         }
-        if reader.position() == lines.end { Ok(()) } else { Err(changed()) }
+        if reader.position() == lines.end {
+            Ok(())
+        } else {
+            Err(changed())
+        }
     }
 
     /// Stores one bucket, and waits until it is durable. Returns the number of files, which is 0 unless it is a file
@@ -111,7 +142,10 @@ impl<'f> Cursor<'f> {
         storing: &mut ImportWriter,
         target: &Target,
     ) -> Result<u64, NodeError> {
-        let Target { section: BucketSection { head, lines }, bucket } = target;
+        let Target {
+            section: BucketSection { head, lines },
+            bucket,
+        } = target;
         let line_weight = target.weight() / (lines.end.lines - lines.start.lines).max(1);
         let mut uploader = Uploader::new(Arc::clone(&backups.files));
 
@@ -134,18 +168,27 @@ impl<'f> Cursor<'f> {
                 }
                 Line::Part(part) if bucket.definition.kind == Kind::File => {
                     uploader.handle_part(
-                        &backups.files.bucket_by_id(&head.name, bucket.id).ok_or(NodeError::Unknown)?,
+                        &backups
+                            .files
+                            .bucket_by_id(&head.name, bucket.id)
+                            .ok_or(NodeError::Unknown)?,
                         &part,
                     )?;
                     storing.begin_row()
                 }
                 Line::Part(part) if matches!(*part, Part::Refused { .. }) => {
-                    let states = backups.control.state().buckets.get(&refused_bucket(bucket.id)).cloned();
+                    let states = backups
+                        .control
+                        .state()
+                        .buckets
+                        .get(&refused_bucket(bucket.id))
+                        .cloned();
                     storing.switch_bucket(states.ok_or(NodeError::Unknown)?)
                 }
                 Line::Part(part) if matches!(*part, Part::Archives {}) => {
                     archives = Some(0);
-                    storing.switch_bucket(Handle::current().block_on(start_archives(backups, bucket))?)
+                    storing
+                        .switch_bucket(Handle::current().block_on(start_archives(backups, bucket))?)
                 }
                 Line::Part(_) => Ok(()),
             }
@@ -186,8 +229,19 @@ impl<'f> Cursor<'f> {
 }
 
 async fn start_archives(backups: &Backups, objects: &Bucket) -> Result<Bucket, NodeError> {
-    backups.control.submit(&Caller::local(), Command::App(AppCommand::StartArchives(objects.id))).await?;
-    backups.control.state().archives_of(objects.id).cloned().ok_or(NodeError::BucketGone)
+    backups
+        .control
+        .submit(
+            &Caller::local(),
+            Command::App(AppCommand::StartArchives(objects.id)),
+        )
+        .await?;
+    backups
+        .control
+        .state()
+        .archives_of(objects.id)
+        .cloned()
+        .ok_or(NodeError::BucketGone)
 }
 
 fn store_value(
@@ -199,7 +253,16 @@ fn store_value(
 ) -> Result<(), NodeError> {
     let mut entry = match exported::read(text, WallTime::now().as_millis()) {
         Ok((entry, _)) => entry,
-        Err((column, reason)) => return storing.record_invalid_row(RowError { line, column, reason }, &String::new),
+        Err((column, reason)) => {
+            return storing.record_invalid_row(
+                RowError {
+                    line,
+                    column,
+                    reason,
+                },
+                &String::new,
+            );
+        }
     };
 
     if is_archive {

@@ -99,7 +99,14 @@ pub(super) struct Request<'r> {
 
 impl<'r> Request<'r> {
     pub fn new(method: Method, name: Option<&'r str>, query: &'r [(&'r str, &'r str)]) -> Self {
-        Self { method, name, query, headers: Vec::new(), body: Bytes::new(), timeout: TIMEOUT }
+        Self {
+            method,
+            name,
+            query,
+            headers: Vec::new(),
+            body: Bytes::new(),
+            timeout: TIMEOUT,
+        }
     }
 }
 
@@ -113,7 +120,9 @@ struct Retries {
 impl Retries {
     /// Sleeps until the next attempt. Returns `error` instead if it is permanent, or if the retry period is over.
     async fn wait_or_give_up(&mut self, error: S3Error) -> Result<(), S3Error> {
-        if !error.is_transient || self.first_failure.get_or_insert_with(time::mono).elapsed() >= self.retry_for {
+        if !error.is_transient
+            || self.first_failure.get_or_insert_with(time::mono).elapsed() >= self.retry_for
+        {
             return Err(error);
         }
 
@@ -127,7 +136,9 @@ impl Client {
     /// The unfinished uploads in the folder, up to a thousand.
     pub async fn list_unfinished_uploads(&self) -> Result<Vec<Upload>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
-        let uploads = self.list_uploads(&[("prefix", &prefix), ("uploads", "")]).await?;
+        let uploads = self
+            .list_uploads(&[("prefix", &prefix), ("uploads", "")])
+            .await?;
         if !uploads.is_empty() {
             return Ok(uploads);
         }
@@ -141,47 +152,84 @@ impl Client {
     }
 
     async fn list_uploads(&self, query: &[(&str, &str)]) -> Result<Vec<Upload>, S3Error> {
-        let uploads = match self.send_with_retries(&Request::new(Method::Get, None, query)).await {
+        let uploads = match self
+            .send_with_retries(&Request::new(Method::Get, None, query))
+            .await
+        {
             Ok((_, Some(XmlResponse::ListMultipartUploadsResult { upload }))) => upload,
             Ok(_) => return Err(S3Error::unexpected()),
             // This is how `rclone serve s3` reports a bucket without uploads.
             Err(error) if error.is_absent => Vec::new(),
             Err(error) => return Err(error),
         };
-        Ok(uploads.into_iter().filter_map(|it| Some(Upload { name: self.relative_name(&it.name)?, ..it })).collect())
+        Ok(uploads
+            .into_iter()
+            .filter_map(|it| {
+                Some(Upload {
+                    name: self.relative_name(&it.name)?,
+                    ..it
+                })
+            })
+            .collect())
     }
 
     pub async fn create_upload(&self, name: &str) -> Result<Upload, S3Error> {
-        match self.create_upload_with(name, self.encryption_headers()).await {
-            Err(error) if error.is_denied => Err(Box::pin(self.explain_denied_upload(name, error)).await),
+        match self
+            .create_upload_with(name, self.encryption_headers())
+            .await
+        {
+            Err(error) if error.is_denied => {
+                Err(Box::pin(self.explain_denied_upload(name, error)).await)
+            }
             Err(error) if self.folder.encryption.is_some() => Err(error.explain_encrypted_upload()),
             created => created,
         }
     }
 
-    async fn create_upload_with(&self, name: &str, headers: Vec<(&'static str, String)>) -> Result<Upload, S3Error> {
-        let request = Request { headers, ..Request::new(Method::Post, Some(name), &[("uploads", "")]) };
+    async fn create_upload_with(
+        &self,
+        name: &str,
+        headers: Vec<(&'static str, String)>,
+    ) -> Result<Upload, S3Error> {
+        let request = Request {
+            headers,
+            ..Request::new(Method::Post, Some(name), &[("uploads", "")])
+        };
         let (_, Some(XmlResponse::InitiateMultipartUploadResult { upload_id })) =
             self.send_with_retries(&request).await?
         else {
             return Err(S3Error::unexpected());
         };
-        Ok(Upload { name: name.to_owned(), id: upload_id })
+        Ok(Upload {
+            name: name.to_owned(),
+            id: upload_id,
+        })
     }
 
     /// The headers that request server-side encryption. They belong on the request that creates an object, and S3
     /// refuses them on a part.
     fn encryption_headers(&self) -> Vec<(&'static str, String)> {
-        let headers = [(ENCRYPTION_HEADER, &self.folder.encryption), (KMS_KEY_HEADER, &self.folder.kms_key)];
-        headers.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))).collect()
+        let headers = [
+            (ENCRYPTION_HEADER, &self.folder.encryption),
+            (KMS_KEY_HEADER, &self.folder.kms_key),
+        ];
+        headers
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value.clone()?)))
+            .collect()
     }
 
     /// A policy that demands server-side encryption causes the same response as a missing permission. This tells them
     /// apart by creating an empty upload with each method.
     async fn explain_denied_upload(&self, name: &str, error: S3Error) -> S3Error {
-        let others = S3_ENCRYPTION_METHODS.into_iter().filter(|it| self.folder.encryption.as_deref() != Some(it));
+        let others = S3_ENCRYPTION_METHODS
+            .into_iter()
+            .filter(|it| self.folder.encryption.as_deref() != Some(it));
         for method in others {
-            if let Ok(upload) = self.create_upload_with(name, vec![(ENCRYPTION_HEADER, method.to_owned())]).await {
+            if let Ok(upload) = self
+                .create_upload_with(name, vec![(ENCRYPTION_HEADER, method.to_owned())])
+                .await
+            {
                 // It has no parts, and the next backup aborts it if this fails.
                 let _best_effort = self.abort(&upload).await;
                 return error.with_cause(format_args!(
@@ -197,12 +245,23 @@ impl Client {
     }
 
     /// Uploads one part and returns its ETag. Part numbers start at 1.
-    pub async fn upload_part(&self, upload: &Upload, number: usize, body: Bytes) -> Result<String, S3Error> {
+    pub async fn upload_part(
+        &self,
+        upload: &Upload,
+        number: usize,
+        body: Bytes,
+    ) -> Result<String, S3Error> {
         // The signature does not cover the body, and a bucket with object lock requires this checksum.
-        let hashed = worker::block("hashing a part", move || Ok((codec::base64(&Md5::digest(&body)), body))).await;
+        let hashed = worker::block("hashing a part", move || {
+            Ok((codec::base64(&Md5::digest(&body)), body))
+        })
+        .await;
         let (md5, body) = hashed.map_err(|error| S3Error::permanent(error.to_string()))?;
 
-        let query = [("partNumber", &*number.to_string()), ("uploadId", &upload.id)];
+        let query = [
+            ("partNumber", &*number.to_string()),
+            ("uploadId", &upload.id),
+        ];
         let request = Request {
             headers: vec![("content-md5", md5)],
             timeout: TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_S_MIN),
@@ -210,13 +269,22 @@ impl Client {
             ..Request::new(Method::Put, Some(&upload.name), &query)
         };
         let (headers, _) = self.send_with_retries(&request).await?;
-        header_text(&headers, header::ETAG.as_str()).map(str::to_owned).ok_or_else(S3Error::unexpected)
+        header_text(&headers, header::ETAG.as_str())
+            .map(str::to_owned)
+            .ok_or_else(S3Error::unexpected)
     }
 
     /// Completes a multipart upload, and waits until the folder lists the object. Fails if its size is not `bytes`.
     /// Returns that listing, and the object.
-    pub async fn complete(&self, upload: &Upload, etags: &[String], bytes: u64) -> Result<(Listing, Object), S3Error> {
-        let mut xml = r#"<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#.to_owned();
+    pub async fn complete(
+        &self,
+        upload: &Upload,
+        etags: &[String],
+        bytes: u64,
+    ) -> Result<(Listing, Object), S3Error> {
+        let mut xml =
+            r#"<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#
+                .to_owned();
         for (number, etag) in (1..).zip(etags) {
             let etag = quick_xml::escape::partial_escape(etag);
             xml += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
@@ -230,9 +298,10 @@ impl Client {
             ..Request::new(Method::Post, Some(&upload.name), &query)
         };
         let (headers, error_if_unlisted) = match self.send_with_retries(&request).await {
-            Ok((headers, Some(XmlResponse::CompleteMultipartUploadResult {}))) => {
-                (headers, S3Error::transient("S3 has accepted the upload, but does not list it"))
-            }
+            Ok((headers, Some(XmlResponse::CompleteMultipartUploadResult {}))) => (
+                headers,
+                S3Error::transient("S3 has accepted the upload, but does not list it"),
+            ),
             Ok((headers, _)) => (headers, S3Error::unexpected()),
             // The upload is also gone if an earlier attempt completed it, so check the listing.
             Err(error) if error.is_absent => (HeaderMap::new(), error),
@@ -242,8 +311,18 @@ impl Client {
         let mut retries = self.retries();
         let (mut listing, object) = loop {
             // A failed listing of the versions must not hold up a finished backup for the whole retry period.
-            match (Self { retry_for: Duration::ZERO, ..self.clone() }).list().await {
-                Ok(listing) => match listing.find(&upload.name).filter(|object| !object.is_hidden).cloned() {
+            match (Self {
+                retry_for: Duration::ZERO,
+                ..self.clone()
+            })
+            .list()
+            .await
+            {
+                Ok(listing) => match listing
+                    .find(&upload.name)
+                    .filter(|object| !object.is_hidden)
+                    .cloned()
+                {
                     Some(object) => break (listing, object),
                     None => retries.wait_or_give_up(error_if_unlisted.clone()).await?,
                 },
@@ -259,11 +338,18 @@ impl Client {
             Ok(()) => "it does not count as a backup",
             Err(_) => "delete it",
         };
-        Err(S3Error::permanent(format!("S3 has kept {} of {bytes} bytes of {}; {advice}", object.bytes, upload.name)))
+        Err(S3Error::permanent(format!(
+            "S3 has kept {} of {bytes} bytes of {}; {advice}",
+            object.bytes, upload.name
+        )))
     }
 
     /// Deletes a truncated object. If that fails, marks it as damaged, so that no node mistakes it for a backup.
-    async fn delete_or_mark_damaged(&self, listing: &Listing, object: &Object) -> Result<(), S3Error> {
+    async fn delete_or_mark_damaged(
+        &self,
+        listing: &Listing,
+        object: &Object,
+    ) -> Result<(), S3Error> {
         let deleted = self.delete(listing, object).await;
         if deleted.is_ok() || backup::time_of(&object.name).is_none() {
             return deleted;
@@ -272,17 +358,33 @@ impl Client {
         let marker = format!("{}{DAMAGED_SUFFIX}", object.name);
         let mut headers = vec![("content-md5", codec::base64(&Md5::digest([])))];
         headers.extend(self.encryption_headers());
-        self.send_with_retries(&Request { headers, ..Request::new(Method::Put, Some(&marker), &[]) }).await.map(drop)
+        self.send_with_retries(&Request {
+            headers,
+            ..Request::new(Method::Put, Some(&marker), &[])
+        })
+        .await
+        .map(drop)
     }
 
     pub async fn abort(&self, upload: &Upload) -> Result<(), S3Error> {
-        let aborted = self.send_delete(&upload.name, &[("uploadId", &upload.id)]).await;
-        aborted.map(drop).map_err(|error| error.or_missing_permission("s3:AbortMultipartUpload"))
+        let aborted = self
+            .send_delete(&upload.name, &[("uploadId", &upload.id)])
+            .await;
+        aborted
+            .map(drop)
+            .map_err(|error| error.or_missing_permission("s3:AbortMultipartUpload"))
     }
 
     /// Sends a DELETE request, and returns the response's headers. A missing object or upload counts as success.
-    pub async fn send_delete(&self, name: &str, query: &[(&str, &str)]) -> Result<HeaderMap, S3Error> {
-        match self.send_with_retries(&Request::new(Method::Delete, Some(name), query)).await {
+    pub async fn send_delete(
+        &self,
+        name: &str,
+        query: &[(&str, &str)],
+    ) -> Result<HeaderMap, S3Error> {
+        match self
+            .send_with_retries(&Request::new(Method::Delete, Some(name), query))
+            .await
+        {
             Err(error) if error.is_absent => Ok(HeaderMap::new()),
             response => response.map(|(headers, _)| headers),
         }
@@ -290,26 +392,46 @@ impl Client {
 
     /// Prepares a download. The first call of [`Download::next`] sends the request.
     pub fn download(&self, object: Object) -> Download {
-        Download { client: self.clone(), object, offset: 0, response: None }
+        Download {
+            client: self.clone(),
+            object,
+            offset: 0,
+            response: None,
+        }
     }
 
     /// Strips the folder from a key. `None` for a key in a subfolder, or one that Ringfort cannot have written.
     pub fn relative_name(&self, key: &str) -> Option<String> {
-        let is_plain = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        key.strip_prefix(&self.folder.prefix).filter(is_plain).map(str::to_owned)
+        let is_plain = |name: &&str| {
+            name.bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        };
+        key.strip_prefix(&self.folder.prefix)
+            .filter(is_plain)
+            .map(str::to_owned)
     }
 
     fn retries(&self) -> Retries {
         let backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
-        Retries { backoff, retry_for: self.retry_for, first_failure: None }
+        Retries {
+            backoff,
+            retry_for: self.retry_for,
+            first_failure: None,
+        }
     }
 
     /// Sends a request, retrying transient errors. The document is `None` if the body is empty or of an unknown type.
-    pub async fn send_with_retries(&self, request: &Request<'_>) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
+    pub async fn send_with_retries(
+        &self,
+        request: &Request<'_>,
+    ) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
         let mut retries = self.retries();
         loop {
-            match with_timeout(request.timeout, async { self.read_response(Box::pin(self.send(request)).await?).await })
-                .await
+            match with_timeout(request.timeout, async {
+                self.read_response(Box::pin(self.send(request)).await?)
+                    .await
+            })
+            .await
             {
                 Err(error) => retries.wait_or_give_up(error).await?,
                 response => return response,
@@ -317,7 +439,10 @@ impl Client {
         }
     }
 
-    async fn read_response(&self, mut response: Response) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
+    async fn read_response(
+        &self,
+        mut response: Response,
+    ) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
         let mut xml = Vec::new();
         while let Some(chunk) = response.next_chunk().await.map_err(S3Error::connection)? {
             xml.extend_from_slice(&chunk);
@@ -329,14 +454,22 @@ impl Client {
         // S3 can report that completing an upload failed in the body of a 200 response.
         let error = match quick_xml::de::from_reader(xml.trim_ascii()).ok() {
             Some(XmlResponse::Error(error)) => error,
-            document if response.head.status.is_success() => return Ok((response.head.headers, document)),
+            document if response.head.status.is_success() => {
+                return Ok((response.head.headers, document));
+            }
             Some(_) | None => ErrorBody::default(),
         };
-        Err(S3Error::from_response(&response.head, &error, &self.folder.region, self.cluster.time_ms()))
+        Err(S3Error::from_response(
+            &response.head,
+            &error,
+            &self.folder.region,
+            self.cluster.time_ms(),
+        ))
     }
 
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
-        let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str()).map_err(S3Error::permanent)?;
+        let mut endpoint =
+            Endpoint::from_admin_url(self.sign(request)?.as_str()).map_err(S3Error::permanent)?;
         // A restored copy may list and download backups, but changes nothing in S3.
         let settings = self.configuration.now();
         let calls = if matches!(request.method, Method::Get | Method::Head) {
@@ -344,26 +477,53 @@ impl Client {
         } else {
             &settings.calls
         };
-        let stream = calls.connect(&mut endpoint).await.map_err(S3Error::connection)?;
+        let stream = calls
+            .connect(&mut endpoint)
+            .await
+            .map_err(S3Error::connection)?;
 
-        let method = request.method.to_str().parse().map_err(|_unknown| S3Error::unexpected())?;
-        endpoint.request(stream, method, &request.headers, request.body.clone()).await.map_err(S3Error::connection)
+        let method = request
+            .method
+            .to_str()
+            .parse()
+            .map_err(|_unknown| S3Error::unexpected())?;
+        endpoint
+            .request(stream, method, &request.headers, request.body.clone())
+            .await
+            .map_err(S3Error::connection)
     }
 
     fn sign(&self, request: &Request<'_>) -> Result<Url, S3Error> {
-        let S3Folder { url, prefix, region, access_key, secret, .. } = &self.folder;
+        let S3Folder {
+            url,
+            prefix,
+            region,
+            access_key,
+            secret,
+            ..
+        } = &self.folder;
         let (Some(access_key), Some(secret)) = (access_key, secret) else {
-            let missing = if access_key.is_none() { "backup_s3_access_key" } else { "backup_s3_secret" };
+            let missing = if access_key.is_none() {
+                "backup_s3_access_key"
+            } else {
+                "backup_s3_secret"
+            };
             return Err(S3Error::permanent(format!("`{missing}` is not set")));
         };
 
-        let url = request.name.map_or_else(|| url.clone(), |name| format!("{url}/{prefix}{name}"));
-        let url = Url::parse(&url).map_err(|error| S3Error::permanent(format!("`backup_s3_url`: {error}")))?;
+        let url = request
+            .name
+            .map_or_else(|| url.clone(), |name| format!("{url}/{prefix}{name}"));
+        let url = Url::parse(&url)
+            .map_err(|error| S3Error::permanent(format!("`backup_s3_url`: {error}")))?;
         let now = jiff::Timestamp::from_millisecond(self.cluster.time_ms().cast_signed())
             .map_err(|_range| S3Error::permanent("the cluster's clock is wrong"))?;
 
         let query = request.query.iter().copied();
-        let headers = request.headers.iter().map(|(name, value)| (*name, value.as_str()));
+        let headers = request
+            .headers
+            .iter()
+            .map(|(name, value)| (*name, value.as_str()));
         let secret = secret.reveal();
         Ok(rusty_s3::signing::sign(
             &now,
@@ -388,7 +548,12 @@ pub(super) async fn with_timeout<T>(
     limit: Duration,
     step: impl Future<Output = Result<T, S3Error>>,
 ) -> Result<T, S3Error> {
-    let timed_out = |_| Err(S3Error::connection(format!("no response within {} s", limit.as_secs())));
+    let timed_out = |_| {
+        Err(S3Error::connection(format!(
+            "no response within {} s",
+            limit.as_secs()
+        )))
+    };
     timeout(limit, step).await.unwrap_or_else(timed_out)
 }
 
@@ -418,7 +583,10 @@ impl Download {
             Some(response) => response,
             None => Box::pin(self.open()).await?,
         };
-        let chunk = response.next_chunk_strict().await.map_err(S3Error::connection)?;
+        let chunk = response
+            .next_chunk_strict()
+            .await
+            .map_err(S3Error::connection)?;
         let chunk = chunk.ok_or_else(|| S3Error::connection("the file ends too early"))?;
 
         self.offset += chunk.len() as u64;
@@ -428,16 +596,28 @@ impl Download {
 
     async fn open(&mut self) -> Result<Response, S3Error> {
         let range = (self.offset > 0).then(|| ("range", format!("bytes={}-", self.offset)));
-        let expected = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+        let expected = if range.is_some() {
+            StatusCode::PARTIAL_CONTENT
+        } else {
+            StatusCode::OK
+        };
         let query = Vec::from_iter(self.object.query());
-        let request =
-            Request { headers: Vec::from_iter(range), ..Request::new(Method::Get, Some(&self.object.name), &query) };
-        let permission = if query.is_empty() { "s3:GetObject" } else { "s3:GetObjectVersion" };
+        let request = Request {
+            headers: Vec::from_iter(range),
+            ..Request::new(Method::Get, Some(&self.object.name), &query)
+        };
+        let permission = if query.is_empty() {
+            "s3:GetObject"
+        } else {
+            "s3:GetObjectVersion"
+        };
 
         let response = self.client.send(&request).await?;
         match response.head.status {
             status if status == expected => Ok(response),
-            status if status.is_success() => Err(S3Error::permanent("the download broke off, and S3 cannot resume it")),
+            status if status.is_success() => Err(S3Error::permanent(
+                "the download broke off, and S3 cannot resume it",
+            )),
             _ => match self.client.read_response(response).await {
                 Ok(_) => Err(S3Error::unexpected()),
                 Err(error) => Err(error.or_missing_permission(permission)),

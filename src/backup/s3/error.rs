@@ -48,21 +48,32 @@ impl From<S3Error> for NodeError {
 
 /// Returns `text` if it is a short identifier, and so safe to quote in a message.
 fn safe_identifier(text: &str) -> Option<&str> {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_plain = text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     (is_plain && (1..=IDENTIFIER_BYTES_MAX).contains(&text.len())).then_some(text)
 }
 
 impl S3Error {
     pub fn permanent(text: impl Into<String>) -> Self {
-        Self { text: text.into(), ..Self::default() }
+        Self {
+            text: text.into(),
+            ..Self::default()
+        }
     }
 
     pub fn transient(text: impl Into<String>) -> Self {
-        Self { is_transient: true, ..Self::permanent(text) }
+        Self {
+            is_transient: true,
+            ..Self::permanent(text)
+        }
     }
 
     pub fn connection(why: impl AsRef<str>) -> Self {
-        Self::transient(format!("the connection to S3 failed: {}", private(why.as_ref())))
+        Self::transient(format!(
+            "the connection to S3 failed: {}",
+            private(why.as_ref())
+        ))
     }
 
     pub fn unexpected() -> Self {
@@ -74,7 +85,10 @@ impl S3Error {
 
     /// Replaces the cause of an error response, for a caller that knows a more specific one.
     pub fn with_cause(&self, cause: impl fmt::Display) -> Self {
-        Self { text: format!("S3 responds with {}: {cause}", self.response), ..self.clone() }
+        Self {
+            text: format!("S3 responds with {}: {cause}", self.response),
+            ..self.clone()
+        }
     }
 
     /// A server that takes the bucket from the host name takes the URL's path for a file, which is missing.
@@ -93,13 +107,17 @@ impl S3Error {
         if !self.is_denied {
             return self.clone();
         }
-        self.with_cause(format_args!("access is denied; check that the key has `{permission}`"))
+        self.with_cause(format_args!(
+            "access is denied; check that the key has `{permission}`"
+        ))
     }
 
     /// Explains the refusal to delete a version. For a locked one, Amazon responds with 403 and MinIO with 400.
     pub fn explain_version_deletion(self) -> Self {
         if self.is_denied {
-            self.with_cause("the key lacks `s3:DeleteObjectVersion`, or Object Lock protects the version")
+            self.with_cause(
+                "the key lacks `s3:DeleteObjectVersion`, or Object Lock protects the version",
+            )
         } else if self.is_rejected {
             self.with_cause("it refuses to delete the version, as it does under Object Lock")
         } else {
@@ -123,9 +141,11 @@ impl S3Error {
             .or_else(|| safe_identifier(header_text(&head.headers, "x-amz-bucket-region")?))
             .filter(|it| *it != region);
 
-        let date =
-            header_text(&head.headers, header::DATE.as_str()).and_then(|date| httpdate::parse_http_date(date).ok());
-        let server_ms = date.and_then(|date| date.duration_since(UNIX_EPOCH).ok()).map_or(now_ms, time::millis);
+        let date = header_text(&head.headers, header::DATE.as_str())
+            .and_then(|date| httpdate::parse_http_date(date).ok());
+        let server_ms = date
+            .and_then(|date| date.duration_since(UNIX_EPOCH).ok())
+            .map_or(now_ms, time::millis);
         let skew_ms = server_ms.abs_diff(now_ms);
 
         let mut error = Self {

@@ -42,7 +42,10 @@ pub(super) struct Object {
 impl Object {
     /// The query that addresses its content. It names a version only if it must, because that needs more permissions.
     pub fn query(&self) -> Option<(&str, &str)> {
-        self.versions.first().filter(|_| self.is_hidden).map(|id| ("versionId", id.as_str()))
+        self.versions
+            .first()
+            .filter(|_| self.is_hidden)
+            .map(|id| ("versionId", id.as_str()))
     }
 }
 
@@ -90,7 +93,8 @@ impl Listing {
     /// Takes account of the headers of a response about one of the objects.
     pub fn detect_versioning(&mut self, headers: &HeaderMap) {
         // Some servers without versioning send a version id too.
-        self.is_versioned |= !matches!(self.versions, Versions::Unsupported) && has_version(headers);
+        self.is_versioned |=
+            !matches!(self.versions, Versions::Unsupported) && has_version(headers);
     }
 
     pub fn lacks_versions(&self) -> bool {
@@ -99,9 +103,12 @@ impl Listing {
 
     /// A warning if the bucket has versioning, and the listing may lack hidden objects.
     pub fn warning(&self) -> Option<String> {
-        let Versions::Failed(error) = &self.versions else { return None };
+        let Versions::Failed(error) = &self.versions else {
+            return None;
+        };
         let cause = error.or_missing_permission("s3:ListBucketVersions").text;
-        self.is_versioned.then(|| format!("backups behind a delete marker are not listed: {cause}"))
+        self.is_versioned
+            .then(|| format!("backups behind a delete marker are not listed: {cause}"))
     }
 }
 
@@ -120,22 +127,33 @@ impl Client {
         let visible = visible?;
         let (mut by_name, versions) = match versioned {
             Ok(by_name) => (by_name, Versions::Listed),
-            Err(error) if error.is_denied || error.is_transient => (BTreeMap::new(), Versions::Failed(error)),
+            Err(error) if error.is_denied || error.is_transient => {
+                (BTreeMap::new(), Versions::Failed(error))
+            }
             Err(_) => (BTreeMap::new(), Versions::Unsupported),
         };
 
-        let is_versioned = by_name
-            .values()
-            .any(|object| !object.delete_markers.is_empty() || object.versions.iter().any(|id| id != NULL_VERSION));
+        let is_versioned = by_name.values().any(|object| {
+            !object.delete_markers.is_empty() || object.versions.iter().any(|id| id != NULL_VERSION)
+        });
         by_name.retain(|_, object| !object.versions.is_empty());
         for Object { name, bytes, .. } in visible {
             let object = by_name.entry(name.clone()).or_default();
             (object.name, object.bytes, object.is_hidden) = (name, bytes, false);
         }
 
-        let is_damaged = |object: &&Object| by_name.contains_key(&format!("{}{DAMAGED_SUFFIX}", object.name));
-        let objects = by_name.values().filter(|object| !is_damaged(object)).cloned().collect();
-        Ok(Listing { objects, versions, is_versioned })
+        let is_damaged =
+            |object: &&Object| by_name.contains_key(&format!("{}{DAMAGED_SUFFIX}", object.name));
+        let objects = by_name
+            .values()
+            .filter(|object| !is_damaged(object))
+            .cloned()
+            .collect();
+        Ok(Listing {
+            objects,
+            versions,
+            is_versioned,
+        })
     }
 
     async fn list_visible(&self) -> Result<Vec<Object>, S3Error> {
@@ -144,9 +162,17 @@ impl Client {
         let mut token = None::<String>;
 
         for _ in 0..LIST_PAGES_MAX {
-            let mut query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
+            let mut query =
+                Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
             query.extend([("list-type", "2"), ("prefix", &prefix)]);
-            let (_, Some(XmlResponse::ListBucketResult { contents, is_truncated, next_continuation_token })) = self
+            let (
+                _,
+                Some(XmlResponse::ListBucketResult {
+                    contents,
+                    is_truncated,
+                    next_continuation_token,
+                }),
+            ) = self
                 .send_with_retries(&Request::new(Method::Get, None, &query))
                 .await
                 .map_err(S3Error::explain_listing)?
@@ -154,9 +180,12 @@ impl Client {
                 return Err(S3Error::unexpected());
             };
 
-            all.extend(
-                contents.into_iter().filter_map(|it| Some(Object { name: self.relative_name(&it.name)?, ..it })),
-            );
+            all.extend(contents.into_iter().filter_map(|it| {
+                Some(Object {
+                    name: self.relative_name(&it.name)?,
+                    ..it
+                })
+            }));
             if !is_truncated {
                 return Ok(all);
             }
@@ -172,11 +201,19 @@ impl Client {
         let (mut key_marker, mut version_marker) = (String::new(), String::new());
 
         for _ in 0..LIST_PAGES_MAX {
-            let query = [("key-marker", &*key_marker), ("prefix", &prefix), ("version-id-marker", &version_marker)];
-            let query: Vec<_> =
-                query.into_iter().filter(|(_, value)| !value.is_empty()).chain([("versions", "")]).collect();
-            let (_, Some(XmlResponse::ListVersionsResult { entries })) =
-                self.send_with_retries(&Request::new(Method::Get, None, &query)).await?
+            let query = [
+                ("key-marker", &*key_marker),
+                ("prefix", &prefix),
+                ("version-id-marker", &version_marker),
+            ];
+            let query: Vec<_> = query
+                .into_iter()
+                .filter(|(_, value)| !value.is_empty())
+                .chain([("versions", "")])
+                .collect();
+            let (_, Some(XmlResponse::ListVersionsResult { entries })) = self
+                .send_with_retries(&Request::new(Method::Get, None, &query))
+                .await?
             else {
                 return Err(S3Error::unexpected());
             };
@@ -184,8 +221,14 @@ impl Client {
             let mut is_truncated = false;
             for entry in entries {
                 match entry {
-                    VersionsEntry::Version { key, version_id, size } => {
-                        let Some(name) = self.relative_name(&key) else { continue };
+                    VersionsEntry::Version {
+                        key,
+                        version_id,
+                        size,
+                    } => {
+                        let Some(name) = self.relative_name(&key) else {
+                            continue;
+                        };
                         let object = by_name.entry(name.clone()).or_default();
                         if object.versions.is_empty() {
                             (object.name, object.bytes) = (name, size);
@@ -193,7 +236,9 @@ impl Client {
                         object.versions.push(version_id);
                     }
                     VersionsEntry::DeleteMarker { key, version_id } => {
-                        let Some(name) = self.relative_name(&key) else { continue };
+                        let Some(name) = self.relative_name(&key) else {
+                            continue;
+                        };
                         let object = by_name.entry(name).or_default();
                         object.is_hidden = true;
                         object.delete_markers.push(version_id);
@@ -214,7 +259,10 @@ impl Client {
     /// The object's headers. This needs the permission to read it.
     pub async fn head(&self, object: &Object) -> Result<HeaderMap, S3Error> {
         let query = Vec::from_iter(object.query());
-        Ok(self.send_with_retries(&Request::new(Method::Head, Some(&object.name), &query)).await?.0)
+        Ok(self
+            .send_with_retries(&Request::new(Method::Head, Some(&object.name), &query))
+            .await?
+            .0)
     }
 
     /// Describes the Object Lock that protects an object now. `None` if there is none, or the key may not see it.
@@ -224,9 +272,17 @@ impl Client {
             return Some(format!("Object Lock has a legal hold on {}", object.name));
         }
 
-        let until_ms = time::parse_rfc3339(header_text(&headers, "x-amz-object-lock-retain-until-date")?)?;
-        (until_ms > self.cluster.time_ms())
-            .then(|| format!("Object Lock retains {} until {}", object.name, time::rfc3339(until_ms)))
+        let until_ms = time::parse_rfc3339(header_text(
+            &headers,
+            "x-amz-object-lock-retain-until-date",
+        )?)?;
+        (until_ms > self.cluster.time_ms()).then(|| {
+            format!(
+                "Object Lock retains {} until {}",
+                object.name,
+                time::rfc3339(until_ms)
+            )
+        })
     }
 
     /// Deletes an object of `listing` for good, so that its bytes are freed.
@@ -237,7 +293,11 @@ impl Client {
             && let Ok(headers) = self.head(object).await
         {
             is_versioned |= has_version(&headers);
-            versions.push(header_text(&headers, VERSION_HEADER).unwrap_or(NULL_VERSION).to_owned());
+            versions.push(
+                header_text(&headers, VERSION_HEADER)
+                    .unwrap_or(NULL_VERSION)
+                    .to_owned(),
+            );
         }
 
         if !is_versioned {
@@ -251,23 +311,35 @@ impl Client {
 
         // The markers go last. Without them, a version that the server refuses to delete would reappear.
         for id in versions.iter().chain(&object.delete_markers) {
-            self.send_delete(&object.name, &[("versionId", id)]).await.map_err(S3Error::explain_version_deletion)?;
+            self.send_delete(&object.name, &[("versionId", id)])
+                .await
+                .map_err(S3Error::explain_version_deletion)?;
         }
         Ok(())
     }
 
     async fn delete_unversioned(&self, name: &str) -> Result<(), S3Error> {
-        let headers = self.send_delete(name, &[]).await.map_err(|it| it.or_missing_permission("s3:DeleteObject"))?;
+        let headers = self
+            .send_delete(name, &[])
+            .await
+            .map_err(|it| it.or_missing_permission("s3:DeleteObject"))?;
         if header_text(&headers, "x-amz-delete-marker") != Some("true") {
             return Ok(());
         }
 
         // The bucket has versioning after all, so make the object visible again.
         let is_visible = match header_text(&headers, VERSION_HEADER) {
-            Some(marker) => self.send_delete(name, &[("versionId", marker)]).await.is_ok(),
+            Some(marker) => self
+                .send_delete(name, &[("versionId", marker)])
+                .await
+                .is_ok(),
             None => false,
         };
-        let effect = if is_visible { "a deletion frees nothing".to_owned() } else { format!("{name} is only hidden") };
+        let effect = if is_visible {
+            "a deletion frees nothing".to_owned()
+        } else {
+            format!("{name} is only hidden")
+        };
         Err(S3Error::permanent(format!(
             "the bucket has versioning but lists no versions, so {effect}; delete old versions at the server"
         )))

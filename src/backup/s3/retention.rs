@@ -20,8 +20,14 @@ const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
 impl S3Backups {
     pub(super) fn own_backups<'l>(&self, listing: &'l Listing) -> Vec<(Saved, &'l Object)> {
         let cluster = self.backups.cluster.who.cluster.to_string();
-        let own =
-            |it: &'l Object| Some((BackupName::parse(&it.name).filter(|name| name.cluster == cluster)?.saved, it));
+        let own = |it: &'l Object| {
+            Some((
+                BackupName::parse(&it.name)
+                    .filter(|name| name.cluster == cluster)?
+                    .saved,
+                it,
+            ))
+        };
         listing.objects.iter().filter_map(own).collect()
     }
 
@@ -53,7 +59,11 @@ impl S3Backups {
         {
             listing.detect_versioning(&headers);
         }
-        listing.warning().into_iter().chain(self.explain_surplus(client, schedule, listing).await).collect()
+        listing
+            .warning()
+            .into_iter()
+            .chain(self.explain_surplus(client, schedule, listing).await)
+            .collect()
     }
 
     /// Explains the backups beyond `backup_keep`. They are counted in the listing, so every node finds them, also after
@@ -66,34 +76,66 @@ impl S3Backups {
     ) -> Option<String> {
         let cluster = &self.backups.cluster;
         let own = self.own_backups(listing);
-        let mut visible = own.iter().filter(|(_, object)| !object.is_hidden).map(|(saved, _)| *saved);
-        let newest_ms = schedule.newest(visible.clone().map(|saved| saved.at_ms), cluster.time_ms())?;
-        let surplus = displaced(schedule, &own, visible.find(|saved| saved.at_ms == newest_ms)?);
+        let mut visible = own
+            .iter()
+            .filter(|(_, object)| !object.is_hidden)
+            .map(|(saved, _)| *saved);
+        let newest_ms =
+            schedule.newest(visible.clone().map(|saved| saved.at_ms), cluster.time_ms())?;
+        let surplus = displaced(
+            schedule,
+            &own,
+            visible.find(|saved| saved.at_ms == newest_ms)?,
+        );
 
         let (lock, (nodes, _)) = tokio::join!(
             timeout(DETAIL_TIMEOUT, client.describe_lock(surplus.last()?)),
-            cluster.ask_all(Question::S3Upload, ASK_WITHIN, async { self.announcement() }),
+            cluster.ask_all(Question::S3Upload, ASK_WITHIN, async {
+                self.announcement()
+            }),
         );
-        let cause = lock.ok().flatten().or_else(|| nodes.into_iter().find_map(|node| node.prune_failure));
+        let cause = lock
+            .ok()
+            .flatten()
+            .or_else(|| nodes.into_iter().find_map(|node| node.prune_failure));
         let cause = cause.as_deref().unwrap_or(
             "the next upload tries to delete them, and `ringfort config test s3` shows whether the key may do that",
         );
 
         let size = units::size(surplus.iter().map(|object| object.bytes).sum::<u64>());
-        let files = if surplus.len() == 1 { "backup" } else { "backups" };
-        Some(format!("the bucket has {} {files} ({size}) more than `backup_keep`: {cause}", surplus.len()))
+        let files = if surplus.len() == 1 {
+            "backup"
+        } else {
+            "backups"
+        };
+        Some(format!(
+            "the bucket has {} {files} ({size}) more than `backup_keep`: {cause}",
+            surplus.len()
+        ))
     }
 }
 
 /// The objects that `new` displaces, in the order of `own`. A hidden one displaces no visible one: it may be a
 /// truncated upload, and a lifecycle rule may remove it at any time.
-fn displaced<'l>(schedule: &Schedule<S3Folder>, own: &[(Saved, &'l Object)], new: Saved) -> Vec<&'l Object> {
+fn displaced<'l>(
+    schedule: &Schedule<S3Folder>,
+    own: &[(Saved, &'l Object)],
+    new: Saved,
+) -> Vec<&'l Object> {
     let visible = own.iter().filter(|(_, object)| !object.is_hidden);
     let among_visible = schedule.pushed_out(visible.map(|(saved, _)| *saved).collect(), new);
     let among_all = schedule.pushed_out(own.iter().map(|(saved, _)| *saved).collect(), new);
 
     let is_displaced = |(saved, object): &&(Saved, &Object)| {
-        if object.is_hidden { &among_all } else { &among_visible }.contains(&saved.at_ms)
+        if object.is_hidden {
+            &among_all
+        } else {
+            &among_visible
+        }
+        .contains(&saved.at_ms)
     };
-    own.iter().filter(is_displaced).map(|(_, object)| *object).collect()
+    own.iter()
+        .filter(is_displaced)
+        .map(|(_, object)| *object)
+        .collect()
 }

@@ -86,7 +86,13 @@ impl S3Backups {
     /// Uploads backups when they are due, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.backups.configuration.watch();
-        let relevant = |it: &Settings| (it.s3_backups.clone(), it.backup_without.clone(), it.backup_keys.is_empty());
+        let relevant = |it: &Settings| {
+            (
+                it.s3_backups.clone(),
+                it.backup_without.clone(),
+                it.backup_keys.is_empty(),
+            )
+        };
 
         while !self.backups.stopping.has_begun() {
             let current = relevant(&settings.borrow_and_update());
@@ -115,22 +121,35 @@ impl S3Backups {
 
     async fn keep_uploading(&self, schedule: &Schedule<S3Folder>) {
         self.status.lock().announcement.folder = schedule.dir.fingerprint();
-        let mut history = AttemptHistory { failures: 0, not_before: time::mono(), peer_uploaded_at: None };
+        let mut history = AttemptHistory {
+            failures: 0,
+            not_before: time::mono(),
+            peer_uploaded_at: None,
+        };
 
         loop {
-            sleep(Duration::from_millis(CHECK_JITTER_MS / 8 + draw() % CHECK_JITTER_MS)).await;
+            sleep(Duration::from_millis(
+                CHECK_JITTER_MS / 8 + draw() % CHECK_JITTER_MS,
+            ))
+            .await;
             let began = time::mono();
-            let Err(error) = self.upload_if_due(schedule, &mut history).await else { continue };
+            let Err(error) = self.upload_if_due(schedule, &mut history).await else {
+                continue;
+            };
             self.abort_own_upload().await;
 
             self.failures.fetch_add(1, Ordering::Relaxed);
             history.failures += 1;
-            history.not_before =
-                time::mono() + (began.elapsed() * RETRY_FACTOR).min(schedule.every / 4).max(RETRY_DELAY_MIN);
+            history.not_before = time::mono()
+                + (began.elapsed() * RETRY_FACTOR)
+                    .min(schedule.every / 4)
+                    .max(RETRY_DELAY_MIN);
 
             // Report a first failure only if it comes from S3 and the keys are set. Otherwise the nodes may still be
             // starting, or an admin may still be entering the settings.
-            if history.failures > 1 || (matches!(error, NodeError::S3(_)) && schedule.dir.has_keys()) {
+            if history.failures > 1
+                || (matches!(error, NodeError::S3(_)) && schedule.dir.has_keys())
+            {
                 tracing::error!(%error, "no backup was uploaded");
                 self.status.lock().failure = Some(error.to_string());
             }
@@ -138,7 +157,11 @@ impl S3Backups {
     }
 
     /// Records the newest of `times`, which are those of existing backups, and returns whether another backup is due.
-    fn record_newest_and_check_due(&self, schedule: &Schedule<S3Folder>, times: impl IntoIterator<Item = u64>) -> bool {
+    fn record_newest_and_check_due(
+        &self,
+        schedule: &Schedule<S3Folder>,
+        times: impl IntoIterator<Item = u64>,
+    ) -> bool {
         let now_ms = self.backups.cluster.time_ms();
         let mut status = self.status.lock();
         let known = times.into_iter().chain([status.announcement.newest_ms]);
@@ -167,21 +190,34 @@ impl S3Backups {
 
         // Skip the backup during a restore, but let the overdue alarm fire: buckets that are already restored may
         // accept writes, which no backup covers yet.
-        let is_ready = history.not_before <= time::mono() && !self.backups.control.state().is_being_restored();
+        let is_ready =
+            history.not_before <= time::mono() && !self.backups.control.state().is_being_restored();
         let wants_turn = is_ready && history.peer_uploaded_at.is_none();
         self.status.lock().announcement.is_uploading = wants_turn;
         let _announced = AnnouncementGuard(self);
 
-        let own = Announcement { is_uploading: false, ..self.announcement() };
+        let own = Announcement {
+            is_uploading: false,
+            ..self.announcement()
+        };
         let folder = own.folder;
-        let (all, unreachable) = cluster.ask_all(Question::S3Upload, ASK_WITHIN, async { own }).await;
-        history.peer_uploaded_at.take_if(|at| unreachable.is_empty() || at.elapsed() >= TAKEOVER_AFTER);
+        let (all, unreachable) = cluster
+            .ask_all(Question::S3Upload, ASK_WITHIN, async { own })
+            .await;
+        history
+            .peer_uploaded_at
+            .take_if(|at| unreachable.is_empty() || at.elapsed() >= TAKEOVER_AFTER);
         if all.iter().any(|node| node.is_uploading) {
             history.peer_uploaded_at = Some(time::mono());
         }
 
-        let peer_times = all.iter().filter(|node| node.folder == folder).map(|node| node.newest_ms);
-        if !self.record_newest_and_check_due(schedule, peer_times) || !wants_turn || history.peer_uploaded_at.is_some()
+        let peer_times = all
+            .iter()
+            .filter(|node| node.folder == folder)
+            .map(|node| node.newest_ms);
+        if !self.record_newest_and_check_due(schedule, peer_times)
+            || !wants_turn
+            || history.peer_uploaded_at.is_some()
         {
             return Ok(());
         }
@@ -213,16 +249,31 @@ impl S3Backups {
 
         // An empty cluster may be waiting for a restore, so it must not upload a backup that would then be the newest.
         // Even an empty folder may only be misconfigured, so upload there only if there are documents to save.
-        let has_others = listed.objects.iter().filter_map(|it| BackupName::parse(&it.name)).count() > own.len();
+        let has_others = listed
+            .objects
+            .iter()
+            .filter_map(|it| BackupName::parse(&it.name))
+            .count()
+            > own.len();
         if self.backups.is_cluster_empty()
-            && (has_others || self.backups.control.state().sections.documents.all.is_empty())
+            && (has_others
+                || self
+                    .backups
+                    .control
+                    .state()
+                    .sections
+                    .documents
+                    .all
+                    .is_empty())
         {
             self.status.lock().record_success();
             history.not_before = time::mono() + RETRY_DELAY_MIN;
             return Ok(());
         }
 
-        let (new, listing) = Box::pin(self.upload(&self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD))).await?;
+        let (new, listing) =
+            Box::pin(self.upload(&self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD)))
+                .await?;
         self.uploads.fetch_add(1, Ordering::Relaxed);
         self.record_newest_and_check_due(schedule, Some(new.at_ms));
         self.status.lock().record_success();
@@ -245,12 +296,14 @@ impl S3Backups {
         let cluster = &self.backups.cluster;
         let age_ms = |at_ms| cluster.time_ms().saturating_sub(at_ms);
         let is_abandoned = |name: BackupName| {
-            name.cluster == cluster.who.cluster.to_string() || age_ms(name.saved.at_ms) > ABANDONED_AFTER_MS
+            name.cluster == cluster.who.cluster.to_string()
+                || age_ms(name.saved.at_ms) > ABANDONED_AFTER_MS
         };
 
         for upload in client.list_unfinished_uploads().await? {
             if BackupName::parse(&upload.name).is_some_and(is_abandoned)
-                || trial::time_of_part_upload(&upload.name).is_some_and(|at_ms| age_ms(at_ms) > TEST_ABANDONED_AFTER_MS)
+                || trial::time_of_part_upload(&upload.name)
+                    .is_some_and(|at_ms| age_ms(at_ms) > TEST_ABANDONED_AFTER_MS)
             {
                 client.abort(&upload).await?;
             }
@@ -259,9 +312,14 @@ impl S3Backups {
     }
 
     async fn abort_own_upload(&self) {
-        let Some((folder, upload)) = self.unfinished.lock().take() else { return };
+        let Some((folder, upload)) = self.unfinished.lock().take() else {
+            return;
+        };
         if let Err(error) = self.client(folder, SHORT_RETRY_PERIOD).abort(&upload).await {
-            tracing::warn!(error = error.text, "an unfinished upload stays in S3 until the next attempt");
+            tracing::warn!(
+                error = error.text,
+                "an unfinished upload stays in S3 until the next attempt"
+            );
         }
     }
 
@@ -271,12 +329,20 @@ impl S3Backups {
         let at_ms = cluster.time_ms();
         let backup = self.backups.start_automatic_backup().await?;
         let part_bytes = part_bytes(backup.raw_bytes);
-        let mut parts = PartSplitter { pieces: backup.pieces, rest: Bytes::new(), part_bytes, count: 0 };
+        let mut parts = PartSplitter {
+            pieces: backup.pieces,
+            rest: Bytes::new(),
+            part_bytes,
+            count: 0,
+        };
 
         // Read the first part before choosing the name, which records whether there are values. A backup that fills a
         // whole part is assumed to have some.
         let mut part = parts.next().await?;
-        let saved = Saved { at_ms, has_values: backup.has_values.get().is_some() || part.len() == part_bytes };
+        let saved = Saved {
+            at_ms,
+            has_values: backup.has_values.get().is_some() || part.len() == part_bytes,
+        };
         let name = BackupName {
             cluster: cluster.who.cluster.to_string(),
             saved,
@@ -313,13 +379,19 @@ struct PartSplitter {
 impl PartSplitter {
     /// The next part, which is empty at the end of the backup.
     async fn next(&mut self) -> Result<Bytes, NodeError> {
-        let size = self.part_bytes << self.count.saturating_sub(PARTS_BEFORE_GROWTH).div_ceil(PARTS_PER_DOUBLING);
+        let size = self.part_bytes
+            << self
+                .count
+                .saturating_sub(PARTS_BEFORE_GROWTH)
+                .div_ceil(PARTS_PER_DOUBLING);
         self.count += 1;
 
         let mut part = BytesMut::with_capacity(size);
         while part.len() < size {
             if self.rest.is_empty() {
-                let Some(chunk) = self.pieces.recv().await else { break };
+                let Some(chunk) = self.pieces.recv().await else {
+                    break;
+                };
                 self.rest = chunk.map_err(backup_io_error)?;
             }
             part.extend_from_slice(&self.rest.split_to(self.rest.len().min(size - part.len())));

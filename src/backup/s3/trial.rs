@@ -19,7 +19,11 @@ const PART_SUFFIX: &str = ".part.test";
 
 /// When a test began the upload with this name. `None` for any other upload.
 pub(super) fn time_of_part_upload(name: &str) -> Option<u64> {
-    name.strip_suffix(PART_SUFFIX)?.rsplit('-').next()?.parse().ok()
+    name.strip_suffix(PART_SUFFIX)?
+        .rsplit('-')
+        .next()?
+        .parse()
+        .ok()
 }
 
 fn cannot(what: &str) -> impl Fn(S3Error) -> String {
@@ -29,7 +33,10 @@ fn cannot(what: &str) -> impl Fn(S3Error) -> String {
 impl S3Backups {
     /// Uploads, reads and deletes a small object, and sends one part of a backup's size.
     pub async fn test(&self) -> Result<String, String> {
-        let client = self.client(self.folder().ok_or("`backup_s3_url` is not set")?, SHORT_RETRY_PERIOD);
+        let client = self.client(
+            self.folder().ok_or("`backup_s3_url` is not set")?,
+            SHORT_RETRY_PERIOD,
+        );
         let who = &self.backups.cluster.who;
         let stem = format!("ringfort-{}-{}", who.cluster, who.node);
 
@@ -40,10 +47,22 @@ impl S3Backups {
         let name = format!("{stem}-{}{PART_SUFFIX}", self.backups.cluster.time_ms());
         let bytes = part_bytes(self.backups.estimated_backup_bytes());
         warnings.extend(Box::pin(test_whole_part(&client, &name, bytes)).await?);
-        warnings.extend(client.list_unfinished_uploads().await.err().map(cannot("find abandoned uploads")));
+        warnings.extend(
+            client
+                .list_unfinished_uploads()
+                .await
+                .err()
+                .map(cannot("find abandoned uploads")),
+        );
 
-        let warnings: String = warnings.iter().map(|warning| format!(". But {warning}")).collect();
-        Ok(format!("it can upload to S3; {}{warnings}", self.backups.describe_contents()))
+        let warnings: String = warnings
+            .iter()
+            .map(|warning| format!(". But {warning}"))
+            .collect();
+        Ok(format!(
+            "it can upload to S3; {}{warnings}",
+            self.backups.describe_contents()
+        ))
     }
 }
 
@@ -84,8 +103,18 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
 async fn test_whole_part(client: &Client, name: &str, bytes: usize) -> Result<Vec<String>, String> {
     let size = units::size(bytes as u64);
     let upload = client.create_upload(name).await.map_err(cannot("upload"))?;
-    let sent = timeout(PART_TIMEOUT, client.upload_part(&upload, 1, vec![0; bytes].into())).await;
-    let mut warnings = Vec::from_iter(client.abort(&upload).await.err().map(cannot("abort a failed upload")));
+    let sent = timeout(
+        PART_TIMEOUT,
+        client.upload_part(&upload, 1, vec![0; bytes].into()),
+    )
+    .await;
+    let mut warnings = Vec::from_iter(
+        client
+            .abort(&upload)
+            .await
+            .err()
+            .map(cannot("abort a failed upload")),
+    );
 
     match sent {
         Ok(Ok(_etag)) => {}

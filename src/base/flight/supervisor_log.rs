@@ -19,7 +19,8 @@ impl CrashBuffer {
     pub fn say(&self, said: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
         let end = said + bytes.len() as u64;
-        let fits = end <= SUPERVISOR_LOG_BYTES && self.file.write_all_at(&bytes, SAID_AT + said).is_ok();
+        let fits =
+            end <= SUPERVISOR_LOG_BYTES && self.file.write_all_at(&bytes, SAID_AT + said).is_ok();
         if fits { end } else { said }
     }
 }
@@ -38,9 +39,19 @@ impl Board {
         if self.file.read_exact_at(&mut bytes, SAID_AT + from).is_err() {
             return Vec::new();
         }
-        bytes.truncate(bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len()));
+        bytes.truncate(
+            bytes
+                .iter()
+                .position(|byte| *byte == 0)
+                .unwrap_or(bytes.len()),
+        );
         // Leave a partly written line for the next call.
-        bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1));
+        bytes.truncate(
+            bytes
+                .iter()
+                .rposition(|byte| *byte == b'\n')
+                .map_or(0, |at| at + 1),
+        );
         bytes
     }
 }
@@ -48,7 +59,10 @@ impl Board {
 /// The supervisor's whole lines after offset `from`. Empty without a crash buffer. The first call shows the supervisor
 /// that the worker is reading.
 pub fn hear(from: u64) -> Vec<u8> {
-    BOARD.get().map(|board| board.hear(from)).unwrap_or_default()
+    BOARD
+        .get()
+        .map(|board| board.hear(from))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -63,12 +77,18 @@ mod tests {
         assert_eq!(board.hear(0), b"");
         assert!(deck.is_heard());
         let said = deck.say(deck.say(0, b"one"), b"two");
-        assert_eq!((board.hear(0).as_slice(), board.hear(4).as_slice()), (&b"one\ntwo\n"[..], &b"two\n"[..]));
+        assert_eq!(
+            (board.hear(0).as_slice(), board.hear(4).as_slice()),
+            (&b"one\ntwo\n"[..], &b"two\n"[..])
+        );
         assert_eq!((said, board.hear(said)), (8, Vec::new()));
         let long = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - said).unwrap()];
         assert_eq!(deck.say(said, &long), said, "its end has no room");
         let full = deck.say(said, &long[1..]);
-        assert_eq!((full, board.hear(said).len() as u64), (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - said));
+        assert_eq!(
+            (full, board.hear(said).len() as u64),
+            (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - said)
+        );
         assert_eq!(board.hear(full), b"");
     }
 }

@@ -34,9 +34,18 @@ pub fn begin(runtime: Handle) -> io::Result<()> {
 /// Runs `work` on another thread, and fails if it panics. Before [`begin`], the thread is one of tokio's.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (tell, told) = oneshot::channel();
-    submit(Box::new(move || drop(tell.send(catch_unwind(AssertUnwindSafe(work))))));
-    let result = told.await.map_err(|_dropped| io::Error::other("the process is ending"))?;
-    result.map_err(|panic| io::Error::other(format!("a thread panicked: {}", tasks::panic_message(panic.as_ref()))))
+    submit(Box::new(move || {
+        drop(tell.send(catch_unwind(AssertUnwindSafe(work))))
+    }));
+    let result = told
+        .await
+        .map_err(|_dropped| io::Error::other("the process is ending"))?;
+    result.map_err(|panic| {
+        io::Error::other(format!(
+            "a thread panicked: {}",
+            tasks::panic_message(panic.as_ref())
+        ))
+    })
 }
 
 fn submit(job: Job) {
@@ -70,7 +79,12 @@ struct State {
 
 impl Pool {
     fn start(runtime: Handle, idle_max: Duration) -> io::Result<Arc<Self>> {
-        let pool = Arc::new(Self { runtime, idle_max, state: Mutex::default(), became_idle: Condvar::new() });
+        let pool = Arc::new(Self {
+            runtime,
+            idle_max,
+            state: Mutex::default(),
+            became_idle: Condvar::new(),
+        });
         pool.add_thread(&mut pool.state.lock())?;
         Ok(pool)
     }
@@ -88,7 +102,9 @@ impl Pool {
 
     fn add_thread(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
         let pool = Arc::clone(self);
-        thread::Builder::new().name("blocking".to_owned()).spawn(move || pool.work())?;
+        thread::Builder::new()
+            .name("blocking".to_owned())
+            .spawn(move || pool.work())?;
         state.threads += 1;
         Ok(())
     }
@@ -109,7 +125,9 @@ impl Pool {
             self.became_idle.notify_all();
             wake.wait_for(&mut state, self.idle_max);
             // `submit` removes the thread that it wakes.
-            let Some(at) = state.idle.iter().position(|idle| Arc::ptr_eq(idle, &wake)) else { continue };
+            let Some(at) = state.idle.iter().position(|idle| Arc::ptr_eq(idle, &wake)) else {
+                continue;
+            };
             state.idle.remove(at);
             // One thread stays, because the system may refuse a new one.
             if state.threads > 1 {
@@ -121,7 +139,11 @@ impl Pool {
     }
 
     fn finish(&self, patience: Duration) {
-        self.became_idle.wait_while_for(&mut self.state.lock(), |state| state.idle.len() < state.threads, patience);
+        self.became_idle.wait_while_for(
+            &mut self.state.lock(),
+            |state| state.idle.len() < state.threads,
+            patience,
+        );
     }
 }
 

@@ -19,7 +19,10 @@ pub struct Metered<T> {
 
 impl<T> Metered<T> {
     pub fn new(counted: Counted, task: impl Future<Output = T> + Send + 'static) -> Self {
-        Self { counted, task: Box::pin(task) }
+        Self {
+            counted,
+            task: Box::pin(task),
+        }
     }
 }
 

@@ -65,7 +65,10 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 
 /// Lets the tasks run that were ready when the caller was woken. The queue has run them already, but tokio runs the newest first.
 pub async fn after_ready_tasks() {
-    if OF_PROCESS.get().is_none_or(|queue| queue.is_overloaded(queue.now_ns())) {
+    if OF_PROCESS
+        .get()
+        .is_none_or(|queue| queue.is_overloaded(queue.now_ns()))
+    {
         tokio::task::yield_now().await;
     }
 }
@@ -121,7 +124,10 @@ impl RequestQueue {
 
     fn relieve(self: &Arc<Self>, now_ns: u64) {
         let mut ready = self.ready.lock();
-        if ready.moved_ns.is_some_and(|moved_ns| now_ns > moved_ns + EXCESS_NS_MAX) {
+        if ready
+            .moved_ns
+            .is_some_and(|moved_ns| now_ns > moved_ns + EXCESS_NS_MAX)
+        {
             let tasks = std::mem::take(&mut ready.tasks);
             drop(ready);
             tasks.into_iter().for_each(|task| self.spread(task));
@@ -130,7 +136,8 @@ impl RequestQueue {
 
     fn spread(self: &Arc<Self>, task: Runnable) {
         let queue = Arc::clone(self);
-        self.runtime.spawn(async move { queue.run(task, queue.now_ns()) });
+        self.runtime
+            .spawn(async move { queue.run(task, queue.now_ns()) });
     }
 
     async fn run_all(self: Arc<Self>) {
@@ -163,8 +170,10 @@ impl RequestQueue {
         let ended_ns = self.now_ns();
         let cost_ns = ended_ns.saturating_sub(began_ns) * 100 / BUSY_PERCENT_MAX;
         // The limit lets the tasks return to one thread soon after the load ends.
-        let add = |until_ns: u64| (until_ns.max(began_ns) + cost_ns).min(ended_ns + 2 * EXCESS_NS_MAX);
-        self.busy_until_ns.update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let add =
+            |until_ns: u64| (until_ns.max(began_ns) + cost_ns).min(ended_ns + 2 * EXCESS_NS_MAX);
+        self.busy_until_ns
+            .update(Ordering::Relaxed, Ordering::Relaxed, add);
         ended_ns
     }
 }

@@ -8,7 +8,10 @@ use super::{TaskStats, look, once};
 use crate::time;
 
 fn looked(name: &str) -> TaskStats {
-    look().into_iter().find(|looked| looked.name == name).unwrap()
+    look()
+        .into_iter()
+        .find(|looked| looked.name == name)
+        .unwrap()
 }
 
 /// A future that is pending for `left` polls.
@@ -16,7 +19,11 @@ fn turns(mut left: u32) -> impl Future<Output = ()> {
     std::future::poll_fn(move |_context| {
         let is_ready = left == 0;
         left = left.saturating_sub(1);
-        if is_ready { Poll::Ready(()) } else { Poll::Pending }
+        if is_ready {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
 }
 
@@ -30,7 +37,10 @@ fn turns_shorter_than_a_microsecond_are_measured_too() {
     let whole = began.elapsed();
     let looked = looked("test-short");
     assert_eq!((looked.turns, looked.running), (u64::from(TURNS), 1));
-    assert!(looked.busy >= Duration::from_nanos(u64::from(TURNS)), "{looked:?}");
+    assert!(
+        looked.busy >= Duration::from_nanos(u64::from(TURNS)),
+        "{looked:?}"
+    );
     assert!(looked.busy <= whole, "{looked:?} in {whole:?}");
     assert!(task.as_mut().poll(&mut context).is_ready());
 }

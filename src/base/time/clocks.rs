@@ -19,7 +19,8 @@ pub type Uptime = Timestamp<Process>;
 pub type BootTime = Timestamp<Boot>;
 
 /// The instant at which [`Uptime`] is zero.
-static ORIGIN: LazyLock<(BootTime, WallTime)> = LazyLock::new(|| (BootTime::now(), WallTime::now()));
+static ORIGIN: LazyLock<(BootTime, WallTime)> =
+    LazyLock::new(|| (BootTime::now(), WallTime::now()));
 
 /// The source of a [`Timestamp`].
 pub trait Clock: Copy {
@@ -43,7 +44,9 @@ pub struct Steady;
 
 impl Clock for Steady {
     fn read() -> u64 {
-        SteadyTime::origin().as_millis().saturating_add(Process::read())
+        SteadyTime::origin()
+            .as_millis()
+            .saturating_add(Process::read())
     }
 }
 
@@ -65,7 +68,8 @@ pub struct Boot;
 impl Clock for Boot {
     fn read() -> u64 {
         let now = clock_gettime(ClockId::Boottime);
-        u64::try_from(now.tv_sec).unwrap_or(0) * 1000 + u64::try_from(now.tv_nsec).unwrap_or(0) / 1_000_000
+        u64::try_from(now.tv_sec).unwrap_or(0) * 1000
+            + u64::try_from(now.tv_nsec).unwrap_or(0) / 1_000_000
     }
 }
 

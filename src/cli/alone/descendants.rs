@@ -22,7 +22,9 @@ struct Process {
 
 /// Makes this process the parent of orphans below it, so that a daemon stays its descendant.
 pub(super) fn adopt_orphans() -> io::Result<()> {
-    Ok(rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?)
+    Ok(rustix::process::set_child_subreaper(Some(
+        rustix::process::getpid(),
+    ))?)
 }
 
 /// Reaps the children that have ended. Returns whether any child is left.
@@ -42,7 +44,10 @@ pub(super) fn signal_all(signal: Signal) {
     let all = list().unwrap_or_default();
     let group = rustix::process::getpgrp();
     let _gone = rustix::process::kill_process_group(group, signal);
-    for process in all.iter().filter(|process| process.group != group.as_raw_nonzero().get()) {
+    for process in all
+        .iter()
+        .filter(|process| process.group != group.as_raw_nonzero().get())
+    {
         let _gone = rustix::process::kill_process(process.pid, signal);
     }
 }
@@ -57,7 +62,10 @@ pub(super) async fn kill_all() -> io::Result<()> {
         }
         if began.elapsed() > KILL_WAIT {
             let pids: Vec<_> = all.iter().map(|process| process.pid.to_string()).collect();
-            return Err(io::Error::other(format!("SIGKILL did not end process {}", pids.join(", "))));
+            return Err(io::Error::other(format!(
+                "SIGKILL did not end process {}",
+                pids.join(", ")
+            )));
         }
         sleep(KILL_EVERY).await;
     }
@@ -68,16 +76,23 @@ pub(super) async fn kill_all() -> io::Result<()> {
 fn list() -> io::Result<Vec<Process>> {
     let own = rustix::process::getpid();
     if !fs::read_link("/proc/self").is_ok_and(|link| link.as_os_str() == own.to_string().as_str()) {
-        return Err(io::Error::other("/proc is not mounted for this PID namespace"));
+        return Err(io::Error::other(
+            "/proc is not mounted for this PID namespace",
+        ));
     }
     let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
-    for process in fs::read_dir("/proc")?.flatten().filter_map(|entry| read(&entry)) {
+    for process in fs::read_dir("/proc")?
+        .flatten()
+        .filter_map(|entry| read(&entry))
+    {
         children.entry(process.parent).or_default().push(process);
     }
     let mut found = Vec::new();
     let mut parents = vec![own];
     while let Some(parent) = parents.pop() {
-        let below = children.remove(&parent.as_raw_nonzero().get()).unwrap_or_default();
+        let below = children
+            .remove(&parent.as_raw_nonzero().get())
+            .unwrap_or_default();
         parents.extend(below.iter().map(|process| process.pid));
         found.extend(below);
     }
@@ -90,5 +105,9 @@ fn read(entry: &fs::DirEntry) -> Option<Process> {
     // The name may contain any bytes. The state, the parent and the group follow it (proc(5)).
     let stat = String::from_utf8_lossy(&stat);
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(1);
-    Some(Process { pid, parent: fields.next()?.parse().ok()?, group: fields.next()?.parse().ok()? })
+    Some(Process {
+        pid,
+        parent: fields.next()?.parse().ok()?,
+        group: fields.next()?.parse().ok()?,
+    })
 }

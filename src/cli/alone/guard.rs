@@ -70,7 +70,10 @@ impl Channel {
     }
 
     async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
-        self.0.get_mut().write_all((serde_json::to_string(message)? + "\n").as_bytes()).await
+        self.0
+            .get_mut()
+            .write_all((serde_json::to_string(message)? + "\n").as_bytes())
+            .await
     }
 
     /// None when the other side is gone. Cancelling it loses no message.
@@ -98,10 +101,25 @@ impl Guard {
         send_input(&ours)?;
         let mut guard = copy(name, GUARD)?;
         let tail = Tail::attach(&mut guard)?;
-        let process = Command::from(guard).arg("(guard)").process_group(0).stdin(OwnedFd::from(theirs)).spawn()?;
+        let process = Command::from(guard)
+            .arg("(guard)")
+            .process_group(0)
+            .stdin(OwnedFd::from(theirs))
+            .spawn()?;
         let mut channel = Channel::new(ours)?;
-        channel.receive::<Event>().await.ok_or(io::ErrorKind::BrokenPipe)?;
-        Ok((Self { process, channel, until: BootTime::ZERO, is_only_child }, tail))
+        channel
+            .receive::<Event>()
+            .await
+            .ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok((
+            Self {
+                process,
+                channel,
+                until: BootTime::ZERO,
+                is_only_child,
+            },
+            tail,
+        ))
     }
 
     /// When the guard kills its descendants.
@@ -109,14 +127,28 @@ impl Guard {
         self.until
     }
 
-    pub(super) async fn start(&mut self, command: Vec<OsString>, fence: u64, until: BootTime) -> io::Result<()> {
+    pub(super) async fn start(
+        &mut self,
+        command: Vec<OsString>,
+        fence: u64,
+        until: BootTime,
+    ) -> io::Result<()> {
         self.until = until;
-        self.channel.send(&Order::Start { command, fence, until_ms: until.as_millis() }).await
+        self.channel
+            .send(&Order::Start {
+                command,
+                fence,
+                until_ms: until.as_millis(),
+            })
+            .await
     }
 
     pub(super) async fn extend(&mut self, until: BootTime) -> io::Result<()> {
         if until > self.until {
-            self.order(Order::Extend { until_ms: until.as_millis() }).await?;
+            self.order(Order::Extend {
+                until_ms: until.as_millis(),
+            })
+            .await?;
             self.until = until;
         }
         Ok(())
@@ -146,13 +178,19 @@ impl Guard {
 
     /// After the end of the command, waits until its descendants have ended too or the lease is over.
     pub(super) async fn await_descendants(&mut self) {
-        while BootTime::now() < self.until && timeout(TASK_POLL / 2, self.channel.receive::<Event>()).await.is_err() {}
+        while BootTime::now() < self.until
+            && timeout(TASK_POLL / 2, self.channel.receive::<Event>())
+                .await
+                .is_err()
+        {}
     }
 
     /// Makes the guard kill its descendants now, even if somebody has stopped it.
     pub(super) async fn abort(&mut self) {
         let _closed = self.channel.0.get_mut().shutdown().await;
-        let _gone = self.pid().map(|guard| rustix::process::kill_process(guard, Signal::CONT));
+        let _gone = self
+            .pid()
+            .map(|guard| rustix::process::kill_process(guard, Signal::CONT));
     }
 
     /// Returns when the guard and all its descendants have ended.
@@ -160,7 +198,9 @@ impl Guard {
         self.abort().await;
         while self.channel.receive::<Event>().await.is_some() {}
         // Somebody may have killed the guard before it could do its work.
-        let _gone = self.pid().map(|group| rustix::process::kill_process_group(group, Signal::KILL));
+        let _gone = self
+            .pid()
+            .map(|group| rustix::process::kill_process_group(group, Signal::KILL));
         let _gone = self.process.wait().await;
         if self.is_only_child {
             let _reported_by_the_guard = descendants::kill_all().await;
@@ -179,7 +219,12 @@ fn send_input(socket: impl AsFd) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    rustix::net::sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
+    rustix::net::sendmsg(
+        socket,
+        &[IoSlice::new(&[0])],
+        &mut control,
+        SendFlags::empty(),
+    )?;
     Ok(())
 }
 

@@ -37,7 +37,10 @@ struct Shared {
 impl Tail {
     pub(super) fn attach(command: &mut Command) -> io::Result<Self> {
         let (alive, copying) = mpsc::channel(1);
-        let tail = Self { shared: Arc::default(), copying };
+        let tail = Self {
+            shared: Arc::default(),
+            copying,
+        };
         let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let errors = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         let identity = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
@@ -45,7 +48,11 @@ impl Tail {
         let to_errors = tail.copy_to(errors, alive.clone())?;
         // Most programs hold their output back when it is no terminal. One pipe for one file keeps the order of lines.
         if !output.is_terminal() {
-            command.stdout(if is_one_file { to_errors.try_clone()? } else { tail.copy_to(output, alive)? });
+            command.stdout(if is_one_file {
+                to_errors.try_clone()?
+            } else {
+                tail.copy_to(output, alive)?
+            });
         }
         command.stderr(to_errors);
         Ok(tail)
@@ -54,44 +61,58 @@ impl Tail {
     fn copy_to(&self, mut to: File, alive: mpsc::Sender<()>) -> io::Result<PipeWriter> {
         let (mut from, pipe) = io::pipe()?;
         let shared = self.shared.clone();
-        std::thread::Builder::new().name("output".to_owned()).spawn(move || {
-            let _alive = alive;
-            let mut buffer = vec![0; 64 * 1024];
-            loop {
-                let piece = match from.read(&mut buffer) {
-                    Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                    Ok(0) | Err(_) => return,
-                    Ok(count) => buffer.split_at(count).0,
-                };
-                let mut kept = shared.lock();
-                kept.end.extend_from_slice(piece);
-                let excess = kept.end.len().saturating_sub(KEPT_BYTES);
-                kept.end.drain(..excess);
-                kept.writing += 1;
-                let written = MutexGuard::unlocked(&mut kept, || write_all(&mut to, piece));
-                kept.writing -= 1;
-                // The command learns of a reader that has gone. A full disk must not end it.
-                match written {
-                    Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
-                    Err(error) => kept.error = Some(error.to_string()),
-                    Ok(()) => {}
+        std::thread::Builder::new()
+            .name("output".to_owned())
+            .spawn(move || {
+                let _alive = alive;
+                let mut buffer = vec![0; 64 * 1024];
+                loop {
+                    let piece = match from.read(&mut buffer) {
+                        Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                        Ok(0) | Err(_) => return,
+                        Ok(count) => buffer.split_at(count).0,
+                    };
+                    let mut kept = shared.lock();
+                    kept.end.extend_from_slice(piece);
+                    let excess = kept.end.len().saturating_sub(KEPT_BYTES);
+                    kept.end.drain(..excess);
+                    kept.writing += 1;
+                    let written = MutexGuard::unlocked(&mut kept, || write_all(&mut to, piece));
+                    kept.writing -= 1;
+                    // The command learns of a reader that has gone. A full disk must not end it.
+                    match written {
+                        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
+                        Err(error) => kept.error = Some(error.to_string()),
+                        Ok(()) => {}
+                    }
                 }
-            }
-        })?;
+            })?;
         Ok(pipe)
     }
 
     /// After the command has ended, waits until its output is passed on. It does not wait for a stranger that holds a pipe.
     pub(super) async fn drain(&mut self) {
         let mut idle_looks = 0;
-        while idle_looks < 3 && tokio::time::timeout(Duration::from_secs(1), self.copying.recv()).await.is_err() {
-            idle_looks = if self.shared.lock().writing == 0 { idle_looks + 1 } else { 0 };
+        while idle_looks < 3
+            && tokio::time::timeout(Duration::from_secs(1), self.copying.recv())
+                .await
+                .is_err()
+        {
+            idle_looks = if self.shared.lock().writing == 0 {
+                idle_looks + 1
+            } else {
+                0
+            };
         }
     }
 
     /// The command cannot see that its output was lost, so `alone` must fail in its place.
     pub(super) fn loss(&self) -> Option<String> {
-        self.shared.lock().error.as_ref().map(|error| format!("a part of the command's output is lost: {error}"))
+        self.shared
+            .lock()
+            .error
+            .as_ref()
+            .map(|error| format!("a part of the command's output is lost: {error}"))
     }
 
     /// The note with as much of the end as fits.
@@ -99,7 +120,11 @@ impl Tail {
         let text = plain(&self.shared.lock().end);
         let room = TASK_TEXT_BYTES_MAX.saturating_sub(note.len() + BEFORE_OUTPUT.len());
         let (_, end) = text.split_at(text.ceil_char_boundary(text.len().saturating_sub(room)));
-        if end.is_empty() { note.to_owned() } else { [note, BEFORE_OUTPUT, end].concat() }
+        if end.is_empty() {
+            note.to_owned()
+        } else {
+            [note, BEFORE_OUTPUT, end].concat()
+        }
     }
 }
 
@@ -109,8 +134,14 @@ fn write_all(to: &mut File, mut bytes: &[u8]) -> io::Result<()> {
         match to.write(bytes) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(count) => bytes = bytes.split_at(count).1,
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
-                let _the_next_write_tells = rustix::event::poll(&mut [PollFd::new(to, PollFlags::OUT)], None);
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) =>
+            {
+                let _the_next_write_tells =
+                    rustix::event::poll(&mut [PollFd::new(to, PollFlags::OUT)], None);
             }
             Err(error) => return Err(error),
         }
@@ -123,8 +154,14 @@ pub(crate) fn plain(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let mut parts = text.split("\x1b[");
     let first = parts.next();
-    let rest = parts.map(|part| part.split_once(|last: char| last.is_ascii_alphabetic()).map_or("", |(_, rest)| rest));
-    let kept =
-        first.into_iter().chain(rest).flat_map(str::chars).filter(|it| !it.is_control() || matches!(it, '\n' | '\t'));
+    let rest = parts.map(|part| {
+        part.split_once(|last: char| last.is_ascii_alphabetic())
+            .map_or("", |(_, rest)| rest)
+    });
+    let kept = first
+        .into_iter()
+        .chain(rest)
+        .flat_map(str::chars)
+        .filter(|it| !it.is_control() || matches!(it, '\n' | '\t'));
     kept.collect::<String>().trim().to_owned()
 }

@@ -36,10 +36,18 @@ pub struct CallArguments {
 
 /// Prints a response. JSON output is passed through as text, because an object's state can be nested too deeply for
 /// `serde_json::Value`, or contain strings that it rejects.
-async fn print<T: DeserializeOwned>(response: Answer, as_json: bool, print_text: impl FnOnce(T)) -> Done {
+async fn print<T: DeserializeOwned>(
+    response: Answer,
+    as_json: bool,
+    print_text: impl FnOnce(T),
+) -> Done {
     let bytes = response.bytes().await?;
-    let read = serde_json::from_slice(&bytes)
-        .map_err(|error| Failure::new(Exit::BadData, format!("the answer is not understood: {error}")))?;
+    let read = serde_json::from_slice(&bytes).map_err(|error| {
+        Failure::new(
+            Exit::BadData,
+            format!("the answer is not understood: {error}"),
+        )
+    })?;
     if as_json {
         output::line(String::from_utf8_lossy(&bytes))
     } else {
@@ -50,42 +58,118 @@ async fn print<T: DeserializeOwned>(response: Answer, as_json: bool, print_text:
 
 async fn post(client: &Client, path: &str, document: &impl Serialize, as_json: bool) -> Done {
     let body = full_body(serde_json::to_vec(document).unwrap_or_default());
-    let response = client.send(Method::POST, path, &[("content-type", "application/json")], body).await?;
-    print(response, as_json, |MethodResult { result }| output::line(result)).await
+    let response = client
+        .send(
+            Method::POST,
+            path,
+            &[("content-type", "application/json")],
+            body,
+        )
+        .await?;
+    print(response, as_json, |MethodResult { result }| {
+        output::line(result)
+    })
+    .await
 }
 
 pub(super) async fn call(
     client: &Client,
-    CallArguments { object, method, argument, once }: CallArguments,
+    CallArguments {
+        object,
+        method,
+        argument,
+        once,
+    }: CallArguments,
     as_json: bool,
 ) -> Done {
-    let invalid_json =
-        |error| Failure::new(Exit::Usage, format!(r#"the argument is no JSON ({error}); write a text as '"text"'"#));
-    let argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(invalid_json)?;
-    let call = MethodCall { class: object.class, id: object.id, method, argument, once };
+    let invalid_json = |error| {
+        Failure::new(
+            Exit::Usage,
+            format!(r#"the argument is no JSON ({error}); write a text as '"text"'"#),
+        )
+    };
+    let argument = argument
+        .as_deref()
+        .map(serde_json::from_str)
+        .transpose()
+        .map_err(invalid_json)?;
+    let call = MethodCall {
+        class: object.class,
+        id: object.id,
+        method,
+        argument,
+        once,
+    };
     post(client, "/v1/app/call", &call, as_json).await
 }
 
-pub(super) async fn wake(client: &Client, ObjectArguments { class, id }: ObjectArguments, as_json: bool) -> Done {
+pub(super) async fn wake(
+    client: &Client,
+    ObjectArguments { class, id }: ObjectArguments,
+    as_json: bool,
+) -> Done {
     post(client, "/v1/app/wake", &ObjectName { class, id }, as_json).await
 }
 
-pub(super) async fn show(client: &Client, ObjectArguments { class, id }: &ObjectArguments, as_json: bool) -> Done {
-    let path = format!("/v1/app/object?class={}&id={}", escape(class.as_bytes()), escape(id.as_bytes()));
-    print(client.send(Method::GET, &path, &[], full_body("")).await?, as_json, |object: ObjectView| {
-        let facts = [
-            ("state", Some(object.state.as_ref().map_or("none", |json| json.get()).to_owned())),
-            ("format", object.state.is_some().then(|| object.format.to_string())),
-            ("timer", Some(object.wake_at.unwrap_or_else(|| "none".to_owned()))),
-            ("next try", object.next_try),
-            ("undelivered puts", (object.undelivered_puts > 0).then(|| object.undelivered_puts.to_string())),
-            ("alarms", (!object.alarms.is_empty()).then(|| object.alarms.join(", "))),
-            ("last failure", object.last_failure.map(|it| format!("{}: {}", it.at, it.error))),
-        ];
-        output::table(
-            &facts.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?])).collect::<Vec<_>>(),
-        );
-        object.unanswered.iter().for_each(|it| output::note(format_args!("{} is left out: {}", it.machine, it.why)));
-    })
+pub(super) async fn show(
+    client: &Client,
+    ObjectArguments { class, id }: &ObjectArguments,
+    as_json: bool,
+) -> Done {
+    let path = format!(
+        "/v1/app/object?class={}&id={}",
+        escape(class.as_bytes()),
+        escape(id.as_bytes())
+    );
+    print(
+        client.send(Method::GET, &path, &[], full_body("")).await?,
+        as_json,
+        |object: ObjectView| {
+            let facts = [
+                (
+                    "state",
+                    Some(
+                        object
+                            .state
+                            .as_ref()
+                            .map_or("none", |json| json.get())
+                            .to_owned(),
+                    ),
+                ),
+                (
+                    "format",
+                    object.state.is_some().then(|| object.format.to_string()),
+                ),
+                (
+                    "timer",
+                    Some(object.wake_at.unwrap_or_else(|| "none".to_owned())),
+                ),
+                ("next try", object.next_try),
+                (
+                    "undelivered puts",
+                    (object.undelivered_puts > 0).then(|| object.undelivered_puts.to_string()),
+                ),
+                (
+                    "alarms",
+                    (!object.alarms.is_empty()).then(|| object.alarms.join(", ")),
+                ),
+                (
+                    "last failure",
+                    object
+                        .last_failure
+                        .map(|it| format!("{}: {}", it.at, it.error)),
+                ),
+            ];
+            output::table(
+                &facts
+                    .into_iter()
+                    .filter_map(|(name, value)| Some(vec![name.to_owned(), value?]))
+                    .collect::<Vec<_>>(),
+            );
+            object.unanswered.iter().for_each(|it| {
+                output::note(format_args!("{} is left out: {}", it.machine, it.why))
+            });
+        },
+    )
     .await
 }

@@ -46,15 +46,26 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 pub(super) fn keygen(private: &Path, public: &Path) -> Done {
-    if let Some(taken) = [private, public].into_iter().find(|file| file.is_file() || private == public) {
-        return Err(bad_data(format!("{}: name two files that do not exist yet", taken.display())));
+    if let Some(taken) = [private, public]
+        .into_iter()
+        .find(|file| file.is_file() || private == public)
+    {
+        return Err(bad_data(format!(
+            "{}: name two files that do not exist yet",
+            taken.display()
+        )));
     }
 
-    let key = SigningKey::from_bytes(&rng::array().map_err(|error| Failure::io("randomness", &error))?);
+    let key =
+        SigningKey::from_bytes(&rng::array().map_err(|error| Failure::io("randomness", &error))?);
     user_file::write_new_secret(private, encode_signing_key(&key).as_bytes())
         .map_err(|error| Failure::io(private.display(), &error))?;
-    user_file::write(public, encode_verifying_key(&key.verifying_key()).as_bytes(), Privacy::Public)
-        .map_err(|error| Failure::io(public.display(), &error))?;
+    user_file::write(
+        public,
+        encode_verifying_key(&key.verifying_key()).as_bytes(),
+        Privacy::Public,
+    )
+    .map_err(|error| Failure::io(public.display(), &error))?;
 
     let private = private.display();
     let public = public.display();
@@ -66,12 +77,23 @@ pub(super) fn keygen(private: &Path, public: &Path) -> Done {
 
 fn read_key(file: &Path) -> Result<SigningKey, Failure> {
     let bytes = read(file)?;
-    let as_text = || parse_signing_key(manifest::decode_text("", &bytes).ok()?.trim().as_bytes()).ok();
+    let as_text =
+        || parse_signing_key(manifest::decode_text("", &bytes).ok()?.trim().as_bytes()).ok();
     let key = parse_signing_key(&bytes).ok().or_else(as_text);
-    key.ok_or_else(|| bad_data(format!("{} is no private key of `ringfort app keygen`", file.display())))
+    key.ok_or_else(|| {
+        bad_data(format!(
+            "{} is no private key of `ringfort app keygen`",
+            file.display()
+        ))
+    })
 }
 
-pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_json: bool) -> Done {
+pub(super) async fn write(
+    dir: &Path,
+    key: Option<&Path>,
+    to: Option<&Path>,
+    as_json: bool,
+) -> Done {
     let package = Arc::new(build(dir, key.map(read_key).transpose()?)?);
     if package.manifest.leaves_staff_paths_open() {
         let why = "this app has pages and fleets, so name the paths that devices may call, such as \
@@ -89,8 +111,15 @@ pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_
     }
 
     let file_name = PathBuf::from(format!("app-{name}-{version}.tar.gz"));
-    let to = to.map_or(file_name.clone(), |to| if to.is_dir() { to.join(file_name) } else { to.to_owned() });
-    user_file::write(&to, &package.bytes, Privacy::Public).map_err(|error| Failure::io(to.display(), &error))?;
+    let to = to.map_or(file_name.clone(), |to| {
+        if to.is_dir() {
+            to.join(file_name)
+        } else {
+            to.to_owned()
+        }
+    });
+    user_file::write(&to, &package.bytes, Privacy::Public)
+        .map_err(|error| Failure::io(to.display(), &error))?;
 
     match as_json {
         _ if user_file::is_stdout(&to) => {}
@@ -108,19 +137,34 @@ pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_
 /// Builds the package. Fails if every cluster would refuse its manifest.
 pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
     let manifest = Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(bad_data)?;
-    let mut entries = match manifest.main.as_deref().or_else(|| dir.join(CODE_FILE).exists().then_some(CODE_FILE)) {
-        Some(main) => build_code_entries(dir, main, |why| bad_data(manifest.error_at(&["main"], why)))?,
+    let mut entries = match manifest
+        .main
+        .as_deref()
+        .or_else(|| dir.join(CODE_FILE).exists().then_some(CODE_FILE))
+    {
+        Some(main) => {
+            build_code_entries(dir, main, |why| bad_data(manifest.error_at(&["main"], why)))?
+        }
         None if manifest.web.is_some() => Entries::new(),
         None => {
-            output::note("app.toml names no `main`, and there is no app.js, so this app only sets a site up");
+            output::note(
+                "app.toml names no `main`, and there is no app.js, so this app only sets a site up",
+            );
             Entries::new()
         }
     };
 
     if let Some(web_dir) = manifest.web.as_ref().and_then(|web| web.dir.as_ref()) {
-        entries.extend(pages::read(dir, web_dir).map_err(|why| bad_data(manifest.error_at(&["web", "dir"], why)))?);
+        entries.extend(
+            pages::read(dir, web_dir)
+                .map_err(|why| bad_data(manifest.error_at(&["web", "dir"], why)))?,
+        );
     }
-    manifest.web.iter().flat_map(|web| pages::warnings(web, &entries)).for_each(output::note);
+    manifest
+        .web
+        .iter()
+        .flat_map(|web| pages::warnings(web, &entries))
+        .for_each(output::note);
     assemble(dir, &manifest, entries, key)
 }
 
@@ -146,8 +190,14 @@ fn assemble(
     }
 
     let bytes = package::pack(&entries, key).map_err(|error| Failure::io("packing", &error))?;
-    let package =
-        Package::open(bytes.into(), &TrustPolicy { keys: Vec::new(), allows_unsigned: true }).map_err(bad_data)?;
+    let package = Package::open(
+        bytes.into(),
+        &TrustPolicy {
+            keys: Vec::new(),
+            allows_unsigned: true,
+        },
+    )
+    .map_err(bad_data)?;
     setup::check(&package).map(|()| package).map_err(bad_data)
 }
 
@@ -156,23 +206,42 @@ fn assemble(
 fn find_esbuild(dir: &Path) -> Option<PathBuf> {
     let owner = dir.metadata().ok()?.uid();
     let is_trusted = |parent: &&Path| {
-        *parent == dir || parent.metadata().is_ok_and(|it| it.uid() == owner && it.mode() & 0o002 == 0)
+        *parent == dir
+            || parent
+                .metadata()
+                .is_ok_and(|it| it.uid() == owner && it.mode() & 0o002 == 0)
     };
 
-    let projects = dir.ancestors().take_while(is_trusted).filter(|it| *it == dir || is_workspace(it));
-    projects.map(|project| project.join("node_modules/.bin/esbuild")).find(|esbuild| esbuild.exists())
+    let projects = dir
+        .ancestors()
+        .take_while(is_trusted)
+        .filter(|it| *it == dir || is_workspace(it));
+    projects
+        .map(|project| project.join("node_modules/.bin/esbuild"))
+        .find(|esbuild| esbuild.exists())
 }
 
 fn is_workspace(dir: &Path) -> bool {
-    let package =
-        || serde_json::from_str::<Value>(&manifest::decode_text("", &read(&dir.join("package.json")).ok()?).ok()?).ok();
-    dir.join("pnpm-workspace.yaml").exists() || package().is_some_and(|it| it.get("workspaces").is_some())
+    let package = || {
+        serde_json::from_str::<Value>(
+            &manifest::decode_text("", &read(&dir.join("package.json")).ok()?).ok()?,
+        )
+        .ok()
+    };
+    dir.join("pnpm-workspace.yaml").exists()
+        || package().is_some_and(|it| it.get("workspaces").is_some())
 }
 
 /// The package entries for the entry point `main`: its code, bundled if esbuild is installed, and any source map.
-fn build_code_entries(dir: &Path, main: &str, to_failure: impl Fn(&str) -> Failure) -> Result<Entries, Failure> {
+fn build_code_entries(
+    dir: &Path,
+    main: &str,
+    to_failure: impl Fn(&str) -> Failure,
+) -> Result<Entries, Failure> {
     let main_bytes = read(&dir.join(main)).map_err(|why| to_failure(&why.message))?;
-    let absolute_dir = dir.canonicalize().map_err(|error| Failure::io(dir.display(), &error))?;
+    let absolute_dir = dir
+        .canonicalize()
+        .map_err(|error| Failure::io(dir.display(), &error))?;
     let code = match find_esbuild(&absolute_dir) {
         Some(esbuild) => bundle(&esbuild, dir, main)?,
         None if main.ends_with(".js") || main.ends_with(".mjs") => {
@@ -189,10 +258,18 @@ fn build_code_entries(dir: &Path, main: &str, to_failure: impl Fn(&str) -> Failu
     let map_file = dir.join(format!("{main}.map"));
     let (code, map) = match code.rsplit_once(INLINE_SOURCE_MAP_PREFIX) {
         Some((code, map)) => {
-            let map = map.split_once(";base64,").and_then(|(_charset, map)| codec::from_base64(map.trim()));
-            (code, Some(map.ok_or_else(|| to_failure("its source map is damaged"))?))
+            let map = map
+                .split_once(";base64,")
+                .and_then(|(_charset, map)| codec::from_base64(map.trim()));
+            (
+                code,
+                Some(map.ok_or_else(|| to_failure("its source map is damaged"))?),
+            )
         }
-        None => (&*code, map_file.exists().then(|| read(&map_file)).transpose()?),
+        None => (
+            &*code,
+            map_file.exists().then(|| read(&map_file)).transpose()?,
+        ),
     };
     Ok([(CODE_FILE.to_owned(), code.into())]
         .into_iter()
@@ -201,13 +278,26 @@ fn build_code_entries(dir: &Path, main: &str, to_failure: impl Fn(&str) -> Failu
 }
 
 fn bundle(esbuild: &Path, dir: &Path, main: &str) -> Result<String, Failure> {
-    let result = Command::new(esbuild).arg(Path::new(".").join(main)).args(ESBUILD_OPTIONS).current_dir(dir).output();
+    let result = Command::new(esbuild)
+        .arg(Path::new(".").join(main))
+        .args(ESBUILD_OPTIONS)
+        .current_dir(dir)
+        .output();
     let result = result.map_err(|error| Failure::io(esbuild.display(), &error))?;
     let stderr = String::from_utf8_lossy(&result.stderr);
     if !result.status.success() {
         let advice = "  Ringfort lacks Node's modules; use a Web API, or a package for browsers.";
-        let lines = stderr.trim_end().lines().map(|line| if line.contains("--platform=node") { advice } else { line });
-        return Err(bad_data(format!("esbuild failed:\n{}", Vec::from_iter(lines).join("\n"))));
+        let lines = stderr.trim_end().lines().map(|line| {
+            if line.contains("--platform=node") {
+                advice
+            } else {
+                line
+            }
+        });
+        return Err(bad_data(format!(
+            "esbuild failed:\n{}",
+            Vec::from_iter(lines).join("\n")
+        )));
     }
 
     stderr.lines().for_each(output::note);

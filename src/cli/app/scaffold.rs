@@ -29,23 +29,53 @@ const SENSORS: Files = &[
 ];
 
 const HUB: Files = &[
-    ("app.toml", include_str!("../../../docs/examples/hub/app.toml")),
+    (
+        "app.toml",
+        include_str!("../../../docs/examples/hub/app.toml"),
+    ),
     ("app.js", include_str!("../../../docs/examples/hub/app.js")),
-    ("app.test.js", include_str!("../../../docs/examples/hub/app.test.js")),
-    ("types.d.ts", include_str!("../../../docs/examples/hub/types.d.ts")),
-    ("demo.py", include_str!("../../../docs/examples/hub/demo.py")),
-    ("pages/index.html", include_str!("../../../docs/examples/hub/pages/index.html")),
-    ("pages/page.css", include_str!("../../../docs/examples/hub/pages/page.css")),
-    ("pages/page.js", include_str!("../../../docs/examples/hub/pages/page.js")),
-    ("pages/views.js", include_str!("../../../docs/examples/hub/pages/views.js")),
+    (
+        "app.test.js",
+        include_str!("../../../docs/examples/hub/app.test.js"),
+    ),
+    (
+        "types.d.ts",
+        include_str!("../../../docs/examples/hub/types.d.ts"),
+    ),
+    (
+        "demo.py",
+        include_str!("../../../docs/examples/hub/demo.py"),
+    ),
+    (
+        "pages/index.html",
+        include_str!("../../../docs/examples/hub/pages/index.html"),
+    ),
+    (
+        "pages/page.css",
+        include_str!("../../../docs/examples/hub/pages/page.css"),
+    ),
+    (
+        "pages/page.js",
+        include_str!("../../../docs/examples/hub/pages/page.js"),
+    ),
+    (
+        "pages/views.js",
+        include_str!("../../../docs/examples/hub/pages/views.js"),
+    ),
 ];
 
 const COMMON: Files = &[
     ("web.d.ts", include_str!("new/web.d.ts")),
     ("ringfort.d.ts", include_str!("new/ringfort.d.ts")),
     ("tsconfig.json", include_str!("new/tsconfig.json")),
-    ("package.json", "{\n  \"private\": true,\n  \"type\": \"module\"\n}\n"),
-    (".gitignore", "node_modules/\nringfort-dev/\nhub-demo/\n*.tar.gz\n*.key\n"),
+    (
+        "package.json",
+        "{\n  \"private\": true,\n  \"type\": \"module\"\n}\n",
+    ),
+    (
+        ".gitignore",
+        "node_modules/\nringfort-dev/\nhub-demo/\n*.tar.gz\n*.key\n",
+    ),
 ];
 
 pub(super) fn write(dir: &Path, template: Template) -> Done {
@@ -56,17 +86,38 @@ pub(super) fn write(dir: &Path, template: Template) -> Done {
     let files = || own_files.iter().chain(COMMON);
 
     let failed = |error| Failure::io(dir.display(), &error);
-    if let Some(taken) = files().map(|(file, _)| dir.join(file)).find(|path| path.exists()) {
-        return Err(Failure::new(Exit::Usage, format!("{} exists; nothing was written", taken.display())));
+    if let Some(taken) = files()
+        .map(|(file, _)| dir.join(file))
+        .find(|path| path.exists())
+    {
+        return Err(Failure::new(
+            Exit::Usage,
+            format!("{} exists; nothing was written", taken.display()),
+        ));
     }
 
     let absolute_dir = std::path::absolute(dir).map_err(failed)?;
-    let name = absolute_dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase().replace(' ', "-");
-    let name = if check_bucket_name(&name).is_ok() { &name } else { default_name };
+    let name = absolute_dir
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .to_lowercase()
+        .replace(' ', "-");
+    let name = if check_bucket_name(&name).is_ok() {
+        &name
+    } else {
+        default_name
+    };
     for (file, text) in files() {
-        let text = text.replace(&format!("name = \"{default_name}\""), &format!("name = \"{name}\""));
+        let text = text.replace(
+            &format!("name = \"{default_name}\""),
+            &format!("name = \"{name}\""),
+        );
         user_file::write_with_directories(&dir.join(file), text.as_bytes()).map_err(failed)?;
     }
-    output::note(format_args!("wrote the app `{name}`; run it with `ringfort dev --app {}`", dir.display()));
+    output::note(format_args!(
+        "wrote the app `{name}`; run it with `ringfort dev --app {}`",
+        dir.display()
+    ));
     Ok(())
 }

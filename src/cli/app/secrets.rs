@@ -42,13 +42,24 @@ pub enum SecretsCommand {
 
 pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_json: bool) -> Done {
     match command {
-        None | Some(SecretsCommand::Ls) => output::answer(&json!(list(client).await?), as_json, print),
+        None | Some(SecretsCommand::Ls) => {
+            output::answer(&json!(list(client).await?), as_json, print)
+        }
         Some(SecretsCommand::Set { name, file }) => {
-            let is_declared = list(client).await?.iter().any(|it| it.name == *name && it.about.is_some());
+            let is_declared = list(client)
+                .await?
+                .iter()
+                .any(|it| it.name == *name && it.about.is_some());
             let value = Secret::new(secrets::from_typed(&read_value(file.as_deref())?));
-            client.tell(Method::PUT, &path(name), &SetSecretRequest { value }).await?;
+            client
+                .tell(Method::PUT, &path(name), &SetSecretRequest { value })
+                .await?;
 
-            let caveat = if is_declared { "" } else { ", but this version of the app does not declare it" };
+            let caveat = if is_declared {
+                ""
+            } else {
+                ", but this version of the app does not declare it"
+            };
             output::note(format_args!("secret `{name}` is set{caveat}"));
             Ok(())
         }
@@ -71,10 +82,21 @@ fn read_value(file: Option<&Path>) -> Result<String, Failure> {
 
 fn print(secrets: Vec<AppSecret>) {
     let row = |it: AppSecret| {
-        let about = it.about.unwrap_or_else(|| "No running app declares it".to_owned());
-        [it.name, if it.is_set { "yes" } else { "no" }.to_owned(), about]
+        let about = it
+            .about
+            .unwrap_or_else(|| "No running app declares it".to_owned());
+        [
+            it.name,
+            if it.is_set { "yes" } else { "no" }.to_owned(),
+            about,
+        ]
     };
-    print_table(secrets, ["SECRET", "SET", "ABOUT"], row, "the app declares no secret");
+    print_table(
+        secrets,
+        ["SECRET", "SET", "ABOUT"],
+        row,
+        "the app declares no secret",
+    );
 }
 
 async fn list(client: &Client) -> Result<Vec<AppSecret>, Failure> {

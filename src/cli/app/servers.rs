@@ -60,24 +60,44 @@ pub struct ServerArguments {
 
 pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_json: bool) -> Done {
     match command {
-        None | Some(ServersCommand::Ls) => {
-            output::answer(&json!(list(client).await?), as_json, |servers: Vec<AppServer>| {
+        None | Some(ServersCommand::Ls) => output::answer(
+            &json!(list(client).await?),
+            as_json,
+            |servers: Vec<AppServer>| {
                 let row = |it: AppServer| {
-                    [it.name, text(it.origin), if it.has_secret { "yes" } else { "no" }.to_owned(), text(it.about)]
+                    [
+                        it.name,
+                        text(it.origin),
+                        if it.has_secret { "yes" } else { "no" }.to_owned(),
+                        text(it.about),
+                    ]
                 };
-                print_table(servers, ["SERVER", "ADDRESS", "SECRET", "ABOUT"], row, "the app declares no server");
-            })
-        }
+                print_table(
+                    servers,
+                    ["SERVER", "ADDRESS", "SECRET", "ABOUT"],
+                    row,
+                    "the app declares no server",
+                );
+            },
+        ),
         Some(ServersCommand::Show { name }) => {
             let server = list(client).await?.into_iter().find(|it| it.name == *name);
-            let server = server.ok_or_else(|| Failure::new(Exit::NoInput, format!("there is no server `{name}`")))?;
-            output::answer(&json!(server), as_json, |server| output::line(cell(&describe(&server))))
+            let server = server.ok_or_else(|| {
+                Failure::new(Exit::NoInput, format!("there is no server `{name}`"))
+            })?;
+            output::answer(&json!(server), as_json, |server| {
+                output::line(cell(&describe(&server)))
+            })
         }
         Some(ServersCommand::Set(arguments)) => set(client, arguments).await,
         Some(ServersCommand::Test { name }) => {
-            let tested = client.ask(Method::POST, &format!("{}/test", path(name))).await?;
+            let tested = client
+                .ask(Method::POST, &format!("{}/test", path(name)))
+                .await?;
             output::answer(&tested, as_json, |TestResult { status }| {
-                output::line(format_args!("server `{name}` responded with the status {status}"));
+                output::line(format_args!(
+                    "server `{name}` responded with the status {status}"
+                ));
             })
         }
         Some(ServersCommand::Rm { name }) => remove(client, name).await,
@@ -86,23 +106,56 @@ pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_js
 
 pub(super) async fn set(
     client: &Client,
-    ServerArguments { name, address, secret_file, header, .. }: &ServerArguments,
+    ServerArguments {
+        name,
+        address,
+        secret_file,
+        header,
+        ..
+    }: &ServerArguments,
 ) -> Done {
-    let Some(url) = address.clone() else { return remove(client, name).await };
+    let Some(url) = address.clone() else {
+        return remove(client, name).await;
+    };
     if let Some(file) = secret_file {
         secret::warn_if_open(file);
     }
 
-    let secret = secret_file.as_deref().map(secret::read).transpose()?.map(|it| Secret::new(it.reveal().clone()));
-    client.tell(Method::PUT, &path(name), &Address { url, header: header.clone(), secret }).await?;
+    let secret = secret_file
+        .as_deref()
+        .map(secret::read)
+        .transpose()?
+        .map(|it| Secret::new(it.reveal().clone()));
+    client
+        .tell(
+            Method::PUT,
+            &path(name),
+            &Address {
+                url,
+                header: header.clone(),
+                secret,
+            },
+        )
+        .await?;
     output::note(format_args!("server `{name}` is set"));
     Ok(())
 }
 
 pub(super) fn describe(server: &AppServer) -> String {
-    let secret = if server.has_secret { ", with a secret" } else { "" };
-    let about = server.about.as_deref().unwrap_or("This version does not declare it");
-    format!("{}: {}{secret}. {about}", server.name, server.origin.as_deref().unwrap_or("no address"))
+    let secret = if server.has_secret {
+        ", with a secret"
+    } else {
+        ""
+    };
+    let about = server
+        .about
+        .as_deref()
+        .unwrap_or("This version does not declare it");
+    format!(
+        "{}: {}{secret}. {about}",
+        server.name,
+        server.origin.as_deref().unwrap_or("no address")
+    )
 }
 
 async fn list(client: &Client) -> Result<Vec<AppServer>, Failure> {

@@ -33,7 +33,10 @@ struct Report {
 
 pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
     let listen = |kind| signal(kind).map_err(|error| Failure::io("signals", &error));
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let (mut interrupt, mut terminate) = (
+        listen(SignalKind::interrupt())?,
+        listen(SignalKind::terminate())?,
+    );
     let stopped = || Err(Failure::new(Exit::TryAgain, "the tests were interrupted"));
 
     // On a signal, dropping the future removes the temporary node.
@@ -46,35 +49,60 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
         output::json(&json!({ "tests": reports }));
     }
 
-    match (reports.len(), reports.iter().filter(|report| report.failure.is_some()).count()) {
+    match (
+        reports.len(),
+        reports
+            .iter()
+            .filter(|report| report.failure.is_some())
+            .count(),
+    ) {
         (0, _) if filter.is_empty() => Err(Failure::new(
             Exit::NoInput,
-            format!("{} has no file *.test.js or *.test.ts with tests for Ringfort", dir.display()),
+            format!(
+                "{} has no file *.test.js or *.test.ts with tests for Ringfort",
+                dir.display()
+            ),
         )),
-        (0, _) => Err(Failure::new(Exit::NoInput, format!("no test has `{filter}` in its name"))),
+        (0, _) => Err(Failure::new(
+            Exit::NoInput,
+            format!("no test has `{filter}` in its name"),
+        )),
         (all, 0) => {
             output::note(format_args!("{all} of {all} tests passed"));
             Ok(())
         }
-        (all, failed) => Err(Failure::new(Exit::BadData, format!("{failed} of {all} tests failed"))),
+        (all, failed) => Err(Failure::new(
+            Exit::BadData,
+            format!("{failed} of {all} tests failed"),
+        )),
     }
 }
 
 async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>, Failure> {
     let app = Arc::new(pack::build(dir, None)?);
-    host::try_loading(&app).await.map_err(|why| Failure::new(Exit::BadData, why))?;
+    host::try_loading(&app)
+        .await
+        .map_err(|why| Failure::new(Exit::BadData, why))?;
     let mut reports = Vec::new();
 
-    for path in find_files(dir, Path::new("")).map_err(|error| Failure::io(dir.display(), &error))? {
-        if is_of_another_runner(&dir.join(&path)).map_err(|error| Failure::io(path.display(), &error))? {
-            output::note(format_args!("skipped {}: it is for another test runner", path.display()));
+    for path in
+        find_files(dir, Path::new("")).map_err(|error| Failure::io(dir.display(), &error))?
+    {
+        if is_of_another_runner(&dir.join(&path))
+            .map_err(|error| Failure::io(path.display(), &error))?
+        {
+            output::note(format_args!(
+                "skipped {}: it is for another test runner",
+                path.display()
+            ));
             continue;
         }
 
         let path = path.to_string_lossy();
         let file = Arc::new(pack::build_test(dir, &path)?);
-        let names =
-            testing::list_tests(&file).await.map_err(|why| Failure::new(Exit::BadData, format!("{path}: {why}")))?;
+        let names = testing::list_tests(&file)
+            .await
+            .map_err(|why| Failure::new(Exit::BadData, format!("{path}: {why}")))?;
 
         for name in names {
             let full_name = format!("{path}: {name}");
@@ -84,7 +112,12 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>,
 
             let began = time::mono();
             let TestResult { failure, log } = run_one(dir, &app, &file, &name).await?;
-            let report = Report { name: full_name, ms: time::millis(began.elapsed()), failure, log };
+            let report = Report {
+                name: full_name,
+                ms: time::millis(began.elapsed()),
+                failure,
+                log,
+            };
             if !as_json {
                 print(&report);
             }
@@ -94,7 +127,12 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>,
     Ok(reports)
 }
 
-async fn run_one(dir: &Path, app: &Arc<Package>, file: &Arc<Package>, name: &str) -> Result<TestResult, Failure> {
+async fn run_one(
+    dir: &Path,
+    app: &Arc<Package>,
+    file: &Arc<Package>,
+    name: &str,
+) -> Result<TestResult, Failure> {
     let site = Arc::new(TestEnvironment::start(dir, Arc::clone(app)).await?);
     let mut result = tokio::select! {
         result = testing::run(file, name, Arc::clone(&site).api()) => result,
@@ -102,7 +140,11 @@ async fn run_one(dir: &Path, app: &Arc<Package>, file: &Arc<Package>, name: &str
     };
 
     let LogView { lines, .. } = site.node.owner.get("/v1/app/logs").await?;
-    result.log.extend(lines.iter().map(|line| format!("app {}: {}", line.level, line.text)));
+    result.log.extend(
+        lines
+            .iter()
+            .map(|line| format!("app {}: {}", line.level, line.text)),
+    );
     Ok(result)
 }
 
@@ -131,7 +173,10 @@ fn find_files(root: &Path, below: &Path) -> io::Result<Vec<PathBuf>> {
 
         if entry.file_type()?.is_dir() {
             found.extend(find_files(root, &below.join(entry.file_name()))?);
-        } else if TEST_FILE_SUFFIXES.iter().any(|ending| name.ends_with(ending)) {
+        } else if TEST_FILE_SUFFIXES
+            .iter()
+            .any(|ending| name.ends_with(ending))
+        {
             found.push(below.join(name));
         }
     }
@@ -140,11 +185,24 @@ fn find_files(root: &Path, below: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-fn print(Report { name, ms, failure, log }: &Report) {
-    let Some(failure) = failure else { return output::line(format_args!("ok      {name} ({ms} ms)")) };
+fn print(
+    Report {
+        name,
+        ms,
+        failure,
+        log,
+    }: &Report,
+) {
+    let Some(failure) = failure else {
+        return output::line(format_args!("ok      {name} ({ms} ms)"));
+    };
 
     output::line(format_args!("FAILED  {name} ({ms} ms)"));
-    for line in [failure].into_iter().chain(log).flat_map(|text| text.lines()) {
+    for line in [failure]
+        .into_iter()
+        .chain(log)
+        .flat_map(|text| text.lines())
+    {
         output::line(format_args!("        {line}"));
     }
 }

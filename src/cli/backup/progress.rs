@@ -11,21 +11,37 @@ use ringfort_api::backup::Backups;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs `work`, and meanwhile shows the node's job of this name in place of the transferred bytes.
-pub(crate) async fn showing<T>(client: &Client, job: Option<(String, Progress)>, work: impl Future<Output = T>) -> T {
-    let Some((name, mut progress)) = job else { return work.await };
+pub(crate) async fn showing<T>(
+    client: &Client,
+    job: Option<(String, Progress)>,
+    work: impl Future<Output = T>,
+) -> T {
+    let Some((name, mut progress)) = job else {
+        return work.await;
+    };
     let poll = async {
         let mut opened = 0;
         loop {
             tokio::time::sleep(POLL_EVERY).await;
 
             // The transfer itself reports a node that fails.
-            let Ok(Backups { machines, .. }) = client.get("/v1/backups").await else { continue };
-            let mut all = machines.into_iter().flat_map(|machine| machine.running).filter(|it| it.name == name);
+            let Ok(Backups { machines, .. }) = client.get("/v1/backups").await else {
+                continue;
+            };
+            let mut all = machines
+                .into_iter()
+                .flat_map(|machine| machine.running)
+                .filter(|it| it.name == name);
             // With two of one name, it is not known which is this command's.
-            let (Some(running), None) = (all.next().filter(|it| it.percent.is_some()), all.next()) else { continue };
+            let (Some(running), None) = (all.next().filter(|it| it.percent.is_some()), all.next())
+            else {
+                continue;
+            };
 
             if let Some(new) = running.open.get(opened..).filter(|new| !new.is_empty()) {
-                progress.bar.suspend(|| output::note(format_args!("in service: {}", new.join(", "))));
+                progress
+                    .bar
+                    .suspend(|| output::note(format_args!("in service: {}", new.join(", "))));
                 opened = running.open.len();
             }
             progress.show_text(running.summary());

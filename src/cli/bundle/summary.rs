@@ -18,7 +18,9 @@ const FILE_BYTES_MAX: usize = 8 * SUMMARY_BYTES_MAX;
 
 pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
     let paths = in_order(paths).map_err(|why| Failure::new(Exit::BadData, why))?;
-    let Some(first) = paths.first() else { return Ok(()) };
+    let Some(first) = paths.first() else {
+        return Ok(());
+    };
     let bad = |why: String| Failure::new(Exit::BadData, format!("{}: {why}", first.display()));
 
     let mut bytes = if first.is_dir() {
@@ -33,19 +35,27 @@ pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
 
     // It stays a plain value, which keeps the fields of a newer release.
     let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
-    let summary =
-        serde_json::from_str::<Value>(&text).ok().filter(|it| it.get("format").and(it.get("cluster")).is_some());
-    let summary =
-        summary.ok_or_else(|| bad("this is neither a bundle nor a summary; of a mail, give the attachment".into()))?;
+    let summary = serde_json::from_str::<Value>(&text)
+        .ok()
+        .filter(|it| it.get("format").and(it.get("cluster")).is_some());
+    let summary = summary.ok_or_else(|| {
+        bad("this is neither a bundle nor a summary; of a mail, give the attachment".into())
+    })?;
     output::json(&summary);
     Ok(())
 }
 
 fn extract(bundle: Vec<u8>) -> Result<Vec<u8>, String> {
-    let mut zip = ZipArchive::new(Cursor::new(bundle)).map_err(|error| format!("this is no whole bundle ({error})"))?;
-    let entry = zip.by_name(FILE).map_err(|_missing| format!("it has no {FILE}; releases before 0.5.0 wrote none"))?;
+    let mut zip = ZipArchive::new(Cursor::new(bundle))
+        .map_err(|error| format!("this is no whole bundle ({error})"))?;
+    let entry = zip
+        .by_name(FILE)
+        .map_err(|_missing| format!("it has no {FILE}; releases before 0.5.0 wrote none"))?;
 
     let mut bytes = Vec::new();
-    entry.take(FILE_BYTES_MAX as u64).read_to_end(&mut bytes).map_err(|error| format!("{FILE}: {error}"))?;
+    entry
+        .take(FILE_BYTES_MAX as u64)
+        .read_to_end(&mut bytes)
+        .map_err(|error| format!("{FILE}: {error}"))?;
     Ok(bytes)
 }

@@ -47,14 +47,24 @@ pub(super) struct DevApp {
 }
 
 pub(super) fn check_directory(source: &Path) -> Done {
-    let why = format!("{} has no {}; `ringfort app new DIR` writes an app", source.display(), manifest::FILE_NAME);
-    if source.join(manifest::FILE_NAME).exists() { Ok(()) } else { Err(Failure::new(Exit::NoInput, why)) }
+    let why = format!(
+        "{} has no {}; `ringfort app new DIR` writes an app",
+        source.display(),
+        manifest::FILE_NAME
+    );
+    if source.join(manifest::FILE_NAME).exists() {
+        Ok(())
+    } else {
+        Err(Failure::new(Exit::NoInput, why))
+    }
 }
 
 pub(super) fn open_factory(file: &Path) -> Result<Factory, Failure> {
     let failed = |error| Failure::io(file.display(), &error);
     if !file.exists() {
-        keys::generate().and_then(|key| user_file::write_new_secret(file, key.reveal().as_bytes())).map_err(failed)?;
+        keys::generate()
+            .and_then(|key| user_file::write_new_secret(file, key.reveal().as_bytes()))
+            .map_err(failed)?;
     }
     Factory::new(&user_file::read(file).map_err(failed)?)
         .map_err(|why| Failure::new(Exit::BadData, format!("{}: {why}", file.display())))
@@ -62,12 +72,22 @@ pub(super) fn open_factory(file: &Path) -> Result<Factory, Failure> {
 
 impl DevApp {
     /// A mistake in the app is only printed, because the next change may correct it.
-    pub(super) async fn start(source: &Path, data: &Path, nodes: &[DevNode]) -> Result<Self, Failure> {
-        let whole = |dir: &Path| dir.canonicalize().map_err(|error| Failure::io(dir.display(), &error));
+    pub(super) async fn start(
+        source: &Path,
+        data: &Path,
+        nodes: &[DevNode],
+    ) -> Result<Self, Failure> {
+        let whole = |dir: &Path| {
+            dir.canonicalize()
+                .map_err(|error| Failure::io(dir.display(), &error))
+        };
         let mut app = Self {
             source: whole(source)?,
             data: whole(data)?,
-            nodes: nodes.iter().map(|node| (node.url.clone(), node.local())).collect(),
+            nodes: nodes
+                .iter()
+                .map(|node| (node.url.clone(), node.local()))
+                .collect(),
             factory: open_factory(&data.join(FACTORY_KEY))?,
             seen: Snapshot::new(),
             tokens: BTreeMap::new(),
@@ -77,8 +97,17 @@ impl DevApp {
         };
         // Through each node, so that all have them before the package arrives.
         for (_, node) in &app.nodes {
-            for (key, value) in [("app_unsigned", "true"), ("import_dir", &app.source.to_string_lossy())] {
-                order(node, Method::PUT, &format!("/v1/settings/{key}"), &json!({ "value": value })).await?;
+            for (key, value) in [
+                ("app_unsigned", "true"),
+                ("import_dir", &app.source.to_string_lossy()),
+            ] {
+                order(
+                    node,
+                    Method::PUT,
+                    &format!("/v1/settings/{key}"),
+                    &json!({ "value": value }),
+                )
+                .await?;
             }
         }
         app.apply_if_changed().await;
@@ -94,21 +123,38 @@ impl DevApp {
                 has_printed_pages = true;
                 output::note(format_args!("Pages:    {pages}"));
                 match sign_in_path(node).await {
-                    Ok(link) => {
-                        output::note(format_args!("          {url}{link}?next=/sign-in/app opens them once, signed in"))
-                    }
-                    Err(failure) => output::note(format_args!("          no sign-in link: {}", failure.message)),
+                    Ok(link) => output::note(format_args!(
+                        "          {url}{link}?next=/sign-in/app opens them once, signed in"
+                    )),
+                    Err(failure) => output::note(format_args!(
+                        "          no sign-in link: {}",
+                        failure.message
+                    )),
                 }
             }
 
-            for (fleet, token) in self.tokens.iter().filter(|(fleet, _)| !told.contains_key(*fleet)) {
-                output::note(format_args!("Call the app as device {DEVICE} of fleet {fleet}:"));
-                output::note(format_args!("  TOKEN={token}\n  curl -H \"Authorization: Bearer $TOKEN\" {url}/app/"));
+            for (fleet, token) in self
+                .tokens
+                .iter()
+                .filter(|(fleet, _)| !told.contains_key(*fleet))
+            {
+                output::note(format_args!(
+                    "Call the app as device {DEVICE} of fleet {fleet}:"
+                ));
+                output::note(format_args!(
+                    "  TOKEN={token}\n  curl -H \"Authorization: Bearer $TOKEN\" {url}/app/"
+                ));
             }
             told.clone_from(&self.tokens);
-            match node.get::<LogView>(&format!("/v1/app/logs?after={after}")).await {
+            match node
+                .get::<LogView>(&format!("/v1/app/logs?after={after}"))
+                .await
+            {
                 Ok(page) => {
-                    page.lines.iter().map(app::format_log_line).for_each(output::note);
+                    page.lines
+                        .iter()
+                        .map(app::format_log_line)
+                        .for_each(output::note);
                     after = page.next;
                     self.apply_if_changed().await;
                 }
@@ -154,7 +200,10 @@ impl DevApp {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
             // A log may be this command's own output.
-            let is_output = path.extension().is_some_and(|it| it == "log" || it == "out") || path == self.data;
+            let is_output = path
+                .extension()
+                .is_some_and(|it| it == "log" || it == "out")
+                || path == self.data;
             if is_output
                 || entry.file_name() == "node_modules"
                 || entry.file_name().as_encoded_bytes().starts_with(b".")
@@ -170,18 +219,29 @@ impl DevApp {
     }
 
     async fn apply(&mut self) -> Done {
-        let Some((_, node)) = self.nodes.first() else { return Ok(()) };
+        let Some((_, node)) = self.nodes.first() else {
+            return Ok(());
+        };
         let began = time::mono();
         let package = pack::build(&self.source, None)?;
         // A developer wants to see a failing version, not the one before it.
-        let deploy = || app::send_package(node, Method::PUT, "/v1/app?no_rollback=true", &package.bytes);
+        let deploy = || {
+            app::send_package(
+                node,
+                Method::PUT,
+                "/v1/app?no_rollback=true",
+                &package.bytes,
+            )
+        };
         let plan: Plan = read(&patiently(deploy).await?)?;
 
         for fleet in package.manifest.fleets.keys() {
             add_key(node, fleet, &self.factory).await?;
             self.tokens.insert(
                 fleet.clone(),
-                self.factory.token(fleet, DEVICE, None).map_err(|why| Failure::new(Exit::Internal, why))?,
+                self.factory
+                    .token(fleet, DEVICE, None)
+                    .map_err(|why| Failure::new(Exit::Internal, why))?,
             );
         }
 
@@ -190,15 +250,25 @@ impl DevApp {
                 "secret `{name}` has a random value; `ringfort app secrets set {name}` replaces it"
             ));
         }
-        for port in self.web_ports.extract_if(.., |_| package.manifest.web.is_some()) {
+        for port in self
+            .web_ports
+            .extract_if(.., |_| package.manifest.web.is_some())
+        {
             match port.open().await {
                 Ok(url) => self.web_urls.push(url),
-                Err(failure) => output::note(format_args!("a node serves no pages: {}", failure.message)),
+                Err(failure) => {
+                    output::note(format_args!("a node serves no pages: {}", failure.message))
+                }
             }
         }
 
         if !plan.changes.is_empty() || self.has_failed {
-            output::note(format_args!("applied {} {} in {} ms", plan.name, plan.version, began.elapsed().as_millis()));
+            output::note(format_args!(
+                "applied {} {} in {} ms",
+                plan.name,
+                plan.version,
+                began.elapsed().as_millis()
+            ));
         }
         Ok(())
     }
@@ -207,20 +277,51 @@ impl DevApp {
 /// Returns the names of the secrets that it has set.
 pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String>, Failure> {
     let AppStatus { secrets, .. } = node.get("/v1/app").await?;
-    let missing = Vec::from_iter(secrets.into_iter().filter(|secret| !secret.is_set).map(|secret| secret.name));
+    let missing = Vec::from_iter(
+        secrets
+            .into_iter()
+            .filter(|secret| !secret.is_set)
+            .map(|secret| secret.name),
+    );
     for name in &missing {
-        let value = codec::hex(&rng::array::<32>().map_err(|error| Failure::io("randomness", &error))?);
-        order(node, Method::PUT, &format!("/v1/app/secrets/{name}"), &json!({ "value": value })).await?;
+        let value =
+            codec::hex(&rng::array::<32>().map_err(|error| Failure::io("randomness", &error))?);
+        order(
+            node,
+            Method::PUT,
+            &format!("/v1/app/secrets/{name}"),
+            &json!({ "value": value }),
+        )
+        .await?;
     }
     Ok(missing)
 }
 
 pub(super) async fn add_key(node: &Client, fleet: &str, factory: &Factory) -> Done {
     let path = format!("/v1/fleets/{fleet}");
-    let FleetView { mut keys, fingerprints, read, write, rate, .. } = node.get(&path).await?;
+    let FleetView {
+        mut keys,
+        fingerprints,
+        read,
+        write,
+        rate,
+        ..
+    } = node.get(&path).await?;
     if !fingerprints.contains(&factory.public.fingerprint()) {
         keys.push(keys::write_public(&factory.public));
-        order(node, Method::PUT, &path, &Document { keys, read, write, rate: Some(rate), volume: None }).await?;
+        order(
+            node,
+            Method::PUT,
+            &path,
+            &Document {
+                keys,
+                read,
+                write,
+                rate: Some(rate),
+                volume: None,
+            },
+        )
+        .await?;
     }
     Ok(())
 }

@@ -32,7 +32,11 @@ pub(super) struct Log {
 
 impl Log {
     /// Begins; lines also go to the terminal where they are to be shown under this name.
-    pub(super) fn keep(path: &Path, printed: ChildStderr, show_as: Option<String>) -> io::Result<Self> {
+    pub(super) fn keep(
+        path: &Path,
+        printed: ChildStderr,
+        show_as: Option<String>,
+    ) -> io::Result<Self> {
         let mut file = Bounded::open(path, DEV_LOG_BYTES_MAX)?;
         let (told, why) = watch::channel(None);
         let relay = worker::spawn("dev-log", async move {
@@ -78,9 +82,18 @@ struct Bounded {
 
 impl Bounded {
     fn open(path: &Path, bytes_max: u64) -> io::Result<Self> {
-        let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(path)?;
         let bytes = file.metadata()?.len();
-        Ok(Self { path: path.to_owned(), file, bytes, bytes_max })
+        Ok(Self {
+            path: path.to_owned(),
+            file,
+            bytes,
+            bytes_max,
+        })
     }
 
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
@@ -110,13 +123,25 @@ mod tests {
         let path = dir.path().join("n1.log");
         for start in 0..2 {
             let mut file = Bounded::open(&path, 100).unwrap();
-            (0..50).for_each(|line| file.write(format!("{start} line {line:02}\n").as_bytes()).unwrap());
+            (0..50).for_each(|line| {
+                file.write(format!("{start} line {line:02}\n").as_bytes())
+                    .unwrap()
+            });
         }
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         let now = read("n1.log");
         let before = read("n1.log.1");
-        assert!(now.ends_with("1 line 49\n") && now.len() <= 100 && before.len() == 100, "{before}{now}");
+        assert!(
+            now.ends_with("1 line 49\n") && now.len() <= 100 && before.len() == 100,
+            "{before}{now}"
+        );
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
-        assert!(format!("{before}{now}").lines().map(|line| &line[7..]).is_sorted(), "none is left out between them");
+        assert!(
+            format!("{before}{now}")
+                .lines()
+                .map(|line| &line[7..])
+                .is_sorted(),
+            "none is left out between them"
+        );
     }
 }

@@ -57,12 +57,32 @@ impl DevNode {
         let web = port(2 * NODES_MOST + number - 1);
         let data = arguments.data.join(format!("n{number}"));
         let url = format!("http://127.0.0.1:{http}");
-        Self { number, data, url, http, peers, web, environment: None, child: None, log: None }
+        Self {
+            number,
+            data,
+            url,
+            http,
+            peers,
+            web,
+            environment: None,
+            child: None,
+            log: None,
+        }
     }
 
     pub(super) fn on_free_ports(data: PathBuf, environment: Vec<(&'static str, OsString)>) -> Self {
         let url = "http://127.0.0.1:0".to_owned();
-        Self { number: 1, data, url, http: 0, peers: 0, web: 0, environment: Some(environment), child: None, log: None }
+        Self {
+            number: 1,
+            data,
+            url,
+            http: 0,
+            peers: 0,
+            web: 0,
+            environment: Some(environment),
+            child: None,
+            log: None,
+        }
     }
 
     pub(super) fn name(&self) -> String {
@@ -72,20 +92,25 @@ impl DevNode {
     /// `ringfort run --data` alone brings it back where it was.
     pub(super) fn remember(&self) -> io::Result<()> {
         let Self { url, peers, .. } = self;
-        let text =
-            format!("# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peers}\"\n");
+        let text = format!(
+            "# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peers}\"\n"
+        );
 
         // The node has already opened this port, and `WebPort` must not take it for another program's.
         let file = self.data.join(config::FILE);
         let before = std::fs::read_to_string(&file).unwrap_or_default();
-        let web_port = before.lines().find(|line| line.starts_with("web_port")).map(|line| format!("{line}\n"));
+        let web_port = before
+            .lines()
+            .find(|line| line.starts_with("web_port"))
+            .map(|line| format!("{line}\n"));
         data_dir::write_whole(&file, (text + &web_port.unwrap_or_default()).as_bytes())
     }
 
     /// As [`Self::remember`] has written it.
     pub(super) fn last_url(&self) -> Option<String> {
         let text = std::fs::read_to_string(self.data.join(config::FILE)).ok()?;
-        text.lines().find_map(|line| Some(line.strip_prefix("listen = ")?.trim_matches('"').to_owned()))
+        text.lines()
+            .find_map(|line| Some(line.strip_prefix("listen = ")?.trim_matches('"').to_owned()))
     }
 
     pub(super) fn local(&self) -> Client {
@@ -104,7 +129,16 @@ impl DevNode {
     pub(super) fn start(&mut self, join: Option<&Path>, verbose: bool) -> io::Result<()> {
         let name = self.name();
         let peer_listen = format!("127.0.0.1:{}", self.peers);
-        let words = ["run", "--name", &name, "--listen", &self.url, "--peer-listen", &peer_listen, "--data"];
+        let words = [
+            "run",
+            "--name",
+            &name,
+            "--listen",
+            &self.url,
+            "--peer-listen",
+            &peer_listen,
+            "--data",
+        ];
         let mut words: Vec<OsString> = words.map(OsString::from).to_vec();
         words.push((&self.data).into());
         if let Some(token) = join {
@@ -127,7 +161,10 @@ impl DevNode {
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let log = child.stderr.take().map(|printed| Log::keep(&self.log_path(), printed, verbose.then_some(name)));
+        let log = child
+            .stderr
+            .take()
+            .map(|printed| Log::keep(&self.log_path(), printed, verbose.then_some(name)));
         (self.child, self.log) = (Some(child), log.transpose()?);
         Ok(())
     }
@@ -157,7 +194,13 @@ impl DevNode {
         let name = self.name();
         let log = self.log_path();
         let why = why.map_or_else(|| format!("it {how}"), |why| format!("{why} (it {how})"));
-        Failure::new(exit, format!("{name} did not come up: {why}; its log is {}", log.display()))
+        Failure::new(
+            exit,
+            format!(
+                "{name} did not come up: {why}; its log is {}",
+                log.display()
+            ),
+        )
     }
 
     /// That it ended after it had served.
@@ -166,7 +209,10 @@ impl DevNode {
         let data = self.data.display();
         let log = self.log_path();
         let again = format!("`ringfort run --data {data}` starts it again");
-        format!("{called} {how}; what it confirmed is on disk; {again}; its log is {}", log.display())
+        format!(
+            "{called} {how}; what it confirmed is on disk; {again}; its log is {}",
+            log.display()
+        )
     }
 }
 
@@ -200,11 +246,16 @@ pub(super) async fn settled(nodes: &[DevNode]) -> Done {
         loop {
             match is_settled(node, nodes.len()).await {
                 Ok(true) => break,
-                Ok(false) | Err(_) if time::mono() < deadline => tokio::time::sleep(READY_POLL).await,
+                Ok(false) | Err(_) if time::mono() < deadline => {
+                    tokio::time::sleep(READY_POLL).await
+                }
                 Ok(false) => {
                     let name = node.name();
                     let log = node.log_path();
-                    let message = format!("{name} does not see all others in time; its log is {}", log.display());
+                    let message = format!(
+                        "{name} does not see all others in time; its log is {}",
+                        log.display()
+                    );
                     return Err(Failure::new(Exit::Unavailable, message));
                 }
                 Err(failure) => return Err(failure),
@@ -216,7 +267,13 @@ pub(super) async fn settled(nodes: &[DevNode]) -> Done {
 
 async fn is_settled(node: &DevNode, count: usize) -> Result<bool, Failure> {
     let local = node.local();
-    let up = local.get::<Members>("/v1/members").await?.members.iter().filter(|it| it.state == "up").count();
+    let up = local
+        .get::<Members>("/v1/members")
+        .await?
+        .members
+        .iter()
+        .filter(|it| it.state == "up")
+        .count();
     let Status { ring, .. } = local.get("/v1/status").await?;
     // A second node owns nothing until there is a third.
     let wanted = if count == 2 { 1 } else { count };
@@ -224,7 +281,10 @@ async fn is_settled(node: &DevNode, count: usize) -> Result<bool, Failure> {
 }
 
 pub(super) fn exit_of(status: Option<ExitStatus>) -> Exit {
-    status.and_then(|status| status.code()).and_then(Exit::from_code).unwrap_or(Exit::Internal)
+    status
+        .and_then(|status| status.code())
+        .and_then(Exit::from_code)
+        .unwrap_or(Exit::Internal)
 }
 
 /// How a process ended, behind its name.
@@ -238,7 +298,10 @@ fn how(status: Option<ExitStatus>) -> String {
 
 /// Stops a node that still runs; false where it did not end in order.
 pub(super) async fn stop(node: &mut Child) -> bool {
-    let pid = node.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
+    let pid = node
+        .id()
+        .and_then(|id| i32::try_from(id).ok())
+        .and_then(Pid::from_raw);
     let Some(pid) = pid else { return true };
     // It may have ended in this instant; then there is nothing to stop.
     let _ended = rustix::process::kill_process(pid, Signal::TERM);
@@ -259,16 +322,32 @@ async fn wait_until_ready(local: &Client, pid: Option<u32>) -> Result<(), Failur
 
 /// Whether the node that answers is ready, and the one that we started: another one on the same data answers too.
 async fn ready(local: &Client, pid: Option<u32>) -> Result<(), Failure> {
-    local.send(Method::GET, "/readyz", &[], full_body("")).await?.bytes().await?;
+    local
+        .send(Method::GET, "/readyz", &[], full_body(""))
+        .await?
+        .bytes()
+        .await?;
     let status: Status = local.get("/v1/status").await?;
     let worker = i32::try_from(status.worker_pid).ok();
-    if status.alarms.iter().any(|alarm| alarm.code == Code::Removed.name()) {
+    if status
+        .alarms
+        .iter()
+        .any(|alarm| alarm.code == Code::Removed.name())
+    {
         let what_to_do = "start fewer nodes (`--nodes`), or remove its directory, and a new one joins in its place";
-        return Err(Failure::new(Exit::Denied, format!("it was removed from the cluster; {what_to_do}")));
+        return Err(Failure::new(
+            Exit::Denied,
+            format!("it was removed from the cluster; {what_to_do}"),
+        ));
     }
-    let group = worker.and_then(Pid::from_raw).and_then(|worker| rustix::process::getpgid(Some(worker)).ok());
+    let group = worker
+        .and_then(Pid::from_raw)
+        .and_then(|worker| rustix::process::getpgid(Some(worker)).ok());
     if group.map(|group| group.as_raw_nonzero().get().unsigned_abs()) == pid {
         return Ok(());
     }
-    Err(Failure::new(Exit::Unavailable, "another node serves this data; nothing was changed; stop that one first"))
+    Err(Failure::new(
+        Exit::Unavailable,
+        "another node serves this data; nothing was changed; stop that one first",
+    ))
 }

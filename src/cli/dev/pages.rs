@@ -22,7 +22,11 @@ pub(super) struct WebPort {
 
 impl WebPort {
     pub(super) fn of(node: &DevNode) -> Self {
-        Self { node: node.local(), config_file: node.data.join(ringfort_config::FILE), preferred: node.web }
+        Self {
+            node: node.local(),
+            config_file: node.data.join(ringfort_config::FILE),
+            preferred: node.web,
+        }
     }
 
     /// Returns the URL of the pages.
@@ -34,11 +38,19 @@ impl WebPort {
         let is_configured = text.contains(&format!("web_port = \"{}\"", self.preferred));
         let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred)).is_ok()
             || (is_configured && patiently(|| url(&self.node)).await.is_ok());
-        let port = if is_usable { self.preferred.to_string() } else { "any".to_owned() };
+        let port = if is_usable {
+            self.preferred.to_string()
+        } else {
+            "any".to_owned()
+        };
 
-        let others = Vec::from_iter(text.lines().filter(|line| !line.starts_with("web_port"))).join("\n");
-        data_dir::write_whole(&self.config_file, format!("{others}\nweb_port = \"{port}\"\n").as_bytes())
-            .map_err(failed)?;
+        let others =
+            Vec::from_iter(text.lines().filter(|line| !line.starts_with("web_port"))).join("\n");
+        data_dir::write_whole(
+            &self.config_file,
+            format!("{others}\nweb_port = \"{port}\"\n").as_bytes(),
+        )
+        .map_err(failed)?;
 
         patiently(|| self.node.ask(Method::POST, "/v1/config/reload")).await?;
         patiently(|| url(&self.node)).await
@@ -46,6 +58,15 @@ impl WebPort {
 }
 
 pub(super) async fn url(node: &Client) -> Result<String, Failure> {
-    let url = node.get::<AppStatus>("/v1/app").await?.pages.and_then(|pages| pages.url);
-    url.ok_or_else(|| Failure::new(Exit::TryAgain, "a node does not serve the app's pages; see `ringfort status`"))
+    let url = node
+        .get::<AppStatus>("/v1/app")
+        .await?
+        .pages
+        .and_then(|pages| pages.url);
+    url.ok_or_else(|| {
+        Failure::new(
+            Exit::TryAgain,
+            "a node does not serve the app's pages; see `ringfort status`",
+        )
+    })
 }

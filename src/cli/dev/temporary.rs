@@ -36,7 +36,11 @@ struct Process(DevNode);
 impl Drop for Process {
     /// An orderly stop would wait for jobs.
     fn drop(&mut self) {
-        if let Some(leader) = self.0.pid().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
+        if let Some(leader) = self
+            .0
+            .pid()
+            .and_then(|pid| Pid::from_raw(pid.try_into().ok()?))
+        {
             let _has_ended = kill_process_group(leader, Signal::KILL);
         }
     }
@@ -52,7 +56,10 @@ impl TemporaryNode {
             ("RINGFORT_APP_UNSIGNED", "true".into()),
             ("RINGFORT_WEB_PORT", "any".into()),
             ("RINGFORT_DISK_RESERVE", "16MiB".into()),
-            ("RINGFORT_IMPORT_DIR", source.canonicalize().map_err(failed)?.into()),
+            (
+                "RINGFORT_IMPORT_DIR",
+                source.canonicalize().map_err(failed)?.into(),
+            ),
         ];
 
         let mut process = Process(DevNode::on_free_ports(dir.path().join("n1"), environment));
@@ -62,40 +69,82 @@ impl TemporaryNode {
         let Status { addresses, .. } = owner.get("/v1/status").await?;
         let target = Target::parse(addresses.first().map_or("", String::as_str))?;
 
-        patiently(|| crate::app::send_package(&owner, Method::PUT, "/v1/app?no_rollback=true", &package.bytes)).await?;
+        patiently(|| {
+            crate::app::send_package(
+                &owner,
+                Method::PUT,
+                "/v1/app?no_rollback=true",
+                &package.bytes,
+            )
+        })
+        .await?;
         let factory = app::open_factory(&dir.path().join(app::FACTORY_KEY))?;
         for fleet in package.manifest.fleets.keys() {
             app::add_key(&owner, fleet, &factory).await?;
         }
         app::generate_missing_secrets(&owner).await?;
-        Ok(Self { owner, target, factory, _process: process, dir })
+        Ok(Self {
+            owner,
+            target,
+            factory,
+            _process: process,
+            dir,
+        })
     }
 
-    pub(crate) fn device(&self, fleet: &str, id: &str, claims: &Map<String, Value>) -> Result<Client, Failure> {
-        let token =
-            self.factory.token_with_claims(fleet, id, None, claims).map_err(|why| Failure::new(Exit::BadData, why))?;
+    pub(crate) fn device(
+        &self,
+        fleet: &str,
+        id: &str,
+        claims: &Map<String, Value>,
+    ) -> Result<Client, Failure> {
+        let token = self
+            .factory
+            .token_with_claims(fleet, id, None, claims)
+            .map_err(|why| Failure::new(Exit::BadData, why))?;
         Ok(Client::new(self.target.clone(), Some(Redacted::new(token))))
     }
 
     /// A client of the web port.
     pub(crate) async fn browser(&self) -> Result<Client, Failure> {
-        Ok(Client::new(Target::parse(&pages::url(&self.owner).await?)?, None))
+        Ok(Client::new(
+            Target::parse(&pages::url(&self.owner).await?)?,
+            None,
+        ))
     }
 
     /// Creates or changes a user, and returns the cookie of a new session.
     pub(crate) async fn sign_in(&self, name: &str, rights: &Value) -> Result<String, Failure> {
-        self.owner.tell(Method::PUT, &format!("/v1/users/{}", escape(name.as_bytes())), rights).await?;
-        let link = self.owner.tell(Method::POST, "/v1/sign-in-links", &json!({ "user": name })).await?;
+        self.owner
+            .tell(
+                Method::PUT,
+                &format!("/v1/users/{}", escape(name.as_bytes())),
+                rights,
+            )
+            .await?;
+        let link = self
+            .owner
+            .tell(Method::POST, "/v1/sign-in-links", &json!({ "user": name }))
+            .await?;
 
         let path = read::<CreatedSignInLink>(&link)?.path;
-        let response = Client::new(self.target.clone(), None).send(Method::GET, &path, &[], full_body("")).await?;
-        let cookie = response.header("set-cookie").and_then(|cookie| cookie.split(';').next());
-        cookie.map(str::to_owned).ok_or_else(|| Failure::new(Exit::Internal, "the sign-in has set no cookie"))
+        let response = Client::new(self.target.clone(), None)
+            .send(Method::GET, &path, &[], full_body(""))
+            .await?;
+        let cookie = response
+            .header("set-cookie")
+            .and_then(|cookie| cookie.split(';').next());
+        cookie
+            .map(str::to_owned)
+            .ok_or_else(|| Failure::new(Exit::Internal, "the sign-in has set no cookie"))
     }
 
     /// Takes effect when the node next reads its drill file.
     pub(crate) fn set_clock_ahead(&self, seconds: u64) -> Done {
-        data_dir::write_whole(&self.dir.path().join(DRILL_FILE), format!("clock={seconds}").as_bytes())
-            .map_err(|error| Failure::io("moving the clock", &error))
+        data_dir::write_whole(
+            &self.dir.path().join(DRILL_FILE),
+            format!("clock={seconds}").as_bytes(),
+        )
+        .map_err(|error| Failure::io("moving the clock", &error))
     }
 }

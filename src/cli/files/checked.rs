@@ -23,7 +23,13 @@ impl CheckedReader {
     /// Reads the first `len` bytes of `file`. Sets `has_changed` when it fails because of a change.
     pub(super) fn new(file: File, len: u64, has_changed: Arc<AtomicBool>) -> io::Result<Self> {
         let modified = file.metadata()?.modified()?;
-        Ok(Self { file: file.take(len), len, modified, digest: Sha256::new(), has_changed })
+        Ok(Self {
+            file: file.take(len),
+            len,
+            modified,
+            digest: Sha256::new(),
+            has_changed,
+        })
     }
 
     fn was_overwritten(&self) -> io::Result<bool> {

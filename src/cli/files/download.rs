@@ -41,26 +41,46 @@ struct Download<'d> {
 pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool) -> Done {
     let mut download = Download::open(file).map_err(|error| Failure::io(file.display(), &error))?;
     if download.written > 0 {
-        output::note(format_args!("resuming after {}", units::size(download.written)));
+        output::note(format_args!(
+            "resuming after {}",
+            units::size(download.written)
+        ));
     }
 
     let result = download.run(client, path).await;
-    let Download { destination, written, digest, progress, .. } = download;
+    let Download {
+        destination,
+        written,
+        digest,
+        progress,
+        ..
+    } = download;
     progress.bar.finish_and_clear();
     result?;
-    destination.finish().map_err(|error| Failure::io(file.display(), &error))?;
+    destination
+        .finish()
+        .map_err(|error| Failure::io(file.display(), &error))?;
 
     let sha256 = codec::hex(&digest.sum());
     match as_json {
         _ if user_file::is_stdout(file) => {}
-        true => output::json(&json!({ "file": file.to_string_lossy(), "size": written, "sha256": sha256 })),
-        false => output::note(format_args!("{} written to {}; SHA-256 {sha256}", units::size(written), file.display())),
+        true => output::json(
+            &json!({ "file": file.to_string_lossy(), "size": written, "sha256": sha256 }),
+        ),
+        false => output::note(format_args!(
+            "{} written to {}; SHA-256 {sha256}",
+            units::size(written),
+            file.display()
+        )),
     }
     Ok(())
 }
 
 fn stall_failure<E>(_elapsed: E) -> Failure {
-    Failure::new(Exit::Unavailable, format!("the node sent nothing for {} s", STALL_TIMEOUT.as_secs()))
+    Failure::new(
+        Exit::Unavailable,
+        format!("the node sent nothing for {} s", STALL_TIMEOUT.as_secs()),
+    )
 }
 
 impl<'d> Download<'d> {
@@ -103,10 +123,14 @@ impl<'d> Download<'d> {
                 return Err(failure);
             }
             if self.last_progress.elapsed() >= NO_PROGRESS_TIMEOUT {
-                failure.message.push_str("; run the same command again to resume");
+                failure
+                    .message
+                    .push_str("; run the same command again to resume");
                 return Err(failure);
             }
-            self.progress.bar.suspend(|| output::note(format_args!("{}; trying again", failure.message)));
+            self.progress
+                .bar
+                .suspend(|| output::note(format_args!("{}; trying again", failure.message)));
             sleep(RETRY_PAUSE.max(self.last_progress.elapsed() / 4)).await;
         }
     }
@@ -114,48 +138,87 @@ impl<'d> Download<'d> {
     /// Requests the remaining bytes once. Succeeds when the node has no more bytes to send.
     async fn fetch_rest(&mut self, client: &Client, path: &str) -> Done {
         let range = format!("bytes={}-", self.written);
-        let etag = self.expected_sha256.map(|sha256| format!("\"{}\"", codec::hex(&sha256)));
+        let etag = self
+            .expected_sha256
+            .map(|sha256| format!("\"{}\"", codec::hex(&sha256)));
         let mut headers = Vec::new();
         if self.written > 0 {
             headers.push(("range", range.as_str()));
             headers.extend(etag.as_deref().map(|etag| ("if-range", etag)));
         }
 
-        let response = timeout(STALL_TIMEOUT, client.send(Method::GET, path, &headers, full_body("")))
-            .await
-            .map_err(stall_failure)??;
+        let response = timeout(
+            STALL_TIMEOUT,
+            client.send(Method::GET, path, &headers, full_body("")),
+        )
+        .await
+        .map_err(stall_failure)??;
         let status = response.head.status;
         if status == StatusCode::BAD_GATEWAY {
-            return Err(Failure::new(Exit::Unavailable, "the proxy cannot reach the node"));
+            return Err(Failure::new(
+                Exit::Unavailable,
+                "the proxy cannot reach the node",
+            ));
         }
-        if ![StatusCode::OK, StatusCode::PARTIAL_CONTENT, StatusCode::RANGE_NOT_SATISFIABLE].contains(&status) {
-            timeout(STALL_TIMEOUT, response.bytes()).await.map_err(stall_failure)??;
-            return Err(Failure::new(Exit::BadData, format!("the node answered {status}")));
+        if ![
+            StatusCode::OK,
+            StatusCode::PARTIAL_CONTENT,
+            StatusCode::RANGE_NOT_SATISFIABLE,
+        ]
+        .contains(&status)
+        {
+            timeout(STALL_TIMEOUT, response.bytes())
+                .await
+                .map_err(stall_failure)??;
+            return Err(Failure::new(
+                Exit::BadData,
+                format!("the node answered {status}"),
+            ));
         }
 
-        let etag_sha256 =
-            response.header("etag").and_then(|etag| codec::from_hex(etag.trim_start_matches("W/").trim_matches('"')));
-        self.expected_sha256 =
-            Some(etag_sha256.ok_or_else(|| Failure::new(Exit::BadData, "the response has no SHA-256 as its ETag"))?);
+        let etag_sha256 = response
+            .header("etag")
+            .and_then(|etag| codec::from_hex(etag.trim_start_matches("W/").trim_matches('"')));
+        self.expected_sha256 = Some(etag_sha256.ok_or_else(|| {
+            Failure::new(Exit::BadData, "the response has no SHA-256 as its ETag")
+        })?);
         if status == StatusCode::OK && self.written > 0 {
             self.restart()?;
         }
-        if status == StatusCode::RANGE_NOT_SATISFIABLE { Ok(()) } else { self.receive(response).await }
+        if status == StatusCode::RANGE_NOT_SATISFIABLE {
+            Ok(())
+        } else {
+            self.receive(response).await
+        }
     }
 
     async fn receive(&mut self, mut response: Answer) -> Done {
-        let remaining: u64 = response.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
-        self.progress.bar.set_length(self.written.saturating_add(remaining));
+        let remaining: u64 = response
+            .header("content-length")
+            .and_then(|length| length.parse().ok())
+            .unwrap_or(0);
+        self.progress
+            .bar
+            .set_length(self.written.saturating_add(remaining));
         self.progress.bar.set_position(self.written);
         self.progress.bar.reset_eta();
 
         let is_stdout = user_file::is_stdout(self.file);
-        let as_retryable = |failure| Failure { exit: Exit::Unavailable, ..failure };
-        while let Some(chunk) =
-            timeout(STALL_TIMEOUT, response.piece()).await.map_err(stall_failure)?.map_err(as_retryable)?
+        let as_retryable = |failure| Failure {
+            exit: Exit::Unavailable,
+            ..failure
+        };
+        while let Some(chunk) = timeout(STALL_TIMEOUT, response.piece())
+            .await
+            .map_err(stall_failure)?
+            .map_err(as_retryable)?
         {
             // `output::raw` escapes control characters if standard output is a terminal.
-            let written = if is_stdout { output::raw(&chunk) } else { self.destination.write_all(&chunk) };
+            let written = if is_stdout {
+                output::raw(&chunk)
+            } else {
+                self.destination.write_all(&chunk)
+            };
             written.map_err(|error| Failure::io(self.file.display(), &error))?;
             self.digest.add(&chunk);
             self.written += chunk.len() as u64;
@@ -168,7 +231,10 @@ impl<'d> Download<'d> {
     fn restart(&mut self) -> Done {
         let why = "the bytes so far are not those of the current version";
         self.restarts += 1;
-        if !self.destination.clear().map_err(|error| Failure::io(self.file.display(), &error))?
+        if !self
+            .destination
+            .clear()
+            .map_err(|error| Failure::io(self.file.display(), &error))?
             || self.restarts > RESTARTS_MAX
         {
             return Err(Failure::new(
@@ -176,7 +242,9 @@ impl<'d> Download<'d> {
                 format!("{why}; the download is not usable; run the command again"),
             ));
         }
-        self.progress.bar.suspend(|| output::note(format_args!("{why}; beginning again")));
+        self.progress
+            .bar
+            .suspend(|| output::note(format_args!("{why}; beginning again")));
         self.written = 0;
         self.digest = Running::default();
         Ok(())

@@ -16,7 +16,11 @@ use crate::output;
 use ringfort_config as config;
 
 /// Makes the data directory, stores the join token there, and gives everything to the service's user and group.
-pub(super) fn prepare(data: &Path, join: Option<&str>, owner: Option<(u32, u32)>) -> io::Result<()> {
+pub(super) fn prepare(
+    data: &Path,
+    join: Option<&str>,
+    owner: Option<(u32, u32)>,
+) -> io::Result<()> {
     if !data.exists() {
         fs::create_dir_all(data)?;
         fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
@@ -24,8 +28,15 @@ pub(super) fn prepare(data: &Path, join: Option<&str>, owner: Option<(u32, u32)>
     if let Some(token) = join {
         replace(&data.join(config::JOIN_FILE), token.as_bytes())?;
     }
-    let Some((user, group)) = owner else { return Ok(()) };
-    give(fs::File::open(data)?.as_fd(), c".", Uid::from_raw(user), Gid::from_raw(group))
+    let Some((user, group)) = owner else {
+        return Ok(());
+    };
+    give(
+        fs::File::open(data)?.as_fd(),
+        c".",
+        Uid::from_raw(user),
+        Gid::from_raw(group),
+    )
 }
 
 /// Moves the configuration to the data, and closes the directory to a later user with the service's number. The contents
@@ -42,14 +53,21 @@ pub(super) fn keep(data: &Path, configuration: &Path) -> io::Result<()> {
 
 /// When the node got the certificate of its cluster. It changes with a join, and needs no file of the service to be opened.
 pub(super) fn in_cluster_since(data: &Path) -> Option<SystemTime> {
-    data.join("identity/ca.pem").symlink_metadata().and_then(|about| about.modified()).ok()
+    data.join("identity/ca.pem")
+        .symlink_metadata()
+        .and_then(|about| about.modified())
+        .ok()
 }
 
 fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
     // Half a token would keep the service from starting.
     let new = file.with_extension("new");
     let _none = fs::remove_file(&new);
-    let mut written = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+    let mut written = fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&new)?;
     written.write_all(bytes)?;
     written.sync_all()?;
     fs::rename(new, file)
@@ -57,14 +75,24 @@ fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Changes the owner of an entry and of all below it. Works on descriptors, because a path can change its meaning.
 fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Result<()> {
-    let entry = match openat(parent, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+    let entry = match openat(
+        parent,
+        name,
+        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) {
         // A running service removes files.
         Err(Errno::NOENT) => return Ok(()),
         opened => opened?,
     };
     let about = fstat(&entry)?;
     if FileType::from_raw_mode(about.st_mode) == FileType::Directory {
-        for child in Dir::new(openat(&entry, c".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)? {
+        for child in Dir::new(openat(
+            &entry,
+            c".",
+            OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?)? {
             let child = child?;
             if ![c".", c".."].contains(&child.file_name()) {
                 give(entry.as_fd(), child.file_name(), user, group)?;
@@ -99,7 +127,12 @@ mod root {
         let owner = |name: &str| at(name).metadata().unwrap().uid();
         fs::create_dir_all(at("data/slots")).unwrap();
         fs::create_dir(at("other")).unwrap();
-        for file in ["other/soft", "other/hard", "data/slots/program", "configuration"] {
+        for file in [
+            "other/soft",
+            "other/hard",
+            "data/slots/program",
+            "configuration",
+        ] {
             fs::write(at(file), file).unwrap();
         }
         symlink(at("other"), at("data/link")).unwrap();
@@ -108,13 +141,22 @@ mod root {
         fs::hard_link(at("other/hard"), at("data/hard")).unwrap();
 
         super::prepare(&at("data"), Some("token"), Some((12_345, 12_345))).unwrap();
-        assert_eq!(["data", "data/join", "data/slots/program"].map(owner), [12_345; 3]);
+        assert_eq!(
+            ["data", "data/join", "data/slots/program"].map(owner),
+            [12_345; 3]
+        );
         assert_eq!(["other", "other/soft", "other/hard"].map(owner), [0; 3]);
 
         super::keep(&at("data"), &at("configuration")).unwrap();
-        assert_eq!(["data", "data/slots", "data/slots/program"].map(owner), [0, 12_345, 12_345]);
+        assert_eq!(
+            ["data", "data/slots", "data/slots/program"].map(owner),
+            [0, 12_345, 12_345]
+        );
         assert_eq!(at("data").metadata().unwrap().mode() & 0o777, 0o700);
-        assert_eq!(fs::read_to_string(at("data/ringfort.toml")).unwrap(), "configuration");
+        assert_eq!(
+            fs::read_to_string(at("data/ringfort.toml")).unwrap(),
+            "configuration"
+        );
         assert_eq!(fs::read_to_string(at("other/soft")).unwrap(), "other/soft");
     }
 }

@@ -40,29 +40,53 @@ pub(super) fn announce() {
 pub(super) fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> {
     let in_force = config::file_beside(Path::new(config::INSTALLED_DATA));
     let listen = Some(options.listen.join(",")).filter(|listen| !listen.is_empty());
-    let given = [("listen", listen.as_ref()), ("name", options.name.as_ref()), ("zone", options.zone.as_ref())];
-    let given: Vec<(&'static str, String)> =
-        given.into_iter().filter_map(|(key, value)| Some((key, value?.clone()))).collect();
+    let given = [
+        ("listen", listen.as_ref()),
+        ("name", options.name.as_ref()),
+        ("zone", options.zone.as_ref()),
+    ];
+    let given: Vec<(&'static str, String)> = given
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?.clone())))
+        .collect();
     let refused = |error| Failure::new(Exit::Config, format!("{error}; nothing was changed"));
     let wanted = Config::load(None, std::iter::empty(), &given).map_err(refused)?;
     let mut pieces = Vec::new();
     if wanted.listen().iter().any(|url| is_low(&url.to_string())) {
-        pieces.push(Piece { path: LOW_PORT, mode: 0o644, bytes: LOW_PORT_RIGHTS.into() });
+        pieces.push(Piece {
+            path: LOW_PORT,
+            mode: 0o644,
+            bytes: LOW_PORT_RIGHTS.into(),
+        });
     }
     if given.is_empty() {
         return Ok(pieces);
     }
     if in_force != Path::new(config::DEFAULT_FILE) {
-        let why = format!("{} is in force; write --listen, --name and --zone there", in_force.display());
-        return Err(Failure::new(Exit::Config, format!("{why}; nothing was changed")));
+        let why = format!(
+            "{} is in force; write --listen, --name and --zone there",
+            in_force.display()
+        );
+        return Err(Failure::new(
+            Exit::Config,
+            format!("{why}; nothing was changed"),
+        ));
     }
-    let before = fs::read_to_string(&in_force).map_err(|error| Failure::io(in_force.display(), &error))?;
+    let before =
+        fs::read_to_string(&in_force).map_err(|error| Failure::io(in_force.display(), &error))?;
     let text = with_values(&before, &given);
     Config::from_text(&text).map_err(|_spans_lines| {
-        let why = format!("{} cannot be edited; write --listen, --name and --zone there", in_force.display());
+        let why = format!(
+            "{} cannot be edited; write --listen, --name and --zone there",
+            in_force.display()
+        );
         Failure::new(Exit::Config, format!("{why}; nothing was changed"))
     })?;
-    pieces.push(Piece { path: config::DEFAULT_FILE, mode: 0o644, bytes: text.into_bytes() });
+    pieces.push(Piece {
+        path: config::DEFAULT_FILE,
+        mode: 0o644,
+        bytes: text.into_bytes(),
+    });
     Ok(pieces)
 }
 
@@ -71,7 +95,10 @@ fn with_values(text: &str, given: &[(&'static str, String)]) -> String {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     for (key, value) in given {
         let new = format!("{key} = {}", Value::from(value.as_str()));
-        match lines.iter_mut().find(|line| line.split_once('=').is_some_and(|(name, _)| name.trim() == *key)) {
+        match lines.iter_mut().find(|line| {
+            line.split_once('=')
+                .is_some_and(|(name, _)| name.trim() == *key)
+        }) {
             Some(line) => *line = new,
             None => lines.push(new),
         }
@@ -83,8 +110,14 @@ fn with_values(text: &str, given: &[(&'static str, String)]) -> String {
 mod tests {
     #[test]
     fn options_replace_their_lines_and_leave_the_others() {
-        let given = [("listen", "https://0.0.0.0:443".to_owned()), ("name", "b".to_owned())];
+        let given = [
+            ("listen", "https://0.0.0.0:443".to_owned()),
+            ("name", "b".to_owned()),
+        ];
         let text = super::with_values("# name = \"a\"\n listen= \"x\"\nnames = \"c\"", &given);
-        assert_eq!(text, "# name = \"a\"\nlisten = \"https://0.0.0.0:443\"\nnames = \"c\"\nname = \"b\"\n");
+        assert_eq!(
+            text,
+            "# name = \"a\"\nlisten = \"https://0.0.0.0:443\"\nnames = \"c\"\nname = \"b\"\n"
+        );
     }
 }

@@ -30,9 +30,18 @@ pub const COMMAND: &str = "replace-program";
 /// The files of the Debian package that a program generates, with the arguments that print each.
 const PACKAGED_FILES: [(&str, &[&str]); 4] = [
     ("/usr/share/man/man1/ringfort.1.gz", &["manual"]),
-    ("/usr/share/bash-completion/completions/ringfort", &["completions", "bash"]),
-    ("/usr/share/zsh/vendor-completions/_ringfort", &["completions", "zsh"]),
-    ("/usr/share/fish/vendor_completions.d/ringfort.fish", &["completions", "fish"]),
+    (
+        "/usr/share/bash-completion/completions/ringfort",
+        &["completions", "bash"],
+    ),
+    (
+        "/usr/share/zsh/vendor-completions/_ringfort",
+        &["completions", "zsh"],
+    ),
+    (
+        "/usr/share/fish/vendor_completions.d/ringfort.fish",
+        &["completions", "fish"],
+    ),
 ];
 
 /// Also leaves the cause of a failure in the unit's runtime directory, where the service reads it for its alarm.
@@ -50,7 +59,8 @@ pub fn run(archive: &Path, keys: &Path) -> Done {
 }
 
 fn replace_program(archive: &Path, keys: &Path) -> Done {
-    let installed = std::env::current_exe().map_err(|error| Failure::io("this program's file", &error))?;
+    let installed =
+        std::env::current_exe().map_err(|error| Failure::io("this program's file", &error))?;
 
     // Beside the program, because only a rename within one file system is atomic.
     let staging = installed.with_file_name(".ringfort-update");
@@ -59,8 +69,12 @@ fn replace_program(archive: &Path, keys: &Path) -> Done {
 
     let replaced = stage(archive, keys, &staging).and_then(|(release, new)| {
         refresh_generated_files(&installed, &new);
-        rename_durably(&new, &installed).map_err(|error| Failure::io(installed.display(), &error))?;
-        output::line(format_args!("{} is release {release} now", installed.display()));
+        rename_durably(&new, &installed)
+            .map_err(|error| Failure::io(installed.display(), &error))?;
+        output::line(format_args!(
+            "{} is release {release} now",
+            installed.display()
+        ));
         Ok(())
     });
 
@@ -71,21 +85,31 @@ fn replace_program(archive: &Path, keys: &Path) -> Done {
 /// Returns the release and the path of its verified program.
 fn stage(archive: &Path, keys: &Path, staging: &Path) -> Result<(String, PathBuf), Failure> {
     let refused = |why: String| Failure::new(Exit::Denied, why);
-    let advice = format!("root trusts only the built-in keys and those in {}/*.pub", keys.display());
+    let advice = format!(
+        "root trusts only the built-in keys and those in {}/*.pub",
+        keys.display()
+    );
     let trusted = trusted_keys(keys)?;
     if trusted.is_empty() {
-        return Err(refused(format!("{advice}, and there is none; copy the vendor's public key there")));
+        return Err(refused(format!(
+            "{advice}, and there is none; copy the vendor's public key there"
+        )));
     }
 
     let copy = staging.join("upload");
     copy_regular_file(archive, &copy).map_err(|error| Failure::io(archive.display(), &error))?;
-    let release = archive::unpack(staging, &copy, &trusted).map_err(|why| refused(format!("{why}; {advice}")))?;
+    let release = archive::unpack(staging, &copy, &trusted)
+        .map_err(|why| refused(format!("{why}; {advice}")))?;
     if !release::is_newer(&release, release::own()) {
-        return Err(refused(format!("release {release} is not newer than the installed {}", release::own())));
+        return Err(refused(format!(
+            "release {release} is not newer than the installed {}",
+            release::own()
+        )));
     }
 
     let new = staging.join("ringfort");
-    output_of(&new, &["--version"]).map_err(|error| Failure::io(format!("starting release {release}"), &error))?;
+    output_of(&new, &["--version"])
+        .map_err(|error| Failure::io(format!("starting release {release}"), &error))?;
     Ok((release, new))
 }
 
@@ -99,9 +123,15 @@ fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
     for entry in fs::read_dir(directory).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
         if path.extension().is_some_and(|extension| extension == "pub") {
-            let target = path.canonicalize().map_err(|error| Failure::io(path.display(), &error))?;
-            path.ancestors().chain(target.ancestors()).try_for_each(check_protected)?;
-            keys.push(release_keys::read_file(&target).map_err(|why| Failure::new(Exit::Config, why))?);
+            let target = path
+                .canonicalize()
+                .map_err(|error| Failure::io(path.display(), &error))?;
+            path.ancestors()
+                .chain(target.ancestors())
+                .try_for_each(check_protected)?;
+            keys.push(
+                release_keys::read_file(&target).map_err(|why| Failure::new(Exit::Config, why))?,
+            );
         }
     }
     Ok(keys)
@@ -111,24 +141,37 @@ fn trusted_keys(directory: &Path) -> Result<Vec<VerifyingKey>, Failure> {
 fn check_protected(path: &Path) -> Done {
     const STICKY: u32 = 0o1000;
 
-    let metadata = path.metadata().map_err(|error| Failure::io(path.display(), &error))?;
+    let metadata = path
+        .metadata()
+        .map_err(|error| Failure::io(path.display(), &error))?;
     let is_owned = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
-    let is_closed = metadata.mode() & 0o022 == 0 || metadata.is_dir() && metadata.mode() & STICKY != 0;
+    let is_closed =
+        metadata.mode() & 0o022 == 0 || metadata.is_dir() && metadata.mode() & STICKY != 0;
     if is_owned && is_closed {
         return Ok(());
     }
-    let why = format!("another user than root can change {}, so no key there is trusted", path.display());
+    let why = format!(
+        "another user than root can change {}, so no key there is trusted",
+        path.display()
+    );
     Err(Failure::new(Exit::Denied, why))
 }
 
 /// A pipe or a device in the file's place would block, or never end.
 fn copy_regular_file(from: &Path, to: &Path) -> io::Result<()> {
     let flags = OFlags::NONBLOCK | OFlags::NOCTTY;
-    let source = File::options().read(true).custom_flags(flags.bits().cast_signed()).open(from)?;
+    let source = File::options()
+        .read(true)
+        .custom_flags(flags.bits().cast_signed())
+        .open(from)?;
     if !source.metadata()?.is_file() {
         return Err(io::Error::other("it is no regular file"));
     }
-    io::copy(&mut source.take(RELEASE_FILE_BYTES_MAX), &mut File::create_new(to)?).map(drop)
+    io::copy(
+        &mut source.take(RELEASE_FILE_BYTES_MAX),
+        &mut File::create_new(to)?,
+    )
+    .map(drop)
 }
 
 fn rename_durably(new: &Path, installed: &Path) -> io::Result<()> {
@@ -136,7 +179,9 @@ fn rename_durably(new: &Path, installed: &Path) -> io::Result<()> {
     File::open(new)?.sync_all()?;
 
     // With `replace_using_temp` the path would be empty for a moment.
-    Move::from_source(new).to_dest(installed).map_err(io::Error::other)?;
+    Move::from_source(new)
+        .to_dest(installed)
+        .map_err(io::Error::other)?;
     File::open(installed.parent().ok_or(io::ErrorKind::InvalidInput)?)?.sync_all()
 }
 
@@ -151,7 +196,8 @@ fn refresh_generated_files(installed: &Path, new: &Path) {
 
     for (path, (_, arguments)) in paths.into_iter().zip(PACKAGED_FILES) {
         if Path::new(path).is_file()
-            && let Err(error) = output_of(new, arguments).and_then(|text| write_generated(path, text))
+            && let Err(error) =
+                output_of(new, arguments).and_then(|text| write_generated(path, text))
         {
             output::note(format_args!("{path} stays as it is: {error}"));
         }
@@ -159,15 +205,35 @@ fn refresh_generated_files(installed: &Path, new: &Path) {
 }
 
 fn write_generated(path: &'static str, mut bytes: Vec<u8>) -> io::Result<()> {
-    if Path::new(path).extension().is_some_and(|extension| extension == "gz") {
+    if Path::new(path)
+        .extension()
+        .is_some_and(|extension| extension == "gz")
+    {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
         encoder.write_all(&bytes)?;
         bytes = encoder.finish()?;
     }
-    write(Path::new(path), &Piece { path, mode: 0o644, bytes }, &mut Vec::new()).map(drop)
+    write(
+        Path::new(path),
+        &Piece {
+            path,
+            mode: 0o644,
+            bytes,
+        },
+        &mut Vec::new(),
+    )
+    .map(drop)
 }
 
 fn output_of(program: &Path, arguments: &[&str]) -> io::Result<Vec<u8>> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).stderr(Stdio::inherit()).output()?;
-    if output.status.success() { Ok(output.stdout) } else { Err(io::Error::other(output.status.to_string())) }
+    let output = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stderr(Stdio::inherit())
+        .output()?;
+    if output.status.success() {
+        Ok(output.stdout)
+    } else {
+        Err(io::Error::other(output.status.to_string()))
+    }
 }

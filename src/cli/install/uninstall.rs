@@ -5,7 +5,9 @@ use std::path::Path;
 
 use clap::Args;
 
-use super::{InstallArguments, LIST, USER, call, check_machine, data, owner, package, systemctl, write_each};
+use super::{
+    InstallArguments, LIST, USER, call, check_machine, data, owner, package, systemctl, write_each,
+};
 use crate::output;
 use crate::output::{Done, Failure};
 use crate::place::RunArguments;
@@ -34,17 +36,25 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
         return uncover_package(options);
     }
     let Ok(list) = fs::read_to_string(LIST) else {
-        let why = format!("{LIST} is missing, so `ringfort install` did not run here; nothing was changed");
+        let why = format!(
+            "{LIST} is missing, so `ringfort install` did not run here; nothing was changed"
+        );
         return Err(Failure::new(Exit::NoInput, why));
     };
     let name = RunArguments::default().load()?.name();
     if options.purge && options.confirm.as_deref() != Some(name.as_str()) {
-        let why = format!("this machine is called {name}: `--confirm {name}` deletes its data; nothing was changed");
+        let why = format!(
+            "this machine is called {name}: `--confirm {name}` deletes its data; nothing was changed"
+        );
         return Err(Failure::new(Exit::Usage, why));
     }
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
     let data = Path::new(config::INSTALLED_DATA);
-    let left = if options.purge { fs::remove_dir_all(data) } else { data::keep(data, Path::new(config::DEFAULT_FILE)) };
+    let left = if options.purge {
+        fs::remove_dir_all(data)
+    } else {
+        data::keep(data, Path::new(config::DEFAULT_FILE))
+    };
     left.map_err(|error| Failure::io(data.display(), &error))?;
     remove(list.lines());
     systemctl(&["daemon-reload"])?;
@@ -70,19 +80,28 @@ fn uncover_package(options: &UninstallArguments) -> Done {
         return Err(Failure::new(Exit::Usage, why));
     };
     // A low port keeps its right.
-    write_each(&package::pieces(&InstallArguments::default())?, &mut Vec::new())?;
+    write_each(
+        &package::pieces(&InstallArguments::default())?,
+        &mut Vec::new(),
+    )?;
     // The link that enables the service leads to the unit that goes.
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
     remove(list.lines().filter(|path| *path != config::DEFAULT_FILE));
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--now", "--quiet", "ringfort"])?;
-    output::line("The files of `ringfort install` are removed. The Debian package runs now, with the same data.");
+    output::line(
+        "The files of `ringfort install` are removed. The Debian package runs now, with the same data.",
+    );
     Ok(())
 }
 
 fn remove<'a>(list: impl DoubleEndedIterator<Item = &'a str>) {
     for path in list.rev().map(Path::new) {
         // A directory in which somebody has put something stays.
-        let _stays = if path.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
+        let _stays = if path.is_dir() {
+            fs::remove_dir(path)
+        } else {
+            fs::remove_file(path)
+        };
     }
 }

@@ -22,23 +22,36 @@ const ROWS_AT_ONCE: u64 = 500;
 /// # Errors
 /// Of the node or the way to it; the devices written so far keep their value.
 pub async fn fill(client: &Client, bucket: &str, devices: u64, size: usize) -> Result<(), Failure> {
-    let path = format!("/v1/buckets/{}/import?format=ndjson", escape(bucket.as_bytes()));
+    let path = format!(
+        "/v1/buckets/{}/import?format=ndjson",
+        escape(bucket.as_bytes())
+    );
     let bar = ProgressBar::new(devices);
-    output::note(format_args!("filling: one value for each of {devices} devices"));
+    output::note(format_args!(
+        "filling: one value for each of {devices} devices"
+    ));
     let value = "x".repeat(size);
     let counted = bar.clone();
-    let pieces = (0..devices).step_by(usize::try_from(ROWS_AT_ONCE).unwrap_or(1)).map(move |first| {
-        let rows = first..devices.min(first + ROWS_AT_ONCE);
-        counted.set_position(rows.end);
-        let rows = rows.map(|device| format!("{{\"key\":\"device-{device}\",\"value\":\"{value}\"}}\n"));
-        Ok::<_, io::Error>(Frame::data(Bytes::from(rows.collect::<String>())))
-    });
+    let pieces = (0..devices)
+        .step_by(usize::try_from(ROWS_AT_ONCE).unwrap_or(1))
+        .map(move |first| {
+            let rows = first..devices.min(first + ROWS_AT_ONCE);
+            counted.set_position(rows.end);
+            let rows = rows
+                .map(|device| format!("{{\"key\":\"device-{device}\",\"value\":\"{value}\"}}\n"));
+            Ok::<_, io::Error>(Frame::data(Bytes::from(rows.collect::<String>())))
+        });
     let body = BodyExt::boxed(StreamBody::new(stream::iter(pieces)));
-    let report = client.send(Method::POST, &path, &[], body).await?.json().await;
+    let report = client
+        .send(Method::POST, &path, &[], body)
+        .await?
+        .json()
+        .await;
     bar.finish_and_clear();
     let ImportReport { rejected, .. } = read(&report?)?;
     if rejected > 0 {
-        let message = format!("the node rejected {rejected} of {devices} values; the others are stored");
+        let message =
+            format!("the node rejected {rejected} of {devices} values; the others are stored");
         return Err(Failure::new(Exit::BadData, message));
     }
     Ok(())

@@ -27,23 +27,44 @@ impl Fleet {
                 "--fleet needs --url and a token, because the control socket checks no tokens",
             ));
         }
-        let factory = Factory::new(keys::generate().map_err(internal)?.reveal().as_bytes()).map_err(internal)?;
+        let factory = Factory::new(keys::generate().map_err(internal)?.reveal().as_bytes())
+            .map_err(internal)?;
         let name = format!("load-{}", factory.public.fingerprint());
         let own = vec![format!("{bucket}/{ID}")];
         let keys = vec![keys::write_public(&factory.public)];
-        let definition = Document { keys, read: own.clone(), write: own, rate: Some(RATE_MAX), volume: None };
-        client.tell(Method::PUT, &format!("/v1/fleets/{name}"), &definition).await?;
+        let definition = Document {
+            keys,
+            read: own.clone(),
+            write: own,
+            rate: Some(RATE_MAX),
+            volume: None,
+        };
+        client
+            .tell(Method::PUT, &format!("/v1/fleets/{name}"), &definition)
+            .await?;
         Ok(Self { name, factory })
     }
 
     /// Signed anew for each request, so that a device costs no memory here. Ed25519 gives the same token each time.
     pub fn bearer(&self, device: u64) -> Result<String, Failure> {
-        Ok(format!("Bearer {}", self.factory.token(&self.name, &format!("device-{device}"), None).map_err(internal)?))
+        Ok(format!(
+            "Bearer {}",
+            self.factory
+                .token(&self.name, &format!("device-{device}"), None)
+                .map_err(internal)?
+        ))
     }
 
     pub async fn remove(&self, client: &Client) {
-        if client.ask(Method::DELETE, &format!("/v1/fleets/{}", self.name)).await.is_err() {
-            output::note(format_args!("the fleet of this run stays; remove it with: ringfort fleet rm {}", self.name));
+        if client
+            .ask(Method::DELETE, &format!("/v1/fleets/{}", self.name))
+            .await
+            .is_err()
+        {
+            output::note(format_args!(
+                "the fleet of this run stays; remove it with: ringfort fleet rm {}",
+                self.name
+            ));
         }
     }
 }

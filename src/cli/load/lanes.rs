@@ -49,10 +49,24 @@ impl Work {
         headers: &[(&str, &str)],
         body: Bytes,
     ) -> Result<Answer, Failure> {
-        let bearer = self.fleet.as_ref().map(|fleet| fleet.bearer(device)).transpose()?;
-        let headers: Vec<_> =
-            headers.iter().copied().chain(bearer.as_deref().map(|bearer| ("authorization", bearer))).collect();
-        connection.send(method, &format!("{}{device}{query}", self.path), &headers, full_body(body)).await
+        let bearer = self
+            .fleet
+            .as_ref()
+            .map(|fleet| fleet.bearer(device))
+            .transpose()?;
+        let headers: Vec<_> = headers
+            .iter()
+            .copied()
+            .chain(bearer.as_deref().map(|bearer| ("authorization", bearer)))
+            .collect();
+        connection
+            .send(
+                method,
+                &format!("{}{device}{query}", self.path),
+                &headers,
+                full_body(body),
+            )
+            .await
     }
 
     fn value(&self, draw: u64) -> Bytes {
@@ -112,12 +126,25 @@ impl<'a> Run<'a> {
         connections: usize,
     ) -> Result<Self, Failure> {
         let lane = async || {
-            let timer = Timer::new().map_err(|error| Failure::io("a timer for each connection", &error))?;
-            Ok::<_, Failure>(Lane { node: client.clone(), connection: Some(client.open().await?), timer })
+            let timer =
+                Timer::new().map_err(|error| Failure::io("a timer for each connection", &error))?;
+            Ok::<_, Failure>(Lane {
+                node: client.clone(),
+                connection: Some(client.open().await?),
+                timer,
+            })
         };
         let lanes = try_join_all((0..connections).map(|_| lane())).await?;
         let tally = RefCell::new(Tally::new()?);
-        Ok(Self { client, work, plan: plan.into(), tally, length, lanes: lanes.into(), began: time::mono() })
+        Ok(Self {
+            client,
+            work,
+            plan: plan.into(),
+            tally,
+            length,
+            lanes: lanes.into(),
+            began: time::mono(),
+        })
     }
 
     /// Works until the schedule has ended and every request sent has its answer or is given up.
@@ -126,7 +153,10 @@ impl<'a> Run<'a> {
     /// Where the kernel's timers fail.
     pub async fn work_off(&self) -> io::Result<()> {
         let lanes = self.lanes.take();
-        join_all(lanes.into_iter().map(|lane| self.drive(lane))).await.into_iter().collect()
+        join_all(lanes.into_iter().map(|lane| self.drive(lane)))
+            .await
+            .into_iter()
+            .collect()
     }
 
     /// How long it has gone on.
@@ -154,7 +184,11 @@ impl<'a> Run<'a> {
     /// The next request; `None` where the run is over. What is still overdue then stays in the schedule.
     fn take(&self) -> Option<Arrival> {
         let now = self.elapsed();
-        if now >= self.length { None } else { self.plan.borrow_mut().next(now) }
+        if now >= self.length {
+            None
+        } else {
+            self.plan.borrow_mut().next(now)
+        }
     }
 
     async fn drive(&self, mut lane: Lane) -> io::Result<()> {
@@ -168,8 +202,12 @@ impl<'a> Run<'a> {
                     continue;
                 }
             }
-            let Some(connection) = &mut lane.connection else { return Ok(()) };
-            let Some(arrival) = self.take() else { return Ok(()) };
+            let Some(connection) = &mut lane.connection else {
+                return Ok(());
+            };
+            let Some(arrival) = self.take() else {
+                return Ok(());
+            };
             lane.timer.until(self.began + arrival.due).await?;
             let mut after = self.ask(connection, arrival).await;
             if self.work.reads_back {
@@ -178,8 +216,16 @@ impl<'a> Run<'a> {
                 {
                     *connection = anew;
                 }
-                after =
-                    self.ask(connection, Arrival { operation: Operation::Read, due: self.elapsed(), ..arrival }).await;
+                after = self
+                    .ask(
+                        connection,
+                        Arrival {
+                            operation: Operation::Read,
+                            due: self.elapsed(),
+                            ..arrival
+                        },
+                    )
+                    .await;
             }
             match after {
                 After::Stay => {}
@@ -197,15 +243,22 @@ impl<'a> Run<'a> {
     async fn ask(&self, connection: &mut Connection, arrival: Arrival) -> After {
         let operation = arrival.operation;
         self.tally.borrow_mut().sent();
-        let asked = tokio::time::timeout(LOAD_ANSWER_TIMEOUT, self.exchange(connection, arrival)).await;
+        let asked =
+            tokio::time::timeout(LOAD_ANSWER_TIMEOUT, self.exchange(connection, arrival)).await;
         let latency = self.elapsed().saturating_sub(arrival.due);
         let mut tally = self.tally.borrow_mut();
         let why = match asked {
-            Ok(Ok(Exchanged { status: 200 | 300, bytes, after })) => {
+            Ok(Ok(Exchanged {
+                status: 200 | 300,
+                bytes,
+                after,
+            })) => {
                 tally.answered(operation, latency, bytes);
                 return after;
             }
-            Ok(Ok(Exchanged { status: 404, after, .. })) if operation == Operation::Read => {
+            Ok(Ok(Exchanged {
+                status: 404, after, ..
+            })) if operation == Operation::Read => {
                 tally.answered(operation, latency, 0);
                 tally.was_absent(operation);
                 return after;
@@ -222,15 +275,29 @@ impl<'a> Run<'a> {
     }
 
     /// Sends a request and reads its answer to the end.
-    async fn exchange(&self, connection: &mut Connection, arrival: Arrival) -> Result<Exchanged, Failure> {
+    async fn exchange(
+        &self,
+        connection: &mut Connection,
+        arrival: Arrival,
+    ) -> Result<Exchanged, Failure> {
         let key = (arrival.device, "");
         let (mut answer, sent) = match arrival.operation {
-            Operation::Read => (self.work.send(connection, Method::GET, key, &[], Bytes::new()).await?, None),
+            Operation::Read => (
+                self.work
+                    .send(connection, Method::GET, key, &[], Bytes::new())
+                    .await?,
+                None,
+            ),
             Operation::Write => {
                 let value = self.work.value(arrival.draw);
                 let bytes = value.len();
                 let headers = [("content-type", "text/plain")];
-                (self.work.send(connection, Method::PUT, key, &headers, value).await?, Some(bytes))
+                (
+                    self.work
+                        .send(connection, Method::PUT, key, &headers, value)
+                        .await?,
+                    Some(bytes),
+                )
             }
         };
         let mut read = 0;
@@ -239,18 +306,29 @@ impl<'a> Run<'a> {
         }
         let status = answer.head.status.as_u16();
         let after = self.after(&answer);
-        Ok(Exchanged { status, bytes: sent.unwrap_or(read), after })
+        Ok(Exchanged {
+            status,
+            bytes: sent.unwrap_or(read),
+            after,
+        })
     }
 
     /// What a device does that takes a machine's word: it goes to the first of those that it is told of, but not where it
     /// would be heard by others.
     fn after(&self, answer: &Answer) -> After {
-        let told = answer.header("ringfort-nodes").unwrap_or_default().split(',');
+        let told = answer
+            .header("ringfort-nodes")
+            .unwrap_or_default()
+            .split(',');
         let mut targets = told.filter_map(|url| Target::parse(url.trim()).ok());
-        let alike = |target: &Target| std::mem::discriminant(target) == std::mem::discriminant(self.client.target());
+        let alike = |target: &Target| {
+            std::mem::discriminant(target) == std::mem::discriminant(self.client.target())
+        };
         match targets.find(alike) {
             Some(target) => After::Move(target),
-            None if self.work.reconnects || answer.header("connection") == Some("close") => After::Anew,
+            None if self.work.reconnects || answer.header("connection") == Some("close") => {
+                After::Anew
+            }
             None => After::Stay,
         }
     }

@@ -59,12 +59,21 @@ pub struct Plan {
 impl Plan {
     /// The beginning of a schedule.
     pub fn new(shape: Shape) -> Self {
-        Self { shape, random: Random(SplitMix64::seed_from_u64(shape.seed)), last: Duration::ZERO, turns: 0 }
+        Self {
+            shape,
+            random: Random(SplitMix64::seed_from_u64(shape.seed)),
+            last: Duration::ZERO,
+            turns: 0,
+        }
     }
 
     /// The next request; `now` matters in a closed loop only. `None` where the schedule has ended.
     pub fn next(&mut self, now: Duration) -> Option<Arrival> {
-        let due = if self.shape.rate == 0 { now } else { self.last + self.gap() };
+        let due = if self.shape.rate == 0 {
+            now
+        } else {
+            self.last + self.gap()
+        };
         self.last = due;
         if due >= self.shape.length {
             return None;
@@ -72,12 +81,25 @@ impl Plan {
         if self.shape.is_in_turn {
             let device = Some(self.turns).filter(|device| *device < self.shape.devices)?;
             self.turns += 1;
-            return Some(Arrival { due, operation: Operation::Write, device, draw: self.random.0.next_u64() });
+            return Some(Arrival {
+                due,
+                operation: Operation::Write,
+                device,
+                draw: self.random.0.next_u64(),
+            });
         }
-        let operation =
-            if self.random.below(100) < u64::from(self.shape.mix) { Operation::Read } else { Operation::Write };
+        let operation = if self.random.below(100) < u64::from(self.shape.mix) {
+            Operation::Read
+        } else {
+            Operation::Write
+        };
         let device = self.random.below(self.shape.devices);
-        Some(Arrival { due, operation, device, draw: self.random.0.next_u64() })
+        Some(Arrival {
+            due,
+            operation,
+            device,
+            draw: self.random.0.next_u64(),
+        })
     }
 
     /// How many further requests fall due before `end`; the schedule ends with this.

@@ -15,7 +15,8 @@ use crate::output::Failure;
 const LOAD_LATENCY_MAX: Duration = Duration::from_secs(3600);
 
 /// The percentiles that are shown: where most are, and what a device meets once in a hundred and in a thousand times.
-const PERCENTILES: [(&str, f64); 4] = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9)];
+const PERCENTILES: [(&str, f64); 4] =
+    [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9)];
 
 /// Of a thousand requests, how many may fail or be missed before the run counts as failed.
 const TROUBLED_PER_MILLE_MAX: u64 = 1;
@@ -55,9 +56,17 @@ impl Side {
     fn new() -> Result<Self, Failure> {
         let max = u64::try_from(LOAD_LATENCY_MAX.as_micros()).unwrap_or(u64::MAX);
         let latencies = Histogram::new_with_bounds(1, max, 3).map_err(|error| {
-            Failure::new(ringfort_base::exit::Exit::Internal, format!("histogram: {error}; nothing was sent"))
+            Failure::new(
+                ringfort_base::exit::Exit::Internal,
+                format!("histogram: {error}; nothing was sent"),
+            )
         })?;
-        Ok(Self { latencies, absent: 0, bytes: 0, troubles: BTreeMap::new() })
+        Ok(Self {
+            latencies,
+            absent: 0,
+            bytes: 0,
+            troubles: BTreeMap::new(),
+        })
     }
 
     fn failed(&self) -> u64 {
@@ -65,15 +74,20 @@ impl Side {
     }
 
     fn json(&self) -> Value {
-        let mut latency =
-            json!({ "min": self.latencies.min(), "mean": self.latencies.mean(), "max": self.latencies.max() });
+        let mut latency = json!({ "min": self.latencies.min(), "mean": self.latencies.mean(), "max": self.latencies.max() });
         for (name, percentile) in PERCENTILES {
             if let Some(members) = latency.as_object_mut() {
-                members.insert(name.to_owned(), self.latencies.value_at_percentile(percentile).into());
+                members.insert(
+                    name.to_owned(),
+                    self.latencies.value_at_percentile(percentile).into(),
+                );
             }
         }
-        let troubles: BTreeMap<String, u64> =
-            self.troubles.iter().map(|(why, count)| (why.to_string(), *count)).collect();
+        let troubles: BTreeMap<String, u64> = self
+            .troubles
+            .iter()
+            .map(|(why, count)| (why.to_string(), *count))
+            .collect();
         let histogram: Vec<[u64; 2]> = self
             .latencies
             .iter_recorded()
@@ -92,8 +106,15 @@ impl Side {
 
     fn row(&self, name: &str) -> Vec<String> {
         let mut row = vec![name.to_owned(), self.latencies.len().to_string()];
-        row.extend(PERCENTILES.map(|(_, percentile)| milliseconds(self.latencies.value_at_percentile(percentile))));
-        row.extend([milliseconds(self.latencies.max()), self.failed().to_string()]);
+        row.extend(
+            PERCENTILES.map(|(_, percentile)| {
+                milliseconds(self.latencies.value_at_percentile(percentile))
+            }),
+        );
+        row.extend([
+            milliseconds(self.latencies.max()),
+            self.failed().to_string(),
+        ]);
         row
     }
 }
@@ -126,7 +147,15 @@ impl Tally {
     pub fn new() -> Result<Self, Failure> {
         let reads = Side::new()?;
         let writes = Side::new()?;
-        Ok(Self { reads, writes, sent: 0, missed: 0, moved: 0, elapsed: Duration::ZERO, interrupted: false })
+        Ok(Self {
+            reads,
+            writes,
+            sent: 0,
+            missed: 0,
+            moved: 0,
+            elapsed: Duration::ZERO,
+            interrupted: false,
+        })
     }
 
     fn side(&mut self, operation: Operation) -> &mut Side {
@@ -144,7 +173,8 @@ impl Tally {
     /// It was answered, this long after it was due.
     pub fn answered(&mut self, operation: Operation, latency: Duration, bytes: usize) {
         let side = self.side(operation);
-        side.latencies.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
+        side.latencies
+            .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
         side.bytes += bytes as u64;
     }
 
@@ -215,7 +245,11 @@ impl Tally {
 
     /// For people: a table.
     pub fn rows(&self) -> Vec<Vec<String>> {
-        let head = ["", "ANSWERED", "P50", "P90", "P99", "P99.9", "MAX", "FAILED"].map(str::to_owned).to_vec();
+        let head = [
+            "", "ANSWERED", "P50", "P90", "P99", "P99.9", "MAX", "FAILED",
+        ]
+        .map(str::to_owned)
+        .to_vec();
         vec![head, self.reads.row("reads"), self.writes.row("writes")]
     }
 
@@ -231,13 +265,24 @@ impl Tally {
             self.missed
         )];
         for (name, side) in [("reads", &self.reads), ("writes", &self.writes)] {
-            let troubles: Vec<String> = side.troubles.iter().map(|(why, count)| format!("{count} × {why}")).collect();
+            let troubles: Vec<String> = side
+                .troubles
+                .iter()
+                .map(|(why, count)| format!("{count} × {why}"))
+                .collect();
             if !troubles.is_empty() {
-                sentences.push(format!("{name} that failed, by status: {}", troubles.join(", ")));
+                sentences.push(format!(
+                    "{name} that failed, by status: {}",
+                    troubles.join(", ")
+                ));
             }
         }
         let kib = |bytes: u64| bytes / 1024;
-        sentences.push(format!("{} KiB read, {} KiB written", kib(self.reads.bytes), kib(self.writes.bytes)));
+        sentences.push(format!(
+            "{} KiB read, {} KiB written",
+            kib(self.reads.bytes),
+            kib(self.writes.bytes)
+        ));
         if self.reads.absent > 0 {
             sentences.push(format!(
                 "{} reads found no value, because nothing was written there; --fill writes one for every device first",
@@ -245,7 +290,10 @@ impl Tally {
             ));
         }
         if self.moved > 0 {
-            sentences.push(format!("{} times a connection went to another node, as it was told to", self.moved));
+            sentences.push(format!(
+                "{} times a connection went to another node, as it was told to",
+                self.moved
+            ));
         }
         if self.missed > 0 {
             sentences.push(
@@ -254,7 +302,10 @@ impl Tally {
             );
         }
         if self.unanswered() > 0 {
-            sentences.push(format!("{} had no answer yet when the run was ended", self.unanswered()));
+            sentences.push(format!(
+                "{} had no answer yet when the run was ended",
+                self.unanswered()
+            ));
         }
         sentences
     }

@@ -42,23 +42,38 @@ pub struct Waited {
 
 impl<'a> Waiters<'a> {
     pub fn new(client: &'a Client, work: &'a Work) -> Self {
-        Self { client, work, began: time::mono(), counts: Cell::default() }
+        Self {
+            client,
+            work,
+            began: time::mono(),
+            counts: Cell::default(),
+        }
     }
 
     pub async fn run(&self, devices: usize) -> Infallible {
-        (0..devices as u64).map(|device| self.device(device)).collect::<FuturesUnordered<_>>().count().await;
+        (0..devices as u64)
+            .map(|device| self.device(device))
+            .collect::<FuturesUnordered<_>>()
+            .count()
+            .await;
         std::future::pending().await
     }
 
     pub fn report(&self, devices: usize) -> Waited {
-        Waited { devices, ..self.counts.get() }
+        Waited {
+            devices,
+            ..self.counts.get()
+        }
     }
 
     async fn device(&self, device: u64) {
         let mut is_served = false;
         loop {
             let _any_failure = self.converse(device, &mut is_served).await;
-            self.counts.update(|it| Waited { retries: it.retries + 1, ..it });
+            self.counts.update(|it| Waited {
+                retries: it.retries + 1,
+                ..it
+            });
             tokio::time::sleep(Duration::from_millis(PAUSE_MS + device % PAUSE_MS)).await;
         }
     }
@@ -72,10 +87,18 @@ impl<'a> Waiters<'a> {
             let condition = etag.as_deref().map(|etag| ("if-none-match", etag));
             let mut answer = self
                 .work
-                .send(&mut connection, Method::GET, (device, query), condition.as_slice(), Bytes::new())
+                .send(
+                    &mut connection,
+                    Method::GET,
+                    (device, query),
+                    condition.as_slice(),
+                    Bytes::new(),
+                )
                 .await?;
             while answer.piece().await?.is_some() {}
-            if ![200, 304, 404].contains(&answer.head.status.as_u16()) || answer.header("retry-after").is_some() {
+            if ![200, 304, 404].contains(&answer.head.status.as_u16())
+                || answer.header("retry-after").is_some()
+            {
                 return Ok(());
             }
             if !std::mem::replace(is_served, true) {
@@ -85,7 +108,10 @@ impl<'a> Waiters<'a> {
                     ..it
                 });
             } else if !query.is_empty() {
-                self.counts.update(|it| Waited { answered: it.answered + 1, ..it });
+                self.counts.update(|it| Waited {
+                    answered: it.answered + 1,
+                    ..it
+                });
             }
             (query, etag) = ("?wait=60s", answer.header("etag").map(str::to_owned));
         }
@@ -98,14 +124,23 @@ impl Waited {
         if unserved == 0 {
             Ok(())
         } else {
-            Err(Failure::new(Exit::CheckFailed, format!("{unserved} waiting devices were never served")))
+            Err(Failure::new(
+                Exit::CheckFailed,
+                format!("{unserved} waiting devices were never served"),
+            ))
         }
     }
 }
 
 impl fmt::Display for Waited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { devices, served, served_after_s, answered, retries } = self;
+        let Self {
+            devices,
+            served,
+            served_after_s,
+            answered,
+            retries,
+        } = self;
         write!(
             f,
             "{served} of {devices} waiting devices were served within {served_after_s:.1} s; {answered} long polls answered, {retries} retries"

@@ -13,7 +13,11 @@ pub(super) fn lines(text: impl Display) -> String {
         if text::is_harmless(c) || matches!(c, '\n' | '\t') {
             shown.push(c);
         } else {
-            shown.extend(c.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+            shown.extend(
+                c.encode_utf16(&mut [0; 2])
+                    .iter()
+                    .map(|unit| format!("\\u{unit:04x}")),
+            );
         }
     }
     shown
@@ -26,5 +30,7 @@ pub(super) fn bytes(bytes: &[u8]) -> String {
 
 /// Escapes line ends too, so that no cell can forge a row.
 pub(super) fn cells(rows: &[Vec<String>]) -> Vec<Vec<String>> {
-    rows.iter().map(|row| row.iter().map(|cell| text::one_line(cell)).collect()).collect()
+    rows.iter()
+        .map(|row| row.iter().map(|cell| text::one_line(cell)).collect())
+        .collect()
 }

@@ -47,9 +47,13 @@ pub enum ManageCommand {
 
 pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool) -> Done {
     match command {
-        ManageCommand::Show { queue } => {
-            output::answer(&client.ask(Method::GET, &queue_api_path(queue, "", &[])).await?, as_json, print_queue)
-        }
+        ManageCommand::Show { queue } => output::answer(
+            &client
+                .ask(Method::GET, &queue_api_path(queue, "", &[]))
+                .await?,
+            as_json,
+            print_queue,
+        ),
         ManageCommand::Create { queue, n } => {
             require_unused(client, queue).await?;
             define(client, queue, *n, as_json).await
@@ -60,7 +64,10 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
         }
         ManageCommand::Rm { queue } => {
             require_queue(client, queue).await?;
-            prompt::confirm(&format!("This removes queue {queue} and all its jobs."), queue)?;
+            prompt::confirm(
+                &format!("This removes queue {queue} and all its jobs."),
+                queue,
+            )?;
 
             client.ask(Method::DELETE, &bucket::path(queue)).await?;
             output::note(format_args!("queue {queue} and all its jobs are removed"));
@@ -72,7 +79,8 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
 async fn require_unused(client: &Client, name: &str) -> Done {
     match kind_of(client, name).await? {
         Some(kind) => {
-            let message = format!("`{name}` already exists as a bucket of kind {kind}; nothing was changed");
+            let message =
+                format!("`{name}` already exists as a bucket of kind {kind}; nothing was changed");
             Err(Failure::new(Exit::BadData, message))
         }
         None => Ok(()),
@@ -84,7 +92,8 @@ async fn require_queue(client: &Client, name: &str) -> Done {
     match kind_of(client, name).await? {
         Some(kind) if kind == Kind::Queue.name() => Ok(()),
         Some(kind) => {
-            let message = format!("`{name}` is a bucket of kind {kind}, not a queue; nothing was changed");
+            let message =
+                format!("`{name}` is a bucket of kind {kind}, not a queue; nothing was changed");
             Err(Failure::new(Exit::BadData, message))
         }
         None => Err(Failure::not_found("queue", name)),
@@ -94,13 +103,22 @@ async fn require_queue(client: &Client, name: &str) -> Done {
 async fn kind_of(client: &Client, name: &str) -> Result<Option<String>, Failure> {
     match client.get::<BucketView>(&bucket::path(name)).await {
         Ok(bucket) => Ok(Some(bucket.kind)),
-        Err(Failure { exit: Exit::NoInput, .. }) => Ok(None),
+        Err(Failure {
+            exit: Exit::NoInput,
+            ..
+        }) => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
 async fn define(client: &Client, name: &str, n: Option<u8>, as_json: bool) -> Done {
-    let response = client.tell(Method::PUT, &bucket::path(name), &json!({ "kind": Kind::Queue, "n": n })).await?;
+    let response = client
+        .tell(
+            Method::PUT,
+            &bucket::path(name),
+            &json!({ "kind": Kind::Queue, "n": n }),
+        )
+        .await?;
     output::answer(&response, as_json, |queue: BucketView| {
         print_pairs(&[("name", queue.name), ("copies", queue.n.to_string())]);
     })
@@ -113,7 +131,10 @@ fn print_queue(queue: QueueView) {
         ("running", queue.running.to_string()),
         ("delayed", queue.delayed.to_string()),
         ("dead", queue.dead.to_string()),
-        ("displaced", text((queue.displaced > 0).then_some(queue.displaced))),
+        (
+            "displaced",
+            text((queue.displaced > 0).then_some(queue.displaced)),
+        ),
         ("oldest", text(queue.oldest)),
     ]);
 }

@@ -90,12 +90,24 @@ impl StopSignals {
     fn listen() -> io::Result<Self> {
         // Handle SIGHUP only if it is not ignored, because a handler would undo `nohup`.
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored =
-            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        let hangup = ignored.filter(|mask| mask & 1 == 0).map(|_| SignalKind::hangup());
+        let ignored = status
+            .lines()
+            .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        let hangup = ignored
+            .filter(|mask| mask & 1 == 0)
+            .map(|_| SignalKind::hangup());
 
-        let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::quit()].into_iter().chain(hangup);
-        Ok(Self { signals: kinds.map(unix::signal).collect::<Result<_, _>>()?, count: 0 })
+        let kinds = [
+            SignalKind::terminate(),
+            SignalKind::interrupt(),
+            SignalKind::quit(),
+        ]
+        .into_iter()
+        .chain(hangup);
+        Ok(Self {
+            signals: kinds.map(unix::signal).collect::<Result<_, _>>()?,
+            count: 0,
+        })
     }
 
     fn has_received_one(&mut self) -> bool {
@@ -104,7 +116,12 @@ impl StopSignals {
 
     async fn wait_for(&mut self, count: usize) {
         while self.count < count {
-            select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
+            select_all(
+                self.signals
+                    .iter_mut()
+                    .map(|signal| Box::pin(signal.recv())),
+            )
+            .await;
             self.count += 1;
             if self.count < count {
                 output::note("finishing the running job; a second signal kills it");
@@ -113,9 +130,17 @@ impl StopSignals {
     }
 }
 
-pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: &WorkArguments) -> Done {
-    let mut stop_signals = StopSignals::listen().map_err(|error| Failure::io("listening for signals", &error))?;
-    let worker = Worker { connect, options, last_message: RefCell::default() };
+pub(super) async fn run(
+    connect: &dyn Fn() -> Result<Client, Failure>,
+    options: &WorkArguments,
+) -> Done {
+    let mut stop_signals =
+        StopSignals::listen().map_err(|error| Failure::io("listening for signals", &error))?;
+    let worker = Worker {
+        connect,
+        options,
+        last_message: RefCell::default(),
+    };
     check_program(&options.command)?;
 
     let mut failures = 0;
@@ -136,10 +161,15 @@ pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: 
                     next = Box::pin(worker.process_job(&job, sent, &mut stop_signals)).await?;
                 }
             }
-            result if options.until_empty && (result.is_ok() || failures > 5) => return result.map(drop),
+            result if options.until_empty && (result.is_ok() || failures > 5) => {
+                return result.map(drop);
+            }
             Ok(None) => {}
             Err(failure) if is_temporary(&failure) => {
-                worker.log_unless_repeated(failure.identity(), &format!("waiting: {}", failure.message));
+                worker.log_unless_repeated(
+                    failure.identity(),
+                    &format!("waiting: {}", failure.message),
+                );
                 sleep(4 * BASE_DELAY).await;
             }
             Err(failure) => return Err(failure),
@@ -158,14 +188,18 @@ fn check_program(command: &[OsString]) -> Done {
         std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/bin:/usr/bin".into())
     };
 
-    let is_executable =
-        |file: std::path::PathBuf| file.is_file() && rustix::fs::access(&file, rustix::fs::Access::EXEC_OK).is_ok();
+    let is_executable = |file: std::path::PathBuf| {
+        file.is_file() && rustix::fs::access(&file, rustix::fs::Access::EXEC_OK).is_ok()
+    };
     if std::env::split_paths(&search_path).any(|dir| is_executable(dir.join(&program))) {
         return Ok(());
     }
     Err(Failure::new(
         Exit::NoInput,
-        format!("`{}` is not a program that can be run; no job was taken", program.display()),
+        format!(
+            "`{}` is not a program that can be run; no job was taken",
+            program.display()
+        ),
     ))
 }
 
@@ -183,17 +217,26 @@ async fn forward_stderr(pipe: Option<&mut ChildStderr>, stderr_tail: &mut Vec<u8
 /// Builds a job's error text from the command's output and the reason. Truncates from the front, so the reason is kept.
 fn error_text(output: &[u8], reason: &str) -> String {
     let error = format!("{} ({reason})", crate::alone::tail::plain(output));
-    error.split_at(error.ceil_char_boundary(error.len().saturating_sub(ERROR_BYTES_MAX))).1.trim().to_owned()
+    error
+        .split_at(error.ceil_char_boundary(error.len().saturating_sub(ERROR_BYTES_MAX)))
+        .1
+        .trim()
+        .to_owned()
 }
 
-async fn wait_for_exit(child: &mut Child, input: Vec<u8>, stderr_tail: &mut Vec<u8>) -> Result<(), TryFailure> {
+async fn wait_for_exit(
+    child: &mut Child,
+    input: Vec<u8>,
+    stderr_tail: &mut Vec<u8>,
+) -> Result<(), TryFailure> {
     let stdin = child.stdin.take();
     let mut stderr = child.stderr.take();
 
     let status = {
         // A command need not read its input.
         let feed = async move { stdin?.write_all(&input).await.ok() };
-        let mut pipes = pin!(async { tokio::join!(feed, forward_stderr(stderr.as_mut(), stderr_tail)) });
+        let mut pipes =
+            pin!(async { tokio::join!(feed, forward_stderr(stderr.as_mut(), stderr_tail)) });
         tokio::select! {
             _ = &mut pipes => child.wait().await,
             // A process that the command has left behind may keep the pipes open.
@@ -203,9 +246,16 @@ async fn wait_for_exit(child: &mut Child, input: Vec<u8>, stderr_tail: &mut Vec<
 
     let status = status.map_err(|error| (error.to_string(), Disposition::Retry))?;
     let error = error_text(stderr_tail, &status.to_string());
-    let disposition =
-        if status.code() == Some(Exit::BadData.code().into()) { Disposition::Dead } else { Disposition::Retry };
-    if status.success() { Ok(()) } else { Err((error, disposition)) }
+    let disposition = if status.code() == Some(Exit::BadData.code().into()) {
+        Disposition::Dead
+    } else {
+        Disposition::Retry
+    };
+    if status.success() {
+        Ok(())
+    } else {
+        Err((error, disposition))
+    }
 }
 
 impl Worker<'_> {
@@ -225,16 +275,29 @@ impl Worker<'_> {
     }
 
     async fn take_job(&self) -> Result<Option<JobView>, Failure> {
-        let WorkArguments { queue, group, lease, until_empty, .. } = self.options;
-        let [lease, wait] = [*lease, if *until_empty { 0 } else { LONG_POLL_MS }].map(|ms| format!("{ms}ms"));
+        let WorkArguments {
+            queue,
+            group,
+            lease,
+            until_empty,
+            ..
+        } = self.options;
+        let [lease, wait] =
+            [*lease, if *until_empty { 0 } else { LONG_POLL_MS }].map(|ms| format!("{ms}ms"));
         let path = queue_api_path(
             queue,
             "/take",
-            &[("group", group.as_deref()), ("lease", Some(&lease)), ("wait", Some(&wait))],
+            &[
+                ("group", group.as_deref()),
+                ("lease", Some(&lease)),
+                ("wait", Some(&wait)),
+            ],
         );
 
         let take = async {
-            let response = (self.connect)()?.send(Method::POST, &path, &[], full_body("")).await?;
+            let response = (self.connect)()?
+                .send(Method::POST, &path, &[], full_body(""))
+                .await?;
             let must_back_off = response.header("retry-after").is_some();
             let job = parse_jobs(response).await?.jobs.pop();
             if must_back_off && job.is_none() {
@@ -242,14 +305,22 @@ impl Worker<'_> {
             }
             Ok(job)
         };
-        timeout(Duration::from_millis(LONG_POLL_MS) + 2 * OPERATION_BUDGET, Box::pin(take))
-            .await
-            .unwrap_or_else(|_elapsed| Err(no_response_error()))
+        timeout(
+            Duration::from_millis(LONG_POLL_MS) + 2 * OPERATION_BUDGET,
+            Box::pin(take),
+        )
+        .await
+        .unwrap_or_else(|_elapsed| Err(no_response_error()))
     }
 
     /// Posts a job update to the endpoint `suffix`, and retries temporary failures until `deadline`. Returns the start
     /// time of the successful attempt.
-    async fn report(&self, suffix: &str, document: &Value, deadline: Instant) -> Result<Instant, Failure> {
+    async fn report(
+        &self,
+        suffix: &str,
+        document: &Value,
+        deadline: Instant,
+    ) -> Result<Instant, Failure> {
         let path = queue_api_path(&self.options.queue, suffix, &[]);
         // One request that hangs must leave time for another within the lease.
         let limit = if suffix == "/extend" {
@@ -260,16 +331,25 @@ impl Worker<'_> {
         loop {
             let began = Instant::now();
             let send = async {
-                let response =
-                    (self.connect)()?.send(Method::POST, &path, &[], full_body(document.to_string())).await?;
+                let response = (self.connect)()?
+                    .send(Method::POST, &path, &[], full_body(document.to_string()))
+                    .await?;
                 let is_accepted = response.head.status == StatusCode::NO_CONTENT;
-                response.bytes().await.and_then(|_| if is_accepted { Ok(began) } else { Err(no_response_error()) })
+                response.bytes().await.and_then(|_| {
+                    if is_accepted {
+                        Ok(began)
+                    } else {
+                        Err(no_response_error())
+                    }
+                })
             };
             match timeout_at(deadline.min(began + limit), Box::pin(send))
                 .await
                 .unwrap_or_else(|_elapsed| Err(no_response_error()))
             {
-                Err(failure) if is_temporary(&failure) && Instant::now() + BASE_DELAY < deadline => {
+                Err(failure)
+                    if is_temporary(&failure) && Instant::now() + BASE_DELAY < deadline =>
+                {
                     sleep(BASE_DELAY).await
                 }
                 result => return result,
@@ -278,28 +358,46 @@ impl Worker<'_> {
     }
 
     /// Posts a report that also asks for the next job. It is sent only once, because a lost response may hold a job.
-    async fn report_and_take(&self, suffix: &str, document: &Value) -> Result<Option<TakenJob>, Failure> {
+    async fn report_and_take(
+        &self,
+        suffix: &str,
+        document: &Value,
+    ) -> Result<Option<TakenJob>, Failure> {
         let path = queue_api_path(&self.options.queue, suffix, &[]);
         let sent = BootTime::now();
         let send = async {
-            let response = (self.connect)()?.send(Method::POST, &path, &[], full_body(document.to_string())).await?;
+            let response = (self.connect)()?
+                .send(Method::POST, &path, &[], full_body(document.to_string()))
+                .await?;
             if response.head.status == StatusCode::NO_CONTENT {
                 return Ok(None);
             }
-            let job = parse_jobs(response).await?.jobs.pop().ok_or_else(no_response_error)?;
+            let job = parse_jobs(response)
+                .await?
+                .jobs
+                .pop()
+                .ok_or_else(no_response_error)?;
             Ok(Some((job, sent)))
         };
-        timeout(OPERATION_BUDGET, Box::pin(send)).await.unwrap_or_else(|_elapsed| Err(no_response_error()))
+        timeout(OPERATION_BUDGET, Box::pin(send))
+            .await
+            .unwrap_or_else(|_elapsed| Err(no_response_error()))
     }
 
     /// Renews the lease periodically. Returns only when the lease is lost or is about to expire. `left` is how long it
     /// is certain to last, which is little after a slow response.
     async fn keep_lease(&self, receipt: &str, mut left: Duration) -> Failure {
-        let extension = json!(LeaseExtension { receipt: receipt.to_owned(), lease: None });
+        let extension = json!(LeaseExtension {
+            receipt: receipt.to_owned(),
+            lease: None
+        });
         let mut extended = Instant::now();
         loop {
             tokio::time::sleep_until(extended + left / 4).await;
-            match self.report("/extend", &extension, extended + left * 9 / 10).await {
+            match self
+                .report("/extend", &extension, extended + left * 9 / 10)
+                .await
+            {
                 Ok(at) => (extended, left) = (at, self.lease()),
                 Err(failure) => return failure,
             }
@@ -307,11 +405,18 @@ impl Worker<'_> {
     }
 
     fn spawn_command(&self, job: &JobView) -> io::Result<Child> {
-        let (program, arguments) = self.options.command.split_first().ok_or(io::ErrorKind::NotFound)?;
+        let (program, arguments) = self
+            .options
+            .command
+            .split_first()
+            .ok_or(io::ErrorKind::NotFound)?;
         Command::new(program)
             .args(arguments)
             .env("RINGFORT_JOB_ID", &job.id)
-            .env("RINGFORT_JOB_GROUP", job.group.as_deref().unwrap_or_default())
+            .env(
+                "RINGFORT_JOB_GROUP",
+                job.group.as_deref().unwrap_or_default(),
+            )
             .env("RINGFORT_JOB_TRY", job.nth_try.to_string())
             .stdin(Stdio::piped())
             .stderr(Stdio::piped())
@@ -330,7 +435,10 @@ impl Worker<'_> {
         stop_signals: &mut StopSignals,
     ) -> Result<(), TryFailure> {
         let mut stderr_tail = Vec::new();
-        let limit = self.options.timeout.map_or(Duration::MAX, Duration::from_millis);
+        let limit = self
+            .options
+            .timeout
+            .map_or(Duration::MAX, Duration::from_millis);
         let (why, disposition) = tokio::select! {
             biased;
             outcome = wait_for_exit(child, input, &mut stderr_tail) => return outcome,
@@ -342,12 +450,16 @@ impl Worker<'_> {
         };
 
         let group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-        let _may_have_exited = group.map(|group| rustix::process::kill_process_group(group, Signal::KILL));
+        let _may_have_exited =
+            group.map(|group| rustix::process::kill_process_group(group, Signal::KILL));
         let has_succeeded = child.wait().await.is_ok_and(|status| status.success());
         if has_succeeded {
             Ok(())
         } else {
-            Err((error_text(&stderr_tail, &format!("killed, because {why}")), disposition))
+            Err((
+                error_text(&stderr_tail, &format!("killed, because {why}")),
+                disposition,
+            ))
         }
     }
 
@@ -360,22 +472,45 @@ impl Worker<'_> {
     ) -> Result<Option<TakenJob>, Failure> {
         let deadline = Instant::now() + self.lease().max(OPERATION_BUDGET);
         if let Err((error, disposition)) = &outcome {
-            let verb = if *disposition == Disposition::Release { "was aborted" } else { "failed" };
+            let verb = if *disposition == Disposition::Release {
+                "was aborted"
+            } else {
+                "failed"
+            };
             let last_line = error.lines().last().unwrap_or_default();
-            self.log(&format!("try {} of job {} {verb}: {last_line}", job.nth_try, job.id));
+            self.log(&format!(
+                "try {} of job {} {verb}: {last_line}",
+                job.nth_try, job.id
+            ));
         }
 
         let suffix = if outcome.is_ok() { "/done" } else { "/fail" };
         let document = |next| match &outcome {
-            Ok(()) => json!(JobDone { receipt: receipt.clone(), next }),
+            Ok(()) => json!(JobDone {
+                receipt: receipt.clone(),
+                next
+            }),
             Err((error, disposition)) => {
                 let retry = Some(*disposition != Disposition::Dead);
-                json!(JobFailure { receipt: receipt.clone(), error: Some(error.clone()), delay: None, retry, next })
+                json!(JobFailure {
+                    receipt: receipt.clone(),
+                    error: Some(error.clone()),
+                    delay: None,
+                    retry,
+                    next
+                })
             }
         };
 
         if matches!(outcome, Err((_, Disposition::Release))) {
-            self.report("/release", &json!(JobRelease { receipt: receipt.clone() }), deadline).await?;
+            self.report(
+                "/release",
+                &json!(JobRelease {
+                    receipt: receipt.clone()
+                }),
+                deadline,
+            )
+            .await?;
             self.log(&format!("job {} gets that try back", job.id));
             return Ok(None);
         }
@@ -386,7 +521,9 @@ impl Worker<'_> {
         {
             return Ok(taken);
         }
-        self.report(suffix, &document(None), deadline).await.map(|_| None)
+        self.report(suffix, &document(None), deadline)
+            .await
+            .map(|_| None)
     }
 
     /// Runs the command for one job, and reports the outcome. Returns the next job, if the report has taken one.
@@ -396,40 +533,73 @@ impl Worker<'_> {
         sent: BootTime,
         stop_signals: &mut StopSignals,
     ) -> Result<Option<TakenJob>, Failure> {
-        let incomplete = || Failure::new(Exit::BadData, "the response has a job without a receipt or a body");
+        let incomplete = || {
+            Failure::new(
+                Exit::BadData,
+                "the response has a job without a receipt or a body",
+            )
+        };
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
 
-        let time_left = |within_ms| (sent + Duration::from_millis(within_ms)).since(BootTime::now());
+        let time_left =
+            |within_ms| (sent + Duration::from_millis(within_ms)).since(BootTime::now());
         let start_within = || job.start_within_ms.map_or(self.lease(), time_left);
         let mut left = start_within().max(time_left(self.options.lease));
 
         // A TTL may hide how long the lease lasts. Renew it first, rather than kill the command just after its start.
         if !start_within().is_zero() && left < (self.lease() / 2).min(4 * BASE_DELAY) {
-            let extension = json!(LeaseExtension { receipt: receipt.clone(), lease: None });
-            let extended = self.report("/extend", &extension, Instant::now() + start_within()).await;
-            left = extended.map_or(Duration::ZERO, |at| self.lease().saturating_sub(at.elapsed()));
+            let extension = json!(LeaseExtension {
+                receipt: receipt.clone(),
+                lease: None
+            });
+            let extended = self
+                .report("/extend", &extension, Instant::now() + start_within())
+                .await;
+            left = extended.map_or(Duration::ZERO, |at| {
+                self.lease().saturating_sub(at.elapsed())
+            });
         }
 
         let is_in_time = !start_within().is_zero() && !left.is_zero();
         let is_stopping = stop_signals.has_received_one();
-        let child = (is_in_time && !is_stopping).then(|| self.spawn_command(job)).transpose();
-        let mut child =
-            child.map_err(|error| Failure::io("starting the command, or the program in its `#!` line", &error));
+        let child = (is_in_time && !is_stopping)
+            .then(|| self.spawn_command(job))
+            .transpose();
+        let mut child = child.map_err(|error| {
+            Failure::io(
+                "starting the command, or the program in its `#!` line",
+                &error,
+            )
+        });
         let outcome = match &mut child {
-            Ok(Some(child)) => self.supervise(child, &receipt, left, input, stop_signals).await,
-            Ok(None) if is_stopping => Err(("its worker was stopped".to_owned(), Disposition::Release)),
-            Ok(None) => Err(("it reached its worker after its TTL or its lease".to_owned(), Disposition::Release)),
+            Ok(Some(child)) => {
+                self.supervise(child, &receipt, left, input, stop_signals)
+                    .await
+            }
+            Ok(None) if is_stopping => {
+                Err(("its worker was stopped".to_owned(), Disposition::Release))
+            }
+            Ok(None) => Err((
+                "it reached its worker after its TTL or its lease".to_owned(),
+                Disposition::Release,
+            )),
             Err(failure) => Err((failure.message.clone(), Disposition::Release)),
         };
 
-        let next = NextJob { group: self.options.group.clone(), lease: Some(format!("{}ms", self.options.lease)) };
+        let next = NextJob {
+            group: self.options.group.clone(),
+            lease: Some(format!("{}ms", self.options.lease)),
+        };
         let next = (!stop_signals.has_received_one()).then_some(next);
         let reported = tokio::select! {
             reported = self.report_outcome(job, receipt, outcome, next) => reported,
             () = stop_signals.wait_for(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_error()),
         };
         let taken = reported.unwrap_or_else(|failure| {
-            self.log(&format!("job {} may run again, because its report failed: {}", job.id, failure.message));
+            self.log(&format!(
+                "job {} may run again, because its report failed: {}",
+                job.id, failure.message
+            ));
             None
         });
         child.map(|_| taken)

@@ -39,38 +39,87 @@ pub struct BalanceArguments {
 }
 
 pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_json: bool) -> Done {
-    let BalanceArguments { sink, from, to, have } = arguments;
+    let BalanceArguments {
+        sink,
+        from,
+        to,
+        have,
+    } = arguments;
     let file = have.as_deref().map(IdFile::read).transpose()?;
     let have = file.as_ref().map(IdFile::ids).transpose()?;
-    let oldest = have.is_some().then(|| (WallTime::now() - Duration::from_millis(KEPT_MS)).rfc3339());
-    let ends = [("from", from.as_deref().or(oldest.as_deref())), ("to", to.as_deref())];
-    let ends = ends.into_iter().filter_map(|(name, time)| Some(format!("{name}={}", escape(time?.as_bytes()))));
-    let answer =
-        client.ask(Method::GET, &sink.path(&format!("/balance?{}", ends.collect::<Vec<_>>().join("&")))).await?;
+    let oldest = have
+        .is_some()
+        .then(|| (WallTime::now() - Duration::from_millis(KEPT_MS)).rfc3339());
+    let ends = [
+        ("from", from.as_deref().or(oldest.as_deref())),
+        ("to", to.as_deref()),
+    ];
+    let ends = ends
+        .into_iter()
+        .filter_map(|(name, time)| Some(format!("{name}={}", escape(time?.as_bytes()))));
+    let answer = client
+        .ask(
+            Method::GET,
+            &sink.path(&format!("/balance?{}", ends.collect::<Vec<_>>().join("&"))),
+        )
+        .await?;
     if let Some(have) = have {
-        return compare(client, sink, &read::<SinkBalance>(&answer)?.hours, &have, as_json).await;
+        return compare(
+            client,
+            sink,
+            &read::<SinkBalance>(&answer)?.hours,
+            &have,
+            as_json,
+        )
+        .await;
     }
     let row = |it: HourView| {
         let [changes, delivered, waiting, parked, dropped] =
-            [it.changes, it.delivered, it.waiting, it.parked, it.dropped].map(|count| count.to_string());
-        [it.hour, changes, delivered, waiting, parked, dropped, it.sum]
+            [it.changes, it.delivered, it.waiting, it.parked, it.dropped]
+                .map(|count| count.to_string());
+        [
+            it.hour, changes, delivered, waiting, parked, dropped, it.sum,
+        ]
     };
-    let head = ["HOUR (UTC)", "CHANGES", "DELIVERED", "WAITING", "PARKED", "DROPPED", "SUM"];
+    let head = [
+        "HOUR (UTC)",
+        "CHANGES",
+        "DELIVERED",
+        "WAITING",
+        "PARKED",
+        "DROPPED",
+        "SUM",
+    ];
     output::answer(&answer, as_json, |SinkBalance { hours }| {
         print_table(hours, head, row, "there are no changes in these hours")
     })
 }
 
 /// Only the missing ids go to standard output, so that `resend --ids` can read it.
-async fn compare(client: &Client, sink: &Named, hours: &[HourView], have: &BTreeSet<&str>, as_json: bool) -> Done {
+async fn compare(
+    client: &Client,
+    sink: &Named,
+    hours: &[HourView],
+    have: &BTreeSet<&str>,
+    as_json: bool,
+) -> Done {
     let mut missing = Vec::new();
     for hour in hours {
-        let of_hour = have.range(hour.hour.as_str()..).take_while(|id| id.starts_with(&hour.hour));
-        let (count, sum) = of_hour.fold((0, 0), |(count, sum), id| (count + 1, sum + entry::weight(id)));
+        let of_hour = have
+            .range(hour.hour.as_str()..)
+            .take_while(|id| id.starts_with(&hour.hour));
+        let (count, sum) = of_hour.fold((0, 0), |(count, sum), id| {
+            (count + 1, sum + entry::weight(id))
+        });
         if count != hour.delivered || sum.to_string() != hour.sum {
             let lacking = missing_in(client, sink, &hour.hour, have).await?;
-            let HourView { hour, delivered, .. } = hour;
-            output::note(format_args!("{hour}: {delivered} delivered, {count} in the file, {} missing", lacking.len()));
+            let HourView {
+                hour, delivered, ..
+            } = hour;
+            output::note(format_args!(
+                "{hour}: {delivered} delivered, {count} in the file, {} missing",
+                lacking.len()
+            ));
             missing.extend(lacking);
         }
     }
@@ -84,25 +133,43 @@ async fn compare(client: &Client, sink: &Named, hours: &[HourView], have: &BTree
     let parked = total(|it| it.parked);
     let dropped = total(|it| it.dropped);
     let delivered = total(|it| it.delivered);
-    output::note(format_args!("{delivered} delivered, {waiting} waiting, {parked} parked, {dropped} dropped"));
+    output::note(format_args!(
+        "{delivered} delivered, {waiting} waiting, {parked} parked, {dropped} dropped"
+    ));
     if missing.is_empty() {
         output::note("the receiver has every delivered event");
         return Ok(());
     }
     let lacks = events(missing.len() as u64);
-    let message =
-        format!("the receiver lacks {lacks}; `ringfort sink resend {} --ids FILE` takes this list", sink.name);
+    let message = format!(
+        "the receiver lacks {lacks}; `ringfort sink resend {} --ids FILE` takes this list",
+        sink.name
+    );
     Err(Failure::new(Exit::CheckFailed, message))
 }
 
-async fn missing_in(client: &Client, sink: &Named, hour: &str, have: &BTreeSet<&str>) -> Result<Vec<String>, Failure> {
+async fn missing_in(
+    client: &Client,
+    sink: &Named,
+    hour: &str,
+    have: &BTreeSet<&str>,
+) -> Result<Vec<String>, Failure> {
     let mut missing = Vec::new();
     let mut after = String::new();
     loop {
-        let path = sink.path(&format!("/ids?hour={}&limit=100000{after}", escape(hour.as_bytes())));
+        let path = sink.path(&format!(
+            "/ids?hour={}&limit=100000{after}",
+            escape(hour.as_bytes())
+        ));
         let page: IdsView = client.get(&path).await?;
-        missing.extend(page.ids.into_iter().filter(|id| !have.contains(id.as_str())));
-        let Some(next) = page.next else { return Ok(missing) };
+        missing.extend(
+            page.ids
+                .into_iter()
+                .filter(|id| !have.contains(id.as_str())),
+        );
+        let Some(next) = page.next else {
+            return Ok(missing);
+        };
         after = format!("&after={}", escape(next.as_bytes()));
     }
 }

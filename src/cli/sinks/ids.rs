@@ -25,28 +25,42 @@ impl IdFile {
         let mut bytes = secret::read_whole(path, FILE_BYTES_MAX)?;
         if bytes.starts_with(GZIP_MAGIC) {
             bytes = compressed::gunzip(&bytes, FILE_BYTES_MAX).map_err(|error| match error {
-                GunzipError::TooLarge => {
-                    Failure::new(Exit::BadData, format!("{name} has more than 1 GiB; nothing was sent"))
-                }
+                GunzipError::TooLarge => Failure::new(
+                    Exit::BadData,
+                    format!("{name} has more than 1 GiB; nothing was sent"),
+                ),
                 GunzipError::Damaged(error) => Failure::io(&name, &error),
             })?;
         }
-        Ok(Self { name, text: decode(bytes) })
+        Ok(Self {
+            name,
+            text: decode(bytes),
+        })
     }
 
     /// A header, its rule and a footer in brackets are skipped. Any other line must be an id, or a file with several
     /// columns would look as if all ids were missing.
     pub(super) fn ids(&self) -> Result<BTreeSet<&str>, Failure> {
-        let lines =
-            self.text.lines().map(|line| line.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}'));
+        let lines = self.text.lines().map(|line| {
+            line.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}')
+        });
         let mut ids = BTreeSet::new();
-        for (nth, (at, line)) in lines.enumerate().filter(|(_, line)| !line.is_empty()).enumerate() {
+        for (nth, (at, line)) in lines
+            .enumerate()
+            .filter(|(_, line)| !line.is_empty())
+            .enumerate()
+        {
             let is_header = nth == 0 && line.starts_with(char::is_alphabetic);
-            let is_frame = line.chars().all(|c| c == '-' || c == '─') || (line.starts_with('(') && line.ends_with(')'));
+            let is_frame = line.chars().all(|c| c == '-' || c == '─')
+                || (line.starts_with('(') && line.ends_with(')'));
             if is_id(line) {
                 ids.insert(line);
             } else if !is_header && !is_frame {
-                let message = format!("{}: line {} is no event id; write one id in each line", self.name, at + 1);
+                let message = format!(
+                    "{}: line {} is no event id; write one id in each line",
+                    self.name,
+                    at + 1
+                );
                 return Err(Failure::new(Exit::BadData, message));
             }
         }
@@ -55,9 +69,14 @@ impl IdFile {
 }
 
 fn is_id(line: &str) -> bool {
-    let is_plain =
-        |rest: &str| rest.len() > 1 && rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
-    line.split_at_checked(HOUR_BYTES).is_some_and(|(hour, rest)| entry::parse_hour(hour).is_some() && is_plain(rest))
+    let is_plain = |rest: &str| {
+        rest.len() > 1
+            && rest
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+    };
+    line.split_at_checked(HOUR_BYTES)
+        .is_some_and(|(hour, rest)| entry::parse_hour(hour).is_some() && is_plain(rest))
 }
 
 fn decode(bytes: Vec<u8>) -> String {
@@ -77,8 +96,13 @@ mod tests {
     use super::{IdFile, decode};
 
     fn count(bytes: impl Into<Vec<u8>>) -> Result<usize, String> {
-        let file = IdFile { name: "f".to_owned(), text: decode(bytes.into()) };
-        file.ids().map(|ids| ids.len()).map_err(|failure| failure.message)
+        let file = IdFile {
+            name: "f".to_owned(),
+            text: decode(bytes.into()),
+        };
+        file.ids()
+            .map(|ids| ids.len())
+            .map_err(|failure| failure.message)
     }
 
     #[test]
@@ -87,12 +111,26 @@ mod tests {
         let b = "2026-12-01T15.1.3";
         let psql = format!("   id   \n--------\n {a}\n {b}\n {a}\n(3 rows)\n\n");
         let windows = format!("\u{feff}\"id\"\r\n\"{a}\"\r\n\"{b}\"\r\n");
-        assert_eq!([count(psql), count(windows.clone()), count(format!("{a}\n{b}"))], [Ok(2), Ok(2), Ok(2)]);
+        assert_eq!(
+            [
+                count(psql),
+                count(windows.clone()),
+                count(format!("{a}\n{b}"))
+            ],
+            [Ok(2), Ok(2), Ok(2)]
+        );
         for unit in [u16::to_le_bytes, u16::to_be_bytes] {
-            assert_eq!(count(windows.encode_utf16().flat_map(unit).collect::<Vec<_>>()), Ok(2));
+            assert_eq!(
+                count(windows.encode_utf16().flat_map(unit).collect::<Vec<_>>()),
+                Ok(2)
+            );
         }
         assert_eq!(count(""), Ok(0));
         assert!(count(format!("{a},7\n")).unwrap_err().contains("line 1"));
-        assert!(count(format!("id\n\n{a}\norder-7\n")).unwrap_err().contains("line 4"));
+        assert!(
+            count(format!("id\n\n{a}\norder-7\n"))
+                .unwrap_err()
+                .contains("line 4")
+        );
     }
 }

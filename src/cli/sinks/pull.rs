@@ -57,7 +57,12 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
     let PullArguments { sink, into, follow } = arguments;
     let failed = |error: io::Error| Failure::io(into.display(), &error);
     make_directory(into).map_err(failed)?;
-    let mut consumer = Consumer { client, arguments, was_answered: false, pace: Pace::FULL };
+    let mut consumer = Consumer {
+        client,
+        arguments,
+        was_answered: false,
+        pace: Pace::FULL,
+    };
     let mut written = 0;
     let mut files = 0_u64;
     let mut wait = "0s";
@@ -66,11 +71,18 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
         let next = |pace: Pace| format!("/next?wait={wait}&limit={}", pace.entries_max());
         let BatchView { batch, events } = consumer.read(Method::POST, &next).await?;
         if let Some(batch) = batch {
-            let lines: String = events.iter().flat_map(|event| [event.get(), "\n"]).collect();
+            let lines: String = events
+                .iter()
+                .flat_map(|event| [event.get(), "\n"])
+                .collect();
             if wait == "0s" {
-                consumer
-                    .pace
-                    .succeeded(Load { entries: events.len(), bytes: lines.len() }, time::millis(began.elapsed()));
+                consumer.pace.succeeded(
+                    Load {
+                        entries: events.len(),
+                        bytes: lines.len(),
+                    },
+                    time::millis(began.elapsed()),
+                );
             }
             write_durably(into, &sink.name, &lines).map_err(failed)?;
             consumer.confirm(&batch).await?;
@@ -89,7 +101,11 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
     if as_json {
         output::json(&json!({ "events": written, "files": files }));
     } else {
-        output::note(format_args!("wrote {} to {}", events(written), into.display()));
+        output::note(format_args!(
+            "wrote {} to {}",
+            events(written),
+            into.display()
+        ));
     }
     Ok(())
 }
@@ -100,18 +116,31 @@ impl Consumer<'_> {
         let sink: SinkView = self.read(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();
         if sink.paused && !is_empty {
-            let message = format!("sink {0} is paused; `ringfort sink resume {0}` ends that", sink.name);
+            let message = format!(
+                "sink {0} is paused; `ringfort sink resume {0}` ends that",
+                sink.name
+            );
             return Err(Failure::new(Exit::TryAgain, message));
         }
         if is_empty && sink.parked > 0 {
-            output::note(format_args!("{} parked; see `ringfort sink parked {}`", events(sink.parked), sink.name));
+            output::note(format_args!(
+                "{} parked; see `ringfort sink parked {}`",
+                events(sink.parked),
+                sink.name
+            ));
         }
         Ok(is_empty)
     }
 
     async fn confirm(&mut self, batch: &str) -> Done {
-        let done = json!(SinkConfirmation { batch: batch.to_owned(), refused: None });
-        match self.request(Method::POST, &|_| "/done".to_owned(), &done.to_string()).await {
+        let done = json!(SinkConfirmation {
+            batch: batch.to_owned(),
+            refused: None
+        });
+        match self
+            .request(Method::POST, &|_| "/done".to_owned(), &done.to_string())
+            .await
+        {
             Err((Some(StatusCode::CONFLICT), _)) => {
                 output::note("a machine lost its part of the last batch; those events come again")
             }
@@ -120,10 +149,21 @@ impl Consumer<'_> {
         Ok(())
     }
 
-    async fn read<T: DeserializeOwned>(&mut self, method: Method, rest: Rest<'_>) -> Result<T, Failure> {
-        let bytes = self.request(method, rest, "").await.map_err(|(_, failure)| failure)?;
-        serde_json::from_slice(&bytes)
-            .map_err(|error| Failure::new(Exit::BadData, format!("the answer is not understood: {error}")))
+    async fn read<T: DeserializeOwned>(
+        &mut self,
+        method: Method,
+        rest: Rest<'_>,
+    ) -> Result<T, Failure> {
+        let bytes = self
+            .request(method, rest, "")
+            .await
+            .map_err(|(_, failure)| failure)?;
+        serde_json::from_slice(&bytes).map_err(|error| {
+            Failure::new(
+                Exit::BadData,
+                format!("the answer is not understood: {error}"),
+            )
+        })
     }
 
     /// Repeats a request while the machine is away or busy.
@@ -139,30 +179,50 @@ impl Consumer<'_> {
             let path = self.arguments.sink.path(&rest(self.pace));
             let mut status = None;
             // Only silence has a limit. On a slow line the whole answer may take any time.
-            let silent =
-                |_elapsed| Failure::new(Exit::Unavailable, format!("{} does not answer", self.client.target()));
+            let silent = |_elapsed| {
+                Failure::new(
+                    Exit::Unavailable,
+                    format!("{} does not answer", self.client.target()),
+                )
+            };
             let once = async {
                 let headers = [("content-type", "application/json")];
-                let sent = self.client.send(method.clone(), &path, &headers, full_body(body.to_owned()));
+                let sent =
+                    self.client
+                        .send(method.clone(), &path, &headers, full_body(body.to_owned()));
                 let mut answer = timeout(ANSWER_TIMEOUT, sent).await.map_err(silent)??;
                 status = Some(answer.head.status);
                 if !answer.head.status.is_success() {
-                    return timeout(ANSWER_TIMEOUT, answer.bytes()).await.map_err(silent)?;
+                    return timeout(ANSWER_TIMEOUT, answer.bytes())
+                        .await
+                        .map_err(silent)?;
                 }
                 let mut bytes = Vec::new();
-                while let Some(piece) = timeout(ANSWER_TIMEOUT, answer.piece()).await.map_err(silent)?? {
+                while let Some(piece) = timeout(ANSWER_TIMEOUT, answer.piece())
+                    .await
+                    .map_err(silent)??
+                {
                     bytes.extend_from_slice(&piece);
                 }
                 Ok(bytes)
             };
             let result = once.await;
             if result.is_err() && status.is_some_and(|status| status.is_success()) {
-                self.pace.failed(Load { entries: self.pace.entries_max(), bytes: 0 }, 0);
+                self.pace.failed(
+                    Load {
+                        entries: self.pace.entries_max(),
+                        bytes: 0,
+                    },
+                    0,
+                );
             }
             self.was_answered |= status.is_some();
-            let Err(failure) = result else { return result.map_err(|failure| (status, failure)) };
+            let Err(failure) = result else {
+                return result.map_err(|failure| (status, failure));
+            };
             let may_pass = matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io);
-            let is_patient = self.arguments.follow || (self.was_answered && time::mono() - began < TIMEOUT);
+            let is_patient =
+                self.arguments.follow || (self.was_answered && time::mono() - began < TIMEOUT);
             if !may_pass || !is_patient {
                 return Err((status, failure));
             }
@@ -177,9 +237,16 @@ impl Consumer<'_> {
 /// A file is durable only if the entries of its new directories are too.
 fn make_directory(directory: &Path) -> io::Result<()> {
     let directory = std::path::absolute(directory)?;
-    let new = directory.ancestors().take_while(|path| !path.exists()).count();
+    let new = directory
+        .ancestors()
+        .take_while(|path| !path.exists())
+        .count();
     fs::create_dir_all(&directory)?;
-    directory.ancestors().skip(1).take(new).try_for_each(|parent| File::open(parent)?.sync_all())
+    directory
+        .ancestors()
+        .skip(1)
+        .take(new)
+        .try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
 /// Readers of `*.ndjson` never see half a file. The random part keeps the names of several processes apart.
@@ -188,9 +255,13 @@ fn write_durably(directory: &Path, sink: &str, lines: &str) -> io::Result<()> {
     let name = format!("{sink}-{now}-{:016x}", rng::nonzero_u64()?);
     let temporary = directory.join(format!(".{name}.tmp"));
     let mut file = File::create_new(&temporary)?;
-    let written = file.write_all(lines.as_bytes()).and_then(|()| file.sync_all());
-    written.and_then(|()| fs::rename(&temporary, directory.join(format!("{name}.ndjson")))).inspect_err(|_| {
-        let _best_effort = fs::remove_file(&temporary);
-    })?;
+    let written = file
+        .write_all(lines.as_bytes())
+        .and_then(|()| file.sync_all());
+    written
+        .and_then(|()| fs::rename(&temporary, directory.join(format!("{name}.ndjson"))))
+        .inspect_err(|_| {
+            let _best_effort = fs::remove_file(&temporary);
+        })?;
     File::open(directory)?.sync_all()
 }

@@ -22,8 +22,15 @@ pub struct Source {
 impl Source {
     pub fn open(path: &Path) -> Result<Self, Failure> {
         let file = user_file::open(path).map_err(|error| Failure::io(path.display(), &error))?;
-        let len = file.metadata().ok().filter(|_| !user_file::is_stream(path)).map(|about| about.len());
-        Ok(Self { reader: Box::new(file), len })
+        let len = file
+            .metadata()
+            .ok()
+            .filter(|_| !user_file::is_stream(path))
+            .map(|about| about.len());
+        Ok(Self {
+            reader: Box::new(file),
+            len,
+        })
     }
 }
 
@@ -39,23 +46,39 @@ impl ImportFile {
         let path = &arguments.file;
         let mut source = Source::open(&arguments.file)?;
         // An empty NDJSON file has no rows, as the export of an empty bucket does. An empty JSON file is broken.
-        if source.len == Some(0) && path.extension().is_some_and(|it| it.eq_ignore_ascii_case("json")) {
-            return Err(Failure::new(Exit::BadData, format!("{} is empty", path.display())));
+        if source.len == Some(0)
+            && path
+                .extension()
+                .is_some_and(|it| it.eq_ignore_ascii_case("json"))
+        {
+            return Err(Failure::new(
+                Exit::BadData,
+                format!("{} is empty", path.display()),
+            ));
         }
 
         if let Some(format) = arguments.format.or_else(|| by_name(path)) {
             return Ok(Self { source, format });
         }
         let mut sample = Vec::new();
-        let read = source.reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample);
+        let read = source
+            .reader
+            .by_ref()
+            .take(SAMPLE_BYTES)
+            .read_to_end(&mut sample);
         read.map_err(|error| Failure::io(path.display(), &error))?;
         let format = Format::from_content(&sample).map(FileFormat::from);
-        let format = format.map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
-        if compressed::inner_extension(path).is_some() && !user_file::is_stream(path) && !sample.starts_with(ZIP_MAGIC)
+        let format = format
+            .map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
+        if compressed::inner_extension(path).is_some()
+            && !user_file::is_stream(path)
+            && !sample.starts_with(ZIP_MAGIC)
         {
-            let advice =
-                "its name does not tell its format; name it .csv or .ndjson, or give `ringfort import` --format";
-            return Err(Failure::new(Exit::Usage, format!("{}: {advice}", path.display())));
+            let advice = "its name does not tell its format; name it .csv or .ndjson, or give `ringfort import` --format";
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("{}: {advice}", path.display()),
+            ));
         }
         source.reader = Box::new(Cursor::new(sample).chain(source.reader));
         Ok(Self { source, format })

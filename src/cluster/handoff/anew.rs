@@ -36,16 +36,35 @@ impl Transfer {
     ///
     /// It keeps buckets whose acked writes may exist only here. There a deleted value may come back, but no acked value
     /// is lost.
-    pub(super) async fn replace_stale_objects(&self, sources: &Sources, slot: &mut Slot<'_>) -> bool {
+    pub(super) async fn replace_stale_objects(
+        &self,
+        sources: &Sources,
+        slot: &mut Slot<'_>,
+    ) -> bool {
         let assignment = self.view.assignment(self.partition);
-        if self.handoff.durability.partial_refill(&self.view, assignment).is_some() {
+        if self
+            .handoff
+            .durability
+            .partial_refill(&self.view, assignment)
+            .is_some()
+        {
             return true;
         }
 
         let me = self.handoff.cluster.who.node;
-        let is_refilled = |numbers| assignment.is_owner(me, numbers) && assignment.is_elsewhere(me, numbers);
-        for bucket in self.view.state.buckets.values().filter(|bucket| is_refilled(bucket.numbers)) {
-            match self.replace_stale_objects_of(bucket.id, bucket.definition.kind, sources, slot).await {
+        let is_refilled =
+            |numbers| assignment.is_owner(me, numbers) && assignment.is_elsewhere(me, numbers);
+        for bucket in self
+            .view
+            .state
+            .buckets
+            .values()
+            .filter(|bucket| is_refilled(bucket.numbers))
+        {
+            match self
+                .replace_stale_objects_of(bucket.id, bucket.definition.kind, sources, slot)
+                .await
+            {
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(error) => {
@@ -71,7 +90,10 @@ impl Transfer {
 
         while slot.acquire().await.is_some() {
             if stale.is_empty() {
-                let keys = self.handoff.page_of_keys(self.partition, bucket, after.clone()).await?;
+                let keys = self
+                    .handoff
+                    .page_of_keys(self.partition, bucket, after.clone())
+                    .await?;
                 if keys.is_empty() {
                     return Ok(true);
                 }
@@ -91,14 +113,22 @@ impl Transfer {
     }
 
     /// The sources' fingerprints of these keys. `None` if too few could read them.
-    pub(super) async fn fetch_digests(&self, sources: &Sources, keys: &[IndexKey]) -> Option<Vec<(WireKey, u64)>> {
+    pub(super) async fn fetch_digests(
+        &self,
+        sources: &Sources,
+        keys: &[IndexKey],
+    ) -> Option<Vec<(WireKey, u64)>> {
         let mut responded = BTreeSet::new();
         let mut all = Vec::new();
 
         for from in sources.from() {
-            let request =
-                Request::DigestsOf { partition: self.partition, keys: keys.iter().map(WireKey::from).collect() };
-            if let Some(Response::Digests { digests, .. }) = self.ask(from, request).await.map(|frame| frame.response) {
+            let request = Request::DigestsOf {
+                partition: self.partition,
+                keys: keys.iter().map(WireKey::from).collect(),
+            };
+            if let Some(Response::Digests { digests, .. }) =
+                self.ask(from, request).await.map(|frame| frame.response)
+            {
                 all.extend(digests);
                 responded.insert(from);
             }
@@ -114,7 +144,8 @@ impl Transfer {
     ) -> Result<Vec<IndexKey>, NodeError> {
         let store = Arc::clone(&self.handoff.store);
         let compare = move || {
-            let matches = |(key, theirs): (WireKey, u64)| key.get().filter(|key| store.holds(key, theirs));
+            let matches =
+                |(key, theirs): (WireKey, u64)| key.get().filter(|key| store.holds(key, theirs));
             let matching: BTreeSet<_> = digests.into_iter().filter_map(matches).collect();
             keys.retain(|key| !matching.contains(key));
             Ok(keys)
@@ -124,15 +155,41 @@ impl Transfer {
 
     /// One page from each source. `None` if too few could read it: while a source is down or damaged, this node may have
     /// the last copy of an acked write.
-    pub(super) async fn fetch_copies(&self, sources: &Sources, keys: &[IndexKey], kind: Kind) -> Option<Copies> {
+    pub(super) async fn fetch_copies(
+        &self,
+        sources: &Sources,
+        keys: &[IndexKey],
+        kind: Kind,
+    ) -> Option<Copies> {
         let mut responded = BTreeSet::new();
-        let mut copies = Copies { covered: keys.len(), merged: BTreeMap::new(), floor: u64::MAX };
+        let mut copies = Copies {
+            covered: keys.len(),
+            merged: BTreeMap::new(),
+            floor: u64::MAX,
+        };
 
         for from in sources.from() {
             let began = time::mono();
-            let wanted = keys.iter().take(copies.covered).map(WireKey::from).collect();
-            let frame = self.ask(from, Request::These { partition: self.partition, keys: wanted }).await;
-            let Some(ResponseFrame { response: Response::Objects { objects, more }, steady_ms, floor, .. }) = frame
+            let wanted = keys
+                .iter()
+                .take(copies.covered)
+                .map(WireKey::from)
+                .collect();
+            let frame = self
+                .ask(
+                    from,
+                    Request::These {
+                        partition: self.partition,
+                        keys: wanted,
+                    },
+                )
+                .await;
+            let Some(ResponseFrame {
+                response: Response::Objects { objects, more },
+                steady_ms,
+                floor,
+                ..
+            }) = frame
             else {
                 continue;
             };
@@ -145,7 +202,11 @@ impl Transfer {
                 let key = key.get()?;
                 let mut object = sealed.open(&key).ok()?;
                 object.rebase(steady_ms, SteadyTime::now().as_millis());
-                copies.merged.entry(key).and_modify(|other| *other = merge(other, &object, kind)).or_insert(object);
+                copies
+                    .merged
+                    .entry(key)
+                    .and_modify(|other| *other = merge(other, &object, kind))
+                    .or_insert(object);
             }
             copies.floor = copies.floor.min(floor);
             responded.insert(from);
@@ -158,7 +219,12 @@ impl Transfer {
     }
 
     /// Durably replaces the first keys, until the copies end or the store is busy. Returns their number.
-    async fn replace(&self, keys: &[IndexKey], mut copies: Copies, kind: Kind) -> Result<usize, NodeError> {
+    async fn replace(
+        &self,
+        keys: &[IndexKey],
+        mut copies: Copies,
+        kind: Kind,
+    ) -> Result<usize, NodeError> {
         let keys: Vec<_> = keys.iter().take(copies.covered).cloned().collect();
         let store = Arc::clone(&self.handoff.store);
         let submit = move || {
@@ -190,7 +256,9 @@ pub(super) async fn drop_unowned(handoff: &Arc<Handoff>, view: &View) -> Result<
     let me = handoff.cluster.who.node;
     for (partition, assignment) in view.state.layout.assignments() {
         for bucket in view.state.buckets.values() {
-            if !assignment.is_owner(me, bucket.numbers) && assignment.is_elsewhere(me, bucket.numbers) {
+            if !assignment.is_owner(me, bucket.numbers)
+                && assignment.is_elsewhere(me, bucket.numbers)
+            {
                 drop_bucket(handoff, partition, bucket.id).await?;
             }
         }
@@ -198,7 +266,11 @@ pub(super) async fn drop_unowned(handoff: &Arc<Handoff>, view: &View) -> Result<
     Ok(())
 }
 
-async fn drop_bucket(handoff: &Arc<Handoff>, partition: PartitionId, bucket: BucketId) -> Result<(), NodeError> {
+async fn drop_bucket(
+    handoff: &Arc<Handoff>,
+    partition: PartitionId,
+    bucket: BucketId,
+) -> Result<(), NodeError> {
     let mut keys = handoff.page_of_keys(partition, bucket, None).await?;
     while let Some(last) = keys.last().cloned() {
         handoff.remove_keys(keys, |_, _| true).await?;

@@ -31,7 +31,10 @@ const CLOSE_EVERY: usize = 32;
 impl Handoff {
     /// Refills gaps until the node stops.
     pub async fn run_gap_refills(self: Arc<Self>) {
-        let mut refiller = Refiller { handoff: Arc::clone(&self), prepared: Vec::new() };
+        let mut refiller = Refiller {
+            handoff: Arc::clone(&self),
+            prepared: Vec::new(),
+        };
         let keep_refilling = async {
             loop {
                 tick::next(TICK).await;
@@ -76,7 +79,8 @@ impl Refiller {
 
         // The same keys may be lost again.
         let open = self.handoff.store.gaps().all();
-        self.prepared.retain(|prepared| open.iter().any(|gap| prepared.includes(gap)));
+        self.prepared
+            .retain(|prepared| open.iter().any(|gap| prepared.includes(gap)));
         if open.is_empty() {
             tracing::info!("no key is lost on this node any more");
         }
@@ -91,12 +95,15 @@ impl Refiller {
         let mut kept = Vec::new();
 
         for bucket in view.state.buckets.values() {
-            let Some(part) = gap.in_bucket(bucket.id) else { continue };
+            let Some(part) = gap.in_bucket(bucket.id) else {
+                continue;
+            };
 
             // A node that is no owner needs no source: it only drops what is left.
             let sources = assignment.refill(me, &[bucket.numbers]);
             let is_owner = assignment.is_owner(me, bucket.numbers);
-            let has_sources = !sources.from().is_empty() && sources.enough(&self.handoff.cluster.live());
+            let has_sources =
+                !sources.from().is_empty() && sources.enough(&self.handoff.cluster.live());
             if is_owner && !has_sources {
                 kept.push(bucket.id);
                 continue;
@@ -105,7 +112,13 @@ impl Refiller {
             self.prepare(gap, all).await?;
             let transfer = Transfer::new(&self.handoff, &view, gap.partition());
             let is_complete = !is_owner || assignment.is_elsewhere(me, bucket.numbers);
-            let fill = Fill { transfer, gap: part, bucket, sources, is_complete };
+            let fill = Fill {
+                transfer,
+                gap: part,
+                bucket,
+                sources,
+                is_complete,
+            };
             if fill.run().await?.is_none() {
                 kept.push(bucket.id);
             }
@@ -142,7 +155,14 @@ impl Fill<'_> {
     async fn run(&self) -> Result<Option<()>, NodeError> {
         // A listing begins after this key, which may be lost itself.
         let [first, _] = self.gap.listing_bounds();
-        if self.store(self.lost_without_match(Vec::from_iter(first), Vec::new()).await?).await?.is_none() {
+        if self
+            .store(
+                self.lost_without_match(Vec::from_iter(first), Vec::new())
+                    .await?,
+            )
+            .await?
+            .is_none()
+        {
             return Ok(None);
         }
 
@@ -153,20 +173,38 @@ impl Fill<'_> {
             }
         }
 
-        if self.sources.enough(&listed) { self.replace_leftovers().await } else { Ok(None) }
+        if self.sources.enough(&listed) {
+            self.replace_leftovers().await
+        } else {
+            Ok(None)
+        }
     }
 
     /// Fetches each lost key that a source holds in another version than this node.
     async fn take_keys_of(&self, source: NodeId) -> Result<Option<()>, NodeError> {
         let partition = self.gap.partition();
-        let scope = Scope { buckets: [self.bucket.id].into(), leaves: self.gap.leaves };
+        let scope = Scope {
+            buckets: [self.bucket.id].into(),
+            leaves: self.gap.leaves,
+        };
         // A source refuses a range in which it has a gap itself.
-        let [mut after, until] = self.gap.listing_bounds().map(|key| key.as_ref().map(WireKey::from));
+        let [mut after, until] = self
+            .gap
+            .listing_bounds()
+            .map(|key| key.as_ref().map(WireKey::from));
 
         loop {
             // The sum of no keys. A source that agrees has none left.
-            let range = Box::new(RangeSum { scope: scope.clone(), after: after.take(), until: until.clone(), sum: 0 });
-            let response = self.transfer.ask(source, Request::Range { partition, range }).await;
+            let range = Box::new(RangeSum {
+                scope: scope.clone(),
+                after: after.take(),
+                until: until.clone(),
+                sum: 0,
+            });
+            let response = self
+                .transfer
+                .ask(source, Request::Range { partition, range })
+                .await;
             let (digests, more) = match response.map(|frame| frame.response) {
                 Some(Response::Received) => return Ok(Some(())),
                 Some(Response::Digests { digests, more }) => (digests, more),
@@ -175,7 +213,11 @@ impl Fill<'_> {
 
             after = digests.last().map(|(key, _)| key.clone());
             let keys = digests.iter().filter_map(|(key, _)| key.get()).collect();
-            if self.store(self.lost_without_match(keys, digests).await?).await?.is_none() {
+            if self
+                .store(self.lost_without_match(keys, digests).await?)
+                .await?
+                .is_none()
+            {
                 return Ok(None);
             }
             if !more {
@@ -188,16 +230,28 @@ impl Fill<'_> {
     async fn replace_leftovers(&self) -> Result<Option<()>, NodeError> {
         let [mut after, until] = self.gap.listing_bounds();
         while until.is_none() || after < until {
-            let mut keys = self.transfer.handoff.page_of_keys(self.gap.partition(), self.bucket.id, after).await?;
-            let Some(last) = keys.last().cloned() else { return Ok(Some(())) };
+            let mut keys = self
+                .transfer
+                .handoff
+                .page_of_keys(self.gap.partition(), self.bucket.id, after)
+                .await?;
+            let Some(last) = keys.last().cloned() else {
+                return Ok(Some(()));
+            };
             after = Some(last);
 
             keys.retain(|key| self.gap.contains(key.as_bytes()));
             if keys.is_empty() {
                 continue;
             }
-            let Some(digests) = self.transfer.fetch_digests(&self.sources, &keys).await else { return Ok(None) };
-            if self.store(self.lost_without_match(keys, digests).await?).await?.is_none() {
+            let Some(digests) = self.transfer.fetch_digests(&self.sources, &keys).await else {
+                return Ok(None);
+            };
+            if self
+                .store(self.lost_without_match(keys, digests).await?)
+                .await?
+                .is_none()
+            {
                 return Ok(None);
             }
         }
@@ -217,8 +271,10 @@ impl Fill<'_> {
             keys.retain(|key| store.is_lost(key));
             for (key, fingerprint) in digests {
                 let position = key.get().and_then(|key| keys.binary_search(&key).ok());
-                if let Some(at) = position.filter(|at| keys.get(*at).is_some_and(|key| store.stores(key, fingerprint)))
-                {
+                if let Some(at) = position.filter(|at| {
+                    keys.get(*at)
+                        .is_some_and(|key| store.stores(key, fingerprint))
+                }) {
                     keys.remove(at);
                 }
             }
@@ -233,7 +289,8 @@ impl Fill<'_> {
         let is_complete = self.is_complete;
 
         while !keys.is_empty() {
-            let Some(mut copies) = self.transfer.fetch_copies(&self.sources, &keys, kind).await else {
+            let Some(mut copies) = self.transfer.fetch_copies(&self.sources, &keys, kind).await
+            else {
                 return Ok(None);
             };
             let page: Vec<_> = keys.iter().take(copies.covered).cloned().collect();
@@ -242,7 +299,12 @@ impl Fill<'_> {
             let submit = move || {
                 let mut pendings = Vec::new();
                 for key in &page {
-                    let refill = Refill { object: copies.merged.remove(key), kind, floor: copies.floor, is_complete };
+                    let refill = Refill {
+                        object: copies.merged.remove(key),
+                        kind,
+                        floor: copies.floor,
+                        is_complete,
+                    };
                     match store.refill(key, refill) {
                         Err(StoreError::Busy) => break,
                         stored => pendings.push(stored?),

@@ -37,7 +37,8 @@ impl Handoff {
     /// epoch.
     pub(crate) fn may_be_source(&self, view: &View, partition: PartitionId) -> bool {
         let adopted = self.cluster.marks.read(|marks| marks.adopted);
-        view.assignment(partition).may_give(self.cluster.who.node, adopted)
+        view.assignment(partition)
+            .may_give(self.cluster.who.node, adopted)
     }
 
     /// Whether this node may serve pages. A node that is marked as having lost data still serves what it has left, for
@@ -70,13 +71,25 @@ impl Handoff {
 
         let me = self.cluster.who.node;
         let assignment = view.assignment(partition);
-        let to_send = view.state.buckets.values().filter(|bucket| assignment.gives(me, receiver, bucket.numbers));
-        let range = ScanRange { partition, buckets: to_send.map(|bucket| bucket.id).collect(), after };
+        let to_send = view
+            .state
+            .buckets
+            .values()
+            .filter(|bucket| assignment.gives(me, receiver, bucket.numbers));
+        let range = ScanRange {
+            partition,
+            buckets: to_send.map(|bucket| bucket.id).collect(),
+            after,
+        };
 
         let this = self.clone();
         let page = worker::block("reading a page of a partition", move || {
             this.keys.wait_for_whole_index()?;
-            if with_objects { this.read_object_page(&range) } else { this.read_digest_page(&range) }
+            if with_objects {
+                this.read_object_page(&range)
+            } else {
+                this.read_digest_page(&range)
+            }
         });
         into_peer_response(page.await)
     }
@@ -86,7 +99,8 @@ impl Handoff {
         let mut bytes = 0;
         let more = range.visit(&self.store, &mut |key, object| {
             let sealed = Sealed::of(key, &object);
-            let full = objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
+            let full =
+                objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
             if full && !objects.is_empty() {
                 return ControlFlow::Break(());
             }
@@ -126,7 +140,9 @@ impl Handoff {
         }
 
         let this = Arc::clone(self);
-        let page = worker::block("reading a page of a partition", move || Ok(this.read_objects_by_key(&keys)));
+        let page = worker::block("reading a page of a partition", move || {
+            Ok(this.read_objects_by_key(&keys))
+        });
         into_peer_response(page.await)
     }
 
@@ -162,8 +178,12 @@ impl ScanRange {
         let mut stopped_early = false;
         let first = self.after.as_ref().map_or(BucketId(0), IndexKey::bucket);
         for bucket in self.buckets.range(first..) {
-            let resume_after = self.after.as_ref().filter(|after| after.bucket() == *bucket);
-            let from = resume_after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.user_key()));
+            let resume_after = self
+                .after
+                .as_ref()
+                .filter(|after| after.bucket() == *bucket);
+            let from =
+                resume_after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.user_key()));
             store.scan(self.partition, *bucket, from, &mut |key, object| {
                 let flow = visit(key, object);
                 stopped_early = flow.is_break();

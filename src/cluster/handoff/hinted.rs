@@ -57,7 +57,9 @@ async fn deliver(handoff: &Arc<Handoff>, to: NodeId, mut left: usize) -> bool {
 
     while left > 0 {
         let keys = hints.next(to, left.min(HINTS_AT_ONCE));
-        let Ok(Sent { delivered, .. }) = handoff.send_keys(to, keys).await else { return false };
+        let Ok(Sent { delivered, .. }) = handoff.send_keys(to, keys).await else {
+            return false;
+        };
         hints.delivered(to, &delivered);
         if !delivered.contains(&true) {
             return false;
@@ -70,14 +72,23 @@ async fn deliver(handoff: &Arc<Handoff>, to: NodeId, mut left: usize) -> bool {
 
 impl Handoff {
     /// Has a node merge the durable versions of as many of these keys as fit into one request.
-    pub(crate) async fn send_keys(self: &Arc<Self>, to: NodeId, keys: Vec<IndexKey>) -> Result<Sent, NodeError> {
+    pub(crate) async fn send_keys(
+        self: &Arc<Self>,
+        to: NodeId,
+        keys: Vec<IndexKey>,
+    ) -> Result<Sent, NodeError> {
         let view = self.control.view();
         let read = worker::block("reading missed keys", {
             let this = Arc::clone(self);
             let view = Arc::clone(&view);
             move || Ok(this.read_batch(&view, to, &keys))
         });
-        let Batch { mut delivered, merges, places, bytes } = read.await?;
+        let Batch {
+            mut delivered,
+            merges,
+            places,
+            bytes,
+        } = read.await?;
 
         let mut outcomes = self.request_merges(&view, to, merges).await.into_iter();
         for (at, partition) in places {
@@ -89,7 +100,10 @@ impl Handoff {
                 *is_delivered &= matches!(outcome, Some(Merged::Held(_)));
             }
         }
-        Ok(Sent { delivered, bytes: bytes as u64 })
+        Ok(Sent {
+            delivered,
+            bytes: bytes as u64,
+        })
     }
 
     fn read_batch(&self, view: &View, to: NodeId, keys: &[IndexKey]) -> Batch {
@@ -97,7 +111,10 @@ impl Handoff {
         for key in keys {
             // On a restored disk, a key that this node no longer owns may be one that the owners have purged since.
             let assignment = view.assignment(key.partition());
-            let owns = |node| view.bucket(key.bucket()).is_some_and(|known| assignment.is_owner(node, known.numbers));
+            let owns = |node| {
+                view.bucket(key.bucket())
+                    .is_some_and(|known| assignment.is_owner(node, known.numbers))
+            };
             if !owns(to) || !owns(self.cluster.who.node) {
                 batch.delivered.push(true);
                 continue;
@@ -120,7 +137,12 @@ impl Handoff {
                 }
                 batch.bytes += object.len();
                 batch.places.push((batch.delivered.len(), key.partition()));
-                batch.merges.push(Merge { key: WireKey::from(key), object, epoch: assignment.epoch, floor });
+                batch.merges.push(Merge {
+                    key: WireKey::from(key),
+                    object,
+                    epoch: assignment.epoch,
+                    floor,
+                });
             }
             batch.delivered.push(is_durable);
         }
@@ -135,8 +157,18 @@ impl Handoff {
 
         // Each merge carries its own epoch and floor.
         let count = merges.len();
-        let body = self.keys.question(view, PartitionId(0), time::millis(ANSWER_BUDGET), Request::Merges(merges));
-        match self.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.map(|frame| frame.response) {
+        let body = self.keys.question(
+            view,
+            PartitionId(0),
+            time::millis(ANSWER_BUDGET),
+            Request::Merges(merges),
+        );
+        match self
+            .cluster
+            .ask(to, Lane::Bulk, body, ANSWER_BUDGET)
+            .await
+            .map(|frame| frame.response)
+        {
             Ok(Response::Merged(outcomes)) if outcomes.len() == count => outcomes,
             Ok(_) | Err(_) => Vec::new(),
         }

@@ -37,12 +37,16 @@ pub(super) struct Turns {
 
 impl Turns {
     pub(super) fn new() -> Self {
-        Self { free: Semaphore::new(HANDOFFS_AT_ONCE), paused: watch::Sender::new(false) }
+        Self {
+            free: Semaphore::new(HANDOFFS_AT_ONCE),
+            paused: watch::Sender::new(false),
+        }
     }
 
     /// A pull pauses after its current page.
     pub(super) fn pause(&self, pause: bool) {
-        self.paused.send_if_modified(|paused| std::mem::replace(paused, pause) != pause);
+        self.paused
+            .send_if_modified(|paused| std::mem::replace(paused, pause) != pause);
     }
 }
 
@@ -103,10 +107,18 @@ impl Pulling {
                 Some(before) => before.await.unwrap_or(Here::Nothing),
                 None => Here::Nothing,
             };
-            let here = if brought == Here::Nothing { here } else { brought };
+            let here = if brought == Here::Nothing {
+                here
+            } else {
+                brought
+            };
             transfer.merge_in_turn(wanted, &turns, here, until).await
         });
-        Self { sources, task, _goes_on: goes_on }
+        Self {
+            sources,
+            task,
+            _goes_on: goes_on,
+        }
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -124,7 +136,10 @@ struct Read {
 
 impl Read {
     fn of(answer: &ResponseFrame) -> Self {
-        Self { steady_ms: answer.steady_ms, floor: answer.floor }
+        Self {
+            steady_ms: answer.steady_ms,
+            floor: answer.floor,
+        }
     }
 }
 
@@ -138,18 +153,34 @@ pub(crate) struct Transfer {
 
 impl Transfer {
     pub fn new(handoff: &Arc<Handoff>, view: &Arc<View>, partition: PartitionId) -> Self {
-        Self { handoff: handoff.clone(), view: Arc::clone(view), partition }
+        Self {
+            handoff: handoff.clone(),
+            view: Arc::clone(view),
+            partition,
+        }
     }
 
     /// Merges the partition from enough of its owners, then marks it synced. Ends early when the sender of `until` is
     /// dropped. If the assignment changes, a new pull starts and skips what this one fetched.
-    async fn merge_in_turn(self, sources: Sources, turns: &Turns, here: Here, until: watch::Receiver<()>) -> Here {
+    async fn merge_in_turn(
+        self,
+        sources: Sources,
+        turns: &Turns,
+        here: Here,
+        until: watch::Receiver<()>,
+    ) -> Here {
         let me = self.handoff.cluster.who.node;
         let is_source = self.view.assignment(self.partition).now.is_synced(me);
         let here = if is_source { Here::All } else { here };
-        let mut slot = Slot { turns, turn: None, until };
+        let mut slot = Slot {
+            turns,
+            turn: None,
+            until,
+        };
 
-        if self.handoff.durability.is_refilling() && !self.replace_stale_objects(&sources, &mut slot).await {
+        if self.handoff.durability.is_refilling()
+            && !self.replace_stale_objects(&sources, &mut slot).await
+        {
             return here;
         }
 
@@ -165,7 +196,9 @@ impl Transfer {
                 Some(effect) => self.perform(&mut pull, effect, &slot.until).await,
                 None => {
                     slot.sleep(
-                        SteadyTime::from_millis(pull.poll_timeout()).remaining().min(Duration::from_millis(PAGE_MS)),
+                        SteadyTime::from_millis(pull.poll_timeout())
+                            .remaining()
+                            .min(Duration::from_millis(PAGE_MS)),
                     )
                     .await
                 }
@@ -176,7 +209,10 @@ impl Transfer {
         drop(slot);
         let partition = self.partition;
         let purged = self.handoff.store.purged(partition);
-        self.handoff.merged.lock().push((partition, sources.since, purged));
+        self.handoff
+            .merged
+            .lock()
+            .push((partition, sources.since, purged));
         let handoff = Arc::clone(&self.handoff);
         let noted = self.handoff.cluster.change_marks(move |marks| {
             for (partition, since, purged) in handoff.merged.lock().drain(..) {
@@ -190,12 +226,29 @@ impl Transfer {
         Here::Some
     }
 
-    async fn perform(&self, pull: &mut Pull<IndexKey>, effect: Effect<IndexKey>, until: &watch::Receiver<()>) {
+    async fn perform(
+        &self,
+        pull: &mut Pull<IndexKey>,
+        effect: Effect<IndexKey>,
+        until: &watch::Receiver<()>,
+    ) {
         let partition = self.partition;
         let behind = |after: Option<IndexKey>| after.as_ref().map(WireKey::from);
         match effect {
-            Effect::AskObjects { from, question, after } => {
-                let answer = self.ask(from, Request::PageOfObjects { partition, after: behind(after) }).await;
+            Effect::AskObjects {
+                from,
+                question,
+                after,
+            } => {
+                let answer = self
+                    .ask(
+                        from,
+                        Request::PageOfObjects {
+                            partition,
+                            after: behind(after),
+                        },
+                    )
+                    .await;
                 match answer.map(|answer| (Read::of(&answer), answer.response)) {
                     Some((read, Response::Objects { objects, more })) => {
                         let last = objects.last().and_then(|(key, _)| key.get());
@@ -204,7 +257,9 @@ impl Transfer {
                         match self.store(objects, read, until).await {
                             Some(bytes) => {
                                 self.count(bytes);
-                                (0..count).for_each(|_| pull.stored(question, SteadyTime::now().as_millis()));
+                                (0..count).for_each(|_| {
+                                    pull.stored(question, SteadyTime::now().as_millis())
+                                });
                             }
                             None => pull.refused(question, SteadyTime::now().as_millis()),
                         }
@@ -212,19 +267,45 @@ impl Transfer {
                     _ => pull.refused(question, SteadyTime::now().as_millis()),
                 }
             }
-            Effect::AskDigests { from, question, after } => {
-                match self.ask(from, Request::PageOfDigests { partition, after: behind(after) }).await {
-                    Some(ResponseFrame { response: Response::Digests { digests, more }, .. }) => {
+            Effect::AskDigests {
+                from,
+                question,
+                after,
+            } => {
+                match self
+                    .ask(
+                        from,
+                        Request::PageOfDigests {
+                            partition,
+                            after: behind(after),
+                        },
+                    )
+                    .await
+                {
+                    Some(ResponseFrame {
+                        response: Response::Digests { digests, more },
+                        ..
+                    }) => {
                         let last = digests.last().and_then(|(key, _)| key.get());
                         match self.differing(digests).await {
-                            Ok(keys) => pull.digests(question, keys, last, more, SteadyTime::now().as_millis()),
+                            Ok(keys) => pull.digests(
+                                question,
+                                keys,
+                                last,
+                                more,
+                                SteadyTime::now().as_millis(),
+                            ),
                             Err(_) => pull.refused(question, SteadyTime::now().as_millis()),
                         }
                     }
                     _ => pull.refused(question, SteadyTime::now().as_millis()),
                 }
             }
-            Effect::AskThese { from, question, keys } => match self.fetch(from, &keys, until).await {
+            Effect::AskThese {
+                from,
+                question,
+                keys,
+            } => match self.fetch(from, &keys, until).await {
                 Some(bytes) => {
                     self.count(bytes);
                     pull.objects(question, 0, None, false, SteadyTime::now().as_millis());
@@ -238,8 +319,12 @@ impl Transfer {
     /// Each key may cost a disk read, which must not hold up a thread that serves requests.
     async fn differing(&self, digests: Vec<(WireKey, u64)>) -> Result<Vec<IndexKey>, NodeError> {
         let store = Arc::clone(&self.handoff.store);
-        let differs = move |(key, theirs): (WireKey, u64)| key.get().filter(|key| !store.holds(key, theirs));
-        worker::block("merging a partition", move || Ok(digests.into_iter().filter_map(differs).collect())).await
+        let differs =
+            move |(key, theirs): (WireKey, u64)| key.get().filter(|key| !store.holds(key, theirs));
+        worker::block("merging a partition", move || {
+            Ok(digests.into_iter().filter_map(differs).collect())
+        })
+        .await
     }
 
     pub(super) fn count(&self, bytes: u64) {
@@ -248,18 +333,31 @@ impl Transfer {
 
     /// Fetches these keys in as many pages as needed. Each page is durable before the next is requested, so only one is
     /// in memory. Returns the bytes received, or `None` if the fetch is incomplete.
-    pub async fn fetch(&self, from: NodeId, keys: &[IndexKey], until: &watch::Receiver<()>) -> Option<u64> {
+    pub async fn fetch(
+        &self,
+        from: NodeId,
+        keys: &[IndexKey],
+        until: &watch::Receiver<()>,
+    ) -> Option<u64> {
         let mut left = keys;
         let mut bytes = 0;
         loop {
-            let request = Request::These { partition: self.partition, keys: left.iter().map(WireKey::from).collect() };
+            let request = Request::These {
+                partition: self.partition,
+                keys: left.iter().map(WireKey::from).collect(),
+            };
             let answer = self.ask(from, request).await?;
             let read = Read::of(&answer);
-            let Response::Objects { objects, more } = answer.response else { return None };
+            let Response::Objects { objects, more } = answer.response else {
+                return None;
+            };
             let last = objects.last().and_then(|(key, _)| key.get());
             bytes += self.store(objects, read, until).await?;
             let at = last.and_then(|last| left.iter().position(|key| *key == last));
-            match at.and_then(|at| left.get(at + 1..)).filter(|rest| more && !rest.is_empty()) {
+            match at
+                .and_then(|at| left.get(at + 1..))
+                .filter(|rest| more && !rest.is_empty())
+            {
                 Some(_) if until.has_changed().is_err() => return None,
                 Some(rest) => left = rest,
                 None => return Some(bytes),
@@ -272,15 +370,30 @@ impl Transfer {
         if self.handoff.cluster.is_silent(from) {
             return None;
         }
-        let body = self.handoff.keys.question(&self.view, self.partition, PAGE_MS, request);
-        let answer = self.handoff.cluster.ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS)).await.ok()?;
+        let body = self
+            .handoff
+            .keys
+            .question(&self.view, self.partition, PAGE_MS, request);
+        let answer = self
+            .handoff
+            .cluster
+            .ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS))
+            .await
+            .ok()?;
         // Raise the purge stamp before anything is minted for a purged key.
-        self.handoff.store.raise_purged(self.partition, answer.purged);
+        self.handoff
+            .store
+            .raise_purged(self.partition, answer.purged);
         Some(answer)
     }
 
     /// Merges the objects durably, within the rate limit of handoff. Returns their bytes, or `None` on failure.
-    async fn store(&self, objects: Vec<(WireKey, Sealed)>, read: Read, until: &watch::Receiver<()>) -> Option<u64> {
+    async fn store(
+        &self,
+        objects: Vec<(WireKey, Sealed)>,
+        read: Read,
+        until: &watch::Receiver<()>,
+    ) -> Option<u64> {
         let began = time::mono();
         let bytes: u64 = objects.iter().map(|(_, object)| object.len() as u64).sum();
 
@@ -320,7 +433,11 @@ impl Transfer {
             {
                 let mut object = object.open(&key).ok()?;
                 object.rebase(read.steady_ms, SteadyTime::now().as_millis());
-                match self.handoff.store.merge(&key, &object, bucket.kind, read.floor) {
+                match self
+                    .handoff
+                    .store
+                    .merge(&key, &object, bucket.kind, read.floor)
+                {
                     Err(StoreError::Busy) => break,
                     merged => pendings.extend(merged.ok()?),
                 }

@@ -50,23 +50,26 @@ impl Handoff {
         after: Option<IndexKey>,
     ) -> Result<Vec<IndexKey>, NodeError> {
         let this = Arc::clone(self);
-        let page = self.budget.run(Priority::Urgent, "looking what to give up", move || {
-            this.keys.wait_for_whole_index()?;
+        let page = self
+            .budget
+            .run(Priority::Urgent, "looking what to give up", move || {
+                this.keys.wait_for_whole_index()?;
 
-            let mut keys = Vec::new();
-            let mut bytes = 0;
-            this.store.scan_keys(partition, bucket, after.as_ref(), &mut |stored| {
-                if keys.len() >= HANDOFF_PAGE_OBJECTS || bytes >= PAGE_BYTES {
-                    return Ok(ControlFlow::Break(()));
-                }
-                if let Some(key) = IndexKey::parse(stored.key) {
-                    keys.push(key);
-                    bytes += stored.sealed.len();
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
-            Ok(keys)
-        });
+                let mut keys = Vec::new();
+                let mut bytes = 0;
+                this.store
+                    .scan_keys(partition, bucket, after.as_ref(), &mut |stored| {
+                        if keys.len() >= HANDOFF_PAGE_OBJECTS || bytes >= PAGE_BYTES {
+                            return Ok(ControlFlow::Break(()));
+                        }
+                        if let Some(key) = IndexKey::parse(stored.key) {
+                            keys.push(key);
+                            bytes += stored.sealed.len();
+                        }
+                        Ok(ControlFlow::Continue(()))
+                    })?;
+                Ok(keys)
+            });
         page.await
     }
 
@@ -82,22 +85,29 @@ impl Handoff {
         loop {
             let store = Arc::clone(&self.store);
             let test = Arc::clone(&test);
-            let submit = self.budget.run_now(Priority::Urgent, "removing keys", move || {
-                store.journal().together(|| {
-                    let mut pendings = Vec::new();
-                    let mut busy = Vec::new();
-                    for key in keys {
-                        let goes = |held: Option<&Object>| held.is_some_and(|held| test(&key, held));
-                        match store
-                            .update(&key, |held, _| if goes(held) { Decision::Remove(()) } else { Decision::Leave(()) })
-                        {
-                            Err(StoreError::Busy) => busy.push(key),
-                            updated => pendings.extend(updated?.0),
+            let submit = self
+                .budget
+                .run_now(Priority::Urgent, "removing keys", move || {
+                    store.journal().together(|| {
+                        let mut pendings = Vec::new();
+                        let mut busy = Vec::new();
+                        for key in keys {
+                            let goes =
+                                |held: Option<&Object>| held.is_some_and(|held| test(&key, held));
+                            match store.update(&key, |held, _| {
+                                if goes(held) {
+                                    Decision::Remove(())
+                                } else {
+                                    Decision::Leave(())
+                                }
+                            }) {
+                                Err(StoreError::Busy) => busy.push(key),
+                                updated => pendings.extend(updated?.0),
+                            }
                         }
-                    }
-                    Ok((pendings, busy))
-                })
-            });
+                        Ok((pendings, busy))
+                    })
+                });
             let (pendings, busy) = submit.await?;
 
             removed += pendings.len();
@@ -132,7 +142,10 @@ impl Handoff {
         loop {
             let state = self.control.state();
             let existing = state.buckets.values().map(|bucket| bucket.id).collect();
-            let buckets = Arc::new(Buckets { existing, next: state.next_bucket });
+            let buckets = Arc::new(Buckets {
+                existing,
+                next: state.next_bucket,
+            });
             if finished == Some(buckets.removed_count()) {
                 let _never_closed = moved.changed().await;
                 continue;
@@ -140,7 +153,8 @@ impl Handoff {
 
             // Writes that the index takes after the pass would stay until the next one.
             let keys = self.keys.clone();
-            let mut outcome = worker::block("removing a bucket", move || keys.wait_for_whole_index()).await;
+            let mut outcome =
+                worker::block("removing a bucket", move || keys.wait_for_whole_index()).await;
             for partition in PartitionId::all() {
                 outcome = outcome.and(self.remove_buckets(partition, &buckets).await);
             }
@@ -151,7 +165,8 @@ impl Handoff {
                     finished = Some(buckets.removed_count());
                 }
                 Err(error) => {
-                    self.cleanup_failures.record(Job::RemovedBuckets, SteadyTime::now());
+                    self.cleanup_failures
+                        .record(Job::RemovedBuckets, SteadyTime::now());
                     tracing::warn!(%error, "the pass that looks for data of removed buckets failed");
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
@@ -159,13 +174,23 @@ impl Handoff {
         }
     }
 
-    async fn remove_buckets(&self, partition: PartitionId, buckets: &Arc<Buckets>) -> Result<(), NodeError> {
+    async fn remove_buckets(
+        &self,
+        partition: PartitionId,
+        buckets: &Arc<Buckets>,
+    ) -> Result<(), NodeError> {
         let mut cursor = None;
         loop {
             let store = Arc::clone(&self.store);
             let buckets = Arc::clone(buckets);
-            let page = move || Ok(store.remove_buckets_page(partition, cursor, &|bucket| buckets.is_removed(bucket))?);
-            cursor = self.budget.run(Priority::Urgent, "removing a bucket", page).await?;
+            let page = move || {
+                Ok(store
+                    .remove_buckets_page(partition, cursor, &|bucket| buckets.is_removed(bucket))?)
+            };
+            cursor = self
+                .budget
+                .run(Priority::Urgent, "removing a bucket", page)
+                .await?;
             if cursor.is_none() {
                 return Ok(());
             }
@@ -181,8 +206,12 @@ mod tests {
 
     #[test]
     fn a_bucket_or_log_that_is_newer_than_the_list_is_not_removed() {
-        let buckets = Buckets { existing: [BucketId(1), BucketId(2 | LOG_BIT)].into(), next: 5 };
-        let removed = [1, 2 | LOG_BIT, 3, 4 | LOG_BIT, 5, 6 | LOG_BIT].map(|id| buckets.is_removed(BucketId(id)));
+        let buckets = Buckets {
+            existing: [BucketId(1), BucketId(2 | LOG_BIT)].into(),
+            next: 5,
+        };
+        let removed = [1, 2 | LOG_BIT, 3, 4 | LOG_BIT, 5, 6 | LOG_BIT]
+            .map(|id| buckets.is_removed(BucketId(id)));
         assert_eq!(removed, [false, false, true, true, false, false]);
     }
 }

@@ -43,21 +43,38 @@ pub(super) struct Page {
 
 impl Page {
     pub fn checksum(&self) -> u64 {
-        self.digests.iter().fold(0, |sum, (key, digest)| sum.wrapping_add(merkle::entry(key.as_bytes(), *digest)))
+        self.digests.iter().fold(0, |sum, (key, digest)| {
+            sum.wrapping_add(merkle::entry(key.as_bytes(), *digest))
+        })
     }
 
     /// Sends the cursor as the last digest, because a peer resumes after the last key of a response.
     fn into_response(self) -> Response {
-        let unlisted_cursor = self.cursor.as_ref().filter(|cursor| self.digests.last() != Some(*cursor));
-        let digests =
-            self.digests.iter().chain(unlisted_cursor).map(|(key, digest)| (WireKey::from(key), *digest)).collect();
-        Response::Digests { digests, more: self.cursor.is_some() }
+        let unlisted_cursor = self
+            .cursor
+            .as_ref()
+            .filter(|cursor| self.digests.last() != Some(*cursor));
+        let digests = self
+            .digests
+            .iter()
+            .chain(unlisted_cursor)
+            .map(|(key, digest)| (WireKey::from(key), *digest))
+            .collect();
+        Response::Digests {
+            digests,
+            more: self.cursor.is_some(),
+        }
     }
 }
 
 impl Repair {
     /// Returns the Merkle root of each partition, or `None` where the peer's epoch differs or no root is available.
-    pub async fn handle_roots(&self, view: &View, peer: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
+    pub async fn handle_roots(
+        &self,
+        view: &View,
+        peer: NodeId,
+        partitions: &[(PartitionId, u64)],
+    ) -> Response {
         if partitions.len() > PARTITIONS {
             return into_peer_response(Err(PeerError::TooLarge));
         }
@@ -66,13 +83,24 @@ impl Repair {
         }
 
         let root = |(partition, epoch): &(PartitionId, u64)| -> Option<Root> {
-            if view.assignment(*partition).epoch == *epoch { self.root(view, peer, *partition) } else { None }
+            if view.assignment(*partition).epoch == *epoch {
+                self.root(view, peer, *partition)
+            } else {
+                None
+            }
         };
         Response::Roots(partitions.iter().map(root).collect())
     }
 
-    pub async fn handle_trees(&self, view: &View, peer: NodeId, partition: PartitionId) -> Response {
-        self.trees(view, peer, partition).await.map_or(Response::Refused(Why::NotYet), Response::Trees)
+    pub async fn handle_trees(
+        &self,
+        view: &View,
+        peer: NodeId,
+        partition: PartitionId,
+    ) -> Response {
+        self.trees(view, peer, partition)
+            .await
+            .map_or(Response::Refused(Why::NotYet), Response::Trees)
     }
 
     /// Compares the peer's checksum of a key range. Responds with `Received` if the whole range matches, and otherwise
@@ -84,7 +112,16 @@ impl Repair {
         partition: PartitionId,
         range: RangeSum,
     ) -> Response {
-        match self.page_for_peer(view, peer, partition, range.scope, [range.after, range.until]).await {
+        match self
+            .page_for_peer(
+                view,
+                peer,
+                partition,
+                range.scope,
+                [range.after, range.until],
+            )
+            .await
+        {
             Ok(page) if page.cursor.is_none() && page.checksum() == range.sum => Response::Received,
             Ok(page) => page.into_response(),
             Err(error) => into_peer_response(Err(error)),
@@ -93,7 +130,12 @@ impl Repair {
 
     /// The fingerprints of the newest versions of these keys. Reporting a version that is not durable yet is safe: at
     /// worst it delays the comparison.
-    pub async fn handle_digests_by_key(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
+    pub async fn handle_digests_by_key(
+        &self,
+        view: &View,
+        partition: PartitionId,
+        keys: Vec<WireKey>,
+    ) -> Response {
         into_peer_response(self.read_digests(view, partition, keys).await)
     }
 
@@ -109,7 +151,11 @@ impl Repair {
         if !self.handoff.may_be_source(view, partition) {
             return Err(PeerError::NotReady);
         }
-        let parsed = keys.iter().map(WireKey::get).collect::<Option<_>>().ok_or(PeerError::MalformedKey)?;
+        let parsed = keys
+            .iter()
+            .map(WireKey::get)
+            .collect::<Option<_>>()
+            .ok_or(PeerError::MalformedKey)?;
 
         let mut digests = Vec::new();
         for (key, fingerprint) in keys.into_iter().zip(self.fingerprints(parsed).await?) {
@@ -117,7 +163,10 @@ impl Repair {
                 digests.push((key, fingerprint));
             }
         }
-        Ok(Response::Digests { digests, more: false })
+        Ok(Response::Digests {
+            digests,
+            more: false,
+        })
     }
 
     /// The fingerprints of the newest local versions. Each key may cost a disk read, so this uses a blocking thread.
@@ -126,15 +175,29 @@ impl Repair {
         keys: Vec<IndexKey>,
     ) -> Result<Vec<Result<Option<u64>, StoreError>>, NodeError> {
         let store = Arc::clone(&self.store);
-        let read = move |key: &IndexKey| store.newest(key).map(|newest| newest.map(|object| object.fingerprint()));
-        worker::block("comparing keys", move || Ok(keys.iter().map(read).collect())).await
+        let read = move |key: &IndexKey| {
+            store
+                .newest(key)
+                .map(|newest| newest.map(|object| object.fingerprint()))
+        };
+        worker::block("comparing keys", move || {
+            Ok(keys.iter().map(read).collect())
+        })
+        .await
     }
 
     /// The current trees of the buckets that both nodes own.
-    pub(super) async fn trees(&self, view: &View, peer: NodeId, partition: PartitionId) -> Option<Vec<BucketTree>> {
+    pub(super) async fn trees(
+        &self,
+        view: &View,
+        peer: NodeId,
+        partition: PartitionId,
+    ) -> Option<Vec<BucketTree>> {
         self.catch_up().await?;
         let is_shared = self.shares(view, peer, partition)?;
-        self.store.summaries().read(partition, |summary| summary.trees(is_shared))
+        self.store
+            .summaries()
+            .read(partition, |summary| summary.trees(is_shared))
     }
 
     /// Limits a scope to the buckets that both nodes own. `None` if the partition cannot be compared.
@@ -158,19 +221,40 @@ impl Repair {
         scope: Scope,
         bounds: [Option<WireKey>; 2],
     ) -> Result<Page, PeerError> {
-        let [after, until] = bounds.map(|bound| bound.map(|key| key.get().ok_or(PeerError::MalformedKey)).transpose());
+        let [after, until] = bounds.map(|bound| {
+            bound
+                .map(|key| key.get().ok_or(PeerError::MalformedKey))
+                .transpose()
+        });
         // A peer that is about to own a bucket refills its gaps in it too. An empty page would tell it that nothing is lost.
         let (me, assignment) = (self.cluster.who.node, view.assignment(partition));
-        let is_given = |id: &BucketId| view.bucket(*id).is_some_and(|it| assignment.gives(me, peer, it.numbers));
+        let is_given = |id: &BucketId| {
+            view.bucket(*id)
+                .is_some_and(|it| assignment.gives(me, peer, it.numbers))
+        };
         let buckets = scope.buckets.iter().copied().filter(is_given).collect();
-        let scope = Scope { buckets, ..self.shared_scope(view, peer, partition, scope).ok_or(PeerError::NotReady)? };
-        let search = DigestScan { partition, scope, after: after?, until: until? };
+        let scope = Scope {
+            buckets,
+            ..self
+                .shared_scope(view, peer, partition, scope)
+                .ok_or(PeerError::NotReady)?
+        };
+        let search = DigestScan {
+            partition,
+            scope,
+            after: after?,
+            until: until?,
+        };
 
         self.catch_up().await.ok_or(PeerError::NotReady)?;
         let this = Arc::clone(self);
         Ok(self
             .budget
-            .run_now(Priority::Urgent, "searching for differing keys", move || this.read_page(&search))
+            .run_now(
+                Priority::Urgent,
+                "searching for differing keys",
+                move || this.read_page(&search),
+            )
             .await?)
     }
 
@@ -185,29 +269,46 @@ impl Repair {
         for bucket in &search.scope.buckets {
             // A peer would take the lost keys for absent ones.
             let bounds = [search.after.as_ref(), search.until.as_ref()];
-            if self.store.gaps().affects(search.partition, *bucket, search.scope.leaves, bounds) {
-                return Err(NodeError::Corrupt { detail: format!("a part of partition {} is lost", search.partition) });
+            if self
+                .store
+                .gaps()
+                .affects(search.partition, *bucket, search.scope.leaves, bounds)
+            {
+                return Err(NodeError::Corrupt {
+                    detail: format!("a part of partition {} is lost", search.partition),
+                });
             }
 
-            let scanned = self.store.scan_keys(search.partition, *bucket, search.after.as_ref(), &mut |stored| {
-                has_ended = until.is_some_and(|until| stored.key > until);
-                if has_ended {
-                    return Ok(ControlFlow::Break(()));
-                }
+            let scanned = self.store.scan_keys(
+                search.partition,
+                *bucket,
+                search.after.as_ref(),
+                &mut |stored| {
+                    has_ended = until.is_some_and(|until| stored.key > until);
+                    if has_ended {
+                        return Ok(ControlFlow::Break(()));
+                    }
 
-                bytes += stored.key.len() + stored.sealed.len();
-                if search.scope.leaves.has(stored.key) {
-                    page.digests.push((IndexKey::of_record(stored.key), stored.fingerprint()?));
-                }
+                    bytes += stored.key.len() + stored.sealed.len();
+                    if search.scope.leaves.has(stored.key) {
+                        page.digests
+                            .push((IndexKey::of_record(stored.key), stored.fingerprint()?));
+                    }
 
-                has_ended = page.digests.len() >= HANDOFF_PAGE_OBJECTS
-                    || bytes >= VISITED_BYTES_MAX
-                    || began.elapsed() >= PAGE_TIME_MAX;
-                if has_ended && until != Some(stored.key) {
-                    page.cursor = Some((IndexKey::of_record(stored.key), stored.fingerprint()?));
-                }
-                Ok(if has_ended { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-            });
+                    has_ended = page.digests.len() >= HANDOFF_PAGE_OBJECTS
+                        || bytes >= VISITED_BYTES_MAX
+                        || began.elapsed() >= PAGE_TIME_MAX;
+                    if has_ended && until != Some(stored.key) {
+                        page.cursor =
+                            Some((IndexKey::of_record(stored.key), stored.fingerprint()?));
+                    }
+                    Ok(if has_ended {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    })
+                },
+            );
             scanned.inspect_err(|_| self.scrubber.request(search.partition))?;
             if has_ended {
                 break;

@@ -23,7 +23,8 @@ impl Subsystem for Repair {
         let counts = &self.counts;
         let hints = &self.cluster.hints;
         let summaries = self.store.summaries();
-        let keys = PartitionId::all().filter_map(|partition| summaries.read(partition, |it| it.totals(|_| true).keys));
+        let keys = PartitionId::all()
+            .filter_map(|partition| summaries.read(partition, |it| it.totals(|_| true).keys));
 
         let own = [
             (
@@ -36,8 +37,16 @@ impl Subsystem for Repair {
                 "Keys that differed from another owner's, looked at twice.",
                 total(&counts.differing),
             ),
-            ("ringfort_repair_brought_total", "Keys that another owner's copy changed here.", total(&counts.brought)),
-            ("ringfort_repair_sent_total", "Keys that another owner merged from here.", total(&counts.sent)),
+            (
+                "ringfort_repair_brought_total",
+                "Keys that another owner's copy changed here.",
+                total(&counts.brought),
+            ),
+            (
+                "ringfort_repair_sent_total",
+                "Keys that another owner merged from here.",
+                total(&counts.sent),
+            ),
             (
                 "ringfort_repair_bytes_total",
                 "Bytes of objects moved to repair keys, in both directions.",
@@ -48,35 +57,63 @@ impl Subsystem for Repair {
                 "Bytes read to find differing keys.",
                 total(&counts.searched_bytes),
             ),
-            ("ringfort_purged_graves_total", "Deleted and expired keys that went for good.", total(&counts.purged)),
-            ("ringfort_stored_keys", "Keys on this machine, including those that wait for their removal.", keys.sum()),
-            ("ringfort_hints_bytes", "Bytes of the keys that other machines have missed.", hints.bytes()),
+            (
+                "ringfort_purged_graves_total",
+                "Deleted and expired keys that went for good.",
+                total(&counts.purged),
+            ),
+            (
+                "ringfort_stored_keys",
+                "Keys on this machine, including those that wait for their removal.",
+                keys.sum(),
+            ),
+            (
+                "ringfort_hints_bytes",
+                "Bytes of the keys that other machines have missed.",
+                hints.bytes(),
+            ),
             (
                 "ringfort_hints_dropped_total",
                 "Hints that found no room. Anti-entropy repairs their keys.",
                 hints.dropped(),
             ),
         ];
-        own.into_iter().map(|(name, help, value)| Gauge { name, help, value }).chain(self.scrubber.gauges()).collect()
+        own.into_iter()
+            .map(|(name, help, value)| Gauge { name, help, value })
+            .chain(self.scrubber.gauges())
+            .collect()
     }
 
     fn findings(&self) -> Vec<Finding> {
         let me = Subject::Node(self.cluster.who.node);
         let cleanup = self.handoff.cleanup_failures.finding(me);
-        [self.lasting_difference(me), self.scrubber.finding(me), cleanup].into_iter().flatten().collect()
+        [
+            self.lasting_difference(me),
+            self.scrubber.finding(me),
+            cleanup,
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        Some(BundlePart::new("copies", async { json!(self.convergence()) }))
+        Some(BundlePart::new("copies", async {
+            json!(self.convergence())
+        }))
     }
 }
 
 impl Repair {
     /// Only the owner that starts the comparisons knows that a busy partition differs.
     fn lasting_difference(&self, me: Subject) -> Option<Finding> {
-        let mut lasting = self.ledger.lock().differing_for(DIFFERS_ALARM_MS, SteadyTime::now().as_millis());
-        lasting
-            .retain(|(partition, other)| asks(self.cluster.who.node, *other, *partition) && self.cluster.is_up(*other));
+        let mut lasting = self
+            .ledger
+            .lock()
+            .differing_for(DIFFERS_ALARM_MS, SteadyTime::now().as_millis());
+        lasting.retain(|(partition, other)| {
+            asks(self.cluster.who.node, *other, *partition) && self.cluster.is_up(*other)
+        });
 
         let (partition, other) = lasting.first()?;
         let name = self.control.state().member(*other)?.name.clone();
@@ -86,9 +123,10 @@ impl Repair {
             more => format!(" Further differing pairs of copies: {more}."),
         };
 
-        let cause = format!("Partition {partition} has differed from its copy on {name} for over {duration}.{more}");
-        let to_do =
-            "Repair goes on. If the differences on the page Copies do not decrease, check both disks and the network.";
+        let cause = format!(
+            "Partition {partition} has differed from its copy on {name} for over {duration}.{more}"
+        );
+        let to_do = "Repair goes on. If the differences on the page Copies do not decrease, check both disks and the network.";
         Some(Finding::new(Code::CopiesDiffer, me, cause, to_do))
     }
 }

@@ -24,7 +24,10 @@ const GIVE_UP_ADVICE: &str = "Check the disk. No restore of a bucket brings thes
     meanwhile. To give them up, stop the machine and run `ringfort doctor --accept-loss`.";
 
 pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Finding> {
-    let affected = state.buckets.iter().filter(|(_, bucket)| gaps.iter().any(|gap| gap.in_bucket(bucket.id).is_some()));
+    let affected = state
+        .buckets
+        .iter()
+        .filter(|(_, bucket)| gaps.iter().any(|gap| gap.in_bucket(bucket.id).is_some()));
     let mut restorable = BTreeSet::new();
     let mut logged = BTreeSet::new();
     let mut internal = BTreeSet::new();
@@ -47,18 +50,31 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
         ("internal keys of", &internal),
     ];
     let present = kinds.iter().filter(|(_, names)| !names.is_empty());
-    let losses: Vec<_> = present.map(|(what, names)| format!("{what} {}", quoted(names.iter().copied()))).collect();
+    let losses: Vec<_> = present
+        .map(|(what, names)| format!("{what} {}", quoted(names.iter().copied())))
+        .collect();
     if losses.is_empty() {
         return None;
     }
 
-    let cause = format!("Damage on the disk has destroyed {}. All other keys are served.", losses.join(", and "));
+    let cause = format!(
+        "Damage on the disk has destroyed {}. All other keys are served.",
+        losses.join(", and ")
+    );
     let has_lost_owner = |gap: &Gap| {
         let owners = &state.layout.assignment(gap.partition()).now.owners;
-        owners.iter().any(|owner| Subject::Node(*owner) != me && state.layout.is_lost(*owner))
+        owners
+            .iter()
+            .any(|owner| Subject::Node(*owner) != me && state.layout.is_lost(*owner))
     };
-    let link = state.site_link().filter(|link| link.terms.direction.receives());
-    let is_received = link.is_some_and(|link| restorable.iter().any(|name| link.terms.buckets.contains(*name)));
+    let link = state
+        .site_link()
+        .filter(|link| link.terms.direction.receives());
+    let is_received = link.is_some_and(|link| {
+        restorable
+            .iter()
+            .any(|name| link.terms.buckets.contains(*name))
+    });
     let to_do = if has_copies && gaps.iter().any(has_lost_owner) {
         BLOCKED_ADVICE
     } else if has_copies {
@@ -70,6 +86,8 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
     } else {
         RESTORE_ADVICE
     };
-    let buckets = restorable.union(&logged).map(|name| ResourceKind::Bucket.named(name));
+    let buckets = restorable
+        .union(&logged)
+        .map(|name| ResourceKind::Bucket.named(name));
     Some(Finding::new(Code::ScrubFailed, me, cause, to_do).about(buckets))
 }

@@ -106,19 +106,31 @@ impl Repair {
             data: self.digest_of_all(partitions),
             differing: narrow(differing.len()),
             oldest_s: differing.into_iter().max(),
-            unsettled: narrow(partitions.iter().filter(|partition| !partition.settled).count()),
+            unsettled: narrow(
+                partitions
+                    .iter()
+                    .filter(|partition| !partition.settled)
+                    .count(),
+            ),
             heals_s: self.heals_s(),
         }
     }
 
     fn digests_of_control(&self, view: &View) -> (u64, u64) {
         let mut digested = self.digested.lock();
-        if let Some(known) = digested.as_ref().filter(|known| Arc::ptr_eq(&known.state, &view.state)) {
+        if let Some(known) = digested
+            .as_ref()
+            .filter(|known| Arc::ptr_eq(&known.state, &view.state))
+        {
             return (known.control, known.layout);
         }
         let control = agree::digest(&*view.state);
         let layout = agree::digest(&view.state.layout);
-        *digested = Some(Digested { state: Arc::clone(&view.state), control, layout });
+        *digested = Some(Digested {
+            state: Arc::clone(&view.state),
+            control,
+            layout,
+        });
         (control, layout)
     }
 
@@ -138,32 +150,65 @@ impl Repair {
             return None;
         }
         let view = self.control.view();
-        let bytes_of = |partition: &PartitionId| self.totals(&view, *partition).map_or(0, |totals| totals.bytes);
-        let partitions: BTreeSet<PartitionId> = differing.iter().map(|(partition, ..)| *partition).collect();
+        let bytes_of = |partition: &PartitionId| {
+            self.totals(&view, *partition)
+                .map_or(0, |totals| totals.bytes)
+        };
+        let partitions: BTreeSet<PartitionId> =
+            differing.iter().map(|(partition, ..)| *partition).collect();
         let backlog = Backlog {
             pairs: differing.len(),
-            pair_bytes: differing.iter().map(|(partition, ..)| bytes_of(partition)).sum(),
+            pair_bytes: differing
+                .iter()
+                .map(|(partition, ..)| bytes_of(partition))
+                .sum(),
             bytes: partitions.iter().map(bytes_of).sum(),
             since_ms,
         };
-        let next_round = SteadyTime::from_millis(self.next_round_ms.load(Ordering::Relaxed)).since(now);
-        Some(backlog.heals_in_ms(now.as_millis(), time::millis(next_round)).div_ceil(1000))
+        let next_round =
+            SteadyTime::from_millis(self.next_round_ms.load(Ordering::Relaxed)).since(now);
+        Some(
+            backlog
+                .heals_in_ms(now.as_millis(), time::millis(next_round))
+                .div_ceil(1000),
+        )
     }
 
     /// Compares the reports of all nodes. `mine` is this node's.
     pub(super) fn nodes_compared(&self, mine: Digests) -> Vec<NodeConvergence> {
         let state = self.control.state();
-        let rows: Vec<(NodeId, &str, Option<NodeDigests>)> =
-            admitted(&state).map(|(id, name)| (id, name, self.heard_of(id, mine))).collect();
-        let said: Vec<Option<NodeClaim<'_>>> = rows.iter().map(|(.., heard)| said(heard.as_ref())).collect();
+        let rows: Vec<(NodeId, &str, Option<NodeDigests>)> = admitted(&state)
+            .map(|(id, name)| (id, name, self.heard_of(id, mine)))
+            .collect();
+        let said: Vec<Option<NodeClaim<'_>>> = rows
+            .iter()
+            .map(|(.., heard)| said(heard.as_ref()))
+            .collect();
         let judged = agree::judge(&said);
-        rows.iter().zip(judged).map(|((id, name, heard), judged)| self.row(*id, name, heard.as_ref(), judged)).collect()
+        rows.iter()
+            .zip(judged)
+            .map(|((id, name, heard), judged)| self.row(*id, name, heard.as_ref(), judged))
+            .collect()
     }
 
-    fn row(&self, id: NodeId, name: &str, heard: Option<&NodeDigests>, judged: Judged) -> NodeConvergence {
+    fn row(
+        &self,
+        id: NodeId,
+        name: &str,
+        heard: Option<&NodeDigests>,
+        judged: Judged,
+    ) -> NodeConvergence {
         let digests = heard.map(|heard| heard.digests);
-        let Judged { verdict, differs_in, behind } = judged;
-        let uncompared_ms = self.uncompared_since.lock().get(&id).map(|since| time::millis(since.elapsed()));
+        let Judged {
+            verdict,
+            differs_in,
+            behind,
+        } = judged;
+        let uncompared_ms = self
+            .uncompared_since
+            .lock()
+            .get(&id)
+            .map(|since| time::millis(since.elapsed()));
 
         NodeConvergence {
             id,
@@ -183,7 +228,9 @@ impl Repair {
             oldest_s: digests.and_then(|digests| digests.oldest_s),
             unsettled: digests.map(|digests| digests.unsettled),
             heals_s: digests.and_then(|digests| digests.heals_s),
-            uncompared_s: uncompared_ms.filter(|ms| *ms >= UNCOMPARED_AFTER_MS).map(|ms| ms / 1000),
+            uncompared_s: uncompared_ms
+                .filter(|ms| *ms >= UNCOMPARED_AFTER_MS)
+                .map(|ms| ms / 1000),
             scrub_failed: self.cluster.has_alarm(id, Code::ScrubFailed),
         }
     }
@@ -205,7 +252,9 @@ impl Repair {
         let news = seen.news.as_ref()?;
         Some(NodeDigests {
             is_there: self.cluster.live().contains(&id),
-            said_s: seen.said_ms.map(|said_ms| SteadyTime::from_millis(said_ms).elapsed().as_secs()),
+            said_s: seen
+                .said_ms
+                .map(|said_ms| SteadyTime::from_millis(said_ms).elapsed().as_secs()),
             release: news.release.clone(),
             applied: news.applied,
             layout_version: news.layout,
@@ -216,17 +265,26 @@ impl Repair {
 
 /// The members that are not removed, sorted by id, with their names.
 fn admitted(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
-    let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+    let there = state
+        .members
+        .iter()
+        .filter(|(_, member)| member.state != MemberState::Removed);
     there.map(|(id, member)| (*id, member.name.as_str()))
 }
 
 fn said(heard: Option<&NodeDigests>) -> Option<NodeClaim<'_>> {
     let heard = heard.filter(|heard| heard.is_there)?;
-    Some(NodeClaim { release: &heard.release, applied: heard.applied, digests: heard.digests })
+    Some(NodeClaim {
+        release: &heard.release,
+        applied: heard.applied,
+        digests: heard.digests,
+    })
 }
 
 /// A digest of the members, and of whether this node sees each as up.
 pub(crate) fn digest_of_members(state: &State, live: &BTreeSet<NodeId>) -> u64 {
-    let members: Vec<(NodeId, bool)> = admitted(state).map(|(id, _)| (id, live.contains(&id))).collect();
+    let members: Vec<(NodeId, bool)> = admitted(state)
+        .map(|(id, _)| (id, live.contains(&id)))
+        .collect();
     agree::digest(&members)
 }

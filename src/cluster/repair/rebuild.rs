@@ -68,9 +68,14 @@ impl Rebuilder {
                 continue;
             }
 
-            let Err(reason) = self.try_restart(&mut possible_since).await else { return };
+            let Err(reason) = self.try_restart(&mut possible_since).await else {
+                return;
+            };
             if logged.as_ref() != Some(&reason) {
-                tracing::warn!(reason, "this node does not restart to recover its missing files now");
+                tracing::warn!(
+                    reason,
+                    "this node does not restart to recover its missing files now"
+                );
                 logged = Some(reason);
             }
         }
@@ -85,7 +90,11 @@ impl Rebuilder {
         *possible_since = Some(since);
         self.check_peers(since).await?;
 
-        if let Err(error) = self.restarts.restart_self("recover its missing files", async { Ok(()) }).await {
+        if let Err(error) = self
+            .restarts
+            .restart_self("recover its missing files", async { Ok(()) })
+            .await
+        {
             tracing::warn!(%error, "the restart for a recovery failed");
             tokio::time::sleep(RETRY_AFTER).await;
             return Err(error.to_string());
@@ -95,11 +104,19 @@ impl Rebuilder {
 
     /// A peer may have damage that its own scrub has not reached, and the refill reads all its data.
     async fn check_peers(&self, since: Instant) -> Result<(), String> {
-        let question = Question::TablesIntact { max_age_ms: time::millis(since.elapsed()) };
-        let (are_intact, unanswered) = self.cluster.ask_all(question, TIMEOUT, async { true }).await;
+        let question = Question::TablesIntact {
+            max_age_ms: time::millis(since.elapsed()),
+        };
+        let (are_intact, unanswered) = self
+            .cluster
+            .ask_all(question, TIMEOUT, async { true })
+            .await;
 
         if let Some(peer) = unanswered.first() {
-            return Err(format!("{} cannot check its disk: {}", peer.machine, peer.why));
+            return Err(format!(
+                "{} cannot check its disk: {}",
+                peer.machine, peer.why
+            ));
         }
         if are_intact.contains(&false) {
             return Err("the other machines have not yet found their disks intact".to_owned());
@@ -115,8 +132,14 @@ impl Rebuilder {
         // The refill would wait for that owner, and this node would serve nothing meanwhile.
         let state = self.control.state();
         let serving = self.cluster.serving();
-        let is_sound = |node| serving.contains(&node) && !self.cluster.has_alarm(node, Code::FilesGone);
-        if !state.layout.nodes.keys().all(|node| *node == self.cluster.who.node || is_sound(*node)) {
+        let is_sound =
+            |node| serving.contains(&node) && !self.cluster.has_alarm(node, Code::FilesGone);
+        if !state
+            .layout
+            .nodes
+            .keys()
+            .all(|node| *node == self.cluster.who.node || is_sound(*node))
+        {
             return Err("another machine is down, or has lost files too");
         }
         Ok(())

@@ -115,7 +115,8 @@ impl Scrubber {
     /// Whether a check that began within this time found no damage. Requests one if there was none.
     pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
         let mut verification = self.verification.lock();
-        if matches!(*verification, Verification::Ended { began } if time::millis(began.elapsed()) <= max_age_ms) {
+        if matches!(*verification, Verification::Ended { began } if time::millis(began.elapsed()) <= max_age_ms)
+        {
             return self.failed.lock().is_empty() && self.store.gaps().is_empty();
         }
 
@@ -162,9 +163,14 @@ impl Scrubber {
                 unsaved_since.get_or_insert_with(time::mono);
             }
 
-            if unsaved_since.take_if(|since| next.is_none() || since.elapsed() >= SAVE_EVERY).is_some() {
+            if unsaved_since
+                .take_if(|since| next.is_none() || since.elapsed() >= SAVE_EVERY)
+                .is_some()
+            {
                 let store = Arc::clone(&self.store);
-                if let Err(error) = worker::block("scrubbing", move || Ok(store.save_summaries()?)).await {
+                if let Err(error) =
+                    worker::block("scrubbing", move || Ok(store.save_summaries()?)).await
+                {
                     tracing::warn!(%error, "the progress of the scrub cannot be saved");
                 }
             }
@@ -184,7 +190,9 @@ impl Scrubber {
     async fn follow_up_damage(&self, last: &mut (u64, Option<Instant>)) {
         let met = self.store.damage().met();
         let is_due = met.times > last.0 && last.1.is_none_or(|at| at.elapsed() >= RETRY_AFTER);
-        let Some((partition, _)) = met.last.filter(|_| is_due) else { return };
+        let Some((partition, _)) = met.last.filter(|_| is_due) else {
+            return;
+        };
 
         self.intact_tables.lock().clear();
         let salvaged = self.salvaged_tables.load(Ordering::Relaxed);
@@ -199,12 +207,17 @@ impl Scrubber {
         if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged {
             *self.verification.lock() = Verification::Requested;
         }
-        *last = (self.store.damage().met().times, has_found_nothing.then(time::mono));
+        *last = (
+            self.store.damage().met().times,
+            has_found_nothing.then(time::mono),
+        );
     }
 
     /// Looks for the table that a merge could not read.
     async fn follow_up_merge(&self, last_at: &mut Option<Instant>) {
-        if !self.store.are_merges_suspended() || last_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
+        if !self.store.are_merges_suspended()
+            || last_at.is_some_and(|at| at.elapsed() < RETRY_AFTER)
+        {
             return;
         }
 
@@ -220,7 +233,9 @@ impl Scrubber {
             }
         }
 
-        tracing::warn!("a merge has failed, but all tables match their checksums; it is tried again");
+        tracing::warn!(
+            "a merge has failed, but all tables match their checksums; it is tried again"
+        );
         self.store.resume_merges();
         *last_at = Some(time::mono());
     }
@@ -230,7 +245,11 @@ impl Scrubber {
         let now_ms = WallTime::now().as_millis();
 
         // An unreadable partition must not stop the checks of the others.
-        let has_ended = || pass.unchecked.iter().all(|partition| self.failed.lock().contains_key(&partition));
+        let has_ended = || {
+            pass.unchecked
+                .iter()
+                .all(|partition| self.failed.lock().contains_key(&partition))
+        };
         if now_ms.abs_diff(pass.began_ms) >= PASS_EVERY_MS && has_ended() {
             self.intact_tables.lock().clear();
 
@@ -269,16 +288,24 @@ impl Scrubber {
 
     fn next_partition(&self) -> Option<(PartitionId, Priority)> {
         let failed = self.failed.lock();
-        let first = |partitions: Partitions| partitions.iter().find(|partition| !failed.contains_key(partition));
-        if let Some(partition) =
-            first(self.store.gaps().unverified()).or_else(|| first(self.store.summaries().missing()))
+        let first = |partitions: Partitions| {
+            partitions
+                .iter()
+                .find(|partition| !failed.contains_key(partition))
+        };
+        if let Some(partition) = first(self.store.gaps().unverified())
+            .or_else(|| first(self.store.summaries().missing()))
         {
             return Some((partition, Priority::Urgent));
         }
 
         let oldest_failure = failed.iter().min_by_key(|(_, at)| *at);
-        let retry = oldest_failure.filter(|(_, at)| at.elapsed() >= RETRY_AFTER).map(|(partition, _)| *partition);
-        let partition = first(*self.requested.lock()).or(first(self.store.summaries().pass().unchecked)).or(retry)?;
+        let retry = oldest_failure
+            .filter(|(_, at)| at.elapsed() >= RETRY_AFTER)
+            .map(|(partition, _)| *partition);
+        let partition = first(*self.requested.lock())
+            .or(first(self.store.summaries().pass().unchecked))
+            .or(retry)?;
         Some((partition, Priority::Routine))
     }
 
@@ -317,9 +344,15 @@ impl Scrubber {
     }
 
     /// Compares the files of a partition with their checksums, and repairs the damaged ones.
-    async fn check_tables(&self, partition: PartitionId, priority: Priority) -> Result<(), NodeError> {
+    async fn check_tables(
+        &self,
+        partition: PartitionId,
+        priority: Priority,
+    ) -> Result<(), NodeError> {
         let mut damaged = BTreeSet::new();
-        let checked = self.find_damaged_tables(partition, priority, &mut damaged).await;
+        let checked = self
+            .find_damaged_tables(partition, priority, &mut damaged)
+            .await;
         if damaged.is_empty() {
             return checked;
         }
@@ -330,7 +363,9 @@ impl Scrubber {
             salvaged => return salvaged,
         }
         for partition in PartitionId::all() {
-            let _checked_after_the_salvage = self.find_damaged_tables(partition, priority, &mut damaged).await;
+            let _checked_after_the_salvage = self
+                .find_damaged_tables(partition, priority, &mut damaged)
+                .await;
         }
         self.salvage(damaged).await
     }
@@ -358,10 +393,14 @@ impl Scrubber {
                 (Ok(()), _) => _ = self.intact_tables.lock().insert(id),
                 (Err(NodeError::Corrupt { detail }), CheckId::Table(table)) => {
                     tracing::error!(detail, "a table of the index is damaged");
-                    self.store.damage().note(partition, &StoreError::Corrupt { detail });
+                    self.store
+                        .damage()
+                        .note(partition, &StoreError::Corrupt { detail });
                     damaged.insert(table);
                 }
-                (Err(NodeError::Corrupt { detail }), CheckId::FieldTable(_)) => self.store.rebuild_fields(&detail),
+                (Err(NodeError::Corrupt { detail }), CheckId::FieldTable(_)) => {
+                    self.store.rebuild_fields(&detail)
+                }
                 // The pointers to chunks may lie in a damaged table.
                 (Err(error), _) => unchecked = Err(error),
             }
@@ -377,7 +416,10 @@ impl Scrubber {
 
         let count = tables.len() as u64;
         let store = Arc::clone(&self.store);
-        worker::block("salvaging tables", move || Ok(store.salvage_tables(&tables)?)).await?;
+        worker::block("salvaging tables", move || {
+            Ok(store.salvage_tables(&tables)?)
+        })
+        .await?;
 
         self.salvaged_tables.fetch_add(count, Ordering::Relaxed);
         self.failed.lock().clear();
@@ -386,7 +428,9 @@ impl Scrubber {
 
     /// A table is damaged only if two reads fail. A glitch of the controller must not cause a salvage.
     async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
-        let Err(error) = self.read_table(check.clone(), priority).await else { return Ok(()) };
+        let Err(error) = self.read_table(check.clone(), priority).await else {
+            return Ok(());
+        };
 
         tracing::warn!(%error, "a table of the index failed its check, and is read again");
         tokio::time::sleep(TICK).await;
@@ -405,10 +449,16 @@ impl Scrubber {
         }
     }
 
-    async fn scrub_page(&self, partition: PartitionId, priority: Priority) -> Result<Outcome, NodeError> {
+    async fn scrub_page(
+        &self,
+        partition: PartitionId,
+        priority: Priority,
+    ) -> Result<Outcome, NodeError> {
         let store = Arc::clone(&self.store);
         let control = Arc::clone(&self.control);
-        let page = move || Ok(store.scrub_page(partition, &|bucket| control.view().bucket(bucket).is_some())?);
+        let page = move || {
+            Ok(store.scrub_page(partition, &|bucket| control.view().bucket(bucket).is_some())?)
+        };
 
         let (outcome, bytes) = self.budget.run(priority, "scrubbing", page).await?;
         self.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -417,7 +467,8 @@ impl Scrubber {
 
     pub(super) fn progress(&self) -> ScrubProgress {
         let pass = self.store.summaries().pass();
-        let mut unreadable: Partitions = self.store.gaps().all().iter().map(Gap::partition).collect();
+        let mut unreadable: Partitions =
+            self.store.gaps().all().iter().map(Gap::partition).collect();
         unreadable.extend(self.failed.lock().keys().copied().collect());
 
         ScrubProgress {
@@ -431,10 +482,23 @@ impl Scrubber {
 
     pub(super) fn gauges(&self) -> [Gauge; 8] {
         let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let completed_s = self.store.summaries().pass().completed_ms.map_or(0, |ms| ms / 1000);
+        let completed_s = self
+            .store
+            .summaries()
+            .pass()
+            .completed_ms
+            .map_or(0, |ms| ms / 1000);
         [
-            ("ringfort_survey_partitions_total", "Partitions that the scrub has read.", total(&self.scrubbed)),
-            ("ringfort_survey_bytes_total", "Bytes that the scrub has read.", total(&self.scrubbed_bytes)),
+            (
+                "ringfort_survey_partitions_total",
+                "Partitions that the scrub has read.",
+                total(&self.scrubbed),
+            ),
+            (
+                "ringfort_survey_bytes_total",
+                "Bytes that the scrub has read.",
+                total(&self.scrubbed_bytes),
+            ),
             (
                 "ringfort_scrub_mismatches_total",
                 "Partitions that did not match their Merkle trees.",
@@ -455,7 +519,11 @@ impl Scrubber {
                 "Partitions that cannot be read, or that have lost keys.",
                 self.progress().unreadable as u64,
             ),
-            ("ringfort_scrub_last_pass_timestamp_seconds", "When the last full scrub ended.", completed_s),
+            (
+                "ringfort_scrub_last_pass_timestamp_seconds",
+                "When the last full scrub ended.",
+                completed_s,
+            ),
             (
                 "ringfort_scrub_rebuilding_partitions",
                 "Partitions that have no Merkle tree yet.",
@@ -468,21 +536,27 @@ impl Scrubber {
     /// It does not quote the error, which may name a key.
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
         if !self.failed.lock().is_empty() {
-            let cause =
-                "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
+            let cause = "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
             let to_do = "Check the disk, and that it has room. The machine's log says why it does not repair itself.";
             return Some(Finding::new(Code::ScrubFailed, me, cause.to_owned(), to_do));
         }
-        if let Some(finding) = lost_keys::finding(&self.control.state(), &self.store.gaps().all(), me) {
+        if let Some(finding) =
+            lost_keys::finding(&self.control.state(), &self.store.gaps().all(), me)
+        {
             return Some(finding);
         }
 
         let mismatch = self.store.summaries().pass().mismatch;
-        let (partition, _) =
-            mismatch.filter(|(_, at_ms)| at_ms.abs_diff(WallTime::now().as_millis()) < PASS_EVERY_MS)?;
+        let (partition, _) = mismatch
+            .filter(|(_, at_ms)| at_ms.abs_diff(WallTime::now().as_millis()) < PASS_EVERY_MS)?;
         let cause = format!(
             "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
         );
-        Some(Finding::new(Code::ScrubFailed, me, cause, "Check the disk."))
+        Some(Finding::new(
+            Code::ScrubFailed,
+            me,
+            cause,
+            "Check the disk.",
+        ))
     }
 }

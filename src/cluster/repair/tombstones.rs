@@ -59,7 +59,9 @@ impl Load {
 /// Each purge syncs a file on every member, whatever its size, and that holds up the journal's syncs. So a busy node lets its
 /// batches grow.
 fn pause_after(batch: usize) -> Duration {
-    Duration::from_millis((BUSY_PAUSE_MS * TOMBSTONES_AT_ONCE.saturating_sub(batch) / TOMBSTONES_AT_ONCE) as u64)
+    Duration::from_millis(
+        (BUSY_PAUSE_MS * TOMBSTONES_AT_ONCE.saturating_sub(batch) / TOMBSTONES_AT_ONCE) as u64,
+    )
 }
 
 /// Keys with the fingerprints of their objects.
@@ -103,12 +105,21 @@ impl Repair {
             let wall_ms = WallTime::now().as_millis();
             let steady_ms = SteadyTime::now().as_millis();
             let is_space_short = self.store.is_short_of_space()
-                || self.cluster.live().into_iter().any(|node| self.cluster.has_alarm(node, Code::DiskFull));
+                || self
+                    .cluster
+                    .live()
+                    .into_iter()
+                    .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
 
             // Each lane gets one page in turn, so a backlog in one delays no other.
             let mut has_worked = false;
             for sweep in &mut sweeps {
-                sweep.include(self.store.summaries().due().take_earliest(sweep.partition, sweep.lane));
+                sweep.include(
+                    self.store
+                        .summaries()
+                        .due()
+                        .take_earliest(sweep.partition, sweep.lane),
+                );
                 if is_space_short {
                     sweep.hurry(steady_ms);
                 }
@@ -153,8 +164,15 @@ impl Repair {
     }
 
     fn other_members(&self, view: &View) -> BTreeSet<NodeId> {
-        let members = view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some());
-        members.filter(|node| *node != self.cluster.who.node).collect()
+        let members = view
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| view.state.member(*node).is_some());
+        members
+            .filter(|node| *node != self.cluster.who.node)
+            .collect()
     }
 
     /// Purges the next page of a sweep. Returns the number of proposed tombstones, or `None` if the page failed.
@@ -164,9 +182,22 @@ impl Repair {
 
         let from = sweep.begin_page(SteadyTime::now().as_millis());
         let this = Arc::clone(self);
-        let page = self.budget.run(Priority::Urgent, "looking for tombstones", move || this.read_due(&from)).await;
-        let DuePage { mut rows, next, tombstones, highest } =
-            page.inspect_err(|error| tracing::debug!(%partition, %error, "the due index cannot be read now")).ok()?;
+        let page = self
+            .budget
+            .run(Priority::Urgent, "looking for tombstones", move || {
+                this.read_due(&from)
+            })
+            .await;
+        let DuePage {
+            mut rows,
+            next,
+            tombstones,
+            highest,
+        } = page
+            .inspect_err(
+                |error| tracing::debug!(%partition, %error, "the due index cannot be read now"),
+            )
+            .ok()?;
 
         let batch = tombstones.len();
         let visited = rows.len();
@@ -175,7 +206,13 @@ impl Repair {
             rows.retain(|row| !purged.contains(&row.key));
         }
 
-        sweep.page_done(visited, &rows, next, WallTime::now().as_millis(), SteadyTime::now().as_millis());
+        sweep.page_done(
+            visited,
+            &rows,
+            next,
+            WallTime::now().as_millis(),
+            SteadyTime::now().as_millis(),
+        );
         Some(batch)
     }
 
@@ -184,8 +221,15 @@ impl Repair {
     fn is_at_rest(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = view.assignment(partition);
         let adopted = self.cluster.marks.read(|marks| marks.adopted);
-        let synced = assignment.now.owners.iter().all(|owner| assignment.now.is_synced(*owner));
-        self.cluster.is_serving() && assignment.next.is_none() && synced && adopted >= assignment.epoch
+        let synced = assignment
+            .now
+            .owners
+            .iter()
+            .all(|owner| assignment.now.is_synced(*owner));
+        self.cluster.is_serving()
+            && assignment.next.is_none()
+            && synced
+            && adopted >= assignment.epoch
     }
 
     /// Runs one purge. Returns the keys that all members agreed to, or `None` if a member failed.
@@ -197,30 +241,60 @@ impl Repair {
         highest: Option<Stamp>,
     ) -> Option<BTreeSet<IndexKey>> {
         let floor = self.store.floor(partition).saturating_add(1);
-        let mut core = Purge::begin(self.other_members(view), floor, tombstones, SteadyTime::now().as_millis());
+        let mut core = Purge::begin(
+            self.other_members(view),
+            floor,
+            tombstones,
+            SteadyTime::now().as_millis(),
+        );
         let mut waits: FuturesUnordered<Waiting<PurgeAnswer>> = FuturesUnordered::new();
         let mut purged = None;
-        let named =
-            |tombstones: Tombstones| tombstones.iter().map(|(key, print)| (WireKey::from(key), *print)).collect();
+        let named = |tombstones: Tombstones| {
+            tombstones
+                .iter()
+                .map(|(key, print)| (WireKey::from(key), *print))
+                .collect()
+        };
 
         while !core.has_ended() {
             match core.poll_effect() {
-                Some(Effect::Ask { to, floor, tombstones }) => {
-                    let request = Request::Tombstones { partition, floor, tombstones: named(tombstones) };
+                Some(Effect::Ask {
+                    to,
+                    floor,
+                    tombstones,
+                }) => {
+                    let request = Request::Tombstones {
+                        partition,
+                        floor,
+                        tombstones: named(tombstones),
+                    };
                     waits.push(self.ask_about(view, partition, to, request));
                 }
-                Some(Effect::Raise { floor }) => match self.agree(partition, floor, highest).await {
-                    true => core.raised(SteadyTime::now().as_millis()),
-                    false => core.refused(),
-                },
-                Some(Effect::Remove { tombstones }) => match self.remove_tombstones(&tombstones).await {
+                Some(Effect::Raise { floor }) => {
+                    match self.agree(partition, floor, highest).await {
+                        true => core.raised(SteadyTime::now().as_millis()),
+                        false => core.refused(),
+                    }
+                }
+                Some(Effect::Remove { tombstones }) => match self
+                    .remove_tombstones(&tombstones)
+                    .await
+                {
                     Ok(()) => purged = Some(tombstones.into_iter().map(|(key, _)| key).collect()),
                     Err(error) => {
                         tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time")
                     }
                 },
-                Some(Effect::Tell { to, floor, tombstones }) => {
-                    let request = Request::Purge { partition, floor, tombstones: named(tombstones) };
+                Some(Effect::Tell {
+                    to,
+                    floor,
+                    tombstones,
+                }) => {
+                    let request = Request::Purge {
+                        partition,
+                        floor,
+                        tombstones: named(tombstones),
+                    };
                     waits.push(self.ask_about(view, partition, to, request));
                 }
                 None => {
@@ -247,11 +321,20 @@ impl Repair {
         to: NodeId,
         request: Request,
     ) -> Waiting<PurgeAnswer> {
-        let body = self.keys.question(view, partition, purge::ANSWER_MS, request);
-        let answer = self.cluster.ask(to, Lane::Bulk, body, Duration::from_millis(purge::ANSWER_MS));
+        let body = self
+            .keys
+            .question(view, partition, purge::ANSWER_MS, request);
+        let answer = self.cluster.ask(
+            to,
+            Lane::Bulk,
+            body,
+            Duration::from_millis(purge::ANSWER_MS),
+        );
         let this = self.clone();
         Box::pin(async move {
-            let Ok(answer) = answer.await else { return PurgeAnswer::Silent };
+            let Ok(answer) = answer.await else {
+                return PurgeAnswer::Silent;
+            };
             match answer.response {
                 Response::Agreed(agreed) => PurgeAnswer::Agreed(to, agreed),
                 Response::Removed => PurgeAnswer::Removed(to),
@@ -296,8 +379,11 @@ impl Repair {
         let time = self.clock.time_to_remove();
         let until_second = from.lane.due_until(WallTime::now().as_millis());
 
-        let rows = self.store.due_rows(from, until_second, TOMBSTONES_AT_ONCE)?;
-        self.store.enlarge_cache_for_purge(from.key.partition(), rows.len());
+        let rows = self
+            .store
+            .due_rows(from, until_second, TOMBSTONES_AT_ONCE)?;
+        self.store
+            .enlarge_cache_for_purge(from.key.partition(), rows.len());
 
         let mut page = DuePage::default();
         for row in rows {
@@ -310,11 +396,13 @@ impl Repair {
             // A damaged object raises its own alarm, and stays.
             if let Some(object) = skip_damaged(self.store.due_object(&row))?
                 && let Some(bucket) = view.bucket(row.key.bucket())
-                && !(bucket.kind.is_strong() && purge::may_have_a_proposer(&object, WallTime::now().as_millis()))
+                && !(bucket.kind.is_strong()
+                    && purge::may_have_a_proposer(&object, WallTime::now().as_millis()))
                 && purge::may_go(&object, memory(), time)
                 && view.tombstone_kept_ms(&row.key, &object, time) == 0
             {
-                page.tombstones.push((row.key.clone(), object.fingerprint()));
+                page.tombstones
+                    .push((row.key.clone(), object.fingerprint()));
                 page.highest = page.highest.max(object.highest_stamp());
             }
             page.rows.push(row);
@@ -365,24 +453,40 @@ impl Repair {
                 return Response::Refused(Why::NotYet);
             };
             let known = view.bucket(key.bucket());
-            owned.push((key, print, known.is_some_and(|known| assignment.is_owner(me, known.numbers))));
+            owned.push((
+                key,
+                print,
+                known.is_some_and(|known| assignment.is_owner(me, known.numbers)),
+            ));
         }
         let this = self.clone();
-        let looked = self.budget.run_now(Priority::Urgent, "looking at tombstones", move || {
-            this.store.enlarge_cache_for_purge(partition, owned.len());
+        let looked = self
+            .budget
+            .run_now(Priority::Urgent, "looking at tombstones", move || {
+                this.store.enlarge_cache_for_purge(partition, owned.len());
 
-            let began = time::mono();
-            let mut highest = None;
-            let mut agreed = Vec::with_capacity(owned.len());
-            for (key, print, is_owned) in owned.iter().take_while(|_| began.elapsed() < CHECK_TIME_MAX) {
-                agreed.push(this.agrees(key, *print, *is_owned, &mut highest));
-            }
-            agreed.resize(owned.len(), false);
+                let began = time::mono();
+                let mut highest = None;
+                let mut agreed = Vec::with_capacity(owned.len());
+                for (key, print, is_owned) in owned
+                    .iter()
+                    .take_while(|_| began.elapsed() < CHECK_TIME_MAX)
+                {
+                    agreed.push(this.agrees(key, *print, *is_owned, &mut highest));
+                }
+                agreed.resize(owned.len(), false);
 
-            // Afterwards, so that it has the entry of every tombstone that was seen.
-            let unsent = (this.unsent)(partition);
-            Ok((owned.iter().zip(agreed).map(|((key, ..), agrees)| agrees && !unsent.contains(key)).collect(), highest))
-        });
+                // Afterwards, so that it has the entry of every tombstone that was seen.
+                let unsent = (this.unsent)(partition);
+                Ok((
+                    owned
+                        .iter()
+                        .zip(agreed)
+                        .map(|((key, ..), agrees)| agrees && !unsent.contains(key))
+                        .collect(),
+                    highest,
+                ))
+            });
         let (agreed, highest) = match looked.await {
             Ok(checked) => checked,
             Err(error) => return into_peer_response(Err(error)),
@@ -398,10 +502,13 @@ impl Repair {
     /// nothing. Raises `highest` to the stamp of a tombstone that it agrees to.
     fn agrees(&self, key: &IndexKey, print: u64, owned: bool, highest: &mut Option<Stamp>) -> bool {
         let store = &self.store;
-        let Ok(newest) = store.newest(key) else { return false };
+        let Ok(newest) = store.newest(key) else {
+            return false;
+        };
         match newest {
             Some(object) if owned => {
-                let agrees = store.holds(key, print) && purge::may_go(&object, memory(), self.clock.time_to_remove());
+                let agrees = store.holds(key, print)
+                    && purge::may_go(&object, memory(), self.clock.time_to_remove());
                 *highest = object.highest_stamp().filter(|_| agrees).max(*highest);
                 agrees
             }
@@ -411,14 +518,25 @@ impl Repair {
     }
 
     /// Removes tombstones on an owner, after all members have agreed.
-    pub async fn tell_removed(&self, partition: PartitionId, floor: u64, tombstones: &[(WireKey, u64)]) -> Response {
-        let named =
-            |(key, print): &(WireKey, u64)| Some((key.get().filter(|key| key.partition() == partition)?, *print));
+    pub async fn tell_removed(
+        &self,
+        partition: PartitionId,
+        floor: u64,
+        tombstones: &[(WireKey, u64)],
+    ) -> Response {
+        let named = |(key, print): &(WireKey, u64)| {
+            Some((
+                key.get().filter(|key| key.partition() == partition)?,
+                *print,
+            ))
+        };
         let tombstones: Option<Tombstones> = tombstones.iter().map(named).collect();
-        match tombstones
-            .filter(|tombstones| tombstones.len() <= TOMBSTONES_AT_ONCE && self.store.floor(partition) >= floor)
-        {
-            Some(tombstones) if self.remove_tombstones(&tombstones).await.is_ok() => Response::Removed,
+        match tombstones.filter(|tombstones| {
+            tombstones.len() <= TOMBSTONES_AT_ONCE && self.store.floor(partition) >= floor
+        }) {
+            Some(tombstones) if self.remove_tombstones(&tombstones).await.is_ok() => {
+                Response::Removed
+            }
             Some(_) | None => Response::Refused(Why::NotYet),
         }
     }
@@ -427,7 +545,9 @@ impl Repair {
     async fn remove_tombstones(&self, tombstones: &Tombstones) -> Result<(), NodeError> {
         let agreed: BTreeMap<IndexKey, u64> = tombstones.iter().cloned().collect();
         let keys = agreed.keys().cloned().collect();
-        let removed = self.handoff.remove_keys(keys, move |key, held| agreed.get(key) == Some(&held.fingerprint()));
+        let removed = self.handoff.remove_keys(keys, move |key, held| {
+            agreed.get(key) == Some(&held.fingerprint())
+        });
         count(&self.counts.purged, removed.await?);
         Ok(())
     }

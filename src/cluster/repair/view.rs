@@ -96,7 +96,10 @@ impl Repair {
             digest: self.digest_of_all(&partitions).map(in_hex),
             differing: differing.len(),
             oldest_s: differing.into_iter().max(),
-            unsettled: partitions.iter().filter(|partition| !partition.settled).count(),
+            unsettled: partitions
+                .iter()
+                .filter(|partition| !partition.settled)
+                .count(),
             heals_s: self.heals_s(),
             healed_s: healed_ms.map(|ms| ms.div_ceil(1000)),
             nodes: self.nodes_compared(self.digests_of(&partitions)),
@@ -114,7 +117,9 @@ impl Repair {
 
     /// The sums over the existing buckets. `None` while this node's copy is incomplete or has no summary.
     pub(super) fn totals(&self, view: &View, partition: PartitionId) -> Option<Totals> {
-        let totals = self.store.summaries().read(partition, |it| it.totals(|bucket| view.bucket(bucket).is_some()));
+        let totals = self.store.summaries().read(partition, |it| {
+            it.totals(|bucket| view.bucket(bucket).is_some())
+        });
         totals.filter(|_| self.is_complete(view, partition))
     }
 
@@ -127,8 +132,14 @@ impl Repair {
     pub fn surveyed_bytes(&self) -> Option<u64> {
         let view = self.control.view();
         let me = self.cluster.who.node;
-        let mut mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
-        mine.try_fold(0, |bytes, (id, _)| Some(bytes + self.totals(&view, id)?.bytes))
+        let mut mine = view
+            .state
+            .layout
+            .assignments()
+            .filter(|(_, assignment)| assignment.now.owners.contains(&me));
+        mine.try_fold(0, |bytes, (id, _)| {
+            Some(bytes + self.totals(&view, id)?.bytes)
+        })
     }
 
     /// The size of each bucket in these partitions, and how many of the partitions have a summary.
@@ -136,10 +147,15 @@ impl Repair {
         let view = self.control.view();
         let mut sizes = BTreeMap::<BucketId, BucketSize>::new();
         let mut counted = 0;
-        for partition in partitions.iter().filter(|partition| self.is_complete(&view, *partition)) {
+        for partition in partitions
+            .iter()
+            .filter(|partition| self.is_complete(&view, *partition))
+        {
             self.store.summaries().read(partition, |summary| {
                 counted += 1;
-                summary.buckets().for_each(|(bucket, totals)| sizes.entry(bucket).or_default().add(totals.size));
+                summary
+                    .buckets()
+                    .for_each(|(bucket, totals)| sizes.entry(bucket).or_default().add(totals.size));
             });
         }
 
@@ -154,19 +170,28 @@ impl Repair {
 
     pub(super) fn digest_of_all(&self, partitions: &[PartitionConvergence]) -> Option<u64> {
         let view = self.control.view();
-        partitions
-            .iter()
-            .try_fold(0_u64, |sum, partition| Some(sum.wrapping_add(self.totals(&view, partition.id)?.root)))
+        partitions.iter().try_fold(0_u64, |sum, partition| {
+            Some(sum.wrapping_add(self.totals(&view, partition.id)?.root))
+        })
     }
 
     pub(super) fn partitions_compared(&self) -> Vec<PartitionConvergence> {
         let view = self.control.view();
         let me = self.cluster.who.node;
         let now = SteadyTime::now();
-        let copies: Vec<_> =
-            self.ledger.lock().copies().map(|(partition, other, at)| (partition, other, *at)).collect();
-        let seconds = |ms: Option<u64>| ms.map(|ms| now.since(SteadyTime::from_millis(ms)).as_secs());
-        let mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
+        let copies: Vec<_> = self
+            .ledger
+            .lock()
+            .copies()
+            .map(|(partition, other, at)| (partition, other, *at))
+            .collect();
+        let seconds =
+            |ms: Option<u64>| ms.map(|ms| now.since(SteadyTime::from_millis(ms)).as_secs());
+        let mine = view
+            .state
+            .layout
+            .assignments()
+            .filter(|(_, assignment)| assignment.now.owners.contains(&me));
         mine.map(|(id, assignment)| {
             let totals = self.totals(&view, id);
             let others = copies.iter().filter(|(partition, ..)| *partition == id);

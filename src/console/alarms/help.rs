@@ -5,9 +5,11 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 /// The page and the anchor for an alarm.
 pub fn link(code: Code) -> &'static str {
     match code {
-        Code::MemberDown | Code::MemberVanished | Code::Removed | Code::Twin | Code::ControlDiverged => {
-            "/manual/operation/alarms#machines"
-        }
+        Code::MemberDown
+        | Code::MemberVanished
+        | Code::Removed
+        | Code::Twin
+        | Code::ControlDiverged => "/manual/operation/alarms#machines",
         Code::Recovering => "/manual/operation/cluster#a-machine-that-is-recovering",
         Code::CrashLoop => "/manual/operation/cluster#when-a-machine-fails-at-every-start",
         Code::NoQuorum
@@ -27,17 +29,23 @@ pub fn link(code: Code) -> &'static str {
         | Code::IndexFailed
         | Code::IndexSlow
         | Code::IndexBehind => "/manual/operation/alarms#disk",
-        Code::FilesUsedUp | Code::ThreadsUsedUp | Code::MemoryShort | Code::Starved | Code::LogDropped => {
-            "/manual/operation/alarms#resources"
+        Code::FilesUsedUp
+        | Code::ThreadsUsedUp
+        | Code::MemoryShort
+        | Code::Starved
+        | Code::LogDropped => "/manual/operation/alarms#resources",
+        Code::LinkBroken | Code::LinkFlaps | Code::LinkSlow | Code::MemberFlaps => {
+            "/manual/operation/alarms#network"
         }
-        Code::LinkBroken | Code::LinkFlaps | Code::LinkSlow | Code::MemberFlaps => "/manual/operation/alarms#network",
         Code::ClockSkew
         | Code::ConfigRefused
         | Code::CertificateEnds
         | Code::ProgramReplaced
         | Code::UpdateFailed
         | Code::ProgramOutdated => "/manual/operation/alarms#clock-configuration-and-updates",
-        Code::AccessRefused | Code::RequestsRefused => "/manual/operation/refusals-and-failing-jobs#refused-requests",
+        Code::AccessRefused | Code::RequestsRefused => {
+            "/manual/operation/refusals-and-failing-jobs#refused-requests"
+        }
         Code::CheckInFailing => "/manual/operation/hub#when-a-check-in-fails",
         Code::WebPortFailing => "/manual/operation/alarms#the-app",
         Code::TaskFailing | Code::MailFailing | Code::SnmpFailing => {
@@ -56,9 +64,11 @@ pub fn link(code: Code) -> &'static str {
         Code::AuthorityStuck => "/manual/operation/certificates#replace-the-authority",
         Code::JobsDead | Code::QueueUnattended => "/manual/operation/alarms#queues",
         Code::AppFailing | Code::AppAlarm | Code::AppBehind => "/manual/operation/alarms#the-app",
-        Code::SinkBehind | Code::SinkParked | Code::LogFull | Code::SiteFailing | Code::SiteClockSkew => {
-            "/manual/operation/alarms#sinks-and-the-second-site"
-        }
+        Code::SinkBehind
+        | Code::SinkParked
+        | Code::LogFull
+        | Code::SiteFailing
+        | Code::SiteClockSkew => "/manual/operation/alarms#sinks-and-the-second-site",
     }
 }
 
@@ -71,7 +81,11 @@ mod tests {
     fn each_alarm_links_to_a_section_that_names_it() {
         for code in CODES {
             let text = ringfort_manual::section_text(link(code));
-            assert!(text.is_some_and(|text| text.contains(code.name())), "{code}: {}", link(code));
+            assert!(
+                text.is_some_and(|text| text.contains(code.name())),
+                "{code}: {}",
+                link(code)
+            );
         }
     }
 }

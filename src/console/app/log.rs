@@ -44,17 +44,30 @@ impl Row {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let search = Query::parse(&uri, &["text"])?.text("text")?.unwrap_or_default().to_owned();
+    let search = Query::parse(&uri, &["text"])?
+        .text("text")?
+        .unwrap_or_default()
+        .to_owned();
     let log = node.app.log(Cursor::new()).await;
 
     let phrase = Phrase::new(&search);
-    let found = log.lines.into_iter().rev().filter(|line| phrase.is_in(&line.text));
+    let found = log
+        .lines
+        .into_iter()
+        .rev()
+        .filter(|line| phrase.is_in(&line.text));
     let mut rows = group(found);
     let is_cut = rows.len() > ROWS_SHOWN_MAX;
     rows.truncate(ROWS_SHOWN_MAX);
 
     let page = Page::new(&node, &visit, Section::App, "Log of the app");
-    page::render(&LogPage { page, search, rows, is_cut, unanswered: log.unanswered })
+    page::render(&LogPage {
+        page,
+        search,
+        rows,
+        is_cut,
+        unanswered: log.unanswered,
+    })
 }
 
 /// Merges equal warnings and errors of one version. Other lines stay apart, because their order is what they show.
@@ -64,7 +77,9 @@ fn group(newest_first: impl Iterator<Item = Line>) -> Vec<Row> {
 
     for line in newest_first {
         let position = if matches!(line.level.as_str(), "warn" | "error") {
-            *positions.entry((line.level.clone(), line.version.clone(), line.text.clone())).or_insert(rows.len())
+            *positions
+                .entry((line.level.clone(), line.version.clone(), line.text.clone()))
+                .or_insert(rows.len())
         } else {
             rows.len()
         };
@@ -98,15 +113,30 @@ mod tests {
             ("2", "n1", "2", "info", "tick"),
             ("1", "n1", "1", "error", "boom"),
         ];
-        let rows = group(lines.into_iter().map(|(at, machine, version, level, text)| Line {
-            at: at.to_owned(),
-            machine: machine.to_owned(),
-            version: version.to_owned(),
-            level: level.to_owned(),
-            text: text.to_owned(),
-        }));
+        let rows = group(
+            lines
+                .into_iter()
+                .map(|(at, machine, version, level, text)| Line {
+                    at: at.to_owned(),
+                    machine: machine.to_owned(),
+                    version: version.to_owned(),
+                    level: level.to_owned(),
+                    text: text.to_owned(),
+                }),
+        );
 
-        let shown = Vec::from_iter(rows.iter().map(|it| (&*it.newest.at, &*it.oldest_at, it.count, it.machines.len())));
-        assert_eq!(shown, [("5", "3", 2, 2), ("4", "4", 1, 1), ("2", "2", 1, 1), ("1", "1", 1, 1)]);
+        let shown = Vec::from_iter(
+            rows.iter()
+                .map(|it| (&*it.newest.at, &*it.oldest_at, it.count, it.machines.len())),
+        );
+        assert_eq!(
+            shown,
+            [
+                ("5", "3", 2, 2),
+                ("4", "4", 1, 1),
+                ("2", "2", 1, 1),
+                ("1", "1", 1, 1)
+            ]
+        );
     }
 }

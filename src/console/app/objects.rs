@@ -44,7 +44,8 @@ struct ObjectsPage {
 }
 
 fn indented(json: &str) -> String {
-    serde_json::from_str::<Value>(json).map_or_else(|_too_deep| json.to_owned(), |value| format!("{value:#}"))
+    serde_json::from_str::<Value>(json)
+        .map_or_else(|_too_deep| json.to_owned(), |value| format!("{value:#}"))
 }
 
 fn link(class: &str, id: &str) -> String {
@@ -71,12 +72,26 @@ impl ObjectsPage {
 
     async fn add_list(&mut self, node: &Node) -> Result<(), NodeError> {
         let [class, prefix, after] = ["class", "prefix", "after"].map(|name| self.form.text(name));
-        let Some(first_class) = self.classes.first() else { return Ok(()) };
-        self.class = if class.is_empty() { first_class.clone() } else { class.to_owned() };
+        let Some(first_class) = self.classes.first() else {
+            return Ok(());
+        };
+        self.class = if class.is_empty() {
+            first_class.clone()
+        } else {
+            class.to_owned()
+        };
 
-        let list = async |search| node.objects.list_class(&self.class, (&search, after), ROWS_PER_PAGE).await;
+        let list = async |search| {
+            node.objects
+                .list_class(&self.class, (&search, after), ROWS_PER_PAGE)
+                .await
+        };
         let mut scans = self.form.has("scan");
-        let (mut rows, mut next) = if scans { Default::default() } else { list(IdSearch::Prefix(prefix)).await? };
+        let (mut rows, mut next) = if scans {
+            Default::default()
+        } else {
+            list(IdSearch::Prefix(prefix)).await?
+        };
 
         // If no id begins with the text, it may stand anywhere in one, in any letter case.
         scans |= rows.is_empty() && next.is_none() && after.is_empty() && !prefix.is_empty();
@@ -85,7 +100,11 @@ impl ObjectsPage {
         }
 
         let scan = if scans { "&scan=1" } else { "" };
-        let url = format!("{PAGE}?class={}&prefix={}{scan}", self.class, show::escaped(prefix));
+        let url = format!(
+            "{PAGE}?class={}&prefix={}{scan}",
+            self.class,
+            show::escaped(prefix)
+        );
         self.rows = Some(rows);
         self.next_url = next.map(|after| format!("{url}&after={}", show::escaped(&after)));
         self.first_url = (!after.is_empty()).then_some(url);
@@ -99,21 +118,45 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let mut shown = ObjectsPage::new(&node, &visit, Form::parse(uri.query().unwrap_or_default())?);
     let found = match shown.form.text("id") {
         "" => shown.add_list(&node).await,
-        id => node.objects.view(&visit.caller, shown.form.text("class"), id).await.map(|it| shown.object = Some(it)),
+        id => node
+            .objects
+            .view(&visit.caller, shown.form.text("class"), id)
+            .await
+            .map(|it| shown.object = Some(it)),
     };
 
     // The page stays usable, because a call creates a missing object.
-    let Err(problem) = found.map_err(Problem::from) else { return page::render(&shown) };
-    page::render_refused(&problem, &ObjectsPage { failure: Some(advice::of_problem(&problem)), ..shown })
+    let Err(problem) = found.map_err(Problem::from) else {
+        return page::render(&shown);
+    };
+    page::render_refused(
+        &problem,
+        &ObjectsPage {
+            failure: Some(advice::of_problem(&problem)),
+            ..shown
+        },
+    )
 }
 
 pub async fn call(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let [class, id] = ["class", "id"].map(|name| form.text(name).to_owned());
-    let result = node.objects.call(&visit.caller, class.clone(), id.clone(), parse_trigger(&form)?).await?;
+    let result = node
+        .objects
+        .call(
+            &visit.caller,
+            class.clone(),
+            id.clone(),
+            parse_trigger(&form)?,
+        )
+        .await?;
 
     // Ignore a failed lookup, because the call may have removed the object.
     let object = node.objects.view(&visit.caller, &class, &id).await.ok();
-    let shown = ObjectsPage { object, result: Some(result), ..ObjectsPage::new(&node, &visit, form) };
+    let shown = ObjectsPage {
+        object,
+        result: Some(result),
+        ..ObjectsPage::new(&node, &visit, form)
+    };
     page::render_at(link(&class, &id), &shown)
 }
 
@@ -124,7 +167,10 @@ fn parse_trigger(form: &Form) -> Result<Trigger, Problem> {
 
     let argument = form.given("argument");
     if let Some(Err(error)) = argument.map(serde_json::from_str::<Json>) {
-        return Err(form::invalid("argument", format!("the argument is no JSON ({error})")));
+        return Err(form::invalid(
+            "argument",
+            format!("the argument is no JSON ({error})"),
+        ));
     }
     Ok(Trigger::Call {
         method: form.text("method").trim().to_owned(),

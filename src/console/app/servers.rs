@@ -23,7 +23,11 @@ impl ServerForm {
         let mut form = Self::default();
         if let Some(server) = stored(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
-            form.url = if form.has_path { String::new() } else { server.url };
+            form.url = if form.has_path {
+                String::new()
+            } else {
+                server.url
+            };
             form.header = server.header;
         }
         form
@@ -40,35 +44,63 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
     let old = stored(node, form.text("name"));
     let typed = |name| Some(form.text(name).trim().to_owned()).filter(|text| !text.is_empty());
 
-    let url = typed("url").or_else(|| old.as_ref().map(|it| it.url.clone())).unwrap_or_default();
+    let url = typed("url")
+        .or_else(|| old.as_ref().map(|it| it.url.clone()))
+        .unwrap_or_default();
     let header = typed("header").or_else(|| old.as_ref().map(|it| it.header.clone()));
     let secret = typed("secret").or_else(|| typed("no_secret").map(|_| String::new()));
 
-    let has_same_header =
-        header.as_ref().zip(old.as_ref()).is_some_and(|(it, old)| it.eq_ignore_ascii_case(&old.header));
+    let has_same_header = header
+        .as_ref()
+        .zip(old.as_ref())
+        .is_some_and(|(it, old)| it.eq_ignore_ascii_case(&old.header));
     if let Some(old) = old.filter(|_| secret.is_none()) {
         if url == old.url && has_same_header {
             return Ok(false);
         }
         if old.secret.is_some() {
-            let reason = "the stored secret is never sent to another URL or header, so enter it again".to_owned();
-            return Err(NodeError::OutOfRange { field: "secret", reason });
+            let reason =
+                "the stored secret is never sent to another URL or header, so enter it again"
+                    .to_owned();
+            return Err(NodeError::OutOfRange {
+                field: "secret",
+                reason,
+            });
         }
     }
 
     // The API takes a header only together with a secret. It still refuses a newly typed one, whose secret is missing.
-    let header = header.filter(|it| secret.is_some() || !(has_same_header || it.eq_ignore_ascii_case("authorization")));
-    let address = Address { url, header, secret: secret.map(Secret::new) };
-    node.app_servers.set(caller, form.text("name"), Some(address)).await.map(|()| true)
+    let header = header.filter(|it| {
+        secret.is_some() || !(has_same_header || it.eq_ignore_ascii_case("authorization"))
+    });
+    let address = Address {
+        url,
+        header,
+        secret: secret.map(Secret::new),
+    };
+    node.app_servers
+        .set(caller, form.text("name"), Some(address))
+        .await
+        .map(|()| true)
 }
 
 /// Calls a server. Returns the style and the text of the result.
-pub async fn test(node: &Node, caller: &Caller, name: &str) -> Result<(&'static str, String), NodeError> {
+pub async fn test(
+    node: &Node,
+    caller: &Caller,
+    name: &str,
+) -> Result<(&'static str, String), NodeError> {
     let status = node.app.test_server(caller, name).await?;
     let (kind, meaning) = match status {
         ..300 => ("ok", "It accepts the call."),
         401 | 403 => ("bad", "It refuses the secret, or does not allow this path."),
-        _ => ("warn", "It is reachable; the paths that the app uses may respond differently."),
+        _ => (
+            "warn",
+            "It is reachable; the paths that the app uses may respond differently.",
+        ),
     };
-    Ok((kind, format!("Server {name} responded to HEAD on its URL with {status}. {meaning}")))
+    Ok((
+        kind,
+        format!("Server {name} responded to HEAD on its URL with {status}. {meaning}"),
+    ))
 }

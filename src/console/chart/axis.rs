@@ -8,8 +8,11 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// Distances between times that divide the next larger unit.
-const STEPS: [(u64, &[u64]); 3] =
-    [(1000, &[1, 2, 5, 10, 15, 30]), (MINUTE_MS, &[1, 2, 3, 5, 10, 15, 30]), (HOUR_MS, &[1, 2, 3, 6, 12])];
+const STEPS: [(u64, &[u64]); 3] = [
+    (1000, &[1, 2, 5, 10, 15, 30]),
+    (MINUTE_MS, &[1, 2, 3, 5, 10, 15, 30]),
+    (HOUR_MS, &[1, 2, 3, 6, 12]),
+];
 /// With more steps on an axis, its labels touch on a phone.
 const STEPS_MAX: u8 = 4;
 
@@ -35,20 +38,33 @@ pub(super) fn levels(unit: Unit, highest: f64) -> Vec<f64> {
         Unit::PerSecond => round_up(least.max(0.5)),
         Unit::Microseconds | Unit::Count => round_up(least.max(1.0)),
     };
-    let steps = (2..STEPS_MAX).find(|steps| f64::from(*steps) * step >= highest).unwrap_or(STEPS_MAX);
-    (0..=steps).rev().map(|level| f64::from(level) * step).collect()
+    let steps = (2..STEPS_MAX)
+        .find(|steps| f64::from(*steps) * step >= highest)
+        .unwrap_or(STEPS_MAX);
+    (0..=steps)
+        .rev()
+        .map(|level| f64::from(level) * step)
+        .collect()
 }
 
 /// The next of 1, 2, 5, 10, 20, 50, … at or above a value.
 fn round_up(value: f64) -> f64 {
     let power = 10_f64.powf(value.log10().floor());
-    [1.0, 2.0, 5.0, 10.0].into_iter().map(|step| step * power).find(|round| *round >= value).unwrap_or(value)
+    [1.0, 2.0, 5.0, 10.0]
+        .into_iter()
+        .map(|step| step * power)
+        .find(|round| *round >= value)
+        .unwrap_or(value)
 }
 
 pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
     let least_ms = span_ms / u64::from(STEPS_MAX);
-    let mut steps = STEPS.into_iter().flat_map(|(unit_ms, counts)| counts.iter().map(move |count| count * unit_ms));
-    let step_ms = steps.find(|step_ms| *step_ms >= least_ms).unwrap_or(least_ms.next_multiple_of(DAY_MS));
+    let mut steps = STEPS
+        .into_iter()
+        .flat_map(|(unit_ms, counts)| counts.iter().map(move |count| count * unit_ms));
+    let step_ms = steps
+        .find(|step_ms| *step_ms >= least_ms)
+        .unwrap_or(least_ms.next_multiple_of(DAY_MS));
     let (form, letters) = match step_ms {
         ..MINUTE_MS => ("second", 11..19),
         MINUTE_MS..DAY_MS => ("minute", 11..16),
@@ -56,12 +72,20 @@ pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
     };
     let tick = |at_ms: u64| Tick {
         at_ms,
-        percent: format!("{:.1}", (at_ms - begin_ms) as f64 * 100.0 / span_ms.max(1) as f64),
-        text: time::rfc3339(at_ms).get(letters.clone()).unwrap_or_default().to_owned(),
+        percent: format!(
+            "{:.1}",
+            (at_ms - begin_ms) as f64 * 100.0 / span_ms.max(1) as f64
+        ),
+        text: time::rfc3339(at_ms)
+            .get(letters.clone())
+            .unwrap_or_default()
+            .to_owned(),
         form,
         has_room: (at_ms - begin_ms) * 7 > span_ms,
     };
-    (begin_ms.div_ceil(step_ms)..=(begin_ms + span_ms) / step_ms).map(|step| tick(step * step_ms)).collect()
+    (begin_ms.div_ceil(step_ms)..=(begin_ms + span_ms) / step_ms)
+        .map(|step| tick(step * step_ms))
+        .collect()
 }
 
 #[cfg(test)]
@@ -77,7 +101,12 @@ mod tests {
 
     #[test]
     fn times_are_round_and_fit_the_span() {
-        let texts = |span_ms| ticks(MINUTE_MS, span_ms).into_iter().map(|tick| tick.text).collect::<Vec<_>>();
+        let texts = |span_ms| {
+            ticks(MINUTE_MS, span_ms)
+                .into_iter()
+                .map(|tick| tick.text)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(texts(0), ["00:01:00"]);
         assert_eq!(texts(HOUR_MS), ["00:15", "00:30", "00:45", "01:00"]);
         assert_eq!(texts(7 * DAY_MS), ["01-03", "01-05", "01-07"]);

@@ -23,7 +23,10 @@ use ringfort_http::host;
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 
-const FIELDS: Names = Names { texts: &["ttl"], numbers: &["n", "r", "w"] };
+const FIELDS: Names = Names {
+    texts: &["ttl"],
+    numbers: &["n", "r", "w"],
+};
 #[derive(Template)]
 #[template(path = "data/about.html")]
 struct About {
@@ -56,7 +59,11 @@ struct About {
 pub async fn show(State(node): State<Node>, visit: Visit, parts: Parts) -> Answer {
     let bucket = &data::bucket_of(&parts.uri)?;
     let view = node.control.find_bucket(bucket).await?;
-    let largest = if PartitionBy::of(view.id).is_key() { None } else { node.skew.largest_partition(view.id).await };
+    let largest = if PartitionBy::of(view.id).is_key() {
+        None
+    } else {
+        node.skew.largest_partition(view.id).await
+    };
 
     let definition = &view.definition;
     let ttl = definition.ttl_ms.map(units::short_duration);
@@ -69,13 +76,23 @@ pub async fn show(State(node): State<Node>, visit: Visit, parts: Parts) -> Answe
         life: promise::life(definition.ttl_ms),
         promise: promise::of(definition),
         columns: view.columns.clone(),
-        strong_fields: node.control.state().schema(view.id).strong.iter().cloned().collect(),
+        strong_fields: node
+            .control
+            .state()
+            .schema(view.id)
+            .strong
+            .iter()
+            .cloned()
+            .collect(),
         partition_by: PartitionBy::of(view.id),
         done: page::done(&parts.uri, &[("changed", "The bucket is saved.")])?,
         largest,
         import_lines: snippets::import(&host::origin(&node, &parts), bucket),
         takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
-        is_declared: node.app.package().is_some_and(|app| app.manifest.declared_buckets().all.contains(bucket)),
+        is_declared: node
+            .app
+            .package()
+            .is_some_and(|app| app.manifest.declared_buckets().all.contains(bucket)),
         flow: Flow::of(&node, bucket),
         holds_files: definition.kind == Kind::File,
         fields: FIELDS.stored(&stored),
@@ -99,9 +116,20 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 
     let Change { n, r, w, ttl } = FIELDS.document(&form)?;
     let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
-    let options = BucketOptions { n, r, w, ttl_ms, ..BucketOptions::default() };
-    node.control.put_bucket(&visit.caller, &bucket, options).await?;
-    Ok(page::see_other(&format!("{}/about?done=changed", data::bucket_url(&bucket))))
+    let options = BucketOptions {
+        n,
+        r,
+        w,
+        ttl_ms,
+        ..BucketOptions::default()
+    };
+    node.control
+        .put_bucket(&visit.caller, &bucket, options)
+        .await?;
+    Ok(page::see_other(&format!(
+        "{}/about?done=changed",
+        data::bucket_url(&bucket)
+    )))
 }
 
 /// `POST /data/{bucket}/remove`: the bucket and all its data, where its name was typed.
@@ -109,8 +137,18 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let bucket = data::bucket_of(&uri)?;
     form.confirm("name", "bucket", &bucket)?;
 
-    node.keys.remove_bucket(&visit.caller, &bucket, &node.deployments.declared_buckets().await?).await?;
-    Ok(page::see_other(&format!("{}?removed={}", data::BUCKETS, data::escape(bucket.as_bytes()))))
+    node.keys
+        .remove_bucket(
+            &visit.caller,
+            &bucket,
+            &node.deployments.declared_buckets().await?,
+        )
+        .await?;
+    Ok(page::see_other(&format!(
+        "{}?removed={}",
+        data::BUCKETS,
+        data::escape(bucket.as_bytes())
+    )))
 }
 
 #[cfg(test)]

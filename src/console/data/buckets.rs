@@ -55,17 +55,35 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let removed = query.text("removed")?.map(str::to_owned);
     let buckets = node.control.buckets();
     let activity = node.activities.recent(Range::Fine).await;
-    let behind = buckets.iter().filter(|(name, _)| after.is_none_or(|after| name.as_str() > after));
-    let mut rows: Vec<Row> =
-        behind.take(PAGE_ROWS_MAX + 1).map(|(name, bucket)| row(&node, name, bucket, &activity)).collect();
+    let behind = buckets
+        .iter()
+        .filter(|(name, _)| after.is_none_or(|after| name.as_str() > after));
+    let mut rows: Vec<Row> = behind
+        .take(PAGE_ROWS_MAX + 1)
+        .map(|(name, bucket)| row(&node, name, bucket, &activity))
+        .collect();
     let more = rows.len() > PAGE_ROWS_MAX;
     rows.truncate(PAGE_ROWS_MAX);
     let last = rows.last().filter(|_| more);
-    let next = last.map(|last| format!("{}?after={}", data::BUCKETS, data::escape(last.name.as_bytes())));
+    let next = last.map(|last| {
+        format!(
+            "{}?after={}",
+            data::BUCKETS,
+            data::escape(last.name.as_bytes())
+        )
+    });
     let page = Page::new(&node, &visit, Section::Data, "Data");
     let total = buckets.len() as u64;
     let is_counting = activity.uncounted > 0;
-    page::render(&Buckets { page, rows, total, next, later: after.is_some(), removed, is_counting })
+    page::render(&Buckets {
+        page,
+        rows,
+        total,
+        next,
+        later: after.is_some(),
+        removed,
+        is_counting,
+    })
 }
 
 fn row(node: &Node, name: &str, bucket: &Bucket, activity: &Activity) -> Row {

@@ -14,7 +14,8 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::pointer;
 
 /// The parameters of each condition.
-pub const PARAMETERS: [[&str; 3]; 2] = [["column2", "test2", "text2"], ["column3", "test3", "text3"]];
+pub const PARAMETERS: [[&str; 3]; 2] =
+    [["column2", "test2", "text2"], ["column3", "test3", "text3"]];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Test {
@@ -35,7 +36,13 @@ pub struct Condition {
 }
 
 impl Test {
-    pub const ALL: [Self; 5] = [Self::Contains, Self::Is, Self::IsNot, Self::AtLeast, Self::Below];
+    pub const ALL: [Self; 5] = [
+        Self::Contains,
+        Self::Is,
+        Self::IsNot,
+        Self::AtLeast,
+        Self::Below,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -51,19 +58,31 @@ impl Test {
 impl Condition {
     /// One for each of [`PARAMETERS`].
     pub fn all_of(query: &Query) -> Result<Vec<Self>, Problem> {
-        PARAMETERS.into_iter().map(|parameters| Self::of(query, parameters)).collect()
+        PARAMETERS
+            .into_iter()
+            .map(|parameters| Self::of(query, parameters))
+            .collect()
     }
 
     fn of(query: &Query, parameters: [&'static str; 3]) -> Result<Self, Problem> {
         let [column, test, text] = parameters;
         let column = query.text(column)?.unwrap_or_default();
         let name = query.text(test)?.unwrap_or(Test::Contains.name());
-        let unknown = || Problem::bad_request("bad_parameter", format!("`{test}` is not a comparison of this page"));
+        let unknown = || {
+            Problem::bad_request(
+                "bad_parameter",
+                format!("`{test}` is not a comparison of this page"),
+            )
+        };
         Ok(Self {
             column: column.to_owned(),
-            test: Test::ALL.into_iter().find(|it| it.name() == name).ok_or_else(unknown)?,
+            test: Test::ALL
+                .into_iter()
+                .find(|it| it.name() == name)
+                .ok_or_else(unknown)?,
             text: query.text(text)?.unwrap_or_default().trim().to_owned(),
-            path: pointer::of_field(column).map_err(|why| Problem::bad_request("bad_parameter", why))?,
+            path: pointer::of_field(column)
+                .map_err(|why| Problem::bad_request("bad_parameter", why))?,
             parameters,
         })
     }
@@ -74,9 +93,15 @@ impl Condition {
 
     /// As a further part of an address.
     pub fn in_query(&self) -> String {
-        let pairs = self.parameters.into_iter().zip([self.column.as_str(), self.test.name(), self.text.as_str()]);
+        let pairs = self.parameters.into_iter().zip([
+            self.column.as_str(),
+            self.test.name(),
+            self.text.as_str(),
+        ]);
         let pairs = pairs.filter(|_| self.is_used());
-        pairs.flat_map(|(name, value)| [format!("&{name}="), data::escape(value.as_bytes())]).collect()
+        pairs
+            .flat_map(|(name, value)| [format!("&{name}="), data::escape(value.as_bytes())])
+            .collect()
     }
 
     pub fn holds(&self, object: &Object) -> bool {
@@ -94,7 +119,10 @@ impl Condition {
     fn any(&self, object: &Object, fits: fn(Ordering) -> bool) -> bool {
         let now_ms = WallTime::now().as_millis();
         let matches = |json: &str| self.compare(json).is_some_and(fits);
-        let mut fields = object.siblings.iter().filter_map(|it| pointer::find(&it.live(now_ms)?.1.0, &self.path));
+        let mut fields = object
+            .siblings
+            .iter()
+            .filter_map(|it| pointer::find(&it.live(now_ms)?.1.0, &self.path));
         fields.any(|json| match serde_json::from_str::<Vec<&RawValue>>(json) {
             Ok(elements) => elements.iter().any(|element| matches(element.get())),
             Err(_) => matches(json),
@@ -103,7 +131,8 @@ impl Condition {
 
     /// A typed number compares only with numbers.
     fn compare(&self, json: &str) -> Option<Ordering> {
-        let stored = serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| json.to_owned());
+        let stored =
+            serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| json.to_owned());
         match Type::Number.value(&self.text) {
             Some(typed) => Some(Type::Number.value(&stored)?.cmp(&typed)),
             None => Some(stored.cmp(&self.text)).filter(|order| json != "null" || order.is_eq()),

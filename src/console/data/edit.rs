@@ -75,14 +75,20 @@ pub struct Editor {
 fn rounded(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let fits = units.into_iter().find(|(unit, _)| seconds >= 10 * unit);
-    fits.map_or_else(|| format!("{}s", seconds.max(1)), |(unit, name)| format!("{}{name}", seconds.div_ceil(unit)))
+    fits.map_or_else(
+        || format!("{}s", seconds.max(1)),
+        |(unit, name)| format!("{}{name}", seconds.div_ceil(unit)),
+    )
 }
 
 impl Editor {
     /// The same with the whole text instead of its fields.
     #[must_use]
     pub fn as_text(self) -> Self {
-        Self { fields: Vec::new(), ..self }
+        Self {
+            fields: Vec::new(),
+            ..self
+        }
     }
 
     /// An editor of one of a key's values, or of a first one where there is none.
@@ -90,12 +96,20 @@ impl Editor {
         let url = data::key_url(bucket, "key", key.as_bytes());
         let live = value.and_then(|value| {
             let sibling = value.object.live(value.now_ms).nth(number)?;
-            let left = sibling.expires_ms.map(|at| at.saturating_sub(value.now_ms) / 1000);
-            sibling.live(value.now_ms).map(|(content_type, body)| (content_type, body, left))
+            let left = sibling
+                .expires_ms
+                .map(|at| at.saturating_sub(value.now_ms) / 1000);
+            sibling
+                .live(value.now_ms)
+                .map(|(content_type, body)| (content_type, body, left))
         });
         let several = value.is_some_and(|value| value.object.live(value.now_ms).count() > 1);
         let empty = Self {
-            cancel: if live.is_some() { url.clone() } else { data::bucket_url(bucket) },
+            cancel: if live.is_some() {
+                url.clone()
+            } else {
+                data::bucket_url(bucket)
+            },
             action: url,
             key: None,
             text: String::new(),
@@ -109,15 +123,38 @@ impl Editor {
             base: Base::of(value),
             fields: Vec::new(),
         };
-        let Some((content_type, body, left)) = live else { return empty };
+        let Some((content_type, body, left)) = live else {
+            return empty;
+        };
         let ttl = left.map(rounded).unwrap_or_default();
-        let empty = Self { ttl_shown: ttl.clone(), ttl, ..empty };
-        match editable(&body.0, EDIT_BYTES_MAX.min(data::body_bytes(bucket, key) / 3)) {
+        let empty = Self {
+            ttl_shown: ttl.clone(),
+            ttl,
+            ..empty
+        };
+        match editable(
+            &body.0,
+            EDIT_BYTES_MAX.min(data::body_bytes(bucket, key) / 3),
+        ) {
             Ok((text, crlf)) => {
-                let fields = if several { Vec::new() } else { fields::of(&text) };
-                Self { text, fields, crlf, content_type: content_type.to_owned(), infers: false, ..empty }
+                let fields = if several {
+                    Vec::new()
+                } else {
+                    fields::of(&text)
+                };
+                Self {
+                    text,
+                    fields,
+                    crlf,
+                    content_type: content_type.to_owned(),
+                    infers: false,
+                    ..empty
+                }
             }
-            Err(hint) => Self { hint: Some(hint), ..empty },
+            Err(hint) => Self {
+                hint: Some(hint),
+                ..empty
+            },
         }
     }
 
@@ -134,14 +171,21 @@ impl Editor {
             crlf: form.text("lines") == "crlf",
             merges: false,
             hint: None,
-            base: Base { state: form.text("state").to_owned(), context: form.text("context").to_owned() },
+            base: Base {
+                state: form.text("state").to_owned(),
+                context: form.text("context").to_owned(),
+            },
             fields: fields::sent(form),
         }
     }
 
     /// The write that this form asks for, or `None` if it is untouched. A form cannot show every value and expiry
     /// exactly, so what the user left alone comes from the stored value.
-    fn change(&self, subject: &Subject, value: Option<&Value>) -> Result<Option<(Action, Option<u64>)>, Problem> {
+    fn change(
+        &self,
+        subject: &Subject,
+        value: Option<&Value>,
+    ) -> Result<Option<(Action, Option<u64>)>, Problem> {
         let shown = Self::of(&subject.bucket, &subject.key, value, 0);
         // A merge always writes, and a stale form must reach the check for conflicts.
         let edited = value.filter(|_| !shown.merges && shown.base.state == self.base.state);
@@ -149,16 +193,27 @@ impl Editor {
             return self.action().map(Some);
         };
 
-        let keeps_body =
-            if self.fields.is_empty() { is_same_text(&self.text, &shown.text) } else { self.fields == shown.fields };
+        let keeps_body = if self.fields.is_empty() {
+            is_same_text(&self.text, &shown.text)
+        } else {
+            self.fields == shown.fields
+        };
         let keeps_content = keeps_body && self.content_type == shown.content_type.trim();
         let keeps_expiry = self.ttl == self.ttl_shown && self.ttl.is_empty() == left_ms.is_none();
         if keeps_content && keeps_expiry {
             return Ok(None);
         }
 
-        let action = if keeps_content { stored } else { self.action()?.0 };
-        let ttl_ms = if keeps_expiry { left_ms } else { data::ttl_ms(&self.ttl)? };
+        let action = if keeps_content {
+            stored
+        } else {
+            self.action()?.0
+        };
+        let ttl_ms = if keeps_expiry {
+            left_ms
+        } else {
+            data::ttl_ms(&self.ttl)?
+        };
         Ok(Some((action, ttl_ms)))
     }
 
@@ -176,37 +231,65 @@ impl Editor {
             // A browser sends every line end as CR LF, whatever it was.
             [] if !self.crlf => self.text.replace("\r\n", "\n"),
             [] => self.text.clone(),
-            fields => fields::join(fields).map_err(|why| Problem::unprocessable("out_of_range", why))?,
+            fields => {
+                fields::join(fields).map_err(|why| Problem::unprocessable("out_of_range", why))?
+            }
         };
         if text.len() > VALUE_BYTES_MAX {
             return Err(form::invalid(
                 "value",
-                format!("a value has {VALUE_BYTES_MAX} bytes at most; this one has {}", text.len()),
+                format!(
+                    "a value has {VALUE_BYTES_MAX} bytes at most; this one has {}",
+                    text.len()
+                ),
             ));
         }
-        let content_type = match (self.content_type.as_str(), serde_json::from_str::<IgnoredAny>(&text)) {
+        let content_type = match (
+            self.content_type.as_str(),
+            serde_json::from_str::<IgnoredAny>(&text),
+        ) {
             ("", Ok(_)) if self.infers => JSON,
             ("", Err(_)) if self.infers => TEXT,
             (given, Err(error)) if preview::says_json(given) => {
                 return Err(form::invalid(
                     "value",
-                    format!("this is not JSON: {error}; correct it, or choose another content type"),
+                    format!(
+                        "this is not JSON: {error}; correct it, or choose another content type"
+                    ),
                 ));
             }
             (given, Ok(_) | Err(_)) => given,
         };
         let ttl_ms = data::ttl_ms(&self.ttl)?;
         let content_type = content_type.to_owned();
-        Ok((Action::Put { content_type, body: Blob(text.into_bytes().into()), ttl_ms: None }, ttl_ms))
+        Ok((
+            Action::Put {
+                content_type,
+                body: Blob(text.into_bytes().into()),
+                ttl_ms: None,
+            },
+            ttl_ms,
+        ))
     }
 }
 
 /// The write that stores one of a key's live values again, with the rest of its lifetime.
 fn rewrite(value: &Value, number: usize) -> Option<(Action, Option<u64>)> {
     let sibling = value.object.live(value.now_ms).nth(number)?;
-    let Content::Value { content_type, body } = &sibling.content else { return None };
-    let ttl_ms = sibling.expires_ms.map(|at| at.saturating_sub(value.now_ms).max(1));
-    Some((Action::Put { content_type: content_type.clone(), body: body.clone(), ttl_ms: None }, ttl_ms))
+    let Content::Value { content_type, body } = &sibling.content else {
+        return None;
+    };
+    let ttl_ms = sibling
+        .expires_ms
+        .map(|at| at.saturating_sub(value.now_ms).max(1));
+    Some((
+        Action::Put {
+            content_type: content_type.clone(),
+            body: body.clone(),
+            ttl_ms: None,
+        },
+        ttl_ms,
+    ))
 }
 
 /// The text of a value that comes back from a browser as it went, and whether its lines end with CR LF.
@@ -247,7 +330,16 @@ struct EditorPage {
 impl EditorPage {
     fn new(node: &Node, visit: &Visit, bucket: &str, editor: Editor) -> Result<Self, NodeError> {
         Ok(Self {
-            page: Page::new(node, visit, Section::Data, if editor.key.is_some() { "New key" } else { "Edit" }),
+            page: Page::new(
+                node,
+                visit,
+                Section::Data,
+                if editor.key.is_some() {
+                    "New key"
+                } else {
+                    "Edit"
+                },
+            ),
             bucket: bucket.to_owned(),
             bucket_url: data::bucket_url(bucket),
             editor,
@@ -267,23 +359,39 @@ pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         return Ok(page::see_other(&url));
     }
     let form = Form::default();
-    let editor = Editor { key: Some(String::new()), infers: true, ..Editor::typed(&form, format!("{url}/new"), url) };
+    let editor = Editor {
+        key: Some(String::new()),
+        infers: true,
+        ..Editor::typed(&form, format!("{url}/new"), url)
+    };
     page::render(&EditorPage::new(&node, &visit, &bucket, editor)?)
 }
 
 /// `POST /data/{bucket}/new`: the key is in the form.
 pub async fn make(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let key = Key::new(form.text("key").into()).map_err(|error| form::invalid("key", error))?;
-    let subject = Subject { bucket: data::bucket_of(&uri)?, key };
+    let subject = Subject {
+        bucket: data::bucket_of(&uri)?,
+        key,
+    };
     let change = Editor::typed(&form, String::new(), String::new()).action()?;
 
     // What was deleted before left its context behind; the new value replaces the tombstone.
-    let before = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
-    let base = Base { state: String::new(), context: Base::of(before.as_ref()).context };
+    let before = node
+        .keys
+        .get(&subject.bucket, &subject.key, ReadOptions::default())
+        .await?;
+    let base = Base {
+        state: String::new(),
+        context: Base::of(before.as_ref()).context,
+    };
     match store(&node, &visit, &subject, change, &base).await {
-        Err(error) if is_conflict(&error) => {
-            Err(form::name_is_taken("key", &data::shown_short(subject.key.as_bytes())).in_field("key").into())
-        }
+        Err(error) if is_conflict(&error) => Err(form::name_is_taken(
+            "key",
+            &data::shown_short(subject.key.as_bytes()),
+        )
+        .in_field("key")
+        .into()),
         stored => Ok(stored.map(|()| subject.seen("saved"))?),
     }
 }
@@ -295,43 +403,78 @@ pub async fn save(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
     let editor = Editor::typed(&form, url.clone(), url);
 
     let saved = async {
-        let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
-        let Some(change) = editor.change(&subject, value.as_ref())? else { return Ok("same") };
+        let value = node
+            .keys
+            .get(&subject.bucket, &subject.key, ReadOptions::default())
+            .await?;
+        let Some(change) = editor.change(&subject, value.as_ref())? else {
+            return Ok("same");
+        };
         let stored = store(&node, &visit, &subject, change, &editor.base).await;
-        stored.map(|()| "saved").map_err(|error| explain(error, SAVE_AGAIN))
+        stored
+            .map(|()| "saved")
+            .map_err(|error| explain(error, SAVE_AGAIN))
     };
     match Box::pin(saved).await {
         Ok(done) => Ok(subject.seen(done)),
-        Err(problem) => Box::pin(subject.refuse(&node, &visit, &parts, problem, Some(editor))).await,
+        Err(problem) => {
+            Box::pin(subject.refuse(&node, &visit, &parts, problem, Some(editor))).await
+        }
     }
 }
 
 /// `POST /data/{bucket}/keep`: one of several values stays; the context of all replaces the others.
 pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
     let subject = Subject::of(&parts)?;
-    let base = Base { state: form.text("state").to_owned(), context: form.text("context").to_owned() };
-    let Ok(number) = form.text("sibling").parse::<usize>() else {
-        return Err(Problem::bad_request("bad_form", "which value to keep is not a number; nothing was changed").into());
+    let base = Base {
+        state: form.text("state").to_owned(),
+        context: form.text("context").to_owned(),
     };
-    let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+    let Ok(number) = form.text("sibling").parse::<usize>() else {
+        return Err(Problem::bad_request(
+            "bad_form",
+            "which value to keep is not a number; nothing was changed",
+        )
+        .into());
+    };
+    let value = node
+        .keys
+        .get(&subject.bucket, &subject.key, ReadOptions::default())
+        .await?;
     let now = Base::of(value.as_ref());
     let chosen = value.as_ref().and_then(|value| rewrite(value, number));
     // Numbers count only within what the person saw.
     let (Some((action, ttl_ms)), true) = (chosen, base.state == now.state) else {
-        return subject.refuse(&node, &visit, &parts, conflict(""), None).await;
+        return subject
+            .refuse(&node, &visit, &parts, conflict(""), None)
+            .await;
     };
     match store(&node, &visit, &subject, (action, ttl_ms), &base).await {
         Ok(()) => Ok(subject.seen("kept")),
-        Err(error) => subject.refuse(&node, &visit, &parts, explain(error, ""), None).await,
+        Err(error) => {
+            subject
+                .refuse(&node, &visit, &parts, explain(error, ""), None)
+                .await
+        }
     }
 }
 
 pub async fn delete(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
     let subject = Subject::of(&parts)?;
-    let base = Base { state: form.text("state").to_owned(), context: form.text("context").to_owned() };
+    let base = Base {
+        state: form.text("state").to_owned(),
+        context: form.text("context").to_owned(),
+    };
     match store(&node, &visit, &subject, (Action::Delete, None), &base).await {
-        Ok(()) => Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&subject.bucket)))),
-        Err(error) => subject.refuse(&node, &visit, &parts, explain(error, ""), None).await,
+        Ok(()) => Ok(page::see_other(&format!(
+            "{}?done=deleted",
+            data::bucket_url(&subject.bucket)
+        ))),
+        Err(error) => {
+            subject
+                .refuse(&node, &visit, &parts, explain(error, ""), None)
+                .await
+        }
     }
 }
 
@@ -344,12 +487,27 @@ pub(super) async fn delete_unchanged(
     state: String,
 ) -> Result<(), NodeError> {
     node.control.recheck_access(&visit.caller)?;
-    let now = Base::of(node.keys.get(bucket, key, ReadOptions::default()).await?.as_ref());
+    let now = Base::of(
+        node.keys
+            .get(bucket, key, ReadOptions::default())
+            .await?
+            .as_ref(),
+    );
     if now.state.is_empty() {
         return Ok(());
     }
-    let subject = Subject { bucket: bucket.to_owned(), key: key.clone() };
-    store(node, visit, &subject, (Action::Delete, None), &Base { state, ..now }).await
+    let subject = Subject {
+        bucket: bucket.to_owned(),
+        key: key.clone(),
+    };
+    store(
+        node,
+        visit,
+        &subject,
+        (Action::Delete, None),
+        &Base { state, ..now },
+    )
+    .await
 }
 
 /// What is changed.
@@ -360,11 +518,17 @@ struct Subject {
 
 impl Subject {
     fn of(parts: &Parts) -> Result<Self, Problem> {
-        Ok(Self { bucket: data::bucket_of(&parts.uri)?, key: data::key_of(&Query::parse(&parts.uri, &["k"])?)? })
+        Ok(Self {
+            bucket: data::bucket_of(&parts.uri)?,
+            key: data::key_of(&Query::parse(&parts.uri, &["k"])?)?,
+        })
     }
 
     fn seen(&self, done: &str) -> Response {
-        page::see_other(&format!("{}&done={done}", data::key_url(&self.bucket, "key", self.key.as_bytes())))
+        page::see_other(&format!(
+            "{}&done={done}",
+            data::key_url(&self.bucket, "key", self.key.as_bytes())
+        ))
     }
 
     /// Shows a refusal beside the key's present values. After a conflict, the editor builds on those.
@@ -376,11 +540,19 @@ impl Subject {
         problem: Problem,
         editor: Option<Editor>,
     ) -> Answer {
-        let value = match (node.keys.get(&self.bucket, &self.key, ReadOptions::default()).await, &editor) {
+        let value = match (
+            node.keys
+                .get(&self.bucket, &self.key, ReadOptions::default())
+                .await,
+            &editor,
+        ) {
             (Ok(value), _) => value,
             (Err(_), None) => return Err(problem.into()),
             (Err(_), Some(editor)) => {
-                return page::refuse_on(problem, &EditorPage::new(node, visit, &self.bucket, editor.clone())?);
+                return page::refuse_on(
+                    problem,
+                    &EditorPage::new(node, visit, &self.bucket, editor.clone())?,
+                );
             }
         };
 
@@ -392,7 +564,10 @@ impl Subject {
             view: View::Fitting,
             from: 0,
             notice: None,
-            editor: editor.map(|editor| Editor { base: Base::of(value.as_ref()), ..editor }),
+            editor: editor.map(|editor| Editor {
+                base: Base::of(value.as_ref()),
+                ..editor
+            }),
         };
         page::refuse_on(problem, &KeyPage::new(node, query, value.as_ref())?)
     }
@@ -406,15 +581,30 @@ async fn store(
     base: &Base,
 ) -> Result<(), NodeError> {
     let context = Some(base.context.clone()).filter(|context| !context.is_empty());
-    let options = WriteOptions { context, ttl_ms, ..WriteOptions::default() };
+    let options = WriteOptions {
+        context,
+        ttl_ms,
+        ..WriteOptions::default()
+    };
     let bucket = &subject.bucket;
     let key = subject.key.clone();
     let deletes = matches!(action, Action::Delete);
-    node.keys.put_unchanged(bucket, key, action, base.state.clone(), options).await?;
+    node.keys
+        .put_unchanged(bucket, key, action, base.state.clone(), options)
+        .await?;
     if deletes {
-        node.control.audit_manual_change(&visit.caller, ManualChange::DeleteValue, bucket, &subject.key).await;
+        node.control
+            .audit_manual_change(
+                &visit.caller,
+                ManualChange::DeleteValue,
+                bucket,
+                &subject.key,
+            )
+            .await;
     } else {
-        node.control.audit_manual_change(&visit.caller, ManualChange::EditValue, bucket, &subject.key).await;
+        node.control
+            .audit_manual_change(&visit.caller, ManualChange::EditValue, bucket, &subject.key)
+            .await;
     }
     Ok(())
 }
@@ -423,7 +613,8 @@ fn is_conflict(error: &NodeError) -> bool {
     matches!(error, NodeError::Refused(Refusal::ConditionFailed))
 }
 
-const SAVE_AGAIN: &str = " Your text is still in the form: if you save it now, it replaces what is there.";
+const SAVE_AGAIN: &str =
+    " Your text is still in the form: if you save it now, it replaces what is there.";
 
 fn conflict(advice: &str) -> Problem {
     let detail = format!(
@@ -433,7 +624,11 @@ fn conflict(advice: &str) -> Problem {
 }
 
 fn explain(error: NodeError, advice: &str) -> Problem {
-    if is_conflict(&error) { conflict(advice) } else { error.into() }
+    if is_conflict(&error) {
+        conflict(advice)
+    } else {
+        error.into()
+    }
 }
 
 #[cfg(test)]
@@ -445,22 +640,43 @@ mod tests {
     #[test]
     fn only_text_that_a_browser_gives_back_unchanged_is_edited() {
         assert_eq!(editable(b"a\nb\t", 99), Ok(("a\nb\t".to_owned(), false)));
-        assert_eq!(editable(b"a\r\nb\r\n", 99), Ok(("a\r\nb\r\n".to_owned(), true)));
-        for changed in [&b"a\rb"[..], b"a\r\nb\n", b"\0", b"\xff", b"\x1b[0m", &[b'x'; 100], &[b'<'; 30]] {
+        assert_eq!(
+            editable(b"a\r\nb\r\n", 99),
+            Ok(("a\r\nb\r\n".to_owned(), true))
+        );
+        for changed in [
+            &b"a\rb"[..],
+            b"a\r\nb\n",
+            b"\0",
+            b"\xff",
+            b"\x1b[0m",
+            &[b'x'; 100],
+            &[b'<'; 30],
+        ] {
             assert!(editable(changed, 99).is_err());
         }
     }
 
     #[test]
     fn what_is_typed_is_checked_before_anything_is_written() {
-        let action = |form: &str| Editor::typed(&Form::parse(form).unwrap(), String::new(), String::new()).action();
+        let action = |form: &str| {
+            Editor::typed(&Form::parse(form).unwrap(), String::new(), String::new()).action()
+        };
         let stored = |form: &str| match action(form).unwrap().0 {
             Action::Put { body, .. } => body.0,
             Action::Delete | Action::Patch(_) => unreachable!(),
         };
         assert_eq!(stored("value=a%0D%0Ab&content_type=text/plain"), "a\nb");
-        assert_eq!(stored("value=a%0D%0Ab&content_type=text/plain&lines=crlf"), "a\r\nb");
-        assert!(action("value=%7B&content_type=application/json").unwrap_err().detail.contains("line 1"));
+        assert_eq!(
+            stored("value=a%0D%0Ab&content_type=text/plain&lines=crlf"),
+            "a\r\nb"
+        );
+        assert!(
+            action("value=%7B&content_type=application/json")
+                .unwrap_err()
+                .detail
+                .contains("line 1")
+        );
         assert!(action("value=1&content_type=a%0Ab").is_err());
         assert!(action("value=1&ttl=5").unwrap_err().detail.contains("unit"));
         assert_eq!(action("value=1&ttl=5s").unwrap().1, Some(5000));
@@ -469,8 +685,15 @@ mod tests {
             Action::Delete | Action::Patch(_) => unreachable!(),
         };
         assert_eq!(stored_as("value=%7B%7D&infers=yes"), "application/json");
-        assert_eq!(stored_as("value=hello&infers=yes"), "text/plain; charset=utf-8");
-        assert_eq!(stored_as("value=%7B%7D"), "", "a value without a type stays so");
+        assert_eq!(
+            stored_as("value=hello&infers=yes"),
+            "text/plain; charset=utf-8"
+        );
+        assert_eq!(
+            stored_as("value=%7B%7D"),
+            "",
+            "a value without a type stays so"
+        );
         assert!(action(&format!("value={}", "x".repeat((1 << 20) + 1))).is_err());
     }
 }

@@ -17,8 +17,16 @@ pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let query = Query::parse(&uri, &["as", "spreadsheet"])?;
     let for_spreadsheet = query.flag("spreadsheet")?;
-    let csv =
-        |separator| (ExportFormat::Csv(CsvStyle { separator, for_spreadsheet }), "csv", "text/csv; charset=utf-8");
+    let csv = |separator| {
+        (
+            ExportFormat::Csv(CsvStyle {
+                separator,
+                for_spreadsheet,
+            }),
+            "csv",
+            "text/csv; charset=utf-8",
+        )
+    };
     let (format, extension, content_type) = match query.text("as")? {
         Some("ndjson") => (ExportFormat::Ndjson, "ndjson", "application/x-ndjson"),
         Some("commas") => csv(b','),
@@ -27,5 +35,9 @@ pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
     };
 
     let chunks = node.exports.export(&bucket, Vec::new(), format).await?;
-    Ok(attachment::stream(&format!("{bucket}.{extension}"), content_type, chunks))
+    Ok(attachment::stream(
+        &format!("{bucket}.{extension}"),
+        content_type,
+        chunks,
+    ))
 }

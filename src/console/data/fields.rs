@@ -48,12 +48,18 @@ impl<'de> Deserialize<'de> for Members {
 
 /// The fields of a value; none where it is no flat object, or where a form would change it.
 pub fn of(text: &str) -> Vec<Field> {
-    let members = serde_json::from_str::<Members>(text).map(|members| members.0).unwrap_or_default();
+    let members = serde_json::from_str::<Members>(text)
+        .map(|members| members.0)
+        .unwrap_or_default();
     let names: BTreeSet<&str> = members.iter().map(|(name, _)| name.as_str()).collect();
     if members.len() > FIELDS_MAX || names.len() < members.len() {
         return Vec::new();
     }
-    members.iter().map(|(name, value)| field(name, value.get())).collect::<Option<_>>().unwrap_or_default()
+    members
+        .iter()
+        .map(|(name, value)| field(name, value.get()))
+        .collect::<Option<_>>()
+        .unwrap_or_default()
 }
 
 fn field(name: &str, raw: &str) -> Option<Field> {
@@ -62,14 +68,25 @@ fn field(name: &str, raw: &str) -> Option<Field> {
     let value = text.unwrap_or_else(|| raw.to_owned());
     let is_flat = is_text || !raw.starts_with(['{', '[']);
     let fits = |text: &str| !text.contains(char::is_control);
-    (is_flat && fits(&value) && fits(name)).then(|| Field { name: name.to_owned(), value, is_text })
+    (is_flat && fits(&value) && fits(name)).then(|| Field {
+        name: name.to_owned(),
+        value,
+        is_text,
+    })
 }
 
 /// The fields that a form sent; none where it has a text instead.
 pub fn sent(form: &Form) -> Vec<Field> {
-    let fields = form.all("name").zip(form.all("field")).zip(form.all("kind"));
+    let fields = form
+        .all("name")
+        .zip(form.all("field"))
+        .zip(form.all("kind"));
     fields
-        .map(|((name, value), kind)| Field { name: name.to_owned(), value: value.to_owned(), is_text: kind == "text" })
+        .map(|((name, value), kind)| Field {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            is_text: kind == "text",
+        })
         .collect()
 }
 
@@ -80,19 +97,32 @@ pub fn sent(form: &Form) -> Vec<Field> {
 pub fn join(fields: &[Field]) -> Result<String, String> {
     let quoted = |text: &str| Value::from(text).to_string();
     let member = |field: &Field| {
-        let Field { name, value, is_text } = field;
+        let Field {
+            name,
+            value,
+            is_text,
+        } = field;
         if *is_text {
             return Ok(format!("{}:{}", quoted(name), quoted(value)));
         }
         let value = value.trim();
         match serde_json::from_str::<Value>(value) {
-            Ok(Value::Null | Value::Bool(_) | Value::Number(_)) => Ok(format!("{}:{value}", quoted(name))),
+            Ok(Value::Null | Value::Bool(_) | Value::Number(_)) => {
+                Ok(format!("{}:{value}", quoted(name)))
+            }
             Ok(_) | Err(_) => Err(format!(
                 "{name}: \"{value}\" is not a number, true, false or null, as it was before. To store something else, edit it as text."
             )),
         }
     };
-    Ok(format!("{{{}}}", fields.iter().map(member).collect::<Result<Vec<_>, _>>()?.join(",")))
+    Ok(format!(
+        "{{{}}}",
+        fields
+            .iter()
+            .map(member)
+            .collect::<Result<Vec<_>, _>>()?
+            .join(",")
+    ))
 }
 
 #[cfg(test)]
@@ -102,21 +132,45 @@ mod tests {
 
     #[test]
     fn an_object_survives_its_form_and_numbers_stay_as_they_were_written() {
-        let text = r#"{"name":"Frankfurt \"Main\"","runways":1.50,"open":true,"id":"007","none":null}"#;
+        let text =
+            r#"{"name":"Frankfurt \"Main\"","runways":1.50,"open":true,"id":"007","none":null}"#;
         let fields = of(text);
-        assert_eq!(fields.iter().map(|field| field.is_text).collect::<Vec<_>>(), [true, false, false, true, false]);
+        assert_eq!(
+            fields.iter().map(|field| field.is_text).collect::<Vec<_>>(),
+            [true, false, false, true, false]
+        );
         assert_eq!(join(&fields).as_deref(), Ok(text));
-        for other in ["[1]", "12", "{\"a\":{}}", "{\"a\":[1]}", "{\"a\":1,\"a\":2}", "{\"a\":\"x\\ny\"}", "{}", "no"] {
+        for other in [
+            "[1]",
+            "12",
+            "{\"a\":{}}",
+            "{\"a\":[1]}",
+            "{\"a\":1,\"a\":2}",
+            "{\"a\":\"x\\ny\"}",
+            "{}",
+            "no",
+        ] {
             assert!(of(other).is_empty(), "{other}");
         }
     }
 
     #[test]
     fn a_number_that_is_none_any_more_is_named() {
-        let form = Form::parse("name=runways&field=12a&kind=json&name=city&field=R%26D&kind=text").unwrap();
+        let form = Form::parse("name=runways&field=12a&kind=json&name=city&field=R%26D&kind=text")
+            .unwrap();
         let mut fields = sent(&form);
-        assert!(join(&fields).unwrap_err().starts_with("runways: \"12a\" is not a number"));
-        fields[0] = Field { value: " 12 ".to_owned(), ..fields[0].clone() };
-        assert_eq!(join(&fields).as_deref(), Ok(r#"{"runways":12,"city":"R&D"}"#));
+        assert!(
+            join(&fields)
+                .unwrap_err()
+                .starts_with("runways: \"12a\" is not a number")
+        );
+        fields[0] = Field {
+            value: " 12 ".to_owned(),
+            ..fields[0].clone()
+        };
+        assert_eq!(
+            join(&fields).as_deref(),
+            Ok(r#"{"runways":12,"city":"R&D"}"#)
+        );
     }
 }

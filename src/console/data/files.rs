@@ -30,8 +30,11 @@ const ROWS_BYTES_MAX: usize = 48 * 1024;
 /// The estimated size of a row's HTML, without its key.
 const ROW_MARKUP_BYTES: usize = 1024;
 
-const SUCCESS_MESSAGES: &[(&str, &str)] =
-    &[("made", "The bucket is made."), ("stored", "The file is stored."), ("deleted", "The file is deleted.")];
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
+    ("made", "The bucket is made."),
+    ("stored", "The file is stored."),
+    ("deleted", "The file is deleted."),
+];
 
 #[derive(Template)]
 #[template(path = "data/files.html")]
@@ -81,7 +84,10 @@ pub async fn list(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
     let query = Query::parse(uri, &["prefix", "after", "done"])?;
     let bytes = |name| query.bytes(name).unwrap_or_default().to_vec();
     let listed = FilesPage::read(node, visit, bucket, bytes("prefix"), bytes("after")).await?;
-    page::render(&FilesPage { done: page::done_of(&query, SUCCESS_MESSAGES)?, ..listed })
+    page::render(&FilesPage {
+        done: page::done_of(&query, SUCCESS_MESSAGES)?,
+        ..listed
+    })
 }
 
 impl FilesPage {
@@ -95,8 +101,15 @@ impl FilesPage {
         let url = data::bucket_url(&bucket);
         let list_url = format!("{url}?prefix={}", data::escape(&prefix));
         let first = (!after.is_empty()).then(|| list_url.clone());
-        let range = Range { prefix: prefix.clone(), after, way: Way::Forward };
-        let found = node.files.list(&node.files.bucket(&bucket).await?, range, PAGE_ROWS_MAX).await?;
+        let range = Range {
+            prefix: prefix.clone(),
+            after,
+            way: Way::Forward,
+        };
+        let found = node
+            .files
+            .list(&node.files.bucket(&bucket).await?, range, PAGE_ROWS_MAX)
+            .await?;
 
         let mut next = found.next;
         let mut rows = Vec::new();
@@ -124,7 +137,13 @@ impl FilesPage {
     }
 }
 
-pub async fn upload(State(node): State<Node>, visit: Visit, uri: Uri, form: Form, upload: Upload) -> Answer {
+pub async fn upload(
+    State(node): State<Node>,
+    visit: Visit,
+    uri: Uri,
+    form: Form,
+    upload: Upload,
+) -> Answer {
     let bucket = &data::bucket_of(&uri)?;
     if upload.file_name().is_empty() {
         return Err(form::invalid("file", "choose a file first").into());
@@ -135,34 +154,67 @@ pub async fn upload(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         key += upload.file_name();
     }
     if key == "." || key == ".." {
-        return Err(form::invalid("key", "a browser cannot download a file with this key; choose another").into());
+        return Err(form::invalid(
+            "key",
+            "a browser cannot download a file with this key; choose another",
+        )
+        .into());
     }
     let key = Key::new(key.into_bytes()).map_err(NodeError::from)?;
 
     // A line pasted from `sha256sum` has the file's name after the digest.
     let malformed = || form::invalid("sha256", "a SHA-256 has 64 hexadecimal digits");
     let sha256 = form.text("sha256").split_whitespace().next();
-    let sha256 = sha256.map(|hex| codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(malformed)).transpose()?;
-    let options = UploadOptions { content_type: upload.content_type(), sha256, ..UploadOptions::default() };
+    let sha256 = sha256
+        .map(|hex| codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(malformed))
+        .transpose()?;
+    let options = UploadOptions {
+        content_type: upload.content_type(),
+        sha256,
+        ..UploadOptions::default()
+    };
 
     let file = node.files.bucket(bucket).await?.file(key.clone());
     let old = node.file_changes.version_before(&visit.caller, &file).await;
-    let version = node.files.begin_upload(&visit.caller, file.clone(), options).await?.receive(upload.file()).await?;
-    node.file_changes.record(&visit.caller, &file, old, Some(&version)).await;
-    node.control.audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key).await;
-    Ok(page::see_other(&format!("{}?done=stored", data::bucket_url(bucket))))
+    let version = node
+        .files
+        .begin_upload(&visit.caller, file.clone(), options)
+        .await?
+        .receive(upload.file())
+        .await?;
+    node.file_changes
+        .record(&visit.caller, &file, old, Some(&version))
+        .await;
+    node.control
+        .audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key)
+        .await;
+    Ok(page::see_other(&format!(
+        "{}?done=stored",
+        data::bucket_url(bucket)
+    )))
 }
 
 pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let key = data::key_of(&Query::parse(&uri, &["k"])?)?;
 
-    let precondition = Precondition { if_match: Some(vec![format!("\"{}\"", form.text("sha256"))]), if_absent: false };
+    let precondition = Precondition {
+        if_match: Some(vec![format!("\"{}\"", form.text("sha256"))]),
+        if_absent: false,
+    };
     let file = node.files.bucket(&bucket).await?.file(key.clone());
     let deleted = node.files.delete(&file, precondition, None).await;
     deleted.map_err(|error| {
-        data::explain_conflict(error, "the file has changed since this page was loaded; nothing was deleted")
+        data::explain_conflict(
+            error,
+            "the file has changed since this page was loaded; nothing was deleted",
+        )
     })?;
-    node.control.audit_manual_change(&visit.caller, ManualChange::DeleteFile, &bucket, &key).await;
-    Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&bucket))))
+    node.control
+        .audit_manual_change(&visit.caller, ManualChange::DeleteFile, &bucket, &key)
+        .await;
+    Ok(page::see_other(&format!(
+        "{}?done=deleted",
+        data::bucket_url(&bucket)
+    )))
 }

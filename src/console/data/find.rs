@@ -35,24 +35,47 @@ pub struct Column {
 
 impl Column {
     pub fn of(path: &[String]) -> Self {
-        Self { name: path.join("/"), pointer: pointer::join(path), path: path.to_vec() }
+        Self {
+            name: path.join("/"),
+            pointer: pointer::join(path),
+            path: path.to_vec(),
+        }
     }
 }
 
 /// Those of the bucket's imports, or else of its first values, and those with an index.
 pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
-    let Bucket { id, columns: names, .. } = node.control.find_bucket(bucket).await?;
-    let mut all: Vec<_> = names.into_iter().take(COLUMNS_MAX).map(|name| Column::of(&[name])).collect();
+    let Bucket {
+        id, columns: names, ..
+    } = node.control.find_bucket(bucket).await?;
+    let mut all: Vec<_> = names
+        .into_iter()
+        .take(COLUMNS_MAX)
+        .map(|name| Column::of(&[name]))
+        .collect();
     if all.is_empty() {
-        let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+        let range = Range {
+            prefix: Vec::new(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
         // These are only suggestions, and the page of indexes must open without a quorum too.
-        if let Ok(found) = node.keys.list_between(bucket, range, Bounds::default(), SAMPLE, true).await {
+        if let Ok(found) = node
+            .keys
+            .list_between(bucket, range, Bounds::default(), SAMPLE, true)
+            .await
+        {
             all = table::columns(&listing::entries(&found), None).0;
         }
     }
     all.retain(|column| !column.path.is_empty() && column.name.len() <= NAME_BYTES_MAX);
-    for path in
-        node.control.state().schema(id).indexes.values().filter_map(|index| pointer::of_field(&index.field).ok())
+    for path in node
+        .control
+        .state()
+        .schema(id)
+        .indexes
+        .values()
+        .filter_map(|index| pointer::of_field(&index.field).ok())
     {
         let column = Column::of(&path);
         if !all.contains(&column) {
@@ -100,8 +123,13 @@ fn has_text(value: &Value, phrase: &Phrase) -> bool {
 /// Whether a value, or its field at this path, has the phrase.
 pub fn contains(object: &Object, path: &[String], phrase: &Phrase) -> bool {
     let now_ms = WallTime::now().as_millis();
-    let mut found = object.siblings.iter().filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
-    found.any(|json| serde_json::from_str(json).map_or_else(|_| phrase.is_in(json), |it| has_text(&it, phrase)))
+    let mut found = object
+        .siblings
+        .iter()
+        .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
+    found.any(|json| {
+        serde_json::from_str(json).map_or_else(|_| phrase.is_in(json), |it| has_text(&it, phrase))
+    })
 }
 
 impl Filter<'_> {
@@ -120,30 +148,55 @@ impl Filter<'_> {
 
     fn query(&self, index: String, of_type: Type, limit: usize) -> Query {
         let given = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
-        let all = Query { index, after: self.after.map(<[u8]>::to_vec), limit, with_values: true, ..Query::default() };
+        let all = Query {
+            index,
+            after: self.after.map(<[u8]>::to_vec),
+            limit,
+            with_values: true,
+            ..Query::default()
+        };
         match (of_type, self.text.split_once("..")) {
-            (Type::Text, _) => Query { starts: given(self.text), ..all },
-            (Type::Number | Type::NumberWithComma, Some((from, before))) => {
-                Query { from: given(from), before: given(before), ..all }
-            }
-            (Type::Number | Type::NumberWithComma, None) => Query { equals: given(self.text), ..all },
+            (Type::Text, _) => Query {
+                starts: given(self.text),
+                ..all
+            },
+            (Type::Number | Type::NumberWithComma, Some((from, before))) => Query {
+                from: given(from),
+                before: given(before),
+                ..all
+            },
+            (Type::Number | Type::NumberWithComma, None) => Query {
+                equals: given(self.text),
+                ..all
+            },
         }
     }
 
     pub async fn find(&self, node: &Node, limit: usize) -> Result<(Found, Method), NodeError> {
         if let Some((name, of_type)) = self.index(node).filter(|_| !self.scans) {
-            match node.indexes.query(self.bucket, &self.query(name.clone(), of_type, limit)).await {
+            match node
+                .indexes
+                .query(self.bucket, &self.query(name.clone(), of_type, limit))
+                .await
+            {
                 // An index knows only beginnings, in their exact case.
-                Ok(found) if self.after.is_none() && found.rows.is_empty() && of_type == Type::Text => {}
-                Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_)) if self.after.is_none() => {}
+                Ok(found)
+                    if self.after.is_none() && found.rows.is_empty() && of_type == Type::Text => {}
+                Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_))
+                    if self.after.is_none() => {}
                 found => {
-                    let sifted = self.sift(node, found?, self.query(name.clone(), of_type, limit)).await?;
+                    let sifted = self
+                        .sift(node, found?, self.query(name.clone(), of_type, limit))
+                        .await?;
                     return Ok((sifted, Method::Index { name, of_type }));
                 }
             }
         }
-        let range =
-            Range { prefix: self.prefix.to_vec(), after: self.after.unwrap_or_default().to_vec(), way: Way::Forward };
+        let range = Range {
+            prefix: self.prefix.to_vec(),
+            after: self.after.unwrap_or_default().to_vec(),
+            way: Way::Forward,
+        };
         let phrase = Phrase::new(self.text);
         let has_text = |key: &[u8], object: &Object| match self.path {
             None if phrase.is_empty() => true,
@@ -156,7 +209,9 @@ impl Filter<'_> {
     }
 
     fn allows(&self, object: &Object) -> bool {
-        self.conditions.iter().all(|condition| condition.holds(object))
+        self.conditions
+            .iter()
+            .all(|condition| condition.holds(object))
     }
 
     /// Keeps the hits of an index that meet the further conditions, and reads on until the page is nearly full. Its last
@@ -165,7 +220,9 @@ impl Filter<'_> {
         let until = SteadyTime::now() + SIFTING_TIME_MAX;
         let mut kept = Vec::new();
         loop {
-            found.rows.retain(|(_, object)| object.as_deref().is_some_and(|object| self.allows(object)));
+            found
+                .rows
+                .retain(|(_, object)| object.as_deref().is_some_and(|object| self.allows(object)));
             kept.append(&mut found.rows);
             let room = query.limit.saturating_sub(kept.len());
             let bytes: u64 = kept.iter().map(|(listed, _)| listed.size).sum();
@@ -177,7 +234,17 @@ impl Filter<'_> {
                 found.rows = kept;
                 return Ok(found);
             }
-            found = node.indexes.query(self.bucket, &Query { after: found.next, limit: room, ..query.clone() }).await?;
+            found = node
+                .indexes
+                .query(
+                    self.bucket,
+                    &Query {
+                        after: found.next,
+                        limit: room,
+                        ..query.clone()
+                    },
+                )
+                .await?;
         }
     }
 }

@@ -23,10 +23,20 @@ impl Flow {
             all.filter(move |(_, it)| it.definition.bucket == bucket && it.definition.mode == mode)
                 .map(|(name, _)| name.clone())
         };
-        let sinks = state.sections.sinks.by_name.iter().filter(|(_, sink)| sink.feeds.contains_key(bucket));
-        let (site, sinks): (Vec<_>, Vec<_>) = sinks.map(|(name, _)| name.clone()).partition(|name| name == SITE);
+        let sinks = state
+            .sections
+            .sinks
+            .by_name
+            .iter()
+            .filter(|(_, sink)| sink.feeds.contains_key(bucket));
+        let (site, sinks): (Vec<_>, Vec<_>) = sinks
+            .map(|(name, _)| name.clone())
+            .partition(|name| name == SITE);
         let mirror = sources(Mode::Mirror).next();
-        let holds_objects = node.app.package().is_some_and(|app| app.manifest.object_buckets().any(|it| it == bucket));
+        let holds_objects = node
+            .app
+            .package()
+            .is_some_and(|app| app.manifest.object_buckets().any(|it| it == bucket));
 
         Self {
             mirror,

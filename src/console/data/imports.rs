@@ -76,7 +76,9 @@ struct ImportPage {
 
 impl ImportPage {
     fn percent(&self) -> u64 {
-        (self.state.done * 100).checked_div(self.state.rows).unwrap_or(0)
+        (self.state.done * 100)
+            .checked_div(self.state.rows)
+            .unwrap_or(0)
     }
 
     fn is_download_cut(&self) -> bool {
@@ -116,7 +118,13 @@ impl Imports {
             let id = draw();
             let bucket = bucket.to_owned();
             let file = file.to_owned();
-            let job = Arc::new(Job { id, bucket, file, begun: time::mono(), state: Mutex::default() });
+            let job = Arc::new(Job {
+                id,
+                bucket,
+                file,
+                begun: time::mono(),
+                state: Mutex::default(),
+            });
             jobs.push_back(Arc::clone(&job));
             if jobs.len() > KEPT {
                 jobs.pop_front();
@@ -144,7 +152,9 @@ impl Imports {
         let bucket = data::bucket_of(uri)?;
         let id = IMPORT_PARAM.extract(uri)?;
         let jobs = self.0.lock();
-        let found = jobs.iter().find(|job| job.bucket == bucket && job.id.to_string() == id);
+        let found = jobs
+            .iter()
+            .find(|job| job.bucket == bucket && job.id.to_string() == id);
         found.cloned().ok_or_else(|| {
             let detail = "this machine does not know this import: another machine ran it, or this one was restarted. Look at the \
                           keys of the bucket to see what is stored";
@@ -164,7 +174,12 @@ pub async fn show(
     let seconds = job.begun.elapsed().as_secs().max(1);
     let rate = state.done / seconds;
     let template = ImportPage {
-        page: Page::new(&node, &visit, Section::Data, format!("Import of {}", job.file)),
+        page: Page::new(
+            &node,
+            &visit,
+            Section::Data,
+            format!("Import of {}", job.file),
+        ),
         bucket: job.bucket.clone(),
         bucket_url: data::bucket_url(&job.bucket),
         file: job.file.clone(),
@@ -179,14 +194,28 @@ pub async fn show(
 pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> Answer {
     let job = imports.find(&uri)?;
     let mut lines = "\u{feff}line,column,reason,row\r\n".to_owned();
-    for (RowError { line, column, reason }, row) in &job.state.lock().rejected {
+    for (
+        RowError {
+            line,
+            column,
+            reason,
+        },
+        row,
+    ) in &job.state.lock().rejected
+    {
         let reason = reason.replace('"', "\"\"");
         let row = table::quote_cell(row.trim_end());
         lines.push_str(&format!("{line},{column},\"{reason}\",{row}\r\n"));
     }
     let headers = [
-        (header::CONTENT_TYPE, HeaderValue::from_static("text/csv; charset=utf-8")),
-        (header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment; filename=\"import-errors.csv\"")),
+        (
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("text/csv; charset=utf-8"),
+        ),
+        (
+            header::CONTENT_DISPOSITION,
+            HeaderValue::from_static("attachment; filename=\"import-errors.csv\""),
+        ),
     ];
     std::future::ready(Ok((headers, lines).into_response())).await
 }

@@ -48,33 +48,68 @@ impl Indexes {
     }
 
     fn search_url(&self, index: &IndexView) -> String {
-        format!("{}?column={}", self.url, data::escape(index.definition.field.as_bytes()))
+        format!(
+            "{}?column={}",
+            self.url,
+            data::escape(index.definition.field.as_bytes())
+        )
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, &[("made", "The index is created."), ("removed", "The index is removed.")])?;
-    page::render(&Indexes { done, ..Indexes::of(&node, &visit, data::bucket_of(&uri)?).await? })
+    let done = page::done(
+        &uri,
+        &[
+            ("made", "The index is created."),
+            ("removed", "The index is removed."),
+        ],
+    )?;
+    page::render(&Indexes {
+        done,
+        ..Indexes::of(&node, &visit, data::bucket_of(&uri)?).await?
+    })
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let numbers = [Type::Number, Type::NumberWithComma];
-    let of_type = numbers.into_iter().find(|it| it.name() == form.text("type")).unwrap_or(Type::Text);
+    let of_type = numbers
+        .into_iter()
+        .find(|it| it.name() == form.text("type"))
+        .unwrap_or(Type::Text);
     let field = form.text("field").trim().to_owned();
-    let name = form.given("name").map_or_else(|| schemas::name_for(&field), str::to_owned);
+    let name = form
+        .given("name")
+        .map_or_else(|| schemas::name_for(&field), str::to_owned);
 
-    let Defined { warnings, .. } =
-        node.indexes.put(&visit.caller, &bucket, &name, Definition { field, of_type }).await?;
+    let Defined { warnings, .. } = node
+        .indexes
+        .put(&visit.caller, &bucket, &name, Definition { field, of_type })
+        .await?;
     if warnings.is_empty() {
-        return Ok(page::see_other(&format!("{}/indexes?done=made", data::bucket_url(&bucket))));
+        return Ok(page::see_other(&format!(
+            "{}/indexes?done=made",
+            data::bucket_url(&bucket)
+        )));
     }
-    let warnings = warnings.iter().map(|warning| advice::sentence(warning)).collect();
-    page::render(&Indexes { warnings, done: "The index is created.", ..Indexes::of(&node, &visit, bucket).await? })
+    let warnings = warnings
+        .iter()
+        .map(|warning| advice::sentence(warning))
+        .collect();
+    page::render(&Indexes {
+        warnings,
+        done: "The index is created.",
+        ..Indexes::of(&node, &visit, bucket).await?
+    })
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let bucket = data::bucket_of(&uri)?;
-    node.indexes.remove(&visit.caller, &bucket, form.text("name")).await?;
-    Ok(page::see_other(&format!("{}/indexes?done=removed", data::bucket_url(&bucket))))
+    node.indexes
+        .remove(&visit.caller, &bucket, form.text("name"))
+        .await?;
+    Ok(page::see_other(&format!(
+        "{}/indexes?done=removed",
+        data::bucket_url(&bucket)
+    )))
 }

@@ -28,8 +28,9 @@ const TABLE_BYTES_MAX: usize = 64 * 1024;
 const CHOICES_BYTES_MAX: usize = 5 * 1024;
 const CHOICE_BYTES: usize = 29;
 
-const PARAMETERS: [&str; 10] =
-    ["prefix", "after", "before", "done", "column", "scan", "order", "written", "select", "deleted"];
+const PARAMETERS: [&str; 10] = [
+    "prefix", "after", "before", "done", "column", "scan", "order", "written", "select", "deleted",
+];
 
 #[derive(Template)]
 #[template(path = "data/keys.html")]
@@ -70,26 +71,52 @@ impl Keys {
     }
 
     fn is_by_index(&self) -> bool {
-        self.listing.search.as_ref().is_some_and(|search| matches!(search.method, Method::Index { .. }))
+        self.listing
+            .search
+            .as_ref()
+            .is_some_and(|search| matches!(search.method, Method::Index { .. }))
     }
 
     /// The parameters of the first page.
     fn first(&self) -> String {
-        format!("{}{}", self.searched, if self.is_by_time { "&order=newest" } else { "" })
+        format!(
+            "{}{}",
+            self.searched,
+            if self.is_by_time { "&order=newest" } else { "" }
+        )
     }
 }
 
 fn parse(uri: &Uri) -> Result<Query, Problem> {
-    Query::parse(uri, &[&PARAMETERS, condition::PARAMETERS.as_flattened()].concat())
+    Query::parse(
+        uri,
+        &[&PARAMETERS, condition::PARAMETERS.as_flattened()].concat(),
+    )
 }
 
 /// `GET /data/{bucket}/changes`, with the parameters of the page that follows them.
 pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = parse(&uri)?;
-    let is_filtered = query.bytes("column").is_some_and(|column| !column.is_empty());
-    let prefix = query.bytes("prefix").filter(|_| !is_filtered).unwrap_or_default().to_vec();
-    let subscription = node.watches.subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None).await?;
-    Ok(change_stream::answer(node, visit.caller, change_stream::Keys { subscription, with_values: false })?)
+    let is_filtered = query
+        .bytes("column")
+        .is_some_and(|column| !column.is_empty());
+    let prefix = query
+        .bytes("prefix")
+        .filter(|_| !is_filtered)
+        .unwrap_or_default()
+        .to_vec();
+    let subscription = node
+        .watches
+        .subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None)
+        .await?;
+    Ok(change_stream::answer(
+        node,
+        visit.caller,
+        change_stream::Keys {
+            subscription,
+            with_values: false,
+        },
+    )?)
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -103,7 +130,14 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     }
     let query = parse(&uri)?;
     let conditions = Condition::all_of(&query)?;
-    let size = node.activities.recent(series::Range::Fine).await.sizes.get(&id).copied().unwrap_or_default();
+    let size = node
+        .activities
+        .recent(series::Range::Fine)
+        .await
+        .sizes
+        .get(&id)
+        .copied()
+        .unwrap_or_default();
     let prefix = query.bytes("prefix").unwrap_or_default();
     let wish = ListOptions {
         node: &node,
@@ -131,7 +165,10 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         column: wish.column.to_owned(),
         is_by_time: wish.is_by_time,
         searched: searched(&wish, &listing),
-        place: ["after", "before", "written"].into_iter().filter_map(part).collect(),
+        place: ["after", "before", "written"]
+            .into_iter()
+            .filter_map(part)
+            .collect(),
         selects_all: query.text("select")? == Some("all"),
         size,
         needs_token: visit.caller.may(Need::Admin) && node.access.tokens().is_empty(),
@@ -151,15 +188,28 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 fn choices(wish: &ListOptions<'_>, known: Vec<Column>, listing: &Listing) -> Vec<Column> {
     let mut choices = Vec::new();
     let mut bytes = 0;
-    for column in known.into_iter().chain(listing.table.headings.iter().map(|it| it.column.clone())) {
+    for column in known
+        .into_iter()
+        .chain(listing.table.headings.iter().map(|it| it.column.clone()))
+    {
         let more = CHOICE_BYTES + 2 * bytes_in_html(&column.pointer);
-        if !column.path.is_empty() && !choices.contains(&column) && bytes + more <= CHOICES_BYTES_MAX {
+        if !column.path.is_empty()
+            && !choices.contains(&column)
+            && bytes + more <= CHOICES_BYTES_MAX
+        {
             bytes += more;
             choices.push(column);
         }
     }
-    let named = wish.conditions.iter().map(|it| it.column.as_str()).chain([wish.column]);
-    for path in named.filter(|it| !["", find::ANY].contains(it)).filter_map(|it| pointer::of_field(it).ok()) {
+    let named = wish
+        .conditions
+        .iter()
+        .map(|it| it.column.as_str())
+        .chain([wish.column]);
+    for path in named
+        .filter(|it| !["", find::ANY].contains(it))
+        .filter_map(|it| pointer::of_field(it).ok())
+    {
         if choices.iter().all(|known| known.path != path) {
             choices.push(Column::of(&path));
         }
@@ -170,8 +220,18 @@ fn choices(wish: &ListOptions<'_>, known: Vec<Column>, listing: &Listing) -> Vec
 /// Names the method too, because a position in an index means nothing to a scan.
 fn searched(wish: &ListOptions<'_>, listing: &Listing) -> String {
     let how = listing.search.as_ref().map_or_else(String::new, |search| {
-        let column = data::escape(if search.is_fallback { find::ANY } else { wish.column }.as_bytes());
-        format!("&column={column}&scan={}", matches!(search.method, Method::Scan(_)))
+        let column = data::escape(
+            if search.is_fallback {
+                find::ANY
+            } else {
+                wish.column
+            }
+            .as_bytes(),
+        );
+        format!(
+            "&column={column}&scan={}",
+            matches!(search.method, Method::Scan(_))
+        )
     });
     let conditions: String = wish.conditions.iter().map(Condition::in_query).collect();
     format!("prefix={}{how}{conditions}", data::escape(wish.prefix))
@@ -179,5 +239,13 @@ fn searched(wish: &ListOptions<'_>, listing: &Listing) -> String {
 
 /// Signs of markup are five letters there.
 pub(super) fn bytes_in_html(text: &str) -> usize {
-    text.bytes().map(|byte| if matches!(byte, b'<' | b'>' | b'&' | b'"' | b'\'') { 5 } else { 1 }).sum()
+    text.bytes()
+        .map(|byte| {
+            if matches!(byte, b'<' | b'>' | b'&' | b'"' | b'\'') {
+                5
+            } else {
+                1
+            }
+        })
+        .sum()
 }

@@ -64,17 +64,37 @@ pub struct Preview {
 pub fn picture_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &'static str)> {
     let webp = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WEBP");
     let known = [
-        ("image/png", "PNG picture", bytes.starts_with(b"\x89PNG\r\n\x1a\n")),
-        ("image/jpeg", "JPEG picture", bytes.starts_with(b"\xff\xd8\xff")),
-        ("image/gif", "GIF picture", bytes.starts_with(b"GIF87a") || bytes.starts_with(b"GIF89a")),
+        (
+            "image/png",
+            "PNG picture",
+            bytes.starts_with(b"\x89PNG\r\n\x1a\n"),
+        ),
+        (
+            "image/jpeg",
+            "JPEG picture",
+            bytes.starts_with(b"\xff\xd8\xff"),
+        ),
+        (
+            "image/gif",
+            "GIF picture",
+            bytes.starts_with(b"GIF87a") || bytes.starts_with(b"GIF89a"),
+        ),
         ("image/webp", "WebP picture", webp),
     ];
     let essence = essence(content_type);
-    known.into_iter().find(|(name, _, is)| *name == essence && *is).map(|(name, words, _)| (name, words))
+    known
+        .into_iter()
+        .find(|(name, _, is)| *name == essence && *is)
+        .map(|(name, words, _)| (name, words))
 }
 
 fn essence(content_type: &str) -> String {
-    content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+    content_type
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
 }
 
 /// Whether a type says JSON.
@@ -104,7 +124,9 @@ impl Verbatim {
 
     /// Bytes of a text as it is sent.
     pub fn weight(text: &str) -> usize {
-        text.chars().map(|letter| Self::escape(letter).map_or(letter.len_utf8(), str::len)).sum()
+        text.chars()
+            .map(|letter| Self::escape(letter).map_or(letter.len_utf8(), str::len))
+            .sum()
     }
 
     /// The beginning of a text that weighs at most `bytes_max`, and whether that is all of it.
@@ -129,10 +151,12 @@ impl From<&str> for Verbatim {
 
 impl fmt::Display for Verbatim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.chars().try_for_each(|letter| match Self::escape(letter) {
-            Some(escaped) => f.write_str(escaped),
-            None => f.write_char(letter),
-        })
+        self.0
+            .chars()
+            .try_for_each(|letter| match Self::escape(letter) {
+                Some(escaped) => f.write_str(escaped),
+                None => f.write_char(letter),
+            })
     }
 }
 
@@ -140,10 +164,24 @@ impl HtmlSafe for Verbatim {}
 
 /// Shows at most `bytes_max` bytes of a value, as they are sent.
 pub fn of(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Preview {
-    let Shown { name, text, picture, note } = shown(content_type, bytes, view, bytes_max);
+    let Shown {
+        name,
+        text,
+        picture,
+        note,
+    } = shown(content_type, bytes, view, bytes_max);
     let (text, whole) = Verbatim::beginning(text, bytes_max);
-    let note = if whole || note.is_some() { note } else { Some(beginning(bytes.len())) };
-    Preview { name, text, picture, note }
+    let note = if whole || note.is_some() {
+        note
+    } else {
+        Some(beginning(bytes.len()))
+    };
+    Preview {
+        name,
+        text,
+        picture,
+        note,
+    }
 }
 
 /// A [`Preview`] in the making: its text is only roughly as short as it has to be.
@@ -155,16 +193,26 @@ struct Shown {
 }
 
 fn shown(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Shown {
-    let plain = |name, text, note| Shown { name, text, picture: false, note };
+    let plain = |name, text, note| Shown {
+        name,
+        text,
+        picture: false,
+        note,
+    };
     if bytes.is_empty() {
         return plain("Empty", String::new(), None);
     }
-    let text = std::str::from_utf8(bytes).ok().filter(|text| mostly_seen(text));
+    let text = std::str::from_utf8(bytes)
+        .ok()
+        .filter(|text| mostly_seen(text));
     match (view, text) {
         (View::Hex, _) => hex(bytes, bytes_max),
         (View::Fitting, _) if picture_type(content_type, bytes).is_some() => {
             let name = picture_type(content_type, bytes).map_or("Picture", |(_, words)| words);
-            Shown { picture: true, ..plain(name, String::new(), None) }
+            Shown {
+                picture: true,
+                ..plain(name, String::new(), None)
+            }
         }
         (View::Fitting | View::Text, None) => hex(bytes, bytes_max),
         (View::Text, Some(text)) => seen(text, bytes_max, None),
@@ -174,21 +222,29 @@ fn shown(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Show
                 let (laid_out, whole) = laid_out(text, bytes_max);
                 plain("JSON", laid_out, (!whole).then(|| beginning(bytes.len())))
             }
-            Err(error) if says_json(content_type) => {
-                seen(text, bytes_max, Some(format!("Its type says JSON, but it is none: {error}.")))
-            }
+            Err(error) if says_json(content_type) => seen(
+                text,
+                bytes_max,
+                Some(format!("Its type says JSON, but it is none: {error}.")),
+            ),
             Ok(_) | Err(_) => seen(text, bytes_max, None),
         },
     }
 }
 
 fn beginning(len: usize) -> String {
-    format!("Only the beginning of {} is shown; the download has all of it.", units::size(len as u64))
+    format!(
+        "Only the beginning of {} is shown; the download has all of it.",
+        units::size(len as u64)
+    )
 }
 
 /// Text, not bytes that happen to be UTF-8: no NUL, few other controls.
 fn mostly_seen(text: &str) -> bool {
-    let controls = text.chars().filter(|letter| letter.is_control() && !letter.is_whitespace()).count();
+    let controls = text
+        .chars()
+        .filter(|letter| letter.is_control() && !letter.is_whitespace())
+        .count();
     !text.contains('\0') && controls * 20 <= text.len()
 }
 
@@ -208,8 +264,17 @@ fn seen(text: &str, bytes_max: usize, note: Option<String>) -> Shown {
             other => data::push_seen(&mut shown, other),
         }
     }
-    let note = if whole { note } else { Some([note.unwrap_or_default(), beginning(text.len())].join(" ")) };
-    Shown { name: "Text", text: shown, picture: false, note }
+    let note = if whole {
+        note
+    } else {
+        Some([note.unwrap_or_default(), beginning(text.len())].join(" "))
+    };
+    Shown {
+        name: "Text",
+        text: shown,
+        picture: false,
+        note,
+    }
 }
 
 /// Valid JSON with a line for each member. Names, numbers and texts stay as they were sent. The second value is whether
@@ -233,7 +298,10 @@ fn laid_out(json: &str, bytes_max: usize) -> (String, bool) {
             ' ' | '\t' | '\n' | '\r' => {}
             '{' | '[' => {
                 text.push(letter);
-                while letters.peek().is_some_and(|next| next.is_ascii_whitespace()) {
+                while letters
+                    .peek()
+                    .is_some_and(|next| next.is_ascii_whitespace())
+                {
                     letters.next();
                 }
                 match letters.next_if(|next| matches!(next, '}' | ']')) {
@@ -270,7 +338,9 @@ fn new_line(text: &mut String, depth: usize) {
 
 /// `00000010  68 65 6c 6c 6f …  hello…`, a line for sixteen bytes.
 fn hex(bytes: &[u8], bytes_max: usize) -> Shown {
-    let shown = bytes.get(..HEX_BYTES_MAX.min(bytes_max / 4)).unwrap_or(bytes);
+    let shown = bytes
+        .get(..HEX_BYTES_MAX.min(bytes_max / 4))
+        .unwrap_or(bytes);
     let mut text = String::with_capacity(shown.len() * 5);
     for (number, line) in shown.chunks(LINE_BYTES).enumerate() {
         // Writing to a String cannot fail.
@@ -282,13 +352,22 @@ fn hex(bytes: &[u8], bytes_max: usize) -> Shown {
             };
         }
         text.push_str("  ");
-        text.extend(
-            line.iter().map(|byte| if byte.is_ascii_graphic() || *byte == b' ' { char::from(*byte) } else { '.' }),
-        );
+        text.extend(line.iter().map(|byte| {
+            if byte.is_ascii_graphic() || *byte == b' ' {
+                char::from(*byte)
+            } else {
+                '.'
+            }
+        }));
         text.push('\n');
     }
     let note = (shown.len() < bytes.len()).then(|| beginning(bytes.len()));
-    Shown { name: "Bytes", text, picture: false, note }
+    Shown {
+        name: "Bytes",
+        text,
+        picture: false,
+        note,
+    }
 }
 
 #[cfg(test)]
@@ -302,24 +381,40 @@ mod tests {
 
     #[test]
     fn json_is_laid_out_as_it_was_sent() {
-        let sent = br#"{"b":1.50,"a":[1,{ },[ ],"x, {y}: \" \\"],"n":123456789012345678901234567890}"#;
+        let sent =
+            br#"{"b":1.50,"a":[1,{ },[ ],"x, {y}: \" \\"],"n":123456789012345678901234567890}"#;
         let laid_out = "{\n  \"b\": 1.50,\n  \"a\": [\n    1,\n    {},\n    [],\n    \"x, {y}: \\\" \\\\\"\n  ],\n  \"n\": 123456789012345678901234567890\n}";
-        assert_eq!(shown("application/json", sent), ("JSON", laid_out.to_owned()));
+        assert_eq!(
+            shown("application/json", sent),
+            ("JSON", laid_out.to_owned())
+        );
         assert_eq!(shown("", b"[1]").0, "JSON");
         assert_eq!(shown("text/plain", b"12"), ("Text", "12".to_owned()));
         let broken = of("application/json", b"{\"a\":", View::Fitting, 1000);
         assert_eq!(broken.name, "Text");
         assert!(broken.note.unwrap().contains("line 1 column 5"));
         // Nested deeper than a parser goes: text, and no stack used up.
-        assert_eq!(shown("application/json", "[".repeat(100_000).as_bytes()).0, "Text");
+        assert_eq!(
+            shown("application/json", "[".repeat(100_000).as_bytes()).0,
+            "Text"
+        );
     }
 
     #[test]
     fn text_shows_what_it_hides() {
-        let (name, text) = shown("text/plain", "a\tb\r\nc\u{202e}d\u{1b}[31m <script>".as_bytes());
-        assert_eq!((name, text.as_str()), ("Text", "a\tb\nc\\u{202e}d\\u{1b}[31m <script>"));
+        let (name, text) = shown(
+            "text/plain",
+            "a\tb\r\nc\u{202e}d\u{1b}[31m <script>".as_bytes(),
+        );
+        assert_eq!(
+            (name, text.as_str()),
+            ("Text", "a\tb\nc\\u{202e}d\\u{1b}[31m <script>")
+        );
         assert_eq!(shown("text/plain", b"a\0b").0, "Bytes");
-        assert_eq!(shown("application/json", "{\"a\":\"\u{202e}\"}".as_bytes()).1, "{\n  \"a\": \"\\u{202e}\"\n}");
+        assert_eq!(
+            shown("application/json", "{\"a\":\"\u{202e}\"}".as_bytes()).1,
+            "{\n  \"a\": \"\\u{202e}\"\n}"
+        );
     }
 
     #[test]
@@ -336,10 +431,19 @@ mod tests {
         let nested = format!("{}1{}", "[".repeat(120), "]".repeat(120));
         let preview = of("application/json", nested.as_bytes(), View::Fitting, 1000);
         assert!(preview.name == "JSON" && preview.text.0.len() < 2000 && preview.note.is_some());
-        for large in [vec![0; 1 << 20], vec![b'x'; 1 << 20], "é".repeat(1 << 19).into_bytes()] {
+        for large in [
+            vec![0; 1 << 20],
+            vec![b'x'; 1 << 20],
+            "é".repeat(1 << 19).into_bytes(),
+        ] {
             for view in [View::Fitting, View::Text, View::Hex] {
                 let preview = of("application/json", &large, view, 1000);
-                assert!(preview.text.0.len() < 2000, "{} {}", preview.name, preview.text.0.len());
+                assert!(
+                    preview.text.0.len() < 2000,
+                    "{} {}",
+                    preview.name,
+                    preview.text.0.len()
+                );
                 assert!(preview.note.is_some());
             }
         }
@@ -347,20 +451,38 @@ mod tests {
 
     #[test]
     fn nothing_in_a_text_begins_markup_and_all_that_is_sent_counts() {
-        let preview = of("text/plain", b"</code><script>&amp; \"'", View::Fitting, 1000);
-        assert_eq!(preview.text.to_string(), "&#60;/code&#62;&#60;script&#62;&#38;amp; \"'");
+        let preview = of(
+            "text/plain",
+            b"</code><script>&amp; \"'",
+            View::Fitting,
+            1000,
+        );
+        assert_eq!(
+            preview.text.to_string(),
+            "&#60;/code&#62;&#60;script&#62;&#38;amp; \"'"
+        );
         for value in ["<".repeat(400), "&".repeat(5000), "[\"<\"]".repeat(300)] {
             let preview = of("text/plain", value.as_bytes(), View::Fitting, 1000);
             let sent = preview.text.to_string();
-            assert!((990..=1000).contains(&sent.len()) && preview.note.is_some(), "{} bytes", sent.len());
+            assert!(
+                (990..=1000).contains(&sent.len()) && preview.note.is_some(),
+                "{} bytes",
+                sent.len()
+            );
             assert_eq!(super::Verbatim::weight(&preview.text.0), sent.len());
         }
     }
 
     #[test]
     fn a_picture_is_one_by_its_type_and_by_its_bytes() {
-        assert_eq!(picture_type("image/png", b"\x89PNG\r\n\x1a\n...").map(|(name, _)| name), Some("image/png"));
-        assert_eq!(picture_type("image/webp", b"RIFF1234WEBPVP8 ").map(|(name, _)| name), Some("image/webp"));
+        assert_eq!(
+            picture_type("image/png", b"\x89PNG\r\n\x1a\n...").map(|(name, _)| name),
+            Some("image/png")
+        );
+        assert_eq!(
+            picture_type("image/webp", b"RIFF1234WEBPVP8 ").map(|(name, _)| name),
+            Some("image/webp")
+        );
         for (content_type, bytes) in [
             ("image/png", &b"<svg onload=alert(1)>"[..]),
             ("image/svg+xml", b"\x89PNG\r\n\x1a\n"),

@@ -23,7 +23,14 @@ pub struct Promise {
 
 /// Puts a definition into words.
 pub fn of(definition: &Definition) -> Promise {
-    let Definition { kind, n, r, w, ttl_ms, .. } = *definition;
+    let Definition {
+        kind,
+        n,
+        r,
+        w,
+        ttl_ms,
+        ..
+    } = *definition;
     let weak = definition.is_weak();
     Promise {
         ack: match (n, w) {
@@ -74,7 +81,13 @@ fn survives(n: u8, w: u8) -> String {
 
 /// `30 days`; `None` for ever.
 pub fn life(ttl_ms: Option<u64>) -> Option<String> {
-    ttl_ms.map(|ms| if ms < 1000 { format!("{ms} ms") } else { units::duration(ms / 1000) })
+    ttl_ms.map(|ms| {
+        if ms < 1000 {
+            format!("{ms} ms")
+        } else {
+            units::duration(ms / 1000)
+        }
+    })
 }
 
 /// What becomes of two writers at once, in a word or two.
@@ -98,10 +111,27 @@ mod tests {
     #[test]
     fn weak_is_said_where_a_read_may_miss_an_ack_and_nowhere_else() {
         let strong = of(&Definition::default());
-        assert!(!strong.weak && strong.read.contains("always sees") && strong.survives == "any one of 3");
-        let weak = of(&Definition { r: 1, w: 1, ..Definition::default() });
-        assert!(weak.weak && weak.read.contains("may miss") && weak.survives.contains("none for certain"));
-        let five = of(&Definition { n: 5, r: 3, w: 3, ..Definition::default() });
+        assert!(
+            !strong.weak
+                && strong.read.contains("always sees")
+                && strong.survives == "any one of 3"
+        );
+        let weak = of(&Definition {
+            r: 1,
+            w: 1,
+            ..Definition::default()
+        });
+        assert!(
+            weak.weak
+                && weak.read.contains("may miss")
+                && weak.survives.contains("none for certain")
+        );
+        let five = of(&Definition {
+            n: 5,
+            r: 3,
+            w: 3,
+            ..Definition::default()
+        });
         assert_eq!(five.survives, "any 2 of 5");
     }
 }

@@ -122,17 +122,24 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
         groups = (groups * PAGE_JOBS_TARGET / found.jobs.len()).max(1);
     };
 
-    let is_search = listing == Listing::Group && found.jobs.is_empty() && query.text("done")?.is_none();
-    let similar =
-        if is_search { node.queues.find_groups(&queue, &Phrase::new(group)).await? } else { Default::default() };
+    let is_search =
+        listing == Listing::Group && found.jobs.is_empty() && query.text("done")?.is_none();
+    let similar = if is_search {
+        node.queues.find_groups(&queue, &Phrase::new(group)).await?
+    } else {
+        Default::default()
+    };
 
     let url = data::bucket_url(&bucket);
     let list_url = format!("{url}?show={}", listing.name());
     // A search reads the whole queue, which is too much for each update.
-    let mut page = if is_search { Page::new } else { Page::live }(node, visit, Section::App, &bucket);
+    let mut page =
+        if is_search { Page::new } else { Page::live }(node, visit, Section::App, &bucket);
     // The next update must not switch to the other list, and put another button under the pointer.
     if listing != Listing::Group && query.text("show")?.is_none() {
-        page.here = format!("{list_url}&{}", uri.query().unwrap_or_default()).trim_end_matches('&').to_owned();
+        page.here = format!("{list_url}&{}", uri.query().unwrap_or_default())
+            .trim_end_matches('&')
+            .to_owned();
     }
 
     page::render(&QueuePage {
@@ -160,7 +167,12 @@ impl QueuePage {
 
     /// The job's last error on a single line, because a command's error output can have hundreds of lines.
     pub(crate) fn error_line(job: &JobView) -> String {
-        let words: Vec<_> = job.error.as_deref().unwrap_or("None").split_whitespace().collect();
+        let words: Vec<_> = job
+            .error
+            .as_deref()
+            .unwrap_or("None")
+            .split_whitespace()
+            .collect();
         words.join(" ").replace(char::is_control, "")
     }
 
@@ -196,12 +208,26 @@ pub async fn put(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
     };
 
     let value = form.text("value").replace("\r\n", "\n");
-    let content = (guess_content_type(value.as_bytes()).to_owned(), value.as_bytes());
-    let once = form.given("once").map(|once| format!("console {once} {options:?} {value}"));
-    let put = Box::pin(node.queues.put(&bucket, &options, content, once.as_deref().map(str::as_bytes), None)).await?;
+    let content = (
+        guess_content_type(value.as_bytes()).to_owned(),
+        value.as_bytes(),
+    );
+    let once = form
+        .given("once")
+        .map(|once| format!("console {once} {options:?} {value}"));
+    let put = Box::pin(node.queues.put(
+        &bucket,
+        &options,
+        content,
+        once.as_deref().map(str::as_bytes),
+        None,
+    ))
+    .await?;
 
     if let Some(key) = JobId::parse(&put.id).and_then(|id| Key::new(id.key.into()).ok()) {
-        node.control.audit_manual_change(&visit.caller, ManualChange::PutJob, &bucket, &key).await;
+        node.control
+            .audit_manual_change(&visit.caller, ManualChange::PutJob, &bucket, &key)
+            .await;
     }
     Ok(see_list(&bucket, &form, "put"))
 }
@@ -217,14 +243,29 @@ pub async fn change_jobs(State(node): State<Node>, visit: Visit, uri: Uri, form:
         ("cancel", JobCommand::Cancel),
     ];
     let refusal = |why| Refused(Problem::unprocessable("unsuitable", why));
-    let pressed = commands.into_iter().find(|(name, _)| form.given(name).is_some());
+    let pressed = commands
+        .into_iter()
+        .find(|(name, _)| form.given(name).is_some());
     let (name, command) = pressed.ok_or_else(|| refusal("choose a job first"))?;
     let id = Some(form.text(name).to_owned()).filter(|id| id != "all");
-    let selection = JobSelection { all: id.is_none(), id, group: None };
+    let selection = JobSelection {
+        all: id.is_none(),
+        id,
+        group: None,
+    };
 
-    match Box::pin(node.queues.apply_command(&visit.caller, &bucket, command, selection)).await? {
-        JobsChanged { left: 1.., .. } => Err(refusal("some jobs stay dead, because their group is full")),
-        JobsChanged { jobs: 0, .. } => Err(refusal("the job has changed since this page was loaded; nothing was done")),
+    match Box::pin(
+        node.queues
+            .apply_command(&visit.caller, &bucket, command, selection),
+    )
+    .await?
+    {
+        JobsChanged { left: 1.., .. } => {
+            Err(refusal("some jobs stay dead, because their group is full"))
+        }
+        JobsChanged { jobs: 0, .. } => Err(refusal(
+            "the job has changed since this page was loaded; nothing was done",
+        )),
         JobsChanged { .. } => Ok(see_list(&bucket, &form, name)),
     }
 }

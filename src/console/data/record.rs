@@ -73,9 +73,9 @@ struct Row {
 fn collect(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Vec<Row>) {
     let members = serde_json::from_str::<BTreeMap<String, &RawValue>>(json).unwrap_or_default();
     if !members.is_empty() || path.is_empty() {
-        return members
-            .into_iter()
-            .for_each(|(name, value)| collect(&[path, &[name]].concat(), value.get(), strong, rows));
+        return members.into_iter().for_each(|(name, value)| {
+            collect(&[path, &[name]].concat(), value.get(), strong, rows)
+        });
     }
     let text = serde_json::from_str::<String>(json).ok();
     let value = text.as_deref().unwrap_or(json);
@@ -85,14 +85,19 @@ fn collect(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Ve
         Err(_) if text.is_some() => "text",
         Err(_) => "json",
     };
-    let is_editable =
-        ["text", "json"].contains(&kind) && value.len() <= VALUE_BYTES_MAX && !value.contains(char::is_control);
+    let is_editable = ["text", "json"].contains(&kind)
+        && value.len() <= VALUE_BYTES_MAX
+        && !value.contains(char::is_control);
     rows.push(Row {
         pointer: pointer::join(path),
         name: data::shown_short(path.join("/").as_bytes()),
         kind,
         shown: data::shown_within(value.as_bytes(), VALUE_BYTES_MAX),
-        editable: if is_editable { value.to_owned() } else { String::new() },
+        editable: if is_editable {
+            value.to_owned()
+        } else {
+            String::new()
+        },
         digest: format!("{:x}", checksum::sha256_u64(&[json.as_bytes()])),
         is_strong: path.first().is_some_and(|first| strong.contains(first)),
     });
@@ -115,27 +120,42 @@ fn subject(uri: &Uri) -> Result<(String, Key, Query), Problem> {
 impl Record {
     /// This field, or all fields within it.
     fn named_rows(&self, field: &str) -> Vec<&Row> {
-        let Ok(path) = pointer::of_field(field) else { return Vec::new() };
+        let Ok(path) = pointer::of_field(field) else {
+            return Vec::new();
+        };
         let named = pointer::join(&path);
         let is_within = |rest: &str| rest.is_empty() || rest.starts_with('/');
-        self.rows.iter().filter(|row| row.pointer.strip_prefix(&named).is_some_and(is_within)).collect()
+        self.rows
+            .iter()
+            .filter(|row| row.pointer.strip_prefix(&named).is_some_and(is_within))
+            .collect()
     }
 
     /// Fails if the form would overwrite a value that it has not shown.
     fn check_not_stale(&self, form: &Form) -> Result<(), Problem> {
-        let row = self.rows.iter().find(|row| row.pointer == form.text("field"));
-        if row.is_some_and(|row| row.digest == form.text("digest") || row.editable == form.text("value")) {
+        let row = self
+            .rows
+            .iter()
+            .find(|row| row.pointer == form.text("field"));
+        if row.is_some_and(|row| {
+            row.digest == form.text("digest") || row.editable == form.text("value")
+        }) {
             return Ok(());
         }
         let detail = "somebody changed this field after you opened the page; nothing was saved; save again to replace \
                       their change";
-        Err(Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail).in_field("value"))
+        Err(
+            Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail)
+                .in_field("value"),
+        )
     }
 
     async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
         let value = node.keys.get(&bucket, key, ReadOptions::default()).await?;
         let mut rows = Vec::new();
-        let json = value.as_ref().and_then(|it| Some(&it.object.live(it.now_ms).next()?.live(it.now_ms)?.1.0));
+        let json = value
+            .as_ref()
+            .and_then(|it| Some(&it.object.live(it.now_ms).next()?.live(it.now_ms)?.1.0));
         let id = node.control.local_bucket(&bucket)?.id;
         collect(
             &[],
@@ -150,12 +170,21 @@ impl Record {
         rows.retain(|row| {
             bytes += ROW_BYTES
                 + 2 * url.len()
-                + bytes_in_html(&[&row.pointer, &row.shown, &row.editable].map(String::as_str).concat());
+                + bytes_in_html(
+                    &[&row.pointer, &row.shown, &row.editable]
+                        .map(String::as_str)
+                        .concat(),
+                );
             bytes += 5 * bytes_in_html(&row.name) + bytes_in_html(&row.editable);
             bytes <= ROWS_BYTES_MAX
         });
         Ok(Self {
-            page: Page::new(node, visit, Section::Data, data::shown_short(key.as_bytes())),
+            page: Page::new(
+                node,
+                visit,
+                Section::Data,
+                data::shown_short(key.as_bytes()),
+            ),
             bucket_url: data::bucket_url(&bucket),
             key: data::shown_short(key.as_bytes()),
             key_url: data::key_url(&bucket, "key", key.as_bytes()),
@@ -175,12 +204,23 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     if node.control.find_bucket(&bucket).await?.definition.kind != Kind::Map
         || Flow::of(&node, &bucket).mirror.is_some()
     {
-        return Ok(page::see_other(&data::key_url(&bucket, "key", key.as_bytes())));
+        return Ok(page::see_other(&data::key_url(
+            &bucket,
+            "key",
+            key.as_bytes(),
+        )));
     }
     let mut record = Record::of(&node, &visit, bucket, &key).await?;
     if let Some(done) = query.text("done")? {
-        let text = if done == "same" { "Nothing was changed." } else { "Saved." };
-        record.notice.get_or_insert(Notice { kind: "ok", text: text.to_owned() });
+        let text = if done == "same" {
+            "Nothing was changed."
+        } else {
+            "Saved."
+        };
+        record.notice.get_or_insert(Notice {
+            kind: "ok",
+            text: text.to_owned(),
+        });
     }
     page::render(&record)
 }
@@ -212,23 +252,46 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let (bucket, key, _) = subject(&uri)?;
     if form.text("do") == "ask" {
         let to_remove = Some(form.text("field").to_owned());
-        return page::render(&Record { to_remove, ..Record::of(&node, &visit, bucket, &key).await? });
+        return page::render(&Record {
+            to_remove,
+            ..Record::of(&node, &visit, bucket, &key).await?
+        });
     }
 
     // The input of a long or multi-line value is empty, so writing it back would erase the value.
     if form.all("shown").any(|shown| shown == form.text("value")) {
-        return Ok(page::see_other(&format!("{}&done=same", data::key_url(&bucket, "fields", key.as_bytes()))));
+        return Ok(page::see_other(&format!(
+            "{}&done=same",
+            data::key_url(&bucket, "fields", key.as_bytes())
+        )));
     }
 
-    let once = ["visit", "field", "do", "value"].map(|name| form.text(name)).join("\0").into_bytes();
-    let options =
-        WriteOptions { idempotency: (!form.text("visit").is_empty()).then_some(once), ..WriteOptions::default() };
-    let patch = patch(&form).map_err(|why| Problem::from(NodeError::BadPatch(why)).in_field("value"))?;
+    let once = ["visit", "field", "do", "value"]
+        .map(|name| form.text(name))
+        .join("\0")
+        .into_bytes();
+    let options = WriteOptions {
+        idempotency: (!form.text("visit").is_empty()).then_some(once),
+        ..WriteOptions::default()
+    };
+    let patch =
+        patch(&form).map_err(|why| Problem::from(NodeError::BadPatch(why)).in_field("value"))?;
     if form.has("digest") {
-        Record::of(&node, &visit, bucket.clone(), &key).await?.check_not_stale(&form)?;
+        Record::of(&node, &visit, bucket.clone(), &key)
+            .await?
+            .check_not_stale(&form)?;
     }
 
-    Box::pin(node.keys.put(&bucket, key.clone(), Action::Patch(patch), options)).await?;
-    node.control.audit_manual_change(&visit.caller, ManualChange::EditValue, &bucket, &key).await;
-    Ok(page::see_other(&format!("{}&done=saved", data::key_url(&bucket, "fields", key.as_bytes()))))
+    Box::pin(
+        node.keys
+            .put(&bucket, key.clone(), Action::Patch(patch), options),
+    )
+    .await?;
+    node.control
+        .audit_manual_change(&visit.caller, ManualChange::EditValue, &bucket, &key)
+        .await;
+    Ok(page::see_other(&format!(
+        "{}&done=saved",
+        data::key_url(&bucket, "fields", key.as_bytes())
+    )))
 }

@@ -94,31 +94,58 @@ pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
 }
 
 fn bytes_of(id: Option<&str>, base64: Option<&str>) -> Vec<u8> {
-    id.map(Vec::from).or_else(|| codec::from_base64(base64?)).unwrap_or_default()
+    id.map(Vec::from)
+        .or_else(|| codec::from_base64(base64?))
+        .unwrap_or_default()
 }
 
 fn link(bucket: &str, id: &[u8]) -> Link {
-    Link { url: data::key_url(bucket, "key", id), text: data::shown_short(id) }
+    Link {
+        url: data::key_url(bucket, "key", id),
+        text: data::shown_short(id),
+    }
 }
 
 /// `GET /data/{bucket}` of a register.
 pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["prefix", "by", "after", "refused", "done"])?;
-    let [prefix, after] = ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
+    let [prefix, after] =
+        ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
     let by = query.text("by")?.unwrap_or_default().trim().to_owned();
     let url = data::bucket_url(&bucket);
-    let here = format!("{url}?prefix={}&by={}", data::escape(&prefix), show::escaped(&by));
+    let here = format!(
+        "{url}?prefix={}&by={}",
+        data::escape(&prefix),
+        show::escaped(&by)
+    );
     let typed = String::from_utf8(prefix.clone()).unwrap_or_default();
     let first = (!after.is_empty()).then(|| here.clone());
-    let filter = Filter { prefix, after, by: Some(by.clone()).filter(|by| !by.is_empty()), limit: PAGE_ROWS_MAX };
+    let filter = Filter {
+        prefix,
+        after,
+        by: Some(by.clone()).filter(|by| !by.is_empty()),
+        limit: PAGE_ROWS_MAX,
+    };
     let (ids, next) = node.registers.list(&bucket, filter).await?;
     let states = stream::iter(ids.clone()).map(|view| state_of(node, &bucket, view));
     let states: Vec<_> = states.buffered(AT_ONCE).collect().await;
     let table = Table::of(&bucket, &states, None, TABLE_BYTES_MAX);
-    let next = if table.rows.len() < ids.len() { table.rows.last().map(|row| row.listed.key.clone()) } else { next };
+    let next = if table.rows.len() < ids.len() {
+        table.rows.last().map(|row| row.listed.key.clone())
+    } else {
+        next
+    };
     let refused_after = query.text("refused")?.unwrap_or_default();
-    let (refused, more) = node.registers.refused(&bucket, None, refused_after, REFUSED_LISTED).await?;
-    let linked = |it: RefusedView| (link(&bucket, &bytes_of(it.id.as_deref(), it.id_b64.as_deref())), it);
+    let (refused, more) = node
+        .registers
+        .refused(&bucket, None, refused_after, REFUSED_LISTED)
+        .await?;
+    let linked = |it: RefusedView| {
+        (
+            link(&bucket, &bytes_of(it.id.as_deref(), it.id_b64.as_deref())),
+            it,
+        )
+    };
     page::render(&Ids {
         page: Page::new(node, visit, Section::Data, bucket.clone()),
         done: page::done_of(&query, DONE)?,
@@ -138,10 +165,16 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 /// One state that cannot be read must not hide the holders of all ids.
 async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
     let key = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
-    let listed = Listed { key: key.clone(), size: view.size.unwrap_or(0), at_ms: 0 };
+    let listed = Listed {
+        key: key.clone(),
+        size: view.size.unwrap_or(0),
+        at_ms: 0,
+    };
     match view.size {
         None => return Entry::of(listed, None),
-        Some(size) if size > LISTED_STATE_BYTES_MAX => return Entry::unread(listed, "too large for this list"),
+        Some(size) if size > LISTED_STATE_BYTES_MAX => {
+            return Entry::unread(listed, "too large for this list");
+        }
         Some(_) => {}
     }
     match async { node.registers.look_up(bucket, &Key::new(key)?).await }.await {
@@ -158,12 +191,19 @@ pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let after = query.text("after")?.unwrap_or_default();
     let registers = &node.registers;
     let (view, present) = registers.look_up(&bucket, &id).await?;
-    let (listed, next) = registers.refused(&bucket, Some(&id), after, REFUSED_COMPARED).await?;
+    let (listed, next) = registers
+        .refused(&bucket, Some(&id), after, REFUSED_COMPARED)
+        .await?;
     let bytes_max = PREVIEWS_BYTES_MAX / (listed.len() + 1);
     let preview = |state: Stored| {
         let content_type = coding::split(&state.content_type).0;
         let is_picture = preview::picture_type(content_type, &state.body.0).is_some();
-        preview::of(content_type, &state.body.0, if is_picture { View::Hex } else { View::Fitting }, bytes_max)
+        preview::of(
+            content_type,
+            &state.body.0,
+            if is_picture { View::Hex } else { View::Fitting },
+            bytes_max,
+        )
     };
     let mut refused = Vec::new();
     for one in listed {
@@ -208,5 +248,8 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
     let conflict = "the id has changed since you opened its page, so nothing was restored; free the id to stop its \
                     holder, and compare again";
     done.map_err(|error| data::explain_conflict(error, conflict))?;
-    Ok(page::see_other(&format!("{}&done={action}", data::key_url(&bucket, "key", id.as_bytes()))))
+    Ok(page::see_other(&format!(
+        "{}&done={action}",
+        data::key_url(&bucket, "key", id.as_bytes())
+    )))
 }

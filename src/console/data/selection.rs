@@ -66,8 +66,14 @@ pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let bucket = data::bucket_of(&uri)?;
     node.control.find_bucket(&bucket).await?;
     node.control.view().check_writable(&bucket)?;
-    let selected = form.all("k").map(bytes_of).collect::<Result<BTreeSet<_>, _>>()?;
-    let confirmed = form.all("seen").map(key_and_state).collect::<Result<BTreeMap<_, _>, _>>()?;
+    let selected = form
+        .all("k")
+        .map(bytes_of)
+        .collect::<Result<BTreeSet<_>, _>>()?;
+    let confirmed = form
+        .all("seen")
+        .map(key_and_state)
+        .collect::<Result<BTreeMap<_, _>, _>>()?;
     if selected.len().max(confirmed.len()) > PAGE_ROWS_MAX {
         let why = format!("select at most {PAGE_ROWS_MAX} keys; nothing was changed");
         return Err(Problem::bad_request("bad_form", why).into());
@@ -110,18 +116,40 @@ impl Selection {
         let read = |key: Vec<u8>| async move {
             let key = Key::new(key)?;
             let value = node.keys.get(bucket, &key, ReadOptions::default()).await?;
-            let seen = format!("{}.{}", codec::base64url(key.as_bytes()), Keys::state_of(value.as_ref()));
-            Ok::<_, NodeError>(value.and_then(|value| Entry::of_value(&key, &value)).map(|entry| (entry, seen)))
+            let seen = format!(
+                "{}.{}",
+                codec::base64url(key.as_bytes()),
+                Keys::state_of(value.as_ref())
+            );
+            Ok::<_, NodeError>(
+                value
+                    .and_then(|value| Entry::of_value(&key, &value))
+                    .map(|entry| (entry, seen)),
+            )
         };
-        let all: Vec<_> = stream::iter(keys).map(read).buffered(AT_ONCE).try_collect().await?;
+        let all: Vec<_> = stream::iter(keys)
+            .map(read)
+            .buffered(AT_ONCE)
+            .try_collect()
+            .await?;
         let gone = all.iter().filter(|it| it.is_none()).count() as u64;
         let (entries, seen): (Vec<_>, Vec<_>) = all.into_iter().flatten().unzip();
         // No key may be deleted unseen, and all fitted on the page before.
         let table = Table::of(bucket, &entries, None, usize::MAX);
-        page::render(&Self { table, seen, gone, ..self })
+        page::render(&Self {
+            table,
+            seen,
+            gone,
+            ..self
+        })
     }
 
-    async fn carry_out(self, node: &Node, visit: &Visit, confirmed: BTreeMap<Vec<u8>, String>) -> Answer {
+    async fn carry_out(
+        self,
+        node: &Node,
+        visit: &Visit,
+        confirmed: BTreeMap<Vec<u8>, String>,
+    ) -> Answer {
         let mut keys = Vec::new();
         for (key, state) in confirmed {
             keys.push((Key::new(key).map_err(NodeError::from)?, state));
@@ -131,22 +159,47 @@ impl Selection {
         let delete = |(key, state): (Key, String)| async move {
             if SteadyTime::now() >= until {
                 let why = "it was not tried, because the others took too long";
-                return Some(Failure { key, problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why) });
+                return Some(Failure {
+                    key,
+                    problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why),
+                });
             }
-            let error = Box::pin(edit::delete_unchanged(node, visit, bucket, &key, state)).await.err()?;
-            Some(Failure { key, problem: data::explain_conflict(error, "somebody changed it after you were asked") })
+            let error = Box::pin(edit::delete_unchanged(node, visit, bucket, &key, state))
+                .await
+                .err()?;
+            Some(Failure {
+                key,
+                problem: data::explain_conflict(error, "somebody changed it after you were asked"),
+            })
         };
-        let outcomes: Vec<_> = stream::iter(keys).map(delete).buffered(AT_ONCE).collect().await;
+        let outcomes: Vec<_> = stream::iter(keys)
+            .map(delete)
+            .buffered(AT_ONCE)
+            .collect()
+            .await;
         let deleted = outcomes.iter().filter(|it| it.is_none()).count() as u64;
         let failures: Vec<_> = outcomes.into_iter().flatten().collect();
         match failures.iter().map(|it| it.problem.status).max() {
-            None => Ok(page::see_other(&format!("{}?{}&deleted={deleted}", self.url, self.back))),
-            Some(status) => page::render_as(status, &Self { deleted, failures, ..self }),
+            None => Ok(page::see_other(&format!(
+                "{}?{}&deleted={deleted}",
+                self.url, self.back
+            ))),
+            Some(status) => page::render_as(
+                status,
+                &Self {
+                    deleted,
+                    failures,
+                    ..self
+                },
+            ),
         }
     }
 
     fn outcome(&self) -> String {
         let all = show::plural(self.deleted + self.failures.len() as u64, "key", "keys");
-        format!("Deleted {} of {all}. The table says what became of the rest.", self.deleted)
+        format!(
+            "Deleted {} of {all}. The table says what became of the rest.",
+            self.deleted
+        )
     }
 }

@@ -44,11 +44,23 @@ struct Address {
 
 impl Address {
     fn of(origin: &str, bucket: &str, key: &[u8]) -> Self {
-        let path = format!("/v1/kv/{}/{}", data::escape(bucket.as_bytes()), data::escape(key));
+        let path = format!(
+            "/v1/kv/{}/{}",
+            data::escape(bucket.as_bytes()),
+            data::escape(key)
+        );
         let host = origin.split_once("://").map_or(origin, |(_, host)| host);
         // A socket wants the port that an address may leave out.
-        let port = if host.ends_with(']') || !host.contains(':') { ":80" } else { "" };
-        Self { origin: origin.to_owned(), path, host: format!("{host}{port}") }
+        let port = if host.ends_with(']') || !host.contains(':') {
+            ":80"
+        } else {
+            ""
+        };
+        Self {
+            origin: origin.to_owned(),
+            path,
+            host: format!("{host}{port}"),
+        }
     }
 
     fn is_short(&self) -> bool {
@@ -64,7 +76,9 @@ impl Address {
     fn fill(&self, program: &str, environment: &str) -> String {
         let Self { origin, path, host } = self;
         let program = if self.is_short() {
-            program.replace(PLACEHOLDER, &format!("{origin}{path}")).replace(PLACEHOLDER_PATH, path)
+            program
+                .replace(PLACEHOLDER, &format!("{origin}{path}"))
+                .replace(PLACEHOLDER_PATH, path)
         } else {
             let path = format!("{environment}.replacen(\"{origin}\", \"\", 1)");
             program
@@ -84,10 +98,29 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
     // Clients take a path's dots for a way up, however they are written; what can be told not to is told.
     let dots = key == b"." || key == b"..";
     let curl = |program: &str| {
-        fill(program, "\"$KEY_URL\"").replace("curl -sS", if dots { "curl -sS --path-as-is" } else { "curl -sS" })
+        fill(program, "\"$KEY_URL\"").replace(
+            "curl -sS",
+            if dots {
+                "curl -sS --path-as-is"
+            } else {
+                "curl -sS"
+            },
+        )
     };
-    let script = |program| if dots { DOTS.to_owned() } else { fill(program, "process.env.KEY_URL") };
-    let snippet = |id, language, needs, read, write| Snippet { id, language, needs, read, write };
+    let script = |program| {
+        if dots {
+            DOTS.to_owned()
+        } else {
+            fill(program, "process.env.KEY_URL")
+        }
+    };
+    let snippet = |id, language, needs, read, write| Snippet {
+        id,
+        language,
+        needs,
+        read,
+        write,
+    };
     let programs = vec![
         snippet(
             "curl",
@@ -100,8 +133,14 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             "python",
             "Python",
             "Python 3.9 or newer, nothing else",
-            fill(include_str!("../../../templates/snippets/read.py"), "os.environ[\"KEY_URL\"]"),
-            fill(include_str!("../../../templates/snippets/write.py"), "os.environ[\"KEY_URL\"]"),
+            fill(
+                include_str!("../../../templates/snippets/read.py"),
+                "os.environ[\"KEY_URL\"]",
+            ),
+            fill(
+                include_str!("../../../templates/snippets/write.py"),
+                "os.environ[\"KEY_URL\"]",
+            ),
         ),
         snippet(
             "javascript",
@@ -114,33 +153,53 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             "go",
             "Go",
             "Go 1.20 or newer, nothing else",
-            fill(include_str!("../../../templates/snippets/read.go"), "os.Getenv(\"KEY_URL\")"),
-            fill(include_str!("../../../templates/snippets/write.go"), "os.Getenv(\"KEY_URL\")"),
+            fill(
+                include_str!("../../../templates/snippets/read.go"),
+                "os.Getenv(\"KEY_URL\")",
+            ),
+            fill(
+                include_str!("../../../templates/snippets/write.go"),
+                "os.Getenv(\"KEY_URL\")",
+            ),
         ),
         if tls {
             snippet(
                 "rust",
                 "Rust",
                 "Rust 1.85 or newer, and `cargo add ureq@3 --features platform-verifier`",
-                fill(include_str!("../../../templates/snippets/read_tls.rs"), "&std::env::var(\"KEY_URL\")?"),
-                fill(include_str!("../../../templates/snippets/write_tls.rs"), "&std::env::var(\"KEY_URL\")?"),
+                fill(
+                    include_str!("../../../templates/snippets/read_tls.rs"),
+                    "&std::env::var(\"KEY_URL\")?",
+                ),
+                fill(
+                    include_str!("../../../templates/snippets/write_tls.rs"),
+                    "&std::env::var(\"KEY_URL\")?",
+                ),
             )
         } else {
             snippet(
                 "rust",
                 "Rust",
                 "Rust 1.85 or newer, nothing else",
-                fill(include_str!("../../../templates/snippets/read.rs"), "std::env::var(\"KEY_URL\")?"),
-                fill(include_str!("../../../templates/snippets/write.rs"), "std::env::var(\"KEY_URL\")?"),
+                fill(
+                    include_str!("../../../templates/snippets/read.rs"),
+                    "std::env::var(\"KEY_URL\")?",
+                ),
+                fill(
+                    include_str!("../../../templates/snippets/write.rs"),
+                    "std::env::var(\"KEY_URL\")?",
+                ),
             )
         },
     ];
-    Snippets { export: address.export(), programs }
+    Snippets {
+        export: address.export(),
+        programs,
+    }
 }
 
 /// Said instead of code that cannot work.
-const DOTS: &str =
-    "// fetch takes a key that is only dots for a way up in the path. Ask for it through POST /v1/batch.\n";
+const DOTS: &str = "// fetch takes a key that is only dots for a way up in the path. Ask for it through POST /v1/batch.\n";
 
 /// Lines that import a file into a bucket.
 pub fn import(origin: &str, bucket: &str) -> String {
@@ -168,7 +227,10 @@ mod tests {
                 for (hostile, plain) in [(&with.read, without.read), (&with.write, without.write)] {
                     assert!(plain.contains("/v1/kv/b/k"), "{plain}");
                     assert_eq!(hostile.replace(&path, "k"), plain);
-                    assert!(hostile.is_ascii() && !hostile.contains("bucket/key"), "{hostile}");
+                    assert!(
+                        hostile.is_ascii() && !hostile.contains("bucket/key"),
+                        "{hostile}"
+                    );
                 }
             }
         }
@@ -178,10 +240,19 @@ mod tests {
     fn a_long_address_stands_outside_of_the_programs() {
         for origin in ["http://127.0.0.1:7480", "https://store.example"] {
             let snippets = of(origin, "b", &[0xff; 1024]);
-            assert_eq!(snippets.export, Some(format!("export KEY_URL='{origin}/v1/kv/b/{}'", "%FF".repeat(1024))));
+            assert_eq!(
+                snippets.export,
+                Some(format!(
+                    "export KEY_URL='{origin}/v1/kv/b/{}'",
+                    "%FF".repeat(1024)
+                ))
+            );
             for snippet in snippets.programs {
                 for program in [snippet.read, snippet.write] {
-                    assert!(program.contains("KEY_URL") && !program.contains("/kv/"), "{program}");
+                    assert!(
+                        program.contains("KEY_URL") && !program.contains("/kv/"),
+                        "{program}"
+                    );
                 }
             }
         }

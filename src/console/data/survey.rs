@@ -26,9 +26,15 @@ pub struct Budget {
 
 impl Budget {
     /// Small, because the first page of every table pays it.
-    pub const COUNT: Self = Self { keys: 10_000, ms: 300 };
+    pub const COUNT: Self = Self {
+        keys: 10_000,
+        ms: 300,
+    };
     /// As long as a person waits for a click.
-    pub const NEWEST: Self = Self { keys: 100_000, ms: 2000 };
+    pub const NEWEST: Self = Self {
+        keys: 100_000,
+        ms: 2000,
+    };
 }
 
 #[derive(Clone, Copy)]
@@ -48,15 +54,38 @@ pub struct Survey {
 }
 
 impl Among<'_> {
-    async fn page(self, node: &Node, bucket: &str, after: Option<Vec<u8>>) -> Result<Page, NodeError> {
+    async fn page(
+        self,
+        node: &Node,
+        bucket: &str,
+        after: Option<Vec<u8>>,
+    ) -> Result<Page, NodeError> {
         match self {
             Self::Prefix(prefix) => {
                 let after = after.unwrap_or_else(|| vec![u8::MAX; KEY_BYTES_MAX + 1]);
-                node.keys.list(bucket, Range { prefix: prefix.to_vec(), after, way: Way::Back }, LIST_PAGE_MAX).await
+                node.keys
+                    .list(
+                        bucket,
+                        Range {
+                            prefix: prefix.to_vec(),
+                            after,
+                            way: Way::Back,
+                        },
+                        LIST_PAGE_MAX,
+                    )
+                    .await
             }
             Self::Matches(filter) => {
-                let (found, _) = Filter { after: after.as_deref(), ..*filter }.find(node, LIST_PAGE_MAX).await?;
-                Ok(Page { keys: found.rows.into_iter().map(|(listed, _)| listed).collect(), next: found.next })
+                let (found, _) = Filter {
+                    after: after.as_deref(),
+                    ..*filter
+                }
+                .find(node, LIST_PAGE_MAX)
+                .await?;
+                Ok(Page {
+                    keys: found.rows.into_iter().map(|(listed, _)| listed).collect(),
+                    next: found.next,
+                })
             }
         }
     }
@@ -79,7 +108,9 @@ impl Survey {
             survey.count += keys.len() as u64;
             keys.retain(|it| older_than.is_none_or(|end| (it.at_ms, it.key.as_slice()) < end));
             survey.newest.append(&mut keys);
-            survey.newest.sort_by_cached_key(|it| Reverse((it.at_ms, it.key.clone())));
+            survey
+                .newest
+                .sort_by_cached_key(|it| Reverse((it.at_ms, it.key.clone())));
             survey.newest.truncate(PAGE_ROWS_MAX + 1);
             survey.is_whole = next.is_none();
             if survey.is_whole || survey.count >= budget.keys || SteadyTime::now() >= until {
@@ -90,7 +121,12 @@ impl Survey {
     }
 
     /// Reads the values of the newest keys. A key that was deleted meanwhile has no fields.
-    pub async fn entries(&self, node: &Node, bucket: &str, limit: usize) -> Result<Vec<Entry>, NodeError> {
+    pub async fn entries(
+        &self,
+        node: &Node,
+        bucket: &str,
+        limit: usize,
+    ) -> Result<Vec<Entry>, NodeError> {
         let mut bytes = 0;
         let mut wanted = self.newest.clone();
         wanted.truncate(limit);
@@ -103,6 +139,10 @@ impl Survey {
             let entry = Entry::read(node, bucket, listed.key.clone()).await?;
             Ok::<_, NodeError>(entry.unwrap_or_else(|| Entry::of(listed, None)))
         };
-        stream::iter(wanted).map(read).buffered(AT_ONCE).try_collect().await
+        stream::iter(wanted)
+            .map(read)
+            .buffered(AT_ONCE)
+            .try_collect()
+            .await
     }
 }

@@ -75,20 +75,36 @@ pub struct Row {
 
 impl Cell {
     fn remark(text: &str) -> Self {
-        Self { text: text.to_owned(), is_remark: true, is_number: false }
+        Self {
+            text: text.to_owned(),
+            is_remark: true,
+            is_number: false,
+        }
     }
 
     fn of(json: &str, letters_max: usize) -> Self {
         if json == "null" {
             return Self::remark(json);
         }
-        let whole = serde_json::from_str::<String>(json)
-            .unwrap_or_else(|_no_string| json.lines().map(str::trim).take(letters_max).collect::<Vec<_>>().join(" "));
+        let whole = serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| {
+            json.lines()
+                .map(str::trim)
+                .take(letters_max)
+                .collect::<Vec<_>>()
+                .join(" ")
+        });
         let mut letters = whole.chars();
         let mut text = String::new();
-        letters.by_ref().take(letters_max).for_each(|letter| data::push_seen(&mut text, letter));
+        letters
+            .by_ref()
+            .take(letters_max)
+            .for_each(|letter| data::push_seen(&mut text, letter));
         text.extend(letters.next().map(|_| '…'));
-        Self { is_number: text.parse().is_ok_and(f64::is_finite), text, is_remark: false }
+        Self {
+            is_number: text.parse().is_ok_and(f64::is_finite),
+            text,
+            is_remark: false,
+        }
     }
 }
 
@@ -97,7 +113,11 @@ impl Entry {
     pub fn of(listed: Listed, object: Option<&Object>) -> Self {
         let now_ms = WallTime::now().as_millis();
         let live = || object.into_iter().flat_map(|object| object.live(now_ms));
-        let mut entry = Self { listed, siblings: live().count(), fields: Vec::new() };
+        let mut entry = Self {
+            listed,
+            siblings: live().count(),
+            fields: Vec::new(),
+        };
         if let Some(latest) = live().max_by_key(|sibling| sibling.at_ms())
             && let Some((_, body)) = latest.live(now_ms)
         {
@@ -108,21 +128,36 @@ impl Entry {
 
     /// `stored_type` is a content type with its coding.
     pub fn of_body(listed: Listed, stored_type: &str, body: &[u8]) -> Self {
-        let mut entry = Self { listed, siblings: 1, fields: Vec::new() };
+        let mut entry = Self {
+            listed,
+            siblings: 1,
+            fields: Vec::new(),
+        };
         entry.add_body(coding::split(stored_type).1, body);
         entry
     }
 
     /// With a remark in place of its value.
     pub fn unread(listed: Listed, why: &str) -> Self {
-        Self { listed, siblings: 1, fields: vec![(Vec::new(), Cell::remark(why))] }
+        Self {
+            listed,
+            siblings: 1,
+            fields: vec![(Vec::new(), Cell::remark(why))],
+        }
     }
 
     /// `None` if the key is deleted or has expired.
     pub fn of_value(key: &Key, value: &Value) -> Option<Self> {
         value.object.live(value.now_ms).next()?;
         let (size, at_ms) = value.object.size_and_time(value.now_ms);
-        Some(Self::of(Listed { key: key.as_bytes().to_vec(), size, at_ms }, Some(&value.object)))
+        Some(Self::of(
+            Listed {
+                key: key.as_bytes().to_vec(),
+                size,
+                at_ms,
+            },
+            Some(&value.object),
+        ))
     }
 
     pub async fn read(node: &Node, bucket: &str, key: Vec<u8>) -> Result<Option<Self>, NodeError> {
@@ -133,12 +168,18 @@ impl Entry {
 
     fn add_body(&mut self, coding: &str, body: &[u8]) {
         let is_gzip = coding.eq_ignore_ascii_case("gzip");
-        let unpacked = if is_gzip { compressed::gunzip_prefix(body, UNPACKED_BYTES_MAX).ok() } else { None };
+        let unpacked = if is_gzip {
+            compressed::gunzip_prefix(body, UNPACKED_BYTES_MAX).ok()
+        } else {
+            None
+        };
 
         let remark = match std::str::from_utf8(unpacked.as_deref().unwrap_or(body)) {
             _ if !coding.is_empty() && unpacked.is_none() => "compressed",
             Ok("") => "empty",
-            Ok(text) if !text.contains('\0') => return self.add(Vec::new(), text.trim_start_matches('\u{feff}')),
+            Ok(text) if !text.contains('\0') => {
+                return self.add(Vec::new(), text.trim_start_matches('\u{feff}'));
+            }
             Ok(_) | Err(_) => "binary",
         };
         self.fields.push((Vec::new(), Cell::remark(remark)));
@@ -150,9 +191,18 @@ impl Entry {
                 && (path.is_empty() || members.len() <= INNER_FIELDS_MAX)
                 && members.iter().all(|(name, _)| name.len() <= NAME_BYTES_MAX)
         };
-        let object = (path.len() < DEPTH_MAX).then(|| serde_json::from_str::<Members>(json).ok()).flatten();
+        let object = (path.len() < DEPTH_MAX)
+            .then(|| serde_json::from_str::<Members>(json).ok())
+            .flatten();
         let Some(Members(members)) = object.filter(has_columns) else {
-            let cell = Cell::of(json, if path.is_empty() { 2 * LETTERS_MAX } else { LETTERS_MAX });
+            let cell = Cell::of(
+                json,
+                if path.is_empty() {
+                    2 * LETTERS_MAX
+                } else {
+                    LETTERS_MAX
+                },
+            );
             self.fields.push((path, cell));
             return;
         };
@@ -164,12 +214,20 @@ impl Entry {
     }
 
     pub fn leave_out(&mut self, names: &[&str], wanted: Option<&Column>) {
-        let is_named = |path: &[String]| path.first().is_some_and(|name| names.contains(&name.as_str()));
-        self.fields.retain(|(path, _)| !is_named(path) || wanted.is_some_and(|wanted| wanted.path == *path));
+        let is_named = |path: &[String]| {
+            path.first()
+                .is_some_and(|name| names.contains(&name.as_str()))
+        };
+        self.fields.retain(|(path, _)| {
+            !is_named(path) || wanted.is_some_and(|wanted| wanted.path == *path)
+        });
     }
 
     fn cell(&self, path: &[String]) -> Option<&Cell> {
-        self.fields.iter().rfind(|(own, _)| own == path).map(|(_, cell)| cell)
+        self.fields
+            .iter()
+            .rfind(|(own, _)| own == path)
+            .map(|(_, cell)| cell)
     }
 }
 
@@ -181,19 +239,31 @@ pub fn columns(entries: &[Entry], wanted: Option<&Column>) -> (Vec<Column>, bool
     }
     let mut seen: Vec<_> = seen.into_iter().collect();
     let is_narrowed = seen.len() > COLUMNS_MAX;
-    let must_stay = |path: &[String]| path.is_empty() || wanted.is_some_and(|wanted| wanted.path == path);
-    sort::by_key(&mut seen, |(path, (place, count))| (!must_stay(path), Reverse(*count), *place));
+    let must_stay =
+        |path: &[String]| path.is_empty() || wanted.is_some_and(|wanted| wanted.path == path);
+    sort::by_key(&mut seen, |(path, (place, count))| {
+        (!must_stay(path), Reverse(*count), *place)
+    });
     seen.truncate(COLUMNS_MAX);
     sort::by_key(&mut seen, |(path, (place, _))| (!path.is_empty(), *place));
-    (seen.into_iter().map(|(path, _)| Column::of(path)).collect(), is_narrowed)
+    (
+        seen.into_iter().map(|(path, _)| Column::of(path)).collect(),
+        is_narrowed,
+    )
 }
 
 impl Table {
     /// The first entries, as many as fit into `bytes_max` of HTML, and at least one.
     pub fn of(bucket: &str, entries: &[Entry], wanted: Option<&Column>, bytes_max: usize) -> Self {
         let (columns, is_narrowed) = columns(entries, wanted);
-        let headings: Vec<_> = columns.into_iter().map(|column| Heading::of(column, entries)).collect();
-        let mut bytes: usize = headings.iter().map(|it| 2 * CELL_BYTES + bytes_in_html(&it.text)).sum();
+        let headings: Vec<_> = columns
+            .into_iter()
+            .map(|column| Heading::of(column, entries))
+            .collect();
+        let mut bytes: usize = headings
+            .iter()
+            .map(|it| 2 * CELL_BYTES + bytes_in_html(&it.text))
+            .sum();
         let mut rows = Vec::new();
         for entry in entries {
             let row = Row::of(bucket, entry, &headings);
@@ -203,7 +273,11 @@ impl Table {
             }
             rows.push(row);
         }
-        Self { headings, rows, is_narrowed }
+        Self {
+            headings,
+            rows,
+            is_narrowed,
+        }
     }
 }
 
@@ -212,9 +286,21 @@ impl Heading {
         let cells = || entries.iter().filter_map(|entry| entry.cell(&column.path));
         let has_numbers = cells().any(|cell| cell.is_number)
             && cells().all(|cell| cell.is_number || cell.is_remark || cell.text.is_empty());
-        let name = if column.path.is_empty() { "Value" } else { &column.name };
-        let text = if name.is_empty() { "\"\"".to_owned() } else { data::shown_within(name.as_bytes(), LETTERS_MAX) };
-        Self { column, text, has_numbers }
+        let name = if column.path.is_empty() {
+            "Value"
+        } else {
+            &column.name
+        };
+        let text = if name.is_empty() {
+            "\"\"".to_owned()
+        } else {
+            data::shown_within(name.as_bytes(), LETTERS_MAX)
+        };
+        Self {
+            column,
+            text,
+            has_numbers,
+        }
     }
 }
 
@@ -227,18 +313,28 @@ impl Row {
             in_form: codec::base64url(&listed.key),
             at: time::rfc3339(listed.at_ms),
             siblings: entry.siblings,
-            cells: headings.iter().map(|it| entry.cell(&it.column.path).cloned().unwrap_or_default()).collect(),
+            cells: headings
+                .iter()
+                .map(|it| entry.cell(&it.column.path).cloned().unwrap_or_default())
+                .collect(),
             listed,
         }
     }
 
     /// Lets its check box keep its state when the table is drawn again.
     pub fn id(&self) -> String {
-        codec::hex(&checksum::sha256(&[&self.listed.key])).chars().take(16).collect()
+        codec::hex(&checksum::sha256(&[&self.listed.key]))
+            .chars()
+            .take(16)
+            .collect()
     }
 
     fn bytes(&self) -> usize {
-        let cells: usize = self.cells.iter().map(|cell| CELL_BYTES + bytes_in_html(&cell.text)).sum();
+        let cells: usize = self
+            .cells
+            .iter()
+            .map(|cell| CELL_BYTES + bytes_in_html(&cell.text))
+            .sum();
         ROW_BYTES + self.url.len() + self.in_form.len() + 2 * bytes_in_html(&self.key) + cells
     }
 }

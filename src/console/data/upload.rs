@@ -62,21 +62,46 @@ pub async fn import_new(
 }
 
 /// Takes the file in, and redirects to the page that shows how its rows are stored.
-async fn begin(node: &Node, imports: &Imports, visit: &Visit, bucket: &str, form: &Form, upload: Upload) -> Answer {
+async fn begin(
+    node: &Node,
+    imports: &Imports,
+    visit: &Visit,
+    bucket: &str,
+    form: &Form,
+    upload: Upload,
+) -> Answer {
     let file_name = upload.file_name().to_owned();
-    let import = node.imports.begin(&visit.caller, bucket, options(form, &file_name)?, upload.file()).await?;
-    Ok(page::see_other(&imports.begin(bucket, &file_name, import).await))
+    let import = node
+        .imports
+        .begin(
+            &visit.caller,
+            bucket,
+            options(form, &file_name)?,
+            upload.file(),
+        )
+        .await?;
+    Ok(page::see_other(
+        &imports.begin(bucket, &file_name, import).await,
+    ))
 }
 
 fn options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem> {
     if file_name.is_empty() {
         return Err(form::invalid("file", "choose a file first"));
     }
-    let format = match (form.text("format"), Format::from_extension(Path::new(file_name))) {
+    let format = match (
+        form.text("format"),
+        Format::from_extension(Path::new(file_name)),
+    ) {
         ("csv", _) => Format::Csv,
         ("ndjson", _) => Format::Ndjson,
         ("", Some(format)) => format,
-        _ => return Err(form::invalid("format", "the file's name does not say whether it is CSV or NDJSON: choose")),
+        _ => {
+            return Err(form::invalid(
+                "format",
+                "the file's name does not say whether it is CSV or NDJSON: choose",
+            ));
+        }
     };
 
     let text = |name| form.given(name).map(str::to_owned);
@@ -87,7 +112,13 @@ fn options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem> {
         separator: form.text("separator").bytes().next(),
         sheet: text("sheet"),
         skip_lines: form.number("skip_lines")?,
-        table: TableOptions { no_header: text("no_header"), skip_footer: form.number("skip_footer")? },
+        table: TableOptions {
+            no_header: text("no_header"),
+            skip_footer: form.number("skip_footer")?,
+        },
     };
-    Ok(ImportOptions { shape, existing: ExistingRow::Replace })
+    Ok(ImportOptions {
+        shape,
+        existing: ExistingRow::Replace,
+    })
 }

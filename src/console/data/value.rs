@@ -94,7 +94,10 @@ pub struct Base {
 impl Base {
     /// That of a read.
     pub fn of(value: Option<&Value>) -> Self {
-        Self { state: Keys::state_of(value), context: value.map(|value| value.context.clone()).unwrap_or_default() }
+        Self {
+            state: Keys::state_of(value),
+            context: value.map(|value| value.context.clone()).unwrap_or_default(),
+        }
     }
 
     fn context_short(&self) -> String {
@@ -156,10 +159,16 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
         _ if !visit.caller.may(Need::Data) || Flow::of(&node, &bucket).mirror.is_some() => None,
         (Some(number), _) => {
             let editor = Editor::of(&bucket, &key, value.as_ref(), number);
-            Some(if query.text("as")? == Some("text") { editor.as_text() } else { editor })
+            Some(if query.text("as")? == Some("text") {
+                editor.as_text()
+            } else {
+                editor
+            })
         }
         // A key without a value is here to be given one.
-        (None, value) if Keys::state_of(value.as_ref()).is_empty() => Some(Editor::of(&bucket, &key, None, 0)),
+        (None, value) if Keys::state_of(value.as_ref()).is_empty() => {
+            Some(Editor::of(&bucket, &key, None, 0))
+        }
         (None, _) => None,
     };
     let asked = KeyQuery {
@@ -182,19 +191,40 @@ fn done(what: &str) -> Option<Notice> {
         "kept" => "Kept. The other values are gone.",
         _ => return None,
     };
-    Some(Notice { kind: "ok", text: text.to_owned() })
+    Some(Notice {
+        kind: "ok",
+        text: text.to_owned(),
+    })
 }
 
 impl KeyPage {
     pub fn new(node: &Node, asked: KeyQuery<'_>, value: Option<&Value>) -> Result<Self, NodeError> {
-        let KeyQuery { visit, origin, bucket, key, view, from, notice, editor } = asked;
+        let KeyQuery {
+            visit,
+            origin,
+            bucket,
+            key,
+            view,
+            from,
+            notice,
+            editor,
+        } = asked;
         let place = node.keys.key_owners(bucket, key)?;
-        let live: Vec<&Sibling> = value.map(|value| value.object.live(value.now_ms).collect()).unwrap_or_default();
+        let live: Vec<&Sibling> = value
+            .map(|value| value.object.live(value.now_ms).collect())
+            .unwrap_or_default();
         let body = data::body_bytes(bucket, key);
         let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));
         let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, room);
         let is_map = node.control.local_bucket(bucket)?.definition.kind == Kind::Map;
-        let look = Look { bucket, key, is_map, view, bytes_max, now_ms: value.map_or(0, |value| value.now_ms) };
+        let look = Look {
+            bucket,
+            key,
+            is_map,
+            view,
+            bytes_max,
+            now_ms: value.map_or(0, |value| value.now_ms),
+        };
         let base = Base::of(value);
         let names = node.control.node_names();
         let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
@@ -204,12 +234,19 @@ impl KeyPage {
         Ok(Self {
             may_write: visit.caller.may(Need::Data) && flow.mirror.is_none(),
             flow,
-            page: Page::new(node, visit, Section::Data, data::shown_short(key.as_bytes())),
+            page: Page::new(
+                node,
+                visit,
+                Section::Data,
+                data::shown_short(key.as_bytes()),
+            ),
             bucket_url: data::bucket_url(bucket),
             key: data::shown(key.as_bytes()),
             notice: notice.or_else(|| data::record::unavailable(value)),
             count: live.len(),
-            values: shown.filter_map(|(number, one)| look.at(number, one)).collect(),
+            values: shown
+                .filter_map(|(number, one)| look.at(number, one))
+                .collect(),
             others: look.others(from, room, live.len()),
             views: look.views(),
             editor,
@@ -232,7 +269,8 @@ impl KeyPage {
 fn edited_by(node: &Node, bucket: &str, key: &Key, live: &[&Sibling]) -> Option<String> {
     let written_ms = live.iter().map(|sibling| sibling.at_ms()).max()?;
     let edit = node.control.last_edit(bucket, key)?;
-    let is_it = edit.at_ms + time::millis(CLOCK_SKEW_MAX) >= written_ms && edit.at_ms < written_ms + EDIT_NOTED_MS;
+    let is_it = edit.at_ms + time::millis(CLOCK_SKEW_MAX) >= written_ms
+        && edit.at_ms < written_ms + EDIT_NOTED_MS;
     is_it.then_some(edit.by)
 }
 
@@ -260,8 +298,18 @@ impl Look<'_> {
     }
 
     fn views(&self) -> Vec<(&'static str, String, bool)> {
-        let view = |label, is: View| (label, format!("{}&view={}", self.here("key"), is.name()), self.view == is);
-        vec![view("Formatted", View::Fitting), view("Text", View::Text), view("Hex", View::Hex)]
+        let view = |label, is: View| {
+            (
+                label,
+                format!("{}&view={}", self.here("key"), is.name()),
+                self.view == is,
+            )
+        };
+        vec![
+            view("Formatted", View::Fitting),
+            view("Text", View::Text),
+            view("Hex", View::Hex),
+        ]
     }
 
     fn others(&self, from: usize, room: usize, count: usize) -> Option<Others> {
@@ -269,7 +317,8 @@ impl Look<'_> {
             return None;
         }
         let behind = (from + room).min(count);
-        let at = |from: usize| format!("{}&view={}&from={from}", self.here("key"), self.view.name());
+        let at =
+            |from: usize| format!("{}&view={}&from={from}", self.here("key"), self.view.name());
         Some(Others {
             shown: format!("Values {} to {behind} of {count}", from + 1),
             first: (from > 0).then(|| at(0)),
@@ -302,13 +351,31 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let query = Query::parse(&uri, &["k", "sibling", "as"])?;
     let key = data::key_of(&query)?;
-    let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no such value any more");
-    let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
+    let absent = || {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_such_key",
+            "this key has no such value any more",
+        )
+    };
+    let value = node
+        .keys
+        .get(&bucket, &key, ReadOptions::default())
+        .await?
+        .ok_or_else(absent)?;
     let number = query.number::<usize>("sibling")?.unwrap_or(0);
-    let sibling = value.object.live(value.now_ms).nth(number).ok_or_else(absent)?;
+    let sibling = value
+        .object
+        .live(value.now_ms)
+        .nth(number)
+        .ok_or_else(absent)?;
     let (content_type, body) = sibling.live(value.now_ms).ok_or_else(absent)?;
     let picture = match query.text("as")? {
-        Some("picture") => Some(preview::picture_type(content_type, &body.0).ok_or_else(absent)?.0),
+        Some("picture") => Some(
+            preview::picture_type(content_type, &body.0)
+                .ok_or_else(absent)?
+                .0,
+        ),
         Some(_) | None => None,
     };
     let mut response = Response::new(Body::from(body.0.clone()));
@@ -320,10 +387,19 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
 fn locked(headers: &mut HeaderMap, picture: Option<&'static str>, key: &Key) {
     let served = HeaderValue::from_static(picture.unwrap_or("application/octet-stream"));
     headers.insert(header::CONTENT_TYPE, served);
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("default-src 'none'; sandbox"));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static("default-src 'none'; sandbox"),
+    );
     if picture.is_none()
-        && let Ok(name) = HeaderValue::from_str(&format!("attachment; filename=\"{}\"", file_name(key.as_bytes())))
+        && let Ok(name) = HeaderValue::from_str(&format!(
+            "attachment; filename=\"{}\"",
+            file_name(key.as_bytes())
+        ))
     {
         headers.insert(header::CONTENT_DISPOSITION, name);
     }
@@ -332,9 +408,16 @@ fn locked(headers: &mut HeaderMap, picture: Option<&'static str>, key: &Key) {
 /// A name that every file system takes and that hides nothing.
 fn file_name(key: &[u8]) -> String {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    let letters = key.iter().take(FILE_NAME_LETTERS).map(|byte| if plain(byte) { char::from(*byte) } else { '_' });
+    let letters = key
+        .iter()
+        .take(FILE_NAME_LETTERS)
+        .map(|byte| if plain(byte) { char::from(*byte) } else { '_' });
     let name: String = letters.collect();
-    if name.starts_with('.') { format!("_{name}") } else { name }
+    if name.starts_with('.') {
+        format!("_{name}")
+    } else {
+        name
+    }
 }
 
 #[cfg(test)]

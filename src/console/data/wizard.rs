@@ -66,7 +66,11 @@ impl Answers {
             writers: or("writers", "nobody"),
             strong: form.text("strong").trim().to_owned(),
             ttl: form.text("ttl").trim().to_owned(),
-            partition_by: if form.text("partition_by") == "prefix" { PartitionBy::Prefix } else { PartitionBy::Key },
+            partition_by: if form.text("partition_by") == "prefix" {
+                PartitionBy::Prefix
+            } else {
+                PartitionBy::Key
+            },
         }
     }
 
@@ -83,7 +87,11 @@ impl Answers {
     }
 
     fn strong_fields(&self) -> BTreeSet<String> {
-        self.strong.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
+        self.strong
+            .split([',', ' '])
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned)
+            .collect()
     }
 
     /// The compromise. N and W by what may be lost, R by whether a read may miss an ack, the kind by who else writes.
@@ -100,7 +108,14 @@ impl Answers {
             "yes" => (1, w),
             _ => (n - w + 1, w),
         };
-        Definition { kind, n, r, w, ttl_ms, class: Class::Normal }
+        Definition {
+            kind,
+            n,
+            r,
+            w,
+            ttl_ms,
+            class: Class::Normal,
+        }
     }
 }
 
@@ -108,14 +123,28 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let asked = uri.query().unwrap_or_default();
     let answers = Answers::of(&Form::parse(asked)?);
     // The first visit has nothing to answer yet.
-    let outcome = (!asked.is_empty()).then(|| judge(&node, &answers)).transpose()?;
+    let outcome = (!asked.is_empty())
+        .then(|| judge(&node, &answers))
+        .transpose()?;
     let page = Page::new(&node, &visit, Section::Data, "New bucket");
-    std::future::ready(page::render(&Wizard { page, answers, outcome })).await
+    std::future::ready(page::render(&Wizard {
+        page,
+        answers,
+        outcome,
+    }))
+    .await
 }
 
 pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let answers = Answers::of(&form);
-    let Definition { kind, n, r, w, ttl_ms, .. } = judge(&node, &answers)?.definition;
+    let Definition {
+        kind,
+        n,
+        r,
+        w,
+        ttl_ms,
+        ..
+    } = judge(&node, &answers)?.definition;
     let options = BucketOptions {
         kind: Some(kind),
         n: Some(n),
@@ -126,8 +155,13 @@ pub async fn make(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
         strong_fields: Some(answers.strong_fields()),
         partition_by: Some(answers.partition_by),
     };
-    node.control.put_bucket(&visit.caller, &answers.name, options).await?;
-    Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&answers.name))))
+    node.control
+        .put_bucket(&visit.caller, &answers.name, options)
+        .await?;
+    Ok(page::see_other(&format!(
+        "{}?done=made",
+        data::bucket_url(&answers.name)
+    )))
 }
 
 /// What comes of the answers.
@@ -139,7 +173,10 @@ fn judge(node: &Node, answers: &Answers) -> Result<Outcome, Problem> {
 
     let ttl_ms = data::ttl_ms(&answers.ttl)?;
     if ttl_ms.is_some() && answers.kind() == Kind::Queue {
-        return Err(form::invalid("ttl", "each job has its own time to live; leave this empty"));
+        return Err(form::invalid(
+            "ttl",
+            "each job has its own time to live; leave this empty",
+        ));
     }
     if ttl_ms.is_some() && answers.kind().is_strong() {
         return Err(form::invalid(
@@ -148,7 +185,9 @@ fn judge(node: &Node, answers: &Answers) -> Result<Outcome, Problem> {
         ));
     }
 
-    if let Some(why) = schemas::why_not_strong(&answers.definition(ttl_ms), &answers.strong_fields()) {
+    if let Some(why) =
+        schemas::why_not_strong(&answers.definition(ttl_ms), &answers.strong_fields())
+    {
         return Err(form::invalid("strong", why));
     }
     if let Some(why) = answers.partition_by.why_not(answers.kind()) {
@@ -161,13 +200,34 @@ fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
     let definition = answers.definition(ttl_ms);
     let kind = definition.kind.name();
     let Definition { n, r, w, .. } = definition;
-    let ttl = if answers.ttl.is_empty() { String::new() } else { format!(" --ttl {}", answers.ttl) };
+    let ttl = if answers.ttl.is_empty() {
+        String::new()
+    } else {
+        format!(" --ttl {}", answers.ttl)
+    };
     let name = &answers.name;
-    let quorums = if definition.kind.is_strong() { String::new() } else { format!(" --r {r} --w {w}") };
-    let fields: String = answers.strong_fields().iter().flat_map(|field| [" --field ", field, "=strong"]).collect();
-    let by = if answers.partition_by.is_key() { "" } else { " --partition-by prefix" };
-    let command = format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums}{ttl}{fields}{by}");
-    Outcome { promise: promise::of(&definition), definition, command }
+    let quorums = if definition.kind.is_strong() {
+        String::new()
+    } else {
+        format!(" --r {r} --w {w}")
+    };
+    let fields: String = answers
+        .strong_fields()
+        .iter()
+        .flat_map(|field| [" --field ", field, "=strong"])
+        .collect();
+    let by = if answers.partition_by.is_key() {
+        ""
+    } else {
+        " --partition-by prefix"
+    };
+    let command =
+        format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums}{ttl}{fields}{by}");
+    Outcome {
+        promise: promise::of(&definition),
+        definition,
+        command,
+    }
 }
 
 #[cfg(test)]
@@ -181,10 +241,17 @@ mod tests {
         for loss in ["yes", "no", "never"] {
             for stale in ["yes", "no"] {
                 for writers in ["nobody", "others", "strong", "register", "file", "queue"] {
-                    let form = Form::parse(&format!("name=a&loss={loss}&stale={stale}&writers={writers}")).unwrap();
+                    let form = Form::parse(&format!(
+                        "name=a&loss={loss}&stale={stale}&writers={writers}"
+                    ))
+                    .unwrap();
                     let definition = Answers::of(&form).definition(None);
                     assert_eq!(definition.check(), Ok(()), "{loss} {stale}");
-                    assert_eq!(definition.is_weak(), stale == "yes" && !definition.kind.is_strong(), "{loss} {stale}");
+                    assert_eq!(
+                        definition.is_weak(),
+                        stale == "yes" && !definition.kind.is_strong(),
+                        "{loss} {stale}"
+                    );
                     assert_eq!(definition.kind == Kind::Lww, writers == "nobody");
                 }
             }

@@ -39,7 +39,9 @@ impl Rules {
     /// Each with its number from 1.
     pub fn found(&self) -> impl Iterator<Item = (usize, &Rule)> {
         let phrase = Phrase::new(&self.find);
-        (1..).zip(&self.all).filter(move |(_, rule)| phrase.is_in(&rule.path) || phrase.is_in(&rule.to))
+        (1..)
+            .zip(&self.all)
+            .filter(move |(_, rule)| phrase.is_in(&rule.path) || phrase.is_in(&rule.to))
     }
 
     pub fn rows(&self) -> Vec<(usize, &Rule)> {
@@ -49,8 +51,17 @@ impl Rules {
     /// Fills the form with the rule of this path.
     pub fn choose(&mut self, path: &str) -> Result<(), NodeError> {
         let gone = || Reason::Invalid.because(format!("there is no rule for `{path}` any more"));
-        let Rule { path, to } = self.all.iter().find(|rule| rule.path == path).cloned().ok_or_else(gone)?;
-        self.form = RuleForm { was: path.clone(), path, to };
+        let Rule { path, to } = self
+            .all
+            .iter()
+            .find(|rule| rule.path == path)
+            .cloned()
+            .ok_or_else(gone)?;
+        self.form = RuleForm {
+            was: path.clone(),
+            path,
+            to,
+        };
         Ok(())
     }
 }
@@ -60,14 +71,23 @@ impl RuleForm {
         let [was, path, to] = ["was", "path", "to"].map(|field| form.text(field));
         // A stored path may end in a space.
         let path = if path == was { path } else { path.trim() };
-        Self { was: was.to_owned(), path: path.to_owned(), to: to.trim().to_owned() }
+        Self {
+            was: was.to_owned(),
+            path: path.to_owned(),
+            to: to.trim().to_owned(),
+        }
     }
 
     /// The text of the table with this rule. It is checked when it is saved.
     pub fn put_into(&self, mut table: Table) -> Result<String, Problem> {
-        let rule = Rule { path: self.path.clone(), to: self.to.clone() };
-        rule.check_path().map_err(|why| form::invalid("path", why))?;
-        rule.check_target().map_err(|why| form::invalid("to", why))?;
+        let rule = Rule {
+            path: self.path.clone(),
+            to: self.to.clone(),
+        };
+        rule.check_path()
+            .map_err(|why| form::invalid("path", why))?;
+        rule.check_target()
+            .map_err(|why| form::invalid("to", why))?;
         if rule.path != self.was && table.rules.iter().any(|other| other.path == rule.path) {
             return Err(form::invalid("path", "another rule has the same path"));
         }
@@ -89,7 +109,12 @@ impl RuleForm {
     }
 
     fn position(&self, table: &Table) -> Result<usize, NodeError> {
-        let gone = || Reason::Conflict.because(format!("there is no rule for `{}` any more", self.was));
-        Ok(table.rules.iter().position(|rule| rule.path == self.was).ok_or_else(gone)?)
+        let gone =
+            || Reason::Conflict.because(format!("there is no rule for `{}` any more", self.was));
+        Ok(table
+            .rules
+            .iter()
+            .position(|rule| rule.path == self.was)
+            .ok_or_else(gone)?)
     }
 }

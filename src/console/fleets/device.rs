@@ -85,7 +85,10 @@ struct Seen {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["id", "done"])?;
-    let mut device = node.fleets.device(&name, query.text("id")?.unwrap_or_default()).await?;
+    let mut device = node
+        .fleets
+        .device(&name, query.text("id")?.unwrap_or_default())
+        .await?;
     // What the device reports comes before what it is told.
     sort::by_key(&mut device.parts, |part| (!part.write, part.read));
     let mut contents = Vec::new();
@@ -98,7 +101,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let mut shown = DevicePage {
         contact,
         unanswered,
-        page: Page::new(&node, &visit, Section::Devices, format!("Device {}", device.id)),
+        page: Page::new(
+            &node,
+            &visit,
+            Section::Devices,
+            format!("Device {}", device.id),
+        ),
         device,
         contents,
         presence: Vec::new(),
@@ -108,7 +116,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         done: page::done_of(&query, super::DONE)?,
     };
     if let Err(error) = shown.add_presence(&node).await {
-        shown.errors.push(format!("its departures could not be read: {error}"));
+        shown
+            .errors
+            .push(format!("its departures could not be read: {error}"));
     }
     if visit.caller.may(Need::Data) {
         shown.add_objects(&node, &visit).await;
@@ -118,8 +128,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 fn shared(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> {
     let state = node.control.state();
-    let patterns = state.fleet(fleet)?.definition.patterns().filter(|it| !it.has_id()).map(ToString::to_string);
-    let mut shared: Vec<_> = patterns.map(|pattern| (pattern.clone(), super::pattern_url(&pattern))).collect();
+    let patterns = state
+        .fleet(fleet)?
+        .definition
+        .patterns()
+        .filter(|it| !it.has_id())
+        .map(ToString::to_string);
+    let mut shared: Vec<_> = patterns
+        .map(|pattern| (pattern.clone(), super::pattern_url(&pattern)))
+        .collect();
     shared.sort();
     shared.dedup();
     Ok(shared)
@@ -131,11 +148,16 @@ async fn content(node: &Node, part: &PatternView, part_count: usize) -> Result<C
     }
     match node.control.local_bucket(&part.bucket)?.definition.kind {
         Kind::Queue => jobs(node, part).await,
-        _ if part.keys.is_empty() && part.is_one_key && node.presence.bucket_names().contains(&part.bucket) => {
+        _ if part.keys.is_empty()
+            && part.is_one_key
+            && node.presence.bucket_names().contains(&part.bucket) =>
+        {
             Ok(Content::OnlyPresence)
         }
         Kind::File | Kind::Register => Ok(Content::Keys),
-        Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => values(node, part, part_count).await,
+        Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => {
+            values(node, part, part_count).await
+        }
     }
 }
 
@@ -143,11 +165,19 @@ async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Co
     let PatternView { bucket, prefix, .. } = part;
     let (entries, survey) = if part.is_one_key {
         let entries = Vec::from_iter(Entry::read(node, bucket, prefix.clone().into_bytes()).await?);
-        let survey = Survey { count: entries.len() as u64, is_whole: true, ..Survey::default() };
+        let survey = Survey {
+            count: entries.len() as u64,
+            is_whole: true,
+            ..Survey::default()
+        };
         (entries, survey)
     } else {
-        let budget = Budget { ms: Budget::NEWEST.ms / part_count as u64, ..Budget::NEWEST };
-        let survey = Survey::of(node, bucket, Among::Prefix(prefix.as_bytes()), budget, None).await?;
+        let budget = Budget {
+            ms: Budget::NEWEST.ms / part_count as u64,
+            ..Budget::NEWEST
+        };
+        let survey =
+            Survey::of(node, bucket, Among::Prefix(prefix.as_bytes()), budget, None).await?;
         (survey.entries(node, bucket, ROWS_MAX).await?, survey)
     };
     Ok(Content::Values {
@@ -188,13 +218,14 @@ impl DevicePage {
                 machines: it.machines.join(", "),
                 value: data::shown_short(it.shown().as_bytes()),
             }));
-            self.presence.extend(departed.iter().take(ROWS_MAX).map(|it| Seen {
-                bucket: part.bucket.clone(),
-                id: it.id.to_string(),
-                sighting: Sighting::of_departure(it),
-                machines: String::new(),
-                value: String::new(),
-            }));
+            self.presence
+                .extend(departed.iter().take(ROWS_MAX).map(|it| Seen {
+                    bucket: part.bucket.clone(),
+                    id: it.id.to_string(),
+                    sighting: Sighting::of_departure(it),
+                    machines: String::new(),
+                    value: String::new(),
+                }));
         }
         Ok(())
     }
@@ -202,18 +233,26 @@ impl DevicePage {
     /// Nothing ties a class to a fleet, so it looks for the device's id in each.
     async fn add_objects(&mut self, node: &Node, visit: &Visit) {
         let classes = node.objects.classes();
-        let views =
-            join_all(classes.iter().map(|class| node.objects.view(&visit.caller, class, &self.device.id))).await;
+        let views = join_all(
+            classes
+                .iter()
+                .map(|class| node.objects.view(&visit.caller, class, &self.device.id)),
+        )
+        .await;
         let bytes_max = STATES_BYTES_MAX / views.iter().flatten().count().max(1);
         for (class, view) in classes.iter().zip(views) {
             match view {
                 Ok(view) => {
                     let json = view.state.as_ref().map(|state| state.get().as_bytes());
-                    let state = json.map(|json| preview::of("application/json", json, View::Fitting, bytes_max));
+                    let state = json.map(|json| {
+                        preview::of("application/json", json, View::Fitting, bytes_max)
+                    });
                     self.objects.push((view, state));
                 }
                 Err(NodeError::Object(ObjectError::Refused(Refusal::Absent))) => {}
-                Err(error) => self.errors.push(format!("its object of class {class} could not be read: {error}")),
+                Err(error) => self.errors.push(format!(
+                    "its object of class {class} could not be read: {error}"
+                )),
             }
         }
     }

@@ -73,7 +73,11 @@ pub struct Row {
 }
 
 pub fn url(fleet: &str, id: &str) -> String {
-    format!("{}/{fleet}/device?id={}", super::LIST, data::escape(id.as_bytes()))
+    format!(
+        "{}/{fleet}/device?id={}",
+        super::LIST,
+        data::escape(id.as_bytes())
+    )
 }
 
 impl Place {
@@ -87,14 +91,22 @@ impl Place {
     fn of(pattern: &Pattern) -> Option<Self> {
         let area = pattern.area(fleet::ID);
         let (head, tail) = area.prefix.split_once(fleet::ID)?;
-        Some(Self { head: head.to_owned(), tail: tail.to_owned(), bucket: area.bucket })
+        Some(Self {
+            head: head.to_owned(),
+            tail: tail.to_owned(),
+            bucket: area.bucket,
+        })
     }
 
     /// The device that reaches this id of presence.
     pub fn device<'i>(&self, id: &'i str) -> Option<&'i str> {
         let rest = id.strip_prefix(&self.head)?;
         let (device, tail) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let fits = if self.tail.is_empty() { tail.is_empty() } else { tail.starts_with(&self.tail) };
+        let fits = if self.tail.is_empty() {
+            tail.is_empty()
+        } else {
+            tail.starts_with(&self.tail)
+        };
         (fits && fleet::check_id(device).is_ok()).then_some(device)
     }
 }
@@ -102,24 +114,44 @@ impl Place {
 impl Standing {
     /// Of an id that has not departed.
     pub fn of(state: &str) -> Self {
-        if state == "present" { Self::Online } else { Self::Unknown }
+        if state == "present" {
+            Self::Online
+        } else {
+            Self::Unknown
+        }
     }
 }
 
 impl Sighting {
     pub fn of_present(it: &Present) -> Self {
-        Self { standing: Standing::of(&it.state), at: it.since.clone(), ttl: it.ttl.clone() }
+        Self {
+            standing: Standing::of(&it.state),
+            at: it.since.clone(),
+            ttl: it.ttl.clone(),
+        }
     }
 
     pub fn of_departure(it: &Departure) -> Self {
-        Self { standing: Standing::Departed, at: time::rfc3339(it.at_ms), ttl: String::new() }
+        Self {
+            standing: Standing::Departed,
+            at: time::rfc3339(it.at_ms),
+            ttl: String::new(),
+        }
     }
 }
 
 impl Choice {
     pub fn of(query: &Query) -> Result<Self, Problem> {
-        let text = |name| query.text(name).map(|text| text.unwrap_or_default().to_owned());
-        Ok(Self { prefix: text("prefix")?, only: text("only")?, from: text("from")? })
+        let text = |name| {
+            query
+                .text(name)
+                .map(|text| text.unwrap_or_default().to_owned())
+        };
+        Ok(Self {
+            prefix: text("prefix")?,
+            only: text("only")?,
+            from: text("from")?,
+        })
     }
 
     fn takes(&self, standing: Standing) -> bool {
@@ -132,7 +164,15 @@ impl Devices {
     pub fn counts(&self) -> [(&'static str, &'static str, u64); 3] {
         [
             ("", "known", self.online + self.departed),
-            ("online", if self.has_unknown { "online or unknown" } else { "online" }, self.online),
+            (
+                "online",
+                if self.has_unknown {
+                    "online or unknown"
+                } else {
+                    "online"
+                },
+                self.online,
+            ),
             ("departed", "departed", self.departed),
         ]
     }
@@ -140,17 +180,33 @@ impl Devices {
     pub async fn of(node: &Node, name: &str, choice: &Choice) -> Result<Self, NodeError> {
         let fleet = node.control.state().fleet(name)?.clone();
         let (seen, is_partial) = sightings(node, &fleet.definition, &choice.prefix).await?;
-        let departed = seen.values().filter(|it| it.standing == Standing::Departed).count() as u64;
+        let departed = seen
+            .values()
+            .filter(|it| it.standing == Standing::Departed)
+            .count() as u64;
         let has_unknown = seen.values().any(|it| it.standing == Standing::Unknown);
-        let mut devices =
-            Self { online: seen.len() as u64 - departed, has_unknown, departed, is_partial, ..Self::default() };
-        for (id, sighting) in seen.into_iter().filter(|(id, it)| *id >= choice.from && choice.takes(it.standing)) {
+        let mut devices = Self {
+            online: seen.len() as u64 - departed,
+            has_unknown,
+            departed,
+            is_partial,
+            ..Self::default()
+        };
+        for (id, sighting) in seen
+            .into_iter()
+            .filter(|(id, it)| *id >= choice.from && choice.takes(it.standing))
+        {
             if devices.rows.len() == ROWS_MAX {
                 devices.next = Some(id);
                 break;
             }
             let is_blocked = fleet.blocked.contains(id.as_str());
-            let row = Row { url: url(name, &id), id: data::shown(id.as_bytes()), sighting, is_blocked };
+            let row = Row {
+                url: url(name, &id),
+                id: data::shown(id.as_bytes()),
+                sighting,
+                is_blocked,
+            };
             devices.rows.push(row);
         }
         Ok(devices)
@@ -170,13 +226,24 @@ async fn sightings(
     let mut is_partial = false;
     for place in &places {
         let prefix = format!("{}{prefix}", place.head);
-        let listing = node.presence.list(&place.bucket, &prefix, "", PRESENT_MAX / places.len()).await?;
+        let listing = node
+            .presence
+            .list(&place.bucket, &prefix, "", PRESENT_MAX / places.len())
+            .await?;
         let departed = node.presence.departed(&place.bucket, &prefix).await?;
         is_partial |= listing.next.is_some();
-        let present = listing.ids.iter().map(|it| (it.id.as_str(), Sighting::of_present(it)));
-        let departed = departed.iter().map(|it| (&*it.id, Sighting::of_departure(it)));
+        let present = listing
+            .ids
+            .iter()
+            .map(|it| (it.id.as_str(), Sighting::of_present(it)));
+        let departed = departed
+            .iter()
+            .map(|it| (&*it.id, Sighting::of_departure(it)));
         for (id, sighting) in present.chain(departed) {
-            if let Some(device) = place.device(id).filter(|device| seen.get(*device) < Some(&sighting)) {
+            if let Some(device) = place
+                .device(id)
+                .filter(|device| seen.get(*device) < Some(&sighting))
+            {
                 seen.insert(device.to_owned(), sighting);
             }
         }

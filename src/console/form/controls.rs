@@ -44,49 +44,85 @@ impl ControlKind {
 impl PageForm {
     pub fn all(document: &Document<'_>) -> Vec<Self> {
         let parse = |element| {
-            let controls = document.descendants(element).into_iter().filter_map(|id| Control::parse(document, id));
-            Self { element, controls: controls.collect() }
+            let controls = document
+                .descendants(element)
+                .into_iter()
+                .filter_map(|id| Control::parse(document, id));
+            Self {
+                element,
+                controls: controls.collect(),
+            }
         };
         document.all("form").into_iter().map(parse).collect()
     }
 
     /// The form that sends such a request. A `GET` form is found by the path of `url`.
-    pub fn find(document: &Document<'_>, method: &str, url: &str, submitted: &Form) -> Option<Self> {
+    pub fn find(
+        document: &Document<'_>,
+        method: &str,
+        url: &str,
+        submitted: &Form,
+    ) -> Option<Self> {
         let mut forms = Self::all(document);
-        forms.retain(|form| form.has_target(document, method, url) && !form.contradicts(document, submitted));
+        forms.retain(|form| {
+            form.has_target(document, method, url) && !form.contradicts(document, submitted)
+        });
         forms.retain(|form| form.has_most_fields_of(submitted));
-        forms.into_iter().rev().max_by_key(|form| form.likeness(submitted))
+        forms
+            .into_iter()
+            .rev()
+            .max_by_key(|form| form.likeness(submitted))
     }
 
     /// The values under one name, in the order of the page.
     pub fn values(&self, document: &Document<'_>, name: &str) -> Vec<String> {
         let controls = self.controls.iter().filter(|control| control.name == name);
-        controls.filter_map(|control| control.value(document)).collect()
+        controls
+            .filter_map(|control| control.value(document))
+            .collect()
     }
 
     fn has_target(&self, document: &Document<'_>, method: &str, url: &str) -> bool {
         let form = &document[self.element];
-        let buttons = document.descendants(self.element).into_iter().map(|id| &document[id]);
+        let buttons = document
+            .descendants(self.element)
+            .into_iter()
+            .map(|id| &document[id]);
         buttons.chain([form]).any(|element| {
-            let its_method = element.get("formmethod").or(form.get("method")).unwrap_or("get".into());
+            let its_method = element
+                .get("formmethod")
+                .or(form.get("method"))
+                .unwrap_or("get".into());
             let action = element.get("formaction").or(form.get("action"));
-            its_method.eq_ignore_ascii_case(method) && action.is_none_or(|it| it.split('#').next() == Some(url))
+            its_method.eq_ignore_ascii_case(method)
+                && action.is_none_or(|it| it.split('#').next() == Some(url))
         })
     }
 
     /// Whether the request has a value that no hidden field or button of that name offers.
     fn contradicts(&self, document: &Document<'_>, submitted: &Form) -> bool {
-        let mut fixed = self.controls.iter().filter(|it| matches!(it.kind, ControlKind::Hidden | ControlKind::Button));
+        let mut fixed = self
+            .controls
+            .iter()
+            .filter(|it| matches!(it.kind, ControlKind::Hidden | ControlKind::Button));
         fixed.any(|control| {
             let offered = self.values(document, &control.name);
-            submitted.all(&control.name).any(|value| !offered.iter().any(|it| super::is_same_text(value, it)))
+            submitted
+                .all(&control.name)
+                .any(|value| !offered.iter().any(|it| super::is_same_text(value, it)))
         })
     }
 
     /// An optional field, such as the box that removes a secret, may have left the form since it was shown.
     fn has_most_fields_of(&self, submitted: &Form) -> bool {
-        let names: BTreeSet<_> = submitted.names().filter(|name| !name.starts_with('_')).collect();
-        let missing = names.iter().filter(|name| self.controls.iter().all(|control| control.name != **name)).count();
+        let names: BTreeSet<_> = submitted
+            .names()
+            .filter(|name| !name.starts_with('_'))
+            .collect();
+        let missing = names
+            .iter()
+            .filter(|name| self.controls.iter().all(|control| control.name != **name))
+            .count();
         missing == 0 || 2 * missing < names.len()
     }
 
@@ -125,7 +161,11 @@ impl Control {
 
         // The middleware's own fields begin with an underscore.
         let name = element.get("name").filter(|name| !name.starts_with('_'))?;
-        Some(Self { element: id, name: name.into_owned(), kind })
+        Some(Self {
+            element: id,
+            name: name.into_owned(),
+            kind,
+        })
     }
 
     /// What a browser submits if the control is left alone.
@@ -133,9 +173,13 @@ impl Control {
         let element = &document[self.element];
         let value = element.get("value").unwrap_or_default();
         match self.kind {
-            ControlKind::Hidden | ControlKind::Version | ControlKind::Button => Some(value.into_owned()),
+            ControlKind::Hidden | ControlKind::Version | ControlKind::Button => {
+                Some(value.into_owned())
+            }
             ControlKind::Line => Some(value.replace(['\r', '\n'], "")),
-            ControlKind::Toggle => element.has("checked").then(|| toggle_value(document, self.element)),
+            ControlKind::Toggle => element
+                .has("checked")
+                .then(|| toggle_value(document, self.element)),
             ControlKind::Secret | ControlKind::File => None,
             ControlKind::Area => {
                 // A parser drops one line end after the start tag.
@@ -144,7 +188,10 @@ impl Control {
             }
             ControlKind::Select => {
                 let options = document.descendants(self.element);
-                let chosen = options.iter().find(|id| document[**id].has("selected")).or(options.first())?;
+                let chosen = options
+                    .iter()
+                    .find(|id| document[**id].has("selected"))
+                    .or(options.first())?;
                 Some(option_value(document, *chosen))
             }
         }
@@ -152,9 +199,15 @@ impl Control {
 }
 
 pub fn toggle_value(document: &Document<'_>, input: ElementId) -> String {
-    document[input].get("value").unwrap_or("on".into()).into_owned()
+    document[input]
+        .get("value")
+        .unwrap_or("on".into())
+        .into_owned()
 }
 
 pub fn option_value(document: &Document<'_>, option: ElementId) -> String {
-    document[option].get("value").unwrap_or_else(|| document.text(option)).into_owned()
+    document[option]
+        .get("value")
+        .unwrap_or_else(|| document.text(option))
+        .into_owned()
 }

@@ -16,7 +16,12 @@ use ringfort_http::problem::Problem;
 const REFUSAL_ID: &str = "refusal";
 
 /// Without a form, as after a stale link or button, the reason stands at the top of the page.
-pub fn show_refusal(document: &mut Document<'_>, form: Option<&PageForm>, submitted: &Form, problem: &Problem) {
+pub fn show_refusal(
+    document: &mut Document<'_>,
+    form: Option<&PageForm>,
+    submitted: &Form,
+    problem: &Problem,
+) {
     for id in [document.all("input"), document.all("textarea")].concat() {
         document[id].remove("autofocus");
     }
@@ -29,7 +34,12 @@ pub fn show_refusal(document: &mut Document<'_>, form: Option<&PageForm>, submit
     };
 
     refill(document, form, submitted, problem);
-    for id in [document.ancestors(form.element), document.descendants(form.element)].concat() {
+    for id in [
+        document.ancestors(form.element),
+        document.descendants(form.element),
+    ]
+    .concat()
+    {
         if document[id].name == "details" {
             document[id].toggle("open", true);
         }
@@ -37,7 +47,11 @@ pub fn show_refusal(document: &mut Document<'_>, form: Option<&PageForm>, submit
 
     match blamed_control(form, problem) {
         Some(control) => mark(document, form, control.element, problem),
-        None if form.controls.iter().any(|control| control.kind.is_visible()) => {
+        None if form
+            .controls
+            .iter()
+            .any(|control| control.kind.is_visible()) =>
+        {
             document.prepend(form.element, reason(problem, " autofocus"));
         }
         // A lone button may stand in a table's cell or a heading.
@@ -49,7 +63,12 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
     let is_conflict = problem.code == stale::CONFLICT;
     let mut positions = BTreeMap::<&str, usize>::new();
 
-    for Control { element: id, name, kind } in &form.controls {
+    for Control {
+        element: id,
+        name,
+        kind,
+    } in &form.controls
+    {
         let position = positions.entry(name).or_default();
         let typed = submitted.all(name).nth(*position);
         *position += 1;
@@ -69,11 +88,15 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
             (ControlKind::Secret, Some("")) => {}
             (ControlKind::Secret, Some(_)) => {
                 // Otherwise the corrected form would be saved without it. If it may be at fault, leaving it out may be the remedy.
-                document[*id].toggle("required", problem.field.as_deref().is_some_and(|field| field != name));
+                document[*id].toggle(
+                    "required",
+                    problem.field.as_deref().is_some_and(|field| field != name),
+                );
                 document[*id].set("placeholder", "Enter it again");
             }
             // A private key that was pasted by mistake is a secret too.
-            (_, Some(typed)) if typed.contains("PRIVATE KEY-----") || typed.contains("AGE-SECRET-KEY-") => {}
+            (_, Some(typed))
+                if typed.contains("PRIVATE KEY-----") || typed.contains("AGE-SECRET-KEY-") => {}
             (ControlKind::Line | ControlKind::Version, Some(typed)) => {
                 document[*id].set("value", &without_login(typed));
                 // A date input would drop a time of day.
@@ -94,39 +117,72 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
 
 /// Removes the user and the password from a URL. Other text stays as it is.
 fn without_login(typed: &str) -> Cow<'_, str> {
-    let Ok(url) = typed.trim().parse::<Uri>() else { return typed.into() };
-    let login = url.scheme().and(url.authority()).and_then(|authority| authority.as_str().rsplit_once('@'));
+    let Ok(url) = typed.trim().parse::<Uri>() else {
+        return typed.into();
+    };
+    let login = url
+        .scheme()
+        .and(url.authority())
+        .and_then(|authority| authority.as_str().rsplit_once('@'));
     match login {
-        Some((login, _)) if login.contains(':') => typed.replacen(&format!("{login}@"), "", 1).into(),
+        Some((login, _)) if login.contains(':') => {
+            typed.replacen(&format!("{login}@"), "", 1).into()
+        }
         _ => typed.into(),
     }
 }
 
 /// The control that the problem names. Invalid input without a name is that of a form's last file, or of its only field.
 fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
-    let visible: Vec<_> = form.controls.iter().filter(|control| control.kind.is_visible()).collect();
-    let named = problem.field.as_deref().or_else(|| advice::field(&problem.detail)).and_then(|field| {
-        // A list, such as `scopes`, is a box for each `scope`.
-        visible.iter().find(|control| field == control.name || field.strip_suffix('s') == Some(&control.name))
-    });
+    let visible: Vec<_> = form
+        .controls
+        .iter()
+        .filter(|control| control.kind.is_visible())
+        .collect();
+    let named = problem
+        .field
+        .as_deref()
+        .or_else(|| advice::field(&problem.detail))
+        .and_then(|field| {
+            // A list, such as `scopes`, is a box for each `scope`.
+            visible.iter().find(|control| {
+                field == control.name || field.strip_suffix('s') == Some(&control.name)
+            })
+        });
 
-    let is_invalid = matches!(problem.status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY);
+    let is_invalid = matches!(
+        problem.status,
+        StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY
+    );
     match (named, visible.as_slice()) {
         (Some(named), _) => Some(named),
         (None, [only]) if is_invalid => Some(only),
-        (None, all) if is_invalid => all.iter().rfind(|control| control.kind == ControlKind::File).copied(),
+        (None, all) if is_invalid => all
+            .iter()
+            .rfind(|control| control.kind == ControlKind::File)
+            .copied(),
         (None, _) => None,
     }
 }
 
 fn mark(document: &mut Document<'_>, form: &PageForm, control: ElementId, problem: &Problem) {
-    let hints = document[control].get("aria-describedby").unwrap_or_default().into_owned();
-    document[control].set("aria-describedby", format!("{REFUSAL_ID} {hints}").trim_end());
+    let hints = document[control]
+        .get("aria-describedby")
+        .unwrap_or_default()
+        .into_owned();
+    document[control].set(
+        "aria-describedby",
+        format!("{REFUSAL_ID} {hints}").trim_end(),
+    );
     document[control].set("aria-invalid", "true");
     document[control].toggle("autofocus", true);
 
-    let mut within_form = document.ancestors(control).into_iter().take_while(|id| *id != form.element);
-    let group = within_form.find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
+    let mut within_form = document
+        .ancestors(control)
+        .into_iter()
+        .take_while(|id| *id != form.element);
+    let group =
+        within_form.find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
     document.append(group.unwrap_or(form.element), reason(problem, ""));
 }
 

@@ -16,7 +16,10 @@ const PARAMETER: &str = "result=";
 pub fn redirect_to(node: &Node, visit: &Visit, html: String) -> Answer {
     let id = node.form_results.store(&visit.caller.name, html)?;
     let separator = if visit.here.contains('?') { '&' } else { '?' };
-    Ok(page::see_other(&format!("{}{separator}{PARAMETER}{id}", visit.here)))
+    Ok(page::see_other(&format!(
+        "{}{separator}{PARAMETER}{id}",
+        visit.here
+    )))
 }
 
 /// The page and the id of the result that a URL names.

@@ -19,7 +19,10 @@ pub const CONFLICT: &str = "condition_failed";
 
 /// The value of [`SHOWN_FIELD`] for a form as it is rendered.
 pub fn digests(document: &Document<'_>, form: &PageForm) -> String {
-    let all: Vec<_> = names(form).into_iter().map(|name| digest(name, form.values(document, name))).collect();
+    let all: Vec<_> = names(form)
+        .into_iter()
+        .map(|name| digest(name, form.values(document, name)))
+        .collect();
     all.join(".")
 }
 
@@ -29,9 +32,14 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
         let current = digest(name, form.values(document, name));
         !was_shown(submitted, &current) && current != digest(name, submitted.all(name))
     });
-    let Some(name) = conflicts.next() else { return Ok(()) };
+    let Some(name) = conflicts.next() else {
+        return Ok(());
+    };
 
-    let is_visible = form.controls.iter().any(|control| control.name == name && control.kind.is_visible());
+    let is_visible = form
+        .controls
+        .iter()
+        .any(|control| control.name == name && control.kind.is_visible());
     let mut detail = if !is_visible {
         "somebody changed this after you opened the form; nothing was saved; save again to replace their change".into()
     } else if is_untouched(submitted, name) {
@@ -40,14 +48,21 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
             .to_owned()
     } else {
         let theirs = form.values(document, name).join(", ");
-        let theirs = if theirs.is_empty() { "nothing".to_owned() } else { format!("`{theirs}`") };
+        let theirs = if theirs.is_empty() {
+            "nothing".to_owned()
+        } else {
+            format!("`{theirs}`")
+        };
         format!(
             "somebody changed this field to {theirs} after you opened the form; nothing was saved; save again to \
              replace their change"
         )
     };
     for other in conflicts.filter(|other| !is_untouched(submitted, other)) {
-        detail += &format!("; they also set `{other}` to `{}`", form.values(document, other).join(", "));
+        detail += &format!(
+            "; they also set `{other}` to `{}`",
+            form.values(document, other).join(", ")
+        );
     }
     Err(Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail).in_field(name))
 }
@@ -64,13 +79,25 @@ pub fn is_untouched(submitted: &Form, name: &str) -> bool {
 }
 
 fn was_shown(submitted: &Form, digest: &str) -> bool {
-    submitted.text(SHOWN_FIELD).split('.').any(|shown| shown == digest)
+    submitted
+        .text(SHOWN_FIELD)
+        .split('.')
+        .any(|shown| shown == digest)
 }
 
 /// The fields that show something stored.
 fn names(form: &PageForm) -> BTreeSet<&str> {
-    let ignored = [ControlKind::Secret, ControlKind::File, ControlKind::Hidden, ControlKind::Button];
-    form.controls.iter().filter(|it| !ignored.contains(&it.kind)).map(|it| it.name.as_str()).collect()
+    let ignored = [
+        ControlKind::Secret,
+        ControlKind::File,
+        ControlKind::Hidden,
+        ControlKind::Button,
+    ];
+    form.controls
+        .iter()
+        .filter(|it| !ignored.contains(&it.kind))
+        .map(|it| it.name.as_str())
+        .collect()
 }
 
 fn digest(name: &str, values: impl IntoIterator<Item = impl AsRef<str>>) -> String {

@@ -62,7 +62,10 @@ struct Row {
 
 /// How a machine stands, in words.
 pub fn light(row: &NodeConvergence) -> Light {
-    let is_split = row.differs_in.iter().any(|part| matches!(part, Part::Control | Part::Layout));
+    let is_split = row
+        .differs_in
+        .iter()
+        .any(|part| matches!(part, Part::Control | Part::Layout));
     let (kind, icon, word) = match row.verdict {
         Verdict::Same if row.scrub_failed => ("warn", "warn", "damage found"),
         Verdict::Same if row.uncompared_s.is_some() => ("warn", "clock", "not compared"),
@@ -85,11 +88,22 @@ pub fn why(row: &NodeConvergence) -> String {
     };
     match row.verdict {
         Verdict::Same if row.scrub_failed => "see its alarms".to_owned(),
-        Verdict::Same => {
-            row.uncompared_s.map(|since_s| format!("for {}", units::duration(since_s))).unwrap_or_default()
-        }
-        Verdict::Behind => format!("by {} of settings", show::plural(row.behind, "change", "changes")),
-        Verdict::Differs => format!("in {}", row.differs_in.iter().map(in_words).collect::<Vec<_>>().join("; ")),
+        Verdict::Same => row
+            .uncompared_s
+            .map(|since_s| format!("for {}", units::duration(since_s)))
+            .unwrap_or_default(),
+        Verdict::Behind => format!(
+            "by {} of settings",
+            show::plural(row.behind, "change", "changes")
+        ),
+        Verdict::Differs => format!(
+            "in {}",
+            row.differs_in
+                .iter()
+                .map(in_words)
+                .collect::<Vec<_>>()
+                .join("; ")
+        ),
         Verdict::Silent => match row.said_s {
             Some(said_s) => format!("last heard {} ago", units::duration(said_s)),
             None => "nothing heard yet".to_owned(),
@@ -105,21 +119,44 @@ pub fn seconds(seconds: &u64) -> String {
 /// How long ago a time in RFC 3339 was.
 pub fn ago(at: Option<&str>) -> String {
     match at.and_then(time::parse_rfc3339) {
-        Some(at_ms) => format!("{} ago", units::duration(WallTime::from_millis(at_ms).elapsed().as_secs())),
+        Some(at_ms) => format!(
+            "{} ago",
+            units::duration(WallTime::from_millis(at_ms).elapsed().as_secs())
+        ),
         None => "none".to_owned(),
     }
 }
 
 fn view(node: &Node) -> View {
-    let Convergence { nodes, partitions, done, scrub, healed_s, .. } = node.repair.convergence();
+    let Convergence {
+        nodes,
+        partitions,
+        done,
+        scrub,
+        healed_s,
+        ..
+    } = node.repair.convergence();
     let (kind, sentence) = sentence(&nodes);
-    let names: BTreeMap<NodeId, &str> = nodes.iter().map(|row| (row.id, row.name.as_str())).collect();
+    let names: BTreeMap<NodeId, &str> = nodes
+        .iter()
+        .map(|row| (row.id, row.name.as_str()))
+        .collect();
     let needs_a_look = |partition: &&PartitionConvergence| {
-        partition.root.is_none() || partition.others.iter().any(|other| other.differs_s.is_some())
+        partition.root.is_none()
+            || partition
+                .others
+                .iter()
+                .any(|other| other.differs_s.is_some())
     };
-    let mut open: Vec<Row> = partitions.iter().filter(needs_a_look).map(|partition| of(partition, &names)).collect();
+    let mut open: Vec<Row> = partitions
+        .iter()
+        .filter(needs_a_look)
+        .map(|partition| of(partition, &names))
+        .collect();
     // Those that differ first, the oldest difference before all.
-    sort::by_key(&mut open, |row| std::cmp::Reverse(row.differs.iter().map(|(_, since_s)| *since_s).max()));
+    sort::by_key(&mut open, |row| {
+        std::cmp::Reverse(row.differs.iter().map(|(_, since_s)| *since_s).max())
+    });
     let all = nodes.len();
     let owns = partitions.len();
     let mut rows = nodes;
@@ -145,11 +182,19 @@ fn view(node: &Node) -> View {
 }
 
 fn of(partition: &PartitionConvergence, names: &BTreeMap<NodeId, &str>) -> Row {
-    let name = |id: &NodeId| names.get(id).map_or_else(|| "removed".to_owned(), |name| (*name).to_owned());
+    let name = |id: &NodeId| {
+        names
+            .get(id)
+            .map_or_else(|| "removed".to_owned(), |name| (*name).to_owned())
+    };
     let same: Option<Vec<u64>> = partition.others.iter().map(|other| other.same_s).collect();
     Row {
         id: partition.id.0,
-        differs: partition.others.iter().filter_map(|other| Some((name(&other.node), other.differs_s?))).collect(),
+        differs: partition
+            .others
+            .iter()
+            .filter_map(|other| Some((name(&other.node), other.differs_s?)))
+            .collect(),
         keys: partition.keys,
         same_s: same.and_then(|same| same.into_iter().max()),
     }
@@ -158,32 +203,56 @@ fn of(partition: &PartitionConvergence, names: &BTreeMap<NodeId, &str>) -> Row {
 /// The worst that there is to say, in one sentence.
 fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     let named = |fits: &dyn Fn(&NodeConvergence) -> bool| -> Option<String> {
-        let names: Vec<&str> = nodes.iter().filter(|row| fits(row)).map(|row| row.name.as_str()).collect();
+        let names: Vec<&str> = nodes
+            .iter()
+            .filter(|row| fits(row))
+            .map(|row| row.name.as_str())
+            .collect();
         match names.as_slice() {
             [] => None,
             [one] => Some(format!("Machine {one}")),
             [first @ .., last] => Some(format!("Machines {} and {last}", first.join(", "))),
         }
     };
-    let have =
-        |names: &str, one: &'static str, many: &'static str| if names.starts_with("Machines") { many } else { one };
+    let have = |names: &str, one: &'static str, many: &'static str| {
+        if names.starts_with("Machines") {
+            many
+        } else {
+            one
+        }
+    };
     let in_part = |part: Part| move |row: &NodeConvergence| row.differs_in.contains(&part);
     if let Some(names) = named(&|row| in_part(Part::Control)(row) || in_part(Part::Layout)(row)) {
         let has = have(&names, "has", "have");
         return (
             "bad",
-            format!("{names} {has} different settings from the rest. This is an error in Ringfort: report it."),
+            format!(
+                "{names} {has} different settings from the rest. This is an error in Ringfort: report it."
+            ),
         );
     }
     if let Some(names) = named(&|row| row.verdict == Verdict::Silent) {
-        let does = have(&names, "does not answer: its copies are", "do not answer: their copies are");
+        let does = have(
+            &names,
+            "does not answer: its copies are",
+            "do not answer: their copies are",
+        );
         return ("warn", format!("{names} {does} not compared."));
     }
     if let Some(names) = named(&|row| row.scrub_failed) {
-        return ("warn", format!("{names} {} found damaged data on the disk.", have(&names, "has", "have")));
+        return (
+            "warn",
+            format!(
+                "{names} {} found damaged data on the disk.",
+                have(&names, "has", "have")
+            ),
+        );
     }
     if let Some(names) = named(&|row| row.uncompared_s.is_some()) {
-        return ("warn", format!("{names} cannot be compared with this one, so the copies may differ."));
+        return (
+            "warn",
+            format!("{names} cannot be compared with this one, so the copies may differ."),
+        );
     }
     if let Some(sentence) = of_data(nodes) {
         return ("warn", sentence);
@@ -193,41 +262,79 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
         let misses = have(&names, "does not have", "do not have");
         return (
             "warn",
-            format!("{names} {misses} the last {} of settings yet.", show::plural(furthest, "change", "changes")),
+            format!(
+                "{names} {misses} the last {} of settings yet.",
+                show::plural(furthest, "change", "changes")
+            ),
         );
     }
     if let Some(names) = named(&|row| row.verdict == Verdict::Differs) {
         let sees = have(&names, "does", "do");
-        return ("warn", format!("{names} {sees} not see the same machines as the others."));
+        return (
+            "warn",
+            format!("{names} {sees} not see the same machines as the others."),
+        );
     }
     if let Some(names) = named(&|row| row.data.is_none()) {
-        let compares = have(&names, "is still comparing its", "are still comparing their");
+        let compares = have(
+            &names,
+            "is still comparing its",
+            "are still comparing their",
+        );
         return ("info", format!("{names} {compares} data."));
     }
-    let all = if nodes.len() > 1 { "All copies are equal." } else { "This is the only machine: there is one copy." };
+    let all = if nodes.len() > 1 {
+        "All copies are equal."
+    } else {
+        "This is the only machine: there is one copy."
+    };
     ("ok", all.to_owned())
 }
 
 /// How much data differs, since when, and when no more; none where none does.
 fn of_data(nodes: &[NodeConvergence]) -> Option<String> {
-    let differing: Vec<&NodeConvergence> = nodes.iter().filter(|row| row.differs_in.contains(&Part::Data)).collect();
+    let differing: Vec<&NodeConvergence> = nodes
+        .iter()
+        .filter(|row| row.differs_in.contains(&Part::Data))
+        .collect();
     // Both nodes of a pair count it, one of them a moment before the other.
-    let pairs = differing.iter().filter_map(|row| row.differing).map(u64::from).sum::<u64>().div_ceil(2);
+    let pairs = differing
+        .iter()
+        .filter_map(|row| row.differing)
+        .map(u64::from)
+        .sum::<u64>()
+        .div_ceil(2);
     let since = differing.iter().filter_map(|row| row.oldest_s).max();
     if pairs == 0 {
         return None;
     }
-    let heals = differing.iter().map(|row| row.heals_s).collect::<Option<Vec<u64>>>();
-    let (noun, verb) = if pairs == 1 { ("pair", "differs") } else { ("pairs", "differ") };
-    let since = since.map(|since_s| format!(" for {}", units::duration(since_s))).unwrap_or_default();
+    let heals = differing
+        .iter()
+        .map(|row| row.heals_s)
+        .collect::<Option<Vec<u64>>>();
+    let (noun, verb) = if pairs == 1 {
+        ("pair", "differs")
+    } else {
+        ("pairs", "differ")
+    };
+    let since = since
+        .map(|since_s| format!(" for {}", units::duration(since_s)))
+        .unwrap_or_default();
     let ends = match heals.and_then(|heals| heals.into_iter().max()) {
         Some(heals_s) => format!("in about {}", units::duration(heals_s)),
         None => "when all machines with their data are up".to_owned(),
     };
-    Some(format!("{} {noun} of copies {verb}{since}. They will be equal {ends}.", units::count(pairs)))
+    Some(format!(
+        "{} {noun} of copies {verb}{since}. They will be equal {ends}.",
+        units::count(pairs)
+    ))
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
     let page = Page::live(&node, &visit, Section::Machines, "Copies");
-    std::future::ready(page::render(&Whole { page, view: view(&node) })).await
+    std::future::ready(page::render(&Whole {
+        page,
+        view: view(&node),
+    }))
+    .await
 }

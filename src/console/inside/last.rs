@@ -13,7 +13,11 @@ const LINE_BYTES_MAX: usize = 300;
 /// Figures of the table: what they are, their name, and how they are written.
 const ROWS: [(&str, &str, Write); 20] = [
     ("Memory", "memory_bytes", bytes),
-    ("Memory that the machine had left", "machine_free_bytes", bytes),
+    (
+        "Memory that the machine had left",
+        "machine_free_bytes",
+        bytes,
+    ),
     ("Open files", "open_files", count),
     ("Free disk", "disk_free_bytes", bytes),
     ("Free disk, change a second", "disk_free_bytes_per_s", bytes),
@@ -69,8 +73,15 @@ pub struct Last {
 pub fn draw(view: &LastView) -> Last {
     let looks = view.figures.as_slice();
     Last {
-        rows: ROWS.iter().filter_map(|(name, figure, write)| row(looks, name, figure, *write)).collect(),
-        charts: if looks.len() > 1 { charts(looks) } else { Vec::new() },
+        rows: ROWS
+            .iter()
+            .filter_map(|(name, figure, write)| row(looks, name, figure, *write))
+            .collect(),
+        charts: if looks.len() > 1 {
+            charts(looks)
+        } else {
+            Vec::new()
+        },
         log: view.log.iter().rev().map(said).collect(),
         view: view.clone(),
     }
@@ -80,7 +91,12 @@ fn said(line: &ringfort_diagnostics::logs::merged::LineView) -> LogRow {
     let mut words = text::body(&line.record);
     text::cut(&mut words, LINE_BYTES_MAX);
     let level = line.record.level;
-    LogRow { at: line.at.clone(), kind: crate::logs::level_style(&level), level: level.name(), text: words }
+    LogRow {
+        at: line.at.clone(),
+        kind: crate::logs::level_style(&level),
+        level: level.name(),
+        text: words,
+    }
 }
 
 /// None where it was 0 all the time.
@@ -89,17 +105,30 @@ fn row(looks: &[LookView], name: &'static str, figure: &str, write: Write) -> Op
     let least = values.iter().copied().reduce(f64::min)?;
     let most = values.iter().copied().reduce(f64::max)?;
     let end = values.last().copied().unwrap_or_default();
-    (least < 0.0 || most > 0.0).then(|| Row { name, end: write(end), least: write(least), most: write(most) })
+    (least < 0.0 || most > 0.0).then(|| Row {
+        name,
+        end: write(end),
+        least: write(least),
+        most: write(most),
+    })
 }
 
 fn charts(looks: &[LookView]) -> Vec<Chart> {
     let line = |name: &str, class, figure: &str, scale: f64| Line {
         name: name.to_owned(),
         class,
-        values: looks.iter().map(|look| Some(look.get(figure) * scale)).collect(),
+        values: looks
+            .iter()
+            .map(|look| Some(look.get(figure) * scale))
+            .collect(),
     };
     let drawn: [(&str, &str, Unit, Vec<Line>); 4] = [
-        ("last-memory", "Memory", Unit::Bytes, vec![line("Process", "c1", "memory_bytes", 1.0)]),
+        (
+            "last-memory",
+            "Memory",
+            Unit::Bytes,
+            vec![line("Process", "c1", "memory_bytes", 1.0)],
+        ),
         (
             "last-rate",
             "Requests per second",
@@ -122,27 +151,52 @@ fn charts(looks: &[LookView]) -> Vec<Chart> {
                 line("Runtime late", "c5", "lag_ms", 1000.0),
             ],
         ),
-        ("last-disk", "Free disk space", Unit::Bytes, vec![line("Free", "c1", "disk_free_bytes", 1.0)]),
+        (
+            "last-disk",
+            "Free disk space",
+            Unit::Bytes,
+            vec![line("Free", "c1", "disk_free_bytes", 1.0)],
+        ),
     ];
-    let instants: Vec<u64> = looks.iter().map(|look| time::parse_rfc3339(&look.at).unwrap_or_default()).collect();
+    let instants: Vec<u64> = looks
+        .iter()
+        .map(|look| time::parse_rfc3339(&look.at).unwrap_or_default())
+        .collect();
     let first = instants.first().copied().unwrap_or_default();
     let last = instants.last().copied().unwrap_or_default();
     let span_ms = last.saturating_sub(first);
     let plot = |(id, title, unit, lines)| {
         let instants = instants.clone();
         let marks = Vec::new();
-        chart::draw(&Plot { id, title, unit, instants, end_ms: last, span_ms, lines, marks })
+        chart::draw(&Plot {
+            id,
+            title,
+            unit,
+            instants,
+            end_ms: last,
+            span_ms,
+            lines,
+            marks,
+        })
     };
     drawn.into_iter().map(plot).collect()
 }
 
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates, and NaN becomes 0")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "saturates, and NaN becomes 0"
+)]
 fn whole(value: f64) -> u64 {
     value.round() as u64
 }
 
 fn signed(value: f64, words: String) -> String {
-    if value < 0.0 { format!("−{words}") } else { words }
+    if value < 0.0 {
+        format!("−{words}")
+    } else {
+        words
+    }
 }
 
 fn bytes(value: f64) -> String {
@@ -158,7 +212,11 @@ fn percent(value: f64) -> String {
 }
 
 fn rate(value: f64) -> String {
-    if value > 0.0 && value < 10.0 { format!("{value:.1}") } else { count(value) }
+    if value > 0.0 && value < 10.0 {
+        format!("{value:.1}")
+    } else {
+        count(value)
+    }
 }
 
 fn latency(value: f64) -> String {
@@ -178,7 +236,11 @@ mod tests {
     fn looks(values: &[f64]) -> Vec<LookView> {
         let look = |(at, value): (usize, &f64)| LookView {
             at: time::rfc3339(1_790_000_000_000 + at as u64 * 10_000),
-            figures: [("memory_bytes".into(), *value), ("disk_free_bytes_per_s".into(), -*value)].into(),
+            figures: [
+                ("memory_bytes".into(), *value),
+                ("disk_free_bytes_per_s".into(), -*value),
+            ]
+            .into(),
         };
         values.iter().enumerate().map(look).collect()
     }
@@ -187,9 +249,15 @@ mod tests {
     fn a_figure_is_told_with_its_end_and_its_extremes_and_one_that_was_never_there_is_not() {
         let looks = looks(&[2048.0, 8192.0, 4096.0]);
         let told = row(&looks, "Memory", "memory_bytes", super::bytes).unwrap();
-        assert_eq!((told.end.as_str(), told.least.as_str(), told.most.as_str()), ("4.0 KiB", "2.0 KiB", "8.0 KiB"));
+        assert_eq!(
+            (told.end.as_str(), told.least.as_str(), told.most.as_str()),
+            ("4.0 KiB", "2.0 KiB", "8.0 KiB")
+        );
         let shrinks = row(&looks, "Rate", "disk_free_bytes_per_s", super::bytes).unwrap();
-        assert_eq!((shrinks.end.as_str(), shrinks.least.as_str()), ("−4.0 KiB", "−8.0 KiB"));
+        assert_eq!(
+            (shrinks.end.as_str(), shrinks.least.as_str()),
+            ("−4.0 KiB", "−8.0 KiB")
+        );
         assert!(row(&looks, "Lag", "lag_ms", super::millis).is_none());
         assert!(row(&[], "Memory", "memory_bytes", super::bytes).is_none());
     }
@@ -198,7 +266,10 @@ mod tests {
     fn a_chart_reaches_from_the_first_look_to_the_last_one() {
         let drawn = charts(&looks(&[1e6, 2e6, 1e6]));
         let path = &drawn[0].paths[0].path;
-        assert!(path.starts_with("M0.0 ") && path.contains("L900.0 "), "{path}");
+        assert!(
+            path.starts_with("M0.0 ") && path.contains("L900.0 "),
+            "{path}"
+        );
         assert_eq!(drawn.len(), 4);
     }
 }

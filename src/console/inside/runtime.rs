@@ -59,52 +59,100 @@ impl View {
     /// A sentence on how it runs, and how good that is.
     fn verdict(&self) -> (&'static str, String) {
         let Some(inside) = &self.inside else {
-            return ("warn", format!("{} does not answer: {}.", self.name, self.why.unwrap_or("not asked yet")));
+            return (
+                "warn",
+                format!(
+                    "{} does not answer: {}.",
+                    self.name,
+                    self.why.unwrap_or("not asked yet")
+                ),
+            );
         };
         if let Some(why) = self.why {
             return (
                 "warn",
-                format!("{} does not answer: {why}. This is how it was at {}.", self.name, show::utc(&inside.at)),
+                format!(
+                    "{} does not answer: {why}. This is how it was at {}.",
+                    self.name,
+                    show::utc(&inside.at)
+                ),
             );
         }
         let failed: Vec<&TaskView> = inside.tasks.iter().filter(|task| task.failed > 0).collect();
         match failed.as_slice() {
-            [] => ("ok", format!("No routine has failed since {} started.", self.name)),
-            [one] => ("warn", format!("One kind of routine has failed since {} started: {}.", self.name, one.name)),
-            several => {
-                ("warn", format!("{} kinds of routines have failed since {} started.", several.len(), self.name))
-            }
+            [] => (
+                "ok",
+                format!("No routine has failed since {} started.", self.name),
+            ),
+            [one] => (
+                "warn",
+                format!(
+                    "One kind of routine has failed since {} started: {}.",
+                    self.name, one.name
+                ),
+            ),
+            several => (
+                "warn",
+                format!(
+                    "{} kinds of routines have failed since {} started.",
+                    several.len(),
+                    self.name
+                ),
+            ),
         }
     }
 
     /// Its last minutes, where it does not answer.
     fn last(&self) -> Option<Last> {
-        self.around.last.as_ref().filter(|_| self.why.is_some()).map(last::draw)
+        self.around
+            .last
+            .as_ref()
+            .filter(|_| self.why.is_some())
+            .map(last::draw)
     }
 
     fn running(&self) -> u64 {
-        self.inside.iter().flat_map(|inside| &inside.tasks).map(|task| task.running).sum()
+        self.inside
+            .iter()
+            .flat_map(|inside| &inside.tasks)
+            .map(|task| task.running)
+            .sum()
     }
 
     fn tasks(&self, kinds: &[&str]) -> Vec<&TaskView> {
         let all = self.inside.iter().flat_map(|inside| &inside.tasks);
-        all.filter(|task| kinds.contains(&task.kind.as_str())).collect()
+        all.filter(|task| kinds.contains(&task.kind.as_str()))
+            .collect()
     }
 }
 
 fn view(node: &Node, id: NodeId) -> View {
     let (inside, why) = node.introspection.inside_lately(id);
-    View { id: id.0, name: name_of(node, id), inside, why, around: Arc::default() }
+    View {
+        id: id.0,
+        name: name_of(node, id),
+        inside,
+        why,
+        around: Arc::default(),
+    }
 }
 
 fn name_of(node: &Node, id: NodeId) -> String {
-    node.control.state().members.get(&id).map_or_else(|| id.to_string(), |member| member.name.clone())
+    node.control
+        .state()
+        .members
+        .get(&id)
+        .map_or_else(|| id.to_string(), |member| member.name.clone())
 }
 
 /// Asked for by a page: waits for the answer, so that it shows one without script.
 async fn look(node: &Node, id: NodeId) -> Result<View, Refused> {
     if !node.control.state().members.contains_key(&id) {
-        return Err(Problem::from(NodeError::NotFound { what: "node", name: id.to_string() }).into());
+        return Err(Problem::from(NodeError::NotFound {
+            what: "node",
+            name: id.to_string(),
+        })
+        .into());
     }
     let looked = node.introspection.inside_of(id).await;
     node.introspection.note_inside(id, &looked);
@@ -117,14 +165,28 @@ pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
     let view = look(&node, id).await?;
     let page = Page::live(&node, &visit, Section::Machines, "Runtime");
     let state = node.control.state();
-    let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
-    let machines = there.map(|(id, member)| (id.0, member.name.clone())).collect();
-    page::render(&Runtime { page, view, machines })
+    let there = state
+        .members
+        .iter()
+        .filter(|(_, member)| member.state != MemberState::Removed);
+    let machines = there
+        .map(|(id, member)| (id.0, member.name.clone()))
+        .collect();
+    page::render(&Runtime {
+        page,
+        view,
+        machines,
+    })
 }
 
 pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let which = MEMBER_PARAM.extract(&uri)?;
-    let gone = || Problem::from(NodeError::NotFound { what: "node", name: which.clone() });
+    let gone = || {
+        Problem::from(NodeError::NotFound {
+            what: "node",
+            name: which.clone(),
+        })
+    };
     let id = which.parse().map(NodeId).map_err(|_no_number| gone())?;
     let mut view = look(&node, id).await?;
     node.last_minutes.look_around(id, view.why).await;
@@ -141,5 +203,9 @@ pub fn bytes(bytes: &Option<u64>) -> String {
 
 /// Milliseconds of a processor as people say it.
 pub fn cpu(ms: &u64) -> String {
-    if *ms < 10_000 { format!("{ms}\u{a0}ms") } else { units::duration(ms / 1000) }
+    if *ms < 10_000 {
+        format!("{ms}\u{a0}ms")
+    } else {
+        units::duration(ms / 1000)
+    }
 }

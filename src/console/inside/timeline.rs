@@ -29,7 +29,13 @@ pub const TIMELINE: &str = "/timeline";
 /// Alarms with one cause begin within this time, and end so.
 const TOGETHER_MS: u64 = 60_000;
 /// How far back one can look, by name.
-pub const BACK: [(&str, &str); 5] = [("1h", "1h"), ("6h", "6h"), ("1d", "24h"), ("7d", "7d"), ("", "All")];
+pub const BACK: [(&str, &str); 5] = [
+    ("1h", "1h"),
+    ("6h", "6h"),
+    ("1d", "24h"),
+    ("7d", "7d"),
+    ("", "All"),
+];
 
 /// Kinds that can be chosen alone, and how people call them.
 pub const KINDS: [(&str, &str); 11] = [
@@ -60,11 +66,18 @@ pub struct Choice {
 impl Choice {
     /// As the address says.
     pub fn of(query: &Query) -> Result<Self, Problem> {
-        let text = |name| query.text(name).map(|text| text.unwrap_or_default().to_owned());
+        let text = |name| {
+            query
+                .text(name)
+                .map(|text| text.unwrap_or_default().to_owned())
+        };
         let since = text("since")?;
         let kind = text("kind")?;
         let until = text("until")?;
-        for (name, time) in [("since", &since), ("until", &until)].into_iter().filter(|(_, time)| !time.is_empty()) {
+        for (name, time) in [("since", &since), ("until", &until)]
+            .into_iter()
+            .filter(|(_, time)| !time.is_empty())
+        {
             Filter::period(time).map_err(|why| bad_parameter(name, why))?;
         }
         if !kind.is_empty() && Kind::named(&kind).is_none() {
@@ -74,12 +87,24 @@ impl Choice {
             None | Some("") => None,
             Some(_) => query.number("node")?,
         };
-        Ok(Self { since, until, node, kind, text: text("text")?.trim().to_owned() })
+        Ok(Self {
+            since,
+            until,
+            node,
+            kind,
+            text: text("text")?.trim().to_owned(),
+        })
     }
 
     /// As the end of an address.
     pub fn query(&self) -> String {
-        let Self { since, until, node, kind, text } = self;
+        let Self {
+            since,
+            until,
+            node,
+            kind,
+            text,
+        } = self;
         let node = node.map(|node| node.to_string()).unwrap_or_default();
         let [since, until, text] = [since, until, text].map(|value| show::escaped(value));
         format!("since={since}&until={until}&node={node}&kind={kind}&text={text}")
@@ -96,11 +121,18 @@ impl Choice {
 
     /// The same search from another time until now.
     fn query_since(&self, since: &str) -> String {
-        Self { since: since.to_owned(), until: String::new(), ..self.clone() }.query()
+        Self {
+            since: since.to_owned(),
+            until: String::new(),
+            ..self.clone()
+        }
+        .query()
     }
 
     fn has_more_than_text(&self) -> bool {
-        self.node.is_some() || !self.kind.is_empty() || !BACK.iter().any(|(since, _)| self.is_since(since))
+        self.node.is_some()
+            || !self.kind.is_empty()
+            || !BACK.iter().any(|(since, _)| self.is_since(since))
     }
 
     fn is_of(&self, node: &NodeId) -> bool {
@@ -114,9 +146,17 @@ impl Choice {
     fn filter(&self) -> Filter {
         let since_ms = Filter::instant(&self.since).unwrap_or_default();
         let kind = (!self.kind.is_empty()).then(|| self.kind.clone());
-        let until_ms = Filter::period(&self.until).map_or(Filter::default().until_ms, |until| until.last_ms);
+        let until_ms =
+            Filter::period(&self.until).map_or(Filter::default().until_ms, |until| until.last_ms);
         let phrase = Phrase::new(&self.text);
-        Filter { since_ms, until_ms, node: self.node.map(NodeId), kind, phrase, limit: TIMELINE_PAGE }
+        Filter {
+            since_ms,
+            until_ms,
+            node: self.node.map(NodeId),
+            kind,
+            phrase,
+            limit: TIMELINE_PAGE,
+        }
     }
 }
 
@@ -142,20 +182,29 @@ struct View {
 impl View {
     /// How a machine is called.
     fn name(&self, node: &NodeId) -> String {
-        self.names.get(node).cloned().unwrap_or_else(|| format!("machine {node}"))
+        self.names
+            .get(node)
+            .cloned()
+            .unwrap_or_else(|| format!("machine {node}"))
     }
 }
 
 /// Drops the alarms that merely come with another one, so that a dead machine is one row.
 pub fn fold_alarms(entries: &mut Vec<EntryView>) {
     let alarm = |entry: &EntryView| {
-        Some((Code::named(entry.code.as_deref()?)?, entry.kind.clone(), time::parse_rfc3339(&entry.at)?))
+        Some((
+            Code::named(entry.code.as_deref()?)?,
+            entry.kind.clone(),
+            time::parse_rfc3339(&entry.at)?,
+        ))
     };
     let all: Vec<_> = entries.iter().filter_map(alarm).collect();
     entries.retain(|entry| {
         alarm(entry).is_none_or(|(code, kind, at_ms)| {
             !all.iter().any(|(root, its_kind, root_ms)| {
-                code.follows_from().contains(root) && *its_kind == kind && root_ms.abs_diff(at_ms) <= TOGETHER_MS
+                code.follows_from().contains(root)
+                    && *its_kind == kind
+                    && root_ms.abs_diff(at_ms) <= TOGETHER_MS
             })
         })
     });
@@ -164,7 +213,9 @@ pub fn fold_alarms(entries: &mut Vec<EntryView>) {
 /// How an entry is drawn.
 pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
     match Kind::named(&entry.kind) {
-        Some(Kind::AlarmRaised | Kind::Failure | Kind::MemberSuspect | Kind::HandoffPaused) => ("warn", "warn"),
+        Some(Kind::AlarmRaised | Kind::Failure | Kind::MemberSuspect | Kind::HandoffPaused) => {
+            ("warn", "warn")
+        }
         Some(Kind::MemberDown | Kind::Crash | Kind::RecoveryBegun) => ("bad", "bad"),
         Some(
             Kind::AlarmCleared
@@ -248,22 +299,45 @@ pub fn anchor(id: &str) -> String {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let choice = Choice::of(&Query::parse(&uri, &["since", "until", "node", "kind", "text"])?).map_err(Refused)?;
+    let choice = Choice::of(&Query::parse(
+        &uri,
+        &["since", "until", "node", "kind", "text"],
+    )?)
+    .map_err(Refused)?;
     let mut page = Page::live(&node, &visit, Section::Diagnostics, "Timeline");
     // A search may read all that is kept, which is too much for every update.
     page.is_live &= !choice.filter().is_a_search();
-    page::render(&Whole { page, view: view(&node, choice).await })
+    page::render(&Whole {
+        page,
+        view: view(&node, choice).await,
+    })
 }
 
 async fn view(node: &Node, choice: Choice) -> View {
     let names = node.control.node_names();
     let mut told = node.timeline.view(&choice.filter()).await;
     told.entries.reverse();
-    let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| format!("machine {id}"));
-    let unanswered = told.unanswered.iter().map(|(id, why)| (name(id), why.clone())).collect();
+    let name = |id: &NodeId| {
+        names
+            .get(id)
+            .cloned()
+            .unwrap_or_else(|| format!("machine {id}"))
+    };
+    let unanswered = told
+        .unanswered
+        .iter()
+        .map(|(id, why)| (name(id), why.clone()))
+        .collect();
     let wrong = alarms::of_all(&node.alarms.of_all().await.alarms, &names);
     if choice.kind.is_empty() && choice.text.is_empty() {
         fold_alarms(&mut told.entries);
     }
-    View { wrong, choice, entries: told.entries, more: told.more, unanswered, names }
+    View {
+        wrong,
+        choice,
+        entries: told.entries,
+        more: told.more,
+        unanswered,
+        names,
+    }
 }

@@ -21,7 +21,9 @@ const HEIGHT_MIN: f64 = 3.0;
 
 const DAY_S: u64 = 86_400;
 /// Round periods for one bar. Longer ones are whole days.
-const STEPS_S: [u64; 16] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200];
+const STEPS_S: [u64; 16] = [
+    1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200,
+];
 
 pub(super) struct Histogram {
     pub(super) since: String,
@@ -64,7 +66,11 @@ pub(super) struct Tick {
 
 impl Histogram {
     /// `lines` are all matching lines of `period_ms`, oldest first.
-    pub(super) fn new(lines: &[LineView], period_ms: RangeInclusive<u64>, filters: &FilterForm) -> Self {
+    pub(super) fn new(
+        lines: &[LineView],
+        period_ms: RangeInclusive<u64>,
+        filters: &FilterForm,
+    ) -> Self {
         let (since_ms, until_ms) = period_ms.into_inner();
         let step_ms = step_ms(until_ms.saturating_sub(since_ms));
         let start_ms = since_ms - since_ms % step_ms;
@@ -72,7 +78,11 @@ impl Histogram {
         let x_of_line = |line: &LineView| x_of(line.record.stamp.ms());
 
         let buckets = lines.chunk_by(|one, next| x_of_line(one) == x_of_line(next));
-        let peak = buckets.clone().map(|bucket| bucket.len() as u64).max().unwrap_or(0);
+        let peak = buckets
+            .clone()
+            .map(|bucket| bucket.len() as u64)
+            .max()
+            .unwrap_or(0);
         let bars = buckets.filter_map(|bucket| {
             let x = x_of_line(bucket.first()?);
             let bar_start_ms = start_ms + x * step_ms;
@@ -81,8 +91,17 @@ impl Histogram {
             let link = format!("{LOGS}?{}", filters.with_period(&since, &until).query());
 
             let counts = count_by_level(bucket);
-            let summary: Vec<String> = counts.iter().map(|(level, count)| format!("{count} {level}")).collect();
-            Some(Bar { x, since, link, summary: summary.join(", "), segments: segments(&counts, peak) })
+            let summary: Vec<String> = counts
+                .iter()
+                .map(|(level, count)| format!("{count} {level}"))
+                .collect();
+            Some(Bar {
+                x,
+                since,
+                link,
+                summary: summary.join(", "),
+                segments: segments(&counts, peak),
+            })
         });
 
         let width = (x_of(until_ms) + 1).max(BARS_MIN);
@@ -102,13 +121,29 @@ impl Histogram {
 
 fn step_ms(span_ms: u64) -> u64 {
     let least_s = span_ms.div_ceil(BARS_MAX * 1000);
-    STEPS_S.into_iter().find(|step_s| *step_s >= least_s).unwrap_or(least_s.next_multiple_of(DAY_S)) * 1000
+    STEPS_S
+        .into_iter()
+        .find(|step_s| *step_s >= least_s)
+        .unwrap_or(least_s.next_multiple_of(DAY_S))
+        * 1000
 }
 
 /// The levels that occur, the most severe first.
 fn count_by_level(lines: &[LineView]) -> Vec<(Level, u64)> {
-    let count = |level| (level, lines.iter().filter(|line| line.record.level == level).count() as u64);
-    Level::ALL.into_iter().map(count).filter(|(_, count)| *count > 0).collect()
+    let count = |level| {
+        (
+            level,
+            lines
+                .iter()
+                .filter(|line| line.record.level == level)
+                .count() as u64,
+        )
+    };
+    Level::ALL
+        .into_iter()
+        .map(count)
+        .filter(|(_, count)| *count > 0)
+        .collect()
 }
 
 /// Stacks the levels of a bar, with errors on the baseline.
@@ -132,11 +167,23 @@ fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
 
     let tick = |x: u64| {
         let at_ms = start_ms + x * step_ms;
-        let text = time::rfc3339(at_ms).get(range.clone()).unwrap_or_default().to_owned();
-        Tick { at_ms, percent: 100.0 * x as f64 / width as f64, text, form }
+        let text = time::rfc3339(at_ms)
+            .get(range.clone())
+            .unwrap_or_default()
+            .to_owned();
+        Tick {
+            at_ms,
+            percent: 100.0 * x as f64 / width as f64,
+            text,
+            form,
+        }
     };
-    let ticks = (0..width).filter(|x| x % bars_per_tick == bars_per_tick / 2).map(tick);
-    ticks.filter(|tick| TICK_PERCENTS.contains(&tick.percent)).collect()
+    let ticks = (0..width)
+        .filter(|x| x % bars_per_tick == bars_per_tick / 2)
+        .map(tick);
+    ticks
+        .filter(|tick| TICK_PERCENTS.contains(&tick.percent))
+        .collect()
 }
 
 #[cfg(test)]
@@ -146,11 +193,17 @@ mod tests {
     #[test]
     fn every_period_has_labels_and_none_is_at_an_edge() {
         for span_s in (0..200).chain([3600, 86_400, 30 * 86_400]) {
-            let histogram = Histogram::new(&[], 13_000..=13_000 + span_s * 1000, &FilterForm::default());
+            let histogram =
+                Histogram::new(&[], 13_000..=13_000 + span_s * 1000, &FilterForm::default());
             let percents = Vec::from_iter(histogram.ticks.iter().map(|tick| tick.percent));
 
             assert!(percents.len() >= 2, "{span_s} s: {percents:?}");
-            assert!(percents.iter().all(|percent| (12.0..88.0).contains(percent)), "{span_s} s: {percents:?}");
+            assert!(
+                percents
+                    .iter()
+                    .all(|percent| (12.0..88.0).contains(percent)),
+                "{span_s} s: {percents:?}"
+            );
         }
     }
 }

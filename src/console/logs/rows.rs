@@ -41,10 +41,12 @@ pub(super) enum Repeats {
 pub(super) fn remove_copies(lines: &mut Vec<LineView>) {
     let mut audit_entries = BTreeSet::new();
     let mut reports = BTreeSet::new();
-    lines.retain(|LineView { record, .. }| match (crash_report(record), record.fields.get("seq")) {
-        (Some((id, _)), _) => reports.insert(id),
-        (None, Some(seq)) if record.target == AUDIT_TARGET => audit_entries.insert(seq.clone()),
-        (None, _) => true,
+    lines.retain(|LineView { record, .. }| {
+        match (crash_report(record), record.fields.get("seq")) {
+            (Some((id, _)), _) => reports.insert(id),
+            (None, Some(seq)) if record.target == AUDIT_TARGET => audit_entries.insert(seq.clone()),
+            (None, _) => true,
+        }
     });
 }
 
@@ -60,8 +62,10 @@ pub(super) fn group(
     for line in lines.into_iter().rev() {
         let key = line.record.key();
         let is_full = groups.len() == LOG_ROWS_MAX;
-        let newer =
-            groups.iter_mut().rev().find(|it| repeats == Repeats::Fold && is_repeat(&line.record, &it.oldest.record));
+        let newer = groups
+            .iter_mut()
+            .rev()
+            .find(|it| repeats == Repeats::Fold && is_repeat(&line.record, &it.oldest.record));
 
         match newer {
             Some(group) => {
@@ -83,8 +87,18 @@ pub(super) fn with_times(text: &str) -> Safe<String> {
 
     let mut html = String::new();
     for word in show::with_code(text).0.split_inclusive(is_separator) {
-        match word.split_inclusive('Z').next().filter(|at| at.ends_with('Z') && time::parse_rfc3339(at).is_some()) {
-            Some(at) => html += &word.replacen(at, &format!("<time datetime=\"{at}\">{}</time>", show::utc(at)), 1),
+        match word
+            .split_inclusive('Z')
+            .next()
+            .filter(|at| at.ends_with('Z') && time::parse_rfc3339(at).is_some())
+        {
+            Some(at) => {
+                html += &word.replacen(
+                    at,
+                    &format!("<time datetime=\"{at}\">{}</time>", show::utc(at)),
+                    1,
+                )
+            }
             None => html += word,
         }
     }
@@ -113,7 +127,10 @@ impl Group {
 
 /// The id and the reason of the crash report that a line announces.
 fn crash_report(record: &Record) -> Option<(CrashId, &str)> {
-    Some((CrashId::parse(record.fields.get("id")?)?, record.fields.get("reason")?))
+    Some((
+        CrashId::parse(record.fields.get("id")?)?,
+        record.fields.get("reason")?,
+    ))
 }
 
 /// The machine that a line is about. A peer may log a crash before the machine that crashed does.
@@ -124,7 +141,9 @@ fn machine(line: &LineView, names: &BTreeMap<NodeId, String>) -> (NodeId, String
 }
 
 fn is_repeat(older: &Record, newer: &Record) -> bool {
-    if newer.stamp.ms().saturating_sub(older.stamp.ms()) > REPEAT_GAP_MS || older.message != newer.message {
+    if newer.stamp.ms().saturating_sub(older.stamp.ms()) > REPEAT_GAP_MS
+        || older.message != newer.message
+    {
         return false;
     }
     if let (Some((_, older)), Some((_, newer))) = (crash_report(older), crash_report(newer)) {
@@ -133,5 +152,9 @@ fn is_repeat(older: &Record, newer: &Record) -> bool {
 
     let is_stable = |(name, _): &(&String, &String)| !VARYING_FIELDS.contains(&name.as_str());
     (older.level, &older.target, &older.spans) == (newer.level, &newer.target, &newer.spans)
-        && older.fields.iter().filter(is_stable).eq(newer.fields.iter().filter(is_stable))
+        && older
+            .fields
+            .iter()
+            .filter(is_stable)
+            .eq(newer.fields.iter().filter(is_stable))
 }

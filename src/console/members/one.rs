@@ -47,17 +47,34 @@ pub const REPLACE: &str = "/members/{id}/replace";
 pub const SUCCESSOR: &str = "/members/{id}/invite";
 
 /// How long a machine may be drained, in words of the form; the first is the choice unless another is made.
-pub const TIMES: [(&str, &str); 5] =
-    [("1h", "An hour"), ("15m", "15 minutes"), ("8h", "8 hours"), ("3d", "3 days"), ("", "Until I end it")];
+pub const TIMES: [(&str, &str); 5] = [
+    ("1h", "An hour"),
+    ("15m", "15 minutes"),
+    ("8h", "8 hours"),
+    ("3d", "3 days"),
+    ("", "Until I end it"),
+];
 
 /// What a page says after a change.
 const DONE: [(&str, &str); 6] = [
-    ("restarts", "The restart is ordered. This page shows the machine's state."),
+    (
+        "restarts",
+        "The restart is ordered. This page shows the machine's state.",
+    ),
     ("drained", "Devices are asked to use other machines."),
     ("undrained", "It takes devices again."),
-    ("leaves", "Its data is being copied to the other machines. Leave it running until it is gone from the list."),
-    ("waits", "It leaves when you start the plan. Open the page Ring, check the plan and press “Start copying”."),
-    ("replaced", "The other machine takes its place. This one leaves when all its data is copied."),
+    (
+        "leaves",
+        "Its data is being copied to the other machines. Leave it running until it is gone from the list.",
+    ),
+    (
+        "waits",
+        "It leaves when you start the plan. Open the page Ring, check the plan and press “Start copying”.",
+    ),
+    (
+        "replaced",
+        "The other machine takes its place. This one leaves when all its data is copied.",
+    ),
 ];
 
 #[derive(Template)]
@@ -116,17 +133,37 @@ struct View {
 
 /// The machine that a path names.
 pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
-    let found = node.membership.list().into_iter().find(|member| member.id.to_string() == id);
-    found.ok_or_else(|| NodeError::NotFound { what: "machine", name: id.to_owned() }.into())
+    let found = node
+        .membership
+        .list()
+        .into_iter()
+        .find(|member| member.id.to_string() == id);
+    found.ok_or_else(|| {
+        NodeError::NotFound {
+            what: "machine",
+            name: id.to_owned(),
+        }
+        .into()
+    })
 }
 
 fn view(node: &Node, member: MemberView) -> View {
     let ring = node.ring.view();
     let id = member.id;
     let owned = |partition: &&PartitionView| is_among(&partition.now, id);
-    let ids: Vec<u8> = ring.partitions.iter().filter(owned).map(|partition| partition.id.0).collect();
+    let ids: Vec<u8> = ring
+        .partitions
+        .iter()
+        .filter(owned)
+        .map(|partition| partition.id.0)
+        .collect();
     let may_return = node.ring.may_return(id);
-    let goes = |partition: &&PartitionView| partition.next.as_ref().is_some_and(|next| !is_among(next, id));
+    let goes = |partition: &&PartitionView| {
+        partition
+            .next
+            .as_ref()
+            .is_some_and(|next| !is_among(next, id))
+    };
     View {
         me: id == node.cluster.who.node,
         state: members::state(&member),
@@ -136,10 +173,16 @@ fn view(node: &Node, member: MemberView) -> View {
         drain: members::drain(&member),
         vote: vote(node, &member),
         owns: ids.len(),
-        comes: ring.nodes.iter().find(|share| share.id == id).map_or(0, |share| share.comes),
+        comes: ring
+            .nodes
+            .iter()
+            .find(|share| share.id == id)
+            .map_or(0, |share| share.comes),
         goes: ring.partitions.iter().filter(owned).filter(goes).count(),
         ranges: ranges(&ids),
-        rate: transfer(&ring, id).and_then(|transfer| transfer.bytes_per_s).filter(|rate| *rate > 0),
+        rate: transfer(&ring, id)
+            .and_then(|transfer| transfer.bytes_per_s)
+            .filter(|rate| *rate > 0),
         transfer: transfer(&ring, id),
         parts_left: crate::ring::parts_left(&ring, id),
         paused: ring.pause.is_some(),
@@ -159,10 +202,15 @@ fn caution(node: &Node, why: MayReturn) -> Option<String> {
     let fact = match why {
         MayReturn::IsUp => return None,
         MayReturn::Restarts => return Some("It is restarting. Wait until it is back.".to_owned()),
-        MayReturn::WasThere { ago_ms } => format!("It was up {} ago and may come back.", ago(ago_ms)),
+        MayReturn::WasThere { ago_ms } => {
+            format!("It was up {} ago and may come back.", ago(ago_ms))
+        }
         MayReturn::TooEarly { watched_ms } => {
             let me = &node.cluster.who.name;
-            format!("{me} started only {} ago and cannot tell whether it comes back.", ago(watched_ms))
+            format!(
+                "{me} started only {} ago and cannot tell whether it comes back.",
+                ago(watched_ms)
+            )
         }
     };
     Some(format!("{fact} Start it again, or replace it."))
@@ -171,7 +219,9 @@ fn caution(node: &Node, why: MayReturn) -> Option<String> {
 fn loss(partitions: usize) -> String {
     match partitions {
         0 => "No data is lost: the other machines have all of it.".to_owned(),
-        some => format!("Data may be lost: {some} of its 256 parts are complete on this machine only."),
+        some => {
+            format!("Data may be lost: {some} of its 256 parts are complete on this machine only.")
+        }
     }
 }
 
@@ -187,20 +237,36 @@ impl View {
 
     /// Parts of 100 of what it is to have that are there.
     fn came_percent(&self) -> usize {
-        (self.owns * 100).checked_div(self.owns + self.comes).unwrap_or(100)
+        (self.owns * 100)
+            .checked_div(self.owns + self.comes)
+            .unwrap_or(100)
     }
 }
 
 fn transfer(ring: &RingView, id: NodeId) -> Option<TransferView> {
-    ring.transfers.iter().find(|transfer| transfer.to == id).cloned()
+    ring.transfers
+        .iter()
+        .find(|transfer| transfer.to == id)
+        .cloned()
 }
 
 fn vote(node: &Node, member: &MemberView) -> String {
-    let voters = node.membership.list().iter().filter(|member| member.voter).count();
+    let voters = node
+        .membership
+        .list()
+        .iter()
+        .filter(|member| member.voter)
+        .count();
     if member.voter {
-        format!("Yes, one of {}", show::plural(voters as u64, "machine", "machines"))
+        format!(
+            "Yes, one of {}",
+            show::plural(voters as u64, "machine", "machines")
+        )
     } else {
-        format!("No: {} enough", show::plural(voters as u64, "machine is", "machines are"))
+        format!(
+            "No: {} enough",
+            show::plural(voters as u64, "machine is", "machines are")
+        )
     }
 }
 
@@ -213,7 +279,13 @@ fn ranges(ids: &[u8]) -> String {
             _ => runs.push((id, id)),
         }
     }
-    let run = |(first, last): &(u8, u8)| if first == last { first.to_string() } else { format!("{first}–{last}") };
+    let run = |(first, last): &(u8, u8)| {
+        if first == last {
+            first.to_string()
+        } else {
+            format!("{first}–{last}")
+        }
+    };
     runs.iter().map(run).collect::<Vec<_>>().join(", ")
 }
 
@@ -221,7 +293,11 @@ fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
     let title = format!("Machine {}", member.name);
     let ring = node.ring.view();
     let owns = |id: NodeId| ring.nodes.iter().any(|share| share.id == id);
-    let newcomers = node.membership.list().into_iter().filter(|other| other.id != member.id && !owns(other.id));
+    let newcomers = node
+        .membership
+        .list()
+        .into_iter()
+        .filter(|other| other.id != member.id && !owns(other.id));
     One {
         page: Page::live(node, visit, Section::Machines, title),
         newcomers: newcomers.map(|other| (other.id.0, other.name)).collect(),
@@ -239,15 +315,27 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &DONE)?;
     let id = MEMBER_PARAM.extract(&uri)?;
     let state = node.control.state();
-    let mut departed = state.members.iter().filter(|(_, member)| member.state == MemberState::Removed);
+    let mut departed = state
+        .members
+        .iter()
+        .filter(|(_, member)| member.state == MemberState::Removed);
     if let Some((id, member)) = departed.find(|(known, _)| known.to_string() == id) {
-        let page = Page::new(&node, &visit, Section::Machines, format!("Machine {}", member.name));
+        let page = Page::new(
+            &node,
+            &visit,
+            Section::Machines,
+            format!("Machine {}", member.name),
+        );
         return page::render(&Departed { page, id: *id });
     }
 
     let member = find(&node, &id)?;
     let charts = machine_charts::of_machine(&node, member.id).await;
-    page::render(&One { done, charts, ..draw(&node, &visit, member) })
+    page::render(&One {
+        done,
+        charts,
+        ..draw(&node, &visit, member)
+    })
 }
 
 fn member_of(node: &Node, uri: &Uri) -> Result<MemberView, Problem> {
@@ -260,16 +348,24 @@ fn see_member(member: &MemberView, done: &str) -> Response {
 
 pub async fn drain(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let member = member_of(&node, &uri)?;
-    let lasts = form.given("for").map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
+    let lasts = form
+        .given("for")
+        .map(|lasts| query::ttl_ms("for", lasts))
+        .transpose()?
+        .map(Duration::from_millis);
     let reason = form.given("reason").unwrap_or("no reason given").to_owned();
 
-    node.ring.divert(&visit.caller, &member.id.to_string(), Some((reason, lasts))).await?;
+    node.ring
+        .divert(&visit.caller, &member.id.to_string(), Some((reason, lasts)))
+        .await?;
     Ok(see_member(&member, "drained"))
 }
 
 pub async fn undrain(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let member = member_of(&node, &uri)?;
-    node.ring.divert(&visit.caller, &member.id.to_string(), None).await?;
+    node.ring
+        .divert(&visit.caller, &member.id.to_string(), None)
+        .await?;
     Ok(see_member(&member, "undrained"))
 }
 
@@ -283,21 +379,42 @@ pub async fn leave(State(node): State<Node>, visit: Visit, uri: Uri, form: Form)
     let member = member_of(&node, &uri)?;
     form.confirm("name", "machine", &member.name)?;
 
-    let part = node.ring.leave(&visit.caller, &member.id.to_string()).await?;
-    Ok(see_member(&member, if part.plan.is_some() { "waits" } else { "leaves" }))
+    let part = node
+        .ring
+        .leave(&visit.caller, &member.id.to_string())
+        .await?;
+    Ok(see_member(
+        &member,
+        if part.plan.is_some() {
+            "waits"
+        } else {
+            "leaves"
+        },
+    ))
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let member = member_of(&node, &uri)?;
     form.confirm("name", "machine", &member.name)?;
 
-    let removal = Removal { accept_loss: form.text("loss") == "yes", gone_for_good: form.text("gone") == "yes" };
-    match node.ring.remove(&visit.caller, &member.id.to_string(), removal).await {
+    let removal = Removal {
+        accept_loss: form.text("loss") == "yes",
+        gone_for_good: form.text("gone") == "yes",
+    };
+    match node
+        .ring
+        .remove(&visit.caller, &member.id.to_string(), removal)
+        .await
+    {
         Ok(_) => Ok(page::see_other("/members?done=removed")),
         // Only this refusal offers the box that accepts the loss.
-        Err(error @ NodeError::Control(Refused::WouldLose { .. })) => {
-            page::refuse_on(Problem::from(error).in_field("loss"), &One { loses: true, ..draw(&node, &visit, member) })
-        }
+        Err(error @ NodeError::Control(Refused::WouldLose { .. })) => page::refuse_on(
+            Problem::from(error).in_field("loss"),
+            &One {
+                loses: true,
+                ..draw(&node, &visit, member)
+            },
+        ),
         Err(error) => Err(error.into()),
     }
 }
@@ -305,10 +422,20 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 /// `POST /members/{id}/replace`: by a machine that is in already and owns nothing yet.
 pub async fn replace(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let member = member_of(&node, &uri)?;
-    let by = form.number("by")?.map(NodeId).ok_or_else(|| form::invalid("by", "choose a machine"))?;
+    let by = form
+        .number("by")?
+        .map(NodeId)
+        .ok_or_else(|| form::invalid("by", "choose a machine"))?;
     form.confirm("name", "machine", &member.name)?;
 
-    node.ring.replace(&visit.caller, &member.id.to_string(), by, form.text("gone") == "yes").await?;
+    node.ring
+        .replace(
+            &visit.caller,
+            &member.id.to_string(),
+            by,
+            form.text("gone") == "yes",
+        )
+        .await?;
     Ok(see_member(&member, "replaced"))
 }
 
@@ -316,5 +443,8 @@ pub async fn replace(State(node): State<Node>, visit: Visit, uri: Uri, form: For
 pub async fn invite(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let member = member_of(&node, &uri)?;
     let lines = members::try_invite(&node, &visit, &form, 1, Some(&member.id.to_string())).await?;
-    page::render(&One { invite: Some(lines), ..draw(&node, &visit, member) })
+    page::render(&One {
+        invite: Some(lines),
+        ..draw(&node, &visit, member)
+    })
 }

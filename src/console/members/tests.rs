@@ -20,19 +20,33 @@ use ringfort_proto::control::members::MemberState;
 /// What a page with all it loads may weigh on its way to a browser.
 const PAGE_BYTES_MAX: usize = 150 * 1024;
 /// What every page loads. A browser gets all of them packed.
-const LOADED: [&str; 6] = ["console.css", "console.js", "forms.css", "icon.svg", "icons.svg", "vendor/htmx.min.js"];
+const LOADED: [&str; 6] = [
+    "console.css",
+    "console.js",
+    "forms.css",
+    "icon.svg",
+    "icons.svg",
+    "vendor/htmx.min.js",
+];
 
 /// A machine of which everything is said at its longest; every hundredth drains.
 fn member(id: u64) -> MemberView {
     let drains = id.is_multiple_of(100);
     MemberView {
         id: NodeId(id),
-        name: format!("machine-{id:0>width$}", width = NAME_BYTES_MAX - "machine-".len()),
+        name: format!(
+            "machine-{id:0>width$}",
+            width = NAME_BYTES_MAX - "machine-".len()
+        ),
         zone: "z".repeat(NAME_BYTES_MAX),
         weight: 100,
         state: "up".to_owned(),
         part: MemberState::Member,
-        serving: if drains { "draining".to_owned() } else { "yes".to_owned() },
+        serving: if drains {
+            "draining".to_owned()
+        } else {
+            "yes".to_owned()
+        },
         link: "good".to_owned(),
         release: "1.1.0".to_owned(),
         since: "2026-01-02T03:04:05.678Z".to_owned(),
@@ -60,7 +74,9 @@ fn weight(html: &str) -> usize {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../static");
     let packed = |file: &&str| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-        encoder.write_all(&std::fs::read(dir.join(file)).unwrap()).unwrap();
+        encoder
+            .write_all(&std::fs::read(dir.join(file)).unwrap())
+            .unwrap();
         encoder.finish().unwrap().len()
     };
     html.len() + LOADED.iter().map(packed).sum::<usize>()
@@ -71,18 +87,37 @@ fn rows(count: u64) -> Vec<Row> {
 }
 
 fn choice(address: &str) -> Choice {
-    Choice::of(&Query::parse(&address.parse().unwrap(), &["show", "find", "after"]).ok().unwrap()).ok().unwrap()
+    Choice::of(
+        &Query::parse(&address.parse().unwrap(), &["show", "find", "after"])
+            .ok()
+            .unwrap(),
+    )
+    .ok()
+    .unwrap()
 }
 
 fn page(rows: Vec<Row>, choice: Choice) -> String {
     let page = Page::for_test(Section::Machines);
     let view = view_of(rows, &choice);
-    Members { page, view, choice, may_invite: true, invite: None, count: 1, done: "" }.render().unwrap()
+    Members {
+        page,
+        view,
+        choice,
+        may_invite: true,
+        invite: None,
+        count: 1,
+        done: "",
+    }
+    .render()
+    .unwrap()
 }
 
 /// The addresses that a page links to as another one of the list.
 fn link<'h>(html: &'h str, which: &str) -> Option<&'h str> {
-    html.split_once(&format!("rel=\"{which}\" href=\""))?.1.split('"').next()
+    html.split_once(&format!("rel=\"{which}\" href=\""))?
+        .1
+        .split('"')
+        .next()
 }
 
 fn address(link: &str) -> String {
@@ -91,7 +126,10 @@ fn address(link: &str) -> String {
 
 /// The ids that a page shows, in its order.
 fn shown(html: &str) -> Vec<u64> {
-    html.split("id=\"machine-").skip(1).map(|rest| rest.split('"').next().unwrap().parse().unwrap()).collect()
+    html.split("id=\"machine-")
+        .skip(1)
+        .map(|rest| rest.split('"').next().unwrap().parse().unwrap())
+        .collect()
 }
 
 #[test]
@@ -109,7 +147,10 @@ fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
     let html = page(rows(10_000), choice("/members"));
     assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
     assert_eq!(shown(&html), (1..=50).collect::<Vec<_>>());
-    assert!(html.contains("100 of 10000 machines need attention.") && html.contains("1 to 50 of 10000"), "{html}");
+    assert!(
+        html.contains("100 of 10000 machines need attention.") && html.contains("1 to 50 of 10000"),
+        "{html}"
+    );
     assert_eq!(link(&html, "prev"), None);
     // The one in the middle, and the last one.
     let html = page(rows(10_000), choice("/members?after=5000"));
@@ -117,14 +158,26 @@ fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
     let html = page(rows(10_000), choice(&address(link(&html, "prev").unwrap())));
     assert_eq!(shown(&html), (4951..=5000).collect::<Vec<_>>());
     let html = page(rows(10_000), choice("/members?after=9950"));
-    assert_eq!((shown(&html).len(), link(&html, "next")), (MEMBERS_ROWS_MAX, None));
-    assert!(weight(&html) <= PAGE_BYTES_MAX && html.contains("9951 to 10000 of 10000"), "{} bytes", weight(&html));
+    assert_eq!(
+        (shown(&html).len(), link(&html, "next")),
+        (MEMBERS_ROWS_MAX, None)
+    );
+    assert!(
+        weight(&html) <= PAGE_BYTES_MAX && html.contains("9951 to 10000 of 10000"),
+        "{} bytes",
+        weight(&html)
+    );
 }
 
 #[test]
 fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way() {
     // All of them need a look, so this is the heaviest page there is, too.
-    let troubled = || rows(15_000).into_iter().filter(|row| row.needs_a_look).collect::<Vec<_>>();
+    let troubled = || {
+        rows(15_000)
+            .into_iter()
+            .filter(|row| row.needs_a_look)
+            .collect::<Vec<_>>()
+    };
     let mut at = "/members?show=trouble&find=MACHINE".to_owned();
     let mut seen = Vec::new();
     let mut pages = Vec::new();
@@ -133,11 +186,16 @@ fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way(
         assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
         seen.extend(shown(&html));
         pages.push(shown(&html));
-        let Some(next) = link(&html, "next") else { break };
+        let Some(next) = link(&html, "next") else {
+            break;
+        };
         at = address(next);
         assert!(at.contains("show=trouble&find=machine&after="), "{at}");
     }
-    assert_eq!((pages.len(), seen), (3, (1..=150).map(|id| id * 100).collect()));
+    assert_eq!(
+        (pages.len(), seen),
+        (3, (1..=150).map(|id| id * 100).collect())
+    );
     for expected in pages.iter().rev().skip(1) {
         let html = page(troubled(), choice(&at));
         at = address(link(&html, "prev").unwrap());
@@ -147,19 +205,45 @@ fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way(
     // Behind the end there is nothing but the way back.
     let html = page(rows(60), choice("/members?after=60"));
     assert!(shown(&html).is_empty() && link(&html, "next").is_none());
-    assert_eq!(address(link(&html, "prev").unwrap()), "/members?show=all&find=&after=10");
+    assert_eq!(
+        address(link(&html, "prev").unwrap()),
+        "/members?show=all&find=&after=10"
+    );
     assert_eq!(link(&page(rows(50), choice("/members")), "next"), None);
 }
 
 #[test]
 fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
     let html = page(rows(3), choice("/members"));
-    assert_eq!((html.matches(">for <time").count(), html.matches("for at least <time").count()), (1, 0), "{html}");
+    assert_eq!(
+        (
+            html.matches(">for <time").count(),
+            html.matches("for at least <time").count()
+        ),
+        (1, 0),
+        "{html}"
+    );
 }
 
 #[test]
 fn a_machine_that_announced_its_stop_is_called_stopped() {
-    let stopped = MemberView { state: "leaving".to_owned(), ..member(2) };
-    assert_eq!((super::state(&stopped).word, super::past_state(&stopped.state)), ("stopped", "stopped"));
-    assert_eq!(super::state(&MemberView { part: MemberState::Leaving, ..member(2) }).word, "leaving");
+    let stopped = MemberView {
+        state: "leaving".to_owned(),
+        ..member(2)
+    };
+    assert_eq!(
+        (
+            super::state(&stopped).word,
+            super::past_state(&stopped.state)
+        ),
+        ("stopped", "stopped")
+    );
+    assert_eq!(
+        super::state(&MemberView {
+            part: MemberState::Leaving,
+            ..member(2)
+        })
+        .word,
+        "leaving"
+    );
 }

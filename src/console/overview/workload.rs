@@ -4,7 +4,8 @@ use crate::chart::Unit;
 use crate::curves::{Charts, Curves, NONE, Row, Select, Spark, TrafficTable};
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
-    APP_CALLS, DELETES, EXPORT, HANDLER, METHOD_CALLS, OBJECT_CALLS, READS, SERVER, Series, WAITING, WRITES,
+    APP_CALLS, DELETES, EXPORT, HANDLER, METHOD_CALLS, OBJECT_CALLS, READS, SERVER, Series,
+    WAITING, WRITES,
 };
 
 const MINUTE_S: u64 = 60;
@@ -40,14 +41,33 @@ fn is_background_run(series: &Series) -> bool {
 
 impl Workload {
     pub fn of(node: &Node, curves: &Curves) -> Self {
-        let requests = ["Reads", "Writes", "App", "Jobs", "Other"]
-            .map(|name| (name, move |series: &Series| kind_of_request(series) == Some(name)));
-        let lines = Vec::from_iter(requests.iter().map(|(name, select)| (*name, select as Select<'_>)));
+        let requests = ["Reads", "Writes", "App", "Jobs", "Other"].map(|name| {
+            (name, move |series: &Series| {
+                kind_of_request(series) == Some(name)
+            })
+        });
+        let lines = Vec::from_iter(
+            requests
+                .iter()
+                .map(|(name, select)| (*name, select as Select<'_>)),
+        );
 
-        let mut rows =
-            Vec::from_iter(lines.iter().map(|(name, it)| curves.row(&format!("Requests: {name}"), None, it)));
-        for activity in [METHOD_CALLS, "timers", "job runs", "task runs", "sink deliveries", "outgoing calls"] {
-            let select = |it: &Series| [EXPORT, SERVER].contains(&it.kind.as_str()) && it.activity == activity;
+        let mut rows = Vec::from_iter(
+            lines
+                .iter()
+                .map(|(name, it)| curves.row(&format!("Requests: {name}"), None, it)),
+        );
+        for activity in [
+            METHOD_CALLS,
+            "timers",
+            "job runs",
+            "task runs",
+            "sink deliveries",
+            "outgoing calls",
+        ] {
+            let select = |it: &Series| {
+                [EXPORT, SERVER].contains(&it.kind.as_str()) && it.activity == activity
+            };
             rows.push(curves.row(&format!("The app: {activity}"), None, &select));
         }
         rows.retain(|row| row.total.calls > 0.0);
@@ -64,14 +84,22 @@ impl Workload {
             count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.words(count))
         };
         Self {
-            charts: curves.charts_with_failures("Requests", &lines, Some(("Background", &is_background_run))),
+            charts: curves.charts_with_failures(
+                "Requests",
+                &lines,
+                Some(("Background", &is_background_run)),
+            ),
             uncounted: curves.unanswered().join(", "),
             app,
             waiting_jobs: level("queue", WAITING),
             delayed_jobs: level("queue", "delayed"),
             waiting_changes: level("sink", WAITING),
             backlog: curves.level_spark(&|it| it.result == WAITING),
-            kinds: TrafficTable { id: "operations", title: "Work by kind", rows },
+            kinds: TrafficTable {
+                id: "operations",
+                title: "Work by kind",
+                rows,
+            },
         }
     }
 }

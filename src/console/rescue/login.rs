@@ -27,7 +27,13 @@ pub async fn ask(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(query.text("next")?.unwrap_or("/")).to_owned();
     let page = Frame::new(&rescue, &visit, "", "Sign in");
-    std::future::ready(page::render(&SignIn { page, name: String::new(), next, wrong: String::new() })).await
+    std::future::ready(page::render(&SignIn {
+        page,
+        name: String::new(),
+        next,
+        wrong: String::new(),
+    }))
+    .await
 }
 
 pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Request) -> Answer {
@@ -47,7 +53,15 @@ pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Reques
             let problem = Problem::from(error);
             let page = Frame::new(&rescue, &visit, "", "Sign in");
             let wrong = show::sentence(&problem.detail);
-            page::render_refused(&problem, &SignIn { page, name: name.to_owned(), next: next.to_owned(), wrong })
+            page::render_refused(
+                &problem,
+                &SignIn {
+                    page,
+                    name: name.to_owned(),
+                    next: next.to_owned(),
+                    wrong,
+                },
+            )
         }
     }
 }
@@ -55,7 +69,10 @@ pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Reques
 pub async fn sign_out(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.sign_out(&visit.caller);
     let mut response = page::see_other("/sign-in");
-    response.headers_mut().insert(header::SET_COOKIE, cookie::clear_rescue(visit.secure, rescue.cluster()));
+    response.headers_mut().insert(
+        header::SET_COOKIE,
+        cookie::clear_rescue(visit.secure, rescue.cluster()),
+    );
     std::future::ready(Ok(response)).await
 }
 

@@ -60,14 +60,19 @@ pub async fn again(State(rescue): State<Rescue>, visit: Visit) -> Answer {
 
 pub async fn back(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.go_back().await?;
-    page::render(&AgainPage { page: Frame::new(&rescue, &visit, "", "Go back") })
+    page::render(&AgainPage {
+        page: Frame::new(&rescue, &visit, "", "Go back"),
+    })
 }
 
 /// `POST /support`: all that this machine tells, in one file.
 pub async fn support(State(rescue): State<Rescue>) -> Answer {
     let bundle = rescue.make_bundle(BundleOptions::default()).await?;
     let name = format!("attachment; filename=\"{}\"", bundle.name());
-    let headers = [(header::CONTENT_TYPE, "application/zip".to_owned()), (header::CONTENT_DISPOSITION, name)];
+    let headers = [
+        (header::CONTENT_TYPE, "application/zip".to_owned()),
+        (header::CONTENT_DISPOSITION, name),
+    ];
     Ok((headers, bundle.bytes.clone()).into_response())
 }
 
@@ -97,7 +102,11 @@ pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answ
     let report = rescue.crash(&REPORT_PARAM.extract(&uri)?).await?;
     let page = Frame::new(&rescue, &visit, crashes::LIST, "Crash report");
     let parts = crashes::parts(&report);
-    page::render(&CrashPage { page, report, parts })
+    page::render(&CrashPage {
+        page,
+        report,
+        parts,
+    })
 }
 
 #[derive(Template)]
@@ -116,7 +125,13 @@ pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answe
     let query = Query::parse(&uri, &logs::parameter_names())?;
     let given = FilterForm::from_query(&query)?;
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
-    let empty = LogPage { lines: Vec::new(), next: None, newest: None, silent: Vec::new(), damaged: 0 };
+    let empty = LogPage {
+        lines: Vec::new(),
+        next: None,
+        newest: None,
+        silent: Vec::new(),
+        damaged: 0,
+    };
     let (found, refused) = match lines(&rescue, &query, Some(LOG_ROWS_MAX)).await {
         Ok(found) => (found, String::new()),
         // What was typed into the form is said on the page.
@@ -128,13 +143,23 @@ pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answe
     let rows = found.lines.into_iter().rev().map(logs::row).collect();
     let page = Frame::new(&rescue, &visit, LOGS, "Log");
     let refused = text::one_line(&refused);
-    page::render(&LogsPage { page, given, rows, earlier, is_newest, refused, damaged: found.damaged })
+    page::render(&LogsPage {
+        page,
+        given,
+        rows,
+        earlier,
+        is_newest,
+        refused,
+        damaged: found.damaged,
+    })
 }
 
 pub async fn download(State(rescue): State<Rescue>, uri: Uri) -> Answer {
     logs::check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&logs::parameter_names()[..], &["limit"]].concat())?;
-    Ok(logs::download_response(&lines(&rescue, &query, None).await?))
+    Ok(logs::download_response(
+        &lines(&rescue, &query, None).await?,
+    ))
 }
 
 /// Lines of this machine, whichever is named: there is no other here.
@@ -159,7 +184,13 @@ pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     let examined = rescue.examined();
     let is_running = examined.as_ref().is_some_and(|view| view.running);
     let page = Frame::new(&rescue, &visit, DISK, "Disk");
-    page::render(&DiskPage { page, seen, examined, is_running, may_examine: visit.caller.may(Need::Operate) })
+    page::render(&DiskPage {
+        page,
+        seen,
+        examined,
+        is_running,
+        may_examine: visit.caller.may(Need::Operate),
+    })
 }
 
 pub async fn examine(State(rescue): State<Rescue>) -> Answer {

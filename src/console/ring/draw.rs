@@ -63,8 +63,19 @@ pub struct Drawing {
 
 /// The look of every machine that takes part, in order.
 pub fn looks(ring: &RingView, live: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Look> {
-    let look = |id: NodeId| if live.contains(&id) { Look::Up { colour: show::colour(id.0) } } else { Look::Down };
-    ring.nodes.iter().map(|share| (share.id, look(share.id))).collect()
+    let look = |id: NodeId| {
+        if live.contains(&id) {
+            Look::Up {
+                colour: show::colour(id.0),
+            }
+        } else {
+            Look::Down
+        }
+    };
+    ring.nodes
+        .iter()
+        .map(|share| (share.id, look(share.id)))
+        .collect()
 }
 
 /// Draws a layout; where a machine is chosen, the others are pale.
@@ -98,14 +109,25 @@ pub fn draw(
             dashes: dashes(&at),
         }));
     }
-    Drawing { arcs, marks: marks(&partitions), wedges: wedges(&partitions, names) }
+    Drawing {
+        arcs,
+        marks: marks(&partitions),
+        wedges: wedges(&partitions, names),
+    }
 }
 
 /// Those who own it, and those who come while bands are free, by their numbers.
 fn owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
     let now = &partition.now.owners;
-    let next = partition.next.iter().flat_map(|next| &next.owners).filter(|owner| !now.contains(owner));
-    let all = now.iter().map(|owner| (*owner, false)).chain(next.map(|owner| (*owner, true)));
+    let next = partition
+        .next
+        .iter()
+        .flat_map(|next| &next.owners)
+        .filter(|owner| !now.contains(owner));
+    let all = now
+        .iter()
+        .map(|owner| (*owner, false))
+        .chain(next.map(|owner| (*owner, true)));
     let mut drawn: Vec<_> = all.take(BANDS.len()).collect();
     drawn.sort_unstable();
     drawn
@@ -113,11 +135,21 @@ fn owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
 
 fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
     let mark = |class: &str, is: fn(&PartitionView) -> bool| {
-        let all = partitions.iter().copied().enumerate().filter(|(_, partition)| is(partition));
+        let all = partitions
+            .iter()
+            .copied()
+            .enumerate()
+            .filter(|(_, partition)| is(partition));
         let at: Vec<usize> = all.map(|(at, _)| at).collect();
-        (!at.is_empty()).then(|| Arc { radius: "97.5", class: class.to_owned(), dashes: dashes(&at) })
+        (!at.is_empty()).then(|| Arc {
+            radius: "97.5",
+            class: class.to_owned(),
+            dashes: dashes(&at),
+        })
     };
-    let moves = mark("moves", |partition| worst(partition) == "whole" && partition.next.is_some());
+    let moves = mark("moves", |partition| {
+        worst(partition) == "whole" && partition.next.is_some()
+    });
     let below = mark("below", |partition| worst(partition) == "below");
     let lost = mark("lost", |partition| worst(partition) == "lost");
     [moves, below, lost].into_iter().flatten().collect()
@@ -126,13 +158,22 @@ fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
 /// How a partition stands for the buckets for which it stands worst.
 pub fn worst(partition: &PartitionView) -> &'static str {
     let either = [partition.strict.as_deref(), partition.weak.as_deref()];
-    ["lost", "below"].into_iter().find(|word| either.contains(&Some(*word))).unwrap_or("whole")
+    ["lost", "below"]
+        .into_iter()
+        .find(|word| either.contains(&Some(*word)))
+        .unwrap_or("whole")
 }
 
 fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Vec<Wedge> {
     let name = |node: &NodeId| names.get(node).cloned().unwrap_or_else(|| node.to_string());
     let wedge = |(at, partition): (usize, &PartitionView)| {
-        let owners: Vec<_> = partition.now.owners.iter().take(BANDS.len()).map(name).collect();
+        let owners: Vec<_> = partition
+            .now
+            .owners
+            .iter()
+            .take(BANDS.len())
+            .map(name)
+            .collect();
         let mut title = format!("{}: {}", partition.id.0, owners.join(", "));
         let more = match worst(partition) {
             "lost" => "; not available",
@@ -141,7 +182,11 @@ fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Ve
             _ => "",
         };
         title.push_str(more);
-        Wedge { id: partition.id.0, title, degrees: degrees(at) }
+        Wedge {
+            id: partition.id.0,
+            title,
+            degrees: degrees(at),
+        }
     };
     partitions.iter().copied().enumerate().map(wedge).collect()
 }
@@ -161,11 +206,19 @@ fn dashes(at: &[usize]) -> String {
     let mut rest = at;
     let mut first = true;
     while let Some(&begin) = rest.first() {
-        let run = rest.iter().zip(begin..).take_while(|(at, expected)| **at == *expected).count();
+        let run = rest
+            .iter()
+            .zip(begin..)
+            .take_while(|(at, expected)| **at == *expected)
+            .count();
         if first && begin > 0 {
             text.push('0');
         }
-        let gap = if first && begin == 0 { String::new() } else { format!(" {} ", begin - end) };
+        let gap = if first && begin == 0 {
+            String::new()
+        } else {
+            format!(" {} ", begin - end)
+        };
         let _written = write!(text, "{gap}{run}");
         end = begin + run;
         rest = rest.get(run..).unwrap_or_default();
@@ -185,13 +238,23 @@ mod tests {
         assert_eq!(dashes(&[4, 5, 255]), "0 4 2 249 1 0");
         assert_eq!(dashes(&(0..256).collect::<Vec<_>>()), "256 0");
         for at in [&[0, 1, 2, 9][..], &[4, 5, 255], &[255], &[0]] {
-            let lengths: Vec<usize> = dashes(at).split(' ').map(|length| length.parse().unwrap()).collect();
-            assert_eq!((lengths.iter().sum::<usize>(), lengths.len() % 2), (256, 0), "{lengths:?}");
+            let lengths: Vec<usize> = dashes(at)
+                .split(' ')
+                .map(|length| length.parse().unwrap())
+                .collect();
+            assert_eq!(
+                (lengths.iter().sum::<usize>(), lengths.len() % 2),
+                (256, 0),
+                "{lengths:?}"
+            );
         }
     }
 
     #[test]
     fn a_partition_begins_where_the_one_before_it_ends() {
-        assert_eq!([degrees(0), degrees(1), degrees(64), degrees(255)], ["0", "1.406", "90", "358.593"]);
+        assert_eq!(
+            [degrees(0), degrees(1), degrees(64), degrees(255)],
+            ["0", "1.406", "90", "358.593"]
+        );
     }
 }

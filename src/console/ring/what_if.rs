@@ -34,7 +34,10 @@ impl WhatIf {
         let what = query.text("if")?.unwrap_or("lost").to_owned();
         let zone = query.text("zone")?.unwrap_or("default").to_owned();
         if zone.len() > NAME_BYTES_MAX {
-            return Err(bad_parameter("zone", format!("at most {NAME_BYTES_MAX} bytes")));
+            return Err(bad_parameter(
+                "zone",
+                format!("at most {NAME_BYTES_MAX} bytes"),
+            ));
         }
         let share = query.number("share")?.unwrap_or(NODE_WEIGHT_DEFAULT);
         if share > NODE_WEIGHT_MAX {
@@ -44,20 +47,35 @@ impl WhatIf {
         let first = machines.first().map_or(NodeId(1), |(node, ..)| *node);
         let machine = query.number("machine")?.map_or(first, NodeId);
         let change = match what.as_str() {
-            "added" => Change::Join(Candidate { zone: zone.clone(), weight: share }),
+            "added" => Change::Join(Candidate {
+                zone: zone.clone(),
+                weight: share,
+            }),
             "lost" => Change::Lose(machine),
             "share" => Change::Weigh(machine, share),
             _ => return Err(bad_parameter("if", "not one of: added, lost, share")),
         };
         let is_asked = query.text("if")?.is_some();
         let outcome = is_asked.then(|| node.ring.what_if(&change)).flatten();
-        Ok(Self { what, machine, zone, share, machines, is_asked, outcome })
+        Ok(Self {
+            what,
+            machine,
+            zone,
+            share,
+            machines,
+            is_asked,
+            outcome,
+        })
     }
 }
 
 /// How many machines may be lost.
 pub fn machines(survives: &Survives) -> String {
-    match survives.strict.or(survives.weak).and_then(|margins| margins.machines.left) {
+    match survives
+        .strict
+        .or(survives.weak)
+        .and_then(|margins| margins.machines.left)
+    {
         None => "none: some requests would be refused".to_owned(),
         Some(0) => "no machine".to_owned(),
         Some(left) => format!("any {}", show::plural(left as u64, "machine", "machines")),

@@ -25,18 +25,36 @@ struct About {
 fn components() -> Option<Vec<[String; 3]>> {
     let bill: Value = serde_json::from_slice(&legal::bill_of_materials(TARGET)?).ok()?;
     let row = |component: &Value| {
-        let text = |path| component.pointer(path).and_then(Value::as_str).unwrap_or("–").to_owned();
+        let text = |path| {
+            component
+                .pointer(path)
+                .and_then(Value::as_str)
+                .unwrap_or("–")
+                .to_owned()
+        };
         ["/name", "/version", "/licenses/0/expression"].map(text)
     };
-    Some(bill.get("components")?.as_array()?.iter().map(row).collect())
+    Some(
+        bill.get("components")?
+            .as_array()?
+            .iter()
+            .map(row)
+            .collect(),
+    )
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
-    page::render(&About { page: Page::new(&node, &visit, Section::Settings, "About"), components: components() })
+    page::render(&About {
+        page: Page::new(&node, &visit, Section::Settings, "About"),
+        components: components(),
+    })
 }
 
 pub async fn bill_of_materials() -> Answer {
-    file("application/vnd.cyclonedx+json", legal::bill_of_materials(TARGET))
+    file(
+        "application/vnd.cyclonedx+json",
+        legal::bill_of_materials(TARGET),
+    )
 }
 
 pub async fn notices() -> Answer {
@@ -44,6 +62,7 @@ pub async fn notices() -> Answer {
 }
 
 fn file(media_type: &'static str, bytes: Option<Cow<'static, [u8]>>) -> Answer {
-    let bytes = bytes.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_such_asset", legal::MISSING))?;
+    let bytes = bytes
+        .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_such_asset", legal::MISSING))?;
     Ok(([(header::CONTENT_TYPE, media_type)], bytes).into_response())
 }

@@ -56,18 +56,38 @@ pub fn path(chain: Chain) -> &'static str {
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["chain", "before"])?;
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
-    let chain = chain.ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
+    let chain = chain
+        .ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
     let before = query.number::<u64>("before")?;
-    let end = before.unwrap_or(u64::MAX).min(node.access.audit(chain, 0, 0).head.seq.saturating_add(1));
+    let end = before
+        .unwrap_or(u64::MAX)
+        .min(node.access.audit(chain, 0, 0).head.seq.saturating_add(1));
     let after = end.saturating_sub(1).saturating_sub(ENTRIES as u64);
     let found = node.access.audit(chain, after, ENTRIES);
     let kept_from = found.anchor.seq.saturating_add(1);
-    let entries: Vec<AuditEntryView> = found.entries.into_iter().filter(|entry| entry.seq < end).rev().collect();
-    let older = entries.last().map(|oldest| oldest.seq).filter(|oldest| *oldest > kept_from);
+    let entries: Vec<AuditEntryView> = found
+        .entries
+        .into_iter()
+        .filter(|entry| entry.seq < end)
+        .rev()
+        .collect();
+    let older = entries
+        .last()
+        .map(|oldest| oldest.seq)
+        .filter(|oldest| *oldest > kept_from);
     let holds = node.access.audit_holds(chain);
     let page = Page::new(&node, &visit, Section::Settings, "Audit");
     let first_page = before.is_none();
     let head_hash = found.head.hash;
-    let audit = Audit { page, chain, entries, holds, older, first_page, kept_from, head_hash };
+    let audit = Audit {
+        page,
+        chain,
+        entries,
+        holds,
+        older,
+        first_page,
+        kept_from,
+        head_hash,
+    };
     std::future::ready(page::render(&audit)).await
 }

@@ -58,19 +58,27 @@ struct Progress {
 impl Backups {
     pub(super) async fn of(node: &Node, visit: &Visit, forms: Forms) -> Self {
         // The forms name the machines that do not answer.
-        let ((machines, _), listed) = tokio::join!(node.backups.cluster_status(), Box::pin(node.s3_backups.list()));
+        let ((machines, _), listed) = tokio::join!(
+            node.backups.cluster_status(),
+            Box::pin(node.s3_backups.list())
+        );
         let (listing, s3_failure) = match listed {
             Ok(listing) => (listing, node.s3_backups.failure()),
             Err(error) => (None, Some(error.to_string())),
         };
-        let (in_s3, s3_notes) = listing.map(|listing| (listing.backups, listing.notes)).unzip();
+        let (in_s3, s3_notes) = listing
+            .map(|listing| (listing.backups, listing.notes))
+            .unzip();
 
         Self {
             in_s3,
             coverage: node.backups.coverage(),
             s3_failure,
             s3_notes: s3_notes.unwrap_or_default(),
-            has_restore_result: matches!(node.backups.detached_restore(), Some(DetachedRestore::Ended(_))),
+            has_restore_result: matches!(
+                node.backups.detached_restore(),
+                Some(DetachedRestore::Ended(_))
+            ),
             copy: node.control.state().sections.restored_copy.clone(),
             page: Page::new(node, visit, Section::Settings, "Backups"),
             forms,
@@ -88,7 +96,8 @@ impl Backups {
     }
 
     fn has_listed_backups(&self) -> bool {
-        self.in_s3.iter().any(|all| !all.is_empty()) || self.machines.iter().any(|it| !it.backups.is_empty())
+        self.in_s3.iter().any(|all| !all.is_empty())
+            || self.machines.iter().any(|it| !it.backups.is_empty())
     }
 
     /// A machine hands out only its own files. The browser is signed in only where it is now.
@@ -105,19 +114,26 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 /// Sends a stored backup, or without a name a new one. Unlike in the API, a refusal is shown on the page.
 pub async fn download(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (name, chunks) = if let Some(name) = Query::parse(&uri, &["name"])?.text("name")? {
-        (name.to_owned(), node.backups.read(&visit.caller, name).await?)
+        (
+            name.to_owned(),
+            node.backups.read(&visit.caller, name).await?,
+        )
     } else {
         let backup = node.backups.start_backup(&visit.caller).await?;
         (backup.name, backup.pieces)
     };
-    Ok(attachment::stream(&name, "application/octet-stream", chunks))
+    Ok(attachment::stream(
+        &name,
+        "application/octet-stream",
+        chunks,
+    ))
 }
 
 pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
     let detached = node.backups.detached_restore();
     let (machines, _) = node.backups.cluster_status().await;
-    let is_running =
-        matches!(detached, Some(DetachedRestore::Running)) || machines.iter().any(|it| !it.running.is_empty());
+    let is_running = matches!(detached, Some(DetachedRestore::Running))
+        || machines.iter().any(|it| !it.running.is_empty());
 
     let (restored, failure) = match detached {
         Some(DetachedRestore::Ended(Ok(report))) => (Some(report), None),
@@ -125,7 +141,13 @@ pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
         Some(DetachedRestore::Running) | None => (None, None),
     };
     let page = Page::live(&node, &visit, Section::Settings, "Backups");
-    page::render(&Progress { page, machines, is_running, restored, failure })
+    page::render(&Progress {
+        page,
+        machines,
+        is_running,
+        restored,
+        failure,
+    })
 }
 
 pub async fn restore(State(node): State<Node>, visit: Visit, form: Form, upload: Upload) -> Answer {
@@ -146,14 +168,25 @@ pub async fn restore(State(node): State<Node>, visit: Visit, form: Form, upload:
         if !upload.file_name().is_empty() {
             return Err(form::invalid("listed", "choose either a listed backup or a file").into());
         }
-        node.backups.restore_detached(restore_listed(node.clone(), visit.caller.clone(), name, options))?;
+        node.backups.restore_detached(restore_listed(
+            node.clone(),
+            visit.caller.clone(),
+            name,
+            options,
+        ))?;
         return Ok(page::see_other(PROGRESS));
     }
 
-    let restore = node.backups.begin_restore(&visit.caller, options, upload.file()).await?;
+    let restore = node
+        .backups
+        .begin_restore(&visit.caller, options, upload.file())
+        .await?;
     let report = Box::pin(quietly(|to| restore.run(to))).await?;
     let forms = Forms::of(&node, &visit, PATH, Outcome::default()).await;
-    page::render(&Backups { restored: Some(report), ..Backups::of(&node, &visit, forms).await })
+    page::render(&Backups {
+        restored: Some(report),
+        ..Backups::of(&node, &visit, forms).await
+    })
 }
 
 /// `listed` is the name of a machine's backup, or `s3/NAME`.
@@ -164,8 +197,18 @@ async fn restore_listed(
     options: RestoreOptions,
 ) -> Result<RestoreReport, NodeError> {
     match listed.strip_prefix("s3/") {
-        Some(name) => Box::pin(quietly(|to| node.s3_backups.restore(&caller, name, options, to))).await,
-        None => Box::pin(quietly(|to| node.backups.restore_listed(&caller, &listed, options, to))).await,
+        Some(name) => {
+            Box::pin(quietly(|to| {
+                node.s3_backups.restore(&caller, name, options, to)
+            }))
+            .await
+        }
+        None => {
+            Box::pin(quietly(|to| {
+                node.backups.restore_listed(&caller, &listed, options, to)
+            }))
+            .await
+        }
     }
 }
 

@@ -21,8 +21,14 @@ pub const PATH: &str = "/settings/certificates";
 pub const REMOVE: &str = "/settings/certificates/remove";
 pub const REPLACE: &str = "/settings/certificates/authority";
 const DONE: [(&str, &str); 2] = [
-    ("uploaded", "New connections to this machine get your certificate."),
-    ("removed", "New connections to this machine get the certificate that the cluster issues."),
+    (
+        "uploaded",
+        "New connections to this machine get your certificate.",
+    ),
+    (
+        "removed",
+        "New connections to this machine get the certificate that the cluster issues.",
+    ),
 ];
 
 #[derive(Template)]
@@ -58,7 +64,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn upload(State(node): State<Node>, visit: Visit, form: Form, upload: Upload) -> Answer {
-    let broken = |error| Problem::bad_request("body_broken", format!("{error}; nothing was changed"));
+    let broken =
+        |error| Problem::bad_request("body_broken", format!("{error}; nothing was changed"));
     let mut pieces = upload.file();
     let mut certificate = Vec::new();
     // A longer file is refused, so the rest need not be read.
@@ -68,7 +75,13 @@ pub async fn upload(State(node): State<Node>, visit: Visit, form: Form, upload: 
         certificate.extend(piece.map_err(broken)?);
     }
 
-    node.uploads.put(&visit.caller, &certificate, form.text("key").trim().as_bytes()).await?;
+    node.uploads
+        .put(
+            &visit.caller,
+            &certificate,
+            form.text("key").trim().as_bytes(),
+        )
+        .await?;
     Ok(page::see_other(&format!("{PATH}?done=uploaded")))
 }
 
@@ -78,9 +91,12 @@ pub async fn remove(State(node): State<Node>, visit: Visit) -> Answer {
 }
 
 pub async fn replace(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let step = Step::parse(form.text("step")).ok_or_else(|| form::invalid("step", "there is no such step"))?;
+    let step = Step::parse(form.text("step"))
+        .ok_or_else(|| form::invalid("step", "there is no such step"))?;
     if step == Step::Switch && form.given("ready").is_none() {
-        return Err(form::invalid("ready", "confirm that the devices have both certificates").into());
+        return Err(
+            form::invalid("ready", "confirm that the devices have both certificates").into(),
+        );
     }
 
     Box::pin(node.trust.order(&visit.caller, step)).await?;

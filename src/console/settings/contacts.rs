@@ -16,5 +16,8 @@ struct Contacts {
 
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
     let list = node.contacts.of_all().await;
-    page::render(&Contacts { page: Page::new(&node, &visit, Section::Settings, "Outgoing"), list })
+    page::render(&Contacts {
+        page: Page::new(&node, &visit, Section::Settings, "Outgoing"),
+        list,
+    })
 }

@@ -21,12 +21,25 @@ struct InviteList {
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, &[("removed", "The invite is removed. No machine can join with it.")])?;
+    let done = page::done(
+        &uri,
+        &[(
+            "removed",
+            "The invite is removed. No machine can join with it.",
+        )],
+    )?;
     let invites = node.joins.invites().list().await?;
-    page::render(&InviteList { page: Page::new(&node, &visit, Section::Machines, "Invites"), invites, done })
+    page::render(&InviteList {
+        page: Page::new(&node, &visit, Section::Machines, "Invites"),
+        invites,
+        done,
+    })
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    node.joins.invites().remove(&visit.caller, &INVITE_PARAM.extract(&uri)?).await?;
+    node.joins
+        .invites()
+        .remove(&visit.caller, &INVITE_PARAM.extract(&uri)?)
+        .await?;
     Ok(page::see_other("/settings/invites?done=removed"))
 }

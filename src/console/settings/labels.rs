@@ -122,25 +122,49 @@ const FIELDS: [(&str, &str, &str); 57] = [
         "Directory",
         "A path on another disk, such as /mnt/backup, or off for no backups on the machines. Empty: beside the data, which a disk failure takes too, unless S3 is set up.",
     ),
-    ("backup_space", "Space beside the data", "The limit while no directory is set. Such as 20% or 50GiB."),
+    (
+        "backup_space",
+        "Space beside the data",
+        "The limit while no directory is set. Such as 20% or 50GiB.",
+    ),
     ("backup_every", "Every", "Such as 6h or 1d."),
-    ("backup_keep", "Backups to keep", "On each machine, and in S3."),
-    ("backup_without", "Buckets to leave out", "Names with commas. A restore brings them back empty. Empty: none."),
+    (
+        "backup_keep",
+        "Backups to keep",
+        "On each machine, and in S3.",
+    ),
+    (
+        "backup_without",
+        "Buckets to leave out",
+        "Names with commas. A restore brings them back empty. Empty: none.",
+    ),
     (
         "backup_s3_url",
         "Address of the bucket",
         "Such as https://s3.example.com/backups or https://backups.s3.eu-central-1.amazonaws.com. Empty: no uploads.",
     ),
-    ("backup_s3_folder", "Folder", "Such as sites/north. Empty: the top of the bucket."),
+    (
+        "backup_s3_folder",
+        "Folder",
+        "Such as sites/north. Empty: the top of the bucket.",
+    ),
     ("backup_s3_region", "Region", "As the provider names it."),
     ("backup_s3_access_key", "Access key", "Its id."),
-    ("backup_s3_secret", "Secret key", "It is never shown again. Another address needs it again."),
+    (
+        "backup_s3_secret",
+        "Secret key",
+        "It is never shown again. Another address needs it again.",
+    ),
     (
         "backup_s3_encryption",
         "Server-side encryption",
         "AES256, aws:kms or aws:kms:dsse, if the bucket's policy demands it. Empty: the bucket's default.",
     ),
-    ("backup_s3_kms_key", "KMS key", "Its id or ARN, for aws:kms. Empty: the provider's key."),
+    (
+        "backup_s3_kms_key",
+        "KMS key",
+        "Its id or ARN, for aws:kms. Empty: the provider's key.",
+    ),
     (
         "mail_server",
         "Relay",
@@ -152,10 +176,22 @@ const FIELDS: [(&str, &str, &str); 57] = [
         "Recipients of the app's alarms",
         "Such as faulted=service@example.com, with commas; * means all alarms. They get the ids of the objects.",
     ),
-    ("mail_from", "Sender", "An address that the relay accepts. Empty: ringfort@ and the machine's name."),
+    (
+        "mail_from",
+        "Sender",
+        "An address that the relay accepts. Empty: ringfort@ and the machine's name.",
+    ),
     ("mail_user", "User", "Empty: the relay needs no login."),
-    ("mail_password", "Password", "It is never shown again. Another relay needs it again."),
-    ("mail_weekly", "Weekly summary", "A mail each Monday with the availability. If it does not come, mail is broken."),
+    (
+        "mail_password",
+        "Password",
+        "It is never shown again. Another relay needs it again.",
+    ),
+    (
+        "mail_weekly",
+        "Weekly summary",
+        "A mail each Monday with the availability. If it does not come, mail is broken.",
+    ),
     (
         "mail_ca",
         "Certificate of the relay",
@@ -171,12 +207,36 @@ const FIELDS: [(&str, &str, &str); 57] = [
         "When the hub requests a bundle",
         "ask: an admin decides. always: it is sent, encrypted to the public key below. never: it is declined.",
     ),
-    ("check_in_every", "Time between check-ins", "Empty: 15m, or 1d for mail and the list of releases."),
-    ("support_mail", "Mail address of support", "It gets the file through your relay."),
-    ("support_url", "Upload address", "Used instead of mail. The file's name is added if the path ends in a slash."),
-    ("support_key", "Public key of support", "It begins with age1. Then only your vendor can open the file."),
-    ("update_url", "List of releases", "The address that your vendor gave you."),
-    ("update_proxy", "Proxy", "Such as http://proxy.example.com:3128. The hub and uploads to support use it too."),
+    (
+        "check_in_every",
+        "Time between check-ins",
+        "Empty: 15m, or 1d for mail and the list of releases.",
+    ),
+    (
+        "support_mail",
+        "Mail address of support",
+        "It gets the file through your relay.",
+    ),
+    (
+        "support_url",
+        "Upload address",
+        "Used instead of mail. The file's name is added if the path ends in a slash.",
+    ),
+    (
+        "support_key",
+        "Public key of support",
+        "It begins with age1. Then only your vendor can open the file.",
+    ),
+    (
+        "update_url",
+        "List of releases",
+        "The address that your vendor gave you.",
+    ),
+    (
+        "update_proxy",
+        "Proxy",
+        "Such as http://proxy.example.com:3128. The hub and uploads to support use it too.",
+    ),
     (
         "update_ca",
         "Certificate authority",
@@ -187,25 +247,57 @@ const FIELDS: [(&str, &str, &str); 57] = [
         "Hours for automatic updates",
         "Such as Sun 02:00-04:00 Europe/Berlin. Newer signed versions then install by themselves, unless they need new rights. Empty: never.",
     ),
-    ("snmp_master", "AgentX socket of snmpd", "Such as /var/agentx/master. Empty: no SNMP."),
+    (
+        "snmp_master",
+        "AgentX socket of snmpd",
+        "Such as /var/agentx/master. Empty: no SNMP.",
+    ),
     (
         "cluster_names",
         "Shared names and addresses",
         "Such as ringfort.example.com, 192.0.2.10. List a floating address even if it has a name.",
     ),
-    ("site_name", "Name of this site", "For device tokens that are bound to one site. Ask your vendor."),
+    (
+        "site_name",
+        "Name of this site",
+        "For device tokens that are bound to one site. Ask your vendor.",
+    ),
     ("web_port", "Port", "Such as 7443. Empty: no pages."),
-    ("web_url", "Address of the pages", "Only if a proxy changes the port. Such as https://site.example."),
+    (
+        "web_url",
+        "Address of the pages",
+        "Only if a proxy changes the port. Such as https://site.example.",
+    ),
     (
         "web_console_url",
         "Address of the console",
         "Only if a proxy changes the port. The same host with another port, such as https://site.example:8443.",
     ),
-    ("web_proxies", "Proxies", "Their IP addresses, with commas. They must set X-Forwarded-For."),
-    ("cors_origins", "Origins", "Such as https://app.example.com, with commas. Empty: none."),
-    ("may_call", "Servers that jobs may call", "HOST:PORT,HOST:PORT"),
-    ("call_proxy", "Proxy for these servers", "http://USER:PASSWORD@HOST:PORT"),
-    ("call_direct", "Servers that are called without the proxy", "HOST,.DOMAIN"),
+    (
+        "web_proxies",
+        "Proxies",
+        "Their IP addresses, with commas. They must set X-Forwarded-For.",
+    ),
+    (
+        "cors_origins",
+        "Origins",
+        "Such as https://app.example.com, with commas. Empty: none.",
+    ),
+    (
+        "may_call",
+        "Servers that jobs may call",
+        "HOST:PORT,HOST:PORT",
+    ),
+    (
+        "call_proxy",
+        "Proxy for these servers",
+        "http://USER:PASSWORD@HOST:PORT",
+    ),
+    (
+        "call_direct",
+        "Servers that are called without the proxy",
+        "HOST,.DOMAIN",
+    ),
     (
         "call_ca",
         "Authorities of the site",
@@ -221,9 +313,21 @@ const FIELDS: [(&str, &str, &str); 57] = [
         "Server",
         "Such as tls://logs.example.com:6514, or tcp://logs.example.com:514 without encryption. Empty: no syslog.",
     ),
-    ("syslog_ca", "Authority of the server", "PEM text. Empty: the authorities of the system."),
-    ("syslog_framing", "Framing", "length, or lines for a server that splits at line ends."),
-    ("syslog_resend_from", "Send again from number", "Changing it sends the audit again from that entry."),
+    (
+        "syslog_ca",
+        "Authority of the server",
+        "PEM text. Empty: the authorities of the system.",
+    ),
+    (
+        "syslog_framing",
+        "Framing",
+        "length, or lines for a server that splits at line ends.",
+    ),
+    (
+        "syslog_resend_from",
+        "Send again from number",
+        "Changing it sends the audit again from that entry.",
+    ),
     (
         "oidc_issuer",
         "Issuer",
@@ -240,7 +344,11 @@ const FIELDS: [(&str, &str, &str); 57] = [
         "Groups and their scopes",
         "Such as it-admins=admin, helpdesk=support. A person in none of them cannot sign in.",
     ),
-    ("oidc_claim", "Claim with the groups", "Such as roles or realm_access.roles."),
+    (
+        "oidc_claim",
+        "Claim with the groups",
+        "Such as roles or realm_access.roles.",
+    ),
     (
         "oidc_request_scopes",
         "Scopes to request",
@@ -252,20 +360,36 @@ const FIELDS: [(&str, &str, &str); 57] = [
         "Those that an ID token may name beside the client, with commas. Empty: none.",
     ),
     ("import_dir", "Directory that sources may read", "DIRECTORY"),
-    ("update_keys", "More keys that may sign releases and apps", "KEY_FILE"),
-    ("app_unsigned", "Run apps without a trusted signature", "true"),
+    (
+        "update_keys",
+        "More keys that may sign releases and apps",
+        "KEY_FILE",
+    ),
+    (
+        "app_unsigned",
+        "Run apps without a trusted signature",
+        "true",
+    ),
 ];
 
 /// The label of a key and its hint. The hint of a key for the owner is the form of its value.
 pub fn field(key: &str) -> (&'static str, &'static str) {
-    FIELDS.iter().find(|(known, ..)| *known == key).map_or(("", ""), |(_, label, hint)| (label, hint))
+    FIELDS
+        .iter()
+        .find(|(known, ..)| *known == key)
+        .map_or(("", ""), |(_, label, hint)| (label, hint))
 }
 
 /// A message that begins with a key, with its label instead.
 pub fn in_text(message: &str) -> String {
-    let labelled =
-        message.split_once(": ").map(|(key, rest)| (field(key).0, rest)).filter(|(label, _)| !label.is_empty());
-    labelled.map_or_else(|| message.to_owned(), |(label, rest)| format!("{label}: {rest}"))
+    let labelled = message
+        .split_once(": ")
+        .map(|(key, rest)| (field(key).0, rest))
+        .filter(|(label, _)| !label.is_empty());
+    labelled.map_or_else(
+        || message.to_owned(),
+        |(label, rest)| format!("{label}: {rest}"),
+    )
 }
 
 #[cfg(test)]
@@ -275,7 +399,10 @@ mod tests {
     #[test]
     fn every_setting_has_a_label_and_a_page() {
         for (key, group) in ringfort_config::shared::keys() {
-            assert!(!field(key).0.is_empty() && GROUPS.iter().any(|label| label.name == group.name), "{key}");
+            assert!(
+                !field(key).0.is_empty() && GROUPS.iter().any(|label| label.name == group.name),
+                "{key}"
+            );
         }
     }
 }

@@ -42,18 +42,36 @@ impl OwnPassword {
         };
         let page = Page::new(node, visit, Section::Settings, "Your password");
         let uses_app = visit.caller.scopes.iter().any(|scope| scope.is_for_pages());
-        Self { page, means, uses_app, done: "" }
+        Self {
+            page,
+            means,
+            uses_app,
+            done: "",
+        }
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let changed = "Your password is changed. You stay signed in here; your other browsers are signed out.";
+    let changed =
+        "Your password is changed. You stay signed in here; your other browsers are signed out.";
     let done = page::done(&uri, &[("changed", changed)])?;
-    std::future::ready(page::render(&OwnPassword { done, ..OwnPassword::new(&node, &visit) })).await
+    std::future::ready(page::render(&OwnPassword {
+        done,
+        ..OwnPassword::new(&node, &visit)
+    }))
+    .await
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let current = Redacted::new(form.text("current").to_owned());
-    let changed = node.access.change_own_password(&visit.caller, current, login::repeated(&form)?).await;
-    Ok(login::signed_in(&node, &visit, &changed.map_err(Problem::from)?, "/settings/password?done=changed"))
+    let changed = node
+        .access
+        .change_own_password(&visit.caller, current, login::repeated(&form)?)
+        .await;
+    Ok(login::signed_in(
+        &node,
+        &visit,
+        &changed.map_err(Problem::from)?,
+        "/settings/password?done=changed",
+    ))
 }

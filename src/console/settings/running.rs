@@ -29,7 +29,13 @@ pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> 
         page: Page::new(&node, &visit, Section::Settings, "Configuration"),
         settings: node.configuration.now(),
         may_reload: visit.caller.may(Need::Admin),
-        done: page::done(&uri, &[("read", "The file is reloaded. Changes that need a restart are marked.")])?,
+        done: page::done(
+            &uri,
+            &[(
+                "read",
+                "The file is reloaded. Changes that need a restart are marked.",
+            )],
+        )?,
     };
     std::future::ready(page::render(&configuration)).await
 }

@@ -58,7 +58,13 @@ struct Whole {
 impl Outcome {
     pub fn of(uri: &Uri) -> Result<Self, page::Refused> {
         Ok(Self {
-            done: page::done(uri, &[("saved", "The settings are saved. They hold on all machines now.")])?,
+            done: page::done(
+                uri,
+                &[(
+                    "saved",
+                    "The settings are saved. They hold on all machines now.",
+                )],
+            )?,
             ..Self::default()
         })
     }
@@ -68,7 +74,10 @@ impl Forms {
     pub async fn of(node: &Node, visit: &Visit, path: &str, outcome: Outcome) -> Self {
         let view = node.configuration.view().await;
         Self {
-            groups: labels::GROUPS.iter().filter(|group| group.path == path).collect(),
+            groups: labels::GROUPS
+                .iter()
+                .filter(|group| group.path == path)
+                .collect(),
             settings: view.settings,
             unanswered: view.unanswered,
             machines: node.membership.list().len(),
@@ -78,7 +87,10 @@ impl Forms {
     }
 
     fn fields(&self, group: &GroupLabel) -> Vec<&SettingView> {
-        self.settings.iter().filter(|setting| setting.group == group.name).collect()
+        self.settings
+            .iter()
+            .filter(|setting| setting.group == group.name)
+            .collect()
     }
 
     /// A page's only form is open until its feature is set up and passes its test.
@@ -97,7 +109,10 @@ impl Forms {
 /// The page of the form that has this action.
 pub fn page_of_action(action: &str) -> Option<&'static str> {
     let name = action.strip_prefix(CHANGE.trim_end_matches("{group}"))?;
-    labels::GROUPS.iter().find(|group| group.name == name).map(|group| group.path)
+    labels::GROUPS
+        .iter()
+        .find(|group| group.name == name)
+        .map(|group| group.path)
 }
 
 /// `GET` of a page that has nothing but forms.
@@ -111,7 +126,10 @@ async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome) -> Answe
         return page::render(&backups::Backups::of(node, visit, forms).await);
     }
     let title = forms.groups.first().map_or("", |group| group.page);
-    page::render(&Whole { page: Page::new(node, visit, Section::Settings, title), forms })
+    page::render(&Whole {
+        page: Page::new(node, visit, Section::Settings, title),
+        forms,
+    })
 }
 
 /// `POST /settings/shared/{group}`: saves, and tests if that button was pressed.
@@ -120,15 +138,30 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let group = labels::GROUPS
         .iter()
         .find(|group| group.name == name)
-        .ok_or(NodeError::NotFound { what: "group of settings", name })?;
+        .ok_or(NodeError::NotFound {
+            what: "group of settings",
+            name,
+        })?;
     let saved = save(&node, &visit, group.name, &form).await;
-    saved.map_err(|problem| Problem { detail: labels::in_text(&problem.detail), ..problem })?;
+    saved.map_err(|problem| Problem {
+        detail: labels::in_text(&problem.detail),
+        ..problem
+    })?;
     if form.text("do") != "test" {
         return Ok(page::see_other(&format!("{}?done=saved", group.path)));
     }
 
     let trials = Box::pin(node.trials.on_all(&visit.caller, group.name)).await?;
-    draw(&node, &visit, group.path, Outcome { trials, ..Outcome::default() }).await
+    draw(
+        &node,
+        &visit,
+        group.path,
+        Outcome {
+            trials,
+            ..Outcome::default()
+        },
+    )
+    .await
 }
 
 async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<(), Problem> {
@@ -136,28 +169,45 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
     let stored = node.control.state().sections.settings.clone();
     let mut changes = Vec::new();
     for (key, _) in shared::keys().filter(|(_, of)| of.name == group && *of != GUARDS) {
-        let Some(typed) = form.all(key).next() else { continue };
+        let Some(typed) = form.all(key).next() else {
+            continue;
+        };
         let is_changed = match key {
-            _ if shared::is_password(key) => !typed.is_empty() || !form.text("no_password").is_empty(),
+            _ if shared::is_password(key) => {
+                !typed.is_empty() || !form.text("no_password").is_empty()
+            }
             // Somebody may have changed it since the check for a stale form.
             _ if stale::is_untouched(form, key) => false,
             // The form showed the value without its secrets. If it comes back so, it stays as it is.
             _ => {
-                let shown = stored.get(key).and_then(|value| shared::public(key, value.reveal())).unwrap_or_default();
+                let shown = stored
+                    .get(key)
+                    .and_then(|value| shared::public(key, value.reveal()))
+                    .unwrap_or_default();
                 !is_same_text(typed.trim(), shown.trim())
             }
         };
         changes.extend(is_changed.then_some((key, typed)));
     }
-    let set = changes.iter().filter(|(key, value)| shared::is_password(key) || !value.trim().is_empty());
-    let set = set.map(|(key, value)| ((*key).to_owned(), Some(Secret::new((*value).to_owned())))).collect();
-    if let Some(key) = secrets::dropped_passwords(&stored, &set, visit.caller.may(Need::Owner)).pop() {
+    let set = changes
+        .iter()
+        .filter(|(key, value)| shared::is_password(key) || !value.trim().is_empty());
+    let set = set
+        .map(|(key, value)| ((*key).to_owned(), Some(Secret::new((*value).to_owned()))))
+        .collect();
+    if let Some(key) =
+        secrets::dropped_passwords(&stored, &set, visit.caller.may(Need::Owner)).pop()
+    {
         let old = match key {
             MAIL_PASSWORD => "relay and its authority",
             S3_SECRET => "address",
             _ => "issuer",
         };
-        let secret = if key == S3_SECRET { "secret key" } else { "password" };
+        let secret = if key == S3_SECRET {
+            "secret key"
+        } else {
+            "password"
+        };
         let detail = format!(
             "the stored {secret} is for the old {old}; type the {secret} for the new one, or remove it; nothing \
              was changed"

@@ -105,17 +105,42 @@ static CARDS: [Card; 11] = [
 
 /// The pages that have nothing to set up: a title, what it is for, its path, and what it needs.
 static PAGES: [(&str, &str, &str, Need); 6] = [
-    ("Updates", "Installs a new release of Ringfort.", "/settings/updates", Need::Observe),
-    ("Certificates", "What devices and browsers must trust.", "/settings/certificates", Need::Observe),
-    ("Audit", "Who changed what, and when.", "/settings/audit", Need::Admin),
-    ("Outgoing", "Every address that the cluster contacts, for your firewall.", "/settings/contacts", Need::Observe),
+    (
+        "Updates",
+        "Installs a new release of Ringfort.",
+        "/settings/updates",
+        Need::Observe,
+    ),
+    (
+        "Certificates",
+        "What devices and browsers must trust.",
+        "/settings/certificates",
+        Need::Observe,
+    ),
+    (
+        "Audit",
+        "Who changed what, and when.",
+        "/settings/audit",
+        Need::Admin,
+    ),
+    (
+        "Outgoing",
+        "Every address that the cluster contacts, for your firewall.",
+        "/settings/contacts",
+        Need::Observe,
+    ),
     (
         "Configuration",
         "All values in force on this machine, and their origins.",
         "/settings/configuration",
         Need::Observe,
     ),
-    ("About", "The release, its components and their licences.", "/settings/about", Need::Observe),
+    (
+        "About",
+        "The release, its components and their licences.",
+        "/settings/about",
+        Need::Observe,
+    ),
 ];
 
 #[derive(Template)]
@@ -132,19 +157,36 @@ impl Summary {
         if card.path == labels::MAIL && self.settings.configured().mail.is_none() {
             return None;
         }
-        let entries = self.settings.config.iter().filter(|entry| card.keys.contains(&entry.key.as_str()));
-        let value = entries.map(|entry| entry.value.as_str()).find(|value| !["", BACKUPS_OFF].contains(value));
+        let entries = self
+            .settings
+            .config
+            .iter()
+            .filter(|entry| card.keys.contains(&entry.key.as_str()));
+        let value = entries
+            .map(|entry| entry.value.as_str())
+            .find(|value| !["", BACKUPS_OFF].contains(value));
         let has_default = card.path == super::backups::PATH && self.settings.backups.is_some();
         value.or(has_default.then_some("In the data directory"))
     }
 
     fn needs_restart(&self) -> bool {
-        self.settings.config.iter().any(|entry| entry.pending.is_some())
+        self.settings
+            .config
+            .iter()
+            .any(|entry| entry.pending.is_some())
     }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
     let page = Page::new(&node, &visit, Section::Settings, "Settings");
-    let cards = CARDS.iter().filter(|card| visit.caller.may(card.need)).collect();
-    std::future::ready(page::render(&Summary { page, cards, settings: node.configuration.now() })).await
+    let cards = CARDS
+        .iter()
+        .filter(|card| visit.caller.may(card.need))
+        .collect();
+    std::future::ready(page::render(&Summary {
+        page,
+        cards,
+        settings: node.configuration.now(),
+    }))
+    .await
 }

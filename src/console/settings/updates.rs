@@ -23,8 +23,10 @@ pub const PATH: &str = "/settings/updates";
 /// Where its buttons lead.
 pub const ORDER: &str = "/settings/updates/order";
 
-const DONE: &[(&str, &str)] =
-    &[("newest", "The vendor has no newer release."), ("raised", "The cluster has the newest format level.")];
+const DONE: &[(&str, &str)] = &[
+    ("newest", "The vendor has no newer release."),
+    ("raised", "The cluster has the newest format level."),
+];
 
 #[derive(Template)]
 #[template(path = "settings/updates.html")]
@@ -41,7 +43,12 @@ struct Updates {
 async fn steps_by_hand(node: &Node) -> Vec<String> {
     let mut alarms = node.alarms.list();
     alarms.retain(|alarm| alarm.code == Code::ProgramOutdated);
-    node.alarms.with_causes(alarms).await.iter().map(|alarm| show::sentence(&alarm.text)).collect()
+    node.alarms
+        .with_causes(alarms)
+        .await
+        .iter()
+        .map(|alarm| show::sentence(&alarm.text))
+        .collect()
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -57,20 +64,38 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 /// `POST /settings/updates`: the release waits until somebody has seen what will happen.
 pub async fn upload(State(node): State<Node>, visit: Visit, upload: Upload) -> Answer {
-    node.updates.offer_release(&visit.caller, upload.file(), true).await?;
+    node.updates
+        .offer_release(&visit.caller, upload.file(), true)
+        .await?;
     Ok(page::see_other(PATH))
 }
 
 pub async fn order(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let name = form.text("order");
     if name == "fetch" {
-        let found = node.updates.fetch_release(&visit.caller, Channel::Stable, true).await?;
-        return Ok(page::see_other(found.map_or("/settings/updates?done=newest", |_view| PATH)));
+        let found = node
+            .updates
+            .fetch_release(&visit.caller, Channel::Stable, true)
+            .await?;
+        return Ok(page::see_other(
+            found.map_or("/settings/updates?done=newest", |_view| PATH),
+        ));
     }
 
-    let wrong = || Problem::bad_request("bad_parameter", "`order` is not a word of this page; nothing was changed");
-    node.hub.order_update(&visit.caller, Order::named(name).ok_or_else(wrong)?).await?;
-    Ok(page::see_other(if name == "raise" { "/settings/updates?done=raised" } else { PATH }))
+    let wrong = || {
+        Problem::bad_request(
+            "bad_parameter",
+            "`order` is not a word of this page; nothing was changed",
+        )
+    };
+    node.hub
+        .order_update(&visit.caller, Order::named(name).ok_or_else(wrong)?)
+        .await?;
+    Ok(page::see_other(if name == "raise" {
+        "/settings/updates?done=raised"
+    } else {
+        PATH
+    }))
 }
 
 /// How far a machine is, for people.
@@ -90,5 +115,9 @@ fn minutes(seconds: &u64) -> u64 {
 }
 
 fn can_raise(view: &UpdateView) -> bool {
-    view.level < Level::NEWEST.0 && view.update.as_ref().is_none_or(|update| update.state == "finished")
+    view.level < Level::NEWEST.0
+        && view
+            .update
+            .as_ref()
+            .is_none_or(|update| update.state == "finished")
 }

@@ -30,8 +30,15 @@ pub const LINK: &str = "/settings/users/{name}/link";
 pub const REMOVE: &str = "/settings/users/{name}/remove";
 
 /// What people may do; `device:*` is for devices.
-pub const FOR_PEOPLE: [Scope; 7] =
-    [Scope::Admin, Scope::Data, Scope::DataRead, Scope::Operate, Scope::Support, Scope::App, Scope::AppRead];
+pub const FOR_PEOPLE: [Scope; 7] = [
+    Scope::Admin,
+    Scope::Data,
+    Scope::DataRead,
+    Scope::Operate,
+    Scope::Support,
+    Scope::App,
+    Scope::AppRead,
+];
 
 #[derive(Template)]
 #[template(path = "settings/users.html")]
@@ -52,9 +59,17 @@ struct OneUser {
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, &[("removed", "The user is removed and signed out everywhere.")])?;
+    let done = page::done(
+        &uri,
+        &[("removed", "The user is removed and signed out everywhere.")],
+    )?;
     let page = Page::new(&node, &visit, Section::Settings, "Users");
-    std::future::ready(page::render(&Users { page, users: node.access.users(), done })).await
+    std::future::ready(page::render(&Users {
+        page,
+        users: node.access.users(),
+        done,
+    }))
+    .await
 }
 
 pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -68,18 +83,27 @@ pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     if form.text("password").is_empty() && form.text("again").is_empty() {
         node.access.set_scopes(&visit.caller, name, scopes).await?;
     } else {
-        node.access.put_user(&visit.caller, name, login::repeated(&form)?, scopes).await?;
+        node.access
+            .put_user(&visit.caller, name, login::repeated(&form)?, scopes)
+            .await?;
     }
     Ok(see_user(name, "added"))
 }
 
 fn see_user(name: &str, done: &str) -> Response {
-    page::see_other(&format!("/settings/users/{}?done={done}", show::escaped(name)))
+    page::see_other(&format!(
+        "/settings/users/{}?done={done}",
+        show::escaped(name)
+    ))
 }
 
 fn one(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
     let name = USER_PARAM.extract(uri)?;
-    let found = node.access.users().into_iter().find(|user| user.name == name);
+    let found = node
+        .access
+        .users()
+        .into_iter()
+        .find(|user| user.name == name);
     found.ok_or_else(|| NodeError::NotFound { what: "user", name }.into())
 }
 
@@ -88,18 +112,37 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         &uri,
         &[
             ("added", "The user is added."),
-            ("password", "The password is changed, and the user signed out everywhere."),
-            ("scopes", "The rights of this user are saved. They apply at once."),
+            (
+                "password",
+                "The password is changed, and the user signed out everywhere.",
+            ),
+            (
+                "scopes",
+                "The rights of this user are saved. They apply at once.",
+            ),
         ],
     )?;
     let user = one(&node, &uri)?;
-    let page = Page::new(&node, &visit, Section::Settings, format!("User {}", user.name));
-    std::future::ready(page::render(&OneUser { page, user, done, link: None })).await
+    let page = Page::new(
+        &node,
+        &visit,
+        Section::Settings,
+        format!("User {}", user.name),
+    );
+    std::future::ready(page::render(&OneUser {
+        page,
+        user,
+        done,
+        link: None,
+    }))
+    .await
 }
 
 pub async fn new_password(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let user = one(&node, &uri)?;
-    node.access.set_password(&visit.caller, &user.name, login::repeated(&form)?).await?;
+    node.access
+        .set_password(&visit.caller, &user.name, login::repeated(&form)?)
+        .await?;
     Ok(see_user(&user.name, "password"))
 }
 
@@ -109,13 +152,25 @@ pub async fn change_scopes(State(node): State<Node>, visit: Visit, uri: Uri, for
 
     // Before the scopes, because admins may demote themselves.
     if let Some(typed) = form.all("groups").next() {
-        let groups = typed.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
-        node.access.set_groups(&visit.caller, &user.name, groups).await?;
+        let groups = typed
+            .split(',')
+            .map(str::trim)
+            .filter(|it| !it.is_empty())
+            .map(str::to_owned)
+            .collect();
+        node.access
+            .set_groups(&visit.caller, &user.name, groups)
+            .await?;
     }
 
     // The form has its own order of scopes, which would count as a change.
-    if Scope::ALL.iter().any(|it| scopes.contains(it) != user.scopes.contains(it)) {
-        node.access.set_scopes(&visit.caller, &user.name, scopes).await?;
+    if Scope::ALL
+        .iter()
+        .any(|it| scopes.contains(it) != user.scopes.contains(it))
+    {
+        node.access
+            .set_scopes(&visit.caller, &user.name, scopes)
+            .await?;
     }
     Ok(see_user(&user.name, "scopes"))
 }
@@ -124,11 +179,34 @@ pub async fn change_scopes(State(node): State<Node>, visit: Visit, uri: Uri, for
 pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _body) = request.into_parts();
     let user = one(&node, &parts.uri)?;
-    let made = node.access.make_link(&visit.caller, &user.name, ringfort_base::limits::SIGN_IN_LINK_TTL).await?;
-    let console = node.configuration.now().web.console_url.clone().unwrap_or_else(|| host::origin(&node, &parts));
+    let made = node
+        .access
+        .make_link(
+            &visit.caller,
+            &user.name,
+            ringfort_base::limits::SIGN_IN_LINK_TTL,
+        )
+        .await?;
+    let console = node
+        .configuration
+        .now()
+        .web
+        .console_url
+        .clone()
+        .unwrap_or_else(|| host::origin(&node, &parts));
     let link = format!("{console}/sign-in/link/{}", made.code.reveal());
-    let page = Page::new(&node, &visit, Section::Settings, format!("User {}", user.name));
-    page::render(&OneUser { page, user, done: "", link: Some((link, made.expires.rfc3339())) })
+    let page = Page::new(
+        &node,
+        &visit,
+        Section::Settings,
+        format!("User {}", user.name),
+    );
+    page::render(&OneUser {
+        page,
+        user,
+        done: "",
+        link: Some((link, made.expires.rfc3339())),
+    })
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {

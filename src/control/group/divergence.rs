@@ -42,8 +42,13 @@ impl Group {
     pub fn divergences(&self) -> BTreeMap<NodeId, Divergence> {
         let generation = self.0.link.generation();
         let histories = self.0.histories.lock();
-        let recent = histories.diverged.iter().filter(|(_, it)| it.1 == generation && it.2.elapsed() < DIVERGENCE_KEPT);
-        recent.map(|(node, (divergence, ..))| (*node, *divergence)).collect()
+        let recent = histories
+            .diverged
+            .iter()
+            .filter(|(_, it)| it.1 == generation && it.2.elapsed() < DIVERGENCE_KEPT);
+        recent
+            .map(|(node, (divergence, ..))| (*node, *divergence))
+            .collect()
     }
 
     /// Returns when this node has stored the state of another history. It then applies nothing more, and must restart to
@@ -68,7 +73,11 @@ impl Inner {
         if ballot.is_some() && *begun == ballot {
             return true;
         }
-        let is_committed = self.raft.client_write(Command::BeginBranch { id: draw() }).await.is_ok();
+        let is_committed = self
+            .raft
+            .client_write(Command::BeginBranch { id: draw() })
+            .await
+            .is_ok();
         *begun = ballot.filter(|_| is_committed);
         is_committed
     }
@@ -81,10 +90,17 @@ impl Inner {
 
     /// A former leader may well lack entries. Raft refuses it.
     fn is_outvoted(&self, ballot: Ballot) -> bool {
-        self.log.ballot().is_some_and(|own| Vote::from(own) > Vote::from(ballot))
+        self.log
+            .ballot()
+            .is_some_and(|own| Vote::from(own) > Vote::from(ballot))
     }
 
-    pub(super) fn check_leader(&self, ballot: Ballot, generation: u64, leader: &Lineage) -> Response {
+    pub(super) fn check_leader(
+        &self,
+        ballot: Ballot,
+        generation: u64,
+        leader: &Lineage,
+    ) -> Response {
         if self.is_outvoted(ballot) {
             return Response::Heard;
         }
@@ -107,11 +123,22 @@ impl Inner {
     pub(super) fn compare(&self, other: &Lineage) -> Response {
         let lineage = self.link.lineage();
         let state = Arc::clone(&self.view.borrow().state);
-        let first = lineage.history.first_disputed_bucket(&other.history).unwrap_or(u32::MAX);
+        let first = lineage
+            .history
+            .first_disputed_bucket(&other.history)
+            .unwrap_or(u32::MAX);
         let last_change = state.last_change();
         let own_buckets = state.buckets_from(first);
-        let buckets = state.user_buckets().map(|(name, bucket)| (name.clone(), bucket.id)).collect();
-        Response::Compared(Box::new(Comparison { lineage, own_buckets, buckets, last_change }))
+        let buckets = state
+            .user_buckets()
+            .map(|(name, bucket)| (name.clone(), bucket.id))
+            .collect();
+        Response::Compared(Box::new(Comparison {
+            lineage,
+            own_buckets,
+            buckets,
+            last_change,
+        }))
     }
 
     pub(super) async fn compare_with(self: Arc<Self>, peer: NodeId) {
@@ -126,7 +153,9 @@ impl Inner {
     }
 
     fn note_divergence(&self, peer: NodeId, own: &Lineage, theirs: &Lineage) {
-        let divergence = Divergence { first_disputed_bucket: own.history.first_disputed_bucket(&theirs.history) };
+        let divergence = Divergence {
+            first_disputed_bucket: own.history.first_disputed_bucket(&theirs.history),
+        };
         let seen = (divergence, self.link.generation(), time::mono());
         if self.histories.lock().diverged.insert(peer, seen).is_none() {
             tracing::error!(%peer, "that node has another history of the control state; the two are not merged");

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use openraft::error::{InstallSnapshotError, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest,
+};
 use openraft::{SnapshotMeta, Vote};
 
 use crate::group::{Group, Inner, draw};
@@ -26,7 +28,9 @@ impl Group {
     /// Handles a request from `from`, the node that the peer's certificate names.
     pub async fn handle(&self, from: NodeId, body: Vec<u8>) -> Vec<u8> {
         let request = RequestFrame::unseal(&body).and_then(|request| {
-            let Request::Assembled { transfer } = request.ask else { return Some(request) };
+            let Request::Assembled { transfer } = request.ask else {
+                return Some(request);
+            };
             let body = self.0.transfers.lock().take(from, transfer)?;
             RequestFrame::unseal(&body)
         });
@@ -36,7 +40,11 @@ impl Group {
             Some(request) => self.0.answer(from, request).await,
             None => unable("this is no question of the control group that this release knows"),
         };
-        ResponseFrame { generation: self.0.link.generation(), answer }.seal()
+        ResponseFrame {
+            generation: self.0.link.generation(),
+            answer,
+        }
+        .seal()
     }
 }
 
@@ -88,11 +96,17 @@ impl Inner {
         let is_own = |ballot: Ballot| ballot.node == from.0;
         let may_take = |ballot: Ballot| self.vote_guard().may_take(ballot.term);
         match ask {
-            Request::Introduce { ballot, lineage } if is_own(ballot) => self.check_leader(ballot, generation, &lineage),
-            Request::Compare(_) if generation > mine => unable("this node does not know of that generation yet"),
+            Request::Introduce { ballot, lineage } if is_own(ballot) => {
+                self.check_leader(ballot, generation, &lineage)
+            }
+            Request::Compare(_) if generation > mine => {
+                unable("this node does not know of that generation yet")
+            }
             Request::Compare(lineage) => self.compare(&lineage),
             Request::Append { ballot, .. } if is_own(ballot) && !may_take(ballot) => {
-                self.promised().map_or_else(not_yet, |higher| Response::Appended(Appended::Higher(higher)))
+                self.promised().map_or_else(not_yet, |higher| {
+                    Response::Appended(Appended::Higher(higher))
+                })
             }
             Request::Piece { ballot, .. } if is_own(ballot) && !may_take(ballot) => {
                 self.promised().map_or_else(not_yet, Response::Piece)
@@ -102,22 +116,52 @@ impl Inner {
             {
                 Response::NotIntroduced
             }
-            Request::Append { ballot, before, lines, committed } if is_own(ballot) => {
-                self.append(ballot, before, lines, committed).await
-            }
-            Request::Piece { ballot, last, membership, offset, bytes, done } if is_own(ballot) => {
-                self.piece(Piece { ballot, last, membership, offset, bytes, done }).await
+            Request::Append {
+                ballot,
+                before,
+                lines,
+                committed,
+            } if is_own(ballot) => self.append(ballot, before, lines, committed).await,
+            Request::Piece {
+                ballot,
+                last,
+                membership,
+                offset,
+                bytes,
+                done,
+            } if is_own(ballot) => {
+                self.piece(Piece {
+                    ballot,
+                    last,
+                    membership,
+                    offset,
+                    bytes,
+                    done,
+                })
+                .await
             }
             Request::StillLeads(ballot) if is_own(ballot) => {
                 self.hears(ballot);
                 Response::Heard
             }
-            Request::Append { .. } | Request::Piece { .. } | Request::StillLeads(_) | Request::Introduce { .. } => {
-                unable("nobody leads for somebody else")
-            }
-            Request::Fragment { transfer, offset, bytes } => {
-                let is_stored = self.transfers.lock().store(from, transfer, offset, &bytes.0);
-                if is_stored { Response::Heard } else { unable("this request is too large") }
+            Request::Append { .. }
+            | Request::Piece { .. }
+            | Request::StillLeads(_)
+            | Request::Introduce { .. } => unable("nobody leads for somebody else"),
+            Request::Fragment {
+                transfer,
+                offset,
+                bytes,
+            } => {
+                let is_stored = self
+                    .transfers
+                    .lock()
+                    .store(from, transfer, offset, &bytes.0);
+                if is_stored {
+                    Response::Heard
+                } else {
+                    unable("this request is too large")
+                }
             }
             Request::Assembled { .. } => unable("a transfer cannot stand for another one"),
             Request::HasLostVote => Response::HasLostVote(self.vote_guard().is_lost()),
@@ -149,16 +193,22 @@ impl Inner {
         }
     }
 
-    async fn handle_proposal(self: &std::sync::Arc<Self>, from: NodeId, command: &[u8]) -> Response {
+    async fn handle_proposal(
+        self: &std::sync::Arc<Self>,
+        from: NodeId,
+        command: &[u8],
+    ) -> Response {
         // A removed node keeps its connection until it has lost its vote.
         if self.view.borrow().state.is_gone(from) {
-            return Response::Proposed(Proposed::Unavailable("this node is no member any more".to_owned()));
+            return Response::Proposed(Proposed::Unavailable(
+                "this node is no member any more".to_owned(),
+            ));
         }
 
         match Command::from_bytes(command) {
-            Ok(command) if speaks_for_another(&command, from) => {
-                Response::Proposed(Proposed::Unavailable("a node speaks for itself only".to_owned()))
-            }
+            Ok(command) if speaks_for_another(&command, from) => Response::Proposed(
+                Proposed::Unavailable("a node speaks for itself only".to_owned()),
+            ),
             Ok(command) => Response::Proposed(self.lead_detached(command).await),
             Err(_) => unable("this is no command that is known here"),
         }
@@ -168,7 +218,10 @@ impl Inner {
         // Read the commit index first, because the contact age does not cover later commits.
         let next = self.log.committed().map_or(0, |id| id.index + 1);
         match self.leads().and_then(|_| self.contact()) {
-            Some(age) => Response::Contact { age_ms: time::millis(age), next },
+            Some(age) => Response::Contact {
+                age_ms: time::millis(age),
+                next,
+            },
             None => unable("this node does not lead"),
         }
     }
@@ -178,7 +231,9 @@ impl Inner {
         if self.leads().is_none() {
             return self.campaign().hears_leader(Uptime::now().as_millis());
         }
-        let held = self.contact().is_some_and(|age| age < CONTROL_LEASE + CONTROL_LEASE);
+        let held = self
+            .contact()
+            .is_some_and(|age| age < CONTROL_LEASE + CONTROL_LEASE);
         held && self.log.stalled() < CONTROL_STALL_MAX
     }
 
@@ -191,24 +246,41 @@ impl Inner {
     }
 
     async fn vote(&self, ballot: Ballot, last: Option<Id>) -> Response {
-        let asked = VoteRequest { vote: ballot.into(), last_log_id: last.map(Into::into) };
+        let asked = VoteRequest {
+            vote: ballot.into(),
+            last_log_id: last.map(Into::into),
+        };
         match self.raft.vote(asked).await {
             Ok(answer) => {
                 if answer.vote_granted {
                     self.campaign().voted(Uptime::now().as_millis(), draw());
                 }
                 let last = answer.last_log_id.map(Into::into);
-                Response::Vote { ballot: answer.vote.into(), granted: answer.vote_granted, last }
+                Response::Vote {
+                    ballot: answer.vote.into(),
+                    granted: answer.vote_granted,
+                    last,
+                }
             }
             Err(error) => unable(error),
         }
     }
 
-    async fn append(&self, ballot: Ballot, before: Option<Id>, lines: Vec<Line>, committed: Option<Id>) -> Response {
+    async fn append(
+        &self,
+        ballot: Ballot,
+        before: Option<Id>,
+        lines: Vec<Line>,
+        committed: Option<Id>,
+    ) -> Response {
         if !in_order(before, &lines) {
             return unable("these entries do not follow on each other");
         }
-        let Some(entries) = lines.into_iter().map(Line::entry).collect::<Option<Vec<_>>>() else {
+        let Some(entries) = lines
+            .into_iter()
+            .map(Line::entry)
+            .collect::<Option<Vec<_>>>()
+        else {
             return unable("an entry names no group");
         };
         self.hears(ballot);
@@ -228,17 +300,34 @@ impl Inner {
     }
 
     async fn piece(&self, piece: Piece) -> Response {
-        let Piece { ballot, last, membership, offset, bytes, done } = piece;
+        let Piece {
+            ballot,
+            last,
+            membership,
+            offset,
+            bytes,
+            done,
+        } = piece;
         let end = offset.saturating_add(bytes.0.len() as u64);
         if end > CONTROL_STATE_BYTES_MAX as u64 {
             return unable("this snapshot is larger than a control state may be");
         }
-        let Some(meta) = meta(last, &membership) else { return unable("this snapshot names no group") };
+        let Some(meta) = meta(last, &membership) else {
+            return unable("this snapshot names no group");
+        };
         self.hears(ballot);
-        let asked = InstallSnapshotRequest { vote: ballot.into(), meta, offset, data: bytes.0.to_vec(), done };
+        let asked = InstallSnapshotRequest {
+            vote: ballot.into(),
+            meta,
+            offset,
+            data: bytes.0.to_vec(),
+            done,
+        };
         match self.raft.install_snapshot(asked).await {
             Ok(answer) => Response::Piece(answer.vote.into()),
-            Err(RaftError::APIError(InstallSnapshotError::SnapshotMismatch(_))) => Response::PieceFromStart,
+            Err(RaftError::APIError(InstallSnapshotError::SnapshotMismatch(_))) => {
+                Response::PieceFromStart
+            }
             Err(RaftError::Fatal(error)) => unable(error),
         }
     }
@@ -252,7 +341,10 @@ impl Inner {
     }
 }
 
-fn meta(last: Option<Id>, membership: &MembershipEntry) -> Option<SnapshotMeta<u64, openraft::EmptyNode>> {
+fn meta(
+    last: Option<Id>,
+    membership: &MembershipEntry,
+) -> Option<SnapshotMeta<u64, openraft::EmptyNode>> {
     // A snapshot without entries would replace nothing.
     last.and_then(|last| machine::meta(Some(last), membership).ok())
 }

@@ -31,7 +31,8 @@ impl Group {
         if self.0.leads().is_none() {
             return Ok(None);
         }
-        let Some(change) = voters::next_change(members, &down_ms, &self.0.present(), self.0.me) else {
+        let Some(change) = voters::next_change(members, &down_ms, &self.0.present(), self.0.me)
+        else {
             return Ok(None);
         };
         match timeout(CONTROL_CHANGE_WAIT, self.0.make(&change)).await {
@@ -40,20 +41,36 @@ impl Group {
                 Ok(Some(change))
             }
             Ok(Err(reason)) => Err(reason),
-            Err(_late) => Err(format!("{change:?} was not committed within {} s", CONTROL_CHANGE_WAIT.as_secs())),
+            Err(_late) => Err(format!(
+                "{change:?} was not committed within {} s",
+                CONTROL_CHANGE_WAIT.as_secs()
+            )),
         }
     }
 
     /// Checks that the control group allows removing a node. The error explains the vote count.
-    pub fn may_remove(&self, state: &State, node: NodeId, live: &BTreeSet<NodeId>) -> Result<(), String> {
+    pub fn may_remove(
+        &self,
+        state: &State,
+        node: NodeId,
+        live: &BTreeSet<NodeId>,
+    ) -> Result<(), String> {
         let voters: BTreeSet<_> = self.voters().into_iter().collect();
-        let down = voters.iter().filter(|voter| **voter != self.0.me && !live.contains(voter)).copied().collect();
+        let down = voters
+            .iter()
+            .filter(|voter| **voter != self.0.me && !live.contains(voter))
+            .copied()
+            .collect();
         voters::may_remove(state, node, &voters, &down)
     }
 }
 
 impl Inner {
-    fn count_down(&self, members: &BTreeMap<NodeId, Candidate>, live: &BTreeSet<NodeId>) -> BTreeMap<NodeId, u64> {
+    fn count_down(
+        &self,
+        members: &BTreeMap<NodeId, Candidate>,
+        live: &BTreeSet<NodeId>,
+    ) -> BTreeMap<NodeId, u64> {
         let now = time::mono();
         let mut down = self.down.lock();
         let gone = |node: &NodeId| *node != self.me && !live.contains(node);
@@ -62,18 +79,35 @@ impl Inner {
             down.entry(*node).or_insert(now);
         }
         let ms = |since| time::millis(now.saturating_duration_since(since));
-        down.iter().map(|(node, since)| (*node, ms(*since))).collect()
+        down.iter()
+            .map(|(node, since)| (*node, ms(*since)))
+            .collect()
     }
 
     fn present(&self) -> Present {
         let metrics = self.metrics();
         let members = self.members();
-        let enough = metrics.last_log_index.unwrap_or_default().saturating_sub(CONTROL_CAUGHT_UP);
+        let enough = metrics
+            .last_log_index
+            .unwrap_or_default()
+            .saturating_sub(CONTROL_CAUGHT_UP);
         let replication = metrics.replication.unwrap_or_default();
-        let has_enough = |node: &u64| replication.get(node).copied().flatten().is_some_and(|last| last.index >= enough);
+        let has_enough = |node: &u64| {
+            replication
+                .get(node)
+                .copied()
+                .flatten()
+                .is_some_and(|last| last.index >= enough)
+        };
         Present {
             voters: members.nodes(),
-            caught_up: members.learners.iter().filter(|node| has_enough(node)).copied().map(NodeId).collect(),
+            caught_up: members
+                .learners
+                .iter()
+                .filter(|node| has_enough(node))
+                .copied()
+                .map(NodeId)
+                .collect(),
             learners: members.learners.iter().copied().map(NodeId).collect(),
         }
     }
@@ -87,10 +121,14 @@ impl Inner {
             Change::AddLearner(node) => self.raft.add_learner(node.0, EmptyNode {}, false).await,
             Change::SetVoters(nodes) => {
                 let voters = nodes.iter().map(|node| node.0).collect();
-                self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await
+                self.raft
+                    .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
+                    .await
             }
             Change::Remove(node) => {
-                self.raft.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), true).await
+                self.raft
+                    .change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), true)
+                    .await
             }
         };
         made.map(drop).map_err(|error| error.to_string())

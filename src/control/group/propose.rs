@@ -13,7 +13,9 @@ use crate::lane::{LaneError, transfer_time};
 use crate::message::{Proposed, Request, Response};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_TIMEOUT};
+use ringfort_base::limits::{
+    CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_TIMEOUT,
+};
 use ringfort_base::{codec, time};
 use ringfort_proto::control::{Applied, Command, State};
 
@@ -21,7 +23,10 @@ impl Consensus for Group {
     fn propose(&self, command: Command) -> Proposal<'_> {
         let inner = Arc::clone(&self.0);
         // A separate task, so that the command continues if the caller is dropped.
-        let under_way = spawn("control command", async move { inner.propose(command).await });
+        let under_way = spawn(
+            "control command",
+            async move { inner.propose(command).await },
+        );
         Box::pin(async move { under_way.await.unwrap_or(Err(ProposeError::Unknown)) })
     }
 
@@ -44,7 +49,9 @@ impl Group {
     /// leader with a majority gives a read index, or this node does not reach it in time.
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
         let inner = &self.0;
-        let unavailable = |reason: &str| ProposeError::Unavailable { reason: reason.to_owned() };
+        let unavailable = |reason: &str| ProposeError::Unavailable {
+            reason: reason.to_owned(),
+        };
         let next = match inner.leader() {
             Some(leader) if leader == inner.me.0 => inner
                 .read_index(time::mono() + CONTROL_TIMEOUT)
@@ -84,22 +91,30 @@ impl Inner {
     async fn propose(self: Arc<Self>, command: Command) -> Result<Applied, ProposeError> {
         let deadline = time::mono() + CONTROL_TIMEOUT;
         let Ok(_place) = Arc::clone(&self.places).try_acquire_owned() else {
-            return Err(ProposeError::Unavailable { reason: TOO_MANY.to_owned() });
+            return Err(ProposeError::Unavailable {
+                reason: TOO_MANY.to_owned(),
+            });
         };
         let bytes = codec::seal(0, b"", &command).len();
         if bytes > CONTROL_COMMAND_BYTES_MAX {
-            return Err(ProposeError::Unavailable { reason: TOO_LARGE.to_owned() });
+            return Err(ProposeError::Unavailable {
+                reason: TOO_LARGE.to_owned(),
+            });
         }
 
         loop {
             let leader = self.leader();
             let proposed = match leader {
                 Some(leader) if leader == self.me.0 => self.lead(command.clone(), deadline).await,
-                Some(leader) if self.hears_leader() => self.forward(leader, command.clone(), deadline).await,
+                Some(leader) if self.hears_leader() => {
+                    self.forward(leader, command.clone(), deadline).await
+                }
                 Some(_) | None => Proposed::NotLeader,
             };
             match proposed {
-                Proposed::Done { applied, next } if self.shows(next, self.commit_wait(bytes)).await => {
+                Proposed::Done { applied, next }
+                    if self.shows(next, self.commit_wait(bytes)).await =>
+                {
                     return Ok(applied);
                 }
                 Proposed::Done { .. } | Proposed::Unknown => return Err(ProposeError::Unknown),
@@ -108,8 +123,14 @@ impl Inner {
                 Proposed::Unavailable(reason) => return Err(ProposeError::Unavailable { reason }),
                 // No node has accepted it yet, and a leader may still be elected in time.
                 Proposed::NotLeader if left(deadline).is_zero() => {
-                    let reason = if self.hears_leader() { NO_MAJORITY } else { NO_LEADER };
-                    return Err(ProposeError::Unavailable { reason: reason.to_owned() });
+                    let reason = if self.hears_leader() {
+                        NO_MAJORITY
+                    } else {
+                        NO_LEADER
+                    };
+                    return Err(ProposeError::Unavailable {
+                        reason: reason.to_owned(),
+                    });
                 }
                 Proposed::NotLeader => self.await_leader(leader, deadline).await,
             }
@@ -119,14 +140,20 @@ impl Inner {
     /// Waits for a new leader, but only briefly, because the old one may become reachable again.
     async fn await_leader(&self, before: Option<u64>, deadline: Instant) {
         let mut metrics = self.raft.metrics();
-        let other = metrics.wait_for(|metrics| metrics.current_leader.is_some() && metrics.current_leader != before);
+        let other = metrics.wait_for(|metrics| {
+            metrics.current_leader.is_some() && metrics.current_leader != before
+        });
         let _in_time = timeout(CONTROL_HEARTBEAT.min(left(deadline)), other).await;
     }
 
     async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> Proposed {
         let bytes = command.to_bytes();
         let within = left(deadline) + self.commit_wait(bytes.len());
-        match self.link.ask(NodeId(leader), Request::Propose(Blob(bytes.into())), within).await {
+        match self
+            .link
+            .ask(NodeId(leader), Request::Propose(Blob(bytes.into())), within)
+            .await
+        {
             Ok(Response::Proposed(proposed)) => proposed,
             Ok(Response::Unable(reason)) => Proposed::Unavailable(reason),
             Ok(Response::Over) => unavailable("it went on without this node, which must join anew"),
@@ -137,7 +164,9 @@ impl Inner {
 
     /// Handles a forwarded command as the leader. It continues even if the sender stops waiting.
     pub(super) async fn lead_detached(self: &Arc<Self>, command: Command) -> Proposed {
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else { return unavailable(TOO_MANY) };
+        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
+            return unavailable(TOO_MANY);
+        };
         let inner = Arc::clone(self);
         let led = spawn("control command", async move {
             let _place = place;
@@ -161,7 +190,12 @@ impl Inner {
         };
         match state.apply(command.clone()) {
             Err(refused) => return Proposed::Refused(refused),
-            Ok(Applied::Unchanged) => return Proposed::Done { applied: Applied::Unchanged, next },
+            Ok(Applied::Unchanged) => {
+                return Proposed::Done {
+                    applied: Applied::Unchanged,
+                    next,
+                };
+            }
             Ok(_) => {}
         }
         match timeout(left(deadline), self.log.has_room(bytes)).await {
@@ -179,7 +213,10 @@ impl Inner {
         self.snapshot_if_due();
         match written {
             Ok(Ok(written)) => match written.data {
-                Some(Ok(applied)) => Proposed::Done { applied, next: written.log_id.index + 1 },
+                Some(Ok(applied)) => Proposed::Done {
+                    applied,
+                    next: written.log_id.index + 1,
+                },
                 Some(Err(refused)) => Proposed::Refused(refused),
                 None => Proposed::Unknown,
             },
@@ -196,7 +233,11 @@ impl Inner {
     /// Waits until a majority confirms that this node leads, and it has applied everything committed before.
     async fn confirm(&self, deadline: Instant) -> Result<(), Proposed> {
         let next = self.read_index(deadline).await?;
-        if self.shows(next, left(deadline)).await { Ok(()) } else { Err(self.not_confirmed()) }
+        if self.shows(next, left(deadline)).await {
+            Ok(())
+        } else {
+            Err(self.not_confirmed())
+        }
     }
 
     /// Waits until a majority confirms that this node leads. Returns an index after all that was committed before.
@@ -224,14 +265,23 @@ impl Inner {
     /// openraft ignores responses that take longer than a heartbeat interval, but they confirm the lead just as well.
     fn read_index_confirmed_since(&self, began: Instant) -> Option<u64> {
         let ballot = self.leads()?;
-        self.matched.held_since(ballot, &self.members(), time::mono()).filter(|since| *since >= began)?;
+        self.matched
+            .held_since(ballot, &self.members(), time::mono())
+            .filter(|since| *since >= began)?;
 
         // Only an entry of its own term shows that a leader knows all that its predecessors have committed.
-        let committed = self.log.committed().filter(|id| (id.term, id.node) == (ballot.term, ballot.node))?;
+        let committed = self
+            .log
+            .committed()
+            .filter(|id| (id.term, id.node) == (ballot.term, ballot.node))?;
         Some(committed.index + 1)
     }
 
     fn not_confirmed(&self) -> Proposed {
-        unavailable(if self.log.stalled() >= CONTROL_HEARTBEAT { SLOW_DISK } else { NO_MAJORITY })
+        unavailable(if self.log.stalled() >= CONTROL_HEARTBEAT {
+            SLOW_DISK
+        } else {
+            NO_MAJORITY
+        })
     }
 }

@@ -53,13 +53,18 @@ struct Net {
 impl Net {
     fn passes(&self, from: u64, to: u64) -> bool {
         let weather = self.weather.lock();
-        !weather.cut.contains(&(from, to)) && !weather.frozen.contains(&from) && !weather.frozen.contains(&to)
+        !weather.cut.contains(&(from, to))
+            && !weather.frozen.contains(&from)
+            && !weather.frozen.contains(&to)
     }
 
     /// When a message that is sent now arrives. The slow line has 1 Mbit/s, a round trip of 300 ms and an endless queue.
     fn arrival(&self, from: u64, to: u64, bytes: usize) -> Option<Instant> {
         let mut weather = self.weather.lock();
-        let (node, busy_until) = weather.slow.as_mut().filter(|(node, _)| [from, to].contains(node))?;
+        let (node, busy_until) = weather
+            .slow
+            .as_mut()
+            .filter(|(node, _)| [from, to].contains(node))?;
         let busy_until = &mut busy_until[usize::from(from == *node)];
         *busy_until = time::mono().max(*busy_until) + Duration::from_micros(8 * bytes as u64);
         Some(*busy_until + Duration::from_millis(150))
@@ -88,7 +93,9 @@ impl RaftLane for Lane {
                 // Lost: whoever asked waits in vain.
                 std::future::pending::<()>().await;
             }
-            let Some(group) = self.net.node(to.0) else { return Err(LaneError::NotSent) };
+            let Some(group) = self.net.node(to.0) else {
+                return Err(LaneError::NotSent);
+            };
             let from = NodeId(self.me);
             // In the other process: it goes on also where nobody waits for it.
             let net = Arc::clone(&self.net);
@@ -115,11 +122,19 @@ struct Cluster {
 }
 
 fn birth(node: u64) -> recovery::Birth {
-    recovery::Birth { cluster: ClusterId(5), node: NodeId(node), generation: 0, tag: node }
+    recovery::Birth {
+        cluster: ClusterId(5),
+        node: NodeId(node),
+        generation: 0,
+        tag: node,
+    }
 }
 
 fn put(name: impl Into<String>) -> Command {
-    Command::PutBucket { name: name.into(), definition: Definition::default() }
+    Command::PutBucket {
+        name: name.into(),
+        definition: Definition::default(),
+    }
 }
 
 fn begin() -> Command {
@@ -132,8 +147,17 @@ fn begin() -> Command {
 }
 
 fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-    let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
-    Recovery { generation, lost: lost.iter().copied().map(NodeId).collect(), by }
+    let by = Attribution {
+        name: "local owner".to_owned(),
+        via: Via::Local,
+        from: None,
+        at_ms: 7,
+    };
+    Recovery {
+        generation,
+        lost: lost.iter().copied().map(NodeId).collect(),
+        by,
+    }
 }
 
 fn copy_files(from: &Path, to: &Path) {
@@ -141,7 +165,11 @@ fn copy_files(from: &Path, to: &Path) {
     for file in std::fs::read_dir(from).unwrap() {
         let file = file.unwrap();
         // The journal may still be preparing its next segment.
-        if file.path().extension().is_none_or(|extension| extension != "new") {
+        if file
+            .path()
+            .extension()
+            .is_none_or(|extension| extension != "new")
+        {
             std::fs::copy(file.path(), to.join(file.file_name())).unwrap();
         }
     }
@@ -191,9 +219,14 @@ impl Cluster {
             let dir = place.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();
         }
-        let lane = Arc::new(Lane { me: node, net: Arc::clone(&self.net) });
+        let lane = Arc::new(Lane {
+            me: node,
+            net: Arc::clone(&self.net),
+        });
         let on_poison = Box::new(move |error: &_| panic!("node {node}: {error}"));
-        let (group, _) = Group::open(&self.dir(node), NodeId(node), birth, lane, on_poison).await.unwrap();
+        let (group, _) = Group::open(&self.dir(node), NodeId(node), birth, lane, on_poison)
+            .await
+            .unwrap();
         group.set_vote_guard(vote_guard);
         self.net.nodes.lock().insert(node, group.clone());
         group
@@ -243,10 +276,18 @@ impl Cluster {
             }
             let membership = |group: &Group| {
                 let status = group.status().members;
-                let named = status.voters.iter().flatten().chain(&status.learners).count();
+                let named = status
+                    .voters
+                    .iter()
+                    .flatten()
+                    .chain(&status.learners)
+                    .count();
                 status.voters.len() == 1 && status.voters[0].len() == voters && named == nodes.len()
             };
-            let running: Vec<_> = nodes.iter().filter_map(|node| self.net.node(*node)).collect();
+            let running: Vec<_> = nodes
+                .iter()
+                .filter_map(|node| self.net.node(*node))
+                .collect();
             if running.iter().all(membership) {
                 return;
             }
@@ -279,7 +320,10 @@ impl Cluster {
     }
 
     async fn raise_level(&self) {
-        self.node(1).propose(Command::RaiseLevel(Level::NEWEST.format().unwrap())).await.unwrap();
+        self.node(1)
+            .propose(Command::RaiseLevel(Level::NEWEST.format().unwrap()))
+            .await
+            .unwrap();
     }
 
     fn heal(&self) {
@@ -290,10 +334,17 @@ impl Cluster {
     async fn agree(&self) -> Arc<State> {
         let among = self.all();
         eventually("one state", || {
-            let views: Vec<_> = among.iter().map(|group| group.watch().borrow().clone()).collect();
-            let last = among.iter().map(|group| group.0.last()).collect::<BTreeSet<_>>();
+            let views: Vec<_> = among
+                .iter()
+                .map(|group| group.watch().borrow().clone())
+                .collect();
+            let last = among
+                .iter()
+                .map(|group| group.0.last())
+                .collect::<BTreeSet<_>>();
             let same = views.windows(2).all(|two| two[0].next == two[1].next) && last.len() == 1;
-            let whole = last.first().copied().flatten().map(|id| id.index + 1) == Some(views[0].next);
+            let whole =
+                last.first().copied().flatten().map(|id| id.index + 1) == Some(views[0].next);
             (same && whole && agreed(&among).is_some()).then(|| Arc::clone(&views[0].state))
         })
         .await;
@@ -312,12 +363,21 @@ impl Cluster {
 /// These nodes as members, and as those that are up.
 fn candidates(nodes: &[u64]) -> (BTreeMap<NodeId, Candidate>, BTreeSet<NodeId>) {
     let ids = nodes.iter().copied().map(NodeId);
-    (ids.clone().map(|node| (node, Candidate::default())).collect(), ids.collect())
+    (
+        ids.clone()
+            .map(|node| (node, Candidate::default()))
+            .collect(),
+        ids.collect(),
+    )
 }
 
 fn agreed(among: &[Group]) -> Option<u64> {
     let leaders: BTreeSet<_> = among.iter().map(Group::leader).collect();
-    let leader = leaders.first().copied().flatten().filter(|_| leaders.len() == 1)?;
+    let leader = leaders
+        .first()
+        .copied()
+        .flatten()
+        .filter(|_| leaders.len() == 1)?;
     let leads = |group: &Group| group.0.me == leader && group.0.leads().is_some();
     among.iter().any(leads).then_some(leader.0)
 }

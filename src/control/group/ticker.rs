@@ -53,7 +53,8 @@ struct Due {
 fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     let now = time::mono();
     // The last tick may have been late.
-    let due = last.is_none_or(|last| now.saturating_duration_since(last) + CONTROL_TICK / 2 >= every);
+    let due =
+        last.is_none_or(|last| now.saturating_duration_since(last) + CONTROL_TICK / 2 >= every);
     if due {
         *last = Some(now);
     }
@@ -67,12 +68,20 @@ impl Due {
         let leader = group.leader();
         if leader != self.leader {
             self.leader = leader;
-            tracing::info!(leader, term = group.metrics().current_term, "the control group has another leader");
+            tracing::info!(
+                leader,
+                term = group.metrics().current_term,
+                "the control group has another leader"
+            );
         }
         let members = group.members();
         group.update_vote_guard();
         if !group.hears_leader() && is_due(&mut self.compared, COMPARE_EVERY) {
-            for peer in others(group, &members).into_iter().map(NodeId).filter(|peer| group.link.is_up_to_date(*peer)) {
+            for peer in others(group, &members)
+                .into_iter()
+                .map(NodeId)
+                .filter(|peer| group.link.is_up_to_date(*peer))
+            {
                 spawn("control contact", Arc::clone(group).compare_with(peer));
             }
         }
@@ -81,18 +90,27 @@ impl Due {
             if group.vote_guard().may_vote() {
                 elect(group, &members);
             }
-            if let Some(leader) = leader.filter(|_| is_due(&mut self.asked, CONTROL_CONTACT_EVERY)) {
+            if let Some(leader) = leader.filter(|_| is_due(&mut self.asked, CONTROL_CONTACT_EVERY))
+            {
                 spawn("control contact", ask_contact(Arc::clone(group), leader));
             }
             let is_calm = leader.is_some()
                 && group.vote_guard().may_vote()
                 && members != Members::sole(group.me.0)
-                && group.campaign().hears_leader((Uptime::now() + CONTROL_TICK_CALM).as_millis());
-            return if is_calm { CONTROL_TICK_CALM } else { CONTROL_TICK };
+                && group
+                    .campaign()
+                    .hears_leader((Uptime::now() + CONTROL_TICK_CALM).as_millis());
+            return if is_calm {
+                CONTROL_TICK_CALM
+            } else {
+                CONTROL_TICK
+            };
         };
         group.campaign().voted(Uptime::now().as_millis(), draw());
         let stalled = group.log.stalled();
-        if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled) && is_due(&mut self.told, CONTROL_HEARTBEAT) {
+        if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled)
+            && is_due(&mut self.told, CONTROL_HEARTBEAT)
+        {
             // openraft sends no heartbeats while it waits for the disk.
             for to in others(group, &members) {
                 tell(group, to, Request::StillLeads(ballot));
@@ -110,20 +128,31 @@ impl Due {
 }
 
 fn others(group: &Inner, members: &Members) -> Vec<u64> {
-    let mut all: Vec<_> = members.voters.iter().flatten().copied().filter(|node| *node != group.me.0).collect();
+    let mut all: Vec<_> = members
+        .voters
+        .iter()
+        .flatten()
+        .copied()
+        .filter(|node| *node != group.me.0)
+        .collect();
     all.sort_unstable();
     all.dedup();
     all
 }
 
 fn elect(group: &Arc<Inner>, members: &Members) {
-    let step = group.campaign().tick(Uptime::now().as_millis(), &members.nodes(), draw());
+    let step = group
+        .campaign()
+        .tick(Uptime::now().as_millis(), &members.nodes(), draw());
     match step {
         None => {}
         Some(Step::Elect) => stand(group),
         Some(Step::Ask { attempt }) => {
             for to in others(group, members) {
-                spawn("election", ask_whether_it_hears(Arc::clone(group), to, attempt));
+                spawn(
+                    "election",
+                    ask_whether_it_hears(Arc::clone(group), to, attempt),
+                );
             }
         }
     }
@@ -142,7 +171,13 @@ async fn ask_whether_it_hears(group: Arc<Inner>, to: u64, attempt: u64) {
     let answer = group.link.ask(NodeId(to), ask, CONTROL_LEASE).await;
     if matches!(answer, Ok(Response::HearNone(true))) && group.vote_guard().may_vote() {
         let voters = group.members().nodes();
-        let step = group.campaign().hears_none(NodeId(to), attempt, Uptime::now().as_millis(), &voters, draw());
+        let step = group.campaign().hears_none(
+            NodeId(to),
+            attempt,
+            Uptime::now().as_millis(),
+            &voters,
+            draw(),
+        );
         if step == Some(Step::Elect) {
             stand(&group);
         }
@@ -152,8 +187,10 @@ async fn ask_whether_it_hears(group: Arc<Inner>, to: u64, attempt: u64) {
 /// The age is subtracted from the time of the request, so the contact time is a lower bound.
 async fn ask_contact(group: Arc<Inner>, leader: u64) {
     let asked = time::mono();
-    if let Ok(Response::Contact { age_ms, next }) =
-        group.link.ask(NodeId(leader), Request::Contact, 2 * CONTROL_CONTACT_EVERY).await
+    if let Ok(Response::Contact { age_ms, next }) = group
+        .link
+        .ask(NodeId(leader), Request::Contact, 2 * CONTROL_CONTACT_EVERY)
+        .await
         && let Some(at) = asked.checked_sub(Duration::from_millis(age_ms))
     {
         let mut contact = group.contact.lock();
@@ -169,5 +206,7 @@ async fn ask_contact(group: Arc<Inner>, leader: u64) {
 
 fn tell(group: &Arc<Inner>, to: u64, ask: Request) {
     let link = Arc::clone(&group.link);
-    spawn("heartbeat", async move { link.ask(NodeId(to), ask, CONTROL_HEARTBEAT).await });
+    spawn("heartbeat", async move {
+        link.ask(NodeId(to), ask, CONTROL_HEARTBEAT).await
+    });
 }

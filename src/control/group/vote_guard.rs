@@ -43,7 +43,10 @@ impl Group {
     /// The other voters according to a peer whose log is newer than this node's, if one responds.
     pub async fn newer_voters(&self, within: Duration) -> Option<BTreeSet<NodeId>> {
         let (voters, statuses) = self.survey(within).await;
-        statuses.values().any(|status| status.last > self.0.last()).then_some(voters)
+        statuses
+            .values()
+            .any(|status| status.last > self.0.last())
+            .then_some(voters)
     }
 
     /// Asks the other voters for their status. Returns those that the newest response names, and all responses.
@@ -53,9 +56,16 @@ impl Group {
         let mut statuses: BTreeMap<NodeId, Status> = BTreeMap::new();
         let mut voters = self.others(&self.0.members());
         loop {
-            let missing = voters.iter().copied().filter(|node| !statuses.contains_key(node));
+            let missing = voters
+                .iter()
+                .copied()
+                .filter(|node| !statuses.contains_key(node));
             let ask = async |node| Some((node, self.status_of(node, within).await.ok()?));
-            let responses: Vec<(NodeId, Status)> = join_all(missing.map(ask)).await.into_iter().flatten().collect();
+            let responses: Vec<(NodeId, Status)> = join_all(missing.map(ask))
+                .await
+                .into_iter()
+                .flatten()
+                .collect();
             if responses.is_empty() {
                 return (voters, statuses);
             }
@@ -68,7 +78,14 @@ impl Group {
     }
 
     fn others(&self, members: &Members) -> BTreeSet<NodeId> {
-        members.voters.iter().flatten().copied().map(NodeId).filter(|node| *node != self.0.me).collect()
+        members
+            .voters
+            .iter()
+            .flatten()
+            .copied()
+            .map(NodeId)
+            .filter(|node| *node != self.0.me)
+            .collect()
     }
 }
 
@@ -80,14 +97,22 @@ impl Inner {
     fn set_vote_guard(&self, next: VoteGuard) {
         let before = std::mem::replace(&mut *self.vote_guard.lock(), next);
         if before != next {
-            tracing::info!(?before, ?next, "what this node may promise as a voter has changed");
+            tracing::info!(
+                ?before,
+                ?next,
+                "what this node may promise as a voter has changed"
+            );
         }
     }
 
     /// The lowest ballot that this node accepts, because it may have promised that before the loss.
     pub(super) fn promised(&self) -> Option<Ballot> {
         match self.vote_guard() {
-            VoteGuard::CatchingUp { floor } => Some(Ballot { term: floor, node: self.me.0, committed: false }),
+            VoteGuard::CatchingUp { floor } => Some(Ballot {
+                term: floor,
+                node: self.me.0,
+                committed: false,
+            }),
             VoteGuard::Asking | VoteGuard::Broken | VoteGuard::Kept => None,
         }
     }

@@ -36,7 +36,12 @@ pub struct Outgoing {
 
 impl Outgoing {
     /// Transfers a request, and returns the small request that makes the peer handle it.
-    pub async fn send(&self, lane: &dyn RaftLane, to: NodeId, body: &[u8]) -> Result<Vec<u8>, LaneError> {
+    pub async fn send(
+        &self,
+        lane: &dyn RaftLane,
+        to: NodeId,
+        body: &[u8],
+    ) -> Result<Vec<u8>, LaneError> {
         let _turn = self.turn.lock().await;
         let began = time::mono();
         let transfer = draw();
@@ -46,7 +51,13 @@ impl Outgoing {
         let fragments: Vec<Vec<u8>> = (0..)
             .step_by(FRAGMENT_BYTES)
             .zip(body.chunks(FRAGMENT_BYTES))
-            .map(|(offset, bytes)| seal(Request::Fragment { transfer, offset, bytes: Blob(bytes.to_vec().into()) }))
+            .map(|(offset, bytes)| {
+                seal(Request::Fragment {
+                    transfer,
+                    offset,
+                    bytes: Blob(bytes.to_vec().into()),
+                })
+            })
             .collect();
         let sent = stream::iter(fragments).map(|fragment| async move {
             match exchange(lane, to, fragment, FRAGMENT_TIMEOUT).await {
@@ -65,7 +76,10 @@ impl Outgoing {
     }
 
     pub fn throughput(&self) -> Option<u64> {
-        self.throughput.lock().filter(|(_, at)| at.elapsed() < THROUGHPUT_KEPT).map(|(bytes_per_s, _)| bytes_per_s)
+        self.throughput
+            .lock()
+            .filter(|(_, at)| at.elapsed() < THROUGHPUT_KEPT)
+            .map(|(bytes_per_s, _)| bytes_per_s)
     }
 }
 
@@ -95,7 +109,10 @@ impl Incoming {
         bytes.splice(start..end, fragment.iter().copied());
 
         let transfers = self.transfers.entry(from).or_default();
-        transfers.push_front(Transfer { id: transfer, bytes });
+        transfers.push_front(Transfer {
+            id: transfer,
+            bytes,
+        });
         transfers.truncate(TRANSFERS_KEPT);
         self.last_fragment = Some(time::mono());
         true
@@ -103,7 +120,8 @@ impl Incoming {
 
     /// Whether a transfer is under way or has just ended.
     pub fn is_active(&self) -> bool {
-        self.last_fragment.is_some_and(|at| at.elapsed() < FRAGMENT_TIMEOUT)
+        self.last_fragment
+            .is_some_and(|at| at.elapsed() < FRAGMENT_TIMEOUT)
     }
 
     /// The bytes of a transfer. If a fragment is missing, their checksum fails.

@@ -1,18 +1,22 @@
 //! Implements openraft's network. openraft gives up on an append after one heartbeat interval, and at once sends the same
 //! entries again. So each append runs in a task that outlives the call, and a retry waits for that task.
 
-#![expect(clippy::wildcard_enum_match_arm, reason = "a response to another request is as good as none")]
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a response to another request is as good as none"
+)]
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::error::{
-    InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, SnapshotMismatch, Unreachable,
+    InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, SnapshotMismatch,
+    Unreachable,
 };
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, EmptyNode, RaftNetwork, RaftNetworkFactory, SnapshotSegmentId, Vote};
 use parking_lot::Mutex;
@@ -63,7 +67,12 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Peer {
-        Peer { to: target, link: Arc::clone(&self.0), pending: None, higher: Arc::default() }
+        Peer {
+            to: target,
+            link: Arc::clone(&self.0),
+            pending: None,
+            higher: Arc::default(),
+        }
     }
 }
 
@@ -97,8 +106,18 @@ impl Link {
                 return Ok(());
             }
 
-            let request = Request::Introduce { ballot, lineage: self.lineage() };
-            match self.ask(to, request, self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN)).await? {
+            let request = Request::Introduce {
+                ballot,
+                lineage: self.lineage(),
+            };
+            match self
+                .ask(
+                    to,
+                    request,
+                    self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN),
+                )
+                .await?
+            {
                 // An older release does not know the request, and has no history.
                 Response::Heard | Response::Unable(_) => *introduced = Some(ballot),
                 _ => return Err(LaneError::NotSent),
@@ -106,7 +125,9 @@ impl Link {
             Ok(())
         };
         // Heartbeats queue up behind an introduction.
-        tokio::time::timeout(APPEND_TIMEOUT_MAX, exchange).await.unwrap_or(Err(LaneError::NotSent))
+        tokio::time::timeout(APPEND_TIMEOUT_MAX, exchange)
+            .await
+            .unwrap_or(Err(LaneError::NotSent))
     }
 
     fn append_timeout(&self, to: NodeId) -> Duration {
@@ -124,10 +145,26 @@ impl Link {
     ) -> Result<Response, LaneError> {
         let is_heartbeat = lines.is_empty();
         let last = lines.last().map(|line| line.id).or(before);
-        let within = if is_heartbeat { APPEND_TIMEOUT_MAX } else { self.append_timeout(to) };
+        let within = if is_heartbeat {
+            APPEND_TIMEOUT_MAX
+        } else {
+            self.append_timeout(to)
+        };
 
         let asked = time::mono();
-        let response = self.replicate(to, ballot, Request::Append { ballot, before, lines, committed }, within).await?;
+        let response = self
+            .replicate(
+                to,
+                ballot,
+                Request::Append {
+                    ballot,
+                    before,
+                    lines,
+                    committed,
+                },
+                within,
+            )
+            .await?;
         if is_heartbeat {
             *self.peer(to).round_trip.lock() = Some(asked.elapsed());
         }
@@ -139,7 +176,8 @@ impl Link {
             Response::Appended(Appended::Conflict) => None,
             _ => return Ok(response),
         };
-        self.matched.has(ballot, to.0, matched.map(|id| id.index), asked);
+        self.matched
+            .has(ballot, to.0, matched.map(|id| id.index), asked);
         Ok(response)
     }
 }
@@ -152,7 +190,11 @@ impl Peer {
         lines: Vec<Line>,
         committed: Option<Id>,
     ) -> JoinHandle<Result<Response, LaneError>> {
-        let (to, link, higher) = (NodeId(self.to), Arc::clone(&self.link), Arc::clone(&self.higher));
+        let (to, link, higher) = (
+            NodeId(self.to),
+            Arc::clone(&self.link),
+            Arc::clone(&self.higher),
+        );
         spawn("heartbeat", async move {
             let response = link.append(to, ballot, before, lines, committed).await;
             if let Ok(Response::Appended(Appended::Higher(vote))) = response {
@@ -163,18 +205,25 @@ impl Peer {
     }
 
     /// Returns the response, and the last entry of the request that it belongs to. A retry may have more entries.
-    async fn append(&mut self, rpc: &AppendEntriesRequest<Types>) -> Result<(Response, Option<Id>), LaneError> {
+    async fn append(
+        &mut self,
+        rpc: &AppendEntriesRequest<Types>,
+    ) -> Result<(Response, Option<Id>), LaneError> {
         let ballot = Ballot::from(rpc.vote);
         let before = rpc.prev_log_id.map(Id::from);
         let committed = rpc.leader_commit.map(Id::from);
         let last = rpc.entries.last().map(|entry| Id::from(entry.log_id));
 
         if last.is_none() {
-            let response = self.spawn_append(ballot, before, Vec::new(), committed).await;
+            let response = self
+                .spawn_append(ballot, before, Vec::new(), committed)
+                .await;
             return Ok((response.unwrap_or(Err(LaneError::NoAnswer))?, None));
         }
 
-        let is_retry = |sent: &PendingAppend| sent.ballot == ballot && sent.before == before && sent.last <= last;
+        let is_retry = |sent: &PendingAppend| {
+            sent.ballot == ballot && sent.before == before && sent.last <= last
+        };
         let pending = match self.pending.take().filter(is_retry) {
             Some(pending) => {
                 // openraft sends no heartbeats while it retries.
@@ -182,13 +231,25 @@ impl Peer {
                 pending
             }
             None => {
-                let task = self.spawn_append(ballot, before, rpc.entries.iter().map(Into::into).collect(), committed);
-                PendingAppend { ballot, before, last, task }
+                let task = self.spawn_append(
+                    ballot,
+                    before,
+                    rpc.entries.iter().map(Into::into).collect(),
+                    committed,
+                );
+                PendingAppend {
+                    ballot,
+                    before,
+                    last,
+                    task,
+                }
             }
         };
 
         let pending = self.pending.insert(pending);
-        let response = (&mut pending.task).await.unwrap_or(Err(LaneError::NoAnswer));
+        let response = (&mut pending.task)
+            .await
+            .unwrap_or(Err(LaneError::NoAnswer));
         let sent = pending.last;
         self.pending = None;
         Ok((response?, sent))
@@ -228,8 +289,12 @@ impl RaftNetwork<Types> for Peer {
         let is_whole = sent == rpc.entries.last().map(|entry| entry.log_id.into());
         match response {
             Response::Appended(Appended::All) if is_whole => Ok(AppendEntriesResponse::Success),
-            Response::Appended(Appended::All) => Ok(AppendEntriesResponse::PartialSuccess(sent.map(Into::into))),
-            Response::Appended(Appended::UpTo(upto)) => Ok(AppendEntriesResponse::PartialSuccess(upto.map(Into::into))),
+            Response::Appended(Appended::All) => {
+                Ok(AppendEntriesResponse::PartialSuccess(sent.map(Into::into)))
+            }
+            Response::Appended(Appended::UpTo(upto)) => {
+                Ok(AppendEntriesResponse::PartialSuccess(upto.map(Into::into)))
+            }
             Response::Appended(Appended::Conflict) => Ok(AppendEntriesResponse::Conflict),
             Response::Appended(Appended::Higher(vote)) if Vote::from(vote) > rpc.vote => {
                 Ok(AppendEntriesResponse::HigherVote(vote.into()))
@@ -248,18 +313,38 @@ impl RaftNetwork<Types> for Peer {
         let offset = rpc.offset;
         let done = rpc.done;
         let membership = (&rpc.meta.last_membership).into();
-        let ask = Request::Piece { ballot, last, membership, offset, bytes: Blob(rpc.data.into()), done };
+        let ask = Request::Piece {
+            ballot,
+            last,
+            membership,
+            offset,
+            bytes: Blob(rpc.data.into()),
+            done,
+        };
         let asked = time::mono();
-        match self.link.replicate(NodeId(self.to), ballot, ask, option.hard_ttl()).await.map_err(unreachable)? {
+        match self
+            .link
+            .replicate(NodeId(self.to), ballot, ask, option.hard_ttl())
+            .await
+            .map_err(unreachable)?
+        {
             Response::Piece(vote) => {
                 if done && vote == ballot {
-                    self.link.matched.has(ballot, self.to, last.map(|id| id.index), asked);
+                    self.link
+                        .matched
+                        .has(ballot, self.to, last.map(|id| id.index), asked);
                 }
                 Ok(InstallSnapshotResponse { vote: vote.into() })
             }
             Response::PieceFromStart => {
-                let segment = |offset| SnapshotSegmentId { id: rpc.meta.snapshot_id.clone(), offset };
-                let mismatch = SnapshotMismatch { expect: segment(0), got: segment(offset) };
+                let segment = |offset| SnapshotSegmentId {
+                    id: rpc.meta.snapshot_id.clone(),
+                    offset,
+                };
+                let mismatch = SnapshotMismatch {
+                    expect: segment(0),
+                    got: segment(offset),
+                };
                 let source = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
                 Err(RPCError::RemoteError(RemoteError::new(self.to, source)))
             }
@@ -267,12 +352,30 @@ impl RaftNetwork<Types> for Peer {
         }
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<u64>, option: RPCOption) -> Result<VoteResponse<u64>, RpcError> {
-        let ask = Request::Vote { ballot: rpc.vote.into(), last: rpc.last_log_id.map(Into::into) };
-        match self.link.ask(NodeId(self.to), ask, option.hard_ttl()).await.map_err(unreachable)? {
-            Response::Vote { ballot, granted, last } => {
-                Ok(VoteResponse { vote: ballot.into(), vote_granted: granted, last_log_id: last.map(Into::into) })
-            }
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<u64>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<u64>, RpcError> {
+        let ask = Request::Vote {
+            ballot: rpc.vote.into(),
+            last: rpc.last_log_id.map(Into::into),
+        };
+        match self
+            .link
+            .ask(NodeId(self.to), ask, option.hard_ttl())
+            .await
+            .map_err(unreachable)?
+        {
+            Response::Vote {
+                ballot,
+                granted,
+                last,
+            } => Ok(VoteResponse {
+                vote: ballot.into(),
+                vote_granted: granted,
+                last_log_id: last.map(Into::into),
+            }),
             other => Err(unexpected(&other)),
         }
     }

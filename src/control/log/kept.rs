@@ -52,7 +52,10 @@ pub struct LogCache {
 impl LogCache {
     /// An empty cache for the replay of a journal. `snapshot` is the last entry in the snapshot.
     pub fn after(snapshot: Option<Id>) -> Self {
-        Self { snapshot, ..Self::default() }
+        Self {
+            snapshot,
+            ..Self::default()
+        }
     }
 
     /// Applies one journal group during recovery.
@@ -66,19 +69,32 @@ impl LogCache {
         Ok(())
     }
 
-    fn replay_one(&mut self, record: Record, bytes: usize, group: Group) -> Result<(), JournalError> {
+    fn replay_one(
+        &mut self,
+        record: Record,
+        bytes: usize,
+        group: Group,
+    ) -> Result<(), JournalError> {
         match record {
             Record::Line(line) => {
                 let index = line.id.index;
                 if self.last().is_some_and(|last| last.index + 1 != index) && !self.skip_to(index) {
-                    return Err(corrupt(format!("entry {index} does not follow on the one before it")));
+                    return Err(corrupt(format!(
+                        "entry {index} does not follow on the one before it"
+                    )));
                 }
-                let entry = line.entry().ok_or_else(|| corrupt(format!("entry {index} names no group")))?;
+                let entry = line
+                    .entry()
+                    .ok_or_else(|| corrupt(format!("entry {index} names no group")))?;
                 self.append_one(entry, bytes, group);
             }
             Record::Ballot(ballot) => self.ballot = Some(ballot),
             Record::Truncate { since } => self.truncate(since),
-            Record::Base(Base { purged, ballot, committed }) => {
+            Record::Base(Base {
+                purged,
+                ballot,
+                committed,
+            }) => {
                 self.purge(purged);
                 (self.ballot, self.committed) = (ballot, committed);
             }
@@ -91,7 +107,10 @@ impl LogCache {
     /// 0.6.0 wrote no `Base` for a snapshot that they found beside an empty log.
     fn skip_to(&mut self, index: u64) -> bool {
         let is_ahead = self.last().is_none_or(|last| last.index < index);
-        let is_covered = is_ahead && self.snapshot.is_some_and(|snapshot| index <= snapshot.index + 1);
+        let is_covered = is_ahead
+            && self
+                .snapshot
+                .is_some_and(|snapshot| index <= snapshot.index + 1);
         if is_covered {
             self.truncate(0);
             self.purged = None;
@@ -105,13 +124,23 @@ impl LogCache {
         let next = |id: Option<Id>| id.map_or(0, |id| id.index + 1);
         if next(self.purged) > next(self.snapshot) {
             let last = next(self.purged) - 1;
-            return Err(corrupt(format!("entries up to {last} are in a snapshot that is not there")));
+            return Err(corrupt(format!(
+                "entries up to {last} are in a snapshot that is not there"
+            )));
         }
 
-        if let Some(first) = self.lines.keys().next().copied().filter(|first| *first != next(self.purged)) {
+        if let Some(first) = self
+            .lines
+            .keys()
+            .next()
+            .copied()
+            .filter(|first| *first != next(self.purged))
+        {
             // As in `skip_to`.
             let covering = self.snapshot.filter(|snapshot| first <= snapshot.index + 1);
-            self.purge(covering.ok_or_else(|| corrupt(format!("entries before {first} are missing")))?);
+            self.purge(
+                covering.ok_or_else(|| corrupt(format!("entries before {first} are missing")))?,
+            );
         }
 
         self.logged = self.bytes_after(self.snapshot) as u64;
@@ -119,7 +148,10 @@ impl LogCache {
     }
 
     pub fn bytes_after(&self, id: Option<Id>) -> usize {
-        self.lines.range(id.map_or(0, |id| id.index + 1)..).map(|(_, place)| place.bytes).sum()
+        self.lines
+            .range(id.map_or(0, |id| id.index + 1)..)
+            .map(|(_, place)| place.bytes)
+            .sum()
     }
 
     /// Where the first group after the open begins.
@@ -132,20 +164,32 @@ impl LogCache {
         if let Some(begins) = self.next.replace(behind) {
             // These positions decide which segments are removed.
             assert!(begins.group < behind.group, "groups end in their order");
-            assert!(self.groups.back().is_none_or(|(before, _)| *before <= last), "sequences never go back");
+            assert!(
+                self.groups.back().is_none_or(|(before, _)| *before <= last),
+                "sequences never go back"
+            );
             self.groups.push_back((last, begins));
         }
     }
 
     /// Records the journal sequences of the entries from `first` on.
     pub fn placed(&mut self, first: u64, sequences: &[Sequence]) {
-        for (place, sequence) in self.lines.range_mut(first..).map(|(_, place)| place).zip(sequences) {
+        for (place, sequence) in self
+            .lines
+            .range_mut(first..)
+            .map(|(_, place)| place)
+            .zip(sequences)
+        {
             place.group = Group::With(*sequence);
         }
     }
 
     pub fn last(&self) -> Option<Id> {
-        self.lines.values().next_back().map(|place| place.entry.log_id.into()).or(self.purged)
+        self.lines
+            .values()
+            .next_back()
+            .map(|place| place.entry.log_id.into())
+            .or(self.purged)
     }
 
     /// The latest membership in the retained entries, if they have one.
@@ -160,10 +204,16 @@ impl LogCache {
             match &place.entry.payload {
                 EntryPayload::Blank => {}
                 EntryPayload::Membership(_) => history.add(*index, None, state.next_bucket),
-                EntryPayload::Normal(command) => history.add(*index, command.begins_branch(), state.next_bucket),
+                EntryPayload::Normal(command) => {
+                    history.add(*index, command.begins_branch(), state.next_bucket)
+                }
             }
         }
-        Lineage { history, applied, end: self.last().map_or(0, |id| id.index + 1).max(applied) }
+        Lineage {
+            history,
+            applied,
+            end: self.last().map_or(0, |id| id.index + 1).max(applied),
+        }
     }
 
     /// The entries in a range, up to `bytes_max` but at least one.
@@ -190,7 +240,14 @@ impl LogCache {
         if let EntryPayload::Membership(membership) = &entry.payload {
             self.members.insert(entry.log_id.index, membership.into());
         }
-        self.lines.insert(entry.log_id.index, LoggedEntry { entry, bytes, group });
+        self.lines.insert(
+            entry.log_id.index,
+            LoggedEntry {
+                entry,
+                bytes,
+                group,
+            },
+        );
     }
 
     /// Removes this entry and all later ones.
@@ -201,7 +258,10 @@ impl LogCache {
 
     /// Removes the entries up to and including this one.
     pub fn purge(&mut self, upto: Id) {
-        self.purged = self.purged.filter(|known| known.index > upto.index).or(Some(upto));
+        self.purged = self
+            .purged
+            .filter(|known| known.index > upto.index)
+            .or(Some(upto));
         self.drop_upto(upto.index);
     }
 
@@ -216,11 +276,19 @@ impl LogCache {
         let at_base = self.begins(Group::With(*base.first()?))?;
         let needed = match self.lines.values().next() {
             None => at_base,
-            Some(place) => {
-                self.begins(place.group).map(|oldest| if oldest.group < at_base.group { oldest } else { at_base })?
-            }
+            Some(place) => self.begins(place.group).map(|oldest| {
+                if oldest.group < at_base.group {
+                    oldest
+                } else {
+                    at_base
+                }
+            })?,
         };
-        while self.groups.get(1).is_some_and(|(_, begins)| begins.group <= needed.group) {
+        while self
+            .groups
+            .get(1)
+            .is_some_and(|(_, begins)| begins.group <= needed.group)
+        {
             self.groups.pop_front();
         }
         Some(needed)
@@ -230,13 +298,18 @@ impl LogCache {
         match group {
             Group::First | Group::None => None,
             Group::At(position) => Some(position),
-            Group::With(sequence) => {
-                self.groups.iter().find(|(last, _)| *last >= sequence).map(|(_, position)| *position)
-            }
+            Group::With(sequence) => self
+                .groups
+                .iter()
+                .find(|(last, _)| *last >= sequence)
+                .map(|(_, position)| *position),
         }
     }
 }
 
 fn corrupt(reason: String) -> JournalError {
-    JournalError::Corrupt { place: "a control record".to_owned(), reason }
+    JournalError::Corrupt {
+        place: "a control record".to_owned(),
+        reason,
+    }
 }

@@ -20,12 +20,29 @@ struct Stores;
 impl StoreBuilder<Types, Log, Machine, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<u64>> {
         let dir = tempfile::tempdir().unwrap();
-        let birth = Birth { cluster: ClusterId(5), node: NodeId(1), generation: 0, tag: 9 };
+        let birth = Birth {
+            cluster: ClusterId(5),
+            node: NodeId(1),
+            generation: 0,
+            tag: 9,
+        };
         let matched = Arc::new(Matched::new(0));
         let on_poison = Box::new(|error: &_| panic!("{error}"));
-        let (log, _) = Log::open(dir.path(), Some(birth), None, Arc::clone(&matched), on_poison).unwrap();
+        let (log, _) = Log::open(
+            dir.path(),
+            Some(birth),
+            None,
+            Arc::clone(&matched),
+            on_poison,
+        )
+        .unwrap();
         let writer = Arc::new(Writer::new(dir.path().join(snapshot::NAME)));
-        let machine = Machine::new(snapshot::Snapshot::default(), writer, matched, log.level_mark.clone());
+        let machine = Machine::new(
+            snapshot::Snapshot::default(),
+            writer,
+            matched,
+            log.level_mark.clone(),
+        );
         Ok((dir, log, machine))
     }
 }

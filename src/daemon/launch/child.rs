@@ -18,8 +18,14 @@ pub struct Child {
 
 impl Child {
     pub fn adopt(id: u32) -> io::Result<Self> {
-        let pid = i32::try_from(id).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(Self { pid, exits: unix::signal(SignalKind::child())? })
+        let pid = i32::try_from(id)
+            .ok()
+            .and_then(Pid::from_raw)
+            .ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(Self {
+            pid,
+            exits: unix::signal(SignalKind::child())?,
+        })
     }
 
     pub fn id(&self) -> u32 {
@@ -29,7 +35,9 @@ impl Child {
     /// Cancel safe. After it has returned, the pid may be another process's.
     pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
-            if let Some((_, status)) = rustix::process::waitpid(Some(self.pid), WaitOptions::NOHANG)? {
+            if let Some((_, status)) =
+                rustix::process::waitpid(Some(self.pid), WaitOptions::NOHANG)?
+            {
                 return Ok(ExitStatus::from_raw(status.as_raw()));
             }
             self.exits.recv().await;
@@ -42,7 +50,10 @@ impl Child {
 
     pub async fn stop(&mut self) {
         self.signal(Signal::TERM);
-        if tokio::time::timeout(STOP_TIMEOUT, self.wait()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, self.wait())
+            .await
+            .is_err()
+        {
             self.signal(Signal::KILL);
             let _gone = self.wait().await;
         }

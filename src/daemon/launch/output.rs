@@ -34,7 +34,9 @@ impl StderrTail {
     /// Captures the command's standard error. If no pipe or thread can be created, the command is left unchanged.
     pub fn capture(command: &mut Command) -> Self {
         let piped = io::pipe().and_then(|(reader, writer)| Ok((Self::follow(reader)?, writer)));
-        let Ok((tail, writer)) = piped else { return Self::default() };
+        let Ok((tail, writer)) = piped else {
+            return Self::default();
+        };
 
         command.envs(logs::journal_through(&writer)).stderr(writer);
         tail
@@ -54,16 +56,25 @@ impl StderrTail {
         let (end, ended) = oneshot::channel();
 
         let (kept, pipe) = (Arc::clone(&lines), Arc::clone(&reader));
-        std::thread::Builder::new().name("output".to_owned()).spawn(move || {
-            forward_lines(&pipe, &kept);
-            drop(end);
-        })?;
-        Ok(Self { lines, source: Some((reader, ended)) })
+        std::thread::Builder::new()
+            .name("output".to_owned())
+            .spawn(move || {
+                forward_lines(&pipe, &kept);
+                drop(end);
+            })?;
+        Ok(Self {
+            lines,
+            source: Some((reader, ended)),
+        })
     }
 
     /// A copy of the pipe that stays open in the next program of this process.
     pub fn inheritable(&self) -> io::Result<Option<OwnedFd>> {
-        Ok(self.source.as_ref().map(|(pipe, _)| rustix::io::dup(pipe)).transpose()?)
+        Ok(self
+            .source
+            .as_ref()
+            .map(|(pipe, _)| rustix::io::dup(pipe))
+            .transpose()?)
     }
 
     /// Waits for the rest of the output.
@@ -74,15 +85,31 @@ impl StderrTail {
     }
 
     /// Stores a crash report with the output, and returns the report's reason.
-    pub fn report_crash(&self, data: &Path, release: &str, status: ExitStatus, uptime: Duration) -> String {
-        whole_program::report(data, release, status, uptime, self.lines.lock().iter().cloned().collect())
+    pub fn report_crash(
+        &self,
+        data: &Path,
+        release: &str,
+        status: ExitStatus,
+        uptime: Duration,
+    ) -> String {
+        whole_program::report(
+            data,
+            release,
+            status,
+            uptime,
+            self.lines.lock().iter().cloned().collect(),
+        )
     }
 }
 
 fn forward_lines(reader: &PipeReader, kept: &Mutex<VecDeque<String>>) {
     let mut reader = BufReader::new(reader);
     let mut line = Vec::new();
-    while (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|bytes| bytes > 0) {
+    while (&mut reader)
+        .take(LINE_BYTES_MAX)
+        .read_until(b'\n', &mut line)
+        .is_ok_and(|bytes| bytes > 0)
+    {
         {
             let mut kept = kept.lock();
             if kept.len() == LINES_KEPT {

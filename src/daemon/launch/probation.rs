@@ -38,7 +38,10 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     let begun = time::mono();
     while let Err(reason) = check_ready(client).await {
         if begun.elapsed() > start_timeout {
-            return Err(format!("it was not ready {} s after its start: {reason}", start_timeout.as_secs()));
+            return Err(format!(
+                "it was not ready {} s after its start: {reason}",
+                start_timeout.as_secs()
+            ));
         }
         tokio::time::sleep(TICK / 4).await;
     }
@@ -62,9 +65,18 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
 
 /// The length of the probation, and the timeout for becoming ready.
 fn durations() -> (Duration, Duration) {
-    let shortened = if cfg!(debug_assertions) { std::env::var(PROBATION_SECONDS_ENV).ok() } else { None };
-    let shortened = shortened.and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
-    (shortened.unwrap_or(PROBATION), shortened.map_or(START_TIMEOUT, |probation| 5 * probation))
+    let shortened = if cfg!(debug_assertions) {
+        std::env::var(PROBATION_SECONDS_ENV).ok()
+    } else {
+        None
+    };
+    let shortened = shortened
+        .and_then(|seconds| seconds.parse().ok())
+        .map(Duration::from_secs);
+    (
+        shortened.unwrap_or(PROBATION),
+        shortened.map_or(START_TIMEOUT, |probation| 5 * probation),
+    )
 }
 
 enum CheckError {
@@ -73,8 +85,15 @@ enum CheckError {
     Fatal(String),
 }
 
-async fn check_health(client: &Client, worker: u32, trial: &Trial, before: (u64, u64)) -> Result<(), CheckError> {
-    check_ready(client).await.map_err(|reason| CheckError::Transient(format!("it is not ready any more: {reason}")))?;
+async fn check_health(
+    client: &Client,
+    worker: u32,
+    trial: &Trial,
+    before: (u64, u64),
+) -> Result<(), CheckError> {
+    check_ready(client)
+        .await
+        .map_err(|reason| CheckError::Transient(format!("it is not ready any more: {reason}")))?;
     let current_worker = worker_pid(client).await.map_err(CheckError::Transient)?;
     if current_worker != worker {
         return Err(CheckError::Fatal(
@@ -91,11 +110,17 @@ async fn check_health(client: &Client, worker: u32, trial: &Trial, before: (u64,
         )));
     }
 
-    let (all, errors) = request_counts(&get_text(client, "/metrics").await.map_err(CheckError::Transient)?);
+    let (all, errors) = request_counts(
+        &get_text(client, "/metrics")
+            .await
+            .map_err(CheckError::Transient)?,
+    );
     let all = all.saturating_sub(before.0);
     let errors = errors.saturating_sub(before.1);
     if errors >= ERRORS_MIN && errors * REQUESTS_PER_ERROR > all {
-        return Err(CheckError::Fatal(format!("it answered {errors} of {all} requests with an error")));
+        return Err(CheckError::Fatal(format!(
+            "it answered {errors} of {all} requests with an error"
+        )));
     }
 
     read_first_key(client).await.map_err(CheckError::Transient)
@@ -106,11 +131,19 @@ async fn get_text(client: &Client, path: &str) -> Result<String, String> {
 }
 
 async fn get(client: &Client, path: &str) -> Result<String, Failure> {
-    let request =
-        async { client.send(Method::GET, path, &[], ringfort_net::client::full_body("")).await?.bytes().await };
+    let request = async {
+        client
+            .send(Method::GET, path, &[], ringfort_net::client::full_body(""))
+            .await?
+            .bytes()
+            .await
+    };
     let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
     let response = response.map_err(|_late| {
-        Failure::new(Exit::Unavailable, format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()))
+        Failure::new(
+            Exit::Unavailable,
+            format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()),
+        )
     })?;
     response.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -130,36 +163,63 @@ async fn check_ready(client: &Client) -> Result<(), String> {
 
 async fn worker_pid(client: &Client) -> Result<u32, String> {
     let status = get_json(client, "/v1/status").await?;
-    let pid = status.get("worker_pid").and_then(Value::as_u64).and_then(|pid| u32::try_from(pid).ok());
+    let pid = status
+        .get("worker_pid")
+        .and_then(Value::as_u64)
+        .and_then(|pid| u32::try_from(pid).ok());
     pid.ok_or_else(|| "its status names no worker".to_owned())
 }
 
 /// Reads the first key of the first bucket that holds values, if there is one.
 async fn read_first_key(client: &Client) -> Result<(), String> {
-    let text = |document: &Value, at: &str| document.pointer(at).and_then(Value::as_str).map(str::to_owned);
+    let text = |document: &Value, at: &str| {
+        document
+            .pointer(at)
+            .and_then(Value::as_str)
+            .map(str::to_owned)
+    };
     let listed = get_json(client, "/v1/buckets").await?;
-    let mut buckets = listed.get("buckets").and_then(Value::as_array).into_iter().flatten();
+    let mut buckets = listed
+        .get("buckets")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
     let first = buckets.find(|bucket| bucket.get("kind").is_none_or(|kind| kind != "file"));
-    let Some(bucket) = first.and_then(|bucket| text(bucket, "/name")) else { return Ok(()) };
+    let Some(bucket) = first.and_then(|bucket| text(bucket, "/name")) else {
+        return Ok(());
+    };
 
-    let Some(key) = text(&get_json(client, &format!("/v1/kv/{bucket}?limit=1")).await?, "/keys/0/key") else {
+    let Some(key) = text(
+        &get_json(client, &format!("/v1/kv/{bucket}?limit=1")).await?,
+        "/keys/0/key",
+    ) else {
         return Ok(());
     };
 
     let path = format!("/v1/kv/{bucket}/{}", escape(key.as_bytes()));
     let request = client.send(Method::GET, &path, &[], ringfort_net::client::full_body(""));
-    let response =
-        tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_late| "reading a key takes too long")?;
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, request)
+        .await
+        .map_err(|_late| "reading a key takes too long")?;
     let status = response.map_err(|failure| failure.message)?.head.status;
-    if status.is_server_error() { Err(format!("reading a key fails: {status}")) } else { Ok(()) }
+    if status.is_server_error() {
+        Err(format!("reading a key fails: {status}"))
+    } else {
+        Ok(())
+    }
 }
 
 /// The number of completed data requests, and of 5xx responses among them, from `/metrics`.
 fn request_counts(metrics: &str) -> (u64, u64) {
     let mut counts = (0, 0);
-    let is_data_request = |line: &&str| line.starts_with("ringfort_requests_total{") && !line.contains("\"other\"");
+    let is_data_request =
+        |line: &&str| line.starts_with("ringfort_requests_total{") && !line.contains("\"other\"");
     for line in metrics.lines().filter(is_data_request) {
-        let count = line.rsplit(' ').next().and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
+        let count = line
+            .rsplit(' ')
+            .next()
+            .and_then(|count| count.parse::<u64>().ok())
+            .unwrap_or(0);
         counts.0 += count;
         if line.contains("class=\"5xx\"") {
             counts.1 += count;

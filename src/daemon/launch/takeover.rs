@@ -62,7 +62,10 @@ impl LauncherState {
 /// It runs before the command line and the configuration are parsed, because both may be valid only for that release.
 pub fn delegate(arguments: &[OsString]) {
     // A process of the service runs the release that its parent has chosen.
-    if [WORKER_OF, LAUNCHER_PID_ENV, PREFLIGHT, RESCUE].iter().any(|name| std::env::var_os(name).is_some()) {
+    if [WORKER_OF, LAUNCHER_PID_ENV, PREFLIGHT, RESCUE]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some())
+    {
         return;
     }
 
@@ -72,7 +75,10 @@ pub fn delegate(arguments: &[OsString]) {
         ..RunArguments::default()
     };
     let data = place.data_despite();
-    let is_own = data.join("slots").metadata().is_ok_and(|slots| slots.uid() == rustix::process::geteuid().as_raw());
+    let is_own = data
+        .join("slots")
+        .metadata()
+        .is_ok_and(|slots| slots.uid() == rustix::process::geteuid().as_raw());
     if !is_own || data_dir::refuse_root(&data).is_err() {
         return;
     }
@@ -81,15 +87,26 @@ pub fn delegate(arguments: &[OsString]) {
     let is_running = || matches!(data_dir::lock(&data), Err(DataDirError::InUse { .. }));
     let wants_to_run = arguments.first().is_some_and(|command| command == "run");
     let (release, error) = if wants_to_run && newer_launcher(&data).is_some() && !is_running() {
-        let Some(release) = newer_launcher(&data).filter(|_| data_dir::claim(&data).is_ok()) else { return };
-        let error = probe(&data, &release).err().unwrap_or_else(|| become_launcher(&data, &release, arguments, &[]));
+        let Some(release) = newer_launcher(&data).filter(|_| data_dir::claim(&data).is_ok()) else {
+            return;
+        };
+        let error = probe(&data, &release)
+            .err()
+            .unwrap_or_else(|| become_launcher(&data, &release, arguments, &[]));
         (release, error)
     } else {
-        let Some(release) = newer_commands(&data) else { return };
-        let error = Command::new(slots::program(&data, &release)).args(arguments).exec();
+        let Some(release) = newer_commands(&data) else {
+            return;
+        };
+        let error = Command::new(slots::program(&data, &release))
+            .args(arguments)
+            .exec();
         (release, error)
     };
-    output::note(format_args!("release {release} cannot be started ({error}); this is release {}", release::own()));
+    output::note(format_args!(
+        "release {release} cannot be started ({error}); this is release {}",
+        release::own()
+    ));
 }
 
 /// The settled release, if it is newer than this program.
@@ -117,7 +134,9 @@ pub fn probe(data: &Path, release: &str) -> io::Result<()> {
         return Ok(());
     }
     let program = program.display();
-    Err(io::Error::other(format!("{program} ends with {status}; install release {release} by hand")))
+    Err(io::Error::other(format!(
+        "{program} ends with {status}; install release {release} by hand"
+    )))
 }
 
 /// Replaces this process by the launcher of `release`. Returns only if that fails.
@@ -128,16 +147,23 @@ pub fn become_launcher(
     environment: &[(&str, String)],
 ) -> io::Error {
     let earlier = Takeover::read(data);
-    let recorded = installed_program(data, earlier.as_ref()).and_then(|path| Takeover::new(data, release, path));
+    let recorded = installed_program(data, earlier.as_ref())
+        .and_then(|path| Takeover::new(data, release, path));
     if let Err(error) = recorded.and_then(|takeover| takeover.write(data)) {
         // A full disk must not keep the service from starting.
-        output::note(format_args!("commands stay those of the installed program until the next start: {error}"));
+        output::note(format_args!(
+            "commands stay those of the installed program until the next start: {error}"
+        ));
     }
 
-    let error = Command::new(slots::program(data, release)).args(arguments).envs(environment.iter().cloned()).exec();
+    let error = Command::new(slots::program(data, release))
+        .args(arguments)
+        .envs(environment.iter().cloned())
+        .exec();
 
     let restored = earlier.filter(|earlier| earlier.release != release);
-    let _checked_at_the_next_start = restored.map_or_else(|| Takeover::remove(data), |earlier| earlier.write(data));
+    let _checked_at_the_next_start =
+        restored.map_or_else(|| Takeover::remove(data), |earlier| earlier.write(data));
     error
 }
 
@@ -155,7 +181,9 @@ fn installed_program(data: &Path, earlier: Option<&Takeover>) -> io::Result<Path
     // The slot of a running launcher is removed when a later update finishes.
     let own = program::replaced().map_or_else(program::own, |path| Ok(path.into()))?;
     match earlier {
-        Some(earlier) if own.starts_with(data.join("slots").canonicalize()?) => Ok(earlier.installed.clone()),
+        Some(earlier) if own.starts_with(data.join("slots").canonicalize()?) => {
+            Ok(earlier.installed.clone())
+        }
         Some(_) | None => Ok(own),
     }
 }
@@ -179,11 +207,13 @@ mod tests {
 
     #[test]
     fn the_state_of_an_earlier_launcher_is_read() {
-        let passed =
-            r#"{"pid":1,"data":{"Unix":[47,100]},"socket":{"Unix":[115]},"log":"info","supervisor":7,"output":9}"#;
+        let passed = r#"{"pid":1,"data":{"Unix":[47,100]},"socket":{"Unix":[115]},"log":"info","supervisor":7,"output":9}"#;
         let state: LauncherState = serde_json::from_str(passed).unwrap();
 
         assert_eq!(state.data, "/d");
-        assert_eq!(state.variable().unwrap(), ("RINGFORT_LAUNCHER_STATE", passed.to_owned()));
+        assert_eq!(
+            state.variable().unwrap(),
+            ("RINGFORT_LAUNCHER_STATE", passed.to_owned())
+        );
     }
 }

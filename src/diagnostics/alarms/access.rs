@@ -11,15 +11,27 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 
 impl Alarms {
     pub(super) fn access_refused(&self, failing: &[RefusalView]) -> Option<Finding> {
-        let group_text = (!failing.is_empty()).then(|| groups::describe(failing, &self.control.state()));
+        let group_text =
+            (!failing.is_empty()).then(|| groups::describe(failing, &self.control.state()));
         let cause = group_text
             .into_iter()
-            .chain(self.refusals.many_refused_tokens().map(|many| describe(&many)))
+            .chain(
+                self.refusals
+                    .many_refused_tokens()
+                    .map(|many| describe(&many)),
+            )
             .reduce(|one, next| format!("{one} {next}"))?;
 
         let remedy = match failing.first().map(|group| (group.code.as_str(), group)) {
-            Some((_, group)) if group.token_state == TokenState::Expired => "Give those clients new tokens.",
-            Some(("forbidden", group)) if group.token.as_ref().is_some_and(|name| name.starts_with(NAME_PREFIX)) => {
+            Some((_, group)) if group.token_state == TokenState::Expired => {
+                "Give those clients new tokens."
+            }
+            Some(("forbidden", group))
+                if group
+                    .token
+                    .as_ref()
+                    .is_some_and(|name| name.starts_with(NAME_PREFIX)) =>
+            {
                 "Give the fleet the pattern that it lacks, or correct what its devices request."
             }
             Some(("forbidden", _)) => "Give that program a token that allows these requests.",
@@ -37,7 +49,14 @@ impl Alarms {
 }
 
 fn describe(many: &ManyRefused) -> String {
-    let ManyRefused { missing, unknown, forbidden, addresses, has_more_addresses, top_address } = many;
+    let ManyRefused {
+        missing,
+        unknown,
+        forbidden,
+        addresses,
+        has_more_addresses,
+        top_address,
+    } = many;
     let all = missing + unknown + forbidden;
     let why = match (missing, unknown, forbidden) {
         (0, 0, _) => "their token does not allow what they ask".to_owned(),
@@ -49,20 +68,29 @@ fn describe(many: &ManyRefused) -> String {
                 (unknown, "with one that is unknown, revoked or expired"),
                 (forbidden, "with one that does not allow what they ask"),
             ];
-            let parts = reasons.iter().filter(|(count, _)| **count > 0).map(|(count, why)| format!("{count} {why}"));
+            let parts = reasons
+                .iter()
+                .filter(|(count, _)| **count > 0)
+                .map(|(count, why)| format!("{count} {why}"));
             parts.collect::<Vec<_>>().join(", ")
         }
     };
 
     let from = match top_address {
         None => String::new(),
-        Some((top_address, _)) if *addresses == 1 && !has_more_addresses => format!(" All came from {top_address}."),
+        Some((top_address, _)) if *addresses == 1 && !has_more_addresses => {
+            format!(" All came from {top_address}.")
+        }
         Some((top_address, count)) => {
             let more = if *has_more_addresses { " or more" } else { "" };
-            format!(" They came from {addresses}{more} addresses, most from {top_address} ({count}).")
+            format!(
+                " They came from {addresses}{more} addresses, most from {top_address} ({count})."
+            )
         }
     };
-    format!("In the last minute {all} requests were refused: {why}.{from} Such devices read and write nothing.")
+    format!(
+        "In the last minute {all} requests were refused: {why}.{from} Such devices read and write nothing."
+    )
 }
 
 #[cfg(test)]
@@ -82,20 +110,53 @@ mod tests {
             top_address,
         };
         let told = describe(&many);
-        assert!(told.starts_with("In the last minute 412 requests were refused: their token is unknown, revoked or"));
-        assert!(told.contains("expired. They came from 3 addresses, most from 10.0.0.7 (400)."), "{told}");
-        let both = describe(&ManyRefused { forbidden: 8, has_more_addresses: true, ..many.clone() });
+        assert!(told.starts_with(
+            "In the last minute 412 requests were refused: their token is unknown, revoked or"
+        ));
+        assert!(
+            told.contains("expired. They came from 3 addresses, most from 10.0.0.7 (400)."),
+            "{told}"
+        );
+        let both = describe(&ManyRefused {
+            forbidden: 8,
+            has_more_addresses: true,
+            ..many.clone()
+        });
         assert!(
             both.contains("last minute 420")
                 && both.contains("412 with one that is")
                 && both.contains("8 with one that does")
         );
         assert!(both.contains("from 3 or more addresses"), "{both}");
-        assert!(describe(&ManyRefused { addresses: 1, ..many.clone() }).contains("All came from 10.0.0.7."));
-        let scopes = describe(&ManyRefused { unknown: 0, forbidden: 9, top_address: None, ..many.clone() });
-        assert!(scopes.contains("refused: their token does not allow what they ask. Such"), "{scopes}");
-        let none = describe(&ManyRefused { missing: 3, unknown: 0, ..many.clone() });
-        assert!(none.contains("last minute 3 requests were refused: they came without a token."), "{none}");
-        assert!(describe(&ManyRefused { missing: 3, ..many }).contains("3 came without a token, 412 with one that"));
+        assert!(
+            describe(&ManyRefused {
+                addresses: 1,
+                ..many.clone()
+            })
+            .contains("All came from 10.0.0.7.")
+        );
+        let scopes = describe(&ManyRefused {
+            unknown: 0,
+            forbidden: 9,
+            top_address: None,
+            ..many.clone()
+        });
+        assert!(
+            scopes.contains("refused: their token does not allow what they ask. Such"),
+            "{scopes}"
+        );
+        let none = describe(&ManyRefused {
+            missing: 3,
+            unknown: 0,
+            ..many.clone()
+        });
+        assert!(
+            none.contains("last minute 3 requests were refused: they came without a token."),
+            "{none}"
+        );
+        assert!(
+            describe(&ManyRefused { missing: 3, ..many })
+                .contains("3 came without a token, 412 with one that")
+        );
     }
 }

@@ -15,20 +15,32 @@ const CLUSTER_WIDE_MACHINES_MIN: usize = 3;
 impl Alarms {
     fn machines(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
-        state.members.keys().filter(|node| state.member(**node).is_some()).copied().collect()
+        state
+            .members
+            .keys()
+            .filter(|node| state.member(**node).is_some())
+            .copied()
+            .collect()
     }
 
     /// Adds a note to each alarm that every machine raises about itself.
     pub(super) fn note_cluster_wide(&self, alarms: &mut [Alarm]) {
         let machines = self.machines();
         let me = self.cluster.who.node;
-        let self_reporter = |alarm: &Alarm| alarm.node.filter(|node| alarm.said_by.unwrap_or(me) == *node);
+        let self_reporter = |alarm: &Alarm| {
+            alarm
+                .node
+                .filter(|node| alarm.said_by.unwrap_or(me) == *node)
+        };
         let codes = cluster_wide_codes(
             &machines,
-            alarms.iter().filter_map(|alarm| Some((alarm.code.name(), self_reporter(alarm)?))),
+            alarms
+                .iter()
+                .filter_map(|alarm| Some((alarm.code.name(), self_reporter(alarm)?))),
         );
-        for alarm in
-            alarms.iter_mut().filter(|alarm| self_reporter(alarm).is_some() && codes.contains(alarm.code.name()))
+        for alarm in alarms
+            .iter_mut()
+            .filter(|alarm| self_reporter(alarm).is_some() && codes.contains(alarm.code.name()))
         {
             alarm.cause += &cluster_wide_note(machines.len());
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
@@ -48,11 +60,18 @@ impl Alarms {
     /// A sentence to append to the cause of a merged alarm.
     fn also_on(&self, nodes: &[NodeId]) -> String {
         let names = self.control.node_names();
-        let names: Vec<&str> = nodes.iter().filter_map(|node| names.get(node)).map(String::as_str).collect();
+        let names: Vec<&str> = nodes
+            .iter()
+            .filter_map(|node| names.get(node))
+            .map(String::as_str)
+            .collect();
         if names.is_empty() {
             String::new()
         } else {
-            format!(" This alarm is also raised on {}; the details are of one machine.", names.join(", "))
+            format!(
+                " This alarm is also raised on {}; the details are of one machine.",
+                names.join(", ")
+            )
         }
     }
 
@@ -60,7 +79,9 @@ impl Alarms {
     /// or bucket that the other does not.
     pub(super) fn merge_shared_of_all(&self, all: &mut AllAlarms) {
         let is_shared = |it: &AlarmDocument| {
-            it.node.is_some() && it.follows_from.is_none() && Code::named(&it.code).is_some_and(Code::is_shared)
+            it.node.is_some()
+                && it.follows_from.is_none()
+                && Code::named(&it.code).is_some_and(Code::is_shared)
         };
         let covers = |one: &ReportedAlarm, other: &ReportedAlarm| {
             resource::contains_all(&one.alarm.facts().resources, &other.alarm.facts().resources)
@@ -70,10 +91,15 @@ impl Alarms {
             let is_same = |known: &&mut ReportedAlarm| {
                 known.alarm.code == reported.alarm.code
                     && is_shared(&known.alarm)
-                    && Code::named(&reported.alarm.code)
-                        .is_some_and(|code| is_same_cause(code, &known.alarm.facts(), &reported.alarm.facts()))
+                    && Code::named(&reported.alarm.code).is_some_and(|code| {
+                        is_same_cause(code, &known.alarm.facts(), &reported.alarm.facts())
+                    })
             };
-            let known = if is_shared(&reported.alarm) { all.alarms.iter_mut().find(is_same) } else { None };
+            let known = if is_shared(&reported.alarm) {
+                all.alarms.iter_mut().find(is_same)
+            } else {
+                None
+            };
             let Some(known) = known else {
                 all.alarms.push(reported);
                 continue;
@@ -83,11 +109,21 @@ impl Alarms {
                 std::mem::swap(known, &mut reported);
             }
             known.alarm.since = reported.alarm.since.min(known.alarm.since.clone());
-            known.alarm.also_on.extend(reported.alarm.node.into_iter().chain(reported.alarm.also_on));
+            known.alarm.also_on.extend(
+                reported
+                    .alarm
+                    .node
+                    .into_iter()
+                    .chain(reported.alarm.also_on),
+            );
             known.told_by.extend(reported.told_by);
         }
 
-        for ReportedAlarm { alarm, .. } in all.alarms.iter_mut().filter(|it| !it.alarm.also_on.is_empty()) {
+        for ReportedAlarm { alarm, .. } in all
+            .alarms
+            .iter_mut()
+            .filter(|it| !it.alarm.also_on.is_empty())
+        {
             alarm.cause += &self.also_on(&alarm.also_on);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
@@ -96,17 +132,23 @@ impl Alarms {
     /// Like [`Self::note_cluster_wide`], for the alarms collected from all nodes.
     pub(super) fn note_cluster_wide_in(&self, all: &mut AllAlarms) {
         let machines = self.machines();
-        let self_reporter =
-            |reported: &ReportedAlarm| reported.alarm.node.filter(|node| reported.told_by.contains(node));
-        let reported =
-            all.alarms.iter().filter_map(|reported| Some((reported.alarm.code.as_str(), self_reporter(reported)?)));
-        let codes: BTreeSet<String> =
-            cluster_wide_codes(&machines, reported).into_iter().map(ToOwned::to_owned).collect();
-        for reported in all
+        let self_reporter = |reported: &ReportedAlarm| {
+            reported
+                .alarm
+                .node
+                .filter(|node| reported.told_by.contains(node))
+        };
+        let reported = all
             .alarms
-            .iter_mut()
-            .filter(|reported| self_reporter(reported).is_some() && codes.contains(&reported.alarm.code))
-        {
+            .iter()
+            .filter_map(|reported| Some((reported.alarm.code.as_str(), self_reporter(reported)?)));
+        let codes: BTreeSet<String> = cluster_wide_codes(&machines, reported)
+            .into_iter()
+            .map(ToOwned::to_owned)
+            .collect();
+        for reported in all.alarms.iter_mut().filter(|reported| {
+            self_reporter(reported).is_some() && codes.contains(&reported.alarm.code)
+        }) {
             reported.alarm.cause += &cluster_wide_note(machines.len());
             reported.alarm.text = format!("{} {}", reported.alarm.cause, reported.alarm.to_do);
         }
@@ -136,8 +178,14 @@ fn cluster_wide_codes<'c>(
 
     // Skip problems such as a wrong token or mail relay. They affect all machines anyway, and do not point to a shared
     // disk or host.
-    by_code.retain(|code, _| !Code::named(code).is_some_and(|code| code.is_of_use() || code.is_shared()));
-    by_code.into_iter().filter(|(_, nodes)| machines.is_subset(nodes)).map(|(code, _)| code).collect()
+    by_code.retain(|code, _| {
+        !Code::named(code).is_some_and(|code| code.is_of_use() || code.is_shared())
+    });
+    by_code
+        .into_iter()
+        .filter(|(_, nodes)| machines.is_subset(nodes))
+        .map(|(code, _)| code)
+        .collect()
 }
 
 #[cfg(test)]
@@ -150,11 +198,26 @@ mod tests {
     #[test]
     fn what_all_say_is_told_from_what_some_say() {
         let machines = |count: u64| (1..=count).map(NodeId).collect::<BTreeSet<_>>();
-        let reported =
-            [("slow_disk", 1), ("slow_disk", 3), ("starved", 1), ("slow_disk", 2), ("starved", 2), ("starved", 2)];
-        let of =
-            |count| cluster_wide_codes(&machines(count), reported.into_iter().map(|(code, node)| (code, NodeId(node))));
+        let reported = [
+            ("slow_disk", 1),
+            ("slow_disk", 3),
+            ("starved", 1),
+            ("slow_disk", 2),
+            ("starved", 2),
+            ("starved", 2),
+        ];
+        let of = |count| {
+            cluster_wide_codes(
+                &machines(count),
+                reported
+                    .into_iter()
+                    .map(|(code, node)| (code, NodeId(node))),
+            )
+        };
         assert_eq!(of(3), BTreeSet::from(["slow_disk"]));
-        assert!(of(4).is_empty() && of(1).is_empty(), "one machine is alike to nobody");
+        assert!(
+            of(4).is_empty() && of(1).is_empty(),
+            "one machine is alike to nobody"
+        );
     }
 }

@@ -21,16 +21,32 @@ impl Alarms {
     pub async fn with_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
         let reporters: BTreeSet<NodeId> = alarms.iter().filter_map(|alarm| alarm.said_by).collect();
         let requests = reporters.into_iter().map(|node| async move {
-            (node, self.cluster.diagnose_one(node, &DiagnosisRequest::Alarms, async { self.alarms_response() }).await)
+            (
+                node,
+                self.cluster
+                    .diagnose_one(node, &DiagnosisRequest::Alarms, async {
+                        self.alarms_response()
+                    })
+                    .await,
+            )
         });
 
         for (node, response) in join_all(requests).await {
-            let Ok(DiagnosisResponse::Alarms(documents)) = response else { continue };
-            for document in documents.iter().filter_map(|json| serde_json::from_slice::<AlarmDocument>(&json.0).ok()) {
+            let Ok(DiagnosisResponse::Alarms(documents)) = response else {
+                continue;
+            };
+            for document in documents
+                .iter()
+                .filter_map(|json| serde_json::from_slice::<AlarmDocument>(&json.0).ok())
+            {
                 let is_same_alarm = |alarm: &&mut Alarm| {
-                    alarm.said_by == Some(node) && alarm.node == document.node && alarm.code.name() == document.code
+                    alarm.said_by == Some(node)
+                        && alarm.node == document.node
+                        && alarm.code.name() == document.code
                 };
-                let Some(alarm) = alarms.iter_mut().find(is_same_alarm) else { continue };
+                let Some(alarm) = alarms.iter_mut().find(is_same_alarm) else {
+                    continue;
+                };
                 alarm.facts = document.facts();
                 (alarm.cause, alarm.to_do) = (document.cause, document.to_do);
 
@@ -50,17 +66,29 @@ impl Alarms {
         let before = std::mem::take(&mut *first_gossiped);
 
         let mut gossiped = Vec::new();
-        for (node, codes) in peer_status.iter().filter_map(|(node, peer)| Some((*node, gossiped_codes(peer)?))) {
-            let name = state.members.get(&node).map_or("", |member| member.name.as_str());
+        for (node, codes) in peer_status
+            .iter()
+            .filter_map(|(node, peer)| Some((*node, gossiped_codes(peer)?)))
+        {
+            let name = state
+                .members
+                .get(&node)
+                .map_or("", |member| member.name.as_str());
             for code in codes.iter() {
-                let key = Key { code, subject: Subject::Node(node) };
+                let key = Key {
+                    code,
+                    subject: Subject::Node(node),
+                };
                 let since = before.get(&key).copied().unwrap_or(now);
                 first_gossiped.insert(key, since);
                 let cause = format!("Machine `{name}` {}, as it says itself.", code.says());
                 let to_do = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
                 let mut finding = Finding::new(code, key.subject, cause, to_do);
                 finding.facts.digest = None;
-                gossiped.push(Alarm { said_by: Some(node), ..Alarm::new(finding, since.as_millis()) });
+                gossiped.push(Alarm {
+                    said_by: Some(node),
+                    ..Alarm::new(finding, since.as_millis())
+                });
             }
         }
         gossiped
@@ -70,21 +98,37 @@ impl Alarms {
 /// The alarm codes of a peer, unless it is down.
 fn gossiped_codes(peer: &PeerState) -> Option<CodeSet> {
     let is_alive = matches!(peer.status, Status::Up | Status::Suspect | Status::Leaving);
-    if is_alive { peer.news.as_ref().map(|news| news.alarms) } else { None }
+    if is_alive {
+        peer.news.as_ref().map(|news| news.alarms)
+    } else {
+        None
+    }
 }
 
 /// A sentence on the last alarms of a node that is gone, to append to other text.
 pub(super) fn describe_last_alarms(codes: CodeSet) -> String {
     let phrases: Vec<&str> = codes.iter().map(|code| code.says()).collect();
-    if phrases.is_empty() { String::new() } else { format!(" It had said that it {}.", phrases.join(", that it ")) }
+    if phrases.is_empty() {
+        String::new()
+    } else {
+        format!(" It had said that it {}.", phrases.join(", that it "))
+    }
 }
 
 impl AllAlarms {
     /// Adds the gossiped alarms of the nodes that did not respond.
     pub(super) fn add_gossiped(&mut self, gossiped: Vec<Alarm>) {
         for alarm in gossiped {
-            let Some(node) = alarm.said_by.filter(|node| self.unanswered.contains_key(node)) else { continue };
-            self.alarms.push(ReportedAlarm { alarm: (&alarm).into(), told_by: vec![node] });
+            let Some(node) = alarm
+                .said_by
+                .filter(|node| self.unanswered.contains_key(node))
+            else {
+                continue;
+            };
+            self.alarms.push(ReportedAlarm {
+                alarm: (&alarm).into(),
+                told_by: vec![node],
+            });
         }
     }
 }

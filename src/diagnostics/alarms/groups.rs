@@ -23,12 +23,33 @@ pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
         }
     }
 
-    let more = sentences.len().checked_sub(GROUPS_NAMED_MAX + 1).map(|more| format!("{} more groups fail.", more + 1));
+    let more = sentences
+        .len()
+        .checked_sub(GROUPS_NAMED_MAX + 1)
+        .map(|more| format!("{} more groups fail.", more + 1));
     let named = sentences.into_iter().take(GROUPS_NAMED_MAX).map(
-        |(cause, count, RefusalView { first, from, route, reason, .. })| {
-            let from = from.map(|from| format!(", the last from {from}")).unwrap_or_default();
-            let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
-            let last = route.as_ref().map(|route| format!(" That was `{route}`{reason}.")).unwrap_or_default();
+        |(
+            cause,
+            count,
+            RefusalView {
+                first,
+                from,
+                route,
+                reason,
+                ..
+            },
+        )| {
+            let from = from
+                .map(|from| format!(", the last from {from}"))
+                .unwrap_or_default();
+            let reason = reason
+                .as_ref()
+                .map(|reason| format!(": {reason}"))
+                .unwrap_or_default();
+            let last = route
+                .as_ref()
+                .map(|route| format!(" That was `{route}`{reason}."))
+                .unwrap_or_default();
             format!("{cause}: {count} refused since {first}{from}.{last}")
         },
     );
@@ -38,12 +59,26 @@ pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
 /// Adds the callers, buckets and start times of the groups to the finding.
 pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &State) -> Finding {
     for group in groups {
-        let caller = group.token.as_deref().map(|name| CallerName(name).resource());
-        let is_fleet_rule =
-            group.is_caused_by_token() || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
-        if is_fleet_rule && let Some(fleet) = caller.as_ref().filter(|caller| caller.kind == ResourceKind::Fleet) {
-            let name = if state.sections.fleets.contains_key(&fleet.name) { &fleet.name } else { "" };
-            finding.facts.limiting_fleet.get_or_insert_with(|| ResourceKind::Fleet.named(name));
+        let caller = group
+            .token
+            .as_deref()
+            .map(|name| CallerName(name).resource());
+        let is_fleet_rule = group.is_caused_by_token()
+            || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
+        if is_fleet_rule
+            && let Some(fleet) = caller
+                .as_ref()
+                .filter(|caller| caller.kind == ResourceKind::Fleet)
+        {
+            let name = if state.sections.fleets.contains_key(&fleet.name) {
+                &fleet.name
+            } else {
+                ""
+            };
+            finding
+                .facts
+                .limiting_fleet
+                .get_or_insert_with(|| ResourceKind::Fleet.named(name));
         }
 
         // A removed or expired token fails in every bucket, so the bucket is not part of the problem.
@@ -51,23 +86,48 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
             TokenState::Removed | TokenState::Expired => None,
             TokenState::None | TokenState::Valid | TokenState::Unknown => group.bucket.as_deref(),
         };
-        finding = finding.about(caller).about(bucket.map(|name| ResourceKind::Bucket.named(name)));
+        finding = finding
+            .about(caller)
+            .about(bucket.map(|name| ResourceKind::Bucket.named(name)));
     }
 
-    finding.facts.onsets_ms =
-        groups.iter().take(GROUPS_NAMED_MAX).filter_map(|group| time::parse_rfc3339(&group.first)).collect();
+    finding.facts.onsets_ms = groups
+        .iter()
+        .take(GROUPS_NAMED_MAX)
+        .filter_map(|group| time::parse_rfc3339(&group.first))
+        .collect();
     finding
 }
 
 fn cause(group: &RefusalView, state: &State) -> String {
-    let RefusalView { code, token, token_state, bucket, .. } = group;
-    let is_fleet_token = token.as_ref().is_some_and(|name| name.starts_with(NAME_PREFIX));
+    let RefusalView {
+        code,
+        token,
+        token_state,
+        bucket,
+        ..
+    } = group;
+    let is_fleet_token = token
+        .as_ref()
+        .is_some_and(|name| name.starts_with(NAME_PREFIX));
     let token = token
         .as_deref()
         .map(|name| CallerName(name).to_string())
-        .map(|it| if is_fleet_token { format!("a token of {it}") } else { it });
-    let with_token = token.as_ref().map(|token| format!(" with {token}")).unwrap_or_default();
-    let in_bucket = bucket.as_ref().map(|name| format!(" in bucket `{name}`")).unwrap_or_default();
+        .map(|it| {
+            if is_fleet_token {
+                format!("a token of {it}")
+            } else {
+                it
+            }
+        });
+    let with_token = token
+        .as_ref()
+        .map(|token| format!(" with {token}"))
+        .unwrap_or_default();
+    let in_bucket = bucket
+        .as_ref()
+        .map(|name| format!(" in bucket `{name}`"))
+        .unwrap_or_default();
 
     match (code.as_str(), token_state, token, bucket) {
         (_, TokenState::Removed, ..) if is_fleet_token => format!("Devices come{with_token} that is no longer valid"),

@@ -20,15 +20,29 @@ const BREAKS_MIN: usize = 6;
 
 /// Reports a node that is up but cannot be reached from the node named `from`. `why` is appended to the cause, so it
 /// begins with a space.
-pub(super) fn broken_link(node: NodeId, member: &Member, peer: &PeerState, from: &str, why: &str) -> Option<Finding> {
+pub(super) fn broken_link(
+    node: NodeId,
+    member: &Member,
+    peer: &PeerState,
+    from: &str,
+    why: &str,
+) -> Option<Finding> {
     if peer.status != Status::Up || peer.link != Link::Broken {
         return None;
     }
 
-    let cause = format!("{from} cannot reach machine `{}`, although both are up.{why} Nothing is lost.", member.name);
+    let cause = format!(
+        "{from} cannot reach machine `{}`, although both are up.{why} Nothing is lost.",
+        member.name
+    );
     let to_do = "Check the network and the firewalls between them, in both directions, also with large packets. Until \
         then, the failure of one more machine may stop requests.";
-    Some(Finding::new(Code::LinkBroken, Subject::Node(node), cause, to_do))
+    Some(Finding::new(
+        Code::LinkBroken,
+        Subject::Node(node),
+        cause,
+        to_do,
+    ))
 }
 
 /// Reports a link whose connections keep breaking. `breaks` counts the connections to `node` that broke recently.
@@ -49,9 +63,13 @@ pub(super) fn flapping_link(
         member.name,
         FLAPS_WINDOW.as_secs()
     );
-    let to_do =
-        "Look for a firewall, a proxy or an inspection of packets between the two, then at the cable and the switch.";
-    Some(Finding::new(Code::LinkFlaps, Subject::Node(node), cause, to_do))
+    let to_do = "Look for a firewall, a proxy or an inspection of packets between the two, then at the cable and the switch.";
+    Some(Finding::new(
+        Code::LinkFlaps,
+        Subject::Node(node),
+        cause,
+        to_do,
+    ))
 }
 
 /// Reports a slow link. `round_trip` is measured with the smallest request, and `throughput` in bytes a second with the
@@ -64,30 +82,47 @@ pub(super) fn slow_link(
     round_trip: Option<Duration>,
     throughput: Option<u64>,
 ) -> Option<Finding> {
-    let slowness = slowness(round_trip, throughput).filter(|_| matches!(peer.status, Status::Up | Status::Suspect))?;
-    let cause =
-        format!("The network between {from} and machine `{}` is slow: {slowness} Nothing is lost.", member.name);
+    let slowness = slowness(round_trip, throughput)
+        .filter(|_| matches!(peer.status, Status::Up | Status::Suspect))?;
+    let cause = format!(
+        "The network between {from} and machine `{}` is slow: {slowness} Nothing is lost.",
+        member.name
+    );
     let to_do = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
         at what else runs on both machines.";
-    Some(Finding::new(Code::LinkSlow, Subject::Node(node), cause, to_do))
+    Some(Finding::new(
+        Code::LinkSlow,
+        Subject::Node(node),
+        cause,
+        to_do,
+    ))
 }
 
 fn slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> Option<String> {
-    let latency =
-        |round_trip: Duration| format!("the smallest request and its response take {} ms.", round_trip.as_millis());
-    let beyond = |limit: String| format!("A cluster needs {limit}, so elections and changes of settings may fail.");
+    let latency = |round_trip: Duration| {
+        format!(
+            "the smallest request and its response take {} ms.",
+            round_trip.as_millis()
+        )
+    };
+    let beyond = |limit: String| {
+        format!("A cluster needs {limit}, so elections and changes of settings may fail.")
+    };
 
     match (round_trip, throughput) {
         (Some(round_trip), _) if round_trip > CONTROL_ROUND_TRIP_MAX => {
             let limit = format!("{} ms or less", CONTROL_ROUND_TRIP_MAX.as_millis());
             Some(format!("{} {}", latency(round_trip), beyond(limit)))
         }
-        (_, Some(bytes)) if bytes < CONTROL_THROUGHPUT_MIN => {
-            Some(format!("the last large request moved at {} kbit/s. {}", bytes * 8 / 1000, beyond("1 Mbit/s".into())))
-        }
-        (Some(round_trip), _) if round_trip >= LINK_SLOW => {
-            Some(format!("{} Requests that need both wait as long.", latency(round_trip)))
-        }
+        (_, Some(bytes)) if bytes < CONTROL_THROUGHPUT_MIN => Some(format!(
+            "the last large request moved at {} kbit/s. {}",
+            bytes * 8 / 1000,
+            beyond("1 Mbit/s".into())
+        )),
+        (Some(round_trip), _) if round_trip >= LINK_SLOW => Some(format!(
+            "{} Requests that need both wait as long.",
+            latency(round_trip)
+        )),
         _ => None,
     }
 }
@@ -100,9 +135,14 @@ pub(super) fn flapping_members<'n>(
     name: impl Fn(&NodeId) -> &'n str,
 ) -> Vec<Finding> {
     let seconds = FLAPS_WINDOW.as_secs();
-    let flapping: Vec<_> = suspicions.iter().filter(|(_, suspicions)| **suspicions >= FLAPS_MIN).collect();
+    let flapping: Vec<_> = suspicions
+        .iter()
+        .filter(|(_, suspicions)| **suspicions >= FLAPS_MIN)
+        .collect();
     let to_do = "Look at its cable, its port and the switch, and at what else runs on it.";
-    let finding = |node: NodeId, cause: String| Finding::new(Code::MemberFlaps, Subject::Node(node), cause, to_do);
+    let finding = |node: NodeId, cause: String| {
+        Finding::new(Code::MemberFlaps, Subject::Node(node), cause, to_do)
+    };
 
     if flapping.len() > 1 && flapping.len() == suspicions.len() {
         let cause = format!(
@@ -138,8 +178,16 @@ mod tests {
         let text = |ms, bytes| slowness(Some(Duration::from_millis(ms)), bytes);
         assert_eq!((text(200, None), text(200, Some(50_000))), (None, None));
         assert!(!text(300, Some(50_000)).unwrap().contains("A cluster needs"));
-        assert!(text(450, None).unwrap().contains("take 450 ms. A cluster needs 400 ms or less"));
-        assert!(text(20, Some(20_000)).unwrap().contains("160 kbit/s. A cluster needs 1 Mbit/s"));
+        assert!(
+            text(450, None)
+                .unwrap()
+                .contains("take 450 ms. A cluster needs 400 ms or less")
+        );
+        assert!(
+            text(20, Some(20_000))
+                .unwrap()
+                .contains("160 kbit/s. A cluster needs 1 Mbit/s")
+        );
     }
 
     #[test]
@@ -150,11 +198,26 @@ mod tests {
         };
         assert!(told([0, 0]).is_empty() && told([2, 2]).is_empty());
         let three = told([0, 3]);
-        assert_eq!((three.len(), three[0].key.subject), (1, Subject::Node(NodeId(3))));
-        assert!(three[0].cause.contains("in the last 60 s it gave no answer 3 times"));
+        assert_eq!(
+            (three.len(), three[0].key.subject),
+            (1, Subject::Node(NodeId(3)))
+        );
+        assert!(
+            three[0]
+                .cause
+                .contains("in the last 60 s it gave no answer 3 times")
+        );
         let all = told([3, 4]);
-        assert_eq!((all.len(), all[0].key.subject), (1, Subject::Node(NodeId(1))), "it is the one itself");
+        assert_eq!(
+            (all.len(), all[0].key.subject),
+            (1, Subject::Node(NodeId(1))),
+            "it is the one itself"
+        );
         let of_two = flapping_members(NodeId(1), &[(NodeId(2), 3)].into(), |_| "beta");
-        assert_eq!(of_two[0].key.subject, Subject::Node(NodeId(2)), "of two nobody knows which");
+        assert_eq!(
+            of_two[0].key.subject,
+            Subject::Node(NodeId(2)),
+            "of two nobody knows which"
+        );
     }
 }

@@ -22,27 +22,47 @@ pub(super) struct PeerEvidence {
     pub(super) is_sending: bool,
 }
 
-pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evidence: PeerEvidence) -> Vec<Finding> {
-    let PeerEvidence { exit_reason, trouble, is_sending } = evidence;
+pub(super) fn down_findings(
+    node: NodeId,
+    member: &Member,
+    peer: &PeerState,
+    evidence: PeerEvidence,
+) -> Vec<Finding> {
+    let PeerEvidence {
+        exit_reason,
+        trouble,
+        is_sending,
+    } = evidence;
     let subject = Subject::Node(node);
     let name = &member.name;
     let mut found = Vec::new();
 
-    if let Some(news) = peer.news.as_ref().filter(|_| peer.reason == Reason::Unsupported) {
+    if let Some(news) = peer
+        .news
+        .as_ref()
+        .filter(|_| peer.reason == Reason::Unsupported)
+    {
         let cause = format!(
             "Machine `{name}` runs release {}, which is too old for this cluster. The other machines refuse its \
              requests, and it learns of no change to tokens or buckets.",
             news.release
         );
-        let to_do = format!("Stop it, and start it with release {}. Its data stays.", release::own());
+        let to_do = format!(
+            "Stop it, and start it with release {}. Its data stays.",
+            release::own()
+        );
         return vec![Finding::new(Code::MemberDown, subject, cause, to_do)];
     }
 
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
     // A different node at the member's address is reported regardless of how the member went down.
-    let stranger =
-        trouble.clone().filter(|trouble| matches!(trouble.kind, Kind::Stranger | Kind::Untrusted) && !is_alive(peer));
-    if !matches!(peer.status, Status::Down | Status::Gone) && !fails_at_startup && stranger.is_none() {
+    let stranger = trouble.clone().filter(|trouble| {
+        matches!(trouble.kind, Kind::Stranger | Kind::Untrusted) && !is_alive(peer)
+    });
+    if !matches!(peer.status, Status::Down | Status::Gone)
+        && !fails_at_startup
+        && stranger.is_none()
+    {
         return found;
     }
 
@@ -52,8 +72,7 @@ pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evi
              is lost.{}",
             trouble.as_ref().map(describe_trouble).unwrap_or_default()
         );
-        let to_do =
-            "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
+        let to_do = "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
         // Delay the alarm: a machine that was just killed or frozen also has recent messages for a moment.
         found.push(Finding {
             doubt_ms: 2 * millis(HEARD_LATELY),
@@ -74,15 +93,20 @@ pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evi
             }
             None => String::new(),
         };
-        let why = trouble.as_ref().map_or_else(|| " The cause is not known yet.".to_owned(), describe_trouble);
+        let why = trouble.as_ref().map_or_else(
+            || " The cause is not known yet.".to_owned(),
+            describe_trouble,
+        );
         let cause = format!("Machine `{name}` suddenly stopped answering.{why}{last_report}");
         let to_do = to_do(trouble.as_ref().map(|trouble| trouble.kind), name);
         found.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
     }
 
     let why = exit_reason.unwrap_or_else(|| peer.reason.in_words().to_owned());
-    let cause =
-        format!("Machine `{name}` is down: it {why}.{}", stranger.as_ref().map(describe_trouble).unwrap_or_default());
+    let cause = format!(
+        "Machine `{name}` is down: it {why}.{}",
+        stranger.as_ref().map(describe_trouble).unwrap_or_default()
+    );
     let to_do = match &stranger {
         Some(stranger) => to_do(Some(stranger.kind), name),
         None => format!(
@@ -94,7 +118,14 @@ pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evi
 
     let down = Finding::new(Code::MemberDown, subject, cause, to_do);
     let is_never_seen = peer.reason == Reason::NeverHeard;
-    found.push(Finding { doubt_ms: if is_never_seen { millis(UNHEARD_DOUBT) } else { 0 }, ..down });
+    found.push(Finding {
+        doubt_ms: if is_never_seen {
+            millis(UNHEARD_DOUBT)
+        } else {
+            0
+        },
+        ..down
+    });
     found
 }
 
@@ -119,7 +150,9 @@ fn describe_trouble(trouble: &Trouble) -> String {
         }
         Kind::NoSuchName => "DNS does not know its name",
         // The peer's own words would suggest a stranger.
-        Kind::NotAdmitted => return " Ringfort runs there, but has not admitted this machine yet.".to_owned(),
+        Kind::NotAdmitted => {
+            return " Ringfort runs there, but has not admitted this machine yet.".to_owned();
+        }
         Kind::Other => "The last try to connect failed",
     };
     format!(" {observation} (\"{trouble}\").")
@@ -130,13 +163,17 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
     match kind {
         Some(Kind::Refused) => format!("{start} Then look why it ended: `ringfort crashes`."),
         None | Some(Kind::NoAnswer | Kind::Other) => {
-            format!("{start} If {name} does not answer at all, look at its power, its cable and the network.")
+            format!(
+                "{start} If {name} does not answer at all, look at its power, its cable and the network."
+            )
         }
         Some(Kind::NobodyThere) => format!(
             "Switch {name} on, and check its cable. If it has a new address, run `ringfort members find ADDRESS`."
         ),
         Some(Kind::Mute) => {
-            format!("Restart it: on {name}, `systemctl restart ringfort`. If it hangs again, look at its disk.")
+            format!(
+                "Restart it: on {name}, `systemctl restart ringfort`. If it hangs again, look at its disk."
+            )
         }
         Some(Kind::Untrusted) => format!(
             "If {name} is still joining, start it again with its invite. Otherwise find out which machine runs from \
@@ -147,10 +184,16 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
              not mounted. Do not remove {name}."
         ),
         Some(Kind::NotAdmitted) => {
-            format!("Wait while {name} starts. If this lasts, look at its log: it may run from an old data directory.")
+            format!(
+                "Wait while {name} starts. If this lasts, look at its log: it may run from an old data directory."
+            )
         }
-        Some(Kind::Here) => "Look at this machine first: at its addresses, and at who uses its ports.".to_owned(),
-        Some(Kind::NoSuchName) => "Look at DNS, or give the machines IP addresses instead of host names.".to_owned(),
+        Some(Kind::Here) => {
+            "Look at this machine first: at its addresses, and at who uses its ports.".to_owned()
+        }
+        Some(Kind::NoSuchName) => {
+            "Look at DNS, or give the machines IP addresses instead of host names.".to_owned()
+        }
     }
 }
 
@@ -161,15 +204,32 @@ mod tests {
 
     #[test]
     fn the_refusal_of_a_machine_that_starts_is_not_quoted() {
-        let trouble = Trouble { kind: Kind::NotAdmitted, text: "it refuses: this key is not known here".to_owned() };
-        assert_eq!(describe_trouble(&trouble), " Ringfort runs there, but has not admitted this machine yet.");
+        let trouble = Trouble {
+            kind: Kind::NotAdmitted,
+            text: "it refuses: this key is not known here".to_owned(),
+        };
+        assert_eq!(
+            describe_trouble(&trouble),
+            " Ringfort runs there, but has not admitted this machine yet."
+        );
     }
 
     #[test]
     fn what_the_last_try_said_is_told_with_its_meaning() {
-        let words = |kind| describe_trouble(&Trouble { kind, text: "10.0.0.3:7400 does so".to_owned() });
-        assert!(words(Kind::Refused).contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\")."));
+        let words = |kind| {
+            describe_trouble(&Trouble {
+                kind,
+                text: "10.0.0.3:7400 does so".to_owned(),
+            })
+        };
+        assert!(
+            words(Kind::Refused)
+                .contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\").")
+        );
         assert!(words(Kind::NobodyThere).contains("No machine on the network has its address"));
-        assert_eq!(words(Kind::Other), " The last try to connect failed (\"10.0.0.3:7400 does so\").");
+        assert_eq!(
+            words(Kind::Other),
+            " The last try to connect failed (\"10.0.0.3:7400 does so\")."
+        );
     }
 }

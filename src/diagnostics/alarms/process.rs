@@ -49,7 +49,11 @@ impl Alarms {
 
     fn lacks_threads(&self) -> Option<Finding> {
         let ThreadLimit { limit, refused } = cgroup::thread_limit()?;
-        if !self.refused_threads.lock().look(SteadyTime::now().as_millis(), refused) {
+        if !self
+            .refused_threads
+            .lock()
+            .look(SteadyTime::now().as_millis(), refused)
+        {
             return None;
         }
 
@@ -57,14 +61,16 @@ impl Alarms {
             "It cannot start more threads: its service or container may have only {limit} threads and processes. \
              Requests are slow or get no answer. Stored data is safe."
         );
-        let to_do =
-            "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
+        let to_do = "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
         Some(Finding::new(Code::ThreadsUsedUp, self.me(), cause, to_do))
     }
 
     fn lacks_memory(&self) -> Option<Finding> {
         let faults = procfs::major_faults()?;
-        let per_s = self.faults.lock().look(SteadyTime::now().as_millis(), faults);
+        let per_s = self
+            .faults
+            .lock()
+            .look(SteadyTime::now().as_millis(), faults);
         if per_s < FAULTS_PER_S {
             return None;
         }
@@ -82,9 +88,15 @@ impl Alarms {
     fn program_replaced(&self) -> Option<Finding> {
         let path = program::replaced()?;
         let (what, to_do) = if Path::new(&path).exists() {
-            ("replaced", "If this was an update, restart its service. If not, put the old program back first.")
+            (
+                "replaced",
+                "If this was an update, restart its service. If not, put the old program back first.",
+            )
         } else {
-            ("removed", "Put a program back there before anything restarts the service: it could not start.")
+            (
+                "removed",
+                "Put a program back there before anything restarts the service: it could not start.",
+            )
         };
         let cause = format!(
             "Its program file {path} was {what}. It still runs the old program, release {}, until its service \
@@ -95,10 +107,22 @@ impl Alarms {
     }
 
     fn lacks_processor(&self) -> Option<Finding> {
-        let limited = cgroup::processor_limit().map(|ProcessorLimit { percent, held_back_ms }| {
-            (percent, self.held_back.lock().look(SteadyTime::now().as_millis(), held_back_ms))
-        });
-        if let Some((limit, held_back)) = limited.filter(|(_, held_back)| *held_back >= STARVED_PERCENT) {
+        let limited = cgroup::processor_limit().map(
+            |ProcessorLimit {
+                 percent,
+                 held_back_ms,
+             }| {
+                (
+                    percent,
+                    self.held_back
+                        .lock()
+                        .look(SteadyTime::now().as_millis(), held_back_ms),
+                )
+            },
+        );
+        if let Some((limit, held_back)) =
+            limited.filter(|(_, held_back)| *held_back >= STARVED_PERCENT)
+        {
             let cause = format!(
                 "It gets too little processor time: its service or container may use only {limit} % of one processor, \
                  and needed more for {held_back} % of the last seconds. Requests are slow. Stored data is safe.{}",

@@ -26,13 +26,23 @@ impl Alarms {
 
         // Delay the alarms while this node is starting and still waits for some peers, which may be starting too.
         let now_ms = SteadyTime::now().as_millis();
-        if self.cluster.peer_status().values().any(|peer| peer.is_awaited(now_ms)) {
-            found.iter_mut().for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
+        if self
+            .cluster
+            .peer_status()
+            .values()
+            .any(|peer| peer.is_awaited(now_ms))
+        {
+            found
+                .iter_mut()
+                .for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
         }
 
-        let is_explained = found.iter().any(|finding| finding.key.code == Code::NoControl);
+        let is_explained = found
+            .iter()
+            .any(|finding| finding.key.code == Code::NoControl);
         let is_explained = is_explained || !self.control.group.divergences().is_empty();
-        if !is_explained && self.control.age().is_some() && self.control.check_membership().is_ok() {
+        if !is_explained && self.control.age().is_some() && self.control.check_membership().is_ok()
+        {
             found.push(no_leader());
         }
         found
@@ -40,7 +50,10 @@ impl Alarms {
 
     pub(super) fn divergence_finding(&self) -> Option<Finding> {
         let divergences = self.control.group.divergences();
-        let first_disputed_bucket = divergences.values().map(|it| it.first_disputed_bucket).min()?;
+        let first_disputed_bucket = divergences
+            .values()
+            .map(|it| it.first_disputed_bucket)
+            .min()?;
         let state = self.control.state();
         let peers = list_nodes(&state, &divergences.into_keys().collect::<Vec<_>>());
 
@@ -55,12 +68,24 @@ impl Alarms {
         };
 
         let buckets = state.buckets_from(first);
-        let named: Vec<String> = buckets.iter().take(ALARM_NAMES_MAX).map(|name| format!("`{name}`")).collect();
+        let named: Vec<String> = buckets
+            .iter()
+            .take(ALARM_NAMES_MAX)
+            .map(|name| format!("`{name}`"))
+            .collect();
         let cause = format!(
             "Its buckets, users and settings have another history than those of {peers}, as after machines were put back \
              from older disks. The two are not merged and exchange no data. Buckets that were created here since: {}{}.",
-            if named.is_empty() { "none".to_owned() } else { named.join(", ") },
-            if buckets.len() > named.len() { " and more" } else { "" },
+            if named.is_empty() {
+                "none".to_owned()
+            } else {
+                named.join(", ")
+            },
+            if buckets.len() > named.len() {
+                " and more"
+            } else {
+                ""
+            },
         );
         let to_do = "Stop one machine whose history is to stay, and run `ringfort recover control` there while the others \
             run. The other history's changes are lost, and so are its new buckets with their data; the command lists them \
@@ -76,10 +101,17 @@ fn no_leader() -> Finding {
     let to_do = "Start any machine that is down, and see the alarms about links. If none applies, stop one machine, an \
         undamaged one if there is one, and run `ringfort recover control` there while the others run.";
     let finding = Finding::new(Code::NoControl, Subject::Cluster, cause.to_owned(), to_do);
-    Finding { doubt_ms: millis(NO_LEADER_DOUBT), ..finding }
+    Finding {
+        doubt_ms: millis(NO_LEADER_DOUBT),
+        ..finding
+    }
 }
 
-fn voter_findings(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> Vec<Finding> {
+fn voter_findings(
+    state: &State,
+    voters: &BTreeSet<NodeId>,
+    live: &BTreeSet<NodeId>,
+) -> Vec<Finding> {
     let gone: Vec<NodeId> = voters.difference(live).copied().collect();
     let mut found = Vec::new();
     if 2 * gone.len() >= voters.len() {
@@ -92,14 +124,26 @@ fn voter_findings(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<Node
         );
         let to_do = "Start the missing machines. If they run but have new addresses, run `ringfort members find \
             ADDRESS...`. Only if they will never come back, run `ringfort recover control`.";
-        found.push(Finding::new(Code::NoControl, Subject::Cluster, cause, to_do));
+        found.push(Finding::new(
+            Code::NoControl,
+            Subject::Cluster,
+            cause,
+            to_do,
+        ));
     }
 
     for voter in &gone {
-        let cause =
-            format!("{} is missing. It is one of the machines that decide on settings.", node_label(state, *voter));
+        let cause = format!(
+            "{} is missing. It is one of the machines that decide on settings.",
+            node_label(state, *voter)
+        );
         let to_do = "Start it again. If there are enough machines, another one takes over this task by itself.";
-        found.push(Finding::new(Code::VoterLost, Subject::Node(*voter), cause, to_do));
+        found.push(Finding::new(
+            Code::VoterLost,
+            Subject::Node(*voter),
+            cause,
+            to_do,
+        ));
     }
     found
 }
@@ -107,20 +151,46 @@ fn voter_findings(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<Node
 /// Reports that the replicas on the `reachable` nodes are too few for a quorum, or would be after one more failure.
 fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Finding> {
     let Margin { left, cause } = margin(state, reachable)?;
-    let Cause { partition, owners, need, .. } = cause;
+    let Cause {
+        partition,
+        owners,
+        need,
+        ..
+    } = cause;
     let partition_owners = &state.layout.assignment(partition).read_from().owners;
-    let missing: Vec<NodeId> = partition_owners.iter().filter(|owner| !reachable.contains(owner)).copied().collect();
+    let missing: Vec<NodeId> = partition_owners
+        .iter()
+        .filter(|owner| !reachable.contains(owner))
+        .copied()
+        .collect();
 
     // Capitals depend on whether a leading clause begins the sentence.
     let (lead, some, the) = match missing.as_slice() {
         [] => (String::new(), "Some", "The"),
-        [_] => (format!("While {} is missing, ", list_nodes(state, &missing)), "some", "the"),
-        _ => (format!("While {} are missing, ", list_nodes(state, &missing)), "some", "the"),
+        [_] => (
+            format!("While {} is missing, ", list_nodes(state, &missing)),
+            "some",
+            "the",
+        ),
+        _ => (
+            format!("While {} are missing, ", list_nodes(state, &missing)),
+            "some",
+            "the",
+        ),
     };
     let (safe, to_do) = if missing.iter().any(|owner| state.is_gone(*owner)) {
-        ("", "A recovery has excluded these machines. Give up their copies with `ringfort remove NAME --accept-loss`.")
-    } else if partition_owners.iter().any(|owner| state.layout.is_lost(*owner)) {
-        ("", "Start any machine that is down, and see the alarm `recovering`.")
+        (
+            "",
+            "A recovery has excluded these machines. Give up their copies with `ringfort remove NAME --accept-loss`.",
+        )
+    } else if partition_owners
+        .iter()
+        .any(|owner| state.layout.is_lost(*owner))
+    {
+        (
+            "",
+            "Start any machine that is down, and see the alarm `recovering`.",
+        )
     } else {
         (
             " Confirmed writes are safe on their disks.",
@@ -144,7 +214,12 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
             "{lead}{the} failure of one more machine would stop some requests. Some data has no spare copy on the \
              machines that are up. Nothing is lost."
         );
-        return Some(Finding::new(Code::QuorumAtRisk, Subject::Cluster, cause, to_do));
+        return Some(Finding::new(
+            Code::QuorumAtRisk,
+            Subject::Cluster,
+            cause,
+            to_do,
+        ));
     }
     None
 }
@@ -156,7 +231,10 @@ pub(super) fn node_label(state: &State, node: NodeId) -> String {
 
 /// Names the first few nodes, for use in the middle of a sentence.
 fn list_nodes(state: &State, nodes: &[NodeId]) -> String {
-    let names = nodes.iter().take(ALARM_NAMES_MAX).map(|node| state.machine_label(*node));
+    let names = nodes
+        .iter()
+        .take(ALARM_NAMES_MAX)
+        .map(|node| state.machine_label(*node));
     let names = names.collect::<Vec<_>>().join(", ");
     match nodes.len().saturating_sub(ALARM_NAMES_MAX) {
         0 => names,
@@ -189,10 +267,16 @@ mod tests {
         let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
         let codes = |live: &[u64]| {
             let found = voter_findings(&State::default(), &set(&[1, 2, 3]), &set(live));
-            found.iter().map(|finding| finding.key.code).collect::<Vec<_>>()
+            found
+                .iter()
+                .map(|finding| finding.key.code)
+                .collect::<Vec<_>>()
         };
         assert_eq!(codes(&[1, 2, 3]), []);
         assert_eq!(codes(&[1, 2]), [Code::VoterLost]);
-        assert_eq!(codes(&[1]), [Code::NoControl, Code::VoterLost, Code::VoterLost]);
+        assert_eq!(
+            codes(&[1]),
+            [Code::NoControl, Code::VoterLost, Code::VoterLost]
+        );
     }
 }

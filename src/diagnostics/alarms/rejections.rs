@@ -13,43 +13,73 @@ use ringfort_proto::resource::ResourceKind;
 impl Alarms {
     pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {
         let state = self.control.state();
-        let many = self.refusals.many_rejected(self.telemetry.data_requests_total());
+        let many = self
+            .refusals
+            .many_rejected(self.telemetry.data_requests_total());
         let (code, fault) = match (&many, failing.first()) {
             (Some(many), _) => (many.code, many.fault),
             (None, largest) => (largest?.code.as_str(), Fault::Theirs),
         };
 
-        let top_clients =
-            if matches!(code, "busy" | "too_slow") { self.clients.describe_dominant_client() } else { String::new() };
+        let top_clients = if matches!(code, "busy" | "too_slow") {
+            self.clients.describe_dominant_client()
+        } else {
+            String::new()
+        };
         let group_text = (!failing.is_empty()).then(|| groups::describe(failing, &state));
-        let cause: Vec<String> =
-            group_text.into_iter().chain(many.as_ref().map(|many| describe(many, &state))).collect();
+        let cause: Vec<String> = group_text
+            .into_iter()
+            .chain(many.as_ref().map(|many| describe(many, &state)))
+            .collect();
 
-        let finding =
-            Finding::new(Code::RequestsRefused, self.me(), cause.join(" ") + &top_clients, to_do(code, fault));
+        let finding = Finding::new(
+            Code::RequestsRefused,
+            self.me(),
+            cause.join(" ") + &top_clients,
+            to_do(code, fault),
+        );
         let removed = many.as_ref().and_then(|many| removed_bucket(many, &state));
-        Some(groups::add_facts(finding, failing, &state).about(removed.map(|name| ResourceKind::Bucket.named(name))))
+        Some(
+            groups::add_facts(finding, failing, &state)
+                .about(removed.map(|name| ResourceKind::Bucket.named(name))),
+        )
     }
 }
 
 /// The reason, without text that a device chose. A refusal that blames the request may quote a value or a token.
 fn reason(many: &ManyRejected, state: &State) -> Option<String> {
     match (many.code, many.fault) {
-        (_, Fault::Ours) | ("tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected", _) => {
-            Some(many.last_message.clone())
+        (_, Fault::Ours)
+        | (
+            "tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected",
+            _,
+        ) => Some(many.last_message.clone()),
+        (_, Fault::Theirs) => {
+            removed_bucket(many, state).map(|name| format!("bucket `{name}` was removed"))
         }
-        (_, Fault::Theirs) => removed_bucket(many, state).map(|name| format!("bucket `{name}` was removed")),
     }
 }
 
 /// The requested bucket, if it has been removed. A misspelt name is reported by [`groups`] instead, once it recurs.
 fn removed_bucket<'m>(many: &'m ManyRejected, state: &State) -> Option<&'m str> {
-    many.bucket.as_deref().filter(|name| many.code == "no_such_bucket" && state.was_bucket_removed(name))
+    many.bucket
+        .as_deref()
+        .filter(|name| many.code == "no_such_bucket" && state.was_bucket_removed(name))
 }
 
 fn describe(many: &ManyRejected, state: &State) -> String {
-    let ManyRejected { requests, refused, fault, code, times, top_address, .. } = many;
-    let reason = reason(many, state).map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let ManyRejected {
+        requests,
+        refused,
+        fault,
+        code,
+        times,
+        top_address,
+        ..
+    } = many;
+    let reason = reason(many, state)
+        .map(|reason| format!(" ({reason})"))
+        .unwrap_or_default();
     // The two counts are read a moment apart.
     let requests = requests.max(refused);
     let percent = refused.saturating_mul(100) / (*requests).max(1);
@@ -58,7 +88,9 @@ fn describe(many: &ManyRejected, state: &State) -> String {
         Fault::Theirs => "for what was asked",
     };
     let top_address = top_address.filter(|(_, count)| count.saturating_mul(2) > *times);
-    let top_address = top_address.map(|(from, _)| format!(", most of these from {from}")).unwrap_or_default();
+    let top_address = top_address
+        .map(|(from, _)| format!(", most of these from {from}"))
+        .unwrap_or_default();
     format!(
         "In the last minute {refused} of {requests} requests of devices ({percent} %) were refused, {blame}: {times} \
          with `{code}`{reason}{top_address}."
@@ -67,7 +99,9 @@ fn describe(many: &ManyRejected, state: &State) -> String {
 
 fn to_do(code: &str, fault: Fault) -> &'static str {
     match (code, fault) {
-        ("busy" | "too_slow", _) => "Find the busiest clients, spread their load over more machines, or add one.",
+        ("busy" | "too_slow", _) => {
+            "Find the busiest clients, spread their load over more machines, or add one."
+        }
         ("connections_of_one_address" | "connections_full", _) => {
             "Look which program there opens connections and does not end them."
         }
@@ -85,7 +119,9 @@ fn to_do(code: &str, fault: Fault) -> &'static str {
         ("group_full", _) => {
             "A group of the queue is full. Check that its worker runs, and whether its first job keeps failing."
         }
-        ("stale_receipt", _) => "Give the workers a lease that is longer than their work, or let them extend it.",
+        ("stale_receipt", _) => {
+            "Give the workers a lease that is longer than their work, or let them extend it."
+        }
         (_, Fault::Ours) => "Look at the other alarms, then at the warnings in the log.",
         (_, Fault::Theirs) => {
             "Compare what these clients send with the definitions and limits here. The answer that they get names \

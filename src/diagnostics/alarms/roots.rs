@@ -46,7 +46,11 @@ impl Alarms {
             return None;
         }
 
-        let has_others = self.control.state().layout.has_others(self.cluster.who.node);
+        let has_others = self
+            .control
+            .state()
+            .layout
+            .has_others(self.cluster.who.node);
         let advice_if_deleted = match has_others {
             true => {
                 "If it is gone, leave this node running until all others are up and nothing else is wrong. It \
@@ -59,7 +63,11 @@ impl Alarms {
             }
         };
 
-        let copies = if has_others { "; copies on other machines are whole" } else { "" };
+        let copies = if has_others {
+            "; copies on other machines are whole"
+        } else {
+            ""
+        };
         let cause = match health.taken? {
             Taken::Journal(path) => format!(
                 "{} was removed or renamed while the node runs: what only that file holds on this machine is lost to \
@@ -74,7 +82,12 @@ impl Alarms {
         };
 
         let to_do = format!("If it was renamed, put it back. {advice_if_deleted}");
-        Some(Finding::new(Code::FilesGone, Subject::Node(self.cluster.who.node), cause, to_do))
+        Some(Finding::new(
+            Code::FilesGone,
+            Subject::Node(self.cluster.who.node),
+            cause,
+            to_do,
+        ))
     }
 }
 
@@ -89,10 +102,16 @@ mod tests {
     fn a_place_that_another_file_system_hides_is_told_apart_from_one_that_is_gone() {
         assert!(is_mounted_over(Path::new("/proc")) && !is_mounted_over(Path::new("/usr/bin")));
         let told = |path: &str| missing_directory(path, Subject::Cluster);
-        assert!(told("/proc").cause.contains("another file system was mounted over it while the node runs"));
+        assert!(
+            told("/proc")
+                .cause
+                .contains("another file system was mounted over it while the node runs")
+        );
         assert!(told("/proc").to_do.starts_with("Unmount that one."));
         assert!(
-            told("/nowhere/journal").cause.starts_with("/nowhere/journal was removed or renamed while the node runs")
+            told("/nowhere/journal")
+                .cause
+                .starts_with("/nowhere/journal was removed or renamed while the node runs")
         );
     }
 }

@@ -8,8 +8,12 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 impl Alarms {
     pub(super) fn duplicate_node_findings(&self) -> Vec<Finding> {
         let state = self.control.state();
-        let own_address =
-            self.membership.said_at().first().map(|own_address| format!(", at {own_address}")).unwrap_or_default();
+        let own_address = self
+            .membership
+            .said_at()
+            .first()
+            .map(|own_address| format!(", at {own_address}"))
+            .unwrap_or_default();
         let found = |(node, duplicate)| {
             let machine = state.machine_label(node);
             let cause = format!(
@@ -28,14 +32,21 @@ impl Alarms {
 fn describe(duplicate: DuplicateNode, own_address: &str) -> String {
     match duplicate {
         DuplicateNode::Refused { there, other, .. } => {
-            let other = other.map(|other| format!(" at {other}")).unwrap_or_default();
+            let other = other
+                .map(|other| format!(" at {other}"))
+                .unwrap_or_default();
             format!("the cluster accepts the newer one{other}, and refuses the one at {there}.")
         }
         DuplicateNode::Called { from } => {
-            format!("this one{own_address}, and one that called from {}.", from.to_canonical())
+            format!(
+                "this one{own_address}, and one that called from {}.",
+                from.to_canonical()
+            )
         }
         DuplicateNode::Fenced { by, why } => {
-            format!("this one{own_address}, which is refused, and another. Machine {by} says: {why}.")
+            format!(
+                "this one{own_address}, which is refused, and another. Machine {by} says: {why}."
+            )
         }
     }
 }
@@ -50,15 +61,37 @@ mod tests {
     fn both_machines_are_named_as_far_as_they_are_known() {
         let at = |text: &str| Met::At(text.parse().unwrap());
         let from = |text: &str| Met::From(text.parse().unwrap());
-        let refused =
-            |there, other| describe(DuplicateNode::Refused { node: NodeId(3), there, other }, ", at 10.0.0.1:7400");
+        let refused = |there, other| {
+            describe(
+                DuplicateNode::Refused {
+                    node: NodeId(3),
+                    there,
+                    other,
+                },
+                ", at 10.0.0.1:7400",
+            )
+        };
         let both = refused(at("10.0.0.3:7400"), Some(from("10.0.0.9")));
-        assert_eq!(both, "the cluster accepts the newer one at 10.0.0.9, and refuses the one at 10.0.0.3:7400.");
+        assert_eq!(
+            both,
+            "the cluster accepts the newer one at 10.0.0.9, and refuses the one at 10.0.0.3:7400."
+        );
         assert!(refused(from("10.0.0.3"), None).contains("and refuses the one at 10.0.0.3."));
-        let fenced = DuplicateNode::Fenced { by: NodeId(1), why: "a later start is at 10.0.0.9:7400".to_owned() };
+        let fenced = DuplicateNode::Fenced {
+            by: NodeId(1),
+            why: "a later start is at 10.0.0.9:7400".to_owned(),
+        };
         let told = describe(fenced, ", at 10.0.0.3:7400");
-        assert!(told.contains("this one, at 10.0.0.3:7400") && told.contains("10.0.0.9:7400"), "{told}");
-        let called = describe(DuplicateNode::Called { from: "::ffff:10.0.0.9".parse().unwrap() }, "");
+        assert!(
+            told.contains("this one, at 10.0.0.3:7400") && told.contains("10.0.0.9:7400"),
+            "{told}"
+        );
+        let called = describe(
+            DuplicateNode::Called {
+                from: "::ffff:10.0.0.9".parse().unwrap(),
+            },
+            "",
+        );
         assert_eq!(called, "this one, and one that called from 10.0.0.9.");
     }
 }

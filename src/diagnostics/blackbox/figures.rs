@@ -35,17 +35,30 @@ const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// Under `blackbox`.
 pub const FIGURES_DIR: &str = "figures";
 
-const BOUNDS: Bounds = Bounds { segment_bytes: FIGURES_SEGMENT_BYTES, total_bytes: FIGURES_LOG_BYTES };
+const BOUNDS: Bounds = Bounds {
+    segment_bytes: FIGURES_SEGMENT_BYTES,
+    total_bytes: FIGURES_LOG_BYTES,
+};
 
 const WRITING: &str = "writing the figures";
 
 /// The request kinds, in the order of their counters.
-const RATES: [Figure; OPERATION_COUNT] =
-    [Figure::Gets, Figure::Puts, Figure::Deletes, Figure::Lists, Figure::Batches, Figure::Others];
+const RATES: [Figure; OPERATION_COUNT] = [
+    Figure::Gets,
+    Figure::Puts,
+    Figure::Deletes,
+    Figure::Lists,
+    Figure::Batches,
+    Figure::Others,
+];
 
 /// Latencies of reads and writes: the index of the request kind, the figure and the percentile.
-const LATENCIES: [(usize, Figure, u64); 4] =
-    [(0, Figure::GetP50, 50), (0, Figure::GetP99, 99), (1, Figure::PutP50, 50), (1, Figure::PutP99, 99)];
+const LATENCIES: [(usize, Figure, u64); 4] = [
+    (0, Figure::GetP50, 50),
+    (0, Figure::GetP99, 99),
+    (1, Figure::PutP50, 50),
+    (1, Figure::PutP99, 99),
+];
 
 /// A snapshot of the counters from which rates are computed.
 struct Before {
@@ -84,22 +97,36 @@ impl BlackBox {
             let node = self.cluster.who.node;
             let dir = self.blackbox_dir().join(FIGURES_DIR);
             let kept = log.take();
-            let look = Look { stamp: Stamp(self.cluster.stamp()), figures };
+            let look = Look {
+                stamp: Stamp(self.cluster.stamp()),
+                figures,
+            };
             let written = worker::block(WRITING, move || {
-                write(kept, dir, node, look).map_err(|source| NodeError::Io { doing: WRITING, source })
+                write(kept, dir, node, look).map_err(|source| NodeError::Io {
+                    doing: WRITING,
+                    source,
+                })
             });
             match written.await {
                 Ok(written) => {
                     log = Some(written);
                     self.fill_box();
                 }
-                Err(error) => tracing::warn!(%error, "the figures of the last seconds are not on disk"),
+                Err(error) => {
+                    tracing::warn!(%error, "the figures of the last seconds are not on disk")
+                }
             }
         }
     }
 
     fn counted(&self) -> Before {
-        let syncs = self.store.journal().stats().took.iter().map(|count| count.load(Ordering::Relaxed));
+        let syncs = self
+            .store
+            .journal()
+            .stats()
+            .took
+            .iter()
+            .map(|count| count.load(Ordering::Relaxed));
         Before {
             at: time::mono(),
             operations: self.telemetry.counts(),
@@ -122,16 +149,35 @@ impl BlackBox {
     }
 
     /// The last lines of a local log, or with `of`, of the local copy of that node's log.
-    pub async fn log_tail(&self, of: Option<NodeId>, log: &str, lines_max: u32) -> DiagnosisResponse {
-        let Some(log) = LOGS.into_iter().find(|known| *known == log) else { return DiagnosisResponse::Nothing };
-        let dir = of.map_or_else(|| self.blackbox_dir().join(log), |node| self.box_of(node, log));
-        let lines_max = usize::try_from(lines_max).map_or(LOG_PAGE_LINES_MAX, |lines| lines.min(LOG_PAGE_LINES_MAX));
+    pub async fn log_tail(
+        &self,
+        of: Option<NodeId>,
+        log: &str,
+        lines_max: u32,
+    ) -> DiagnosisResponse {
+        let Some(log) = LOGS.into_iter().find(|known| *known == log) else {
+            return DiagnosisResponse::Nothing;
+        };
+        let dir = of.map_or_else(
+            || self.blackbox_dir().join(log),
+            |node| self.box_of(node, log),
+        );
+        let lines_max = usize::try_from(lines_max)
+            .map_or(LOG_PAGE_LINES_MAX, |lines| lines.min(LOG_PAGE_LINES_MAX));
         let read = worker::block("reading a log", move || {
             let tail = logs::reader(dir).tail(lines_max);
-            tail.map_err(|source| NodeError::Io { doing: "reading a log", source })
+            tail.map_err(|source| NodeError::Io {
+                doing: "reading a log",
+                source,
+            })
         });
         read.await.map_or(DiagnosisResponse::Nothing, |lines| {
-            DiagnosisResponse::LogTail(lines.into_iter().map(|line| Blob(line.bytes.into())).collect())
+            DiagnosisResponse::LogTail(
+                lines
+                    .into_iter()
+                    .map(|line| Blob(line.bytes.into()))
+                    .collect(),
+            )
         })
     }
 }
@@ -151,12 +197,18 @@ async fn late_in(rest: Duration) -> Duration {
 }
 
 fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
-    let seconds = now.at.saturating_duration_since(before.at).as_secs_f64().max(0.001);
+    let seconds = now
+        .at
+        .saturating_duration_since(before.at)
+        .as_secs_f64()
+        .max(0.001);
     let per_second = |count: u64| count as f64 / seconds;
     let since = |class: usize| {
         let pairs = before.operations.iter().zip(&now.operations);
         let of = |counts: &Counts| counts.classes.get(class).copied().unwrap_or_default();
-        pairs.map(|(before, now)| of(now).saturating_sub(of(before))).sum::<u64>()
+        pairs
+            .map(|(before, now)| of(now).saturating_sub(of(before)))
+            .sum::<u64>()
     };
     let all = |counts: &Counts| counts.classes.iter().sum::<u64>();
     let pairs = before.operations.iter().zip(&now.operations);
@@ -165,19 +217,32 @@ fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
     figures.insert(Figure::Refused, per_second(since(3)));
     figures.insert(Figure::Failed, per_second(since(4)));
     for (operation, figure, percent) in LATENCIES {
-        let (Some(before), Some(now)) = (before.operations.get(operation), now.operations.get(operation)) else {
+        let (Some(before), Some(now)) = (
+            before.operations.get(operation),
+            now.operations.get(operation),
+        ) else {
             continue;
         };
         let mut latency = [0; LATENCY_BUCKETS];
         let pairs = before.latency.iter().zip(&now.latency);
-        latency.iter_mut().zip(pairs).for_each(|(count, (before, now))| *count = now.saturating_sub(*before));
+        latency
+            .iter_mut()
+            .zip(pairs)
+            .for_each(|(count, (before, now))| *count = now.saturating_sub(*before));
         figures.extend(series::quantile_us(&latency, percent).map(|us| (figure, us as f64)));
     }
-    let syncs: Vec<u64> =
-        before.syncs.iter().zip(&now.syncs).map(|(before, now)| now.saturating_sub(*before)).collect();
+    let syncs: Vec<u64> = before
+        .syncs
+        .iter()
+        .zip(&now.syncs)
+        .map(|(before, now)| now.saturating_sub(*before))
+        .collect();
     figures.extend(judge::sync_p99_ms(&syncs).map(|ms| (Figure::SyncP99, ms as f64)));
     if let (Some(before), Some(now)) = (before.disk_free, now.disk_free) {
-        figures.extend([(Figure::DiskFree, now as f64), (Figure::DiskRate, (now as f64 - before as f64) / seconds)]);
+        figures.extend([
+            (Figure::DiskFree, now as f64),
+            (Figure::DiskRate, (now as f64 - before as f64) / seconds),
+        ]);
     }
     figures
 }
@@ -193,7 +258,10 @@ fn write(log: Option<LogFile>, dir: PathBuf, node: NodeId, look: Look) -> io::Re
         (Figure::MachineFree, memory.machine_free),
         (Figure::OpenFiles, procfs::open_file_count(me)),
     ];
-    look.figures.extend(read.into_iter().filter_map(|(figure, value)| Some((figure, value? as f64))));
+    look.figures.extend(
+        read.into_iter()
+            .filter_map(|(figure, value)| Some((figure, value? as f64))),
+    );
     let line = look.to_record(node, log.next).encode();
     let mark = logs::read_mark(&line).unwrap_or_default();
     log.writer.append(&mark, &line)?;
@@ -205,8 +273,15 @@ fn write(log: Option<LogFile>, dir: PathBuf, node: NodeId, look: Look) -> io::Re
 
 fn open(dir: PathBuf) -> io::Result<LogFile> {
     let writer = Writer::open(&dir, BOUNDS, logs::read_mark)?;
-    let last = writer.reader().tail(1)?.first().and_then(|line| logline::head(&line.bytes));
-    Ok(LogFile { writer, next: last.map_or(1, |last| last.key.n + 1) })
+    let last = writer
+        .reader()
+        .tail(1)?
+        .first()
+        .and_then(|line| logline::head(&line.bytes));
+    Ok(LogFile {
+        writer,
+        next: last.map_or(1, |last| last.key.n + 1),
+    })
 }
 
 #[cfg(test)]
@@ -225,17 +300,33 @@ mod tests {
 
     #[test]
     fn figures_are_those_of_the_time_between_two_looks() {
-        let counts = Counts { classes: [0; 5], latency: [0; LATENCY_BUCKETS] };
+        let counts = Counts {
+            classes: [0; 5],
+            latency: [0; LATENCY_BUCKETS],
+        };
         let at = time::mono();
-        let before =
-            Before { at, operations: [counts; OPERATION_COUNT], syncs: vec![5; 16], disk_free: Some(10_000_000) };
+        let before = Before {
+            at,
+            operations: [counts; OPERATION_COUNT],
+            syncs: vec![5; 16],
+            disk_free: Some(10_000_000),
+        };
         let mut operations = before.operations;
-        (operations[0].classes[1], operations[0].classes[3], operations[1].classes[4]) = (70, 20, 10);
+        (
+            operations[0].classes[1],
+            operations[0].classes[3],
+            operations[1].classes[4],
+        ) = (70, 20, 10);
         operations[0].latency[8] = 89;
         operations[0].latency[12] = 1;
         let mut syncs = vec![5; 16];
         (syncs[2], syncs[7]) = (8, 6);
-        let now = Before { at: at + Duration::from_secs(10), operations, syncs, disk_free: Some(9_000_000) };
+        let now = Before {
+            at: at + Duration::from_secs(10),
+            operations,
+            syncs,
+            disk_free: Some(9_000_000),
+        };
         let figures = figures_between(&before, &now);
         let expected = [
             (Figure::Gets, 9.0),
@@ -248,23 +339,41 @@ mod tests {
             (Figure::Others, 0.0),
         ];
         for (figure, value) in expected {
-            assert!((figures[&figure] - value).abs() < 1e-9, "{figure:?}: {figures:?}");
+            assert!(
+                (figures[&figure] - value).abs() < 1e-9,
+                "{figure:?}: {figures:?}"
+            );
         }
-        assert!(figures[&Figure::GetP50] < figures[&Figure::GetP99] && !figures.contains_key(&Figure::PutP50));
+        assert!(
+            figures[&Figure::GetP50] < figures[&Figure::GetP99]
+                && !figures.contains_key(&Figure::PutP50)
+        );
     }
 
     #[test]
     fn lines_go_on_behind_those_of_an_earlier_life_and_tell_of_this_process() {
         let dir = tempfile::tempdir().unwrap();
-        let look = |ms| Look { stamp: Stamp::of_ms(ms), figures: BTreeMap::from([(Figure::Tasks, 5.0)]) };
+        let look = |ms| Look {
+            stamp: Stamp::of_ms(ms),
+            figures: BTreeMap::from([(Figure::Tasks, 5.0)]),
+        };
         let log = write(None, dir.path().join("figures"), NodeId(2), look(1)).unwrap();
         drop(write(Some(log), dir.path().join("figures"), NodeId(2), look(2)).unwrap());
         drop(write(None, dir.path().join("figures"), NodeId(2), look(3)).unwrap());
         let lines = logs::reader(dir.path().join("figures")).tail(10).unwrap();
-        let records: Vec<Record> = lines.iter().map(|line| Record::parse(&line.bytes).unwrap()).collect();
-        assert_eq!(records.iter().map(|record| record.n).collect::<Vec<_>>(), [1, 2, 3]);
+        let records: Vec<Record> = lines
+            .iter()
+            .map(|line| Record::parse(&line.bytes).unwrap())
+            .collect();
+        assert_eq!(
+            records.iter().map(|record| record.n).collect::<Vec<_>>(),
+            [1, 2, 3]
+        );
         let last = Look::of_record(&records[2]).unwrap();
-        assert!(last.of(Figure::Memory) > 1e6 && last.of(Figure::OpenFiles) >= 3.0, "{last:?}");
+        assert!(
+            last.of(Figure::Memory) > 1e6 && last.of(Figure::OpenFiles) >= 3.0,
+            "{last:?}"
+        );
         assert!((last.of(Figure::Tasks) - 5.0).abs() < 1e-9);
     }
 }

@@ -58,16 +58,25 @@ impl BlackBox {
     pub async fn answer_boxes(&self) -> DiagnosisResponse {
         let peers = self.blackbox_dir().join(PEERS_DIR);
         let crashes = Crashes::of(self.disk.dir());
-        let looked = worker::block("looking at black boxes", move || Ok(kept_in(&peers, &crashes)));
+        let looked = worker::block("looking at black boxes", move || {
+            Ok(kept_in(&peers, &crashes))
+        });
         let kept = looked.await.unwrap_or_default();
         DiagnosisResponse::Boxes(
-            kept.iter().filter_map(|kept| Some(Blob(serde_json::to_vec(kept).ok()?.into()))).collect(),
+            kept.iter()
+                .filter_map(|kept| Some(Blob(serde_json::to_vec(kept).ok()?.into())))
+                .collect(),
         )
     }
 
     pub(crate) async fn boxes_of(&self, node: NodeId) -> BoxesView {
         let names = self.control.node_names();
-        let name = |of: NodeId| names.get(&of).cloned().unwrap_or_else(|| format!("machine {of}"));
+        let name = |of: NodeId| {
+            names
+                .get(&of)
+                .cloned()
+                .unwrap_or_else(|| format!("machine {of}"))
+        };
         let view = |about: NodeId, kept: StoredBox| StoredBoxView {
             node: about,
             name: name(about),
@@ -76,10 +85,18 @@ impl BlackBox {
             newest: kept.newest,
         };
         let mut boxes = BoxesView::default();
-        for said in self.cluster.diagnose_all(&DiagnosisRequest::Boxes, self.answer_boxes()).await {
-            let Ok(DiagnosisResponse::Boxes(told)) = said.found else { continue };
-            for kept in
-                told.iter().take(2 * BOXES_MAX).filter_map(|kept| serde_json::from_slice::<StoredBox>(&kept.0).ok())
+        for said in self
+            .cluster
+            .diagnose_all(&DiagnosisRequest::Boxes, self.answer_boxes())
+            .await
+        {
+            let Ok(DiagnosisResponse::Boxes(told)) = said.found else {
+                continue;
+            };
+            for kept in told
+                .iter()
+                .take(2 * BOXES_MAX)
+                .filter_map(|kept| serde_json::from_slice::<StoredBox>(&kept.0).ok())
             {
                 if said.node == node {
                     boxes.keeps.push(view(kept.of, kept));
@@ -94,31 +111,49 @@ impl BlackBox {
     /// The time of the newest log line that other nodes keep of a node.
     pub async fn last_logged(&self, node: NodeId) -> Option<String> {
         // Times in RFC 3339 with one zone and one length sort as text.
-        self.boxes_of(node).await.kept_by.into_iter().filter_map(|kept| kept.newest).max()
+        self.boxes_of(node)
+            .await
+            .kept_by
+            .into_iter()
+            .filter_map(|kept| kept.newest)
+            .max()
     }
 }
 
 /// The time of the newest line that this data directory holds of each other node.
 pub fn heard(data: &Path) -> BTreeMap<NodeId, String> {
     let kept = kept_in(&data.join(DIR).join(PEERS_DIR), &Crashes::of(data));
-    kept.into_iter().filter_map(|kept| Some((kept.of, kept.newest?))).collect()
+    kept.into_iter()
+        .filter_map(|kept| Some((kept.of, kept.newest?)))
+        .collect()
 }
 
 fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
     let all = fs::read_dir(peers).into_iter().flatten().flatten();
-    let nodes = all.filter_map(|entry| Some((NodeId(entry.file_name().to_str()?.parse().ok()?), entry.path())));
+    let nodes = all.filter_map(|entry| {
+        Some((
+            NodeId(entry.file_name().to_str()?.parse().ok()?),
+            entry.path(),
+        ))
+    });
     let mut kept: Vec<StoredBox> = nodes
         .map(|(of, dir)| {
             let logs = LOGS.map(|log| dir.join(log));
             let last = |log: &std::path::PathBuf| {
                 let tail = logs::reader(log.clone()).tail(1).ok()?;
-                tail.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key.stamp)
+                tail.first()
+                    .and_then(|line| logline::head(&line.bytes))
+                    .map(|head| head.key.stamp)
             };
             StoredBox {
                 of,
                 bytes: logs.iter().map(|log| bytes_in(log)).sum::<u64>() + crashes.bytes_of(of),
                 bytes_max: BOX_BYTES_MAX,
-                newest: logs.iter().filter_map(last).max().map(|stamp| time::rfc3339(stamp.ms())),
+                newest: logs
+                    .iter()
+                    .filter_map(last)
+                    .max()
+                    .map(|stamp| time::rfc3339(stamp.ms())),
             }
         })
         .collect();
@@ -128,7 +163,10 @@ fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
 
 fn bytes_in(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
-    files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+    files
+        .filter_map(|file| file.metadata().ok())
+        .map(|metadata| metadata.len())
+        .sum()
 }
 
 #[cfg(test)]
@@ -147,19 +185,34 @@ mod tests {
         let peers = dir.path().join("peers");
         let line = |ms| {
             let stamp = Stamp::of_ms(ms);
-            format!("{{\"stamp\":\"{stamp}\",\"node\":3,\"n\":1,\"level\":\"info\",\"target\":\"t\"}}\n")
+            format!(
+                "{{\"stamp\":\"{stamp}\",\"node\":3,\"n\":1,\"level\":\"info\",\"target\":\"t\"}}\n"
+            )
         };
         for (log, ms) in [("log", 1000), ("figures", 5000)] {
             fs::create_dir_all(peers.join("3").join(log)).unwrap();
-            fs::write(peers.join("3").join(log).join("00000000000000000000.log"), line(ms)).unwrap();
+            fs::write(
+                peers.join("3").join(log).join("00000000000000000000.log"),
+                line(ms),
+            )
+            .unwrap();
         }
         fs::create_dir_all(peers.join("7")).unwrap();
         fs::create_dir_all(peers.join("no-node")).unwrap();
         let kept = kept_in(&peers, &Crashes::of(dir.path()));
-        assert_eq!(kept.iter().map(|kept| kept.of).collect::<Vec<_>>(), [NodeId(3), NodeId(7)]);
-        assert_eq!((kept[0].bytes, kept[0].bytes_max), (2 * line(1).len() as u64, BOX_BYTES_MAX));
+        assert_eq!(
+            kept.iter().map(|kept| kept.of).collect::<Vec<_>>(),
+            [NodeId(3), NodeId(7)]
+        );
+        assert_eq!(
+            (kept[0].bytes, kept[0].bytes_max),
+            (2 * line(1).len() as u64, BOX_BYTES_MAX)
+        );
         assert_eq!(kept[0].newest.as_deref(), Some("1970-01-01T00:00:05.000Z"));
         assert_eq!((kept[1].bytes, kept[1].newest.as_deref()), (0, None));
-        assert_eq!(kept_in(&dir.path().join("none"), &Crashes::of(dir.path())), []);
+        assert_eq!(
+            kept_in(&dir.path().join("none"), &Crashes::of(dir.path())),
+            []
+        );
     }
 }

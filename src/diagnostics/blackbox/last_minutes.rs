@@ -104,13 +104,21 @@ struct Cached {
 }
 
 fn name_figures(schema: &mut Schema) {
-    if let Some(fields) = schema.get_mut("properties").and_then(serde_json::Value::as_object_mut) {
-        fields.extend(FIGURES.map(|(_, name)| (name.to_owned(), serde_json::json!({ "type": "number" }))));
+    if let Some(fields) = schema
+        .get_mut("properties")
+        .and_then(serde_json::Value::as_object_mut)
+    {
+        fields.extend(
+            FIGURES.map(|(_, name)| (name.to_owned(), serde_json::json!({ "type": "number" }))),
+        );
     }
 }
 
 /// Writes whole numbers without a decimal point.
-fn as_numbers<S: Serializer>(figures: &BTreeMap<String, f64>, serializer: S) -> Result<S::Ok, S::Error> {
+fn as_numbers<S: Serializer>(
+    figures: &BTreeMap<String, f64>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_map(figures.iter().filter_map(|(name, value)| {
         let number: serde_json::Number = figures::text(*value).parse().ok()?;
         Some((name, number))
@@ -119,9 +127,20 @@ fn as_numbers<S: Serializer>(figures: &BTreeMap<String, f64>, serializer: S) -> 
 
 impl LookView {
     fn of(look: &Look) -> Self {
-        let named = |figure| FIGURES.iter().find(|(known, _)| known == figure).map(|(_, name)| *name);
-        let figures = look.figures.iter().filter_map(|(figure, value)| Some((named(figure)?.to_owned(), *value)));
-        Self { at: time::rfc3339(look.stamp.ms()), figures: figures.collect() }
+        let named = |figure| {
+            FIGURES
+                .iter()
+                .find(|(known, _)| known == figure)
+                .map(|(_, name)| *name)
+        };
+        let figures = look
+            .figures
+            .iter()
+            .filter_map(|(figure, value)| Some((named(figure)?.to_owned(), *value)));
+        Self {
+            at: time::rfc3339(look.stamp.ms()),
+            figures: figures.collect(),
+        }
     }
 
     /// Returns 0 for a missing figure.
@@ -171,19 +190,31 @@ impl LastMinutes {
         let why = match self.introspection.inside_of(node).await {
             Ok(inside) => {
                 let boxes = self.black_box.boxes_of(node).await;
-                return Ok(InsideView::There(Box::new(ThereView { inside: Inside::clone(&inside), boxes })));
+                return Ok(InsideView::There(Box::new(ThereView {
+                    inside: Inside::clone(&inside),
+                    boxes,
+                })));
             }
             Err(why) => why,
         };
         let last = self.last_of(node, why).await;
         let machine = self.control.state().machine_label(node);
-        last.map(|last| InsideView::Gone(Box::new(last))).ok_or(NodeError::PeerUnavailable { machine, why })
+        last.map(|last| InsideView::Gone(Box::new(last)))
+            .ok_or(NodeError::PeerUnavailable { machine, why })
     }
 
     /// `None` if no node that answers has data of `node`.
     pub(crate) async fn last_of(&self, node: NodeId, why: &'static str) -> Option<LastView> {
-        let lines = LogQuery { node: Some(node), lines_max: LAST_LINES, ..LogQuery::default() };
-        let entries = Filter { node: Some(node), limit: LAST_ENTRIES, ..Filter::default() };
+        let lines = LogQuery {
+            node: Some(node),
+            lines_max: LAST_LINES,
+            ..LogQuery::default()
+        };
+        let entries = Filter {
+            node: Some(node),
+            limit: LAST_ENTRIES,
+            ..Filter::default()
+        };
         let (boxes, figures, log, timeline, crashes) = tokio::join!(
             self.black_box.boxes_of(node),
             self.last_figures(node),
@@ -192,17 +223,29 @@ impl LastMinutes {
             self.crash_reports.all(),
         );
         let log = log.map(|page| page.lines).unwrap_or_default();
-        let its = crashes.crashes.into_iter().filter(|view| view.crash.node == node);
+        let its = crashes
+            .crashes
+            .into_iter()
+            .filter(|view| view.crash.node == node);
         let crashes: Vec<CrashView> = its.take(LAST_ENTRIES).collect();
         if boxes.kept_by.is_empty() && log.is_empty() && crashes.is_empty() {
             return None;
         }
         Some(LastView {
             node,
-            name: self.control.node_names().get(&node).cloned().unwrap_or_default(),
+            name: self
+                .control
+                .node_names()
+                .get(&node)
+                .cloned()
+                .unwrap_or_default(),
             why: why.to_owned(),
             // Times in RFC 3339 with one zone and one length sort as text.
-            heard: boxes.kept_by.iter().filter_map(|kept| kept.newest.clone()).max(),
+            heard: boxes
+                .kept_by
+                .iter()
+                .filter_map(|kept| kept.newest.clone())
+                .max(),
             kept_by: boxes.kept_by,
             figures,
             log,
@@ -214,13 +257,26 @@ impl LastMinutes {
     /// The node's last figures, merged from all copies.
     async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
         let lines_max = u32::try_from(LAST_FIGURES).unwrap_or(u32::MAX);
-        let request = DiagnosisRequest::LogTail { of: Some(node), log: FIGURES_DIR.to_owned(), lines_max };
+        let request = DiagnosisRequest::LogTail {
+            of: Some(node),
+            log: FIGURES_DIR.to_owned(),
+            lines_max,
+        };
         let mut looks: BTreeMap<Stamp, Look> = BTreeMap::new();
-        for said in
-            self.cluster.diagnose_all(&request, self.black_box.log_tail(Some(node), FIGURES_DIR, lines_max)).await
+        for said in self
+            .cluster
+            .diagnose_all(
+                &request,
+                self.black_box.log_tail(Some(node), FIGURES_DIR, lines_max),
+            )
+            .await
         {
             if let Ok(DiagnosisResponse::LogTail(told)) = said.found {
-                looks.extend(read_looks(node, &told).into_iter().map(|look| (look.stamp, look)));
+                looks.extend(
+                    read_looks(node, &told)
+                        .into_iter()
+                        .map(|look| (look.stamp, look)),
+                );
             }
         }
         let skip = looks.len().saturating_sub(LAST_FIGURES);
@@ -250,15 +306,34 @@ impl LastMinutes {
     /// Refreshes the cached result. `why` is set if the node does not answer.
     pub async fn look_around(&self, node: NodeId, why: Option<&'static str>) {
         let around = match why {
-            None => Around { boxes: self.black_box.boxes_of(node).await, last: None },
-            Some(why) => Around { boxes: BoxesView::default(), last: self.last_of(node, why).await },
+            None => Around {
+                boxes: self.black_box.boxes_of(node).await,
+                last: None,
+            },
+            Some(why) => Around {
+                boxes: BoxesView::default(),
+                last: self.last_of(node, why).await,
+            },
         };
-        self.cache.lock().insert(node, Cached { at: Some(time::mono()), around: Arc::new(around), is_asked: false });
+        self.cache.lock().insert(
+            node,
+            Cached {
+                at: Some(time::mono()),
+                around: Arc::new(around),
+                is_asked: false,
+            },
+        );
     }
 }
 
 /// Parses the samples of `node`. Skips invalid lines and those of other nodes.
 fn read_looks(node: NodeId, told: &[Blob]) -> Vec<Look> {
-    let records = told.iter().take(LAST_FIGURES).filter_map(|line| Record::parse(&line.0));
-    records.filter(|record| record.node == node).filter_map(|record| Look::of_record(&record)).collect()
+    let records = told
+        .iter()
+        .take(LAST_FIGURES)
+        .filter_map(|line| Record::parse(&line.0));
+    records
+        .filter(|record| record.node == node)
+        .filter_map(|record| Look::of_record(&record))
+        .collect()
 }

@@ -18,7 +18,9 @@ pub fn of(state: &State) -> Value {
         let strong = schema.map(|it| &it.strong);
         buckets.push(json!({ "bucket": name, "kind": it.kind, "copies": copies, "ttl": ttl, "class": it.class, "field": strong }));
         for (index, it) in schema.iter().flat_map(|schema| &schema.indexes) {
-            indexes.push(json!({ "bucket": name, "object": index, "field": it.field, "kind": it.of_type }));
+            indexes.push(
+                json!({ "bucket": name, "object": index, "field": it.field, "kind": it.of_type }),
+            );
         }
     }
     let tokens = state.tokens.values().map(|it| {

@@ -70,8 +70,10 @@ impl Fields {
     pub fn declared() -> Self {
         let mut fields = BTreeMap::new();
         let mut class = Class::Public;
-        for word in
-            include_str!("fields.txt").lines().filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace)
+        for word in include_str!("fields.txt")
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .flat_map(str::split_whitespace)
         {
             match word {
                 "PUBLIC" => class = Class::Public,
@@ -91,14 +93,19 @@ impl Fields {
             Value::Array(items) => items.iter_mut().for_each(|item| self.clean(item, names)),
             Value::Object(members) => {
                 // A row of the configuration.
-                let is_of_customer =
-                    members.get("key").and_then(Value::as_str).is_some_and(|key| OF_CUSTOMER.contains(&key));
+                let is_of_customer = members
+                    .get("key")
+                    .and_then(Value::as_str)
+                    .is_some_and(|key| OF_CUSTOMER.contains(&key));
                 if let Some(value) = members.get_mut("value").filter(|_| is_of_customer) {
                     hide(value, names);
                 }
                 // An admin's own words may name anybody.
                 for order in ["drain", "pause"] {
-                    if let Some(reason) = members.get_mut(order).and_then(|order| order.get_mut("reason")) {
+                    if let Some(reason) = members
+                        .get_mut(order)
+                        .and_then(|order| order.get_mut("reason"))
+                    {
                         hide(reason, names);
                     }
                 }
@@ -110,7 +117,9 @@ impl Fields {
                         Some(Class::Map) => {
                             // Clean each value alone, because its key is data.
                             match member.as_object_mut() {
-                                Some(inner) => inner.values_mut().for_each(|inner| self.clean(inner, names)),
+                                Some(inner) => inner
+                                    .values_mut()
+                                    .for_each(|inner| self.clean(inner, names)),
                                 None => self.clean(member, names),
                             }
                         }
@@ -129,7 +138,8 @@ pub fn without_secrets(text: &str) -> String {
 }
 
 fn is_keyword(text: &str) -> bool {
-    text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+    text.bytes()
+        .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
 }
 
 fn hide(value: &mut Value, names: &mut Names) {
@@ -149,11 +159,9 @@ mod tests {
 
     #[test]
     fn what_nobody_declared_does_not_go() {
-        let mut document =
-            json!({ "alarms": [{ "code": "twin", "password": "hunter2" }], "unanswered": { "3": "silent" } });
+        let mut document = json!({ "alarms": [{ "code": "twin", "password": "hunter2" }], "unanswered": { "3": "silent" } });
         Fields::declared().clean(&mut document, &mut Names::Shown);
-        let clean =
-            json!({ "alarms": [{ "code": "twin", "password": "[not declared]" }], "unanswered": { "3": "silent" } });
+        let clean = json!({ "alarms": [{ "code": "twin", "password": "[not declared]" }], "unanswered": { "3": "silent" } });
         assert_eq!(document, clean);
     }
 }

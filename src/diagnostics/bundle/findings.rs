@@ -82,7 +82,12 @@ pub struct Findings {
 impl Finding {
     pub fn all_evidence(&self) -> Vec<String> {
         let errors = self.errors.iter().map(|error| format!("Error: {error}"));
-        self.linked.iter().cloned().chain(errors).chain(self.evidence.iter().cloned()).collect()
+        self.linked
+            .iter()
+            .cloned()
+            .chain(errors)
+            .chain(self.evidence.iter().cloned())
+            .collect()
     }
 }
 
@@ -97,7 +102,10 @@ impl Findings {
         let mut silent = changes::column_changes(documents);
         silent.extend(changes::dropped_feeds(documents));
         silent.retain(|it| {
-            !now.iter().chain(&trends).flat_map(|known| &known.linked).any(|line| line.contains(&it.since))
+            !now.iter()
+                .chain(&trends)
+                .flat_map(|known| &known.linked)
+                .any(|line| line.contains(&it.since))
         });
         trends.extend(silent);
 
@@ -123,8 +131,19 @@ impl fmt::Display for Findings {
         if self.now.is_empty() {
             writeln!(f, "No alarm is raised.\n")?;
         }
-        for (when, findings) in [("Since", &self.now), ("Since about", &self.trends), ("At", &self.earlier)] {
-            for Finding { cause, since, unknown, to_do, .. } in findings {
+        for (when, findings) in [
+            ("Since", &self.now),
+            ("Since about", &self.trends),
+            ("At", &self.earlier),
+        ] {
+            for Finding {
+                cause,
+                since,
+                unknown,
+                to_do,
+                ..
+            } in findings
+            {
                 writeln!(f, "{cause}")?;
                 let lines = [(when, since), ("Not known:", unknown), ("To do:", to_do)];
                 for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
@@ -138,25 +157,37 @@ impl fmt::Display for Findings {
             writeln!(f, "Staged or paused:\n{}\n", self.pending.join("\n"))?;
         }
         if !self.removals.is_empty() {
-            writeln!(f, "Recent changes that can remove data or access:\n{}\n", self.removals.join("\n"))?;
+            writeln!(
+                f,
+                "Recent changes that can remove data or access:\n{}\n",
+                self.removals.join("\n")
+            )?;
         }
         Ok(())
     }
 }
 
 fn alarm_findings(documents: &Documents) -> Vec<Finding> {
-    let alarms: Vec<&Value> =
-        list(documents, "alarms", "/alarms").iter().filter_map(|reported| reported.get("alarm")).collect();
+    let alarms: Vec<&Value> = list(documents, "alarms", "/alarms")
+        .iter()
+        .filter_map(|reported| reported.get("alarm"))
+        .collect();
     let mut lossy = network::packet_loss(documents);
 
     let mut groups: Vec<Vec<&Value>> = Vec::new();
-    for root in alarms.iter().copied().filter(|alarm| parent(&alarms, alarm).is_none()) {
+    for root in alarms
+        .iter()
+        .copied()
+        .filter(|alarm| parent(&alarms, alarm).is_none())
+    {
         // Shared alarms with the same cause were merged when they were collected, so do not group the remaining ones.
         let is_shared = Code::named(&text(root, "/code")).is_some_and(Code::is_shared);
         let is_alike = |other: &&Value| {
             !is_shared
                 && other.get("code") == root.get("code")
-                && split_machine_name(other).and(split_machine_name(root)).is_some()
+                && split_machine_name(other)
+                    .and(split_machine_name(root))
+                    .is_some()
         };
         match groups.iter_mut().find(|group| group.iter().any(is_alike)) {
             Some(group) => group.push(root),
@@ -167,21 +198,34 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
     let mut found = Vec::new();
     for roots in groups {
         let Some(root) = roots.first() else { continue };
-        let follows = |alarm: &&&Value| !roots.contains(alarm) && roots.contains(&root_of(&alarms, alarm));
-        let follow = alarms.iter().filter(follows).map(|alarm| text(alarm, "/cause"));
+        let follows =
+            |alarm: &&&Value| !roots.contains(alarm) && roots.contains(&root_of(&alarms, alarm));
+        let follow = alarms
+            .iter()
+            .filter(follows)
+            .map(|alarm| text(alarm, "/cause"));
         if let Some(lossy) = lossy.as_mut().filter(|lossy| lossy.explains(root)) {
-            lossy.finding.follow.extend([text(root, "/cause")].into_iter().chain(follow));
+            lossy
+                .finding
+                .follow
+                .extend([text(root, "/cause")].into_iter().chain(follow));
             if lossy.finding.since.is_empty() {
                 lossy.finding.since = text(root, "/since");
             }
             continue;
         }
 
-        let mut finding = network::explain_silence(documents, root).unwrap_or_else(|| merge_same_alarms(root, &roots));
+        let mut finding = network::explain_silence(documents, root)
+            .unwrap_or_else(|| merge_same_alarms(root, &roots));
         finding.follow.extend(follow);
         finding.code = Code::named(&text(root, "/code"));
-        let codes = alarms.iter().filter(follows).filter_map(|alarm| Code::named(&text(alarm, "/code")));
-        finding.is_critical = codes.chain(finding.code).any(|code| code.severity() == Severity::Critical);
+        let codes = alarms
+            .iter()
+            .filter(follows)
+            .filter_map(|alarm| Code::named(&text(alarm, "/code")));
+        finding.is_critical = codes
+            .chain(finding.code)
+            .any(|code| code.severity() == Severity::Critical);
         finding.resources = alarm_facts(root).resources;
         changes::explain_alarm(documents, root, &mut finding);
         finding.evidence.extend(flooding_log_line(documents, root));
@@ -194,9 +238,15 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
 /// The alarm that caused `alarm`. If both are about a machine, it must be the same machine.
 fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
     let code = alarm.get("follows_from")?.as_str()?;
-    let fits =
-        |other: &Value| number(alarm, "/node").zip(number(other, "/node")).is_none_or(|(one, other)| one == other);
-    alarms.iter().copied().find(|other| text(other, "/code") == code && fits(other))
+    let fits = |other: &Value| {
+        number(alarm, "/node")
+            .zip(number(other, "/node"))
+            .is_none_or(|(one, other)| one == other)
+    };
+    alarms
+        .iter()
+        .copied()
+        .find(|other| text(other, "/code") == code && fits(other))
 }
 
 fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
@@ -222,29 +272,56 @@ fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
 
 /// Makes one finding of the same alarm on several machines. Texts that differ from the first are kept as evidence.
 fn merge_same_alarms(first: &Value, all: &[&Value]) -> Finding {
-    let since = all.iter().map(|alarm| text(alarm, "/since")).min().unwrap_or_default();
-    let mut finding =
-        Finding { cause: text(first, "/cause"), since, to_do: text(first, "/to_do"), ..Finding::default() };
+    let since = all
+        .iter()
+        .map(|alarm| text(alarm, "/since"))
+        .min()
+        .unwrap_or_default();
+    let mut finding = Finding {
+        cause: text(first, "/cause"),
+        since,
+        to_do: text(first, "/to_do"),
+        ..Finding::default()
+    };
 
-    let causes: Vec<(String, &str)> = all.iter().filter_map(|alarm| split_machine_name(alarm)).collect();
+    let causes: Vec<(String, &str)> = all
+        .iter()
+        .filter_map(|alarm| split_machine_name(alarm))
+        .collect();
     if let [(_, details), _, ..] = causes.as_slice() {
-        finding.cause =
-            format!("{}: {details}", causes.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", "));
+        finding.cause = format!(
+            "{}: {details}",
+            causes
+                .iter()
+                .map(|(name, _)| name.as_str())
+                .collect::<Vec<_>>()
+                .join(", ")
+        );
         let differing = causes.iter().filter(|(_, other)| other != details);
-        finding.evidence = differing.map(|(name, details)| format!("{name}: {details}")).collect();
+        finding.evidence = differing
+            .map(|(name, details)| format!("{name}: {details}"))
+            .collect();
     }
     finding
 }
 
 /// Entries of the timeline, the newest first.
 fn entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d Value> {
-    list(documents, "timeline", "/entries").iter().rev().filter(move |entry| text(entry, "/kind") == kind)
+    list(documents, "timeline", "/entries")
+        .iter()
+        .rev()
+        .filter(move |entry| text(entry, "/kind") == kind)
 }
 
 /// Describes the operator's command that the timeline records as the cause of `entry`.
 fn causing_command(documents: &Documents, entry: &Value) -> Option<String> {
-    let order = entries(documents, "ordered").find(|order| order.get("id") == entry.get("cause"))?;
-    Some(format!("It began after this order, at {}: {}", text(order, "/at"), text(order, "/text")))
+    let order =
+        entries(documents, "ordered").find(|order| order.get("id") == entry.get("cause"))?;
+    Some(format!(
+        "It began after this order, at {}: {}",
+        text(order, "/at"),
+        text(order, "/text")
+    ))
 }
 
 /// For a `log_dropped` alarm, describes the most frequent line in that machine's log.
@@ -254,11 +331,18 @@ fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
     }
 
     let mut counts = BTreeMap::<_, usize>::new();
-    for line in list(documents, "log", "/lines").iter().filter(|line| line.get("node") == alarm.get("node")) {
-        *counts.entry((text(line, "/target"), text(line, "/message"))).or_default() += 1;
+    for line in list(documents, "log", "/lines")
+        .iter()
+        .filter(|line| line.get("node") == alarm.get("node"))
+    {
+        *counts
+            .entry((text(line, "/target"), text(line, "/message")))
+            .or_default() += 1;
     }
     let ((target, message), count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    Some(format!("Its most frequent line, {count} times in this report: {target}: {message}"))
+    Some(format!(
+        "Its most frequent line, {count} times in this report: {target}: {message}"
+    ))
 }
 
 fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
@@ -283,15 +367,28 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
 /// Reports pools that are nearly full. A full pool closes idle connections or ends long polls early, which no client
 /// reports as an error.
 fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
-    let full = list(documents, "requests", "/pools").iter().filter_map(|pool| {
-        let (used, limit) = number(pool, "/used").zip(number(pool, "/limit"))?;
-        (used * 100 >= limit * POOL_FULL_PERCENT)
-            .then(|| format!("{} on {}: {used} of {limit}.", text(pool, "/what"), text(pool, "/machine")))
-    });
-    let Some(pools) = full.reduce(|one, next| format!("{one} {next}")) else { return Vec::new() };
+    let full = list(documents, "requests", "/pools")
+        .iter()
+        .filter_map(|pool| {
+            let (used, limit) = number(pool, "/used").zip(number(pool, "/limit"))?;
+            (used * 100 >= limit * POOL_FULL_PERCENT).then(|| {
+                format!(
+                    "{} on {}: {used} of {limit}.",
+                    text(pool, "/what"),
+                    text(pool, "/machine")
+                )
+            })
+        });
+    let Some(pools) = full.reduce(|one, next| format!("{one} {next}")) else {
+        return Vec::new();
+    };
 
     let to_do = "Raise `connections_max`, or spread the clients over more machines.".to_owned();
-    vec![Finding { cause: format!("A limit is used up. {pools}"), to_do, ..Finding::default() }]
+    vec![Finding {
+        cause: format!("A limit is used up. {pools}"),
+        to_do,
+        ..Finding::default()
+    }]
 }
 
 /// Reports operators' commands that are still in force, such as a drain or a pause. They raise no alarm and are easily
@@ -300,7 +397,10 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     let finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
         cause,
         since: entry.map(|entry| text(entry, "/at")).unwrap_or_default(),
-        evidence: entry.and_then(|entry| causing_command(documents, entry)).into_iter().collect(),
+        evidence: entry
+            .and_then(|entry| causing_command(documents, entry))
+            .into_iter()
+            .collect(),
         to_do: to_do.to_owned(),
         ..Finding::default()
     };
@@ -310,26 +410,53 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
         let [name, state, serving, reason] =
             ["/name", "/state", "/serving", "/drain/reason"].map(|at| text(member, at));
         if member.get("drain").is_some_and(Value::is_object) {
-            let entry = entries(documents, "member_drained").find(|entry| entry.get("node") == member.get("id"));
+            let entry = entries(documents, "member_drained")
+                .find(|entry| entry.get("node") == member.get("id"));
             let cause = format!("{name} sends devices away, because somebody drained it: {reason}");
-            found.push(finding(cause, entry, "Ask who ordered it, then `ringfort undrain`."));
+            found.push(finding(
+                cause,
+                entry,
+                "Ask who ordered it, then `ringfort undrain`.",
+            ));
         } else if state == "up" && !["yes", "recovering"].contains(&serving.as_str()) {
-            found.push(finding(format!("{name} is up and does not serve devices."), None, ""));
+            found.push(finding(
+                format!("{name} is up and does not serve devices."),
+                None,
+                "",
+            ));
         }
     }
 
-    if let Some(pause) = documents.get("ring").and_then(|ring| ring.get("pause")).filter(|pause| pause.is_object()) {
-        let cause =
-            format!("Somebody paused the copying of data until {}: {}", text(pause, "/until"), text(pause, "/reason"));
-        found.push(finding(cause, entries(documents, "handoff_paused").next(), "`ringfort ring resume`."));
+    if let Some(pause) = documents
+        .get("ring")
+        .and_then(|ring| ring.get("pause"))
+        .filter(|pause| pause.is_object())
+    {
+        let cause = format!(
+            "Somebody paused the copying of data until {}: {}",
+            text(pause, "/until"),
+            text(pause, "/reason")
+        );
+        found.push(finding(
+            cause,
+            entries(documents, "handoff_paused").next(),
+            "`ringfort ring resume`.",
+        ));
     }
 
-    let is_plan_event =
-        |entry: &&Value| ["plan_staged", "plan_cleared", "layout_committed"].contains(&text(entry, "/kind").as_str());
-    let last = list(documents, "timeline", "/entries").iter().rfind(is_plan_event);
+    let is_plan_event = |entry: &&Value| {
+        ["plan_staged", "plan_cleared", "layout_committed"].contains(&text(entry, "/kind").as_str())
+    };
+    let last = list(documents, "timeline", "/entries")
+        .iter()
+        .rfind(is_plan_event);
     if let Some(staged) = last.filter(|entry| text(entry, "/kind") == "plan_staged") {
         let cause = format!("Data does not move: {}.", text(staged, "/text"));
-        found.push(finding(cause, last, "`ringfort plan show`, then `commit` or `clear`."));
+        found.push(finding(
+            cause,
+            last,
+            "`ringfort plan show`, then `commit` or `clear`.",
+        ));
     }
     found
 }
@@ -339,28 +466,53 @@ fn crash_findings(documents: &Documents, now: &[Finding]) -> Vec<Finding> {
     let crashes = list(documents, "crashes", "/crashes");
     let key = |crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint"));
     let mut seen = BTreeSet::new();
-    let is_current = |crash: &Value| now.iter().any(|finding| finding.errors.contains(&text(crash, "/reason")));
-    let newest = crashes.iter().filter(|crash| !is_current(crash) && seen.insert(key(crash))).take(PAST_EVENTS_MAX);
+    let is_current = |crash: &Value| {
+        now.iter()
+            .any(|finding| finding.errors.contains(&text(crash, "/reason")))
+    };
+    let newest = crashes
+        .iter()
+        .filter(|crash| !is_current(crash) && seen.insert(key(crash)))
+        .take(PAST_EVENTS_MAX);
     let times = |crash: &Value| {
         let alike = crashes.iter().filter(|other| key(other) == key(crash));
-        alike.map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1)).fold(0, u64::saturating_add)
+        alike
+            .map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1))
+            .fold(0, u64::saturating_add)
     };
-    newest.map(|crash| crash_finding(crash, times(crash))).collect()
+    newest
+        .map(|crash| crash_finding(crash, times(crash)))
+        .collect()
 }
 
 fn crash_finding(crash: &Value, times: u64) -> Finding {
     let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|at| text(crash, at));
-    let what = if text(crash, "/fatal") == "false" { "met a bug and went on" } else { "went down" };
-    let repeats = if times > 1 { format!(", {times} times") } else { String::new() };
+    let what = if text(crash, "/fatal") == "false" {
+        "met a bug and went on"
+    } else {
+        "went down"
+    };
+    let repeats = if times > 1 {
+        format!(", {times} times")
+    } else {
+        String::new()
+    };
     let frames = items(crash, "/backtrace").iter().filter_map(Value::as_str);
     if kind == "app" {
         let stack = frames.take(FRAMES_MAX).collect::<Vec<_>>().join(" < ");
         return Finding {
             cause: format!("On {name}, {reason}"),
             since: text(crash, "/at"),
-            evidence: if stack.is_empty() { Vec::new() } else { vec![format!("Stack: {stack}")] },
-            unknown: "Texts that may come from devices. `ringfort app logs` shows them at the site.".to_owned(),
-            to_do: "The app's vendor corrects it. app.json counts how often it happened.".to_owned(),
+            evidence: if stack.is_empty() {
+                Vec::new()
+            } else {
+                vec![format!("Stack: {stack}")]
+            },
+            unknown:
+                "Texts that may come from devices. `ringfort app logs` shows them at the site."
+                    .to_owned(),
+            to_do: "The app's vendor corrects it. app.json counts how often it happened."
+                .to_owned(),
             ..Finding::default()
         };
     }
@@ -369,17 +521,34 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
     let mut evidence = Vec::new();
     if !frames.is_empty() {
         evidence.push(format!("Stack: {}", frames.join(" < ")));
-        evidence.extend(crash.get("thread").and_then(Value::as_str).map(|thread| format!("Thread: {thread}")));
+        evidence.extend(
+            crash
+                .get("thread")
+                .and_then(Value::as_str)
+                .map(|thread| format!("Thread: {thread}")),
+        );
     }
-    evidence.extend(items(crash, "/kernel").iter().map(|line| format!("The kernel: {}", text(line, ""))));
-    evidence.extend(describe_memory(crash, "/memory/resident", "/memory/machine_free"));
+    evidence.extend(
+        items(crash, "/kernel")
+            .iter()
+            .map(|line| format!("The kernel: {}", text(line, ""))),
+    );
+    evidence.extend(describe_memory(
+        crash,
+        "/memory/resident",
+        "/memory/machine_free",
+    ));
 
     let exit_status = parse_at(crash, "/exit_status");
     let (unknown, to_do) = match kind.as_str() {
-        "oom" => ("", "Give it more memory, or take away what else runs there."),
-        "power" => {
-            ("Who or what did it: no process was left to see it.", "Read that machine's system journal for that time.")
-        }
+        "oom" => (
+            "",
+            "Give it more memory, or take away what else runs there.",
+        ),
+        "power" => (
+            "Who or what did it: no process was left to see it.",
+            "Read that machine's system journal for that time.",
+        ),
         "signal" if exit_status == Some(SIGKILL_EXIT_STATUS) => (
             "Who sent the signal: Linux tells that only to its audit log.",
             "Read that machine's system journal for that time.",
@@ -388,11 +557,18 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
             "Where in the program it was: this report has no stack.",
             "Look for a core dump on that machine (`coredumpctl list ringfort`).",
         ),
-        "signal" => ("A bug and faulty memory look alike.", "Send this bundle to the vendor."),
-        "watchdog" if frames.is_empty() => {
-            ("Where in the program it stood. What each thread waited for is under Crashes.", "")
-        }
-        "watchdog" => ("", "Send this bundle to the vendor. The stacks of all threads are under Crashes."),
+        "signal" => (
+            "A bug and faulty memory look alike.",
+            "Send this bundle to the vendor.",
+        ),
+        "watchdog" if frames.is_empty() => (
+            "Where in the program it stood. What each thread waited for is under Crashes.",
+            "",
+        ),
+        "watchdog" => (
+            "",
+            "Send this bundle to the vendor. The stacks of all threads are under Crashes.",
+        ),
         _ => ("", ""),
     };
 
@@ -411,14 +587,27 @@ fn telling_frames(crash: &Value) -> Vec<String> {
     let lines = Vec::from_iter(items(crash, "/backtrace").iter().filter_map(Value::as_str));
     let frames: Vec<_> = if matches!(text(crash, "/kind").as_str(), "signal" | "watchdog") {
         // Frames are numbered, and the heading of the next thread is not.
-        let thread = lines.iter().take_while(|line| line.starts_with(|first: char| first.is_ascii_digit()));
-        let first_own = thread.clone().position(|frame| frame.contains("ringfort::")).unwrap_or(0);
+        let thread = lines
+            .iter()
+            .take_while(|line| line.starts_with(|first: char| first.is_ascii_digit()));
+        let first_own = thread
+            .clone()
+            .position(|frame| frame.contains("ringfort::"))
+            .unwrap_or(0);
         thread.skip(first_own).collect()
     } else {
-        let from_panic = lines.iter().skip_while(|frame| !frame.contains("core::panicking::"));
-        from_panic.skip_while(|frame| frame.contains(": core::")).collect()
+        let from_panic = lines
+            .iter()
+            .skip_while(|frame| !frame.contains("core::panicking::"));
+        from_panic
+            .skip_while(|frame| frame.contains(": core::"))
+            .collect()
     };
-    frames.into_iter().take(FRAMES_MAX).map(|frame| cut((*frame).to_owned(), FRAME_BYTES_MAX)).collect()
+    frames
+        .into_iter()
+        .take(FRAMES_MAX)
+        .map(|frame| cut((*frame).to_owned(), FRAME_BYTES_MAX))
+        .collect()
 }
 
 fn describe_memory(document: &Value, used: &str, free: &str) -> Option<String> {
@@ -431,31 +620,48 @@ fn describe_memory(document: &Value, used: &str, free: &str) -> Option<String> {
 
 /// Reports lost data and removed machines. The cluster recovers in seconds, but the cause of the loss may remain.
 fn loss_findings(documents: &Documents) -> Vec<Finding> {
-    let data = entries(documents, "recovery_begun").take(PAST_EVENTS_MAX).map(|entry| {
-        let ended = entries(documents, "recovery_ended").find(|end| end.get("cause") == entry.get("id"));
-        Finding {
-            cause: format!("Files on a disk were damaged, deleted or replaced: {}", text(entry, "/text")),
-            since: text(entry, "/at"),
-            to_do: "Check that disk, and ask who worked on the data directory.".to_owned(),
-            follow: ended.map(with_time).into_iter().collect(),
-            ..Finding::default()
-        }
-    });
+    let data = entries(documents, "recovery_begun")
+        .take(PAST_EVENTS_MAX)
+        .map(|entry| {
+            let ended = entries(documents, "recovery_ended")
+                .find(|end| end.get("cause") == entry.get("id"));
+            Finding {
+                cause: format!(
+                    "Files on a disk were damaged, deleted or replaced: {}",
+                    text(entry, "/text")
+                ),
+                since: text(entry, "/at"),
+                to_do: "Check that disk, and ask who worked on the data directory.".to_owned(),
+                follow: ended.map(with_time).into_iter().collect(),
+                ..Finding::default()
+            }
+        });
 
-    let machines = entries(documents, "member_removed").take(PAST_EVENTS_MAX).map(|entry| Finding {
-        cause: text(entry, "/text"),
-        since: text(entry, "/at"),
-        evidence: causing_command(documents, entry).into_iter().collect(),
-        ..Finding::default()
-    });
+    let machines = entries(documents, "member_removed")
+        .take(PAST_EVENTS_MAX)
+        .map(|entry| Finding {
+            cause: text(entry, "/text"),
+            since: text(entry, "/at"),
+            evidence: causing_command(documents, entry).into_iter().collect(),
+            ..Finding::default()
+        });
 
     // Damage that a machine repairs from a local second copy is not in the timeline, so search the log for it.
     let is_damage = |line: &&Value| {
-        text(line, "/target").starts_with("ringfort::node::open") && line.pointer("/fields/kept_as").is_some()
+        text(line, "/target").starts_with("ringfort::node::open")
+            && line.pointer("/fields/kept_as").is_some()
     };
-    let repaired =
-        list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_EVENTS_MAX).map(|line| Finding {
-            cause: format!("{} found damage on its disk: {}", text(line, "/name"), text(line, "/message")),
+    let repaired = list(documents, "log", "/lines")
+        .iter()
+        .rev()
+        .filter(is_damage)
+        .take(PAST_EVENTS_MAX)
+        .map(|line| Finding {
+            cause: format!(
+                "{} found damage on its disk: {}",
+                text(line, "/name"),
+                text(line, "/message")
+            ),
             since: text(line, "/at"),
             to_do: "Check that disk.".to_owned(),
             ..Finding::default()
@@ -467,10 +673,15 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
 /// The last cleared alarm of each code and machine, without those that only repeat that a machine was gone.
 fn cleared_alarms(documents: &Documents) -> Vec<String> {
     let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
-    let vanished = entries(documents, "alarm_cleared").map(key).filter(|(code, _)| code == "member_vanished");
-    let mut seen: BTreeSet<_> = vanished.map(|(_, node)| ("member_down".to_owned(), node)).collect();
+    let vanished = entries(documents, "alarm_cleared")
+        .map(key)
+        .filter(|(code, _)| code == "member_vanished");
+    let mut seen: BTreeSet<_> = vanished
+        .map(|(_, node)| ("member_down".to_owned(), node))
+        .collect();
     let cleared = entries(documents, "alarm_cleared").filter(|entry| {
-        !["quorum_at_risk", "voter_lost"].contains(&text(entry, "/code").as_str()) && seen.insert(key(entry))
+        !["quorum_at_risk", "voter_lost"].contains(&text(entry, "/code").as_str())
+            && seen.insert(key(entry))
     });
     cleared.take(PAST_EVENTS_MAX).map(with_time).collect()
 }

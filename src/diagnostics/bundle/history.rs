@@ -49,12 +49,21 @@ impl Bundles {
     pub async fn history(&self) -> Vec<Step> {
         let path = self.disk.dir().join(UNAUDITED_FILE);
         let doing = "reading who got bundles";
-        let reading = worker::block(doing, move || read(&path).map_err(|source| NodeError::Io { doing, source }));
-        let mut steps = tokio::time::timeout(TIMEOUT, reading).await.ok().and_then(Result::ok).unwrap_or_default();
+        let reading = worker::block(doing, move || {
+            read(&path).map_err(|source| NodeError::Io { doing, source })
+        });
+        let mut steps = tokio::time::timeout(TIMEOUT, reading)
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or_default();
 
         let state = self.control.state();
         let actions = [AuditAction::ShareBundle, AuditAction::ReadBundleFile];
-        let audited = state.audit.entries().filter(|entry| actions.contains(&entry.record.action));
+        let audited = state
+            .audit
+            .entries()
+            .filter(|entry| actions.contains(&entry.record.action));
         steps.extend(audited.map(|entry| Step {
             at: time::rfc3339(entry.by.at_ms),
             by: entry.by.name.clone(),
@@ -71,10 +80,17 @@ impl Bundles {
     pub async fn note_download(self: &Arc<Self>, caller: &Caller, id: &str, file: Option<&str>) {
         match file {
             Some(file) => {
-                self.record(caller, AuditAction::ReadBundleFile, format!("reads diagnostics bundle {id}, file {file}"))
+                self.record(
+                    caller,
+                    AuditAction::ReadBundleFile,
+                    format!("reads diagnostics bundle {id}, file {file}"),
+                )
+                .await
+            }
+            None => {
+                self.note_bundle(caller, format!("downloads diagnostics bundle {id}"))
                     .await
             }
-            None => self.note_bundle(caller, format!("downloads diagnostics bundle {id}")).await,
         }
     }
 
@@ -88,12 +104,24 @@ impl Bundles {
         if !self.may_have_unaudited.load(Ordering::Relaxed) {
             return;
         }
-        let Some(step) = self.oldest_unaudited(None).await else { return };
+        let Some(step) = self.oldest_unaudited(None).await else {
+            return;
+        };
 
-        let machine = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
-        let what = format!("records a step that {} took at {}: {}", private(&step.by), step.at, step.what);
+        let machine = Caller {
+            name: self.cluster.who.name.as_str().into(),
+            ..Caller::local()
+        };
+        let what = format!(
+            "records a step that {} took at {}: {}",
+            private(&step.by),
+            step.at,
+            step.what
+        );
         let action = step.action.unwrap_or(AuditAction::ShareBundle);
-        if let Ok(Ok(())) = tokio::time::timeout(TIMEOUT, self.control.record_audit(&machine, action, what)).await {
+        if let Ok(Ok(())) =
+            tokio::time::timeout(TIMEOUT, self.control.record_audit(&machine, action, what)).await
+        {
             self.oldest_unaudited(Some(step)).await;
         }
     }
@@ -113,14 +141,19 @@ impl Bundles {
                 steps.retain(|step| *step != audited);
                 write(&path, &steps).map_err(|source| NodeError::Io { doing, source })?;
             }
-            this.may_have_unaudited.store(!steps.is_empty(), Ordering::Relaxed);
+            this.may_have_unaudited
+                .store(!steps.is_empty(), Ordering::Relaxed);
             Ok(steps.into_iter().next())
         });
         tokio::time::timeout(TIMEOUT, reading).await.ok()?.ok()?
     }
 
     async fn record(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
-        let noted = tokio::time::timeout(TIMEOUT, self.control.record_audit(caller, action, what.clone())).await;
+        let noted = tokio::time::timeout(
+            TIMEOUT,
+            self.control.record_audit(caller, action, what.clone()),
+        )
+        .await;
         if matches!(noted, Ok(Ok(_))) {
             return;
         }
@@ -139,7 +172,8 @@ impl Bundles {
         let writing = worker::block(doing, move || {
             let _guard = this.noting.lock();
             this.may_have_unaudited.store(true, Ordering::Relaxed);
-            append(&this.disk.dir().join(UNAUDITED_FILE), step).map_err(|source| NodeError::Io { doing, source })
+            append(&this.disk.dir().join(UNAUDITED_FILE), step)
+                .map_err(|source| NodeError::Io { doing, source })
         });
         let _already_logged = tokio::time::timeout(TIMEOUT, writing).await;
     }
@@ -148,15 +182,25 @@ impl Bundles {
 /// The last steps, newest first. Reads of single files fill at most half of the list, so they cannot hide a download.
 fn newest(steps: Vec<Step>) -> Vec<Step> {
     let mut read_quota = 0..STEPS_MAX / 2;
-    let action = |step: &Step| step.action.unwrap_or_else(|| migrate::audit::record(&step.what).action);
-    let is_within_quota = |step: &Step| action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some();
-    steps.into_iter().rev().filter(is_within_quota).take(STEPS_MAX).collect()
+    let action = |step: &Step| {
+        step.action
+            .unwrap_or_else(|| migrate::audit::record(&step.what).action)
+    };
+    let is_within_quota =
+        |step: &Step| action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some();
+    steps
+        .into_iter()
+        .rev()
+        .filter(is_within_quota)
+        .take(STEPS_MAX)
+        .collect()
 }
 
 fn read(path: &Path) -> io::Result<Vec<Step>> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        bytes => serde_json::from_slice(&bytes?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
+        bytes => serde_json::from_slice(&bytes?)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
     }
 }
 
@@ -192,9 +236,18 @@ mod tests {
         fs::write(&path, "[{\"at\":").unwrap();
         assert!(read(&path).is_err());
 
-        let step = Step { at: String::new(), by: "admin".into(), from: None, what: "sends".into(), action: None };
+        let step = Step {
+            at: String::new(),
+            by: "admin".into(),
+            from: None,
+            what: "sends".into(),
+            action: None,
+        };
         append(&path, step.clone()).unwrap();
         assert_eq!(read(&path).unwrap(), [step]);
-        assert_eq!(fs::read_to_string(dir.path().join("unaudited.damaged")).unwrap(), "[{\"at\":");
+        assert_eq!(
+            fs::read_to_string(dir.path().join("unaudited.damaged")).unwrap(),
+            "[{\"at\":"
+        );
     }
 }

@@ -30,25 +30,63 @@ pub fn files(
 ) -> Result<Vec<(FileView, Vec<u8>)>, String> {
     let mut files = Vec::new();
     let mut gaps = Vec::new();
-    for (name, Origin { source, took_ms, failed }) in origins {
-        let path = if *name == SUMMARY { format!("{name}.json") } else { format!("data/{name}.json") };
+    for (
+        name,
+        Origin {
+            source,
+            took_ms,
+            failed,
+        },
+    ) in origins
+    {
+        let path = if *name == SUMMARY {
+            format!("{name}.json")
+        } else {
+            format!("data/{name}.json")
+        };
         let document = documents.get(name);
-        let bytes = document.map(serde_json::to_vec_pretty).transpose().map_err(|error| error.to_string())?;
+        let bytes = document
+            .map(serde_json::to_vec_pretty)
+            .transpose()
+            .map_err(|error| error.to_string())?;
         // The report names silent machines itself.
-        gaps.extend(failed.clone().or_else(|| older(document?)).map(|why| format!("{path}: {why}")));
-        files.push(file(path, bytes.unwrap_or_default(), source, *took_ms, failed.clone().or_else(|| cut(document?))));
+        gaps.extend(
+            failed
+                .clone()
+                .or_else(|| older(document?))
+                .map(|why| format!("{path}: {why}")),
+        );
+        files.push(file(
+            path,
+            bytes.unwrap_or_default(),
+            source,
+            *took_ms,
+            failed.clone().or_else(|| cut(document?)),
+        ));
     }
     let begun = time::mono();
     let logs = report::plain_logs(documents);
     let took_ms = time::millis(begun.elapsed());
     let missing = documents.get("log").and_then(cut);
     for (name, log) in logs {
-        files.push(file(format!("logs/{name}.log"), log.into(), "data/log.json", took_ms, missing.clone()));
+        files.push(file(
+            format!("logs/{name}.log"),
+            log.into(),
+            "data/log.json",
+            took_ms,
+            missing.clone(),
+        ));
     }
     let begun = time::mono();
     let missing = joined(&gaps);
     let page = report::render(documents, gaps, me, now_ms).map_err(|error| error.to_string())?;
-    files.push(file("report.html".to_owned(), page.into(), "data/*.json", time::millis(begun.elapsed()), missing));
+    files.push(file(
+        "report.html".to_owned(),
+        page.into(),
+        "data/*.json",
+        time::millis(begun.elapsed()),
+        missing,
+    ));
     Ok(files)
 }
 
@@ -59,24 +97,60 @@ fn file(
     took_ms: u64,
     missing: Option<String>,
 ) -> (FileView, Vec<u8>) {
-    let sha256 = if bytes.is_empty() { String::new() } else { codec::hex(&checksum::sha256(&[&bytes])) };
-    (FileView { path, bytes: bytes.len(), sha256, source: source.to_owned(), took_ms, missing }, bytes)
+    let sha256 = if bytes.is_empty() {
+        String::new()
+    } else {
+        codec::hex(&checksum::sha256(&[&bytes]))
+    };
+    (
+        FileView {
+            path,
+            bytes: bytes.len(),
+            sha256,
+            source: source.to_owned(),
+            took_ms,
+            missing,
+        },
+        bytes,
+    )
 }
 
 /// The gaps that a document reports in itself.
 fn cut(document: &Value) -> Option<String> {
-    let unanswered = document.get("unanswered").and_then(Value::as_object).into_iter().flatten();
+    let unanswered = document
+        .get("unanswered")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten();
     let unanswered = unanswered.map(|(node, why)| format!("machine {node}: {}", text(why, "")));
-    let silent = items(document, "/silent").iter().chain(items(document, "/unheard"));
-    let silent = silent.map(|one| format!("machine {}: {}", text(one, "/node"), text(one, "/reason")));
-    let gone = items(document, "/machines").iter().filter(|machine| machine.get("why").is_some());
+    let silent = items(document, "/silent")
+        .iter()
+        .chain(items(document, "/unheard"));
+    let silent =
+        silent.map(|one| format!("machine {}: {}", text(one, "/node"), text(one, "/reason")));
+    let gone = items(document, "/machines")
+        .iter()
+        .filter(|machine| machine.get("why").is_some());
     let gone = gone.map(|machine| format!("{}: {}", text(machine, "/name"), text(machine, "/why")));
-    let departed = items(document, "/departed").iter().map(|node| format!("machine {node}: it has left the cluster"));
-    joined(&older(document).into_iter().chain(unanswered).chain(silent).chain(gone).chain(departed).collect::<Vec<_>>())
+    let departed = items(document, "/departed")
+        .iter()
+        .map(|node| format!("machine {node}: it has left the cluster"));
+    joined(
+        &older(document)
+            .into_iter()
+            .chain(unanswered)
+            .chain(silent)
+            .chain(gone)
+            .chain(departed)
+            .collect::<Vec<_>>(),
+    )
 }
 
 fn older(document: &Value) -> Option<String> {
-    document.get("more")?.as_bool()?.then(|| "older entries were left out for size or time".to_owned())
+    document
+        .get("more")?
+        .as_bool()?
+        .then(|| "older entries were left out for size or time".to_owned())
 }
 
 fn joined(reasons: &[String]) -> Option<String> {

@@ -54,10 +54,15 @@ impl Names {
     /// Hides every name that the cluster knows, and those that typed fields of the bundle's `documents` hold.
     pub fn hidden<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
         let members = state.members.values().flat_map(|member| {
-            let host =
-                member.url.as_deref().and_then(|url| url.split_once("://")).map(|(_, rest)| rest.split(':').next());
+            let host = member
+                .url
+                .as_deref()
+                .and_then(|url| url.split_once("://"))
+                .map(|(_, rest)| rest.split(':').next());
             let host = host.flatten().map(str::to_owned);
-            [member.name.clone(), member.zone.clone()].into_iter().chain(host)
+            [member.name.clone(), member.zone.clone()]
+                .into_iter()
+                .chain(host)
         });
         let others = state
             .users
@@ -67,7 +72,11 @@ impl Names {
             .chain(state.sections.documents.all.keys())
             .chain(state.sections.sinks.by_name.keys())
             .cloned();
-        let tokens = state.tokens.values().map(|token| token.name.clone()).chain(state.sections.fleets.keys().cloned());
+        let tokens = state
+            .tokens
+            .values()
+            .map(|token| token.name.clone())
+            .chain(state.sections.fleets.keys().cloned());
         let mut known: Vec<String> = members.chain(others).chain(tokens).collect();
         known.extend(
             state
@@ -80,9 +89,20 @@ impl Names {
         documents.for_each(|document| collect_names(document, &mut known));
 
         // Log fields still name removed buckets, tokens and users, with no sentence around them.
-        for entry in [Chain::All, Chain::Sessions].into_iter().flat_map(|chain| state.audit_chain(chain).entries()) {
-            known.extend(entry.record.resources.iter().map(|resource| resource.name.clone()));
-            let quoted = NAMED.iter().filter_map(|before| entry.what.split_once(before)?.1.split_once('`'));
+        for entry in [Chain::All, Chain::Sessions]
+            .into_iter()
+            .flat_map(|chain| state.audit_chain(chain).entries())
+        {
+            known.extend(
+                entry
+                    .record
+                    .resources
+                    .iter()
+                    .map(|resource| resource.name.clone()),
+            );
+            let quoted = NAMED
+                .iter()
+                .filter_map(|before| entry.what.split_once(before)?.1.split_once('`'));
             known.extend(quoted.map(|(name, _)| name.to_owned()));
 
             // The servers of sinks, sources, tasks and the app.
@@ -90,25 +110,55 @@ impl Names {
         }
 
         // A server's errors name its host, long after the audit has dropped the entry that set it.
-        known.extend(state.sections.app.servers.values().flat_map(|server| hosts_of_urls(&server.url)));
+        known.extend(
+            state
+                .sections
+                .app
+                .servers
+                .values()
+                .flat_map(|server| hosts_of_urls(&server.url)),
+        );
 
-        known.retain(|name| name.len() >= NAME_LETTERS_MIN && name != "default" && name.parse::<IpAddr>().is_err());
+        known.retain(|name| {
+            name.len() >= NAME_LETTERS_MIN && name != "default" && name.parse::<IpAddr>().is_err()
+        });
         known.sort_unstable();
         known.dedup();
-        let key = HmacKey::new(&state.birth.as_ref().map_or([0; 32], |birth| birth.context_secret));
-        let finder = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(&known).ok();
-        Self::Hidden(Box::new(Hidden { key, finder, known, table: BTreeMap::new() }))
+        let key = HmacKey::new(
+            &state
+                .birth
+                .as_ref()
+                .map_or([0; 32], |birth| birth.context_secret),
+        );
+        let finder = AhoCorasick::builder()
+            .match_kind(MatchKind::LeftmostLongest)
+            .build(&known)
+            .ok();
+        Self::Hidden(Box::new(Hidden {
+            key,
+            finder,
+            known,
+            table: BTreeMap::new(),
+        }))
     }
 
     /// The text with pseudonyms for the names in it, if names are hidden.
     pub fn show(&mut self, text: &str) -> String {
-        let Self::Hidden(hidden) = self else { return text.to_owned() };
+        let Self::Hidden(hidden) = self else {
+            return text.to_owned();
+        };
         let text = &hidden.without_private(text);
         // A prefix may contain any character, and the text may be cut short, so all the rest is hidden.
-        let Some((before, areas)) = text.split_once(TOKEN_AREAS) else { return hidden.without_names(text) };
+        let Some((before, areas)) = text.split_once(TOKEN_AREAS) else {
+            return hidden.without_names(text);
+        };
         let areas = areas.strip_suffix('`').unwrap_or(areas).split("`, `");
         let areas: Vec<String> = areas.map(|area| hidden.pseudonym("name", area)).collect();
-        format!("{}{TOKEN_AREAS}{}`", hidden.without_names(before), areas.join("`, `"))
+        format!(
+            "{}{TOKEN_AREAS}{}`",
+            hidden.without_names(before),
+            areas.join("`, `")
+        )
     }
 
     /// The pseudonym for a value that is entirely a name, if names are hidden.
@@ -122,14 +172,21 @@ impl Names {
 
     /// What the pseudonyms stand for.
     pub fn table(&self) -> BTreeMap<String, String> {
-        if let Self::Hidden(hidden) = self { hidden.table.clone() } else { BTreeMap::new() }
+        if let Self::Hidden(hidden) = self {
+            hidden.table.clone()
+        } else {
+            BTreeMap::new()
+        }
     }
 }
 
 /// Whether one of [`OWN_WORDS`] stands between two texts as a word, although something has that name. Where Ringfort
 /// writes a name, it is quoted, the author before a colon, a whole value, or part of a path or a command.
 fn is_own_word(before: &str, behind: &str) -> bool {
-    if ["ringfort ", "ringfort::", "--", "/v1/"].iter().any(|prefix| before.ends_with(prefix)) {
+    if ["ringfort ", "ringfort::", "--", "/v1/"]
+        .iter()
+        .any(|prefix| before.ends_with(prefix))
+    {
         return true;
     }
 
@@ -137,25 +194,40 @@ fn is_own_word(before: &str, behind: &str) -> bool {
     let is_value_or_author =
         ["", "source ", "app "].contains(&before) && (behind.is_empty() || behind.starts_with(':'));
     let starts_word = before.is_empty() || before.ends_with([' ', '(']);
-    let rest = behind.strip_prefix("'s").unwrap_or(behind).trim_start_matches(['.', ',', ':', ';', ')']);
+    let rest = behind
+        .strip_prefix("'s")
+        .unwrap_or(behind)
+        .trim_start_matches(['.', ',', ':', ';', ')']);
     let ends_word = rest.is_empty() || rest.starts_with(char::is_whitespace);
     starts_word && ends_word && !is_quoted && !is_value_or_author
 }
 
 fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
     let ends_host = |c: char| !c.is_alphanumeric() && !matches!(c, '.' | '-');
-    text.split("://").skip(1).filter_map(move |rest| rest.split(ends_host).next()).map(str::to_owned)
+    text.split("://")
+        .skip(1)
+        .filter_map(move |rest| rest.split(ends_host).next())
+        .map(str::to_owned)
 }
 
 /// Finds the resources of alarms and events, and the buckets of refused requests. They need not exist in the cluster.
 fn collect_names(value: &Value, names: &mut Vec<String>) {
     if let Some(fields) = value.as_object() {
-        let resources = fields.get("resources").and_then(Value::as_array).into_iter().flatten();
+        let resources = fields
+            .get("resources")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
         // An export's name is the vendor's, and is often an ordinary word.
-        let resources = resources.filter(|resource| resource.get("kind").is_none_or(|kind| kind != "export"));
-        let found = resources.filter_map(|resource| resource.get("object")).chain(fields.get("bucket"));
+        let resources =
+            resources.filter(|resource| resource.get("kind").is_none_or(|kind| kind != "export"));
+        let found = resources
+            .filter_map(|resource| resource.get("object"))
+            .chain(fields.get("bucket"));
         names.extend(found.filter_map(Value::as_str).map(str::to_owned));
-        fields.values().for_each(|field| collect_names(field, names));
+        fields
+            .values()
+            .for_each(|field| collect_names(field, names));
     } else if let Some(items) = value.as_array() {
         items.iter().for_each(|item| collect_names(item, names));
     }
@@ -182,17 +254,25 @@ impl Hidden {
 
     fn without_names(&mut self, text: &str) -> String {
         let is_part_of_word = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
-        let found: Vec<_> = self.finder.iter().flat_map(|finder| finder.find_iter(text)).collect();
+        let found: Vec<_> = self
+            .finder
+            .iter()
+            .flat_map(|finder| finder.find_iter(text))
+            .collect();
         let mut shown = String::with_capacity(text.len());
         let mut at = 0;
         for found in found {
             let before = text.get(..found.start()).unwrap_or_default();
             let behind = text.get(found.end()..).unwrap_or_default();
-            if is_part_of_word(before.chars().next_back()) || is_part_of_word(behind.chars().next()) {
+            if is_part_of_word(before.chars().next_back()) || is_part_of_word(behind.chars().next())
+            {
                 continue;
             }
-            let Some(name) = self.known.get(found.pattern().as_usize()).cloned() else { continue };
-            if OWN_WORDS.split_whitespace().any(|word| word == name) && is_own_word(before, behind) {
+            let Some(name) = self.known.get(found.pattern().as_usize()).cloned() else {
+                continue;
+            };
+            if OWN_WORDS.split_whitespace().any(|word| word == name) && is_own_word(before, behind)
+            {
                 continue;
             }
 
@@ -209,10 +289,18 @@ impl Hidden {
     fn without_quoted(&mut self, mut text: String) -> String {
         for before in NAMED {
             let mut from = 0;
-            while let Some(begin) =
-                text.get(from..).and_then(|rest| rest.find(before)).map(|at| from + at + before.len())
+            while let Some(begin) = text
+                .get(from..)
+                .and_then(|rest| rest.find(before))
+                .map(|at| from + at + before.len())
             {
-                let Some(end) = text.get(begin..).and_then(|rest| rest.find('`')).map(|at| begin + at) else { break };
+                let Some(end) = text
+                    .get(begin..)
+                    .and_then(|rest| rest.find('`'))
+                    .map(|at| begin + at)
+                else {
+                    break;
+                };
                 let name = text.get(begin..end).unwrap_or_default().to_owned();
                 from = end;
                 if !name.is_empty() && !name.starts_with("name-") {
@@ -238,7 +326,11 @@ impl Hidden {
             let is_letter = |c: char| c.is_alphanumeric() || c == '_';
             // Module paths contain colons too.
             let is_part = shown.ends_with(is_letter) || behind.starts_with(is_letter);
-            shown.push_str(&if is_part { word.to_owned() } else { self.without_address(word) });
+            shown.push_str(&if is_part {
+                word.to_owned()
+            } else {
+                self.without_address(word)
+            });
             rest = behind;
         }
         shown + rest
@@ -246,7 +338,11 @@ impl Hidden {
 
     /// A port or the end of a sentence may follow the address in `word`.
     fn without_address(&mut self, word: &str) -> String {
-        let ends = word.char_indices().filter(|(_, c)| matches!(c, ':' | '.')).map(|(at, _)| at).chain([word.len()]);
+        let ends = word
+            .char_indices()
+            .filter(|(_, c)| matches!(c, ':' | '.'))
+            .map(|(at, _)| at)
+            .chain([word.len()]);
         for end in ends.collect::<Vec<_>>().into_iter().rev() {
             let (address, behind) = word.split_at(end);
             match address.parse::<IpAddr>() {
@@ -270,27 +366,50 @@ mod tests {
     fn the_resource_of_an_alarm_is_hidden_in_any_wording() {
         let alarms = serde_json::json!([{ "facts": { "resources": [{ "kind": "bucket", "object": "raedings" }] } }]);
         let mut names = Names::hidden(&State::default(), [alarms].iter());
-        assert_eq!(names.show("raedings is unknown"), format!("{} is unknown", names.replace("raedings")));
+        assert_eq!(
+            names.show("raedings is unknown"),
+            format!("{} is unknown", names.replace("raedings"))
+        );
     }
 
     #[test]
     fn a_name_that_is_an_ordinary_word_is_hidden_only_where_it_is_a_name() {
-        let documents = ["app", "backup", "release"].map(|name| serde_json::json!({ "bucket": name }));
+        let documents =
+            ["app", "backup", "release"].map(|name| serde_json::json!({ "bucket": name }));
         let mut names = Names::hidden(&State::default(), documents.iter());
         let hidden = names.replace("backup");
 
-        for sentence in ["makes a backup", "the app's release 2 (backup), at /v1/app", "run `ringfort backup --app`"] {
+        for sentence in [
+            "makes a backup",
+            "the app's release 2 (backup), at /v1/app",
+            "run `ringfort backup --app`",
+        ] {
             assert_eq!(names.show(sentence), sentence);
         }
-        for text in ["@", "@: signs in", "into `@`", "`ringfort bucket rm @`", "/srv/@.csv", "name=@", "\"a @ b\""] {
-            assert_eq!(names.show(&text.replace('@', "backup")), text.replace('@', &hidden));
+        for text in [
+            "@",
+            "@: signs in",
+            "into `@`",
+            "`ringfort bucket rm @`",
+            "/srv/@.csv",
+            "name=@",
+            "\"a @ b\"",
+        ] {
+            assert_eq!(
+                names.show(&text.replace('@', "backup")),
+                text.replace('@', &hidden)
+            );
         }
     }
 
     #[test]
     fn the_host_of_an_apps_server_is_hidden_without_its_audit_entry() {
         let mut state = State::default();
-        let server = Server { url: "https://erp.example:8443/api".to_owned(), header: String::new(), secret: None };
+        let server = Server {
+            url: "https://erp.example:8443/api".to_owned(),
+            header: String::new(),
+            secret: None,
+        };
         state.sections.app.servers.insert("erp".to_owned(), server);
 
         let mut names = Names::hidden(&state, [].iter());
@@ -303,28 +422,65 @@ mod tests {
     #[test]
     fn names_and_addresses_are_hidden_and_words_are_not() {
         let mut state = State::default();
-        let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
+        let birth = ClusterIdentity {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            at_ms: 1,
+            context_secret: [3; 32],
+        };
         state.apply(Command::Begin(birth)).unwrap();
-        let user = User { password_hash: NO_PASSWORD.to_owned(), scopes: Vec::new(), made_ms: 1 };
-        state.apply(Command::PutUser { name: "anna".to_owned(), user }).unwrap();
+        let user = User {
+            password_hash: NO_PASSWORD.to_owned(),
+            scopes: Vec::new(),
+            made_ms: 1,
+        };
+        state
+            .apply(Command::PutUser {
+                name: "anna".to_owned(),
+                user,
+            })
+            .unwrap();
         let mut names = Names::hidden(&state, [].iter());
         let shown =
             names.show("anna signs in from 10.1.2.3:7480, and annabel from 127.0.0.1 at 12:30:01. See fd00::7.");
-        assert!(!shown.contains("anna ") && !shown.contains("10.1.2.3") && !shown.contains("fd00"), "{shown}");
-        assert!(shown.contains(":7480, and annabel from 127.0.0.1 at 12:30:01. See ip-"), "{shown}");
-        assert_eq!(names.show("anna"), names.replace("anna"), "the same everywhere");
-        assert_eq!(names.replace("web:visitors"), "web:visitors");
-        assert_eq!(names.show("ringfort::node::diagnostics"), "ringfort::node::diagnostics");
         assert!(
-            !names.show("removes user `zacharias` for ever").contains("zacharias"),
+            !shown.contains("anna ") && !shown.contains("10.1.2.3") && !shown.contains("fd00"),
+            "{shown}"
+        );
+        assert!(
+            shown.contains(":7480, and annabel from 127.0.0.1 at 12:30:01. See ip-"),
+            "{shown}"
+        );
+        assert_eq!(
+            names.show("anna"),
+            names.replace("anna"),
+            "the same everywhere"
+        );
+        assert_eq!(names.replace("web:visitors"), "web:visitors");
+        assert_eq!(
+            names.show("ringfort::node::diagnostics"),
+            "ringfort::node::diagnostics"
+        );
+        assert!(
+            !names
+                .show("removes user `zacharias` for ever")
+                .contains("zacharias"),
             "gone before the bundle was made"
         );
-        assert!(names.table().values().any(|name| name == "10.1.2.3"), "{:?}", names.table());
+        assert!(
+            names.table().values().any(|name| name == "10.1.2.3"),
+            "{:?}",
+            names.table()
+        );
 
-        let mut member =
-            serde_json::json!({ "drain": { "reason": "Roe swaps a disk" }, "text": "“to:roe@host in Kiel”" });
+        let mut member = serde_json::json!({ "drain": { "reason": "Roe swaps a disk" }, "text": "“to:roe@host in Kiel”" });
         crate::bundle::fields::Fields::declared().clean(&mut member, &mut names);
-        assert!(["Roe", "Kiel"].iter().all(|word| !member.to_string().contains(word)), "{member}");
+        assert!(
+            ["Roe", "Kiel"]
+                .iter()
+                .all(|word| !member.to_string().contains(word)),
+            "{member}"
+        );
         assert_eq!(Names::Shown.show("anna at 10.1.2.3"), "anna at 10.1.2.3");
     }
 }

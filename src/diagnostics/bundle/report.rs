@@ -58,7 +58,12 @@ struct Line {
 }
 
 /// `missing` lists what the collectors left out.
-pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms: u64) -> Result<String, askama::Error> {
+pub fn render(
+    documents: &Documents,
+    mut missing: Vec<String>,
+    me: &str,
+    now_ms: u64,
+) -> Result<String, askama::Error> {
     missing.extend(gaps(documents));
     let mut tables = vec![
         table(
@@ -67,7 +72,11 @@ pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms:
             documents,
             "rescue",
             "/checks",
-            &[("What", "/name"), ("Verdict", "/verdict"), ("Found", "/detail")],
+            &[
+                ("What", "/name"),
+                ("Verdict", "/verdict"),
+                ("Found", "/detail"),
+            ],
         ),
         table(
             "machines",
@@ -91,7 +100,12 @@ pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms:
             documents,
             "timeline",
             "/entries",
-            &[("When", "/at"), ("What", "/text"), ("Because of", "/cause_text"), ("By", "/by")],
+            &[
+                ("When", "/at"),
+                ("What", "/text"),
+                ("Because of", "/cause_text"),
+                ("By", "/by"),
+            ],
         ),
         table(
             "views",
@@ -107,20 +121,38 @@ pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms:
             ],
         ),
     ];
-    tables.splice(1..1, of_use(documents).into_iter().chain(features::tables(documents)));
+    tables.splice(
+        1..1,
+        of_use(documents)
+            .into_iter()
+            .chain(features::tables(documents)),
+    );
     for machine in list(documents, "machines", "/machines") {
         tables.push(inside(machine));
     }
     // Newest first, because people ask about the latest change.
-    tables.iter_mut().filter(|table| table.id == "timeline").for_each(|table| table.rows.reverse());
+    tables
+        .iter_mut()
+        .filter(|table| table.id == "timeline")
+        .for_each(|table| table.rows.reverse());
     tables.retain(|table| !table.rows.is_empty());
     let made = time::rfc3339(now_ms);
     let findings = Findings::of(documents);
     let charts = charts(documents);
     let crashes = crashes(documents);
     let lines = lines(documents);
-    Report { me, made, findings, availability: availability(documents), tables, charts, crashes, lines, missing }
-        .render()
+    Report {
+        me,
+        made,
+        findings,
+        availability: availability(documents),
+        tables,
+        charts,
+        crashes,
+        lines,
+        missing,
+    }
+    .render()
 }
 
 fn availability(documents: &Documents) -> String {
@@ -145,16 +177,45 @@ fn of_use(documents: &Documents) -> [Table; 3] {
         ("Last request", "/route"),
         ("Reason", "/reason"),
     ];
-    let outages = [("Began", "/at"), ("Seconds", "/seconds"), ("Cause", "/cause")];
+    let outages = [
+        ("Began", "/at"),
+        ("Seconds", "/seconds"),
+        ("Cause", "/cause"),
+    ];
     let runs = list(documents, "tasks", "/tasks").iter().flat_map(|task| {
-        let cells = |run| ["/at", "/verdict", "/failure", "/by", "/took_ms"].map(|at| text(run, at));
-        items(task, "/runs").iter().map(move |run| [text(task, "/name")].into_iter().chain(cells(run)).collect())
+        let cells =
+            |run| ["/at", "/verdict", "/failure", "/by", "/took_ms"].map(|at| text(run, at));
+        items(task, "/runs").iter().map(move |run| {
+            [text(task, "/name")]
+                .into_iter()
+                .chain(cells(run))
+                .collect()
+        })
     });
     let head = vec!["Task", "Due", "Outcome", "Why", "By", "Took, ms"];
     [
-        table("refused", "Refused requests", documents, "refused", "/refused", &refused),
-        table("outages", "Outages of the last 30 days", documents, "availability", "/outages", &outages),
-        Table { id: "tasks", title: "Latest runs of tasks".to_owned(), head, rows: runs.collect() },
+        table(
+            "refused",
+            "Refused requests",
+            documents,
+            "refused",
+            "/refused",
+            &refused,
+        ),
+        table(
+            "outages",
+            "Outages of the last 30 days",
+            documents,
+            "availability",
+            "/outages",
+            &outages,
+        ),
+        Table {
+            id: "tasks",
+            title: "Latest runs of tasks".to_owned(),
+            head,
+            rows: runs.collect(),
+        },
     ]
 }
 
@@ -162,29 +223,69 @@ fn of_use(documents: &Documents) -> [Table; 3] {
 fn gaps(documents: &Documents) -> Vec<String> {
     let log = list(documents, "log", "/silent").iter().map(|machine| {
         let until = Some(text(machine, "/box_until")).filter(|until| !until.is_empty());
-        let until = until
-            .map_or_else(|| "is missing".to_owned(), |until| format!("ends at {until}, as other machines keep it"));
-        format!("the log of {} {until}: {}", text(machine, "/name"), text(machine, "/reason"))
+        let until = until.map_or_else(
+            || "is missing".to_owned(),
+            |until| format!("ends at {until}, as other machines keep it"),
+        );
+        format!(
+            "the log of {} {until}: {}",
+            text(machine, "/name"),
+            text(machine, "/reason")
+        )
     });
     let crashes = list(documents, "crashes", "/unheard").iter();
     let crashes = crashes.map(|node| {
-        format!("crash reports that only machine {} keeps: {}", text(node, "/node"), text(node, "/reason"))
+        format!(
+            "crash reports that only machine {} keeps: {}",
+            text(node, "/node"),
+            text(node, "/reason")
+        )
     });
     log.chain(crashes).collect()
 }
 
 /// One row for each machine's view of each other one.
 fn links(documents: &Documents) -> Table {
-    let rows = list(documents, "machines", "/machines").iter().flat_map(|machine| {
-        items(machine, "/peers").iter().map(move |peer| {
-            let [name, state, trip, late, pings, breaks, detail] =
-                ["/name", "/state", "/round_trip_ms", "/pings_late", "/pings", "/breaks", "/detail"]
-                    .map(|at| text(peer, at));
-            vec![text(machine, "/name"), name, state, trip, format!("{late} of {pings}"), breaks, detail]
-        })
-    });
-    let head = vec!["From", "To", "State", "Round trip, ms", "Late pings", "Breaks in a minute", "Last try to connect"];
-    Table { id: "links", title: "What each machine sees of the others".to_owned(), head, rows: rows.collect() }
+    let rows = list(documents, "machines", "/machines")
+        .iter()
+        .flat_map(|machine| {
+            items(machine, "/peers").iter().map(move |peer| {
+                let [name, state, trip, late, pings, breaks, detail] = [
+                    "/name",
+                    "/state",
+                    "/round_trip_ms",
+                    "/pings_late",
+                    "/pings",
+                    "/breaks",
+                    "/detail",
+                ]
+                .map(|at| text(peer, at));
+                vec![
+                    text(machine, "/name"),
+                    name,
+                    state,
+                    trip,
+                    format!("{late} of {pings}"),
+                    breaks,
+                    detail,
+                ]
+            })
+        });
+    let head = vec![
+        "From",
+        "To",
+        "State",
+        "Round trip, ms",
+        "Late pings",
+        "Breaks in a minute",
+        "Last try to connect",
+    ];
+    Table {
+        id: "links",
+        title: "What each machine sees of the others".to_owned(),
+        head,
+        rows: rows.collect(),
+    }
 }
 
 fn table(
@@ -197,15 +298,26 @@ fn table(
 ) -> Table {
     let cell = |item: &Value, at: &str| match (document, at) {
         ("members", "/state") => state_for_people(&text(item, at)).to_owned(),
-        ("outcomes", "/mean_ms") => item.pointer(at).and_then(Value::as_f64).map(duration_text).unwrap_or_default(),
-        ("requests", _) if at.ends_with("_us") => {
-            item.pointer(at).and_then(Value::as_u64).map(ringfort_base::units::latency).unwrap_or_default()
-        }
+        ("outcomes", "/mean_ms") => item
+            .pointer(at)
+            .and_then(Value::as_f64)
+            .map(duration_text)
+            .unwrap_or_default(),
+        ("requests", _) if at.ends_with("_us") => item
+            .pointer(at)
+            .and_then(Value::as_u64)
+            .map(ringfort_base::units::latency)
+            .unwrap_or_default(),
         _ => text(item, at),
     };
     let row = |item: &Value| columns.iter().map(|(_, at)| cell(item, at)).collect();
     let rows = list(documents, document, at).iter().map(row).collect();
-    Table { id, title: title.to_owned(), head: columns.iter().map(|(head, _)| *head).collect(), rows }
+    Table {
+        id,
+        title: title.to_owned(),
+        head: columns.iter().map(|(head, _)| *head).collect(),
+        rows,
+    }
 }
 
 /// The internal state of a machine. Of the configuration it shows only values that differ from the default.
@@ -230,19 +342,43 @@ fn inside(machine: &Value) -> Table {
         ("Free disk", "/disk/free"),
         ("Disk", "/disk/total"),
     ];
-    let sizes = sizes.into_iter().map(|(what, at)| (what.to_owned(), mib(machine, at)));
-    let parts =
-        items(machine, "/disk/parts").iter().map(|part| (format!("On disk: {}", text(part, "/0")), mib(part, "/1")));
-    rows.extend(sizes.chain(parts).filter_map(|(what, size)| Some(vec![what, size?, String::new()])));
-    let config = machine.pointer("/config").and_then(Value::as_array).into_iter().flatten();
+    let sizes = sizes
+        .into_iter()
+        .map(|(what, at)| (what.to_owned(), mib(machine, at)));
+    let parts = items(machine, "/disk/parts")
+        .iter()
+        .map(|part| (format!("On disk: {}", text(part, "/0")), mib(part, "/1")));
+    rows.extend(
+        sizes
+            .chain(parts)
+            .filter_map(|(what, size)| Some(vec![what, size?, String::new()])),
+    );
+    let config = machine
+        .pointer("/config")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
     for entry in config.filter(|entry| text(entry, "/source") != "default") {
-        rows.push(vec![text(entry, "/key"), text(entry, "/value"), text(entry, "/source")]);
+        rows.push(vec![
+            text(entry, "/key"),
+            text(entry, "/value"),
+            text(entry, "/source"),
+        ]);
     }
-    let last = machine.pointer("/log").and_then(Value::as_array).into_iter().flatten();
+    let last = machine
+        .pointer("/log")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten();
     for line in last {
         rows.push(vec!["Last lines".to_owned(), line_of(line), String::new()]);
     }
-    Table { id: "", title: format!("Inside {name}"), head: vec!["What", "Value", "From"], rows }
+    Table {
+        id: "",
+        title: format!("Inside {name}"),
+        head: vec!["What", "Value", "From"],
+        rows,
+    }
 }
 
 /// Title, field of a point, field in the last minutes of a machine that is gone, and the unit of both.
@@ -250,18 +386,29 @@ const CHARTS: [(&str, &str, &str, f64); 5] = [
     ("requests a second", "/requests_per_s", "", 1.0),
     ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),
     ("p99 latency, ms", "/p99_us", "/put_p99_us", 1000.0),
-    ("free disk, MiB", "/disk_free", "/disk_free_bytes", 1_048_576.0),
+    (
+        "free disk, MiB",
+        "/disk_free",
+        "/disk_free_bytes",
+        1_048_576.0,
+    ),
     ("memory, MiB", "", "/memory_bytes", 1_048_576.0),
 ];
 
 fn charts(documents: &Documents) -> Vec<Chart> {
     let mut charts = Vec::new();
     for (what, field, last_field, unit) in CHARTS {
-        let there = list(documents, "figures", "/machines").iter().map(|machine| (machine, "/points", field));
-        let gone = list(documents, "machines", "/machines").iter().map(|machine| (machine, "/figures", last_field));
+        let there = list(documents, "figures", "/machines")
+            .iter()
+            .map(|machine| (machine, "/points", field));
+        let gone = list(documents, "machines", "/machines")
+            .iter()
+            .map(|machine| (machine, "/figures", last_field));
         for (machine, points, field) in there.chain(gone) {
-            let points: Vec<Point> =
-                items(machine, points).iter().filter_map(|point| Point::of(point, field)).collect();
+            let points: Vec<Point> = items(machine, points)
+                .iter()
+                .filter_map(|point| Point::of(point, field))
+                .collect();
             let top = points.iter().map(|point| point.value).fold(0.0, f64::max);
             if let (Some(first), Some(last), true) = (points.first(), points.last(), top > 0.0) {
                 charts.push(Chart {
@@ -286,8 +433,15 @@ struct Point {
 impl Point {
     fn of(point: &Value, at: &str) -> Option<Self> {
         // Black box samples are ten seconds apart and carry no span.
-        let span_ms = number(point, "/seconds").unwrap_or(10).max(1).saturating_mul(1000);
-        Some(Self { at_ms: time::parse_rfc3339(&text(point, "/at"))?, span_ms, value: point.pointer(at)?.as_f64()? })
+        let span_ms = number(point, "/seconds")
+            .unwrap_or(10)
+            .max(1)
+            .saturating_mul(1000);
+        Some(Self {
+            at_ms: time::parse_rfc3339(&text(point, "/at"))?,
+            span_ms,
+            value: point.pointer(at)?.as_f64()?,
+        })
     }
 }
 
@@ -299,7 +453,8 @@ fn path(points: &[Point], top: f64) -> String {
     let mut path = String::new();
     let mut before_ms = None;
     for point in points {
-        let goes_on = before_ms.is_some_and(|before_ms| point.at_ms.saturating_sub(before_ms) <= 2 * point.span_ms);
+        let goes_on = before_ms
+            .is_some_and(|before_ms| point.at_ms.saturating_sub(before_ms) <= 2 * point.span_ms);
         let x = WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
         let command = if goes_on { 'L' } else { 'M' };
         let y = HEIGHT * (1.0 - point.value / top);
@@ -312,7 +467,12 @@ fn path(points: &[Point], top: f64) -> String {
 
 fn crashes(documents: &Documents) -> Vec<Crash> {
     let crash = |report: &Value| Crash {
-        title: format!("{} on {}: {}", text(report, "/at"), text(report, "/name"), text(report, "/reason")),
+        title: format!(
+            "{} on {}: {}",
+            text(report, "/at"),
+            text(report, "/name"),
+            text(report, "/reason")
+        ),
         lines: ["/backtrace", "/kernel", "/threads", "/events", "/log"]
             .into_iter()
             .filter_map(|at| report.pointer(at).and_then(Value::as_array))
@@ -320,20 +480,36 @@ fn crashes(documents: &Documents) -> Vec<Crash> {
             .map(|line| text(line, ""))
             .collect(),
     };
-    list(documents, "crashes", "/crashes").iter().map(crash).collect()
+    list(documents, "crashes", "/crashes")
+        .iter()
+        .map(crash)
+        .collect()
 }
 
 fn line_of(line: &Value) -> String {
-    let fields = line.get("fields").and_then(Value::as_object).into_iter().flatten();
-    let fields: String = fields.map(|(name, value)| format!(" {name}={}", text(value, ""))).collect();
-    let [at, level, name, target, message] = ["/at", "/level", "/name", "/target", "/message"].map(|at| text(line, at));
-    format!("{at} {:5} {name} {target}: {message}{fields}", level.to_uppercase())
+    let fields = line
+        .get("fields")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten();
+    let fields: String = fields
+        .map(|(name, value)| format!(" {name}={}", text(value, "")))
+        .collect();
+    let [at, level, name, target, message] =
+        ["/at", "/level", "/name", "/target", "/message"].map(|at| text(line, at));
+    format!(
+        "{at} {:5} {name} {target}: {message}{fields}",
+        level.to_uppercase()
+    )
 }
 
 fn lines(documents: &Documents) -> Vec<Line> {
     list(documents, "log", "/lines")
         .iter()
-        .map(|line| Line { level: text(line, "/level"), text: line_of(line) })
+        .map(|line| Line {
+            level: text(line, "/level"),
+            text: line_of(line),
+        })
         .collect()
 }
 
@@ -342,7 +518,9 @@ pub fn plain_logs(documents: &Documents) -> BTreeMap<String, String> {
     let mut logs: BTreeMap<String, String> = BTreeMap::new();
     for line in list(documents, "log", "/lines") {
         // A name with a slash would be a directory.
-        let log = logs.entry(text(line, "/name").replace(['/', '\\'], "-")).or_default();
+        let log = logs
+            .entry(text(line, "/name").replace(['/', '\\'], "-"))
+            .or_default();
         log.push_str(&line_of(line));
         log.push('\n');
     }

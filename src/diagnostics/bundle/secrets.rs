@@ -22,7 +22,11 @@ const PIECE_BYTES: usize = 12;
 /// The fewest characters after the prefix that make a token.
 const TOKEN_LETTERS_MIN: usize = 40;
 /// All but the unreserved characters of RFC 3986.
-const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// All known secrets, in every encoding.
 pub struct Secrets {
@@ -35,23 +39,52 @@ impl Secrets {
     /// Like [`Self::of`], with the secrets that may come from this machine's own configuration. Blocks.
     pub fn of_node(data: &Path, state: &State, settings: &Settings) -> Self {
         let settings = settings.configured();
-        let password = settings.mail.as_ref().and_then(|mail| mail.password().ok().flatten());
-        let password = password.as_deref().map(|it| ("the password for the mail relay", it));
-        let token = settings.hub.client.as_ref().map(|it| ("the token for the hub", it.token.reveal().as_str()));
-        Self::of(data, state, &Vec::from_iter(password.into_iter().chain(token)))
+        let password = settings
+            .mail
+            .as_ref()
+            .and_then(|mail| mail.password().ok().flatten());
+        let password = password
+            .as_deref()
+            .map(|it| ("the password for the mail relay", it));
+        let token = settings
+            .hub
+            .client
+            .as_ref()
+            .map(|it| ("the token for the hub", it.token.reveal().as_str()));
+        Self::of(
+            data,
+            state,
+            &Vec::from_iter(password.into_iter().chain(token)),
+        )
     }
 
     /// The secrets of a data directory and of the control state, and `further` ones with their names.
     pub fn of(data: &Path, state: &State, further: &[(&'static str, &str)]) -> Self {
-        let files = fs::read_dir(data.join("identity")).into_iter().flatten().filter_map(Result::ok);
-        let keys =
-            files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|ending| ending == "key"));
+        let files = fs::read_dir(data.join("identity"))
+            .into_iter()
+            .flatten()
+            .filter_map(Result::ok);
+        let keys = files
+            .map(|entry| entry.path())
+            .filter(|path| path.extension().is_some_and(|ending| ending == "key"));
         let keys = keys.filter_map(|path| {
-            Some((format!("the key {}", path.file_name()?.to_string_lossy()), private(&fs::read(&path).ok()?)?))
+            Some((
+                format!("the key {}", path.file_name()?.to_string_lossy()),
+                private(&fs::read(&path).ok()?)?,
+            ))
         });
-        let birth =
-            state.birth.as_ref().map(|birth| ("the secret of the cluster".to_owned(), birth.context_secret.to_vec()));
-        let of_sinks = state.sections.sinks.by_name.values().filter_map(|it| sink::signing_key(it.secret.as_ref()?));
+        let birth = state.birth.as_ref().map(|birth| {
+            (
+                "the secret of the cluster".to_owned(),
+                birth.context_secret.to_vec(),
+            )
+        });
+        let of_sinks = state
+            .sections
+            .sinks
+            .by_name
+            .values()
+            .filter_map(|it| sink::signing_key(it.secret.as_ref()?));
         let of_sinks = of_sinks.map(|key| ("the secret of a sink".to_owned(), key));
         // The word before the credential, such as `Bearer`, is no secret.
         let of_sources = state
@@ -60,14 +93,26 @@ impl Secrets {
             .values()
             .filter_map(|source| source.secret.as_ref()?.reveal().split_whitespace().last());
         let of_sources = of_sources.map(|secret| ("the secret of a source", secret));
-        let of_servers =
-            state.sections.app.servers.values().filter_map(|it| it.secret.as_ref()?.reveal().split_whitespace().last());
-        let of_site =
-            state.site_link().and_then(|link| Some(("the secret of the second site", link.dial()?.secret.reveal())));
-        let authorizations =
-            state.sections.sink_authorizations.values().filter_map(|it| it.reveal().split_whitespace().last());
+        let of_servers = state
+            .sections
+            .app
+            .servers
+            .values()
+            .filter_map(|it| it.secret.as_ref()?.reveal().split_whitespace().last());
+        let of_site = state.site_link().and_then(|link| {
+            Some((
+                "the secret of the second site",
+                link.dial()?.secret.reveal(),
+            ))
+        });
+        let authorizations = state
+            .sections
+            .sink_authorizations
+            .values()
+            .filter_map(|it| it.reveal().split_whitespace().last());
         let setting = |key: &str| state.sections.settings.get(key).map(|it| it.reveal());
-        let of_proxy = setting("call_proxy").and_then(|url| url.rsplit_once('@')?.0.splitn(3, ':').nth(2));
+        let of_proxy =
+            setting("call_proxy").and_then(|url| url.rsplit_once('@')?.0.splitn(3, ':').nth(2));
         Self::new(
             keys.chain(birth).chain(of_sinks),
             further
@@ -79,13 +124,12 @@ impl Secrets {
                 .chain(setting(OIDC_SECRET).map(|it| ("the secret for single sign-on", it)))
                 .chain(setting(S3_SECRET).map(|it| ("the secret key for S3", it)))
                 .chain(of_sources)
-                .chain(
-                    state
-                        .sections
-                        .app_secrets
-                        .values()
-                        .map(|it| ("a secret of the app, or a name that equals one", it.reveal())),
-                )
+                .chain(state.sections.app_secrets.values().map(|it| {
+                    (
+                        "a secret of the app, or a name that equals one",
+                        it.reveal(),
+                    )
+                }))
                 .chain(of_servers.map(|secret| ("the secret of a server of the app", secret)))
                 .chain(of_site),
         )
@@ -106,12 +150,22 @@ impl Secrets {
             }
         }
         // Match only long passwords, and only whole: a password may consist of words that every bundle contains.
-        for (name, password) in passwords.into_iter().filter(|(_, password)| password.len() >= PIECE_BYTES) {
+        for (name, password) in passwords
+            .into_iter()
+            .filter(|(_, password)| password.len() >= PIECE_BYTES)
+        {
             forms.extend(forms_of(password.as_bytes()));
-            forms.push(utf8_percent_encode(password, URL_ESCAPED).to_string().into_bytes());
+            forms.push(
+                utf8_percent_encode(password, URL_ESCAPED)
+                    .to_string()
+                    .into_bytes(),
+            );
             of.resize(forms.len(), name.to_owned());
         }
-        Self { forms: AhoCorasick::new(forms).ok(), of }
+        Self {
+            forms: AhoCorasick::new(forms).ok(),
+            of,
+        }
     }
 
     /// The name of the first secret that `bytes` contain.
@@ -123,7 +177,10 @@ impl Secrets {
 
 /// Replaces everything that looks like a token or an invite.
 pub fn mask_tokens(text: &str) -> String {
-    mask(&mask(&mask(text, TOKEN_PREFIX), invite::PREFIX), ringfort_proto::site::invite::PREFIX)
+    mask(
+        &mask(&mask(text, TOKEN_PREFIX), invite::PREFIX),
+        ringfort_proto::site::invite::PREFIX,
+    )
 }
 
 fn mask(text: &str, prefix: &str) -> String {
@@ -132,7 +189,8 @@ fn mask(text: &str, prefix: &str) -> String {
     let mut rest = text;
     while let Some((before, behind)) = rest.split_once(prefix) {
         shown.push_str(before);
-        let (letters, after) = behind.split_at(behind.find(|c| !is_letter(c)).unwrap_or(behind.len()));
+        let (letters, after) =
+            behind.split_at(behind.find(|c| !is_letter(c)).unwrap_or(behind.len()));
         // `perf_…` may be a long name, but `Bearer%20rf_…` is a token: names have no capitals.
         let is_name = shown.ends_with(is_letter) && !letters.contains(char::is_uppercase);
         let is_token = letters.len() >= TOKEN_LETTERS_MIN && !is_name;
@@ -145,7 +203,10 @@ fn mask(text: &str, prefix: &str) -> String {
 /// The secret number of a private key, without the parts that every key file or the certificate also has.
 fn private(pem: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(pem).ok()?;
-    let body: String = text.lines().filter(|line| !line.starts_with("-----")).collect();
+    let body: String = text
+        .lines()
+        .filter(|line| !line.starts_with("-----"))
+        .collect();
     let der = codec::from_base64(&body)?;
     // An octet string of 32 bytes: the key of P-256 and of Ed25519 (RFC 5915, RFC 8410).
     let at = der.windows(2).position(|pair| pair == [0x04, 0x20])?;
@@ -202,7 +263,12 @@ mod tests {
                 codec::base64url(&text).into_bytes(),
             ] {
                 let document = [b"{\"x\":\"", &form[..], b"\"}"].concat();
-                assert_eq!(secrets.find(&document).as_deref(), Some("the key"), "{shift} {}", form.escape_ascii());
+                assert_eq!(
+                    secrets.find(&document).as_deref(),
+                    Some("the key"),
+                    "{shift} {}",
+                    form.escape_ascii()
+                );
             }
         }
         assert_eq!(secrets.find(b"no secret"), None);
@@ -210,16 +276,26 @@ mod tests {
 
     #[test]
     fn the_secret_of_a_source_is_found_without_its_scheme() {
-        let document =
-            Document { from: "http://localhost/a".to_owned(), bucket: "b".to_owned(), ..Document::default() };
+        let document = Document {
+            from: "http://localhost/a".to_owned(),
+            bucket: "b".to_owned(),
+            ..Document::default()
+        };
         let secret = Some(Secret::new("Basic dXNlcjpwYXNzd29yZA==".to_owned()));
         let mut state = State::default();
-        state
-            .sections
-            .sources
-            .insert("s".to_owned(), Source { secret, ..Source::new(document.parse().unwrap()) }.into());
+        state.sections.sources.insert(
+            "s".to_owned(),
+            Source {
+                secret,
+                ..Source::new(document.parse().unwrap())
+            }
+            .into(),
+        );
         let secrets = Secrets::of(tempfile::tempdir().unwrap().path(), &state, &[]);
-        assert_eq!(secrets.find(b"?k=dXNlcjpwYXNzd29yZA%3D%3D").as_deref(), Some("the secret of a source"));
+        assert_eq!(
+            secrets.find(b"?k=dXNlcjpwYXNzd29yZA%3D%3D").as_deref(),
+            Some("the secret of a source")
+        );
         assert_eq!(secrets.find(b"Basic"), None);
     }
 
@@ -227,11 +303,12 @@ mod tests {
     fn tokens_and_invites_are_masked_and_names_are_not() {
         let letters = "0123456789abcdefghijABCDEFGHIJ0123456789-_x";
         assert_eq!(
-            mask_tokens(&format!("rf_{letters} Bearer%20rf_{letters}, `ringfort-join-{letters}`")),
+            mask_tokens(&format!(
+                "rf_{letters} Bearer%20rf_{letters}, `ringfort-join-{letters}`"
+            )),
             "[masked token] Bearer%20[masked token], `[masked token]`"
         );
-        let harmless =
-            "a token begins with rf_, as rf_example does; perf_of_a_bucket_whose_name_is_as_long_as_a_token_would_be";
+        let harmless = "a token begins with rf_, as rf_example does; perf_of_a_bucket_whose_name_is_as_long_as_a_token_would_be";
         assert_eq!(mask_tokens(harmless), harmless);
     }
 

@@ -60,7 +60,10 @@ impl Findings<'_> {
                  (`TasksMax=` of the service, `--pids-limit` of the container)"
             ));
         }
-        let aborted = self.status.is_some_and(|status| status.signal() == Some(ABORT)) || kind == Kind::Panic;
+        let aborted = self
+            .status
+            .is_some_and(|status| status.signal() == Some(ABORT))
+            || kind == Kind::Panic;
         if let Some(limit) = self.address_limit.filter(|_| aborted && !self.bitten) {
             reason.push_str(&format!(
                 "; its address space was limited to {} MiB (`LimitAS=` of the service, `ulimit -v`), and a program that gets no memory \
@@ -81,20 +84,28 @@ impl Findings<'_> {
         let signal = self.status.and_then(|status| status.signal());
         let code = self.status.and_then(|status| status.code());
         if let Some(limit) = self.out_of_memory.filter(|_| signal == Some(KILL)) {
-            let limit =
-                limit.map(|bytes| format!(", which may have {} MiB", bytes / (1024 * 1024))).unwrap_or_default();
+            let limit = limit
+                .map(|bytes| format!(", which may have {} MiB", bytes / (1024 * 1024)))
+                .unwrap_or_default();
             return (
                 Kind::Oom,
-                format!("SIGKILL: the kernel ended it because memory ran out in its control group{limit}"),
+                format!(
+                    "SIGKILL: the kernel ended it because memory ran out in its control group{limit}"
+                ),
             );
         }
-        if let Some(said) = self.last_words().filter(|_| signal == Some(ABORT) || code == Some(PANICKED)) {
+        if let Some(said) = self
+            .last_words()
+            .filter(|_| signal == Some(ABORT) || code == Some(PANICKED))
+        {
             return (Kind::Panic, format!("panic: {}", said.message));
         }
         match (signal, code) {
             (Some(KILL), _) if self.no_oom_kill => (
                 Kind::Signal,
-                format!("SIGKILL: a person or a program killed it from outside (`kill -9`); {NO_OOM_KILL}"),
+                format!(
+                    "SIGKILL: a person or a program killed it from outside (`kill -9`); {NO_OOM_KILL}"
+                ),
             ),
             (Some(signal), _) => (Kind::Signal, crash::signal_in_words(signal)),
             (None, code) => (Kind::Exit, self.exit_in_words(code)),
@@ -103,7 +114,11 @@ impl Findings<'_> {
 
     fn hang(&self) -> String {
         let seconds = RUNTIME_SILENCE_MAX.as_secs();
-        let waiting: Vec<&str> = self.threads.iter().filter_map(|thread| waits_for_its_disk(thread)).collect();
+        let waiting: Vec<&str> = self
+            .threads
+            .iter()
+            .filter_map(|thread| waits_for_its_disk(thread))
+            .collect();
         if waiting.is_empty() {
             return format!(
                 "its runtime did not turn for {seconds} s while the process lived, as in a deadlock; the supervisor ended it"
@@ -120,24 +135,38 @@ impl Findings<'_> {
 
     /// The panic that the process could not report itself.
     pub fn last_words(&self) -> Option<&PanicRecord> {
-        self.crash_context.panic.as_ref().filter(|said| said.number > self.crash_context.told)
+        self.crash_context
+            .panic
+            .as_ref()
+            .filter(|said| said.number > self.crash_context.told)
     }
 
     fn exit_in_words(&self, code: Option<i32>) -> String {
-        let Some(code) = code else { return "it ended, and the kernel does not say how".to_owned() };
+        let Some(code) = code else {
+            return "it ended, and the kernel does not say how".to_owned();
+        };
         let means = match Exit::from_code(code) {
             Some(exit) => exit.means(),
             None if code == PANICKED => "a panic ended its main thread",
             None => "none of ours: something in it called exit",
         };
         // The limit also kept its last lines out of the crash buffer, which is a file too.
-        if let Some(limited) = file_size::failed(self.file_limit).filter(|_| code == i32::from(Exit::Io.code())) {
+        if let Some(limited) =
+            file_size::failed(self.file_limit).filter(|_| code == i32::from(Exit::Io.code()))
+        {
             return format!("exit status {code}: {means}; {limited}");
         }
         // Foreign code that calls exit logs no reason.
         let is_ours = Exit::from_code(code).is_some();
-        let last = self.crash_context.log.iter().rev().find(|line| is_ours && line.contains("ERROR"));
-        let last = last.map(|line| format!("; its last error: {}", plain(line))).unwrap_or_default();
+        let last = self
+            .crash_context
+            .log
+            .iter()
+            .rev()
+            .find(|line| is_ours && line.contains("ERROR"));
+        let last = last
+            .map(|line| format!("; its last error: {}", plain(line)))
+            .unwrap_or_default();
         format!("exit status {code}: {means}{last}")
     }
 }
@@ -161,10 +190,21 @@ pub(super) fn plain(line: &str) -> String {
 }
 
 /// A report filled from the crash context. `None` if there is no entropy for its id.
-pub fn report(node: NodeId, kind: Kind, reason: String, crash_context: &CrashContext) -> Option<Report> {
+pub fn report(
+    node: NodeId,
+    kind: Kind,
+    reason: String,
+    crash_context: &CrashContext,
+) -> Option<Report> {
     let at_ms = WallTime::now().as_millis();
     let draw = u32::from_ne_bytes(rng::array().ok()?);
-    let mut report = Report::new(CrashId::new(at_ms, node, draw), time::rfc3339(at_ms), at_ms, kind, reason);
+    let mut report = Report::new(
+        CrashId::new(at_ms, node, draw),
+        time::rfc3339(at_ms),
+        at_ms,
+        kind,
+        reason,
+    );
     report.release = release::own().to_owned();
     report.build = COMMIT.to_owned();
     report.log = crash_context.log.iter().map(|line| plain(line)).collect();
@@ -179,13 +219,21 @@ pub fn report(node: NodeId, kind: Kind, reason: String, crash_context: &CrashCon
 
 /// Drops the large parts, for a channel that carries little.
 pub fn brief(mut report: Report) -> Report {
-    report.log.drain(..report.log.len().saturating_sub(BRIEF_LINES));
-    for rows in
-        [&mut report.events, &mut report.members, &mut report.threads, &mut report.kernel, &mut report.backtrace]
-    {
+    report
+        .log
+        .drain(..report.log.len().saturating_sub(BRIEF_LINES));
+    for rows in [
+        &mut report.events,
+        &mut report.members,
+        &mut report.threads,
+        &mut report.kernel,
+        &mut report.backtrace,
+    ] {
         rows.clear();
     }
-    report.cut.push("all that takes much room: it could be sent by a narrow way only".to_owned());
+    report
+        .cut
+        .push("all that takes much room: it could be sent by a narrow way only".to_owned());
     report
 }
 
@@ -227,16 +275,32 @@ mod tests {
         crash_context: &CrashContext,
     ) -> (Kind, String) {
         let status = Some(ExitStatus::from_raw(raw));
-        Findings { status, bitten, out_of_memory, ..nothing(crash_context) }.judge()
+        Findings {
+            status,
+            bitten,
+            out_of_memory,
+            ..nothing(crash_context)
+        }
+        .judge()
     }
 
     #[test]
     fn signal_9_is_from_outside_only_where_the_kernel_killed_nothing_for_memory() {
         let crash_context = CrashContext::default();
         let of = |no_oom_kill| {
-            Findings { status: Some(ExitStatus::from_raw(9)), no_oom_kill, ..nothing(&crash_context) }.judge().1
+            Findings {
+                status: Some(ExitStatus::from_raw(9)),
+                no_oom_kill,
+                ..nothing(&crash_context)
+            }
+            .judge()
+            .1
         };
-        assert!(of(true).contains("a person or a program killed it"), "{}", of(true));
+        assert!(
+            of(true).contains("a person or a program killed it"),
+            "{}",
+            of(true)
+        );
         assert!(of(false).contains("or by the kernel"), "{}", of(false));
     }
 
@@ -245,11 +309,16 @@ mod tests {
         let crash_context = CrashContext::default();
         let of = |thread_limit| {
             let status = Some(ExitStatus::from_raw(70 << 8));
-            let found = Findings { status, thread_limit, ..nothing(&crash_context) };
+            let found = Findings {
+                status,
+                thread_limit,
+                ..nothing(&crash_context)
+            };
             found.judge().1
         };
         assert!(
-            !of(None).contains("threads") && of(Some(12)).contains("its service or container may have 12 (`TasksMax=`")
+            !of(None).contains("threads")
+                && of(Some(12)).contains("its service or container may have 12 (`TasksMax=`")
         );
     }
 
@@ -258,9 +327,19 @@ mod tests {
         let crash_context = CrashContext::default();
         let of = |raw, address_limit| {
             let status = Some(ExitStatus::from_raw(raw));
-            Findings { status, address_limit, ..nothing(&crash_context) }.judge().1
+            Findings {
+                status,
+                address_limit,
+                ..nothing(&crash_context)
+            }
+            .judge()
+            .1
         };
-        assert!(of(6, Some(700 << 20)).contains("limited to 700 MiB (`LimitAS="), "{}", of(6, Some(700 << 20)));
+        assert!(
+            of(6, Some(700 << 20)).contains("limited to 700 MiB (`LimitAS="),
+            "{}",
+            of(6, Some(700 << 20))
+        );
         assert!(!of(6, None).contains("limited") && !of(9, Some(1)).contains("limited"));
     }
 
@@ -273,13 +352,19 @@ mod tests {
         ];
         let crash_context = CrashContext::default();
         let hangs = |threads: &[String]| {
-            let found = Findings { bitten: true, threads, ..nothing(&crash_context) };
+            let found = Findings {
+                bitten: true,
+                threads,
+                ..nothing(&crash_context)
+            };
             found.judge()
         };
         let (kind, reason) = hangs(&threads);
         assert_eq!(kind, Kind::Watchdog);
         assert!(
-            reason.starts_with("its disk did not answer for 3 s or more: 2 of its threads (journal, worker)"),
+            reason.starts_with(
+                "its disk did not answer for 3 s or more: 2 of its threads (journal, worker)"
+            ),
             "{reason}"
         );
         assert!(hangs(&threads[1..2]).1.contains("as in a deadlock"));
@@ -292,13 +377,31 @@ mod tests {
             log: vec!["ERROR the journal failed".to_owned(), "INFO x".to_owned()],
             ..CrashContext::default()
         };
-        let panic = PanicRecord { number: 2, message: "no".to_owned(), ..PanicRecord::default() };
-        let said = CrashContext { panic: Some(panic), told: 1, ..CrashContext::default() };
-        let told = CrashContext { told: 2, ..said.clone() };
+        let panic = PanicRecord {
+            number: 2,
+            message: "no".to_owned(),
+            ..PanicRecord::default()
+        };
+        let said = CrashContext {
+            panic: Some(panic),
+            told: 1,
+            ..CrashContext::default()
+        };
+        let told = CrashContext {
+            told: 2,
+            ..said.clone()
+        };
         let limit = Some(Some(1 << 28));
         let exit = |code: i32| code << 8;
         let cases = [
-            (6, true, None, &quiet, Kind::Watchdog, "did not turn for 3 s"),
+            (
+                6,
+                true,
+                None,
+                &quiet,
+                Kind::Watchdog,
+                "did not turn for 3 s",
+            ),
             (9, true, limit, &quiet, Kind::Watchdog, "did not turn"),
             (9, false, limit, &quiet, Kind::Oom, "256 MiB"),
             (9, false, None, &quiet, Kind::Signal, "SIGKILL"),
@@ -308,26 +411,58 @@ mod tests {
             (6, false, None, &told, Kind::Signal, "SIGABRT"),
             (9, false, None, &said, Kind::Signal, "SIGKILL"),
             (exit(101), false, None, &said, Kind::Panic, "panic: no"),
-            (exit(1), false, None, &quiet, Kind::Exit, "exit status 1: none of ours"),
-            (exit(74), false, None, &loud, Kind::Exit, "its last error: ERROR the journal failed"),
+            (
+                exit(1),
+                false,
+                None,
+                &quiet,
+                Kind::Exit,
+                "exit status 1: none of ours",
+            ),
+            (
+                exit(74),
+                false,
+                None,
+                &loud,
+                Kind::Exit,
+                "its last error: ERROR the journal failed",
+            ),
         ];
         for (raw, bitten, out_of_memory, crash_context, kind, part) in cases {
             let (judged, reason) = judge(raw, bitten, out_of_memory, crash_context);
-            assert!(judged == kind && reason.contains(part), "{raw} {bitten}: {judged:?} {reason}");
+            assert!(
+                judged == kind && reason.contains(part),
+                "{raw} {bitten}: {judged:?} {reason}"
+            );
         }
     }
 
     #[test]
     fn a_write_that_failed_under_a_limit_of_file_sizes_is_told_by_it() {
-        let crash_context = CrashContext { log: vec!["ERROR an old one".to_owned()], ..CrashContext::default() };
+        let crash_context = CrashContext {
+            log: vec!["ERROR an old one".to_owned()],
+            ..CrashContext::default()
+        };
         let judge = |code: i32, file_limit| {
             let status = ExitStatus::from_raw(code << 8);
-            Findings { status: Some(status), file_limit, ..nothing(&crash_context) }.judge().1
+            Findings {
+                status: Some(status),
+                file_limit,
+                ..nothing(&crash_context)
+            }
+            .judge()
+            .1
         };
         let told = judge(74, Some(16_384));
-        assert!(told.contains("files larger than 16384 bytes") && !told.contains("an old one"), "{told}");
+        assert!(
+            told.contains("files larger than 16384 bytes") && !told.contains("an old one"),
+            "{told}"
+        );
         for other in [judge(74, None), judge(70, Some(16_384))] {
-            assert!(other.contains("an old one") && !other.contains("larger"), "{other}");
+            assert!(
+                other.contains("an old one") && !other.contains("larger"),
+                "{other}"
+            );
         }
     }
 

@@ -13,7 +13,8 @@ use ringfort_base::codec::Blob;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SENDER_BUDGET, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX,
+    CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SENDER_BUDGET, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX,
+    PEERS_MAX,
 };
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_net::peer::crash_sender;
@@ -49,11 +50,14 @@ struct PeerNoted {
 impl PeerList {
     fn read(data: &Path) -> std::io::Result<Self> {
         let mut bytes = Vec::new();
-        std::fs::File::open(data.join(PEERS))?.take(PEER_LIST_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+        std::fs::File::open(data.join(PEERS))?
+            .take(PEER_LIST_BYTES_MAX as u64)
+            .read_to_end(&mut bytes)?;
         let mut list: Self = serde_json::from_slice(&bytes)?;
         list.peers.truncate(PEERS_MAX);
         for peer in &mut list.peers {
-            peer.addresses.retain(|address| address.len() <= PEER_ADDRESS_BYTES_MAX);
+            peer.addresses
+                .retain(|address| address.len() <= PEER_ADDRESS_BYTES_MAX);
             peer.addresses.truncate(PEER_ADDRESSES_MAX);
         }
         Ok(list)
@@ -61,7 +65,12 @@ impl PeerList {
 
     #[cfg(test)]
     pub(crate) fn of_one(node: NodeId, address: &str) -> Self {
-        Self { peers: vec![PeerNoted { node, addresses: vec![address.to_owned()] }] }
+        Self {
+            peers: vec![PeerNoted {
+                node,
+                addresses: vec![address.to_owned()],
+            }],
+        }
     }
 
     pub fn write(&self, data: &Path) -> std::io::Result<()> {
@@ -85,9 +94,20 @@ impl CrashReports {
         let state = self.control.state();
         let noted = |node: NodeId| {
             let member = state.member(node)?;
-            Some(PeerNoted { node, addresses: member.addresses.clone() })
+            Some(PeerNoted {
+                node,
+                addresses: member.addresses.clone(),
+            })
         };
-        PeerList { peers: self.ends.blackbox_peers().into_iter().filter_map(noted).take(PEERS_MAX).collect() }
+        PeerList {
+            peers: self
+                .ends
+                .blackbox_peers()
+                .into_iter()
+                .filter_map(noted)
+                .take(PEERS_MAX)
+                .collect(),
+        }
     }
 }
 
@@ -97,7 +117,10 @@ pub async fn run(data: &Path) -> Exit {
     let report = match handed() {
         Ok(report) => report,
         Err(reason) => {
-            tracing::warn!(reason, "a crash sender was handed no crash report; the worker sends what is on the disk");
+            tracing::warn!(
+                reason,
+                "a crash sender was handed no crash report; the worker sends what is on the disk"
+            );
             return Exit::Usage;
         }
     };
@@ -105,11 +128,18 @@ pub async fn run(data: &Path) -> Exit {
     match tokio::time::timeout(CRASH_SENDER_BUDGET, deliver(data, &report)).await {
         Ok(Ok(true)) => Exit::Ok,
         Ok(Ok(false)) | Err(_) => {
-            tracing::warn!(id = id.as_str(), "a crash report did not reach two other nodes; the worker tries again");
+            tracing::warn!(
+                id = id.as_str(),
+                "a crash report did not reach two other nodes; the worker tries again"
+            );
             Exit::TryAgain
         }
         Ok(Err(reason)) => {
-            tracing::warn!(id = id.as_str(), reason, "a crash report could not be sent; the worker tries again");
+            tracing::warn!(
+                id = id.as_str(),
+                reason,
+                "a crash report could not be sent; the worker tries again"
+            );
             Exit::TryAgain
         }
     }
@@ -118,7 +148,9 @@ pub async fn run(data: &Path) -> Exit {
 /// Reads standard input rather than the disk, which may be what failed.
 fn handed() -> Result<Report, String> {
     let mut bytes = Vec::new();
-    let read = std::io::stdin().take(CRASH_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
+    let read = std::io::stdin()
+        .take(CRASH_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes);
     read.map_err(|error| error.to_string())?;
     Report::parse(&bytes).map_err(|error| error.to_string())
 }
@@ -129,7 +161,9 @@ pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String
     let id = &report.id;
     let list = PeerList::read(data).map_err(|error| error.to_string())?;
     let dir = data.join("identity");
-    let who = identity::read(&dir).map_err(|error| error.to_string())?.ok_or("this node has no identity yet")?;
+    let who = identity::read(&dir)
+        .map_err(|error| error.to_string())?
+        .ok_or("this node has no identity yet")?;
     let files = peer::read(&dir, &who).map_err(|error| error.to_string())?;
     let proof = PeerIdentity {
         cluster: who.cluster,
@@ -147,7 +181,9 @@ pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String
         }
         match give(&proof, peer, &request).await {
             Ok(()) => kept += 1,
-            Err(reason) => tracing::debug!(node = %peer.node, reason, "a peer did not take a crash report"),
+            Err(reason) => {
+                tracing::debug!(node = %peer.node, reason, "a peer did not take a crash report")
+            }
         }
     }
     if kept >= wanted {
@@ -157,7 +193,11 @@ pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String
     Ok(kept >= wanted)
 }
 
-async fn give(proof: &PeerIdentity, peer: &PeerNoted, request: &DiagnosisRequest) -> Result<(), String> {
+async fn give(
+    proof: &PeerIdentity,
+    peer: &PeerNoted,
+    request: &DiagnosisRequest,
+) -> Result<(), String> {
     let mut last = "it has no address".to_owned();
     for address in &peer.addresses {
         match crash_sender::ask(
@@ -170,7 +210,10 @@ async fn give(proof: &PeerIdentity, peer: &PeerNoted, request: &DiagnosisRequest
         .await
         {
             Ok(answer) => match ResponseFrame::decode(&answer) {
-                Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) if *found == DiagnosisResponse::Kept => {
+                Ok(ResponseFrame {
+                    response: Response::Diagnosis(found),
+                    ..
+                }) if *found == DiagnosisResponse::Kept => {
                     return Ok(());
                 }
                 Ok(_) | Err(_) => last = "it did not keep it".to_owned(),
@@ -206,12 +249,24 @@ mod tests {
     fn a_list_is_read_as_it_was_written_and_never_longer_than_it_may_be() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("blackbox")).unwrap();
-        let peer = |addresses| PeerNoted { node: NodeId(2), addresses };
-        let list = PeerList { peers: vec![peer(vec!["127.0.0.1:1".to_owned()])] };
+        let peer = |addresses| PeerNoted {
+            node: NodeId(2),
+            addresses,
+        };
+        let list = PeerList {
+            peers: vec![peer(vec!["127.0.0.1:1".to_owned()])],
+        };
         list.write(dir.path()).unwrap();
         assert_eq!(PeerList::read(dir.path()).unwrap(), list);
-        PeerList { peers: vec![peer(vec!["x:1".to_owned(); 100])] }.write(dir.path()).unwrap();
-        assert_eq!(PeerList::read(dir.path()).unwrap().peers[0].addresses.len(), PEER_ADDRESSES_MAX);
+        PeerList {
+            peers: vec![peer(vec!["x:1".to_owned(); 100])],
+        }
+        .write(dir.path())
+        .unwrap();
+        assert_eq!(
+            PeerList::read(dir.path()).unwrap().peers[0].addresses.len(),
+            PEER_ADDRESSES_MAX
+        );
         assert!(PeerList::read(&dir.path().join("none")).is_err());
     }
 }

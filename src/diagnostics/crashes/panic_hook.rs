@@ -45,9 +45,17 @@ fn note(panic: &PanicHookInfo<'_>) {
     // Record it first, because the process may end at any moment.
     flight::note_panic(&said);
     // Log only one line, so that the valuable earlier lines stay in the report. The report has the whole backtrace.
-    let frames = crash::frames(&said.backtrace).into_iter().filter(|frame| frame.contains("ringfort::"));
+    let frames = crash::frames(&said.backtrace)
+        .into_iter()
+        .filter(|frame| frame.contains("ringfort::"));
     let frames = frames.take(FRAMES_LOGGED).collect::<Vec<_>>().join(" < ");
-    tracing::error!(thread = said.thread, task = said.task, frames, "panic: {}", said.message);
+    tracing::error!(
+        thread = said.thread,
+        task = said.task,
+        frames,
+        "panic: {}",
+        said.message
+    );
     if let Some(queue) = QUEUE.get() {
         // If the queue is full, the earlier panics are alike, and the log has this one.
         let _full = queue.try_send(said);
@@ -57,10 +65,13 @@ fn note(panic: &PanicHookInfo<'_>) {
 fn in_words(panic: &PanicHookInfo<'_>) -> String {
     let payload = panic.payload();
     let text = payload.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message");
-    panic
-        .location()
-        .map_or_else(|| text.to_owned(), |at| format!("{text} ({}:{}:{})", at.file(), at.line(), at.column()))
+    let text = text
+        .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("no message");
+    panic.location().map_or_else(
+        || text.to_owned(),
+        |at| format!("{text} ({}:{}:{})", at.file(), at.line(), at.column()),
+    )
 }
 
 #[cfg(test)]
@@ -71,7 +82,14 @@ mod tests {
     #[inline(never)]
     fn the_frames_of_this_module_are_left_out_of_fingerprints() {
         let all = frames(&std::backtrace::Backtrace::force_capture().to_string());
-        assert!(all.iter().any(|frame| frame.contains("ringfort::diagnostics::")), "{all:?}");
-        assert_eq!(fingerprint(Kind::Panic, "why", &all), fingerprint(Kind::Panic, "why", &[]));
+        assert!(
+            all.iter()
+                .any(|frame| frame.contains("ringfort::diagnostics::")),
+            "{all:?}"
+        );
+        assert_eq!(
+            fingerprint(Kind::Panic, "why", &all),
+            fingerprint(Kind::Panic, "why", &[])
+        );
     }
 }

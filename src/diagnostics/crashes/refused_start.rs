@@ -32,10 +32,14 @@ pub async fn deliver_report(data: &Path, report: Report) {
     if report.node.0 == 0 || !may_tell(data) {
         return;
     }
-    let Some(report) = kept(data, report) else { return };
+    let Some(report) = kept(data, report) else {
+        return;
+    };
     match tokio::time::timeout(CRASH_SENDER_BUDGET, crash_sender::deliver(data, &report)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(reason)) => tracing::debug!(reason, "others could not be told why this start is refused"),
+        Ok(Err(reason)) => {
+            tracing::debug!(reason, "others could not be told why this start is refused")
+        }
         Err(_late) => tracing::debug!("others could not be told in time why this start is refused"),
     }
 }
@@ -45,7 +49,11 @@ fn report(data: &Path, exit: Exit, sentence: &str) -> Option<Report> {
     if !may_tell(data) {
         return None;
     }
-    let reason = format!("exit status {}: {}; it did not start: {sentence}", exit.code(), exit.means());
+    let reason = format!(
+        "exit status {}: {}; it did not start: {sentence}",
+        exit.code(),
+        exit.means()
+    );
     let mut report = classify::report(who.node, Kind::Exit, reason, &CrashContext::default())?;
     report.name = who.name;
     report.exit_status = Some(exit.code().into());
@@ -67,20 +75,31 @@ fn kept(data: &Path, report: Report) -> Option<Report> {
     // A future date comes from a wrong clock, and says nothing about recent reports.
     let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
     let ran_ms = if ran_ms > latest_ms { 0 } else { ran_ms };
-    let from_ms = report.at_ms.saturating_sub(time::millis(REFUSAL_AGAIN)).max(ran_ms);
+    let from_ms = report
+        .at_ms
+        .saturating_sub(time::millis(REFUSAL_AGAIN))
+        .max(ran_ms);
     let is_same = |other: &Report| {
         other.node == report.node
             && other.fingerprint == report.fingerprint
             && (from_ms..=latest_ms).contains(&other.at_ms)
     };
-    let known = crashes.find(&is_same, None).ok().and_then(|found| found.reports.into_iter().next());
+    let known = crashes
+        .find(&is_same, None)
+        .ok()
+        .and_then(|found| found.reports.into_iter().next());
     if let Some(known) = known {
         let waits = crashes.undelivered().contains(&known.id);
         return crashes.read(&known.id).ok().flatten().filter(|_| waits);
     }
     // The directory's owner could not remove files that root wrote there.
     let is_ours = ran.uid() == rustix::process::geteuid().as_raw();
-    if is_ours && crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id)).is_ok() {
+    if is_ours
+        && crashes
+            .keep(&report)
+            .and_then(|()| crashes.to_deliver(&report.id))
+            .is_ok()
+    {
         return Some(report);
     }
     // The report cannot be stored here, so derive a stable id by which peers recognise a repeat.
@@ -88,7 +107,9 @@ fn kept(data: &Path, report: Report) -> Option<Report> {
     let ran_s = ran.mtime().to_le_bytes();
     let ran_ns = ran.mtime_nsec().to_le_bytes();
     let digest = checksum::sha256(&[report.reason.as_bytes(), &ran_s, &ran_ns]);
-    let draw = digest.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
+    let draw = digest
+        .first_chunk()
+        .map_or(0, |bytes| u32::from_le_bytes(*bytes));
     let id = CrashId::new(report.at_ms - report.at_ms % again_ms, report.node, draw);
     Some(Report { id, ..report })
 }
@@ -113,10 +134,15 @@ mod tests {
         let who = identity::create(&data.join("identity"), "n").unwrap();
         identity::confirm(&data.join("identity"), &who).unwrap();
         assert_eq!(told("no"), None, "nobody is to be told");
-        PeerList::of_one(NodeId(9), "127.0.0.1:1").write(data).unwrap();
+        PeerList::of_one(NodeId(9), "127.0.0.1:1")
+            .write(data)
+            .unwrap();
         let kept = |sentence: &str| super::kept(data, told(sentence).unwrap());
         let first = kept("no").unwrap();
-        assert_eq!(first.reason, "exit status 78: the configuration is wrong; it did not start: no");
+        assert_eq!(
+            first.reason,
+            "exit status 78: the configuration is wrong; it did not start: no"
+        );
         assert_eq!(kept("no"), Some(first.clone()), "it is not delivered yet");
         Crashes::of(data).delivered(&first.id);
         assert_eq!((kept("no"), kept("other").is_some()), (None, true));
@@ -125,7 +151,9 @@ mod tests {
         std::fs::write(data.join("crashes"), "").unwrap();
         let ids = |report: Option<Report>| report.unwrap().id;
         let again = ids(kept("no"));
-        assert!(again == ids(kept("no")) && again != ids(kept("other")) && again.node() == who.node);
+        assert!(
+            again == ids(kept("no")) && again != ids(kept("other")) && again.node() == who.node
+        );
         let _held = data_dir::lock(data).unwrap();
         assert_eq!(told("no"), None, "another one runs there");
     }

@@ -25,7 +25,12 @@ pub(super) struct Followed {
 
 impl Followed {
     pub(super) fn new(counter: RepeatCounter, unsaved: Option<Report>) -> Self {
-        Self { counter, saved_count: 0, unsaved, tried_at: None }
+        Self {
+            counter,
+            saved_count: 0,
+            unsaved,
+            tried_at: None,
+        }
     }
 }
 
@@ -42,9 +47,16 @@ impl CrashReports {
             let is_final = followed.counter.is_final();
             let count = followed.counter.count();
             let has_changed = count > followed.saved_count || followed.unsaved.is_some();
-            if has_changed && (is_final || followed.tried_at.is_none_or(|at| at.elapsed() >= interval)) {
+            if has_changed
+                && (is_final || followed.tried_at.is_none_or(|at| at.elapsed() >= interval))
+            {
                 followed.tried_at = Some(time::mono());
-                due.push((id.clone(), followed.unsaved.clone(), count, followed.counter.last_ms()));
+                due.push((
+                    id.clone(),
+                    followed.unsaved.clone(),
+                    count,
+                    followed.counter.last_ms(),
+                ));
             }
             !is_final
         });
@@ -53,24 +65,42 @@ impl CrashReports {
             let (crashes, report_id) = (self.crash_files(), id.clone());
             let doing = "counting the repeats of a crash";
             let saving = worker::block(doing, move || {
-                save(&crashes, &report_id, unsaved, count, last_ms).map_err(|source| NodeError::Io { doing, source })
+                save(&crashes, &report_id, unsaved, count, last_ms)
+                    .map_err(|source| NodeError::Io { doing, source })
             });
 
             match saving.await {
                 Ok(()) => {
-                    self.followed.lock().entry(id).and_modify(|it| (it.saved_count, it.unsaved) = (count, None));
+                    self.followed
+                        .lock()
+                        .entry(id)
+                        .and_modify(|it| (it.saved_count, it.unsaved) = (count, None));
                 }
-                Err(error) => tracing::warn!(%error, id = id.as_str(), "the repeats of a crash could not be saved"),
+                Err(error) => {
+                    tracing::warn!(%error, id = id.as_str(), "the repeats of a crash could not be saved")
+                }
             }
         }
     }
 }
 
-fn save(crashes: &Crashes, id: &CrashId, unsaved: Option<Report>, repeats: u64, last_ms: u64) -> io::Result<()> {
+fn save(
+    crashes: &Crashes,
+    id: &CrashId,
+    unsaved: Option<Report>,
+    repeats: u64,
+    last_ms: u64,
+) -> io::Result<()> {
     // Newer reports may have evicted it.
-    let Some(report) = crashes.read(id)?.or(unsaved) else { return Ok(()) };
+    let Some(report) = crashes.read(id)?.or(unsaved) else {
+        return Ok(());
+    };
     let repeated_at = (repeats > 0).then(|| time::rfc3339(last_ms));
-    crashes.keep(&Report { repeats, repeated_at, ..report })?;
+    crashes.keep(&Report {
+        repeats,
+        repeated_at,
+        ..report
+    })?;
     crashes.to_deliver(id)
 }
 
@@ -87,7 +117,13 @@ mod tests {
         save(&crashes, &id, None, 4, 9).unwrap();
         assert_eq!(crashes.read(&id).unwrap(), None);
 
-        let report = Report::new(id.clone(), String::new(), 1, Kind::App, "it threw".to_owned());
+        let report = Report::new(
+            id.clone(),
+            String::new(),
+            1,
+            Kind::App,
+            "it threw".to_owned(),
+        );
         save(&crashes, &id, Some(report), 4, 9).unwrap();
         assert_eq!(crashes.read(&id).unwrap().unwrap().repeats, 4);
     }

@@ -101,8 +101,12 @@ struct Stack {
 
 /// Installs the worker's signal handlers, if it has inherited a stack buffer. Call it once.
 pub fn install_handlers() -> io::Result<()> {
-    let descriptor = std::env::var(STACK_BUFFER).ok().and_then(|number| number.parse().ok());
-    let Some(file) = descriptor.and_then(memory::inherited) else { return Ok(()) };
+    let descriptor = std::env::var(STACK_BUFFER)
+        .ok()
+        .and_then(|number| number.parse().ok());
+    let Some(file) = descriptor.and_then(memory::inherited) else {
+        return Ok(());
+    };
 
     // The app's processes must not inherit it.
     rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC)?;
@@ -112,12 +116,18 @@ pub fn install_handlers() -> io::Result<()> {
 /// Asks the threads of a hung worker for snapshots, without waiting for them.
 pub fn request_snapshots(pid: u32) -> io::Result<Vec<Thread>> {
     let pid = i32::try_from(pid).map_err(io::Error::other)?;
-    let tasks = Process::new(pid).and_then(|process| process.tasks()).map_err(io::Error::other)?;
+    let tasks = Process::new(pid)
+        .and_then(|process| process.tasks())
+        .map_err(io::Error::other)?;
 
     // A thread that cannot be read has just ended.
     let threads = tasks.flatten().filter_map(|task| {
         let stat = task.stat().ok()?;
-        Some(Thread { id: task.tid, state: stat.state().ok()?, name: stat.comm })
+        Some(Thread {
+            id: task.tid,
+            state: stat.state().ok()?,
+            name: stat.comm,
+        })
     });
     let threads: Vec<Thread> = threads.take(THREADS_MAX).collect();
 
@@ -151,7 +161,9 @@ impl StackBuffer {
         }
 
         let stacks = self.unwind_with_timeout()?;
-        let stack = stacks.iter().find(|stack| handler::FATAL_SIGNALS.contains(&stack.header.signal));
+        let stack = stacks
+            .iter()
+            .find(|stack| handler::FATAL_SIGNALS.contains(&stack.header.signal));
         let stack = stack.ok_or_else(|| io::Error::other("the signal handler left no snapshot"))?;
 
         let note = match (stack.header.signal, exit_signal) {
@@ -171,10 +183,17 @@ impl StackBuffer {
     pub fn during_hang(&self, threads: &[Thread]) -> io::Result<Backtrace> {
         let stacks = self.unwind_with_timeout()?;
         let functions_of = |thread: &Thread| {
-            let stack = stacks.iter().find(|stack| stack.header.thread_id == thread.id);
+            let stack = stacks
+                .iter()
+                .find(|stack| stack.header.thread_id == thread.id);
             stack.map_or(&[][..], |stack| &stack.functions)
         };
-        Ok(describe_hang(threads.iter().map(|thread| (thread, functions_of(thread))).collect()))
+        Ok(describe_hang(
+            threads
+                .iter()
+                .map(|thread| (thread, functions_of(thread)))
+                .collect(),
+        ))
     }
 
     fn unwind_with_timeout(&self) -> io::Result<Vec<Stack>> {
@@ -185,7 +204,11 @@ impl StackBuffer {
 
 impl StackCopy {
     pub fn new([pc, sp, fp, lr]: [u64; 4], start: u64, memory: Vec<u8>) -> Self {
-        Self { registers: Registers { pc, sp, fp, lr }, start, memory }
+        Self {
+            registers: Registers { pc, sp, fp, lr },
+            start,
+            memory,
+        }
     }
 
     /// Reads the binary, so call it on a blocking thread.
@@ -194,30 +217,49 @@ impl StackCopy {
             let binary = unwind::open_binary()?;
             Ok(unwind::Unwinder::new(&binary)?.functions(&self))
         })?;
-        Ok(Backtrace { lines: numbered(&functions), ..Backtrace::default() })
+        Ok(Backtrace {
+            lines: numbered(&functions),
+            ..Backtrace::default()
+        })
     }
 }
 
 /// Unwinds on a thread, so that neither a hung disk nor a panic over a corrupt stack stops the caller.
-fn run_with_timeout<T: Send + 'static>(unwind: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+fn run_with_timeout<T: Send + 'static>(
+    unwind: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let (sender, receiver) = mpsc::sync_channel(1);
-    thread::Builder::new().name("unwind".to_owned()).spawn(move || {
-        let _timed_out = sender.send(unwind());
-    })?;
-    receiver.recv_timeout(UNWIND_TIMEOUT).map_err(|error| io::Error::other(format!("unwinding failed: {error}")))?
+    thread::Builder::new()
+        .name("unwind".to_owned())
+        .spawn(move || {
+            let _timed_out = sender.send(unwind());
+        })?;
+    receiver
+        .recv_timeout(UNWIND_TIMEOUT)
+        .map_err(|error| io::Error::other(format!("unwinding failed: {error}")))?
 }
 
 impl Backtrace {
     /// Says in the report why it has no frames.
     pub fn unavailable(error: io::Error) -> Self {
-        Self { lines: vec![format!("no stack: {error}")], ..Self::default() }
+        Self {
+            lines: vec![format!("no stack: {error}")],
+            ..Self::default()
+        }
     }
 }
 
 /// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal interrupts a loop at any instruction, and
 /// corrupt memory faults anywhere, so one cause would get many fingerprints and as many mails.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
-    let Some(Backtrace { thread, lines, is_external }) = backtrace else { return report.finish() };
+    let Some(Backtrace {
+        thread,
+        lines,
+        is_external,
+    }) = backtrace
+    else {
+        return report.finish();
+    };
 
     // An external signal gets a group of its own, so that it cannot hide the stack of a real fault.
     if is_external {
@@ -226,15 +268,33 @@ pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report
 
     let report = report.finish();
     let fingerprint = report.fingerprint.clone();
-    let bounded = Report { thread, backtrace: lines, ..report }.finish();
-    Report { fingerprint, ..bounded }
+    let bounded = Report {
+        thread,
+        backtrace: lines,
+        ..report
+    }
+    .finish();
+    Report {
+        fingerprint,
+        ..bounded
+    }
 }
 
 impl Header {
     fn encode(&self) -> [[u8; 8]; 7] {
         let Registers { pc, sp, fp, lr } = self.registers;
-        let [thread_id, signal] = [self.thread_id, self.signal].map(|number| u64::from(number.cast_unsigned()));
-        [thread_id, signal, u64::from(self.is_external), pc, sp, fp, lr].map(u64::to_ne_bytes)
+        let [thread_id, signal] =
+            [self.thread_id, self.signal].map(|number| u64::from(number.cast_unsigned()));
+        [
+            thread_id,
+            signal,
+            u64::from(self.is_external),
+            pc,
+            sp,
+            fp,
+            lr,
+        ]
+        .map(u64::to_ne_bytes)
     }
 
     /// `None` for an unused slot.
@@ -263,16 +323,24 @@ fn unwind_all(file: &File) -> io::Result<Vec<Stack>> {
     for offset in (0..THREADS_MAX as u64).map(|slot| slot * SLOT_BYTES) {
         let mut words = [[0; 8]; 7];
         file.read_exact_at(words.as_flattened_mut(), offset)?;
-        let Some(header) = Header::decode(words) else { continue };
+        let Some(header) = Header::decode(words) else {
+            continue;
+        };
 
         let mut name = [0; NAME_BYTES];
         file.read_exact_at(&mut name, offset + NAME_OFFSET)?;
         let mut memory = vec![0; STACK_BYTES];
         file.read_exact_at(&mut memory, offset + PAGE_BYTES as u64)?;
-        let copy = StackCopy { registers: header.registers, start: stack_start(header.registers.sp), memory };
+        let copy = StackCopy {
+            registers: header.registers,
+            start: stack_start(header.registers.sp),
+            memory,
+        };
 
         stacks.push(Stack {
-            thread_name: String::from_utf8_lossy(&name).trim_end_matches('\0').to_owned(),
+            thread_name: String::from_utf8_lossy(&name)
+                .trim_end_matches('\0')
+                .to_owned(),
             functions: unwinder.functions(&copy),
             header,
         });
@@ -287,7 +355,9 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     let mut backtrace = Backtrace::default();
     while let Some(&(thread, functions)) = threads.first() {
         let count_before = threads.len();
-        threads.retain(|(other, other_functions)| other.name != thread.name || *other_functions != functions);
+        threads.retain(|(other, other_functions)| {
+            other.name != thread.name || *other_functions != functions
+        });
         let title = match count_before - threads.len() {
             1 => thread.name.clone(),
             count => format!("{} ({count} threads)", thread.name),
@@ -298,7 +368,10 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
             Some(_) => backtrace.lines.push(format!("thread {title}:")),
         }
         if functions.is_empty() {
-            backtrace.lines.push("no stack: the thread did not handle the signal, as in a wait for a disk".to_owned());
+            backtrace.lines.push(
+                "no stack: the thread did not handle the signal, as in a wait for a disk"
+                    .to_owned(),
+            );
         }
         backtrace.lines.extend(numbered(functions));
     }
@@ -309,12 +382,19 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
 /// code is stuck. Among those, one that spins or waits for a disk probably blocks those that sleep.
 fn rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
-    let is_idle = is_asleep && !functions.iter().any(|function| function.contains("ringfort::"));
+    let is_idle = is_asleep
+        && !functions
+            .iter()
+            .any(|function| function.contains("ringfort::"));
     let is_stuck = thread.name == RUNTIME_THREAD && !is_idle;
     (!is_stuck, is_asleep)
 }
 
 /// Numbers frames as the backtrace of a panic does.
 fn numbered(functions: &[String]) -> Vec<String> {
-    functions.iter().enumerate().map(|(index, function)| format!("{index}: {function}")).collect()
+    functions
+        .iter()
+        .enumerate()
+        .map(|(index, function)| format!("{index}: {function}"))
+        .collect()
 }

@@ -64,7 +64,10 @@ impl CrashQuery {
     pub(crate) fn takes(&self, crash: &Short) -> bool {
         let at_ms = time::parse_rfc3339(&crash.at).unwrap_or_default();
         self.kind.is_none_or(|kind| crash.kind == kind)
-            && self.node.as_ref().is_none_or(|node| crash.name == *node || crash.node.to_string() == *node)
+            && self
+                .node
+                .as_ref()
+                .is_none_or(|node| crash.name == *node || crash.node.to_string() == *node)
             && self.since_ms.is_none_or(|since| at_ms >= since)
             && self.until_ms.is_none_or(|until| at_ms <= until)
     }
@@ -81,31 +84,51 @@ impl CrashReports {
 
         // A report that a wrong clock has dated in the future would stay the latest until then.
         let until_ms = WallTime::now().as_millis() + CLOCK_TOLERANCE_MS;
-        let query = CrashQuery { since_ms: Some(since_ms), until_ms: Some(until_ms), ..CrashQuery::default() };
+        let query = CrashQuery {
+            since_ms: Some(since_ms),
+            until_ms: Some(until_ms),
+            ..CrashQuery::default()
+        };
 
         let own = self.local_reports_since(since_ms);
         // In a small cluster each machine has a copy of every report.
         let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
-            self.cluster.ask_all(Question::CrashesSince(since_ms), ASK_WITHIN, own).await.0.concat()
+            self.cluster
+                .ask_all(Question::CrashesSince(since_ms), ASK_WITHIN, own)
+                .await
+                .0
+                .concat()
         } else {
             own.await
         };
 
         // Times in RFC 3339 and UTC sort as text.
-        reports.into_iter().filter(|it| it.fatal && query.takes(it)).max_by(|one, other| one.at.cmp(&other.at))
+        reports
+            .into_iter()
+            .filter(|it| it.fatal && query.takes(it))
+            .max_by(|one, other| one.at.cmp(&other.at))
     }
 
     /// Reads no older report, so its cost does not grow with the stored ones.
     pub async fn local_reports_since(&self, since_ms: u64) -> Vec<Short> {
         let (files, doing) = (self.crash_files(), "listing crash reports");
-        let list = move || files.made_since(since_ms).map_err(|source| NodeError::Io { doing, source });
+        let list = move || {
+            files
+                .made_since(since_ms)
+                .map_err(|source| NodeError::Io { doing, source })
+        };
         let listed = worker::block(doing, list).await;
-        listed.inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash")).unwrap_or_default()
+        listed
+            .inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash"))
+            .unwrap_or_default()
     }
 
     pub async fn matching(&self, query: &CrashQuery) -> CrashesView {
         let request = match &query.search {
-            CrashSearch { text: None, regex: None } => DiagnosisRequest::Crashes,
+            CrashSearch {
+                text: None,
+                regex: None,
+            } => DiagnosisRequest::Crashes,
             search => DiagnosisRequest::FindCrashes(search.clone()),
         };
         let own = async {
@@ -122,26 +145,44 @@ impl CrashReports {
                 Ok(DiagnosisResponse::CrashesFound { reports, cut }) => {
                     if cut {
                         let reason = "it has too many reports to look through in time: older ones are missing";
-                        unheard.push(SilentNode { node: said.node, reason: reason.to_owned() });
+                        unheard.push(SilentNode {
+                            node: said.node,
+                            reason: reason.to_owned(),
+                        });
                     }
                     reports
                 }
                 Ok(DiagnosisResponse::Refused(_)) => {
-                    unheard.push(SilentNode { node: said.node, reason: "too many look at once there".to_owned() });
+                    unheard.push(SilentNode {
+                        node: said.node,
+                        reason: "too many look at once there".to_owned(),
+                    });
                     continue;
                 }
                 Ok(_) => {
-                    unheard.push(SilentNode { node: said.node, reason: "its answer is not understood".to_owned() });
+                    unheard.push(SilentNode {
+                        node: said.node,
+                        reason: "its answer is not understood".to_owned(),
+                    });
                     continue;
                 }
                 Err(reason) => {
-                    unheard.push(SilentNode { node: said.node, reason: reason.to_owned() });
+                    unheard.push(SilentNode {
+                        node: said.node,
+                        reason: reason.to_owned(),
+                    });
                     continue;
                 }
             };
-            let meant = reports.iter().take(SHOWN_MAX).filter_map(|short| Short::parse(&short.0));
+            let meant = reports
+                .iter()
+                .take(SHOWN_MAX)
+                .filter_map(|short| Short::parse(&short.0));
             for crash in meant.filter(|crash| query.takes(crash)) {
-                let first = || CrashView { crash: crash.clone(), kept_on: Vec::new() };
+                let first = || CrashView {
+                    crash: crash.clone(),
+                    kept_on: Vec::new(),
+                };
                 let view = found.entry(crash.id.clone()).or_insert_with(first);
                 view.kept_on.push(said.node);
                 // A replica may have missed the last count.
@@ -150,22 +191,37 @@ impl CrashReports {
                 }
             }
         }
-        let damaged = crashes::list(self.disk.dir()).await.map(|listing| listing.damaged).unwrap_or_default();
+        let damaged = crashes::list(self.disk.dir())
+            .await
+            .map(|listing| listing.damaged)
+            .unwrap_or_default();
         let mut found = Vec::from_iter(found.into_values());
         let now_ms = WallTime::now().as_millis();
         found.sort_by_cached_key(|view| view.crash.id.rank(now_ms));
-        CrashesView { crashes: found.into_iter().rev().take(SHOWN_MAX).collect(), unheard, damaged }
+        CrashesView {
+            crashes: found.into_iter().rev().take(SHOWN_MAX).collect(),
+            unheard,
+            damaged,
+        }
     }
 
     /// A whole report, from any node that stores it. [`NodeError::NotFound`] if no node that answers has it.
     pub async fn report(&self, id: &str) -> Result<Report, NodeError> {
-        let missing = || NodeError::NotFound { what: "crash report", name: id.to_owned() };
+        let missing = || NodeError::NotFound {
+            what: "crash report",
+            name: id.to_owned(),
+        };
         let id = CrashId::parse(id).ok_or_else(missing)?;
         let mut answers = vec![Ok(self.find_crash(id.as_str()).await)];
         if !matches!(answers.as_slice(), [Ok(DiagnosisResponse::Crash(Some(_)))]) {
             let all = self
                 .cluster
-                .diagnose_all(&DiagnosisRequest::Crash { id: id.as_str().to_owned() }, self.find_crash(id.as_str()))
+                .diagnose_all(
+                    &DiagnosisRequest::Crash {
+                        id: id.as_str().to_owned(),
+                    },
+                    self.find_crash(id.as_str()),
+                )
                 .await;
             answers.extend(all.into_iter().map(|said| said.found));
         }
@@ -173,6 +229,9 @@ impl CrashReports {
             Ok(DiagnosisResponse::Crash(Some(report))) => Report::parse(&report.0).ok(),
             Ok(_) | Err(_) => None,
         });
-        reports.into_iter().find(|report| report.id == id).ok_or_else(missing)
+        reports
+            .into_iter()
+            .find(|report| report.id == id)
+            .ok_or_else(missing)
     }
 }

@@ -22,7 +22,11 @@ const UNFINISHED: &str = "repair.json";
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Loss {
     /// The last write of this key. It is absent, or has an older value.
-    Key { bucket: String, part_of: Option<String>, key: String },
+    Key {
+        bucket: String,
+        part_of: Option<String>,
+        key: String,
+    },
     /// Keys of a bucket whose names are unknown.
     Keys {
         bucket: String,
@@ -35,7 +39,10 @@ pub enum Loss {
         may_be_outdated: bool,
     },
     /// Writes to any bucket in this time.
-    Writes { after: Option<String>, before: Option<String> },
+    Writes {
+        after: Option<String>,
+        before: Option<String>,
+    },
     /// A part of the control state.
     Control { text: String },
 }
@@ -43,14 +50,22 @@ pub enum Loss {
 impl Loss {
     pub(super) fn of_key(state: &State, key: &IndexKey) -> Self {
         let bucket = bucket_name(state, key.as_bytes());
-        Self::Key { part_of: state.owner_of_part(&bucket).cloned(), bucket, key: user_key(key.as_bytes()) }
+        Self::Key {
+            part_of: state.owner_of_part(&bucket).cloned(),
+            bucket,
+            key: user_key(key.as_bytes()),
+        }
     }
 
     /// The times are widened to whole seconds, because a write gets its version a moment before its place in the journal.
     pub(super) fn of_writes(lost: LostWrites) -> Self {
         Self::Writes {
-            after: lost.after_ms.map(|ms| time::rfc3339((ms / 1000).saturating_sub(1) * 1000)),
-            before: lost.before_ms.map(|ms| time::rfc3339((ms / 1000 + 2) * 1000)),
+            after: lost
+                .after_ms
+                .map(|ms| time::rfc3339((ms / 1000).saturating_sub(1) * 1000)),
+            before: lost
+                .before_ms
+                .map(|ms| time::rfc3339((ms / 1000 + 2) * 1000)),
         }
     }
 
@@ -59,7 +74,13 @@ impl Loss {
         let of_bucket = |(name, bucket): (&String, &Bucket)| {
             let ranges = gaps.iter().filter(|gap| gap.extent != Extent::OneKey);
             let parts: Vec<_> = ranges.filter_map(|gap| gap.in_bucket(bucket.id)).collect();
-            let missing = |gap: &Gap| if let Extent::Missing(count) = gap.extent { Some(count) } else { None };
+            let missing = |gap: &Gap| {
+                if let Extent::Missing(count) = gap.extent {
+                    Some(count)
+                } else {
+                    None
+                }
+            };
 
             (!parts.is_empty()).then(|| Self::Keys {
                 bucket: name.clone(),
@@ -81,11 +102,28 @@ impl fmt::Display for Loss {
         };
 
         match self {
-            Self::Key { bucket, part_of, key } => {
-                write!(f, "the last write of key `{key}` in bucket {}", described(bucket, part_of))
+            Self::Key {
+                bucket,
+                part_of,
+                key,
+            } => {
+                write!(
+                    f,
+                    "the last write of key `{key}` in bucket {}",
+                    described(bucket, part_of)
+                )
             }
-            Self::Keys { bucket, part_of, partitions, missing, may_be_outdated } => {
-                let count = missing.map_or_else(|| "an unknown number of".to_owned(), |count| format!("up to {count}"));
+            Self::Keys {
+                bucket,
+                part_of,
+                partitions,
+                missing,
+                may_be_outdated,
+            } => {
+                let count = missing.map_or_else(
+                    || "an unknown number of".to_owned(),
+                    |count| format!("up to {count}"),
+                );
                 write!(
                     f,
                     "{count} keys of bucket {}, in {} of its 256 partitions",
@@ -93,22 +131,40 @@ impl fmt::Display for Loss {
                     partitions.len()
                 )?;
                 if *may_be_outdated {
-                    f.write_str("; other keys there may have older values, and deleted ones may be back")?;
+                    f.write_str(
+                        "; other keys there may have older values, and deleted ones may be back",
+                    )?;
                 }
                 Ok(())
             }
-            Self::Writes { after: Some(after), before: Some(before) } => {
-                write!(f, "possibly further writes to any bucket between {after} and {before}")
+            Self::Writes {
+                after: Some(after),
+                before: Some(before),
+            } => {
+                write!(
+                    f,
+                    "possibly further writes to any bucket between {after} and {before}"
+                )
             }
-            Self::Writes { after: Some(after), before: None } => {
+            Self::Writes {
+                after: Some(after),
+                before: None,
+            } => {
                 write!(f, "possibly writes to any bucket after {after}")
             }
-            Self::Writes { after: None, before: Some(before) } => {
-                write!(f, "possibly writes to any bucket before {before}, since the index was last saved")
+            Self::Writes {
+                after: None,
+                before: Some(before),
+            } => {
+                write!(
+                    f,
+                    "possibly writes to any bucket before {before}, since the index was last saved"
+                )
             }
-            Self::Writes { after: None, before: None } => {
-                f.write_str("possibly writes to any bucket since the index was last saved")
-            }
+            Self::Writes {
+                after: None,
+                before: None,
+            } => f.write_str("possibly writes to any bucket since the index was last saved"),
             Self::Control { text } => f.write_str(text),
         }
     }
@@ -135,7 +191,9 @@ impl Ledger {
         let report = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| RepairReport {
                 lost: Vec::new(),
-                notes: vec![format!("an interrupted repair may have given up more; its report is damaged: {error}")],
+                notes: vec![format!(
+                    "an interrupted repair may have given up more; its report is damaged: {error}"
+                )],
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => RepairReport::default(),
             Err(error) => return Err(error),
@@ -151,7 +209,13 @@ impl Ledger {
     pub fn record(&mut self, losses: impl IntoIterator<Item = Loss>) -> io::Result<()> {
         let known = self.report.lost.len();
         for loss in losses {
-            if !self.report.lost.iter().take(known).any(|earlier| *earlier == loss) {
+            if !self
+                .report
+                .lost
+                .iter()
+                .take(known)
+                .any(|earlier| *earlier == loss)
+            {
                 self.report.lost.push(loss);
             }
         }
@@ -196,8 +260,17 @@ mod tests {
         let golden: serde_json::Value = serde_json::from_str(GOLDEN).unwrap();
 
         let mut ledger = Ledger::open(data.path()).unwrap();
-        ledger.record([Loss::Control { text: "entries 4 to 4".to_owned() }]).unwrap();
-        let shown = ledger.finish(|report| (serde_json::json!(report.lost), Ledger::is_unfinished(data.path())));
+        ledger
+            .record([Loss::Control {
+                text: "entries 4 to 4".to_owned(),
+            }])
+            .unwrap();
+        let shown = ledger.finish(|report| {
+            (
+                serde_json::json!(report.lost),
+                Ledger::is_unfinished(data.path()),
+            )
+        });
 
         assert_eq!(shown.unwrap(), (golden["lost"].clone(), true));
         assert!(!Ledger::is_unfinished(data.path()));

@@ -55,19 +55,27 @@ pub(crate) type Watch<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
 /// Checks a data directory. Changes nothing.
 pub fn examine(data: &Path) -> Result<Examination, OfflineError> {
     let dir = hold(data)?;
-    Ok(examine_held(dir.path(), &mut |_seen| ControlFlow::Continue(())))
+    Ok(examine_held(dir.path(), &mut |_seen| {
+        ControlFlow::Continue(())
+    }))
 }
 
 /// Like [`examine`], for a caller that holds the lock.
 pub fn examine_held(data: &Path, watch: &mut Watch<'_>) -> Examination {
-    let mut examining = Examining { watch, checks: Vec::new(), stopped: false };
+    let mut examining = Examining {
+        watch,
+        checks: Vec::new(),
+        stopped: false,
+    };
     let damaged = examining.run(data);
     if examining.stopped {
-        let unfinished =
-            "not everything was read: the examination was ended before; what is named was found until then";
+        let unfinished = "not everything was read: the examination was ended before; what is named was found until then";
         examining.checks.push(Check::warn("unfinished", unfinished));
     }
-    Examination { checks: examining.checks, damaged }
+    Examination {
+        checks: examining.checks,
+        damaged,
+    }
 }
 
 struct Examining<'w, 'a> {
@@ -80,7 +88,10 @@ impl Examining<'_, '_> {
     fn run(&mut self, data: &Path) -> Vec<DamagedKey> {
         let identity = match identity::read(&data.join("identity")) {
             Ok(Some(identity)) => {
-                self.done(Check::ok("identity", format!("node {} of cluster {}", identity.node, identity.cluster)));
+                self.done(Check::ok(
+                    "identity",
+                    format!("node {} of cluster {}", identity.node, identity.cluster),
+                ));
                 Some(identity)
             }
             Ok(None) => None,
@@ -90,16 +101,25 @@ impl Examining<'_, '_> {
             }
         };
         if !identity.as_ref().is_some_and(|identity| identity.born) {
-            self.done(Check::warn("identity", "no node was fully born here; `ringfort run` does it"));
+            self.done(Check::warn(
+                "identity",
+                "no node was fully born here; `ringfort run` does it",
+            ));
             return Vec::new();
         }
         if let Err(error) = identity::peer::check(&data.join("identity")) {
-            self.done(Check::fail("identity", format!("{error}. {IDENTITY_ADVICE}")));
+            self.done(Check::fail(
+                "identity",
+                format!("{error}. {IDENTITY_ADVICE}"),
+            ));
         }
         self.done(check_space(data));
         self.begins("control");
         let control = recover::examine(&data.join("control"));
-        self.done(check_journal("control", control.as_ref().map(|(_, report)| report)));
+        self.done(check_journal(
+            "control",
+            control.as_ref().map(|(_, report)| report),
+        ));
         let state = control.map_or_else(|_damaged| State::default(), |(state, _)| state);
         let last_group = self.journal(&data.join("journal"));
         if self.stopped {
@@ -111,11 +131,17 @@ impl Examining<'_, '_> {
         });
         match memory::read(&data.join("journal")).map(|known| known?.loss) {
             Ok(None) => {}
-            Ok(Some(loss)) => self.done(Check::warn("recovery", format!("unfinished; it began because {}", loss.why))),
+            Ok(Some(loss)) => self.done(Check::warn(
+                "recovery",
+                format!("unfinished; it began because {}", loss.why),
+            )),
             Err(error) => self.done(Check::fail("recovery", error.to_string())),
         }
         if Ledger::is_unfinished(data) {
-            self.done(Check::warn("repair", "a repair was interrupted; `ringfort doctor --accept-loss` completes it"));
+            self.done(Check::warn(
+                "repair",
+                "a repair was interrupted; `ringfort doctor --accept-loss` completes it",
+            ));
         }
         self.objects(data, &state, last_group)
     }
@@ -124,10 +150,16 @@ impl Examining<'_, '_> {
     fn journal(&mut self, dir: &Path) -> Option<u64> {
         self.begins("journal");
         let examined = recovery::examine(&FsDisk::new(dir.to_owned()), &mut |_, _| {
-            self.read().map_err(|source| JournalError::Io { doing: "examining", source })
+            self.read().map_err(|source| JournalError::Io {
+                doing: "examining",
+                source,
+            })
         });
         if !self.stopped {
-            self.done(check_journal("journal", examined.as_ref().map(|(_, report)| report)));
+            self.done(check_journal(
+                "journal",
+                examined.as_ref().map(|(_, report)| report),
+            ));
         }
         examined.ok().map(|(_, report)| report.last)
     }
@@ -138,22 +170,32 @@ impl Examining<'_, '_> {
         let mut tally = Tally::new();
         let examined = directory::examine(&index, checkpoint_of(&journal), &mut |key, object| {
             tally.object(state, key, object);
-            self.read().map_err(|error| IndexError::Io { detail: error.to_string() })
+            self.read().map_err(|error| IndexError::Io {
+                detail: error.to_string(),
+            })
         });
 
         match Gaps::open(&index) {
             Ok(gaps) => tally.gaps(state, &gaps.all()),
-            Err(error) => tally.unreadable.push(format!("the record of lost keys ({error})")),
+            Err(error) => tally
+                .unreadable
+                .push(format!("the record of lost keys ({error})")),
         }
 
         let has_read_objects = !matches!(examined, Ok(Examined::DamagedTables(_)));
         match examined {
             Ok(Examined::DamagedTables(tables)) => self.done(check_tables(&tables)),
             Ok(intact @ Examined::Intact { .. }) => {
-                match last_group.map(|last_group| repair::compare_positions(&journal, &index, &intact, last_group)) {
+                match last_group.map(|last_group| {
+                    repair::compare_positions(&journal, &index, &intact, last_group)
+                }) {
                     None | Some(Ok(Fit::Current)) => {}
-                    Some(Ok(Fit::JournalIsOlder(error))) => self.done(Check::fail("journal", error.to_string())),
-                    Some(Ok(Fit::IndexIsOlder)) => tally.unreadable.push("all that this older index lacks".to_owned()),
+                    Some(Ok(Fit::JournalIsOlder(error))) => {
+                        self.done(Check::fail("journal", error.to_string()))
+                    }
+                    Some(Ok(Fit::IndexIsOlder)) => tally
+                        .unreadable
+                        .push("all that this older index lacks".to_owned()),
                     Some(Err(error)) => self.done(Check::fail("journal", error.to_string())),
                 }
             }
@@ -174,7 +216,11 @@ impl Examining<'_, '_> {
 
     fn read(&mut self) -> std::io::Result<()> {
         self.stopped |= (self.watch)(CheckStep::Read).is_break();
-        if self.stopped { Err(std::io::ErrorKind::Interrupted.into()) } else { Ok(()) }
+        if self.stopped {
+            Err(std::io::ErrorKind::Interrupted.into())
+        } else {
+            Ok(())
+        }
     }
 
     fn done(&mut self, check: Check) {
@@ -186,7 +232,10 @@ impl Examining<'_, '_> {
 /// Takes the directory's lock. Fails on a directory without a node, rather than initialising it.
 pub fn hold(data: &Path) -> Result<DataDir, OfflineError> {
     if !data.join("identity").exists() {
-        return Err(OfflineError::Failed(format!("there is no node in {}", data.display())));
+        return Err(OfflineError::Failed(format!(
+            "there is no node in {}",
+            data.display()
+        )));
     }
     DataDir::open(data).map_err(|error| match error {
         DataDirError::InUse { .. } => OfflineError::InUse,
@@ -196,13 +245,15 @@ pub fn hold(data: &Path) -> Result<DataDir, OfflineError> {
 
 fn check_space(data: &Path) -> Check {
     match space::look(data) {
-        Ok(space) if space.free < DISK_RESERVE_BYTES => {
-            Check::fail("disk", format!("only {} MiB are free: writes are refused", space.free >> 20))
-        }
+        Ok(space) if space.free < DISK_RESERVE_BYTES => Check::fail(
+            "disk",
+            format!("only {} MiB are free: writes are refused", space.free >> 20),
+        ),
         Ok(space) => match space.short_of_files() {
-            Some(left) => {
-                Check::fail("disk", format!("no room for more files (inodes), {left} are left: writes are refused"))
-            }
+            Some(left) => Check::fail(
+                "disk",
+                format!("no room for more files (inodes), {left} are left: writes are refused"),
+            ),
             None => Check::ok("disk", format!("{} MiB free", space.free >> 20)),
         },
         Err(error) => Check::fail("disk", error.to_string()),
@@ -211,31 +262,48 @@ fn check_space(data: &Path) -> Check {
 
 fn check_journal(name: &'static str, report: Result<&Report, &JournalError>) -> Check {
     match report {
-        Ok(report) if report.mended.is_empty() => {
-            Check::ok(name, format!("{} groups to replay, all whole", report.groups))
-        }
+        Ok(report) if report.mended.is_empty() => Check::ok(
+            name,
+            format!("{} groups to replay, all whole", report.groups),
+        ),
         Ok(report) => Check::warn(name, report.mended.join("; ")),
-        Err(error @ JournalError::Corrupt { .. }) => Check::fail(name, format!("{error}. {JOURNAL_ADVICE}")),
+        Err(error @ JournalError::Corrupt { .. }) => {
+            Check::fail(name, format!("{error}. {JOURNAL_ADVICE}"))
+        }
         Err(error) => Check::fail(name, error.to_string()),
     }
 }
 
 fn check_tables(tables: &[DamagedTable]) -> Check {
-    let names: Vec<_> = tables.iter().map(|table| table.path.display().to_string()).collect();
-    let found = format!("damaged or missing, so no object was read: {}", names.join(", "));
+    let names: Vec<_> = tables
+        .iter()
+        .map(|table| table.path.display().to_string())
+        .collect();
+    let found = format!(
+        "damaged or missing, so no object was read: {}",
+        names.join(", ")
+    );
 
     if tables.iter().any(|table| table.has_lost_entries) {
         Check::fail(
             "tables",
-            format!("{found}. Start the node: it salvages the rest, and the alarm `scrub_failed` names what is lost"),
+            format!(
+                "{found}. Start the node: it salvages the rest, and the alarm `scrub_failed` names what is lost"
+            ),
         )
     } else {
-        Check::warn("tables", format!("{found}. All their entries are intact, and the node repairs them by itself"))
+        Check::warn(
+            "tables",
+            format!("{found}. All their entries are intact, and the node repairs them by itself"),
+        )
     }
 }
 
 /// An unused name beside `dir`.
 pub(crate) fn free_name(dir: &Path) -> std::path::PathBuf {
     let name = |n: u32| dir.with_extension(format!("lost-{n}"));
-    (1..).map(name).find(|path| !path.exists()).unwrap_or_else(|| name(0))
+    (1..)
+        .map(name)
+        .find(|path| !path.exists())
+        .unwrap_or_else(|| name(0))
 }

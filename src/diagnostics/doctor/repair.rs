@@ -58,53 +58,93 @@ pub async fn accept_loss<T>(
     let has_lost_data = examination.checks.iter().any(is_loss_of_data);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
     if !is_member && has_lost_data {
-        end_fences(&dir, identity.node).await.map_err(|reason| failed(format!("ending the fences: {reason}")))?;
+        end_fences(&dir, identity.node)
+            .await
+            .map_err(|reason| failed(format!("ending the fences: {reason}")))?;
     }
 
-    let owner = Owner { cluster: identity.cluster, node: identity.node, newborn: false };
+    let owner = Owner {
+        cluster: identity.cluster,
+        node: identity.node,
+        newborn: false,
+    };
     let (journal, index) = (dir.sub("journal"), dir.sub("index"));
-    let repair = move || Ok(repair_store(&journal, &index, owner, &state, &mut ledger).map(|()| ledger));
-    let mut ledger = worker::block("repairing the store", repair).await.map_err(failed)??;
+    let repair =
+        move || Ok(repair_store(&journal, &index, owner, &state, &mut ledger).map(|()| ledger));
+    let mut ledger = worker::block("repairing the store", repair)
+        .await
+        .map_err(failed)??;
 
     if needs_refill {
-        MemoryFile::open(&dir.sub("journal")).and_then(|(memory, _)| memory.accept_loss()).map_err(failed)?;
-        ledger.note("before it serves again, this node recovers what the other machines have".to_owned());
-    } else if !is_member && let Err(reason) = record_in_audit(&dir, identity.node, ledger.loss_count()).await {
-        ledger.note(format!("the audit has no entry about this repair: {reason}"));
+        MemoryFile::open(&dir.sub("journal"))
+            .and_then(|(memory, _)| memory.accept_loss())
+            .map_err(failed)?;
+        ledger.note(
+            "before it serves again, this node recovers what the other machines have".to_owned(),
+        );
+    } else if !is_member
+        && let Err(reason) = record_in_audit(&dir, identity.node, ledger.loss_count()).await
+    {
+        ledger.note(format!(
+            "the audit has no entry about this repair: {reason}"
+        ));
     }
     ledger.finish(show).map_err(failed)
 }
 
 fn is_loss_of_data(check: &Check) -> bool {
-    check.verdict == Verdict::Fail && !matches!(check.name.as_str(), "disk" | "control" | "identity")
+    check.verdict == Verdict::Fail
+        && !matches!(check.name.as_str(), "disk" | "control" | "identity")
 }
 
 fn repair_marks(dir: &DataDir, ledger: &mut Ledger) -> Result<(), OfflineError> {
     let journal = dir.sub("journal");
     if matches!(MarksFile::open(&journal), Err(MarksError::Damaged { .. })) {
         let aside = MarksFile::set_aside(&journal).map_err(failed)?;
-        ledger.note(format!("the damaged marks of this node's part in the ring are kept as {}", aside.display()));
+        ledger.note(format!(
+            "the damaged marks of this node's part in the ring are kept as {}",
+            aside.display()
+        ));
     }
     Ok(())
 }
 
-fn repair_control(dir: &DataDir, identity: &Identity, ledger: &mut Ledger) -> Result<(), OfflineError> {
+fn repair_control(
+    dir: &DataDir,
+    identity: &Identity,
+    ledger: &mut Ledger,
+) -> Result<(), OfflineError> {
     let control = dir.sub("control");
     if recover::examine(&control).is_ok() {
         return Ok(());
     }
 
     let tag = rng::nonzero_u64().map_err(failed)?;
-    let birth = Birth { cluster: identity.cluster, node: identity.node, generation: 0, tag };
+    let birth = Birth {
+        cluster: identity.cluster,
+        node: identity.node,
+        generation: 0,
+        tag,
+    };
     let aside = free_name(&control);
     let find_evidence = || {
-        let buckets = repair::stored_buckets(&dir.sub("journal"), &dir.sub("index")).map_err(io::Error::other)?;
-        Ok(Evidence { buckets, format: identity::level(&dir.sub("identity")).format() })
+        let buckets = repair::stored_buckets(&dir.sub("journal"), &dir.sub("index"))
+            .map_err(io::Error::other)?;
+        Ok(Evidence {
+            buckets,
+            format: identity::level(&dir.sub("identity")).format(),
+        })
     };
-    let lost = recover::accept_loss(&control, &aside, identity.node, birth, &find_evidence).map_err(failed)?;
+    let lost = recover::accept_loss(&control, &aside, identity.node, birth, &find_evidence)
+        .map_err(failed)?;
 
-    ledger.note(format!("the damaged control journal is kept as {}", aside.display()));
-    ledger.record(lost.into_iter().map(|text| Loss::Control { text })).map_err(failed)
+    ledger.note(format!(
+        "the damaged control journal is kept as {}",
+        aside.display()
+    ));
+    ledger
+        .record(lost.into_iter().map(|text| Loss::Control { text }))
+        .map_err(failed)
 }
 
 /// Blocks.
@@ -119,15 +159,22 @@ fn repair_store(
 
     if let Some(repair) = JournalRepair::plan(journal, index).map_err(failed)? {
         let keys = repair.lost_keys.iter().map(|key| Loss::of_key(state, key));
-        ledger.record(keys.chain(repair.lost_writes.iter().copied().map(Loss::of_writes))).map_err(failed)?;
+        ledger
+            .record(keys.chain(repair.lost_writes.iter().copied().map(Loss::of_writes)))
+            .map_err(failed)?;
 
         let aside = repair.install(journal, index, owner).map_err(failed)?;
-        ledger.note(format!("the damaged journal is kept as {}", aside.display()));
+        ledger.note(format!(
+            "the damaged journal is kept as {}",
+            aside.display()
+        ));
     }
 
     let lost = LostKeys::find(journal, index, owner).map_err(failed)?;
     let keys = lost.damaged.iter().map(|key| Loss::of_key(state, key));
-    ledger.record(keys.chain(Loss::of_gaps(state, &lost.gaps))).map_err(failed)?;
+    ledger
+        .record(keys.chain(Loss::of_gaps(state, &lost.gaps)))
+        .map_err(failed)?;
     lost.accept(index).map_err(failed)
 }
 
@@ -135,15 +182,28 @@ fn repair_store(
 fn request_refill(dir: &DataDir, has_lost_data: bool) -> Result<bool, OfflineError> {
     let (memory, _) = MemoryFile::open(&dir.sub("journal")).map_err(failed)?;
     if has_lost_data {
-        let loss = memory::Loss { why: "`ringfort doctor` has dropped damaged data".to_owned(), begun: false };
-        memory.change(|known| known.loss = Some(loss)).map_err(failed)?;
+        let loss = memory::Loss {
+            why: "`ringfort doctor` has dropped damaged data".to_owned(),
+            begun: false,
+        };
+        memory
+            .change(|known| known.loss = Some(loss))
+            .map_err(failed)?;
     }
     Ok(memory.read(|known| known.loss.is_some()))
 }
 
 async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {
-    let on_poison = Box::new(|error: &JournalError| tracing::error!(%error, "the control journal failed"));
-    let opened = Group::open(&dir.sub("control"), me, group::Birth::Known, Arc::new(Nobody), on_poison).await;
+    let on_poison =
+        Box::new(|error: &JournalError| tracing::error!(%error, "the control journal failed"));
+    let opened = Group::open(
+        &dir.sub("control"),
+        me,
+        group::Birth::Known,
+        Arc::new(Nobody),
+        on_poison,
+    )
+    .await;
     Ok(opened.map_err(|error| error.to_string())?.0)
 }
 
@@ -152,8 +212,18 @@ async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
     let group = open_group(dir, me).await?;
     let state = group.state();
     let mut ended = Ok(());
-    for (name, _) in state.buckets.iter().filter(|(_, bucket)| bucket.definition.kind == Kind::Register) {
-        ended = group.propose(Command::RaiseFences { register: name.clone(), floor: 0 }).await.map(drop);
+    for (name, _) in state
+        .buckets
+        .iter()
+        .filter(|(_, bucket)| bucket.definition.kind == Kind::Register)
+    {
+        ended = group
+            .propose(Command::RaiseFences {
+                register: name.clone(),
+                floor: 0,
+            })
+            .await
+            .map(drop);
         if ended.is_err() {
             break;
         }
@@ -165,14 +235,28 @@ async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
 /// Records in the audit log why some of its entries may be missing. The control journal must be whole again.
 async fn record_in_audit(dir: &DataDir, me: NodeId, losses: usize) -> Result<(), String> {
     let group = open_group(dir, me).await?;
-    let by =
-        Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
-    let what = format!("accepts the loss of damaged data with `ringfort doctor`: {losses} findings");
+    let by = Attribution {
+        name: "local owner".to_owned(),
+        via: Via::Local,
+        from: None,
+        at_ms: WallTime::now().as_millis(),
+    };
+    let what =
+        format!("accepts the loss of damaged data with `ringfort doctor`: {losses} findings");
 
     // The loss may include changes of access rights.
-    let entry =
-        ringfort_proto::migrate::with_audit(&group.state(), Command::NoteAccess, by, what, AuditAction::Recover.into());
-    let recorded = group.propose(entry).await.map(drop).map_err(|error| error.to_string());
+    let entry = ringfort_proto::migrate::with_audit(
+        &group.state(),
+        Command::NoteAccess,
+        by,
+        what,
+        AuditAction::Recover.into(),
+    );
+    let recorded = group
+        .propose(entry)
+        .await
+        .map(drop)
+        .map_err(|error| error.to_string());
     group.close();
     recorded
 }

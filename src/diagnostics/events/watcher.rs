@@ -19,7 +19,9 @@ use ringfort_control::message;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::event;
 use ringfort_observe::event::presence::{Change, Presence};
-use ringfort_observe::event::{AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, Repairs};
+use ringfort_observe::event::{
+    AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, Repairs,
+};
 use ringfort_observe::timeline::changes::{Effects, Impact};
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::cluster::member::view::{Reason, Status};
@@ -78,7 +80,11 @@ impl EventWatcher {
         let mut tick = Ticks::every(EVENTS_TICK);
 
         // Start without alarms, so that the first check reports those that already exist.
-        let mut before = ClusterSnapshot { alarms: BTreeMap::new(), recovering: None, ..self.snapshot() };
+        let mut before = ClusterSnapshot {
+            alarms: BTreeMap::new(),
+            recovering: None,
+            ..self.snapshot()
+        };
         note_members(&before);
         let mut presence = Presence::default();
         log_members(&mut presence, &before);
@@ -114,9 +120,9 @@ impl EventWatcher {
             events.extend(event::data::between(&earlier, &state));
             let brought = self.repair.counts.brought.load(Ordering::Relaxed);
             let repaired = repairs.look(brought, SteadyTime::now().as_millis());
-            events.extend(
-                repaired.map(|repaired| Event::repaired(self.cluster.who.node, &self.cluster.who.name, repaired)),
-            );
+            events.extend(repaired.map(|repaired| {
+                Event::repaired(self.cluster.who.node, &self.cluster.who.name, repaired)
+            }));
 
             self.timeline.record_events(events);
             before = after;
@@ -127,7 +133,10 @@ impl EventWatcher {
     async fn record_start(&self) {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
-        let ended = tokio::time::timeout(LAST_EXIT_TIMEOUT, self.timeline.last_unclean_exit()).await.ok().flatten();
+        let ended = tokio::time::timeout(LAST_EXIT_TIMEOUT, self.timeline.last_unclean_exit())
+            .await
+            .ok()
+            .flatten();
         let mut events = Vec::new();
         if let Some((how, cause)) = ended {
             let mut crash = Event::of_node(Kind::Crash, node, format!("machine `{name}` {how}"));
@@ -155,7 +164,12 @@ impl EventWatcher {
 
     fn snapshot(&self) -> ClusterSnapshot {
         // Read the alarms before the state that they are about. Otherwise a cause could be recorded after its alarm.
-        let alarms = self.alarms.local_alarms().into_iter().map(|alarm| (alarm.key(), alarm_snapshot(alarm))).collect();
+        let alarms = self
+            .alarms
+            .local_alarms()
+            .into_iter()
+            .map(|alarm| (alarm.key(), alarm_snapshot(alarm)))
+            .collect();
 
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
@@ -170,7 +184,17 @@ impl EventWatcher {
             let name = member.name.clone();
             let reason = reason.in_words();
             let addresses = member.addresses.clone();
-            (*node, MemberSnapshot { name, state: member.state, addresses, status, reason, drained })
+            (
+                *node,
+                MemberSnapshot {
+                    name,
+                    state: member.state,
+                    addresses,
+                    status,
+                    reason,
+                    drained,
+                },
+            )
         };
 
         let message::Status { leader, term, .. } = self.control.group.status();
@@ -180,7 +204,11 @@ impl EventWatcher {
             staged: state.staged.as_ref().map(|staged| staged.version),
             leader: leader.map(|leader| (NodeId(leader), term)),
             paused: self.handoff.pause().map(|pause| private(&pause.reason)),
-            recovering: self.durability.loss().and_then(|loss| loss.why).map(|why| (me, why)),
+            recovering: self
+                .durability
+                .loss()
+                .and_then(|loss| loss.why)
+                .map(|why| (me, why)),
             alarms,
             at_ms: WallTime::now().as_millis(),
         }
@@ -188,14 +216,28 @@ impl EventWatcher {
 }
 
 fn alarm_snapshot(alarm: Alarm) -> AlarmSnapshot {
-    let Alarm { since_ms, cause, to_do, facts, .. } = alarm;
-    AlarmSnapshot { since_ms, cause, to_do, resources: facts.resources }
+    let Alarm {
+        since_ms,
+        cause,
+        to_do,
+        facts,
+        ..
+    } = alarm;
+    AlarmSnapshot {
+        since_ms,
+        cause,
+        to_do,
+        resources: facts.resources,
+    }
 }
 
 /// Records the members in the crash buffer.
 fn note_members(snapshot: &ClusterSnapshot) {
     let line = |(node, member): (&NodeId, &MemberSnapshot)| {
-        format!("node {node} ({}) {:?}: {}", member.name, member.status, member.reason)
+        format!(
+            "node {node} ({}) {:?}: {}",
+            member.name, member.status, member.reason
+        )
     };
     flight::note_members(&snapshot.members.iter().map(line).collect::<Vec<_>>());
 }
@@ -206,13 +248,24 @@ fn log_members(presence: &mut Presence, snapshot: &ClusterSnapshot) {
             Change::Down(cause) => tracing::warn!(machine, cause, "another machine is down"),
             Change::UpAgain => tracing::info!(machine, "another machine is up again"),
             Change::Stops(how) => tracing::info!(machine, how, "another machine stops as planned"),
-            Change::Leaves => tracing::info!(machine, "another machine gives away its data and leaves"),
+            Change::Leaves => {
+                tracing::info!(machine, "another machine gives away its data and leaves")
+            }
             Change::Left => tracing::info!(machine, "another machine is no member any more"),
         }
     }
 }
 
 fn layout_snapshot(state: &State) -> LayoutSnapshot {
-    let ring::Phases { settled, both, read_next } = ring::phases_of(&state.layout);
-    LayoutSnapshot { planned: state.layout.planned, settled, both, read_next }
+    let ring::Phases {
+        settled,
+        both,
+        read_next,
+    } = ring::phases_of(&state.layout);
+    LayoutSnapshot {
+        planned: state.layout.planned,
+        settled,
+        both,
+        read_next,
+    }
 }

@@ -15,7 +15,9 @@ impl DiskMonitor {
             let mut files = this.files.lock();
             Ok(files.taken(|| {
                 let mut needed = store.files(&journal);
-                needed.journal.insert(this.disk.dir().join("control").join(superblock::NAME));
+                needed
+                    .journal
+                    .insert(this.disk.dir().join("control").join(superblock::NAME));
                 needed
             }))
         });

@@ -55,8 +55,16 @@ impl Introspection {
     pub(super) fn peers_inside(&self) -> Vec<PeerView> {
         let reach = &self.membership.reach;
         let callers = LazyCell::new(half_open::callers);
-        let calls = |address: &String| address.parse::<SocketAddr>().is_ok_and(|at| callers.contains(&at.ip()));
-        let others = self.membership.list().into_iter().filter(|member| member.id != self.cluster.who.node);
+        let calls = |address: &String| {
+            address
+                .parse::<SocketAddr>()
+                .is_ok_and(|at| callers.contains(&at.ip()))
+        };
+        let others = self
+            .membership
+            .list()
+            .into_iter()
+            .filter(|member| member.id != self.cluster.who.node);
         let views = others.map(|member| {
             let pings = self.cluster.pings(member.id);
             let trouble = reach.trouble(member.id);
@@ -66,15 +74,22 @@ impl Introspection {
                 Kind::NobodyThere => Connect::Unreachable,
                 Kind::NoAnswer if member.addresses.iter().any(calls) => Connect::OneWay,
                 Kind::NoAnswer => Connect::Timeout,
-                Kind::Stranger | Kind::Untrusted | Kind::NotAdmitted | Kind::Here | Kind::NoSuchName | Kind::Other => {
-                    Connect::Other
-                }
+                Kind::Stranger
+                | Kind::Untrusted
+                | Kind::NotAdmitted
+                | Kind::Here
+                | Kind::NoSuchName
+                | Kind::Other => Connect::Other,
             });
             PeerView {
                 node: member.id.0,
                 name: member.name,
                 state: member.state.to_owned(),
-                round_trip_ms: self.cluster.round_trip(member.id).filter(|_| connect.is_none()).map(time::millis),
+                round_trip_ms: self
+                    .cluster
+                    .round_trip(member.id)
+                    .filter(|_| connect.is_none())
+                    .map(time::millis),
                 pings: pings.answered,
                 pings_late: pings.late,
                 breaks: reach.breaks(member.id),

@@ -54,12 +54,26 @@ impl Layer {
 struct SpanText(String);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for Layer {
-    fn on_new_span(&self, attributes: &span::Attributes<'_>, id: &span::Id, context: Context<'_, S>) {
+    fn on_new_span(
+        &self,
+        attributes: &span::Attributes<'_>,
+        id: &span::Id,
+        context: Context<'_, S>,
+    ) {
         let Some(span) = context.span(id) else { return };
         let mut words = Words::default();
         attributes.record(&mut words);
-        let fields = words.fields.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ");
-        let mut said = if fields.is_empty() { span.name().to_owned() } else { format!("{}{{{fields}}}", span.name()) };
+        let fields = words
+            .fields
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect::<Vec<_>>()
+            .join(" ");
+        let mut said = if fields.is_empty() {
+            span.name().to_owned()
+        } else {
+            format!("{}{{{fields}}}", span.name())
+        };
         text::cut(&mut said, LOG_FIELD_BYTES_MAX);
         span.extensions_mut().insert(SpanText(said));
     }
@@ -73,15 +87,23 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         }
         let mut words = Words::default();
         event.record(&mut words);
-        let scope = context.event_scope(event).into_iter().flat_map(tracing_subscriber::registry::Scope::from_root);
+        let scope = context
+            .event_scope(event)
+            .into_iter()
+            .flat_map(tracing_subscriber::registry::Scope::from_root);
         let spans = scope.map(|span| {
-            let said = span.extensions().get::<SpanText>().map(|said| said.0.clone());
+            let said = span
+                .extensions()
+                .get::<SpanText>()
+                .map(|said| said.0.clone());
             said.unwrap_or_else(|| span.name().to_owned())
         });
         let spans: Vec<String> = spans.collect();
         let target = module_name::for_users(metadata.target());
         let mut shown = format!("{}: ", text::one_line(&target));
-        spans.iter().for_each(|span| shown.push_str(&format!("{}: ", text::one_line(span))));
+        spans
+            .iter()
+            .for_each(|span| shown.push_str(&format!("{}: ", text::one_line(span))));
         shown.push_str(&text::lines(&words.message));
         shown.push_str(&words.shown);
         let record = Record {
@@ -126,9 +148,16 @@ impl Words {
         }
         let never = NEVER.contains(&name);
         let starter = name == FOR_THE_STARTER;
-        let shown = if never && !starter { NOT_WRITTEN.to_owned() } else { text::lines(shown) };
+        let shown = if never && !starter {
+            NOT_WRITTEN.to_owned()
+        } else {
+            text::lines(shown)
+        };
         self.shown.push_str(&format!(" {name}={shown}"));
-        self.fields.insert(name.to_owned(), if never { NOT_WRITTEN.to_owned() } else { value });
+        self.fields.insert(
+            name.to_owned(),
+            if never { NOT_WRITTEN.to_owned() } else { value },
+        );
     }
 }
 

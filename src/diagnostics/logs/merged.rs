@@ -24,7 +24,9 @@ use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::dates;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest};
+use ringfort_proto::diagnostics::diagnosis::{
+    DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest,
+};
 use ringfort_proto::diagnostics::search::{Direction, Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::admission::Permits;
@@ -54,7 +56,13 @@ pub struct LogQuery {
 
 impl Default for LogQuery {
     fn default() -> Self {
-        Self { node: None, search: LineSearch::default(), after: None, before: None, lines_max: LOG_PAGE_LINES }
+        Self {
+            node: None,
+            search: LineSearch::default(),
+            after: None,
+            before: None,
+            lines_max: LOG_PAGE_LINES,
+        }
     }
 }
 
@@ -139,12 +147,18 @@ impl LogSearch {
     pub async fn page(&self, query: &LogQuery) -> Result<LogPage, SearchError> {
         // Reject an invalid search before any node is asked.
         Filter::new(query.search.clone(), query.after, query.before)?;
-        let direction = if query.after.is_some() { Direction::Forward } else { Direction::Backward };
+        let direction = if query.after.is_some() {
+            Direction::Forward
+        } else {
+            Direction::Backward
+        };
         let nodes: Vec<NodeId> = match query.node {
             Some(node) => vec![node],
             None => self.log_nodes(),
         };
-        let asked = nodes.into_iter().map(|node| self.lines_of(node, query, direction, query.after));
+        let asked = nodes
+            .into_iter()
+            .map(|node| self.lines_of(node, query, direction, query.after));
         let heard = join_all(asked).await;
         Ok(self.page_of(heard, direction, query.lines_max))
     }
@@ -152,7 +166,10 @@ impl LogSearch {
     /// The nodes to search if the query names none.
     fn log_nodes(&self) -> Vec<NodeId> {
         let state = self.control.state();
-        let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+        let members = state
+            .members
+            .iter()
+            .filter(|(_, member)| member.state != MemberState::Removed);
         let mut nodes: Vec<NodeId> = members.map(|(node, _)| *node).collect();
         if nodes.is_empty() {
             nodes.push(self.cluster.who.node);
@@ -161,18 +178,40 @@ impl LogSearch {
     }
 
     /// Lines of one node, from the node itself or else from the most recent copy of its black box.
-    async fn lines_of(&self, node: NodeId, query: &LogQuery, direction: Direction, after: Option<Key>) -> NodeLines {
+    async fn lines_of(
+        &self,
+        node: NodeId,
+        query: &LogQuery,
+        direction: Direction,
+        after: Option<Key>,
+    ) -> NodeLines {
         let lines_max = u32::try_from(query.lines_max).unwrap_or(u32::MAX);
         let search = query.search.clone();
         let before = query.before;
-        let mut request = LinesRequest { of: None, search, after, before, direction, lines_max };
+        let mut request = LinesRequest {
+            of: None,
+            search,
+            after,
+            before,
+            direction,
+            lines_max,
+        };
         let silent = match self
             .cluster
-            .diagnose_one(node, &DiagnosisRequest::Lines(Box::new(request.clone())), self.find_lines(request.clone()))
+            .diagnose_one(
+                node,
+                &DiagnosisRequest::Lines(Box::new(request.clone())),
+                self.find_lines(request.clone()),
+            )
             .await
         {
             Ok(DiagnosisResponse::Lines(found)) => {
-                return NodeLines { node, found: *found, box_on: None, silent: None };
+                return NodeLines {
+                    node,
+                    found: *found,
+                    box_on: None,
+                    silent: None,
+                };
             }
             Ok(_) => "it cannot say now",
             Err(reason) => reason,
@@ -180,32 +219,70 @@ impl LogSearch {
         request.of = Some(node);
         let said = self
             .cluster
-            .diagnose_all(&DiagnosisRequest::Lines(Box::new(request.clone())), self.find_lines(request))
+            .diagnose_all(
+                &DiagnosisRequest::Lines(Box::new(request.clone())),
+                self.find_lines(request),
+            )
             .await;
-        let boxes = said.into_iter().filter(|said| said.node != node).filter_map(|said| match said.found {
-            Ok(DiagnosisResponse::Lines(found)) => found.last.map(|last| (last, said.node, *found)),
-            Ok(_) | Err(_) => None,
-        });
+        let boxes = said
+            .into_iter()
+            .filter(|said| said.node != node)
+            .filter_map(|said| match said.found {
+                Ok(DiagnosisResponse::Lines(found)) => {
+                    found.last.map(|last| (last, said.node, *found))
+                }
+                Ok(_) | Err(_) => None,
+            });
         match boxes.max_by_key(|(last, ..)| *last) {
-            Some((_, on, found)) => NodeLines { node, found, box_on: Some(on), silent: Some(silent) },
-            None => NodeLines { node, found: LinesFound::default(), box_on: None, silent: Some(silent) },
+            Some((_, on, found)) => NodeLines {
+                node,
+                found,
+                box_on: Some(on),
+                silent: Some(silent),
+            },
+            None => NodeLines {
+                node,
+                found: LinesFound::default(),
+                box_on: None,
+                silent: Some(silent),
+            },
         }
     }
 
     fn page_of(&self, heard: Vec<NodeLines>, direction: Direction, lines_max: usize) -> LogPage {
         let state = self.control.state();
         let name = |node: NodeId| {
-            state.members.get(&node).map_or_else(|| format!("machine {node}"), |member| member.name.clone())
+            state
+                .members
+                .get(&node)
+                .map_or_else(|| format!("machine {node}"), |member| member.name.clone())
         };
         let mut parts = Vec::new();
         let mut silent = Vec::new();
         let mut damaged = 0;
-        for NodeLines { node, found, box_on, silent: reason } in heard {
-            let LinesFound { lines, reached, damaged: unreadable, last } = found;
-            let records = lines.iter().filter_map(|line| Record::parse(&line.0)).filter(|record| record.node == node);
+        for NodeLines {
+            node,
+            found,
+            box_on,
+            silent: reason,
+        } in heard
+        {
+            let LinesFound {
+                lines,
+                reached,
+                damaged: unreadable,
+                last,
+            } = found;
+            let records = lines
+                .iter()
+                .filter_map(|line| Record::parse(&line.0))
+                .filter(|record| record.node == node);
             let records: Vec<Record> = records.map(text::plain_record).collect();
             damaged += unreadable + lines.len().saturating_sub(records.len()) as u64;
-            parts.push(Part { records, reached: reached.map(Stamp) });
+            parts.push(Part {
+                records,
+                reached: reached.map(Stamp),
+            });
             if let Some(reason) = reason {
                 silent.push(SilentView {
                     node,
@@ -219,9 +296,19 @@ impl LogSearch {
         }
         let merged = merge::merge(parts, direction, lines_max);
         let newest = merged.records.last().map(|record| record.key().to_string());
-        let view = |record: Record| LineView { at: time::rfc3339(record.stamp.ms()), name: name(record.node), record };
+        let view = |record: Record| LineView {
+            at: time::rfc3339(record.stamp.ms()),
+            name: name(record.node),
+            record,
+        };
         let lines = merged.records.into_iter().map(view).collect();
-        LogPage { lines, next: merged.next.map(|next| next.to_string()), newest, silent, damaged }
+        LogPage {
+            lines,
+            next: merged.next.map(|next| next.to_string()),
+            newest,
+            silent,
+            damaged,
+        }
     }
 
     /// Searches a local log.
@@ -235,9 +322,14 @@ impl LogSearch {
         };
         let found = worker::block(LOOKING, move || {
             let _turn = turn;
-            find(&logs::reader(dir), &request).map_err(|source| NodeError::Io { doing: LOOKING, source })
+            find(&logs::reader(dir), &request).map_err(|source| NodeError::Io {
+                doing: LOOKING,
+                source,
+            })
         });
-        found.await.map_or(DiagnosisResponse::Nothing, |found| DiagnosisResponse::Lines(Box::new(found)))
+        found.await.map_or(DiagnosisResponse::Nothing, |found| {
+            DiagnosisResponse::Lines(Box::new(found))
+        })
     }
 
     /// Changes a log level for a time, on one node or on all, after recording that in the audit log. The local owner
@@ -256,21 +348,31 @@ impl LogSearch {
         let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("machine {node}"));
         let until = (WallTime::now() + Duration::from_millis(for_ms)).rfc3339();
         let what = format!("logs `{target}` at level {level} on {whose} until {until}");
-        match self.control.record_audit(caller, AuditAction::Inspect, what).await {
+        match self
+            .control
+            .record_audit(caller, AuditAction::Inspect, what)
+            .await
+        {
             Ok(_) => {}
             Err(error) if caller.via == Via::Local => {
                 tracing::warn!(%error, part = target, level = level.name(), "a level is changed that the audit does not have");
             }
             Err(error) => return Err(error.into()),
         }
-        let request = DiagnosisRequest::SetLevel { target: target.to_owned(), level, for_ms };
+        let request = DiagnosisRequest::SetLevel {
+            target: target.to_owned(),
+            level,
+            for_ms,
+        };
         let nodes = node.map_or_else(|| self.log_nodes(), |node| vec![node]);
         let asked = nodes.into_iter().map(|node| {
             let request = &request;
             async move {
                 match self
                     .cluster
-                    .diagnose_one(node, request, async { self.set_level_here(target, level, for_ms) })
+                    .diagnose_one(node, request, async {
+                        self.set_level_here(target, level, for_ms)
+                    })
                     .await
                 {
                     Ok(DiagnosisResponse::LevelSet) => None,
@@ -284,11 +386,18 @@ impl LogSearch {
     }
 
     pub fn set_level_here(&self, target: &str, level: Level, for_ms: u64) -> DiagnosisResponse {
-        let Some(logs) = self.black_box.logs() else { return DiagnosisResponse::Nothing };
+        let Some(logs) = self.black_box.logs() else {
+            return DiagnosisResponse::Nothing;
+        };
         match logs.raise(target, level, for_ms) {
             Ok(raised) => {
                 let until = time::rfc3339(raised.until_ms);
-                tracing::info!(part = target, level = level.name(), until, "a level is changed for a time");
+                tracing::info!(
+                    part = target,
+                    level = level.name(),
+                    until,
+                    "a level is changed for a time"
+                );
                 DiagnosisResponse::LevelSet
             }
             Err(error) => DiagnosisResponse::Refused(error.to_string()),
@@ -309,11 +418,19 @@ const LOOKING: &str = "looking through the log";
 
 pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
     let filter = Filter::new(request.search.clone(), request.after, request.before);
-    let filter = filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
-    let last = reader.tail(1)?.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key);
+    let filter =
+        filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
+    let last = reader
+        .tail(1)?
+        .first()
+        .and_then(|line| logline::head(&line.bytes))
+        .map(|head| head.key);
     let end = match request.search.until_ms {
         Some(_) => u64::MAX,
-        None => logs::open_end(request.search.since_ms.unwrap_or(0), request.of.and(last).map(|last| last.stamp)),
+        None => logs::open_end(
+            request.search.since_ms.unwrap_or(0),
+            request.of.and(last).map(|last| last.stamp),
+        ),
     };
     let want = Want {
         since: filter.since(),
@@ -326,18 +443,32 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
         bytes_max: LOG_PAGE_BYTES_MAX,
         deadline: Some(time::mono() + LOG_SEARCH_BUDGET),
     };
-    let Page { lines, ended, damaged, reached, .. } = match request.direction {
+    let Page {
+        lines,
+        ended,
+        damaged,
+        reached,
+        ..
+    } = match request.direction {
         Direction::Forward => reader.page(ReadFrom::From(0), &want, &QueryFilter(&filter))?,
         Direction::Backward => reader.newest(&want, &QueryFilter(&filter))?,
     };
-    let lines = lines.into_iter().map(|line| Blob(line.bytes.into())).collect();
+    let lines = lines
+        .into_iter()
+        .map(|line| Blob(line.bytes.into()))
+        .collect();
     let unseen = match request.direction {
         Direction::Forward => filter.since(),
         Direction::Backward => filter.until(),
     };
     // A search that stopped before its first line has covered nothing.
     let reached = (!ended).then_some(if reached == 0 { unseen } else { reached });
-    Ok(LinesFound { lines, reached, damaged, last })
+    Ok(LinesFound {
+        lines,
+        reached,
+        damaged,
+        last,
+    })
 }
 
 /// Follows the log, with a separate position for each node.
@@ -350,13 +481,22 @@ pub struct Follower {
 impl Follower {
     /// Continues after `query.after`, or from now on without it.
     pub fn new(query: LogQuery) -> Self {
-        let begin = query.after.unwrap_or_else(|| Key::at(Stamp::of_ms(WallTime::now().as_millis())));
-        Self { query, seen: BTreeMap::new(), begin }
+        let begin = query
+            .after
+            .unwrap_or_else(|| Key::at(Stamp::of_ms(WallTime::now().as_millis())));
+        Self {
+            query,
+            seen: BTreeMap::new(),
+            begin,
+        }
     }
 
     /// The lines since the last call.
     pub async fn next(&mut self, search: &LogSearch) -> LogPage {
-        let nodes = self.query.node.map_or_else(|| search.log_nodes(), |one| vec![one]);
+        let nodes = self
+            .query
+            .node
+            .map_or_else(|| search.log_nodes(), |one| vec![one]);
         let asked = nodes.into_iter().map(|of| {
             let after = self.seen.get(&of).copied().unwrap_or(self.begin);
             search.lines_of(of, &self.query, Direction::Forward, Some(after))
@@ -364,10 +504,19 @@ impl Follower {
         let mut heard = join_all(asked).await;
         for NodeLines { node, found, .. } in &mut heard {
             let seen = self.seen.entry(*node).or_insert(self.begin);
-            let last = found.lines.iter().filter_map(|line| logline::head(&line.0)).map(|head| head.key).max();
+            let last = found
+                .lines
+                .iter()
+                .filter_map(|line| logline::head(&line.0))
+                .map(|head| head.key)
+                .max();
             *seen = last.unwrap_or(*seen).max(*seen);
             if let (Some(reached), None) = (found.reached, last) {
-                *seen = (*seen).max(Key { stamp: Stamp(reached), node: NodeId(u64::MAX), n: u64::MAX });
+                *seen = (*seen).max(Key {
+                    stamp: Stamp(reached),
+                    node: NodeId(u64::MAX),
+                    n: u64::MAX,
+                });
             }
             // The clock was ahead and has been corrected, so new lines sort before those already seen.
             let now_ms = WallTime::now().as_millis();

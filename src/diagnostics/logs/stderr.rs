@@ -44,21 +44,38 @@ impl StderrWriter {
     fn on(fd: BorrowedFd<'_>, path: &str) -> Self {
         let kind = rustix::fs::fstat(fd).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or(0);
-        let open = || OpenOptions::new().write(true).custom_flags(flags).open(path);
+        let open = || {
+            OpenOptions::new()
+                .write(true)
+                .custom_flags(flags)
+                .open(path)
+        };
         let way = match kind {
             Ok(FileType::Socket) => Way::Socket,
             Ok(FileType::Fifo | FileType::CharacterDevice) => open().map_or(Way::Plain, Way::Own),
             Ok(_) | Err(_) => Way::Plain,
         };
-        Self { way, left_out: 0, torn: false }
+        Self {
+            way,
+            left_out: 0,
+            torn: false,
+        }
     }
 
     /// Writes a line that includes its newline. Waits briefly for a slow reader, and not at all for a stalled one.
     /// Returns false if the line was dropped. The next line that is written reports the count.
     pub(super) fn show(&mut self, line: &str) -> bool {
-        let mut text = if self.torn { "\n".to_owned() } else { String::new() };
+        let mut text = if self.torn {
+            "\n".to_owned()
+        } else {
+            String::new()
+        };
         if self.left_out > 0 {
-            let _never_fails = writeln!(text, "({} lines were left out here: nobody read them)", self.left_out);
+            let _never_fails = writeln!(
+                text,
+                "({} lines were left out here: nobody read them)",
+                self.left_out
+            );
         }
         text.push_str(line);
         let mut rest = text.as_bytes();
@@ -69,7 +86,10 @@ impl StderrWriter {
                     rest = rest.get(written..).unwrap_or_default();
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.left_out == 0 && self.is_read() => {}
+                Err(error)
+                    if error.kind() == io::ErrorKind::WouldBlock
+                        && self.left_out == 0
+                        && self.is_read() => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.left_out += 1;
                     return false;
@@ -87,7 +107,11 @@ impl StderrWriter {
             Way::Plain => io::stderr().lock().write(bytes),
             Way::Own(file) => file.write(bytes),
             Way::Socket => {
-                let sent = rustix::net::send(io::stderr(), bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
+                let sent = rustix::net::send(
+                    io::stderr(),
+                    bytes,
+                    SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
+                );
                 sent.map_err(|errno: Errno| errno.into())
             }
         }
@@ -100,9 +124,15 @@ impl StderrWriter {
             Way::Own(file) => file.as_fd(),
             Way::Plain | Way::Socket => stderr.as_fd(),
         };
-        let patience = Timespec { tv_sec: 0, tv_nsec: SHOWN_TIMEOUT_MS * 1_000_000 };
-        rustix::event::poll(&mut [PollFd::from_borrowed_fd(fd, PollFlags::OUT)], Some(&patience))
-            .is_ok_and(|ready| ready > 0)
+        let patience = Timespec {
+            tv_sec: 0,
+            tv_nsec: SHOWN_TIMEOUT_MS * 1_000_000,
+        };
+        rustix::event::poll(
+            &mut [PollFd::from_borrowed_fd(fd, PollFlags::OUT)],
+            Some(&patience),
+        )
+        .is_ok_and(|ready| ready > 0)
     }
 }
 
@@ -116,7 +146,10 @@ mod tests {
     #[test]
     fn a_pipe_that_nobody_reads_takes_what_fits_and_stops_nobody_and_goes_on_when_it_is_read() {
         let (mut reader, writer) = std::io::pipe().unwrap();
-        let mut shown = StderrWriter::on(writer.as_fd(), &format!("/proc/self/fd/{}", writer.as_raw_fd()));
+        let mut shown = StderrWriter::on(
+            writer.as_fd(),
+            &format!("/proc/self/fd/{}", writer.as_raw_fd()),
+        );
         let line = format!("{}\n", "x".repeat(999));
         let left_out = (0..100).filter(|_| !shown.show(&line)).count();
         assert!((30..=40).contains(&left_out), "64 KiB fit: {left_out}");
@@ -126,7 +159,12 @@ mod tests {
         drop((shown, writer));
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
-        let end = format!("x\n({left_out} lines were left out here: nobody read them)\nlater\nlast\n");
-        assert!(rest.ends_with(&end), "lines of their own: {:?}", &rest[rest.len() - 100..]);
+        let end =
+            format!("x\n({left_out} lines were left out here: nobody read them)\nlater\nlast\n");
+        assert!(
+            rest.ends_with(&end),
+            "lines of their own: {:?}",
+            &rest[rest.len() - 100..]
+        );
     }
 }

@@ -48,12 +48,29 @@ impl Scan {
 impl Digests {
     pub(super) fn load(ledger: &Ledger) -> Self {
         let stored = ledger.unsent.iter().cloned();
-        Self(stored.map(|(alarm, unsent)| (alarm.subject, (alarm, Scan { unsent, ..Scan::default() }))).collect())
+        Self(
+            stored
+                .map(|(alarm, unsent)| {
+                    (
+                        alarm.subject,
+                        (
+                            alarm,
+                            Scan {
+                                unsent,
+                                ..Scan::default()
+                            },
+                        ),
+                    )
+                })
+                .collect(),
+        )
     }
 
     pub(super) fn save(&self, ledger: &mut Ledger) {
         let waiting = self.0.values().filter(|(_, scan)| !scan.unsent.is_empty());
-        ledger.unsent = waiting.map(|(alarm, scan)| (alarm.clone(), scan.unsent.clone())).collect();
+        ledger.unsent = waiting
+            .map(|(alarm, scan)| (alarm.clone(), scan.unsent.clone()))
+            .collect();
     }
 
     /// Objects of the other alarms count as new from now on. Unsent ids stay.
@@ -62,7 +79,10 @@ impl Digests {
             if raised.iter().any(|alarm| alarm.subject == *subject) {
                 return true;
             }
-            *scan = Scan { unsent: std::mem::take(&mut scan.unsent), ..Scan::default() };
+            *scan = Scan {
+                unsent: std::mem::take(&mut scan.unsent),
+                ..Scan::default()
+            };
             !scan.unsent.is_empty()
         });
     }
@@ -72,7 +92,10 @@ impl Digests {
         self.forget_all_but(&raised);
 
         for alarm in raised {
-            let (known, scan) = self.0.entry(alarm.subject).or_insert_with(|| (alarm.clone(), Scan::default()));
+            let (known, scan) = self
+                .0
+                .entry(alarm.subject)
+                .or_insert_with(|| (alarm.clone(), Scan::default()));
             *known = alarm;
             if scan.unsent.iter().map(String::len).sum::<usize>() >= UNSENT_BYTES_MAX {
                 continue;
@@ -80,7 +103,9 @@ impl Digests {
 
             match source.objects(known, scan.cursor.clone()).await {
                 Ok(page) => scan.add(page),
-                Err(error) => tracing::debug!(%error, "the objects of an alarm are read at the next tick"),
+                Err(error) => {
+                    tracing::debug!(%error, "the objects of an alarm are read at the next tick")
+                }
             }
         }
     }
@@ -94,25 +119,43 @@ impl Digests {
         ledger: &mut Ledger,
     ) -> Result<(), NodeError> {
         for (alarm, Scan { unsent, .. }) in self.0.values_mut() {
-            if unsent.is_empty() || !ledger.admit_digest(alarm.subject.to_string(), WallTime::now().as_millis()) {
+            if unsent.is_empty()
+                || !ledger.admit_digest(alarm.subject.to_string(), WallTime::now().as_millis())
+            {
                 continue;
             }
             let (subject, text) = describe(alarm, unsent.len());
 
             // The ordinary mail of a new alarm covers its first object.
-            let is_news = unsent.len() > 1 || mailed.contains(&Key { code: Code::AppAlarm, subject: alarm.subject });
+            let is_news = unsent.len() > 1
+                || mailed.contains(&Key {
+                    code: Code::AppAlarm,
+                    subject: alarm.subject,
+                });
             let own = options.recipients_of(Some(&alarm.name));
-            let others =
-                options.to.iter().filter(|to| is_news && alarm.class.is_some() && !own.contains(to)).cloned().collect();
+            let others = options
+                .to
+                .iter()
+                .filter(|to| is_news && alarm.class.is_some() && !own.contains(to))
+                .cloned()
+                .collect();
 
-            let ids: String = unsent.iter().map(|id| format!("  {}\n", one_line(id))).collect();
-            for (to, rest) in [(own, &*ids), (others, "The console lists them under App, Objects.\n")] {
+            let ids: String = unsent
+                .iter()
+                .map(|id| format!("  {}\n", one_line(id)))
+                .collect();
+            for (to, rest) in [
+                (own, &*ids),
+                (others, "The console lists them under App, Objects.\n"),
+            ] {
                 let options = options.addressed_to(to);
                 if !options.to.is_empty() {
                     outbox
                         .queue(
                             &options,
-                            options.text(&subject, format!("{text}\n{rest}")).map_err(NodeError::Unsuitable)?,
+                            options
+                                .text(&subject, format!("{text}\n{rest}"))
+                                .map_err(NodeError::Unsuitable)?,
                         )
                         .await?;
                 }
@@ -124,13 +167,25 @@ impl Digests {
 }
 
 /// The subject and the text of a digest.
-fn describe(AppAlarm { name, class, text, to_do, .. }: &AppAlarm, count: usize) -> (String, String) {
+fn describe(
+    AppAlarm {
+        name,
+        class,
+        text,
+        to_do,
+        ..
+    }: &AppAlarm,
+    count: usize,
+) -> (String, String) {
     let who = match (class, count) {
         (None, _) => "the app has".to_owned(),
         (Some(class), 1) => format!("1 object of class {class} has"),
         (Some(class), _) => format!("{count} objects of class {class} have"),
     };
-    (format!("Ringfort: {who} raised the alarm {name}"), format!("{text}\nTo do: {to_do}\n"))
+    (
+        format!("Ringfort: {who} raised the alarm {name}"),
+        format!("{text}\nTo do: {to_do}\n"),
+    )
 }
 
 #[cfg(test)]
@@ -140,10 +195,19 @@ mod tests {
     #[test]
     fn an_object_is_reported_once_for_each_time_that_it_raises_the_alarm() {
         let mut scan = Scan::default();
-        let pages = [("ab", false), ("c", true), ("a", false), ("cd", true), ("abcd", true)];
+        let pages = [
+            ("ab", false),
+            ("c", true),
+            ("a", false),
+            ("cd", true),
+            ("abcd", true),
+        ];
 
         let reported = pages.map(|(ids, is_last)| {
-            scan.add(IdPage { ids: ids.chars().map(String::from).collect(), next: (!is_last).then(Vec::new) });
+            scan.add(IdPage {
+                ids: ids.chars().map(String::from).collect(),
+                next: (!is_last).then(Vec::new),
+            });
             String::from_iter(std::mem::take(&mut scan.unsent))
         });
         assert_eq!(reported, ["ab", "c", "", "d", "b"]);

@@ -43,7 +43,10 @@ pub(super) struct Ledger {
 impl Ledger {
     /// Returns an empty ledger if the file is unreadable: an extra mail is better than none. Blocks.
     pub(super) fn read(directory: &Path) -> Self {
-        fs::read(directory.join(FILE)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+        fs::read(directory.join(FILE))
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            .unwrap_or_default()
     }
 
     /// Blocks.
@@ -62,15 +65,28 @@ impl Ledger {
 
     /// The reports of this machine that may need a mail. Forgets the causes that have no recent report.
     pub(super) fn new_crashes(&mut self, mut all: Vec<Short>, now_ms: u64) -> Vec<Short> {
-        let recent = now_ms.saturating_sub(time::millis(MAIL_KEPT))..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
+        let recent = now_ms.saturating_sub(time::millis(MAIL_KEPT))
+            ..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
         // A machine that was off for a week reports an old crash, and that is still news.
-        let at_ms = |crash: &Short| time::parse_rfc3339(&crash.at).unwrap_or_default().max(crash.id.made_ms());
+        let at_ms = |crash: &Short| {
+            time::parse_rfc3339(&crash.at)
+                .unwrap_or_default()
+                .max(crash.id.made_ms())
+        };
         let is_recent = |crash: &Short| recent.contains(&at_ms(crash));
-        self.reports.retain(|id| all.iter().any(|crash| crash.id == *id));
-        self.crashes.retain(|cause| all.iter().any(|crash| crash.fingerprint == *cause && is_recent(crash)));
+        self.reports
+            .retain(|id| all.iter().any(|crash| crash.id == *id));
+        self.crashes.retain(|cause| {
+            all.iter()
+                .any(|crash| crash.fingerprint == *cause && is_recent(crash))
+        });
         // A report with a wrong date has no known age, so it gets its one mail.
-        let is_misdated = |crash: &Short| dates::is_future(at_ms(crash), now_ms) || dates::is_too_early(at_ms(crash));
-        all.retain(|crash| !self.reports.contains(&crash.id) && (is_recent(crash) || is_misdated(crash)));
+        let is_misdated = |crash: &Short| {
+            dates::is_future(at_ms(crash), now_ms) || dates::is_too_early(at_ms(crash))
+        };
+        all.retain(|crash| {
+            !self.reports.contains(&crash.id) && (is_recent(crash) || is_misdated(crash))
+        });
         all
     }
 
@@ -78,7 +94,8 @@ impl Ledger {
     pub(super) fn admit_digest(&mut self, alarm: String, now_ms: u64) -> bool {
         // A later time comes from a wrong clock.
         let latest_ms = now_ms + DIGEST_BURST * DIGEST_EVERY_MS;
-        self.digests.retain(|_, whole_ms| (now_ms..=latest_ms).contains(whole_ms));
+        self.digests
+            .retain(|_, whole_ms| (now_ms..=latest_ms).contains(whole_ms));
 
         let whole_ms = self.digests.entry(alarm).or_insert(now_ms);
         let is_admitted = *whole_ms + DIGEST_EVERY_MS <= latest_ms;
@@ -103,12 +120,19 @@ mod tests {
     #[test]
     fn the_limit_of_an_hour_outlives_a_restart_and_ends_with_the_hour() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(FILE), r#"{"hour":2,"count":5,"crashes":["ab"]}"#).unwrap();
+        std::fs::write(
+            dir.path().join(FILE),
+            r#"{"hour":2,"count":5,"crashes":["ab"]}"#,
+        )
+        .unwrap();
         let mut ledger = Ledger::read(dir.path());
         assert!(ledger.left(7_200_000) == 1 && ledger.crashes.contains("ab"));
         ledger.count_one();
         ledger.write(dir.path()).unwrap();
-        assert_eq!([10_799_999, 10_800_000].map(|at_ms| Ledger::read(dir.path()).left(at_ms)), [0, 6]);
+        assert_eq!(
+            [10_799_999, 10_800_000].map(|at_ms| Ledger::read(dir.path()).left(at_ms)),
+            [0, 6]
+        );
     }
 
     #[test]
@@ -119,7 +143,15 @@ mod tests {
         let behind = 19_000 * DAY;
         let crash = |at_ms| {
             let id = CrashId::new(at_ms, NodeId(1), 7);
-            Report::new(id, time::rfc3339(at_ms), at_ms, Kind::Exit, "exit status 1".to_owned()).finish().short()
+            Report::new(
+                id,
+                time::rfc3339(at_ms),
+                at_ms,
+                Kind::Exit,
+                "exit status 1".to_owned(),
+            )
+            .finish()
+            .short()
         };
         for at_ms in [now, ahead, behind] {
             let mut ledger = Ledger::default();
@@ -129,7 +161,8 @@ mod tests {
             ledger.reports.insert(crash(at_ms).id);
             for clock_ms in [now + 4 * DAY, ahead, behind, now] {
                 assert!(
-                    ledger.new_crashes(all.clone(), clock_ms).is_empty() && ledger.crashes.is_empty(),
+                    ledger.new_crashes(all.clone(), clock_ms).is_empty()
+                        && ledger.crashes.is_empty(),
                     "{ledger:?}"
                 );
             }
@@ -139,8 +172,8 @@ mod tests {
     #[test]
     fn digests_come_in_a_burst_and_then_every_ten_minutes() {
         let mut ledger = Ledger::default();
-        let admitted =
-            [100, 101, 102, 103, 110, 111, 5].map(|minute| ledger.admit_digest("a".to_owned(), minute * 60_000));
+        let admitted = [100, 101, 102, 103, 110, 111, 5]
+            .map(|minute| ledger.admit_digest("a".to_owned(), minute * 60_000));
         assert_eq!(admitted, [true, true, true, false, true, false, true]);
     }
 
@@ -150,7 +183,15 @@ mod tests {
         let now = 21_000 * DAY;
         let then = 20_970 * DAY;
         let id = CrashId::new(now, NodeId(1), 7);
-        let crash = Report::new(id, time::rfc3339(then), then, Kind::Power, "killed".to_owned()).finish().short();
+        let crash = Report::new(
+            id,
+            time::rfc3339(then),
+            then,
+            Kind::Power,
+            "killed".to_owned(),
+        )
+        .finish()
+        .short();
         assert_eq!(Ledger::default().new_crashes(vec![crash], now).len(), 1);
     }
 }

@@ -71,8 +71,17 @@ impl Wait {
     fn after(before: Option<Self>, failure: Failure) -> Self {
         let now = time::mono();
         let doubled = before.as_ref().map(|wait| (wait.pause * 2).min(RETRY_MAX));
-        let pause = if failure.kind == Kind::Login { LOGIN_RETRY } else { doubled.unwrap_or(RETRY_FIRST) };
-        Self { since: before.map_or(now, |wait| wait.since), until: now + pause, pause, failure }
+        let pause = if failure.kind == Kind::Login {
+            LOGIN_RETRY
+        } else {
+            doubled.unwrap_or(RETRY_FIRST)
+        };
+        Self {
+            since: before.map_or(now, |wait| wait.since),
+            until: now + pause,
+            pause,
+            failure,
+        }
     }
 
     fn lasts(&self) -> bool {
@@ -111,18 +120,30 @@ impl Outbox {
 
     /// Writes one file per recipient, with the address in its first line. A retry for one then sends no duplicate to
     /// the others. Returns the files.
-    pub(super) async fn queue(&self, options: &MailOptions, mail: Vec<u8>) -> Result<Vec<PathBuf>, NodeError> {
+    pub(super) async fn queue(
+        &self,
+        options: &MailOptions,
+        mail: Vec<u8>,
+    ) -> Result<Vec<PathBuf>, NodeError> {
         // File names sort in the order of writing.
-        let prefix =
-            format!("{:016x}-{:08x}", WallTime::now().as_millis(), self.queued.fetch_add(1, Ordering::Relaxed));
+        let prefix = format!(
+            "{:016x}-{:08x}",
+            WallTime::now().as_millis(),
+            self.queued.fetch_add(1, Ordering::Relaxed)
+        );
         let directory = self.directory.clone();
         let people = options.to.clone();
-        let failed = |source| NodeError::Io { doing: "queueing a mail", source };
+        let failed = |source| NodeError::Io {
+            doing: "queueing a mail",
+            source,
+        };
         worker::block("queueing a mail", move || {
             fs::create_dir_all(&directory).map_err(failed)?;
             let write = |(place, to): (usize, String)| {
                 let file = directory.join(format!("{prefix}-{place}.mail"));
-                data_dir::write_whole(&file, &[to.as_bytes(), b"\n", &mail].concat()).map(|()| file).map_err(failed)
+                data_dir::write_whole(&file, &[to.as_bytes(), b"\n", &mail].concat())
+                    .map(|()| file)
+                    .map_err(failed)
             };
             people.into_iter().enumerate().map(write).collect()
         })
@@ -141,20 +162,30 @@ impl Outbox {
         let directory = self.directory.clone();
         let given = options.clone();
         let look = move || {
-            Ok((queue::waiting(&directory, trusted, WallTime::now().as_millis()), given.password().ok().flatten()))
+            Ok((
+                queue::waiting(&directory, trusted, WallTime::now().as_millis()),
+                given.password().ok().flatten(),
+            ))
         };
-        let Ok((found, password)) = worker::block("looking for mail", look).await else { return given_up };
+        let Ok((found, password)) = worker::block("looking for mail", look).await else {
+            return given_up;
+        };
         let needs_check = {
             let mut troubles = self.troubles.lock();
             let under = Some((options.clone(), password));
             if troubles.under != under {
-                *troubles = Troubles { under, ..Troubles::default() };
+                *troubles = Troubles {
+                    under,
+                    ..Troubles::default()
+                };
             }
             troubles.waits.retain(|path, _| found.contains(path));
             if troubles.blocked.as_ref().is_some_and(Wait::lasts) {
                 return given_up;
             }
-            let is_due = troubles.logged_in.is_none_or(|at| at.elapsed() >= LOGIN_CHECK_EVERY);
+            let is_due = troubles
+                .logged_in
+                .is_none_or(|at| at.elapsed() >= LOGIN_CHECK_EVERY);
             troubles.blocked.is_some() || (checks_login && is_due && !options.user.is_empty())
         };
         if needs_check && found.is_empty() {
@@ -162,14 +193,27 @@ impl Outbox {
             self.troubles.lock().note(result);
         }
         for path in found {
-            if self.stopping.has_begun() || self.troubles.lock().waits.get(&path).is_some_and(Wait::lasts) {
+            if self.stopping.has_begun()
+                || self
+                    .troubles
+                    .lock()
+                    .waits
+                    .get(&path)
+                    .is_some_and(Wait::lasts)
+            {
                 continue;
             }
             let file = path.clone();
-            let result = Relay::with(options, COMMAND_TIMEOUT, move |relay| send_file(relay, &file)).await;
+            let result = Relay::with(options, COMMAND_TIMEOUT, move |relay| {
+                send_file(relay, &file)
+            })
+            .await;
             let mut troubles = self.troubles.lock();
             match troubles.note(result) {
-                Some(Failure { kind: Kind::Never, why }) => {
+                Some(Failure {
+                    kind: Kind::Never,
+                    why,
+                }) => {
                     tracing::warn!(why, "a mail is given up");
                     troubles.given_up = Some((time::mono(), why.clone()));
                     given_up.push((path, why));
@@ -188,14 +232,21 @@ impl Outbox {
     }
 
     /// Makes one attempt to send a mail that may arrive twice, without the disk. A refused login pauses this too.
-    pub(super) async fn send_once(&self, options: &MailOptions, to: &str, mail: Vec<u8>) -> Result<(), String> {
+    pub(super) async fn send_once(
+        &self,
+        options: &MailOptions,
+        to: &str,
+        mail: Vec<u8>,
+    ) -> Result<(), String> {
         if let Some(why) = self.paused_because() {
             return Err(format!("mail is paused: {why}"));
         }
 
         let to = to.to_owned();
-        let result =
-            Relay::with(options, COMMAND_TIMEOUT, move |relay| relay.send_within(COMMAND_TIMEOUT, &to, &mail)).await;
+        let result = Relay::with(options, COMMAND_TIMEOUT, move |relay| {
+            relay.send_within(COMMAND_TIMEOUT, &to, &mail)
+        })
+        .await;
         let why = result.as_ref().err().map(|failure| failure.why.clone());
         self.troubles.lock().note(result);
         why.map_or(Ok(()), Err)
@@ -207,28 +258,43 @@ impl Outbox {
 
     /// Sends a mail to each recipient at once. A success ends the pause of the queue and the alarm.
     pub async fn test(&self, options: &MailOptions, machine: &str) -> Result<String, String> {
-        let further = options.recipients_of(None).into_iter().filter(|to| !options.to.contains(to));
+        let further = options
+            .recipients_of(None)
+            .into_iter()
+            .filter(|to| !options.to.contains(to));
         let options = &options.addressed_to(options.to.iter().cloned().chain(further).collect());
         if options.to.is_empty() {
             return Err("`mail_to` is not set".to_owned());
         }
-        let mail = options
-            .text("Ringfort: a test", format!("This is a test of machine {machine}. Alarms will come like this.\n"))?;
+        let mail = options.text(
+            "Ringfort: a test",
+            format!("This is a test of machine {machine}. Alarms will come like this.\n"),
+        )?;
         for to in &options.to {
             let person = to.clone();
             let mail = mail.clone();
-            let sent = Relay::with(options, COMMAND_TIMEOUT, move |relay| relay.send(&person, &mail)).await;
+            let sent = Relay::with(options, COMMAND_TIMEOUT, move |relay| {
+                relay.send(&person, &mail)
+            })
+            .await;
             sent.map_err(|failure| format!("the mail to {to} was not taken: {}", failure.why))?;
         }
         self.forget_troubles();
         self.wake.notify_one();
-        Ok(format!("the relay took a mail for {}", options.to.join(", ")))
+        Ok(format!(
+            "the relay took a mail for {}",
+            options.to.join(", ")
+        ))
     }
 
     /// The reason for the refused login, while that pauses the queue.
     pub(super) fn paused_because(&self) -> Option<String> {
         let troubles = self.troubles.lock();
-        troubles.blocked.as_ref().filter(|wait| wait.failure.kind == Kind::Login).map(|wait| wait.failure.why.clone())
+        troubles
+            .blocked
+            .as_ref()
+            .filter(|wait| wait.failure.kind == Kind::Login)
+            .map(|wait| wait.failure.why.clone())
     }
 
     /// The current problem with mail, even if it may be transient.
@@ -241,16 +307,32 @@ impl Outbox {
             return Some(format!("Mail is paused: {why}."));
         }
         let troubles = self.troubles.lock();
-        let blocked = troubles.blocked.as_ref().filter(|wait| wait.since.elapsed() >= unreached);
-        let waits = blocked.or_else(|| troubles.waits.values().find(|wait| wait.since.elapsed() >= later));
-        let given_up = troubles.given_up.as_ref().filter(|(at, _)| at.elapsed() < GIVEN_UP_ALARM);
+        let blocked = troubles
+            .blocked
+            .as_ref()
+            .filter(|wait| wait.since.elapsed() >= unreached);
+        let waits = blocked.or_else(|| {
+            troubles
+                .waits
+                .values()
+                .find(|wait| wait.since.elapsed() >= later)
+        });
+        let given_up = troubles
+            .given_up
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < GIVEN_UP_ALARM);
         let waits = waits.map(|wait| format!("Mail waits: {}.", wait.failure.why));
         waits.or_else(|| given_up.map(|(_, why)| format!("A mail was given up: {why}.")))
     }
 
     fn finding(&self, me: Subject) -> Option<Finding> {
         let to_do = "Correct the settings for mail and press Test, or run `ringfort config test mail`. Until then, alarms may reach nobody.";
-        Some(Finding::new(Code::MailFailing, me, self.trouble_older_than(UNREACHED_ALARM, LATER_ALARM)?, to_do))
+        Some(Finding::new(
+            Code::MailFailing,
+            me,
+            self.trouble_older_than(UNREACHED_ALARM, LATER_ALARM)?,
+            to_do,
+        ))
     }
 }
 
@@ -261,9 +343,15 @@ impl Subsystem for Outbox {
 }
 
 fn send_file(relay: &mut Relay, path: &Path) -> Result<(), Failure> {
-    let mail =
-        fs::read(path).map_err(|error| Failure { kind: Kind::Later, why: format!("{}: {error}", path.display()) })?;
-    let (to, text) = mail.split_at(mail.iter().position(|byte| *byte == b'\n').unwrap_or_default());
+    let mail = fs::read(path).map_err(|error| Failure {
+        kind: Kind::Later,
+        why: format!("{}: {error}", path.display()),
+    })?;
+    let (to, text) = mail.split_at(
+        mail.iter()
+            .position(|byte| *byte == b'\n')
+            .unwrap_or_default(),
+    );
     let to = String::from_utf8_lossy(to);
     match relay.send(&to, text.get(1..).unwrap_or_default()) {
         Err(failure) if failure.kind != Kind::Never => Err(failure),

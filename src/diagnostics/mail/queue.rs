@@ -11,12 +11,18 @@ use ringfort_proto::diagnostics::dates;
 
 /// Oldest first. A jump of the clock does not age a mail. Blocks.
 pub(super) fn waiting(directory: &Path, trusted: Time, now_ms: u64) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
-    let mut paths: Vec<PathBuf> =
-        entries.filter(|path| path.extension().is_some_and(|ending| ending == "mail")).collect();
+    let entries = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .filter_map(|entry| Some(entry.ok()?.path()));
+    let mut paths: Vec<PathBuf> = entries
+        .filter(|path| path.extension().is_some_and(|ending| ending == "mail"))
+        .collect();
     paths.sort_unstable();
     paths.retain(|path| {
-        let Some(queued_ms) = queued_ms(path) else { return true };
+        let Some(queued_ms) = queued_ms(path) else {
+            return true;
+        };
         if dates::is_future(queued_ms, now_ms) {
             // Its wait starts now. Otherwise a mail that the relay never takes would be tried until that date.
             let _tried_again = set_queued(path, now_ms);
@@ -32,7 +38,13 @@ pub(super) fn waiting(directory: &Path, trusted: Time, now_ms: u64) -> Vec<PathB
 }
 
 fn queued_ms(path: &Path) -> Option<u64> {
-    fs::metadata(path).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok().map(time::millis)
+    fs::metadata(path)
+        .ok()?
+        .modified()
+        .ok()?
+        .duration_since(UNIX_EPOCH)
+        .ok()
+        .map(time::millis)
 }
 
 fn set_queued(path: &Path, at_ms: u64) -> std::io::Result<()> {
@@ -56,10 +68,25 @@ mod tests {
             let path = dir.path().join("1.mail");
             std::fs::write(&path, "").unwrap();
             set_queued(&path, queued_ms).unwrap();
-            let mut clock = Clock::begin(Reading { boot: 1, steady_ms: 0, wall_ms: queued_ms });
-            clock.look(Reading { boot: 2, steady_ms: 0, wall_ms: then_ms });
-            assert_eq!(waiting(dir.path(), clock.time(), then_ms).len(), 1, "{queued_ms} {then_ms}");
-            assert!(waiting(dir.path(), Time::right(NOW + 4 * DAY), NOW + 4 * DAY).is_empty() && !path.exists());
+            let mut clock = Clock::begin(Reading {
+                boot: 1,
+                steady_ms: 0,
+                wall_ms: queued_ms,
+            });
+            clock.look(Reading {
+                boot: 2,
+                steady_ms: 0,
+                wall_ms: then_ms,
+            });
+            assert_eq!(
+                waiting(dir.path(), clock.time(), then_ms).len(),
+                1,
+                "{queued_ms} {then_ms}"
+            );
+            assert!(
+                waiting(dir.path(), Time::right(NOW + 4 * DAY), NOW + 4 * DAY).is_empty()
+                    && !path.exists()
+            );
         }
     }
 }

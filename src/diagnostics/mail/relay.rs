@@ -7,7 +7,9 @@ use std::time::Duration;
 use lettre::message::Mailbox;
 use lettre::transport::smtp::Error;
 use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
-use lettre::transport::smtp::client::{Certificate, CertificateStore, SmtpConnection, TlsParameters};
+use lettre::transport::smtp::client::{
+    Certificate, CertificateStore, SmtpConnection, TlsParameters,
+};
 use lettre::transport::smtp::commands::{Data, Ehlo, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
 use ringfort_proto::control::difference::private;
@@ -44,7 +46,10 @@ pub(crate) struct Failure {
 
 impl Kind {
     fn because(self, why: impl ToString) -> Failure {
-        Failure { kind: self, why: why.to_string() }
+        Failure {
+            kind: self,
+            why: why.to_string(),
+        }
     }
 }
 
@@ -61,36 +66,68 @@ impl Relay {
         patience: Duration,
         work: impl FnOnce(&mut Self) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
-        let unreached = |why: String| Kind::Unreached.because(format!("the relay is not reached: {}", private(&why)));
-        let (host, port, security) =
-            place(&options.server).ok_or_else(|| Kind::Unreached.because("`mail_server` is no address"))?;
+        let unreached = |why: String| {
+            Kind::Unreached.because(format!("the relay is not reached: {}", private(&why)))
+        };
+        let (host, port, security) = place(&options.server)
+            .ok_or_else(|| Kind::Unreached.because("`mail_server` is no address"))?;
         // A configuration file can set what the cluster's settings refuse.
         check_login(&options.server, &options.user).map_err(|why| Kind::Login.because(why))?;
 
-        let addresses = resolve::resolve(&host, port).await.map_err(|error| unreached(words(error)))?;
+        let addresses = resolve::resolve(&host, port)
+            .await
+            .map_err(|error| unreached(words(error)))?;
         let options = options.clone();
         let talking = move || {
             let mut last = "it has no address".to_owned();
             for address in addresses {
-                match (Way { options: &options, host: &host, address, security, patience }).connect() {
-                    Ok(connection) => return Ok(work(&mut Self { connection, options })),
+                match (Way {
+                    options: &options,
+                    host: &host,
+                    address,
+                    security,
+                    patience,
+                })
+                .connect()
+                {
+                    Ok(connection) => {
+                        return Ok(work(&mut Self {
+                            connection,
+                            options,
+                        }));
+                    }
                     Err(why) => last = why,
                 }
             }
             Ok(Err(unreached(last)))
         };
-        worker::block("sending a mail", talking).await.map_err(|error| Kind::Unreached.because(error))?
+        worker::block("sending a mail", talking)
+            .await
+            .map_err(|error| Kind::Unreached.because(error))?
     }
 
     /// The parameters of the extension `word` in the relay's EHLO reply.
     fn offers(&mut self, word: &str) -> Option<String> {
-        let answer = self.connection.command(Ehlo::new(ClientId::Domain(self.options.host.clone()))).ok()?;
-        answer.message().find_map(|line| Some(line.to_ascii_uppercase().strip_prefix(word)?.trim().to_owned()))
+        let answer = self
+            .connection
+            .command(Ehlo::new(ClientId::Domain(self.options.host.clone())))
+            .ok()?;
+        answer.message().find_map(|line| {
+            Some(
+                line.to_ascii_uppercase()
+                    .strip_prefix(word)?
+                    .trim()
+                    .to_owned(),
+            )
+        })
     }
 
     /// The largest mail that the relay accepts, in bytes, if it announces that (RFC 1870).
     pub(super) fn size_limit(&mut self) -> Option<usize> {
-        self.offers("SIZE ")?.parse().ok().filter(|limit| *limit > 0)
+        self.offers("SIZE ")?
+            .parse()
+            .ok()
+            .filter(|limit| *limit > 0)
     }
 
     /// Does nothing without a user.
@@ -98,22 +135,43 @@ impl Relay {
         if self.options.user.is_empty() {
             return Ok(());
         }
-        let password = self.options.password().map_err(|why| Kind::Login.because(why))?;
-        let password =
-            password.ok_or_else(|| Kind::Login.because("`mail_user` is set, and no password for this relay"))?;
-        if self.connection.server_info().get_auth_mechanism(DEFAULT_MECHANISMS).is_none() {
-            let offered = self.offers("AUTH ").unwrap_or_else(|| "no login".to_owned());
+        let password = self
+            .options
+            .password()
+            .map_err(|why| Kind::Login.because(why))?;
+        let password = password.ok_or_else(|| {
+            Kind::Login.because("`mail_user` is set, and no password for this relay")
+        })?;
+        if self
+            .connection
+            .server_info()
+            .get_auth_mechanism(DEFAULT_MECHANISMS)
+            .is_none()
+        {
+            let offered = self
+                .offers("AUTH ")
+                .unwrap_or_else(|| "no login".to_owned());
             let why = format!(
                 "the relay offers {offered}, and Ringfort logs in by PLAIN or LOGIN; use a connector without a login"
             );
             return Err(Kind::Login.because(why));
         }
-        let done = self.connection.auth(DEFAULT_MECHANISMS, &Credentials::new(self.options.user.clone(), password));
-        done.map(drop).map_err(|error| match error.status().filter(|_| error.is_permanent()) {
-            Some(code) => Kind::Login
-                .because(format!("the relay refused the user or the password ({code}): {}", private(&said(&error)))),
-            None => Kind::Unreached.because(format!("the login at the relay failed: {}", private(&said(&error)))),
-        })
+        let done = self.connection.auth(
+            DEFAULT_MECHANISMS,
+            &Credentials::new(self.options.user.clone(), password),
+        );
+        done.map(drop).map_err(
+            |error| match error.status().filter(|_| error.is_permanent()) {
+                Some(code) => Kind::Login.because(format!(
+                    "the relay refused the user or the password ({code}): {}",
+                    private(&said(&error))
+                )),
+                None => Kind::Unreached.because(format!(
+                    "the login at the relay failed: {}",
+                    private(&said(&error))
+                )),
+            },
+        )
     }
 
     /// Logs in and sends a mail to one recipient.
@@ -122,11 +180,23 @@ impl Relay {
     }
 
     /// `timeout` is for the reply to the whole mail.
-    pub(super) fn send_within(&mut self, timeout: Duration, to: &str, mail: &[u8]) -> Result<(), Failure> {
+    pub(super) fn send_within(
+        &mut self,
+        timeout: Duration,
+        to: &str,
+        mail: &[u8],
+    ) -> Result<(), Failure> {
         self.begin(&[to.to_owned()], !mail.is_ascii())?;
-        self.connection.command(Data).map_err(|error| refused(&error))?;
-        self.connection.set_timeout(Some(timeout)).map_err(|error| Kind::Later.because(error))?;
-        self.connection.message(mail).map(drop).map_err(|error| refused(&error))
+        self.connection
+            .command(Data)
+            .map_err(|error| refused(&error))?;
+        self.connection
+            .set_timeout(Some(timeout))
+            .map_err(|error| Kind::Later.because(error))?;
+        self.connection
+            .message(mail)
+            .map(drop)
+            .map_err(|error| refused(&error))
     }
 
     /// Checks whether the relay would accept a mail for these recipients.
@@ -138,15 +208,26 @@ impl Relay {
         self.log_in()?;
         let address = |text: &str| {
             let wrong = |_| Kind::Never.because(format!("{} is no mail address", private(text)));
-            text.parse::<Mailbox>().map(|mailbox| mailbox.email).map_err(wrong)
+            text.parse::<Mailbox>()
+                .map(|mailbox| mailbox.email)
+                .map_err(wrong)
         };
         let from = address(&self.options.from)?;
-        let to = to.iter().map(|to| address(to)).collect::<Result<Vec<_>, _>>()?;
+        let to = to
+            .iter()
+            .map(|to| address(to))
+            .collect::<Result<Vec<_>, _>>()?;
         let parameters = [
-            to.iter().chain([&from]).any(|it| !it.to_string().is_ascii()).then_some(MailParameter::SmtpUtfEight),
+            to.iter()
+                .chain([&from])
+                .any(|it| !it.to_string().is_ascii())
+                .then_some(MailParameter::SmtpUtfEight),
             is_eight_bit.then_some(MailParameter::Body(MailBodyParameter::EightBitMime)),
         ];
-        let begun = self.connection.command(Mail::new(Some(from), parameters.into_iter().flatten().collect()));
+        let begun = self.connection.command(Mail::new(
+            Some(from),
+            parameters.into_iter().flatten().collect(),
+        ));
         let mut named = to.into_iter().map(|to| Rcpt::new(to, Vec::new()));
         begun
             .and_then(|_| named.try_for_each(|to| self.connection.command(to).map(drop)))
@@ -173,14 +254,20 @@ struct Way<'w> {
 
 impl Way<'_> {
     fn connect(&self) -> Result<SmtpConnection, String> {
-        let MailOptions { user, authorities, .. } = self.options;
+        let MailOptions {
+            user, authorities, ..
+        } = self.options;
         // Nobody can eavesdrop on loopback, and a local Postfix offers a certificate that no authority has signed.
-        let is_local = self.address.ip().is_loopback() && user.is_empty() && self.security == Security::StartTls;
+        let is_local = self.address.ip().is_loopback()
+            && user.is_empty()
+            && self.security == Security::StartTls;
         if self.security == Security::None || (is_local && authorities.is_none()) {
             return self.greet(None).map_err(|error| self.explained(&error));
         }
-        let roots = roots::load(authorities.as_deref()).map_err(|error| format!("{error}; give them in `mail_ca`"))?;
-        let mut tls = TlsParameters::builder(self.host.to_owned()).certificate_store(CertificateStore::None);
+        let roots = roots::load(authorities.as_deref())
+            .map_err(|error| format!("{error}; give them in `mail_ca`"))?;
+        let mut tls =
+            TlsParameters::builder(self.host.to_owned()).certificate_store(CertificateStore::None);
         for root in &roots {
             tls = tls.add_root_certificate(Certificate::from_der(root.to_vec()).map_err(words)?);
         }
@@ -191,10 +278,18 @@ impl Way<'_> {
         if authorities.is_some() && is_of_certificate(&error) {
             // `mail_ca` may be the relay's own certificate, which the rules for authorities reject. lettre still checks
             // that the relay has its key, and nothing but the greeting is sent before the comparison.
-            let any = tls.dangerous_accept_invalid_certs(true).dangerous_accept_invalid_hostnames(true);
-            let is_given =
-                |it: &SmtpConnection| it.peer_certificate().is_ok_and(|shown| roots.iter().any(|root| **root == shown));
-            if let Some(connection) = self.secure(&any.build_rustls().map_err(words)?, false).ok().filter(is_given) {
+            let any = tls
+                .dangerous_accept_invalid_certs(true)
+                .dangerous_accept_invalid_hostnames(true);
+            let is_given = |it: &SmtpConnection| {
+                it.peer_certificate()
+                    .is_ok_and(|shown| roots.iter().any(|root| **root == shown))
+            };
+            if let Some(connection) = self
+                .secure(&any.build_rustls().map_err(words)?, false)
+                .ok()
+                .filter(is_given)
+            {
                 return Ok(connection);
             }
         }
@@ -226,10 +321,14 @@ impl Way<'_> {
                 "; many relays listen on port 25: add :25".to_owned()
             }
             // lettre has no other mark for a missing STARTTLS than that the client gave up.
-            _ if self.security == Security::StartTls && (error.is_client() || is_tls_failure(error)) => format!(
-                "; if this relay has no usable TLS and your network is trusted, set `mail_server` to smtp+plain://HOST:{}",
-                self.address.port()
-            ),
+            _ if self.security == Security::StartTls
+                && (error.is_client() || is_tls_failure(error)) =>
+            {
+                format!(
+                    "; if this relay has no usable TLS and your network is trusted, set `mail_server` to smtp+plain://HOST:{}",
+                    self.address.port()
+                )
+            }
             Some(_) | None => String::new(),
         };
         format!("{}: {}{advice}", self.address, said(error))
@@ -238,8 +337,14 @@ impl Way<'_> {
 
 /// lettre reports a failed handshake as a network error that wraps the error of rustls.
 fn tls_error(error: &Error) -> Option<&rustls::Error> {
-    let mut causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
-    causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
+    let mut causes =
+        std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    causes.find_map(|cause| {
+        cause
+            .downcast_ref::<std::io::Error>()?
+            .get_ref()?
+            .downcast_ref()
+    })
 }
 
 fn is_of_certificate(error: &Error) -> bool {
@@ -255,7 +360,9 @@ fn refused(error: &Error) -> Failure {
     let text = private(&said(error));
     match error.status().map(u16::from) {
         // "Authentication required" (RFC 4954 §6).
-        Some(530) => Kind::Login.because(format!("the relay asks for a login or for TLS (530): {text}")),
+        Some(530) => Kind::Login.because(format!(
+            "the relay asks for a login or for TLS (530): {text}"
+        )),
         Some(code @ 500..) => Kind::Never.because(format!("the relay refused it ({code}): {text}")),
         Some(code) => Kind::Later.because(format!("the relay puts it off ({code}): {text}")),
         None => Kind::Later.because(format!("the connection to the relay failed: {text}")),
@@ -267,13 +374,17 @@ fn words(error: impl ToString) -> String {
 }
 
 fn io_kind(error: &Error) -> Option<ErrorKind> {
-    std::error::Error::source(error)?.downcast_ref::<std::io::Error>().map(std::io::Error::kind)
+    std::error::Error::source(error)?
+        .downcast_ref::<std::io::Error>()
+        .map(std::io::Error::kind)
 }
 
 /// Rewords a timeout, which the system calls "resource temporarily unavailable".
 fn said(error: &Error) -> String {
     match std::error::Error::source(error) {
-        _ if io_kind(error) == Some(ErrorKind::WouldBlock) => "it did not answer in time".to_owned(),
+        _ if io_kind(error) == Some(ErrorKind::WouldBlock) => {
+            "it did not answer in time".to_owned()
+        }
         Some(source) => source.to_string(),
         None => error.to_string(),
     }

@@ -11,30 +11,57 @@ impl Mailer {
     /// next summary outdates it, and because it must leave a machine whose disk is full.
     pub async fn mail_summary(&self, to: &str, summary: Vec<u8>) -> Result<(), NodeError> {
         let settings = self.configuration.now();
-        let no_relay = || NodeError::Unsuitable("`hub_url` is a mail address, but `mail_server` is not set".to_owned());
-        let options = settings.mail.as_ref().ok_or_else(no_relay)?.addressed_to(vec![to.to_owned()]);
+        let no_relay = || {
+            NodeError::Unsuitable(
+                "`hub_url` is a mail address, but `mail_server` is not set".to_owned(),
+            )
+        };
+        let options = settings
+            .mail
+            .as_ref()
+            .ok_or_else(no_relay)?
+            .addressed_to(vec![to.to_owned()]);
 
         let (ending, bytes) = match &settings.support.key {
-            Some(key) => ("json.age", sealed::encrypt(key, &summary).map_err(NodeError::Unsuitable)?),
+            Some(key) => (
+                "json.age",
+                sealed::encrypt(key, &summary).map_err(NodeError::Unsuitable)?,
+            ),
             None => ("json", summary),
         };
         let cluster = self.cluster.who.cluster;
         // A longer name would be folded as RFC 2231 says, which `munpack` cannot read.
         let name = format!("summary-{:.8}.{ending}", cluster.to_string());
         let parts = MultiPart::mixed()
-            .singlepart(SinglePart::plain("`ringfort bundle summary` reads the attachment.\n".to_owned()))
+            .singlepart(SinglePart::plain(
+                "`ringfort bundle summary` reads the attachment.\n".to_owned(),
+            ))
             .singlepart(attachment(&name, bytes).map_err(NodeError::Unsuitable)?);
 
         let mail = options.message(&format!("Ringfort: summary of cluster {cluster}"), parts);
-        self.outbox.send_once(&options, to, mail.map_err(NodeError::Unsuitable)?).await.map_err(NodeError::Unsuitable)
+        self.outbox
+            .send_once(&options, to, mail.map_err(NodeError::Unsuitable)?)
+            .await
+            .map_err(NodeError::Unsuitable)
     }
 
     /// Queues a mail to `mail_to`, if that is set.
     pub async fn mail_notice(&self, subject: &str, text: String) -> Result<(), NodeError> {
         let settings = self.configuration.now();
-        let Some(options) = settings.mail.as_ref().filter(|options| !options.to.is_empty()) else { return Ok(()) };
+        let Some(options) = settings
+            .mail
+            .as_ref()
+            .filter(|options| !options.to.is_empty())
+        else {
+            return Ok(());
+        };
 
-        self.outbox.queue(options, options.text(subject, text).map_err(NodeError::Unsuitable)?).await?;
+        self.outbox
+            .queue(
+                options,
+                options.text(subject, text).map_err(NodeError::Unsuitable)?,
+            )
+            .await?;
         self.outbox.wake.notify_one();
         Ok(())
     }

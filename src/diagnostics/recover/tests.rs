@@ -10,21 +10,45 @@ use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 
 fn id(index: u64) -> Option<Id> {
-    Some(Id { term: 2, node: 1, index })
+    Some(Id {
+        term: 2,
+        node: 1,
+        index,
+    })
 }
 
 /// The state of node 1, whose last entry is 5, in a group of these voters.
 fn known(voters: &[u64]) -> Known {
     let mut state = State::default();
-    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
+    let birth = ClusterIdentity {
+        cluster: ClusterId(1),
+        node: NodeId(1),
+        at_ms: 1,
+        context_secret: [3; 32],
+    };
     state.apply(Command::Begin(birth)).unwrap();
-    let members = Members { voters: vec![voters.iter().copied().collect()], learners: [9].into() };
-    Known { last: id(5), committed: id(5), members, state, lineage: Lineage::default() }
+    let members = Members {
+        voters: vec![voters.iter().copied().collect()],
+        learners: [9].into(),
+    };
+    Known {
+        last: id(5),
+        committed: id(5),
+        members,
+        state,
+        lineage: Lineage::default(),
+    }
 }
 
 fn verdict(known: &Known, said: &[(u64, PeerAnswer)]) -> Result<Vec<u64>, String> {
-    let said: BTreeMap<_, _> = said.iter().map(|(node, said)| (NodeId(*node), said.clone())).collect();
-    Ok(judge(NodeId(1), true, known, &said)?.into_iter().map(|node| node.0).collect())
+    let said: BTreeMap<_, _> = said
+        .iter()
+        .map(|(node, said)| (NodeId(*node), said.clone()))
+        .collect();
+    Ok(judge(NodeId(1), true, known, &said)?
+        .into_iter()
+        .map(|node| node.0)
+        .collect())
 }
 
 fn silent() -> PeerAnswer {
@@ -34,30 +58,69 @@ fn silent() -> PeerAnswer {
 #[test]
 fn a_survivor_goes_on_without_the_voters_that_are_silent() {
     let three = known(&[1, 2, 3]);
-    assert_eq!(verdict(&three, &[(2, silent()), (3, silent())]), Ok(vec![2, 3]));
+    assert_eq!(
+        verdict(&three, &[(2, silent()), (3, silent())]),
+        Ok(vec![2, 3])
+    );
     // A learner is never given up, up or silent, because it could not have continued alone.
-    assert_eq!(verdict(&three, &[(2, silent()), (3, silent()), (9, silent())]), Ok(vec![2, 3]));
-    assert_eq!(verdict(&three, &[(2, silent()), (3, silent()), (9, PeerAnswer::Here(id(4)))]), Ok(vec![2, 3]));
+    assert_eq!(
+        verdict(&three, &[(2, silent()), (3, silent()), (9, silent())]),
+        Ok(vec![2, 3])
+    );
+    assert_eq!(
+        verdict(
+            &three,
+            &[(2, silent()), (3, silent()), (9, PeerAnswer::Here(id(4)))]
+        ),
+        Ok(vec![2, 3])
+    );
     let five = known(&[1, 2, 3, 4, 5]);
-    let one_is_there = [(2, PeerAnswer::Here(id(5))), (3, silent()), (4, silent()), (5, silent())];
+    let one_is_there = [
+        (2, PeerAnswer::Here(id(5))),
+        (3, silent()),
+        (4, silent()),
+        (5, silent()),
+    ];
     assert_eq!(verdict(&five, &one_is_there), Ok(vec![3, 4, 5]));
     // A learner may be all that is left.
-    assert_eq!(verdict(&known(&[2, 3, 4]), &[(2, silent()), (3, silent()), (4, silent())]), Ok(vec![2, 3, 4]));
+    assert_eq!(
+        verdict(
+            &known(&[2, 3, 4]),
+            &[(2, silent()), (3, silent()), (4, silent())]
+        ),
+        Ok(vec![2, 3, 4])
+    );
 }
 
 #[test]
 fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
     let three = known(&[1, 2, 3]);
     for node in [2, 9] {
-        let refused = verdict(&three, &[(node, PeerAnswer::Here(id(6))), (3, silent())]).unwrap_err();
-        assert!(refused.contains(&format!("machine {node} can be reached and knows more")), "{refused}");
+        let refused =
+            verdict(&three, &[(node, PeerAnswer::Here(id(6))), (3, silent())]).unwrap_err();
+        assert!(
+            refused.contains(&format!("machine {node} can be reached and knows more")),
+            "{refused}"
+        );
     }
     let refused = verdict(&three, &[(2, PeerAnswer::Here(id(5))), (3, silent())]).unwrap_err();
-    assert!(refused.contains("a majority of the voters is there"), "{refused}");
-    assert!(verdict(&known(&[1]), &[]).unwrap_err().contains("a majority"), "a lone node has lost nothing");
+    assert!(
+        refused.contains("a majority of the voters is there"),
+        "{refused}"
+    );
+    assert!(
+        verdict(&known(&[1]), &[])
+            .unwrap_err()
+            .contains("a majority"),
+        "a lone node has lost nothing"
+    );
     let refused = verdict(&three, &[(2, PeerAnswer::Later), (3, silent())]).unwrap_err();
     assert!(refused.contains("later generation"), "{refused}");
-    let refused = verdict(&three, &[(2, PeerAnswer::Removed("gone".to_owned())), (3, silent())]).unwrap_err();
+    let refused = verdict(
+        &three,
+        &[(2, PeerAnswer::Removed("gone".to_owned())), (3, silent())],
+    )
+    .unwrap_err();
     assert!(refused.contains("machine 2 says: gone"), "{refused}");
 }
 
@@ -65,17 +128,43 @@ fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
 fn a_voter_that_has_lost_its_vote_makes_no_majority_and_stays_a_member() {
     let three = known(&[1, 2, 3]);
     let not_voting = |index| PeerAnswer::NotVoting(id(index));
-    assert_eq!(verdict(&three, &[(2, not_voting(4)), (3, not_voting(4))]), Ok(vec![]));
-    assert_eq!(verdict(&three, &[(2, not_voting(4)), (3, silent())]), Ok(vec![3]));
-    assert!(verdict(&three, &[(2, not_voting(6)), (3, silent())]).unwrap_err().contains("knows more"));
-    assert!(verdict(&three, &[(2, not_voting(4)), (3, PeerAnswer::Here(id(5)))]).unwrap_err().contains("a majority"));
+    assert_eq!(
+        verdict(&three, &[(2, not_voting(4)), (3, not_voting(4))]),
+        Ok(vec![])
+    );
+    assert_eq!(
+        verdict(&three, &[(2, not_voting(4)), (3, silent())]),
+        Ok(vec![3])
+    );
+    assert!(
+        verdict(&three, &[(2, not_voting(6)), (3, silent())])
+            .unwrap_err()
+            .contains("knows more")
+    );
+    assert!(
+        verdict(&three, &[(2, not_voting(4)), (3, PeerAnswer::Here(id(5)))])
+            .unwrap_err()
+            .contains("a majority")
+    );
 
     let one_votes = [(NodeId(2), PeerAnswer::Here(id(5))), (NodeId(3), silent())].into();
-    assert_eq!(judge(NodeId(1), false, &three, &one_votes), Ok([NodeId(3)].into()));
+    assert_eq!(
+        judge(NodeId(1), false, &three, &one_votes),
+        Ok([NodeId(3)].into())
+    );
 }
 
 #[test]
 fn a_peer_with_another_history_allows_a_recovery_beside_a_majority_and_stays_a_member() {
-    let diverged = PeerAnswer::Diverged { own_buckets: Vec::new(), last_change: String::new() };
-    assert_eq!(verdict(&known(&[1, 2, 3]), &[(2, PeerAnswer::Here(id(5))), (3, diverged)]), Ok(vec![]));
+    let diverged = PeerAnswer::Diverged {
+        own_buckets: Vec::new(),
+        last_change: String::new(),
+    };
+    assert_eq!(
+        verdict(
+            &known(&[1, 2, 3]),
+            &[(2, PeerAnswer::Here(id(5))), (3, diverged)]
+        ),
+        Ok(vec![])
+    );
 }

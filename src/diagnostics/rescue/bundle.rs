@@ -29,28 +29,50 @@ impl Rescue {
         for view in found.crashes.iter().take(BUNDLE_CRASHES) {
             crashes.extend(self.crash(view.crash.id.as_str()).await.ok());
         }
-        let lines_max = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
-        let log = self.log_page(LogQuery { lines_max, ..LogQuery::default() }).await;
+        let lines_max = if options.small {
+            BUNDLE_LOG_LINES / 10
+        } else {
+            BUNDLE_LOG_LINES
+        };
+        let log = self
+            .log_page(LogQuery {
+                lines_max,
+                ..LogQuery::default()
+            })
+            .await;
         // Continue without the log: the other parts may explain why the disk does not answer.
         let log = log
             .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
             .map_err(|error| error.to_string());
         let more = found.crashes.len() > BUNDLE_CRASHES;
         let documents = vec![
-            (SUMMARY, Ok(json!(Summary::of_rescue(self.0.cluster, &crashes)))),
-            ("alarms", Ok(json!({ "alarms": [{ "alarm": problem(&seen) }] }))),
+            (
+                SUMMARY,
+                Ok(json!(Summary::of_rescue(self.0.cluster, &crashes))),
+            ),
+            (
+                "alarms",
+                Ok(json!({ "alarms": [{ "alarm": problem(&seen) }] })),
+            ),
             (
                 "rescue",
-                Ok(json!({ "state": seen.state, "ends": seen.ends, "release": seen.release, "checks": seen.checks })),
+                Ok(
+                    json!({ "state": seen.state, "ends": seen.ends, "release": seen.release, "checks": seen.checks }),
+                ),
             ),
-            ("crashes", Ok(json!({ "crashes": crashes, "damaged": found.damaged, "more": more }))),
+            (
+                "crashes",
+                Ok(json!({ "crashes": crashes, "damaged": found.damaged, "more": more })),
+            ),
             ("log", log),
         ];
         let data = self.0.place.data.clone();
         let name = self.0.name.clone();
         let vendor = self.0.age_key.clone();
-        let packing =
-            move || pack_files(documents, &data, options, &name, vendor.as_ref()).map_err(NodeError::Unsuitable);
+        let packing = move || {
+            pack_files(documents, &data, options, &name, vendor.as_ref())
+                .map_err(NodeError::Unsuitable)
+        };
         let bundle = Arc::new(worker::block("packing a bundle", packing).await?);
         *self.0.bundle.lock() = Some(Arc::clone(&bundle));
         Ok(bundle)
@@ -58,15 +80,26 @@ impl Rescue {
 
     /// Only the last bundle is kept.
     pub fn bundle(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
-        let missing = || NodeError::NotFound { what: "bundle", name: id.to_owned() };
-        self.0.bundle.lock().clone().filter(|bundle| bundle.view.id == id).ok_or_else(missing)
+        let missing = || NodeError::NotFound {
+            what: "bundle",
+            name: id.to_owned(),
+        };
+        self.0
+            .bundle
+            .lock()
+            .clone()
+            .filter(|bundle| bundle.view.id == id)
+            .ok_or_else(missing)
     }
 }
 
 /// The problem, in the shape of an alarm.
 fn problem(seen: &Overview) -> Value {
     let reason = seen.last.as_ref().map_or("", |last| last.reason.as_str());
-    let steps = seen.steps.iter().map(|step| format!("{} {}", step.words, step.command).trim().to_owned());
+    let steps = seen
+        .steps
+        .iter()
+        .map(|step| format!("{} {}", step.words, step.command).trim().to_owned());
     json!({
         "code": "rescue",
         "cause": format!("{} fails at every start. {} {reason}", seen.name, seen.means),

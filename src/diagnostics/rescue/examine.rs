@@ -63,16 +63,21 @@ impl Progress {
         }
         so_far.seconds = self.began.elapsed().as_secs();
         let over = self.stop.load(Ordering::Relaxed) || self.began.elapsed() >= RESCUE_EXAMINE_MAX;
-        if over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if over {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
     }
 
     fn run(&self, data: &Path) {
         let found = match data_dir::lock(data) {
             // Hold the lock to the end, so that the directory cannot change.
             Ok(_held) => offline::examine_held(data, &mut |seen| self.note(&seen)),
-            Err(error) => {
-                Examination { checks: vec![Check::warn("directory", error.to_string())], damaged: Vec::new() }
-            }
+            Err(error) => Examination {
+                checks: vec![Check::warn("directory", error.to_string())],
+                damaged: Vec::new(),
+            },
         };
         let mut so_far = self.seen();
         (so_far.found, so_far.running) = (found, false);
@@ -85,8 +90,15 @@ impl Examining {
         if self.view().is_some_and(|view| view.running) {
             return;
         }
-        let seen = Mutex::new(SeenSoFar { running: true, ..SeenSoFar::default() });
-        let progress = Arc::new(Progress { began: time::mono(), stop: AtomicBool::new(false), seen });
+        let seen = Mutex::new(SeenSoFar {
+            running: true,
+            ..SeenSoFar::default()
+        });
+        let progress = Arc::new(Progress {
+            began: time::mono(),
+            stop: AtomicBool::new(false),
+            seen,
+        });
         self.0 = Some(Arc::clone(&progress));
         let data: PathBuf = data.to_owned();
         worker::spawn("examining", async move {
@@ -97,7 +109,10 @@ impl Examining {
             });
             if let Err(error) = done.await {
                 let mut so_far = progress.seen();
-                so_far.found.checks.push(Check::fail("examination", error.to_string()));
+                so_far
+                    .found
+                    .checks
+                    .push(Check::fail("examination", error.to_string()));
                 so_far.running = false;
             }
         });
@@ -105,7 +120,9 @@ impl Examining {
 
     /// Asks the examination to stop. Returns whether one was running.
     pub(super) fn stop(&self) -> bool {
-        let Some(progress) = &self.0 else { return false };
+        let Some(progress) = &self.0 else {
+            return false;
+        };
         progress.stop.store(true, Ordering::Relaxed);
         progress.seen().running
     }
@@ -117,7 +134,14 @@ impl Examining {
         let part = so_far.part;
         let read = so_far.read;
         let seconds = so_far.seconds;
-        Some(ExaminingView { running, part, read, seconds, checks, damaged })
+        Some(ExaminingView {
+            running,
+            part,
+            read,
+            seconds,
+            checks,
+            damaged,
+        })
     }
 }
 

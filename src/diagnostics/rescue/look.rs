@@ -140,7 +140,10 @@ impl DataLocation {
     pub fn go_back(&self) -> Result<String, NodeError> {
         let chosen = slots::fall_back(&self.data, "an operator took this machine back");
         let closed = "this machine has no previous release to go back to; nothing was changed";
-        let chosen = chosen.map_err(|source| NodeError::Io { doing: "choosing the previous release", source })?;
+        let chosen = chosen.map_err(|source| NodeError::Io {
+            doing: "choosing the previous release",
+            source,
+        })?;
         chosen.ok_or_else(|| NodeError::Unsuitable(closed.to_owned()))
     }
 
@@ -154,7 +157,10 @@ impl DataLocation {
             None => crashes.iter().find(|short| short.fatal).map(end_of),
         };
         let cause = Cause::judge(last.as_ref(), self.lacks_room());
-        let id = last.as_ref().and_then(|last| last.id.as_deref()).unwrap_or("ID");
+        let id = last
+            .as_ref()
+            .and_then(|last| last.id.as_deref())
+            .unwrap_or("ID");
         let name = who.map(|who| who.name).unwrap_or_default();
         // Replace only whole words. No name of ours has these in capitals.
         let filled = |command: &str| {
@@ -167,7 +173,11 @@ impl DataLocation {
         };
         let steps = cause.steps().iter();
         Overview {
-            state: if handover.is_some() { State::Rescue } else { State::Stopped },
+            state: if handover.is_some() {
+                State::Rescue
+            } else {
+                State::Stopped
+            },
             node,
             release: release::own().to_owned(),
             way_back: slots::way_back(&self.data),
@@ -176,7 +186,12 @@ impl DataLocation {
             since: handover.map(|handover| time::rfc3339(handover.since_ms)),
             next_try: handover.map(|handover| time::rfc3339(handover.next_ms)),
             means: cause.means().to_owned(),
-            steps: steps.map(|step| StepView { words: step.words.to_owned(), command: filled(step.command) }).collect(),
+            steps: steps
+                .map(|step| StepView {
+                    words: step.words.to_owned(),
+                    command: filled(step.command),
+                })
+                .collect(),
             last: last.map(|last| LastView {
                 id: last.id,
                 kind: last.kind,
@@ -200,15 +215,33 @@ impl DataLocation {
 
     /// The matching reports stored here, including those of other nodes.
     pub(super) fn crashes(&self, query: &CrashQuery) -> Result<CrashesView, NodeError> {
-        let failed = |source| NodeError::Io { doing: "looking through crash reports", source };
+        let failed = |source| NodeError::Io {
+            doing: "looking through crash reports",
+            source,
+        };
         let filter = Filter::new(&query.search).map_err(|error| failed(io::Error::other(error)))?;
         let deadline = Some(time::mono() + CRASH_SEARCH_BUDGET);
-        let found = Crashes::of(&self.data).find(&|report| filter.fits(report), deadline).map_err(failed)?;
-        let me = identity::read(&self.data.join("identity")).ok().flatten().map(|who| who.node);
-        let view = |crash| CrashView { crash, kept_on: me.into_iter().collect() };
+        let found = Crashes::of(&self.data)
+            .find(&|report| filter.fits(report), deadline)
+            .map_err(failed)?;
+        let me = identity::read(&self.data.join("identity"))
+            .ok()
+            .flatten()
+            .map(|who| who.node);
+        let view = |crash| CrashView {
+            crash,
+            kept_on: me.into_iter().collect(),
+        };
         let reason = "there are too many reports to look through in time: older ones are missing";
-        let unheard = me.filter(|_| found.cut).map(|node| SilentNode { node, reason: reason.to_owned() });
-        let meant = found.reports.into_iter().rev().filter(|crash| query.takes(crash));
+        let unheard = me.filter(|_| found.cut).map(|node| SilentNode {
+            node,
+            reason: reason.to_owned(),
+        });
+        let meant = found
+            .reports
+            .into_iter()
+            .rev()
+            .filter(|crash| query.takes(crash));
         Ok(CrashesView {
             crashes: meant.map(view).collect(),
             unheard: unheard.into_iter().collect(),
@@ -229,7 +262,9 @@ impl DataLocation {
     pub(super) fn room_waited_for(&self) -> Option<u64> {
         let space = space::look(&self.data).ok()?;
         let needed = self.room_needed(space);
-        space.is_short(needed).then(|| needed.min(space.free.saturating_add(RESCUE_ROOM_GAIN_BYTES)))
+        space
+            .is_short(needed)
+            .then(|| needed.min(space.free.saturating_add(RESCUE_ROOM_GAIN_BYTES)))
     }
 
     pub(super) fn has_room(&self, bytes: u64) -> bool {
@@ -239,22 +274,34 @@ impl DataLocation {
     fn checks(&self) -> Vec<Check> {
         let mut checks = vec![self.check_room()];
         match data_dir::troubles(&self.data) {
-            troubles if troubles.is_empty() => checks.push(Check::ok("rights", "all of it can be read and written")),
-            troubles => checks.extend(troubles.into_iter().map(|trouble| Check::fail("rights", trouble))),
+            troubles if troubles.is_empty() => {
+                checks.push(Check::ok("rights", "all of it can be read and written"))
+            }
+            troubles => checks.extend(
+                troubles
+                    .into_iter()
+                    .map(|trouble| Check::fail("rights", trouble)),
+            ),
         }
         let dir = self.data.join("identity");
         checks.push(match identity::read(&dir) {
             Ok(Some(Identity { node, cluster, .. })) => {
                 Check::ok("identity", format!("node {node} of cluster {cluster}"))
             }
-            Ok(None) => Check::fail("identity", format!("no node was born in {}", self.data.display())),
+            Ok(None) => Check::fail(
+                "identity",
+                format!("no node was born in {}", self.data.display()),
+            ),
             Err(error) => Check::fail("identity", error.to_string()),
         });
         checks.push(match operators::read(&dir) {
-            Ok(Some(all)) if !all.is_empty() => Check::ok("operators", format!("{} can sign in here", all.len())),
-            Ok(_) => {
-                Check::warn("operators", "nobody can sign in here; on this machine `ringfort rescue` shows all of it")
+            Ok(Some(all)) if !all.is_empty() => {
+                Check::ok("operators", format!("{} can sign in here", all.len()))
             }
+            Ok(_) => Check::warn(
+                "operators",
+                "nobody can sign in here; on this machine `ringfort rescue` shows all of it",
+            ),
             Err(error) => Check::warn("operators", format!("nobody can sign in here: {error}")),
         });
         if self.data.join("LOCK").exists()
@@ -271,13 +318,20 @@ impl DataLocation {
             Ok(space) if space.free < self.room_needed(space) => {
                 let free = mib(space.free);
                 let needed = mib(self.room_needed(space));
-                Check::fail("room", format!("only {free} MiB are free, and a start needs {needed} MiB: make room"))
+                Check::fail(
+                    "room",
+                    format!("only {free} MiB are free, and a start needs {needed} MiB: make room"),
+                )
             }
             Ok(space) => match space.short_of_files() {
-                Some(left) => {
-                    Check::fail("room", format!("no room for more files (inodes), {left} are left: remove some"))
-                }
-                None => Check::ok("room", format!("{} of {} MiB free", mib(space.free), mib(space.total))),
+                Some(left) => Check::fail(
+                    "room",
+                    format!("no room for more files (inodes), {left} are left: remove some"),
+                ),
+                None => Check::ok(
+                    "room",
+                    format!("{} of {} MiB free", mib(space.free), mib(space.total)),
+                ),
             },
             Err(error) => Check::fail("room", format!("{}: {error}", self.data.display())),
         }
@@ -285,18 +339,32 @@ impl DataLocation {
 
     /// The last lines, oldest first. Under load one refusal would fill them, so only the last of each kind is shown.
     fn tail(&self, name: &str) -> Vec<String> {
-        let want =
-            Want { lines_max: RESCUE_LOG_LINES_READ, bytes_max: RESCUE_LOG_LINES_READ * 1024, ..Want::default() };
-        let page =
-            logs::reader(self.log_dir()).page(ReadFrom::Before(u64::MAX), &want, &Everything).unwrap_or_default();
+        let want = Want {
+            lines_max: RESCUE_LOG_LINES_READ,
+            bytes_max: RESCUE_LOG_LINES_READ * 1024,
+            ..Want::default()
+        };
+        let page = logs::reader(self.log_dir())
+            .page(ReadFrom::Before(u64::MAX), &want, &Everything)
+            .unwrap_or_default();
         let mut seen = BTreeSet::new();
         let is_shown = |record: &Record| {
             // A refusal has the field `problem`, and the note about its dropped lines has `place`.
-            let kind = record.fields.get("problem").or_else(|| record.fields.get("place"));
+            let kind = record
+                .fields
+                .get("problem")
+                .or_else(|| record.fields.get("place"));
             kind.is_none_or(|kind| seen.insert((record.message.clone(), kind.clone())))
         };
-        let records = page.lines.iter().filter_map(|line| Record::parse(&line.bytes)).filter(is_shown);
-        let mut lines: Vec<String> = records.take(RESCUE_LOG_LINES).map(|record| text::line(&record, name)).collect();
+        let records = page
+            .lines
+            .iter()
+            .filter_map(|line| Record::parse(&line.bytes))
+            .filter(is_shown);
+        let mut lines: Vec<String> = records
+            .take(RESCUE_LOG_LINES)
+            .map(|record| text::line(&record, name))
+            .collect();
         lines.reverse();
         lines
     }
@@ -306,7 +374,11 @@ impl DataLocation {
     }
 
     pub(super) fn log(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
-        let direction = if query.after.is_some() { Direction::Forward } else { Direction::Backward };
+        let direction = if query.after.is_some() {
+            Direction::Forward
+        } else {
+            Direction::Backward
+        };
         let request = LinesRequest {
             of: None,
             search: query.search.clone(),
@@ -320,10 +392,17 @@ impl DataLocation {
             if source.kind() == std::io::ErrorKind::InvalidInput {
                 NodeError::Unsuitable(source.to_string())
             } else {
-                NodeError::Io { doing: "looking through the log", source }
+                NodeError::Io {
+                    doing: "looking through the log",
+                    source,
+                }
             }
         })?;
-        let mut records: Vec<Record> = found.lines.iter().filter_map(|line| Record::parse(&line.0)).collect();
+        let mut records: Vec<Record> = found
+            .lines
+            .iter()
+            .filter_map(|line| Record::parse(&line.0))
+            .collect();
         let damaged = found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
         // More lines exist if the search stopped early or the page is full.
         let more = found.reached.is_some() || records.len() >= query.lines_max;
@@ -338,7 +417,13 @@ impl DataLocation {
             name: name.to_owned(),
             record: text::plain_record(record),
         };
-        Ok(LogPage { lines: records.into_iter().map(view).collect(), next, newest, silent: Vec::new(), damaged })
+        Ok(LogPage {
+            lines: records.into_iter().map(view).collect(),
+            next,
+            newest,
+            silent: Vec::new(),
+            damaged,
+        })
     }
 }
 
@@ -372,39 +457,76 @@ mod tests {
     fn keep(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
         let id = CrashId::new(at_ms, NodeId(1), 7);
         let at = ringfort_base::time::rfc3339(at_ms);
-        let report = Report { fatal, ..Report::new(id, at, at_ms, kind, "a reason".to_owned()) };
+        let report = Report {
+            fatal,
+            ..Report::new(id, at, at_ms, kind, "a reason".to_owned())
+        };
         Crashes::of(data).keep(&report.finish()).unwrap();
     }
 
     #[test]
     fn a_stopped_node_is_told_of_from_its_files_and_the_last_end_decides_what_to_do() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DataLocation { data: dir.path().to_owned(), reserve: 0 };
+        let place = DataLocation {
+            data: dir.path().to_owned(),
+            reserve: 0,
+        };
         keep(dir.path(), 1, Kind::Exit, true);
         keep(dir.path(), 2, Kind::Panic, true);
         keep(dir.path(), 3, Kind::Panic, false);
         let seen = place.stopped();
-        assert_eq!((seen.state, seen.crashes.len(), seen.ends), (State::Stopped, 3, 0));
+        assert_eq!(
+            (seen.state, seen.crashes.len(), seen.ends),
+            (State::Stopped, 3, 0)
+        );
         let last = seen.last.unwrap();
-        assert_eq!((last.kind, last.id.unwrap()), (Kind::Panic, CrashId::new(2, NodeId(1), 7).as_str().to_owned()));
-        assert!(seen.steps[0].command.contains("export 0000000000002-1-"), "{:?}", seen.steps);
-        assert!(!dir.path().join("LOCK").exists() && !dir.path().join("blackbox").exists(), "only looked at");
+        assert_eq!(
+            (last.kind, last.id.unwrap()),
+            (
+                Kind::Panic,
+                CrashId::new(2, NodeId(1), 7).as_str().to_owned()
+            )
+        );
+        assert!(
+            seen.steps[0].command.contains("export 0000000000002-1-"),
+            "{:?}",
+            seen.steps
+        );
+        assert!(
+            !dir.path().join("LOCK").exists() && !dir.path().join("blackbox").exists(),
+            "only looked at"
+        );
     }
 
     #[test]
     fn a_full_disk_comes_before_every_other_reason() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DataLocation { data: dir.path().to_owned(), reserve: u64::MAX };
+        let place = DataLocation {
+            data: dir.path().to_owned(),
+            reserve: u64::MAX,
+        };
         keep(dir.path(), 1, Kind::Panic, true);
-        let seen = place.overview(Some(&RescueHandover { ends: 5, ..RescueHandover::default() }));
-        assert!(seen.means.contains("full") && seen.steps[0].words.contains("Make room"), "{seen:?}");
-        assert_eq!((seen.state, seen.checks[0].verdict), (State::Rescue, Verdict::Fail));
+        let seen = place.overview(Some(&RescueHandover {
+            ends: 5,
+            ..RescueHandover::default()
+        }));
+        assert!(
+            seen.means.contains("full") && seen.steps[0].words.contains("Make room"),
+            "{seen:?}"
+        );
+        assert_eq!(
+            (seen.state, seen.checks[0].verdict),
+            (State::Rescue, Verdict::Fail)
+        );
     }
 
     #[test]
     fn a_log_that_nobody_began_is_an_empty_page() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DataLocation { data: dir.path().to_owned(), reserve: 0 };
+        let place = DataLocation {
+            data: dir.path().to_owned(),
+            reserve: 0,
+        };
         let page = place.log(&LogQuery::default(), "n1").unwrap();
         assert!(page.lines.is_empty() && page.next.is_none(), "{page:?}");
     }
@@ -412,11 +534,20 @@ mod tests {
     #[test]
     fn one_refusal_does_not_hide_the_lines_before_the_crash() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DataLocation { data: dir.path().to_owned(), reserve: 0 };
-        let bounds = Bounds { segment_bytes: 1 << 20, total_bytes: 1 << 22 };
+        let place = DataLocation {
+            data: dir.path().to_owned(),
+            reserve: 0,
+        };
+        let bounds = Bounds {
+            segment_bytes: 1 << 20,
+            total_bytes: 1 << 22,
+        };
         let mut writer = Writer::open(&place.log_dir(), bounds, logs::read_mark).unwrap();
         let refusals = std::iter::repeat_n(("a request was not served", Some("recovering")), 2000);
-        let said = [("the disk fails", None)].into_iter().chain(refusals).chain([("the worker ended", None)]);
+        let said = [("the disk fails", None)]
+            .into_iter()
+            .chain(refusals)
+            .chain([("the worker ended", None)]);
         for (n, (message, problem)) in (1..).zip(said) {
             let record = Record {
                 stamp: Stamp::of_ms(n),
@@ -425,14 +556,24 @@ mod tests {
                 level: Level::Warn,
                 target: "ringfort".to_owned(),
                 message: message.to_owned(),
-                fields: problem.map(|code: &str| ("problem".to_owned(), code.to_owned())).into_iter().collect(),
+                fields: problem
+                    .map(|code: &str| ("problem".to_owned(), code.to_owned()))
+                    .into_iter()
+                    .collect(),
                 spans: Vec::new(),
             };
             let line = record.encode();
-            writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+            writer
+                .append(&logs::read_mark(&line).unwrap(), &line)
+                .unwrap();
         }
         writer.flush().unwrap();
         let log = place.stopped().log;
-        assert!(log.len() == 3 && log[0].contains("the disk fails") && log[2].contains("the worker ended"), "{log:#?}");
+        assert!(
+            log.len() == 3
+                && log[0].contains("the disk fails")
+                && log[2].contains("the worker ended"),
+            "{log:#?}"
+        );
     }
 }

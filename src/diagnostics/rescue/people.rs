@@ -66,8 +66,17 @@ impl People {
         while sessions.len() >= RESCUE_SESSIONS_MAX {
             sessions.pop_front();
         }
-        sessions.push_back(Known { key, user: user.to_owned(), scopes, until: time::mono() + SESSION_TTL });
-        Ok(Session { secret: Redacted::new(secret), user: user.to_owned(), expires })
+        sessions.push_back(Known {
+            key,
+            user: user.to_owned(),
+            scopes,
+            until: time::mono() + SESSION_TTL,
+        });
+        Ok(Session {
+            secret: Redacted::new(secret),
+            user: user.to_owned(),
+            expires,
+        })
     }
 }
 
@@ -80,8 +89,13 @@ impl Rescue {
     ) -> Result<Session, SignInError> {
         let people = &self.0.people;
         let attempt = people.guard.lock().begin(name, from, people.now_ms())?;
-        let possible = name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
-        let (name, password) = if possible { (name, password) } else { ("", Redacted::new(String::new())) };
+        let possible =
+            name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
+        let (name, password) = if possible {
+            (name, password)
+        } else {
+            ("", Redacted::new(String::new()))
+        };
         let operator = match self.operator(name).await {
             Ok(operator) => operator,
             Err(error) => {
@@ -89,15 +103,23 @@ impl Rescue {
                 return Err(error.into());
             }
         };
-        let hash = operator.as_ref().map(|operator| operator.password_hash.clone());
+        let hash = operator
+            .as_ref()
+            .map(|operator| operator.password_hash.clone());
         match people.hasher.verify(password, hash).await {
             Ok(true) => {
                 people.guard.lock().succeeded(&attempt);
                 tracing::warn!(operator = name, "somebody signed in to the rescue console");
-                Ok(people.begin(name, operator.map(|operator| operator.scopes).unwrap_or_default())?)
+                Ok(people.begin(
+                    name,
+                    operator.map(|operator| operator.scopes).unwrap_or_default(),
+                )?)
             }
             Ok(false) => {
-                tracing::warn!(known = operator.is_some(), "somebody failed to sign in to the rescue console");
+                tracing::warn!(
+                    known = operator.is_some(),
+                    "somebody failed to sign in to the rescue console"
+                );
                 Err(SignInError::Wrong)
             }
             Err(error) => {
@@ -112,9 +134,13 @@ impl Rescue {
         let identity = self.0.people.identity.clone();
         let name = name.to_owned();
         self.look("reading who may sign in", move |_place| {
-            let failed =
-                |error| NodeError::Io { doing: "reading who may sign in", source: std::io::Error::other(error) };
-            Ok(operators::read(&identity).map_err(failed)?.and_then(|mut all| all.remove(&name)))
+            let failed = |error| NodeError::Io {
+                doing: "reading who may sign in",
+                source: std::io::Error::other(error),
+            };
+            Ok(operators::read(&identity)
+                .map_err(failed)?
+                .and_then(|mut all| all.remove(&name)))
         })
         .await
     }
@@ -124,7 +150,9 @@ impl Rescue {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let now = time::mono();
         let sessions = self.0.people.sessions.lock();
-        let known = sessions.iter().find(|known| known.key == key && now < known.until)?;
+        let known = sessions
+            .iter()
+            .find(|known| known.key == key && now < known.until)?;
         Some(Caller {
             name: known.user.as_str().into(),
             scopes: known.scopes.as_slice().into(),
@@ -135,7 +163,11 @@ impl Rescue {
     }
 
     pub fn sign_out(&self, caller: &Caller) {
-        self.0.people.sessions.lock().retain(|known| Some(known.key) != caller.session);
+        self.0
+            .people
+            .sessions
+            .lock()
+            .retain(|known| Some(known.key) != caller.session);
     }
 }
 
@@ -157,13 +189,27 @@ mod tests {
         let name = "n1".to_owned();
         let names = Vec::new();
         let handover = RescueHandover::default();
-        Rescue::open(RescueOptions { data: data.to_owned(), names, name, reserve: 0, handover, age_key: None }).unwrap()
+        Rescue::open(RescueOptions {
+            data: data.to_owned(),
+            names,
+            name,
+            reserve: 0,
+            handover,
+            age_key: None,
+        })
+        .unwrap()
     }
 
     async fn with_ann(data: &Path) -> Rescue {
         std::fs::create_dir(data.join("identity")).unwrap();
-        let password_hash = Hasher::default().hash(Redacted::new("tall ships".to_owned())).await.unwrap();
-        let ann = Operator { scopes: vec![Scope::Support], password_hash };
+        let password_hash = Hasher::default()
+            .hash(Redacted::new("tall ships".to_owned()))
+            .await
+            .unwrap();
+        let ann = Operator {
+            scopes: vec![Scope::Support],
+            password_hash,
+        };
         operators::write(&data.join("identity"), &[("ann".to_owned(), ann)].into()).unwrap();
         rescue(data)
     }
@@ -172,17 +218,30 @@ mod tests {
     async fn the_right_password_lets_in_as_who_it_was_and_a_wrong_one_does_not() {
         let dir = tempfile::tempdir().unwrap();
         let rescue = with_ann(dir.path()).await;
-        let sign_in =
-            async |name: &str, password: &str| rescue.sign_in(name, Redacted::new(password.to_owned()), None).await;
+        let sign_in = async |name: &str, password: &str| {
+            rescue
+                .sign_in(name, Redacted::new(password.to_owned()), None)
+                .await
+        };
         for (name, password) in [("ann", "tall ship"), ("bob", "tall ships"), ("", "")] {
-            std::assert_matches!(sign_in(name, password).await, Err(SignInError::Wrong), "{name}");
+            std::assert_matches!(
+                sign_in(name, password).await,
+                Err(SignInError::Wrong),
+                "{name}"
+            );
         }
         let session = sign_in("ann", "tall ships").await.unwrap();
-        let caller = rescue.caller_of_session(session.secret.reveal(), None).unwrap();
+        let caller = rescue
+            .caller_of_session(session.secret.reveal(), None)
+            .unwrap();
         assert!(&*caller.name == "ann" && caller.may(Need::Observe) && !caller.may(Need::Operate));
         assert!(rescue.caller_of_session("another", None).is_none());
         rescue.sign_out(&caller);
-        assert!(rescue.caller_of_session(session.secret.reveal(), None).is_none());
+        assert!(
+            rescue
+                .caller_of_session(session.secret.reveal(), None)
+                .is_none()
+        );
     }
 
     #[tokio::test]
@@ -191,7 +250,10 @@ mod tests {
         let rescue = rescue(dir.path());
         let mut last = None;
         for _ in 0..10 {
-            last = rescue.sign_in("ann", Redacted::new("x".to_owned()), None).await.err();
+            last = rescue
+                .sign_in("ann", Redacted::new("x".to_owned()), None)
+                .await
+                .err();
         }
         std::assert_matches!(last, Some(SignInError::TooMany { .. }), "{last:?}");
     }
@@ -204,7 +266,15 @@ mod tests {
         let first = begin();
         let second = begin();
         (0..RESCUE_SESSIONS_MAX - 1).for_each(|_| drop(begin()));
-        assert!(rescue.caller_of_session(first.secret.reveal(), None).is_none());
-        assert!(rescue.caller_of_session(second.secret.reveal(), None).is_some());
+        assert!(
+            rescue
+                .caller_of_session(first.secret.reveal(), None)
+                .is_none()
+        );
+        assert!(
+            rescue
+                .caller_of_session(second.secret.reveal(), None)
+                .is_some()
+        );
     }
 }

@@ -29,15 +29,22 @@ pub fn unseal(bytes: &[u8]) -> Vec<Sample> {
 
 impl Series {
     pub(super) fn to_stored(&self) -> StoredHistory {
-        StoredHistory { minutes: self.coarse.iter().copied().collect(), hours: self.hourly.iter().copied().collect() }
+        StoredHistory {
+            minutes: self.coarse.iter().copied().collect(),
+            hours: self.hourly.iter().copied().collect(),
+        }
     }
 
     /// Continues from the stored history.
     pub(super) fn restore(&mut self, stored: StoredHistory, now_ms: u64) {
-        let Some(last) = stored.minutes.last() else { return };
+        let Some(last) = stored.minutes.last() else {
+            return;
+        };
         self.lived_ms = last.mono_ms + now_ms.saturating_sub(last.at_ms);
-        self.coarse.extend(stored.minutes.into_iter().take(self.coarse.capacity()));
-        self.hourly.extend(stored.hours.into_iter().take(self.hourly.capacity()));
+        self.coarse
+            .extend(stored.minutes.into_iter().take(self.coarse.capacity()));
+        self.hourly
+            .extend(stored.hours.into_iter().take(self.hourly.capacity()));
     }
 }
 
@@ -48,7 +55,10 @@ impl Stored for Series {
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut series = Self::default();
-        series.restore(codec::unseal(VERSION, CONTEXT, bytes).ok()?, WallTime::now().as_millis());
+        series.restore(
+            codec::unseal(VERSION, CONTEXT, bytes).ok()?,
+            WallTime::now().as_millis(),
+        );
         Some(series)
     }
 }

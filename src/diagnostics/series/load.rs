@@ -17,14 +17,21 @@ impl Sampler {
         let disk = DiskNews {
             free: space.map_or(0, |space| space.free),
             total: space.map_or(0, |space| space.total),
-            stored: self.repair.surveyed_bytes().unwrap_or_else(|| self.store.index_bytes()),
+            stored: self
+                .repair
+                .surveyed_bytes()
+                .unwrap_or_else(|| self.store.index_bytes()),
         };
 
         let Progress { bytes, eta, .. } = self.handoff.progress();
         let eta_s = eta.map(|eta| eta.as_secs());
         let digests = Some(self.repair.digests_now());
         let received_bytes = bytes.saturating_sub(self.cluster.own_load().handoff.bytes);
-        let handoff = HandoffNews { bytes, bytes_per_s: received_bytes / SAMPLE_EVERY.as_secs().max(1), eta_s };
+        let handoff = HandoffNews {
+            bytes,
+            bytes_per_s: received_bytes / SAMPLE_EVERY.as_secs().max(1),
+            eta_s,
+        };
 
         let load = self.busy.lock().look();
         self.cluster.publish_load(LoadReport {
@@ -37,14 +44,23 @@ impl Sampler {
         });
 
         let sync_histogram = &self.store.journal().stats().took;
-        let syncs =
-            std::array::from_fn(|bucket| sync_histogram.get(bucket).map_or(0, |count| count.load(Ordering::Relaxed)));
+        let syncs = std::array::from_fn(|bucket| {
+            sync_histogram
+                .get(bucket)
+                .map_or(0, |count| count.load(Ordering::Relaxed))
+        });
         self.syncs.lock().record(syncs);
     }
 
     fn requests_per_s(&self) -> u32 {
-        let Some(minute) = self.history(Range::Fine).last_minute else { return 0 };
-        let all: u64 = minute.operations.iter().map(|operation| u64::from(operation.count)).sum();
+        let Some(minute) = self.history(Range::Fine).last_minute else {
+            return 0;
+        };
+        let all: u64 = minute
+            .operations
+            .iter()
+            .map(|operation| u64::from(operation.count))
+            .sum();
         let per_s = (all * 1000).checked_div(minute.span_ms).unwrap_or(0);
         u32::try_from(per_s).unwrap_or(u32::MAX)
     }

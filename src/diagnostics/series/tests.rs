@@ -31,9 +31,15 @@ fn a_sample_is_what_happened_in_between() {
     telemetry.record_response(Operation::Put, 503, Duration::from_millis(40));
     let sample = Sample::between(&from, &at(10, &telemetry));
     let [get, put, delete, ..] = sample.operations;
-    assert_eq!((get.count, get.failed, put.count, put.failed), (1000, 0, 1, 1));
+    assert_eq!(
+        (get.count, get.failed, put.count, put.failed),
+        (1000, 0, 1, 1)
+    );
     let near = |have: Option<u32>, want: u32| have.unwrap().abs_diff(want) <= want / 8;
-    assert!(near(get.p50_us, 500) && near(get.p99_us, 990) && near(put.p99_us, 40_000), "{get:?} {put:?}");
+    assert!(
+        near(get.p50_us, 500) && near(get.p99_us, 990) && near(put.p99_us, 40_000),
+        "{get:?} {put:?}"
+    );
     assert_eq!((delete.count, delete.p50_us), (0, None));
     assert!((sample.per_second(u64::from(get.count)) - 100.0).abs() < 1e-9);
     assert_eq!((sample.records, sample.syncs), (100, 10));
@@ -43,13 +49,26 @@ fn a_sample_is_what_happened_in_between() {
 fn rings_never_outgrow_their_size() {
     let telemetry = Telemetry::default();
     let mut series = Series::default();
-    let capacity = |series: &Series| (series.fine.capacity(), series.coarse.capacity(), series.recent.capacity());
+    let capacity = |series: &Series| {
+        (
+            series.fine.capacity(),
+            series.coarse.capacity(),
+            series.recent.capacity(),
+        )
+    };
     let before = capacity(&series);
     for tick in 0..=30_000 {
         series.add(at(tick * 5, &telemetry));
     }
-    assert_eq!((series.fine.len(), series.coarse.len()), (SAMPLES_FINE, SAMPLES_COARSE));
-    assert_eq!(capacity(&series), before, "no memory was asked for while it ran");
+    assert_eq!(
+        (series.fine.len(), series.coarse.len()),
+        (SAMPLES_FINE, SAMPLES_COARSE)
+    );
+    assert_eq!(
+        capacity(&series),
+        before,
+        "no memory was asked for while it ran"
+    );
     let minute = series.last_minute().unwrap();
     assert_eq!((minute.span_ms, minute.records), (60_000, 600));
     assert!(series.coarse.iter().all(|sample| sample.span_ms == 60_000));
@@ -63,30 +82,64 @@ fn minutes_become_hours_and_both_survive_a_restart() {
     assert_eq!(before.hourly.len(), 5);
     let bytes = codec::seal(1, b"history", &before.to_stored());
     let mut after = Series::default();
-    after.restore(codec::unseal(1, b"history", &bytes).unwrap(), at(5 * 3600 + 120, &telemetry).at_ms);
+    after.restore(
+        codec::unseal(1, b"history", &bytes).unwrap(),
+        at(5 * 3600 + 120, &telemetry).at_ms,
+    );
     (0..=24).for_each(|tick| {
-        after.add(Counters { at_ms: at(5 * 3600 + 120 + tick * 5, &telemetry).at_ms, ..at(tick * 5, &telemetry) })
+        after.add(Counters {
+            at_ms: at(5 * 3600 + 120 + tick * 5, &telemetry).at_ms,
+            ..at(tick * 5, &telemetry)
+        })
     });
     assert_eq!(after.coarse.len(), before.coarse.len() + 2);
-    assert!(after.coarse.iter().zip(after.coarse.iter().skip(1)).all(|(one, next)| one.mono_ms < next.mono_ms));
+    assert!(
+        after
+            .coarse
+            .iter()
+            .zip(after.coarse.iter().skip(1))
+            .all(|(one, next)| one.mono_ms < next.mono_ms)
+    );
     let week = after.samples(Range::Week);
-    assert_eq!((week.len(), week[1].span_ms, week[1].records), (6, 3_600_000, 36_000));
+    assert_eq!(
+        (week.len(), week[1].span_ms, week[1].records),
+        (6, 3_600_000, 36_000)
+    );
 }
 
 #[test]
 fn minutes_with_a_wrong_clock_neither_add_to_the_charts_nor_take_from_them() {
     const YEAR_MS: i64 = 365 * 86_400_000;
     let telemetry = Telemetry::default();
-    for (wrong_ms, minutes) in [(YEAR_MS, 15), (YEAR_MS, 200), (-5 * YEAR_MS, 15), (-5 * YEAR_MS, 200)] {
+    for (wrong_ms, minutes) in [
+        (YEAR_MS, 15),
+        (YEAR_MS, 200),
+        (-5 * YEAR_MS, 15),
+        (-5 * YEAR_MS, 200),
+    ] {
         let mut series = Series::default();
         for minute in 0..=minutes {
             let right = at(minute * 60, &telemetry);
-            let off_ms = if (6..=10).contains(&minute) { wrong_ms } else { 0 };
-            series.add(Counters { at_ms: right.at_ms.saturating_add_signed(off_ms), ..right });
+            let off_ms = if (6..=10).contains(&minute) {
+                wrong_ms
+            } else {
+                0
+            };
+            series.add(Counters {
+                at_ms: right.at_ms.saturating_add_signed(off_ms),
+                ..right
+            });
         }
         for range in [Range::Day, Range::Week] {
-            let shown = series.samples(range).into_iter().filter(|sample| sample.at_ms > at(0, &telemetry).at_ms);
-            assert_eq!(shown.map(|sample| sample.span_ms).sum::<u64>(), (minutes - 5) * 60_000, "{wrong_ms} {range:?}");
+            let shown = series
+                .samples(range)
+                .into_iter()
+                .filter(|sample| sample.at_ms > at(0, &telemetry).at_ms);
+            assert_eq!(
+                shown.map(|sample| sample.span_ms).sum::<u64>(),
+                (minutes - 5) * 60_000,
+                "{wrong_ms} {range:?}"
+            );
         }
     }
 }
@@ -94,9 +147,22 @@ fn minutes_with_a_wrong_clock_neither_add_to_the_charts_nor_take_from_them() {
 /// What every release writes.
 #[test]
 fn the_history_of_format_1_is_read_for_ever() {
-    let operation = OperationSample { count: 300, failed: 1, p50_us: Some(200), p99_us: None };
+    let operation = OperationSample {
+        count: 300,
+        failed: 1,
+        p50_us: Some(200),
+        p99_us: None,
+    };
     let operations = [operation; 6];
-    let sample = Sample { at_ms: 1, mono_ms: 2, span_ms: 3, operations, records: 4, syncs: 5, disk_free: Some(6) };
+    let sample = Sample {
+        at_ms: 1,
+        mono_ms: 2,
+        span_ms: 3,
+        operations,
+        records: 4,
+        syncs: 5,
+        disk_free: Some(6),
+    };
     let golden = "0101010203ac020101c80100ac020101c80100ac020101c80100ac020101c80100ac020101c80100ac020101c801000405010687ea0be0";
     assert_eq!(codec::hex(&kept::seal(&[sample])), golden);
     assert_eq!(kept::unseal(&kept::seal(&[sample])), [sample]);
@@ -105,7 +171,10 @@ fn the_history_of_format_1_is_read_for_ever() {
 
 fn forecast_of(minutes: u64, free: impl Fn(u64) -> u64) -> Forecast {
     let telemetry = Telemetry::default();
-    let now = |minute| Counters { disk_free: Some(free(minute)), ..at(minute * 60, &telemetry) };
+    let now = |minute| Counters {
+        disk_free: Some(free(minute)),
+        ..at(minute * 60, &telemetry)
+    };
     let mut series = Series::default();
     (0..=minutes).for_each(|minute| series.add(now(minute)));
     series.forecast(1000 * MIB)
@@ -113,15 +182,35 @@ fn forecast_of(minutes: u64, free: impl Fn(u64) -> u64) -> Forecast {
 
 #[test]
 fn a_forecast_says_when_and_when_nobody_can_say() {
-    assert_eq!(forecast_of(5, |_| 9000 * MIB), Forecast::TooEarly { have_s: 240, need_s: 2700 });
-    assert_eq!(forecast_of(60, |_| 9000 * MIB), Forecast::Steady { over_s: 59 * 60 });
-    assert_eq!(forecast_of(60, |minute| (9000 + minute) * MIB), Forecast::Steady { over_s: 59 * 60 });
+    assert_eq!(
+        forecast_of(5, |_| 9000 * MIB),
+        Forecast::TooEarly {
+            have_s: 240,
+            need_s: 2700
+        }
+    );
+    assert_eq!(
+        forecast_of(60, |_| 9000 * MIB),
+        Forecast::Steady { over_s: 59 * 60 }
+    );
+    assert_eq!(
+        forecast_of(60, |minute| (9000 + minute) * MIB),
+        Forecast::Steady { over_s: 59 * 60 }
+    );
     assert_eq!(forecast_of(60, |_| 900 * MIB), Forecast::Reached);
     // 10 MiB a minute, 7,400 above the reserve: 740 minutes.
-    let Forecast::In { seconds, bytes_per_day, .. } = forecast_of(60, |minute| (9000 - 10 * minute) * MIB) else {
+    let Forecast::In {
+        seconds,
+        bytes_per_day,
+        ..
+    } = forecast_of(60, |minute| (9000 - 10 * minute) * MIB)
+    else {
         panic!("no forecast");
     };
-    assert!(seconds.abs_diff(740 * 60) <= 1 && bytes_per_day.abs_diff(14_400 * MIB) < MIB, "{seconds} {bytes_per_day}");
+    assert!(
+        seconds.abs_diff(740 * 60) <= 1 && bytes_per_day.abs_diff(14_400 * MIB) < MIB,
+        "{seconds} {bytes_per_day}"
+    );
     // Old history is ignored: free space shrank fast, but has been steady for seven hours.
     let steady = forecast_of(1000, |minute| (90_000 - 10 * minute.min(560)) * MIB);
     assert_eq!(steady, Forecast::Steady { over_s: 6 * 3600 });

@@ -47,8 +47,16 @@ impl Marker {
     /// Call it before the first worker starts, because that worker adds its own signs of life.
     pub fn of(data: &Path) -> Self {
         let path = data.join(FILE);
-        let alive_ms = if path.exists() { last_sign_of_life(data) } else { None };
-        Self { path, of: None, alive_ms }
+        let alive_ms = if path.exists() {
+            last_sign_of_life(data)
+        } else {
+            None
+        };
+        Self {
+            path,
+            of: None,
+            alive_ms,
+        }
     }
 
     /// Writes the marker once the worker holds the directory. The first write returns a report about the previous run
@@ -57,7 +65,11 @@ impl Marker {
         if !holds || self.of == Some(worker) {
             return None;
         }
-        let before = if self.of.is_none() { self.found() } else { None };
+        let before = if self.of.is_none() {
+            self.found()
+        } else {
+            None
+        };
         let reported = before.and_then(|before| report(&before, self.alive_ms, data));
         self.of = Some(worker);
         let now = Running {
@@ -76,7 +88,11 @@ impl Marker {
 
     fn found(&self) -> Option<Running> {
         let mut bytes = Vec::new();
-        std::fs::File::open(&self.path).ok()?.take(BYTES_MAX).read_to_end(&mut bytes).ok()?;
+        std::fs::File::open(&self.path)
+            .ok()?
+            .take(BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
@@ -92,15 +108,29 @@ impl Marker {
 /// When the node last wrote its figures (every ten seconds) or its timeline. The log does not count, because a refused
 /// start writes to it too.
 fn last_sign_of_life(data: &Path) -> Option<u64> {
-    let last_line = |log: &str| logs::reader(data.join(blackbox::DIR).join(log)).tail(1).ok()?.pop();
-    [FIGURES_DIR, TIMELINE_DIR].into_iter().filter_map(last_line).map(|line| Stamp(line.mark.stamp).ms()).max()
+    let last_line = |log: &str| {
+        logs::reader(data.join(blackbox::DIR).join(log))
+            .tail(1)
+            .ok()?
+            .pop()
+    };
+    [FIGURES_DIR, TIMELINE_DIR]
+        .into_iter()
+        .filter_map(last_line)
+        .map(|line| Stamp(line.mark.stamp).ms())
+        .max()
 }
 
 /// Reports the possible causes of an end that no process observed.
 fn report(before: &Running, alive_ms: Option<u64>, data: &Path) -> Option<Report> {
     // A report without a node would be useless to peers.
     let Identity { node, name, .. } = identity::read(&data.join("identity")).ok().flatten()?;
-    let Running { boot, started, oom_kills, .. } = before;
+    let Running {
+        boot,
+        started,
+        oom_kills,
+        ..
+    } = before;
     let reason = if *boot == procfs::boot_id() {
         let memory = if procfs::no_oom_kill_since(*oom_kills) {
             format!(", and {}", classify::NO_OOM_KILL)
@@ -121,13 +151,24 @@ fn report(before: &Running, alive_ms: Option<u64>, data: &Path) -> Option<Report
     report.name = name;
     report.since_ms = time::parse_rfc3339(started);
     // A clock that was ahead must not date the crash after its report.
-    report.at_ms = alive_ms.max(report.since_ms).map_or(report.at_ms, |last_ms| last_ms.min(report.at_ms));
+    report.at_ms = alive_ms
+        .max(report.since_ms)
+        .map_or(report.at_ms, |last_ms| last_ms.min(report.at_ms));
     report.at = time::rfc3339(report.at_ms);
-    report.uptime_ms = report.since_ms.map_or(0, |since_ms| report.at_ms.saturating_sub(since_ms));
+    report.uptime_ms = report
+        .since_ms
+        .map_or(0, |since_ms| report.at_ms.saturating_sub(since_ms));
     let report = report.finish();
-    tracing::warn!(id = report.id.as_str(), reason = report.reason, "the run before ended as a whole");
+    tracing::warn!(
+        id = report.id.as_str(),
+        reason = report.reason,
+        "the run before ended as a whole"
+    );
     let crashes = Crashes::of(data);
-    if let Err(error) = crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id)) {
+    if let Err(error) = crashes
+        .keep(&report)
+        .and_then(|()| crashes.to_deliver(&report.id))
+    {
         tracing::error!(%error, "a crash report could not be kept; others are given it");
     }
     Some(report)
@@ -152,10 +193,21 @@ mod tests {
     use ringfort_store::log_file::{Bounds, Writer};
 
     fn write_line(data: &Path, log: &str, at_ms: u64) {
-        let bounds = Bounds { segment_bytes: 1 << 20, total_bytes: 1 << 22 };
-        let mut writer = Writer::open(&data.join("blackbox").join(log), bounds, logs::read_mark).unwrap();
-        let line = Look { stamp: Stamp::of_ms(at_ms), figures: BTreeMap::new() }.to_record(NodeId(1), 1).encode();
-        writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+        let bounds = Bounds {
+            segment_bytes: 1 << 20,
+            total_bytes: 1 << 22,
+        };
+        let mut writer =
+            Writer::open(&data.join("blackbox").join(log), bounds, logs::read_mark).unwrap();
+        let line = Look {
+            stamp: Stamp::of_ms(at_ms),
+            figures: BTreeMap::new(),
+        }
+        .to_record(NodeId(1), 1)
+        .encode();
+        writer
+            .append(&logs::read_mark(&line).unwrap(), &line)
+            .unwrap();
         writer.flush().unwrap();
     }
 
@@ -179,7 +231,10 @@ mod tests {
         write_line(data, TIMELINE_DIR, now_ms);
         let report = marker.note_holding(true, 7, data).unwrap();
         assert_eq!((report.at_ms, report.uptime_ms), (alive_ms, 480_000));
-        assert!(report.at == time::rfc3339(alive_ms) && report.id.made_ms() >= now_ms, "{report:?}");
+        assert!(
+            report.at == time::rfc3339(alive_ms) && report.id.made_ms() >= now_ms,
+            "{report:?}"
+        );
     }
 
     #[test]
@@ -190,21 +245,57 @@ mod tests {
         std::fs::create_dir(data.join("identity")).unwrap();
         let who = identity::create(&data.join("identity"), "n").unwrap();
         identity::confirm(&data.join("identity"), &who).unwrap();
-        assert_eq!(Marker::of(data).note_holding(true, 7, data), None, "the first run");
+        assert_eq!(
+            Marker::of(data).note_holding(true, 7, data),
+            None,
+            "the first run"
+        );
         let mut second = Marker::of(data);
-        assert_eq!(second.note_holding(false, 8, data), None, "the directory is another's");
+        assert_eq!(
+            second.note_holding(false, 8, data),
+            None,
+            "the directory is another's"
+        );
         let made = second.note_holding(true, 8, data).unwrap();
-        assert_eq!(second.note_holding(true, 9, data), None, "its own worker before");
+        assert_eq!(
+            second.note_holding(true, 9, data),
+            None,
+            "its own worker before"
+        );
         let report = Crashes::of(data).read(&made.id).unwrap().unwrap();
-        assert!(report.kind == Kind::Power && report.reason.contains("killed at once"), "{}", report.reason);
-        assert!(report.reason.contains("the machine did not restart"), "{}", report.reason);
-        assert!(report == made && report.since_ms.is_some_and(|since_ms| since_ms <= report.at_ms), "{report:?}");
+        assert!(
+            report.kind == Kind::Power && report.reason.contains("killed at once"),
+            "{}",
+            report.reason
+        );
+        assert!(
+            report.reason.contains("the machine did not restart"),
+            "{}",
+            report.reason
+        );
+        assert!(
+            report == made
+                && report
+                    .since_ms
+                    .is_some_and(|since_ms| since_ms <= report.at_ms),
+            "{report:?}"
+        );
         let path = data.join("blackbox/running.json");
-        let marked = std::fs::read_to_string(&path).unwrap().replace(&procfs::boot_id(), "another");
+        let marked = std::fs::read_to_string(&path)
+            .unwrap()
+            .replace(&procfs::boot_id(), "another");
         std::fs::write(&path, marked).unwrap();
         let report = Marker::of(data).note_holding(true, 1, data).unwrap();
-        assert!(report.reason.contains("machine restarted"), "{}", report.reason);
+        assert!(
+            report.reason.contains("machine restarted"),
+            "{}",
+            report.reason
+        );
         second.remove();
-        assert_eq!(Marker::of(data).note_holding(true, 2, data), None, "stopped in order");
+        assert_eq!(
+            Marker::of(data).note_holding(true, 2, data),
+            None,
+            "stopped in order"
+        );
     }
 }

@@ -38,7 +38,10 @@ impl Supervisor<'_> {
     /// Serves the rescue console until a worker is to be tried again. Returns the exit status if a stop is requested.
     pub(super) async fn rescue(&mut self) -> Option<u8> {
         let ends_in_a_row = self.lives.ends();
-        tracing::error!(ends_in_a_row, "the worker fails at every start: its rescue console is served in its place");
+        tracing::error!(
+            ends_in_a_row,
+            "the worker fails at every start: its rescue console is served in its place"
+        );
         let until = time::mono() + RESCUE_RETRY;
         let mut failed = 0;
         loop {
@@ -49,8 +52,12 @@ impl Supervisor<'_> {
             match end {
                 Ok(End::Stopped) => return Some(Exit::Ok.code()),
                 Ok(End::Try) => return None,
-                Ok(End::Failed(status)) => tracing::error!(%status, "the rescue console ended; it is begun again"),
-                Err(error) => tracing::error!(%error, "the rescue console could not be started; it is tried again"),
+                Ok(End::Failed(status)) => {
+                    tracing::error!(%status, "the rescue console ended; it is begun again")
+                }
+                Err(error) => {
+                    tracing::error!(%error, "the rescue console could not be started; it is tried again")
+                }
             }
             let pause = rescue::pause(failed);
             failed += 1;
@@ -87,7 +94,11 @@ impl Supervisor<'_> {
             .spawn()
     }
 
-    async fn until_rescue_ends(&mut self, child: &mut Child, until: Instant) -> std::io::Result<End> {
+    async fn until_rescue_ends(
+        &mut self,
+        child: &mut Child,
+        until: Instant,
+    ) -> std::io::Result<End> {
         let mut tick = tokio::time::interval(WATCH_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -123,12 +134,18 @@ impl Supervisor<'_> {
 
 /// Sends SIGTERM, and kills the child if it does not end in time.
 async fn stop(child: &mut Child) {
-    let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
+    let pid = child
+        .id()
+        .and_then(|id| i32::try_from(id).ok())
+        .and_then(Pid::from_raw);
     if let Some(pid) = pid {
         // It may have just ended.
         let _ended = rustix::process::kill_process(pid, Signal::TERM);
     }
-    if tokio::time::timeout(RESCUE_STOP, child.wait()).await.is_err() {
+    if tokio::time::timeout(RESCUE_STOP, child.wait())
+        .await
+        .is_err()
+    {
         let _ended = child.kill().await;
     }
 }

@@ -48,7 +48,10 @@ impl LastExit {
 
     /// Records a repeat of the same end.
     pub(super) fn once_more(mut self, report: &Report) -> Self {
-        tracing::error!(reason = report.reason, "it ended as before; no further report is kept");
+        tracing::error!(
+            reason = report.reason,
+            "it ended as before; no further report is kept"
+        );
         (self.new, self.end.at_ms) = (None, report.at_ms);
         self
     }
@@ -154,13 +157,18 @@ impl WatchedWorker {
 
     /// Whether the worker has taken its directory.
     pub(super) fn holds(&self) -> bool {
-        self.deck.as_ref().is_some_and(|deck| deck.stage() >= Stage::Holds)
+        self.deck
+            .as_ref()
+            .is_some_and(|deck| deck.stage() >= Stage::Holds)
     }
 
     /// Passes the supervisor's log lines to the worker, once the worker keeps a log.
     pub(super) fn pass_on(&mut self, logs: &Logs) {
         if let Some(deck) = self.deck.as_ref().filter(|deck| deck.is_heard()) {
-            self.said = logs.take_waiting().iter().fold(self.said, |said, record| deck.say(said, &record.encode()));
+            self.said = logs
+                .take_waiting()
+                .iter()
+                .fold(self.said, |said, record| deck.say(said, &record.encode()));
         }
     }
 
@@ -177,10 +185,17 @@ impl WatchedWorker {
         }
 
         if let Some(threads) = self.sampled.take() {
-            let backtrace = self.stacks.as_ref().map(|buffer| buffer.during_hang(&threads?));
-            self.hang_backtrace = backtrace.map(|result| result.unwrap_or_else(Backtrace::unavailable));
+            let backtrace = self
+                .stacks
+                .as_ref()
+                .map(|buffer| buffer.during_hang(&threads?));
+            self.hang_backtrace =
+                backtrace.map(|result| result.unwrap_or_else(Backtrace::unavailable));
             self.bitten = Some(time::mono());
-            tracing::error!(pid, "the worker lives but its runtime does not turn; it is ended");
+            tracing::error!(
+                pid,
+                "the worker lives but its runtime does not turn; it is ended"
+            );
             return Some(Signal::ABORT);
         }
 
@@ -191,7 +206,10 @@ impl WatchedWorker {
             self.address_limit = procfs::address_space_limit(pid);
         }
         self.looks = self.looks.wrapping_add(1);
-        let deck = self.deck.as_ref().filter(|deck| deck.stage() == Stage::Holds)?;
+        let deck = self
+            .deck
+            .as_ref()
+            .filter(|deck| deck.stage() == Stage::Holds)?;
         let is_dead = self.dog.look(Uptime::now().as_millis(), deck.beats());
         if !is_dead || procfs::is_stopped(pid) {
             return None;
@@ -210,7 +228,11 @@ impl WatchedWorker {
         if self.bitten.is_none() || self.hung.is_some() {
             return None;
         }
-        let crash_context = self.deck.as_ref().map(CrashBuffer::crash_context).unwrap_or_default();
+        let crash_context = self
+            .deck
+            .as_ref()
+            .map(CrashBuffer::crash_context)
+            .unwrap_or_default();
         let node = NodeId(crash_context.who.as_ref()?.node);
         let findings = self.findings(None, None, false, &crash_context);
         let (kind, reason) = findings.judge();
@@ -263,7 +285,11 @@ impl WatchedWorker {
     /// Writes and syncs the report if `may_write`.
     pub(super) fn keep(&self, report: Report, may_write: bool) -> LastExit {
         let crashes = Crashes::of(&self.data);
-        let id = match may_write.then(|| crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id))) {
+        let id = match may_write.then(|| {
+            crashes
+                .keep(&report)
+                .and_then(|()| crashes.to_deliver(&report.id))
+        }) {
             Some(Ok(())) => {
                 let id = report.id.as_str();
                 let kind = report.kind.name();
@@ -285,24 +311,40 @@ impl WatchedWorker {
             at_ms: report.at_ms,
         };
         let fingerprint = report.fingerprint.clone();
-        LastExit { new: may_write.then_some(report), told: may_write, end, fingerprint }
+        LastExit {
+            new: may_write.then_some(report),
+            told: may_write,
+            end,
+            fingerprint,
+        }
     }
 
     /// The report about the worker's end. `None` if there is no entropy for its id.
     pub(super) fn report(&self, status: ExitStatus, asked_to_stop: bool) -> Option<Report> {
-        let crash_context = self.deck.as_ref().map(CrashBuffer::crash_context).unwrap_or_default();
+        let crash_context = self
+            .deck
+            .as_ref()
+            .map(CrashBuffer::crash_context)
+            .unwrap_or_default();
         let kernel = procfs::oom_kill_log_lines(self.pid);
         let group = Group::own();
         // There is no earlier count for a group that the process has only just entered.
-        let before =
-            self.group.as_ref().filter(|(known, _)| Some(known) == group.as_ref()).map_or(0, |(_, before)| *before);
+        let before = self
+            .group
+            .as_ref()
+            .filter(|(known, _)| Some(known) == group.as_ref())
+            .map_or(0, |(_, before)| *before);
         let killed_more = group.as_ref().is_some_and(|group| group.killed() > before);
         let limit = group.as_ref().and_then(Group::limit);
         let out_of_memory = (killed_more || !kernel.is_empty()).then_some(limit);
         let findings = self.findings(Some(status), out_of_memory, asked_to_stop, &crash_context);
         let (kind, reason) = findings.judge();
         let who = identity::read(&self.data.join("identity")).ok().flatten();
-        let node = crash_context.who.as_ref().map(|who| NodeId(who.node)).or(who.as_ref().map(|who| who.node));
+        let node = crash_context
+            .who
+            .as_ref()
+            .map(|who| NodeId(who.node))
+            .or(who.as_ref().map(|who| who.node));
         let mut report = classify::report(node.unwrap_or(NodeId(0)), kind, reason, &crash_context)?;
         if let Some(said) = findings.last_words().filter(|_| kind == Kind::Panic) {
             classify::add_panic(&mut report, said);
@@ -315,19 +357,26 @@ impl WatchedWorker {
             // It is the same failure, so keep the id and time of the report about the hang.
             (report.id, report.at, report.at_ms) = (hung.id.clone(), hung.at.clone(), hung.at_ms);
         }
-        report.disk = space::look(&self.data).ok().map(|space| Disk { free: space.free, total: space.total });
+        report.disk = space::look(&self.data).ok().map(|space| Disk {
+            free: space.free,
+            total: space.total,
+        });
         report.exit_status = status.code().or(status.signal().map(|signal| 128 + signal));
         report.kernel = kernel;
         if let Some(group) = group.as_ref().filter(|_| killed_more) {
             let path = group.path().display();
             let now = group.killed();
-            report.kernel.push(format!("{path}: processes ended for memory: {before} before, {now} now"));
+            report.kernel.push(format!(
+                "{path}: processes ended for memory: {before} before, {now} now"
+            ));
         }
 
         let backtrace = match (&self.stacks, status.signal()) {
-            (Some(buffer), Some(signal)) if kind == Kind::Signal => {
-                Some(buffer.after_signal(signal).unwrap_or_else(Backtrace::unavailable))
-            }
+            (Some(buffer), Some(signal)) if kind == Kind::Signal => Some(
+                buffer
+                    .after_signal(signal)
+                    .unwrap_or_else(Backtrace::unavailable),
+            ),
             _ => self.hang_backtrace.clone(),
         };
         Some(stacks::finish_report(report, backtrace))

@@ -37,9 +37,19 @@ pub(super) const NOTICE: u8 = 5;
 const DEBUG: u8 = 7;
 
 /// JSON has no line breaks, so no user's text can pass for another message.
-pub(super) fn message(priority: u8, at_ms: u64, machine: &str, kind: &str, document: &impl Serialize) -> String {
+pub(super) fn message(
+    priority: u8,
+    at_ms: u64,
+    machine: &str,
+    kind: &str,
+    document: &impl Serialize,
+) -> String {
     let json = serde_json::to_string(document).unwrap_or_default();
-    format!("<{priority}>1 {} {} ringfort - {kind} - {json}", time::rfc3339(at_ms), machine.replace(' ', "_"))
+    format!(
+        "<{priority}>1 {} {} ringfort - {kind} - {json}",
+        time::rfc3339(at_ms),
+        machine.replace(' ', "_")
+    )
 }
 
 /// What earlier connections have shown about a server.
@@ -51,8 +61,15 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub(super) const USUAL: Self = Self { held_open: HELD_OPEN, close_timeout: CLOSE_TIMEOUT, needs_marks: false };
-    pub(super) const WITH_MARKS: Self = Self { needs_marks: true, ..Self::USUAL };
+    pub(super) const USUAL: Self = Self {
+        held_open: HELD_OPEN,
+        close_timeout: CLOSE_TIMEOUT,
+        needs_marks: false,
+    };
+    pub(super) const WITH_MARKS: Self = Self {
+        needs_marks: true,
+        ..Self::USUAL
+    };
 }
 
 /// After an error the server may have any part of the messages.
@@ -66,10 +83,21 @@ pub(super) struct Connection<'c> {
 }
 
 impl<'c> Connection<'c> {
-    pub(super) async fn open(server: &SyslogServer, machine: &'c str, pace: &'c mut Pace) -> Result<Self, String> {
+    pub(super) async fn open(
+        server: &SyslogServer,
+        machine: &'c str,
+        pace: &'c mut Pace,
+    ) -> Result<Self, String> {
         let stream = connect(server).await?;
         let opened = Instant::now();
-        Ok(Self { stream, has_line_ends: server.has_line_ends, machine, pace, opened, written: opened })
+        Ok(Self {
+            stream,
+            has_line_ends: server.has_line_ends,
+            machine,
+            pace,
+            opened,
+            written: opened,
+        })
     }
 
     pub(super) fn takes_more(&self) -> bool {
@@ -77,7 +105,13 @@ impl<'c> Connection<'c> {
     }
 
     pub(super) async fn write(&mut self, messages: &[String]) -> io::Result<()> {
-        let frame = |it: &String| if self.has_line_ends { format!("{it}\n") } else { format!("{} {it}", it.len()) };
+        let frame = |it: &String| {
+            if self.has_line_ends {
+                format!("{it}\n")
+            } else {
+                format!("{} {it}", it.len())
+            }
+        };
         let frames: String = messages.iter().map(frame).collect();
         if !frames.is_empty() {
             self.written = Instant::now();
@@ -87,7 +121,9 @@ impl<'c> Connection<'c> {
             self.stream.write_all(frames.as_bytes()).await?;
             self.stream.flush().await
         };
-        timeout(WRITE_TIMEOUT, write).await.map_err(|_late| does_not_read())?
+        timeout(WRITE_TIMEOUT, write)
+            .await
+            .map_err(|_late| does_not_read())?
     }
 
     /// Fails if the server closes or sends anything within this time.
@@ -96,11 +132,20 @@ impl<'c> Connection<'c> {
         while Instant::now() < end {
             if self.pace.needs_marks && self.written.elapsed() >= MARK_EVERY {
                 let text = serde_json::json!({ "text": "This message keeps the connection open." });
-                self.write(&[message(DAEMON + DEBUG, WallTime::now().as_millis(), self.machine, "mark", &text)])
-                    .await?;
+                self.write(&[message(
+                    DAEMON + DEBUG,
+                    WallTime::now().as_millis(),
+                    self.machine,
+                    "mark",
+                    &text,
+                )])
+                .await?;
             }
 
-            if timeout_at(end.min(Instant::now() + MARK_EVERY), self.stream.read_u8()).await.is_ok() {
+            if timeout_at(end.min(Instant::now() + MARK_EVERY), self.stream.read_u8())
+                .await
+                .is_ok()
+            {
                 self.pace.needs_marks |= self.written.elapsed() > MARK_EVERY;
                 return Err(refuses());
             }
@@ -110,7 +155,8 @@ impl<'c> Connection<'c> {
 
     /// Succeeds if the server has read all messages.
     pub(super) async fn confirm(mut self) -> io::Result<()> {
-        self.hold(self.pace.held_open.saturating_sub(self.opened.elapsed())).await?;
+        self.hold(self.pace.held_open.saturating_sub(self.opened.elapsed()))
+            .await?;
         self.close().await
     }
 
@@ -120,7 +166,10 @@ impl<'c> Connection<'c> {
             self.stream.shutdown().await?;
             self.stream.read_u8().await
         };
-        match timeout(self.pace.close_timeout + LATE_CLOSE, close).await.map_err(|_late| does_not_read())? {
+        match timeout(self.pace.close_timeout + LATE_CLOSE, close)
+            .await
+            .map_err(|_late| does_not_read())?
+        {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(error) => return Err(error),
             Ok(_no_syslog_server_responds) => return Err(refuses()),
@@ -152,23 +201,38 @@ fn does_not_read() -> io::Error {
 }
 
 /// An admin chooses this server, as the mail relay, so neither `may_call` nor the proxy applies.
-async fn connect(SyslogServer { url, authorities, .. }: &SyslogServer) -> Result<Box<dyn Stream>, String> {
+async fn connect(
+    SyslogServer {
+        url, authorities, ..
+    }: &SyslogServer,
+) -> Result<Box<dyn Stream>, String> {
     let (scheme, address) = url.split_once("://").unwrap_or_default();
     let endpoint = Endpoint::new(&format!("https://{address}"), &[address.to_owned()])?;
     if scheme == "tcp" {
-        return Ok(Box::new(endpoint.connect_tcp().await.map_err(|error| error.to_string())?));
+        return Ok(Box::new(
+            endpoint
+                .connect_tcp()
+                .await
+                .map_err(|error| error.to_string())?,
+        ));
     }
     let given = authorities.clone();
-    let loaded =
-        worker::block("reading certificate authorities", move || Ok(roots::load(given.as_deref()).map(roots::store)));
-    endpoint.connect(loaded.await.map_err(|error| error.to_string())??).await.map_err(advised)
+    let loaded = worker::block("reading certificate authorities", move || {
+        Ok(roots::load(given.as_deref()).map(roots::store))
+    });
+    endpoint
+        .connect(loaded.await.map_err(|error| error.to_string())??)
+        .await
+        .map_err(advised)
 }
 
 fn advised(error: ConnectError) -> String {
     match error {
         ConnectError::UnknownIssuer { .. } => format!("{error}; give its authority in `syslog_ca`"),
         // A port without TLS takes the handshake for a message, and stays silent.
-        ConnectError::Timeout { .. } => format!("{error}; if the server runs, check tls:// or tcp://, and the port"),
+        ConnectError::Timeout { .. } => {
+            format!("{error}; if the server runs, check tls:// or tcp://, and the port")
+        }
         ConnectError::Io { .. }
         | ConnectError::Resolve(_)
         | ConnectError::LinkLocal { .. }
@@ -185,18 +249,33 @@ mod tests {
         send_at(&mut pace, stream, has_line_ends).await
     }
 
-    async fn send_at(pace: &mut Pace, stream: tokio::io::DuplexStream, has_line_ends: bool) -> io::Result<()> {
+    async fn send_at(
+        pace: &mut Pace,
+        stream: tokio::io::DuplexStream,
+        has_line_ends: bool,
+    ) -> io::Result<()> {
         let opened = Instant::now();
-        let mut connection =
-            Connection { stream: Box::new(stream), has_line_ends, machine: "n1", pace, opened, written: opened };
-        connection.write(&[message(LOG_AUDIT + NOTICE, 1500, "n1", "audit", &"ä\n")]).await?;
+        let mut connection = Connection {
+            stream: Box::new(stream),
+            has_line_ends,
+            machine: "n1",
+            pace,
+            opened,
+            written: opened,
+        };
+        connection
+            .write(&[message(LOG_AUDIT + NOTICE, 1500, "n1", "audit", &"ä\n")])
+            .await?;
         connection.confirm().await
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_frame_counts_bytes_or_ends_its_only_line() {
         let message = r#"<109>1 1970-01-01T00:00:01.500Z n1 ringfort - audit - "ä\n""#;
-        for (has_line_ends, frame) in [(false, format!("60 {message}")), (true, format!("{message}\n"))] {
+        for (has_line_ends, frame) in [
+            (false, format!("60 {message}")),
+            (true, format!("{message}\n")),
+        ] {
             let (ours, mut theirs) = tokio::io::duplex(64);
             let serve = async move {
                 let mut text = String::new();
@@ -209,13 +288,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_server_that_reads_to_the_end_confirms() {
-        for (reads, answer, confirms) in [(u64::MAX, "", true), (3, "", false), (u64::MAX, "HTTP/1.1 400", false)] {
+        for (reads, answer, confirms) in [
+            (u64::MAX, "", true),
+            (3, "", false),
+            (u64::MAX, "HTTP/1.1 400", false),
+        ] {
             let (ours, mut theirs) = tokio::io::duplex(64);
             let serve = async move {
-                (&mut theirs).take(reads).read_to_end(&mut Vec::new()).await.unwrap();
+                (&mut theirs)
+                    .take(reads)
+                    .read_to_end(&mut Vec::new())
+                    .await
+                    .unwrap();
                 theirs.write_all(answer.as_bytes()).await.unwrap();
             };
-            assert_eq!(tokio::join!(send(ours, false), serve).0.is_ok(), confirms, "{reads} {answer}");
+            assert_eq!(
+                tokio::join!(send(ours, false), serve).0.is_ok(),
+                confirms,
+                "{reads} {answer}"
+            );
         }
     }
 
@@ -229,13 +320,19 @@ mod tests {
                     tokio::time::sleep(Duration::from_secs(seconds)).await;
                     drop(theirs);
                 };
-                assert!(tokio::join!(send_at(&mut pace, ours, false), give_up).0.is_err(), "{seconds}");
+                assert!(
+                    tokio::join!(send_at(&mut pace, ours, false), give_up)
+                        .0
+                        .is_err(),
+                    "{seconds}"
+                );
             }
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_with_an_idle_timeout_or_a_slow_close_confirms_from_the_second_connection_on() {
+    async fn a_server_with_an_idle_timeout_or_a_slow_close_confirms_from_the_second_connection_on()
+    {
         for seconds in [[5, 0], [10, 0], [60, 3], [60, 6]] {
             let [idle_timeout, close_delay] = seconds.map(Duration::from_secs);
             let mut pace = Pace::USUAL;
@@ -246,7 +343,13 @@ mod tests {
                     while let Ok(Ok(_)) = timeout(idle_timeout, theirs.read_u8()).await {}
                     tokio::time::sleep(close_delay).await;
                 };
-                assert_eq!(tokio::join!(send_at(&mut pace, ours, false), serve).0.is_ok(), confirms, "{seconds:?}");
+                assert_eq!(
+                    tokio::join!(send_at(&mut pace, ours, false), serve)
+                        .0
+                        .is_ok(),
+                    confirms,
+                    "{seconds:?}"
+                );
             }
         }
     }

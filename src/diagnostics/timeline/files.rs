@@ -35,35 +35,58 @@ pub struct FileChanges {
 
 impl FileChanges {
     pub fn new(runtime: &Runtime, files: Arc<Files>, timeline: Arc<Timeline>) -> Self {
-        Self { control: runtime.control.clone(), files, timeline, windows: Mutex::default() }
+        Self {
+            control: runtime.control.clone(),
+            files,
+            timeline,
+            windows: Mutex::default(),
+        }
     }
 
     /// The version that is about to be replaced, if that belongs in the timeline.
     pub async fn version_before(&self, caller: &Caller, file: &FileRef) -> Option<Version> {
         let state = self.control.state();
-        let is_read_by_fleet = state
-            .sections
-            .fleets
-            .values()
-            .any(|fleet| fleet.definition.read.iter().any(|pattern| pattern.area("").bucket == file.bucket_name()));
+        let is_read_by_fleet = state.sections.fleets.values().any(|fleet| {
+            fleet
+                .definition
+                .read
+                .iter()
+                .any(|pattern| pattern.area("").bucket == file.bucket_name())
+        });
         let is_manual = caller.via != Via::Token || caller.may(Need::Operate);
         if caller.device.is_some() || !(is_read_by_fleet || is_manual) {
             return None;
         }
 
         // A failed read costs only the entry, and must not fail the upload.
-        self.files.current_version(file).await.unwrap_or_else(|error| {
-            tracing::info!(%error, "the timeline may lack the change of a file");
-            None
-        })
+        self.files
+            .current_version(file)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::info!(%error, "the timeline may lack the change of a file");
+                None
+            })
     }
 
     /// Records a change. The file's key is left out, because it may hold a device's id.
-    pub async fn record(&self, caller: &Caller, file: &FileRef, old: Option<Version>, new: Option<&Version>) {
-        let Some(old) = old.filter(|old| new.is_none_or(|new| new.sha256 != old.sha256)) else { return };
+    pub async fn record(
+        &self,
+        caller: &Caller,
+        file: &FileRef,
+        old: Option<Version>,
+        new: Option<&Version>,
+    ) {
+        let Some(old) = old.filter(|old| new.is_none_or(|new| new.sha256 != old.sha256)) else {
+            return;
+        };
 
         // A retry with its idempotency key succeeds without a change.
-        if self.files.current_version(file).await.is_ok_and(|current| current.as_ref() == Some(&old)) {
+        if self
+            .files
+            .current_version(file)
+            .await
+            .is_ok_and(|current| current.as_ref() == Some(&old))
+        {
             return;
         }
 
@@ -74,7 +97,10 @@ impl FileChanges {
 
         let what = format!("a file of {} in bucket `{bucket}`", units::size(old.size));
         let (action, text) = match new {
-            Some(new) => (AuditAction::WriteData, format!("replaces {what} with one of {}", units::size(new.size))),
+            Some(new) => (
+                AuditAction::WriteData,
+                format!("replaces {what} with one of {}", units::size(new.size)),
+            ),
             None => (AuditAction::DeleteData, format!("deletes {what}")),
         };
         self.timeline.record_events(vec![Event {
@@ -89,7 +115,9 @@ impl FileChanges {
     fn has_room(&self, bucket: &str) -> bool {
         let mut windows = self.windows.lock();
         windows.retain(|_, (began, _)| began.elapsed() < WINDOW);
-        let (_, entries) = windows.entry(bucket.to_owned()).or_insert((time::mono(), 0));
+        let (_, entries) = windows
+            .entry(bucket.to_owned())
+            .or_insert((time::mono(), 0));
         *entries = entries.saturating_add(1);
         *entries <= ENTRIES_MAX
     }

@@ -55,7 +55,12 @@ pub struct Change {
 impl Change {
     /// Returns `None` if the entry records no action, as with an alarm.
     pub fn new(at: String, text: String, facts: EventFacts) -> Option<Self> {
-        Some(Self { at, text, effects: Effects::of(facts.action?), facts })
+        Some(Self {
+            at,
+            text,
+            effects: Effects::of(facts.action?),
+            facts,
+        })
     }
 }
 
@@ -68,8 +73,17 @@ impl Suspects {
         (began_ms, onset): (&RangeInclusive<u64>, Onset),
     ) -> Self {
         let mut found = Self::default();
-        for Change { at, text, facts, effects } in all.iter().filter(|change| change.effects.alters()) {
-            let Some(at_ms) = time::parse_rfc3339(at).filter(|at_ms| at_ms <= began_ms.end()) else { continue };
+        for Change {
+            at,
+            text,
+            facts,
+            effects,
+        } in all.iter().filter(|change| change.effects.alters())
+        {
+            let Some(at_ms) = time::parse_rfc3339(at).filter(|at_ms| at_ms <= began_ms.end())
+            else {
+                continue;
+            };
             let earlier_ms = began_ms.start().saturating_sub(at_ms);
             let acts_ms = match onset {
                 // Values stay readable until their new TTL ends.
@@ -84,30 +98,48 @@ impl Suspects {
             if earlier_ms <= acts_ms
                 && let Some(resource) = changes::shared_resource(facts, problem, code)
             {
-                let when = if earlier_ms > 0 { "after" } else { "at about the time of" };
+                let when = if earlier_ms > 0 {
+                    "after"
+                } else {
+                    "at about the time of"
+                };
                 let what = if resource == Resource::CALL_SETTINGS {
                     resource.to_string()
                 } else {
                     format!("the same {}", resource.kind.name())
                 };
                 if found.linked.len() < SHOWN_MAX {
-                    found.linked.push(format!("It began {when} a change of {what}, at {at}: {text}"));
+                    found.linked.push(format!(
+                        "It began {when} a change of {what}, at {at}: {text}"
+                    ));
                     found.changed.insert(resource);
                 }
-            } else if earlier_ms <= SHORTLY_MS && at_ms < began_ms.start().midpoint(*began_ms.end()) {
+            } else if earlier_ms <= SHORTLY_MS && at_ms < began_ms.start().midpoint(*began_ms.end())
+            {
                 found.shortly_before.push(format!("{at}: {text}"));
             }
         }
 
-        found.shortly_before.truncate(if found.linked.is_empty() { SHOWN_MAX } else { 0 });
+        found.shortly_before.truncate(if found.linked.is_empty() {
+            SHOWN_MAX
+        } else {
+            0
+        });
         found
     }
 }
 
 fn is_lasting_pause_of_task(all: &[Change], at: &str, facts: &EventFacts) -> bool {
-    let resumes =
-        |later: &Change| later.facts.action == Some(AuditAction::Resume) && later.facts.resources == facts.resources;
+    let resumes = |later: &Change| {
+        later.facts.action == Some(AuditAction::Resume) && later.facts.resources == facts.resources
+    };
     facts.action == Some(AuditAction::Pause)
-        && facts.resources.iter().all(|it| it.kind == ResourceKind::Task)
-        && !all.iter().take_while(|later| later.at.as_str() > at).any(resumes)
+        && facts
+            .resources
+            .iter()
+            .all(|it| it.kind == ResourceKind::Task)
+        && !all
+            .iter()
+            .take_while(|later| later.at.as_str() > at)
+            .any(resumes)
 }

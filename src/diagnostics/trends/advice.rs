@@ -4,7 +4,8 @@ use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{
-    BROKE_OFF, EMPTY, EXPORT, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK, SERVER, Series, WAITING,
+    BROKE_OFF, EMPTY, EXPORT, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK, SERVER,
+    Series, WAITING,
 };
 
 pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
@@ -18,20 +19,28 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
     match series.result.as_str() {
         _ if series.kind == SERVER => for_server(trend),
         _ if series.is_outage() => "Check which machines are down, cut off or overloaded.",
-        _ if trend.change == SLOWED => "Check the load of the machines, and whether each call now handles more data.",
+        _ if trend.change == SLOWED => {
+            "Check the load of the machines, and whether each call now handles more data."
+        }
         "duplicate" if series.kind == EXPORT => {
             "These calls repeat an earlier `once` key, so they get its stored result and the method does not run. \
              Check where the keys come from."
         }
-        "failed" if series.kind == EXPORT => "Start from its error. The app's log at the site has the full text.",
+        "failed" if series.kind == EXPORT => {
+            "Start from its error. The app's log at the site has the full text."
+        }
         _ if series.kind == EXPORT || (series.is_nested() && series.result == OK) => "",
-        "status" => "The app sends this status itself. Check what those clients send, and the app's log.",
+        "status" => {
+            "The app sends this status itself. Check what those clients send, and the app's log."
+        }
         "too_many_requests" => {
             "The list of devices shows which ones are refused. Compare them with their fleet's rate."
         }
         "version_needed" => "Let that client send `If-Match`, or cancel the staged version.",
         "device_blocked" => "Check whether those devices are meant to be blocked.",
-        "condition_failed" => "Check whether several clients compete for one key, or one keeps an old ETag.",
+        "condition_failed" => {
+            "Check whether several clients compete for one key, or one keeps an old ETag."
+        }
         BROKE_OFF | "unfinished" => {
             "Compare the timeouts of the client and of any proxy with the time that the request needs."
         }
@@ -45,7 +54,9 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
             "Workers take these jobs, and do not report them before their lease ends. Check whether the workers die, \
              or need a longer lease."
         }
-        "stale_receipt" => "Workers report after their lease has ended. Give them a longer one, or let them extend it.",
+        "stale_receipt" => {
+            "Workers report after their lease has ended. Give them a longer one, or let them extend it."
+        }
         "duplicate" => "Check whether the client uses one idempotency key for different jobs.",
         "not_modified" if trend.change != "rose" => {
             "Check whether those clients still run, and still send `If-None-Match`."
@@ -71,27 +82,42 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
 /// What a problem code means, where its name does not say that. Empty for other results.
 pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result.as_str() {
-        "version_needed" => "A version of that document is staged, so a change must name it in `If-Match`.",
+        "version_needed" => {
+            "A version of that document is staged, so a change must name it in `If-Match`."
+        }
         "forbidden" if series.is_nested() => "The app's manifest does not allow that use.",
         "range_not_satisfiable" => "Those ranges begin after the last byte.",
         "stale_receipt" => "The lease of those jobs had ended.",
-        "object_unreadable" => "The keys of those objects hold values that the app has not written.",
+        "object_unreadable" => {
+            "The keys of those objects hold values that the app has not written."
+        }
         _ => "",
     }
 }
 
 fn for_fall(trend: &Trend, all: &[SeriesView]) -> &'static str {
     let series = &trend.series;
-    let active = || all.iter().filter(|it| it.last_minute > 0.0).map(|it| &it.series);
+    let active = || {
+        all.iter()
+            .filter(|it| it.last_minute > 0.0)
+            .map(|it| &it.series)
+    };
     let has_other_worker = series.activity == JOB_TAKES
-        && active().any(|it| it.activity == JOB_TAKES && it.object == series.object && it.result == OK && it != series);
+        && active().any(|it| {
+            it.activity == JOB_TAKES
+                && it.object == series.object
+                && it.result == OK
+                && it != series
+        });
 
     match series.kind.as_str() {
         "source" => "Check whether the file is still renewed.",
         "sink" if series.token.is_empty() => {
             "Check whether the sink's buckets are still written, and that it is not paused."
         }
-        "queue" if series.activity == NEW_JOBS => "Check the programs and exports that put jobs into this queue.",
+        "queue" if series.activity == NEW_JOBS => {
+            "Check the programs and exports that put jobs into this queue."
+        }
         "queue" if has_other_worker => {
             "Workers with another token take jobs of this queue too. Check whether they are meant to."
         }
@@ -99,7 +125,10 @@ fn for_fall(trend: &Trend, all: &[SeriesView]) -> &'static str {
             "The workers still ask, and get no job. Check whether jobs are still put, and into the groups that the \
              workers ask for."
         }
-        _ if trend.change == "stopped" && !series.token.is_empty() && active().any(|it| it.token == series.token) => {
+        _ if trend.change == "stopped"
+            && !series.token.is_empty()
+            && active().any(|it| it.token == series.token) =>
+        {
             "Clients with that token still send other requests. Check what has changed in them."
         }
         _ => "Check whether those clients run, and reach the cluster.",
@@ -107,24 +136,39 @@ fn for_fall(trend: &Trend, all: &[SeriesView]) -> &'static str {
 }
 
 fn has_empty_polls(trend: &Trend, all: &[SeriesView]) -> bool {
-    all.iter()
-        .any(|it| it.series.object == trend.series.object && it.series.result == NOTHING_NEW && it.last_minute > 0.0)
+    all.iter().any(|it| {
+        it.series.object == trend.series.object
+            && it.series.result == NOTHING_NEW
+            && it.last_minute > 0.0
+    })
 }
 
 fn for_server(trend: &Trend) -> &'static str {
     match (trend.series.result.as_str(), trend.series.detail.as_str()) {
         _ if trend.change == SLOWED => "Ask that server's operator why it is slow.",
         (OK, _) => "",
-        (_, NO_ADDRESS) => "Give it its address on the console's page App. Its host must be in the setting `may_call`.",
-        ("bad_request", _) => "The app builds an invalid request, which is never sent. Its vendor corrects that.",
+        (_, NO_ADDRESS) => {
+            "Give it its address on the console's page App. Its host must be in the setting `may_call`."
+        }
+        ("bad_request", _) => {
+            "The app builds an invalid request, which is never sent. Its vendor corrects that."
+        }
         ("status", "401" | "403") => {
             "Check on the console's page App that the server has a secret, and the right one. A new URL drops the secret."
         }
         ("status", "407") => "The proxy refuses the call. Check the setting `call_proxy`.",
-        ("status", "404" | "405" | "410") => "Check the path of the server's URL, and whether its API has changed.",
-        ("status", "429") => "The server limits the app's calls. Ask its operator for a higher limit.",
+        ("status", "404" | "405" | "410") => {
+            "Check the path of the server's URL, and whether its API has changed."
+        }
+        ("status", "429") => {
+            "The server limits the app's calls. Ask its operator for a higher limit."
+        }
         ("status", _) => "Ask that server's operator what its log says about these calls.",
-        ("server_unfinished", _) => "Ask that server's operator why its responses are late or incomplete.",
-        _ => "Fix what the connection's error names. Then test the server on the console's page App.",
+        ("server_unfinished", _) => {
+            "Ask that server's operator why its responses are late or incomplete."
+        }
+        _ => {
+            "Fix what the connection's error names. Then test the server on the console's page App."
+        }
     }
 }

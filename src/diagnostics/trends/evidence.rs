@@ -15,8 +15,8 @@ use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::traffic::{Period, Traffic};
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{
-    DELETES, EXPORT, HANDLER, JOB_PUTS, JOB_REPORTS, JOB_TAKES, JOB_TRIES, Measure, NEW_JOBS, OK, SERVER, Series,
-    WAITING, WRITES,
+    DELETES, EXPORT, HANDLER, JOB_PUTS, JOB_REPORTS, JOB_TAKES, JOB_TRIES, Measure, NEW_JOBS, OK,
+    SERVER, Series, WAITING, WRITES,
 };
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -43,7 +43,11 @@ pub(super) struct Site<'s> {
 }
 
 impl Site<'_> {
-    pub(super) fn explain(&self, mut causes: Vec<Cause>, entries: Vec<EntryView>) -> Vec<LastingChange> {
+    pub(super) fn explain(
+        &self,
+        mut causes: Vec<Cause>,
+        entries: Vec<EntryView>,
+    ) -> Vec<LastingChange> {
         causes.retain_mut(|cause| {
             let is_real = |trend: &Trend| !is_caused_by_lost_machine(trend, &entries, self.now_ms);
             cause.beside.retain(is_real);
@@ -52,7 +56,12 @@ impl Site<'_> {
             }
             is_real(&cause.lead) || !cause.effects.is_empty()
         });
-        let changes = Vec::from_iter(entries.into_iter().rev().filter_map(|it| Change::new(it.at, it.text, it.facts?)));
+        let changes = Vec::from_iter(
+            entries
+                .into_iter()
+                .rev()
+                .filter_map(|it| Change::new(it.at, it.text, it.facts?)),
+        );
 
         // One change that breaks several components is one finding.
         let mut merged: Vec<(Cause, Suspects)> = Vec::new();
@@ -60,27 +69,40 @@ impl Site<'_> {
             let mut suspects = self.suspects(&cause, &changes);
             // A new version may look up a key that it can do without, and then fail for another reason.
             let may_be_routine = cause.lead.change == FAILS && !cause.lead.series.is_failure();
-            if may_be_routine && suspects.changed.contains(&Resource::APP) && !cause.effects.is_empty() {
+            if may_be_routine
+                && suspects.changed.contains(&Resource::APP)
+                && !cause.effects.is_empty()
+            {
                 let miss = std::mem::replace(&mut cause.lead, cause.effects.remove(0));
                 cause.beside.push(miss);
                 suspects = self.suspects(&cause, &changes);
             }
 
             let is_same_change = |(other, known): &&mut (Cause, Suspects)| {
-                !known.changed.is_empty() && known.changed == suspects.changed && other.lead.began_with(&cause.lead)
+                !known.changed.is_empty()
+                    && known.changed == suspects.changed
+                    && other.lead.began_with(&cause.lead)
             };
             match merged.iter_mut().find(is_same_change) {
                 Some((known, _)) => known.absorb(cause),
                 None => merged.push((cause, suspects)),
             }
         }
-        let mut found = Vec::from_iter(merged.into_iter().map(|(cause, suspects)| self.describe(&cause, suspects)));
-        sort::by_key(&mut found, |it| (std::cmp::Reverse(it.impact), it.series.is_client_error()));
+        let mut found = Vec::from_iter(
+            merged
+                .into_iter()
+                .map(|(cause, suspects)| self.describe(&cause, suspects)),
+        );
+        sort::by_key(&mut found, |it| {
+            (std::cmp::Reverse(it.impact), it.series.is_client_error())
+        });
 
         // A timeline entry that explains one change is not listed again as a coincidence beside the other changes.
         let linked = Vec::from_iter(found.iter().flat_map(|it| it.linked.clone()));
         for change in &mut found {
-            change.shortly_before.retain(|near| !linked.iter().any(|line| line.ends_with(near)));
+            change
+                .shortly_before
+                .retain(|near| !linked.iter().any(|line| line.ends_with(near)));
         }
         found
     }
@@ -97,8 +119,14 @@ impl Site<'_> {
 
         let ages_s = onset_ages_s(lead);
         let began_ms = self.time_ms(*ages_s.end())..=self.time_ms(*ages_s.start());
-        let onset = if lead.is_fault() { Onset::Exact } else { Onset::Approximate };
-        let code = ["unauthorized", "forbidden"].contains(&lead.series.result.as_str()).then_some(Code::AccessRefused);
+        let onset = if lead.is_fault() {
+            Onset::Exact
+        } else {
+            Onset::Approximate
+        };
+        let code = ["unauthorized", "forbidden"]
+            .contains(&lead.series.result.as_str())
+            .then_some(Code::AccessRefused);
 
         // The app's rights come from its manifest, and not from a token.
         let mut resources = cause.suspects(self.dependencies);
@@ -108,7 +136,9 @@ impl Site<'_> {
         // The content of a document makes Ringfort refuse no request. Its last write is only the last one that worked.
         let is_refused_by_document =
             lead.series.kind == "document" && lead.series.is_request() && lead.series.is_refusal();
-        let is_harmless = |it: &&Change| is_refused_by_document && it.facts.action == Some(AuditAction::WriteData);
+        let is_harmless = |it: &&Change| {
+            is_refused_by_document && it.facts.action == Some(AuditAction::WriteData)
+        };
         let changes = Vec::from_iter(changes.iter().filter(|it| !is_harmless(it)).cloned());
 
         let mut suspects = Suspects::of(&changes, &resources, code, (&began_ms, onset));
@@ -121,7 +151,9 @@ impl Site<'_> {
 
         // An export or a server that fails from its first call on was set up by those changes, and not broken by them.
         if lead.is_fault() && [EXPORT, SERVER].contains(&lead.series.kind.as_str()) {
-            let periods = self.traffic.periods(&|it| it.kind == lead.series.kind && it.object == lead.series.object);
+            let periods = self
+                .traffic
+                .periods(&|it| it.kind == lead.series.kind && it.object == lead.series.object);
             let has_worked = |it: &Period| it.began_s() > lead.age_s && it.calls > 0.0;
             if !periods.iter().any(has_worked) {
                 suspects.shortly_before.clear();
@@ -136,20 +168,38 @@ impl Site<'_> {
 
     /// Keys that a task renews go missing one TTL after it has changed, so look further back than for other changes. The
     /// change is evidence only if the writes to the bucket ended with it.
-    fn add_changed_task(&self, misses: &Trend, resources: &[Resource], changes: &[Change], suspects: &mut Suspects) {
+    fn add_changed_task(
+        &self,
+        misses: &Trend,
+        resources: &[Resource],
+        changes: &[Change],
+        suspects: &mut Suspects,
+    ) {
         let is_write = |it: &Series| it.activity == WRITES && it.result == OK;
-        let writes = self.traffic.periods(&|it| is_write(it) && it.component() == misses.series.component());
+        let writes = self
+            .traffic
+            .periods(&|it| is_write(it) && it.component() == misses.series.component());
 
-        for Change { at, text, facts, .. } in changes.iter().filter(|it| it.effects.alters()) {
-            let task = facts.resources.iter().find(|it| it.kind == ResourceKind::Task && resources.contains(it));
-            let age_s = time::parse_rfc3339(at).map(|at_ms| self.now_ms.saturating_sub(at_ms) / 1000);
-            let Some((task, age_s)) = task.zip(age_s) else { continue };
+        for Change {
+            at, text, facts, ..
+        } in changes.iter().filter(|it| it.effects.alters())
+        {
+            let task = facts
+                .resources
+                .iter()
+                .find(|it| it.kind == ResourceKind::Task && resources.contains(it));
+            let age_s =
+                time::parse_rfc3339(at).map(|at_ms| self.now_ms.saturating_sub(at_ms) / 1000);
+            let Some((task, age_s)) = task.zip(age_s) else {
+                continue;
+            };
 
-            let is_in_reach = (misses.age_s..=misses.age_s + DEFINITION_ACTS_MS / 1000).contains(&age_s);
+            let is_in_reach =
+                (misses.age_s..=misses.age_s + DEFINITION_ACTS_MS / 1000).contains(&age_s);
             if is_in_reach && has_ended_at(&writes, age_s, misses.age_s) {
-                suspects
-                    .linked
-                    .push(format!("The writes to this bucket stopped with a change of {task}, at {at}: {text}"));
+                suspects.linked.push(format!(
+                    "The writes to this bucket stopped with a change of {task}, at {at}: {text}"
+                ));
                 suspects.changed.insert(task.clone());
                 suspects.shortly_before.clear();
                 return;
@@ -168,57 +218,102 @@ impl Site<'_> {
         };
 
         for series in self.traffic.series().filter(is_candidate) {
-            let Some(bucket) = series.component().filter(|it| resources.contains(it)) else { continue };
+            let Some(bucket) = series.component().filter(|it| resources.contains(it)) else {
+                continue;
+            };
             let mut periods = self.traffic.periods(&|it| it == series);
             periods.retain(|it| it.calls > 0.0 && it.age_s <= ages_s.end() + QUIET_S);
 
-            if let Some(first) = periods.last().filter(|_| periods.iter().all(|it| ages_s.contains(&it.age_s))) {
+            if let Some(first) = periods
+                .last()
+                .filter(|_| periods.iter().all(|it| ages_s.contains(&it.age_s)))
+            {
                 let writes = series.lowercase_subject();
                 let count: f64 = periods.iter().map(|it| it.calls).sum();
                 let at = time::rfc3339(self.time_ms(first.began_s()) / 1000 * 1000);
 
                 if may_cause(series, &cause.lead.series) {
-                    suspects.linked.push(format!("It began with {writes}: {count:.0} at about {at}, and none since."));
+                    suspects.linked.push(format!(
+                        "It began with {writes}: {count:.0} at about {at}, and none since."
+                    ));
                     suspects.changed.insert(bucket);
                 } else {
-                    suspects.shortly_before.push(format!("About {at}: {writes}: {count:.0}"));
+                    suspects
+                        .shortly_before
+                        .push(format!("About {at}: {writes}: {count:.0}"));
                 }
             }
         }
     }
 
-    fn describe(&self, cause: &Cause, Suspects { linked, changed, shortly_before }: Suspects) -> LastingChange {
+    fn describe(
+        &self,
+        cause: &Cause,
+        Suspects {
+            linked,
+            changed,
+            shortly_before,
+        }: Suspects,
+    ) -> LastingChange {
         let lead = &cause.lead;
-        let texts = |trends: &[Trend]| trends.iter().take(BESIDE_MAX).map(|trend| trend.text.clone()).collect();
+        let texts = |trends: &[Trend]| {
+            trends
+                .iter()
+                .take(BESIDE_MAX)
+                .map(|trend| trend.text.clone())
+                .collect()
+        };
         let is_server_change = lead.series.kind == SERVER
-            && changed.iter().all(|it| it.kind != ResourceKind::Document && *it != Resource::CALL_SETTINGS);
+            && changed
+                .iter()
+                .all(|it| it.kind != ResourceKind::Document && *it != Resource::CALL_SETTINGS);
         let changed = Vec::from_iter(changed.iter().map(ToString::to_string)).join(" and of ");
 
         // A task or a timer has no series of its own, so add the users of each export that fails or is slow.
         let faults = Vec::from_iter(cause.symptoms().filter(|it| it.is_fault()));
-        let chain = [lead].into_iter().chain(&cause.effects).chain(faults.iter().copied());
+        let chain = [lead]
+            .into_iter()
+            .chain(&cause.effects)
+            .chain(faults.iter().copied());
         let mut affected = BTreeSet::from_iter(chain.filter_map(|it| it.series.component()));
-        for export in faults.iter().filter(|it| it.series.kind == EXPORT).filter_map(|it| it.series.component()) {
+        for export in faults
+            .iter()
+            .filter(|it| it.series.kind == EXPORT)
+            .filter_map(|it| it.series.component())
+        {
             affected.extend(self.dependencies.users_of(&export).cloned());
         }
 
         let errors = self.view.errors.iter().filter(|error| {
             // Every fault of the app affects the app, so one death of its process is no evidence for it.
-            let is_stray = error.resources.first() == Some(&Resource::APP) && error.count < PROCESS_ERRORS_MIN;
+            let is_stray =
+                error.resources.first() == Some(&Resource::APP) && error.count < PROCESS_ERRORS_MIN;
             cause.is_fault()
                 && !is_stray
                 && error.age_s <= lead.age_s
-                && error.resources.first().is_some_and(|it| affected.contains(it))
+                && error
+                    .resources
+                    .first()
+                    .is_some_and(|it| affected.contains(it))
         });
-        let errors = errors.take(ERRORS_MAX).map(|error| error.reason.clone()).collect();
+        let errors = errors
+            .take(ERRORS_MAX)
+            .map(|error| error.reason.clone())
+            .collect();
 
         let to_do = match changed.is_empty() || is_server_change {
             true => advice::for_trend(lead, &self.view.series),
             false if cause.is_fault() => "Check that change, and undo it if it was a mistake.",
             false => "Check whether that change was meant to have this effect.",
         };
-        let follows = if changed.is_empty() { changed } else { format!("This follows a change of {changed}.") };
-        let trigger = format!("{} {follows}", advice::explain_result(&lead.series)).trim().to_owned();
+        let follows = if changed.is_empty() {
+            changed
+        } else {
+            format!("This follows a change of {changed}.")
+        };
+        let trigger = format!("{} {follows}", advice::explain_result(&lead.series))
+            .trim()
+            .to_owned();
 
         let change = LastingChange {
             series: lead.series.clone(),
@@ -231,7 +326,11 @@ impl Site<'_> {
             to_do: to_do.to_owned(),
             linked,
             shortly_before,
-            impact: cause.symptoms().map(|it| impact(it, self.traffic)).max().unwrap_or_default(),
+            impact: cause
+                .symptoms()
+                .map(|it| impact(it, self.traffic))
+                .max()
+                .unwrap_or_default(),
             trigger,
             effects: texts(&cause.effects),
             affected: affected.into_iter().collect(),
@@ -254,22 +353,35 @@ impl Site<'_> {
     /// An obstacle explains work that has fallen off or piles up, but not work that runs and fails.
     fn obstacle(&self, cause: &Cause) -> Option<Obstacle> {
         let Trend { series, change, .. } = &cause.lead;
-        let is_stalled =
-            ["fell", "stopped"].contains(change) && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
+        let is_stalled = ["fell", "stopped"].contains(change)
+            && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
         let piles_up = ["delayed", WAITING, "group_full"].contains(&series.result.as_str());
 
         let component = series.component().filter(|_| is_stalled || piles_up)?;
-        let known = self.dependencies.obstacles.iter().find(|it| it.resource == component).cloned();
+        let known = self
+            .dependencies
+            .obstacles
+            .iter()
+            .find(|it| it.resource == component)
+            .cloned();
         known.or_else(|| self.hung_workers(component))
     }
 
     /// Workers whose reports end no try, and who take no other job, can only be extending their leases.
     fn hung_workers(&self, queue: Resource) -> Option<Obstacle> {
         let has_recent = |select: &dyn Fn(&Series) -> bool| {
-            self.traffic.total(&|it| it.kind == "queue" && it.object == queue.name && select(it), MINUTE_S).calls > 0.0
+            self.traffic
+                .total(
+                    &|it| it.kind == "queue" && it.object == queue.name && select(it),
+                    MINUTE_S,
+                )
+                .calls
+                > 0.0
         };
         let only_extends = has_recent(&|it| it.activity == JOB_REPORTS && it.result == OK)
-            && !has_recent(&|it| it.activity == JOB_TRIES || (it.activity == JOB_TAKES && it.result == OK));
+            && !has_recent(&|it| {
+                it.activity == JOB_TRIES || (it.activity == JOB_TAKES && it.result == OK)
+            });
 
         only_extends.then(|| Obstacle {
             resource: queue,
@@ -289,10 +401,18 @@ impl Site<'_> {
         }
 
         let mut others = Vec::from_iter(self.view.series.iter().filter(|it| it.last_minute > 0.0));
-        others.retain(|it| it.series.object == *object && cause.symptoms().all(|trend| trend.series != it.series));
-        sort::by(&mut others, |one, other| other.last_minute.total_cmp(&one.last_minute));
+        others.retain(|it| {
+            it.series.object == *object && cause.symptoms().all(|trend| trend.series != it.series)
+        });
+        sort::by(&mut others, |one, other| {
+            other.last_minute.total_cmp(&one.last_minute)
+        });
         let describe = |it: &&SeriesView| {
-            let period = if it.series.measure == Measure::Count { "" } else { " on average in the last minute" };
+            let period = if it.series.measure == Measure::Count {
+                ""
+            } else {
+                " on average in the last minute"
+            };
             format!("{}: {}{period}", it.text, it.in_words(it.last_minute))
         };
         others.iter().take(MEANWHILE_MAX).map(describe).collect()
@@ -308,23 +428,33 @@ fn may_cause(writes: &Series, symptom: &Series) -> bool {
 
 /// Whether `periods` have calls shortly before a change, and none from then until a later onset. Both are given as ages.
 fn has_ended_at(periods: &[Period], change_s: u64, onset_s: u64) -> bool {
-    let last = periods.iter().find(|it| it.calls > 0.0 && it.age_s >= onset_s);
+    let last = periods
+        .iter()
+        .find(|it| it.calls > 0.0 && it.age_s >= onset_s);
     // Keys that last from the change to the onset were renewed at least that often.
-    last.is_some_and(|it| it.began_s() >= change_s && it.age_s <= change_s + (change_s - onset_s).max(MINUTE_S))
+    last.is_some_and(|it| {
+        it.began_s() >= change_s && it.age_s <= change_s + (change_s - onset_s).max(MINUTE_S)
+    })
 }
 
 /// How long ago a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
     // A fault began within its first slot. Slots are longer than a step only after about half an hour.
-    let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 { STEP_S } else { trend.uncertainty_s.min(3600) };
+    let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 {
+        STEP_S
+    } else {
+        trend.uncertainty_s.min(3600)
+    };
     trend.age_s.saturating_sub(slot_s)..=trend.age_s + trend.uncertainty_s
 }
 
 fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     // A large site always has some misconfigured device, which must not hide a real outage.
     let calls = |select: &dyn Fn(&Series) -> bool| traffic.total(select, MINUTE_S).calls;
-    let is_widespread =
-        || calls(&|it| it.is_client_error() && it.is_failure()) > WIDESPREAD_SHARE * calls(&Series::is_request);
+    let is_widespread = || {
+        calls(&|it| it.is_client_error() && it.is_failure())
+            > WIDESPREAD_SHARE * calls(&Series::is_request)
+    };
     if trend.change == FAILS && trend.series.is_client_error() && !is_widespread() {
         return Impact::ClientRefused;
     }
@@ -344,9 +474,12 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
 /// missing, which only looks like a rise.
 fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) -> bool {
     let since_ms = now_ms.saturating_sub(trend.age_s * 1000);
-    let losses = entries
-        .iter()
-        .filter(|it| matches!(it.kind.as_str(), "member_down" | "member_gone" | "member_leaving" | "member_drained"));
+    let losses = entries.iter().filter(|it| {
+        matches!(
+            it.kind.as_str(),
+            "member_down" | "member_gone" | "member_leaving" | "member_drained"
+        )
+    });
     let mut times = losses.filter_map(|it| time::parse_rfc3339(&it.at));
     trend.change == "rose"
         && trend.series.result != WAITING
@@ -369,7 +502,10 @@ mod tests {
         };
 
         assert!(writes_at(&[220, 240]));
-        assert!(writes_at(&[20, 230]), "the new schedule has run since the onset");
+        assert!(
+            writes_at(&[20, 230]),
+            "the new schedule has run since the onset"
+        );
         assert!(!writes_at(&[180, 200, 220]), "the writes went on");
         assert!(!writes_at(&[900]), "the writes had ended long before");
         assert!(!writes_at(&[]));
@@ -382,8 +518,17 @@ mod tests {
             ..Series::new(activity, ("bucket", "b"), result, Measure::Count)
         };
 
-        assert!(!may_cause(&series("uploads", OK), &series("downloads", "unfinished")));
-        assert!(!may_cause(&series(WRITES, OK), &series("reads", "range_not_satisfiable")));
-        assert!(may_cause(&series(DELETES, OK), &series("reads", "no_such_key")));
+        assert!(!may_cause(
+            &series("uploads", OK),
+            &series("downloads", "unfinished")
+        ));
+        assert!(!may_cause(
+            &series(WRITES, OK),
+            &series("reads", "range_not_satisfiable")
+        ));
+        assert!(may_cause(
+            &series(DELETES, OK),
+            &series("reads", "no_such_key")
+        ));
     }
 }

@@ -63,28 +63,62 @@ impl Trends {
             limit: limit as u64,
         };
         let extremes = &self.outcomes.extremes;
-        OwnLoad { slowest: extremes.slowest(), keys: extremes.busiest(), pools: self.permits.pools().map(pool).into() }
+        OwnLoad {
+            slowest: extremes.slowest(),
+            keys: extremes.busiest(),
+            pools: self.permits.pools().map(pool).into(),
+        }
     }
 
     pub async fn load(&self, reader: &Caller) -> LoadView {
-        let (machines, unanswered) = self.cluster.ask_all(Question::Load, ASK_WITHIN, async { self.own_load() }).await;
-        let mut view = LoadView { slowest: Vec::new(), busiest: Vec::new(), pools: Vec::new(), unanswered };
+        let (machines, unanswered) = self
+            .cluster
+            .ask_all(Question::Load, ASK_WITHIN, async { self.own_load() })
+            .await;
+        let mut view = LoadView {
+            slowest: Vec::new(),
+            busiest: Vec::new(),
+            pools: Vec::new(),
+            unanswered,
+        };
         let mut sums = BTreeMap::<BusyKey, u64>::new();
-        for OwnLoad { slowest, keys, pools } in machines {
+        for OwnLoad {
+            slowest,
+            keys,
+            pools,
+        } in machines
+        {
             view.slowest.extend(slowest);
             view.pools.extend(pools);
-            keys.into_iter().for_each(|(key, count)| *sums.entry(key).or_default() += count);
+            keys.into_iter()
+                .for_each(|(key, count)| *sums.entry(key).or_default() += count);
         }
         extremes::keep_slowest(&mut view.slowest);
-        sort::by(&mut view.pools, |one, other| one.machine.cmp(&other.machine));
+        sort::by(&mut view.pools, |one, other| {
+            one.machine.cmp(&other.machine)
+        });
 
         // Use an HMAC, because a short key such as a meter's number could be recovered from a plain hash.
-        let secret = HmacKey::new(&self.control.state().birth.as_ref().map_or([0; 32], |birth| birth.context_secret));
-        view.busiest.extend(sums.into_iter().map(|((bucket, key), requests)| {
-            let may_read = reader.may(Need::ReadData) && reader.reaches(Need::ReadValues, &bucket, Target::Key(&key));
-            let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
-            KeyView { key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()), bucket, hash, requests }
-        }));
+        let secret = HmacKey::new(
+            &self
+                .control
+                .state()
+                .birth
+                .as_ref()
+                .map_or([0; 32], |birth| birth.context_secret),
+        );
+        view.busiest
+            .extend(sums.into_iter().map(|((bucket, key), requests)| {
+                let may_read = reader.may(Need::ReadData)
+                    && reader.reaches(Need::ReadValues, &bucket, Target::Key(&key));
+                let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
+                KeyView {
+                    key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()),
+                    bucket,
+                    hash,
+                    requests,
+                }
+            }));
 
         sort::by_key(&mut view.busiest, |it| std::cmp::Reverse(it.requests));
         view.busiest.truncate(ROWS_MAX);

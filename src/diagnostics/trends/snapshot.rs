@@ -54,7 +54,10 @@ impl Trends {
     pub async fn snapshot(self: &Arc<Self>) -> Option<Arc<Snapshot>> {
         let (was_requested, has_one) = {
             let mut cache = self.cache.lock();
-            (std::mem::replace(&mut cache.is_requested, true), cache.latest.is_some())
+            (
+                std::mem::replace(&mut cache.is_requested, true),
+                cache.latest.is_some(),
+            )
         };
 
         let refresh = async {
@@ -62,11 +65,22 @@ impl Trends {
                 drop(self.comparing.lock().await);
             } else {
                 let this = Arc::clone(self);
-                drop(worker::spawn("comparing outcomes", async move { drop(this.collect().await) }).await);
+                drop(
+                    worker::spawn(
+                        "comparing outcomes",
+                        async move { drop(this.collect().await) },
+                    )
+                    .await,
+                );
             }
         };
-        let _may_finish_later = tokio::time::timeout(if has_one { REFRESH_WAIT } else { FIRST_WAIT }, refresh).await;
-        self.cache.lock().latest.as_ref().map(|(_, snapshot)| Arc::clone(snapshot))
+        let _may_finish_later =
+            tokio::time::timeout(if has_one { REFRESH_WAIT } else { FIRST_WAIT }, refresh).await;
+        self.cache
+            .lock()
+            .latest
+            .as_ref()
+            .map(|(_, snapshot)| Arc::clone(snapshot))
     }
 
     /// A new snapshot.
@@ -77,43 +91,86 @@ impl Trends {
             self.gather(0..PARTS),
             async { self.gather(PARTS..2 * PARTS).await.0 },
             self.gather_dependencies(),
-            self.crash_reports.latest_crash(at_ms.saturating_sub(DAY_S * 1000)),
+            self.crash_reports
+                .latest_crash(at_ms.saturating_sub(DAY_S * 1000)),
         );
 
         let compare = move || {
             let traffic = merge(&counts, &times);
-            Ok((causes::find(&traffic, &dependencies), SeriesView::all(&traffic, at_ms), traffic, dependencies))
+            Ok((
+                causes::find(&traffic, &dependencies),
+                SeriesView::all(&traffic, at_ms),
+                traffic,
+                dependencies,
+            ))
         };
-        let (causes, series, traffic, dependencies) = worker::block("comparing outcomes", compare).await?;
+        let (causes, series, traffic, dependencies) =
+            worker::block("comparing outcomes", compare).await?;
 
         let mut view = OutcomesView::new(series, &traffic, &dependencies, unanswered);
-        if let Some(oldest_s) = causes.iter().map(|it| it.lead.age_s + it.lead.uncertainty_s).max() {
-            let filter = Filter { since_ms: at_ms.saturating_sub((oldest_s + DAY_S) * 1000), ..Filter::default() };
+        if let Some(oldest_s) = causes
+            .iter()
+            .map(|it| it.lead.age_s + it.lead.uncertainty_s)
+            .max()
+        {
+            let filter = Filter {
+                since_ms: at_ms.saturating_sub((oldest_s + DAY_S) * 1000),
+                ..Filter::default()
+            };
             let entries = self.timeline.view(&filter).await.entries;
-            let site = evidence::Site { view: &view, traffic: &traffic, dependencies: &dependencies, now_ms: at_ms };
+            let site = evidence::Site {
+                view: &view,
+                traffic: &traffic,
+                dependencies: &dependencies,
+                now_ms: at_ms,
+            };
             view.changes = site.explain(causes, entries);
         }
 
-        let snapshot = Arc::new(Snapshot { view, traffic, crash, at_ms });
+        let snapshot = Arc::new(Snapshot {
+            view,
+            traffic,
+            crash,
+            at_ms,
+        });
         self.cache.lock().latest = Some((time::mono(), Arc::clone(&snapshot)));
         Ok(snapshot)
     }
 
     pub fn local_dependencies(&self) -> Dependencies {
-        Dependencies::merge(self.subsystems.iter().map(|subsystem| subsystem.dependencies()))
+        Dependencies::merge(
+            self.subsystems
+                .iter()
+                .map(|subsystem| subsystem.dependencies()),
+        )
     }
 
     /// Every machine runs the same app, so one that does not respond leaves little out.
     async fn gather_dependencies(&self) -> Dependencies {
         let own = async { self.local_dependencies() };
-        Dependencies::merge(self.cluster.ask_all(Question::Dependencies, HISTORY_REQUEST_TIMEOUT, own).await.0)
+        Dependencies::merge(
+            self.cluster
+                .ask_all(Question::Dependencies, HISTORY_REQUEST_TIMEOUT, own)
+                .await
+                .0,
+        )
     }
 }
 
 fn merge(counts: &[History], times: &[History]) -> Traffic {
     // A machine that was updated has counts from before it recorded durations. One that has joined has neither.
     let known_s = |part| Merged::of(std::slice::from_ref(part)).known_s();
-    let spans = counts.iter().zip(times).map(|(counts, times)| (known_s(counts), known_s(times)));
-    let timed_s = spans.filter(|(counted_s, timed_s)| timed_s < counted_s).map(|(_, timed_s)| timed_s).min();
-    Traffic { counts: Merged::of(counts), times: Merged::of(times), timed_s: timed_s.unwrap_or(u64::MAX) }
+    let spans = counts
+        .iter()
+        .zip(times)
+        .map(|(counts, times)| (known_s(counts), known_s(times)));
+    let timed_s = spans
+        .filter(|(counted_s, timed_s)| timed_s < counted_s)
+        .map(|(_, timed_s)| timed_s)
+        .min();
+    Traffic {
+        counts: Merged::of(counts),
+        times: Merged::of(times),
+        timed_s: timed_s.unwrap_or(u64::MAX),
+    }
 }

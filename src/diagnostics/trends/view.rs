@@ -71,7 +71,9 @@ pub struct LastingChange {
 }
 
 /// The worst effect of a lasting change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Impact {
     #[default]
@@ -113,51 +115,90 @@ impl OutcomesView {
     ) -> Self {
         let caveat = match traffic.counts.known_s() {
             _ if !unanswered.is_empty() => "What the machines that do not answer have counted.",
-            _ if series.iter().any(|it| it.series == Series::overflow() && it.last_hour > 0.0) => {
+            _ if series
+                .iter()
+                .any(|it| it.series == Series::overflow() && it.last_hour > 0.0) =>
+            {
                 "What happens in the series that find no room in the table."
             }
             ..DAY_S => "Whether it is so every day at this time. The counts cover less than a day.",
-            known_s if known_s < 7 * DAY_S => "Whether it is so every week. The counts cover less than a week.",
+            known_s if known_s < 7 * DAY_S => {
+                "Whether it is so every week. The counts cover less than a week."
+            }
             _ => "",
         };
 
         let mut errors = dependencies.errors.clone();
         for error in &mut errors {
-            let users = Vec::from_iter(error.resources.iter().flat_map(|it| dependencies.users_of(it)).cloned());
+            let users = Vec::from_iter(
+                error
+                    .resources
+                    .iter()
+                    .flat_map(|it| dependencies.users_of(it))
+                    .cloned(),
+            );
             error.resources.extend(users);
         }
         sort::by_key(&mut errors, |error| std::cmp::Reverse(error.count));
-        Self { changes: Vec::new(), caveat: caveat.to_owned(), series, errors, unanswered }
+        Self {
+            changes: Vec::new(),
+            caveat: caveat.to_owned(),
+            series,
+            errors,
+            unanswered,
+        }
     }
 }
 
 impl LastingChange {
     /// The text, and what was changed when it began.
     pub fn headline(&self) -> String {
-        format!("{} {}", self.text, self.trigger).trim_end().to_owned()
+        format!("{} {}", self.text, self.trigger)
+            .trim_end()
+            .to_owned()
     }
 }
 
 impl SeriesView {
     pub fn mean_time(&self) -> String {
-        self.mean_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms"))
+        self.mean_ms
+            .map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms"))
     }
 
     /// Formats one of the series' means with its unit.
     pub fn in_words(&self, mean: impl Borrow<f64>) -> String {
         let mean: f64 = *mean.borrow();
-        let unit = if self.series.measure == Measure::Count { "/min" } else { "" };
+        let unit = if self.series.measure == Measure::Count {
+            "/min"
+        } else {
+            ""
+        };
         format!("{}{unit}", if mean < 10.0 { mean } else { mean.round() })
     }
 
-    pub(super) fn all(Traffic { counts, times, timed_s }: &Traffic, now_ms: u64) -> Vec<Self> {
+    pub(super) fn all(
+        Traffic {
+            counts,
+            times,
+            timed_s,
+        }: &Traffic,
+        now_ms: u64,
+    ) -> Vec<Self> {
         let mean_ms = |series| counts.mean_ms(times, series, MEAN_TIME_S.min(*timed_s));
-        counts.curves().map(|(series, curve)| Self::of(series, &curve, mean_ms(series), now_ms)).collect()
+        counts
+            .curves()
+            .map(|(series, curve)| Self::of(series, &curve, mean_ms(series), now_ms))
+            .collect()
     }
 
     fn of(series: &Series, curve: &[Point], mean_ms: Option<f64>, now_ms: u64) -> Self {
-        let mean_over = |span_s| (mean(curve.iter().filter(|it| it.age_s < span_s)) * 100.0).round() / 100.0;
-        let quiet_s = curve.iter().find(|it| it.value > 0.0).or(curve.last()).map_or(0, |it| it.age_s);
+        let mean_over =
+            |span_s| (mean(curve.iter().filter(|it| it.age_s < span_s)) * 100.0).round() / 100.0;
+        let quiet_s = curve
+            .iter()
+            .find(|it| it.value > 0.0)
+            .or(curve.last())
+            .map_or(0, |it| it.age_s);
         Self {
             series: series.clone(),
             text: series.in_words(),

@@ -7,46 +7,110 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 
 fn healthy<'e>() -> Evidence<'e> {
     let names = [(NodeId(3), "n3".to_owned())].into();
-    Evidence { counts: Some(Judgement::new(State::Ok, "Requests succeed.")), names, ..Evidence::default() }
+    Evidence {
+        counts: Some(Judgement::new(State::Ok, "Requests succeed.")),
+        names,
+        ..Evidence::default()
+    }
 }
 
 fn alarm_on_n3(code: Code) -> Vec<Alarm> {
-    fold(vec![Alarm::new(Finding::new(code, Subject::Node(NodeId(3)), "Cause.".to_owned(), "Remedy."), 0)])
+    fold(vec![Alarm::new(
+        Finding::new(
+            code,
+            Subject::Node(NodeId(3)),
+            "Cause.".to_owned(),
+            "Remedy.",
+        ),
+        0,
+    )])
 }
 
 #[track_caller]
 fn assert_begins(evidence: &Evidence<'_>, state: State, beginning: &str) {
     let verdict = evidence.verdict();
-    assert!(verdict.state == state && verdict.text.starts_with(beginning), "{verdict:?}");
-    assert_eq!(verdict.text.contains("All is well"), state == State::Ok, "{verdict:?}");
+    assert!(
+        verdict.state == state && verdict.text.starts_with(beginning),
+        "{verdict:?}"
+    );
+    assert_eq!(
+        verdict.text.contains("All is well"),
+        state == State::Ok,
+        "{verdict:?}"
+    );
 }
 
 #[test]
 fn the_first_sentence_says_whether_requests_succeed() {
     assert_begins(&healthy(), State::Ok, "Requests succeed. All is well.");
-    assert_begins(&Evidence::default(), State::Notice, "Whether requests succeed is not known");
     assert_begins(
-        &Evidence { all_drained: true, ..healthy() },
+        &Evidence::default(),
+        State::Notice,
+        "Whether requests succeed is not known",
+    );
+    assert_begins(
+        &Evidence {
+            all_drained: true,
+            ..healthy()
+        },
         State::Failing,
         "Requests through a load balancer fail",
     );
 
-    let changed =
-        Judgement { remark: Some("Traffic has changed."), ..Judgement::new(State::Notice, "Requests succeed.") };
+    let changed = Judgement {
+        remark: Some("Traffic has changed."),
+        ..Judgement::new(State::Notice, "Requests succeed.")
+    };
     let alarms = alarm_on_n3(Code::SlowDisk);
-    let evidence = Evidence { counts: Some(changed), alarms: &alarms, ..healthy() };
-    assert_eq!(evidence.verdict().text, "Requests succeed. n3 has a slow disk.", "an alarm replaces the remark");
+    let evidence = Evidence {
+        counts: Some(changed),
+        alarms: &alarms,
+        ..healthy()
+    };
+    assert_eq!(
+        evidence.verdict().text,
+        "Requests succeed. n3 has a slow disk.",
+        "an alarm replaces the remark"
+    );
 
     let alarms = alarm_on_n3(Code::NoQuorum);
-    assert_begins(&Evidence { alarms: &alarms, ..healthy() }, State::Failing, "Requests fail,");
+    assert_begins(
+        &Evidence {
+            alarms: &alarms,
+            ..healthy()
+        },
+        State::Failing,
+        "Requests fail,",
+    );
 }
 
 #[test]
 fn missing_counts_are_not_taken_for_good_ones() {
-    let silent = Evidence { uncounted: vec!["n3"], ..healthy() };
-    assert_begins(&silent, State::Notice, "Requests succeed; the counts of n3 are missing.");
+    let silent = Evidence {
+        uncounted: vec!["n3"],
+        ..healthy()
+    };
+    assert_begins(
+        &silent,
+        State::Notice,
+        "Requests succeed; the counts of n3 are missing.",
+    );
 
     let alarms = alarm_on_n3(Code::RequestsRefused);
-    assert_begins(&Evidence { alarms: &alarms, ..silent }, State::Failing, "Requests fail on n3");
-    assert_begins(&Evidence { alarms: &alarms, ..healthy() }, State::Degraded, "Some requests are refused.");
+    assert_begins(
+        &Evidence {
+            alarms: &alarms,
+            ..silent
+        },
+        State::Failing,
+        "Requests fail on n3",
+    );
+    assert_begins(
+        &Evidence {
+            alarms: &alarms,
+            ..healthy()
+        },
+        State::Degraded,
+        "Some requests are refused.",
+    );
 }

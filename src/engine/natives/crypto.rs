@@ -3,7 +3,9 @@
 use std::num::NonZeroU32;
 
 use ring::rand::{SecureRandom, SystemRandom};
-use ring::signature::{self, Ed25519KeyPair, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
+use ring::signature::{
+    self, Ed25519KeyPair, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
+};
 use ring::{aead, digest, hmac, pbkdf2};
 use rquickjs::convert::List;
 use rquickjs::function::Func;
@@ -33,12 +35,18 @@ fn random(length: usize) -> Option<Bytes> {
     }
 
     let mut bytes = vec![0; length];
-    SystemRandom::new().fill(&mut bytes).ok().map(|()| Bytes(bytes))
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .ok()
+        .map(|()| Bytes(bytes))
 }
 
 fn algorithms(hash: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorithm)> {
     match hash.0.as_str() {
-        "SHA-1" => Some((hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, pbkdf2::PBKDF2_HMAC_SHA1)),
+        "SHA-1" => Some((
+            hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
+            pbkdf2::PBKDF2_HMAC_SHA1,
+        )),
         "SHA-256" => Some((hmac::HMAC_SHA256, pbkdf2::PBKDF2_HMAC_SHA256)),
         "SHA-384" => Some((hmac::HMAC_SHA384, pbkdf2::PBKDF2_HMAC_SHA384)),
         "SHA-512" => Some((hmac::HMAC_SHA512, pbkdf2::PBKDF2_HMAC_SHA512)),
@@ -47,14 +55,24 @@ fn algorithms(hash: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorithm)> {
 }
 
 fn digest(hash: Text, data: Bytes) -> Option<Bytes> {
-    Some(Bytes(digest::digest(algorithms(&hash)?.0.digest_algorithm(), &data.0).as_ref().to_vec()))
+    Some(Bytes(
+        digest::digest(algorithms(&hash)?.0.digest_algorithm(), &data.0)
+            .as_ref()
+            .to_vec(),
+    ))
 }
 
 fn sign(scheme: Text, secret: Bytes, data: Bytes) -> Option<Bytes> {
     Some(Bytes(if scheme.0 == "Ed25519" {
-        Ed25519KeyPair::from_seed_unchecked(&secret.0).ok()?.sign(&data.0).as_ref().to_vec()
+        Ed25519KeyPair::from_seed_unchecked(&secret.0)
+            .ok()?
+            .sign(&data.0)
+            .as_ref()
+            .to_vec()
     } else {
-        hmac::sign(&hmac::Key::new(algorithms(&scheme)?.0, &secret.0), &data.0).as_ref().to_vec()
+        hmac::sign(&hmac::Key::new(algorithms(&scheme)?.0, &secret.0), &data.0)
+            .as_ref()
+            .to_vec()
     }))
 }
 
@@ -65,12 +83,23 @@ fn verify(
     data: Bytes,
     tag: Bytes,
 ) -> Option<bool> {
-    let rsa = |padding| RsaPublicKeyComponents { n: &key.0, e: &exponent.0 }.verify(padding, &data.0, &tag.0);
-    let curve =
-        |curve: &'static dyn VerificationAlgorithm| UnparsedPublicKey::new(curve, &key.0).verify(&data.0, &tag.0);
+    let rsa = |padding| {
+        RsaPublicKeyComponents {
+            n: &key.0,
+            e: &exponent.0,
+        }
+        .verify(padding, &data.0, &tag.0)
+    };
+    let curve = |curve: &'static dyn VerificationAlgorithm| {
+        UnparsedPublicKey::new(curve, &key.0).verify(&data.0, &tag.0)
+    };
 
     let verified = match (scheme.0.as_str(), hash.0.as_str()) {
-        ("HMAC", _) => hmac::verify(&hmac::Key::new(algorithms(&hash)?.0, &key.0), &data.0, &tag.0),
+        ("HMAC", _) => hmac::verify(
+            &hmac::Key::new(algorithms(&hash)?.0, &key.0),
+            &data.0,
+            &tag.0,
+        ),
         ("RSASSA-PKCS1-v1_5", "SHA-256") => rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
         ("RSASSA-PKCS1-v1_5", "SHA-384") => rsa(&signature::RSA_PKCS1_2048_8192_SHA384),
         ("RSASSA-PKCS1-v1_5", "SHA-512") => rsa(&signature::RSA_PKCS1_2048_8192_SHA512),
@@ -87,33 +116,59 @@ fn verify(
 
 fn parse_rsa_key(spki: Bytes) -> Option<Vec<Bytes>> {
     let (_, info) = SubjectPublicKeyInfo::from_der(&spki.0).ok()?;
-    let PublicKey::RSA(key) = info.parsed().ok()? else { return None };
-    Some(vec![Bytes(key.modulus.to_vec()), Bytes(key.exponent.to_vec())])
+    let PublicKey::RSA(key) = info.parsed().ok()? else {
+        return None;
+    };
+    Some(vec![
+        Bytes(key.modulus.to_vec()),
+        Bytes(key.exponent.to_vec()),
+    ])
 }
 
 fn aes_gcm(key: &Bytes, nonce: &Bytes) -> Option<(aead::LessSafeKey, aead::Nonce)> {
-    let algorithm = if key.0.len() == aead::AES_128_GCM.key_len() { &aead::AES_128_GCM } else { &aead::AES_256_GCM };
+    let algorithm = if key.0.len() == aead::AES_128_GCM.key_len() {
+        &aead::AES_128_GCM
+    } else {
+        &aead::AES_256_GCM
+    };
     let key = aead::LessSafeKey::new(aead::UnboundKey::new(algorithm, &key.0).ok()?);
     Some((key, aead::Nonce::try_assume_unique_for_key(&nonce.0).ok()?))
 }
 
 fn encrypt(key: Bytes, nonce: Bytes, additional: Bytes, mut data: Bytes) -> Option<Bytes> {
     let (key, nonce) = aes_gcm(&key, &nonce)?;
-    key.seal_in_place_append_tag(nonce, aead::Aad::from(additional.0), &mut data.0).ok()?;
+    key.seal_in_place_append_tag(nonce, aead::Aad::from(additional.0), &mut data.0)
+        .ok()?;
     Some(data)
 }
 
 fn decrypt(key: Bytes, nonce: Bytes, additional: Bytes, mut data: Bytes) -> Option<Bytes> {
     let (key, nonce) = aes_gcm(&key, &nonce)?;
-    Some(Bytes(key.open_in_place(nonce, aead::Aad::from(additional.0), &mut data.0).ok()?.to_vec()))
+    Some(Bytes(
+        key.open_in_place(nonce, aead::Aad::from(additional.0), &mut data.0)
+            .ok()?
+            .to_vec(),
+    ))
 }
 
-fn derive_pbkdf2(hash: Text, password: Bytes, salt: Bytes, iterations: u32, length: usize) -> Option<Bytes> {
+fn derive_pbkdf2(
+    hash: Text,
+    password: Bytes,
+    salt: Bytes,
+    iterations: u32,
+    length: usize,
+) -> Option<Bytes> {
     if length > OUTPUT_BYTES_MAX {
         return None;
     }
 
     let mut key = vec![0; length];
-    pbkdf2::derive(algorithms(&hash)?.1, NonZeroU32::new(iterations)?, &salt.0, &password.0, &mut key);
+    pbkdf2::derive(
+        algorithms(&hash)?.1,
+        NonZeroU32::new(iterations)?,
+        &salt.0,
+        &password.0,
+        &mut key,
+    );
     Some(Bytes(key))
 }

@@ -16,8 +16,14 @@ const TABLES: &str = include_str!("../locales.ndjson");
 
 pub(super) fn add_to(native: &Object<'_>) -> Result<()> {
     native.set("localeTable", Func::from(locale_table))?;
-    native.set("canonicalLocale", Func::from(|tag: Text| Some(tag.0.parse::<Locale>().ok()?.to_string())))?;
-    native.set("zoneName", Func::from(|name: Text| zone(&name)?.iana_name().map(str::to_owned)))?;
+    native.set(
+        "canonicalLocale",
+        Func::from(|tag: Text| Some(tag.0.parse::<Locale>().ok()?.to_string())),
+    )?;
+    native.set(
+        "zoneName",
+        Func::from(|name: Text| zone(&name)?.iana_name().map(str::to_owned)),
+    )?;
     native.set("zoneOffset", Func::from(zone_offset))?;
     native.set("collator", Func::from(collator))
 }
@@ -32,7 +38,11 @@ fn zone(name: &Text) -> Option<TimeZone> {
 }
 
 fn zone_offset(name: Text, unix_seconds: i64) -> Option<i32> {
-    Some(zone(&name)?.to_offset(Timestamp::from_second(unix_seconds).ok()?).seconds())
+    Some(
+        zone(&name)?
+            .to_offset(Timestamp::from_second(unix_seconds).ok()?)
+            .seconds(),
+    )
 }
 
 fn collator(
@@ -68,5 +78,7 @@ fn collator(
     options.alternate_handling = ignores_punctuation.then_some(AlternateHandling::Shifted);
 
     let collator = Collator::try_new(preferences, options).ok()?;
-    Some(Function::new(ctx, move |left: Text, right: Text| collator.compare(&left.0, &right.0) as i8))
+    Some(Function::new(ctx, move |left: Text, right: Text| {
+        collator.compare(&left.0, &right.0) as i8
+    }))
 }

@@ -11,7 +11,10 @@ pub(super) fn create_bindings<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     let native = Object::new(ctx.clone())?;
     native.set("encode", Func::from(|text: Bytes| text))?;
     native.set("decode", Func::from(decode))?;
-    native.set("encodingName", Func::from(|label: Text| encoding(&label).map(|it| it.name().to_ascii_lowercase())))?;
+    native.set(
+        "encodingName",
+        Func::from(|label: Text| encoding(&label).map(|it| it.name().to_ascii_lowercase())),
+    )?;
     native.set("parseUrl", Func::from(parse_url))?;
     native.set("changeUrl", Func::from(change_url))?;
     Ok(native)
@@ -23,12 +26,21 @@ fn encoding(label: &Text) -> Option<&'static Encoding> {
 
 fn decode(label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
     let (text, has_errors) = encoding(&label)?.decode_without_bom_handling(&bytes.0);
-    if is_fatal && has_errors { None } else { Some(text.into_owned()) }
+    if is_fatal && has_errors {
+        None
+    } else {
+        Some(text.into_owned())
+    }
 }
 
 fn parse_url(input: Text, base: Option<Text>) -> Option<String> {
     let base = base.map(|base| Url::parse(&base.0)).transpose().ok()?;
-    Some(join_components(Url::options().base_url(base.as_ref()).parse(&input.0).ok()?))
+    Some(join_components(
+        Url::options()
+            .base_url(base.as_ref())
+            .parse(&input.0)
+            .ok()?,
+    ))
 }
 
 fn change_url(href: Text, part: Text, Text(value): Text) -> Option<String> {
@@ -50,13 +62,17 @@ fn change_url(href: Text, part: Text, Text(value): Text) -> Option<String> {
 
 /// Joins the URL's components with line feeds, which no component can contain.
 fn join_components(mut url: Url) -> String {
-    use quirks::{hash, host, hostname, href, origin, password, pathname, port, protocol, search, username};
+    use quirks::{
+        hash, host, hostname, href, origin, password, pathname, port, protocol, search, username,
+    };
 
     // The `url` crate follows an older edition of the URL standard, which did not encode `^` in paths.
     if url.path().contains('^') && !url.cannot_be_a_base() {
         url.set_path(&url.path().replace('^', "%5E"));
     }
 
-    let parts = [href, protocol, username, password, host, hostname, port, pathname, search, hash];
+    let parts = [
+        href, protocol, username, password, host, hostname, port, pathname, search, hash,
+    ];
     parts.map(|part| part(&url)).join("\n") + "\n" + &origin(&url)
 }

@@ -28,17 +28,32 @@ impl Cache {
     fn markers(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
-        state.buckets.get(DROPS_BUCKET).filter(|_| r + w > n).cloned()
+        state
+            .buckets
+            .get(DROPS_BUCKET)
+            .filter(|_| r + w > n)
+            .cloned()
     }
 
     /// None without markers.
-    pub(super) async fn last_drop(&self, question: &CacheQuery) -> Result<Option<LastDrop>, NodeError> {
-        let Some(markers) = self.markers(&question.bucket) else { return Ok(None) };
+    pub(super) async fn last_drop(
+        &self,
+        question: &CacheQuery,
+    ) -> Result<Option<LastDrop>, NodeError> {
+        let Some(markers) = self.markers(&question.bucket) else {
+            return Ok(None);
+        };
         let key = IndexKey::new(markers.id, &Key::new(LastDrop::key_of(&question.key))?);
-        Ok(Some(LastDrop::of(self.keys.read_key(&key, None).await?.as_deref())))
+        Ok(Some(LastDrop::of(
+            self.keys.read_key(&key, None).await?.as_deref(),
+        )))
     }
 
-    pub(super) async fn was_dropped(&self, question: &CacheQuery, basis: ComputationBasis) -> Result<bool, NodeError> {
+    pub(super) async fn was_dropped(
+        &self,
+        question: &CacheQuery,
+        basis: ComputationBasis,
+    ) -> Result<bool, NodeError> {
         if basis.last_drop.is_some() {
             self.learn_of_markers().await;
         }
@@ -57,8 +72,15 @@ impl Cache {
     ) -> Result<bool, NodeError> {
         let was_dropped = self.was_dropped(question, basis).await;
         if !matches!(was_dropped, Ok(false)) {
-            let deleted = self.keys.put(&question.bucket, question.id.clone(), Action::Delete, WriteOptions::default());
-            deleted.await.map_err(|_stays| NodeError::OutcomeUnknown { acked_by: Vec::new() })?;
+            let deleted = self.keys.put(
+                &question.bucket,
+                question.id.clone(),
+                Action::Delete,
+                WriteOptions::default(),
+            );
+            deleted.await.map_err(|_stays| NodeError::OutcomeUnknown {
+                acked_by: Vec::new(),
+            })?;
         }
         was_dropped
     }
@@ -71,18 +93,30 @@ impl Cache {
     }
 
     /// Deletes a result and invalidates its tickets. Retry after an error.
-    pub async fn drop_result(&self, caller: &Caller, (bucket, id): (String, Key)) -> Result<(), NodeError> {
+    pub async fn drop_result(
+        &self,
+        caller: &Caller,
+        (bucket, id): (String, Key),
+    ) -> Result<(), NodeError> {
         let marker = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
         self.learn_of_markers().await;
         Box::pin(self.start_drops(caller)).await;
         let view = self.control.view();
-        let mark = Action::Put { content_type: String::new(), body: Blob::default(), ttl_ms: None };
+        let mark = Action::Put {
+            content_type: String::new(),
+            body: Blob::default(),
+            ttl_ms: None,
+        };
         let marked = match self.markers(&bucket) {
             Some(markers) => Box::pin(self.keys.put_internal(&view, &markers, &marker, mark)).await,
             None => Ok(()),
         };
         // Delete even if the marker failed: a full disk refuses the marker but accepts a delete.
-        self.keys.put(&bucket, id, Action::Delete, WriteOptions::default()).await?;
-        marked.map_err(|_tickets_stay_valid| NodeError::OutcomeUnknown { acked_by: Vec::new() })
+        self.keys
+            .put(&bucket, id, Action::Delete, WriteOptions::default())
+            .await?;
+        marked.map_err(|_tickets_stay_valid| NodeError::OutcomeUnknown {
+            acked_by: Vec::new(),
+        })
     }
 }

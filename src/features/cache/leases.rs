@@ -36,7 +36,10 @@ impl Drop for InLine<'_> {
         let mut lines = self.cache.lines.lock();
         // Under the lock, so that the last of several that end together sees itself as the last.
         drop(std::mem::take(&mut self.line));
-        if lines.get(&self.job).is_some_and(|line| Arc::strong_count(line) == 1) {
+        if lines
+            .get(&self.job)
+            .is_some_and(|line| Arc::strong_count(line) == 1)
+        {
             lines.remove(&self.job);
         }
     }
@@ -45,9 +48,14 @@ impl Drop for InLine<'_> {
 impl Cache {
     /// Handles a lease request as the owner. Returns whether the lease was free.
     pub async fn answer(&self, job: Job, ask: Ask) -> bool {
-        let signal = self.released.get(usize::from(job.0.to_le_bytes()[0]) % self.released.len());
+        let signal = self
+            .released
+            .get(usize::from(job.0.to_le_bytes()[0]) % self.released.len());
         let released = signal.map(Notify::notified);
-        let is_free = self.leases.lock().ask(job, ask, SteadyTime::now().as_millis());
+        let is_free = self
+            .leases
+            .lock()
+            .ask(job, ask, SteadyTime::now().as_millis());
         match (ask, signal.zip(released)) {
             (Ask::Release, Some((signal, _))) => signal.notify_waiters(),
             (Ask::Await, Some((_, released))) if !is_free => drop(timeout(AWAIT, released).await),
@@ -57,17 +65,28 @@ impl Cache {
     }
 
     /// Asks the first owner that answers. The next one knows nothing of its leases, so a result may be computed twice.
-    pub(super) async fn ask(&self, question: &CacheQuery, job: Job, ask: Ask) -> Result<bool, NodeError> {
+    pub(super) async fn ask(
+        &self,
+        question: &CacheQuery,
+        job: Job,
+        ask: Ask,
+    ) -> Result<bool, NodeError> {
         for owner in self.cluster.live_owners(&question.key) {
             if owner == self.cluster.who.node {
                 return Ok(self.answer(job, ask).await);
             }
-            let answer = self.cluster.request(owner, Request::Lease { job, ask }, AWAIT + ANSWER_BUDGET).await;
+            let answer = self
+                .cluster
+                .request(owner, Request::Lease { job, ask }, AWAIT + ANSWER_BUDGET)
+                .await;
             if let Some(Response::Lease(is_free)) = answer {
                 return Ok(is_free);
             }
         }
-        Err(NodeError::TooFewOwners { answered: 0, need: 1 })
+        Err(NodeError::TooFewOwners {
+            answered: 0,
+            need: 1,
+        })
     }
 
     pub(super) async fn release(&self, question: &CacheQuery, job: Job) {
@@ -75,11 +94,20 @@ impl Cache {
     }
 
     /// Waits for the result of a job, or for the turn to compute it. Returns [`Lookup::Computing`] on timeout.
-    pub async fn wait(&self, question: &CacheQuery, mut job: Job, wait: Duration) -> Result<Lookup, NodeError> {
+    pub async fn wait(
+        &self,
+        question: &CacheQuery,
+        mut job: Job,
+        wait: Duration,
+    ) -> Result<Lookup, NodeError> {
         let until = Instant::now() + wait;
         loop {
             let line = Arc::clone(self.lines.lock().entry(job).or_default());
-            let place = InLine { cache: self, job, line };
+            let place = InLine {
+                cache: self,
+                job,
+                line,
+            };
             let first = tokio::select! {
                 first = place.line.first.lock() => Some(first),
                 () = place.line.over.notified() => None,
@@ -103,7 +131,8 @@ impl Cache {
         until: Instant,
     ) -> Result<Lookup, NodeError> {
         loop {
-            let Ok(asked) = timeout_at(until, self.ask(question, place.job, Ask::Await)).await else {
+            let Ok(asked) = timeout_at(until, self.ask(question, place.job, Ask::Await)).await
+            else {
                 return Ok(Lookup::Computing(place.job));
             };
             asked?;
@@ -112,7 +141,9 @@ impl Cache {
                 Lookup::Computing(job) if job == place.job => continue,
                 // This caller got the ticket, so the others keep waiting.
                 Lookup::Miss(Some(_)) => {}
-                Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(None) => place.line.over.notify_waiters(),
+                Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(None) => {
+                    place.line.over.notify_waiters()
+                }
             }
             return Ok(lookup);
         }

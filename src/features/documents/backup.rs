@@ -28,9 +28,21 @@ pub struct SavedVersion {
 }
 
 impl DocumentService {
-    pub async fn saved(&self, name: &str, version: &Version, sealed_ms: u64) -> Result<SavedVersion, NodeError> {
-        let Version { number, from_ms, made_ms, author, was_staged: staged, is_cancelled: cancelled, content } =
-            version.clone();
+    pub async fn saved(
+        &self,
+        name: &str,
+        version: &Version,
+        sealed_ms: u64,
+    ) -> Result<SavedVersion, NodeError> {
+        let Version {
+            number,
+            from_ms,
+            made_ms,
+            author,
+            was_staged: staged,
+            is_cancelled: cancelled,
+            content,
+        } = version.clone();
         let (content, lost) = match content {
             None => (None, None),
             Some(content) => match self.find_body(&content).await? {
@@ -55,7 +67,12 @@ impl DocumentService {
 
     /// Appends a version after the one numbered `previous`, unless an earlier attempt did. Returns false, and changes
     /// nothing, if this cluster has another document of that name.
-    pub async fn restore(&self, caller: &Caller, saved: SavedVersion, previous: u64) -> Result<bool, NodeError> {
+    pub async fn restore(
+        &self,
+        caller: &Caller,
+        saved: SavedVersion,
+        previous: u64,
+    ) -> Result<bool, NodeError> {
         let SavedVersion {
             document: name,
             number,
@@ -73,18 +90,45 @@ impl DocumentService {
                 .ok_or_else(|| NodeError::Unsuitable(format!("document `{name}` is damaged")))?;
             Ok::<_, NodeError>(Content::new(content_type, Blob(body.into())))
         };
-        let content = content.map(decode).transpose()?.or(lost.map(|lost| Content { body: None, ..lost }));
-        let version =
-            Version { number, from_ms, made_ms, author, was_staged: staged, is_cancelled: cancelled, content };
-        if let Some(document) = self.all().all.get(&name).filter(|document| document.last_number() != previous) {
-            return Ok(document.version(number).is_some_and(|known| known.is_copy_of(&version)));
+        let content = content
+            .map(decode)
+            .transpose()?
+            .or(lost.map(|lost| Content { body: None, ..lost }));
+        let version = Version {
+            number,
+            from_ms,
+            made_ms,
+            author,
+            was_staged: staged,
+            is_cancelled: cancelled,
+            content,
+        };
+        if let Some(document) = self
+            .all()
+            .all
+            .get(&name)
+            .filter(|document| document.last_number() != previous)
+        {
+            return Ok(document
+                .version(number)
+                .is_some_and(|known| known.is_copy_of(&version)));
         }
-        let command = DocumentCommand::Restore { name, version: Box::new(version), sealed_ms };
+        let command = DocumentCommand::Restore {
+            name,
+            version: Box::new(version),
+            sealed_ms,
+        };
         // One entry in the audit for each document: a long history would push out all others.
         if previous == 0 {
-            self.control.submit(caller, Command::Document(command)).await?;
+            self.control
+                .submit(caller, Command::Document(command))
+                .await?;
         } else {
-            ringfort_control::consensus::Consensus::propose(&self.control.group, Command::Document(command)).await?;
+            ringfort_control::consensus::Consensus::propose(
+                &self.control.group,
+                Command::Document(command),
+            )
+            .await?;
         }
         // At once, so that the control state never holds all old bodies.
         self.archive().await?;

@@ -41,9 +41,15 @@ impl DocumentService {
                 }
             }
             let is_staged = documents.unsealed().any(|from_ms| from_ms > now_ms);
-            let _time_to_look =
-                timeout(if is_staged { Duration::from_millis(CLOCK_POLL_MS) } else { Duration::MAX }, moved.changed())
-                    .await;
+            let _time_to_look = timeout(
+                if is_staged {
+                    Duration::from_millis(CLOCK_POLL_MS)
+                } else {
+                    Duration::MAX
+                },
+                moved.changed(),
+            )
+            .await;
         }
     }
 
@@ -51,7 +57,10 @@ impl DocumentService {
         const DOING: &str = "noting the versions of documents";
         let dir = self.data_dir.clone();
         let write = move || {
-            ringfort_store::documents::write(&dir, served).map_err(|source| NodeError::Io { doing: DOING, source })
+            ringfort_store::documents::write(&dir, served).map_err(|source| NodeError::Io {
+                doing: DOING,
+                source,
+            })
         };
         worker::block(DOING, write).await
     }
@@ -66,7 +75,11 @@ impl DocumentService {
                 continue;
             }
             if self.control.group.lead().is_some() {
-                if let Some(from_ms) = documents.unsealed().min().filter(|from_ms| *from_ms <= self.cluster.time_ms()) {
+                if let Some(from_ms) = documents
+                    .unsealed()
+                    .min()
+                    .filter(|from_ms| *from_ms <= self.cluster.time_ms())
+                {
                     self.seal(from_ms).await;
                 }
                 if let Err(error) = self.archive().await {
@@ -79,14 +92,34 @@ impl DocumentService {
 
     pub(super) async fn archive(&self) -> Result<(), NodeError> {
         let view = self.control.view();
-        let Some(bucket) = view.state.buckets.get(BUCKET) else { return Ok(()) };
+        let Some(bucket) = view.state.buckets.get(BUCKET) else {
+            return Ok(());
+        };
         let due: Vec<_> = view.state.sections.documents.to_archive().collect();
         for (name, version) in due {
-            let Some((content, body)) = version.content.as_ref().zip(version.body()) else { continue };
-            let action = Action::Put { content_type: String::new(), body: body.clone(), ttl_ms: None };
-            Box::pin(self.keys.put_internal(&view, bucket, &Key::new(content.key().into_bytes())?, action)).await?;
-            let command = DocumentCommand::Archive { name: name.clone(), number: version.number };
-            self.control.group.propose(Command::Document(command)).await?;
+            let Some((content, body)) = version.content.as_ref().zip(version.body()) else {
+                continue;
+            };
+            let action = Action::Put {
+                content_type: String::new(),
+                body: body.clone(),
+                ttl_ms: None,
+            };
+            Box::pin(self.keys.put_internal(
+                &view,
+                bucket,
+                &Key::new(content.key().into_bytes())?,
+                action,
+            ))
+            .await?;
+            let command = DocumentCommand::Archive {
+                name: name.clone(),
+                number: version.number,
+            };
+            self.control
+                .group
+                .propose(Command::Document(command))
+                .await?;
         }
         Ok(())
     }

@@ -17,7 +17,11 @@ const JSON: &str = "application/json";
 
 /// Bytes that a request may send for this document.
 pub fn sent_bytes_max(name: &str) -> usize {
-    if name == routes::NAME { routes::SENT_BYTES_MAX } else { BODY_BYTES_MAX }
+    if name == routes::NAME {
+        routes::SENT_BYTES_MAX
+    } else {
+        BODY_BYTES_MAX
+    }
 }
 
 fn invalid(text: impl Into<String>) -> NodeError {
@@ -26,13 +30,25 @@ fn invalid(text: impl Into<String>) -> NodeError {
 
 /// Builds the content of a version. `may_be_empty` allows an empty body, or a table without rules. Fails on invalid
 /// JSON, an oversized body or a bad routing rule.
-pub fn check(name: &str, sent_type: &str, sent: &[u8], may_be_empty: bool) -> Result<Content, NodeError> {
+pub fn check(
+    name: &str,
+    sent_type: &str,
+    sent: &[u8],
+    may_be_empty: bool,
+) -> Result<Content, NodeError> {
     check_content_type(sent_type)?;
-    let essence = sent_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let essence = sent_type
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
     let (content_type, body) = if name == routes::NAME {
         (JSON, table(sent, may_be_empty)?)
     } else if sent.is_empty() && !may_be_empty {
-        return Err(invalid("the document is empty; if that is meant, add `?empty=yes` (`--empty`)"));
+        return Err(invalid(
+            "the document is empty; if that is meant, add `?empty=yes` (`--empty`)",
+        ));
     } else if essence == JSON || essence.ends_with("+json") {
         (sent_type, json(sent)?)
     } else if !["", "application/x-www-form-urlencoded"].contains(&essence.as_str()) {
@@ -42,7 +58,11 @@ pub fn check(name: &str, sent_type: &str, sent: &[u8], may_be_empty: bool) -> Re
         (JSON, text)
     } else {
         (
-            if std::str::from_utf8(sent).is_ok() { "text/plain; charset=utf-8" } else { "application/octet-stream" },
+            if std::str::from_utf8(sent).is_ok() {
+                "text/plain; charset=utf-8"
+            } else {
+                "application/octet-stream"
+            },
             sent.to_vec(),
         )
     };
@@ -59,7 +79,12 @@ pub fn check(name: &str, sent_type: &str, sent: &[u8], may_be_empty: bool) -> Re
 fn utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
     let mut text = Vec::new();
     let read = TextReader::open(sent, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
-    read.map_err(|error| invalid(format!("{}; JSON must be UTF-8 text", message::cause(error))))?;
+    read.map_err(|error| {
+        invalid(format!(
+            "{}; JSON must be UTF-8 text",
+            message::cause(error)
+        ))
+    })?;
     Ok(text)
 }
 

@@ -12,12 +12,20 @@ impl DocumentService {
     pub async fn current_table(&self) -> Result<Option<(u64, Arc<Table>)>, NodeError> {
         let documents = self.all();
         let now_ms = self.settled_now_ms(&documents).await;
-        let version = documents.all.get(routes::NAME).and_then(|document| document.in_force(now_ms));
-        let Some((number, content)) = version.and_then(|version| Some((version.number, version.content.as_ref()?)))
+        let version = documents
+            .all
+            .get(routes::NAME)
+            .and_then(|document| document.in_force(now_ms));
+        let Some((number, content)) =
+            version.and_then(|version| Some((version.number, version.content.as_ref()?)))
         else {
             return Ok(None);
         };
-        let known = self.table.lock().clone().filter(|(sha256, _)| *sha256 == content.sha256);
+        let known = self
+            .table
+            .lock()
+            .clone()
+            .filter(|(sha256, _)| *sha256 == content.sha256);
         let table = match known {
             Some((_, table)) => table,
             None => {

@@ -66,7 +66,9 @@ pub struct VersionsView {
 impl VersionView {
     fn new(version: &Version, current: Option<u64>, now_ms: u64) -> Self {
         let state = match version {
-            Version { is_cancelled: true, .. } => "cancelled",
+            Version {
+                is_cancelled: true, ..
+            } => "cancelled",
             Version { from_ms, .. } if *from_ms > now_ms => "staged",
             Version { number, .. } if Some(*number) == current => "current",
             Version { .. } => "past",
@@ -89,12 +91,18 @@ impl VersionView {
 impl DocumentView {
     fn new(name: &str, document: &Document, now_ms: u64) -> Self {
         let current = document.in_force(now_ms);
-        let view = |version| VersionView::new(version, current.map(|current| current.number), now_ms);
+        let view =
+            |version| VersionView::new(version, current.map(|current| current.number), now_ms);
         let mut staged: Vec<_> = document.staged(now_ms).collect();
         sort::by_key(&mut staged, |version| version.from_ms);
         let staged = staged.into_iter().map(view).collect();
         let versions = document.versions.len() as u64;
-        Self { name: name.to_owned(), current: current.map(view), staged, versions }
+        Self {
+            name: name.to_owned(),
+            current: current.map(view),
+            staged,
+            versions,
+        }
     }
 }
 
@@ -103,18 +111,30 @@ impl DocumentService {
     pub fn views(&self) -> Vec<DocumentView> {
         let documents = self.all();
         let now_ms = self.shown_now_ms(&documents);
-        documents.all.iter().map(|(name, document)| DocumentView::new(name, document, now_ms)).collect()
+        documents
+            .all
+            .iter()
+            .map(|(name, document)| DocumentView::new(name, document, now_ms))
+            .collect()
     }
 
     /// Viewing must not switch versions on a node that does not know the cluster's time yet.
     fn shown_now_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
-        if self.cluster.knows_time() { self.now_ms(documents) } else { documents.sealed_ms }
+        if self.cluster.knows_time() {
+            self.now_ms(documents)
+        } else {
+            documents.sealed_ms
+        }
     }
 
     pub async fn view(&self, caller: &Caller, name: &str) -> Result<DocumentView, NodeError> {
         check_read(caller, name)?;
         let documents = self.all_with(name).await;
-        Ok(DocumentView::new(name, documents.named(name)?, self.settled_now_ms(&documents).await))
+        Ok(DocumentView::new(
+            name,
+            documents.named(name)?,
+            self.settled_now_ms(&documents).await,
+        ))
     }
 
     pub async fn versions(
@@ -129,10 +149,23 @@ impl DocumentService {
         let document = documents.named(name)?;
         let now_ms = self.settled_now_ms(&documents).await;
         let current = document.in_force(now_ms).map(|version| version.number);
-        let page = document.versions.iter().rev().filter(|version| before.is_none_or(|before| version.number < before));
-        let versions: Vec<_> = page.take(limit).map(|version| VersionView::new(version, current, now_ms)).collect();
+        let page = document
+            .versions
+            .iter()
+            .rev()
+            .filter(|version| before.is_none_or(|before| version.number < before));
+        let versions: Vec<_> = page
+            .take(limit)
+            .map(|version| VersionView::new(version, current, now_ms))
+            .collect();
         let first = document.versions.first().map(|first| first.number);
-        Ok(VersionsView { next: versions.last().map(|last| last.version).filter(|last| Some(*last) > first), versions })
+        Ok(VersionsView {
+            next: versions
+                .last()
+                .map(|last| last.version)
+                .filter(|last| Some(*last) > first),
+            versions,
+        })
     }
 
     /// A unified diff. By default `new` is the highest version that is not cancelled, and `old` the one that it
@@ -147,50 +180,81 @@ impl DocumentService {
         check_read(caller, name)?;
         let documents = self.all_with(name).await;
         let document = documents.named(name)?;
-        let latest =
-            document.versions.iter().rev().find(|version| !version.is_cancelled).map_or(1, |version| version.number);
+        let latest = document
+            .versions
+            .iter()
+            .rev()
+            .find(|version| !version.is_cancelled)
+            .map_or(1, |version| version.number);
         let new = self.version(caller, name, new.unwrap_or(latest)).await?;
         let earlier = document
             .versions
             .iter()
             .filter(|it| !it.is_cancelled && (it.from_ms, it.number) < (new.from_ms, new.number));
-        let old = match old.or(earlier.max_by_key(|it| (it.from_ms, it.number)).map(|it| it.number)) {
+        let old = match old.or(earlier
+            .max_by_key(|it| (it.from_ms, it.number))
+            .map(|it| it.number))
+        {
             Some(number) => Some(self.version(caller, name, number).await?),
             None => None,
         };
         let before = self.lines(old.as_ref()).await?;
         let after = self.lines(Some(&new)).await?;
-        let titles = [old.map_or(0, |old| old.number), new.number].map(|number| format!("{name} version {number}"));
+        let titles = [old.map_or(0, |old| old.number), new.number]
+            .map(|number| format!("{name} version {number}"));
         worker::block("comparing documents", move || {
-            let diff = TextDiff::configure().timeout(DIFF_BUDGET).diff_lines(&before, &after);
-            Ok(diff.unified_diff().header(&titles[0], &titles[1]).to_string())
+            let diff = TextDiff::configure()
+                .timeout(DIFF_BUDGET)
+                .diff_lines(&before, &after);
+            Ok(diff
+                .unified_diff()
+                .header(&titles[0], &titles[1])
+                .to_string())
         })
         .await
     }
 
     /// The text that is compared. JSON on one line is laid out first, or each change would change everything.
     async fn lines(&self, version: Option<&Version>) -> Result<String, NodeError> {
-        let Some(content) = version.and_then(|version| version.content.as_ref()) else { return Ok(String::new()) };
+        let Some(content) = version.and_then(|version| version.content.as_ref()) else {
+            return Ok(String::new());
+        };
         let body = self.body(content).await?;
         let Ok(text) = std::str::from_utf8(&body.0) else {
-            return Ok(format!("{} bytes that are not text, SHA-256 {}\n", content.bytes, content.key()));
+            return Ok(format!(
+                "{} bytes that are not text, SHA-256 {}\n",
+                content.bytes,
+                content.key()
+            ));
         };
-        let is_one_line =
-            !text.trim_end().contains('\n') && serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
-        Ok(if is_one_line { one_member_a_line(text.trim_end()) } else { text.to_owned() })
+        let is_one_line = !text.trim_end().contains('\n')
+            && serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
+        Ok(if is_one_line {
+            one_member_a_line(text.trim_end())
+        } else {
+            text.to_owned()
+        })
     }
 }
 
 impl Subsystem for DocumentService {
     fn gauges(&self) -> Vec<Gauge> {
         let documents = self.all();
-        let gauge = |name, help, value: usize| Gauge { name, help, value: value as u64 };
+        let gauge = |name, help, value: usize| Gauge {
+            name,
+            help,
+            value: value as u64,
+        };
         let now_ms = self.shown_now_ms(&documents);
         vec![
             gauge(
                 "ringfort_documents",
                 "Documents that are not removed.",
-                documents.all.values().filter(|it| it.is_in_use(now_ms)).count(),
+                documents
+                    .all
+                    .values()
+                    .filter(|it| it.is_in_use(now_ms))
+                    .count(),
             ),
             gauge(
                 "ringfort_document_versions_staged",
@@ -204,13 +268,22 @@ impl Subsystem for DocumentService {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("documents", async {
             let row = |name: &str, it: &VersionView| {
-                let what = if it.removes { "removes it".to_owned() } else { format!("{} bytes", it.bytes) };
+                let what = if it.removes {
+                    "removes it".to_owned()
+                } else {
+                    format!("{} bytes", it.bytes)
+                };
                 json!({ "name": name, "version": it.version, "from": it.from, "at": it.made, "by": it.author, "what": what })
             };
             let views = self.views();
-            let current: Vec<_> = views.iter().filter_map(|it| Some(row(&it.name, it.current.as_ref()?))).collect();
-            let staged: Vec<_> =
-                views.iter().flat_map(|it| it.staged.iter().map(|version| row(&it.name, version))).collect();
+            let current: Vec<_> = views
+                .iter()
+                .filter_map(|it| Some(row(&it.name, it.current.as_ref()?)))
+                .collect();
+            let staged: Vec<_> = views
+                .iter()
+                .flat_map(|it| it.staged.iter().map(|version| row(&it.name, version)))
+                .collect();
             let table = self.current_table().await;
             let rules = table.iter().flatten().flat_map(|(_, table)| &table.rules);
             // A table may have a rule for each device, so rules are added up by their first segment.
@@ -221,13 +294,18 @@ impl Subsystem for DocumentService {
                     .trim_start_matches('/')
                     .split_once('/')
                     .map_or_else(String::new, |(first, _)| format!("/{first}"));
-                *routes.entry((format!("{start}/…"), rule.public_target())).or_default() += 1;
+                *routes
+                    .entry((format!("{start}/…"), rule.public_target()))
+                    .or_default() += 1;
             }
             let routes = routes
                 .into_iter()
                 .take(ROUTES_SHOWN)
                 .map(|((path, to), count)| json!({ "patterns": path, "to": to, "count": count }));
-            let failure = table.as_ref().err().map(|_| "the routing table cannot be read");
+            let failure = table
+                .as_ref()
+                .err()
+                .map(|_| "the routing table cannot be read");
             json!({ "documents": current, "staged": staged, "routes": Vec::from_iter(routes), "failure": failure })
         }))
     }

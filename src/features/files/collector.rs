@@ -33,7 +33,9 @@ struct Retry {
 
 fn backoff(failures: u64) -> Duration {
     let doublings = u32::try_from(failures.saturating_sub(QUICK_RETRIES)).unwrap_or(u32::MAX);
-    RETRY_AFTER.saturating_mul(2_u32.saturating_pow(doublings)).min(BACKOFF_MAX)
+    RETRY_AFTER
+        .saturating_mul(2_u32.saturating_pow(doublings))
+        .min(BACKOFF_MAX)
 }
 
 impl Files {
@@ -54,7 +56,11 @@ impl Files {
             let chunk_buckets = self.buckets_outside_tree();
             let mut due = self.register_and_find_due(chunk_buckets.clone()).await;
             due.extend(retries.keys());
-            due.retain(|bucket| retries.get(bucket).is_none_or(|retry| retry.at <= time::mono()));
+            due.retain(|bucket| {
+                retries
+                    .get(bucket)
+                    .is_none_or(|retry| retry.at <= time::mono())
+            });
 
             // When disk space becomes low, collect every bucket, because even a little garbage is now worth freeing.
             let was_low_on_space = is_low_on_space;
@@ -74,13 +80,30 @@ impl Files {
                         earlier_failures + 1
                     }
                 };
-                let cooldown = if is_low_on_space { Duration::ZERO } else { began.elapsed() * RETRY_FACTOR };
-                retries.insert(bucket, Retry { at: time::mono() + backoff(failures) + cooldown, failures });
+                let cooldown = if is_low_on_space {
+                    Duration::ZERO
+                } else {
+                    began.elapsed() * RETRY_FACTOR
+                };
+                retries.insert(
+                    bucket,
+                    Retry {
+                        at: time::mono() + backoff(failures) + cooldown,
+                        failures,
+                    },
+                );
             }
-            let failures = retries.values().map(|retry| retry.failures).max().unwrap_or(0);
-            self.health.failed_collections.store(failures, Ordering::Relaxed);
+            let failures = retries
+                .values()
+                .map(|retry| retry.failures)
+                .max()
+                .unwrap_or(0);
+            self.health
+                .failed_collections
+                .store(failures, Ordering::Relaxed);
 
-            let needs_polling = !chunk_buckets.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
+            let needs_polling =
+                !chunk_buckets.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
             let changed = async {
                 while self.buckets_outside_tree() == chunk_buckets {
                     let _never_closed = control_changes.changed().await;
@@ -95,7 +118,10 @@ impl Files {
 
     /// The buckets whose chunks are stored outside the LSM tree.
     fn buckets_outside_tree(&self) -> BTreeSet<BucketId> {
-        self.all_buckets().iter().map(|bucket| bucket.chunks.id).collect()
+        self.all_buckets()
+            .iter()
+            .map(|bucket| bucket.chunks.id)
+            .collect()
     }
 
     /// Registers the chunk buckets with the store, and returns the buckets that need a collection.
@@ -114,14 +140,23 @@ impl Files {
     async fn collect(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let store = Arc::clone(&self.store);
         let chunk_buckets = self.buckets_outside_tree();
-        let mut collection =
-            worker::block(ACTIVITY, move || Ok(store.begin_collection(bucket, &chunk_buckets))).await?;
+        let mut collection = worker::block(ACTIVITY, move || {
+            Ok(store.begin_collection(bucket, &chunk_buckets))
+        })
+        .await?;
 
         loop {
             let store = Arc::clone(&self.store);
-            let room =
-                DiskSpace { free: self.disk.space().map_or(0, |space| space.free), reserve: self.disk.reserve() };
-            match self.budget.run(Priority::Urgent, ACTIVITY, move || Ok(store.collect_page(collection, room)?)).await?
+            let room = DiskSpace {
+                free: self.disk.space().map_or(0, |space| space.free),
+                reserve: self.disk.reserve(),
+            };
+            match self
+                .budget
+                .run(Priority::Urgent, ACTIVITY, move || {
+                    Ok(store.collect_page(collection, room)?)
+                })
+                .await?
             {
                 Collected::Page(rest) => collection = rest,
                 Collected::All => return Ok(true),

@@ -75,7 +75,12 @@ fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
 
 impl Files {
     /// Creates a download without reading anything yet. The range `bytes` must lie within the file.
-    pub fn download(self: &Arc<Self>, file: FileRef, version: Version, bytes: Range<u64>) -> Download {
+    pub fn download(
+        self: &Arc<Self>,
+        file: FileRef,
+        version: Version,
+        bytes: Range<u64>,
+    ) -> Download {
         assert!(bytes.end <= version.size, "a download ends within its file");
         Download {
             files: Arc::clone(self),
@@ -95,7 +100,10 @@ impl Download {
     /// Makes the download fall back to `snapshot` for chunks that have since been deleted.
     #[must_use]
     pub fn with_snapshot(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
-        Self { snapshot: snapshot.cloned(), ..self }
+        Self {
+            snapshot: snapshot.cloned(),
+            ..self
+        }
     }
 
     /// The next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the version is no longer kept.
@@ -110,7 +118,9 @@ impl Download {
             return Ok(());
         }
 
-        let is_fast = self.last_read.is_some_and(|at| at.elapsed() < FAST_CLIENT_THRESHOLD);
+        let is_fast = self
+            .last_read
+            .is_some_and(|at| at.elapsed() < FAST_CLIENT_THRESHOLD);
         let local = match self.prefetch.take() {
             Some(prefetch) => prefetch.await.unwrap_or(Err(NodeError::Stopping))?,
             None => {
@@ -118,8 +128,12 @@ impl Download {
                 self.read_local(1)?.await?
             }
         };
-        let fetched =
-            future::try_join_all(local.into_iter().map(|(key, local)| self.fetch_if_missing(key, local))).await?;
+        let fetched = future::try_join_all(
+            local
+                .into_iter()
+                .map(|(key, local)| self.fetch_if_missing(key, local)),
+        )
+        .await?;
 
         // Grow the batch gradually, because the socket buffer makes even a slow client appear fast at first.
         let count = (2 * fetched.len()).min(BATCH_CHUNKS);
@@ -127,10 +141,11 @@ impl Download {
         self.last_read = Some(time::mono());
 
         if is_fast && !self.remaining.is_empty() {
-            self.read_ahead_permit = self
-                .read_ahead_permit
-                .take()
-                .or_else(|| Arc::clone(&self.files.read_limits.batches).try_acquire_owned().ok());
+            self.read_ahead_permit = self.read_ahead_permit.take().or_else(|| {
+                Arc::clone(&self.files.read_limits.batches)
+                    .try_acquire_owned()
+                    .ok()
+            });
             if self.read_ahead_permit.is_some() {
                 self.prefetch = Some(worker::spawn("file-read", self.read_local(count)?));
                 // Yield, or the spawned read would not start on this thread until all buffered chunks are sent.
@@ -146,7 +161,11 @@ impl Download {
     ) -> Result<impl Future<Output = Result<LocalChunks, NodeError>> + use<>, NodeError> {
         let numbers = chunk_count(self.remaining.start + 1) - 1..chunk_count(self.remaining.end);
         let keys = numbers.take(count).map(|number| {
-            let key = Chunk { upload: self.version.upload, number }.key(&self.file.key)?;
+            let key = Chunk {
+                upload: self.version.upload,
+                number,
+            }
+            .key(&self.file.key)?;
             Ok(IndexKey::new(self.file.bucket.chunks.id, &key))
         });
         let keys = keys.collect::<Result<Vec<_>, NodeError>>()?;
@@ -157,14 +176,23 @@ impl Download {
             worker::block("reading a file", move || {
                 let _permit = permit;
                 // Treat a damaged chunk as missing: the store reports the damage, and another owner has a replica.
-                let read = |key: IndexKey| (key.clone(), files.store.read_bulk(&key).ok().and_then(body_of));
+                let read = |key: IndexKey| {
+                    (
+                        key.clone(),
+                        files.store.read_bulk(&key).ok().and_then(body_of),
+                    )
+                };
                 Ok(keys.into_iter().map(read).collect())
             })
             .await
         })
     }
 
-    async fn fetch_if_missing(&self, key: IndexKey, local: Option<Bytes>) -> Result<Bytes, NodeError> {
+    async fn fetch_if_missing(
+        &self,
+        key: IndexKey,
+        local: Option<Bytes>,
+    ) -> Result<Bytes, NodeError> {
         if let Some(chunk) = local {
             return Ok(chunk);
         }
@@ -188,39 +216,64 @@ impl Download {
         }
         match found {
             Some(chunk) => Ok(chunk),
-            None if self.files.read_row(&self.file).await?.refers_to(self.version.upload) => Err(self.report_damage()),
+            None if self
+                .files
+                .read_row(&self.file)
+                .await?
+                .refers_to(self.version.upload) =>
+            {
+                Err(self.report_damage())
+            }
             None => Err(NodeError::FileChanged),
         }
     }
 
-    async fn read_from_snapshot(&self, snapshot: &Arc<Snapshot>, key: &IndexKey) -> Result<Option<Bytes>, NodeError> {
+    async fn read_from_snapshot(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        key: &IndexKey,
+    ) -> Result<Option<Bytes>, NodeError> {
         let mut chunk = None;
         let take_first = |found: &[u8], object: &Object| {
             chunk = body_of((found == key.user_key()).then(|| Arc::new(object.clone())));
             false
         };
-        let range = list::Range { prefix: key.user_key().to_vec(), after: Vec::new(), way: Way::Forward };
-        self.files.keys.visit_objects_at(Some(snapshot), key.bucket(), range, 1, take_first).await?;
+        let range = list::Range {
+            prefix: key.user_key().to_vec(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
+        self.files
+            .keys
+            .visit_objects_at(Some(snapshot), key.bucket(), range, 1, take_first)
+            .await?;
         Ok(chunk)
     }
 
     /// Validates the length of the next chunk, and buffers the part that lies in the requested range.
     fn push(&mut self, chunk: Bytes) -> Result<(), NodeError> {
         let chunk_start = self.remaining.start - self.remaining.start % CHUNK_BYTES as u64;
-        let offset_in_chunk =
-            |offset: u64| usize::try_from(offset - chunk_start).map_or(CHUNK_BYTES, |at| at.min(CHUNK_BYTES));
+        let offset_in_chunk = |offset: u64| {
+            usize::try_from(offset - chunk_start).map_or(CHUNK_BYTES, |at| at.min(CHUNK_BYTES))
+        };
         if chunk.len() != offset_in_chunk(self.version.size) {
             return Err(self.report_damage());
         }
 
-        let wanted = chunk.slice(offset_in_chunk(self.remaining.start)..offset_in_chunk(self.remaining.end));
+        let wanted =
+            chunk.slice(offset_in_chunk(self.remaining.start)..offset_in_chunk(self.remaining.end));
         self.remaining.start += wanted.len() as u64;
-        self.files.health.read_bytes.fetch_add(wanted.len() as u64, Ordering::Relaxed);
+        self.files
+            .health
+            .read_bytes
+            .fetch_add(wanted.len() as u64, Ordering::Relaxed);
         self.buffered.push_back(wanted);
         Ok(())
     }
 
     fn report_damage(&self) -> NodeError {
-        NodeError::Corrupt { detail: self.files.health.record_damage(&self.file, &self.version) }
+        NodeError::Corrupt {
+            detail: self.files.health.record_damage(&self.file, &self.version),
+        }
     }
 }

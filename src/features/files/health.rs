@@ -40,7 +40,10 @@ pub(super) struct Health {
 /// Names the file by its digest, because keys must not reach logs and bundles.
 fn damage_message(file: &FileRef, version: &Version) -> String {
     let digest = codec::hex(version.sha256.split_at(6).0);
-    format!("a part of a file in the bucket `{}` is lost; its SHA-256 begins with {digest}", file.bucket.name)
+    format!(
+        "a part of a file in the bucket `{}` is lost; its SHA-256 begins with {digest}",
+        file.bucket.name
+    )
 }
 
 impl Health {
@@ -54,7 +57,9 @@ impl Health {
     }
 
     pub(super) fn record_sweep(&self, outcome: Result<(), NodeError>) {
-        let Err(error) = outcome else { return self.failed_sweeps.store(0, Ordering::Relaxed) };
+        let Err(error) = outcome else {
+            return self.failed_sweeps.store(0, Ordering::Relaxed);
+        };
         tracing::warn!(%error, "the space of old uploads was not freed");
         self.failed_sweeps.fetch_add(1, Ordering::Relaxed);
     }
@@ -71,8 +76,16 @@ impl Files {
         let damaged = self.health.damaged.lock().clone();
         for (file, version) in damaged {
             let is_removed = self.control.view().bucket(file.bucket.rows).is_none();
-            if is_removed || self.current_version(&file).await.is_ok_and(|current| current.as_ref() != Some(&version)) {
-                self.health.damaged.lock().retain(|(_, damaged)| *damaged != version);
+            if is_removed
+                || self
+                    .current_version(&file)
+                    .await
+                    .is_ok_and(|current| current.as_ref() != Some(&version))
+            {
+                self.health
+                    .damaged
+                    .lock()
+                    .retain(|(_, damaged)| *damaged != version);
             }
         }
     }
@@ -80,21 +93,59 @@ impl Files {
 
 impl Subsystem for Files {
     fn gauges(&self) -> Vec<Gauge> {
-        let Health { uploads, broken_uploads, read_bytes, deleted_chunks, .. } = &self.health;
-        let open = |name, help, count: usize| Gauge { name, help, value: count as u64 };
-        let total = |name, help, count: &AtomicU64| Gauge { name, help, value: count.load(Ordering::Relaxed) };
+        let Health {
+            uploads,
+            broken_uploads,
+            read_bytes,
+            deleted_chunks,
+            ..
+        } = &self.health;
+        let open = |name, help, count: usize| Gauge {
+            name,
+            help,
+            value: count as u64,
+        };
+        let total = |name, help, count: &AtomicU64| Gauge {
+            name,
+            help,
+            value: count.load(Ordering::Relaxed),
+        };
         vec![
             Gauge {
                 name: "ringfort_file_chunk_bytes",
                 help: "Bytes in this machine's files of chunks, including those not yet freed.",
                 value: self.store.chunk_bytes(),
             },
-            open("ringfort_file_downloads_open", "Downloads of files in progress.", self.permits.downloads_now()),
-            open("ringfort_file_uploads_open", "Uploads of files in progress.", self.permits.uploads_now()),
-            total("ringfort_file_uploads_total", "Files that were stored through this machine.", uploads),
-            total("ringfort_file_uploads_broken_total", "Uploads that began and did not finish.", broken_uploads),
-            total("ringfort_file_read_bytes_total", "Bytes of files read for downloads and backups.", read_bytes),
-            total("ringfort_file_chunks_deleted_total", "Deleted chunks of old or broken uploads.", deleted_chunks),
+            open(
+                "ringfort_file_downloads_open",
+                "Downloads of files in progress.",
+                self.permits.downloads_now(),
+            ),
+            open(
+                "ringfort_file_uploads_open",
+                "Uploads of files in progress.",
+                self.permits.uploads_now(),
+            ),
+            total(
+                "ringfort_file_uploads_total",
+                "Files that were stored through this machine.",
+                uploads,
+            ),
+            total(
+                "ringfort_file_uploads_broken_total",
+                "Uploads that began and did not finish.",
+                broken_uploads,
+            ),
+            total(
+                "ringfort_file_read_bytes_total",
+                "Bytes of files read for downloads and backups.",
+                read_bytes,
+            ),
+            total(
+                "ringfort_file_chunks_deleted_total",
+                "Deleted chunks of old or broken uploads.",
+                deleted_chunks,
+            ),
             total(
                 "ringfort_file_partitions_unsearched",
                 "Partitions left in the search for orphaned chunks.",
@@ -112,8 +163,14 @@ impl Subsystem for Files {
                 "Restore its bucket from a backup under another name, and upload that file again from there or from its \
                  original. Otherwise delete it. Until then backups fail.",
             )
-        } else if failures.into_iter().any(|count| count.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX) {
-            ("It cannot free the space of old uploads.".to_owned(), "Its log names the cause. It keeps trying.")
+        } else if failures
+            .into_iter()
+            .any(|count| count.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX)
+        {
+            (
+                "It cannot free the space of old uploads.".to_owned(),
+                "Its log names the cause. It keeps trying.",
+            )
         } else {
             return Vec::new();
         };
@@ -123,7 +180,14 @@ impl Subsystem for Files {
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        let Health { uploads, broken_uploads, read_bytes, deleted_chunks, failed_sweeps, .. } = &self.health;
+        let Health {
+            uploads,
+            broken_uploads,
+            read_bytes,
+            deleted_chunks,
+            failed_sweeps,
+            ..
+        } = &self.health;
         Some(BundlePart::new("files", async move {
             json!({
                 "downloads_open": self.permits.downloads_now(),

@@ -93,7 +93,9 @@ impl Files {
                 searched_ms = now_ms;
                 progress.clean.clear();
                 for bucket in self.all_buckets() {
-                    progress.unsearched.extend(PartitionId::all().map(|partition| (bucket.rows, partition)));
+                    progress
+                        .unsearched
+                        .extend(PartitionId::all().map(|partition| (bucket.rows, partition)));
                 }
             }
 
@@ -105,14 +107,21 @@ impl Files {
 
     pub(super) fn all_buckets(&self) -> Vec<Arc<FileBucket>> {
         let state = self.control.state();
-        let buckets = state.buckets.iter().filter(|(_, bucket)| bucket.definition.kind == Kind::File);
-        buckets.filter_map(|(name, bucket)| self.bucket_by_id(name, bucket.id)).collect()
+        let buckets = state
+            .buckets
+            .iter()
+            .filter(|(_, bucket)| bucket.definition.kind == Kind::File);
+        buckets
+            .filter_map(|(name, bucket)| self.bucket_by_id(name, bucket.id))
+            .collect()
     }
 
     /// Sweeps all partitions, continuing after failures. Returns the first error.
     async fn sweep(self: &Arc<Self>, progress: &mut Progress) -> Result<(), NodeError> {
         let buckets = self.all_buckets();
-        progress.unsearched.retain(|(rows, _)| buckets.iter().any(|bucket| bucket.rows == *rows));
+        progress
+            .unsearched
+            .retain(|(rows, _)| buckets.iter().any(|bucket| bucket.rows == *rows));
 
         // Start at a random partition, so that every partition is searched even if no search ever completes.
         let [first, ..] = draw().to_le_bytes();
@@ -120,7 +129,9 @@ impl Files {
         let mut outcome = Ok(());
         for partition in (0..=u8::MAX).map(|number| PartitionId(number.wrapping_add(first))) {
             for bucket in &buckets {
-                let owners = self.cluster.live_owners(&IndexKey::in_partition(partition, bucket.rows, &[]));
+                let owners =
+                    self.cluster
+                        .live_owners(&IndexKey::in_partition(partition, bucket.rows, &[]));
                 // Without a majority every operation would time out. The quorum alarms already report that.
                 if !self.has_majority(bucket, partition, owners.len()) {
                     continue;
@@ -140,12 +151,20 @@ impl Files {
                 }
             }
         }
-        self.health.unsearched.store(progress.unsearched.len() as u64, Ordering::Relaxed);
+        self.health
+            .unsearched
+            .store(progress.unsearched.len() as u64, Ordering::Relaxed);
         outcome
     }
 
     fn has_majority(&self, bucket: &FileBucket, partition: PartitionId, live: usize) -> bool {
-        2 * live > self.control.view().assignment(partition).write_owners(bucket.chunks.numbers).count()
+        2 * live
+            > self
+                .control
+                .view()
+                .assignment(partition)
+                .write_owners(bucket.chunks.numbers)
+                .count()
     }
 
     async fn expire_uploads(
@@ -156,9 +175,9 @@ impl Files {
     ) -> Result<(), NodeError> {
         let bucket_partition = (bucket.rows, partition);
         let totals = self.store.summaries().bucket(partition, bucket.rows);
-        if totals
-            .is_some_and(|totals| totals.size.keys == 0 || progress.clean.get(&bucket_partition) == Some(&totals.root))
-        {
+        if totals.is_some_and(|totals| {
+            totals.size.keys == 0 || progress.clean.get(&bucket_partition) == Some(&totals.root)
+        }) {
             return Ok(());
         }
 
@@ -170,21 +189,35 @@ impl Files {
         };
 
         let is_large = totals.is_some_and(|totals| totals.size.keys > URGENT_ROWS_MAX);
-        let priority = if is_large && !self.store.is_short_of_space() { Priority::Routine } else { Priority::Urgent };
+        let priority = if is_large && !self.store.is_short_of_space() {
+            Priority::Routine
+        } else {
+            Priority::Urgent
+        };
 
         let mut is_clean = true;
-        let mut scan = Scan { partition, bucket: bucket.rows, priority, after: Some(Vec::new()) };
+        let mut scan = Scan {
+            partition,
+            bucket: bucket.rows,
+            priority,
+            after: Some(Vec::new()),
+        };
         while let Some(candidates) = self.next_page(&mut scan, is_due).await? {
             is_clean &= candidates.is_empty();
-            let keys: Vec<_> = candidates.into_iter().filter_map(|(key, is_due)| is_due.then_some(key)).collect();
+            let keys: Vec<_> = candidates
+                .into_iter()
+                .filter_map(|(key, is_due)| is_due.then_some(key))
+                .collect();
             let expire = |key| async move {
                 let file = bucket.file(key);
                 let (old, new) = self.compare_and_set(&file, &Edit::Expire, None).await?;
-                self.delete_or_defer(&file, old.uploads_dropped_by(&new)).await;
+                self.delete_or_defer(&file, old.uploads_dropped_by(&new))
+                    .await;
                 Ok::<_, NodeError>(())
             };
             let keys = stream::iter(keys.into_iter().map(Key::new)).err_into();
-            keys.try_for_each_concurrent(CONCURRENT_WRITES_MAX / 4, expire).await?;
+            keys.try_for_each_concurrent(CONCURRENT_WRITES_MAX / 4, expire)
+                .await?;
         }
 
         if is_clean && let Some(totals) = totals {
@@ -193,20 +226,38 @@ impl Files {
         Ok(())
     }
 
-    async fn delete_orphans(&self, bucket: &Arc<FileBucket>, partition: PartitionId) -> Result<(), NodeError> {
+    async fn delete_orphans(
+        &self,
+        bucket: &Arc<FileBucket>,
+        partition: PartitionId,
+    ) -> Result<(), NodeError> {
         // The index lags, and would still list the chunks that this sweep has just deleted.
         let keys = self.keys.clone();
         worker::block("sweeping files", move || keys.wait_for_whole_index()).await?;
-        if self.store.summaries().bucket(partition, bucket.chunks.id).is_some_and(|totals| totals.size.keys == 0) {
+        if self
+            .store
+            .summaries()
+            .bucket(partition, bucket.chunks.id)
+            .is_some_and(|totals| totals.size.keys == 0)
+        {
             return Ok(());
         }
 
-        let mut scan =
-            Scan { partition, bucket: bucket.chunks.id, priority: Priority::Routine, after: Some(Vec::new()) };
-        while let Some(keys) = self.next_page(&mut scan, |object| object.live(0).next().map(drop)).await? {
+        let mut scan = Scan {
+            partition,
+            bucket: bucket.chunks.id,
+            priority: Priority::Routine,
+            after: Some(Vec::new()),
+        };
+        while let Some(keys) = self
+            .next_page(&mut scan, |object| object.live(0).next().map(drop))
+            .await?
+        {
             let mut listed = BTreeMap::<Key, Vec<Chunk>>::new();
             for (key, ()) in keys {
-                let unreadable = || NodeError::Corrupt { detail: "the key of a chunk is too short".to_owned() };
+                let unreadable = || NodeError::Corrupt {
+                    detail: "the key of a chunk is too short".to_owned(),
+                };
                 let (chunk, file) = Chunk::parse(&key).ok_or_else(unreadable)?;
                 listed.entry(file).or_default().push(chunk);
             }
@@ -229,20 +280,33 @@ impl Files {
         scan: &mut Scan,
         select: impl Fn(&Object) -> Option<T> + Send + 'static,
     ) -> Result<Option<Vec<(Vec<u8>, T)>>, NodeError> {
-        let Some(after) = scan.after.take() else { return Ok(None) };
-        let Scan { partition, bucket, .. } = *scan;
+        let Some(after) = scan.after.take() else {
+            return Ok(None);
+        };
+        let Scan {
+            partition, bucket, ..
+        } = *scan;
         let store = Arc::clone(&self.store);
 
         let page = self.budget.run(scan.priority, "sweeping files", move || {
             let mut keys = Vec::new();
             let mut bytes = 0;
             let mut last = None;
-            store.scan(partition, bucket, Bound::Excluded(&after), &mut |key, object| {
-                keys.extend(select(&object).map(|result| (key.user_key().to_vec(), result)));
-                bytes += key.as_bytes().len() + object.approx_size();
-                last = (bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
-                if last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            store.scan(
+                partition,
+                bucket,
+                Bound::Excluded(&after),
+                &mut |key, object| {
+                    keys.extend(select(&object).map(|result| (key.user_key().to_vec(), result)));
+                    bytes += key.as_bytes().len() + object.approx_size();
+                    last = (bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
+                    if last.is_some() {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                },
+            )?;
             Ok((keys, last))
         });
 
@@ -257,7 +321,9 @@ impl Files {
         }
         let files = Arc::clone(self);
         let file = file.clone();
-        worker::spawn("file-delete", async move { files.delete_or_defer(&file, dropped).await });
+        worker::spawn("file-delete", async move {
+            files.delete_or_defer(&file, dropped).await
+        });
     }
 
     /// Deletes the chunks of uploads that can never be current again. The next sweep retries failed deletions.
@@ -279,7 +345,9 @@ impl Files {
     /// failure, because each failure takes seconds.
     async fn retry_deletions(&self) {
         loop {
-            let Some((file, extent)) = self.pending_deletions.lock().pop() else { return };
+            let Some((file, extent)) = self.pending_deletions.lock().pop() else {
+                return;
+            };
             if !self.try_delete(&file, extent).await {
                 return self.pending_deletions.lock().insert(0, (file, extent));
             }
@@ -287,9 +355,15 @@ impl Files {
     }
 
     async fn try_delete(&self, file: &FileRef, extent: Extent) -> bool {
-        let deleted = self.delete_chunks(file, extent.iter_chunks().collect()).await;
-        let deleted = deleted.inspect_err(|error| tracing::debug!(%error, "chunks are left for the sweeper"));
-        matches!(deleted, Ok(()) | Err(NodeError::NoSuchBucket { .. } | NodeError::BucketGone))
+        let deleted = self
+            .delete_chunks(file, extent.iter_chunks().collect())
+            .await;
+        let deleted =
+            deleted.inspect_err(|error| tracing::debug!(%error, "chunks are left for the sweeper"));
+        matches!(
+            deleted,
+            Ok(()) | Err(NodeError::NoSuchBucket { .. } | NodeError::BucketGone)
+        )
     }
 
     async fn delete_chunks(&self, file: &FileRef, chunks: Vec<Chunk>) -> Result<(), NodeError> {
@@ -304,8 +378,12 @@ impl Files {
                 deleted => deleted,
             }
         };
-        stream::iter(chunks.into_iter().map(Ok)).try_for_each_concurrent(CONCURRENT_WRITES_MAX, delete).await?;
-        self.health.deleted_chunks.fetch_add(count, Ordering::Relaxed);
+        stream::iter(chunks.into_iter().map(Ok))
+            .try_for_each_concurrent(CONCURRENT_WRITES_MAX, delete)
+            .await?;
+        self.health
+            .deleted_chunks
+            .fetch_add(count, Ordering::Relaxed);
         Ok(())
     }
 }

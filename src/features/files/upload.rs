@@ -11,12 +11,14 @@ use futures_util::{TryStreamExt, stream};
 use md5::{Digest, Md5};
 use tokio::time::timeout;
 
-use super::{CONCURRENT_WRITES_MAX, FileRef, Files, Retries, is_outcome_unknown, is_transient, put_action};
+use super::{
+    CONCURRENT_WRITES_MAX, FileRef, Files, Retries, is_outcome_unknown, is_transient, put_action,
+};
 use ringfort_base::checksum::Running;
 use ringfort_base::{codec, message, rng, time};
 use ringfort_proto::files::{
-    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, UPLOAD_STALL_TIMEOUT_MS, UploadId, Version,
-    chunk_count,
+    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, UPLOAD_STALL_TIMEOUT_MS,
+    UploadId, Version, chunk_count,
 };
 use ringfort_runtime::admission::WaitPlace;
 use ringfort_runtime::caller::Caller;
@@ -89,8 +91,14 @@ impl Files {
         self.disk.check_space()?;
         let permit = Some(self.permits.enter_upload(caller)?);
 
-        let id = UploadId(rng::u128().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?);
-        let extent = Extent { upload: id, chunks: chunk_count(options.size.unwrap_or(FILE_BYTES_MAX)) };
+        let id = UploadId(rng::u128().map_err(|source| NodeError::Io {
+            doing: "asking for randomness",
+            source,
+        })?);
+        let extent = Extent {
+            upload: id,
+            chunks: chunk_count(options.size.unwrap_or(FILE_BYTES_MAX)),
+        };
         let begin = Edit::Begin(extent, options.precondition.clone());
         let mut upload = Upload {
             files: Arc::clone(self),
@@ -151,10 +159,17 @@ impl Chunker {
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
         while chunk.len() < CHUNK_BYTES {
             if self.rest.is_empty() {
-                let Some(frame) = self.body.recv().await else { break };
-                self.rest = frame.map_err(|error| NodeError::UploadBroken(message::without_outcome(error)))?;
+                let Some(frame) = self.body.recv().await else {
+                    break;
+                };
+                self.rest = frame
+                    .map_err(|error| NodeError::UploadBroken(message::without_outcome(error)))?;
             }
-            chunk.extend_from_slice(&self.rest.split_to(self.rest.len().min(CHUNK_BYTES - chunk.len())));
+            chunk.extend_from_slice(
+                &self
+                    .rest
+                    .split_to(self.rest.len().min(CHUNK_BYTES - chunk.len())),
+            );
         }
         Ok(chunk.freeze())
     }
@@ -164,15 +179,29 @@ impl Upload {
     /// Stores the body, verifies its size and digests, and commits it. Returns once it is on disk and is the file's
     /// current version.
     pub async fn receive(mut self, body: Pieces) -> Result<Version, NodeError> {
-        Box::pin(self.store_chunks(Chunker { body, rest: Bytes::new() })).await?;
+        Box::pin(self.store_chunks(Chunker {
+            body,
+            rest: Bytes::new(),
+        }))
+        .await?;
         if let Some(size) = self.options.size.filter(|size| *size != self.size) {
-            return Err(NodeError::UploadBroken(format!("{} of {size} bytes arrived", self.size)));
+            return Err(NodeError::UploadBroken(format!(
+                "{} of {size} bytes arrived",
+                self.size
+            )));
         }
 
         let sha256 = self.digest.sum();
         let md5 = self.md5.take().map(|md5| md5.finalize().into());
-        if self.options.sha256.is_some_and(|expected| expected != sha256) || self.options.md5 != md5 {
-            return Err(NodeError::WrongDigest { found: codec::hex(&sha256) });
+        if self
+            .options
+            .sha256
+            .is_some_and(|expected| expected != sha256)
+            || self.options.md5 != md5
+        {
+            return Err(NodeError::WrongDigest {
+                found: codec::hex(&sha256),
+            });
         }
 
         // hyper reports some HTTP/2 stream resets as the end of the body, and drops this future at its next await.
@@ -184,7 +213,10 @@ impl Upload {
             size: self.size,
             sha256,
             content_type: self.options.content_type.clone(),
-            at_ms: self.options.at_ms.unwrap_or_else(|| self.files.cluster.time_ms()),
+            at_ms: self
+                .options
+                .at_ms
+                .unwrap_or_else(|| self.files.cluster.time_ms()),
         };
         self.commit(&version).await?;
         self.files.health.uploads.fetch_add(1, Ordering::Relaxed);
@@ -202,16 +234,26 @@ impl Upload {
         // Divide the write permits among the running uploads, so that their queued chunks take little memory.
         let concurrency = (CONCURRENT_WRITES_MAX / files.permits.uploads_now().max(1)).max(1);
         pin!(chunks)
-            .try_for_each_concurrent(concurrency, |(chunk, bytes)| files.write_chunk(&file, chunk, put_action(bytes)))
+            .try_for_each_concurrent(concurrency, |(chunk, bytes)| {
+                files.write_chunk(&file, chunk, put_action(bytes))
+            })
             .await
     }
 
-    async fn next_chunk(&mut self, chunker: &mut Chunker) -> Result<Option<(Chunk, Bytes)>, NodeError> {
+    async fn next_chunk(
+        &mut self,
+        chunker: &mut Chunker,
+    ) -> Result<Option<(Chunk, Bytes)>, NodeError> {
         // Yield, so that hashing does not starve other requests on this thread.
         tokio::task::yield_now().await;
-        let bytes = timeout(UPLOAD_STALL_TIMEOUT, chunker.next()).await.map_err(|_elapsed| {
-            NodeError::UploadBroken(format!("less than 64 KiB arrived in {} s", UPLOAD_STALL_TIMEOUT.as_secs()))
-        })??;
+        let bytes = timeout(UPLOAD_STALL_TIMEOUT, chunker.next())
+            .await
+            .map_err(|_elapsed| {
+                NodeError::UploadBroken(format!(
+                    "less than 64 KiB arrived in {} s",
+                    UPLOAD_STALL_TIMEOUT.as_secs()
+                ))
+            })??;
         self.files.control.recheck_access(&self.caller)?;
         if bytes.is_empty() {
             return Ok(None);
@@ -220,7 +262,11 @@ impl Upload {
             return Err(NodeError::FileTooLarge);
         }
 
-        let charged = self.caller.share.as_ref().map_or(Ok(()), |share| share.use_volume(bytes.len() as u64));
+        let charged = self
+            .caller
+            .share
+            .as_ref()
+            .map_or(Ok(()), |share| share.use_volume(bytes.len() as u64));
         // `begin_upload` checked that the file fits the write quota. Its key is charged too, and that extra charge must
         // not fail the last chunk.
         if self.options.size != Some(self.size + bytes.len() as u64) {
@@ -230,12 +276,17 @@ impl Upload {
         if self.renewed.elapsed() >= RENEW_EVERY {
             self.renewed = time::mono();
             // Fail only if the upload was dropped. After any other error there is time for several more renewals.
-            if let Err(dropped @ NodeError::Control(_)) = self.files.edit(&self.file, &Edit::Renew(self.id)).await {
+            if let Err(dropped @ NodeError::Control(_)) =
+                self.files.edit(&self.file, &Edit::Renew(self.id)).await
+            {
                 return Err(dropped);
             }
         }
 
-        let chunk = Chunk { upload: self.id, number: chunk_count(self.size) };
+        let chunk = Chunk {
+            upload: self.id,
+            number: chunk_count(self.size),
+        };
         self.size += bytes.len() as u64;
         self.digest.add(&bytes);
         if let Some(md5) = &mut self.md5 {
@@ -246,7 +297,11 @@ impl Upload {
 
     async fn commit(&mut self, version: &Version) -> Result<(), NodeError> {
         let commit = Edit::Commit(version.clone(), self.options.precondition.clone());
-        let name = self.options.idempotency.as_ref().map(|key| super::operation_name(key, &version.sha256));
+        let name = self
+            .options
+            .idempotency
+            .as_ref()
+            .map(|key| super::operation_name(key, &version.sha256));
         let mut retries = Retries::default();
         self.phase = Phase::InDoubt;
         let row = loop {
@@ -269,10 +324,16 @@ impl Drop for Upload {
         if self.phase == Phase::Finished {
             return;
         }
-        self.files.health.broken_uploads.fetch_add(1, Ordering::Relaxed);
+        self.files
+            .health
+            .broken_uploads
+            .fetch_add(1, Ordering::Relaxed);
         let files = Arc::clone(&self.files);
         let file = self.file.clone();
-        let extent = Extent { upload: self.id, chunks: chunk_count(self.size) };
+        let extent = Extent {
+            upload: self.id,
+            chunks: chunk_count(self.size),
+        };
         let is_uncommitted = self.phase == Phase::Uncommitted;
         let permit = self.permit.take();
 

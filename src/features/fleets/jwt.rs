@@ -7,7 +7,8 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, signature};
 use ring::rand::SystemRandom;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair, UnparsedPublicKey,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair,
+    KeyPair, UnparsedPublicKey,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -51,7 +52,10 @@ impl Audience {
             Self::Several(names) => names,
         };
         let site = |name: &String| Some(name.strip_prefix(AUDIENCE)?.strip_prefix(':')?.to_owned());
-        names.iter().all(|name| name != AUDIENCE).then(|| names.iter().filter_map(site).collect())
+        names
+            .iter()
+            .all(|name| name != AUDIENCE)
+            .then(|| names.iter().filter_map(site).collect())
     }
 }
 
@@ -68,7 +72,8 @@ impl SentHeader {
     /// None for a token that is not understood.
     fn algorithm_of(signed: &str) -> Option<Algorithm> {
         let (header, _claims) = signed.split_once('.')?;
-        let Self { alg, crit, b64 } = serde_json::from_slice(&codec::from_base64url(header)?).ok()?;
+        let Self { alg, crit, b64 } =
+            serde_json::from_slice(&codec::from_base64url(header)?).ok()?;
         if b64 == Some(false) || crit.is_some_and(|crit| crit != ["b64"] || b64.is_none()) {
             return None;
         }
@@ -82,8 +87,11 @@ impl SentHeader {
 
 /// The crate's own providers would bring a second library of ciphers, with RSA.
 fn install_provider() {
-    static PROVIDER: CryptoProvider =
-        CryptoProvider { signer_factory, verifier_factory, key_utils: KeyUtils::new_unimplemented() };
+    static PROVIDER: CryptoProvider = CryptoProvider {
+        signer_factory,
+        verifier_factory,
+        key_utils: KeyUtils::new_unimplemented(),
+    };
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         let _only_this_installs_one = PROVIDER.install_default();
@@ -96,13 +104,21 @@ enum Verifier {
     P256(UnparsedPublicKey<Vec<u8>>),
 }
 
-fn verifier_factory(algorithm: &Algorithm, key: &DecodingKey) -> jsonwebtoken::errors::Result<Box<dyn JwtVerifier>> {
+fn verifier_factory(
+    algorithm: &Algorithm,
+    key: &DecodingKey,
+) -> jsonwebtoken::errors::Result<Box<dyn JwtVerifier>> {
     let bytes = key.try_get_as_bytes()?;
     Ok(Box::new(if *algorithm == Algorithm::EdDSA {
-        let key = ed25519_dalek::VerifyingKey::try_from(bytes).ok().filter(|key| !key.is_weak());
+        let key = ed25519_dalek::VerifyingKey::try_from(bytes)
+            .ok()
+            .filter(|key| !key.is_weak());
         Verifier::Ed25519(key.ok_or(ErrorKind::InvalidKeyFormat)?)
     } else if *algorithm == Algorithm::ES256 {
-        Verifier::P256(UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, bytes.to_vec()))
+        Verifier::P256(UnparsedPublicKey::new(
+            &ECDSA_P256_SHA256_FIXED,
+            bytes.to_vec(),
+        ))
     } else {
         return Err(ErrorKind::InvalidAlgorithm.into());
     }))
@@ -111,8 +127,12 @@ fn verifier_factory(algorithm: &Algorithm, key: &DecodingKey) -> jsonwebtoken::e
 impl signature::Verifier<Vec<u8>> for Verifier {
     fn verify(&self, message: &[u8], signed: &Vec<u8>) -> Result<(), signature::Error> {
         match self {
-            Self::Ed25519(key) => key.verify(message, &ed25519_dalek::Signature::from_slice(signed)?),
-            Self::P256(key) => key.verify(message, signed).map_err(|_unspecified| signature::Error::new()),
+            Self::Ed25519(key) => {
+                key.verify(message, &ed25519_dalek::Signature::from_slice(signed)?)
+            }
+            Self::P256(key) => key
+                .verify(message, signed)
+                .map_err(|_unspecified| signature::Error::new()),
         }
     }
 }
@@ -134,23 +154,37 @@ enum Pair {
 impl Pair {
     fn of(pkcs8: &[u8]) -> Option<Self> {
         let p256 = || {
-            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &SystemRandom::new()).ok().map(Self::P256)
+            EcdsaKeyPair::from_pkcs8(
+                &ECDSA_P256_SHA256_FIXED_SIGNING,
+                pkcs8,
+                &SystemRandom::new(),
+            )
+            .ok()
+            .map(Self::P256)
         };
-        Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8).ok().map(Self::Ed25519).or_else(p256)
+        Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8)
+            .ok()
+            .map(Self::Ed25519)
+            .or_else(p256)
     }
 }
 
-fn signer_factory(_: &Algorithm, key: &EncodingKey) -> jsonwebtoken::errors::Result<Box<dyn JwtSigner>> {
-    Ok(Box::new(Pair::of(key.as_bytes()).ok_or(ErrorKind::InvalidKeyFormat)?))
+fn signer_factory(
+    _: &Algorithm,
+    key: &EncodingKey,
+) -> jsonwebtoken::errors::Result<Box<dyn JwtSigner>> {
+    Ok(Box::new(
+        Pair::of(key.as_bytes()).ok_or(ErrorKind::InvalidKeyFormat)?,
+    ))
 }
 
 impl signature::Signer<Vec<u8>> for Pair {
     fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
         let signed = match self {
             Self::Ed25519(pair) => pair.sign(message),
-            Self::P256(pair) => {
-                pair.sign(&SystemRandom::new(), message).map_err(|_unspecified| signature::Error::new())?
-            }
+            Self::P256(pair) => pair
+                .sign(&SystemRandom::new(), message)
+                .map_err(|_unspecified| signature::Error::new())?,
         };
         Ok(signed.as_ref().to_vec())
     }
@@ -182,12 +216,21 @@ impl Factory {
         let der = der.secret_pkcs8_der();
         let pair = Pair::of(der).ok_or("this key is neither Ed25519 nor P-256")?;
         let (key, public) = match &pair {
-            Pair::Ed25519(pair) => {
-                (EncodingKey::from_ed_der(der), PublicKey::Ed25519(pair.public_key().as_ref().to_vec()))
-            }
-            Pair::P256(pair) => (EncodingKey::from_ec_der(der), PublicKey::P256(pair.public_key().as_ref().to_vec())),
+            Pair::Ed25519(pair) => (
+                EncodingKey::from_ed_der(der),
+                PublicKey::Ed25519(pair.public_key().as_ref().to_vec()),
+            ),
+            Pair::P256(pair) => (
+                EncodingKey::from_ec_der(der),
+                PublicKey::P256(pair.public_key().as_ref().to_vec()),
+            ),
         };
-        Ok(Self { header: Header::new(pair.algorithm()), key, public, site: None })
+        Ok(Self {
+            header: Header::new(pair.algorithm()),
+            key,
+            public,
+            site: None,
+        })
     }
 
     /// Fails if the id is invalid.
@@ -212,7 +255,10 @@ impl Factory {
         }
 
         fleet::check_id(id)?;
-        if let Some(name) = ["iss", "sub", "exp", "nbf", "aud"].into_iter().find(|name| custom.contains_key(*name)) {
+        if let Some(name) = ["iss", "sub", "exp", "nbf", "aud"]
+            .into_iter()
+            .find(|name| custom.contains_key(*name))
+        {
             return Err(format!("the claim `{name}` is reserved"));
         }
 
@@ -221,47 +267,89 @@ impl Factory {
             sub: id.to_owned(),
             exp: expires_ms.map(|ms| ms.div_ceil(1000).into()),
             nbf: None,
-            aud: self.site.as_ref().map(|site| Audience::One(format!("{AUDIENCE}:{site}"))),
+            aud: self
+                .site
+                .as_ref()
+                .map(|site| Audience::One(format!("{AUDIENCE}:{site}"))),
         };
-        jsonwebtoken::encode(&self.header, &AllClaims { claims, custom }, &self.key).map_err(|error| error.to_string())
+        jsonwebtoken::encode(&self.header, &AllClaims { claims, custom }, &self.key)
+            .map_err(|error| error.to_string())
     }
 }
 
 /// The fleet that a token claims to be of, unchecked.
 pub fn issuer(token: &str) -> Option<String> {
-    jsonwebtoken::dangerous::insecure_decode_claims(token).ok().map(|claims: Claims| claims.iss)
+    jsonwebtoken::dangerous::insecure_decode_claims(token)
+        .ok()
+        .map(|claims: Claims| claims.iss)
 }
 
 /// Checks the signature and the form. The caller checks the times and the block list, on every request.
 pub fn verify(token: &str, state: &State) -> Result<Device, String> {
     install_provider();
-    let unread =
-        "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";
+    let unread = "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";
     let (signed, signature) = token.rsplit_once('.').ok_or(unread)?;
     let algorithm = SentHeader::algorithm_of(signed).ok_or(unread)?;
-    let Claims { iss, sub, exp, nbf, aud } =
-        jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(|_broken| unread)?;
-    let definition = Arc::clone(state.sections.fleets.get(&iss).ok_or(FOREIGN)?.definition.arc());
+    let Claims {
+        iss,
+        sub,
+        exp,
+        nbf,
+        aud,
+    } = jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(|_broken| unread)?;
+    let definition = Arc::clone(
+        state
+            .sections
+            .fleets
+            .get(&iss)
+            .ok_or(FOREIGN)?
+            .definition
+            .arc(),
+    );
     let has_signed = |key: &PublicKey| {
         // The key decides the algorithm, never the token.
         let key = match key {
-            PublicKey::Ed25519(key) if algorithm == Algorithm::EdDSA => DecodingKey::from_ed_der(key),
-            PublicKey::P256(point) if algorithm == Algorithm::ES256 => DecodingKey::from_ec_der(point),
+            PublicKey::Ed25519(key) if algorithm == Algorithm::EdDSA => {
+                DecodingKey::from_ed_der(key)
+            }
+            PublicKey::P256(point) if algorithm == Algorithm::ES256 => {
+                DecodingKey::from_ec_der(point)
+            }
             PublicKey::Ed25519(_) | PublicKey::P256(_) => return false,
         };
-        matches!(jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &key, algorithm), Ok(true))
+        matches!(
+            jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &key, algorithm),
+            Ok(true)
+        )
     };
     let key = definition.keys.iter().position(has_signed).ok_or(FOREIGN)?;
     let sites = aud.and_then(Audience::sites);
     if sites.as_ref().is_some_and(Vec::is_empty) {
-        return Err(format!("this token's `aud` is not `{AUDIENCE}` or `{AUDIENCE}:SITE`"));
+        return Err(format!(
+            "this token's `aud` is not `{AUDIENCE}` or `{AUDIENCE}:SITE`"
+        ));
     }
     fleet::check_id(&sub)?;
-    let not_before_ms = nbf.as_ref().map_or(0, millis).saturating_sub(NOT_BEFORE_LEEWAY_MS);
-    Ok(Device { fleet: iss, id: sub, expires_ms: exp.as_ref().map(millis), not_before_ms, sites, key, definition })
+    let not_before_ms = nbf
+        .as_ref()
+        .map_or(0, millis)
+        .saturating_sub(NOT_BEFORE_LEEWAY_MS);
+    Ok(Device {
+        fleet: iss,
+        id: sub,
+        expires_ms: exp.as_ref().map(millis),
+        not_before_ms,
+        sites,
+        key,
+        definition,
+    })
 }
 
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates, as a time should")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the cast saturates, as a time should"
+)]
 fn millis(seconds: &serde_json::Number) -> u64 {
     (seconds.as_f64().unwrap_or(0.0) * 1000.0) as u64
 }

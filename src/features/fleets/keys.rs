@@ -18,14 +18,25 @@ const ED25519_PRIVATE: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x7
 
 /// PEM is ASCII. This drops byte order marks, the zeros of UTF-16, and the blanks that pasting puts around lines.
 fn ascii(text: &[u8]) -> String {
-    let text: String = text.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect();
+    let text: String = text
+        .iter()
+        .filter(|byte| (1..0x80).contains(*byte))
+        .map(|byte| char::from(*byte))
+        .collect();
     text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
 fn pem(label: &str, der: &[u8]) -> String {
     let base64 = codec::base64(der);
-    let lines: Vec<_> = base64.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
+    let lines: Vec<_> = base64
+        .as_bytes()
+        .chunks(64)
+        .map(String::from_utf8_lossy)
+        .collect();
+    format!(
+        "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
+        lines.join("\n")
+    )
 }
 
 /// Parses all keys in a text. The error message never quotes the text.
@@ -34,15 +45,24 @@ pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, String> {
     if text.contains("PRIVATE KEY") {
         return Err("this is a private key, which stays in the factory; give its public key, as `openssl pkey -pubout` prints it".to_owned());
     }
-    let one = |der: SubjectPublicKeyInfoDer<'_>| match (der.strip_prefix(ED25519_PUBLIC), der.strip_prefix(P256_PUBLIC))
-    {
+    let one = |der: SubjectPublicKeyInfoDer<'_>| match (
+        der.strip_prefix(ED25519_PUBLIC),
+        der.strip_prefix(P256_PUBLIC),
+    ) {
         (Some(key), _) if key.len() == 32 => Ok(PublicKey::Ed25519(key.to_vec())),
         (_, Some(point @ [4, ..])) if point.len() == 65 => Ok(PublicKey::P256(point.to_vec())),
-        _ => Err("this key is neither Ed25519 nor P-256; `ringfort fleet keygen` makes one".to_owned()),
+        _ => Err(
+            "this key is neither Ed25519 nor P-256; `ringfort fleet keygen` makes one".to_owned(),
+        ),
     };
-    let none = || "this is no public key as PEM text, which begins with -----BEGIN PUBLIC KEY-----".to_owned();
-    let all = SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes()).map(|der| one(der.map_err(|_broken| none())?));
-    Some(all.collect::<Result<Vec<_>, _>>()?).filter(|keys| !keys.is_empty()).ok_or_else(none)
+    let none = || {
+        "this is no public key as PEM text, which begins with -----BEGIN PUBLIC KEY-----".to_owned()
+    };
+    let all = SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes())
+        .map(|der| one(der.map_err(|_broken| none())?));
+    Some(all.collect::<Result<Vec<_>, _>>()?)
+        .filter(|keys| !keys.is_empty())
+        .ok_or_else(none)
 }
 
 pub fn write_public(key: &PublicKey) -> String {
@@ -58,14 +78,19 @@ pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, S
     let text = ascii(text);
     PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).map_err(|_other| {
         if text.contains("EC PRIVATE KEY") || text.contains("ENCRYPTED") {
-            "this key has a password or an older form; convert it with `openssl pkey -in FILE`".to_owned()
+            "this key has a password or an older form; convert it with `openssl pkey -in FILE`"
+                .to_owned()
         } else {
-            "this is no private key as PEM text, which begins with -----BEGIN PRIVATE KEY-----".to_owned()
+            "this is no private key as PEM text, which begins with -----BEGIN PRIVATE KEY-----"
+                .to_owned()
         }
     })
 }
 
 /// A new private Ed25519 key.
 pub fn generate() -> io::Result<Redacted<String>> {
-    Ok(Redacted::new(pem("PRIVATE KEY", &[ED25519_PRIVATE, &rng::array::<32>()?].concat())))
+    Ok(Redacted::new(pem(
+        "PRIVATE KEY",
+        &[ED25519_PRIVATE, &rng::array::<32>()?].concat(),
+    )))
 }

@@ -20,7 +20,9 @@ use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::diagnostics::diagnosis::{DeviceSearch, DevicesRequest, DiagnosisResponse, Question};
+use ringfort_proto::diagnostics::diagnosis::{
+    DeviceSearch, DevicesRequest, DiagnosisResponse, Question,
+};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
 use ringfort_runtime::control::Control;
@@ -84,8 +86,14 @@ impl LastSeen {
     }
 
     pub(super) fn record(&self, device: &Device, refusal: Option<Refusal>) {
-        let contact = Contact { at_s: self.now_s(), refusal, idle_days: 0 };
-        self.table.lock().insert(&device.fleet, &device.id, contact, contact.at_s);
+        let contact = Contact {
+            at_s: self.now_s(),
+            refusal,
+            idle_days: 0,
+        };
+        self.table
+            .lock()
+            .insert(&device.fleet, &device.id, contact, contact.at_s);
         self.has_changed.store(true, Ordering::Relaxed);
     }
 
@@ -95,27 +103,53 @@ impl LastSeen {
 
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
         (self.failed_saves.load(Ordering::Relaxed) >= 2).then(|| {
-            let cause = "The last contacts of devices cannot be saved, so a restart would lose them.".to_owned();
-            Finding::new(Code::LogDropped, me, cause, "Check the disk. The machine's log has the error.")
+            let cause =
+                "The last contacts of devices cannot be saved, so a restart would lose them."
+                    .to_owned();
+            Finding::new(
+                Code::LogDropped,
+                me,
+                cause,
+                "Check the disk. The machine's log has the error.",
+            )
         })
     }
 
     /// The first [`FOUND_MAX`] ids that match on any node. Another node may know a later contact that does not match.
-    pub async fn find(self: &Arc<Self>, search: &DeviceSearch) -> Result<(Vec<String>, Vec<Unanswered>), NodeError> {
+    pub async fn find(
+        self: &Arc<Self>,
+        search: &DeviceSearch,
+    ) -> Result<(Vec<String>, Vec<Unanswered>), NodeError> {
         let own = self.find_locally(search.clone()).await?;
         let request = Question::Devices(DevicesRequest::Find(search.clone()));
-        let (found, unanswered) = self.cluster.ask_all(request, SEARCH_TIMEOUT, async { own }).await;
-        Ok((BTreeSet::from_iter(found.concat()).into_iter().take(FOUND_MAX).collect(), unanswered))
+        let (found, unanswered) = self
+            .cluster
+            .ask_all(request, SEARCH_TIMEOUT, async { own })
+            .await;
+        Ok((
+            BTreeSet::from_iter(found.concat())
+                .into_iter()
+                .take(FOUND_MAX)
+                .collect(),
+            unanswered,
+        ))
     }
 
     pub async fn lookup(&self, ids: &[String]) -> (Contacts, Vec<Unanswered>) {
         let request = Question::Devices(DevicesRequest::Lookup(ids.to_vec()));
-        let (found, unanswered) = self.cluster.ask_all(request, ASK_WITHIN, async { self.lookup_locally(ids) }).await;
+        let (found, unanswered) = self
+            .cluster
+            .ask_all(request, ASK_WITHIN, async { self.lookup_locally(ids) })
+            .await;
 
         let now_s = self.now_s();
         let mut merged = Contacts::new();
         for (id, fleet, contact) in found.into_iter().flatten() {
-            let known = merged.entry(id).or_default().entry(fleet).or_insert(contact);
+            let known = merged
+                .entry(id)
+                .or_default()
+                .entry(fleet)
+                .or_insert(contact);
             if table::recency(contact.at_s, now_s) > table::recency(known.at_s, now_s) {
                 *known = contact;
             }
@@ -125,11 +159,17 @@ impl LastSeen {
 
     pub async fn count(&self, fleet: Option<&str>, timeout: Duration) -> DeviceCounts {
         if self.fleets(fleet).is_empty() {
-            return DeviceCounts { is_exact: true, ..DeviceCounts::default() };
+            return DeviceCounts {
+                is_exact: true,
+                ..DeviceCounts::default()
+            };
         }
 
         let request = Question::Devices(DevicesRequest::Sample(fleet.map(str::to_owned)));
-        let (found, unanswered) = self.cluster.ask_all(request, timeout, async { self.sample_locally(fleet) }).await;
+        let (found, unanswered) = self
+            .cluster
+            .ask_all(request, timeout, async { self.sample_locally(fleet) })
+            .await;
         let (samples, recent, are_full): (Vec<_>, Vec<_>, Vec<_>) = found.into_iter().collect();
 
         let now_s = self.now_s();
@@ -145,8 +185,16 @@ impl LastSeen {
 
     /// Removes a device's contact from all nodes, and returns those that did not respond.
     pub async fn forget(&self, fleet: &str, id: &str) -> Vec<Unanswered> {
-        let request = Question::Devices(DevicesRequest::Forget { fleet: fleet.to_owned(), id: id.to_owned() });
-        self.cluster.ask_all(request, ASK_WITHIN, async { self.forget_locally(fleet, id) }).await.1
+        let request = Question::Devices(DevicesRequest::Forget {
+            fleet: fleet.to_owned(),
+            id: id.to_owned(),
+        });
+        self.cluster
+            .ask_all(request, ASK_WITHIN, async {
+                self.forget_locally(fleet, id)
+            })
+            .await
+            .1
     }
 
     fn forget_locally(&self, fleet: &str, id: &str) {
@@ -154,7 +202,10 @@ impl LastSeen {
         self.has_changed.store(true, Ordering::Relaxed);
     }
 
-    pub async fn handle_peer_request(self: &Arc<Self>, request: DevicesRequest) -> DiagnosisResponse {
+    pub async fn handle_peer_request(
+        self: &Arc<Self>,
+        request: DevicesRequest,
+    ) -> DiagnosisResponse {
         match request {
             DevicesRequest::Find(search) => match self.find_locally(search).await {
                 Ok(ids) => answer(&ids),
@@ -172,14 +223,24 @@ impl LastSeen {
     /// The existing fleets, or only the named one.
     fn fleets(&self, only: Option<&str>) -> Vec<String> {
         let state = self.control.state();
-        state.sections.fleets.keys().filter(|name| only.is_none_or(|only| only == *name)).cloned().collect()
+        state
+            .sections
+            .fleets
+            .keys()
+            .filter(|name| only.is_none_or(|only| only == *name))
+            .cloned()
+            .collect()
     }
 
-    async fn find_locally(self: &Arc<Self>, search: DeviceSearch) -> Result<Vec<String>, NodeError> {
+    async fn find_locally(
+        self: &Arc<Self>,
+        search: DeviceSearch,
+    ) -> Result<Vec<String>, NodeError> {
         let this = Arc::clone(self);
         worker::block("searching devices", move || {
             let fleets = this.fleets(search.fleet.as_deref());
-            let ids = BTreeSet::from_iter(fleets.iter().flat_map(|fleet| this.scan(fleet, &search)));
+            let ids =
+                BTreeSet::from_iter(fleets.iter().flat_map(|fleet| this.scan(fleet, &search)));
             Ok(ids.into_iter().take(FOUND_MAX).collect())
         })
         .await
@@ -210,7 +271,11 @@ impl LastSeen {
         let mut found = Vec::new();
         for fleet in self.fleets(None) {
             let table = self.table.lock();
-            found.extend(ids.iter().filter_map(|id| table.get(&fleet, id).map(|it| (id.clone(), fleet.clone(), it))));
+            found.extend(ids.iter().filter_map(|id| {
+                table
+                    .get(&fleet, id)
+                    .map(|it| (id.clone(), fleet.clone(), it))
+            }));
         }
         found
     }
@@ -218,18 +283,30 @@ impl LastSeen {
     /// The samples of all devices and of the recent ones, and whether the table is full.
     fn sample_locally(&self, fleet: Option<&str>) -> (Sample, Sample, bool) {
         let (fleets, now_s) = (self.fleets(fleet), self.now_s());
-        let all = fleets.iter().map(|fleet| self.table.lock().sample(fleet)).collect();
-        let recent = fleets.iter().map(|fleet| self.table.lock().recent_sample(fleet, now_s)).collect();
-        (Sample::union(all, now_s), Sample::union(recent, now_s), self.table.lock().len() >= DEVICES_MAX)
+        let all = fleets
+            .iter()
+            .map(|fleet| self.table.lock().sample(fleet))
+            .collect();
+        let recent = fleets
+            .iter()
+            .map(|fleet| self.table.lock().recent_sample(fleet, now_s))
+            .collect();
+        (
+            Sample::union(all, now_s),
+            Sample::union(recent, now_s),
+            self.table.lock().len() >= DEVICES_MAX,
+        )
     }
 
     /// Loads the table, and then saves it until the node stops. It only serves diagnosis, so an error stops nothing.
     pub async fn run(self: Arc<Self>) {
-        self.run_blocking("loading the device contacts", Self::load).await;
+        self.run_blocking("loading the device contacts", Self::load)
+            .await;
 
         let mut aged = time::mono();
         while !self.stopping.has_begun() {
-            let interval = SAVE_INTERVAL_MIN.max(Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S));
+            let interval =
+                SAVE_INTERVAL_MIN.max(Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S));
             tokio::select! {
                 () = tokio::time::sleep(interval) => {}
                 () = self.stopping.begun() => {}
@@ -238,11 +315,13 @@ impl LastSeen {
 
             if aged.elapsed() >= DAY {
                 aged += DAY;
-                self.run_blocking("ageing the device contacts", Self::age).await;
+                self.run_blocking("ageing the device contacts", Self::age)
+                    .await;
             }
             // Saving drops the rows of a removed fleet, from memory and from the disk.
             if self.has_changed.swap(false, Ordering::Relaxed) || self.has_removed_fleet() {
-                self.run_blocking("saving the device contacts", Self::save).await;
+                self.run_blocking("saving the device contacts", Self::save)
+                    .await;
             }
         }
     }
@@ -253,7 +332,10 @@ impl LastSeen {
         loop {
             let before = self.fleets(None);
             let _sender_lives = control_changes.changed().await;
-            if before.iter().any(|fleet| self.fleets(Some(fleet)).is_empty()) {
+            if before
+                .iter()
+                .any(|fleet| self.fleets(Some(fleet)).is_empty())
+            {
                 return;
             }
         }
@@ -261,13 +343,21 @@ impl LastSeen {
 
     fn has_removed_fleet(&self) -> bool {
         let fleets = self.table.lock().fleets();
-        fleets.iter().any(|fleet| self.fleets(Some(fleet)).is_empty())
+        fleets
+            .iter()
+            .any(|fleet| self.fleets(Some(fleet)).is_empty())
     }
 
-    async fn run_blocking(self: &Arc<Self>, doing: &'static str, work: fn(&Self) -> io::Result<()>) {
+    async fn run_blocking(
+        self: &Arc<Self>,
+        doing: &'static str,
+        work: fn(&Self) -> io::Result<()>,
+    ) {
         let this = Arc::clone(self);
-        if let Err(error) =
-            worker::block(doing, move || work(&this).map_err(|source| NodeError::Io { doing, source })).await
+        if let Err(error) = worker::block(doing, move || {
+            work(&this).map_err(|source| NodeError::Io { doing, source })
+        })
+        .await
         {
             tracing::warn!(%error, "the list of devices may be incomplete after a restart");
         }
@@ -341,7 +431,13 @@ impl LastSeen {
             let mut after = String::new();
             loop {
                 let copy = |(id, contact): (&str, Contact)| (id.to_owned(), contact);
-                let rows = Vec::from_iter(self.table.lock().after(&fleet, &after).take(ROWS_PER_LOCK).map(copy));
+                let rows = Vec::from_iter(
+                    self.table
+                        .lock()
+                        .after(&fleet, &after)
+                        .take(ROWS_PER_LOCK)
+                        .map(copy),
+                );
                 let Some((last, _)) = rows.last() else { break };
                 after.clone_from(last);
                 visit(&(fleet.clone(), rows))?;
@@ -353,7 +449,11 @@ impl LastSeen {
 
 pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
     let text = search.text.as_bytes();
-    text.is_empty() || id.as_bytes().windows(text.len()).any(|part| part.eq_ignore_ascii_case(text))
+    text.is_empty()
+        || id
+            .as_bytes()
+            .windows(text.len())
+            .any(|part| part.eq_ignore_ascii_case(text))
 }
 
 fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool {

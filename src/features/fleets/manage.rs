@@ -115,9 +115,15 @@ impl Document {
     pub fn parse(&self) -> Result<Definition, NodeError> {
         let invalid = |field: &str, why: String| invalid_field(field, why);
         let patterns = |field: &str, texts: &[String]| {
-            texts.iter().map(|text| Pattern::parse(text).map_err(|why| invalid(field, why))).collect::<Result<_, _>>()
+            texts
+                .iter()
+                .map(|text| Pattern::parse(text).map_err(|why| invalid(field, why)))
+                .collect::<Result<_, _>>()
         };
-        let keys = self.keys.iter().map(|text| keys::read_public(text.as_bytes()).map_err(|why| invalid("keys", why)));
+        let keys = self
+            .keys
+            .iter()
+            .map(|text| keys::read_public(text.as_bytes()).map_err(|why| invalid("keys", why)));
         let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
         Ok(Definition {
             keys,
@@ -139,12 +145,25 @@ impl PatternView {
 }
 
 impl FleetView {
-    fn of(state: &State, name: &str, Fleet { definition, blocked }: &Fleet) -> Self {
-        let Document { keys, read, write, .. } = Document::of(definition);
+    fn of(
+        state: &State,
+        name: &str,
+        Fleet {
+            definition,
+            blocked,
+        }: &Fleet,
+    ) -> Self {
+        let Document {
+            keys, read, write, ..
+        } = Document::of(definition);
         Self {
             name: name.to_owned(),
             keys,
-            fingerprints: definition.keys.iter().map(fleet::PublicKey::fingerprint).collect(),
+            fingerprints: definition
+                .keys
+                .iter()
+                .map(fleet::PublicKey::fingerprint)
+                .collect(),
             read,
             write,
             rate: definition.rate,
@@ -158,7 +177,12 @@ impl FleetView {
 impl Fleets {
     pub fn views(&self) -> Vec<FleetView> {
         let state = self.control.state();
-        state.sections.fleets.iter().map(|(name, fleet)| FleetView::of(&state, name, fleet)).collect()
+        state
+            .sections
+            .fleets
+            .iter()
+            .map(|(name, fleet)| FleetView::of(&state, name, fleet))
+            .collect()
     }
 
     /// Catches up first, because another machine may have just changed the fleet.
@@ -173,16 +197,29 @@ impl Fleets {
     }
 
     /// Creates a fleet or replaces its definition. Returns whether it is new.
-    pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
+    pub async fn put(
+        &self,
+        caller: &Caller,
+        name: &str,
+        document: &Document,
+    ) -> Result<bool, NodeError> {
         if document.keys.is_empty() {
             return Err(Reason::Invalid
                 .because("keys: a fleet needs a public key; `ringfort fleet keygen` makes one")
                 .into());
         }
         let definition = document.parse()?;
-        definition.check().map_err(|why| Reason::Invalid.because(why))?;
-        document.volume.map_or(Ok(()), fleet::check_volume).map_err(|why| Reason::Invalid.because(why))?;
-        let put = FleetCommand::Put { name: name.to_owned(), definition };
+        definition
+            .check()
+            .map_err(|why| Reason::Invalid.because(why))?;
+        document
+            .volume
+            .map_or(Ok(()), fleet::check_volume)
+            .map_err(|why| Reason::Invalid.because(why))?;
+        let put = FleetCommand::Put {
+            name: name.to_owned(),
+            definition,
+        };
         let applied = self.control.submit(caller, Command::Fleet(put)).await?;
         if let Some(bytes_per_hour) = document.volume {
             set_volume(&self.control, caller, name, bytes_per_hour).await?;
@@ -192,7 +229,15 @@ impl Fleets {
 
     pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         self.current(name).await?;
-        self.control.submit(caller, Command::Fleet(FleetCommand::Remove { name: name.to_owned() })).await.map(drop)
+        self.control
+            .submit(
+                caller,
+                Command::Fleet(FleetCommand::Remove {
+                    name: name.to_owned(),
+                }),
+            )
+            .await
+            .map(drop)
     }
 
     /// Changes all of the ids or none. Fails if one is invalid or the list is full.
@@ -205,26 +250,52 @@ impl Fleets {
     ) -> Result<(), NodeError> {
         self.current(name).await?;
         let name = name.to_owned();
-        let command = if is_blocked { FleetCommand::Block { name, ids } } else { FleetCommand::Unblock { name, ids } };
-        self.control.submit(caller, Command::Fleet(command)).await.map(drop)
+        let command = if is_blocked {
+            FleetCommand::Block { name, ids }
+        } else {
+            FleetCommand::Unblock { name, ids }
+        };
+        self.control
+            .submit(caller, Command::Fleet(command))
+            .await
+            .map(drop)
     }
 
     /// A page of the blocked ids, and whether more follow.
-    pub async fn blocked(&self, name: &str, after: &str, limit: usize) -> Result<(Vec<String>, bool), NodeError> {
+    pub async fn blocked(
+        &self,
+        name: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<(Vec<String>, bool), NodeError> {
         let fleet = self.current(name).await?;
-        let mut ids = fleet.blocked.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
-        Ok((ids.by_ref().take(limit).cloned().collect(), ids.next().is_some()))
+        let mut ids = fleet
+            .blocked
+            .range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        Ok((
+            ids.by_ref().take(limit).cloned().collect(),
+            ids.next().is_some(),
+        ))
     }
 
     /// Any valid id is a device, because a device needs no registration.
     pub async fn device(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
-        let Fleet { definition, blocked } = self.current(name).await?;
+        let Fleet {
+            definition,
+            blocked,
+        } = self.current(name).await?;
         fleet::check_id(id).map_err(|why| Reason::Invalid.because(why))?;
         let mut parts = Vec::new();
-        let is_first =
-            |(place, pattern): &(usize, &Pattern)| definition.patterns().position(|it| it == *pattern) == Some(*place);
-        let own: Vec<&Pattern> =
-            definition.patterns().enumerate().filter(is_first).map(|(_, it)| it).filter(|it| it.has_id()).collect();
+        let is_first = |(place, pattern): &(usize, &Pattern)| {
+            definition.patterns().position(|it| it == *pattern) == Some(*place)
+        };
+        let own: Vec<&Pattern> = definition
+            .patterns()
+            .enumerate()
+            .filter(is_first)
+            .map(|(_, it)| it)
+            .filter(|it| it.has_id())
+            .collect();
         for pattern in own {
             let area = pattern.area(id);
             let read = definition.read.contains(pattern);
@@ -237,15 +308,32 @@ impl Fleets {
                 write,
                 ..PatternView::default()
             };
-            part.error = Box::pin(self.fill(&mut part)).await.err().map(|error| error.to_string());
+            part.error = Box::pin(self.fill(&mut part))
+                .await
+                .err()
+                .map(|error| error.to_string());
             parts.push(part);
         }
-        Ok(DeviceView { fleet: name.to_owned(), id: id.to_owned(), blocked: blocked.contains(id), parts })
+        Ok(DeviceView {
+            fleet: name.to_owned(),
+            id: id.to_owned(),
+            blocked: blocked.contains(id),
+            parts,
+        })
     }
 
     async fn fill(&self, part: &mut PatternView) -> Result<(), NodeError> {
-        let PatternView { ref bucket, ref prefix, is_one_key, .. } = *part;
-        let range = Range { prefix: prefix.as_bytes().to_vec(), after: Vec::new(), way: Way::Forward };
+        let PatternView {
+            ref bucket,
+            ref prefix,
+            is_one_key,
+            ..
+        } = *part;
+        let range = Range {
+            prefix: prefix.as_bytes().to_vec(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
         let view = |key: &[u8], size, at_ms| KeyView {
             key: String::from_utf8_lossy(key).into_owned(),
             size,
@@ -256,11 +344,17 @@ impl Fleets {
         part.keys = match files {
             Some(files) => {
                 let listed = self.files.list(&files, range, KEYS_SHOWN + 1).await?.files;
-                listed.iter().map(|(file, version)| view(file.key().as_bytes(), version.size, version.at_ms)).collect()
+                listed
+                    .iter()
+                    .map(|(file, version)| view(file.key().as_bytes(), version.size, version.at_ms))
+                    .collect()
             }
             None => {
                 let listed = self.keys.list(bucket, range, KEYS_SHOWN + 1).await?.keys;
-                listed.iter().map(|it| view(&it.key, it.size, it.at_ms)).collect()
+                listed
+                    .iter()
+                    .map(|it| view(&it.key, it.size, it.at_ms))
+                    .collect()
             }
         };
         part.keys.retain(|it| !is_one_key || it.key == *prefix);
@@ -268,52 +362,109 @@ impl Fleets {
         part.keys.truncate(KEYS_SHOWN);
         part.present = match (self.presence.bucket_names().contains(bucket), is_one_key) {
             (false, _) => Vec::new(),
-            (true, true) => self.presence.get(bucket, prefix).await?.into_iter().collect(),
-            (true, false) => self.presence.list(bucket, prefix, "", KEYS_SHOWN).await?.ids,
+            (true, true) => self
+                .presence
+                .get(bucket, prefix)
+                .await?
+                .into_iter()
+                .collect(),
+            (true, false) => {
+                self.presence
+                    .list(bucket, prefix, "", KEYS_SHOWN)
+                    .await?
+                    .ids
+            }
         };
         Ok(())
     }
 }
 
-async fn set_volume(control: &Control, caller: &Caller, name: &str, bytes_per_hour: u64) -> Result<(), NodeError> {
-    let command = FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour };
-    control.submit(caller, Command::Fleet(command)).await.map(drop)
+async fn set_volume(
+    control: &Control,
+    caller: &Caller,
+    name: &str,
+    bytes_per_hour: u64,
+) -> Result<(), NodeError> {
+    let command = FleetCommand::SetVolume {
+        name: name.to_owned(),
+        bytes_per_hour,
+    };
+    control
+        .submit(caller, Command::Fleet(command))
+        .await
+        .map(drop)
 }
 
 /// The lines of all fleets for a backup.
 pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
-    state.sections.fleets.iter().flat_map(|(name, Fleet { definition, blocked })| {
-        let mut ids = blocked.iter();
-        // A restore takes a missing `volume` for no limit.
-        let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
-        (0..blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
-            name: name.clone(),
-            definition: Document { volume, ..Document::of(definition) },
-            blocked: ids.by_ref().take(IDS_AT_ONCE).cloned().collect(),
-        })
-    })
+    state.sections.fleets.iter().flat_map(
+        |(
+            name,
+            Fleet {
+                definition,
+                blocked,
+            },
+        )| {
+            let mut ids = blocked.iter();
+            // A restore takes a missing `volume` for no limit.
+            let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
+            (0..blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
+                name: name.clone(),
+                definition: Document {
+                    volume,
+                    ..Document::of(definition)
+                },
+                blocked: ids.by_ref().take(IDS_AT_ONCE).cloned().collect(),
+            })
+        },
+    )
 }
 
 /// The commands that restore fleets, and the fleets that already exist with keys. Those keep their definition but get
 /// the saved blocks too.
-fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand>, Vec<String>), NodeError> {
+fn plan_restore(
+    state: &State,
+    saved: &[SavedFleet],
+) -> Result<(Vec<FleetCommand>, Vec<String>), NodeError> {
     let mut commands = Vec::new();
     let mut kept = Vec::new();
     for lines in saved.chunk_by(|one, next| one.name == next.name) {
-        let Some(SavedFleet { name, definition, .. }) = lines.first() else { continue };
+        let Some(SavedFleet {
+            name, definition, ..
+        }) = lines.first()
+        else {
+            continue;
+        };
         let bytes_per_hour = definition.volume.unwrap_or(0);
         let definition = definition.parse()?;
-        let known = state.fleet(name).ok().filter(|known| !known.definition.keys.is_empty());
-        let put = |definition| FleetCommand::Put { name: name.clone(), definition };
+        let known = state
+            .fleet(name)
+            .ok()
+            .filter(|known| !known.definition.keys.is_empty());
+        let put = |definition| FleetCommand::Put {
+            name: name.clone(),
+            definition,
+        };
         // The keys come last, so that a blocked device is never admitted.
         if known.is_none() {
-            commands.push(put(Definition { keys: Vec::new(), ..definition.clone() }));
-            commands.push(FleetCommand::SetVolume { name: name.clone(), bytes_per_hour });
+            commands.push(put(Definition {
+                keys: Vec::new(),
+                ..definition.clone()
+            }));
+            commands.push(FleetCommand::SetVolume {
+                name: name.clone(),
+                bytes_per_hour,
+            });
         }
-        commands.extend(lines.iter().map(|line| FleetCommand::Block { name: name.clone(), ids: line.blocked.clone() }));
+        commands.extend(lines.iter().map(|line| FleetCommand::Block {
+            name: name.clone(),
+            ids: line.blocked.clone(),
+        }));
         match known {
             None => commands.push(put(definition)),
-            Some(known) => kept.extend((*known.definition != definition).then(|| format!("fleet {name}"))),
+            Some(known) => {
+                kept.extend((*known.definition != definition).then(|| format!("fleet {name}")))
+            }
         }
     }
     Ok((commands, kept))
@@ -329,7 +480,11 @@ pub fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeErro
 }
 
 /// Restores fleets. Returns those that keep their current definition.
-pub async fn restore(control: &Control, caller: &Caller, saved: &[SavedFleet]) -> Result<Vec<String>, NodeError> {
+pub async fn restore(
+    control: &Control,
+    caller: &Caller,
+    saved: &[SavedFleet],
+) -> Result<Vec<String>, NodeError> {
     let (commands, kept) = plan_restore(&control.state(), saved)?;
     for command in commands {
         control.recheck_access(caller)?;

@@ -10,7 +10,9 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{OPERATION_BUDGET, ROWS_BUDGET};
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_proto::kv::index::{self, Candidates, Index, IndexRequest, IndexResponse, Search, Selection, Type};
+use ringfort_proto::kv::index::{
+    self, Candidates, Index, IndexRequest, IndexResponse, Search, Selection, Type,
+};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map;
 use ringfort_proto::kv::object::Object;
@@ -53,12 +55,23 @@ impl Query {
         let value = |field, text: &Option<String>| {
             let reason = || format!("index `{}` holds numbers, and this is none", self.index);
             text.as_ref()
-                .map(|text| of_type.value(text).ok_or_else(|| NodeError::OutOfRange { field, reason: reason() }))
+                .map(|text| {
+                    of_type.value(text).ok_or_else(|| NodeError::OutOfRange {
+                        field,
+                        reason: reason(),
+                    })
+                })
                 .transpose()
         };
         if self.starts.is_some() && of_type != Type::Text {
-            let reason = format!("index `{}` holds numbers; use `from` and `before`", self.index);
-            return Err(NodeError::OutOfRange { field: "starts", reason });
+            let reason = format!(
+                "index `{}` holds numbers; use `from` and `before`",
+                self.index
+            );
+            return Err(NodeError::OutOfRange {
+                field: "starts",
+                reason,
+            });
         }
         Ok(Selection {
             equals: value("equals", &self.equals)?,
@@ -88,19 +101,29 @@ impl Indexes {
         // The index of `device.model` is called `device_model` by default.
         let of_field = ringfort_proto::control::schemas::name_for(&query.index);
         let (bucket, definition) = match self.find(bucket, &query.index).await {
-            Err(missing @ NodeError::NotFound { .. }) if of_field != query.index => {
-                self.find(bucket, &of_field).await.map_err(|_also_missing| missing)?
-            }
+            Err(missing @ NodeError::NotFound { .. }) if of_field != query.index => self
+                .find(bucket, &of_field)
+                .await
+                .map_err(|_also_missing| missing)?,
             found => found?,
         };
         let selection = query.selection(definition.of_type)?;
-        let mut span = selection.span(if query.reverse { Way::Back } else { Way::Forward });
+        let mut span = selection.span(if query.reverse {
+            Way::Back
+        } else {
+            Way::Forward
+        });
         query.after.iter().for_each(|after| span.pass(after));
         // One extra row shows whether there is another page.
         let prefix = Blob(query.prefix.clone().into());
         let limit = u32::try_from(query.limit + 1).unwrap_or(u32::MAX);
-        let search =
-            Search { index: Index::new(bucket.id, &definition), partitions: Partitions::ALL, prefix, span, limit };
+        let search = Search {
+            index: Index::new(bucket.id, &definition),
+            partitions: Partitions::ALL,
+            prefix,
+            span,
+            limit,
+        };
         let _turn = self.permits.list_turn().await?;
         let run = Run {
             indexes: self,
@@ -113,7 +136,8 @@ impl Indexes {
         };
         let found = Box::pin(run.page()).await;
         self.queries.fetch_add(1, Ordering::Relaxed);
-        self.failed_queries.fetch_add(found.is_err().into(), Ordering::Relaxed);
+        self.failed_queries
+            .fetch_add(found.is_err().into(), Ordering::Relaxed);
         found
     }
 }
@@ -130,17 +154,25 @@ impl Run<'_> {
         loop {
             let Candidates { positions, reached } = self.candidates().await?;
             let at_once = AT_ONCE.min(self.query.limit + 1);
-            let mut hits = stream::iter(positions).map(|position| self.read(position)).buffered(at_once);
+            let mut hits = stream::iter(positions)
+                .map(|position| self.read(position))
+                .buffered(at_once);
             while let Some((position, hit)) = hits.try_next().await? {
                 let is_full = hit.is_some_and(|(listed, object)| !found.push(listed, object));
                 if is_full || passed.is_some() && SteadyTime::now() >= self.began + PAGE_TIME {
-                    found.next = if is_full { passed } else { Some(position.0.to_vec()) };
+                    found.next = if is_full {
+                        passed
+                    } else {
+                        Some(position.0.to_vec())
+                    };
                     return Ok(found);
                 }
                 passed = Some(position.0.to_vec());
             }
             drop(hits);
-            let Some(reached) = reached else { return Ok(found) };
+            let Some(reached) = reached else {
+                return Ok(found);
+            };
             if passed.is_some() && SteadyTime::now() >= self.began + PAGE_TIME {
                 found.next = passed;
                 return Ok(found);
@@ -149,26 +181,49 @@ impl Run<'_> {
         }
     }
 
-    async fn read(&self, position: Blob) -> Result<(Blob, Option<(Listed, Arc<Object>)>), NodeError> {
+    async fn read(
+        &self,
+        position: Blob,
+    ) -> Result<(Blob, Option<(Listed, Arc<Object>)>), NodeError> {
         let Search { index, span, .. } = &self.search;
         let keys = &self.indexes.keys;
         let wall_ms = WallTime::now().as_millis();
         let key = Key::new(index::key_of(&position.0).unwrap_or_default().to_vec())?;
         let index_key = IndexKey::new(index.bucket, &key);
         let object = keys.read_key(&index_key, None).await?;
-        let Some(mut object) =
-            object.filter(|object| self.selection.is_hit(index, &position.0, object, span.way, wall_ms))
-        else {
+        let Some(mut object) = object.filter(|object| {
+            self.selection
+                .is_hit(index, &position.0, object, span.way, wall_ms)
+        }) else {
             return Ok((position, None));
         };
-        if let Some((names, strong)) =
-            self.indexes.control.state().strong_fields(index.bucket).filter(|_| self.query.with_values)
+        if let Some((names, strong)) = self
+            .indexes
+            .control
+            .state()
+            .strong_fields(index.bucket)
+            .filter(|_| self.query.with_values)
         {
             let strong = keys.read_key(&IndexKey::new(strong.id, &key), None).await?;
-            object = Arc::new(map::joined(Some(&object), strong.as_deref(), names, wall_ms));
+            object = Arc::new(map::joined(
+                Some(&object),
+                strong.as_deref(),
+                names,
+                wall_ms,
+            ));
         }
         let (size, at_ms) = object.size_and_time(wall_ms);
-        Ok((position, Some((Listed { key: key.as_bytes().to_vec(), size, at_ms }, object))))
+        Ok((
+            position,
+            Some((
+                Listed {
+                    key: key.as_bytes().to_vec(),
+                    size,
+                    at_ms,
+                },
+                object,
+            )),
+        ))
     }
 
     /// Asks other owners if one fails, and starts over if the layout has changed.
@@ -183,16 +238,26 @@ impl Run<'_> {
                 .assignments()
                 .map(|(partition, it)| (partition, rule(it.reads(known.numbers))))
                 .collect();
-            let plan = match rows::plan(&rules, &classes(&self.indexes.keys, &rules), &self.without) {
+            let plan = match rows::plan(&rules, &classes(&self.indexes.keys, &rules), &self.without)
+            {
                 Ok(plan) => plan,
                 Err(TooFew { there, need }) if !self.is_building => {
                     let is_alone = view.state.layout.nodes.len() == 1;
-                    let gap = self.indexes.store.gaps().all().into_iter().find_map(|gap| gap.in_bucket(bucket));
+                    let gap = self
+                        .indexes
+                        .store
+                        .gaps()
+                        .all()
+                        .into_iter()
+                        .find_map(|gap| gap.in_bucket(bucket));
                     return Err(match gap.filter(|_| is_alone) {
-                        Some(gap) => {
-                            NodeError::Corrupt { detail: format!("partition {} has lost keys", gap.partition()) }
-                        }
-                        None => NodeError::TooFewOwners { answered: there, need },
+                        Some(gap) => NodeError::Corrupt {
+                            detail: format!("partition {} has lost keys", gap.partition()),
+                        },
+                        None => NodeError::TooFewOwners {
+                            answered: there,
+                            need,
+                        },
                     });
                 }
                 Err(_) if SteadyTime::now() >= self.began + BUILD_WAIT => {
@@ -204,7 +269,11 @@ impl Run<'_> {
                     continue;
                 }
             };
-            let answers = join_all(plan.iter().map(|(node, partitions)| self.ask(&view, *node, *partitions))).await;
+            let answers = join_all(
+                plan.iter()
+                    .map(|(node, partitions)| self.ask(&view, *node, *partitions)),
+            )
+            .await;
             let mut all = Vec::with_capacity(plan.len());
             for ((node, asked), answer) in plan.iter().zip(answers) {
                 self.is_building |= matches!(answer, Ok(IndexResponse::Building(_)));
@@ -218,7 +287,10 @@ impl Run<'_> {
                     Err(Some(ahead)) => drop(
                         self.indexes
                             .control
-                            .wait_for_index(ahead, SteadyTime::now() + Duration::from_millis(self.left_ms()))
+                            .wait_for_index(
+                                ahead,
+                                SteadyTime::now() + Duration::from_millis(self.left_ms()),
+                            )
                             .await,
                     ),
                     Ok(_) | Err(None) => drop(self.without.insert(*node, Partitions::ALL)),
@@ -228,12 +300,22 @@ impl Run<'_> {
                 return Ok(Candidates::join(all, self.search.span.way));
             }
         }
-        Err(NodeError::TooSlow { budget: OPERATION_BUDGET })
+        Err(NodeError::TooSlow {
+            budget: OPERATION_BUDGET,
+        })
     }
 
     /// The error has the view of an owner that knows a newer layout.
-    async fn ask(&self, view: &View, node: NodeId, partitions: Partitions) -> Result<IndexResponse, Option<u64>> {
-        let request = IndexRequest::Search(Search { partitions, ..self.search.clone() });
+    async fn ask(
+        &self,
+        view: &View,
+        node: NodeId,
+        partitions: Partitions,
+    ) -> Result<IndexResponse, Option<u64>> {
+        let request = IndexRequest::Search(Search {
+            partitions,
+            ..self.search.clone()
+        });
         let cluster = &self.indexes.cluster;
         let epoch = view.state.layout.version;
         let left_ms = self.left_ms().min(time::millis(ROWS_BUDGET));
@@ -252,7 +334,12 @@ impl Run<'_> {
                 request,
             };
             let answer = cluster
-                .ask(node, Lane::Requests, frame.encode(), Duration::from_millis(left_ms))
+                .ask(
+                    node,
+                    Lane::Requests,
+                    frame.encode(),
+                    Duration::from_millis(left_ms),
+                )
                 .await
                 .map_err(|_silent| None)?;
             (answer.response, answer.view)

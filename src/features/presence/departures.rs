@@ -45,9 +45,16 @@ impl Departures {
 
     /// In the order of their ids.
     pub(super) fn with_prefix(&self, prefix: &str) -> Vec<Departure> {
-        let from_prefix = self.by_id.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let from_prefix = self
+            .by_id
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let found = from_prefix.take_while(|(id, _)| id.starts_with(prefix));
-        found.map(|(id, at_ms)| Departure { at_ms: *at_ms, id: Arc::clone(id) }).collect()
+        found
+            .map(|(id, at_ms)| Departure {
+                at_ms: *at_ms,
+                id: Arc::clone(id),
+            })
+            .collect()
     }
 }
 
@@ -66,6 +73,12 @@ mod tests {
         (1..DEPARTURES_MAX).for_each(|number| departures.note(&number.to_string(), 5));
         assert_eq!(departures.with_prefix("").len(), DEPARTURES_MAX);
         assert_eq!(departures.with_prefix("old"), []);
-        assert_eq!(departures.with_prefix("b"), [Departure { at_ms: 9, id: "back".into() }]);
+        assert_eq!(
+            departures.with_prefix("b"),
+            [Departure {
+                at_ms: 9,
+                id: "back".into()
+            }]
+        );
     }
 }

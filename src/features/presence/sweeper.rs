@@ -52,7 +52,9 @@ impl Presence {
             () = Box::pin(self.remove_silent(&tracked)) => {}
         }
         // The bucket's presence may have begun again already.
-        self.buckets.lock().retain(|_, other| other.rows != tracked.rows);
+        self.buckets
+            .lock()
+            .retain(|_, other| other.rows != tracked.rows);
         self.watches.announce_reset(tracked.bucket);
     }
 
@@ -91,17 +93,33 @@ impl Presence {
         }
     }
 
-    async fn take_changes(&self, tracked: &Tracked, mut changes: Subscription, is_new: &mut bool) -> NodeError {
+    async fn take_changes(
+        &self,
+        tracked: &Tracked,
+        mut changes: Subscription,
+        is_new: &mut bool,
+    ) -> NodeError {
         loop {
             match changes.next().await {
                 Event::Change(change) => {
-                    let rows: Vec<Row> = change.bodies().filter_map(|body| Row::decode(&body.0)).collect();
+                    let rows: Vec<Row> = change
+                        .bodies()
+                        .filter_map(|body| Row::decode(&body.0))
+                        .collect();
                     let id = String::from_utf8_lossy(&change.key);
                     self.observe(tracked, &id, &rows);
                     if rows.is_empty() {
-                        tracked.departures.lock().note(&id, WallTime::now().as_millis());
+                        tracked
+                            .departures
+                            .lock()
+                            .note(&id, WallTime::now().as_millis());
                     }
-                    if tracked.roster.lock().as_mut().is_some_and(|roster| roster.update(&id, &rows)) {
+                    if tracked
+                        .roster
+                        .lock()
+                        .as_mut()
+                        .is_some_and(|roster| roster.update(&id, &rows))
+                    {
                         self.announce(tracked, &id, &rows);
                     }
                 }
@@ -119,22 +137,34 @@ impl Presence {
         tracked.sweeps_from_ms.store(u64::MAX, Ordering::Relaxed);
         tracked.table.lock().doubt_all();
         let mut roster = Roster::default();
-        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-        let read = self.keys.visit_objects(tracked.rows, all, 4 * ROWS_MAX, |key, object| {
-            let id = String::from_utf8_lossy(key);
-            let rows = Row::all_of(object);
-            self.observe(tracked, &id, &rows);
-            if let Some(at_ms) = object.siblings.iter().map(Sibling::at_ms).max().filter(|_| rows.is_empty()) {
-                // It may have come and gone unnoticed, so the tombstone has the better time.
-                let mut departures = tracked.departures.lock();
-                departures.forget(&id);
-                departures.note(&id, at_ms);
-            }
-            if roster.update(&id, &rows) && announces_each {
-                self.announce(tracked, &id, &rows);
-            }
-            true
-        });
+        let all = Range {
+            prefix: Vec::new(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
+        let read = self
+            .keys
+            .visit_objects(tracked.rows, all, 4 * ROWS_MAX, |key, object| {
+                let id = String::from_utf8_lossy(key);
+                let rows = Row::all_of(object);
+                self.observe(tracked, &id, &rows);
+                if let Some(at_ms) = object
+                    .siblings
+                    .iter()
+                    .map(Sibling::at_ms)
+                    .max()
+                    .filter(|_| rows.is_empty())
+                {
+                    // It may have come and gone unnoticed, so the tombstone has the better time.
+                    let mut departures = tracked.departures.lock();
+                    departures.forget(&id);
+                    departures.note(&id, at_ms);
+                }
+                if roster.update(&id, &rows) && announces_each {
+                    self.announce(tracked, &id, &rows);
+                }
+                true
+            });
         let read = read.await;
         if matches!(read, Err(NodeError::Corrupt { .. })) {
             self.observe_intact_rows(tracked).await?;
@@ -142,7 +172,10 @@ impl Presence {
         read?;
 
         *tracked.roster.lock() = Some(roster);
-        tracked.sweeps_from_ms.store((SteadyTime::now() + SETTLE_TIME).as_millis(), Ordering::Relaxed);
+        tracked.sweeps_from_ms.store(
+            (SteadyTime::now() + SETTLE_TIME).as_millis(),
+            Ordering::Relaxed,
+        );
         if !announces_each {
             self.watches.announce_reset(tracked.bucket);
         }
@@ -185,7 +218,9 @@ impl Presence {
 
     fn announce(&self, tracked: &Tracked, id: &str, rows: &[Row]) {
         self.watches.announce(tracked.bucket, id.as_bytes(), || {
-            let value = presence::fold(rows).map(|(_, value)| value).filter(|value| !value.0.is_empty());
+            let value = presence::fold(rows)
+                .map(|(_, value)| value)
+                .filter(|value| !value.0.is_empty());
             Change {
                 key: id.into(),
                 etag: roster::version(rows).map(|version| format!("\"{version:016x}\"")),
@@ -209,10 +244,14 @@ impl Presence {
         let of_lost_nodes = async {
             loop {
                 let roster = || {
-                    tracked.roster.lock().as_ref().map(|roster| roster.abandoned(|node| self.away_ms(tracked, node)))
+                    tracked
+                        .roster
+                        .lock()
+                        .as_ref()
+                        .map(|roster| roster.abandoned(|node| self.away_ms(tracked, node)))
                 };
-                let is_settled =
-                    SteadyTime::now() >= SteadyTime::from_millis(tracked.sweeps_from_ms.load(Ordering::Relaxed));
+                let is_settled = SteadyTime::now()
+                    >= SteadyTime::from_millis(tracked.sweeps_from_ms.load(Ordering::Relaxed));
                 let abandoned = is_settled.then(roster).flatten().unwrap_or_default();
                 self.depart(abandoned, |id| self.sweep(tracked, id)).await;
             }
@@ -232,7 +271,9 @@ impl Presence {
         ids: Vec<Box<str>>,
         remove: impl Fn(Box<str>) -> F,
     ) {
-        let mut removals = stream::iter(ids).map(remove).buffer_unordered(DEPARTURES_AT_ONCE);
+        let mut removals = stream::iter(ids)
+            .map(remove)
+            .buffer_unordered(DEPARTURES_AT_ONCE);
         let mut pause = TICK;
         while let Some(removed) = removals.next().await {
             if let Err(error) = removed {
@@ -253,23 +294,34 @@ impl Presence {
             }
             table.begin_check(&id);
         }
-        self.fulfil(tracked, &id, Intent::Release(self.cluster.who.node)).await?;
-        tracked.table.lock().released(&id, SteadyTime::now().as_millis());
+        self.fulfil(tracked, &id, Intent::Release(self.cluster.who.node))
+            .await?;
+        tracked
+            .table
+            .lock()
+            .released(&id, SteadyTime::now().as_millis());
         Ok(())
     }
 
     async fn sweep(&self, tracked: &Tracked, id: Box<str>) -> Result<(), NodeError> {
-        if self.cluster.live_owners(&tracked.index_key(&id)?).first() == Some(&self.cluster.who.node) {
+        if self.cluster.live_owners(&tracked.index_key(&id)?).first()
+            == Some(&self.cluster.who.node)
+        {
             self.fulfil(tracked, &id, Intent::Sweep).await?;
         }
         Ok(())
     }
 
     fn note_heard(&self, tracked: &Tracked) {
-        let Some(wire) = self.cluster.wire() else { return };
+        let Some(wire) = self.cluster.wire() else {
+            return;
+        };
         for node in self.cluster.peer_status().keys() {
             if let Some(ago) = wire.heard_ago(*node) {
-                tracked.heard_at.lock().insert(*node, SteadyTime::now() - ago);
+                tracked
+                    .heard_at
+                    .lock()
+                    .insert(*node, SteadyTime::now() - ago);
             }
         }
     }

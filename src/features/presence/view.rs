@@ -46,7 +46,11 @@ pub struct Present {
 impl Present {
     /// The value on one line.
     pub fn shown(&self) -> String {
-        self.value.as_ref().map(Value::to_string).or_else(|| self.text.clone()).unwrap_or_default()
+        self.value
+            .as_ref()
+            .map(Value::to_string)
+            .or_else(|| self.text.clone())
+            .unwrap_or_default()
     }
 }
 
@@ -68,20 +72,33 @@ pub struct Listing {
 }
 
 fn range(prefix: &str, after: &str) -> Range {
-    Range { prefix: prefix.into(), after: after.into(), way: Way::Forward }
+    Range {
+        prefix: prefix.into(),
+        after: after.into(),
+        way: Way::Forward,
+    }
 }
 
 impl Presence {
     /// The buckets that have presence.
     pub fn bucket_names(&self) -> Vec<String> {
         let state = self.control.state();
-        let used =
-            state.visible_buckets().filter(|(_, bucket)| state.buckets.contains_key(&presence::rows_bucket(bucket.id)));
+        let used = state.visible_buckets().filter(|(_, bucket)| {
+            state
+                .buckets
+                .contains_key(&presence::rows_bucket(bucket.id))
+        });
         used.map(|(name, _)| name.clone()).collect()
     }
 
-    pub async fn get(self: &Arc<Self>, bucket: &str, id: &str) -> Result<Option<Present>, NodeError> {
-        let Some(tracked) = self.find(bucket).await? else { return Ok(None) };
+    pub async fn get(
+        self: &Arc<Self>,
+        bucket: &str,
+        id: &str,
+    ) -> Result<Option<Present>, NodeError> {
+        let Some(tracked) = self.find(bucket).await? else {
+            return Ok(None);
+        };
         let stored = self.keys.read_key(&tracked.index_key(id)?, None).await?;
         Ok(stored.and_then(|stored| self.present(id, &Row::all_of(&stored))))
     }
@@ -94,30 +111,61 @@ impl Presence {
         after: &str,
         limit: usize,
     ) -> Result<Listing, NodeError> {
-        let Some(tracked) = self.find(bucket).await? else { return Ok(Listing::default()) };
-        let Count { ids: count, unknown, by_node } = self.count(&tracked, prefix).await?;
-        let machines = by_node.into_iter().map(|(node, count)| AtMachine { name: self.name_of(node), count }).collect();
+        let Some(tracked) = self.find(bucket).await? else {
+            return Ok(Listing::default());
+        };
+        let Count {
+            ids: count,
+            unknown,
+            by_node,
+        } = self.count(&tracked, prefix).await?;
+        let machines = by_node
+            .into_iter()
+            .map(|(node, count)| AtMachine {
+                name: self.name_of(node),
+                count,
+            })
+            .collect();
         let mut ids = Vec::<Present>::new();
         let mut next = None;
         let until = SteadyTime::now() + PAGE_TIME_MAX;
         if limit > 0 {
-            let page = self.keys.visit_objects(tracked.rows, range(prefix, after), limit + 1, |key, object| {
-                let id = String::from_utf8_lossy(key);
-                match self.present(&id, &Row::all_of(object)) {
-                    Some(_) if ids.len() == limit => next = ids.last().map(|last| last.id.clone()),
-                    Some(present) => ids.push(present),
-                    None => next = (SteadyTime::now() >= until).then(|| id.into_owned()),
-                }
-                next.is_none()
-            });
+            let page = self.keys.visit_objects(
+                tracked.rows,
+                range(prefix, after),
+                limit + 1,
+                |key, object| {
+                    let id = String::from_utf8_lossy(key);
+                    match self.present(&id, &Row::all_of(object)) {
+                        Some(_) if ids.len() == limit => {
+                            next = ids.last().map(|last| last.id.clone())
+                        }
+                        Some(present) => ids.push(present),
+                        None => next = (SteadyTime::now() >= until).then(|| id.into_owned()),
+                    }
+                    next.is_none()
+                },
+            );
             page.await?;
         }
-        Ok(Listing { count, unknown, machines, ids, next })
+        Ok(Listing {
+            count,
+            unknown,
+            machines,
+            ids,
+            next,
+        })
     }
 
     /// The departures that this node remembers of the ids with a prefix, the latest first. They are a moment behind.
-    pub async fn departed(self: &Arc<Self>, bucket: &str, prefix: &str) -> Result<Vec<Departure>, NodeError> {
-        let Some(tracked) = self.find(bucket).await? else { return Ok(Vec::new()) };
+    pub async fn departed(
+        self: &Arc<Self>,
+        bucket: &str,
+        prefix: &str,
+    ) -> Result<Vec<Departure>, NodeError> {
+        let Some(tracked) = self.find(bucket).await? else {
+            return Ok(Vec::new());
+        };
         let mut departed = tracked.departures.lock().with_prefix(prefix);
         departed.sort_unstable_by(|one, other| other.cmp(one));
         Ok(departed)
@@ -126,35 +174,57 @@ impl Presence {
     /// The roster is a moment behind. So a small bucket is counted by a quorum list, which has every acknowledged change.
     pub(super) async fn count(&self, tracked: &Tracked, prefix: &str) -> Result<Count, NodeError> {
         let is_up = |node| self.cluster.is_up(node);
-        if let Some(roster) = tracked.roster.lock().as_ref().filter(|roster| roster.size() > LIST_PAGE_MAX) {
+        if let Some(roster) = tracked
+            .roster
+            .lock()
+            .as_ref()
+            .filter(|roster| roster.size() > LIST_PAGE_MAX)
+        {
             return Ok(roster.count(prefix, is_up));
         }
         let mut listed = Roster::default();
-        let list = self.keys.visit_objects(tracked.rows, range(prefix, ""), LIST_PAGE_MAX, |key, object| {
-            listed.update(&String::from_utf8_lossy(key), &Row::all_of(object));
-            true
-        });
+        let list = self.keys.visit_objects(
+            tracked.rows,
+            range(prefix, ""),
+            LIST_PAGE_MAX,
+            |key, object| {
+                listed.update(&String::from_utf8_lossy(key), &Row::all_of(object));
+                true
+            },
+        );
         list.await?;
         Ok(listed.count(prefix, is_up))
     }
 
     fn name_of(&self, node: NodeId) -> String {
-        self.control.state().members.get(&node).map_or_else(|| format!("machine {node}"), |member| member.name.clone())
+        self.control
+            .state()
+            .members
+            .get(&node)
+            .map_or_else(|| format!("machine {node}"), |member| member.name.clone())
     }
 
     fn present(&self, id: &str, rows: &[Row]) -> Option<Present> {
         let (since_ms, sent) = presence::fold(rows)?;
-        let value = embed::Json::of(&sent.0).portable().and_then(|json| serde_json::from_str(json.get()).ok());
+        let value = embed::Json::of(&sent.0)
+            .portable()
+            .and_then(|json| serde_json::from_str(json.get()).ok());
         let mut machines: Vec<String> = rows.iter().map(|row| self.name_of(row.node)).collect();
         machines.sort();
         machines.dedup();
         Some(Present {
             id: id.to_owned(),
-            state: if rows.iter().any(|row| self.cluster.is_up(row.node)) { "present" } else { "unknown" }.to_owned(),
+            state: if rows.iter().any(|row| self.cluster.is_up(row.node)) {
+                "present"
+            } else {
+                "unknown"
+            }
+            .to_owned(),
             since: time::rfc3339(since_ms),
             ttl: units::short_duration(rows.last()?.ttl_ms),
             machines,
-            text: (value.is_none() && !sent.0.is_empty()).then(|| String::from_utf8_lossy(&sent.0).into_owned()),
+            text: (value.is_none() && !sent.0.is_empty())
+                .then(|| String::from_utf8_lossy(&sent.0).into_owned()),
             value,
         })
     }

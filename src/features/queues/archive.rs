@@ -35,7 +35,15 @@ pub(super) struct ArchivedJob {
 
 impl ArchivedJob {
     fn decode(key: IndexKey, value: Option<&Sibling>) -> Result<Option<Self>, NodeError> {
-        Ok(decode_stored_row(value)?.dead.pop().zip(value).map(|(job, value)| Self { key, version: value.dot, job }))
+        Ok(decode_stored_row(value)?
+            .dead
+            .pop()
+            .zip(value)
+            .map(|(job, value)| Self {
+                key,
+                version: value.dot,
+                job,
+            }))
     }
 }
 
@@ -52,12 +60,19 @@ impl Queues {
         if self.has_outlived_retention(key, &row)
             && let Some(archived) = ArchivedJob::decode(key.clone(), value.as_ref())?
         {
-            self.purged.fetch_add(self.delete_archived(&archived).await?.into(), Ordering::Relaxed);
+            self.purged.fetch_add(
+                self.delete_archived(&archived).await?.into(),
+                Ordering::Relaxed,
+            );
         }
 
         for jobs in row.jobs_to_archive().chunks(CONCURRENT_COPIES_MAX) {
             try_join_all(jobs.iter().map(|job| self.copy_to_archive(key, name, job))).await?;
-            self.apply_step(key, Step::Evict(jobs.iter().map(Job::fingerprint).collect())).await?;
+            self.apply_step(
+                key,
+                Step::Evict(jobs.iter().map(Job::fingerprint).collect()),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -68,30 +83,73 @@ impl Queues {
         if !key.user_key().starts_with(archive::PREFIX.as_bytes()) {
             return false;
         }
-        let Some(died_ms) = row.died else { return false };
-        archive::has_expired(died_ms, self.cluster.time_ms().min(self.clock.time_to_remove().now_ms(died_ms)))
+        let Some(died_ms) = row.died else {
+            return false;
+        };
+        archive::has_expired(
+            died_ms,
+            self.cluster
+                .time_ms()
+                .min(self.clock.time_to_remove().now_ms(died_ms)),
+        )
     }
 
     /// Copies a dead job to the archive. Like a worker's report, this write is allowed when disk space is low.
-    async fn copy_to_archive(&self, from: &IndexKey, group: &str, job: &Job) -> Result<(), NodeError> {
-        let key = Key::new(archive::key_of(&JobId { job: job.id, key: group.to_owned() }).into())?;
-        let body = Blob(archive::row_of(job.clone()).encode().ok_or_else(corrupt_row_error)?.into());
-        let action = Action::Put { content_type: JSON.to_owned(), body, ttl_ms: None };
-        let write = Operation::Write { action, condition: Condition::None, name: None };
-        self.keys.strong().write(&IndexKey::new(from.bucket(), &key), write).await.map(drop)
+    async fn copy_to_archive(
+        &self,
+        from: &IndexKey,
+        group: &str,
+        job: &Job,
+    ) -> Result<(), NodeError> {
+        let key = Key::new(
+            archive::key_of(&JobId {
+                job: job.id,
+                key: group.to_owned(),
+            })
+            .into(),
+        )?;
+        let body = Blob(
+            archive::row_of(job.clone())
+                .encode()
+                .ok_or_else(corrupt_row_error)?
+                .into(),
+        );
+        let action = Action::Put {
+            content_type: JSON.to_owned(),
+            body,
+            ttl_ms: None,
+        };
+        let write = Operation::Write {
+            action,
+            condition: Condition::None,
+            name: None,
+        };
+        self.keys
+            .strong()
+            .write(&IndexKey::new(from.bucket(), &key), write)
+            .await
+            .map(drop)
     }
 
     /// Returns false if the row has changed, as when its job was retried and has died again.
     async fn delete_archived(&self, archived: &ArchivedJob) -> Result<bool, NodeError> {
         let condition = Condition::Matches(vec![etag(archived.version)]);
-        let delete = Operation::Write { action: Action::Delete, condition, name: None };
+        let delete = Operation::Write {
+            action: Action::Delete,
+            condition,
+            name: None,
+        };
         match self.keys.strong().write(&archived.key, delete).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(false),
             outcome => outcome.map(|_| true),
         }
     }
 
-    pub(super) async fn read_archived(&self, queue: &Queue, id: &JobId) -> Result<Option<ArchivedJob>, NodeError> {
+    pub(super) async fn read_archived(
+        &self,
+        queue: &Queue,
+        id: &JobId,
+    ) -> Result<Option<ArchivedJob>, NodeError> {
         if id.group().is_none() {
             return Ok(None);
         }
@@ -111,8 +169,13 @@ impl Queues {
         let mut outcome = Ok(());
         let visit_row = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
-            match queue.key(&key).and_then(|key| ArchivedJob::decode(key, object.live(0).next())) {
-                Ok(found) => archive::group_of(&key).zip(found).is_none_or(|(group, found)| visit(group, found)),
+            match queue
+                .key(&key)
+                .and_then(|key| ArchivedJob::decode(key, object.live(0).next()))
+            {
+                Ok(found) => archive::group_of(&key)
+                    .zip(found)
+                    .is_none_or(|(group, found)| visit(group, found)),
                 Err(error) => {
                     outcome = Err(error);
                     false
@@ -120,18 +183,31 @@ impl Queues {
             }
         };
         self.keys
-            .visit_objects(queue.id, Range { prefix: prefix.into(), after, way: Way::Forward }, PAGE_ROWS, visit_row)
+            .visit_objects(
+                queue.id,
+                Range {
+                    prefix: prefix.into(),
+                    after,
+                    way: Way::Forward,
+                },
+                PAGE_ROWS,
+                visit_row,
+            )
             .await?;
         outcome
     }
 
-    pub(super) async fn groups_in_archive(&self, queue: &Queue) -> Result<BTreeSet<String>, NodeError> {
+    pub(super) async fn groups_in_archive(
+        &self,
+        queue: &Queue,
+    ) -> Result<BTreeSet<String>, NodeError> {
         let mut groups = BTreeSet::new();
         let mut collect = |group: &str, _| {
             groups.insert(group.to_owned());
             true
         };
-        self.visit_archive(queue, archive::PREFIX.to_owned(), Vec::new(), &mut collect).await?;
+        self.visit_archive(queue, archive::PREFIX.to_owned(), Vec::new(), &mut collect)
+            .await?;
         Ok(groups)
     }
 
@@ -145,25 +221,52 @@ impl Queues {
     ) -> Result<JobsChanged, NodeError> {
         match (order, which) {
             (JobCommand::Cancel | JobCommand::RetryNow, _) => {
-                self.apply_command_step(queue, key, Step::Order(order, which)).await
+                self.apply_command_step(queue, key, Step::Order(order, which))
+                    .await
             }
             (JobCommand::Retry, TargetJobs::All) => self.retry_group(queue, key).await,
             (JobCommand::Drop, TargetJobs::All) => {
-                let in_row = self.apply_command_step(queue, key, Step::Order(order, which)).await?;
-                Ok(JobsChanged { jobs: in_row.jobs + self.drop_archived(queue, key).await?, left: 0 })
+                let in_row = self
+                    .apply_command_step(queue, key, Step::Order(order, which))
+                    .await?;
+                Ok(JobsChanged {
+                    jobs: in_row.jobs + self.drop_archived(queue, key).await?,
+                    left: 0,
+                })
             }
-            (_, TargetJobs::One(job)) => self.apply_to_one_job(queue, &JobId { job, key: key.to_owned() }, order).await,
+            (_, TargetJobs::One(job)) => {
+                self.apply_to_one_job(
+                    queue,
+                    &JobId {
+                        job,
+                        key: key.to_owned(),
+                    },
+                    order,
+                )
+                .await
+            }
         }
     }
 
     /// Retries or drops one dead job, whether it is in its group's row or in the archive.
-    async fn apply_to_one_job(&self, queue: &Queue, id: &JobId, order: JobCommand) -> Result<JobsChanged, NodeError> {
+    async fn apply_to_one_job(
+        &self,
+        queue: &Queue,
+        id: &JobId,
+        order: JobCommand,
+    ) -> Result<JobsChanged, NodeError> {
         // Try the group's row first, so that a job which is archived concurrently is not missed.
-        let mut changed = self.apply_command_step(queue, &id.key, Step::Order(order, TargetJobs::One(id.job))).await?;
-        let Some(archived) = self.read_archived(queue, id).await? else { return Ok(changed) };
+        let mut changed = self
+            .apply_command_step(queue, &id.key, Step::Order(order, TargetJobs::One(id.job)))
+            .await?;
+        let Some(archived) = self.read_archived(queue, id).await? else {
+            return Ok(changed);
+        };
 
         if order == JobCommand::Retry {
-            changed = self.apply_command_step(queue, &id.key, Step::Revive(archived.job.to_json())).await?;
+            changed = self
+                .apply_command_step(queue, &id.key, Step::Revive(archived.job.to_json()))
+                .await?;
         }
         if changed.left == 0 && self.delete_archived(&archived).await? {
             changed.jobs = 1;
@@ -195,11 +298,15 @@ impl Queues {
                 }
                 page.len() < PAGE_ROWS
             };
-            self.visit_archive(queue, archive::prefix_of(group), after, &mut collect).await?;
+            self.visit_archive(queue, archive::prefix_of(group), after, &mut collect)
+                .await?;
 
-            let deleted = try_join_all(page.iter().map(|archived| self.delete_archived(archived))).await?;
+            let deleted =
+                try_join_all(page.iter().map(|archived| self.delete_archived(archived))).await?;
             dropped += deleted.into_iter().filter(|is_deleted| *is_deleted).count();
-            let Some(last) = page.get(PAGE_ROWS - 1) else { return Ok(dropped) };
+            let Some(last) = page.get(PAGE_ROWS - 1) else {
+                return Ok(dropped);
+            };
             after = last.key.user_key().to_vec();
         }
     }
@@ -215,28 +322,54 @@ impl Queues {
         let mut collect = |job_group: &str, archived: ArchivedJob| {
             if job_group == group {
                 dead += 1;
-                oldest.insert((archived.job.put, archived.job.place, archived.job.id), Some(archived));
+                oldest.insert(
+                    (archived.job.put, archived.job.place, archived.job.id),
+                    Some(archived),
+                );
             }
             if oldest.len() > GROUP_JOBS_MAX {
                 oldest.pop_last();
             }
             true
         };
-        self.visit_archive(queue, archive::prefix_of(group), Vec::new(), &mut collect).await?;
+        self.visit_archive(queue, archive::prefix_of(group), Vec::new(), &mut collect)
+            .await?;
         if oldest.is_empty() {
-            return self.apply_command_step(queue, group, Step::Order(JobCommand::Retry, TargetJobs::All)).await;
+            return self
+                .apply_command_step(
+                    queue,
+                    group,
+                    Step::Order(JobCommand::Retry, TargetJobs::All),
+                )
+                .await;
         }
 
         for job in decode_stored_row(self.keys.strong().read(&key).await?.as_ref())?.dead {
-            dead += usize::from(oldest.entry((job.put, job.place, job.id)).or_default().is_none());
+            dead += usize::from(
+                oldest
+                    .entry((job.put, job.place, job.id))
+                    .or_default()
+                    .is_none(),
+            );
         }
 
         let mut jobs = 0;
         for ((.., id), archived) in oldest.into_iter().take(GROUP_JOBS_MAX) {
             let changed = match &archived {
-                Some(archived) => self.apply_command_step(queue, group, Step::Revive(archived.job.to_json())).await?,
+                Some(archived) => {
+                    self.apply_command_step(queue, group, Step::Revive(archived.job.to_json()))
+                        .await?
+                }
                 None => {
-                    self.apply_to_one_job(queue, &JobId { job: id, key: group.to_owned() }, JobCommand::Retry).await?
+                    self.apply_to_one_job(
+                        queue,
+                        &JobId {
+                            job: id,
+                            key: group.to_owned(),
+                        },
+                        JobCommand::Retry,
+                    )
+                    .await?
                 }
             };
             if changed.left > 0 {
@@ -247,6 +380,9 @@ impl Queues {
                 self.delete_archived(archived).await?;
             }
         }
-        Ok(JobsChanged { jobs, left: dead - jobs })
+        Ok(JobsChanged {
+            jobs,
+            left: dead - jobs,
+        })
     }
 }

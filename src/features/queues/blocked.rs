@@ -22,11 +22,22 @@ pub(super) struct BlockedGroup {
 
 impl BlockedGroup {
     pub(super) fn of(row: &Row) -> Option<Self> {
-        let (first, others) = row.jobs.split_first().filter(|_| row.states().next() == Some(State::Delayed))?;
+        let (first, others) = row
+            .jobs
+            .split_first()
+            .filter(|_| row.states().next() == Some(State::Delayed))?;
         let wait = first.wait.filter(|wait| wait.ms >= DELAY_MS_MIN)?;
 
-        let jobs = others.iter().filter(|job| job.wait.is_none_or(|own| own.end() <= row.at)).count();
-        let group = Self { jobs, first_put_ms: first.put, until_ms: wait.end(), has_failed: first.failed };
+        let jobs = others
+            .iter()
+            .filter(|job| job.wait.is_none_or(|own| own.end() <= row.at))
+            .count();
+        let group = Self {
+            jobs,
+            first_put_ms: first.put,
+            until_ms: wait.end(),
+            has_failed: first.failed,
+        };
         (jobs >= BLOCKED_JOBS_MIN).then_some(group)
     }
 
@@ -34,7 +45,10 @@ impl BlockedGroup {
     pub(super) fn to_obstacle(self, queue: &str) -> Obstacle {
         let [put, until] = [self.first_put_ms, self.until_ms].map(time::rfc3339);
         let (why, to_do) = if self.has_failed {
-            ("has failed, and is retried at", "Read that job's error on the queue's page. Fix its cause, or cancel it.")
+            (
+                "has failed, and is retried at",
+                "Read that job's error on the queue's page. Fix its cause, or cancel it.",
+            )
         } else {
             (
                 "is delayed until",

@@ -50,8 +50,9 @@ impl Queues {
         worker::spawn_for_request("charging a job", async move {
             let charge = async |node| {
                 let request = QueueRequest::Charge { device, bytes };
-                if let QueueResponse::Charged { wait_s } =
-                    queues.request_from(node, queue, request, ANSWER_BUDGET).await
+                if let QueueResponse::Charged { wait_s } = queues
+                    .request_from(node, queue, request, ANSWER_BUDGET)
+                    .await
                     && wait_s >= HOLD_MIN.as_secs()
                 {
                     queues.debtors.insert(device, Duration::from_secs(wait_s));
@@ -64,12 +65,19 @@ impl Queues {
     /// How long a job must wait for its device's debt. A job with a group never does: it would hold up other devices,
     /// and the size of a group bounds what can wait there.
     pub fn hold_for_debt(&self, job: &JobId, device: Tag) -> Option<Duration> {
-        let paid = *self.debtors.0.lock().get(&device).filter(|_| job.group().is_none())?;
+        let paid = *self
+            .debtors
+            .0
+            .lock()
+            .get(&device)
+            .filter(|_| job.group().is_none())?;
         paid.checked_duration_since(time::mono())
     }
 
     pub(super) fn handle_charge(&self, device: Tag, bytes: u64) -> QueueResponse {
         let share = self.permits.shares.of_active_device(device.0);
-        QueueResponse::Charged { wait_s: share.map_or(0, |share| share.overdraw_volume(bytes)) }
+        QueueResponse::Charged {
+            wait_s: share.map_or(0, |share| share.overdraw_volume(bytes)),
+        }
     }
 }

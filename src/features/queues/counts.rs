@@ -84,7 +84,10 @@ impl CachedScan {
 
 impl Queues {
     pub async fn view(self: &Arc<Self>, queue: &Queue) -> Result<QueueView, NodeError> {
-        Ok(QueueView::from_counts(&queue.name, self.count_cluster_wide(queue, true).await?))
+        Ok(QueueView::from_counts(
+            &queue.name,
+            self.count_cluster_wide(queue, true).await?,
+        ))
     }
 
     pub async fn views(self: &Arc<Self>, is_wanted: impl Fn(&str) -> bool) -> QueueList {
@@ -111,13 +114,24 @@ impl Queues {
 
     /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_wanted_now` marks an interactive
     /// request, which needs fresher counts.
-    async fn count_cluster_wide(self: &Arc<Self>, queue: &Queue, is_wanted_now: bool) -> Result<Counts, NodeError> {
+    async fn count_cluster_wide(
+        self: &Arc<Self>,
+        queue: &Queue,
+        is_wanted_now: bool,
+    ) -> Result<Counts, NodeError> {
         let view = self.control.view();
         let owners = self.owners(queue);
         let led_by = |node| owners.leads.get(&node).copied().unwrap_or_default();
         // Also query members that are the first owner of no partition, because workers may be polling them.
-        let should_query = |node: &_| !led_by(*node).is_empty() || self.keys.strong().reaches(*node);
-        let nodes: Vec<_> = view.state.members.keys().copied().filter(should_query).collect();
+        let should_query =
+            |node: &_| !led_by(*node).is_empty() || self.keys.strong().reaches(*node);
+        let nodes: Vec<_> = view
+            .state
+            .members
+            .keys()
+            .copied()
+            .filter(should_query)
+            .collect();
         view.check_read_quorums(queue.id, &nodes)?;
 
         let mut sum = Counts::default();
@@ -127,13 +141,18 @@ impl Queues {
 
         while !shares.is_empty() {
             let request_counts = |(node, partitions): (&NodeId, &Partitions)| {
-                let request = QueueRequest::Count { partitions: *partitions, is_wanted_now };
+                let request = QueueRequest::Count {
+                    partitions: *partitions,
+                    is_wanted_now,
+                };
                 self.request_from(*node, queue.id, request, OPERATION_BUDGET)
             };
             let responses = join_all(shares.iter().map(request_counts)).await;
 
             let mut failed = Vec::new();
-            for ((node, partitions), response) in std::mem::take(&mut shares).into_iter().zip(responses) {
+            for ((node, partitions), response) in
+                std::mem::take(&mut shares).into_iter().zip(responses)
+            {
                 if let QueueResponse::Counted(counts) = response {
                     sum.add(counts);
                     counted.extend(partitions);
@@ -145,12 +164,27 @@ impl Queues {
 
             // A node that has just failed is still the first owner until gossip declares it down.
             for (node, partition) in failed {
-                let replicas =
-                    view.bucket(queue.id).map(|bucket| view.assignment(partition).reads(bucket.numbers).owners);
-                let next = replicas.and_then(|owners| owners.iter().copied().find(|owner| responsive.contains(owner)));
+                let replicas = view
+                    .bucket(queue.id)
+                    .map(|bucket| view.assignment(partition).reads(bucket.numbers).owners);
+                let next = replicas.and_then(|owners| {
+                    owners
+                        .iter()
+                        .copied()
+                        .find(|owner| responsive.contains(owner))
+                });
                 let next = next.filter(|_| view.check_read_quorums(queue.id, &responsive).is_ok());
-                if next.is_none() && self.store.gaps().all().iter().any(|gap| gap.in_bucket(queue.id).is_some()) {
-                    return Err(NodeError::Corrupt { detail: "the queue has lost keys".to_owned() });
+                if next.is_none()
+                    && self
+                        .store
+                        .gaps()
+                        .all()
+                        .iter()
+                        .any(|gap| gap.in_bucket(queue.id).is_some())
+                {
+                    return Err(NodeError::Corrupt {
+                        detail: "the queue has lost keys".to_owned(),
+                    });
                 }
                 let Some(next) = next else {
                     let machine = view.state.machine_label(node);
@@ -180,22 +214,37 @@ impl Queues {
         let asked_ms = Some(queue.asked_ms.fetch_min(now_ms, Ordering::Relaxed));
         let this = Arc::clone(&self);
         let mut last = Arc::clone(&queue.scan).lock_owned().await;
-        if let Some(scan) = last.as_ref().filter(|scan| scan.is_reusable(partitions, is_wanted_now)) {
-            return Ok(Counts { asked_ms, ..scan.counts });
+        if let Some(scan) = last
+            .as_ref()
+            .filter(|scan| scan.is_reusable(partitions, is_wanted_now))
+        {
+            return Ok(Counts {
+                asked_ms,
+                ..scan.counts
+            });
         }
 
         let (counts, to_advance) = worker::block("counting jobs", move || {
             this.keys.wait_for_whole_index()?;
             let began = time::mono();
-            let mut by_partition = last.take().map(|scan| scan.by_partition).unwrap_or_default();
+            let mut by_partition = last
+                .take()
+                .map(|scan| scan.by_partition)
+                .unwrap_or_default();
             let (counts, to_advance) = this.scan(&queue, partitions, &mut by_partition)?;
-            *last = Some(CachedScan { by_partition, partitions, counts, ended: time::mono(), took: began.elapsed() });
+            *last = Some(CachedScan {
+                by_partition,
+                partitions,
+                counts,
+                ended: time::mono(),
+                took: began.elapsed(),
+            });
             Ok((counts, to_advance))
         })
         .await?;
 
-        let advance_rows =
-            stream::iter(to_advance).for_each_concurrent(64, move |key| Arc::clone(&self).advance_row(key));
+        let advance_rows = stream::iter(to_advance)
+            .for_each_concurrent(64, move |key| Arc::clone(&self).advance_row(key));
         worker::spawn_for_request("due row", advance_rows);
         Ok(Counts { asked_ms, ..counts })
     }
@@ -217,18 +266,32 @@ impl Queues {
             }
 
             let totals = self.store.summaries().bucket(partition, queue.id);
-            let has_gap = self.store.gaps().affects(partition, queue.id, Leaves::ALL, [None, None]);
+            let has_gap = self
+                .store
+                .gaps()
+                .affects(partition, queue.id, Leaves::ALL, [None, None]);
             if totals.is_some_and(|totals| totals.size.keys == 0) && !has_gap {
                 continue;
             }
 
             let time = self.cluster.time_or_own();
-            let root = if time.doubt_ms == 0 { totals.map(|totals| totals.root) } else { None };
+            let root = if time.doubt_ms == 0 {
+                totals.map(|totals| totals.root)
+            } else {
+                None
+            };
             let part = match by_partition.remove(&partition) {
-                Some(part) if root.is_some() && part.root == root && part.valid_ms.contains(&time.now_ms) => part,
-                Some(_) | None => {
-                    PartitionCounts { root, ..self.scan_partition(queue, partition, time, &mut to_advance)? }
+                Some(part)
+                    if root.is_some()
+                        && part.root == root
+                        && part.valid_ms.contains(&time.now_ms) =>
+                {
+                    part
                 }
+                Some(_) | None => PartitionCounts {
+                    root,
+                    ..self.scan_partition(queue, partition, time, &mut to_advance)?
+                },
             };
             counts.add(part.counts);
             blocked = blocked.max(part.blocked);
@@ -252,63 +315,129 @@ impl Queues {
         let mut blocked = None;
         let mut valid_ms = time.now_ms..time.now_ms + RESCAN_AFTER_MS;
 
-        self.store.scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
-            match cell::value(&object).and_then(|it| it.live(0)).map(|(_, body)| Row::decode(&body.0)) {
-                Some(Some(mut row)) => {
-                    if row::is_in_the_future(row.at, time.now_ms) || self.has_outlived_retention(key, &row) {
-                        if to_advance.len() < ROWS_TO_ADVANCE_MAX {
-                            to_advance.push(key.clone());
+        self.store
+            .scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
+                match cell::value(&object)
+                    .and_then(|it| it.live(0))
+                    .map(|(_, body)| Row::decode(&body.0))
+                {
+                    Some(Some(mut row)) => {
+                        if row::is_in_the_future(row.at, time.now_ms)
+                            || self.has_outlived_retention(key, &row)
+                        {
+                            if to_advance.len() < ROWS_TO_ADVANCE_MAX {
+                                to_advance.push(key.clone());
+                            }
+                            valid_ms.end = 0;
                         }
-                        valid_ms.end = 0;
+                        row.advance_to(time);
+                        counts.add(Counts::of(&row));
+                        blocked = blocked.max(BlockedGroup::of(&row));
+                        valid_ms.end = valid_ms
+                            .end
+                            .min(row.next_change_at_ms().unwrap_or(u64::MAX));
                     }
-                    row.advance_to(time);
-                    counts.add(Counts::of(&row));
-                    blocked = blocked.max(BlockedGroup::of(&row));
-                    valid_ms.end = valid_ms.end.min(row.next_change_at_ms().unwrap_or(u64::MAX));
+                    Some(None) => counts.unreadable += 1,
+                    None => {}
                 }
-                Some(None) => counts.unreadable += 1,
-                None => {}
-            }
-            ControlFlow::Continue(())
-        })?;
-        Ok(PartitionCounts { counts, blocked, root: None, valid_ms })
+                ControlFlow::Continue(())
+            })?;
+        Ok(PartitionCounts {
+            counts,
+            blocked,
+            root: None,
+            valid_ms,
+        })
     }
 }
 
 impl Subsystem for Queues {
     fn levels(&self) -> Vec<(Series, u64)> {
         let series_of_queue = |(name, it): (&String, &Counts)| {
-            [(WAITING, it.ready), ("delayed", it.delayed)]
-                .map(|(result, count)| (Series::new("jobs", ("queue", name), result, Measure::ClusterLevel), count))
+            [(WAITING, it.ready), ("delayed", it.delayed)].map(|(result, count)| {
+                (
+                    Series::new("jobs", ("queue", name), result, Measure::ClusterLevel),
+                    count,
+                )
+            })
         };
-        self.latest_counts.lock().iter().flat_map(series_of_queue).collect()
+        self.latest_counts
+            .lock()
+            .iter()
+            .flat_map(series_of_queue)
+            .collect()
     }
 
     fn dependencies(&self) -> Dependencies {
-        let obstacles = self.blocked_groups.lock().iter().map(|(name, group)| group.to_obstacle(name)).collect();
-        Dependencies { obstacles, ..Dependencies::default() }
+        let obstacles = self
+            .blocked_groups
+            .lock()
+            .iter()
+            .map(|(name, group)| group.to_obstacle(name))
+            .collect();
+        Dependencies {
+            obstacles,
+            ..Dependencies::default()
+        }
     }
 
     fn gauges(&self) -> Vec<Gauge> {
         let mut sum = Counts::default();
-        self.latest_counts.lock().values().for_each(|counts| sum.add(*counts));
-        let oldest_s = sum.oldest_ms.map_or(0, |since| self.cluster.time_ms().saturating_sub(since) / 1000);
+        self.latest_counts
+            .lock()
+            .values()
+            .for_each(|counts| sum.add(*counts));
+        let oldest_s = sum.oldest_ms.map_or(0, |since| {
+            self.cluster.time_ms().saturating_sub(since) / 1000
+        });
         let total = |count: &AtomicU64| count.load(Ordering::Relaxed);
         [
-            ("ringfort_jobs_ready", "Jobs in all queues of the cluster that wait for a worker.", sum.ready),
-            ("ringfort_jobs_running", "Jobs that a worker holds.", sum.running),
-            ("ringfort_jobs_delayed", "Jobs that wait for a delay or back-off.", sum.delayed),
+            (
+                "ringfort_jobs_ready",
+                "Jobs in all queues of the cluster that wait for a worker.",
+                sum.ready,
+            ),
+            (
+                "ringfort_jobs_running",
+                "Jobs that a worker holds.",
+                sum.running,
+            ),
+            (
+                "ringfort_jobs_delayed",
+                "Jobs that wait for a delay or back-off.",
+                sum.delayed,
+            ),
             ("ringfort_jobs_dead", "Dead jobs.", sum.dead),
             (
                 "ringfort_jobs_oldest_seconds",
                 "The longest that the next job of a group has waited for a worker.",
                 oldest_s,
             ),
-            ("ringfort_jobs_put_total", "Jobs that were put through this machine.", total(&self.puts)),
-            ("ringfort_jobs_taken_total", "Tries that this machine handed out.", total(&self.takes)),
-            ("ringfort_jobs_failed_total", "Failures that workers reported to this machine.", total(&self.failures)),
-            ("ringfort_jobs_released_total", "Tries that jobs got back through this machine.", total(&self.releases)),
-            ("ringfort_jobs_purged_total", "Dead jobs that this machine deleted after 30 days.", total(&self.purged)),
+            (
+                "ringfort_jobs_put_total",
+                "Jobs that were put through this machine.",
+                total(&self.puts),
+            ),
+            (
+                "ringfort_jobs_taken_total",
+                "Tries that this machine handed out.",
+                total(&self.takes),
+            ),
+            (
+                "ringfort_jobs_failed_total",
+                "Failures that workers reported to this machine.",
+                total(&self.failures),
+            ),
+            (
+                "ringfort_jobs_released_total",
+                "Tries that jobs got back through this machine.",
+                total(&self.releases),
+            ),
+            (
+                "ringfort_jobs_purged_total",
+                "Dead jobs that this machine deleted after 30 days.",
+                total(&self.purged),
+            ),
         ]
         .map(|(name, help, value)| Gauge { name, help, value })
         .into()
@@ -318,8 +447,9 @@ impl Subsystem for Queues {
     /// personal data.
     fn findings(&self) -> Vec<Finding> {
         let counted = self.latest_counts.lock();
-        let is_long_ago =
-            |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms + UNATTENDED_MS <= self.cluster.time_ms());
+        let is_long_ago = |at_ms: Option<u64>| {
+            at_ms.is_some_and(|at_ms| at_ms + UNATTENDED_MS <= self.cluster.time_ms())
+        };
 
         let mut dead = Vec::new();
         let mut unattended = Vec::new();
@@ -330,7 +460,10 @@ impl Subsystem for Queues {
                 dead.push((name, format!("Queue `{name}` has {} dead {jobs}.", it.dead)));
             }
             if it.unreadable > 0 {
-                dead.push((name, format!("Queue `{name}` has values that are not jobs.")));
+                dead.push((
+                    name,
+                    format!("Queue `{name}` has values that are not jobs."),
+                ));
             }
             if it.running == 0 && is_long_ago(it.oldest_ms) && is_long_ago(it.asked_ms) {
                 unattended.push((
@@ -376,6 +509,7 @@ impl Subsystem for Queues {
             })
         };
         let queues: Vec<_> = self.latest_counts.lock().iter().map(queue).collect();
-        (!queues.is_empty()).then(|| BundlePart::new("queues", std::future::ready(json!({ "queues": queues }))))
+        (!queues.is_empty())
+            .then(|| BundlePart::new("queues", std::future::ready(json!({ "queues": queues }))))
     }
 }

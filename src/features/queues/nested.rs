@@ -87,7 +87,9 @@ impl JobRun {
     ) -> Result<String, NodeError> {
         let request = once.map(|once| hash_of(&once));
         let argument = hash_of(&argument);
-        if request.is_some_and(|request| *self.arguments.lock().entry(request).or_insert(argument) != argument) {
+        if request.is_some_and(|request| {
+            *self.arguments.lock().entry(request).or_insert(argument) != argument
+        }) {
             return Err(ObjectError::Refused(Refusal::OnceReused).into());
         }
         if let Some(result) = request.and_then(|request| self.saved.result_of(request)) {
@@ -104,19 +106,28 @@ impl JobRun {
 }
 
 fn hash_of(request: &impl Serialize) -> Tag {
-    Tag(checksum::sha256_u64(&[&serde_json::to_vec(request).unwrap_or_default()]))
+    Tag(checksum::sha256_u64(&[
+        &serde_json::to_vec(request).unwrap_or_default()
+    ]))
 }
 
 impl Queues {
     /// Whether this job's group is so full that a put may be waiting for the job to end. For a worker outside the app
     /// the queue is unknown, so this is true of every job that has a group.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
-        Ok(self.read_group_row(job).await?.map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))
+        Ok(self
+            .read_group_row(job)
+            .await?
+            .map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))
     }
 
     async fn read_group_row(&self, job: &RunningJob) -> Result<Option<Row>, NodeError> {
-        let Some((queue, group)) = job.queue.as_deref().zip(job.id.group()) else { return Ok(None) };
-        self.read_row(&self.by_name(queue).await?.key(group)?).await.map(Some)
+        let Some((queue, group)) = job.queue.as_deref().zip(job.id.group()) else {
+            return Ok(None);
+        };
+        self.read_row(&self.by_name(queue).await?.key(group)?)
+            .await
+            .map(Some)
     }
 
     async fn read_row(&self, key: &IndexKey) -> Result<Row, NodeError> {
@@ -130,11 +141,16 @@ impl Queues {
         group: &str,
         job: NewJob,
     ) -> Result<Reply, NodeError> {
-        let request = job.name.map(|name| hash_of(&(&queue.name, group, name.0, &job.body)));
+        let request = job
+            .name
+            .map(|name| hash_of(&(&queue.name, group, name.0, &job.body)));
         if let Some(id) = request.and_then(|request| run.saved.result_of(request))
             && !run.has_cancelled.load(Ordering::Relaxed)
         {
-            return id.try_into().map(Reply::Duplicate).map_err(|_no_id| corrupt_row_error());
+            return id
+                .try_into()
+                .map(Reply::Duplicate)
+                .map_err(|_no_id| corrupt_row_error());
         }
 
         let key = queue.key(group)?;
@@ -143,13 +159,17 @@ impl Queues {
         let mut reserve = Reserve::None;
 
         let reply = loop {
-            match self.apply_step(&key, Step::PutByJob(job.clone(), run.job.id.job, reserve)).await {
+            match self
+                .apply_step(&key, Step::PutByJob(job.clone(), run.job.id.job, reserve))
+                .await
+            {
                 Err(NodeError::GroupFull) if reserve == Reserve::None => {
                     reserve = self.choose_reserve(run, &key, group_hash).await?
                 }
                 // Return a permanent error. A transient one would refund the try, and the job would retry for ever.
                 Err(NodeError::GroupFull)
-                    if began.elapsed() > GROUP_FULL_TIMEOUT || run.job.blocks_group(&queue.name, Some(group)) =>
+                    if began.elapsed() > GROUP_FULL_TIMEOUT
+                        || run.job.blocks_group(&queue.name, Some(group)) =>
                 {
                     return Err(Reason::Full
                         .because("this job puts more jobs into a group than its reserve holds")
@@ -171,12 +191,21 @@ impl Queues {
 
     /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::GroupFull`] if the job can simply
     /// run later.
-    async fn choose_reserve(&self, run: &JobRun, key: &IndexKey, group_hash: Tag) -> Result<Reserve, NodeError> {
+    async fn choose_reserve(
+        &self,
+        run: &JobRun,
+        key: &IndexKey,
+        group_hash: Tag,
+    ) -> Result<Reserve, NodeError> {
         if let Some(own_group) = self.read_group_row(&run.job).await?
             && own_group.fill_level() >= self.read_row(key).await?.fill_level()
         {
             return Ok(Reserve::Double);
         }
-        if run.target_groups.lock().contains(&group_hash) { Ok(Reserve::Single) } else { Err(NodeError::GroupFull) }
+        if run.target_groups.lock().contains(&group_hash) {
+            Ok(Reserve::Single)
+        } else {
+            Err(NodeError::GroupFull)
+        }
     }
 }

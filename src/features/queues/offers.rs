@@ -21,7 +21,9 @@ use ringfort_proto::kv::strong::cell;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::request::Offer;
 use ringfort_proto::queue::row::Head;
-use ringfort_proto::queue::window::{LOOK_AHEAD_MS, OfferContext, Position, REFILL_ROWS_MAX, Window};
+use ringfort_proto::queue::window::{
+    LOOK_AHEAD_MS, OfferContext, Position, REFILL_ROWS_MAX, Window,
+};
 use ringfort_proto::queue::{READY_FIELD, is_ungrouped};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS};
 use ringfort_runtime::error::NodeError;
@@ -75,8 +77,17 @@ impl Queues {
             let mut leads = BTreeMap::<_, Partitions>::new();
             let mut homes = Homes::new();
             let mut replicas_min = usize::MAX;
-            for (bucket, partition) in view.bucket(queue.id).into_iter().cycle().zip(PartitionId::all()) {
-                let first = self.keys.strong().first_owner(&IndexKey::in_partition(partition, queue.id, &[]));
+            for (bucket, partition) in view
+                .bucket(queue.id)
+                .into_iter()
+                .cycle()
+                .zip(PartitionId::all())
+            {
+                let first = self.keys.strong().first_owner(&IndexKey::in_partition(
+                    partition,
+                    queue.id,
+                    &[],
+                ));
                 let replicas = view.assignment(partition).reads(bucket.numbers).owners;
                 homes.extend(replicas.first().map(|preferred| (*preferred, partition)));
                 replicas_min = replicas_min.min(replicas.len());
@@ -91,23 +102,47 @@ impl Queues {
             if replicas_min < leads.len() {
                 homes.clear();
             }
-            let indexed = self.store.fields().built(&Index::new(queue.id, &due::time_index(READY_FIELD)));
+            let indexed = self
+                .store
+                .fields()
+                .built(&Index::new(queue.id, &due::time_index(READY_FIELD)));
             let is_indexed_here = indexed == Partitions::ALL;
-            *owners = Arc::new(Owners { leads, homes, is_indexed_here, until: SteadyTime::now() + OWNERS_CACHE_TTL });
+            *owners = Arc::new(Owners {
+                leads,
+                homes,
+                is_indexed_here,
+                until: SteadyTime::now() + OWNERS_CACHE_TTL,
+            });
         }
         Arc::clone(&owners)
     }
 
     /// The current times and the partitions for which this node is the first live owner, as input for the window.
     fn moment(&self, queue: &Queue, now_ms: u64) -> OfferContext {
-        let leads = self.owners(queue).leads.get(&self.cluster.who.node).copied().unwrap_or_default();
-        OfferContext { now_ms, steady_ms: SteadyTime::now().as_millis(), leads }
+        let leads = self
+            .owners(queue)
+            .leads
+            .get(&self.cluster.who.node)
+            .copied()
+            .unwrap_or_default();
+        OfferContext {
+            now_ms,
+            steady_ms: SteadyTime::now().as_millis(),
+            leads,
+        }
     }
 
     /// The owner to ask first, according to the local replica. `None` if that does not show the whole queue.
-    pub(super) async fn preferred_owner(self: &Arc<Self>, queue: &Queue, now_ms: u64) -> Option<NodeId> {
+    pub(super) async fn preferred_owner(
+        self: &Arc<Self>,
+        queue: &Queue,
+        now_ms: u64,
+    ) -> Option<NodeId> {
         let owners = self.owners(queue);
-        if owners.homes.len() < 2 || !owners.homes.contains_key(&self.cluster.who.node) || !self.cluster.is_serving() {
+        if owners.homes.len() < 2
+            || !owners.homes.contains_key(&self.cluster.who.node)
+            || !self.cluster.is_serving()
+        {
             return None;
         }
 
@@ -118,11 +153,22 @@ impl Queues {
 
         let mut offers = queue.offers.lock().await;
         self.update_window(queue, &mut offers, now_ms).await.ok()?;
-        let partition = offers.window.preferred_partition(&self.moment(queue, now_ms))?;
-        owners.leads.iter().find(|(_, leads)| leads.contains(partition)).map(|(node, _)| *node)
+        let partition = offers
+            .window
+            .preferred_partition(&self.moment(queue, now_ms))?;
+        owners
+            .leads
+            .iter()
+            .find(|(_, leads)| leads.contains(partition))
+            .map(|(node, _)| *node)
     }
 
-    pub(super) async fn offer(self: &Arc<Self>, queue: &Queue, now_ms: u64, limit: usize) -> Result<Offer, NodeError> {
+    pub(super) async fn offer(
+        self: &Arc<Self>,
+        queue: &Queue,
+        now_ms: u64,
+        limit: usize,
+    ) -> Result<Offer, NodeError> {
         let mut offers = queue.offers.lock().await;
         self.update_window(queue, &mut offers, now_ms).await?;
         Ok(offers.window.offer(&self.moment(queue, now_ms), limit))
@@ -130,13 +176,19 @@ impl Queues {
 
     /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `from_ms` is the requester's cluster
     /// time.
-    pub(super) async fn wait_for_offer(self: &Arc<Self>, queue: &Queue, from_ms: u64) -> Result<(), NodeError> {
+    pub(super) async fn wait_for_offer(
+        self: &Arc<Self>,
+        queue: &Queue,
+        from_ms: u64,
+    ) -> Result<(), NodeError> {
         let began = SteadyTime::now();
         loop {
             let mut offers = queue.offers.lock().await;
             let mut changes = self.update_window(queue, &mut offers, from_ms).await?;
             let waited_ms = time::millis(began.elapsed());
-            let next_in_ms = offers.window.next_offer_in_ms(&self.moment(queue, from_ms + waited_ms));
+            let next_in_ms = offers
+                .window
+                .next_offer_in_ms(&self.moment(queue, from_ms + waited_ms));
             drop(offers);
 
             let left_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
@@ -149,15 +201,30 @@ impl Queues {
 
     /// Reads a row from the local replica. A damaged row counts as absent: it raises its own alarm, and the other
     /// owners offer it.
-    fn read_local_row(&self, bucket: BucketId, homes: &Homes, key: &[u8]) -> Result<LocalRow, NodeError> {
+    fn read_local_row(
+        &self,
+        bucket: BucketId,
+        homes: &Homes,
+        key: &[u8],
+    ) -> Result<LocalRow, NodeError> {
         let index_key = IndexKey::new(bucket, &Key::new(key.to_vec())?);
         let cell = skip_damaged(self.store.read(&index_key))?;
         let value = cell.as_deref().and_then(cell::value);
-        let stored =
-            value.and_then(|it| Some((Head::decode(&it.live(0)?.1.0)?, Tag::from_version(it.stamp, it.dot).0)));
+        let stored = value.and_then(|it| {
+            Some((
+                Head::decode(&it.live(0)?.1.0)?,
+                Tag::from_version(it.stamp, it.dot).0,
+            ))
+        });
 
-        let home = value.filter(|_| is_ungrouped(key)).and_then(|it| homes.get(&it.dot.actor.node));
-        Ok((Blob(key.to_vec().into()), home.copied().unwrap_or(index_key.partition()), stored))
+        let home = value
+            .filter(|_| is_ungrouped(key))
+            .and_then(|it| homes.get(&it.dot.actor.node));
+        Ok((
+            Blob(key.to_vec().into()),
+            home.copied().unwrap_or(index_key.partition()),
+            stored,
+        ))
     }
 
     /// Updates the window with every change that is durable on this node. The returned receiver signals later changes.
@@ -169,7 +236,11 @@ impl Queues {
     ) -> Result<watch::Receiver<()>, NodeError> {
         let bucket = queue.id;
         let owners = self.owners(queue);
-        let mut changed = self.store.feeds().drain(bucket, offers.cursor).ok_or(NodeError::Busy)?;
+        let mut changed = self
+            .store
+            .feeds()
+            .drain(bucket, offers.cursor)
+            .ok_or(NodeError::Busy)?;
         let layout = Some(self.control.view().state.layout.version);
         let repairs = self.store.damage().repairs();
         changed.keys.sort_unstable();
@@ -180,7 +251,12 @@ impl Queues {
             || offers.homes != owners.homes
             || offers.repairs != repairs
         {
-            *offers = Offers { layout, repairs, homes: owners.homes.clone(), ..Offers::default() };
+            *offers = Offers {
+                layout,
+                repairs,
+                homes: owners.homes.clone(),
+                ..Offers::default()
+            };
             changed.keys.clear();
         }
 
@@ -198,11 +274,14 @@ impl Queues {
 
             let homes = owners.homes.clone();
             let this = Arc::clone(self);
-            let (end, rows) =
-                worker::block("finding ready jobs", move || this.read_ready_page(bucket, &homes, &after, now_ms))
-                    .await?;
+            let (end, rows) = worker::block("finding ready jobs", move || {
+                this.read_ready_page(bucket, &homes, &after, now_ms)
+            })
+            .await?;
             offers.window.extend_to(end);
-            rows.into_iter().for_each(|(key, partition, stored)| offers.window.update_row(key, partition, stored));
+            rows.into_iter().for_each(|(key, partition, stored)| {
+                offers.window.update_row(key, partition, stored)
+            });
         }
         Ok(changed.more)
     }
@@ -215,8 +294,12 @@ impl Queues {
         loop {
             match self.store.fields().built(&index) {
                 built if built == Partitions::ALL => return Ok(true),
-                built if !built.is_empty() && self.store.fields().failure().is_some() => return Ok(false),
-                _ if SteadyTime::now() >= until => return Err(NodeError::IndexBuilding(READY_FIELD.to_owned())),
+                built if !built.is_empty() && self.store.fields().failure().is_some() => {
+                    return Ok(false);
+                }
+                _ if SteadyTime::now() >= until => {
+                    return Err(NodeError::IndexBuilding(READY_FIELD.to_owned()));
+                }
                 _ => sleep(Duration::from_millis(10)).await,
             }
         }
@@ -232,16 +315,28 @@ impl Queues {
     ) -> Result<(Position, Vec<LocalRow>), NodeError> {
         self.keys.wait_for_whole_index()?;
         let to_ms = now_ms + LOOK_AHEAD_MS;
-        let mut search = self.due.build_search(bucket, READY_FIELD, &(*from_ms..=to_ms)).ok_or(NodeError::Busy)?;
+        let mut search = self
+            .due
+            .build_search(bucket, READY_FIELD, &(*from_ms..=to_ms))
+            .ok_or(NodeError::Busy)?;
         search.limit = REFILL_ROWS_MAX;
-        search.span.pass(&index::position_of_time(*from_ms, &after.0));
+        search
+            .span
+            .pass(&index::position_of_time(*from_ms, &after.0));
         let found = self.due.candidates(&mut search).ok_or(NodeError::Busy)?;
 
         let end = match &found.reached {
             Some(last) => index::time_and_key_of(&last.0).ok_or_else(super::corrupt_row_error)?,
             None => (to_ms + 1, Blob::default()),
         };
-        let keys = found.positions.iter().filter_map(|position| index::key_of(&position.0));
-        Ok((end, keys.map(|key| self.read_local_row(bucket, homes, key)).collect::<Result<_, _>>()?))
+        let keys = found
+            .positions
+            .iter()
+            .filter_map(|position| index::key_of(&position.0));
+        Ok((
+            end,
+            keys.map(|key| self.read_local_row(bucket, homes, key))
+                .collect::<Result<_, _>>()?,
+        ))
     }
 }

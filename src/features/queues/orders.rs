@@ -71,9 +71,15 @@ struct WaitingCursor {
 
 impl WaitingCursor {
     fn parse(text: &str) -> Option<Self> {
-        let [horizon_ms, is_beyond, after] = *text.split('.').collect::<Vec<_>>() else { return None };
+        let [horizon_ms, is_beyond, after] = *text.split('.').collect::<Vec<_>>() else {
+            return None;
+        };
         let after = Some(codec::from_base64url(after)?).filter(|after| !after.is_empty());
-        Some(Self { horizon_ms: horizon_ms.parse().ok()?, is_beyond: is_beyond.parse().ok()?, after })
+        Some(Self {
+            horizon_ms: horizon_ms.parse().ok()?,
+            is_beyond: is_beyond.parse().ok()?,
+            after,
+        })
     }
 
     fn encode(&self) -> String {
@@ -88,8 +94,25 @@ impl WaitingCursor {
     fn query(&self, limit: usize) -> Query {
         let horizon = Some(self.horizon_ms.to_string());
         let after = self.after.clone();
-        let all = Query { index: READY_FIELD.to_owned(), after, limit, with_values: true, ..Query::default() };
-        if self.is_beyond { Query { from: horizon, ..all } } else { Query { before: horizon, reverse: true, ..all } }
+        let all = Query {
+            index: READY_FIELD.to_owned(),
+            after,
+            limit,
+            with_values: true,
+            ..Query::default()
+        };
+        if self.is_beyond {
+            Query {
+                from: horizon,
+                ..all
+            }
+        } else {
+            Query {
+                before: horizon,
+                reverse: true,
+                ..all
+            }
+        }
     }
 }
 
@@ -103,19 +126,27 @@ impl JobsChanged {
 impl JobSelection {
     /// Returns the group for the access check, the row's key, and the selected jobs of that row. A key of `None` means
     /// all rows.
-    fn parse(self, order: JobCommand) -> Result<(Option<String>, Option<String>, TargetJobs), NodeError> {
+    fn parse(
+        self,
+        order: JobCommand,
+    ) -> Result<(Option<String>, Option<String>, TargetJobs), NodeError> {
         match (self.id, self.group, self.all) {
             (Some(id), None, false) => {
-                let id = JobId::parse(&id).ok_or_else(|| invalid("id: this is not the id of a job"))?;
-                Ok((id.group().map(str::to_owned), Some(id.key), TargetJobs::One(id.job)))
+                let id =
+                    JobId::parse(&id).ok_or_else(|| invalid("id: this is not the id of a job"))?;
+                Ok((
+                    id.group().map(str::to_owned),
+                    Some(id.key),
+                    TargetJobs::One(id.job),
+                ))
             }
             (None, Some(group), false) => {
                 options::check_group(&group)?;
                 Ok((Some(group.clone()), Some(group), TargetJobs::All))
             }
-            _ if order == JobCommand::Cancel => {
-                Err(invalid("give either `id` or `group`; to cancel all jobs, remove the bucket"))
-            }
+            _ if order == JobCommand::Cancel => Err(invalid(
+                "give either `id` or `group`; to cancel all jobs, remove the bucket",
+            )),
             _ if order == JobCommand::RetryNow => Err(invalid("give either `id` or `group`")),
             (None, None, true) => Ok((None, None, TargetJobs::All)),
             _ => Err(invalid("give exactly one of `id`, `group` and `all`")),
@@ -126,93 +157,168 @@ impl JobSelection {
 impl Queues {
     pub async fn list_group_jobs(&self, queue: &Queue, group: &str) -> Result<Jobs, NodeError> {
         options::check_group(group)?;
-        let mut row = decode_stored_row(self.keys.strong().read(&queue.key(group)?).await?.as_ref())?;
+        let mut row =
+            decode_stored_row(self.keys.strong().read(&queue.key(group)?).await?.as_ref())?;
         row.advance_to(self.cluster.time_or_own());
 
         let states: Vec<_> = row.states().collect();
         let all = row.jobs.into_iter().chain(row.dead).enumerate();
         Ok(Jobs {
-            jobs: all.map(|(index, job)| JobView::from_stored(group, job, states.get(index).copied())).collect(),
+            jobs: all
+                .map(|(index, job)| JobView::from_stored(group, job, states.get(index).copied()))
+                .collect(),
             next: None,
         })
     }
 
     pub async fn is_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
         let id = JobId::parse(id).ok_or_else(corrupt_row_error)?;
-        let row = decode_stored_row(self.keys.strong().read(&queue.key(&id.key)?).await?.as_ref())?;
-        Ok(row.dead.iter().any(|job| job.id == id.job) || self.read_archived(queue, &id).await?.is_some())
+        let row = decode_stored_row(
+            self.keys
+                .strong()
+                .read(&queue.key(&id.key)?)
+                .await?
+                .as_ref(),
+        )?;
+        Ok(row.dead.iter().any(|job| job.id == id.job)
+            || self.read_archived(queue, &id).await?.is_some())
     }
 
     /// The groups whose names contain the phrase, and whether the search has ended before the last group.
-    pub async fn find_groups(&self, queue: &Queue, phrase: &Phrase) -> Result<(BTreeSet<String>, bool), NodeError> {
+    pub async fn find_groups(
+        &self,
+        queue: &Queue,
+        phrase: &Phrase,
+    ) -> Result<(BTreeSet<String>, bool), NodeError> {
         let group_of = |key: &[u8]| {
             let key = std::str::from_utf8(key).ok()?;
             let group = archive::group_of(key).unwrap_or(key);
             (!group.starts_with(UNGROUPED_PREFIX) && phrase.is_in(group)).then(|| group.to_owned())
         };
 
-        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-        let (found, _) = self.keys.scan(&queue.name, all, PAGE_GROUPS_MAX, |key, _| group_of(key).is_some()).await?;
-        Ok((found.rows.iter().filter_map(|(listed, _)| group_of(&listed.key)).collect(), found.next.is_some()))
+        let all = Range {
+            prefix: Vec::new(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
+        let (found, _) = self
+            .keys
+            .scan(&queue.name, all, PAGE_GROUPS_MAX, |key, _| {
+                group_of(key).is_some()
+            })
+            .await?;
+        Ok((
+            found
+                .rows
+                .iter()
+                .filter_map(|(listed, _)| group_of(&listed.key))
+                .collect(),
+            found.next.is_some(),
+        ))
     }
 
     /// Lists the jobs of up to `limit` groups that are not dead. The groups that are ready within the longest back-off
     /// come first, from the one that waits longest, and then the later ones. So neither a backlog nor jobs for later days
     /// hide those that keep failing.
-    pub async fn list_waiting_jobs(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
+    pub async fn list_waiting_jobs(
+        &self,
+        queue: &Queue,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Jobs, NodeError> {
         let mut cursor = Some(match after.filter(|text| !text.is_empty()) {
             Some(text) => WaitingCursor::parse(text).ok_or_else(invalid_cursor)?,
-            None => {
-                WaitingCursor { horizon_ms: self.cluster.time_ms() + BACKOFF_MS_MAX, is_beyond: false, after: None }
-            }
+            None => WaitingCursor {
+                horizon_ms: self.cluster.time_ms() + BACKOFF_MS_MAX,
+                is_beyond: false,
+                after: None,
+            },
         });
 
         let mut rows = Vec::new();
         while let Some(position) = cursor.take_if(|_| rows.len() < limit) {
-            let found = self.indexes.query(&queue.name, &position.query(limit - rows.len())).await?;
+            let found = self
+                .indexes
+                .query(&queue.name, &position.query(limit - rows.len()))
+                .await?;
             rows.extend(found.rows);
 
             if found.next.is_some() {
-                cursor = Some(WaitingCursor { after: found.next, ..position });
+                cursor = Some(WaitingCursor {
+                    after: found.next,
+                    ..position
+                });
                 break;
             }
-            cursor = (!position.is_beyond).then_some(WaitingCursor { is_beyond: true, after: None, ..position });
+            cursor = (!position.is_beyond).then_some(WaitingCursor {
+                is_beyond: true,
+                after: None,
+                ..position
+            });
         }
 
         let mut jobs = Vec::new();
         for (listed, object) in &rows {
-            let mut row = decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?;
+            let mut row =
+                decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?;
             row.advance_to(self.cluster.time_or_own());
 
             let key = String::from_utf8_lossy(&listed.key);
             let states: Vec<_> = row.states().collect();
             jobs.extend(
-                row.jobs.into_iter().zip(states).map(|(job, state)| JobView::from_stored(&key, job, Some(state))),
+                row.jobs
+                    .into_iter()
+                    .zip(states)
+                    .map(|(job, state)| JobView::from_stored(&key, job, Some(state))),
             );
         }
-        Ok(Jobs { jobs, next: cursor.map(|cursor| cursor.encode()) })
+        Ok(Jobs {
+            jobs,
+            next: cursor.map(|cursor| cursor.encode()),
+        })
     }
 
     /// Lists the dead jobs of up to `limit` rows, the most recent deaths first.
-    pub async fn list_dead_jobs(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
+    pub async fn list_dead_jobs(
+        &self,
+        queue: &Queue,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Jobs, NodeError> {
         let after = after.filter(|text| !text.is_empty());
-        let after = after.map(|text| codec::from_base64url(text).ok_or_else(invalid_cursor)).transpose()?;
-        let query =
-            Query { index: DIED_FIELD.to_owned(), after, reverse: true, limit, with_values: true, ..Query::default() };
+        let after = after
+            .map(|text| codec::from_base64url(text).ok_or_else(invalid_cursor))
+            .transpose()?;
+        let query = Query {
+            index: DIED_FIELD.to_owned(),
+            after,
+            reverse: true,
+            limit,
+            with_values: true,
+            ..Query::default()
+        };
         let found = self.indexes.query(&queue.name, &query).await?;
 
         let mut jobs = Vec::new();
         for (listed, object) in &found.rows {
-            let dead = decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?.dead;
+            let dead =
+                decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?.dead;
             let key = String::from_utf8_lossy(&listed.key);
             let key = archive::group_of(&key).unwrap_or(&key);
-            jobs.extend(dead.into_iter().rev().map(|job| JobView::from_stored(key, job, None)));
+            jobs.extend(
+                dead.into_iter()
+                    .rev()
+                    .map(|job| JobView::from_stored(key, job, None)),
+            );
         }
 
         // A job is in two rows while it moves to the archive.
         let mut seen = BTreeSet::new();
         jobs.retain(|job| seen.insert(job.id.clone()));
-        Ok(Jobs { jobs, next: found.next.map(|next| codec::base64url(&next)) })
+        Ok(Jobs {
+            jobs,
+            next: found.next.map(|next| codec::base64url(&next)),
+        })
     }
 
     /// Retries, drops or cancels the selected jobs, after checking the caller's access.
@@ -262,31 +368,53 @@ impl Queues {
                 if matches!(order, JobCommand::Retry | JobCommand::Drop)
                     && !matches!(error, NodeError::Corrupt { .. }) =>
             {
-                Err(NodeError::OutcomeUnknown { acked_by: Vec::new() })
+                Err(NodeError::OutcomeUnknown {
+                    acked_by: Vec::new(),
+                })
             }
             outcome => outcome,
         }
     }
 
     /// Retries or drops all dead jobs of the queue, including archived ones.
-    async fn apply_to_all_dead_jobs(&self, queue: &Queue, order: JobCommand) -> Result<JobsChanged, NodeError> {
+    async fn apply_to_all_dead_jobs(
+        &self,
+        queue: &Queue,
+        order: JobCommand,
+    ) -> Result<JobsChanged, NodeError> {
         let mut changed = JobsChanged::default();
         let archived_groups = self.groups_in_archive(queue).await?;
         for group in &archived_groups {
-            changed.add(&self.apply_to_row_and_archive(queue, group, order, TargetJobs::All).await?);
+            changed.add(
+                &self
+                    .apply_to_row_and_archive(queue, group, order, TargetJobs::All)
+                    .await?,
+            );
         }
 
         // Scan from newest to oldest, so that a retried job which dies again is not visited twice.
-        let mut query =
-            Query { index: DIED_FIELD.to_owned(), reverse: true, limit: PAGE_GROUPS_MAX, ..Query::default() };
+        let mut query = Query {
+            index: DIED_FIELD.to_owned(),
+            reverse: true,
+            limit: PAGE_GROUPS_MAX,
+            ..Query::default()
+        };
         loop {
             let found = self.indexes.query(&queue.name, &query).await?;
-            let mut keys: Vec<_> =
-                found.rows.iter().map(|(it, _)| String::from_utf8_lossy(&it.key).into_owned()).collect();
+            let mut keys: Vec<_> = found
+                .rows
+                .iter()
+                .map(|(it, _)| String::from_utf8_lossy(&it.key).into_owned())
+                .collect();
             keys.retain(|key| !archived_groups.contains(key) && archive::group_of(key).is_none());
 
-            let steps = keys.iter().map(|key| self.apply_command_step(queue, key, Step::Order(order, TargetJobs::All)));
-            try_join_all(steps).await?.iter().for_each(|other| changed.add(other));
+            let steps = keys.iter().map(|key| {
+                self.apply_command_step(queue, key, Step::Order(order, TargetJobs::All))
+            });
+            try_join_all(steps)
+                .await?
+                .iter()
+                .for_each(|other| changed.add(other));
             query.after = found.next;
             if query.after.is_none() {
                 return Ok(changed);

@@ -60,7 +60,10 @@ impl TakeOptions {
     }
 
     fn terms(&self) -> LeaseTerms {
-        LeaseTerms { lease_ms: self.lease_ms, uses_a_try: !self.is_for_app }
+        LeaseTerms {
+            lease_ms: self.lease_ms,
+            uses_a_try: !self.is_for_app,
+        }
     }
 }
 
@@ -77,7 +80,12 @@ pub(super) struct Poller {
 impl Default for Poller {
     fn default() -> Self {
         let (poll_done_tx, poll_done_rx) = mpsc::channel(64);
-        Self { offered: Vec::new(), polled: BTreeSet::new(), poll_done_tx, poll_done_rx }
+        Self {
+            offered: Vec::new(),
+            polled: BTreeSet::new(),
+            poll_done_tx,
+            poll_done_rx,
+        }
     }
 }
 
@@ -93,16 +101,39 @@ impl Drop for WaitingGuard<'_> {
 impl Queues {
     /// Leases jobs that are ready now. A long poll without a group gets none if other takes are already waiting, and
     /// queues up after them in [`Self::wait_for_jobs`].
-    pub async fn take(self: &Arc<Self>, queue: &Queue, options: &TakeOptions) -> Result<Vec<JobView>, NodeError> {
+    pub async fn take(
+        self: &Arc<Self>,
+        queue: &Queue,
+        options: &TakeOptions,
+    ) -> Result<Vec<JobView>, NodeError> {
         options.check()?;
-        queue.asked_ms.store(self.cluster.wait_for_time().await?.now_ms, Ordering::Relaxed);
+        queue.asked_ms.store(
+            self.cluster.wait_for_time().await?.now_ms,
+            Ordering::Relaxed,
+        );
 
         let began = time::mono();
         while began.elapsed() < SEARCH_TIMEOUT {
             let keys = match &options.group {
-                Some(group) => Vec::from_iter(self.appears_ready(queue, group).await?.then(|| group.clone())),
-                None if options.wait >= POLL_WAIT && queue.waiting_takes.load(Ordering::Relaxed) > 0 => Vec::new(),
-                None => self.candidates(queue, options.limit, !options.wait.is_zero(), &mut Vec::new()).await?,
+                Some(group) => Vec::from_iter(
+                    self.appears_ready(queue, group)
+                        .await?
+                        .then(|| group.clone()),
+                ),
+                None if options.wait >= POLL_WAIT
+                    && queue.waiting_takes.load(Ordering::Relaxed) > 0 =>
+                {
+                    Vec::new()
+                }
+                None => {
+                    self.candidates(
+                        queue,
+                        options.limit,
+                        !options.wait.is_zero(),
+                        &mut Vec::new(),
+                    )
+                    .await?
+                }
             };
             let jobs = self.lease(queue, options, &keys).await?;
             if keys.is_empty() || !jobs.is_empty() {
@@ -110,7 +141,13 @@ impl Queues {
             }
         }
 
-        if options.wait.is_zero() { Err(NodeError::TooSlow { budget: SEARCH_TIMEOUT }) } else { Ok(Vec::new()) }
+        if options.wait.is_zero() {
+            Err(NodeError::TooSlow {
+                budget: SEARCH_TIMEOUT,
+            })
+        } else {
+            Ok(Vec::new())
+        }
     }
 
     /// Applies a report, and then tries once to lease another job. `None` does not mean that the queue is empty:
@@ -123,16 +160,28 @@ impl Queues {
         options: &TakeOptions,
     ) -> Result<Option<JobView>, NodeError> {
         options.check()?;
-        queue.asked_ms.store(self.cluster.wait_for_time().await?.now_ms, Ordering::Relaxed);
+        queue.asked_ms.store(
+            self.cluster.wait_for_time().await?.now_ms,
+            Ordering::Relaxed,
+        );
 
-        let search = timeout(NEXT_SEARCH_TIMEOUT, self.find_next_row(queue, receipt, options));
-        let found = search.await.unwrap_or(Err(NodeError::TooSlow { budget: NEXT_SEARCH_TIMEOUT }));
+        let search = timeout(
+            NEXT_SEARCH_TIMEOUT,
+            self.find_next_row(queue, receipt, options),
+        );
+        let found = search.await.unwrap_or(Err(NodeError::TooSlow {
+            budget: NEXT_SEARCH_TIMEOUT,
+        }));
         let is_one_step = matches!(&found, Ok(Some(key)) if *key == receipt.id.key);
         let proposed = time::mono();
-        let reply = self.apply_report(queue, receipt, report, is_one_step.then(|| options.terms())).await?;
+        let reply = self
+            .apply_report(queue, receipt, report, is_one_step.then(|| options.terms()))
+            .await?;
 
         let leased = match found {
-            Ok(Some(key)) if is_one_step => self.leased_jobs(queue, options, proposed, &[key], vec![Ok(reply)]),
+            Ok(Some(key)) if is_one_step => {
+                self.leased_jobs(queue, options, proposed, &[key], vec![Ok(reply)])
+            }
             Ok(Some(key)) => self.lease(queue, options, &[key]).await,
             Ok(None) => return Ok(None),
             Err(error) => Err(error),
@@ -157,7 +206,8 @@ impl Queues {
     ) -> Result<Option<String>, NodeError> {
         let finished = &receipt.id;
         if let Some(group) = &options.group {
-            let is_worth_trying = *group == finished.key || self.appears_ready(queue, group).await?;
+            let is_worth_trying =
+                *group == finished.key || self.appears_ready(queue, group).await?;
             return Ok(is_worth_trying.then(|| group.clone()));
         }
 
@@ -169,7 +219,11 @@ impl Queues {
         // Groups take turns, so the same group goes on only if no other is ready. A lagging replica may still offer
         // the finished job's own row.
         for _ in 0..2 {
-            match self.candidates(queue, 1, true, &mut Vec::new()).await?.pop() {
+            match self
+                .candidates(queue, 1, true, &mut Vec::new())
+                .await?
+                .pop()
+            {
                 Some(key) if key == finished.key => {}
                 Some(key) => return Ok(Some(key)),
                 None => return Ok(finished.group().map(str::to_owned)),
@@ -179,16 +233,25 @@ impl Queues {
     }
 
     /// Whether the receipt's job has been taken again, according to the local replica if there is one.
-    async fn appears_stale(&self, queue: &Queue, Receipt { take, id }: &Receipt) -> Result<bool, NodeError> {
+    async fn appears_stale(
+        &self,
+        queue: &Queue,
+        Receipt { take, id }: &Receipt,
+    ) -> Result<bool, NodeError> {
         let key = queue.key(&id.key)?;
         let value = match self.keys.strong().read_local(&key) {
             Some(value) => value,
             None => Box::pin(self.keys.strong().read(&key)).await?,
         };
-        let Some((_, body)) = value.as_ref().and_then(|it| it.live(0)) else { return Ok(false) };
+        let Some((_, body)) = value.as_ref().and_then(|it| it.live(0)) else {
+            return Ok(false);
+        };
 
         let row = Row::decode(&body.0).ok_or_else(corrupt_row_error)?;
-        Ok(row.jobs.iter().any(|job| job.id == id.job && job.take.is_some_and(|latest| latest != *take)))
+        Ok(row
+            .jobs
+            .iter()
+            .any(|job| job.id == id.job && job.take.is_some_and(|latest| latest != *take)))
     }
 
     /// Checks the local replica first, then a quorum. A stale local "ready" is harmless, because the Paxos round checks
@@ -199,8 +262,12 @@ impl Queues {
             Ok(Some(stored)) if self.cluster.is_serving() && self.keys.owns(&key) => Some(stored),
             _ => None,
         };
-        Ok(self.time_until_ready(local.as_deref().and_then(cell::value))?.is_zero()
-            || self.time_until_ready(self.keys.strong().read(&key).await?.as_ref())?.is_zero())
+        Ok(self
+            .time_until_ready(local.as_deref().and_then(cell::value))?
+            .is_zero()
+            || self
+                .time_until_ready(self.keys.strong().read(&key).await?.as_ref())?
+                .is_zero())
     }
 
     /// After an empty [`Self::take`], waits for jobs until `end` completes. `end` never interrupts a write that leases
@@ -216,9 +283,9 @@ impl Queues {
         loop {
             let found = async {
                 match &options.group {
-                    Some(group) => {
-                        Box::pin(self.wait_for_group(caller, queue, group)).await.map(|()| vec![group.clone()])
-                    }
+                    Some(group) => Box::pin(self.wait_for_group(caller, queue, group))
+                        .await
+                        .map(|()| vec![group.clone()]),
                     None => self.wait_for_any(queue, options).await,
                 }
             };
@@ -238,17 +305,27 @@ impl Queues {
 
     /// The time until the stored row has a job to lease, or `Duration::MAX` if it has none to hand out.
     fn time_until_ready(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
-        let head = value.and_then(|it| it.live(0)).map(|(_, body)| Head::decode(&body.0).ok_or_else(corrupt_row_error));
-        let in_ms = head.transpose()?.and_then(|head| head.ready_in_ms(self.cluster.time_ms()));
+        let head = value
+            .and_then(|it| it.live(0))
+            .map(|(_, body)| Head::decode(&body.0).ok_or_else(corrupt_row_error));
+        let in_ms = head
+            .transpose()?
+            .and_then(|head| head.ready_in_ms(self.cluster.time_ms()));
         Ok(in_ms.map_or(Duration::MAX, Duration::from_millis))
     }
 
-    async fn wait_for_group(&self, caller: &Caller, queue: &Queue, group: &str) -> Result<(), NodeError> {
+    async fn wait_for_group(
+        &self,
+        caller: &Caller,
+        queue: &Queue,
+        group: &str,
+    ) -> Result<(), NodeError> {
         let key = Key::new(group.into())?;
         let mut waiter = self.watches.waiter(caller, &queue.name, &key).await?;
         let mut known = Box::pin(self.keys.get_watched(&queue.name, &key)).await?;
         loop {
-            let remaining = self.time_until_ready(known.as_ref().and_then(|value| value.object.live(0).next()))?;
+            let remaining = self
+                .time_until_ready(known.as_ref().and_then(|value| value.object.live(0).next()))?;
             if remaining.is_zero() || waiter.has_ended() {
                 return Ok(());
             }
@@ -258,7 +335,11 @@ impl Queues {
         }
     }
 
-    async fn wait_for_any(self: &Arc<Self>, queue: &Queue, options: &TakeOptions) -> Result<Vec<String>, NodeError> {
+    async fn wait_for_any(
+        self: &Arc<Self>,
+        queue: &Queue,
+        options: &TakeOptions,
+    ) -> Result<Vec<String>, NodeError> {
         queue.waiting_takes.fetch_add(1, Ordering::Relaxed);
         let _waiting = WaitingGuard(&queue.waiting_takes);
         let mut poller = queue.poller.lock().await;
@@ -268,7 +349,8 @@ impl Queues {
                 poller.polled.remove(&node);
             }
 
-            let limit = (options.limit - 1 + queue.waiting_takes.load(Ordering::Relaxed)).min(JOBS_PER_TAKE_MAX);
+            let limit = (options.limit - 1 + queue.waiting_takes.load(Ordering::Relaxed))
+                .min(JOBS_PER_TAKE_MAX);
             let mut responded = Vec::from_iter(poller.polled.iter().copied());
             poller.offered = Box::pin(self.candidates(queue, limit, true, &mut responded)).await?;
             if !poller.offered.is_empty() {
@@ -289,11 +371,22 @@ impl Queues {
         Ok(poller.offered.drain(..count).collect())
     }
 
-    fn spawn_long_poll(self: &Arc<Self>, node: NodeId, &Queue { id, .. }: &Queue, poll_done_tx: mpsc::Sender<NodeId>) {
+    fn spawn_long_poll(
+        self: &Arc<Self>,
+        node: NodeId,
+        &Queue { id, .. }: &Queue,
+        poll_done_tx: mpsc::Sender<NodeId>,
+    ) {
         let this = Arc::clone(self);
         worker::spawn_for_request("queue poll", async move {
-            let request = QueueRequest::Wait { now_ms: this.cluster.time_ms() };
-            if this.request_from(node, id, request, POLL_WAIT + ANSWER_BUDGET).await != QueueResponse::Waited {
+            let request = QueueRequest::Wait {
+                now_ms: this.cluster.time_ms(),
+            };
+            if this
+                .request_from(node, id, request, POLL_WAIT + ANSWER_BUDGET)
+                .await
+                != QueueResponse::Waited
+            {
                 sleep(POLL_WAIT / 4).await;
             }
             let _queue_is_gone = poll_done_tx.send(node).await;
@@ -312,11 +405,18 @@ impl Queues {
         let view = self.control.view();
         let now_ms = self.cluster.time_ms();
         let turn = queue.next_owner.fetch_add(1, Ordering::Relaxed);
-        let preferred =
-            if turn.is_multiple_of(ROUND_ROBIN_EVERY) { None } else { self.preferred_owner(queue, now_ms).await };
+        let preferred = if turn.is_multiple_of(ROUND_ROBIN_EVERY) {
+            None
+        } else {
+            self.preferred_owner(queue, now_ms).await
+        };
 
-        let mut owners: Vec<_> =
-            self.owners(queue).leads.keys().map(|node| (!self.keys.strong().reaches(*node), *node)).collect();
+        let mut owners: Vec<_> = self
+            .owners(queue)
+            .leads
+            .keys()
+            .map(|node| (!self.keys.strong().reaches(*node), *node))
+            .collect();
         let rotation = usize::try_from(turn).unwrap_or(0) % owners.len().max(1);
         owners.rotate_left(rotation);
         owners.sort_by_key(|(is_unreachable, node)| (*is_unreachable, Some(*node) != preferred));
@@ -325,35 +425,49 @@ impl Queues {
         let mut others = BTreeSet::new();
 
         for (is_unreachable, node) in owners.iter().copied() {
-            if keys.len() >= limit || is_unreachable && view.check_read_quorums(queue.id, responded).is_ok() {
+            if keys.len() >= limit
+                || is_unreachable && view.check_read_quorums(queue.id, responded).is_ok()
+            {
                 break;
             }
             if responded.contains(&node) {
                 continue;
             }
-            let request = QueueRequest::Offer { now_ms, limit: limit - keys.len() };
-            if let QueueResponse::Offer(offer) = self.request_from(node, queue.id, request, ANSWER_BUDGET).await {
+            let request = QueueRequest::Offer {
+                now_ms,
+                limit: limit - keys.len(),
+            };
+            if let QueueResponse::Offer(offer) = self
+                .request_from(node, queue.id, request, ANSWER_BUDGET)
+                .await
+            {
                 keys.extend(offer.own);
                 // The replica of the first owner, which normally offers the row, can briefly lag a put. A long poll can
                 // wait for it to catch up; an immediate take uses the other replicas' offers.
-                others.extend(
-                    offer
-                        .others
-                        .into_iter()
-                        .filter(|(_, since)| !is_long_poll || due::should_handle(*since, now_ms, false)),
-                );
+                others.extend(offer.others.into_iter().filter(|(_, since)| {
+                    !is_long_poll || due::should_handle(*since, now_ms, false)
+                }));
                 responded.push(node);
             }
         }
 
         if keys.is_empty() || !is_long_poll {
             others.retain(|(key, _)| !keys.contains(key));
-            keys.extend(others.into_iter().map(|(key, _)| key).take(limit.saturating_sub(keys.len())));
+            keys.extend(
+                others
+                    .into_iter()
+                    .map(|(key, _)| key)
+                    .take(limit.saturating_sub(keys.len())),
+            );
         }
-        if keys.is_empty() && (owners.is_empty() || owners.iter().any(|(_, node)| !responded.contains(node))) {
+        if keys.is_empty()
+            && (owners.is_empty() || owners.iter().any(|(_, node)| !responded.contains(node)))
+        {
             view.check_read_quorums(queue.id, responded)?;
         }
-        keys.into_iter().map(|key| String::from_utf8(key.0.into()).map_err(|_not_utf8| corrupt_row_error())).collect()
+        keys.into_iter()
+            .map(|key| String::from_utf8(key.0.into()).map_err(|_not_utf8| corrupt_row_error()))
+            .collect()
     }
 
     /// Tries to lease the first job of each of these rows.
@@ -363,7 +477,10 @@ impl Queues {
         options: &TakeOptions,
         keys: &[String],
     ) -> Result<Vec<JobView>, NodeError> {
-        let take = |key| async move { self.apply_step(&queue.key(key)?, options.terms().into()).await };
+        let take = |key| async move {
+            self.apply_step(&queue.key(key)?, options.terms().into())
+                .await
+        };
         let proposed = time::mono();
         let replies = join_all(keys.iter().map(String::as_str).map(take)).await;
         self.leased_jobs(queue, options, proposed, keys, replies)
@@ -384,21 +501,43 @@ impl Queues {
         for (key, reply) in keys.iter().zip(replies) {
             let (taken, progress, device) = match reply {
                 Ok(Reply::Taken(taken)) => (taken, Progress::default(), None),
-                Ok(Reply::TakenWith { taken, progress, device }) => (taken, progress, device),
+                Ok(Reply::TakenWith {
+                    taken,
+                    progress,
+                    device,
+                }) => (taken, progress, device),
                 other => {
                     failure = failure.or(other.err());
                     continue;
                 }
             };
 
-            let receipt = Receipt { take: taken.take, id: JobId { job: taken.job, key: key.clone() } };
+            let receipt = Receipt {
+                take: taken.take,
+                id: JobId {
+                    job: taken.job,
+                    key: key.clone(),
+                },
+            };
             if taken.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
                 self.fail_expired_job(queue, &receipt)?;
             } else {
-                self.record_outcome(queue, "starts of jobs", if taken.nth_try > 1 { "repeated" } else { "first" }, 1);
+                self.record_outcome(
+                    queue,
+                    "starts of jobs",
+                    if taken.nth_try > 1 {
+                        "repeated"
+                    } else {
+                        "first"
+                    },
+                    1,
+                );
                 // The lease runs while the take commits, which can take seconds.
-                let lease_end_ms = time::millis(proposed.saturating_duration_since(options.began)) + options.lease_ms;
-                let ttl_end_ms = taken.expires_ms.map(|at_ms| time::millis(options.began.elapsed()) + (at_ms - now_ms));
+                let lease_end_ms = time::millis(proposed.saturating_duration_since(options.began))
+                    + options.lease_ms;
+                let ttl_end_ms = taken
+                    .expires_ms
+                    .map(|at_ms| time::millis(options.began.elapsed()) + (at_ms - now_ms));
                 let start_within_ms = Some(lease_end_ms.min(ttl_end_ms.unwrap_or(u64::MAX)));
                 jobs.push(JobView {
                     receipt: Some(receipt.to_string()),
@@ -420,13 +559,21 @@ impl Queues {
 
     /// Unblocks the group of a job whose TTL passed during a slow take. The retry delay covers the clock skew, so that
     /// every node then sees the job as expired.
-    fn fail_expired_job(self: &Arc<Self>, queue: &Queue, Receipt { take, id }: &Receipt) -> Result<(), NodeError> {
+    fn fail_expired_job(
+        self: &Arc<Self>,
+        queue: &Queue,
+        Receipt { take, id }: &Receipt,
+    ) -> Result<(), NodeError> {
         let report = Report::Fail {
             error: "it expired before it reached its worker".to_owned(),
             delay_ms: Some(SKEW_MS),
             retry: true,
         };
-        let step = Step::Report { job: id.job, take: *take, report };
+        let step = Step::Report {
+            job: id.job,
+            take: *take,
+            report,
+        };
         let key = queue.key(&id.key)?;
         let this = Arc::clone(self);
         worker::spawn_for_request("expired job", async move {

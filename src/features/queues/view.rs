@@ -61,7 +61,11 @@ pub struct JobView {
     pub error: Option<String>,
     pub content_type: String,
     /// The body, if it is JSON.
-    #[serde(default, deserialize_with = "embed::even_null", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "embed::even_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub value: Option<Box<RawValue>>,
     /// The body, if it is other UTF-8, or JSON with white space around it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -120,24 +124,51 @@ pub fn guess_content_type(body: &[u8]) -> &'static str {
 impl QueueView {
     pub(super) fn from_counts(
         name: &str,
-        Counts { ready, running, delayed, dead, displaced, oldest_ms, .. }: Counts,
+        Counts {
+            ready,
+            running,
+            delayed,
+            dead,
+            displaced,
+            oldest_ms,
+            ..
+        }: Counts,
     ) -> Self {
-        Self { name: name.to_owned(), ready, running, delayed, dead, displaced, oldest: oldest_ms.map(time::rfc3339) }
+        Self {
+            name: name.to_owned(),
+            ready,
+            running,
+            delayed,
+            dead,
+            displaced,
+            oldest: oldest_ms.map(time::rfc3339),
+        }
     }
 }
 
 impl JobView {
     fn new(id: &JobId, content_type: String, body: Body) -> Self {
-        let mut view =
-            Self { id: id.to_string(), group: id.group().map(str::to_owned), content_type, ..Self::default() };
+        let mut view = Self {
+            id: id.to_string(),
+            group: id.group().map(str::to_owned),
+            content_type,
+            ..Self::default()
+        };
         match body {
             Body::Text(text) if coding::may_be_json(&view.content_type) => {
-                view.value = embed::Json::of(text.as_bytes()).portable().map(RawValue::to_owned);
-                view.text = view.value.as_ref().is_none_or(|json| json.get().len() < text.len()).then_some(text);
+                view.value = embed::Json::of(text.as_bytes())
+                    .portable()
+                    .map(RawValue::to_owned);
+                view.text = view
+                    .value
+                    .as_ref()
+                    .is_none_or(|json| json.get().len() < text.len())
+                    .then_some(text);
             }
             Body::Text(text) => view.text = Some(text),
             Body::Base64(encoded) => {
-                view.text = codec::from_base64(&encoded).and_then(|bytes| String::from_utf8(bytes).ok());
+                view.text =
+                    codec::from_base64(&encoded).and_then(|bytes| String::from_utf8(bytes).ok());
                 view.value_b64 = view.text.is_none().then_some(encoded);
             }
         }
@@ -167,7 +198,11 @@ impl JobView {
             Cause::Failed => "failed",
             Cause::Abandoned => "abandoned",
         });
-        let wait = if state == Some(State::Ready) { None } else { job.wait };
+        let wait = if state == Some(State::Ready) {
+            None
+        } else {
+            job.wait
+        };
 
         Self {
             nth_try: job.taken,
@@ -180,13 +215,24 @@ impl JobView {
             cause: cause.map(str::to_owned),
             error: job.error,
             device: job.device,
-            ..Self::new(&JobId { job: job.id, key: key.to_owned() }, job.content_type, job.body)
+            ..Self::new(
+                &JobId {
+                    job: job.id,
+                    key: key.to_owned(),
+                },
+                job.content_type,
+                job.body,
+            )
         }
     }
 
     /// The job's payload, or `None` if it is missing or is invalid base64.
     pub fn body(&self) -> Option<Vec<u8>> {
-        let text = self.text.as_deref().or(self.value.as_deref().map(RawValue::get));
-        text.map(Vec::from).or_else(|| codec::from_base64(self.value_b64.as_ref()?))
+        let text = self
+            .text
+            .as_deref()
+            .or(self.value.as_deref().map(RawValue::get));
+        text.map(Vec::from)
+            .or_else(|| codec::from_base64(self.value_b64.as_ref()?))
     }
 }

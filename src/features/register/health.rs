@@ -26,10 +26,26 @@ impl Subsystem for Registers {
         let counts = self.counts();
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
-            gauge("ringfort_register_takes_total", "Takes of ids that this machine granted.", counts.takes),
-            gauge("ringfort_register_takeovers_total", "Those of them whose holder had not let go.", counts.takeovers),
-            gauge("ringfort_register_saves_total", "States that were saved through this machine.", counts.saves),
-            gauge("ringfort_register_refused_total", "Saves that came under an old fence.", counts.refused),
+            gauge(
+                "ringfort_register_takes_total",
+                "Takes of ids that this machine granted.",
+                counts.takes,
+            ),
+            gauge(
+                "ringfort_register_takeovers_total",
+                "Those of them whose holder had not let go.",
+                counts.takeovers,
+            ),
+            gauge(
+                "ringfort_register_saves_total",
+                "States that were saved through this machine.",
+                counts.saves,
+            ),
+            gauge(
+                "ringfort_register_refused_total",
+                "Saves that came under an old fence.",
+                counts.refused,
+            ),
             gauge(
                 "ringfort_register_dropped_total",
                 "Refused states that gave way to newer ones of their id.",
@@ -51,7 +67,11 @@ impl Subsystem for Registers {
     }
 }
 
-fn finding((register, refused_at): (String, SteadyTime), me: Subject, now: SteadyTime) -> Option<Finding> {
+fn finding(
+    (register, refused_at): (String, SteadyTime),
+    me: Subject,
+    now: SteadyTime,
+) -> Option<Finding> {
     (now.since(refused_at) < ALARM_FOR).then(|| {
         let cause = format!("A program saved an id of the bucket `{register}` after it had lost that id. The refused state is kept.");
         let to_do = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");

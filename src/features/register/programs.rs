@@ -51,14 +51,26 @@ impl Heard {
     pub(super) fn holder(&self, lives: &Lives, life: &str) -> Option<ProgramRef> {
         let enrolment = lives.get(life)?;
         let heard = self.find(life);
-        let url = heard.and_then(|(program, _)| program.url.clone()).or_else(|| enrolment.url.clone());
+        let url = heard
+            .and_then(|(program, _)| program.url.clone())
+            .or_else(|| enrolment.url.clone());
         let silent_ms = heard.map(|(_, silent_ms)| silent_ms);
-        Some(ProgramRef { name: enrolment.life.name.clone(), life: Some(life.to_owned()), url, silent_ms })
+        Some(ProgramRef {
+            name: enrolment.life.name.clone(),
+            life: Some(life.to_owned()),
+            url,
+            silent_ms,
+        })
     }
 
     /// The first program in the id's rendezvous order other than its holder. The order uses names, so a restart keeps
     /// it.
-    pub(super) fn next(&self, lives: &Lives, key: &IndexKey, holder: Option<&str>) -> Option<ProgramRef> {
+    pub(super) fn next(
+        &self,
+        lives: &Lives,
+        key: &IndexKey,
+        holder: Option<&str>,
+    ) -> Option<ProgramRef> {
         let age_ms = time::millis(self.at.elapsed());
         let seed = xxh3_64_with_seed(key.user_key(), 0);
         let up = self.all.iter().filter(|(life, program, silent_ms)| {
@@ -73,27 +85,45 @@ impl Heard {
         })?;
         let name = program.life.name.clone();
         let url = program.url.clone();
-        Some(ProgramRef { name, life: None, url, silent_ms: Some(silent_ms + age_ms) })
+        Some(ProgramRef {
+            name,
+            life: None,
+            url,
+            silent_ms: Some(silent_ms + age_ms),
+        })
     }
 }
 
 /// Whether this copy of the control state can tell if a row's holder is still running. It may lack the enrolment.
 pub(super) fn is_known(lives: &Lives, life: &str) -> bool {
-    lives.get(life).is_some() || Life::parse("holder", life).is_ok_and(|life| lives.is_retired(&life))
+    lives.get(life).is_some()
+        || Life::parse("holder", life).is_ok_and(|life| lives.is_retired(&life))
 }
 
 impl Programs {
     pub(super) fn new(control: Arc<Control>, tasks: Arc<TaskService>, node: String) -> Self {
-        Self { control, tasks, node, heard: Mutex::default() }
+        Self {
+            control,
+            tasks,
+            node,
+            heard: Mutex::default(),
+        }
     }
 
     pub(super) async fn heard(&self) -> Arc<Heard> {
         let mut heard = self.heard.lock().await;
         let at = SteadyTime::now();
         if at >= heard.1 && self.control.state().tasks.is_used() {
-            let asked = timeout(ASK_WITHIN, Box::pin(self.tasks.ask_about_lives(TaskRequest::Programs))).await;
+            let asked = timeout(
+                ASK_WITHIN,
+                Box::pin(self.tasks.ask_about_lives(TaskRequest::Programs)),
+            )
+            .await;
             if let Ok(Ok(TaskResponse::Programs(programs))) = asked {
-                let all = programs.into_iter().map(|(it, silent_ms)| (it.life.to_string(), it, silent_ms)).collect();
+                let all = programs
+                    .into_iter()
+                    .map(|(it, silent_ms)| (it.life.to_string(), it, silent_ms))
+                    .collect();
                 *heard = (Arc::new(Heard { at, all }), at + FRESH_FOR);
             } else {
                 heard.1 = SteadyTime::now() + AFTER_FAILURE;
@@ -108,7 +138,8 @@ impl Programs {
         if is_known(&self.control.state().tasks.lives, text) {
             return Ok(());
         }
-        if let TaskResponse::Programs(all) = self.tasks.ask_about_lives(TaskRequest::Programs).await?
+        if let TaskResponse::Programs(all) =
+            self.tasks.ask_about_lives(TaskRequest::Programs).await?
             && all.iter().any(|(program, _)| program.life == *life)
         {
             return Ok(());
@@ -118,7 +149,12 @@ impl Programs {
     }
 
     /// Waits until the control state has this `Life`, which must happen before any row names it.
-    pub(super) async fn enrol(&self, life: &Life, text: &str, register: BucketId) -> Result<(), NodeError> {
+    pub(super) async fn enrol(
+        &self,
+        life: &Life,
+        text: &str,
+        register: BucketId,
+    ) -> Result<(), NodeError> {
         let lives = self.control.state().tasks.lives.clone();
         if lives.is_enrolled(text, register) {
             return Ok(());
@@ -126,8 +162,16 @@ impl Programs {
         if lives.is_retired(life) {
             return Err(TaskError::LifeOver(life.name.clone()).into());
         }
-        let program = Program { life: life.clone(), node: self.node.clone(), url: None };
-        Box::pin(self.tasks.ask_about_lives(TaskRequest::Enrol { program, register })).await?;
+        let program = Program {
+            life: life.clone(),
+            node: self.node.clone(),
+            url: None,
+        };
+        Box::pin(
+            self.tasks
+                .ask_about_lives(TaskRequest::Enrol { program, register }),
+        )
+        .await?;
         self.control.catch_up_if_possible().await;
         self.heard.lock().await.1 = SteadyTime::ZERO;
         Ok(())
@@ -138,19 +182,40 @@ impl Programs {
         if !is_known(&self.control.state().tasks.lives, holder) {
             self.control.group.catch_up().await?;
         }
-        let Some(life) = self.control.state().tasks.lives.get(holder).map(|it| it.life.clone()) else {
+        let Some(life) = self
+            .control
+            .state()
+            .tasks
+            .lives
+            .get(holder)
+            .map(|it| it.life.clone())
+        else {
             return Ok(None);
         };
-        let silent_ms = self.heard().await.find(holder).map(|(_, silent_ms)| silent_ms);
+        let silent_ms = self
+            .heard()
+            .await
+            .find(holder)
+            .map(|(_, silent_ms)| silent_ms);
         if silent_ms.is_some_and(|silent_ms| silent_ms < life.patience_ms) {
             return Ok(silent_ms);
         }
         let patience_ms = life.patience_ms;
-        if let TaskResponse::Heard { silent_ms } = self.tasks.ask_about_lives(TaskRequest::Challenge(life)).await? {
+        if let TaskResponse::Heard { silent_ms } = self
+            .tasks
+            .ask_about_lives(TaskRequest::Challenge(life))
+            .await?
+        {
             return Ok(Some(silent_ms));
         }
         // The answer may come from a leader that is deposed and behind. Only the state counts.
         self.control.group.catch_up().await?;
-        Ok(self.control.state().tasks.lives.get(holder).map(|_| patience_ms))
+        Ok(self
+            .control
+            .state()
+            .tasks
+            .lives
+            .get(holder)
+            .map(|_| patience_ms))
     }
 }

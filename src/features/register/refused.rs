@@ -39,11 +39,28 @@ pub struct RefusedView {
 }
 
 impl RefusedView {
-    fn of(name: &str, RefusedState { id_b64, by, at, row }: RefusedState) -> Self {
+    fn of(
+        name: &str,
+        RefusedState {
+            id_b64,
+            by,
+            at,
+            row,
+        }: RefusedState,
+    ) -> Self {
         let (id, id_b64) = id_texts(&codec::from_base64(&id_b64).unwrap_or_default());
         let size = row.size().unwrap_or(0);
         let content_type = row.content_type.unwrap_or_default();
-        Self { name: name.to_owned(), id, id_b64, fence: row.fence, by, at, size, content_type }
+        Self {
+            name: name.to_owned(),
+            id,
+            id_b64,
+            fence: row.fence,
+            by,
+            at,
+            size,
+            content_type,
+        }
     }
 }
 
@@ -64,15 +81,39 @@ impl Registers {
         fence: u64,
         state: &Stored,
     ) -> Result<(), NodeError> {
-        let bucket = self.control.state().buckets.get(&refused_bucket(key.bucket())).map(|bucket| bucket.id);
+        let bucket = self
+            .control
+            .state()
+            .buckets
+            .get(&refused_bucket(key.bucket()))
+            .map(|bucket| bucket.id);
         let bucket = bucket.ok_or(NodeError::BucketGone)?;
         let prefix = key_of(key.user_key(), "");
-        let range = Range { prefix: prefix.clone().into(), after: Vec::new(), way: Way::Forward };
-        let (page, _) = self.keys.list_bucket(bucket, range, PAGE_MAX, Depth::Brief).await?;
+        let range = Range {
+            prefix: prefix.clone().into(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
+        let (page, _) = self
+            .keys
+            .list_bucket(bucket, range, PAGE_MAX, Depth::Brief)
+            .await?;
         let own = name_of(fence, state);
-        let named =
-            |kept: Listed| Some((kept.at_ms, String::from_utf8(kept.key).ok()?.strip_prefix(&prefix)?.to_owned()));
-        let mut others: Vec<_> = page.keys.into_iter().filter_map(named).filter(|(_, name)| *name != own).collect();
+        let named = |kept: Listed| {
+            Some((
+                kept.at_ms,
+                String::from_utf8(kept.key)
+                    .ok()?
+                    .strip_prefix(&prefix)?
+                    .to_owned(),
+            ))
+        };
+        let mut others: Vec<_> = page
+            .keys
+            .into_iter()
+            .filter_map(named)
+            .filter(|(_, name)| *name != own)
+            .collect();
         others.sort_unstable();
         for (_, name) in others.iter().rev().skip(REFUSED_MAX - 1) {
             self.write_refused(key, name, Action::Delete).await?;
@@ -81,10 +122,25 @@ impl Registers {
         Ok(())
     }
 
-    async fn write_refused(&self, key: &IndexKey, name: &str, action: Action) -> Result<(), NodeError> {
+    async fn write_refused(
+        &self,
+        key: &IndexKey,
+        name: &str,
+        action: Action,
+    ) -> Result<(), NodeError> {
         let view = self.control.view();
-        let bucket = view.state.buckets.get(&refused_bucket(key.bucket())).ok_or(NodeError::BucketGone)?;
-        Box::pin(self.keys.put_internal(&view, bucket, &Key::new(key_of(key.user_key(), name).into())?, action)).await
+        let bucket = view
+            .state
+            .buckets
+            .get(&refused_bucket(key.bucket()))
+            .ok_or(NodeError::BucketGone)?;
+        Box::pin(self.keys.put_internal(
+            &view,
+            bucket,
+            &Key::new(key_of(key.user_key(), name).into())?,
+            action,
+        ))
+        .await
     }
 
     /// Stores a refused state durably and returns its name.
@@ -99,9 +155,15 @@ impl Registers {
         let mut row = Row::default();
         row.fence = fence;
         row.set_state(Some(state));
-        let kept =
-            RefusedState { id_b64: codec::base64(key.user_key()), by, at: time::rfc3339(self.cluster.time_ms()), row };
-        self.write_refused(key, &name, put_json(&kept)).await.map(|()| name)
+        let kept = RefusedState {
+            id_b64: codec::base64(key.user_key()),
+            by,
+            at: time::rfc3339(self.cluster.time_ms()),
+            row,
+        };
+        self.write_refused(key, &name, put_json(&kept))
+            .await
+            .map(|()| name)
     }
 
     /// A page of the refused states of one id by rising fence, or of all ids; and where the next page begins.
@@ -114,33 +176,78 @@ impl Registers {
     ) -> Result<(Vec<RefusedView>, Option<String>), NodeError> {
         let view = self.control.view_with_bucket(name).await?;
         let limit = limit.clamp(1, PAGE_MAX);
-        let bucket = view.state.buckets.get(&refused_bucket(register(&view, name)?.id));
-        let bucket = bucket.ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?.id;
-        let prefix = id.map(|id| key_of(id.as_bytes(), "")).unwrap_or_default().into();
+        let bucket = view
+            .state
+            .buckets
+            .get(&refused_bucket(register(&view, name)?.id));
+        let bucket = bucket
+            .ok_or_else(|| NodeError::NoSuchBucket {
+                name: name.to_owned(),
+            })?
+            .id;
+        let prefix = id
+            .map(|id| key_of(id.as_bytes(), ""))
+            .unwrap_or_default()
+            .into();
         let mut found = Vec::new();
         let wall_ms = WallTime::now().as_millis();
         let visit = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
             let view = |kept| RefusedView::of(key.rsplit('/').next().unwrap_or_default(), kept);
-            found.extend(object.live(wall_ms).next().map(|value| (key.to_string(), from_json(value).map(view))));
+            found.extend(
+                object
+                    .live(wall_ms)
+                    .next()
+                    .map(|value| (key.to_string(), from_json(value).map(view))),
+            );
             found.len() <= limit
         };
         self.keys
-            .visit_objects(bucket, Range { prefix, after: after.into(), way: Way::Forward }, limit + 1, visit)
+            .visit_objects(
+                bucket,
+                Range {
+                    prefix,
+                    after: after.into(),
+                    way: Way::Forward,
+                },
+                limit + 1,
+                visit,
+            )
             .await?;
         let has_more = found.len() > limit;
         found.truncate(limit);
-        let next = found.last().filter(|_| has_more).map(|(key, _)| key.clone());
-        Ok((found.into_iter().map(|(_, view)| view).collect::<Result<_, _>>()?, next))
+        let next = found
+            .last()
+            .filter(|_| has_more)
+            .map(|(key, _)| key.clone());
+        Ok((
+            found
+                .into_iter()
+                .map(|(_, view)| view)
+                .collect::<Result<_, _>>()?,
+            next,
+        ))
     }
 
-    pub async fn refused_state(&self, name: &str, id: &Key, kept: &str) -> Result<(RefusedView, Stored), NodeError> {
+    pub async fn refused_state(
+        &self,
+        name: &str,
+        id: &Key,
+        kept: &str,
+    ) -> Result<(RefusedView, Stored), NodeError> {
         let bucket = refused_bucket(self.index_key(name, id).await?.bucket());
-        let missing = || NodeError::NotFound { what: "refused state", name: kept.escape_debug().to_string() };
+        let missing = || NodeError::NotFound {
+            what: "refused state",
+            name: kept.escape_debug().to_string(),
+        };
         let key = Key::new(key_of(id.as_bytes(), kept).into()).map_err(|_too_long| missing())?;
-        let body = Box::pin(self.keys.get_internal(&bucket, &key)).await?.ok_or_else(missing)?;
+        let body = Box::pin(self.keys.get_internal(&bucket, &key))
+            .await?
+            .ok_or_else(missing)?;
         let refused: RefusedState =
-            serde_json::from_slice(&body.0).map_err(|error| NodeError::Corrupt { detail: error.to_string() })?;
+            serde_json::from_slice(&body.0).map_err(|error| NodeError::Corrupt {
+                detail: error.to_string(),
+            })?;
         let state = refused.row.state().ok_or_else(missing)?;
         Ok((RefusedView::of(kept, refused), state))
     }
@@ -157,14 +264,23 @@ impl Registers {
     ) -> Result<(), NodeError> {
         let (_, state) = self.refused_state(name, id, kept).await?;
         let began = SteadyTime::now();
-        self.audit(caller, "restores a refused state", name, id).await?;
+        self.audit(caller, "restores a refused state", name, id)
+            .await?;
         loop {
             let mut found = self.find(name, id).await?;
-            if if_match.is_some_and(|named| named != "*" && named != found.etag.as_deref().unwrap_or_default()) {
+            if if_match.is_some_and(|named| {
+                named != "*" && named != found.etag.as_deref().unwrap_or_default()
+            }) {
                 return Err(Refusal::ConditionFailed.into());
             }
             if let Some(replaced) = found.row.state().filter(|present| *present != state) {
-                self.keep(&found.key, format!("restore by {}", caller.name), found.row.fence, &replaced).await?;
+                self.keep(
+                    &found.key,
+                    format!("restore by {}", caller.name),
+                    found.row.fence,
+                    &replaced,
+                )
+                .await?;
             }
             found.row.free();
             found.row.set_state(Some(&state));
@@ -175,9 +291,17 @@ impl Registers {
         }
     }
 
-    pub async fn discard(&self, caller: &Caller, name: &str, id: &Key, kept: &str) -> Result<(), NodeError> {
+    pub async fn discard(
+        &self,
+        caller: &Caller,
+        name: &str,
+        id: &Key,
+        kept: &str,
+    ) -> Result<(), NodeError> {
         self.refused_state(name, id, kept).await?;
-        self.audit(caller, "discards a refused state", name, id).await?;
-        self.write_refused(&self.index_key(name, id).await?, kept, Action::Delete).await
+        self.audit(caller, "discards a refused state", name, id)
+            .await?;
+        self.write_refused(&self.index_key(name, id).await?, kept, Action::Delete)
+            .await
     }
 }

@@ -60,7 +60,10 @@ pub struct Filter {
 
 /// An id as text, or else as base64.
 pub(super) fn id_texts(id: &[u8]) -> (Option<String>, Option<String>) {
-    std::str::from_utf8(id).map_or_else(|_| (None, Some(codec::base64(id))), |text| (Some(text.to_owned()), None))
+    std::str::from_utf8(id).map_or_else(
+        |_| (None, Some(codec::base64(id))),
+        |text| (Some(text.to_owned()), None),
+    )
 }
 
 impl IdView {
@@ -68,13 +71,34 @@ impl IdView {
         let (id, id_b64) = id_texts(id);
         let since = row.since.clone();
         let content_type = row.content_type.clone();
-        Self { id, id_b64, fence: row.fence, etag, holder: None, since, next: None, size: row.size(), content_type }
+        Self {
+            id,
+            id_b64,
+            fence: row.fence,
+            etag,
+            holder: None,
+            since,
+            next: None,
+            size: row.size(),
+            content_type,
+        }
     }
 
-    fn with_programs(self, heard: &Heard, lives: &Lives, key: &IndexKey, holder: Option<&str>) -> Self {
+    fn with_programs(
+        self,
+        heard: &Heard,
+        lives: &Lives,
+        key: &IndexKey,
+        holder: Option<&str>,
+    ) -> Self {
         let next = heard.next(lives, key, holder);
         let holder = holder.and_then(|life| heard.holder(lives, life));
-        Self { since: self.since.filter(|_| holder.is_some()), holder, next, ..self }
+        Self {
+            since: self.since.filter(|_| holder.is_some()),
+            holder,
+            next,
+            ..self
+        }
     }
 }
 
@@ -94,14 +118,27 @@ impl Registers {
         )
     }
 
-    pub async fn look_up(&self, name: &str, id: &Key) -> Result<(IdView, Option<Stored>), NodeError> {
+    pub async fn look_up(
+        &self,
+        name: &str,
+        id: &Key,
+    ) -> Result<(IdView, Option<Stored>), NodeError> {
         let found = self.find(name, id).await?;
         Ok((self.view_of(id, &found).await, found.row.state()))
     }
 
     /// A page of ids, and where the next one begins. It may be short or empty.
-    pub async fn list(&self, name: &str, filter: Filter) -> Result<(Vec<IdView>, Option<Vec<u8>>), NodeError> {
-        let Filter { prefix, after, by, limit } = filter;
+    pub async fn list(
+        &self,
+        name: &str,
+        filter: Filter,
+    ) -> Result<(Vec<IdView>, Option<Vec<u8>>), NodeError> {
+        let Filter {
+            prefix,
+            after,
+            by,
+            limit,
+        } = filter;
         let view = self.control.view_with_bucket(name).await?;
         let limit = limit.clamp(1, LIST_PAGE_MAX);
         let bucket = register(&view, name)?.id;
@@ -119,25 +156,59 @@ impl Registers {
             let row: Row = from_json(&value)?;
             let key = IndexKey::new(bucket, &Key::new(id.to_vec())?);
             let holder = row.holder(floor_of(&view, &key)).map(str::to_owned);
-            if by.is_none() || holder.as_deref().and_then(|life| life.splitn(3, '.').nth(2)) == by.as_deref() {
-                rows.push((IdView::of(id, &row, Some(operation::etag(value.dot))), key, holder));
+            if by.is_none()
+                || holder
+                    .as_deref()
+                    .and_then(|life| life.splitn(3, '.').nth(2))
+                    == by.as_deref()
+            {
+                rows.push((
+                    IdView::of(id, &row, Some(operation::etag(value.dot))),
+                    key,
+                    holder,
+                ));
             }
             Ok(true)
         };
         let visit = |id: &[u8], object: &ringfort_proto::kv::object::Object| {
-            let taken = object.live(0).next().map_or(Ok(true), |value| take(id, value.clone()));
-            taken.map_err(|error| failure = Some(error)).unwrap_or(false)
+            let taken = object
+                .live(0)
+                .next()
+                .map_or(Ok(true), |value| take(id, value.clone()));
+            taken
+                .map_err(|error| failure = Some(error))
+                .unwrap_or(false)
         };
-        self.keys.visit_objects(bucket, Range { prefix, after, way: Way::Forward }, limit + 1, visit).await?;
+        self.keys
+            .visit_objects(
+                bucket,
+                Range {
+                    prefix,
+                    after,
+                    way: Way::Forward,
+                },
+                limit + 1,
+                visit,
+            )
+            .await?;
         failure.map_or(Ok(()), Err)?;
-        if rows.iter().filter_map(|(.., holder)| holder.as_ref()).any(|life| !is_known(&view.state.tasks.lives, life)) {
+        if rows
+            .iter()
+            .filter_map(|(.., holder)| holder.as_ref())
+            .any(|life| !is_known(&view.state.tasks.lives, life))
+        {
             self.control.catch_up_if_possible().await;
         }
         let heard = self.programs.heard().await;
         let state = self.control.state();
-        let views = rows
-            .into_iter()
-            .map(|(id, key, holder)| id.with_programs(&heard, &state.tasks.lives, &key, holder.as_deref()));
-        Ok((views.filter(|id| by.is_none() || id.holder.is_some()).collect(), next))
+        let views = rows.into_iter().map(|(id, key, holder)| {
+            id.with_programs(&heard, &state.tasks.lives, &key, holder.as_deref())
+        });
+        Ok((
+            views
+                .filter(|id| by.is_none() || id.holder.is_some())
+                .collect(),
+            next,
+        ))
     }
 }

@@ -27,20 +27,35 @@ const IDS_MAX: usize = 100_000;
 
 impl SinkService {
     /// The hours between two times, in steps. A range that is too long is first cut to the cluster's lifetime.
-    pub(super) fn days(&self, from_ms: u64, to_ms: u64) -> Result<Vec<RangeInclusive<u64>>, NodeError> {
+    pub(super) fn days(
+        &self,
+        from_ms: u64,
+        to_ms: u64,
+    ) -> Result<Vec<RangeInclusive<u64>>, NodeError> {
         if from_ms > to_ms {
             return Err(invalid("from", "it is after `to`"));
         }
         let mut first = from_ms / HOUR_MS;
         let mut last = to_ms / HOUR_MS;
         if last - first > HOURS_MAX {
-            let born_ms = self.control.state().birth.as_ref().map_or(0, |birth| birth.at_ms);
-            (first, last) = (first.max(born_ms / HOUR_MS), last.min(self.cluster.time_ms() / HOUR_MS + 1));
+            let born_ms = self
+                .control
+                .state()
+                .birth
+                .as_ref()
+                .map_or(0, |birth| birth.at_ms);
+            (first, last) = (
+                first.max(born_ms / HOUR_MS),
+                last.min(self.cluster.time_ms() / HOUR_MS + 1),
+            );
         }
         if last.saturating_sub(first) > HOURS_MAX {
             return Err(invalid("from", "ask for at most 92 days at a time"));
         }
-        Ok((first..=last).step_by(STEP_HOURS).map(|hour| hour..=last.min(hour + STEP_HOURS as u64 - 1)).collect())
+        Ok((first..=last)
+            .step_by(STEP_HOURS)
+            .map(|hour| hour..=last.min(hour + STEP_HOURS as u64 - 1))
+            .collect())
     }
 
     pub(super) async fn progress_of(
@@ -59,7 +74,17 @@ impl SinkService {
             _ => false,
         };
         self.keys
-            .visit_objects_at(snapshot, log, Range { prefix: vec![PROGRESS], after, way: Way::Forward }, 512, collect)
+            .visit_objects_at(
+                snapshot,
+                log,
+                Range {
+                    prefix: vec![PROGRESS],
+                    after,
+                    way: Way::Forward,
+                },
+                512,
+                collect,
+            )
             .await?;
         Ok(all)
     }
@@ -71,28 +96,46 @@ impl SinkService {
     ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
         let mut all = BTreeMap::<Segment, Tally>::new();
         let mut told = BTreeSet::new();
-        for (node, answer) in
-            self.ask_all(SinkRequest::Held { log, first_hour: *hours.start(), last_hour: *hours.end() }).await
+        for (node, answer) in self
+            .ask_all(SinkRequest::Held {
+                log,
+                first_hour: *hours.start(),
+                last_hour: *hours.end(),
+            })
+            .await
         {
             if let SinkResponse::Held(held) = answer {
                 told.insert(node);
-                held.iter().for_each(|(segment, tally)| all.entry(*segment).or_default().merge(tally));
+                held.iter()
+                    .for_each(|(segment, tally)| all.entry(*segment).or_default().merge(tally));
             }
         }
         let view = self.control.view();
         let numbers = view.bucket(log).ok_or(NodeError::Busy)?.numbers;
         for (_, assignment) in view.state.layout.assignments() {
             let rule = assignment.reads(numbers);
-            let answered = rule.owners.iter().filter(|owner| told.contains(owner)).count();
+            let answered = rule
+                .owners
+                .iter()
+                .filter(|owner| told.contains(owner))
+                .count();
             if answered < rule.need {
-                return Err(NodeError::TooFewOwners { answered, need: rule.need });
+                return Err(NodeError::TooFewOwners {
+                    answered,
+                    need: rule.need,
+                });
             }
         }
         Ok(all)
     }
 
     /// The hours in which the sink had changes. It fails instead of returning a partial balance.
-    pub async fn balance(&self, name: &str, from_ms: u64, to_ms: u64) -> Result<Vec<HourView>, NodeError> {
+    pub async fn balance(
+        &self,
+        name: &str,
+        from_ms: u64,
+        to_ms: u64,
+    ) -> Result<Vec<HourView>, NodeError> {
         let (_, feeds) = self.find(name).await?;
         // Save first, so that everything a receiver has accepted counts as delivered.
         self.ask_all(SinkRequest::Save).await;
@@ -119,8 +162,9 @@ impl SinkService {
                         hour.parked += parked.count() - retried;
                         hour.waiting += retried;
                         hour.dropped += progress.with(feed, Outcome::Dropped).count();
-                        hour.waiting +=
-                            held.get(&segment).map_or(0, |held| progress.lacking(feed, Outcome::Parked, held).count());
+                        hour.waiting += held.get(&segment).map_or(0, |held| {
+                            progress.lacking(feed, Outcome::Parked, held).count()
+                        });
                     }
                     Ok(hours)
                 };
@@ -133,13 +177,24 @@ impl SinkService {
             sum: sum.to_string(),
             ..it
         };
-        Ok(hours.into_iter().map(finish).filter(|hour| hour.changes > 0).collect())
+        Ok(hours
+            .into_iter()
+            .map(finish)
+            .filter(|hour| hour.changes > 0)
+            .collect())
     }
 
     /// A page of the ids that were delivered in one hour.
-    pub async fn ids(&self, name: &str, hour: &str, after: Option<&str>, limit: usize) -> Result<IdsView, NodeError> {
+    pub async fn ids(
+        &self,
+        name: &str,
+        hour: &str,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<IdsView, NodeError> {
         let (_, mut feeds) = self.find(name).await?;
-        let hour = entry::parse_hour(hour).ok_or_else(|| invalid("hour", "write it as 2026-12-01T14"))?;
+        let hour =
+            entry::parse_hour(hour).ok_or_else(|| invalid("hour", "write it as 2026-12-01T14"))?;
         let after = after.map(|id| parse_id("after", id)).transpose()?;
         if !(1..=IDS_MAX).contains(&limit) {
             return Err(invalid("limit", format!("1 to {IDS_MAX}")));
@@ -154,20 +209,29 @@ impl SinkService {
             for (segment, progress) in self.progress_of(None, fed.log, &(hour..=hour)).await? {
                 if after.is_none_or(|after| segment >= after.segment) {
                     let delivered = progress.with(fed.id, Outcome::Delivered);
-                    let later =
-                        delivered.iter().map(|number| EntryId { segment, number }).filter(|id| Some(*id) > after);
+                    let later = delivered
+                        .iter()
+                        .map(|number| EntryId { segment, number })
+                        .filter(|id| Some(*id) > after);
                     ids.extend(later.take(limit + 1 - ids.len()).map(|id| id.to_string()));
                 }
             }
         }
         let has_more = ids.len() > limit;
         ids.truncate(limit);
-        Ok(IdsView { next: ids.last().filter(|_| has_more).cloned(), ids })
+        Ok(IdsView {
+            next: ids.last().filter(|_| has_more).cloned(),
+            ids,
+        })
     }
 }
 
 pub(super) fn parse_id(field: &str, text: &str) -> Result<EntryId, NodeError> {
     let shown: String = text.chars().take(80).collect();
-    EntryId::parse(text.trim())
-        .ok_or_else(|| invalid(field, format!("`{}` is not the id of an event", shown.escape_debug())))
+    EntryId::parse(text.trim()).ok_or_else(|| {
+        invalid(
+            field,
+            format!("`{}` is not the id of an event", shown.escape_debug()),
+        )
+    })
 }

@@ -43,7 +43,9 @@ impl SinkService {
                 .by_name
                 .iter()
                 .flat_map(|(name, sink)| sink.feeds.iter().map(move |it| (name, it)));
-            let copying: Vec<_> = feeds.filter(|(_, (_, feed))| feed.copied_to.is_some()).collect();
+            let copying: Vec<_> = feeds
+                .filter(|(_, (_, feed))| feed.copied_to.is_some())
+                .collect();
             if copying.is_empty() {
                 let _sender_lives = moved.changed().await;
                 continue;
@@ -60,7 +62,10 @@ impl SinkService {
                     }
                     Err(error @ NodeError::Corrupt { .. }) => {
                         stalled.insert(feed.id);
-                        self.errors.lock().insert(name.clone(), format!("the copy of `{bucket}` waits: {error}"));
+                        self.errors.lock().insert(
+                            name.clone(),
+                            format!("the copy of `{bucket}` waits: {error}"),
+                        );
                     }
                     Err(error) => tracing::debug!(sink = name, %error, "the copy of a sink waits"),
                 }
@@ -74,21 +79,43 @@ impl SinkService {
     fn copies(&self) -> bool {
         let up = self.cluster.live_members();
         let state = self.control.state();
-        let knows_who_is_up = up.len() == state.members.keys().filter(|node| state.member(**node).is_some()).count()
+        let knows_who_is_up = up.len()
+            == state
+                .members
+                .keys()
+                .filter(|node| state.member(**node).is_some())
+                .count()
             || time::millis(self.cluster.started.elapsed()) > TAKEOVER_MS;
         knows_who_is_up && up.first() == Some(&self.cluster.who.node)
     }
 
-    async fn copy_page(&self, view: &View, bucket: &str, feed: &Feed, with_deleted: bool) -> Result<(), NodeError> {
-        let (id, kind) = view.named(bucket).map(|known| (known.id, known.definition.kind))?;
+    async fn copy_page(
+        &self,
+        view: &View,
+        bucket: &str,
+        feed: &Feed,
+        with_deleted: bool,
+    ) -> Result<(), NodeError> {
+        let (id, kind) = view
+            .named(bucket)
+            .map(|known| (known.id, known.definition.kind))?;
         let (log, _) = view.log_of(id).ok_or(NodeError::Busy)?;
         self.keys.check_log_room(log)?;
         // Settling a strong key stores it again on every owner, and votes may use the disk's reserve.
-        if kind.is_strong() && self.members_up().iter().any(|node| self.cluster.has_alarm(*node, Code::DiskFull)) {
+        if kind.is_strong()
+            && self
+                .members_up()
+                .iter()
+                .any(|node| self.cluster.has_alarm(*node, Code::DiskFull))
+        {
             return Err(NodeError::NoSpace);
         }
 
-        let after = feed.copied_to.as_ref().map(|key| key.0.to_vec()).unwrap_or_default();
+        let after = feed
+            .copied_to
+            .as_ref()
+            .map(|key| key.0.to_vec())
+            .unwrap_or_default();
         let mut changes = Vec::new();
         let mut keys = 0;
         let mut bytes = 0;
@@ -105,16 +132,36 @@ impl SinkService {
         };
         // A strong write from before the sink has no outbox entry, so it must not take effect after the copy.
         self.keys
-            .visit_settled_objects(id, Range { prefix: Vec::new(), after, way: Way::Forward }, PAGE_KEYS, collect)
+            .visit_settled_objects(
+                id,
+                Range {
+                    prefix: Vec::new(),
+                    after,
+                    way: Way::Forward,
+                },
+                PAGE_KEYS,
+                collect,
+            )
             .await?;
-        let write = |change| self.keys.log_for((log, Addressees::Only(feed.id)), id, change);
-        let written = stream::iter(changes).map(write).buffer_unordered(AT_ONCE).try_collect::<()>().await;
+        let write = |change| {
+            self.keys
+                .log_for((log, Addressees::Only(feed.id)), id, change)
+        };
+        let written = stream::iter(changes)
+            .map(write)
+            .buffer_unordered(AT_ONCE)
+            .try_collect::<()>()
+            .await;
         // Pause longer, because each retry of this page logs its values again.
         if written.is_err() {
             sleep(PAUSE * 10).await;
             return written;
         }
-        let command = Command::Sink(SinkCommand::Copied { feed: feed.id, copies: feed.copies, to });
+        let command = Command::Sink(SinkCommand::Copied {
+            feed: feed.id,
+            copies: feed.copies,
+            to,
+        });
         while self.control.group.propose(command.clone()).await.is_err() {
             sleep(PAUSE).await;
         }
@@ -123,7 +170,10 @@ impl SinkService {
 }
 
 fn changes_of(key: &Blob, object: &Object, with_deleted: bool, logged_ms: u64) -> Vec<Change> {
-    let mut versions = object.siblings.iter().filter(|it| with_deleted || it.live(logged_ms).is_some());
+    let mut versions = object
+        .siblings
+        .iter()
+        .filter(|it| with_deleted || it.live(logged_ms).is_some());
     if let Some(top) = map::top(object) {
         return versions
             .next()

@@ -52,21 +52,34 @@ pub(super) struct Event<'e> {
 
 /// Sorts as an `lww` bucket does, in any collation: all parts have a fixed width and there is no punctuation.
 fn version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
-    format!("{:016x}{:016x}{:016x}{counter:016x}", stamp.0, actor.node.0, actor.incarnation.0)
+    format!(
+        "{:016x}{:016x}{:016x}{counter:016x}",
+        stamp.0, actor.node.0, actor.incarnation.0
+    )
 }
 
 /// CloudEvents allows no control characters in an attribute.
 fn as_text(key: &[u8]) -> Option<&str> {
-    std::str::from_utf8(key).ok().filter(|text| !text.contains(char::is_control))
+    std::str::from_utf8(key)
+        .ok()
+        .filter(|text| !text.contains(char::is_control))
 }
 
 pub(super) fn subject(key: &[u8]) -> String {
-    as_text(key).map_or_else(|| percent_encode(key, NON_ALPHANUMERIC).to_string(), str::to_owned)
+    as_text(key).map_or_else(
+        || percent_encode(key, NON_ALPHANUMERIC).to_string(),
+        str::to_owned,
+    )
 }
 
 /// Only `*/json` and `*/*+json` may have JSON in `data` (CloudEvents, JSON format, 3.1.1).
 fn is_json_type(content_type: &str) -> bool {
-    let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let essence = content_type
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
     essence.ends_with("/json") || essence.ends_with("+json")
 }
 
@@ -76,18 +89,27 @@ impl<'e> Event<'e> {
         let says_json = is_json_type(content_type);
         // Such as `application/x-ndjson`. The event keeps that type, and has the value as a string.
         let is_akin = !says_json && content_type.to_ascii_lowercase().contains("json");
-        let json =
-            text.filter(|_| coding::may_be_json(content_type) && !is_akin).map_or(Json::Invalid, |_| Json::of(body));
+        let json = text
+            .filter(|_| coding::may_be_json(content_type) && !is_akin)
+            .map_or(Json::Invalid, |_| Json::of(body));
         (self.datacontenttype, self.contentencoding) = (content_type, coding);
         if let Json::Portable(json) = json {
             self.data = embed::on_one_line(json);
-            self.datacontenttype = if says_json { content_type } else { "application/json" };
+            self.datacontenttype = if says_json {
+                content_type
+            } else {
+                "application/json"
+            };
         } else if let Some(text) =
             text.filter(|text| matches!(json, Json::Invalid) && !says_json && !text.contains('\0'))
         {
             self.data = serde_json::value::to_raw_value(text).ok();
             // Without a type a reader takes `data` for JSON.
-            self.datacontenttype = if content_type.is_empty() { "text/plain" } else { content_type };
+            self.datacontenttype = if content_type.is_empty() {
+                "text/plain"
+            } else {
+                content_type
+            };
         } else {
             self.data_base64 = Some(codec::base64(body));
         }
@@ -97,11 +119,17 @@ impl<'e> Event<'e> {
 /// The versions of a key stay ahead after one write under a clock that was ahead. Its events must not be dated by them.
 fn written_ms(change: &Change) -> u64 {
     let stamp_ms = change.version.at_ms();
-    let is_ahead = stamp_ms > change.logged_ms + time::millis(ringfort_base::limits::CLOCK_SKEW_MAX);
+    let is_ahead =
+        stamp_ms > change.logged_ms + time::millis(ringfort_base::limits::CLOCK_SKEW_MAX);
     if is_ahead { change.logged_ms } else { stamp_ms }
 }
 
-pub(super) fn render(cluster: ClusterId, id: EntryId, bucket: &str, change: &Change) -> Box<RawValue> {
+pub(super) fn render(
+    cluster: ClusterId,
+    id: EntryId,
+    bucket: &str,
+    change: &Change,
+) -> Box<RawValue> {
     let sibling = &change.version;
     let key = &change.key.0;
     let mut event = Event {
@@ -114,9 +142,18 @@ pub(super) fn render(cluster: ClusterId, id: EntryId, bucket: &str, change: &Cha
         bucket,
         version: version(sibling.stamp, sibling.dot),
         keybase64: as_text(key).is_none().then(|| codec::base64(key)),
-        op: if let Cause::Write(op) = change.cause { Some(format!("{:032x}", op.0)) } else { None },
+        op: if let Cause::Write(op) = change.cause {
+            Some(format!("{:032x}", op.0))
+        } else {
+            None
+        },
         copy: change.cause == Cause::Copy,
-        replaces: change.replaces.iter().map(|(stamp, dot)| version(*stamp, *dot)).collect::<Vec<_>>().join(" "),
+        replaces: change
+            .replaces
+            .iter()
+            .map(|(stamp, dot)| version(*stamp, *dot))
+            .collect::<Vec<_>>()
+            .join(" "),
         expirytime: sibling.expires_ms.map(time::rfc3339),
         ..Event::default()
     };
@@ -137,21 +174,73 @@ mod tests {
     fn a_value_is_json_text_or_bytes_and_stays_on_one_line() {
         let form = "application/x-www-form-urlencoded";
         for (content_type, coding, body, field, expected, said) in [
-            (form, "", &b"{\n\"a\": 1}\n"[..], "data", json!({ "a": 1 }), "application/json"),
-            ("text/plain", "", b"12\n", "data", json!("12\n"), "text/plain"),
+            (
+                form,
+                "",
+                &b"{\n\"a\": 1}\n"[..],
+                "data",
+                json!({ "a": 1 }),
+                "application/json",
+            ),
+            (
+                "text/plain",
+                "",
+                b"12\n",
+                "data",
+                json!("12\n"),
+                "text/plain",
+            ),
             ("", "", b"", "data", json!(""), "text/plain"),
-            ("application/json", "", b"{", "data_base64", json!("ew=="), "application/json"),
+            (
+                "application/json",
+                "",
+                b"{",
+                "data_base64",
+                json!("ew=="),
+                "application/json",
+            ),
             (form, "", b"1e999", "data_base64", json!("MWU5OTk="), form),
-            ("application/x-ndjson", "", b"{}\n", "data", json!("{}\n"), "application/x-ndjson"),
-            ("application/LD+json; v=1", "", b"{}", "data", json!({}), "application/LD+json; v=1"),
-            ("text/plain", "gzip", b"a", "data_base64", json!("YQ=="), "text/plain"),
-            ("image/png", "", b"\0", "data_base64", json!("AA=="), "image/png"),
+            (
+                "application/x-ndjson",
+                "",
+                b"{}\n",
+                "data",
+                json!("{}\n"),
+                "application/x-ndjson",
+            ),
+            (
+                "application/LD+json; v=1",
+                "",
+                b"{}",
+                "data",
+                json!({}),
+                "application/LD+json; v=1",
+            ),
+            (
+                "text/plain",
+                "gzip",
+                b"a",
+                "data_base64",
+                json!("YQ=="),
+                "text/plain",
+            ),
+            (
+                "image/png",
+                "",
+                b"\0",
+                "data_base64",
+                json!("AA=="),
+                "image/png",
+            ),
         ] {
             let mut event = Event::default();
             event.set_value(content_type, coding, body);
             let line = serde_json::to_string(&event).unwrap();
             let read: serde_json::Value = serde_json::from_str(&line).unwrap();
-            assert_eq!((&read[field], &read["datacontenttype"], line.lines().count()), (&expected, &json!(said), 1));
+            assert_eq!(
+                (&read[field], &read["datacontenttype"], line.lines().count()),
+                (&expected, &json!(said), 1)
+            );
         }
     }
 }

@@ -25,11 +25,19 @@ const FORECAST_AFTER_MS: u64 = 10_000;
 const OUTBOX_STUCK_MS: u64 = 60_000;
 
 fn called(sink: &str) -> String {
-    if sink == SITE { "the second site".to_owned() } else { format!("sink `{sink}`") }
+    if sink == SITE {
+        "the second site".to_owned()
+    } else {
+        format!("sink `{sink}`")
+    }
 }
 
 fn show_command(sink: &str) -> String {
-    if sink == SITE { "ringfort site show".to_owned() } else { format!("ringfort sink show {sink}") }
+    if sink == SITE {
+        "ringfort site show".to_owned()
+    } else {
+        format!("ringfort sink show {sink}")
+    }
 }
 
 fn time_left(hours: u64) -> String {
@@ -48,26 +56,44 @@ impl SinkService {
         let bytes_max = self.bytes_max();
         let wall_ms = WallTime::now().as_millis();
         let up = self.arranged_for.lock().clone();
-        let mut status = Status { bytes: self.backlog().bytes().values().sum(), bytes_max, sinks: Vec::new(), up };
-        let free = self.disk.health().space.map_or(u64::MAX, |space| space.free.saturating_sub(self.disk.reserve()));
+        let mut status = Status {
+            bytes: self.backlog().bytes().values().sum(),
+            bytes_max,
+            sinks: Vec::new(),
+            up,
+        };
+        let free = self.disk.health().space.map_or(u64::MAX, |space| {
+            space.free.saturating_sub(self.disk.reserve())
+        });
         let room = bytes_max.saturating_sub(status.bytes).min(free);
         for (name, sink) in &state.sections.sinks.by_name {
-            let mut backlog =
-                Backlog { sink: name.clone(), last_error: self.errors.lock().get(name).cloned(), ..Backlog::default() };
+            let mut backlog = Backlog {
+                sink: name.clone(),
+                last_error: self.errors.lock().get(name).cloned(),
+                ..Backlog::default()
+            };
             let mut oldest = Vec::new();
             for fed in feeds_of(&state, sink) {
                 let count = self.backlog().count(fed.id, fed.log);
-                (backlog.waiting, backlog.parked) = (backlog.waiting + count.waiting, backlog.parked + count.parked);
+                (backlog.waiting, backlog.parked) = (
+                    backlog.waiting + count.waiting,
+                    backlog.parked + count.parked,
+                );
                 oldest.extend(count.oldest);
             }
-            backlog.oldest_ms = oldest.into_iter().filter_map(|id| Some(self.read_entry(id).ok()??.logged_ms)).min();
-            let since = backlog
-                .oldest_ms
-                .filter(|since| wall_ms.saturating_sub(*since) >= FORECAST_AFTER_MS.min(sink.definition.behind_ms));
+            backlog.oldest_ms = oldest
+                .into_iter()
+                .filter_map(|id| Some(self.read_entry(id).ok()??.logged_ms))
+                .min();
+            let since = backlog.oldest_ms.filter(|since| {
+                wall_ms.saturating_sub(*since) >= FORECAST_AFTER_MS.min(sink.definition.behind_ms)
+            });
             backlog.hours_left = since.map(|since| {
                 let grown = u128::from(self.backlog().bytes_since(since / HOUR_MS).max(1));
-                u64::try_from(u128::from(room) * u128::from(wall_ms - since) / grown / u128::from(HOUR_MS))
-                    .unwrap_or(u64::MAX)
+                u64::try_from(
+                    u128::from(room) * u128::from(wall_ms - since) / grown / u128::from(HOUR_MS),
+                )
+                .unwrap_or(u64::MAX)
             });
             status.sinks.push(backlog);
         }
@@ -77,30 +103,68 @@ impl SinkService {
     /// All sinks by name.
     pub async fn views(&self, may_define: bool) -> Vec<SinkView> {
         let state = self.control.state();
-        let sinks: Vec<_> = state.sections.sinks.by_name.iter().filter(|(name, _)| *name != SITE).collect();
-        let answers = if sinks.is_empty() { Vec::new() } else { self.ask_all(SinkRequest::Status).await };
-        sinks.into_iter().map(|(name, sink)| self.view_of(name, sink, &answers, may_define)).collect()
+        let sinks: Vec<_> = state
+            .sections
+            .sinks
+            .by_name
+            .iter()
+            .filter(|(name, _)| *name != SITE)
+            .collect();
+        let answers = if sinks.is_empty() {
+            Vec::new()
+        } else {
+            self.ask_all(SinkRequest::Status).await
+        };
+        sinks
+            .into_iter()
+            .map(|(name, sink)| self.view_of(name, sink, &answers, may_define))
+            .collect()
     }
 
     pub async fn view(&self, name: &str, may_define: bool) -> Result<SinkView, NodeError> {
         // The sink first: when its copy has ended, the backlog has all of that copy.
         let (sink, _) = self.find(name).await?;
-        Ok(self.view_of(name, &sink, &self.ask_all(SinkRequest::Status).await, may_define))
+        Ok(self.view_of(
+            name,
+            &sink,
+            &self.ask_all(SinkRequest::Status).await,
+            may_define,
+        ))
     }
 
-    fn view_of(&self, name: &str, sink: &Sink, answers: &[(NodeId, SinkResponse)], may_define: bool) -> SinkView {
+    fn view_of(
+        &self,
+        name: &str,
+        sink: &Sink,
+        answers: &[(NodeId, SinkResponse)],
+        may_define: bool,
+    ) -> SinkView {
         let state = self.control.state();
         let mut told = Vec::new();
         let mut silent = Vec::new();
         for (node, answer) in answers {
-            let status = if let SinkResponse::Status(status) = answer { Some(status) } else { None };
+            let status = if let SinkResponse::Status(status) = answer {
+                Some(status)
+            } else {
+                None
+            };
             told.extend(status);
-            if status.is_none_or(|status| !status.up.iter().eq(answers.iter().map(|(node, _)| node))) {
+            if status
+                .is_none_or(|status| !status.up.iter().eq(answers.iter().map(|(node, _)| node)))
+            {
                 silent.extend(state.member(*node).map(|member| member.name.clone()));
             }
         }
-        let parts = || told.iter().flat_map(|status| &status.sinks).filter(|backlog| backlog.sink == name);
-        let copying = sink.feeds.iter().filter(|(_, feed)| feed.copied_to.is_some()).map(|(bucket, _)| bucket.clone());
+        let parts = || {
+            told.iter()
+                .flat_map(|status| &status.sinks)
+                .filter(|backlog| backlog.sink == name)
+        };
+        let copying = sink
+            .feeds
+            .iter()
+            .filter(|(_, feed)| feed.copied_to.is_some())
+            .map(|(bucket, _)| bucket.clone());
         let copying: Vec<_> = copying.collect();
         let waiting: u64 = parts().map(|it| it.waiting).sum();
         let last_error = parts().find_map(|it| it.last_error.clone());
@@ -110,20 +174,41 @@ impl SinkService {
             (!copying.is_empty(), "copying"),
             (waiting > 0, "sending"),
         ];
-        let fullest = told.iter().min_by_key(|status| status.bytes_max.saturating_sub(status.bytes));
+        let fullest = told
+            .iter()
+            .min_by_key(|status| status.bytes_max.saturating_sub(status.bytes));
         let document = sink.document();
         SinkView {
             name: name.to_owned(),
-            definition: if may_define { document } else { Document { to: sink.definition.public_to(), ..document } },
+            definition: if may_define {
+                document
+            } else {
+                Document {
+                    to: sink.definition.public_to(),
+                    ..document
+                }
+            },
             has_secret: sink.secret.is_some(),
-            has_authorization: self.control.state().sections.sink_authorizations.contains_key(name),
+            has_authorization: self
+                .control
+                .state()
+                .sections
+                .sink_authorizations
+                .contains_key(name),
             secret: None,
-            state: states.into_iter().find(|(is, _)| *is).map_or("idle", |(_, state)| state).to_owned(),
+            state: states
+                .into_iter()
+                .find(|(is, _)| *is)
+                .map_or("idle", |(_, state)| state)
+                .to_owned(),
             paused: sink.paused,
             copying,
             waiting,
             parked: parts().map(|it| it.parked).sum(),
-            oldest: parts().filter_map(|it| it.oldest_ms).min().map(time::rfc3339),
+            oldest: parts()
+                .filter_map(|it| it.oldest_ms)
+                .min()
+                .map(time::rfc3339),
             last_error,
             log_bytes: fullest.map_or(0, |status| status.bytes),
             log_bytes_max: fullest.map_or(0, |status| status.bytes_max),
@@ -135,7 +220,12 @@ impl SinkService {
 
 impl Subsystem for SinkService {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let level = |it: &Backlog| (Series::new("changes", ("sink", &it.sink), WAITING, Measure::Level), it.waiting);
+        let level = |it: &Backlog| {
+            (
+                Series::new("changes", ("sink", &it.sink), WAITING, Measure::Level),
+                it.waiting,
+            )
+        };
         self.status.lock().sinks.iter().map(level).collect()
     }
 
@@ -144,22 +234,56 @@ impl Subsystem for SinkService {
         let gauge = |name, help, value| Gauge { name, help, value };
         let sum = |of: fn(&Backlog) -> u64| status.sinks.iter().map(of).sum();
         let oldest_ms = status.sinks.iter().filter_map(|it| it.oldest_ms).min();
-        let oldest_s = oldest_ms.map_or(0, |since| WallTime::from_millis(since).elapsed().as_secs());
-        let [delivered, failed] = [&self.delivered, &self.failed_requests].map(|count| count.load(Ordering::Relaxed));
+        let oldest_s =
+            oldest_ms.map_or(0, |since| WallTime::from_millis(since).elapsed().as_secs());
+        let [delivered, failed] =
+            [&self.delivered, &self.failed_requests].map(|count| count.load(Ordering::Relaxed));
         vec![
-            gauge("ringfort_sinks", "Sinks of the cluster, with the second site.", status.sinks.len() as u64),
-            gauge("ringfort_sink_waiting", "Changes that this machine still has to deliver.", sum(|it| it.waiting)),
-            gauge("ringfort_sink_parked", "Changes of this machine that a receiver rejected.", sum(|it| it.parked)),
-            gauge("ringfort_sink_oldest_seconds", "Age of the oldest waiting change.", oldest_s),
-            gauge("ringfort_sink_delivered_total", "Changes that this machine delivered.", delivered),
-            gauge("ringfort_sink_failed_requests_total", "Requests to receivers that failed.", failed),
+            gauge(
+                "ringfort_sinks",
+                "Sinks of the cluster, with the second site.",
+                status.sinks.len() as u64,
+            ),
+            gauge(
+                "ringfort_sink_waiting",
+                "Changes that this machine still has to deliver.",
+                sum(|it| it.waiting),
+            ),
+            gauge(
+                "ringfort_sink_parked",
+                "Changes of this machine that a receiver rejected.",
+                sum(|it| it.parked),
+            ),
+            gauge(
+                "ringfort_sink_oldest_seconds",
+                "Age of the oldest waiting change.",
+                oldest_s,
+            ),
+            gauge(
+                "ringfort_sink_delivered_total",
+                "Changes that this machine delivered.",
+                delivered,
+            ),
+            gauge(
+                "ringfort_sink_failed_requests_total",
+                "Requests to receivers that failed.",
+                failed,
+            ),
             gauge(
                 "ringfort_sink_leftovers_total",
                 "Strong writes that this machine logged for their writer.",
                 self.outboxes.logged(),
             ),
-            gauge("ringfort_change_log_bytes", "Bytes of the change logs on this machine.", status.bytes),
-            gauge("ringfort_change_log_bytes_max", "Their limit; 0 without a sink.", status.bytes_max),
+            gauge(
+                "ringfort_change_log_bytes",
+                "Bytes of the change logs on this machine.",
+                status.bytes,
+            ),
+            gauge(
+                "ringfort_change_log_bytes_max",
+                "Their limit; 0 without a sink.",
+                status.bytes_max,
+            ),
         ]
     }
 
@@ -169,30 +293,52 @@ impl Subsystem for SinkService {
         let state = self.control.state();
         let status = self.status.lock().clone();
         let me = Subject::Node(self.cluster.who.node);
-        let Some(first) = status.sinks.first() else { return Vec::new() };
+        let Some(first) = status.sinks.first() else {
+            return Vec::new();
+        };
         let mut found = Vec::new();
         let wall_ms = WallTime::now().as_millis();
         let is_behind = |it: &&Backlog| {
-            let allowed_ms = state.sink(&it.sink).map_or(u64::MAX, |sink| sink.definition.behind_ms);
-            it.hours_left.is_some() && it.oldest_ms.is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)
+            let allowed_ms = state
+                .sink(&it.sink)
+                .map_or(u64::MAX, |sink| sink.definition.behind_ms);
+            it.hours_left.is_some()
+                && it
+                    .oldest_ms
+                    .is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)
         };
         let behind: Vec<&Backlog> = status.sinks.iter().filter(is_behind).collect();
         if let Some(worst) = behind.iter().min_by_key(|it| it.hours_left) {
             let told = behind.iter().map(|it| {
-                let why = it.last_error.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+                let why = it
+                    .last_error
+                    .as_ref()
+                    .map(|why| format!(": {why}"))
+                    .unwrap_or_default();
                 let since = it.oldest_ms.map(time::rfc3339).unwrap_or_default();
-                format!("Changes for {} have waited since {since}{why}.", called(&it.sink))
+                format!(
+                    "Changes for {} have waited since {since}{why}.",
+                    called(&it.sink)
+                )
             });
-            let left = worst.hours_left.map(|hours| format!("At this rate the log is full in {}.", time_left(hours)));
+            let left = worst
+                .hours_left
+                .map(|hours| format!("At this rate the log is full in {}.", time_left(hours)));
             let to_do = format!(
                 "Start or correct the receiver; `{}` says more. Nothing is lost meanwhile.",
                 show_command(&worst.sink)
             );
-            let mut finding = Finding::new(Code::SinkBehind, me, told.chain(left).collect::<Vec<_>>().join(" "), to_do);
+            let mut finding = Finding::new(
+                Code::SinkBehind,
+                me,
+                told.chain(left).collect::<Vec<_>>().join(" "),
+                to_do,
+            );
             finding.facts.onsets_ms = behind.iter().filter_map(|it| it.oldest_ms).collect();
             found.push(finding.about(behind.iter().map(|it| ResourceKind::Sink.named(&it.sink))));
         } else if self.outboxes.left_for_ms() > OUTBOX_STUCK_MS {
-            let cause = "Changes of a strong bucket have not reached the change log for a minute.".to_owned();
+            let cause = "Changes of a strong bucket have not reached the change log for a minute."
+                .to_owned();
             found.push(Finding::new(
                 Code::SinkBehind,
                 me,
@@ -203,7 +349,11 @@ impl Subsystem for SinkService {
         if let Some(it) = status.sinks.iter().find(|it| it.parked > 0) {
             let to_do = format!(
                 "See them with `{}`. Correct the receiver and retry them, or drop them.",
-                if it.sink == SITE { show_command(SITE) } else { format!("ringfort sink parked {}", it.sink) }
+                if it.sink == SITE {
+                    show_command(SITE)
+                } else {
+                    format!("ringfort sink parked {}", it.sink)
+                }
             );
             found.push(
                 Finding::new(
@@ -219,7 +369,11 @@ impl Subsystem for SinkService {
             );
         }
         if !self.full_logs().is_empty() {
-            let most = status.sinks.iter().max_by_key(|it| it.waiting + it.parked).unwrap_or(first);
+            let most = status
+                .sinks
+                .iter()
+                .max_by_key(|it| it.waiting + it.parked)
+                .unwrap_or(first);
             let cause = format!(
                 "The change logs have reached their limit of {} KiB; most changes wait for {}.",
                 status.bytes_max / 1024,
@@ -242,7 +396,11 @@ impl Subsystem for SinkService {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sinks", async {
             let sink = |it: SinkView| {
-                let kind = if it.definition.to == ringfort_proto::log::sink::PULL { "pull" } else { "push" };
+                let kind = if it.definition.to == ringfort_proto::log::sink::PULL {
+                    "pull"
+                } else {
+                    "push"
+                };
                 json!({
                     "name": it.name, "kind": kind, "bucket": it.definition.buckets, "state": it.state,
                     "waiting": it.waiting, "parked": it.parked, "since": it.oldest, "failure": it.last_error,

@@ -58,24 +58,40 @@ pub enum Selection {
 impl Order {
     /// The entries with the outcome that this order changes.
     fn candidates(self, progress: &Progress, feed: SinkId) -> Tally {
-        if self == Self::Resend { progress.with(feed, Outcome::Delivered) } else { progress.parked(feed) }
+        if self == Self::Resend {
+            progress.with(feed, Outcome::Delivered)
+        } else {
+            progress.parked(feed)
+        }
     }
 }
 
 fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally> {
     let mut all = BTreeMap::<Segment, Tally>::new();
-    ids.into_iter().for_each(|id| all.entry(id.segment).or_default().add(id.number));
+    ids.into_iter()
+        .for_each(|id| all.entry(id.segment).or_default().add(id.number));
     all
 }
 
 impl SinkService {
-    pub(super) fn parked_here(&self, name: &str, after: Option<EntryId>, limit: usize) -> SinkResponse {
+    pub(super) fn parked_here(
+        &self,
+        name: &str,
+        after: Option<EntryId>,
+        limit: usize,
+    ) -> SinkResponse {
         self.learn_changes();
         let state = self.control.state();
         let backlog = self.backlog();
         let mut all = Vec::new();
-        for fed in state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink)) {
-            let later = backlog.parked(fed.id, fed.log).filter(|(id, _)| Some(*id) > after);
+        for fed in state
+            .sink(name)
+            .into_iter()
+            .flat_map(|sink| feeds_of(&state, sink))
+        {
+            let later = backlog
+                .parked(fed.id, fed.log)
+                .filter(|(id, _)| Some(*id) > after);
             all.extend(later.take(limit).map(|(id, why)| (id, why.to_owned())));
         }
         all.sort();
@@ -83,12 +99,27 @@ impl SinkService {
         SinkResponse::Parked(all)
     }
 
-    pub(super) fn waiting_here(&self, name: &str, after: Option<EntryId>, limit: usize) -> SinkResponse {
+    pub(super) fn waiting_here(
+        &self,
+        name: &str,
+        after: Option<EntryId>,
+        limit: usize,
+    ) -> SinkResponse {
         self.learn_changes();
         let state = self.control.state();
-        let feeds = state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink));
-        let ids: BTreeSet<_> = feeds.flat_map(|fed| self.backlog().waiting(fed.id, fed.log, after, limit)).collect();
-        SinkResponse::Parked(ids.into_iter().take(limit).map(|id| (id, String::new())).collect())
+        let feeds = state
+            .sink(name)
+            .into_iter()
+            .flat_map(|sink| feeds_of(&state, sink));
+        let ids: BTreeSet<_> = feeds
+            .flat_map(|fed| self.backlog().waiting(fed.id, fed.log, after, limit))
+            .collect();
+        SinkResponse::Parked(
+            ids.into_iter()
+                .take(limit)
+                .map(|id| (id, String::new()))
+                .collect(),
+        )
     }
 
     async fn listed_ids(
@@ -100,11 +131,21 @@ impl SinkService {
     ) -> Result<Vec<(EntryId, String)>, NodeError> {
         let mut all = BTreeMap::new();
         let request = match listing {
-            Listing::Parked => SinkRequest::Parked { sink: name.to_owned(), after, limit },
-            Listing::Waiting => SinkRequest::Waiting { sink: name.to_owned(), after, limit },
+            Listing::Parked => SinkRequest::Parked {
+                sink: name.to_owned(),
+                after,
+                limit,
+            },
+            Listing::Waiting => SinkRequest::Waiting {
+                sink: name.to_owned(),
+                after,
+                limit,
+            },
         };
         for (node, answer) in self.ask_all(request).await {
-            let SinkResponse::Parked(some) = answer else { return Err(self.unavailable(node)) };
+            let SinkResponse::Parked(some) = answer else {
+                return Err(self.unavailable(node));
+            };
             all.extend(some);
         }
         Ok(all.into_iter().take(limit).collect())
@@ -125,14 +166,26 @@ impl SinkService {
         }
         let mut views = Vec::new();
         for (id, why) in self.listed_ids(name, listing, after, limit).await? {
-            let change = self.keys.read_key(&id.index_key(), None).await?.and_then(|entry| Change::of(&entry));
-            let Some((change, fed)) = change.zip(feeds.iter().find(|fed| fed.log == id.segment.bucket)) else {
+            let change = self
+                .keys
+                .read_key(&id.index_key(), None)
+                .await?
+                .and_then(|entry| Change::of(&entry));
+            let Some((change, fed)) =
+                change.zip(feeds.iter().find(|fed| fed.log == id.segment.bucket))
+            else {
                 continue;
             };
-            let shown = self.with_records(vec![((), id, change.clone())], SHOWN_BYTES_MAX).await.0.pop();
+            let shown = self
+                .with_records(vec![((), id, change.clone())], SHOWN_BYTES_MAX)
+                .await
+                .0
+                .pop();
             let event = shown
                 .filter(|((), change)| change.bytes() <= SHOWN_BYTES_MAX)
-                .map(|((), change)| event::render(self.cluster.who.cluster, id, &fed.bucket, &change));
+                .map(|((), change)| {
+                    event::render(self.cluster.who.cluster, id, &fed.bucket, &change)
+                });
             views.push(ParkedView {
                 id: id.to_string(),
                 bucket: fed.bucket.clone(),
@@ -161,40 +214,67 @@ impl SinkService {
             Order::Park => (AuditAction::WriteData, "parks waiting events"),
         };
         self.control
-            .record_audit(caller, action.on(ResourceKind::Sink, name), format!("{verb} of sink `{name}`"))
+            .record_audit(
+                caller,
+                action.on(ResourceKind::Sink, name),
+                format!("{verb} of sink `{name}`"),
+            )
             .await?;
         let feeds = &feeds;
         let number = draw();
         let amend = |(segment, numbers): (Segment, Tally)| async move {
-            let Some(fed) = feeds.iter().find(|fed| fed.log == segment.bucket) else { return Ok(Affected::default()) };
+            let Some(fed) = feeds.iter().find(|fed| fed.log == segment.bucket) else {
+                return Ok(Affected::default());
+            };
             let stored = self.keys.read_key(&segment.index_key(), None).await?;
             let mut progress = Progress::of(stored.as_deref());
             let numbers = match order {
                 Order::Park => progress.waiting(fed.id, &self.existing(segment, &numbers).await?),
-                Order::Resend | Order::Retry | Order::Drop => numbers.common(&order.candidates(&progress, fed.id)),
+                Order::Resend | Order::Retry | Order::Drop => {
+                    numbers.common(&order.candidates(&progress, fed.id))
+                }
             };
             let chosen = numbers.count();
             let mut events = chosen;
             match order {
-                Order::Park => numbers.iter().for_each(|it| progress.park(fed.id, it, "an operator parked it")),
-                Order::Drop => numbers.iter().for_each(|it| progress.record(fed.id, it, Outcome::Dropped)),
-                Order::Resend | Order::Retry => events = progress.ask_again(fed.id, number, numbers).count(),
+                Order::Park => numbers
+                    .iter()
+                    .for_each(|it| progress.park(fed.id, it, "an operator parked it")),
+                Order::Drop => numbers
+                    .iter()
+                    .for_each(|it| progress.record(fed.id, it, Outcome::Dropped)),
+                Order::Resend | Order::Retry => {
+                    events = progress.ask_again(fed.id, number, numbers).count()
+                }
             }
             if events > 0 {
-                let replaced = stored.map(|stored| stored.context.clone()).unwrap_or_default();
-                self.keys.save_progress(segment, &progress, replaced).await?;
+                let replaced = stored
+                    .map(|stored| stored.context.clone())
+                    .unwrap_or_default();
+                self.keys
+                    .save_progress(segment, &progress, replaced)
+                    .await?;
                 // The sender need not be among the owners that have confirmed the write.
                 if order == Order::Park {
                     self.ask_all(SinkRequest::Learn { segment, progress }).await;
                 }
             }
-            Ok::<_, NodeError>(Affected { events, gone: chosen - events })
+            Ok::<_, NodeError>(Affected {
+                events,
+                gone: chosen - events,
+            })
         };
         let add = |all: Affected, one: Affected| async move {
-            Ok(Affected { events: all.events + one.events, gone: all.gone + one.gone })
+            Ok(Affected {
+                events: all.events + one.events,
+                gone: all.gone + one.gone,
+            })
         };
-        let affected =
-            stream::iter(chosen).map(amend).buffer_unordered(AT_ONCE).try_fold(Affected::default(), add).await;
+        let affected = stream::iter(chosen)
+            .map(amend)
+            .buffer_unordered(AT_ONCE)
+            .try_fold(Affected::default(), add)
+            .await;
         // This makes the senders read the order now. By themselves they do so once a second.
         self.ask_all(SinkRequest::Status).await;
         affected
@@ -204,7 +284,12 @@ impl SinkService {
     async fn existing(&self, segment: Segment, numbers: &Tally) -> Result<Tally, NodeError> {
         let mut found = Tally::default();
         for number in numbers.iter().collect::<Vec<_>>() {
-            if self.keys.read_key(&EntryId { segment, number }.index_key(), None).await?.is_some() {
+            if self
+                .keys
+                .read_key(&EntryId { segment, number }.index_key(), None)
+                .await?
+                .is_some()
+            {
                 found.add(number);
             }
         }
@@ -226,16 +311,25 @@ impl SinkService {
                 return Err(invalid("ids", format!("at most {IDS_MAX} at a time")));
             }
             Selection::Ids(ids) => {
-                chosen = by_segment(ids.iter().map(|id| parse_id("ids", id)).collect::<Result<Vec<_>, _>>()?)
+                chosen = by_segment(
+                    ids.iter()
+                        .map(|id| parse_id("ids", id))
+                        .collect::<Result<Vec<_>, _>>()?,
+                )
             }
             Selection::Between { .. } | Selection::All if order == Order::Park => {
-                return Err(invalid("ids", "name the events to park; to hold back all of them, pause the sink"));
+                return Err(invalid(
+                    "ids",
+                    "name the events to park; to hold back all of them, pause the sink",
+                ));
             }
             Selection::Between { from_ms, to_ms } => {
                 for day in self.days(from_ms, to_ms)? {
                     for fed in feeds {
                         let found = self.progress_of(None, fed.log, &day).await?.into_iter();
-                        chosen.extend(found.map(|(segment, it)| (segment, order.candidates(&it, fed.id))));
+                        chosen.extend(
+                            found.map(|(segment, it)| (segment, order.candidates(&it, fed.id))),
+                        );
                     }
                 }
             }
@@ -244,10 +338,12 @@ impl SinkService {
             }
             Selection::All => {
                 let mut after = None;
-                while let page @ [.., (last, _)] =
-                    &self.listed_ids(name, Listing::Parked, after, PARKED_STEP).await?[..]
+                while let page @ [.., (last, _)] = &self
+                    .listed_ids(name, Listing::Parked, after, PARKED_STEP)
+                    .await?[..]
                 {
-                    page.iter().for_each(|(id, _)| chosen.entry(id.segment).or_default().add(id.number));
+                    page.iter()
+                        .for_each(|(id, _)| chosen.entry(id.segment).or_default().add(id.number));
                     after = Some(*last);
                 }
             }

@@ -85,7 +85,11 @@ impl Outboxes {
 
     fn strong_buckets(&self) -> Vec<BucketId> {
         let view = self.keys.view();
-        view.logs.keys().copied().filter(|id| view.bucket(*id).is_some_and(|it| it.kind.is_strong())).collect()
+        view.logs
+            .keys()
+            .copied()
+            .filter(|id| view.bucket(*id).is_some_and(|it| it.kind.is_strong()))
+            .collect()
     }
 
     pub(super) async fn keep_looking(self: &Arc<Self>) {
@@ -95,7 +99,9 @@ impl Outboxes {
             let buckets = self.strong_buckets();
             if std::mem::replace(&mut had_buckets, !buckets.is_empty()) {
                 let this = Arc::clone(self);
-                if let Err(error) = worker::block("finding outboxes", move || this.look(&buckets)).await {
+                if let Err(error) =
+                    worker::block("finding outboxes", move || this.look(&buckets)).await
+                {
                     tracing::debug!(%error, "outboxes cannot be searched now");
                 }
             }
@@ -116,13 +122,26 @@ impl Outboxes {
             tick::next(4 * TICK).await;
             let left = std::mem::take(&mut self.left.lock().0);
             // A key that fails is found again, and its age raises the alarm.
-            stream::iter(left).map(finish).buffer_unordered(AT_ONCE).count().await;
+            stream::iter(left)
+                .map(finish)
+                .buffer_unordered(AT_ONCE)
+                .count()
+                .await;
         }
     }
 
     /// Scans for about `scan_ms`, because the feeds of all buckets must be drained in between.
-    fn follow(&self, bucket: BucketId, followed: &mut Followed, scan_ms: u64) -> Result<(), NodeError> {
-        let changed = self.store.feeds().drain(bucket, followed.cursor.take()).ok_or(NodeError::Busy)?;
+    fn follow(
+        &self,
+        bucket: BucketId,
+        followed: &mut Followed,
+        scan_ms: u64,
+    ) -> Result<(), NodeError> {
+        let changed = self
+            .store
+            .feeds()
+            .drain(bucket, followed.cursor.take())
+            .ok_or(NodeError::Busy)?;
         let mut keys = changed.keys;
         let repairs = self.store.damage().repairs();
         if changed.has_gap || followed.repairs != repairs {
@@ -131,16 +150,27 @@ impl Outboxes {
             followed.repairs = repairs;
         }
         let until = SteadyTime::now() + Duration::from_millis(scan_ms);
-        for partition in followed.unscanned.iter().take_while(|_| SteadyTime::now() < until) {
+        for partition in followed
+            .unscanned
+            .iter()
+            .take_while(|_| SteadyTime::now() < until)
+        {
             followed.unscanned.remove(partition);
-            if self.store.summaries().bucket(partition, bucket).is_some_and(|totals| totals.outboxes == 0) {
+            if self
+                .store
+                .summaries()
+                .bucket(partition, bucket)
+                .is_some_and(|totals| totals.outboxes == 0)
+            {
                 continue;
             }
 
-            let scanned = self.store.scan(partition, bucket, Bound::Unbounded, &mut |key, cell| {
-                keys.extend(outbox::keeps(&cell).then(|| Blob(key.user_key().to_vec().into())));
-                ControlFlow::Continue(())
-            });
+            let scanned = self
+                .store
+                .scan(partition, bucket, Bound::Unbounded, &mut |key, cell| {
+                    keys.extend(outbox::keeps(&cell).then(|| Blob(key.user_key().to_vec().into())));
+                    ControlFlow::Continue(())
+                });
             match scanned {
                 Ok(()) => {}
                 // The scan is repeated after the repair.
@@ -151,7 +181,10 @@ impl Outboxes {
             }
         }
         for key in keys {
-            followed.suspects.entry(key).or_insert((None, SteadyTime::now()));
+            followed
+                .suspects
+                .entry(key)
+                .or_insert((None, SteadyTime::now()));
         }
         followed.cursor = Some(changed.next);
         Ok(())
@@ -159,7 +192,8 @@ impl Outboxes {
 
     fn oldest_version(&self, key: &IndexKey) -> Result<Option<Dot>, StoreError> {
         // A damaged cell raises its own alarm, and the other owners have its outbox.
-        let cell = skip_damaged(self.store.read(key))?.filter(|cell| outbox::keeps(cell) && self.keys.owns(key));
+        let cell = skip_damaged(self.store.read(key))?
+            .filter(|cell| outbox::keeps(cell) && self.keys.owns(key));
         Ok(cell.and_then(|cell| Some(Cell::of(Some(&cell)).state.outbox.0.first()?.dot)))
     }
 
@@ -174,14 +208,24 @@ impl Outboxes {
             let now = SteadyTime::now();
             followed.suspects.retain(|key, (known, since)| {
                 let age_ms = time::millis(now.since(*since));
-                let Some(key) = index_key(*bucket, key).filter(|_| age_ms >= LOOK_AFTER_MS) else { return true };
+                let Some(key) = index_key(*bucket, key).filter(|_| age_ms >= LOOK_AFTER_MS) else {
+                    return true;
+                };
                 // After a failed read the key is checked again in the next round.
-                let Ok(oldest) = self.oldest_version(&key) else { return true };
+                let Ok(oldest) = self.oldest_version(&key) else {
+                    return true;
+                };
                 let Some(oldest) = oldest else { return false };
                 let [as_first, as_other] = LEFT_AFTER_MS;
                 if known.replace(oldest) != Some(oldest) {
                     *since = now;
-                } else if age_ms >= self.keys.strong().first_owner(&key).map_or(as_first, |_| as_other) {
+                } else if age_ms
+                    >= self
+                        .keys
+                        .strong()
+                        .first_owner(&key)
+                        .map_or(as_first, |_| as_other)
+                {
                     longest_ms = longest_ms.max(age_ms);
                     left.push(key);
                 }
@@ -193,7 +237,11 @@ impl Outboxes {
     }
 
     /// The next keys that have an outbox in this node's copy.
-    pub(super) async fn page(self: &Arc<Self>, bucket: BucketId, after: Blob) -> Result<Vec<Blob>, NodeError> {
+    pub(super) async fn page(
+        self: &Arc<Self>,
+        bucket: BucketId,
+        after: Blob,
+    ) -> Result<Vec<Blob>, NodeError> {
         let this = Arc::clone(self);
         worker::block("finding outboxes", move || {
             let mut all = this.buckets.lock();
@@ -214,7 +262,10 @@ impl Outboxes {
 
 impl SinkService {
     /// Includes every key of a bucket that has a chosen version which is not in the log.
-    pub(super) async fn keys_with_outboxes(&self, bucket: &str) -> Result<Vec<IndexKey>, NodeError> {
+    pub(super) async fn keys_with_outboxes(
+        &self,
+        bucket: &str,
+    ) -> Result<Vec<IndexKey>, NodeError> {
         let view = self.control.view();
         let bucket = view.defined(bucket)?;
         let mut keys = BTreeSet::new();
@@ -224,8 +275,15 @@ impl SinkService {
         let mut answered = Vec::new();
         for node in self.members_up() {
             let mut after = Blob::default();
-            while let SinkResponse::Outboxes(page) =
-                self.ask(node, SinkRequest::Outboxes { bucket: bucket.id, after }).await
+            while let SinkResponse::Outboxes(page) = self
+                .ask(
+                    node,
+                    SinkRequest::Outboxes {
+                        bucket: bucket.id,
+                        after,
+                    },
+                )
+                .await
             {
                 keys.extend(page.iter().filter_map(|key| index_key(bucket.id, key)));
                 let Some(last) = page.last() else {
@@ -235,6 +293,7 @@ impl SinkService {
                 after = last.clone();
             }
         }
-        view.check_read_quorums(bucket.id, &answered).map(|()| keys.into_iter().collect())
+        view.check_read_quorums(bucket.id, &answered)
+            .map(|()| keys.into_iter().collect())
     }
 }

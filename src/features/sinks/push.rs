@@ -69,7 +69,11 @@ struct Target {
 impl Target {
     fn of(sink: &Sink, authorization: Option<&Secret>) -> Option<Self> {
         let url = sink.definition.url.clone()?;
-        let key = if export_of(&url).is_some() { Vec::new() } else { sink::signing_key(sink.secret.as_ref()?)? };
+        let key = if export_of(&url).is_some() {
+            Vec::new()
+        } else {
+            sink::signing_key(sink.secret.as_ref()?)?
+        };
         (!sink.paused).then_some(Self {
             url,
             single: sink.definition.single,
@@ -92,15 +96,27 @@ struct Reply {
 
 impl Reply {
     fn without_answer(answer: Answer, says: String) -> Self {
-        Self { answer, says, why: String::new(), refused: BTreeMap::new(), retry_after: Duration::ZERO }
+        Self {
+            answer,
+            says,
+            why: String::new(),
+            refused: BTreeMap::new(),
+            retry_after: Duration::ZERO,
+        }
     }
 
     fn of(response: &Response, body: &[u8], batch: &[Event]) -> Self {
         let says = format!("the receiver answers {}", response.head.status);
         match Answer::of_status(response.head.status.as_u16()) {
             Answer::Taken => match refused_of(response, body, batch) {
-                Ok(refused) => Self { refused, ..Self::without_answer(Answer::Taken, says) },
-                Err(flaw) => Self::without_answer(Answer::Failed, format!("{says}, which confirms nothing: {flaw}")),
+                Ok(refused) => Self {
+                    refused,
+                    ..Self::without_answer(Answer::Taken, says)
+                },
+                Err(flaw) => Self::without_answer(
+                    Answer::Failed,
+                    format!("{says}, which confirms nothing: {flaw}"),
+                ),
             },
             Answer::Rejected => {
                 let why = format!("{says}: {}", String::from_utf8_lossy(body).trim());
@@ -109,20 +125,35 @@ impl Reply {
                     ..Self::without_answer(Answer::Rejected, says)
                 }
             }
-            Answer::Unavailable if response.head.status.is_redirection() => {
-                Self::without_answer(Answer::Unavailable, format!("{says}, and a sink follows no redirect"))
-            }
+            Answer::Unavailable if response.head.status.is_redirection() => Self::without_answer(
+                Answer::Unavailable,
+                format!("{says}, and a sink follows no redirect"),
+            ),
             answer @ (Answer::Failed | Answer::Unavailable) => {
                 let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
-                let asks = format!("{says}, and asks for a pause of {} s", retry_after.as_secs());
-                Self { retry_after, ..Self::without_answer(answer, if retry_after.is_zero() { says } else { asks }) }
+                let asks = format!(
+                    "{says}, and asks for a pause of {} s",
+                    retry_after.as_secs()
+                );
+                Self {
+                    retry_after,
+                    ..Self::without_answer(answer, if retry_after.is_zero() { says } else { asks })
+                }
             }
         }
     }
 }
 
-fn refused_of(response: &Response, body: &[u8], batch: &[Event]) -> Result<BTreeMap<EntryId, String>, &'static str> {
-    let is_coded = response.head.headers.get(header::CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
+fn refused_of(
+    response: &Response,
+    body: &[u8],
+    batch: &[Event],
+) -> Result<BTreeMap<EntryId, String>, &'static str> {
+    let is_coded = response
+        .head
+        .headers
+        .get(header::CONTENT_ENCODING)
+        .is_some_and(|coding| coding != "identity");
 
     // Some servers compress although the request asks them not to.
     let body = if is_coded && !body.is_empty() {
@@ -138,13 +169,18 @@ fn refused_of(response: &Response, body: &[u8], batch: &[Event]) -> Result<BTree
 }
 
 fn joined(batch: &[Event]) -> String {
-    batch.iter().map(|event| event.json.get()).collect::<Vec<_>>().join(",")
+    batch
+        .iter()
+        .map(|event| event.json.get())
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 fn refused_in(body: &[u8], batch: &[Event]) -> Result<BTreeMap<EntryId, String>, &'static str> {
     let of_batch = |Refusal { id, why }| {
         let id = EntryId::parse(&id).filter(|id| batch.iter().any(|event| event.item.1 == *id));
-        id.map(|id| (id, why)).ok_or("it refuses an id that is not in the batch")
+        id.map(|id| (id, why))
+            .ok_or("it refuses an id that is not in the batch")
     };
     verdict::refused(body)?.into_iter().map(of_batch).collect()
 }
@@ -164,16 +200,28 @@ impl SinkService {
         let mut moved = self.control.watch_index();
         loop {
             let state = self.control.state();
-            let wanted = state.sections.sinks.by_name.iter().filter_map(|(name, sink)| {
-                Some((name.clone(), Target::of(sink, state.sections.sink_authorizations.get(name))?))
-            });
+            let wanted = state
+                .sections
+                .sinks
+                .by_name
+                .iter()
+                .filter_map(|(name, sink)| {
+                    Some((
+                        name.clone(),
+                        Target::of(sink, state.sections.sink_authorizations.get(name))?,
+                    ))
+                });
             let mut wanted: BTreeMap<String, Target> = wanted.collect();
             // On a restored copy the changes wait in their log. The app's consumers may call a server too.
             if state.is_restored_copy() {
                 wanted.clear();
             }
-            senders.retain(|name, Running(target, task)| wanted.get(name) == Some(target) && !task.is_finished());
-            self.errors.lock().retain(|name, _| senders.contains_key(name));
+            senders.retain(|name, Running(target, task)| {
+                wanted.get(name) == Some(target) && !task.is_finished()
+            });
+            self.errors
+                .lock()
+                .retain(|name, _| senders.contains_key(name));
             for (name, target) in wanted {
                 senders.entry(name.clone()).or_insert_with(|| {
                     let sender = Sender {
@@ -203,25 +251,46 @@ impl Sender {
             }
             more.mark_unchanged();
             let is_halving = delivery.is_halving();
-            let waiting = if is_halving { Vec::new() } else { self.waiting().await };
+            let waiting = if is_halving {
+                Vec::new()
+            } else {
+                self.waiting().await
+            };
             let Some(batch) = delivery.next(SteadyTime::now().as_millis(), || waiting) else {
                 service.errors.lock().remove(&self.name);
                 let _or_time_to_look = timeout(LOOK_EVERY, more.changed()).await;
                 sleep(LINGER).await;
                 continue;
             };
-            let load = Load { entries: batch.len(), bytes: batch.iter().map(|event| event.bytes).sum() };
-            let is_full = is_halving || load.entries >= self.limit() || load.bytes >= self.pace.bytes_max();
-            let alone = if let [only] = batch { Some(only.item) } else { None };
+            let load = Load {
+                entries: batch.len(),
+                bytes: batch.iter().map(|event| event.bytes).sum(),
+            };
+            let is_full =
+                is_halving || load.entries >= self.limit() || load.bytes >= self.pace.bytes_max();
+            let alone = if let [only] = batch {
+                Some(only.item)
+            } else {
+                None
+            };
             let reply = self.send(batch, load).await;
             let ended = delivery.answered(reply.answer, SteadyTime::now().as_millis());
             delivery.pause_until((SteadyTime::now() + reply.retry_after).as_millis());
             let suspect = alone.filter(|_| reply.answer == Answer::Failed);
-            suspect.into_iter().for_each(|item| self.suspects.add(item, delivery.not_before_ms()));
+            suspect
+                .into_iter()
+                .for_each(|item| self.suspects.add(item, delivery.not_before_ms()));
             self.note_error(&reply, suspect);
             service.record(ended.iter().map(|(event, outcome)| {
                 let named = || reply.refused.get(&event.item.1).map(String::as_str);
-                (event.item, if *outcome == Outcome::Parked { Some(reply.why.as_str()) } else { named() })
+                (
+                    event.item,
+                    if *outcome == Outcome::Parked {
+                        Some(reply.why.as_str())
+                    } else {
+                        named()
+                    },
+                )
             }));
             unsaved += ended.len();
             if unsaved >= UNSAVED_MAX {
@@ -234,27 +303,48 @@ impl Sender {
     }
 
     fn limit(&self) -> usize {
-        if self.target.single { 1 } else { self.pace.entries_max() }
+        if self.target.single {
+            1
+        } else {
+            self.pace.entries_max()
+        }
     }
 
     async fn waiting(&mut self) -> Vec<Event> {
         let service = &self.service;
-        self.suspects.retain(|item| service.backlog.lock().is_waiting(*item));
+        self.suspects
+            .retain(|item| service.backlog.lock().is_waiting(*item));
         let mut found = Vec::new();
         if !self.suspects.is_due(SteadyTime::now().as_millis()) {
-            found = service.gather(&self.name, self.limit(), self.pace.bytes_max(), self.suspects.all()).await;
+            found = service
+                .gather(
+                    &self.name,
+                    self.limit(),
+                    self.pace.bytes_max(),
+                    self.suspects.all(),
+                )
+                .await;
         }
         if found.is_empty()
             && let Some(suspect) = self.suspects.take()
         {
-            found = service.changes_of(&self.name, vec![suspect], self.pace.bytes_max()).await;
+            found = service
+                .changes_of(&self.name, vec![suspect], self.pace.bytes_max())
+                .await;
         }
         let state = service.control.state();
-        let feeds = state.sink(&self.name).map(|sink| feeds_of(&state, sink)).unwrap_or_default();
+        let feeds = state
+            .sink(&self.name)
+            .map(|sink| feeds_of(&state, sink))
+            .unwrap_or_default();
         let render = |(item, change): (Item, Change)| {
             let bucket = &feeds.iter().find(|fed| fed.id == item.0)?.bucket;
             let json = event::render(service.cluster.who.cluster, item.1, bucket, &change);
-            Some(Event { item, json, bytes: change.bytes() })
+            Some(Event {
+                item,
+                json,
+                bytes: change.bytes(),
+            })
         };
         found.into_iter().filter_map(render).collect()
     }
@@ -272,8 +362,15 @@ impl Sender {
         let deadline = Duration::from_millis(self.pace.deadline_ms(load));
         let began = time::mono();
         let posted = timeout(deadline, posting).await;
-        let late = |_elapsed| Err(format!("the receiver did not answer in {} s", deadline.as_secs()));
-        let reply = posted.unwrap_or_else(late).unwrap_or_else(|why| Reply::without_answer(Answer::Failed, why));
+        let late = |_elapsed| {
+            Err(format!(
+                "the receiver did not answer in {} s",
+                deadline.as_secs()
+            ))
+        };
+        let reply = posted
+            .unwrap_or_else(late)
+            .unwrap_or_else(|why| Reply::without_answer(Answer::Failed, why));
         match reply.answer {
             Answer::Taken => self.pace.succeeded(load, time::millis(began.elapsed())),
             Answer::Failed => self.pace.failed(load, time::millis(began.elapsed())),
@@ -287,10 +384,24 @@ impl Sender {
         let errors = &self.service.errors;
         if matches!(reply.answer, Answer::Failed | Answer::Unavailable) {
             self.service.failed_requests.fetch_add(1, Ordering::Relaxed);
-            self.service.outcomes.add(&outcomes::Outcome::new("deliveries", ("sink", &self.name), "failed"), 1);
-            let error = suspect.map_or_else(|| reply.says.clone(), |(_, id)| format!("{} (event {id})", reply.says));
-            if errors.lock().insert(self.name.clone(), error.clone()).is_none() {
-                tracing::warn!(sink = self.name, error, "a sink cannot deliver; it tries again");
+            self.service.outcomes.add(
+                &outcomes::Outcome::new("deliveries", ("sink", &self.name), "failed"),
+                1,
+            );
+            let error = suspect.map_or_else(
+                || reply.says.clone(),
+                |(_, id)| format!("{} (event {id})", reply.says),
+            );
+            if errors
+                .lock()
+                .insert(self.name.clone(), error.clone())
+                .is_none()
+            {
+                tracing::warn!(
+                    sink = self.name,
+                    error,
+                    "a sink cannot deliver; it tries again"
+                );
             }
         } else if self.suspects.all().is_empty() && errors.lock().remove(&self.name).is_some() {
             tracing::info!(sink = self.name, "a sink delivers again");
@@ -305,18 +416,33 @@ impl Sender {
     }
 
     async fn pass_to_app(&self, export: &str, batch: &[Event]) -> Result<Reply, String> {
-        let job = Job { name: &self.name, export, input: format!("[{}]", joined(batch)), lease: None };
+        let job = Job {
+            name: &self.name,
+            export,
+            input: format!("[{}]", joined(batch)),
+            lease: None,
+        };
         let answer = match self.service.app.run_job(job).await {
-            Err(JobError::NotBegun(why)) => return Ok(Reply::without_answer(Answer::Unavailable, why.to_owned())),
+            Err(JobError::NotBegun(why)) => {
+                return Ok(Reply::without_answer(Answer::Unavailable, why.to_owned()));
+            }
             Err(JobError::Failed(why) | JobError::Unknown(why)) => return Err(why.to_owned()),
             Ok(answer) => answer,
         };
         let refused = refused_in(answer.as_bytes(), batch)
             .map_err(|flaw| format!("the app's result confirms nothing: {flaw}"))?;
-        Ok(Reply { refused, ..Reply::without_answer(Answer::Taken, String::new()) })
+        Ok(Reply {
+            refused,
+            ..Reply::without_answer(Answer::Taken, String::new())
+        })
     }
 
-    async fn post(&self, endpoint: Endpoint, stream: Box<dyn Stream>, batch: &[Event]) -> Result<Reply, String> {
+    async fn post(
+        &self,
+        endpoint: Endpoint,
+        stream: Box<dyn Stream>,
+        batch: &[Event],
+    ) -> Result<Reply, String> {
         let events = joined(batch);
         let (content_type, body) = if self.target.single {
             ("application/cloudevents+json", events)
@@ -324,18 +450,31 @@ impl Sender {
             ("application/cloudevents-batch+json", format!("[{events}]"))
         };
         // The same events get the same id, as the standard asks of a retry.
-        let id = format!("msg_{}", codec::hex(&checksum::sha256_16(&[body.as_bytes()])));
+        let id = format!(
+            "msg_{}",
+            codec::hex(&checksum::sha256_16(&[body.as_bytes()]))
+        );
         let seconds = WallTime::now().as_millis() / 1000;
         let mut headers = vec![
             ("user-agent", format!("ringfort/{}", release::own())),
             ("content-type", content_type.to_owned()),
             ("accept-encoding", "identity".to_owned()),
-            ("webhook-signature", signature(&self.target.key, &id, seconds, body.as_bytes())),
+            (
+                "webhook-signature",
+                signature(&self.target.key, &id, seconds, body.as_bytes()),
+            ),
             ("webhook-id", id),
             ("webhook-timestamp", seconds.to_string()),
         ];
-        headers.extend(self.target.authorization.iter().map(|it| ("authorization", it.reveal().to_owned())));
-        let mut response = endpoint.request(stream, Method::POST, &headers, Bytes::from(body)).await?;
+        headers.extend(
+            self.target
+                .authorization
+                .iter()
+                .map(|it| ("authorization", it.reveal().to_owned())),
+        );
+        let mut response = endpoint
+            .request(stream, Method::POST, &headers, Bytes::from(body))
+            .await?;
         let mut answer = Vec::new();
         while answer.len() <= ANSWER_BYTES_MAX
             && let Some(piece) = response.next_chunk().await?

@@ -32,15 +32,34 @@ impl SinkService {
         let view = self.control.view();
         let (id, _) = view.logs.iter().find(|(_, it)| it.id == log)?;
         view.bucket(*id).filter(|known| known.kind == Kind::Map)?;
-        view.state.buckets.values().find(|bucket| bucket.id == *id).cloned()
+        view.state
+            .buckets
+            .values()
+            .find(|bucket| bucket.id == *id)
+            .cloned()
     }
 
     /// Reads twice. The first read puts these writes on a quorum. If two sinks read for concurrent writes, the later of
     /// their second reads then sees both.
-    async fn read_record(&self, bucket: Bucket, key: IndexKey, writes: Vec<Dot>) -> (IndexKey, Option<Object>) {
+    async fn read_record(
+        &self,
+        bucket: Bucket,
+        key: IndexKey,
+        writes: Vec<Dot>,
+    ) -> (IndexKey, Option<Object>) {
         let read = async {
-            let first = self.keys.read_acknowledged(&bucket, &key, &writes).await.ok()?.unwrap_or_default();
-            let second = self.keys.read_acknowledged(&bucket, &key, &[]).await.ok()?.unwrap_or_default();
+            let first = self
+                .keys
+                .read_acknowledged(&bucket, &key, &writes)
+                .await
+                .ok()?
+                .unwrap_or_default();
+            let second = self
+                .keys
+                .read_acknowledged(&bucket, &key, &[])
+                .await
+                .ok()?
+                .unwrap_or_default();
             Some(merge::merge(&first, &second, Kind::Map))
         };
         let record = read.await;
@@ -58,19 +77,39 @@ impl SinkService {
         let mut wanted = Vec::<(Bucket, IndexKey, Vec<Dot>)>::new();
         let mut keys = Vec::new();
         for (_, id, change) in &entries {
-            let bucket = maps.entry(id.segment.bucket).or_insert_with(|| self.map_of(id.segment.bucket)).as_ref();
-            let key = bucket.and_then(|bucket| Some(IndexKey::new(bucket.id, &Key::new(change.key.0.to_vec()).ok()?)));
-            match (bucket.zip(key.clone()), wanted.iter_mut().find(|(_, known, _)| Some(known) == key.as_ref())) {
+            let bucket = maps
+                .entry(id.segment.bucket)
+                .or_insert_with(|| self.map_of(id.segment.bucket))
+                .as_ref();
+            let key = bucket.and_then(|bucket| {
+                Some(IndexKey::new(
+                    bucket.id,
+                    &Key::new(change.key.0.to_vec()).ok()?,
+                ))
+            });
+            match (
+                bucket.zip(key.clone()),
+                wanted
+                    .iter_mut()
+                    .find(|(_, known, _)| Some(known) == key.as_ref()),
+            ) {
                 (_, Some((.., writes))) => writes.push(change.version.dot),
-                (Some((bucket, key)), None) => wanted.push((bucket.clone(), key, vec![change.version.dot])),
+                (Some((bucket, key)), None) => {
+                    wanted.push((bucket.clone(), key, vec![change.version.dot]))
+                }
                 (None, None) => {}
             }
             keys.push(key);
         }
-        let reads: Vec<_> =
-            wanted.into_iter().map(|(bucket, key, writes)| self.read_record(bucket, key, writes)).collect();
-        let mut reads =
-            pin!(stream::iter(reads).buffer_unordered(AT_ONCE).take_until(tokio::time::sleep(READS_WITHIN)));
+        let reads: Vec<_> = wanted
+            .into_iter()
+            .map(|(bucket, key, writes)| self.read_record(bucket, key, writes))
+            .collect();
+        let mut reads = pin!(
+            stream::iter(reads)
+                .buffer_unordered(AT_ONCE)
+                .take_until(tokio::time::sleep(READS_WITHIN))
+        );
         let mut records = BTreeMap::new();
         let mut bytes = 0;
         while bytes < 4 * bytes_max
@@ -84,7 +123,8 @@ impl SinkService {
         let mut unreadable = Vec::new();
         for ((item, _, mut change), key) in entries.into_iter().zip(keys) {
             if let Some(key) = key {
-                let is_old = WallTime::now().as_millis().abs_diff(change.logged_ms) > WRITE_ARRIVES_MS;
+                let is_old =
+                    WallTime::now().as_millis().abs_diff(change.logged_ms) > WRITE_ARRIVES_MS;
                 match records.get(&key) {
                     Some(Some(record)) if is_old || record.context.covers(change.version.dot) => {
                         change.version = map::version(record).unwrap_or(change.version);

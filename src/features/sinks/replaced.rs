@@ -22,7 +22,11 @@ const DELETES_BYTES_MAX: usize = 192 << 20;
 
 impl SinkService {
     /// The deletes of the keys that `bucket` has and `staging` lacks. Empty for a bucket without a sink.
-    pub async fn find_dropped_keys(&self, bucket: &str, staging: BucketId) -> Result<Vec<Change>, NodeError> {
+    pub async fn find_dropped_keys(
+        &self,
+        bucket: &str,
+        staging: BucketId,
+    ) -> Result<Vec<Change>, NodeError> {
         let view = self.control.view();
         let present = view.defined(bucket)?;
         let mut deletes = Vec::new();
@@ -31,27 +35,42 @@ impl SinkService {
 
         let mut next = view.log_of(present.id).map(|_| Vec::new());
         while let Some(after) = next.take() {
-            let range = Range { prefix: Vec::new(), after, way: Way::Forward };
+            let range = Range {
+                prefix: Vec::new(),
+                after,
+                way: Way::Forward,
+            };
             let mut page = BTreeMap::new();
             let collect = |key: &[u8], object: &Object| {
-                page.extend(delete_of(key, object, present.definition.kind, now_ms).map(|it| (key.to_vec(), it)));
+                page.extend(
+                    delete_of(key, object, present.definition.kind, now_ms)
+                        .map(|it| (key.to_vec(), it)),
+                );
                 next = (page.len() >= PAGE_KEYS).then(|| key.to_vec());
                 next.is_none()
             };
-            self.keys.visit_objects(present.id, range.clone(), PAGE_KEYS, collect).await?;
+            self.keys
+                .visit_objects(present.id, range.clone(), PAGE_KEYS, collect)
+                .await?;
 
             let strike_off = |key: &[u8], object: &Object| {
                 if object.live(now_ms).next().is_some() {
                     page.remove(key);
                 }
-                page.last_key_value().is_some_and(|(last, _)| key < last.as_slice())
+                page.last_key_value()
+                    .is_some_and(|(last, _)| key < last.as_slice())
             };
             // A restored value replaces no sibling at the receiver, so there every old one needs its delete.
             if present.definition.kind != Kind::Siblings {
-                self.keys.visit_objects(staging, range, PAGE_KEYS, strike_off).await?;
+                self.keys
+                    .visit_objects(staging, range, PAGE_KEYS, strike_off)
+                    .await?;
             }
 
-            bytes += page.keys().map(|key| key.len() + size_of::<Change>()).sum::<usize>();
+            bytes += page
+                .keys()
+                .map(|key| key.len() + size_of::<Change>())
+                .sum::<usize>();
             if bytes > DELETES_BYTES_MAX {
                 return Err(NodeError::Unsuitable("they are too many".to_owned()));
             }
@@ -61,7 +80,11 @@ impl SinkService {
     }
 
     /// Logs these changes for all sinks of a bucket.
-    pub async fn log_changes(&self, bucket: BucketId, changes: Vec<Change>) -> Result<(), NodeError> {
+    pub async fn log_changes(
+        &self,
+        bucket: BucketId,
+        changes: Vec<Change>,
+    ) -> Result<(), NodeError> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -70,7 +93,11 @@ impl SinkService {
         self.control.group.catch_up().await?;
         let view = &self.control.view();
         let log = |change| self.keys.log_entry(view, bucket, change);
-        stream::iter(changes).map(log).buffer_unordered(AT_ONCE).try_collect().await
+        stream::iter(changes)
+            .map(log)
+            .buffer_unordered(AT_ONCE)
+            .try_collect()
+            .await
     }
 }
 
@@ -78,9 +105,23 @@ impl SinkService {
 fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<Change> {
     object.live(logged_ms).next()?;
     let (Stamp(highest), dot) = object.top()?;
-    let version =
-        Sibling { dot, stamp: Stamp(highest.saturating_add(1)), expires_ms: None, content: Content::Tombstone };
+    let version = Sibling {
+        dot,
+        stamp: Stamp(highest.saturating_add(1)),
+        expires_ms: None,
+        content: Content::Tombstone,
+    };
 
-    let replaces = object.live(logged_ms).filter(|_| kind == Kind::Siblings).map(|it| (it.stamp, it.dot)).collect();
-    Some(Change { key: Blob(key.to_vec().into()), version, replaces, cause: Cause::Copy, logged_ms })
+    let replaces = object
+        .live(logged_ms)
+        .filter(|_| kind == Kind::Siblings)
+        .map(|it| (it.stamp, it.dot))
+        .collect();
+    Some(Change {
+        key: Blob(key.to_vec().into()),
+        version,
+        replaces,
+        cause: Cause::Copy,
+        logged_ms,
+    })
 }

@@ -53,13 +53,28 @@ pub struct Undelivered {
 
 /// Without their secrets. The link to a second site is not saved.
 pub fn documents(state: &State) -> BTreeMap<String, Document> {
-    let sinks = state.sections.sinks.by_name.iter().filter(|(name, _)| *name != SITE);
-    let public = |document: Document| Document { to: redact::secret_parameters(&document.to), ..document };
-    sinks.map(|(name, sink)| (name.clone(), public(sink.document()))).collect()
+    let sinks = state
+        .sections
+        .sinks
+        .by_name
+        .iter()
+        .filter(|(name, _)| *name != SITE);
+    let public = |document: Document| Document {
+        to: redact::secret_parameters(&document.to),
+        ..document
+    };
+    sinks
+        .map(|(name, sink)| (name.clone(), public(sink.document())))
+        .collect()
 }
 
 pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered> {
-    let sinks = state.sections.sinks.by_name.iter().filter(|(name, _)| *name != SITE);
+    let sinks = state
+        .sections
+        .sinks
+        .by_name
+        .iter()
+        .filter(|(name, _)| *name != SITE);
     let walk = |sink: &String, fed| Undelivered {
         sink: sink.clone(),
         fed,
@@ -69,7 +84,13 @@ pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered
         after: Some(Vec::new()),
         progress: Default::default(),
     };
-    sinks.flat_map(|(name, sink)| feeds_of(state, sink).into_iter().map(move |fed| walk(name, fed))).collect()
+    sinks
+        .flat_map(|(name, sink)| {
+            feeds_of(state, sink)
+                .into_iter()
+                .map(move |fed| walk(name, fed))
+        })
+        .collect()
 }
 
 impl Undelivered {
@@ -85,7 +106,10 @@ impl Undelivered {
 impl SinkService {
     /// The next waiting and parked changes; none at the end. Copies are left out, because a restored sink makes a new one.
     /// An error leaves the walk where it was.
-    pub async fn undelivered(&self, walk: &mut Undelivered) -> Result<Option<Vec<SavedChange>>, NodeError> {
+    pub async fn undelivered(
+        &self,
+        walk: &mut Undelivered,
+    ) -> Result<Option<Vec<SavedChange>>, NodeError> {
         // Before the log, so that a version which moves there meanwhile is not missed.
         if walk.outboxes.is_none() {
             if let Some(snapshot) = walk.snapshot.clone() {
@@ -98,41 +122,65 @@ impl SinkService {
             walk.outboxes.as_mut().and_then(Vec::pop);
             return Ok(Some(
                 versions
-                    .map(|it| walk.saved(&Change::of_strong(key.user_key(), it, WallTime::now().as_millis())))
+                    .map(|it| {
+                        walk.saved(&Change::of_strong(
+                            key.user_key(),
+                            it,
+                            WallTime::now().as_millis(),
+                        ))
+                    })
                     .collect(),
             ));
         }
-        let Some(after) = walk.after.clone() else { return Ok(None) };
+        let Some(after) = walk.after.clone() else {
+            return Ok(None);
+        };
         let mut next = None;
         let Fed { id: feed, log, .. } = &walk.fed;
         let mut page = Vec::new();
         let mut bytes = 0;
         let collect = |key: &[u8], object: &Object| {
-            if let (Some(Slot::Entry(id)), Some(change)) = (Slot::of(*log, key), Change::of(object)) {
+            if let (Some(Slot::Entry(id)), Some(change)) = (Slot::of(*log, key), Change::of(object))
+            {
                 bytes += change.bytes();
                 page.push((id, change));
             }
-            next = (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
+            next =
+                (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
             next.is_none()
         };
         self.keys
             .visit_objects_at(
                 walk.snapshot.as_ref(),
                 *log,
-                Range { prefix: vec![ENTRY], after, way: Way::Forward },
+                Range {
+                    prefix: vec![ENTRY],
+                    after,
+                    way: Way::Forward,
+                },
                 PAGE_ENTRIES,
                 collect,
             )
             .await?;
         let mut saved = Vec::new();
         let nothing = Progress::default();
-        for (id, change) in page.into_iter().filter(|(_, change)| change.cause != Cause::Copy) {
+        for (id, change) in page
+            .into_iter()
+            .filter(|(_, change)| change.cause != Cause::Copy)
+        {
             let hour = id.segment.hour;
             if walk.progress.0 != Some(hour) {
-                walk.progress = (Some(hour), self.progress_of(walk.snapshot.as_ref(), *log, &(hour..=hour)).await?);
+                walk.progress = (
+                    Some(hour),
+                    self.progress_of(walk.snapshot.as_ref(), *log, &(hour..=hour))
+                        .await?,
+                );
             }
             let progress = walk.progress.1.get(&id.segment).unwrap_or(&nothing);
-            if !progress.lacking(*feed, Outcome::Dropped, &Tally::from_iter([id.number])).is_empty() {
+            if !progress
+                .lacking(*feed, Outcome::Dropped, &Tally::from_iter([id.number]))
+                .is_empty()
+            {
                 saved.push(walk.saved(&change));
             }
         }
@@ -147,7 +195,11 @@ impl SinkService {
         snapshot: &Arc<Snapshot>,
     ) -> Result<Vec<SavedChange>, NodeError> {
         let bucket = snapshot.view.defined(&walk.fed.bucket)?;
-        let range = Range { prefix: Vec::new(), after: walk.outboxes_after.clone(), way: Way::Forward };
+        let range = Range {
+            prefix: Vec::new(),
+            after: walk.outboxes_after.clone(),
+            way: Way::Forward,
+        };
         let mut saved = Vec::new();
         let mut bytes = 0;
         let mut last = Vec::new();
@@ -162,7 +214,9 @@ impl SinkService {
             bytes < pace::BYTES_MAX
         };
         if bucket.definition.kind.is_strong() {
-            self.keys.visit_objects_at(Some(snapshot), bucket.id, range, PAGE_ENTRIES, collect).await?;
+            self.keys
+                .visit_objects_at(Some(snapshot), bucket.id, range, PAGE_ENTRIES, collect)
+                .await?;
         }
 
         walk.outboxes_after = last;
@@ -173,16 +227,40 @@ impl SinkService {
     }
 
     /// A sink comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
-    pub async fn restore(&self, caller: &Caller, name: String, saved: Document) -> Result<(), NodeError> {
-        let command =
-            SinkCommand::Put { name, definition: saved.parse()?, buckets: saved.buckets, secret: None, paused: true };
-        self.control.submit(caller, Command::Sink(command)).await.map(drop)
+    pub async fn restore(
+        &self,
+        caller: &Caller,
+        name: String,
+        saved: Document,
+    ) -> Result<(), NodeError> {
+        let command = SinkCommand::Put {
+            name,
+            definition: saved.parse()?,
+            buckets: saved.buckets,
+            secret: None,
+            paused: true,
+        };
+        self.control
+            .submit(caller, Command::Sink(command))
+            .await
+            .map(drop)
     }
 
     /// Adds restored buckets to a sink, and keeps all that an admin has changed meanwhile.
-    pub async fn attach(&self, caller: &Caller, name: &str, more: &[String]) -> Result<(), NodeError> {
+    pub async fn attach(
+        &self,
+        caller: &Caller,
+        name: &str,
+        more: &[String],
+    ) -> Result<(), NodeError> {
         let sink = self.control.state().sink(name)?.clone();
-        let buckets = sink.feeds.keys().filter(|bucket| !more.contains(bucket)).chain(more).cloned().collect();
+        let buckets = sink
+            .feeds
+            .keys()
+            .filter(|bucket| !more.contains(bucket))
+            .chain(more)
+            .cloned()
+            .collect();
         let command = SinkCommand::Put {
             name: name.to_owned(),
             definition: sink.definition,
@@ -190,22 +268,52 @@ impl SinkService {
             secret: None,
             paused: true,
         };
-        self.control.submit(caller, Command::Sink(command)).await.map(drop)
+        self.control
+            .submit(caller, Command::Sink(command))
+            .await
+            .map(drop)
     }
 
     /// Logs these changes again, under new ids.
     pub async fn restore_changes(&self, changes: Vec<SavedChange>) -> Result<(), NodeError> {
         let view = &self.control.view();
-        let restore = |SavedChange { sink, bucket, entry }| async move {
-            let unfit = || NodeError::Unsuitable(format!("an undelivered change of sink `{sink}` cannot be read"));
-            let change = codec::from_base64(&entry).and_then(|bytes| Change::decode(&bytes)).ok_or_else(unfit)?;
-            let feed = view.state.sink(&sink)?.feeds.get(&bucket).ok_or_else(unfit)?.id;
+        let restore = |SavedChange {
+                           sink,
+                           bucket,
+                           entry,
+                       }| async move {
+            let unfit = || {
+                NodeError::Unsuitable(format!(
+                    "an undelivered change of sink `{sink}` cannot be read"
+                ))
+            };
+            let change = codec::from_base64(&entry)
+                .and_then(|bytes| Change::decode(&bytes))
+                .ok_or_else(unfit)?;
+            let feed = view
+                .state
+                .sink(&sink)?
+                .feeds
+                .get(&bucket)
+                .ok_or_else(unfit)?
+                .id;
             let id = view.defined(&bucket)?.id;
             let (log, _) = view.log_of(id).ok_or_else(unfit)?;
             self.keys
-                .log_for((log, Addressees::Only(feed)), id, Change { logged_ms: WallTime::now().as_millis(), ..change })
+                .log_for(
+                    (log, Addressees::Only(feed)),
+                    id,
+                    Change {
+                        logged_ms: WallTime::now().as_millis(),
+                        ..change
+                    },
+                )
                 .await
         };
-        stream::iter(changes).map(restore).buffer_unordered(AT_ONCE).try_collect().await
+        stream::iter(changes)
+            .map(restore)
+            .buffer_unordered(AT_ONCE)
+            .try_collect()
+            .await
     }
 }

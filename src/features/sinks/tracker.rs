@@ -100,22 +100,41 @@ impl SinkService {
             let this = Arc::clone(self);
             match worker::block("reading the change logs", move || this.scan()).await {
                 Ok(()) => seen = repairs,
-                Err(error) => tracing::warn!(%error, "the change logs cannot be read after their repair"),
+                Err(error) => {
+                    tracing::warn!(%error, "the change logs cannot be read after their repair")
+                }
             }
         }
     }
 
     fn scan(&self) -> Result<(), NodeError> {
         self.keys.wait_for_whole_index()?;
-        let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
-        for (partition, log) in PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log))) {
+        let logs: Vec<BucketId> = self
+            .control
+            .view()
+            .logs
+            .values()
+            .map(|log| log.id)
+            .collect();
+        for (partition, log) in
+            PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log)))
+        {
             let mut backlog = self.backlog();
-            let scanned = self.store.scan(partition, log, Bound::Unbounded, &mut |key, object| {
-                if let Some(slot) = Slot::of(log, key.user_key()) {
-                    backlog.stored(slot, object.encode(key).len() as u64 + key.as_bytes().len() as u64);
-                }
-                if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            });
+            let scanned = self
+                .store
+                .scan(partition, log, Bound::Unbounded, &mut |key, object| {
+                    if let Some(slot) = Slot::of(log, key.user_key()) {
+                        backlog.stored(
+                            slot,
+                            object.encode(key).len() as u64 + key.as_bytes().len() as u64,
+                        );
+                    }
+                    if self.stopping.has_begun() {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                });
             match scanned {
                 Ok(()) => {}
                 // The scan is repeated after the repair.
@@ -137,18 +156,31 @@ impl SinkService {
         let mut backlog = self.backlog();
         let mut leads = BTreeMap::new();
         for log in view.logs.values().filter(|_| self.cluster.is_serving()) {
-            let Some(known) = view.bucket(log.id) else { continue };
+            let Some(known) = view.bucket(log.id) else {
+                continue;
+            };
             // A new log has had no other sender. But a node that has just started does not know yet which nodes are up.
-            let from = if backlog.knows(log.id) { now } else { started } + Duration::from_millis(TAKEOVER_MS);
+            let from = if backlog.knows(log.id) { now } else { started }
+                + Duration::from_millis(TAKEOVER_MS);
             for (partition, assignment) in view.state.layout.assignments() {
                 let owners = assignment.reads(known.numbers).owners;
                 if self.cluster.by_fitness(owners.iter().copied()).first() == Some(&me) {
-                    leads.insert((log.id, partition), if owners.len() == 1 { 0 } else { from.as_millis() });
+                    leads.insert(
+                        (log.id, partition),
+                        if owners.len() == 1 {
+                            0
+                        } else {
+                            from.as_millis()
+                        },
+                    );
                 }
             }
         }
         backlog.arrange(
-            view.logs.values().map(|log| (log.id, log.clone())).collect(),
+            view.logs
+                .values()
+                .map(|log| (log.id, log.clone()))
+                .collect(),
             BucketId(view.state.next_bucket | LOG_BIT),
             leads,
         );
@@ -161,8 +193,17 @@ impl SinkService {
         let mut peer_status = self.cluster.peer_status_changes();
         let mut basis = None;
         loop {
-            let up: Vec<_> = self.members_up().into_iter().map(|node| (node, self.cluster.is_fit(node))).collect();
-            let now = (self.control.view().index, up, self.cluster.serving(), self.cluster.is_serving());
+            let up: Vec<_> = self
+                .members_up()
+                .into_iter()
+                .map(|node| (node, self.cluster.is_fit(node)))
+                .collect();
+            let now = (
+                self.control.view().index,
+                up,
+                self.cluster.serving(),
+                self.cluster.is_serving(),
+            );
             if basis.as_ref() != Some(&now) {
                 self.arrange(started);
                 basis = Some(now);
@@ -177,7 +218,12 @@ impl SinkService {
     }
 
     pub(super) fn bytes_max(&self) -> u64 {
-        let of_disk = || self.disk.health().space.map_or(u64::MAX, |space| space.total / 100 * DISK_PERCENT);
+        let of_disk = || {
+            self.disk
+                .health()
+                .space
+                .map_or(u64::MAX, |space| space.total / 100 * DISK_PERCENT)
+        };
         self.settings.borrow().log_bytes_max.unwrap_or_else(of_disk)
     }
 
@@ -185,8 +231,16 @@ impl SinkService {
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
         let max = self.bytes_max();
         let bytes = self.backlog().bytes().clone();
-        let share = if bytes.values().sum::<u64>() < max { u64::MAX } else { max / bytes.len().max(1) as u64 };
-        bytes.into_iter().filter(|(_, bytes)| *bytes >= share).map(|(log, _)| log).collect()
+        let share = if bytes.values().sum::<u64>() < max {
+            u64::MAX
+        } else {
+            max / bytes.len().max(1) as u64
+        };
+        bytes
+            .into_iter()
+            .filter(|(_, bytes)| *bytes >= share)
+            .map(|(log, _)| log)
+            .collect()
     }
 
     fn limit_logs(&self) {
@@ -198,42 +252,76 @@ impl SinkService {
         let changed = self.backlog().take_changed();
         for segment in changed {
             match self.store.read(&segment.index_key()) {
-                Ok(stored) => self.backlog.lock().learn(segment, &Progress::of(stored.as_deref())),
-                Err(error) => tracing::debug!(%error, "the progress of a change log cannot be read here"),
+                Ok(stored) => self
+                    .backlog
+                    .lock()
+                    .learn(segment, &Progress::of(stored.as_deref())),
+                Err(error) => {
+                    tracing::debug!(%error, "the progress of a change log cannot be read here")
+                }
             }
         }
     }
 
     /// Reads by quorum the progress of segments that this node has begun to lead.
     pub(super) async fn read_new(&self) {
-        let unread: Vec<Segment> = self.backlog().unread(SteadyTime::now().as_millis()).take(ROUND_SEGMENTS).collect();
+        let unread: Vec<Segment> = self
+            .backlog()
+            .unread(SteadyTime::now().as_millis())
+            .take(ROUND_SEGMENTS)
+            .collect();
         let read = |segment: Segment| async move {
-            let Ok(object) = self.keys.read_key(&segment.index_key(), None).await else { return false };
-            let written_ms = object.as_ref().and_then(|object| object.top()).map_or(0, |(stamp, _)| stamp.0 >> 16);
-            self.backlog.lock().read(segment, &Progress::of(object.as_deref()), written_ms);
+            let Ok(object) = self.keys.read_key(&segment.index_key(), None).await else {
+                return false;
+            };
+            let written_ms = object
+                .as_ref()
+                .and_then(|object| object.top())
+                .map_or(0, |(stamp, _)| stamp.0 >> 16);
+            self.backlog
+                .lock()
+                .read(segment, &Progress::of(object.as_deref()), written_ms);
             true
         };
-        stream::iter(unread).map(read).buffer_unordered(AT_ONCE).all(std::future::ready).await;
+        stream::iter(unread)
+            .map(read)
+            .buffer_unordered(AT_ONCE)
+            .all(std::future::ready)
+            .await;
     }
 
     /// Writes the progress that no quorum holds yet. Returns whether all of it is saved.
     pub(super) async fn save(&self) -> bool {
         let mut saved_at = self.saving.lock().await;
         *saved_at = SteadyTime::now();
-        let unsaved: Vec<_> =
-            self.backlog().unsaved().take(ROUND_SEGMENTS).map(|(it, known)| (it, known.clone())).collect();
+        let unsaved: Vec<_> = self
+            .backlog()
+            .unsaved()
+            .take(ROUND_SEGMENTS)
+            .map(|(it, known)| (it, known.clone()))
+            .collect();
         self.save_all(unsaved).await
     }
 
     pub(super) async fn save_all(&self, unsaved: Vec<(Segment, Progress)>) -> bool {
         let save = |(segment, mut progress): (Segment, Progress)| async move {
-            let Ok(stored) = skip_damaged(self.store.newest(&segment.index_key())) else { return false };
+            let Ok(stored) = skip_damaged(self.store.newest(&segment.index_key())) else {
+                return false;
+            };
             progress.merge(&Progress::of(stored.as_deref()));
-            let replaced = stored.map(|object| object.context.clone()).unwrap_or_default();
+            let replaced = stored
+                .map(|object| object.context.clone())
+                .unwrap_or_default();
             let saved = self.keys.save_progress(segment, &progress, replaced).await;
-            saved.map(|()| self.backlog.lock().saved(segment, &progress)).is_ok()
+            saved
+                .map(|()| self.backlog.lock().saved(segment, &progress))
+                .is_ok()
         };
-        stream::iter(unsaved).map(save).buffer_unordered(AT_ONCE).all(std::future::ready).await
+        stream::iter(unsaved)
+            .map(save)
+            .buffer_unordered(AT_ONCE)
+            .all(std::future::ready)
+            .await
     }
 
     async fn keep_saved(&self) {
@@ -254,9 +342,12 @@ impl SinkService {
             let swept = worker::block("freeing the change logs", move || {
                 if looks {
                     this.learn_changes();
-                    let is_short =
-                        this.backlog().bytes().values().sum::<u64>() >= this.bytes_max() / 100 * SHORT_PERCENT;
-                    this.backlog().retire(WallTime::now().as_millis(), is_short || this.disk.check_space().is_err());
+                    let is_short = this.backlog().bytes().values().sum::<u64>()
+                        >= this.bytes_max() / 100 * SHORT_PERCENT;
+                    this.backlog().retire(
+                        WallTime::now().as_millis(),
+                        is_short || this.disk.check_space().is_err(),
+                    );
                     *this.status.lock() = this.count_backlog();
                 }
                 this.remove_done()
@@ -273,11 +364,15 @@ impl SinkService {
         let began = time::mono();
         let mut queued = 0;
         while began.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
-            let Some((segment, done)) = self.backlog().take_done() else { break };
+            let Some((segment, done)) = self.backlog().take_done() else {
+                break;
+            };
             // A removal may still fail. The next scan then finds what is left.
             self.backlog.lock().look_again(segment);
             for number in done.iter() {
-                let pending = self.store.remove_entry(&EntryId { segment, number }.index_key())?;
+                let pending = self
+                    .store
+                    .remove_entry(&EntryId { segment, number }.index_key())?;
                 queued += 1;
                 if queued % REMOVALS_AT_ONCE == 0 {
                     pending.durable_blocking()?;

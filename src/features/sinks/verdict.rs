@@ -14,23 +14,41 @@ type Fields<'b> = BTreeMap<String, &'b RawValue>;
 
 /// The error never quotes the response.
 pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
-    let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body).trim_ascii();
+    let body = body
+        .strip_prefix(BYTE_ORDER_MARK)
+        .unwrap_or(body)
+        .trim_ascii();
     // A framework may encode an answer that its handler has encoded already.
     let inner = serde_json::from_slice::<String>(body).ok();
     let body = inner.as_ref().map_or(body, |text| text.trim().as_bytes());
     // Workflow tools wrap an answer in a list.
-    let objects =
-        serde_json::from_slice::<Fields<'_>>(body).map(|one| vec![one]).or_else(|_| serde_json::from_slice(body));
+    let objects = serde_json::from_slice::<Fields<'_>>(body)
+        .map(|one| vec![one])
+        .or_else(|_| serde_json::from_slice(body));
     if let Ok(objects) = objects {
-        let named = objects.iter().flatten().filter(|(name, _)| name.eq_ignore_ascii_case(FIELD));
+        let named = objects
+            .iter()
+            .flatten()
+            .filter(|(name, _)| name.eq_ignore_ascii_case(FIELD));
         let lists: Option<Vec<_>> = named.map(|(_, list)| listed(list)).collect();
-        return lists.map(|all| all.concat()).ok_or("its `refused` is no list of objects with an `id`");
+        return lists
+            .map(|all| all.concat())
+            .ok_or("its `refused` is no list of objects with an `id`");
     }
     // Without the zero bytes, the word shows also in UTF-16.
-    let letters: Vec<u8> = body.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
-    let may_refuse = letters.contains(&b'{') && letters.windows(FIELD.len()).any(|word| word == FIELD.as_bytes());
+    let letters: Vec<u8> = body
+        .iter()
+        .filter(|byte| **byte != 0)
+        .map(u8::to_ascii_lowercase)
+        .collect();
+    let may_refuse = letters.contains(&b'{')
+        && letters
+            .windows(FIELD.len())
+            .any(|word| word == FIELD.as_bytes());
     match serde_json::from_slice::<&RawValue>(body) {
-        Err(error) if may_refuse || error.is_eof() && body.starts_with(b"{") => Err("it is broken JSON"),
+        Err(error) if may_refuse || error.is_eof() && body.starts_with(b"{") => {
+            Err("it is broken JSON")
+        }
         Ok(_) | Err(_) => Ok(Vec::new()),
     }
 }
@@ -41,10 +59,17 @@ fn listed(list: &RawValue) -> Option<Vec<Refusal>> {
         return Some(Vec::new());
     }
     let one = |member: &RawValue| match serde_json::from_str(member.get()) {
-        Ok(id) => Some(Refusal { id, why: String::new() }),
+        Ok(id) => Some(Refusal {
+            id,
+            why: String::new(),
+        }),
         Err(_no_text) => serde_json::from_str(member.get()).ok(),
     };
-    serde_json::from_str::<Vec<&RawValue>>(list.get()).ok()?.into_iter().map(one).collect()
+    serde_json::from_str::<Vec<&RawValue>>(list.get())
+        .ok()?
+        .into_iter()
+        .map(one)
+        .collect()
 }
 
 #[cfg(test)]
@@ -52,22 +77,36 @@ mod tests {
     use super::refused;
 
     fn read(body: &[u8]) -> Option<Vec<(String, String)>> {
-        refused(body).ok().map(|all| all.into_iter().map(|it| (it.id, it.why)).collect())
+        refused(body)
+            .ok()
+            .map(|all| all.into_iter().map(|it| (it.id, it.why)).collect())
     }
 
     #[test]
     fn an_answer_without_refusals_confirms_all() {
         let echo = r#"{"json":[{"data":{"refused":1}}]}"#;
-        for body in
-            ["", "OK", "<html>fine</html>", "{}", "[]", r#"{"refused":null}"#, r#"{"stored":5,"refused":0}"#, echo]
-        {
+        for body in [
+            "",
+            "OK",
+            "<html>fine</html>",
+            "{}",
+            "[]",
+            r#"{"refused":null}"#,
+            r#"{"stored":5,"refused":0}"#,
+            echo,
+        ] {
             assert_eq!(read(body.as_bytes()), Some(Vec::new()), "{body}");
         }
     }
 
     #[test]
     fn broken_json_that_is_whole_and_names_no_refusal_confirms_all() {
-        for body in ["{'ok': True}", "{\"ok\":1}\n{\"ok\":1}", "stored 3, refused 0", r#"{"refused":{}}"#] {
+        for body in [
+            "{'ok': True}",
+            "{\"ok\":1}\n{\"ok\":1}",
+            "stored 3, refused 0",
+            r#"{"refused":{}}"#,
+        ] {
             assert_eq!(read(body.as_bytes()), Some(Vec::new()), "{body}");
         }
     }
@@ -78,21 +117,41 @@ mod tests {
             (r#"{"refused":[{"id":"a","why":"no"}]}"#, "no"),
             (r#"{"refused":[{"id":"a","why":null}]}"#, ""),
             (r#"[{"refused":[{"id":"a"}]}]"#, ""),
-            (r#"{"refused":[{"id":"a","why":{"code":7}}]}"#, r#"{"code":7}"#),
+            (
+                r#"{"refused":[{"id":"a","why":{"code":7}}]}"#,
+                r#"{"code":7}"#,
+            ),
             ("\u{feff}{\"Refused\":[{\"ID\":\"a\"}]}\r\n", ""),
             (r#""{\"refused\":[\"a\"]}""#, ""),
         ] {
-            assert_eq!(read(body.as_bytes()), Some(vec![("a".to_owned(), why.to_owned())]), "{body}");
+            assert_eq!(
+                read(body.as_bytes()),
+                Some(vec![("a".to_owned(), why.to_owned())]),
+                "{body}"
+            );
         }
     }
 
     #[test]
     fn an_unreadable_answer_confirms_nothing() {
         let utf16: Vec<u8> = r#"{"refused":["a"]}"#.bytes().flat_map(|byte| [0, byte]).collect();
-        let broken = [r#"{"refu"#, r#"{'refused': ['a']}"#, r#"Warning: x {"refused":["a"]}"#];
-        let unfit =
-            [r#"{"refused":3}"#, r#"{"refused":[7]}"#, r#"{"refused":[{"why":"no"}]}"#, r#"{"refused":{"a":"no"}}"#];
-        for body in broken.into_iter().chain(unfit).map(str::as_bytes).chain([utf16.as_slice()]) {
+        let broken = [
+            r#"{"refu"#,
+            r#"{'refused': ['a']}"#,
+            r#"Warning: x {"refused":["a"]}"#,
+        ];
+        let unfit = [
+            r#"{"refused":3}"#,
+            r#"{"refused":[7]}"#,
+            r#"{"refused":[{"why":"no"}]}"#,
+            r#"{"refused":{"a":"no"}}"#,
+        ];
+        for body in broken
+            .into_iter()
+            .chain(unfit)
+            .map(str::as_bytes)
+            .chain([utf16.as_slice()])
+        {
             assert_eq!(read(body), None, "{}", body.escape_ascii());
         }
     }

@@ -74,7 +74,9 @@ pub struct Refusal {
 fn any_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
     let json = Option::<Box<RawValue>>::deserialize(from)?;
     Ok(json
-        .map(|json| serde_json::from_str(json.get()).unwrap_or_else(|_no_text| json.get().to_owned()))
+        .map(|json| {
+            serde_json::from_str(json.get()).unwrap_or_else(|_no_text| json.get().to_owned())
+        })
         .unwrap_or_default())
 }
 

@@ -35,9 +35,16 @@ impl SiteService {
         let state = self.control.state();
         let hash = invite::hash(secret);
         let site = &state.sections.site;
-        let invite = state.open_site_invite(self.cluster.time_ms()).filter(|open| open.hash == hash);
-        let link = site.link.as_ref().filter(|link| link.role == Role::Answers(hash));
-        link.cloned().map(Admitted::Linked).or_else(|| invite.cloned().map(Admitted::Invited))
+        let invite = state
+            .open_site_invite(self.cluster.time_ms())
+            .filter(|open| open.hash == hash);
+        let link = site
+            .link
+            .as_ref()
+            .filter(|link| link.role == Role::Answers(hash));
+        link.cloned()
+            .map(Admitted::Linked)
+            .or_else(|| invite.cloned().map(Admitted::Invited))
     }
 
     /// Whether this is the secret of the link or of an open invite.
@@ -45,24 +52,45 @@ impl SiteService {
         self.admitted(secret).is_some()
     }
 
-    pub async fn answer(&self, secret: &str, from: Option<IpAddr>, message: &[u8]) -> Result<Vec<u8>, NodeError> {
-        let admitted = self.admitted(secret).ok_or_else(|| forbidden("the link or the invite has ended"))?;
-        let Frame { cluster, level, body: call } =
-            Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;
+    pub async fn answer(
+        &self,
+        secret: &str,
+        from: Option<IpAddr>,
+        message: &[u8],
+    ) -> Result<Vec<u8>, NodeError> {
+        let admitted = self
+            .admitted(secret)
+            .ok_or_else(|| forbidden("the link or the invite has ended"))?;
+        let Frame {
+            cluster,
+            level,
+            body: call,
+        } = Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;
         self.control.state().check_other_site(cluster)?;
         let level = level.min(self.level());
         let reply = match (admitted, call) {
-            (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Offer) => {
-                Reply::Offer { stock: self.stock(&terms)?, terms }
-            }
-            (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Survey(bucket))
-                if terms.buckets.contains(&bucket) =>
-            {
-                Reply::Contents(self.contents(&bucket).await?)
-            }
-            (Admitted::Invited(invite), Call::Accept { hash, theirs, is_new }) => {
+            (
+                Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }),
+                Call::Offer,
+            ) => Reply::Offer {
+                stock: self.stock(&terms)?,
+                terms,
+            },
+            (
+                Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }),
+                Call::Survey(bucket),
+            ) if terms.buckets.contains(&bucket) => Reply::Contents(self.contents(&bucket).await?),
+            (
+                Admitted::Invited(invite),
+                Call::Accept {
+                    hash,
+                    theirs,
+                    is_new,
+                },
+            ) => {
                 let link = self.answering(cluster, invite.terms, hash);
-                self.accept(link, theirs, Some(invite.hash), is_new, from).await?
+                self.accept(link, theirs, Some(invite.hash), is_new, from)
+                    .await?
             }
             (Admitted::Invited(_), _) => return Err(forbidden("an invite only makes a link")),
             // The caller is repeating a `link` that did not finish.
@@ -75,7 +103,12 @@ impl SiteService {
     }
 
     fn answering(&self, other: ClusterId, terms: Terms, hash: [u8; 32]) -> Link {
-        Link { other, terms, role: Role::Answers(hash), since_ms: self.cluster.time_ms() }
+        Link {
+            other,
+            terms,
+            role: Role::Answers(hash),
+            since_ms: self.cluster.time_ms(),
+        }
     }
 
     async fn accept(
@@ -93,18 +126,38 @@ impl SiteService {
                 return Err(forbidden("the link has ended"));
             }
         }
-        let caller = Caller { name: "second site".into(), via: Via::Token, ..Caller::anonymous(from) };
-        let command = SiteCommand::Link { link: Box::new(link), theirs, invite, is_new_there };
-        self.control.submit(&caller, Command::Site(command)).await.map(|_| Reply::Done)
+        let caller = Caller {
+            name: "second site".into(),
+            via: Via::Token,
+            ..Caller::anonymous(from)
+        };
+        let command = SiteCommand::Link {
+            link: Box::new(link),
+            theirs,
+            invite,
+            is_new_there,
+        };
+        self.control
+            .submit(&caller, Command::Site(command))
+            .await
+            .map(|_| Reply::Done)
     }
 
-    async fn answer_linked(&self, link: &Link, level: Level, call: Call) -> Result<Reply, NodeError> {
+    async fn answer_linked(
+        &self,
+        link: &Link,
+        level: Level,
+        call: Call,
+    ) -> Result<Reply, NodeError> {
         let terms = &link.terms;
         let direction = link.terms.direction;
         Ok(match call {
             Call::Beat(mut theirs) => {
                 let error = theirs.error.take();
-                self.spread(News::Contact { theirs: Some(theirs), error });
+                self.spread(News::Contact {
+                    theirs: Some(theirs),
+                    error,
+                });
                 Reply::Beat {
                     report: self.report(terms).await,
                     wall_ms: self.cluster.stamp_ms(),
@@ -113,32 +166,57 @@ impl SiteService {
             }
             Call::Deliver(delivery) if direction.receives() => {
                 let again = match delivery {
-                    Some((floors, parcel)) => self.unpack(terms, &floors, parcel).await.for_the_sender()?,
+                    Some((floors, parcel)) => {
+                        self.unpack(terms, &floors, parcel).await.for_the_sender()?
+                    }
                     None => Vec::new(),
                 };
-                Reply::Delivered { floors: self.floors(), again }
+                Reply::Delivered {
+                    floors: self.floors(),
+                    again,
+                }
             }
             Call::Fetch { done, lease_ms } if direction.sends() => {
                 self.fetch(terms, level, done, lease_ms, Pace::FULL).await?
             }
-            Call::FetchSome { done, lease_ms, entries_max } if direction.sends() => {
-                self.fetch(terms, level, done, lease_ms, Pace::of(entries_max)).await?
+            Call::FetchSome {
+                done,
+                lease_ms,
+                entries_max,
+            } if direction.sends() => {
+                self.fetch(terms, level, done, lease_ms, Pace::of(entries_max))
+                    .await?
             }
             Call::Read(wanted) if direction.sends() => {
-                let Packed { parcel, rest, stuck } = self.pack(terms, level, wanted, Pace::FULL).await;
+                let Packed {
+                    parcel,
+                    rest,
+                    stuck,
+                } = self.pack(terms, level, wanted, Pace::FULL).await;
                 // The caller asks for them again, and withholds them when nothing else is left.
                 let rest = [rest, stuck.keys].concat();
                 match stuck.error {
                     Some(error) if parcel.objects.is_empty() => return Err(error),
-                    Some(_) | None => Reply::Parcel { batch: None, parcel, rest },
+                    Some(_) | None => Reply::Parcel {
+                        batch: None,
+                        parcel,
+                        rest,
+                    },
                 }
             }
             Call::Withhold { batch, keys } if direction.sends() => {
                 self.withhold(&batch, &keys).await.map(|()| Reply::Done)?
             }
-            Call::Compare { bucket, after, until, sum, now_ms } if terms.buckets.contains(&bucket) => {
-                Reply::Page(Some(self.page(&bucket, &after, until, now_ms).await?).filter(|page| page.sum() != sum))
-            }
+            Call::Compare {
+                bucket,
+                after,
+                until,
+                sum,
+                now_ms,
+            } if terms.buckets.contains(&bucket) => Reply::Page(
+                Some(self.page(&bucket, &after, until, now_ms).await?)
+                    .filter(|page| page.sum() != sum),
+            ),
             Call::Grant(granted) => {
                 self.spread(News::Granted(granted));
                 Reply::Done
@@ -153,7 +231,9 @@ impl SiteService {
             | Call::Survey(_)
             | Call::Read(_)
             | Call::Compare { .. } => {
-                return Err(forbidden("the link does not cover this direction or bucket"));
+                return Err(forbidden(
+                    "the link does not cover this direction or bucket",
+                ));
             }
         })
     }
@@ -171,10 +251,22 @@ impl SiteService {
         }
         let lease = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
         let Some(batch) = self.next_batch(lease, pace).await? else {
-            return Ok(Reply::Parcel { batch: None, parcel: Parcel::default(), rest: Vec::new() });
+            return Ok(Reply::Parcel {
+                batch: None,
+                parcel: Parcel::default(),
+                rest: Vec::new(),
+            });
         };
-        let Packed { parcel, rest, stuck } = self.pack(terms, level, batch.keys, pace).await;
+        let Packed {
+            parcel,
+            rest,
+            stuck,
+        } = self.pack(terms, level, batch.keys, pace).await;
         self.withhold(&batch.name, &stuck.keys).await?;
-        Ok(Reply::Parcel { batch: Some(batch.name), parcel, rest })
+        Ok(Reply::Parcel {
+            batch: Some(batch.name),
+            parcel,
+            rest,
+        })
     }
 }

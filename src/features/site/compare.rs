@@ -26,7 +26,8 @@ const PAGE_KEYS: usize = 2 * ROWS_MAX;
 
 fn view(compared: Compared) -> BucketComparison {
     let difference = |(Blob(key), here, there): (Blob, bool, bool)| Difference {
-        key: String::from_utf8(key.to_vec()).unwrap_or_else(|_| percent_encode(&key, NON_ALPHANUMERIC).to_string()),
+        key: String::from_utf8(key.to_vec())
+            .unwrap_or_else(|_| percent_encode(&key, NON_ALPHANUMERIC).to_string()),
         how: match (here, there) {
             (true, true) => "other version",
             (true, false) => "only here",
@@ -34,8 +35,20 @@ fn view(compared: Compared) -> BucketComparison {
         }
         .to_owned(),
     };
-    let Compared { bucket, keys_here, keys_there, differing, named } = compared;
-    BucketComparison { bucket, keys_here, keys_there, differing, examples: named.into_iter().map(difference).collect() }
+    let Compared {
+        bucket,
+        keys_here,
+        keys_there,
+        differing,
+        named,
+    } = compared;
+    BucketComparison {
+        bucket,
+        keys_here,
+        keys_there,
+        differing,
+        examples: named.into_iter().map(difference).collect(),
+    }
 }
 
 impl SiteService {
@@ -45,11 +58,17 @@ impl SiteService {
         self.control.catch_up_if_possible().await;
         let link = self.current_link()?;
         let all = match link.dial() {
-            Some(dial) => self.compare_over(&mut Line::new(self, link.other, dial), &link).await?,
+            Some(dial) => {
+                self.compare_over(&mut Line::new(self, link.other, dial), &link)
+                    .await?
+            }
             None => self.wish_comparison().await?,
         };
         self.control.recheck_access(caller)?;
-        Ok(Comparison { equal: all.iter().all(|one| one.differing == 0), buckets: all.into_iter().map(view).collect() })
+        Ok(Comparison {
+            equal: all.iter().all(|one| one.differing == 0),
+            buckets: all.into_iter().map(view).collect(),
+        })
     }
 
     /// This site cannot call, so it leaves a request (a `Wish`) for the other site's next call.
@@ -58,32 +77,50 @@ impl SiteService {
         let began = time::mono();
         loop {
             if let Some(result) = self.take_granted(wish) {
-                let all = result.map_err(|why| failed(format!("the calling site reports: {why}")))?;
+                let all =
+                    result.map_err(|why| failed(format!("the calling site reports: {why}")))?;
                 return Ok(all.into_iter().map(Compared::reversed).collect());
             }
             if self.stopping.has_begun() {
                 return Err(NodeError::Stopping);
             }
             if began.elapsed() > OPERATION_BUDGET && self.is_silent() {
-                return Err(failed("the other site does not call, so the sites cannot be compared now"));
+                return Err(failed(
+                    "the other site does not call, so the sites cannot be compared now",
+                ));
             }
             self.spread(News::Wish(wish));
             tokio::time::sleep(BEAT / 4).await;
         }
     }
 
-    pub(super) async fn compare_over(&self, line: &mut Line<'_>, link: &Link) -> Result<Vec<Compared>, NodeError> {
+    pub(super) async fn compare_over(
+        &self,
+        line: &mut Line<'_>,
+        link: &Link,
+    ) -> Result<Vec<Compared>, NodeError> {
         let mut all = Vec::new();
         for bucket in &link.terms.buckets {
-            let mut compared = Compared { bucket: bucket.clone(), ..Compared::default() };
+            let mut compared = Compared {
+                bucket: bucket.clone(),
+                ..Compared::default()
+            };
             let mut next = Some(Blob::default());
             while let Some(after) = next {
                 let now_ms = self.cluster.time_ms();
                 let mine = self.page(bucket, &after, None, now_ms).await?;
                 let until = mine.until.clone();
                 let sum = mine.sum();
-                let call = Call::Compare { bucket: bucket.clone(), after: after.clone(), until, sum, now_ms };
-                let Reply::Page(theirs) = line.call(call).await? else { return Err(unexpected()) };
+                let call = Call::Compare {
+                    bucket: bucket.clone(),
+                    after: after.clone(),
+                    until,
+                    sum,
+                    now_ms,
+                };
+                let Reply::Page(theirs) = line.call(call).await? else {
+                    return Err(unexpected());
+                };
                 let theirs = theirs.as_ref().unwrap_or(&mine);
                 if theirs.until.as_ref().is_some_and(|until| *until <= after) {
                     return Err(unexpected());
@@ -106,13 +143,25 @@ impl SiteService {
     ) -> Result<Page, NodeError> {
         let id = self.control.view().named(bucket)?.id;
         let turn = Arc::new(self.permits.list_turn().await?);
-        let range = Range { prefix: Vec::new(), after: after.0.to_vec(), way: Way::Forward };
+        let range = Range {
+            prefix: Vec::new(),
+            after: after.0.to_vec(),
+            way: Way::Forward,
+        };
         let mut walk = Walk::new(&self.keys, id, range, Depth::Brief, ROWS_MAX, turn);
-        let mut page = Page { rows: Vec::new(), until };
+        let mut page = Page {
+            rows: Vec::new(),
+            until,
+        };
         let mut seen = 0;
         while seen < PAGE_KEYS {
             match walk.ready() {
-                Ready::Entry(entry) if page.until.as_ref().is_none_or(|until| entry.key() <= &*until.0) => {
+                Ready::Entry(entry)
+                    if page
+                        .until
+                        .as_ref()
+                        .is_none_or(|until| entry.key() <= &*until.0) =>
+                {
                     seen += 1;
                     if entry.live(wall_ms).is_some() {
                         let print = checksum::sha256_u64(&[entry.object.etag(wall_ms).as_bytes()]);
@@ -123,6 +172,9 @@ impl SiteService {
                 Ready::Wanting => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
             }
         }
-        Ok(Page { until: Some(Blob(walk.behind().to_vec().into())), ..page })
+        Ok(Page {
+            until: Some(Blob(walk.behind().to_vec().into())),
+            ..page
+        })
     }
 }

@@ -70,16 +70,34 @@ impl SiteService {
         );
     }
 
-    async fn keep_flowing(&self, link: &Link, line: Line<'_>, is_outgoing: bool, error: &Mutex<Option<String>>) {
-        let direction = if is_outgoing { link.terms.direction } else { link.terms.direction.reversed() };
+    async fn keep_flowing(
+        &self,
+        link: &Link,
+        line: Line<'_>,
+        is_outgoing: bool,
+        error: &Mutex<Option<String>>,
+    ) {
+        let direction = if is_outgoing {
+            link.terms.direction
+        } else {
+            link.terms.direction.reversed()
+        };
         if !direction.sends() {
             return;
         }
         let mut flow = Flow::new(self, link, line, is_outgoing);
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         loop {
-            let outcome = if is_outgoing { Box::pin(flow.send()).await } else { Box::pin(flow.receive()).await };
-            *error.lock() = outcome.as_ref().err().map(ToString::to_string).or_else(|| flow.why_keys_wait());
+            let outcome = if is_outgoing {
+                Box::pin(flow.send()).await
+            } else {
+                Box::pin(flow.receive()).await
+            };
+            *error.lock() = outcome
+                .as_ref()
+                .err()
+                .map(ToString::to_string)
+                .or_else(|| flow.why_keys_wait());
             match outcome {
                 Ok(()) => backoff.reset(),
                 Err(_) => sleep(backoff.wait(draw()).max(flow.retry_after())).await,
@@ -97,20 +115,34 @@ impl SiteService {
         let mut skew_ms = 0;
         loop {
             let error = errors.iter().find_map(|error| error.lock().clone());
-            let told = error.as_ref().map(|error| format!("the calling site reports: {error}"));
-            let report = Report { error: told, skew_ms, ..self.report(&link.terms).await };
+            let told = error
+                .as_ref()
+                .map(|error| format!("the calling site reports: {error}"));
+            let report = Report {
+                error: told,
+                skew_ms,
+                ..self.report(&link.terms).await
+            };
             let sent_ms = self.cluster.stamp_ms();
             self.spread(match line.call(Call::Beat(report)).await {
-                Ok(Reply::Beat { report, wall_ms, wish }) => {
+                Ok(Reply::Beat {
+                    report,
+                    wall_ms,
+                    wish,
+                }) => {
                     let back_ms = self.cluster.stamp_ms();
                     skew_ms = exchange::skew_ms(sent_ms, back_ms, wall_ms);
                     self.follow_clock(sent_ms, back_ms, wall_ms).await;
                     wishes.send_replace(wish);
-                    News::Contact { theirs: Some(Report { skew_ms, ..report }), error }
+                    News::Contact {
+                        theirs: Some(Report { skew_ms, ..report }),
+                        error,
+                    }
                 }
-                other => {
-                    News::Contact { theirs: None, error: Some(other.err().unwrap_or_else(unexpected).to_string()) }
-                }
+                other => News::Contact {
+                    theirs: None,
+                    error: Some(other.err().unwrap_or_else(unexpected).to_string()),
+                },
             });
             sleep(BEAT.max(line.retry_after)).await;
         }
@@ -120,7 +152,10 @@ impl SiteService {
     async fn follow_clock(&self, sent_ms: u64, back_ms: u64, theirs_ms: u64) {
         let state = self.control.state();
         let known_ms = state.sections.site.clock_offset_ms;
-        let Some(offset_ms) = exchange::new_clock_offset(known_ms, sent_ms, back_ms, theirs_ms) else { return };
+        let Some(offset_ms) = exchange::new_clock_offset(known_ms, sent_ms, back_ms, theirs_ms)
+        else {
+            return;
+        };
 
         let command = Command::Site(SiteCommand::FollowClock { offset_ms });
         if state.level() >= command.level()
@@ -131,13 +166,25 @@ impl SiteService {
     }
 
     /// Compares the sites whenever the other one requests it.
-    async fn keep_granting(&self, link: &Link, mut line: Line<'_>, mut wishes: watch::Receiver<Option<u64>>) {
+    async fn keep_granting(
+        &self,
+        link: &Link,
+        mut line: Line<'_>,
+        mut wishes: watch::Receiver<Option<u64>>,
+    ) {
         let mut last = None;
         while wishes.changed().await.is_ok() {
-            let Some(wish) = *wishes.borrow_and_update() else { continue };
+            let Some(wish) = *wishes.borrow_and_update() else {
+                continue;
+            };
             let granted = match last.take() {
                 Some((number, result)) if number == wish => (number, result),
-                _ => (wish, self.compare_over(&mut line, link).await.map_err(|error| error.to_string())),
+                _ => (
+                    wish,
+                    self.compare_over(&mut line, link)
+                        .await
+                        .map_err(|error| error.to_string()),
+                ),
             };
             // If this call fails, the other site repeats its request.
             let _repeated = line.call(Call::Grant(granted.clone())).await;

@@ -43,20 +43,49 @@ struct Fruitless(u32);
 
 impl Fruitless {
     fn note(&mut self, sent: usize, again: usize) -> Result<(), NodeError> {
-        self.0 = if again > 0 && again >= sent { self.0 + 1 } else { 0 };
-        if self.0 > FRUITLESS_MAX { Err(failed("the receiving site keeps asking for the same keys")) } else { Ok(()) }
+        self.0 = if again > 0 && again >= sent {
+            self.0 + 1
+        } else {
+            0
+        };
+        if self.0 > FRUITLESS_MAX {
+            Err(failed("the receiving site keeps asking for the same keys"))
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl<'s> Flow<'s> {
-    pub(super) fn new(site: &'s SiteService, link: &'s Link, line: Line<'s>, is_outgoing: bool) -> Self {
+    pub(super) fn new(
+        site: &'s SiteService,
+        link: &'s Link,
+        line: Line<'s>,
+        is_outgoing: bool,
+    ) -> Self {
         // A download fails only when it stalls, so it can begin at the full size.
-        let pace = if is_outgoing { Pace::CAUTIOUS } else { Pace::FULL };
-        Self { site, link, line, pace, lease: LEASE_MIN, floors: None, done: None, stuck: None }
+        let pace = if is_outgoing {
+            Pace::CAUTIOUS
+        } else {
+            Pace::FULL
+        };
+        Self {
+            site,
+            link,
+            line,
+            pace,
+            lease: LEASE_MIN,
+            floors: None,
+            done: None,
+            stuck: None,
+        }
     }
 
     pub(super) fn why_keys_wait(&self) -> Option<String> {
-        self.stuck.as_ref().filter(|(since, _)| since.elapsed() < STUCK_SHOWN).map(|(_, why)| why.clone())
+        self.stuck
+            .as_ref()
+            .filter(|(since, _)| since.elapsed() < STUCK_SHOWN)
+            .map(|(_, why)| why.clone())
     }
 
     pub(super) fn retry_after(&self) -> Duration {
@@ -72,7 +101,9 @@ impl<'s> Flow<'s> {
             };
             self.floors = Some(floors);
         }
-        let Some(batch) = self.site.next_batch(self.lease, self.pace).await? else { return Ok(()) };
+        let Some(batch) = self.site.next_batch(self.lease, self.pace).await? else {
+            return Ok(());
+        };
         let began = time::mono();
         let keys = batch.keys.len();
         let stuck = self.send_keys(batch.keys, batch.entries).await;
@@ -92,8 +123,14 @@ impl<'s> Flow<'s> {
         while !wanted.is_empty()
             && let Some(floors) = self.floors.clone()
         {
-            let Packed { parcel, rest, stuck: unread } =
-                self.site.pack(&self.link.terms, self.line.level, wanted, self.pace).await;
+            let Packed {
+                parcel,
+                rest,
+                stuck: unread,
+            } = self
+                .site
+                .pack(&self.link.terms, self.line.level, wanted, self.pace)
+                .await;
             stuck.join(unread);
             wanted = rest;
             if parcel.objects.is_empty() {
@@ -111,11 +148,22 @@ impl<'s> Flow<'s> {
     }
 
     /// Returns the keys that the other site wants again. A connection failure clears the floors.
-    async fn deliver(&mut self, floors: Floors, parcel: Parcel, entries: usize) -> Result<Vec<Wanted>, NodeError> {
-        let load = Load { entries, bytes: parcel.approx_size() };
+    async fn deliver(
+        &mut self,
+        floors: Floors,
+        parcel: Parcel,
+        entries: usize,
+    ) -> Result<Vec<Wanted>, NodeError> {
+        let load = Load {
+            entries,
+            bytes: parcel.approx_size(),
+        };
         let deadline = Duration::from_millis(self.pace.deadline_ms(load));
         let began = time::mono();
-        let reply = self.line.call_within(Call::Deliver(Some((floors, parcel))), deadline).await;
+        let reply = self
+            .line
+            .call_within(Call::Deliver(Some((floors, parcel))), deadline)
+            .await;
         let took_ms = time::millis(began.elapsed());
         match reply {
             Ok(Reply::Delivered { floors, again }) => {
@@ -137,14 +185,25 @@ impl<'s> Flow<'s> {
     pub(super) async fn receive(&mut self) -> Result<(), NodeError> {
         let began = time::mono();
         let mut floors = self.site.floors();
-        let Reply::Parcel { batch, mut parcel, mut rest } = self.fetch().await? else { return Err(unexpected()) };
+        let Reply::Parcel {
+            batch,
+            mut parcel,
+            mut rest,
+        } = self.fetch().await?
+        else {
+            return Err(unexpected());
+        };
         let Some(batch) = batch else { return Ok(()) };
         let keys = parcel.objects.len() + rest.len();
         let mut stuck = Stuck::default();
         let mut fruitless = Fruitless::default();
         loop {
             let count = parcel.objects.len();
-            let Unpacked { again, stuck: unmerged, .. } = self.site.unpack(&self.link.terms, &floors, parcel).await;
+            let Unpacked {
+                again,
+                stuck: unmerged,
+                ..
+            } = self.site.unpack(&self.link.terms, &floors, parcel).await;
             stuck.join(unmerged);
             let has_progress = fruitless.note(count, again.len());
             let wanted = [rest, again].concat();
@@ -152,12 +211,23 @@ impl<'s> Flow<'s> {
                 break;
             }
             floors = self.site.floors();
-            let read = async { has_progress.and(Ok(self.line.call(Call::Read(wanted.clone())).await?)) };
+            let read =
+                async { has_progress.and(Ok(self.line.call(Call::Read(wanted.clone())).await?)) };
             match read.await {
-                Ok(Reply::Parcel { parcel: next, rest: later, .. }) => (parcel, rest) = (next, later),
+                Ok(Reply::Parcel {
+                    parcel: next,
+                    rest: later,
+                    ..
+                }) => (parcel, rest) = (next, later),
                 other => {
                     if self.line.may_be_too_large() {
-                        self.pace.failed(Load { entries: keys, bytes: 0 }, 0);
+                        self.pace.failed(
+                            Load {
+                                entries: keys,
+                                bytes: 0,
+                            },
+                            0,
+                        );
                     }
                     break stuck.add(wanted, other.err().unwrap_or_else(unexpected));
                 }
@@ -166,7 +236,13 @@ impl<'s> Flow<'s> {
         self.note_duration(began);
         if !stuck.keys.is_empty() {
             // If this fails, the batch stays unconfirmed and all of it comes again.
-            let withheld = self.line.call(Call::Withhold { batch: batch.clone(), keys: stuck.keys.clone() }).await;
+            let withheld = self
+                .line
+                .call(Call::Withhold {
+                    batch: batch.clone(),
+                    keys: stuck.keys.clone(),
+                })
+                .await;
             if !matches!(withheld, Ok(Reply::Done)) {
                 return Err(stuck.error.unwrap_or_else(unexpected));
             }
@@ -183,7 +259,11 @@ impl<'s> Flow<'s> {
         let call = if self.pace == Pace::FULL {
             Call::Fetch { done, lease_ms }
         } else {
-            Call::FetchSome { done, lease_ms, entries_max }
+            Call::FetchSome {
+                done,
+                lease_ms,
+                entries_max,
+            }
         };
         let began = time::mono();
         let reply = self.line.call(call).await;
@@ -192,15 +272,41 @@ impl<'s> Flow<'s> {
             // works.
             Ok(Reply::Parcel { .. }) if self.line.lost_an_answer => {
                 self.done = None;
-                self.pace.failed(Load { entries: entries_max, bytes: 0 }, 0);
+                self.pace.failed(
+                    Load {
+                        entries: entries_max,
+                        bytes: 0,
+                    },
+                    0,
+                );
             }
-            Ok(Reply::Parcel { batch, parcel, rest }) => {
+            Ok(Reply::Parcel {
+                batch,
+                parcel,
+                rest,
+            }) => {
                 self.done = None;
                 // Several entries may name one key, so a batch counts as full whenever there is one.
-                let entries = if batch.is_some() { entries_max } else { rest.len() };
-                self.pace.succeeded(Load { entries, bytes: parcel.approx_size() }, time::millis(began.elapsed()));
+                let entries = if batch.is_some() {
+                    entries_max
+                } else {
+                    rest.len()
+                };
+                self.pace.succeeded(
+                    Load {
+                        entries,
+                        bytes: parcel.approx_size(),
+                    },
+                    time::millis(began.elapsed()),
+                );
             }
-            Err(_) if self.line.may_be_too_large() => self.pace.failed(Load { entries: entries_max, bytes: 0 }, 0),
+            Err(_) if self.line.may_be_too_large() => self.pace.failed(
+                Load {
+                    entries: entries_max,
+                    bytes: 0,
+                },
+                0,
+            ),
             // The confirmation may be what is refused.
             Ok(_) | Err(_) => self.done = None,
         }
@@ -213,8 +319,14 @@ impl<'s> Flow<'s> {
 
     /// A batch of `keys` fails only if none of them was transferred. Otherwise the next one follows without a pause.
     fn end_batch(&mut self, stuck: Stuck, keys: usize) -> Result<(), NodeError> {
-        let Some(error) = stuck.error else { return Ok(()) };
+        let Some(error) = stuck.error else {
+            return Ok(());
+        };
         self.stuck = Some((time::mono(), error.to_string()));
-        if stuck.keys.len() >= keys { Err(error) } else { Ok(()) }
+        if stuck.keys.len() >= keys {
+            Err(error)
+        } else {
+            Ok(())
+        }
     }
 }

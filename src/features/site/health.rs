@@ -54,13 +54,24 @@ struct Wish {
 
 impl Contact {
     fn is_silent(&self) -> bool {
-        self.heard.as_ref().map_or(self.good_at, |(at, _)| *at).elapsed() > SILENT_AFTER
+        self.heard
+            .as_ref()
+            .map_or(self.good_at, |(at, _)| *at)
+            .elapsed()
+            > SILENT_AFTER
     }
 
     /// Why the link does not work now.
     fn failure(&self) -> Option<String> {
-        let error = self.error.as_ref().filter(|_| self.is_failing).map(|(_, error)| error.clone());
-        error.or_else(|| self.is_silent().then(|| "nothing comes from the other site".to_owned()))
+        let error = self
+            .error
+            .as_ref()
+            .filter(|_| self.is_failing)
+            .map(|(_, error)| error.clone());
+        error.or_else(|| {
+            self.is_silent()
+                .then(|| "nothing comes from the other site".to_owned())
+        })
     }
 
     fn skew_ms(&self) -> u64 {
@@ -68,7 +79,8 @@ impl Contact {
     }
 
     fn failing_ms(&self) -> u64 {
-        self.failure().map_or(0, |_| time::millis(self.good_at.elapsed()))
+        self.failure()
+            .map_or(0, |_| time::millis(self.good_at.elapsed()))
     }
 }
 
@@ -81,24 +93,37 @@ impl SiteService {
         let link = self.control.state().site_link().map(|link| link.since_ms);
         let mut contact = self.contact.lock();
         if contact.link != link || link.is_none() {
-            *contact = Contact { link, good_at: SteadyTime::now(), ..Contact::default() };
+            *contact = Contact {
+                link,
+                good_at: SteadyTime::now(),
+                ..Contact::default()
+            };
         }
-        contact.wishes.retain(|_, wish| SteadyTime::now() < wish.at + WISH_TTL);
+        contact
+            .wishes
+            .retain(|_, wish| SteadyTime::now() < wish.at + WISH_TTL);
         contact
     }
 
     /// Sends the news to all nodes of this cluster.
     pub(super) fn spread(&self, mut news: News) {
         if let News::Contact { theirs, error } = &mut news {
-            *error = error.take().map(|text| text.chars().take(TEXT_CHARS_MAX).collect());
+            *error = error
+                .take()
+                .map(|text| text.chars().take(TEXT_CHARS_MAX).collect());
             if let Some(theirs) = theirs {
                 theirs.error = None;
-                theirs.oldest.take_if(|text| time::parse_rfc3339(text).is_none());
+                theirs
+                    .oldest
+                    .take_if(|text| time::parse_rfc3339(text).is_none());
             }
         }
         let state = self.control.state();
         let notice = Notice::Site(Box::new(news.clone()));
-        let others = state.members.keys().filter(|node| **node != self.cluster.who.node && self.cluster.is_up(**node));
+        let others = state
+            .members
+            .keys()
+            .filter(|node| **node != self.cluster.who.node && self.cluster.is_up(**node));
         others.for_each(|node| self.cluster.say(*node, &notice));
         self.hear(news);
     }
@@ -109,8 +134,12 @@ impl SiteService {
         match news {
             News::Contact { theirs, error } => {
                 match &error {
-                    Some(error) if !contact.is_failing => tracing::warn!(error, "the link to the second site fails"),
-                    None if contact.is_failing => tracing::info!("the link to the second site works again"),
+                    Some(error) if !contact.is_failing => {
+                        tracing::warn!(error, "the link to the second site fails")
+                    }
+                    None if contact.is_failing => {
+                        tracing::info!("the link to the second site works again")
+                    }
                     Some(_) | None => {}
                 }
                 contact.is_failing = error.is_some();
@@ -130,7 +159,11 @@ impl SiteService {
     }
 
     pub(super) fn open_wish(&self) -> Option<u64> {
-        self.contact().wishes.iter().find(|(_, wish)| wish.granted.is_none()).map(|(number, _)| *number)
+        self.contact()
+            .wishes
+            .iter()
+            .find(|(_, wish)| wish.granted.is_none())
+            .map(|(number, _)| *number)
     }
 
     pub(super) fn take_granted(&self, number: u64) -> Option<Result<Vec<Compared>, String>> {
@@ -142,8 +175,17 @@ impl SiteService {
     }
 
     pub(super) async fn report(&self, terms: &Terms) -> Report {
-        let sink = if terms.direction.sends() { self.sinks.view(SITE, false).await.ok() } else { None };
-        sink.map(|sink| Report { waiting: sink.waiting, oldest: sink.oldest, ..Report::default() }).unwrap_or_default()
+        let sink = if terms.direction.sends() {
+            self.sinks.view(SITE, false).await.ok()
+        } else {
+            None
+        };
+        sink.map(|sink| Report {
+            waiting: sink.waiting,
+            oldest: sink.oldest,
+            ..Report::default()
+        })
+        .unwrap_or_default()
     }
 
     pub async fn view(&self) -> SiteView {
@@ -156,38 +198,70 @@ impl SiteService {
         });
 
         let has_objects = state.sections.app.current().is_some()
-            && state.visible_buckets().any(|(_, bucket)| state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX));
+            && state
+                .visible_buckets()
+                .any(|(_, bucket)| state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX));
         let warning = has_objects.then(|| OBJECTS_WARNING.to_owned());
         match state.site_link() {
-            Some(link) => SiteView { link: Some(self.link_view(link).await), invite, warning },
-            None => SiteView { link: None, invite, warning },
+            Some(link) => SiteView {
+                link: Some(self.link_view(link).await),
+                invite,
+                warning,
+            },
+            None => SiteView {
+                link: None,
+                invite,
+                warning,
+            },
         }
     }
 
     async fn link_view(&self, link: &Link) -> LinkView {
         let direction = link.terms.direction;
-        let sink = if direction.sends() { self.sinks.view(SITE, false).await.ok() } else { None };
+        let sink = if direction.sends() {
+            self.sinks.view(SITE, false).await.ok()
+        } else {
+            None
+        };
         let contact = self.contact();
         let is_copying = sink.as_ref().is_some_and(|sink| !sink.copying.is_empty());
         let failure = contact.failure();
         let parked = sink.as_ref().map_or(0, |sink| sink.parked);
-        let outgoing = sink.map(|sink| Backlog { waiting: sink.waiting, oldest: sink.oldest });
+        let outgoing = sink.map(|sink| Backlog {
+            waiting: sink.waiting,
+            oldest: sink.oldest,
+        });
         let told = contact.heard.as_ref().filter(|_| direction.receives());
-        let incoming = told.map(|(_, report)| Backlog { waiting: report.waiting, oldest: report.oldest.clone() });
+        let incoming = told.map(|(_, report)| Backlog {
+            waiting: report.waiting,
+            oldest: report.oldest.clone(),
+        });
         let state = match () {
             () if failure.is_some() => "failing",
             () if contact.heard.is_none() => "connecting",
             () if is_copying => "copying",
-            () if outgoing.iter().chain(&incoming).any(|backlog| backlog.waiting > 0) => "sending",
+            () if outgoing
+                .iter()
+                .chain(&incoming)
+                .any(|backlog| backlog.waiting > 0) =>
+            {
+                "sending"
+            }
             () => "idle",
         };
-        let old_error = contact.error.as_ref().filter(|_| contact.is_failing || failure.is_none());
+        let old_error = contact
+            .error
+            .as_ref()
+            .filter(|_| contact.is_failing || failure.is_none());
         LinkView {
             cluster: link.other.to_string(),
             buckets: link.terms.buckets.iter().cloned().collect(),
             direction,
             since: time::rfc3339(link.since_ms),
-            addresses: link.dial().map(|dial| dial.addresses.clone()).unwrap_or_default(),
+            addresses: link
+                .dial()
+                .map(|dial| dial.addresses.clone())
+                .unwrap_or_default(),
             state: state.to_owned(),
             outgoing,
             incoming,
@@ -204,19 +278,45 @@ impl Subsystem for SiteService {
     fn gauges(&self) -> Vec<Gauge> {
         let contact = self.contact();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let [sent, received] = [&self.sent, &self.received].map(|count| count.load(Ordering::Relaxed));
+        let [sent, received] =
+            [&self.sent, &self.received].map(|count| count.load(Ordering::Relaxed));
         vec![
-            gauge("ringfort_site_linked", "1 if the cluster has a second site.", u64::from(contact.link.is_some())),
-            gauge("ringfort_site_failing_seconds", "How long the link has failed.", contact.failing_ms() / 1000),
-            gauge("ringfort_site_clock_skew_seconds", "How far the sites' clocks differ.", contact.skew_ms() / 1000),
-            gauge("ringfort_site_keys_sent_total", "Keys that this machine sent to the second site.", sent),
-            gauge("ringfort_site_keys_received_total", "Keys that this machine stored from the second site.", received),
+            gauge(
+                "ringfort_site_linked",
+                "1 if the cluster has a second site.",
+                u64::from(contact.link.is_some()),
+            ),
+            gauge(
+                "ringfort_site_failing_seconds",
+                "How long the link has failed.",
+                contact.failing_ms() / 1000,
+            ),
+            gauge(
+                "ringfort_site_clock_skew_seconds",
+                "How far the sites' clocks differ.",
+                contact.skew_ms() / 1000,
+            ),
+            gauge(
+                "ringfort_site_keys_sent_total",
+                "Keys that this machine sent to the second site.",
+                sent,
+            ),
+            gauge(
+                "ringfort_site_keys_received_total",
+                "Keys that this machine stored from the second site.",
+                received,
+            ),
         ]
     }
 
     /// They quote no error, because an error may name an address and alarms go into bundles.
     fn findings(&self) -> Vec<Finding> {
-        let Some(behind_ms) = self.control.state().site_link().map(|link| link.terms.behind_ms) else {
+        let Some(behind_ms) = self
+            .control
+            .state()
+            .site_link()
+            .map(|link| link.terms.behind_ms)
+        else {
             return Vec::new();
         };
         let contact = self.contact();
@@ -228,7 +328,10 @@ impl Subsystem for SiteService {
             Finding::new(Code::SiteFailing, Subject::Cluster, cause, to_do.to_owned())
         });
         let skewed = (contact.skew_ms() > time::millis(CLOCK_SKEW_MAX)).then(|| {
-            let cause = format!("The clocks of the two sites differ by {} s.", contact.skew_ms() / 1000);
+            let cause = format!(
+                "The clocks of the two sites differ by {} s.",
+                contact.skew_ms() / 1000
+            );
             Finding::new(
                 Code::SiteClockSkew,
                 Subject::Cluster,
@@ -242,7 +345,9 @@ impl Subsystem for SiteService {
     /// Without addresses, and without errors that may name them.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("site", async {
-            let backlog = |it: Option<Backlog>| it.map(|it| json!({ "waiting": it.waiting, "since": it.oldest }));
+            let backlog = |it: Option<Backlog>| {
+                it.map(|it| json!({ "waiting": it.waiting, "since": it.oldest }))
+            };
             let link = self.view().await.link.map(|it| {
                 json!({
                     "state": it.state,

@@ -53,8 +53,12 @@ pub(super) struct Line<'s> {
 
 /// `HOST:PORT` of an address, as `may_call` lists it.
 fn host_and_port(address: &str) -> Option<&str> {
-    let rest = address.strip_prefix("https://").or_else(|| address.strip_prefix("http://"))?;
-    let has_port = rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let rest = address
+        .strip_prefix("https://")
+        .or_else(|| address.strip_prefix("http://"))?;
+    let has_port = rest
+        .rsplit_once(':')
+        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     (has_port && !rest.contains(['/', '?', '#'])).then_some(rest)
 }
 
@@ -66,18 +70,22 @@ pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, String> {
     let check = |address: &String| {
         let address = address.trim().trim_end_matches('/');
         // Plain HTTP passes only where it needs no entry in `may_call`, which is on this machine.
-        let allowed =
-            host_and_port(address).map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
-        let is_good =
-            address.len() <= ADDRESS_BYTES_MAX && allowed.is_some_and(|it| Endpoint::new(address, &it).is_ok());
-        is_good.then(|| address.to_owned()).ok_or_else(|| "write each as https://host.example:7480".to_owned())
+        let allowed = host_and_port(address)
+            .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
+        let is_good = address.len() <= ADDRESS_BYTES_MAX
+            && allowed.is_some_and(|it| Endpoint::new(address, &it).is_ok());
+        is_good
+            .then(|| address.to_owned())
+            .ok_or_else(|| "write each as https://host.example:7480".to_owned())
     };
     addresses.iter().map(check).collect()
 }
 
 /// The first of these, as many as an invite holds.
 pub(super) fn usable(urls: impl Iterator<Item = String>) -> Vec<String> {
-    urls.filter(|url| checked(std::slice::from_ref(url)).is_ok()).take(ADDRESSES_MAX).collect()
+    urls.filter(|url| checked(std::slice::from_ref(url)).is_ok())
+        .take(ADDRESSES_MAX)
+        .collect()
 }
 
 fn refusal(status: StatusCode, answer: &[u8]) -> String {
@@ -85,8 +93,14 @@ fn refusal(status: StatusCode, answer: &[u8]) -> String {
         return "the other site does not know this link; run `ringfort site rm` here, or link again".to_owned();
     }
     let problem: Value = serde_json::from_slice(answer).unwrap_or_default();
-    let detail = problem.get("detail").and_then(Value::as_str).unwrap_or(status.as_str());
-    format!("the other site answers: {}", detail.chars().take(TEXT_CHARS_MAX).collect::<String>())
+    let detail = problem
+        .get("detail")
+        .and_then(Value::as_str)
+        .unwrap_or(status.as_str());
+    format!(
+        "the other site answers: {}",
+        detail.chars().take(TEXT_CHARS_MAX).collect::<String>()
+    )
 }
 
 impl<'s> Line<'s> {
@@ -107,13 +121,25 @@ impl<'s> Line<'s> {
 
     /// Whether the last call may have failed for its size: it got no answer, or one that proxies give to large and slow calls.
     pub(super) fn may_be_too_large(&self) -> bool {
-        self.refused.is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
+        self.refused
+            .is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
     }
 
     /// As [`Self::call`], but all tries together have this time, and the first may use all of it.
-    pub(super) async fn call_within(&mut self, call: Call, deadline: Duration) -> Result<Reply, NodeError> {
-        let late = |_elapsed| Err(failed(format!("the other site did not answer in {} s", deadline.as_secs())));
-        timeout(deadline, self.try_each_level(call, deadline)).await.unwrap_or_else(late)
+    pub(super) async fn call_within(
+        &mut self,
+        call: Call,
+        deadline: Duration,
+    ) -> Result<Reply, NodeError> {
+        let late = |_elapsed| {
+            Err(failed(format!(
+                "the other site did not answer in {} s",
+                deadline.as_secs()
+            )))
+        };
+        timeout(deadline, self.try_each_level(call, deadline))
+            .await
+            .unwrap_or_else(late)
     }
 
     pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
@@ -122,8 +148,17 @@ impl<'s> Line<'s> {
 
     /// A site of an earlier release refuses a frame of a level that it does not know.
     async fn try_each_level(&mut self, call: Call, patience: Duration) -> Result<Reply, NodeError> {
-        let is_refused = self.level_refused_at.is_some_and(|at| at.elapsed() < LEVEL_RETRY);
-        let mut frame = self.site.frame(if is_refused { exchange::LEVEL } else { self.site.level() }, call);
+        let is_refused = self
+            .level_refused_at
+            .is_some_and(|at| at.elapsed() < LEVEL_RETRY);
+        let mut frame = self.site.frame(
+            if is_refused {
+                exchange::LEVEL
+            } else {
+                self.site.level()
+            },
+            call,
+        );
         let reply = self.try_each_address(frame.encode().into(), patience).await;
         if self.refused != Some(StatusCode::UNPROCESSABLE_ENTITY) || frame.level <= self.level {
             return reply;
@@ -135,7 +170,11 @@ impl<'s> Line<'s> {
     }
 
     /// A forwarded port may take a connection although the machine behind it is dead.
-    async fn try_each_address(&mut self, body: Bytes, patience: Duration) -> Result<Reply, NodeError> {
+    async fn try_each_address(
+        &mut self,
+        body: Bytes,
+        patience: Duration,
+    ) -> Result<Reply, NodeError> {
         let mut refused = None;
         let mut unreached = None;
         self.refused = None;
@@ -150,7 +189,11 @@ impl<'s> Line<'s> {
                     self.retry_after = Duration::ZERO;
                     return self.reply(&answer.body).map_err(failed);
                 }
-                Ok(Some(BufferedResponse { status, body, retry_after })) => {
+                Ok(Some(BufferedResponse {
+                    status,
+                    body,
+                    retry_after,
+                })) => {
                     self.refused = Some(status);
                     self.retry_after = retry_after.unwrap_or_default();
                     refused = Some(refusal(status, &body));
@@ -172,7 +215,10 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
         let session = self.session.take();
         let frame = Frame::<Reply>::decode(answer)?;
         if frame.cluster != self.other {
-            return Err(format!("cluster {} answers in place of site {}", frame.cluster, self.other));
+            return Err(format!(
+                "cluster {} answers in place of site {}",
+                frame.cluster, self.other
+            ));
         }
         self.session = session;
         self.level = frame.level;
@@ -180,19 +226,35 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
     }
 
     /// Over the open connection, or else to the next address. None if `may_call` does not allow that one.
-    async fn post(&mut self, body: Bytes, patience: Duration) -> Result<Option<BufferedResponse>, String> {
+    async fn post(
+        &mut self,
+        body: Bytes,
+        patience: Duration,
+    ) -> Result<Option<BufferedResponse>, String> {
         let mut session = if let Some(session) = self.session.take() {
             session
         } else {
-            let address = self.dial.addresses.get(self.next).cloned().unwrap_or_default();
+            let address = self
+                .dial
+                .addresses
+                .get(self.next)
+                .cloned()
+                .unwrap_or_default();
             self.next = (self.next + 1) % self.dial.addresses.len();
-            let endpoint = Endpoint::new(&format!("{address}{PATH}"), &self.site.settings.borrow().may_call);
-            let Ok(mut endpoint) = endpoint else { return Ok(None) };
+            let endpoint = Endpoint::new(
+                &format!("{address}{PATH}"),
+                &self.site.settings.borrow().may_call,
+            );
+            let Ok(mut endpoint) = endpoint else {
+                return Ok(None);
+            };
             let calls = Arc::clone(&self.site.settings.borrow().calls);
             let stream = connect(&calls, &self.dial, &mut endpoint).await?;
             Session::open(endpoint, stream).await?
         };
-        let answer = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX, patience).await;
+        let answer = session
+            .post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX, patience)
+            .await;
         let answer = answer.inspect_err(|_| self.lost_an_answer = true)?;
         self.session = answer.status.is_success().then_some(session);
         Ok(Some(answer))
@@ -200,8 +262,14 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
 }
 
 /// Connects to a machine of the other site.
-pub async fn connect(calls: &Calls, dial: &Dial, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, String> {
-    let Some(authority) = &dial.authority else { return calls.connect(endpoint).await };
+pub async fn connect(
+    calls: &Calls,
+    dial: &Dial,
+    endpoint: &mut Endpoint,
+) -> Result<Box<dyn Stream>, String> {
+    let Some(authority) = &dial.authority else {
+        return calls.connect(endpoint).await;
+    };
     calls.check_allowed()?;
     calls.route(endpoint);
     let only = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
@@ -218,10 +286,21 @@ mod tests {
     #[test]
     fn an_address_is_https_with_a_port_or_on_this_machine() {
         let check = |address: &str| checked(&[address.to_owned()]).ok().map(|all| all.concat());
-        assert_eq!(check("https://a.example:7480/").as_deref(), Some("https://a.example:7480"));
-        assert!(check("http://127.0.0.1:7480").is_some() && check("https://[2001:db8::1]:443").is_some());
-        for bad in ["http://a.example:7480", "https://a.example", "https://a.example:1/x", "https://u@a.example:1", ""]
-        {
+        assert_eq!(
+            check("https://a.example:7480/").as_deref(),
+            Some("https://a.example:7480")
+        );
+        assert!(
+            check("http://127.0.0.1:7480").is_some()
+                && check("https://[2001:db8::1]:443").is_some()
+        );
+        for bad in [
+            "http://a.example:7480",
+            "https://a.example",
+            "https://a.example:1/x",
+            "https://u@a.example:1",
+            "",
+        ] {
             assert_eq!(check(bad), None, "{bad}");
         }
     }

@@ -35,16 +35,29 @@ const SURVEYED_KEYS_MAX: usize = 100_000;
 const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
 fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
-    let ms = text.map_or(Ok(default_ms), units::parse_duration_ms).map_err(|why| invalid(field, why))?;
-    if (1000..=DURATION_MS_MAX).contains(&ms) { Ok(ms) } else { Err(invalid(field, "between 1s and 7d")) }
+    let ms = text
+        .map_or(Ok(default_ms), units::parse_duration_ms)
+        .map_err(|why| invalid(field, why))?;
+    if (1000..=DURATION_MS_MAX).contains(&ms) {
+        Ok(ms)
+    } else {
+        Err(invalid(field, "between 1s and 7d"))
+    }
 }
 
 fn whole_range() -> Range {
-    Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward }
+    Range {
+        prefix: Vec::new(),
+        after: Vec::new(),
+        way: Way::Forward,
+    }
 }
 
 fn definitions(stock: &BTreeMap<String, Stock>) -> BTreeMap<String, Definition> {
-    stock.iter().map(|(name, stock)| (name.clone(), stock.definition.clone())).collect()
+    stock
+        .iter()
+        .map(|(name, stock)| (name.clone(), stock.definition.clone()))
+        .collect()
 }
 
 impl SiteService {
@@ -62,61 +75,138 @@ impl SiteService {
         let old = state.site_link().map(|link| &link.terms);
         let behind_ms = old.map_or(sink::Definition::default().behind_ms, |old| old.behind_ms);
         let terms = Terms {
-            buckets: asked.buckets.into_iter().chain(old.into_iter().flat_map(|old| old.buckets.clone())).collect(),
-            direction: asked.direction.or(old.map(|old| old.direction)).unwrap_or_default(),
+            buckets: asked
+                .buckets
+                .into_iter()
+                .chain(old.into_iter().flat_map(|old| old.buckets.clone()))
+                .collect(),
+            direction: asked
+                .direction
+                .or(old.map(|old| old.direction))
+                .unwrap_or_default(),
             behind_ms: duration("behind", asked.behind.as_deref(), behind_ms)?,
         };
         let expires_ms = self.cluster.time_ms() + duration("ttl", asked.ttl.as_deref(), INVITE_MS)?;
         let mut addresses = asked.addresses;
         if addresses.is_empty() {
-            addresses = line::usable(state.members.keys().filter_map(|node| state.member(*node)?.url.clone()));
+            addresses = line::usable(
+                state
+                    .members
+                    .keys()
+                    .filter_map(|node| state.member(*node)?.url.clone()),
+            );
         }
         let addresses = line::checked(&addresses).map_err(|why| invalid("addresses", why))?;
-        let is_own = self.settings.borrow().certificate.as_ref().is_some_and(|shown| shown.is_own());
-        let der = CertificateDer::from_pem_slice(authority.pem.as_bytes()).ok().filter(|_| is_own);
+        let is_own = self
+            .settings
+            .borrow()
+            .certificate
+            .as_ref()
+            .is_some_and(|shown| shown.is_own());
+        let der = CertificateDer::from_pem_slice(authority.pem.as_bytes())
+            .ok()
+            .filter(|_| is_own);
         let secret = codec::base64url(&random_secret()?);
-        let open = Invite { hash: invite::hash(&secret), expires_ms, terms: terms.clone() };
-        self.control.submit(caller, Command::Site(SiteCommand::Invite(open))).await?;
-        let dial = Dial { addresses, authority: der.map(|der| Blob(der.to_vec().into())), secret: Secret::new(secret) };
-        let line = Code { cluster: self.cluster.who.cluster, dial }.line(&terms);
-        Ok(Invited { line, expires: time::rfc3339(expires_ms) })
+        let open = Invite {
+            hash: invite::hash(&secret),
+            expires_ms,
+            terms: terms.clone(),
+        };
+        self.control
+            .submit(caller, Command::Site(SiteCommand::Invite(open)))
+            .await?;
+        let dial = Dial {
+            addresses,
+            authority: der.map(|der| Blob(der.to_vec().into())),
+            secret: Secret::new(secret),
+        };
+        let line = Code {
+            cluster: self.cluster.who.cluster,
+            dial,
+        }
+        .line(&terms);
+        Ok(Invited {
+            line,
+            expires: time::rfc3339(expires_ms),
+        })
     }
 
     /// Links this cluster to the one that made the invite. If it fails halfway, the same request finishes it.
     pub async fn link(&self, caller: &Caller, asked: LinkRequest) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
-        let damaged = || invalid("invite", "it is cut off or changed; copy the whole line of `ringfort site invite`");
-        let Code { cluster: other, mut dial } = Code::parse(asked.invite.reveal()).ok_or_else(damaged)?;
-        let addresses = if asked.addresses.is_empty() { &dial.addresses } else { &asked.addresses };
+        let damaged = || {
+            invalid(
+                "invite",
+                "it is cut off or changed; copy the whole line of `ringfort site invite`",
+            )
+        };
+        let Code {
+            cluster: other,
+            mut dial,
+        } = Code::parse(asked.invite.reveal()).ok_or_else(damaged)?;
+        let addresses = if asked.addresses.is_empty() {
+            &dial.addresses
+        } else {
+            &asked.addresses
+        };
         dial.addresses = line::checked(addresses).map_err(|why| invalid("addresses", why))?;
         self.control.group.catch_up().await?;
         let state = self.control.state();
         state.check_not_copy()?;
         state.check_other_site(other)?;
         // Derived, so that a second try can get in after the first has used the invite up.
-        let key = state.birth.as_ref().ok_or(NodeError::Unknown)?.context_secret();
+        let key = state
+            .birth
+            .as_ref()
+            .ok_or(NodeError::Unknown)?
+            .context_secret();
         let half = |tag: &[u8]| key.reveal().mac_16(&[tag, dial.secret.reveal().as_bytes()]);
-        let secret = Secret::new(codec::base64url(&[half(b"site secret 1"), half(b"site secret 2")].concat()));
-        let lasting = Dial { secret, ..dial.clone() };
-        let (mut line, terms, theirs) =
-            self.fetch_offer(Line::new(self, other, &dial), Line::new(self, other, &lasting)).await?;
-        if terms.direction != asked.direction || terms.buckets != asked.buckets.into_iter().collect::<BTreeSet<_>>() {
-            return Err(invalid("invite", "it is for other buckets or another direction; copy its line unchanged"));
+        let secret = Secret::new(codec::base64url(
+            &[half(b"site secret 1"), half(b"site secret 2")].concat(),
+        ));
+        let lasting = Dial {
+            secret,
+            ..dial.clone()
+        };
+        let (mut line, terms, theirs) = self
+            .fetch_offer(
+                Line::new(self, other, &dial),
+                Line::new(self, other, &lasting),
+            )
+            .await?;
+        if terms.direction != asked.direction
+            || terms.buckets != asked.buckets.into_iter().collect::<BTreeSet<_>>()
+        {
+            return Err(invalid(
+                "invite",
+                "it is for other buckets or another direction; copy its line unchanged",
+            ));
         }
         let mine = self.stock(&terms)?;
         let hash = invite::hash(lasting.secret.reveal());
         let since_ms = self.cluster.time_ms();
         let command = Command::Site(SiteCommand::Link {
-            link: Box::new(Link { other, terms: terms.clone(), role: Role::Calls(lasting), since_ms }),
+            link: Box::new(Link {
+                other,
+                terms: terms.clone(),
+                role: Role::Calls(lasting),
+                since_ms,
+            }),
             theirs: definitions(&theirs),
             invite: None,
             is_new_there: theirs.values().all(|stock| !stock.is_linked),
         });
         // The other site changes only if this one can follow.
         State::clone(&self.control.state()).apply(command.clone())?;
-        self.check_contents(&mut line, &terms, [&mine, &theirs], asked.merge).await?;
+        self.check_contents(&mut line, &terms, [&mine, &theirs], asked.merge)
+            .await?;
         let is_new = state.site_link().is_none();
-        line.call(Call::Accept { hash, theirs: definitions(&mine), is_new }).await?;
+        line.call(Call::Accept {
+            hash,
+            theirs: definitions(&mine),
+            is_new,
+        })
+        .await?;
         self.control.submit(caller, command).await.map(drop)
     }
 
@@ -128,14 +218,30 @@ impl SiteService {
         [mine, theirs]: [&BTreeMap<String, Stock>; 2],
         merge: bool,
     ) -> Result<(), NodeError> {
-        let is_linked = |name: &String| [mine, theirs].iter().all(|site| site.get(name).is_some_and(|it| it.is_linked));
-        for name in mine.keys().chain(theirs.keys()).filter(|name| !is_linked(name)).collect::<BTreeSet<_>>() {
-            let here = if mine.contains_key(name) { self.contents(name).await? } else { Contents::default() };
+        let is_linked = |name: &String| {
+            [mine, theirs]
+                .iter()
+                .all(|site| site.get(name).is_some_and(|it| it.is_linked))
+        };
+        for name in mine
+            .keys()
+            .chain(theirs.keys())
+            .filter(|name| !is_linked(name))
+            .collect::<BTreeSet<_>>()
+        {
+            let here = if mine.contains_key(name) {
+                self.contents(name).await?
+            } else {
+                Contents::default()
+            };
             // A held app asks before it starts.
             let state = self.control.state();
-            let may_overwrite =
-                !merge && !state.sections.app_site.is_held && state.may_overwrite_other_site(terms, name);
-            let matters = |stock: &Stock| stock.definition.kind == Kind::Map || !here.is_empty() || may_overwrite;
+            let may_overwrite = !merge
+                && !state.sections.app_site.is_held
+                && state.may_overwrite_other_site(terms, name);
+            let matters = |stock: &Stock| {
+                stock.definition.kind == Kind::Map || !here.is_empty() || may_overwrite
+            };
             let there = if theirs.get(name).is_some_and(matters) {
                 let Reply::Contents(there) = line.call(Call::Survey(name.clone())).await? else {
                     return Err(unexpected());
@@ -144,8 +250,8 @@ impl SiteService {
             } else {
                 Contents::default()
             };
-            if let Some(obstacle) =
-                first_link::obstacle(here, there).filter(|it| !merge || *it != Obstacle::ValuesOnBoth)
+            if let Some(obstacle) = first_link::obstacle(here, there)
+                .filter(|it| !merge || *it != Obstacle::ValuesOnBoth)
             {
                 return Err(Reason::Conflict.because(obstacle.in_words(name)).into());
             }
@@ -170,7 +276,9 @@ impl SiteService {
             keys += 1;
             contents.note(kind, object, now_ms) && keys < SURVEYED_KEYS_MAX
         };
-        self.keys.visit_objects(bucket.id, whole_range(), 1, note).await?;
+        self.keys
+            .visit_objects(bucket.id, whole_range(), 1, note)
+            .await?;
         if keys >= SURVEYED_KEYS_MAX {
             contents.assume_more(kind);
         }
@@ -191,17 +299,31 @@ impl SiteService {
                 Err(error) => return Err(error),
             }
         }
-        Err(failed("the invite is used, replaced, revoked or expired; make another with `ringfort site invite`"))
+        Err(failed(
+            "the invite is used, replaced, revoked or expired; make another with `ringfort site invite`",
+        ))
     }
 
     /// Those buckets of a link that this site has.
     pub(super) fn stock(&self, terms: &Terms) -> Result<BTreeMap<String, Stock>, NodeError> {
         let state = self.control.state();
         let mut all = BTreeMap::new();
-        for (name, bucket) in state.visible_buckets().filter(|(name, _)| terms.buckets.contains(*name)) {
+        for (name, bucket) in state
+            .visible_buckets()
+            .filter(|(name, _)| terms.buckets.contains(*name))
+        {
             self.control.view().check_open(name)?;
-            let is_linked = state.site_link().is_some_and(|link| link.terms.buckets.contains(name));
-            all.insert(name.clone(), Stock { definition: bucket.definition.clone(), unused: false, is_linked });
+            let is_linked = state
+                .site_link()
+                .is_some_and(|link| link.terms.buckets.contains(name));
+            all.insert(
+                name.clone(),
+                Stock {
+                    definition: bucket.definition.clone(),
+                    unused: false,
+                    is_linked,
+                },
+            );
         }
         Ok(all)
     }
@@ -214,7 +336,11 @@ impl SiteService {
         if *self.control.state().sections.site != Site::default() {
             caller.check(Need::Data)?;
         }
-        if !accept_loss && self.current_link().is_ok_and(|link| link.terms.direction.sends()) {
+        if !accept_loss
+            && self
+                .current_link()
+                .is_ok_and(|link| link.terms.direction.sends())
+        {
             let sink = self.sinks.view(SITE, false).await?;
             if sink.waiting > 0 || !sink.copying.is_empty() || !sink.silent.is_empty() {
                 let why = "the other site may not have all changes yet; wait until `ringfort site show` has none waiting, \
@@ -222,18 +348,29 @@ impl SiteService {
                 return Err(Reason::Conflict.because(why).into());
             }
         }
-        self.control.submit(caller, Command::Site(SiteCommand::Remove)).await.map(drop)
+        self.control
+            .submit(caller, Command::Site(SiteCommand::Remove))
+            .await
+            .map(drop)
     }
 
     /// Sends all keys of the linked buckets again. Fails with 409 on a site that only receives.
     pub async fn copy(&self, caller: &Caller) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         if !self.current_link()?.terms.direction.sends() {
-            return Err(Reason::Conflict.because("this site only receives; run the copy on the other site").into());
+            return Err(Reason::Conflict
+                .because("this site only receives; run the copy on the other site")
+                .into());
         }
-        let command = Command::Sink(sink::SinkCommand::Copy { name: SITE.to_owned() });
+        let command = Command::Sink(sink::SinkCommand::Copy {
+            name: SITE.to_owned(),
+        });
         self.control
-            .submit_with_text(caller, "copies the linked buckets to the second site".to_owned(), command)
+            .submit_with_text(
+                caller,
+                "copies the linked buckets to the second site".to_owned(),
+                command,
+            )
             .await
             .map(drop)
     }

@@ -53,7 +53,10 @@ impl Stuck {
     }
 
     pub(super) fn join(&mut self, other: Self) {
-        other.error.into_iter().for_each(|error| self.add([], error));
+        other
+            .error
+            .into_iter()
+            .for_each(|error| self.add([], error));
         self.keys.extend(other.keys);
     }
 }
@@ -84,29 +87,59 @@ impl Unpacked {
 }
 
 /// The bucket and index key of a key that the link covers.
-fn locate<'v>(view: &'v View, terms: &Terms, wanted: &Wanted) -> Result<(&'v Bucket, IndexKey), NodeError> {
+fn locate<'v>(
+    view: &'v View,
+    terms: &Terms,
+    wanted: &Wanted,
+) -> Result<(&'v Bucket, IndexKey), NodeError> {
     if !terms.buckets.contains(&wanted.bucket) {
-        return Err(NodeError::Forbidden("a bucket is linked on one site only; link again".to_owned()));
+        return Err(NodeError::Forbidden(
+            "a bucket is linked on one site only; link again".to_owned(),
+        ));
     }
     let bucket = view.named(&wanted.bucket)?;
-    Ok((bucket, IndexKey::new(bucket.id, &Key::new(wanted.key.0.to_vec())?)))
+    Ok((
+        bucket,
+        IndexKey::new(bucket.id, &Key::new(wanted.key.0.to_vec())?),
+    ))
 }
 
 impl SiteService {
     pub(super) fn floors(&self) -> Floors {
         let layout = self.control.state().layout.version;
-        Floors { layout, by_partition: PartitionId::all().map(|partition| self.store.floor(partition)).collect() }
+        Floors {
+            layout,
+            by_partition: PartitionId::all()
+                .map(|partition| self.store.floor(partition))
+                .collect(),
+        }
     }
 
     /// The next batch with its keys. It waits a moment for one.
-    pub(super) async fn next_batch(&self, lease: Duration, pace: Pace) -> Result<Option<Batch>, NodeError> {
+    pub(super) async fn next_batch(
+        &self,
+        lease: Duration,
+        pace: Pace,
+    ) -> Result<Option<Batch>, NodeError> {
         let began = time::mono();
         loop {
-            let taken = self.sinks.take(SITE, pace.entries_max(), pace.bytes_max(), lease).await?;
+            let taken = self
+                .sinks
+                .take(SITE, pace.entries_max(), pace.bytes_max(), lease)
+                .await?;
             if let Some(name) = taken.batch {
                 let entries = taken.changes.len();
-                let keys = Wanted::of(taken.changes.into_iter().map(|(_, bucket, change)| (bucket, change)));
-                return Ok(Some(Batch { name, entries, keys }));
+                let keys = Wanted::of(
+                    taken
+                        .changes
+                        .into_iter()
+                        .map(|(_, bucket, change)| (bucket, change)),
+                );
+                return Ok(Some(Batch {
+                    name,
+                    entries,
+                    keys,
+                }));
             }
             if began.elapsed() >= WAIT || self.stopping.has_begun() {
                 return Ok(None);
@@ -125,8 +158,15 @@ impl SiteService {
 
     /// Keeps the changes of these keys waiting when their batch is confirmed.
     pub(super) async fn withhold(&self, batch: &str, keys: &[Wanted]) -> Result<(), NodeError> {
-        let keys: Vec<_> = keys.iter().map(|wanted| (wanted.bucket.as_str(), &wanted.key)).collect();
-        if keys.is_empty() { Ok(()) } else { self.sinks.withhold(SITE, batch, &keys).await }
+        let keys: Vec<_> = keys
+            .iter()
+            .map(|wanted| (wanted.bucket.as_str(), &wanted.key))
+            .collect();
+        if keys.is_empty() {
+            Ok(())
+        } else {
+            self.sinks.withhold(SITE, batch, &keys).await
+        }
     }
 
     async fn read_wanted(
@@ -136,17 +176,29 @@ impl SiteService {
         wanted: Wanted,
     ) -> (Wanted, Result<Option<Arc<Object>>, NodeError>) {
         let read = match locate(view, terms, &wanted) {
-            Ok((bucket, key)) => self.keys.read_acknowledged(bucket, &key, &wanted.dots).await,
+            Ok((bucket, key)) => {
+                self.keys
+                    .read_acknowledged(bucket, &key, &wanted.dots)
+                    .await
+            }
             Err(error) => Err(error),
         };
         (wanted, read)
     }
 
     /// The current objects of as many keys as fit a parcel, for a site that takes `level`.
-    pub(super) async fn pack(&self, terms: &Terms, level: Level, mut wanted: Vec<Wanted>, pace: Pace) -> Packed {
+    pub(super) async fn pack(
+        &self,
+        terms: &Terms,
+        level: Level,
+        mut wanted: Vec<Wanted>,
+        pace: Pace,
+    ) -> Packed {
         let view = self.control.view();
         let began = time::mono();
-        let mut reads = stream::iter(wanted.clone()).map(|one| self.read_wanted(&view, terms, one)).buffered(AT_ONCE);
+        let mut reads = stream::iter(wanted.clone())
+            .map(|one| self.read_wanted(&view, terms, one))
+            .buffered(AT_ONCE);
         let mut objects = Vec::new();
         let mut stuck = Stuck::default();
         let mut count = 0;
@@ -161,7 +213,14 @@ impl SiteService {
                 Ok(Some(object)) => {
                     bytes += one.key.0.len() + object.approx_size();
                     let object = Arc::unwrap_or_clone(object);
-                    objects.push((one, if level >= Level::FOUR { object } else { map::without_notes(object) }));
+                    objects.push((
+                        one,
+                        if level >= Level::FOUR {
+                            object
+                        } else {
+                            map::without_notes(object)
+                        },
+                    ));
                 }
                 Ok(None) => {}
                 Err(error) => stuck.add([one], error),
@@ -169,7 +228,10 @@ impl SiteService {
         }
         self.sent.fetch_add(objects.len() as u64, Ordering::Relaxed);
         Packed {
-            parcel: Parcel { objects, steady_ms: SteadyTime::now().as_millis() },
+            parcel: Parcel {
+                objects,
+                steady_ms: SteadyTime::now().as_millis(),
+            },
             rest: wanted.split_off(count),
             stuck,
         }
@@ -189,7 +251,14 @@ impl SiteService {
             }
         }
         // Log first. Otherwise, after a crash that follows the merge, the retry would find nothing new to log.
-        let logged = self.log_all(view, admitted, |object| map::top(object).is_none(), &mut unpacked.stuck).await;
+        let logged = self
+            .log_all(
+                view,
+                admitted,
+                |object| map::top(object).is_none(),
+                &mut unpacked.stuck,
+            )
+            .await;
         let (keys, all): (Vec<_>, Vec<_>) = logged.into_iter().unzip();
         let outcomes = self.keys.absorb(view, &all).await;
         let mut held = Vec::new();
@@ -201,9 +270,17 @@ impl SiteService {
             }
         }
         // Records of a map are logged after the merge, because a sink reads them when it delivers. Each try logs them.
-        unpacked.merged =
-            self.log_all(view, held, |object| map::top(object).is_some(), &mut unpacked.stuck).await.len();
-        self.received.fetch_add(unpacked.merged as u64, Ordering::Relaxed);
+        unpacked.merged = self
+            .log_all(
+                view,
+                held,
+                |object| map::top(object).is_some(),
+                &mut unpacked.stuck,
+            )
+            .await
+            .len();
+        self.received
+            .fetch_add(unpacked.merged as u64, Ordering::Relaxed);
         unpacked
     }
 
@@ -225,7 +302,9 @@ impl SiteService {
         }
         let partition = key.partition();
         let floor = floors.of(partition, view.assignment(partition).epoch);
-        Ok(floor.filter(|floor| *floor >= self.store.floor(partition)).map(|floor| Foreign { key, object, floor }))
+        Ok(floor
+            .filter(|floor| *floor >= self.store.floor(partition))
+            .map(|floor| Foreign { key, object, floor }))
     }
 
     /// Logs the objects that pass `is_due` for this site's sinks. Returns all for which nothing has failed.
@@ -237,8 +316,11 @@ impl SiteService {
         stuck: &mut Stuck,
     ) -> Vec<(Wanted, Foreign)> {
         let log = |(wanted, foreign): (Wanted, Foreign)| async move {
-            let logged =
-                if is_due(&foreign.object) { self.log_for_sinks(view, &wanted, &foreign).await } else { Ok(()) };
+            let logged = if is_due(&foreign.object) {
+                self.log_for_sinks(view, &wanted, &foreign).await
+            } else {
+                Ok(())
+            };
             (wanted, foreign, logged)
         };
         let mut logs = stream::iter(all).map(log).buffer_unordered(AT_ONCE);
@@ -252,20 +334,38 @@ impl SiteService {
         passed
     }
 
-    async fn log_for_sinks(&self, view: &View, wanted: &Wanted, foreign: &Foreign) -> Result<(), NodeError> {
+    async fn log_for_sinks(
+        &self,
+        view: &View,
+        wanted: &Wanted,
+        foreign: &Foreign,
+    ) -> Result<(), NodeError> {
         let mut sinks = view.state.sections.sinks.by_name.iter();
         if !sinks.any(|(name, sink)| name != SITE && sink.feeds.contains_key(&wanted.bucket)) {
             return Ok(());
         }
         let bucket = view.named(&wanted.bucket)?;
         if let Some(top) = map::top(&foreign.object) {
-            let change = Change::of_record(wanted.key.clone(), top, Cause::Site, WallTime::now().as_millis());
+            let change = Change::of_record(
+                wanted.key.clone(),
+                top,
+                Cause::Site,
+                WallTime::now().as_millis(),
+            );
             return self.keys.log_entry(view, bucket.id, change).await;
         }
-        let held = self.keys.read_acknowledged(bucket, &foreign.key, &[]).await?.unwrap_or_default();
-        for change in
-            exchange::changes(&wanted.key, &held, &foreign.object, bucket.definition.kind, WallTime::now().as_millis())
-        {
+        let held = self
+            .keys
+            .read_acknowledged(bucket, &foreign.key, &[])
+            .await?
+            .unwrap_or_default();
+        for change in exchange::changes(
+            &wanted.key,
+            &held,
+            &foreign.object,
+            bucket.definition.kind,
+            WallTime::now().as_millis(),
+        ) {
             self.keys.log_entry(view, bucket.id, change).await?;
         }
         Ok(())

@@ -53,8 +53,13 @@ pub(super) struct Facts {
 
 impl Facts {
     fn add(&mut self, piece: &[u8]) -> Result<(), Failure> {
-        self.head.extend(piece.iter().take(HEAD_BYTES - self.head.len()));
-        self.last = piece.iter().copied().rfind(|byte| *byte != 0).unwrap_or(self.last);
+        self.head
+            .extend(piece.iter().take(HEAD_BYTES - self.head.len()));
+        self.last = piece
+            .iter()
+            .copied()
+            .rfind(|byte| *byte != 0)
+            .unwrap_or(self.last);
         self.sum.add(piece);
         self.bytes += piece.len() as u64;
         check_size(self.bytes)
@@ -66,12 +71,18 @@ impl Facts {
 
     /// None for gzip and workbooks, whose readers notice a missing end themselves.
     pub(super) fn ends_in_newline(&self) -> Option<bool> {
-        compressed::advice(&self.head).is_none().then_some(matches!(self.last, b'\n' | b'\r'))
+        compressed::advice(&self.head)
+            .is_none()
+            .then_some(matches!(self.last, b'\n' | b'\r'))
     }
 }
 
 fn check_size(bytes: u64) -> Result<(), Failure> {
-    if bytes > FILE_BYTES_MAX { Err(Failure::new(Trouble::TooLarge, "compress it with gzip")) } else { Ok(()) }
+    if bytes > FILE_BYTES_MAX {
+        Err(Failure::new(Trouble::TooLarge, "compress it with gzip"))
+    } else {
+        Ok(())
+    }
 }
 
 fn unreachable(reason: impl ToString) -> Failure {
@@ -88,14 +99,24 @@ pub(super) fn check_allowed(definition: &Definition, settings: &Settings) -> Res
 
 /// `import_dir`, and the file's path in it. Links are not resolved yet.
 fn locate(from: &str, settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
-    let dir = settings.import_dir.as_ref().ok_or("a source reads files only where ringfort.toml sets `import_dir`")?;
+    let dir = settings
+        .import_dir
+        .as_ref()
+        .ok_or("a source reads files only where ringfort.toml sets `import_dir`")?;
     let dir = std::path::absolute(dir).map_err(|error| format!("`import_dir`: {error}"))?;
     let path = dir.join(from);
-    if path.starts_with(&dir) { Ok((dir, path)) } else { Err(outside(&dir)) }
+    if path.starts_with(&dir) {
+        Ok((dir, path))
+    } else {
+        Err(outside(&dir))
+    }
 }
 
 fn outside(dir: &Path) -> String {
-    format!("the file is not below `import_dir`, which is {}", dir.display())
+    format!(
+        "the file is not below `import_dir`, which is {}",
+        dir.display()
+    )
 }
 
 /// Returns `None` if the server reports that the file still has this ETag.
@@ -111,7 +132,11 @@ pub(super) async fn fetch(
             return download(source, etag, settings, to).await;
         }
         let (dir, path) = locate(&source.definition.from, settings).map_err(unreachable)?;
-        worker::block("reading the file of a source", move || Ok(copy(&dir, &path, &to))).await?.map(Some)
+        worker::block("reading the file of a source", move || {
+            Ok(copy(&dir, &path, &to))
+        })
+        .await?
+        .map(Some)
     };
     let (facts, file) = tokio::join!(read, disk.take_in(pieces));
     let file = file?;
@@ -119,7 +144,11 @@ pub(super) async fn fetch(
 }
 
 /// The server's answer, after its redirects. The secret goes only to the source's own scheme, host and port.
-async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Result<Response, Failure> {
+async fn request(
+    source: &Source,
+    etag: Option<&str>,
+    settings: &Settings,
+) -> Result<Response, Failure> {
     let mut url = source.definition.from.clone();
     let mut endpoint = Endpoint::new(&url, &settings.may_call).map_err(unreachable)?;
     let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
@@ -130,18 +159,28 @@ async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Re
         }
         // The message quotes only the host of `Location`, because its path or query may be a secret.
         let refused = |why: &str| {
-            Failure::new(Trouble::Denied, format!("the server answers {}, but {why}", response.head.status))
+            Failure::new(
+                Trouble::Denied,
+                format!("the server answers {}, but {why}", response.head.status),
+            )
         };
         url = call::location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
-        let next = endpoint.redirect_target(&url, &settings.may_call).map_err(|why| refused(&why))?;
+        let next = endpoint
+            .redirect_target(&url, &settings.may_call)
+            .map_err(|why| refused(&why))?;
         secret = secret.filter(|_| next.has_origin_of(&endpoint));
         endpoint = next;
     }
-    Err(Failure::new(Trouble::Denied, format!("the server redirects more than {REDIRECTS_MAX} times")))
+    Err(Failure::new(
+        Trouble::Denied,
+        format!("the server redirects more than {REDIRECTS_MAX} times"),
+    ))
 }
 
 pub fn charset(content_type: &str) -> Option<Encoding> {
-    let mut parameters = content_type.split(';').filter_map(|parameter| parameter.split_once('='));
+    let mut parameters = content_type
+        .split(';')
+        .filter_map(|parameter| parameter.split_once('='));
     let (_, name) = parameters.find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))?;
     Encoding::from_name(name.trim().trim_matches('"'))
 }
@@ -160,11 +199,23 @@ async fn get(
     let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
     headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
     if let Some(secret) = secret {
-        headers
-            .push(("authorization", if secret.contains(' ') { secret.to_owned() } else { format!("Bearer {secret}") }));
+        headers.push((
+            "authorization",
+            if secret.contains(' ') {
+                secret.to_owned()
+            } else {
+                format!("Bearer {secret}")
+            },
+        ));
     }
-    let response = timeout(STALL_TIMEOUT, endpoint.request(stream, Method::GET, &headers, Bytes::new())).await;
-    response.map_err(|_late| Failure::public(Trouble::Unreachable, stalled()))?.map_err(unreachable)
+    let response = timeout(
+        STALL_TIMEOUT,
+        endpoint.request(stream, Method::GET, &headers, Bytes::new()),
+    )
+    .await;
+    response
+        .map_err(|_late| Failure::public(Trouble::Unreachable, stalled()))?
+        .map_err(unreachable)
 }
 
 fn stalled() -> String {
@@ -176,7 +227,10 @@ fn refusal(status: StatusCode) -> Failure {
     let says = format!("the server answers {status}");
     match status.as_u16() {
         404 | 408 | 429 | 500.. => Failure::public(Trouble::Unreachable, says),
-        401 | 403 => Failure::public(Trouble::Denied, format!("{says}; check the source's secret")),
+        401 | 403 => Failure::public(
+            Trouble::Denied,
+            format!("{says}; check the source's secret"),
+        ),
         _ => Failure::public(Trouble::Denied, says),
     }
 }
@@ -193,20 +247,51 @@ async fn download(
         StatusCode::NOT_MODIFIED if etag.is_some() => return Ok(None),
         status => {
             let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
-            return Err(Failure { retry_after, ..refusal(status) });
+            return Err(Failure {
+                retry_after,
+                ..refusal(status)
+            });
         }
     }
     if !response.is_delimited() {
-        return Err(Failure::new(Trouble::NoLength, "let it send Content-Length or chunks"));
+        return Err(Failure::new(
+            Trouble::NoLength,
+            "let it send Content-Length or chunks",
+        ));
     }
-    let text = |name| response.head.headers.get(name).and_then(|value| value.to_str().ok());
-    check_size(text(header::CONTENT_LENGTH).and_then(|length| length.parse().ok()).unwrap_or(0))?;
-    let etag = text(header::ETAG).filter(|etag| etag.len() <= ETAG_BYTES_MAX).map(str::to_owned);
-    let mut facts = Facts { etag, charset: text(header::CONTENT_TYPE).and_then(charset), ..Facts::default() };
+    let text = |name| {
+        response
+            .head
+            .headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+    };
+    check_size(
+        text(header::CONTENT_LENGTH)
+            .and_then(|length| length.parse().ok())
+            .unwrap_or(0),
+    )?;
+    let etag = text(header::ETAG)
+        .filter(|etag| etag.len() <= ETAG_BYTES_MAX)
+        .map(str::to_owned);
+    let mut facts = Facts {
+        etag,
+        charset: text(header::CONTENT_TYPE).and_then(charset),
+        ..Facts::default()
+    };
     loop {
-        let piece = timeout(STALL_TIMEOUT, response.next_chunk()).await.unwrap_or_else(|_late| Err(stalled()));
-        let cut = |reason| Failure::new(Trouble::CutOff, format!("after {} bytes: {reason}", facts.bytes));
-        let Some(piece) = piece.map_err(cut)? else { return Ok(Some(facts)) };
+        let piece = timeout(STALL_TIMEOUT, response.next_chunk())
+            .await
+            .unwrap_or_else(|_late| Err(stalled()));
+        let cut = |reason| {
+            Failure::new(
+                Trouble::CutOff,
+                format!("after {} bytes: {reason}", facts.bytes),
+            )
+        };
+        let Some(piece) = piece.map_err(cut)? else {
+            return Ok(Some(facts));
+        };
         facts.add(&piece)?;
         to.send(Ok(piece)).await.map_err(|_full| not_kept())?;
     }
@@ -228,24 +313,41 @@ fn copy(dir: &Path, path: &Path, to: &PieceSender) -> Result<Facts, Failure> {
     }
     // Opening a named pipe would wait for a writer.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
-    let file = File::options().read(true).custom_flags(flags).open(real).map_err(failed)?;
+    let file = File::options()
+        .read(true)
+        .custom_flags(flags)
+        .open(real)
+        .map_err(failed)?;
     let before = file.metadata().map_err(failed)?;
     if !before.is_file() {
-        return Err(Failure::new(Trouble::Unreadable, format!("{} is not a regular file", path.display())));
+        return Err(Failure::new(
+            Trouble::Unreadable,
+            format!("{} is not a regular file", path.display()),
+        ));
     }
     check_size(before.len())?;
     let mut facts = Facts::default();
     loop {
         let mut piece = Vec::new();
-        if (&file).take(PIECE_BYTES).read_to_end(&mut piece).map_err(failed)? == 0 {
+        if (&file)
+            .take(PIECE_BYTES)
+            .read_to_end(&mut piece)
+            .map_err(failed)?
+            == 0
+        {
             break;
         }
         facts.add(&piece)?;
-        to.blocking_send(Ok(piece.into())).map_err(|_full| not_kept())?;
+        to.blocking_send(Ok(piece.into()))
+            .map_err(|_full| not_kept())?;
     }
     let after = file.metadata().map_err(failed)?;
-    if [facts.bytes, after.len()] != [before.len(); 2] || after.modified().ok() != before.modified().ok() {
-        return Err(unreachable("the file changed while it was read; write it under another name, then rename it"));
+    if [facts.bytes, after.len()] != [before.len(); 2]
+        || after.modified().ok() != before.modified().ok()
+    {
+        return Err(unreachable(
+            "the file changed while it was read; write it under another name, then rename it",
+        ));
     }
     Ok(facts)
 }
@@ -267,10 +369,21 @@ mod tests {
             let path = &path;
             let copying = scope.spawn(move || copy(dir, path, &to));
             assert!(pieces.blocking_recv().is_some());
-            File::options().append(true).open(path).unwrap().write_all(b"more").unwrap();
+            File::options()
+                .append(true)
+                .open(path)
+                .unwrap()
+                .write_all(b"more")
+                .unwrap();
             while pieces.blocking_recv().is_some() {}
             copying.join().unwrap()
         });
-        assert!(copied.err().unwrap().detail.contains("changed while it was read"));
+        assert!(
+            copied
+                .err()
+                .unwrap()
+                .detail
+                .contains("changed while it was read")
+        );
     }
 }

@@ -22,7 +22,14 @@ use ringfort_runtime::telemetry::Gauge;
 const NAMED_MAX: usize = 5;
 
 pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<Trouble> {
-    source.failure(task, state.members.keys().filter(|node| state.member(**node).is_some()).count())
+    source.failure(
+        task,
+        state
+            .members
+            .keys()
+            .filter(|node| state.member(**node).is_some())
+            .count(),
+    )
 }
 
 /// Skips paused sources, because the operator already knows about them.
@@ -40,8 +47,11 @@ impl Sources {
             .iter()
             .take(NAMED_MAX)
             .map(|(name, trouble)| format!("The source `{name}` failed: {}.", trouble.text()));
-        let more = (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
-        let is_held = state.source(first).is_ok_and(|(source, _)| source.memory.held.is_some());
+        let more =
+            (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
+        let is_held = state
+            .source(first)
+            .is_ok_and(|(source, _)| source.memory.held.is_some());
         let remedy = match trouble {
             _ if is_held => {
                 format!(
@@ -49,10 +59,15 @@ impl Sources {
                 )
             }
             Trouble::Unreachable | Trouble::CutOff | Trouble::NoLength => {
-                "Check the source's address, and the server or directory that has the file.".to_owned()
+                "Check the source's address, and the server or directory that has the file."
+                    .to_owned()
             }
-            Trouble::Denied | Trouble::WebPage => "Check the source's URL and its secret.".to_owned(),
-            Trouble::NotReady | Trouble::Interrupted => "Check the other alarms, and run the source again.".to_owned(),
+            Trouble::Denied | Trouble::WebPage => {
+                "Check the source's URL and its secret.".to_owned()
+            }
+            Trouble::NotReady | Trouble::Interrupted => {
+                "Check the other alarms, and run the source again.".to_owned()
+            }
             Trouble::TooLarge
             | Trouble::Unreadable
             | Trouble::Empty
@@ -76,12 +91,29 @@ impl Subsystem for Sources {
     fn gauges(&self) -> Vec<Gauge> {
         let state = self.control.state();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let [tries, rows] = [&self.tries, &self.rows_written].map(|count| count.load(Ordering::Relaxed));
+        let [tries, rows] =
+            [&self.tries, &self.rows_written].map(|count| count.load(Ordering::Relaxed));
         vec![
-            gauge("ringfort_sources", "Sources of the cluster.", state.sections.sources.len() as u64),
-            gauge("ringfort_sources_failing", "Sources that need an operator.", failing(&state).count() as u64),
-            gauge("ringfort_source_tries_total", "Tries of sources that this machine ran.", tries),
-            gauge("ringfort_source_rows_written_total", "Rows that those tries added, changed or removed.", rows),
+            gauge(
+                "ringfort_sources",
+                "Sources of the cluster.",
+                state.sections.sources.len() as u64,
+            ),
+            gauge(
+                "ringfort_sources_failing",
+                "Sources that need an operator.",
+                failing(&state).count() as u64,
+            ),
+            gauge(
+                "ringfort_source_tries_total",
+                "Tries of sources that this machine ran.",
+                tries,
+            ),
+            gauge(
+                "ringfort_source_rows_written_total",
+                "Rows that those tries added, changed or removed.",
+                rows,
+            ),
         ]
     }
 
@@ -95,14 +127,19 @@ impl Subsystem for Sources {
         let error = |(name, _): (&String, Trouble)| {
             let (tick_ms, summary) = summaries.get(name)?;
             let last_run = state.source(name).ok()?.0.runs.last()?;
-            (last_run.tick_ms == *tick_ms && last_run.by == self.cluster.who.name).then(|| RecentError {
-                resources: vec![ResourceKind::Source.named(name)],
-                reason: format!("source `{name}`: {summary}"),
-                count: 1,
-                age_s: self.cluster.time_ms().saturating_sub(*tick_ms) / 1000,
+            (last_run.tick_ms == *tick_ms && last_run.by == self.cluster.who.name).then(|| {
+                RecentError {
+                    resources: vec![ResourceKind::Source.named(name)],
+                    reason: format!("source `{name}`: {summary}"),
+                    count: 1,
+                    age_s: self.cluster.time_ms().saturating_sub(*tick_ms) / 1000,
+                }
             })
         };
-        Dependencies { errors: failing(&state).filter_map(error).collect(), ..Dependencies::default() }
+        Dependencies {
+            errors: failing(&state).filter_map(error).collect(),
+            ..Dependencies::default()
+        }
     }
 
     /// Without the URLs and paths of the files.

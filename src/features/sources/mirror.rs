@@ -30,10 +30,29 @@ pub(super) struct Vanished<'f> {
 }
 
 impl<'f> Vanished<'f> {
-    pub(super) async fn new(imports: &Imports, bucket: &Bucket, file: &'f FileKeys) -> Result<Self, NodeError> {
-        let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+    pub(super) async fn new(
+        imports: &Imports,
+        bucket: &Bucket,
+        file: &'f FileKeys,
+    ) -> Result<Self, NodeError> {
+        let range = Range {
+            prefix: Vec::new(),
+            after: Vec::new(),
+            way: Way::Forward,
+        };
         let turn = Arc::new(imports.permits.list_turn().await?);
-        Ok(Self { walk: Walk::new(&imports.keys, bucket.id, range, Depth::Brief, ROWS_MAX, turn), file, keys: 0 })
+        Ok(Self {
+            walk: Walk::new(
+                &imports.keys,
+                bucket.id,
+                range,
+                Depth::Brief,
+                ROWS_MAX,
+                turn,
+            ),
+            file,
+            keys: 0,
+        })
     }
 
     /// None after the last one.
@@ -67,11 +86,24 @@ pub(super) async fn remove(
     let (to, mut told) = mpsc::channel(1);
     let progress = Progress::new(to, keys.len() as u64);
     let report = ImportReport::default();
-    let mut storing = ImportWriter::new(imports.keys.clone(), bucket.clone(), ExistingRow::Replace, report, progress)
-        .with_lease(Some(lease));
+    let mut storing = ImportWriter::new(
+        imports.keys.clone(),
+        bucket.clone(),
+        ExistingRow::Replace,
+        report,
+        progress,
+    )
+    .with_lease(Some(lease));
     let removed = worker::block("removing vanished rows", move || {
         for key in keys {
-            storing.import_entry(0, Entry { key, values: vec![Action::Delete] }, &String::new)?;
+            storing.import_entry(
+                0,
+                Entry {
+                    key,
+                    values: vec![Action::Delete],
+                },
+                &String::new,
+            )?;
         }
         storing.finish()
     });

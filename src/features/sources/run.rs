@@ -18,7 +18,9 @@ use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
 use ringfort_proto::sources::guard::{Comparison, Trouble};
-use ringfort_proto::sources::state::{Counts, Imported, Memory, Report, Run, Source, SourceCommand};
+use ringfort_proto::sources::state::{
+    Counts, Imported, Memory, Report, Run, Source, SourceCommand,
+};
 use ringfort_proto::tasks::ledger::{End, Outcome};
 use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
@@ -45,12 +47,20 @@ pub(super) struct Failure {
 
 impl Failure {
     pub(super) fn new(trouble: Trouble, detail: impl ToString) -> Self {
-        Self { trouble, detail: detail.to_string(), summary: None, retry_after: Duration::ZERO }
+        Self {
+            trouble,
+            detail: detail.to_string(),
+            summary: None,
+            retry_after: Duration::ZERO,
+        }
     }
 
     /// For a `detail` that quotes neither the file nor its path.
     pub(super) fn public(trouble: Trouble, detail: String) -> Self {
-        Self { summary: Some(detail.clone()), ..Self::new(trouble, detail) }
+        Self {
+            summary: Some(detail.clone()),
+            ..Self::new(trouble, detail)
+        }
     }
 
     fn interrupted(error: NodeError) -> Self {
@@ -62,7 +72,11 @@ impl Failure {
 impl From<NodeError> for Failure {
     fn from(error: NodeError) -> Self {
         Self::new(
-            if matches!(error, NodeError::Unsuitable(_)) { Trouble::Unreadable } else { Trouble::NotReady },
+            if matches!(error, NodeError::Unsuitable(_)) {
+                Trouble::Unreadable
+            } else {
+                Trouble::NotReady
+            },
             error,
         )
     }
@@ -70,7 +84,10 @@ impl From<NodeError> for Failure {
 
 impl From<FileRefusal> for Failure {
     fn from(FileRefusal { error, summary }: FileRefusal) -> Self {
-        Self { summary, ..error.into() }
+        Self {
+            summary,
+            ..error.into()
+        }
     }
 }
 
@@ -94,42 +111,110 @@ impl Sources {
         let (source, task) = state.source(name).ok()?;
         // Do not skip an unchanged file if rows may have expired, or on a manual run, which is meant to repair the
         // bucket.
-        let may_skip =
-            |bucket: &&Bucket| bucket.definition.ttl_ms.is_none() && task.run.as_ref().is_some_and(|run| !run.by_hand);
-        let bucket = state.buckets.get(&source.definition.bucket).filter(may_skip);
+        let may_skip = |bucket: &&Bucket| {
+            bucket.definition.ttl_ms.is_none() && task.run.as_ref().is_some_and(|run| !run.by_hand)
+        };
+        let bucket = state
+            .buckets
+            .get(&source.definition.bucket)
+            .filter(may_skip);
         let known = bucket.and_then(|bucket| source.imported(lease.fence, bucket.id));
-        let run = Run { tick_ms: lease.tick_ms, by: self.cluster.who.name.clone(), ..Run::default() };
-        let memory = Memory { imported: None, held: None, ..source.memory.clone() };
-        let mut attempt = Attempt { sources: self, name, source, lease, watch, run, memory, columns: None };
+        let run = Run {
+            tick_ms: lease.tick_ms,
+            by: self.cluster.who.name.clone(),
+            ..Run::default()
+        };
+        let memory = Memory {
+            imported: None,
+            held: None,
+            ..source.memory.clone()
+        };
+        let mut attempt = Attempt {
+            sources: self,
+            name,
+            source,
+            lease,
+            watch,
+            run,
+            memory,
+            columns: None,
+        };
         let ended = attempt.import(known).await;
-        let Attempt { mut run, memory, columns, .. } = attempt;
+        let Attempt {
+            mut run,
+            memory,
+            columns,
+            ..
+        } = attempt;
         let mut wait = Duration::ZERO;
-        self.failure_summaries.lock().retain(|other, _| other != name && state.source(other).is_ok());
-        if let Err(Failure { trouble, detail, summary, retry_after }) = ended {
-            self.failure_summaries.lock().extend(summary.map(|it| (name.to_owned(), (lease.tick_ms, it))));
+        self.failure_summaries
+            .lock()
+            .retain(|other, _| other != name && state.source(other).is_ok());
+        if let Err(Failure {
+            trouble,
+            detail,
+            summary,
+            retry_after,
+        }) = ended
+        {
+            self.failure_summaries
+                .lock()
+                .extend(summary.map(|it| (name.to_owned(), (lease.tick_ms, it))));
             (run.trouble, run.detail) = (Some(trouble), detail);
             wait = retry_after;
         }
         // The try stays open meanwhile, so no machine begins another. A longer wait also ends the run.
         tokio::time::sleep(wait.min(TASK_RETRY_AFTER_MAX)).await;
-        run.detail.truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
+        run.detail
+            .truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
         run.set_columns(columns.as_deref());
         run.took_ms = time::millis(began.elapsed());
         self.tries.fetch_add(1, Ordering::Relaxed);
-        self.rows_written.fetch_add(run.counts.added + run.counts.changed + run.counts.removed, Ordering::Relaxed);
-        let Counts { added, changed, removed, unchanged, rejected } = run.counts;
-        for (result, count) in
-            [("stored", added + changed), ("removed", removed), ("unchanged", unchanged), ("rejected", rejected)]
-        {
-            self.outcomes.add(&outcomes::Outcome::new("rows", ("source", name), result), count);
+        self.rows_written.fetch_add(
+            run.counts.added + run.counts.changed + run.counts.removed,
+            Ordering::Relaxed,
+        );
+        let Counts {
+            added,
+            changed,
+            removed,
+            unchanged,
+            rejected,
+        } = run.counts;
+        for (result, count) in [
+            ("stored", added + changed),
+            ("removed", removed),
+            ("unchanged", unchanged),
+            ("rejected", rejected),
+        ] {
+            self.outcomes.add(
+                &outcomes::Outcome::new("rows", ("source", name), result),
+                count,
+            );
         }
         let outcome = run.outcome();
         let is_last = wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(Trouble::may_pass);
         let end = End::new(outcome, &run.note(), self.cluster.time_ms());
-        let report = Box::new(Report { fence: lease.fence, revision: source.revision, run, end, is_last, memory });
-        let command = Command::Source(SourceCommand::Report { name: name.to_owned(), report });
+        let report = Box::new(Report {
+            fence: lease.fence,
+            revision: source.revision,
+            run,
+            end,
+            is_last,
+            memory,
+        });
+        let command = Command::Source(SourceCommand::Report {
+            name: name.to_owned(),
+            report,
+        });
         loop {
-            match self.control.group.propose(command.clone()).await.map_err(NodeError::from) {
+            match self
+                .control
+                .group
+                .propose(command.clone())
+                .await
+                .map_err(NodeError::from)
+            {
                 Ok(_) | Err(NodeError::Control(_)) => return Some(outcome),
                 Err(_not_now) => tokio::time::sleep(TASK_POLL).await,
             }
@@ -141,14 +226,20 @@ impl Attempt<'_> {
     async fn import(&mut self, known: Option<&Imported>) -> Result<(), Failure> {
         let settings = Arc::clone(&self.sources.settings.borrow());
         let etag = known.and_then(|known| known.etag.as_deref());
-        let fetched = fetch::fetch(self.source, etag, &settings, &self.sources.imports.disk).await?;
+        let fetched =
+            fetch::fetch(self.source, etag, &settings, &self.sources.imports.disk).await?;
         let etag = match fetched {
             None => etag.map(str::to_owned),
             Some((_, facts)) if known.is_some_and(|known| known.hash == facts.hash()) => facts.etag,
             Some((file, facts)) => return self.follow(file, facts).await,
         };
-        self.memory.imported = known.map(|known| Imported { fence: self.lease.fence, etag, ..known.clone() });
-        (self.run.same_file, self.run.counts.unchanged) = (true, known.map_or(0, |known| known.rows));
+        self.memory.imported = known.map(|known| Imported {
+            fence: self.lease.fence,
+            etag,
+            ..known.clone()
+        });
+        (self.run.same_file, self.run.counts.unchanged) =
+            (true, known.map_or(0, |known| known.rows));
         Ok(())
     }
 
@@ -161,29 +252,45 @@ impl Attempt<'_> {
         if shape.encoding.is_none() && facts.charset.is_some() && !needs_no_encoding(&file).await? {
             shape.encoding = facts.charset;
         }
-        let options = ImportOptions { shape, existing: ExistingRow::Replace };
+        let options = ImportOptions {
+            shape,
+            existing: ExistingRow::Replace,
+        };
         let mut surveyed = self.sources.imports.survey(file, options).await?;
         let keys = surveyed.take_keys();
         let is_mirror = definition.mode == Mode::Mirror;
-        let (comparison, last_page) = if is_mirror { self.compare(&keys).await? } else { Default::default() };
+        let (comparison, last_page) = if is_mirror {
+            self.compare(&keys).await?
+        } else {
+            Default::default()
+        };
         // Any other file ends an approval, so that a file which comes back by accident is checked again.
         self.memory.approved.take_if(|approved| *approved != hash);
         let is_approved = self.memory.approved.is_some();
         let lost_newline = self.memory.ends_in_newline && facts.ends_in_newline() == Some(false);
         let objection = if is_mirror {
-            Comparison { lost_newline, ..comparison }.objection(definition.max_removed)
+            Comparison {
+                lost_newline,
+                ..comparison
+            }
+            .objection(definition.max_removed)
         } else {
             lost_newline.then_some(Trouble::LastLineCut)
         };
         let objection = match objection {
             Some(trouble) if !trouble.stores_rows() => Some(trouble),
-            _ if !is_approved && self.lacks_a_column(&surveyed, &keys).await? => Some(Trouble::ColumnGone),
+            _ if !is_approved && self.lacks_a_column(&surveyed, &keys).await? => {
+                Some(Trouble::ColumnGone)
+            }
             other => other,
         };
         let objection = objection.filter(|_| !is_approved);
         self.memory.held = objection.map(|_| hash);
         let lacks = if is_mirror {
-            format!("the file lacks {} of {} rows", comparison.vanished, comparison.keys)
+            format!(
+                "the file lacks {} of {} rows",
+                comparison.vanished, comparison.keys
+            )
         } else {
             format!("the file has {} rows", keys.rows)
         };
@@ -196,20 +303,28 @@ impl Attempt<'_> {
 
         // The bucket can reject rows that the survey has passed.
         let rejected = self.run.counts.rejected;
-        let objection = objection.or((rejected > 0 && !is_approved).then_some(Trouble::RejectedRows));
+        let objection =
+            objection.or((rejected > 0 && !is_approved).then_some(Trouble::RejectedRows));
         self.memory.held = objection.map(|_| hash);
         if let Some(trouble) = objection {
             if trouble != Trouble::RejectedRows {
                 return Err(Failure::public(trouble, lacks));
             }
             let summary = Some(format!("{rejected} of its {} rows are invalid", keys.rows));
-            return Err(Failure { summary, ..Failure::new(trouble, &self.run.detail) });
+            return Err(Failure {
+                summary,
+                ..Failure::new(trouble, &self.run.detail)
+            });
         }
         // Most files lack few keys, and then the bucket needs no second walk.
         if comparison.vanished > last_page.len() as u64 {
-            self.remove_vanished(&bucket, &keys).await.map_err(Failure::interrupted)?;
+            self.remove_vanished(&bucket, &keys)
+                .await
+                .map_err(Failure::interrupted)?;
         } else if !last_page.is_empty() {
-            self.remove(&bucket, last_page).await.map_err(Failure::interrupted)?;
+            self.remove(&bucket, last_page)
+                .await
+                .map_err(Failure::interrupted)?;
         }
         self.memory.keys_before_hold = None;
         // After a takeover the first runner may still have had writes in flight.
@@ -217,24 +332,46 @@ impl Attempt<'_> {
         // If the bucket loses its TTL, the next run must take the expiry off these rows.
         let stays = bucket.definition.ttl_ms.is_none();
         let rows = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
-        let imported = Imported { fence: self.lease.fence, bucket: bucket.id, hash, etag: facts.etag, rows };
+        let imported = Imported {
+            fence: self.lease.fence,
+            bucket: bucket.id,
+            hash,
+            etag: facts.etag,
+            rows,
+        };
         self.memory.imported = (is_clean && stays).then_some(imported);
         Ok(())
     }
 
     /// Whether the file would take a column out of the stored rows. If so, the run names the changed columns.
-    async fn lacks_a_column(&mut self, file: &SurveyedFile, keys: &FileKeys) -> Result<bool, NodeError> {
+    async fn lacks_a_column(
+        &mut self,
+        file: &SurveyedFile,
+        keys: &FileKeys,
+    ) -> Result<bool, NodeError> {
         let state = self.sources.control.state();
         let name = &self.source.definition.bucket;
-        let Some(bucket) = state.buckets.get(name).filter(|_| state.level() >= Level::FOUR) else { return Ok(false) };
+        let Some(bucket) = state
+            .buckets
+            .get(name)
+            .filter(|_| state.level() >= Level::FOUR)
+        else {
+            return Ok(false);
+        };
 
-        self.columns = file.lost_column(&self.sources.imports, name, bucket, keys).await?;
+        self.columns = file
+            .lost_column(&self.sources.imports, name, bucket, keys)
+            .await?;
         Ok(self.columns.is_some())
     }
 
     /// Also returns the last page of the keys that the file lacks.
     async fn compare(&self, file: &FileKeys) -> Result<(Comparison, Vec<Key>), NodeError> {
-        let mut comparison = Comparison { rows: file.rows, rejected: file.rejected, ..Comparison::default() };
+        let mut comparison = Comparison {
+            rows: file.rows,
+            rejected: file.rejected,
+            ..Comparison::default()
+        };
         let view = self.sources.control.view();
         let bucket = match view.named(&self.source.definition.bucket) {
             Err(NodeError::NoSuchBucket { .. }) => return Ok((comparison, Vec::new())),
@@ -246,7 +383,11 @@ impl Attempt<'_> {
             comparison.vanished += page.len() as u64;
             last_page = page;
         }
-        let before_hold = self.memory.keys_before_hold.filter(|keys| *keys > 0).unwrap_or(u64::MAX);
+        let before_hold = self
+            .memory
+            .keys_before_hold
+            .filter(|keys| *keys > 0)
+            .unwrap_or(u64::MAX);
         comparison.keys = vanished.keys.min(before_hold).max(comparison.vanished);
         Ok((comparison, last_page))
     }
@@ -254,16 +395,34 @@ impl Attempt<'_> {
     async fn store(&mut self, surveyed: SurveyedFile) -> Result<Bucket, Failure> {
         let imports = &self.sources.imports;
         let name = &self.source.definition.bucket;
-        let caller = Caller { name: format!("source {}", self.name).into(), ..Caller::local() };
-        let import = imports.prepare(&caller, name, surveyed, Some(self.watch.clone())).await?;
+        let caller = Caller {
+            name: format!("source {}", self.name).into(),
+            ..Caller::local()
+        };
+        let import = imports
+            .prepare(&caller, name, surveyed, Some(self.watch.clone()))
+            .await?;
         let bucket = self.sources.control.local_bucket(name)?;
-        let report = import.run_without_progress().await.map_err(Failure::interrupted)?;
+        let report = import
+            .run_without_progress()
+            .await
+            .map_err(Failure::interrupted)?;
         self.columns = report.columns;
         let changed = report.changed;
         let unchanged = report.unchanged;
         let rejected = report.rejected;
-        self.run.counts = Counts { added: report.stored - changed, changed, removed: 0, unchanged, rejected };
-        let errors = report.errors.iter().take(3).map(|RowError { line, reason, .. }| format!("line {line}: {reason}"));
+        self.run.counts = Counts {
+            added: report.stored - changed,
+            changed,
+            removed: 0,
+            unchanged,
+            rejected,
+        };
+        let errors = report
+            .errors
+            .iter()
+            .take(3)
+            .map(|RowError { line, reason, .. }| format!("line {line}: {reason}"));
         self.run.detail = errors.chain(report.notes).collect::<Vec<_>>().join("; ");
         Ok(bucket)
     }
@@ -279,30 +438,49 @@ impl Attempt<'_> {
     async fn remove(&mut self, bucket: &Bucket, keys: Vec<Key>) -> Result<(), NodeError> {
         // Under another definition the bucket may be open to other writers.
         if self.sources.control.state().source(self.name)?.0.revision != self.source.revision {
-            return Err(NodeError::Unsuitable("the source was changed during the run".to_owned()));
+            return Err(NodeError::Unsuitable(
+                "the source was changed during the run".to_owned(),
+            ));
         }
-        self.run.counts.removed += mirror::remove(&self.sources.imports, bucket, keys, self.watch.clone()).await?;
+        self.run.counts.removed +=
+            mirror::remove(&self.sources.imports, bucket, keys, self.watch.clone()).await?;
         Ok(())
     }
 }
 
 async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
     const DOING: &str = "reading the file of a source";
-    let failed = |source| NodeError::Io { doing: DOING, source };
+    let failed = |source| NodeError::Io {
+        doing: DOING,
+        source,
+    };
     let file = file.try_clone().map_err(failed)?;
-    ringfort_runtime::worker::block(DOING, move || ringfort_transfer::import::is_unicode_text(&file).map_err(failed))
-        .await
+    ringfort_runtime::worker::block(DOING, move || {
+        ringfort_transfer::import::is_unicode_text(&file).map_err(failed)
+    })
+    .await
 }
 
 fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> {
-    if compressed::gunzipped(head).and_then(compressed::head).is_ok_and(|plain| is_web_page(&plain)) {
-        return Err(Failure::new(Trouble::WebPage, "it may be a login page; check the URL and the secret"));
+    if compressed::gunzipped(head)
+        .and_then(compressed::head)
+        .is_ok_and(|plain| is_web_page(&plain))
+    {
+        return Err(Failure::new(
+            Trouble::WebPage,
+            "it may be a login page; check the URL and the secret",
+        ));
     }
-    let format = match (definition.format, Format::from_extension(Path::new(definition.public_from()))) {
+    let format = match (
+        definition.format,
+        Format::from_extension(Path::new(definition.public_from())),
+    ) {
         (Some(FileFormat::Csv), _) => Format::Csv,
         (Some(FileFormat::Ndjson), _) => Format::Ndjson,
         (None, Some(format)) => format,
-        (None, None) => Format::from_content(head).map_err(|error| Failure::new(Trouble::Unreadable, error))?,
+        (None, None) => {
+            Format::from_content(head).map_err(|error| Failure::new(Trouble::Unreadable, error))?
+        }
     };
     Ok(ParseOptions {
         format,

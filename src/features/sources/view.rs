@@ -72,7 +72,8 @@ impl SourceRunView {
             counts: run.counts,
             same_file: run.same_file,
             failure: run.trouble.map(|trouble| trouble.text().to_owned()),
-            detail: Some(run.detail_and_columns().0.to_owned()).filter(|detail| may_define && !detail.is_empty()),
+            detail: Some(run.detail_and_columns().0.to_owned())
+                .filter(|detail| may_define && !detail.is_empty()),
             columns: run.detail_and_columns().1.map(str::to_owned),
         }
     }
@@ -97,13 +98,21 @@ impl Sources {
     /// All sources by name, each with its last `runs` runs.
     pub fn views(&self, runs: usize, may_define: bool) -> Vec<SourceView> {
         let state = self.control.state();
-        state.sources().map(|source| self.view_of(&state, source, runs, may_define)).collect()
+        state
+            .sources()
+            .map(|source| self.view_of(&state, source, runs, may_define))
+            .collect()
     }
 
     pub async fn view(&self, name: &str, may_define: bool) -> Result<SourceView, NodeError> {
         let state = self.state_with(name).await?;
         let (source, task) = state.source(name)?;
-        Ok(self.view_of(&state, (&name.to_owned(), source, task), usize::MAX, may_define))
+        Ok(self.view_of(
+            &state,
+            (&name.to_owned(), source, task),
+            usize::MAX,
+            may_define,
+        ))
     }
 
     /// A source that is missing here may have been made at another node a moment ago.
@@ -123,12 +132,25 @@ impl Sources {
         runs: usize,
         may_define: bool,
     ) -> SourceView {
-        let TaskView { name, schedule, state: doing, paused, next, .. } =
-            TaskView::new(name, task, self.cluster.time_ms(), false);
-        let from = if may_define { &source.definition.from } else { source.definition.public_from() };
+        let TaskView {
+            name,
+            schedule,
+            state: doing,
+            paused,
+            next,
+            ..
+        } = TaskView::new(name, task, self.cluster.time_ms(), false);
+        let from = if may_define {
+            &source.definition.from
+        } else {
+            source.definition.public_from()
+        };
         SourceView {
             name,
-            definition: Document { from: from.to_owned(), ..source.definition.document(&task.definition) },
+            definition: Document {
+                from: from.to_owned(),
+                ..source.definition.document(&task.definition)
+            },
             has_secret: source.secret.is_some(),
             schedule,
             state: doing,
@@ -137,7 +159,13 @@ impl Sources {
             running_on: task.current().map(|current| current.holder.node.clone()),
             failure: health::failure(state, source, task).map(|trouble| trouble.text().to_owned()),
             held: source.memory.held.map(|hash| codec::hex(&hash)),
-            runs: source.runs.iter().rev().take(runs).map(|run| SourceRunView::new(run, may_define)).collect(),
+            runs: source
+                .runs
+                .iter()
+                .rev()
+                .take(runs)
+                .map(|run| SourceRunView::new(run, may_define))
+                .collect(),
         }
     }
 }

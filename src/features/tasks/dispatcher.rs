@@ -45,12 +45,21 @@ struct File {
 
 impl Dispatcher {
     pub(super) fn new(group: Group) -> Self {
-        Self { backend: Backend::Group(group), scheduler: Mutex::default() }
+        Self {
+            backend: Backend::Group(group),
+            scheduler: Mutex::default(),
+        }
     }
 
     pub(super) fn open(dir: PathBuf) -> Self {
         let state = watch::Sender::new(store::tasks::read(&dir));
-        Self { backend: Backend::File(Arc::new(File { dir: Mutex::new(dir), state })), scheduler: Mutex::default() }
+        Self {
+            backend: Backend::File(Arc::new(File {
+                dir: Mutex::new(dir),
+                state,
+            })),
+            scheduler: Mutex::default(),
+        }
     }
 
     pub(super) fn on(&self) -> On {
@@ -70,21 +79,40 @@ impl Dispatcher {
     /// Returns when the tasks meet a condition, or the node closes.
     pub(super) async fn until(&self, is_met: impl Fn(&Tasks) -> bool) {
         match &self.backend {
-            Backend::Group(group) => drop(group.watch().wait_for(|view| is_met(&view.state.tasks)).await),
-            Backend::File(file) => drop(file.state.subscribe().wait_for(|local| is_met(&local.tasks)).await),
+            Backend::Group(group) => drop(
+                group
+                    .watch()
+                    .wait_for(|view| is_met(&view.state.tasks))
+                    .await,
+            ),
+            Backend::File(file) => drop(
+                file.state
+                    .subscribe()
+                    .wait_for(|local| is_met(&local.tasks))
+                    .await,
+            ),
         }
     }
 
     pub(super) async fn commit(&self, command: TaskCommand) -> Result<(), NodeError> {
         match &self.backend {
             Backend::Group(group) => Ok(group.propose(Command::Task(command)).await.map(drop)?),
-            Backend::File(file) => file.change(move |local| local.tasks.apply(command).map(drop)).await,
+            Backend::File(file) => {
+                file.change(move |local| local.tasks.apply(command).map(drop))
+                    .await
+            }
         }
     }
 
     /// Takes over what changed in the cluster's definitions of tasks that run on each node.
-    pub(super) async fn follow(&self, cluster: Shared<Tasks>, wall_ms: u64) -> Result<(), NodeError> {
-        let Backend::File(file) = &self.backend else { return Ok(()) };
+    pub(super) async fn follow(
+        &self,
+        cluster: Shared<Tasks>,
+        wall_ms: u64,
+    ) -> Result<(), NodeError> {
+        let Backend::File(file) = &self.backend else {
+            return Ok(());
+        };
         if cluster.revision <= file.state.borrow().followed {
             return Ok(());
         }
@@ -100,20 +128,40 @@ impl Dispatcher {
 
     /// This node as the leader, with the milliseconds since a majority confirmed it.
     pub(super) fn lead(&self) -> Option<(Leader, u64)> {
-        let Backend::Group(group) = &self.backend else { return Some((Leader::default(), 0)) };
+        let Backend::Group(group) = &self.backend else {
+            return Some((Leader::default(), 0));
+        };
         let (ballot, age) = group.lead()?;
         // The group's clock stops while the machine sleeps.
-        Some((Leader { term: ballot.term, node: ballot.node }, time::millis(age + pulse::stood_still_within(age))))
+        Some((
+            Leader {
+                term: ballot.term,
+                node: ballot.node,
+            },
+            time::millis(age + pulse::stood_still_within(age)),
+        ))
     }
 
-    fn schedule<T>(&self, wall_ms: u64, run: impl FnOnce(&mut Scheduler, &Tasks, Now) -> T) -> Option<T> {
+    fn schedule<T>(
+        &self,
+        wall_ms: u64,
+        run: impl FnOnce(&mut Scheduler, &Tasks, Now) -> T,
+    ) -> Option<T> {
         // State and clock are read under the lock, so the scheduler never sees either go back.
         let mut scheduler = self.scheduler.lock();
         let (leader, confirmed_ago_ms) = self.lead()?;
         let tasks = self.tasks();
-        let now = Now { steady_ms: BootTime::now().as_millis(), wall_ms, confirmed_ago_ms };
+        let now = Now {
+            steady_ms: BootTime::now().as_millis(),
+            wall_ms,
+            confirmed_ago_ms,
+        };
         scheduler.take_if(|scheduler| scheduler.leader() != leader);
-        Some(run(scheduler.get_or_insert_with(|| Scheduler::new(leader, self.on(), &tasks)), &tasks, now))
+        Some(run(
+            scheduler.get_or_insert_with(|| Scheduler::new(leader, self.on(), &tasks)),
+            &tasks,
+            now,
+        ))
     }
 
     /// Commits what is due. A command that fails is due again at the next poll. The ticks of a held task stay due, as
@@ -121,19 +169,22 @@ impl Dispatcher {
     pub(super) async fn poll(&self, wall_ms: u64, is_held: impl Fn(&str) -> bool) {
         if self.tasks().is_used() {
             let mut commands = self.schedule(wall_ms, Scheduler::poll).unwrap_or_default();
-            commands.retain(|command| !matches!(command, TaskCommand::Change { name, .. } if is_held(name)));
+            commands.retain(
+                |command| !matches!(command, TaskCommand::Change { name, .. } if is_held(name)),
+            );
             join_all(commands.into_iter().map(|command| self.commit(command))).await;
         }
     }
 
     pub(super) async fn handle(&self, mut request: TaskRequest, wall_ms: u64) -> TaskResponse {
         loop {
-            let (command, then) =
-                match self.schedule(wall_ms, |scheduler, tasks, now| scheduler.handle(tasks, request, now)) {
-                    Some(Step::Propose { command, then }) => (command, then),
-                    Some(Step::Answer(response)) => return response,
-                    None => return TaskResponse::NotReady,
-                };
+            let (command, then) = match self.schedule(wall_ms, |scheduler, tasks, now| {
+                scheduler.handle(tasks, request, now)
+            }) {
+                Some(Step::Propose { command, then }) => (command, then),
+                Some(Step::Answer(response)) => return response,
+                None => return TaskResponse::NotReady,
+            };
             match self.commit(command).await {
                 Ok(()) => request = then,
                 Err(NodeError::Control(Refused::Task(error))) if error != TaskError::Stale => {
@@ -157,7 +208,10 @@ impl File {
             let mut local = file.state.borrow().clone();
             change(&mut local)?;
             if local.tasks != file.state.borrow().tasks {
-                store::tasks::write(&dir, &local).map_err(|source| NodeError::Io { doing: DOING, source })?;
+                store::tasks::write(&dir, &local).map_err(|source| NodeError::Io {
+                    doing: DOING,
+                    source,
+                })?;
             }
             file.state.send_replace(local);
             Ok(())

@@ -33,19 +33,27 @@ impl TaskService {
     fn failing(&self, on: On) -> Vec<(String, String)> {
         let state = self.control.state();
         let now_ms = self.cluster.time_ms();
-        let tasks = if on == On::One { self.shared.tasks() } else { self.local.tasks() };
-        let own = tasks
-            .all
-            .iter()
-            .filter(|(name, task)| task.definition.on == on && !state.sections.sources.contains_key(*name));
-        own.filter_map(|(name, task)| Some((name.clone(), health::failure(task, now_ms)?))).collect()
+        let tasks = if on == On::One {
+            self.shared.tasks()
+        } else {
+            self.local.tasks()
+        };
+        let own = tasks.all.iter().filter(|(name, task)| {
+            task.definition.on == on && !state.sections.sources.contains_key(*name)
+        });
+        own.filter_map(|(name, task)| Some((name.clone(), health::failure(task, now_ms)?)))
+            .collect()
     }
 }
 
 impl Subsystem for TaskService {
     fn gauges(&self) -> Vec<Gauge> {
         let value = (self.failing(On::One).len() + self.failing(On::Each).len()) as u64;
-        vec![Gauge { name: "ringfort_tasks_failing", help: "Tasks whose last run did not succeed.", value }]
+        vec![Gauge {
+            name: "ringfort_tasks_failing",
+            help: "Tasks whose last run did not succeed.",
+            value,
+        }]
     }
 
     fn findings(&self) -> Vec<Finding> {
@@ -57,9 +65,12 @@ impl Subsystem for TaskService {
         let finding = |(on, subject, place): (On, Subject, String)| {
             let all = self.failing(on);
             let (first, _) = all.first()?;
-            let named =
-                all.iter().take(NAMED_MAX).map(|(name, why)| format!("The task `{name}` failed{place}: {why}."));
-            let more = (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
+            let named = all
+                .iter()
+                .take(NAMED_MAX)
+                .map(|(name, why)| format!("The task `{name}` failed{place}: {why}."));
+            let more =
+                (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
             let to_do = format!(
                 "See the details of each run with `ringfort task runs {first}`. The alarm ends when a run \
                  succeeds, when a program runs a task that should always run, or when you pause the task."
@@ -80,29 +91,45 @@ impl Subsystem for TaskService {
             let (at, error) = connect_errors.get(name)?;
             Some(RecentError {
                 resources: vec![ResourceKind::Task.named(name)],
-                reason: format!("task `{name}`: {} cannot connect to its program: {error}", self.cluster.who.name),
+                reason: format!(
+                    "task `{name}`: {} cannot connect to its program: {error}",
+                    self.cluster.who.name
+                ),
                 count: 1,
                 age_s: at.elapsed().as_secs(),
             })
         };
-        Dependencies { errors: failing.iter().filter_map(error).collect(), ..Dependencies::default() }
+        Dependencies {
+            errors: failing.iter().filter_map(error).collect(),
+            ..Dependencies::default()
+        }
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("tasks", async {
             let state = self.control.state();
             let mut tasks = Vec::new();
-            for view in self.views(false).into_iter().filter(|view| !state.sections.sources.contains_key(&view.name)) {
-                let Some(task) = state.tasks.all.get(&view.name) else { continue };
+            for view in self
+                .views(false)
+                .into_iter()
+                .filter(|view| !state.sections.sources.contains_key(&view.name))
+            {
+                let Some(task) = state.tasks.all.get(&view.name) else {
+                    continue;
+                };
                 let row = |run: RunView| {
                     let outcome = [Outcome::Failed, Outcome::Unknown, Outcome::Missed]
                         .into_iter()
                         .find(|it| run.outcome.as_deref() == Some(it.name()));
-                    let failure = outcome.and_then(|outcome| health::reason(&task.definition, outcome, &run.note));
+                    let failure = outcome
+                        .and_then(|outcome| health::reason(&task.definition, outcome, &run.note));
                     json!({ "at": run.tick, "by": run.by, "verdict": run.result(), "tries": run.try_number, "took_ms": run.took_ms, "failure": failure })
                 };
-                let runs =
-                    self.runs(&view.name, None, BUNDLE_ROWS, false).await.map(|page| page.runs).unwrap_or_default();
+                let runs = self
+                    .runs(&view.name, None, BUNDLE_ROWS, false)
+                    .await
+                    .map(|page| page.runs)
+                    .unwrap_or_default();
                 let runs: Vec<Value> = runs.into_iter().map(row).collect();
                 tasks.push(json!({ "name": view.name, "schedule": view.schedule, "state": view.state, "next": view.next, "runs": runs }));
             }

@@ -54,7 +54,10 @@ impl TaskService {
         let me = &self.cluster.who;
         match task.definition.on {
             On::One => (format!("{:016x}", row.number), None),
-            On::Each => (format!("{:016x}-{}-{}", row.ticks.first_ms, me.node, row.number), Some(me.name.clone())),
+            On::Each => (
+                format!("{:016x}-{}-{}", row.ticks.first_ms, me.node, row.number),
+                Some(me.name.clone()),
+            ),
         }
     }
 
@@ -65,9 +68,14 @@ impl TaskService {
         loop {
             tokio::time::sleep(COPY_EVERY).await;
             let before = std::mem::take(&mut copied);
-            for dispatcher in [&self.shared, &self.local].into_iter().filter(|it| it.lead().is_some()) {
+            for dispatcher in [&self.shared, &self.local]
+                .into_iter()
+                .filter(|it| it.lead().is_some())
+            {
                 for (name, task) in &dispatcher.tasks().all {
-                    let copied = copied.entry(task.id).or_insert(before.get(&task.id).copied().unwrap_or(0));
+                    let copied = copied
+                        .entry(task.id)
+                        .or_insert(before.get(&task.id).copied().unwrap_or(0));
                     if let Err(error) = self.copy_rows(dispatcher, name, task, copied).await {
                         tracing::debug!(task = name, %error, "rows of the ledger are copied later");
                     }
@@ -85,24 +93,37 @@ impl TaskService {
     ) -> Result<(), NodeError> {
         let view = self.control.view();
         let after = *copied;
-        let Some(bucket) = view.state.buckets.get(BUCKET) else { return Ok(()) };
+        let Some(bucket) = view.state.buckets.get(BUCKET) else {
+            return Ok(());
+        };
         for row in task.rows.settled().filter(|row| row.number > after) {
             let (position, node) = self.position(task, row);
             let key = Key::new(format!("{}/{position}", task.id).into_bytes())?;
             let body = Blob(row.encode(node.as_deref()).into());
-            let action = Action::Put { content_type: "application/octet-stream".to_owned(), body, ttl_ms: None };
+            let action = Action::Put {
+                content_type: "application/octet-stream".to_owned(),
+                body,
+                ttl_ms: None,
+            };
             Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
             *copied = row.number;
             if !matches!(row.end.outcome, Outcome::Ok | Outcome::Skipped) {
                 // Without the note: logs leave the site in bundles, and a program may answer anything.
                 let tick = tick_text(row.ticks.first_ms);
                 let outcome = row.end.outcome.name();
-                tracing::warn!(task = name, tick, outcome, "a run did not succeed; `ringfort task runs` says why");
+                tracing::warn!(
+                    task = name,
+                    tick,
+                    outcome,
+                    "a run did not succeed; `ringfort task runs` says why"
+                );
             }
         }
         // One command for several rows.
         if task.rows.all().len() >= 2 * LEDGER_ROWS_KEPT {
-            dispatcher.commit(Change::Trim { copied: *copied }.of(name)).await?;
+            dispatcher
+                .commit(Change::Trim { copied: *copied }.of(name))
+                .await?;
         }
         Ok(())
     }
@@ -136,15 +157,26 @@ impl TaskService {
             Some(error) if before.is_some() => return Err(error),
             error => error.map(|error| format!("older runs cannot be read now: {error}")),
         };
-        let (mut positions, mut runs): (Vec<_>, Vec<RunView>) = page.rows.into_iter().take(limit).unzip();
+        let (mut positions, mut runs): (Vec<_>, Vec<RunView>) =
+            page.rows.into_iter().take(limit).unzip();
         if !may_see_output {
             runs.iter_mut().for_each(|run| run.output = None);
         }
-        Ok(RunsView { runs, next: positions.pop().filter(|_| page.has_more), incomplete })
+        Ok(RunsView {
+            runs,
+            next: positions.pop().filter(|_| page.has_more),
+            incomplete,
+        })
     }
 
     /// Appends the highest rows of a range of positions.
-    async fn read_rows(&self, task: &Task, positions: std::ops::Range<&str>, limit: usize, to: &mut Stretch) {
+    async fn read_rows(
+        &self,
+        task: &Task,
+        positions: std::ops::Range<&str>,
+        limit: usize,
+        to: &mut Stretch,
+    ) {
         let mut rows = BTreeMap::new();
         for row in task.rows.all() {
             let (position, node) = self.position(task, row);
@@ -152,13 +184,25 @@ impl TaskService {
         }
         if let Some(bucket) = self.control.state().buckets.get(BUCKET) {
             let prefix = format!("{}/", task.id);
-            let [lowest, after] = [positions.start, positions.end].map(|at| format!("{prefix}{at}").into_bytes());
-            let range = Range { prefix: prefix.clone().into_bytes(), after, way: Way::Back };
-            match self.keys.list_bucket(bucket.id, range, limit, Depth::Whole).await {
+            let [lowest, after] =
+                [positions.start, positions.end].map(|at| format!("{prefix}{at}").into_bytes());
+            let range = Range {
+                prefix: prefix.clone().into_bytes(),
+                after,
+                way: Way::Back,
+            };
+            match self
+                .keys
+                .list_bucket(bucket.id, range, limit, Depth::Whole)
+                .await
+            {
                 Ok((page, values)) => {
-                    to.has_more = page.next.is_some() && page.keys.iter().all(|listed| *listed.key >= *lowest);
+                    to.has_more = page.next.is_some()
+                        && page.keys.iter().all(|listed| *listed.key >= *lowest);
                     rows.extend(page.keys.iter().zip(values).filter_map(|(listed, value)| {
-                        let position = std::str::from_utf8(&listed.key).ok()?.strip_prefix(&prefix)?;
+                        let position = std::str::from_utf8(&listed.key)
+                            .ok()?
+                            .strip_prefix(&prefix)?;
                         let (row, node) = Row::decode(&value?.0)?;
                         Some((position.to_owned(), with_output(&row, node)))
                     }));
@@ -166,11 +210,18 @@ impl TaskService {
                 Err(error) => to.error = Some(error),
             }
         }
-        to.rows.extend(rows.into_iter().rev().filter(|(position, _)| positions.contains(&position.as_str())));
+        to.rows.extend(
+            rows.into_iter()
+                .rev()
+                .filter(|(position, _)| positions.contains(&position.as_str())),
+        );
         to.has_more |= to.rows.len() > limit;
     }
 }
 
 fn with_output(row: &Row, node: Option<String>) -> RunView {
-    RunView { output: row.end.note_and_output().1.map(str::to_owned), ..RunView::of_row(row, node) }
+    RunView {
+        output: row.end.note_and_output().1.map(str::to_owned),
+        ..RunView::of_row(row, node)
+    }
 }

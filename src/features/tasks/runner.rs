@@ -12,7 +12,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::app_jobs::{Job, JobError};
 use crate::tasks::TaskService;
-use ringfort_base::limits::{NODE_TIMEOUT_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
+use ringfort_base::limits::{
+    NODE_TIMEOUT_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS,
+};
 use ringfort_base::time;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::Outcome;
@@ -45,7 +47,9 @@ impl TaskService {
             }
             let poll = async {
                 loop {
-                    cluster.poll(self.cluster.time_ms(), |name| self.is_held(name)).await;
+                    cluster
+                        .poll(self.cluster.time_ms(), |name| self.is_held(name))
+                        .await;
                     sleep(TASK_POLL).await;
                 }
             };
@@ -68,13 +72,19 @@ impl TaskService {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
             self.follow_definitions().await;
-            self.local.poll(self.cluster.time_ms(), |name| self.is_held(name)).await;
+            self.local
+                .poll(self.cluster.time_ms(), |name| self.is_held(name))
+                .await;
             runners.retain(|_, runner| !runner.is_finished());
             for tasks in [self.shared.tasks(), self.local.tasks()] {
-                for (name, _) in tasks.all.iter().filter(|(_, task)| task.definition.call.is_some()) {
-                    runners
-                        .entry(name.clone())
-                        .or_insert_with(|| worker::spawn("task", Arc::clone(self).run_task(name.clone())));
+                for (name, _) in tasks
+                    .all
+                    .iter()
+                    .filter(|(_, task)| task.definition.call.is_some())
+                {
+                    runners.entry(name.clone()).or_insert_with(|| {
+                        worker::spawn("task", Arc::clone(self).run_task(name.clone()))
+                    });
                 }
             }
             sleep(TASK_POLL).await;
@@ -84,7 +94,11 @@ impl TaskService {
     /// Whether the task waits for the promotion of a restored copy.
     fn is_held(&self, name: &str) -> bool {
         let state = self.control.state();
-        state.tasks.all.get(name).is_some_and(|task| state.holds_task(&task.definition))
+        state
+            .tasks
+            .all
+            .get(name)
+            .is_some_and(|task| state.holds_task(&task.definition))
     }
 
     fn called_definition(&self, name: &str) -> Option<Definition> {
@@ -102,15 +116,24 @@ impl TaskService {
                 continue;
             }
 
-            let calls_app = self.called_definition(&name).is_some_and(|it| it.export().is_some() && it.on == On::One);
+            let calls_app = self
+                .called_definition(&name)
+                .is_some_and(|it| it.export().is_some() && it.on == On::One);
             if calls_app && self.cluster.yields_work() {
                 sleep(BEAT).await;
                 continue;
             }
 
             // A drained node polls only occasionally, so the others come first.
-            let (wait_ms, rest) = if self.cluster.sends_away() { (0, BEAT) } else { (TASK_ASK_MS_MAX, TASK_POLL) };
-            let Ok(Some(lease)) = self.take_try(&name, &holder, Duration::from_millis(wait_ms)).await else {
+            let (wait_ms, rest) = if self.cluster.sends_away() {
+                (0, BEAT)
+            } else {
+                (TASK_ASK_MS_MAX, TASK_POLL)
+            };
+            let Ok(Some(lease)) = self
+                .take_try(&name, &holder, Duration::from_millis(wait_ms))
+                .await
+            else {
                 sleep(rest).await;
                 continue;
             };
@@ -126,12 +149,22 @@ impl TaskService {
             pause = match outcome {
                 None | Some(Outcome::Ok) => Duration::ZERO,
                 Some(Outcome::Missed) => (pause * 2).clamp(BEAT, TASK_REFUSED_PAUSE_MAX),
-                Some(_) => Duration::from_millis(TASK_RETRY_MS << lease.try_number.saturating_sub(1)) + BEAT / 2,
+                Some(_) => {
+                    Duration::from_millis(TASK_RETRY_MS << lease.try_number.saturating_sub(1))
+                        + BEAT / 2
+                }
             };
             let run_is_over = |tasks: &Tasks| {
-                tasks.all.get(&name).and_then(|task| task.run.as_ref()).is_none_or(|run| run.tick_ms != lease.tick_ms)
+                tasks
+                    .all
+                    .get(&name)
+                    .and_then(|task| task.run.as_ref())
+                    .is_none_or(|run| run.tick_ms != lease.tick_ms)
             };
-            if timeout(pause, self.dispatcher_of(&name).until(run_is_over)).await.is_ok() {
+            if timeout(pause, self.dispatcher_of(&name).until(run_is_over))
+                .await
+                .is_ok()
+            {
                 pause = Duration::ZERO;
             }
         }
@@ -162,7 +195,14 @@ impl TaskService {
                 .map(|()| Outcome::Missed);
         };
         // The definition is then at least as new as the try.
-        self.dispatcher_of(name).until(|tasks| tasks.all.get(name).is_none_or(|task| task.fence >= lease.fence)).await;
+        self.dispatcher_of(name)
+            .until(|tasks| {
+                tasks
+                    .all
+                    .get(name)
+                    .is_none_or(|task| task.fence >= lease.fence)
+            })
+            .await;
         let definition = self.called_definition(name)?;
         let limit = Duration::from_millis(definition.limit_ms);
         let called = if self.control.state().source(name).is_ok() {
@@ -174,11 +214,21 @@ impl TaskService {
         } else if let Some(export) = definition.export() {
             let key = self.key_of_run(name, &definition, lease);
             let run = json!({ "name": name, "tick": tick_text(lease.tick_ms), "fence": lease.fence, "try": lease.try_number, "key": key });
-            timeout(limit, self.call_app(Job { name, export, input: run.to_string(), lease: Some(watch) })).await
+            timeout(
+                limit,
+                self.call_app(Job {
+                    name,
+                    export,
+                    input: run.to_string(),
+                    lease: Some(watch),
+                }),
+            )
+            .await
         } else {
             timeout(limit, self.call(name, &definition, lease)).await
         };
-        let (outcome, note) = called.unwrap_or_else(|_late| (Outcome::Unknown, over_limit(definition.limit_ms)));
+        let (outcome, note) =
+            called.unwrap_or_else(|_late| (Outcome::Unknown, over_limit(definition.limit_ms)));
         loop {
             match self.end_try(name, lease.fence, outcome, &note).await {
                 Ok(()) | Err(NodeError::Control(_)) => return Some(outcome),
@@ -199,7 +249,10 @@ impl TaskService {
     async fn call_app(&self, job: Job<'_>) -> (Outcome, String) {
         match self.app.run_job(job).await {
             Ok(note) => (Outcome::Ok, note),
-            Err(JobError::NotBegun(why)) => (Outcome::Missed, format!("on {}, {why}", self.cluster.who.name)),
+            Err(JobError::NotBegun(why)) => (
+                Outcome::Missed,
+                format!("on {}, {why}", self.cluster.who.name),
+            ),
             Err(JobError::Failed(why)) => (Outcome::Failed, why.to_owned()),
             Err(JobError::Unknown(why)) => (Outcome::Unknown, why.to_owned()),
         }
@@ -214,13 +267,21 @@ impl TaskService {
             self.record_connection(name, stream.as_ref().err());
             let stream = stream?;
             // This node may have been suspended since it got the try.
-            self.beat(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
+            self.beat(name, lease.fence)
+                .await
+                .map_err(|_over| "it lost its turn before the call")?;
             Ok::<_, String>((endpoint, stream))
         };
         let (endpoint, stream) = match connect.await {
             Ok(connected) => connected,
             Err(reason) => {
-                return (Outcome::Missed, format!("{} did not reach the program: {reason}", self.cluster.who.name));
+                return (
+                    Outcome::Missed,
+                    format!(
+                        "{} did not reach the program: {reason}",
+                        self.cluster.who.name
+                    ),
+                );
             }
         };
         let headers = [
@@ -241,8 +302,22 @@ impl TaskService {
             return (Outcome::Ok, text);
         }
         // The try stays open meanwhile, so no machine begins another. It must end within its limit.
-        let left = Duration::from_millis(definition.limit_ms).saturating_sub(began.elapsed() + BEAT);
-        sleep(retry_after.unwrap_or_default().min(TASK_RETRY_AFTER_MAX).min(left)).await;
-        (Outcome::Failed, if text.is_empty() { status.to_string() } else { format!("{status}: {text}") })
+        let left =
+            Duration::from_millis(definition.limit_ms).saturating_sub(began.elapsed() + BEAT);
+        sleep(
+            retry_after
+                .unwrap_or_default()
+                .min(TASK_RETRY_AFTER_MAX)
+                .min(left),
+        )
+        .await;
+        (
+            Outcome::Failed,
+            if text.is_empty() {
+                status.to_string()
+            } else {
+                format!("{status}: {text}")
+            },
+        )
     }
 }

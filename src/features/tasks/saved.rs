@@ -24,6 +24,11 @@ impl SavedTask {
 
         // Without its secret, each call would fail.
         let paused = task.paused || definition.call != task.definition.call;
-        Self { definition, paused, fence: task.fence, paused_by_app }
+        Self {
+            definition,
+            paused,
+            fence: task.fence,
+            paused_by_app,
+        }
     }
 }

@@ -90,7 +90,9 @@ impl RunView {
             by: of.map(|it| it.holder.to_string()),
             fence: of.map(|it| it.fence),
             try_number: of.map(|it| it.number),
-            taken_over_from: of.and_then(|it| it.taken_over_from.as_ref()).map(ToString::to_string),
+            taken_over_from: of
+                .and_then(|it| it.taken_over_from.as_ref())
+                .map(ToString::to_string),
             began: of.map(|it| time::rfc3339(it.began_ms)),
             ended: None,
             took_ms: None,
@@ -101,8 +103,19 @@ impl RunView {
     }
 
     fn of_run(run: &Run) -> Self {
-        let note = if run.current.is_some() { String::new() } else { run.end.note_and_output().0.to_owned() };
-        Self { note, ..Self::new(run.tick_ms, run.by_hand, run.current.as_ref().or(run.last_try.as_ref())) }
+        let note = if run.current.is_some() {
+            String::new()
+        } else {
+            run.end.note_and_output().0.to_owned()
+        };
+        Self {
+            note,
+            ..Self::new(
+                run.tick_ms,
+                run.by_hand,
+                run.current.as_ref().or(run.last_try.as_ref()),
+            )
+        }
     }
 
     pub(super) fn of_row(row: &Row, node: Option<String>) -> Self {
@@ -112,7 +125,10 @@ impl RunView {
             last_tick: tick_text(row.ticks.last_ms),
             by: begun.by.or(node),
             ended: Some(time::rfc3339(row.end.at_ms)),
-            took_ms: row.last_try.as_ref().map(|it| row.end.at_ms.saturating_sub(it.began_ms)),
+            took_ms: row
+                .last_try
+                .as_ref()
+                .map(|it| row.end.at_ms.saturating_sub(it.began_ms)),
             outcome: Some(row.end.outcome.name().to_owned()),
             note: row.end.note_and_output().0.to_owned(),
             ..begun
@@ -122,7 +138,11 @@ impl RunView {
     /// The outcome as text, such as `missed, 23 ticks`.
     pub fn result(&self) -> String {
         let outcome = self.outcome.as_deref().unwrap_or("running");
-        if self.ticks > 1 { format!("{outcome}, {} ticks", self.ticks) } else { outcome.to_owned() }
+        if self.ticks > 1 {
+            format!("{outcome}, {} ticks", self.ticks)
+        } else {
+            outcome.to_owned()
+        }
     }
 
     /// How long the last try took, as text.
@@ -138,29 +158,57 @@ impl RunView {
     /// The note, after what else is special about the run.
     pub fn remarks(&self) -> String {
         let by_hand = self.by_hand.then(|| "started by hand".to_owned());
-        let taken_over = self.taken_over_from.as_ref().map(|from| format!("taken over from {from}"));
+        let taken_over = self
+            .taken_over_from
+            .as_ref()
+            .map(|from| format!("taken over from {from}"));
         let note = Some(self.note.clone()).filter(|note| !note.is_empty());
-        [by_hand, taken_over, note].into_iter().flatten().collect::<Vec<_>>().join("; ")
+        [by_hand, taken_over, note]
+            .into_iter()
+            .flatten()
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 }
 
 impl TaskView {
     pub fn new(name: &str, task: &Task, now_ms: u64, may_operate: bool) -> Self {
-        let Task { definition, paused, .. } = task;
-        let next_ms =
-            definition.schedule.next(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms))).filter(|_| !paused);
+        let Task {
+            definition, paused, ..
+        } = task;
+        let next_ms = definition
+            .schedule
+            .next(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms)))
+            .filter(|_| !paused);
         let state = match &task.run {
-            Some(Run { current: Some(_), .. }) => "running",
+            Some(Run {
+                current: Some(_), ..
+            }) => "running",
             Some(_) => "retrying",
-            None if task.requested_ms().is_some() || next_ms.is_some_and(|next_ms| next_ms <= now_ms) => "due",
+            None if task.requested_ms().is_some()
+                || next_ms.is_some_and(|next_ms| next_ms <= now_ms) =>
+            {
+                "due"
+            }
             None if *paused => "paused",
             None => "idle",
         };
-        let call = if may_operate { definition.call.as_deref() } else { definition.public_call() };
-        let each = if definition.on == On::Each { ", on each machine" } else { "" };
+        let call = if may_operate {
+            definition.call.as_deref()
+        } else {
+            definition.public_call()
+        };
+        let each = if definition.on == On::Each {
+            ", on each machine"
+        } else {
+            ""
+        };
         Self {
             name: name.to_owned(),
-            definition: Document { call: call.map(str::to_owned), ..definition.document() },
+            definition: Document {
+                call: call.map(str::to_owned),
+                ..definition.document()
+            },
             schedule: format!("{}{each}", definition.schedule),
             state: state.to_owned(),
             paused: *paused,
@@ -185,12 +233,24 @@ impl TaskService {
         cluster
             .all
             .iter()
-            .map(|(name, task)| TaskView::new(name, local.all.get(name).unwrap_or(task), now_ms, may_operate))
+            .map(|(name, task)| {
+                TaskView::new(
+                    name,
+                    local.all.get(name).unwrap_or(task),
+                    now_ms,
+                    may_operate,
+                )
+            })
             .collect()
     }
 
     pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
-        Ok(TaskView::new(name, &self.known(name).await?, self.cluster.time_ms(), may_operate))
+        Ok(TaskView::new(
+            name,
+            &self.known(name).await?,
+            self.cluster.time_ms(),
+            may_operate,
+        ))
     }
 
     /// A task that is missing here may have been made at another node a moment ago.
@@ -207,11 +267,20 @@ impl TaskService {
         if !tasks.is_used() {
             return Ok(Vec::new());
         }
-        let response = self.ask_scheduler(&self.shared, TaskRequest::Programs).await?;
-        let TaskResponse::Programs(programs) = response else { return Err(super::no_scheduler()) };
+        let response = self
+            .ask_scheduler(&self.shared, TaskRequest::Programs)
+            .await?;
+        let TaskResponse::Programs(programs) = response else {
+            return Err(super::no_scheduler());
+        };
         let view = |(Program { life, node, url }, silent_ms): (Program, u64)| ProgramView {
             tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),
-            state: if silent_ms < life.patience_ms { "up" } else { "silent" }.to_owned(),
+            state: if silent_ms < life.patience_ms {
+                "up"
+            } else {
+                "silent"
+            }
+            .to_owned(),
             patience: units::short_duration(life.patience_ms),
             name: life.name,
             node,

@@ -47,9 +47,19 @@ pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
         watches.try_to_end(&watched, true);
         return;
     };
-    let tracker =
-        Tracker::new(watches.cluster.who.node, &view.state.layout, known.numbers, SteadyTime::now().as_millis());
-    let mut driver = Driver { watches, watched, tracker, polled: BTreeSet::new(), waits: FuturesUnordered::new() };
+    let tracker = Tracker::new(
+        watches.cluster.who.node,
+        &view.state.layout,
+        known.numbers,
+        SteadyTime::now().as_millis(),
+    );
+    let mut driver = Driver {
+        watches,
+        watched,
+        tracker,
+        polled: BTreeSet::new(),
+        waits: FuturesUnordered::new(),
+    };
     let mut ticks = tokio::time::interval(TICK);
     let stopping = driver.watches.stopping.clone();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -80,7 +90,11 @@ pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
 impl Driver {
     fn perform(&mut self) {
         let bucket = self.watched.bucket;
-        for (node, after) in self.tracker.owners().filter(|(node, _)| self.polled.insert(*node)) {
+        for (node, after) in self
+            .tracker
+            .owners()
+            .filter(|(node, _)| self.polled.insert(*node))
+        {
             let keys = self.watches.keys.clone();
             self.waits.push(Box::pin(async move {
                 let page = keys.changes_at(node, bucket, after).await;
@@ -97,7 +111,10 @@ impl Driver {
             };
             let keys = self.watches.keys.clone();
             self.waits.push(Box::pin(async move {
-                let read = async { keys.read_key(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter).await };
+                let read = async {
+                    keys.read_key(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter)
+                        .await
+                };
                 let found = read.await;
                 Ended::Read(key, found)
             }));
@@ -108,7 +125,10 @@ impl Driver {
         self.watches.resets.fetch_add(1, Ordering::Relaxed);
         let mut clients = self.watched.clients.lock();
         clients.audience.reset(|signal| signal.send_replace(()));
-        clients.waiters.keys().for_each(|key| self.tracker.recheck(Blob(key.clone().into())));
+        clients
+            .waiters
+            .keys()
+            .for_each(|key| self.tracker.recheck(Blob(key.clone().into())));
     }
 
     fn handle(&mut self, ended: Ended) {
@@ -122,7 +142,8 @@ impl Driver {
                     (clients.audience.wants(key) || clients.waiters.contains_key(key))
                         .then(|| ring::partition_of(bucket, key))
                 };
-                page.into_iter().for_each(|page| self.tracker.report(node, after, page, wanted, now_ms));
+                page.into_iter()
+                    .for_each(|page| self.tracker.report(node, after, page, wanted, now_ms));
             }
             Ended::Read(key, Err(_)) => drop(self.tracker.read_ended(&key, None, now_ms)),
             Ended::Read(key, Ok(found)) => {
@@ -135,7 +156,11 @@ impl Driver {
                 if is_news && clients.audience.wants(&key.0) {
                     let change = Arc::new(Change::new(key.0.to_vec(), found.as_deref()));
                     let bytes = change.approx_size();
-                    clients.audience.publish(&key.0, change, bytes, now_ms, |signal| signal.send_replace(()));
+                    clients
+                        .audience
+                        .publish(&key.0, change, bytes, now_ms, |signal| {
+                            signal.send_replace(())
+                        });
                     self.watches.events.fetch_add(1, Ordering::Relaxed);
                 }
                 if let Some(waiters) = clients.waiters.get(&*key.0) {

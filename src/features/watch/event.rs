@@ -65,19 +65,29 @@ impl Change {
             .flat_map(|object| &object.siblings)
             .filter_map(|one| Some((one, one.live(now_ms)?)))
             .collect();
-        let single = live.first().filter(|(_, (_, body))| live.len() == 1 && body.0.len() <= VALUE_BYTES_MAX);
+        let single = live
+            .first()
+            .filter(|(_, (_, body))| live.len() == 1 && body.0.len() <= VALUE_BYTES_MAX);
         let size = live.iter().map(|(_, (_, body))| body.0.len()).sum();
-        let several = live.iter().filter(|_| live.len() > 1 && size <= VALUE_BYTES_MAX);
+        let several = live
+            .iter()
+            .filter(|_| live.len() > 1 && size <= VALUE_BYTES_MAX);
         Self {
             key,
             siblings: several.map(|(_, (_, body))| (*body).clone()).collect(),
             is_presence: false,
-            etag: object.filter(|_| !live.is_empty()).map(|object| object.etag(now_ms)),
+            etag: object
+                .filter(|_| !live.is_empty())
+                .map(|object| object.etag(now_ms)),
             expires_ms: live.iter().filter_map(|(one, _)| one.expires_ms).min(),
             size,
             values: live.len(),
             value: single.map(|(one, (content_type, body))| {
-                ((*content_type).to_owned(), one.coding().to_owned(), (*body).clone())
+                (
+                    (*content_type).to_owned(),
+                    one.coding().to_owned(),
+                    (*body).clone(),
+                )
             }),
         }
     }
@@ -87,7 +97,10 @@ impl Change {
     }
 
     pub(crate) fn bodies(&self) -> impl Iterator<Item = &Blob> {
-        self.value.iter().map(|(_, _, body)| body).chain(&self.siblings)
+        self.value
+            .iter()
+            .map(|(_, _, body)| body)
+            .chain(&self.siblings)
     }
 
     /// One line of JSON. A value is `value` if it is portable JSON, else `text` if it is UTF-8, else `value_b64`.
@@ -105,14 +118,20 @@ impl Change {
             ..ChangeEvent::default()
         };
         if let Some((content_type, coding, body)) = self.value.as_ref().filter(|_| with_value) {
-            let text = std::str::from_utf8(&body.0).ok().filter(|_| coding.is_empty());
+            let text = std::str::from_utf8(&body.0)
+                .ok()
+                .filter(|_| coding.is_empty());
             let may_be_json = coding::may_be_json(content_type);
-            let portable = text.filter(|_| may_be_json).and_then(|_| embed::Json::of(&body.0).portable());
+            let portable = text
+                .filter(|_| may_be_json)
+                .and_then(|_| embed::Json::of(&body.0).portable());
             json.value = portable.and_then(embed::on_one_line);
             json.text = text.filter(|_| json.value.is_none());
             json.value_b64 = text.is_none().then(|| codec::base64(&body.0));
-            (json.content_type, json.content_encoding) =
-                (Some(content_type.as_str()), Some(coding.as_str()).filter(|it| !it.is_empty()));
+            (json.content_type, json.content_encoding) = (
+                Some(content_type.as_str()),
+                Some(coding.as_str()).filter(|it| !it.is_empty()),
+            );
         }
         serde_json::to_string(&json).unwrap_or_default()
     }

@@ -11,20 +11,34 @@ use ringfort_base::time::SteadyTime;
 impl Watches {
     /// Notifies this node's watchers of a key, if it has any.
     pub fn announce(&self, bucket: BucketId, key: &[u8], change: impl FnOnce() -> Change) {
-        let Some(watched) = self.buckets.lock().get(&bucket).cloned() else { return };
+        let Some(watched) = self.buckets.lock().get(&bucket).cloned() else {
+            return;
+        };
         let audience = &mut watched.clients.lock().audience;
         if audience.wants(key) {
             let change = Arc::new(change());
             let bytes = change.approx_size();
-            audience.publish(key, change, bytes, SteadyTime::now().as_millis(), |signal| signal.send_replace(()));
+            audience.publish(
+                key,
+                change,
+                bytes,
+                SteadyTime::now().as_millis(),
+                |signal| signal.send_replace(()),
+            );
             self.events.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Notifies this node's watchers that they may have missed an event.
     pub(crate) fn announce_reset(&self, bucket: BucketId) {
-        let Some(watched) = self.buckets.lock().get(&bucket).cloned() else { return };
-        watched.clients.lock().audience.reset(|signal| signal.send_replace(()));
+        let Some(watched) = self.buckets.lock().get(&bucket).cloned() else {
+            return;
+        };
+        watched
+            .clients
+            .lock()
+            .audience
+            .reset(|signal| signal.send_replace(()));
         self.resets.fetch_add(1, Ordering::Relaxed);
     }
 }

@@ -26,7 +26,10 @@ pub struct EventId {
 impl EventId {
     pub fn parse(text: &str) -> Option<Self> {
         let (watch, number) = text.split_once('-')?;
-        Some(Self { watch: u64::from_str_radix(watch, 16).ok()?, number: number.parse().ok()? })
+        Some(Self {
+            watch: u64::from_str_radix(watch, 16).ok()?,
+            number: number.parse().ok()?,
+        })
     }
 }
 
@@ -88,7 +91,9 @@ impl Watches {
         };
         subscription.join(id)?;
         let watch = subscription.id().watch;
-        subscription.seen = after.filter(|after| after.watch == watch).map(|after| after.number);
+        subscription.seen = after
+            .filter(|after| after.watch == watch)
+            .map(|after| after.number);
         Ok(subscription)
     }
 }
@@ -103,15 +108,25 @@ impl Subscription {
     /// The id of the last event.
     pub fn id(&self) -> EventId {
         // An id must not resume a stream of another prefix, whose earlier keys the client has not read.
-        let watch = self.joined.as_ref().map_or(0, |(watched, _)| xxh3_64_with_seed(&self.prefix, watched.id));
-        EventId { watch, number: self.seen.unwrap_or(0) }
+        let watch = self.joined.as_ref().map_or(0, |(watched, _)| {
+            xxh3_64_with_seed(&self.prefix, watched.id)
+        });
+        EventId {
+            watch,
+            number: self.seen.unwrap_or(0),
+        }
     }
 
     /// The next event, if it is there already.
     pub fn ready(&mut self) -> Option<Event> {
         let (watched, signal) = self.joined.as_mut()?;
         signal.mark_unchanged();
-        let (number, event) = match watched.clients.lock().audience.next(&self.prefix, self.seen)? {
+        let (number, event) = match watched
+            .clients
+            .lock()
+            .audience
+            .next(&self.prefix, self.seen)?
+        {
             Next::Reset(number) => (number, Event::Reset),
             Next::Event(number, change) => (number, Event::Change(change)),
         };
@@ -133,10 +148,18 @@ impl Subscription {
                 return Event::Reset;
             }
             let mut moved = self.watches.control.watch_index();
-            let bucket = self.watches.control.view().named(&self.bucket).map(|bucket| bucket.id);
-            if self.watches.stopping.has_begun() || bucket.and_then(|bucket| self.join(bucket)).is_err() {
+            let bucket = self
+                .watches
+                .control
+                .view()
+                .named(&self.bucket)
+                .map(|bucket| bucket.id);
+            if self.watches.stopping.has_begun()
+                || bucket.and_then(|bucket| self.join(bucket)).is_err()
+            {
                 // The control state does not signal when the limit on watched buckets clears, so also poll.
-                let _time_to_look = tokio::time::timeout(std::time::Duration::from_secs(1), moved.changed()).await;
+                let _time_to_look =
+                    tokio::time::timeout(std::time::Duration::from_secs(1), moved.changed()).await;
             }
         }
     }
@@ -145,7 +168,11 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         if let Some((watched, _)) = &self.joined {
-            watched.clients.lock().audience.leave(&self.prefix, SteadyTime::now().as_millis());
+            watched
+                .clients
+                .lock()
+                .audience
+                .leave(&self.prefix, SteadyTime::now().as_millis());
         }
     }
 }

@@ -25,12 +25,27 @@ pub struct Waiter {
 impl Watches {
     /// Starts to listen for a key. Read the key only afterwards, or a change in between is missed. Fails like
     /// [`Self::subscribe`].
-    pub async fn waiter(self: &Arc<Self>, caller: &Caller, bucket: &str, key: &Key) -> Result<Waiter, NodeError> {
+    pub async fn waiter(
+        self: &Arc<Self>,
+        caller: &Caller,
+        bucket: &str,
+        key: &Key,
+    ) -> Result<Waiter, NodeError> {
         let id = self.resolve(bucket).await?;
         let (watched, read) = self.join(id, caller.share.as_ref(), |clients| {
-            clients.waiters.entry(key.as_bytes().to_vec()).or_default().subscribe()
+            clients
+                .waiters
+                .entry(key.as_bytes().to_vec())
+                .or_default()
+                .subscribe()
         })?;
-        Ok(Waiter { keys: self.keys.clone(), watched, bucket: bucket.to_owned(), key: key.clone(), read })
+        Ok(Waiter {
+            keys: self.keys.clone(),
+            watched,
+            bucket: bucket.to_owned(),
+            key: key.clone(),
+            read,
+        })
     }
 }
 
@@ -44,7 +59,9 @@ impl Waiter {
     pub async fn changed(&mut self, known: Option<&Value>) -> Result<Option<Value>, NodeError> {
         let state = Keys::state_of(known);
         let key = IndexKey::new(self.watched.bucket, &self.key);
-        let live = known.into_iter().flat_map(|known| known.object.live(known.now_ms));
+        let live = known
+            .into_iter()
+            .flat_map(|known| known.object.live(known.now_ms));
         let ends_ms = live.filter_map(|sibling| sibling.expires_ms).min();
         loop {
             let left = ends_ms.map_or(Duration::MAX, |ends_ms| {
@@ -52,11 +69,15 @@ impl Waiter {
             });
             let signal = tokio::time::timeout(left, self.read.changed()).await;
             // The driver's read may have begun before this request's own.
-            let is_current =
-                |object: &Arc<Object>| self.keys.is_not_older(&key, object, known.map(|known| &*known.object));
+            let is_current = |object: &Arc<Object>| {
+                self.keys
+                    .is_not_older(&key, object, known.map(|known| &*known.object))
+            };
             let shared = self.read.borrow_and_update().clone();
             let found = match (&signal, shared) {
-                (Ok(Ok(())), Some(object)) if is_current(&object) => Some(self.keys.value_of(&key, object)),
+                (Ok(Ok(())), Some(object)) if is_current(&object) => {
+                    Some(self.keys.value_of(&key, object))
+                }
                 (Ok(Ok(())), None) if state.is_empty() => None,
                 _ => self.keys.get_watched(&self.bucket, &self.key).await?,
             };
@@ -74,7 +95,11 @@ impl Drop for Waiter {
         // Under the lock, so that the last of several that end together sees itself as the last.
         drop(std::mem::replace(&mut self.read, watch::channel(None).1));
         clients.waited_at = SteadyTime::now();
-        if clients.waiters.get(self.key.as_bytes()).is_some_and(|waiters| waiters.receiver_count() == 0) {
+        if clients
+            .waiters
+            .get(self.key.as_bytes())
+            .is_some_and(|waiters| waiters.receiver_count() == 0)
+        {
             clients.waiters.remove(self.key.as_bytes());
         }
     }

@@ -17,14 +17,22 @@ pub struct FileBody;
 /// Event streams check for themselves, because they tell the client why they end.
 pub fn guard(node: &Node, credential: Option<Credential>, response: Response) -> Response {
     let is_download = response.body().size_hint().exact().is_none()
-        && response.headers().get(header::CONTENT_TYPE).is_none_or(|kind| kind != "text/event-stream");
+        && response
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .is_none_or(|kind| kind != "text/event-stream");
     let is_download = is_download || response.extensions().get::<FileBody>().is_some();
-    let Some(credential) = credential.filter(|_| is_download) else { return response };
+    let Some(credential) = credential.filter(|_| is_download) else {
+        return response;
+    };
     let node = node.clone();
     response.map(|body| {
-        Body::from_stream(body.into_data_stream().map(move |piece| -> Result<_, BoxError> {
-            node.control.check_credential(&credential)?;
-            piece.map_err(axum::Error::into_inner)
-        }))
+        Body::from_stream(
+            body.into_data_stream()
+                .map(move |piece| -> Result<_, BoxError> {
+                    node.control.check_credential(&credential)?;
+                    piece.map_err(axum::Error::into_inner)
+                }),
+        )
     })
 }

@@ -24,13 +24,22 @@ pub(super) struct DownloadTracker {
 impl DownloadTracker {
     /// Wraps the response body, so that the download is counted as complete or unfinished when the body is dropped.
     pub(super) fn track(node: &Node, series: Series, took: Duration, response: &mut Response) {
-        let length = response.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-        let mut download = Self { node: node.clone(), series, took, bytes_left: length.unwrap_or(0) };
+        let length = response
+            .headers()
+            .get(header::CONTENT_LENGTH)
+            .and_then(|it| it.to_str().ok()?.parse().ok());
+        let mut download = Self {
+            node: node.clone(),
+            series,
+            took,
+            bytes_left: length.unwrap_or(0),
+        };
         if download.bytes_left > 0 {
-            *response.body_mut() = Body::new(std::mem::take(response.body_mut()).map_frame(move |frame| {
-                download.advance(frame.data_ref().map_or(0, bytes::Bytes::len));
-                frame
-            }));
+            *response.body_mut() =
+                Body::new(std::mem::take(response.body_mut()).map_frame(move |frame| {
+                    download.advance(frame.data_ref().map_or(0, bytes::Bytes::len));
+                    frame
+                }));
         }
     }
 
@@ -41,8 +50,19 @@ impl DownloadTracker {
 
 impl Drop for DownloadTracker {
     fn drop(&mut self) {
-        let result = if self.bytes_left == 0 { OK } else { "unfinished" };
+        let result = if self.bytes_left == 0 {
+            OK
+        } else {
+            "unfinished"
+        };
         let outcome = Outcome::new(DOWNLOADS, ("bucket", &self.series.object), result);
-        record_outcome(&self.node, &Outcome { token: &self.series.token, took: self.took, ..outcome });
+        record_outcome(
+            &self.node,
+            &Outcome {
+                token: &self.series.token,
+                took: self.took,
+                ..outcome
+            },
+        );
     }
 }

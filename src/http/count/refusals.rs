@@ -17,14 +17,31 @@ use ringfort_runtime::caller::Caller;
 /// Counts `response` if it is an authentication or permission failure, or an unusual error on a device route.
 pub(super) fn count(
     node: &Node,
-    RequestSummary { route, uri, credential, from, .. }: &RequestSummary,
+    RequestSummary {
+        route,
+        uri,
+        credential,
+        from,
+        ..
+    }: &RequestSummary,
     response: &Response,
 ) {
     let status = response.status();
-    let Some(ProblemNote { code, detail, reason }) = response.extensions().get() else { return };
-    let names_bucket =
-        matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}")) || route.path.starts_with("/v1/buckets/");
-    let bucket = if names_bucket { path::RESOURCE.extract(uri).ok() } else { None };
+    let Some(ProblemNote {
+        code,
+        detail,
+        reason,
+    }) = response.extensions().get()
+    else {
+        return;
+    };
+    let names_bucket = matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}"))
+        || route.path.starts_with("/v1/buckets/");
+    let bucket = if names_bucket {
+        path::RESOURCE.extract(uri).ok()
+    } else {
+        None
+    };
 
     if let Some(why) = token_refusal(code, credential) {
         node.refusals.record_refused_token(why, *from);
@@ -33,7 +50,9 @@ pub(super) fn count(
         if !is_for_devices(route.need) {
             return;
         }
-        let Some(fault) = fault_of(status, code) else { return };
+        let Some(fault) = fault_of(status, code) else {
+            return;
+        };
         node.refusals.record_rejection(Rejection {
             code,
             fault,
@@ -44,14 +63,28 @@ pub(super) fn count(
         });
     }
 
-    let last = Last { from: *from, route: Some((route.method, route.path)), reason: reason.clone() };
-    node.refusals.record_refusal(code, credential, bucket.as_deref(), last);
+    let last = Last {
+        from: *from,
+        route: Some((route.method, route.path)),
+        reason: reason.clone(),
+    };
+    node.refusals
+        .record_refusal(code, credential, bucket.as_deref(), last);
 }
 
 /// Counts an operation that was refused inside a request that succeeded.
-pub(super) fn count_refused_operation(node: &Node, caller: &Caller, bucket: &str, problem: &Problem) {
+pub(super) fn count_refused_operation(
+    node: &Node,
+    caller: &Caller,
+    bucket: &str,
+    problem: &Problem,
+) {
     if !is_ordinary(problem.status, problem.code) {
-        let last = Last { from: caller.from, route: Some(("POST", "/v1/batch")), reason: problem.reason.clone() };
+        let last = Last {
+            from: caller.from,
+            route: Some(("POST", "/v1/batch")),
+            reason: problem.reason.clone(),
+        };
         node.refusals.record_refusal(
             problem.code,
             &PresentedCredential::from_request(Some(caller), || None),
@@ -78,17 +111,23 @@ fn is_auth_failure(status: StatusCode) -> bool {
 
 /// Whose fault a refusal is. `None` if it is ordinary, or has its own alarm.
 fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
-    let fault = if status.is_server_error() { Fault::Ours } else { Fault::Theirs };
+    let fault = if status.is_server_error() {
+        Fault::Ours
+    } else {
+        Fault::Theirs
+    };
     (!is_auth_failure(status) && !is_ordinary(status, code)).then_some(fault)
 }
 
 /// Whether healthy programs get this response all the time.
 fn is_ordinary(status: StatusCode, code: &str) -> bool {
-    matches!(status, StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED)
-        || matches!(
-            code,
-            // Checking whether a value exists is a normal request.
-            "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state"
+    matches!(
+        status,
+        StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED
+    ) || matches!(
+        code,
+        // Checking whether a value exists is a normal request.
+        "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state"
             // These are normal while a cache entry is being computed.
             | "still_computing" | "sources_changed"
             // Hitting a field's bound in a strong bucket is like a failed precondition.
@@ -97,7 +136,7 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
             | "held"
             // The app has an alarm of its own.
             | "app_failed"
-        )
+    )
 }
 
 #[cfg(test)]
@@ -110,8 +149,14 @@ mod tests {
     #[test]
     fn to_ask_for_what_is_not_there_is_nobodys_fault_and_to_ask_for_no_bucket_is() {
         assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_key"), None);
-        assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_bucket"), Some(Fault::Theirs));
-        assert_eq!(fault_of(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"), Some(Fault::Ours));
+        assert_eq!(
+            fault_of(StatusCode::NOT_FOUND, "no_such_bucket"),
+            Some(Fault::Theirs)
+        );
+        assert_eq!(
+            fault_of(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"),
+            Some(Fault::Ours)
+        );
         assert_eq!(fault_of(StatusCode::UNAUTHORIZED, "unauthorized"), None);
     }
 }

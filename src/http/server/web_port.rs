@@ -46,20 +46,41 @@ impl WebPort {
         let node = server.node.clone()?;
 
         // Listeners that overlap cannot share a port, so prefer the wider one, and then HTTPS.
-        let mut all =
-            Vec::from_iter(listeners.iter().filter_map(|(it, tls)| Some((it.local_addr().ok()?, tls.clone()))));
+        let mut all = Vec::from_iter(
+            listeners
+                .iter()
+                .filter_map(|(it, tls)| Some((it.local_addr().ok()?, tls.clone()))),
+        );
         sort::by_key(&mut all, |(at, tls)| {
-            (!at.ip().is_unspecified(), at.ip().is_loopback(), tls.is_none(), at.is_ipv4())
+            (
+                !at.ip().is_unspecified(),
+                at.ip().is_loopback(),
+                tls.is_none(),
+                at.is_ipv4(),
+            )
         });
         let mut consoles = Vec::<(SocketAddr, _)>::new();
         for (address, tls) in all {
-            if !consoles.iter().any(|(chosen, _)| covers(chosen.ip(), address.ip())) {
+            if !consoles
+                .iter()
+                .any(|(chosen, _)| covers(chosen.ip(), address.ip()))
+            {
                 consoles.push((address, tls));
             }
         }
 
-        let server = Server { served: Arc::new(server.served.for_web_port()), ..server.clone() };
-        let mut this = Self { node, server, consoles, sockets, accepting: Vec::new(), stop: None };
+        let server = Server {
+            served: Arc::new(server.served.for_web_port()),
+            ..server.clone()
+        };
+        let mut this = Self {
+            node,
+            server,
+            consoles,
+            sockets,
+            accepting: Vec::new(),
+            stop: None,
+        };
         this.listen(inherited);
         Some(this)
     }
@@ -84,9 +105,20 @@ impl WebPort {
 
     fn listen(&mut self, inherited: Vec<std::net::TcpListener>) {
         let port = self.node.configuration.now().web.port;
-        let state = match port.map(|port| self.bind_and_accept(port, inherited)).transpose() {
-            Ok(bound) => WebListeners { port, bound: bound.unwrap_or_default(), problem: None },
-            Err(problem) => WebListeners { port, bound: Vec::new(), problem: Some(problem) },
+        let state = match port
+            .map(|port| self.bind_and_accept(port, inherited))
+            .transpose()
+        {
+            Ok(bound) => WebListeners {
+                port,
+                bound: bound.unwrap_or_default(),
+                problem: None,
+            },
+            Err(problem) => WebListeners {
+                port,
+                bound: Vec::new(),
+                problem: Some(problem),
+            },
         };
         self.node.addresses.web.send_replace(state);
     }
@@ -103,15 +135,27 @@ impl WebPort {
             let mut address = *console;
             address.set_port(port);
 
-            let socket = inherit_or_bind(address, &mut inherited).map_err(|error| describe(port, &error))?;
-            let address = socket.local_addr().map_err(|error| describe(port, &error))?;
-            bound.push(WebListener { listen: Listen { address, tls: tls.is_some() }, console_port: console.port() });
+            let socket =
+                inherit_or_bind(address, &mut inherited).map_err(|error| describe(port, &error))?;
+            let address = socket
+                .local_addr()
+                .map_err(|error| describe(port, &error))?;
+            bound.push(WebListener {
+                listen: Listen {
+                    address,
+                    tls: tls.is_some(),
+                },
+                console_port: console.port(),
+            });
             sockets.push(Arc::new(socket));
         }
 
         let stop = self.stop.insert(watch::Sender::new(false));
         for (socket, (_, tls)) in sockets.iter().cloned().zip(self.consoles.clone()) {
-            let server = Server { stop: stop.subscribe(), ..self.server.clone() };
+            let server = Server {
+                stop: stop.subscribe(),
+                ..self.server.clone()
+            };
             let accept = move || server.clone().accept_tcp(Arc::clone(&socket), tls.clone());
             self.accepting.push(worker::keep("accept", accept));
         }
@@ -139,6 +183,10 @@ fn covers(wide: IpAddr, other: IpAddr) -> bool {
 
 fn describe(port: u16, error: &io::Error) -> String {
     let is_privileged = error.kind() == io::ErrorKind::PermissionDenied;
-    let advice = if is_privileged { "; below 1024, the service needs CAP_NET_BIND_SERVICE" } else { "" };
+    let advice = if is_privileged {
+        "; below 1024, the service needs CAP_NET_BIND_SERVICE"
+    } else {
+        ""
+    };
     format!("it cannot listen on port {port}: {error}{advice}")
 }

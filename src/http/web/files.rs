@@ -13,7 +13,11 @@ use crate::range::{self, Wanted};
 use ringfort_apps::pages::{Lookup, Representation, Target};
 use ringfort_base::limits::SMALL_BYTES;
 
-pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValue) -> Result<Response, Problem> {
+pub(super) fn respond(
+    request: &Request,
+    found: &Lookup<'_>,
+    policy: &HeaderValue,
+) -> Result<Response, Problem> {
     let (asset, varies_by) = match found.target {
         Target::Missing => {
             return Err(Problem::new(
@@ -25,18 +29,30 @@ pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValu
         _ if !is_read(request) => return Ok(wrong_method("GET, HEAD")),
         Target::Directory => {
             let location = with_query(format!("{}/", request.uri().path()), request.uri());
-            return Ok((StatusCode::FOUND, [(header::LOCATION, location.into_bytes())]).into_response());
+            return Ok((
+                StatusCode::FOUND,
+                [(header::LOCATION, location.into_bytes())],
+            )
+                .into_response());
         }
         Target::NotFound(page) => {
-            let headers =
-                [(header::CONTENT_TYPE, page.content_type.clone()), (header::CONTENT_SECURITY_POLICY, policy.clone())];
+            let headers = [
+                (header::CONTENT_TYPE, page.content_type.clone()),
+                (header::CONTENT_SECURITY_POLICY, policy.clone()),
+            ];
             return Ok((StatusCode::NOT_FOUND, headers, page.plain.body.clone()).into_response());
         }
         Target::File(asset) => (asset, const { HeaderValue::from_static("accept-encoding") }),
-        Target::Fallback(asset) => (asset, const { HeaderValue::from_static("accept, accept-encoding") }),
+        Target::Fallback(asset) => (
+            asset,
+            const { HeaderValue::from_static("accept, accept-encoding") },
+        ),
     };
 
-    let gzip = asset.gzip.as_ref().filter(|_| accepts_gzip(request.headers()));
+    let gzip = asset
+        .gzip
+        .as_ref()
+        .filter(|_| accepts_gzip(request.headers()));
     let Representation { etag, body } = gzip.unwrap_or(&asset.plain);
     let size = body.len() as u64;
     let mut response = Response::new(Body::empty());
@@ -45,11 +61,14 @@ pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValu
         _ if etag::is_excluded(request.headers(), etag.as_bytes()) => {
             *response.status_mut() = StatusCode::PRECONDITION_FAILED;
         }
-        _ if etag::is_known(request.headers(), etag.as_bytes()) => *response.status_mut() = StatusCode::NOT_MODIFIED,
+        _ if etag::is_known(request.headers(), etag.as_bytes()) => {
+            *response.status_mut() = StatusCode::NOT_MODIFIED
+        }
         Wanted::Unsatisfiable => return Ok(range::unsatisfiable(size)),
         Wanted::Whole => *response.body_mut() = body.clone().into(),
         Wanted::Part(bytes) => {
-            let [start, end] = [bytes.start, bytes.end].map(|at| usize::try_from(at).unwrap_or(body.len()));
+            let [start, end] =
+                [bytes.start, bytes.end].map(|at| usize::try_from(at).unwrap_or(body.len()));
             *response.body_mut() = body.slice(start..end).into();
             range::mark_partial(&mut response, &bytes, size);
         }
@@ -61,7 +80,11 @@ pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValu
     range::advertise(&mut response);
 
     // A browser revalidates each use, because a rollback can change any file.
-    let caching = if found.is_public { "no-cache" } else { "private, no-cache" };
+    let caching = if found.is_public {
+        "no-cache"
+    } else {
+        "private, no-cache"
+    };
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
     headers.insert(header::ETAG, etag.clone());
@@ -69,7 +92,10 @@ pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValu
     headers.insert(header::CONTENT_TYPE, asset.content_type.clone());
     headers.insert(header::CONTENT_SECURITY_POLICY, policy.clone());
     if gzip.is_some() {
-        headers.insert(header::CONTENT_ENCODING, const { HeaderValue::from_static("gzip") });
+        headers.insert(
+            header::CONTENT_ENCODING,
+            const { HeaderValue::from_static("gzip") },
+        );
     }
     Ok(response)
 }
@@ -78,10 +104,15 @@ pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValu
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let is_gzip = |coding: &str| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
-        let weight = weight.split_once('=').and_then(|(_, weight)| weight.trim().parse::<f32>().ok());
+        let weight = weight
+            .split_once('=')
+            .and_then(|(_, weight)| weight.trim().parse::<f32>().ok());
         name.trim().eq_ignore_ascii_case("gzip") && weight.is_some_and(|weight| weight > 0.0)
     };
 
-    let codings = headers.get(header::ACCEPT_ENCODING).and_then(|codings| codings.to_str().ok());
-    codings.is_some_and(|codings| codings.split(',').any(is_gzip)) && !headers.contains_key(header::RANGE)
+    let codings = headers
+        .get(header::ACCEPT_ENCODING)
+        .and_then(|codings| codings.to_str().ok());
+    codings.is_some_and(|codings| codings.split(',').any(is_gzip))
+        && !headers.contains_key(header::RANGE)
 }

@@ -29,8 +29,10 @@ pub const CONSOLE_PATH: &str = "/sign-in/app";
 const RETURN_PATH: &str = "/_ringfort/return";
 
 /// Only the browser knows the fragment, which a page's router may need.
-const CONTINUE_SCRIPT: &str = "location.replace(document.links[0].href + encodeURIComponent(location.hash));\n";
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; frame-ancestors 'none'";
+const CONTINUE_SCRIPT: &str =
+    "location.replace(document.links[0].href + encodeURIComponent(location.hash));\n";
+const POLICY: &str =
+    "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; frame-ancestors 'none'";
 
 #[derive(Template)]
 #[template(path = "web/notice.html")]
@@ -62,12 +64,18 @@ fn is_secure(request: &Request) -> bool {
 }
 
 fn session_cookie<'r>(node: &Node, request: &'r Request) -> Option<&'r str> {
-    cookie::read(request.headers(), is_secure(request), node.cluster.who.cluster)
+    cookie::read(
+        request.headers(),
+        is_secure(request),
+        node.cluster.who.cluster,
+    )
 }
 
 fn session(node: &Node, request: &Request) -> Option<Caller> {
     let from = peer::client_ip(node, request);
-    node.access.caller_of_session(session_cookie(node, request)?, from).ok()
+    node.access
+        .caller_of_session(session_cookie(node, request)?, from)
+        .ok()
 }
 
 /// Another origin may only link to a page.
@@ -79,16 +87,20 @@ fn check_origin(request: &Request) -> Result<(), Problem> {
         origin::is_same(headers, request.uri(), is_secure(request))
     };
 
-    let detail = "this was not sent by a page of the app; nothing was changed; programs use a token instead";
-    is_allowed.then_some(()).ok_or_else(|| Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail))
+    let detail =
+        "this was not sent by a page of the app; nothing was changed; programs use a token instead";
+    is_allowed
+        .then_some(())
+        .ok_or_else(|| Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail))
 }
 
 /// Serves the paths below `/_ringfort/`. The reference is unique because a body is not `Sync`.
 pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Response, Problem> {
     match request.uri().path() {
-        "/_ringfort/sign-out" if is_navigation(request) => {
-            Err(Problem::bad_request("bad_request", "a link cannot sign you out; the page must send a POST"))
-        }
+        "/_ringfort/sign-out" if is_navigation(request) => Err(Problem::bad_request(
+            "bad_request",
+            "a link cannot sign you out; the page must send a POST",
+        )),
         "/_ringfort/sign-out" if request.method() != Method::POST => Ok(wrong_method("POST")),
         "/_ringfort/sign-out" => {
             check_origin(request)?;
@@ -96,8 +108,17 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
             if let Some(caller) = session(node, request)
                 && let Err(error) = node.access.sign_out(&caller).await
             {
-                let detail = "this browser is signed out, but the cluster could not end the session itself".to_owned();
-                response = refuse(node, request, Problem { detail, ..error.into() });
+                let detail =
+                    "this browser is signed out, but the cluster could not end the session itself"
+                        .to_owned();
+                response = refuse(
+                    node,
+                    request,
+                    Problem {
+                        detail,
+                        ..error.into()
+                    },
+                );
             }
 
             // Also without a majority, because the next person may use this browser.
@@ -105,8 +126,13 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
             Ok(([(header::SET_COOKIE, cleared)], response).into_response())
         }
         _ if !is_read(request) => Ok(wrong_method("GET, HEAD")),
-        "/_ringfort/continue.js" => Ok(([(header::CONTENT_TYPE, "text/javascript")], CONTINUE_SCRIPT).into_response()),
-        "/_ringfort/sign-in" => Ok(notice(&required(), Some(sign_in_url(node, request, &next_path(request.uri())?)?))),
+        "/_ringfort/continue.js" => {
+            Ok(([(header::CONTENT_TYPE, "text/javascript")], CONTINUE_SCRIPT).into_response())
+        }
+        "/_ringfort/sign-in" => Ok(notice(
+            &required(),
+            Some(sign_in_url(node, request, &next_path(request.uri())?)?),
+        )),
         RETURN_PATH => {
             // Behind a load balancer, the session may have begun at another node a moment ago.
             if session_cookie(node, request).is_some() && session(node, request).is_none() {
@@ -115,10 +141,15 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
 
             // Another round through the console would loop.
             let detail = "the console's sign-in does not reach these pages; both need the same scheme and host name";
-            session(node, request).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "no_session", detail))?;
+            session(node, request)
+                .ok_or_else(|| Problem::new(StatusCode::CONFLICT, "no_session", detail))?;
             Ok(see_other(&next_path(request.uri())?))
         }
-        _ => Err(Problem::new(StatusCode::NOT_FOUND, "no_such_path", "nothing is served under this path")),
+        _ => Err(Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_such_path",
+            "nothing is served under this path",
+        )),
     }
 }
 
@@ -133,20 +164,43 @@ pub(super) fn refuse(node: &Node, request: &Request, problem: Problem) -> Respon
 
     // A form cannot be sent again after the sign-in, so the user must learn that it was lost.
     if !is_read(request) {
-        return notice(&gate::unauthorized("you are not signed in, so nothing was changed"), None);
+        return notice(
+            &gate::unauthorized("you are not signed in, so nothing was changed"),
+            None,
+        );
     }
-    match sign_in_url(node, request, request.uri().path_and_query().map_or("/", |target| target.as_str())) {
+    match sign_in_url(
+        node,
+        request,
+        request
+            .uri()
+            .path_and_query()
+            .map_or("/", |target| target.as_str()),
+    ) {
         Ok(url) => notice(&problem, Some(url)),
         Err(problem) => notice(&problem, None),
     }
 }
 
 pub(super) fn notice(problem: &Problem, sign_in_url: Option<String>) -> Response {
-    let Ok(html) = (Notice { problem, sign_in_url }).render() else { return problem.clone().into_response() };
-    let mut response = (problem.status, [(header::CONTENT_SECURITY_POLICY, POLICY)], Html(html)).into_response();
-    response
-        .headers_mut()
-        .extend(problem.retry_after_s.map(|seconds| (header::RETRY_AFTER, HeaderValue::from(seconds))));
+    let Ok(html) = (Notice {
+        problem,
+        sign_in_url,
+    })
+    .render() else {
+        return problem.clone().into_response();
+    };
+    let mut response = (
+        problem.status,
+        [(header::CONTENT_SECURITY_POLICY, POLICY)],
+        Html(html),
+    )
+        .into_response();
+    response.headers_mut().extend(
+        problem
+            .retry_after_s
+            .map(|seconds| (header::RETRY_AFTER, HeaderValue::from(seconds))),
+    );
     response
 }
 
@@ -154,26 +208,45 @@ fn sign_in_url(node: &Node, request: &Request, next: &str) -> Result<String, Pro
     let settings = node.configuration.now();
     let configured = settings.web.console_url.clone();
     let peer = request.extensions().get().copied();
-    let console = base_url(node, configured, (peer, request.headers(), request.uri()), |it| it.console_port)?;
-    Ok(format!("{console}{CONSOLE_PATH}?next={}", utf8_percent_encode(next, NON_ALPHANUMERIC)))
+    let console = base_url(
+        node,
+        configured,
+        (peer, request.headers(), request.uri()),
+        |it| it.console_port,
+    )?;
+    Ok(format!(
+        "{console}{CONSOLE_PATH}?next={}",
+        utf8_percent_encode(next, NON_ALPHANUMERIC)
+    ))
 }
 
 /// Where the console sends a signed-in user: to the path in the request's `next`, on the web port.
-pub fn return_url(node: &Node, peer: Option<Peer>, headers: &HeaderMap, uri: &Uri) -> Result<String, Problem> {
+pub fn return_url(
+    node: &Node,
+    peer: Option<Peer>,
+    headers: &HeaderMap,
+    uri: &Uri,
+) -> Result<String, Problem> {
     let next = next_path(uri)?;
     let configured = node.configuration.now().web.url.clone();
-    let pages = base_url(node, configured, (peer, headers, uri), |it| it.listen.address.port())?;
+    let pages = base_url(node, configured, (peer, headers, uri), |it| {
+        it.listen.address.port()
+    })?;
 
     // A cookie is bound to its scheme and host, so the user signs in again at the console that has those of the pages.
     let settings = node.configuration.now();
     let needs_sign_in = match settings.web.host() {
-        Some(host) => host::plausible(headers, uri).is_some_and(|own| !without_port(own).eq_ignore_ascii_case(host)),
+        Some(host) => host::plausible(headers, uri)
+            .is_some_and(|own| !without_port(own).eq_ignore_ascii_case(host)),
         None => pages.starts_with("https:") && !peer::is_secure(peer, headers),
     };
     if needs_sign_in {
         return Ok(format!("{pages}{next}"));
     }
-    Ok(format!("{pages}{RETURN_PATH}?next={}", utf8_percent_encode(&next, NON_ALPHANUMERIC)))
+    Ok(format!(
+        "{pages}{RETURN_PATH}?next={}",
+        utf8_percent_encode(&next, NON_ALPHANUMERIC)
+    ))
 }
 
 /// The configured URL of the console or the pages, or else the request's host with their port.
@@ -184,19 +257,36 @@ fn base_url(
     port_of: fn(&WebListener) -> u16,
 ) -> Result<String, Problem> {
     let conflict = |detail| Problem::new(StatusCode::CONFLICT, "conflict", detail);
-    node.configuration.now().web.check_urls().map_err(conflict)?;
+    node.configuration
+        .now()
+        .web
+        .check_urls()
+        .map_err(conflict)?;
     if let Some(url) = configured {
         return Ok(url);
     }
 
     let listeners = node.addresses.web.borrow();
-    let listener = listeners.bound.iter().min_by_key(|it| it.listen.tls != peer.is_some_and(Peer::is_tls));
-    let listener =
-        listener.ok_or_else(|| conflict("this machine does not serve the app's pages; an admin sets `web_port`"))?;
+    let listener = listeners
+        .bound
+        .iter()
+        .min_by_key(|it| it.listen.tls != peer.is_some_and(Peer::is_tls));
+    let listener = listener.ok_or_else(|| {
+        conflict("this machine does not serve the app's pages; an admin sets `web_port`")
+    })?;
 
-    let host = host::plausible(headers, uri).ok_or_else(|| Problem::bad_request("bad_request", "`Host` is invalid"))?;
-    let scheme = if listener.listen.tls || peer::is_secure(peer, headers) { "https" } else { "http" };
-    Ok(format!("{scheme}://{}:{}", without_port(host), port_of(listener)))
+    let host = host::plausible(headers, uri)
+        .ok_or_else(|| Problem::bad_request("bad_request", "`Host` is invalid"))?;
+    let scheme = if listener.listen.tls || peer::is_secure(peer, headers) {
+        "https"
+    } else {
+        "http"
+    };
+    Ok(format!(
+        "{scheme}://{}:{}",
+        without_port(host),
+        port_of(listener)
+    ))
 }
 
 fn next_path(uri: &Uri) -> Result<String, Problem> {

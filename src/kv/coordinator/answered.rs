@@ -27,7 +27,11 @@ impl Answered {
 
     pub fn find(&self, op: (BucketId, OpId)) -> Option<Done> {
         let answers = self.0.lock();
-        answers.iter().rev().find(|(known, _)| *known == op).map(|(_, done)| done.clone())
+        answers
+            .iter()
+            .rev()
+            .find(|(known, _)| *known == op)
+            .map(|(_, done)| done.clone())
     }
 }
 
@@ -45,10 +49,20 @@ mod tests {
         for op in 0..=ANSWERS_KEPT_MAX {
             answered.keep(
                 (BucketId(1), OpId(op.into())),
-                Done { context: Context::new(), stamp: Stamp(op), acked_by: Vec::new() },
+                Done {
+                    context: Context::new(),
+                    stamp: Stamp(op),
+                    acked_by: Vec::new(),
+                },
             );
         }
-        assert!(answered.find((BucketId(1), OpId(0))).is_none() && answered.find((BucketId(2), OpId(1))).is_none());
-        assert_eq!(answered.find((BucketId(1), OpId(1))).map(|done| done.stamp), Some(Stamp(1)));
+        assert!(
+            answered.find((BucketId(1), OpId(0))).is_none()
+                && answered.find((BucketId(2), OpId(1))).is_none()
+        );
+        assert_eq!(
+            answered.find((BucketId(1), OpId(1))).map(|done| done.stamp),
+            Some(Stamp(1))
+        );
     }
 }

@@ -23,18 +23,29 @@ const WRITE_BATCH_BYTES: usize = 128 * 1024;
 impl Keys {
     /// Drives a write to completion, even after it has been answered or its client has disconnected.
     pub(super) fn replicate(&self, run: Box<Run>) {
-        let Some(claim) = self.0.batcher.push(run) else { return };
+        let Some(claim) = self.0.batcher.push(run) else {
+            return;
+        };
         let kv = self.clone();
         worker::spawn_for_request("write", async move {
             let (writes, turn) = claim.start().await;
-            Batch { kv, writes, waits: FuturesUnordered::new() }.run(turn).await;
+            Batch {
+                kv,
+                writes,
+                waits: FuturesUnordered::new(),
+            }
+            .run(turn)
+            .await;
         });
     }
 }
 
 struct Batch {
     kv: Keys,
-    #[expect(clippy::vec_box, reason = "a write has about a KiB, and the list grows under a lock")]
+    #[expect(
+        clippy::vec_box,
+        reason = "a write has about a KiB, and the list grows under a lock"
+    )]
     writes: Vec<Box<Run>>,
     /// Each yields events for some writes, by their index.
     waits: FuturesUnordered<Waiting<Vec<(usize, Event)>>>,
@@ -61,7 +72,9 @@ impl Batch {
             if self.writes.iter().all(|run| run.is_answered()) {
                 drop(turn.take());
             }
-            let Some(until) = self.writes.iter().filter_map(|run| run.wakes_at()).min() else { return };
+            let Some(until) = self.writes.iter().filter_map(|run| run.wakes_at()).min() else {
+                return;
+            };
             tokio::select! {
                 biased;
                 Some(next) = self.waits.next(), if !self.waits.is_empty() => events = next,
@@ -75,7 +88,9 @@ impl Batch {
         // Refresh the view first, so that no answer counts under an epoch that this node knows has ended.
         let view = self.kv.view();
         let now = SteadyTime::now();
-        self.writes.iter_mut().for_each(|run| run.refresh(&self.kv, &view));
+        self.writes
+            .iter_mut()
+            .for_each(|run| run.refresh(&self.kv, &view));
         for (at, event) in events {
             if let Some(run) = self.writes.get_mut(at) {
                 run.handle(&self.kv, event, now);
@@ -88,10 +103,23 @@ impl Batch {
         let mut syncs = Vec::new();
         for (at, run) in self.writes.iter_mut().enumerate() {
             run.perform(&self.kv, &mut |step| match step {
-                Step::Send { to, merge, entry, round } => {
-                    pack(&mut messages, WRITE_BATCH_BYTES, to, (entry, merge), (at, round))
-                }
-                Step::Sync { pending, round, nth } => syncs.push((at, round, nth, pending)),
+                Step::Send {
+                    to,
+                    merge,
+                    entry,
+                    round,
+                } => pack(
+                    &mut messages,
+                    WRITE_BATCH_BYTES,
+                    to,
+                    (entry, merge),
+                    (at, round),
+                ),
+                Step::Sync {
+                    pending,
+                    round,
+                    nth,
+                } => syncs.push((at, round, nth, pending)),
                 Step::Reach { view, until } => {
                     let kv = self.kv.clone();
                     self.waits.push(Box::pin(async move {
@@ -107,28 +135,79 @@ impl Batch {
         }
     }
 
-    fn send(&self, Message { to, merges, writes, .. }: Message) {
+    fn send(
+        &self,
+        Message {
+            to, merges, writes, ..
+        }: Message,
+    ) {
         let count = merges.len();
         let (epoch, floor, request) = match <[Merge; 1]>::try_from(merges) {
-            Ok([Merge { key, object, epoch, floor }]) => (epoch, floor, Request::Merge { key, object, round: 0 }),
+            Ok(
+                [
+                    Merge {
+                        key,
+                        object,
+                        epoch,
+                        floor,
+                    },
+                ],
+            ) => (
+                epoch,
+                floor,
+                Request::Merge {
+                    key,
+                    object,
+                    round: 0,
+                },
+            ),
             Err(merges) => (0, 0, Request::Merges(merges)),
         };
         let steady_ms = SteadyTime::now().as_millis();
         let left_ms = time::millis(ANSWER_BUDGET);
         let stamp = self.kv.0.cluster.stamp();
         let view = self.kv.view().needed;
-        let body = RequestFrame { epoch, view, steady_ms, left_ms, floor, stamp, request }.encode();
+        let body = RequestFrame {
+            epoch,
+            view,
+            steady_ms,
+            left_ms,
+            floor,
+            stamp,
+            request,
+        }
+        .encode();
         for from in to {
-            let answer = self.kv.0.cluster.ask(from, Lane::Requests, &body, ANSWER_BUDGET);
+            let answer = self
+                .kv
+                .0
+                .cluster
+                .ask(from, Lane::Requests, &body, ANSWER_BUDGET);
             let writes = writes.clone();
             self.waits.push(Box::pin(async move {
                 let answer = answer.await.ok();
                 let event = |(at, epoch, round, mut merges): (_, _, _, Range<usize>)| {
-                    let of = |nth| answer.as_ref().map_or(Merged::Refused, |answer| outcome(answer, nth, count));
+                    let of = |nth| {
+                        answer
+                            .as_ref()
+                            .map_or(Merged::Refused, |answer| outcome(answer, nth, count))
+                    };
                     let value = merges.next_back().map_or(Merged::Refused, of);
-                    let merged = merges.map(of).find(|entry| !matches!(entry, Merged::Held(_))).unwrap_or(value);
+                    let merged = merges
+                        .map(of)
+                        .find(|entry| !matches!(entry, Merged::Held(_)))
+                        .unwrap_or(value);
                     let view = answer.as_ref().map_or(0, |answer| answer.view);
-                    (at, Event::Owner { from, epoch, round, view, merged })
+                    (
+                        at,
+                        Event::Owner {
+                            from,
+                            epoch,
+                            round,
+                            view,
+                            merged,
+                        },
+                    )
                 };
                 writes.into_iter().map(event).collect()
             }));
@@ -151,12 +230,22 @@ fn pack(
         let first = message.merges.len();
         message.merges.extend(entry.map(|entry| *entry));
         message.merges.push(merge);
-        message.writes.push((at, epoch, round, first..message.merges.len()));
+        message
+            .writes
+            .push((at, epoch, round, first..message.merges.len()));
         message.bytes += bytes;
     };
-    match messages.iter_mut().rfind(|message| message.bytes + bytes <= room && message.to == to) {
+    match messages
+        .iter_mut()
+        .rfind(|message| message.bytes + bytes <= room && message.to == to)
+    {
         Some(message) => add(message),
-        None => add(messages.push_mut(Message { to, merges: Vec::new(), writes: Vec::new(), bytes: 0 })),
+        None => add(messages.push_mut(Message {
+            to,
+            merges: Vec::new(),
+            writes: Vec::new(),
+            bytes: 0,
+        })),
     }
 }
 
@@ -179,7 +268,14 @@ async fn synced(syncs: Vec<(usize, u32, u32, Option<Pending>)>) -> Vec<(usize, E
             Some(pending) => pending.durable().await.is_ok(),
             None => true,
         };
-        events.push((at, Event::Journal { round, nth, is_durable }));
+        events.push((
+            at,
+            Event::Journal {
+                round,
+                nth,
+                is_durable,
+            },
+        ));
     }
     events
 }
@@ -195,8 +291,12 @@ mod tests {
     /// The writes in each message, if a message holds `room` merges.
     fn packed(room: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
         let key = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
-        let merge =
-            Merge { key: WireKey::from(&key), object: Sealed::of(&key, &Object::default()), epoch: 1, floor: 0 };
+        let merge = Merge {
+            key: WireKey::from(&key),
+            object: Sealed::of(&key, &Object::default()),
+            epoch: 1,
+            floor: 0,
+        };
         let mut messages = Vec::new();
         for (at, to) in owners.iter().enumerate() {
             pack(
@@ -207,7 +307,10 @@ mod tests {
                 (at, 0),
             );
         }
-        messages.iter().map(|message| message.writes.iter().map(|write| write.0).collect()).collect()
+        messages
+            .iter()
+            .map(|message| message.writes.iter().map(|write| write.0).collect())
+            .collect()
     }
 
     #[test]
@@ -230,9 +333,20 @@ mod tests {
         };
         let short = frame(Response::Merged(vec![Merged::Stale, Merged::Held(None)]));
         let outcomes = [0, 1, 2].map(|nth| outcome(&short, nth, 3));
-        assert_eq!(outcomes, [Merged::Stale, Merged::Held(None), Merged::Refused]);
-        assert_eq!(outcome(&frame(Response::Refused(Why::NotYet)), 0, 3), Merged::Refused);
-        for single in [Merged::Held(None), Merged::Stale, Merged::BelowFloor(7), Merged::Refused] {
+        assert_eq!(
+            outcomes,
+            [Merged::Stale, Merged::Held(None), Merged::Refused]
+        );
+        assert_eq!(
+            outcome(&frame(Response::Refused(Why::NotYet)), 0, 3),
+            Merged::Refused
+        );
+        for single in [
+            Merged::Held(None),
+            Merged::Stale,
+            Merged::BelowFloor(7),
+            Merged::Refused,
+        ] {
             assert_eq!(outcome(&frame(single.response(0)), 0, 1), single);
         }
     }

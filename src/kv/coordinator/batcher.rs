@@ -58,14 +58,23 @@ pub struct Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.load.running.fetch_sub(self.requests, Ordering::Relaxed);
+        self.load
+            .running
+            .fetch_sub(self.requests, Ordering::Relaxed);
     }
 }
 
 impl<T> Default for Batcher<T> {
     fn default() -> Self {
         let turns = Arc::new(Semaphore::new(BATCHES_AT_ONCE));
-        Self { next: Mutex::default(), load: Arc::new(Load { turns, running: 0.into(), clients: 0.into() }) }
+        Self {
+            next: Mutex::default(),
+            load: Arc::new(Load {
+                turns,
+                running: 0.into(),
+                clients: 0.into(),
+            }),
+        }
     }
 }
 
@@ -83,9 +92,16 @@ impl<T> Batcher<T> {
             return None;
         }
         let worthwhile = (self.load.note(1) * 3 / 4).min(WORTHWHILE_MAX);
-        let open = Arc::new(Open { requests: Mutex::new(Some(vec![request])), worthwhile, has_enough: Notify::new() });
+        let open = Arc::new(Open {
+            requests: Mutex::new(Some(vec![request])),
+            worthwhile,
+            has_enough: Notify::new(),
+        });
         *next = Arc::downgrade(&open);
-        Some(Claim { open, load: Arc::clone(&self.load) })
+        Some(Claim {
+            open,
+            load: Arc::clone(&self.load),
+        })
     }
 }
 
@@ -113,10 +129,19 @@ impl<T> Claim<T> {
         let running = load.running.fetch_add(requests.len(), Ordering::Relaxed) + requests.len();
         // The estimate sinks slowly, but at once if it made this batch wait in vain.
         let lower = |clients: usize| {
-            if requests.len() < open.worthwhile { requests.len() } else { running.max(clients - clients.div_ceil(16)) }
+            if requests.len() < open.worthwhile {
+                requests.len()
+            } else {
+                running.max(clients - clients.div_ceil(16))
+            }
         };
-        load.clients.update(Ordering::Relaxed, Ordering::Relaxed, lower);
-        let turn = Running { _permit: permit, requests: requests.len(), load };
+        load.clients
+            .update(Ordering::Relaxed, Ordering::Relaxed, lower);
+        let turn = Running {
+            _permit: permit,
+            requests: requests.len(),
+            load,
+        };
         (requests, Some(turn))
     }
 }
@@ -143,7 +168,9 @@ mod tests {
     /// A batcher that has just served so many clients at once.
     async fn after(clients: usize) -> Batcher<usize> {
         let batcher = Batcher::default();
-        let mut claims: Vec<_> = (0..clients).filter_map(|request| batcher.push(request)).collect();
+        let mut claims: Vec<_> = (0..clients)
+            .filter_map(|request| batcher.push(request))
+            .collect();
         assert_eq!(claims.remove(0).start().await.0.len(), clients);
         batcher
     }
@@ -176,7 +203,10 @@ mod tests {
     fn a_batch_that_never_starts_drops_its_writes() {
         let batcher = Batcher::default();
         let write = Arc::new(());
-        drop([batcher.push(Arc::clone(&write)), batcher.push(Arc::clone(&write))]);
+        drop([
+            batcher.push(Arc::clone(&write)),
+            batcher.push(Arc::clone(&write)),
+        ]);
         assert_eq!(Arc::strong_count(&write), 1);
         assert!(batcher.push(write).is_some());
     }

@@ -11,7 +11,9 @@ use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
-use ringfort_proto::message::{Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why, WireKey};
+use ringfort_proto::message::{
+    Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why, WireKey,
+};
 use ringfort_runtime::cluster::Forwarding;
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, Waiting};
 use ringfort_runtime::error::NodeError;
@@ -30,8 +32,14 @@ impl Keys {
             let view = self.view();
             match self.forward_by(&view, wanted).await? {
                 Round::Over(result) => return result,
-                Round::Behind(index) if self.0.control.wait_for_index(index, wanted.deadline).await => {}
-                Round::Behind(_) => return Err(NodeError::TooFewOwners { answered: 0, need: 1 }),
+                Round::Behind(index)
+                    if self.0.control.wait_for_index(index, wanted.deadline).await => {}
+                Round::Behind(_) => {
+                    return Err(NodeError::TooFewOwners {
+                        answered: 0,
+                        need: 1,
+                    });
+                }
             }
         }
     }
@@ -39,13 +47,34 @@ impl Keys {
     async fn forward_by(&self, view: &View, wanted: &WriteRequest) -> Result<Round, NodeError> {
         let key = &wanted.key;
         let known = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
-        let owners = self.0.cluster.nearest(view.assignment(key.partition()).write_owners(known.numbers).collect());
+        let owners = self.0.cluster.nearest(
+            view.assignment(key.partition())
+                .write_owners(known.numbers)
+                .collect(),
+        );
         let forwarding = self.0.cluster.begin_forward();
-        let core = Forward::new(owners, SteadyTime::now().as_millis(), wanted.deadline.as_millis());
-        let core = if known.kind == Kind::Map { core.once() } else { core };
-        Run { kv: self, view, wanted, forwarding, core, waits: FuturesUnordered::new(), ahead: 0, failure: None }
-            .run()
-            .await
+        let core = Forward::new(
+            owners,
+            SteadyTime::now().as_millis(),
+            wanted.deadline.as_millis(),
+        );
+        let core = if known.kind == Kind::Map {
+            core.once()
+        } else {
+            core
+        };
+        Run {
+            kv: self,
+            view,
+            wanted,
+            forwarding,
+            core,
+            waits: FuturesUnordered::new(),
+            ahead: 0,
+            failure: None,
+        }
+        .run()
+        .await
     }
 }
 
@@ -84,18 +113,28 @@ impl Run<'_> {
                 match effect {
                     forward::Effect::Ask(to) => self.ask(to),
                     forward::Effect::GiveUp { perhaps_done: true } => {
-                        return Ok(Round::Over(Err(NodeError::OutcomeUnknown { acked_by: Vec::new() })));
+                        return Ok(Round::Over(Err(NodeError::OutcomeUnknown {
+                            acked_by: Vec::new(),
+                        })));
                     }
-                    forward::Effect::GiveUp { perhaps_done: false } => {
+                    forward::Effect::GiveUp {
+                        perhaps_done: false,
+                    } => {
                         return Ok(match self.failure.take() {
                             Some(failure) => Round::Over(Err(failure.into())),
                             None if self.ahead > self.view.index => Round::Behind(self.ahead),
-                            None => Round::Over(Err(NodeError::TooFewOwners { answered: 0, need: 1 })),
+                            None => Round::Over(Err(NodeError::TooFewOwners {
+                                answered: 0,
+                                need: 1,
+                            })),
                         });
                     }
                 }
             }
-            let until = self.core.poll_timeout().map_or_else(SteadyTime::now, SteadyTime::from_millis);
+            let until = self
+                .core
+                .poll_timeout()
+                .map_or_else(SteadyTime::now, SteadyTime::from_millis);
             let rest = until.remaining();
             tokio::select! {
                 Some((from, ended)) = self.forwarding.ended.recv() => match ended {
@@ -126,7 +165,13 @@ impl Run<'_> {
     }
 
     fn ask(&self, to: NodeId) {
-        let WriteRequest { key, update, w, deadline, .. } = self.wanted;
+        let WriteRequest {
+            key,
+            update,
+            w,
+            deadline,
+            ..
+        } = self.wanted;
         let forwarded = Forwarded {
             job: self.forwarding.job,
             key: WireKey::from(key),
@@ -138,12 +183,28 @@ impl Run<'_> {
             w: *w,
         };
         let left_ms = time::millis(deadline.remaining());
-        let body = self.kv.question(self.view, key.partition(), left_ms, Request::Forward(Box::new(forwarded)));
-        let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        let body = self.kv.question(
+            self.view,
+            key.partition(),
+            left_ms,
+            Request::Forward(Box::new(forwarded)),
+        );
+        let answer = self
+            .kv
+            .0
+            .cluster
+            .ask(to, Lane::Requests, body, ANSWER_BUDGET);
         self.waits.push(Box::pin(async move {
             let heard = match answer.await {
-                Ok(ResponseFrame { response: Response::Received, .. }) => OwnerAnswer::Input(forward::Input::Received),
-                Ok(ResponseFrame { response: Response::Refused(Why::Stale), view, .. }) => OwnerAnswer::Stale(view),
+                Ok(ResponseFrame {
+                    response: Response::Received,
+                    ..
+                }) => OwnerAnswer::Input(forward::Input::Received),
+                Ok(ResponseFrame {
+                    response: Response::Refused(Why::Stale),
+                    view,
+                    ..
+                }) => OwnerAnswer::Stale(view),
                 Ok(_) => OwnerAnswer::Input(forward::Input::NotDone),
                 Err(NotAnswered::NotSent) => OwnerAnswer::Input(forward::Input::NotDone),
                 Err(NotAnswered::Silent) => OwnerAnswer::Input(forward::Input::Silent),
@@ -166,10 +227,16 @@ mod tests {
             Failure::Busy,
             Failure::DiskFull { reserve_mib: 1 },
             Failure::Corrupt(String::new()),
-            Failure::NoQuorum { answered: 0, need: 2 },
+            Failure::NoQuorum {
+                answered: 0,
+                need: 2,
+            },
         ];
         assert!(own.iter().all(|failure| input_of(failure) == Input::Undone));
-        assert_eq!(input_of(&Failure::Refused(Refusal::ConditionFailed)), Input::Failed);
+        assert_eq!(
+            input_of(&Failure::Refused(Refusal::ConditionFailed)),
+            Input::Failed
+        );
         assert_eq!(input_of(&Failure::TooLarge { len: 9 }), Input::Failed);
     }
 }

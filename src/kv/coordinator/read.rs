@@ -43,19 +43,24 @@ impl Keys {
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let answer = loop {
             let (tell, told) = oneshot::channel();
-            let mut run = Run::begin(self, key, level, deadline, tell).ok_or(NodeError::BucketGone)?;
+            let mut run =
+                Run::begin(self, key, level, deadline, tell).ok_or(NodeError::BucketGone)?;
             run.perform(self);
             if run.has_work() {
                 batch::join(self, run);
             }
             match told.await.map_err(|_batch_is_gone| NodeError::NotSettled)? {
                 Ending::Answer(answer) => break answer,
-                Ending::Stale { view } => _ = Box::pin(self.0.control.wait_for_index(view, deadline)).await,
+                Ending::Stale { view } => {
+                    _ = Box::pin(self.0.control.wait_for_index(view, deadline)).await
+                }
             }
         };
         match answer {
             read::Answer::Found(found) => Ok(found),
-            read::Answer::NoQuorum { answered, need } => Err(NodeError::TooFewOwners { answered, need }),
+            read::Answer::NoQuorum { answered, need } => {
+                Err(NodeError::TooFewOwners { answered, need })
+            }
             read::Answer::NotSettled => Err(NodeError::NotSettled),
         }
     }
@@ -69,7 +74,11 @@ impl Keys {
         let view = self.view();
         let known = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
         let assignment = view.assignment(key.partition());
-        for owner in self.0.cluster.nearest(rule(assignment.reads(known.numbers)).owners) {
+        for owner in self
+            .0
+            .cluster
+            .nearest(rule(assignment.reads(known.numbers)).owners)
+        {
             if owner == self.me() {
                 match self.0.store.read(key) {
                     Ok(found) if self.0.cluster.is_serving() => return Ok(found),
@@ -77,15 +86,34 @@ impl Keys {
                 }
             }
             let left_ms = time::millis(deadline.remaining());
-            let body = self.question(&view, key.partition(), left_ms, Request::Object { key: WireKey::from(key) });
-            let Ok(answer) = self.0.cluster.ask(owner, Lane::Requests, body, ANSWER_BUDGET).await else { continue };
-            let Response::Object(held) = answer.response else { continue };
+            let body = self.question(
+                &view,
+                key.partition(),
+                left_ms,
+                Request::Object {
+                    key: WireKey::from(key),
+                },
+            );
+            let Ok(answer) = self
+                .0
+                .cluster
+                .ask(owner, Lane::Requests, body, ANSWER_BUDGET)
+                .await
+            else {
+                continue;
+            };
+            let Response::Object(held) = answer.response else {
+                continue;
+            };
             let Some(sealed) = held else { return Ok(None) };
             if let Ok(object) = sealed.open(key) {
                 return Ok(Some(Arc::new(object)));
             }
         }
-        Err(NodeError::TooFewOwners { answered: 0, need: 1 })
+        Err(NodeError::TooFewOwners {
+            answered: 0,
+            need: 1,
+        })
     }
 }
 
@@ -135,15 +163,33 @@ fn core_of(
     let assignment = view.assignment(key.partition());
     let mut read = rule(assignment.reads(known.numbers));
     let now_ms = SteadyTime::now().as_millis();
-    let fanout = kv.0.read_sampler.lock().choose(kv.me(), &mut read.owners, now_ms);
+    let fanout =
+        kv.0.read_sampler
+            .lock()
+            .choose(kv.me(), &mut read.owners, now_ms);
     read.owners = kv.0.cluster.nearest(read.owners);
     let included = level.including.filter(|owner| read.owners.contains(owner));
     read.owners.sort_by_key(|owner| Some(*owner) != included);
-    let more = if level.all { read.owners.len() } else { level.r.map_or(0, usize::from) };
+    let more = if level.all {
+        read.owners.len()
+    } else {
+        level.r.map_or(0, usize::from)
+    };
     read.need = read.need.max(more);
     let settle = assignment.settles(known.numbers).map(rule).collect();
-    let core = Read::new(known.kind, read, settle, fanout, now_ms, deadline.as_millis());
-    Some((known, fanout, included.into_iter().fold(core, Read::including)))
+    let core = Read::new(
+        known.kind,
+        read,
+        settle,
+        fanout,
+        now_ms,
+        deadline.as_millis(),
+    );
+    Some((
+        known,
+        fanout,
+        included.into_iter().fold(core, Read::including),
+    ))
 }
 
 impl Run {
@@ -206,16 +252,36 @@ impl Run {
                     // This closes the core, which must repair nothing under outdated rules.
                     self.core.handle_timeout(SteadyTime::now().as_millis());
                 }
-                read::Effect::AskObject { to } if to == me => self.look_here(kv, read::Input::Object),
-                read::Effect::AskObject { to } => self.ask(kv, to, Request::Object { key: WireKey::from(&self.key) }),
+                read::Effect::AskObject { to } if to == me => {
+                    self.look_here(kv, read::Input::Object)
+                }
+                read::Effect::AskObject { to } => self.ask(
+                    kv,
+                    to,
+                    Request::Object {
+                        key: WireKey::from(&self.key),
+                    },
+                ),
                 read::Effect::AskDigest { to } if to == me => {
-                    self.look_here(kv, |object| read::Input::Digest(object.map(|object| object.context.clone())));
+                    self.look_here(kv, |object| {
+                        read::Input::Digest(object.map(|object| object.context.clone()))
+                    });
                 }
                 read::Effect::AskDigest { to } => self.wants_digests.push(to),
-                read::Effect::WriteBack { to, object, round } if to == me => self.merge_here(kv, &object, round),
+                read::Effect::WriteBack { to, object, round } if to == me => {
+                    self.merge_here(kv, &object, round)
+                }
                 read::Effect::WriteBack { to, object, round } => {
                     let object = Sealed::of(&self.key, &object);
-                    self.ask(kv, to, Request::Merge { key: WireKey::from(&self.key), object, round });
+                    self.ask(
+                        kv,
+                        to,
+                        Request::Merge {
+                            key: WireKey::from(&self.key),
+                            object,
+                            round,
+                        },
+                    );
                 }
             }
         }
@@ -239,12 +305,15 @@ impl Run {
         } else {
             read::Input::Refused
         };
-        self.core.handle(kv.me(), input, SteadyTime::now().as_millis());
+        self.core
+            .handle(kv.me(), input, SteadyTime::now().as_millis());
     }
 
     fn merge_here(&mut self, kv: &Keys, object: &Object, round: u32) {
         let me = kv.me();
-        let merged = kv.0.store.merge(&self.key, object, self.known.kind, self.floor);
+        let merged =
+            kv.0.store
+                .merge(&self.key, object, self.known.kind, self.floor);
         let kv = kv.clone();
         let partition = self.key.partition();
         let epoch = self.epoch();
@@ -260,18 +329,33 @@ impl Run {
             if now.assignment(partition).epoch != epoch {
                 return OwnerAnswer::Stale(me, now.index);
             }
-            OwnerAnswer::Owner(me, if durable { read::Input::Held { round } } else { read::Input::Refused })
+            OwnerAnswer::Owner(
+                me,
+                if durable {
+                    read::Input::Held { round }
+                } else {
+                    read::Input::Refused
+                },
+            )
         }));
     }
 
     fn ask(&mut self, kv: &Keys, to: NodeId, request: Request) {
         let left_ms = time::millis(self.deadline.remaining());
-        let body = kv.0.cluster.question_at(&self.view, self.key.partition(), self.floor, left_ms, request);
+        let body = kv.0.cluster.question_at(
+            &self.view,
+            self.key.partition(),
+            self.floor,
+            left_ms,
+            request,
+        );
         let answer = kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         let key = self.key.clone();
         let kv = kv.clone();
         self.waits.push(Box::pin(async move {
-            let Ok(answer) = answer.await else { return OwnerAnswer::Owner(to, read::Input::Refused) };
+            let Ok(answer) = answer.await else {
+                return OwnerAnswer::Owner(to, read::Input::Refused);
+            };
             let input = match answer.response {
                 Response::Held { round, .. } => read::Input::Held { round },
                 Response::Object(None) => read::Input::Object(None),

@@ -12,7 +12,9 @@ pub struct Timer(Option<(SteadyTime, Pin<Box<Sleep>>)>);
 impl Timer {
     pub fn until(&mut self, until: SteadyTime) -> Pin<&mut Sleep> {
         let rest = until.remaining();
-        let (set_for, sleep) = self.0.get_or_insert_with(|| (until, Box::pin(tokio::time::sleep(rest))));
+        let (set_for, sleep) = self
+            .0
+            .get_or_insert_with(|| (until, Box::pin(tokio::time::sleep(rest))));
         if *set_for != until {
             *set_for = until;
             sleep.as_mut().reset((time::mono() + rest).into());

@@ -44,10 +44,16 @@ impl Keys {
     }
 
     /// The first half of [`Self::coordinate`]. After an error, the write has had no effect.
-    pub(crate) async fn write_locally(&self, wanted: &WriteRequest) -> Result<LocalWrite, NodeError> {
+    pub(crate) async fn write_locally(
+        &self,
+        wanted: &WriteRequest,
+    ) -> Result<LocalWrite, NodeError> {
         // On a node that has heard no other, the write would reach no quorum, and surface later with an unchecked stamp.
-        let needs_others =
-            || self.view().bucket(wanted.key.bucket()).is_some_and(|known| wanted.w.unwrap_or(known.numbers.now.w) > 1);
+        let needs_others = || {
+            self.view()
+                .bucket(wanted.key.bucket())
+                .is_some_and(|known| wanted.w.unwrap_or(known.numbers.now.w) > 1)
+        };
         if wanted.update.kind == Kind::Lww && needs_others() {
             self.0.cluster.wait_for_stamps().await?;
         }
@@ -57,36 +63,79 @@ impl Keys {
     }
 
     /// The second half of [`Self::coordinate`].
-    pub(crate) async fn finish_write(&self, wanted: WriteRequest, local: LocalWrite) -> Result<Done, NodeError> {
-        self.start_replication(wanted, local)?.ok_or(NodeError::Unknown)?.await.unwrap_or(Err(NodeError::Unknown))
+    pub(crate) async fn finish_write(
+        &self,
+        wanted: WriteRequest,
+        local: LocalWrite,
+    ) -> Result<Done, NodeError> {
+        self.start_replication(wanted, local)?
+            .ok_or(NodeError::Unknown)?
+            .await
+            .unwrap_or(Err(NodeError::Unknown))
     }
 
     /// Creates the version and starts to replicate it. This node must hold what the write replaces.
     /// `None` if the rule leaves the key as it is.
-    pub(crate) fn start_write(&self, wanted: WriteRequest, rule: Rule<'_>) -> Result<Option<PendingWrite>, NodeError> {
+    pub(crate) fn start_write(
+        &self,
+        wanted: WriteRequest,
+        rule: Rule<'_>,
+    ) -> Result<Option<PendingWrite>, NodeError> {
         let local = self.create_version(&wanted, rule)?;
         self.start_replication(wanted, local)
     }
 
-    fn create_version(&self, wanted: &WriteRequest, rule: Rule<'_>) -> Result<LocalWrite, NodeError> {
+    fn create_version(
+        &self,
+        wanted: &WriteRequest,
+        rule: Rule<'_>,
+    ) -> Result<LocalWrite, NodeError> {
         let view = self.view();
         let floor = self.0.store.floor(wanted.key.partition());
         let minted = self.mint(&view, &wanted.key, &wanted.update, rule)?;
-        Ok(LocalWrite { view, floor, minted, is_fixed: matches!(rule, Rule::At(_)) })
+        Ok(LocalWrite {
+            view,
+            floor,
+            minted,
+            is_fixed: matches!(rule, Rule::At(_)),
+        })
     }
 
-    fn start_replication(&self, wanted: WriteRequest, local: LocalWrite) -> Result<Option<PendingWrite>, NodeError> {
-        let LocalWrite { view, floor, minted: Minted { version, pending }, is_fixed } = local;
-        let Some(version) = version else { return Ok(None) };
+    fn start_replication(
+        &self,
+        wanted: WriteRequest,
+        local: LocalWrite,
+    ) -> Result<Option<PendingWrite>, NodeError> {
+        let LocalWrite {
+            view,
+            floor,
+            minted: Minted { version, pending },
+            is_fixed,
+        } = local;
+        let Some(version) = version else {
+            return Ok(None);
+        };
 
         let (tell, told) = oneshot::channel();
         if version.is_repeat
-            && let Some(done) = self.0.answered.find((wanted.key.bucket(), wanted.update.op))
+            && let Some(done) = self
+                .0
+                .answered
+                .find((wanted.key.bucket(), wanted.update.op))
         {
             let _receiver_is_here = tell.send(Ok(done));
         } else {
-            let wins = (wanted.update.kind == Kind::Lww && !is_fixed).then_some((version.stamp, version.dot));
-            self.replicate(Run::begin(self, view, wanted, (version, wins), floor, pending, tell)?);
+            let wins = (wanted.update.kind == Kind::Lww && !is_fixed)
+                .then_some((version.stamp, version.dot));
+            self.replicate(Run::begin(
+                self,
+                view,
+                wanted,
+                (version, wins),
+                floor,
+                pending,
+                tell,
+            )?);
         }
         Ok(Some(told))
     }
@@ -112,7 +161,9 @@ impl Keys {
         let is_wanted = match update.kind {
             Kind::Siblings => names_nothing,
             Kind::Map => true,
-            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => update.keyed || wanted.is_forwarded,
+            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => {
+                update.keyed || wanted.is_forwarded
+            }
         };
         if !is_needed && !is_wanted {
             return Ok(Rule::Always);
@@ -120,7 +171,11 @@ impl Keys {
 
         // With W >= R, a minority refuses the write at this read, before it has any effect.
         let view = self.view();
-        let numbers = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?.numbers.now;
+        let numbers = view
+            .bucket(key.bucket())
+            .ok_or(NodeError::BucketGone)?
+            .numbers
+            .now;
         let (is_needed, deadline) = if is_needed || update.kind == Kind::Siblings {
             (is_needed, wanted.deadline)
         } else if numbers.w >= numbers.r {
@@ -133,21 +188,31 @@ impl Keys {
 
         loop {
             let floor = self.0.store.floor(key.partition());
-            let read = ReadFirst { began_ms: self.stamp_ms(&view, key.bucket()) };
+            let read = ReadFirst {
+                began_ms: self.stamp_ms(&view, key.bucket()),
+            };
             let found = match Box::pin(self.read_object(key, Level::default(), deadline)).await {
                 // A bucket may have W < R. Versions that this node lacks then stay as siblings of the new value.
                 Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(Rule::Always),
-                Err(NodeError::NotSettled) if !is_needed && update.kind != Kind::Siblings => return Ok(Rule::Always),
+                Err(NodeError::NotSettled) if !is_needed && update.kind != Kind::Siblings => {
+                    return Ok(Rule::Always);
+                }
                 found => found?,
             };
 
-            match found.as_ref().map(|object| self.0.store.merge(key, object, update.kind, floor)).transpose() {
+            match found
+                .as_ref()
+                .map(|object| self.0.store.merge(key, object, update.kind, floor))
+                .transpose()
+            {
                 // The object may have been purged meanwhile.
                 Err(StoreError::BelowFloor) => continue,
                 merged => drop(merged?),
             }
             let is_weak = numbers.r + numbers.w <= numbers.n;
-            return Ok(read.stamp(update.kind, is_weak, found.as_deref()).map_or(Rule::Always, Rule::At));
+            return Ok(read
+                .stamp(update.kind, is_weak, found.as_deref())
+                .map_or(Rule::Always, Rule::At));
         }
     }
 }
@@ -228,7 +293,10 @@ impl Run {
         tell: oneshot::Sender<Result<Done, NodeError>>,
     ) -> Result<Box<Self>, NodeError> {
         // A repeat stores at most a log entry.
-        let sealed = pending.as_mut().filter(|_| !version.is_repeat).and_then(Pending::take_sealed);
+        let sealed = pending
+            .as_mut()
+            .filter(|_| !version.is_repeat)
+            .and_then(Pending::take_sealed);
         let sealed = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
         let rules = write_rules(&view, &wanted.key, wanted.w).ok_or(NodeError::BucketGone)?;
         let me = kv.me();
@@ -241,12 +309,29 @@ impl Run {
             SteadyTime::now().as_millis(),
             deadline.as_millis(),
         );
-        let sync = Some(Step::Sync { pending, round: core.round(), nth: 0 });
+        let sync = Some(Step::Sync {
+            pending,
+            round: core.round(),
+            nth: 0,
+        });
         let ahead = 0;
         let again = None;
         let pauses = pulse::standstills();
         let tell = Some(tell);
-        Ok(Box::new(Self { wanted, core, view, version, sealed, floor, ahead, sync, syncs: 0, again, pauses, tell }))
+        Ok(Box::new(Self {
+            wanted,
+            core,
+            view,
+            version,
+            sealed,
+            floor,
+            ahead,
+            sync,
+            syncs: 0,
+            again,
+            pauses,
+            tell,
+        }))
     }
 
     pub(super) fn is_answered(&self) -> bool {
@@ -265,13 +350,29 @@ impl Run {
             Event::Timer if self.wakes_at() > Some(now) => return,
             Event::Timer => return self.core.handle_timeout(now.as_millis()),
             // The journal answers in order, so only its last answer covers the newest entry.
-            Event::Journal { is_durable: true, nth, .. } if nth != self.syncs => return,
-            Event::Journal { nth: 1.., .. } if !self.is_durable_here(kv) => (kv.me(), write::Input::Refused),
-            Event::Journal { round, is_durable: true, .. } => (kv.me(), write::Input::Held { round, top: None }),
+            Event::Journal {
+                is_durable: true,
+                nth,
+                ..
+            } if nth != self.syncs => return,
+            Event::Journal { nth: 1.., .. } if !self.is_durable_here(kv) => {
+                (kv.me(), write::Input::Refused)
+            }
+            Event::Journal {
+                round,
+                is_durable: true,
+                ..
+            } => (kv.me(), write::Input::Held { round, top: None }),
             Event::Journal { .. } => (kv.me(), write::Input::Refused),
             // The owner was asked again in the new epoch, and that answer counts.
             Event::Owner { epoch, .. } if epoch != self.epoch() => return,
-            Event::Owner { from, round, view, merged, .. } => match merged {
+            Event::Owner {
+                from,
+                round,
+                view,
+                merged,
+                ..
+            } => match merged {
                 Merged::Held(top) => (from, write::Input::Held { round, top }),
                 Merged::Refused => (from, write::Input::Refused),
                 Merged::Stale => {
@@ -289,7 +390,11 @@ impl Run {
     }
 
     fn is_durable_here(&self, kv: &Keys) -> bool {
-        kv.0.store.read(&self.wanted.key).ok().flatten().is_some_and(|object| object.context.covers(self.version.dot))
+        kv.0.store
+            .read(&self.wanted.key)
+            .ok()
+            .flatten()
+            .is_some_and(|object| object.context.covers(self.version.dot))
     }
 
     fn epoch(&self) -> u64 {
@@ -303,7 +408,9 @@ impl Run {
         if let Some(to) = self.again.take() {
             match self.read_again(kv) {
                 Some(object) => out(self.send(Owners::from([to]), &object, self.core.round())),
-                None => self.core.handle(to, write::Input::Refused, SteadyTime::now().as_millis()),
+                None => self
+                    .core
+                    .handle(to, write::Input::Refused, SteadyTime::now().as_millis()),
             }
             self.perform_effects(kv, out);
         }
@@ -318,7 +425,9 @@ impl Run {
                     // The object is encoded once for all its owners.
                     let mut owners = Owners::from([to]);
                     next = self.core.poll_effect();
-                    while let Some(write::Effect::Send { to, object: same, .. }) = &next
+                    while let Some(write::Effect::Send {
+                        to, object: same, ..
+                    }) = &next
                         && Arc::ptr_eq(same, &object)
                     {
                         owners.push(*to);
@@ -328,11 +437,17 @@ impl Run {
                     continue;
                 }
                 write::Effect::Hint { to } => {
-                    self.version.entry.iter().for_each(|entry| kv.0.cluster.missed(to, &entry.key));
+                    self.version
+                        .entry
+                        .iter()
+                        .for_each(|entry| kv.0.cluster.missed(to, &entry.key));
                     kv.0.cluster.missed(to, &self.wanted.key);
                 }
                 write::Effect::Remint { above } => self.remint(kv, above),
-                write::Effect::Refresh => out(Step::Reach { view: self.ahead, until: self.wanted.deadline }),
+                write::Effect::Refresh => out(Step::Reach {
+                    view: self.ahead,
+                    until: self.wanted.deadline,
+                }),
                 write::Effect::Answer(answer) => self.answer(kv, answer),
             }
             next = self.core.poll_effect();
@@ -342,13 +457,27 @@ impl Run {
     fn send(&mut self, to: Owners, object: &Arc<Object>, round: u32) -> Step {
         let epoch = self.epoch();
         let floor = self.floor;
-        let merge = |key, object| Merge { key: WireKey::from(key), object, epoch, floor };
-        let entry = self.version.entry.as_ref().map(|it| Box::new(merge(&it.key, Sealed::of(&it.key, &it.object))));
+        let merge = |key, object| Merge {
+            key: WireKey::from(key),
+            object,
+            epoch,
+            floor,
+        };
+        let entry = self
+            .version
+            .entry
+            .as_ref()
+            .map(|it| Box::new(merge(&it.key, Sealed::of(&it.key, &it.object))));
         let sealed = match self.sealed.take() {
             Some((of, sealed)) if Arc::ptr_eq(&of, object) => sealed,
             Some(_) | None => Sealed::of(&self.wanted.key, object),
         };
-        Step::Send { to, merge: merge(&self.wanted.key, sealed), entry, round }
+        Step::Send {
+            to,
+            merge: merge(&self.wanted.key, sealed),
+            entry,
+            round,
+        }
     }
 
     fn answer(&mut self, kv: &Keys, answer: write::Answer) {
@@ -356,9 +485,14 @@ impl Run {
             write::Answer::Ok { acked_by } => {
                 let update = &self.wanted.update;
                 let context = self.version.context.clone();
-                let done = Done { context, stamp: self.version.stamp, acked_by };
+                let done = Done {
+                    context,
+                    stamp: self.version.stamp,
+                    acked_by,
+                };
                 if update.keyed && update.kind == Kind::Lww && self.tell.is_some() {
-                    kv.0.answered.keep((self.wanted.key.bucket(), update.op), done.clone());
+                    kv.0.answered
+                        .keep((self.wanted.key.bucket(), update.op), done.clone());
                 }
                 Ok(done)
             }
@@ -391,16 +525,34 @@ impl Run {
         let owns = kv.owns(&self.wanted.key);
         let WriteRequest { key, update, .. } = &self.wanted;
         let floor = kv.0.store.floor(key.partition());
-        let rule = Rule::Above { stamp: above, repeats: self.version.is_repeat.then_some(self.version.dot) };
+        let rule = Rule::Above {
+            stamp: above,
+            repeats: self.version.is_repeat.then_some(self.version.dot),
+        };
         if !given_up
             && owns
-            && let Ok(Minted { version: Some(version), pending }) = kv.mint(&self.view, key, update, rule)
+            && let Ok(Minted {
+                version: Some(version),
+                pending,
+            }) = kv.mint(&self.view, key, update, rule)
         {
-            self.core.resend(Arc::clone(&version.object), (version.stamp, version.dot), SteadyTime::now().as_millis());
+            self.core.resend(
+                Arc::clone(&version.object),
+                (version.stamp, version.dot),
+                SteadyTime::now().as_millis(),
+            );
             (self.version, self.floor) = (version, floor);
-            self.sync = Some(Step::Sync { pending, round: self.core.round(), nth: self.syncs });
+            self.sync = Some(Step::Sync {
+                pending,
+                round: self.core.round(),
+                nth: self.syncs,
+            });
         } else {
-            self.core.handle(kv.me(), write::Input::Refused, SteadyTime::now().as_millis());
+            self.core.handle(
+                kv.me(),
+                write::Input::Refused,
+                SteadyTime::now().as_millis(),
+            );
         }
     }
 
@@ -416,8 +568,19 @@ impl Run {
         self.core.await_own_journal();
         self.syncs += 1;
         match kv.log_again(to, key, update, &mut self.version) {
-            Ok(pending) => self.sync = Some(Step::Sync { pending, round: self.core.round(), nth: self.syncs }),
-            Err(_) => self.answer(kv, write::Answer::Unknown { acked_by: Vec::new() }),
+            Ok(pending) => {
+                self.sync = Some(Step::Sync {
+                    pending,
+                    round: self.core.round(),
+                    nth: self.syncs,
+                })
+            }
+            Err(_) => self.answer(
+                kv,
+                write::Answer::Unknown {
+                    acked_by: Vec::new(),
+                },
+            ),
         }
     }
 
@@ -433,7 +596,8 @@ impl Run {
             // New owners do not know the earlier floor, so they get an object read in their epoch. A write that this
             // node's journal refused is not sent again.
             if let Some(object) = self.read_again(kv) {
-                self.core.restart(rules, object, SteadyTime::now().as_millis());
+                self.core
+                    .restart(rules, object, SteadyTime::now().as_millis());
             }
         }
     }

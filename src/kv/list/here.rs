@@ -99,7 +99,12 @@ struct Source {
 impl Here {
     pub fn new(kv: &Keys, part: Part) -> Self {
         let after = &part.range.after;
-        let source = |partition| Source { partition, ready: VecDeque::new(), after: after.clone(), more: true };
+        let source = |partition| Source {
+            partition,
+            ready: VecDeque::new(),
+            after: after.clone(),
+            more: true,
+        };
         Self {
             kv: kv.clone(),
             chunk: 0,
@@ -119,7 +124,10 @@ impl Here {
     pub fn gather(&mut self, limit: usize) -> Gathered {
         // Twice the even share, so that few partitions need a second fetch.
         self.chunk = (limit * 2 / self.part.partitions.len().max(1)).min(limit) + 2;
-        self.frozen = self.part.snapshot.and_then(|id| self.kv.0.snapshots.get(id));
+        self.frozen = self
+            .part
+            .snapshot
+            .and_then(|id| self.kv.0.snapshots.get(id));
         if self.part.snapshot.is_some() && self.frozen.is_none() {
             (self.lost, self.why) = (self.part.partitions, self.kv.0.disk.check_space().err());
         } else {
@@ -133,7 +141,9 @@ impl Here {
         let mut entries = Vec::new();
         let mut weight = 0;
         while self.lost.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
-            let Some(entry) = self.held.take().or_else(|| self.next()) else { break };
+            let Some(entry) = self.held.take().or_else(|| self.next()) else {
+                break;
+            };
             weight += entry.weight();
             if weight > ROWS_BYTES && !entries.is_empty() {
                 self.held = Some(entry);
@@ -142,7 +152,10 @@ impl Here {
             entries.push(entry);
         }
         self.frozen = None;
-        Gathered { entries, more: self.held.is_some() || !self.heap.is_empty() }
+        Gathered {
+            entries,
+            more: self.held.is_some() || !self.heap.is_empty(),
+        }
     }
 
     pub fn partitions(&self) -> Partitions {
@@ -188,20 +201,30 @@ impl Here {
 
     fn read(&self, key: &IndexKey) -> Result<Option<Object>, StoreError> {
         let store = &self.kv.0.store;
-        let Some(frozen) = &self.frozen else { return Ok(store.read(key)?.map(Arc::unwrap_or_clone)) };
+        let Some(frozen) = &self.frozen else {
+            return Ok(store.read(key)?.map(Arc::unwrap_or_clone));
+        };
 
         let mut found = None;
         let from = Bound::Included(key.user_key());
-        store.scan_at(Some(&frozen.scan), key.partition(), key.bucket(), from, &mut |first, object| {
-            found = (first == key).then_some(object);
-            ControlFlow::Break(())
-        })?;
+        store.scan_at(
+            Some(&frozen.scan),
+            key.partition(),
+            key.bucket(),
+            from,
+            &mut |first, object| {
+                found = (first == key).then_some(object);
+                ControlFlow::Break(())
+            },
+        )?;
         Ok(found)
     }
 
     /// Puts the partition's next key into the heap, fetching more where needed.
     fn advance(&mut self, at: usize) {
-        let Some(source) = self.sources.get_mut(at) else { return };
+        let Some(source) = self.sources.get_mut(at) else {
+            return;
+        };
         if source.ready.is_empty()
             && source.more
             && let Err(why) = source.fetch(&self.kv, &self.part, self.frozen.as_deref(), self.chunk)
@@ -209,7 +232,11 @@ impl Here {
             return self.lose(at, why);
         }
         if let Some((first, _)) = source.ready.front() {
-            self.heap.push(Head { key: first.key.clone(), at, way: self.part.range.way });
+            self.heap.push(Head {
+                key: first.key.clone(),
+                at,
+                way: self.part.range.way,
+            });
         }
     }
 
@@ -230,7 +257,12 @@ impl Source {
         frozen: Option<&LocalSnapshot>,
         chunk: usize,
     ) -> Result<(), StoreError> {
-        let Self { partition, ready, after, more } = self;
+        let Self {
+            partition,
+            ready,
+            after,
+            more,
+        } = self;
         *more = false;
         if part.partitions.len() == 1 {
             ready.reserve(chunk);
@@ -249,11 +281,16 @@ impl Source {
                 return ControlFlow::Break(());
             }
             key.clone_into(after);
-            ready.push_back(if part.depth == Depth::Whole && object.approx_size() <= share {
-                (Entry::whole(index_key.clone(), object), true)
-            } else {
-                (Entry::brief(index_key.clone(), object, part.kind), part.depth == Depth::Brief)
-            });
+            ready.push_back(
+                if part.depth == Depth::Whole && object.approx_size() <= share {
+                    (Entry::whole(index_key.clone(), object), true)
+                } else {
+                    (
+                        Entry::brief(index_key.clone(), object, part.kind),
+                        part.depth == Depth::Brief,
+                    )
+                },
+            );
             ControlFlow::Continue(())
         };
         let store = &kv.0.store;
@@ -263,8 +300,18 @@ impl Source {
                 store.scan_back(*partition, part.bucket, prefix..&end, &mut visit)
             }
             Way::Forward => {
-                let from = if last.as_slice() < prefix { Bound::Included(prefix) } else { Bound::Excluded(&*last) };
-                store.scan_at(frozen.map(|frozen| &frozen.scan), *partition, part.bucket, from, &mut visit)
+                let from = if last.as_slice() < prefix {
+                    Bound::Included(prefix)
+                } else {
+                    Bound::Excluded(&*last)
+                };
+                store.scan_at(
+                    frozen.map(|frozen| &frozen.scan),
+                    *partition,
+                    part.bucket,
+                    from,
+                    &mut visit,
+                )
             }
         }
     }
@@ -272,13 +319,17 @@ impl Source {
 
 /// Whether one of these partitions has changed since that layout version. If so, a scan may be incomplete.
 pub fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
-    partitions.iter().any(|partition| view.assignment(partition).epoch > version)
+    partitions
+        .iter()
+        .any(|partition| view.assignment(partition).epoch > version)
 }
 
 impl Keys {
     /// Answers another node's request for rows.
     pub async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
-        let RowsRequest { partitions, bucket, .. } = request;
+        let RowsRequest {
+            partitions, bucket, ..
+        } = request;
         if has_moved(view, version, partitions) {
             return Response::Refused(Why::Stale);
         }
@@ -289,26 +340,70 @@ impl Keys {
         if has_moved(&view, version, partitions) {
             return Response::Refused(Why::Stale);
         }
-        if view.bucket(bucket).is_some() { response } else { Response::Refused(Why::NotYet) }
+        if view.bucket(bucket).is_some() {
+            response
+        } else {
+            Response::Refused(Why::NotYet)
+        }
     }
 
-    pub(crate) async fn scan_rows(&self, view: &View, request: RowsRequest, snapshot: Option<u64>) -> Response {
-        let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
+    pub(crate) async fn scan_rows(
+        &self,
+        view: &View,
+        request: RowsRequest,
+        snapshot: Option<u64>,
+    ) -> Response {
+        let RowsRequest {
+            partitions,
+            bucket,
+            prefix,
+            after,
+            way,
+            limit,
+            depth,
+        } = request;
         // The requester truncates longer ones. The limit matters because every partition gets a copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
         }
-        let Some(known) = view.bucket(bucket) else { return Response::Refused(Why::NotYet) };
+        let Some(known) = view.bucket(bucket) else {
+            return Response::Refused(Why::NotYet);
+        };
         let me = self.me();
-        let foreign = |partition: &PartitionId| !view.assignment(*partition).reads(known.numbers).owners.contains(&me);
+        let foreign = |partition: &PartitionId| {
+            !view
+                .assignment(*partition)
+                .reads(known.numbers)
+                .owners
+                .contains(&me)
+        };
         let without: Partitions = partitions.iter().filter(foreign).collect();
         if !without.is_empty() {
-            return Response::Rows { rows: Vec::new(), more: false, without };
+            return Response::Rows {
+                rows: Vec::new(),
+                more: false,
+                without,
+            };
         }
-        let Ok(turn) = self.0.permits.rows_turn().await else { return Response::Refused(Why::NotYet) };
-        let range = Range { prefix: prefix.0.into(), after: after.0.into(), way };
-        let part = Part { bucket, kind: known.kind, partitions, range, depth, snapshot };
-        let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ROWS_MAX);
+        let Ok(turn) = self.0.permits.rows_turn().await else {
+            return Response::Refused(Why::NotYet);
+        };
+        let range = Range {
+            prefix: prefix.0.into(),
+            after: after.0.into(),
+            way,
+        };
+        let part = Part {
+            bucket,
+            kind: known.kind,
+            partitions,
+            range,
+            depth,
+            snapshot,
+        };
+        let limit = usize::try_from(limit)
+            .unwrap_or(usize::MAX)
+            .clamp(1, ROWS_MAX);
         let mut here = Here::new(self, part);
         let scan = worker::block("scanning rows", move || {
             // The closure holds the permit, because the scan continues if the requester gives up.
@@ -316,9 +411,17 @@ impl Keys {
             let Gathered { entries, more } = here.gather(limit);
             if here.lost.is_empty() {
                 let rows = entries.iter().map(|entry| Row::of(entry, depth)).collect();
-                return Ok(Response::Rows { rows, more, without: Partitions::default() });
+                return Ok(Response::Rows {
+                    rows,
+                    more,
+                    without: Partitions::default(),
+                });
             }
-            Ok(Response::Rows { rows: Vec::new(), more: false, without: here.lost })
+            Ok(Response::Rows {
+                rows: Vec::new(),
+                more: false,
+                without: here.lost,
+            })
         });
         into_peer_response(scan.await)
     }

@@ -49,17 +49,32 @@ impl Side {
     }
 
     fn key(&self) -> Option<&[u8]> {
-        if let Ready::Entry(entry) = &self.next { Some(entry.key()) } else { None }
+        if let Ready::Entry(entry) = &self.next {
+            Some(entry.key())
+        } else {
+            None
+        }
     }
 
     fn take(&mut self, key: &[u8]) -> Option<Box<Entry>> {
         self.key().filter(|own| *own == key)?;
-        if let Ready::Entry(entry) = std::mem::replace(&mut self.next, Ready::Wanting) { Some(entry) } else { None }
+        if let Ready::Entry(entry) = std::mem::replace(&mut self.next, Ready::Wanting) {
+            Some(entry)
+        } else {
+            None
+        }
     }
 }
 
 impl Joined {
-    pub fn new(kv: &Keys, bucket: BucketId, range: Range, depth: Depth, limit: usize, turn: Arc<Permit>) -> Self {
+    pub fn new(
+        kv: &Keys,
+        bucket: BucketId,
+        range: Range,
+        depth: Depth,
+        limit: usize,
+        turn: Arc<Permit>,
+    ) -> Self {
         Self::at(kv, None, bucket, range, depth, limit, turn)
     }
 
@@ -74,19 +89,29 @@ impl Joined {
         turn: Arc<Permit>,
     ) -> Self {
         let side = |bucket, depth| Side {
-            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&turn)).at(snapshot),
+            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&turn))
+                .at(snapshot),
             next: Ready::Wanting,
         };
         let view = snapshot.map_or_else(|| kv.view(), |snapshot| Arc::clone(&snapshot.view));
         let strong = view.state.strong_fields(bucket);
-        let strong = strong.map(|(names, strong)| Box::new((side(strong.id, Depth::Whole), names.clone())));
-        Self { main: side(bucket, depth), strong, way: range.way, order: Order::Keys }
+        let strong =
+            strong.map(|(names, strong)| Box::new((side(strong.id, Depth::Whole), names.clone())));
+        Self {
+            main: side(bucket, depth),
+            strong,
+            way: range.way,
+            order: Order::Keys,
+        }
     }
 
     /// Walks a large bucket one partition at a time. In key order, each step seeks in all 256 for a few rows each. A
     /// record and its strong fields lie in different partitions, so such buckets stay in key order.
     pub fn in_any_order(self) -> Self {
-        Self { order: Order::KeysFor(ORDERED_ROWS), ..self }
+        Self {
+            order: Order::KeysFor(ORDERED_ROWS),
+            ..self
+        }
     }
 
     fn ready_alone(&mut self) -> Ready {
@@ -100,7 +125,9 @@ impl Joined {
                 *left = left.saturating_sub(1);
                 return ready;
             }
-            (Order::Partition(partition, _), Ready::End) if partition.0 < u8::MAX => partition.0 += 1,
+            (Order::Partition(partition, _), Ready::End) if partition.0 < u8::MAX => {
+                partition.0 += 1
+            }
             _ => return ready,
         }
         if let Order::Partition(partition, after) = &self.order {
@@ -111,18 +138,30 @@ impl Joined {
 
     /// Like [`Walk::ready`]. Only the user key of an entry's index key is meaningful.
     pub fn ready(&mut self) -> Ready {
-        let Some((strong, names)) = self.strong.as_deref_mut() else { return self.ready_alone() };
+        let Some((strong, names)) = self.strong.as_deref_mut() else {
+            return self.ready_alone();
+        };
         if !self.main.peek() || !strong.peek() {
             return Ready::Wanting;
         }
         let keys = self.main.key().into_iter().chain(strong.key());
-        let first =
-            keys.reduce(|one, other| if self.way.is_before(other, one) { other } else { one }).map(<[u8]>::to_vec);
+        let first = keys
+            .reduce(|one, other| {
+                if self.way.is_before(other, one) {
+                    other
+                } else {
+                    one
+                }
+            })
+            .map(<[u8]>::to_vec);
         let parts = [&mut self.main, strong].map(|side| side.take(first.as_deref()?));
-        let Some(key): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.key) else {
+        let Some(key): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.key)
+        else {
             return Ready::End;
         };
-        let [merged, strong] = parts.each_ref().map(|part| part.as_ref().map(|entry| &entry.object));
+        let [merged, strong] = parts
+            .each_ref()
+            .map(|part| part.as_ref().map(|entry| &entry.object));
         Ready::Entry(Box::new(Entry::whole(
             key.clone(),
             map::joined(merged, strong, names, WallTime::now().as_millis()),
@@ -131,12 +170,21 @@ impl Joined {
 
     pub(crate) fn widen(&mut self) {
         self.main.walk.widen();
-        self.strong.iter_mut().for_each(|strong| strong.0.walk.widen());
+        self.strong
+            .iter_mut()
+            .for_each(|strong| strong.0.walk.widen());
     }
 
     /// Fills the side for which [`Self::ready`] has stopped.
     pub async fn fill(&mut self, until: SteadyTime) -> Result<(), NodeError> {
-        let strong = self.strong.as_deref_mut().filter(|_| !matches!(self.main.next, Ready::Wanting));
-        strong.map_or(&mut self.main, |(side, _)| side).walk.fill(until).await
+        let strong = self
+            .strong
+            .as_deref_mut()
+            .filter(|_| !matches!(self.main.next, Ready::Wanting));
+        strong
+            .map_or(&mut self.main, |(side, _)| side)
+            .walk
+            .fill(until)
+            .await
     }
 }

@@ -25,7 +25,9 @@ use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, SnapshotRequest, Why};
+use ringfort_proto::message::{
+    Request, RequestFrame, Response, ResponseFrame, SnapshotRequest, Why,
+};
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::cluster::view::{Lane, View, draw, rule};
 use ringfort_runtime::error::NodeError;
@@ -85,10 +87,24 @@ enum OwnerRows {
 }
 
 impl Walk {
-    pub fn new(kv: &Keys, bucket: BucketId, mut range: Range, depth: Depth, limit: usize, turn: Arc<Permit>) -> Self {
+    pub fn new(
+        kv: &Keys,
+        bucket: BucketId,
+        mut range: Range,
+        depth: Depth,
+        limit: usize,
+        turn: Arc<Permit>,
+    ) -> Self {
         cut(&mut range); // The merge of two records needs their items.
-        let depth =
-            if kv.view().bucket(bucket).is_some_and(|known| known.kind == Kind::Map) { Depth::Whole } else { depth };
+        let depth = if kv
+            .view()
+            .bucket(bucket)
+            .is_some_and(|known| known.kind == Kind::Map)
+        {
+            Depth::Whole
+        } else {
+            depth
+        };
         let kv = kv.clone();
         let without = BTreeMap::new();
         Self {
@@ -112,17 +128,25 @@ impl Walk {
     /// Reads this snapshot, if one is given, in place of the present data.
     #[must_use]
     pub fn at(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
-        Self { snapshot: snapshot.cloned(), ..self }
+        Self {
+            snapshot: snapshot.cloned(),
+            ..self
+        }
     }
 
     /// Reads each row of a strong bucket with [`Strong::read_settled`](crate::strong::Strong::read_settled).
     #[must_use]
     pub(crate) fn settling_every_row(self) -> Self {
-        Self { settles_every_row: true, ..self }
+        Self {
+            settles_every_row: true,
+            ..self
+        }
     }
 
     fn view(&self) -> Arc<View> {
-        self.snapshot.as_ref().map_or_else(|| self.kv.view(), |snapshot| Arc::clone(&snapshot.view))
+        self.snapshot
+            .as_ref()
+            .map_or_else(|| self.kv.view(), |snapshot| Arc::clone(&snapshot.view))
     }
 
     /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
@@ -132,7 +156,8 @@ impl Walk {
 
     /// Continues in a single partition, after this key.
     pub(crate) fn move_to(&mut self, partition: PartitionId, after: Vec<u8>) {
-        (self.partitions, self.range.after, self.run) = (Partitions::from_iter([partition]), after, None);
+        (self.partitions, self.range.after, self.run) =
+            (Partitions::from_iter([partition]), after, None);
         self.settled.clear();
     }
 
@@ -147,8 +172,14 @@ impl Walk {
         if self.range.prefix.len() > KEY_BYTES_MAX {
             return Ready::End;
         }
-        let Some(run) = &mut self.run else { return Ready::Wanting };
-        match self.settled.pop_front().map_or_else(|| run.merging.step(), |entry| Step::Entry(Box::new(entry))) {
+        let Some(run) = &mut self.run else {
+            return Ready::Wanting;
+        };
+        match self
+            .settled
+            .pop_front()
+            .map_or_else(|| run.merging.step(), |entry| Step::Entry(Box::new(entry)))
+        {
             Step::Entry(entry) => {
                 self.range.after.clear();
                 self.range.after.extend_from_slice(entry.key());
@@ -166,7 +197,11 @@ impl Walk {
         let mut forgivable = !self.without.is_empty();
         let mut stale = 0;
         while SteadyTime::now() < until && stale <= ROWS_STALE_MAX {
-            let mut run = match self.run.take().map_or_else(|| self.begin(), |run| Ok(Ok(run)))? {
+            let mut run = match self
+                .run
+                .take()
+                .map_or_else(|| self.begin(), |run| Ok(Ok(run)))?
+            {
                 Ok(run) => run,
                 Err(_) if forgivable => {
                     forgivable = false;
@@ -187,14 +222,20 @@ impl Walk {
                 }
                 self.run = Some(run);
                 // If the bucket was removed, the rows may be only its remains.
-                return self.view().bucket(self.bucket).map(|_| ()).ok_or(NodeError::BucketGone);
+                return self
+                    .view()
+                    .bucket(self.bucket)
+                    .map(|_| ())
+                    .ok_or(NodeError::BucketGone);
             }
             if let Some(ahead) = ahead {
                 stale += 1;
                 self.kv.0.control.wait_for_index(ahead, until).await;
             }
         }
-        Err(NodeError::TooSlow { budget: OPERATION_BUDGET })
+        Err(NodeError::TooSlow {
+            budget: OPERATION_BUDGET,
+        })
     }
 
     /// Takes all rows of a strong bucket that are complete, and reads those again whose value may not be the chosen one.
@@ -206,7 +247,10 @@ impl Walk {
             entry.is_doubtful |= self.settles_every_row;
             entries.push(*entry);
         }
-        let mut doubtful: Vec<&mut Entry> = entries.iter_mut().filter(|entry| entry.is_doubtful).collect();
+        let mut doubtful: Vec<&mut Entry> = entries
+            .iter_mut()
+            .filter(|entry| entry.is_doubtful)
+            .collect();
         for some in doubtful.chunks_mut(DOUBTS_AT_ONCE) {
             let found = try_join_all(some.iter().map(|entry| self.read_again(&entry.key))).await?;
             for (entry, object) in some.iter_mut().zip(found) {
@@ -223,7 +267,11 @@ impl Walk {
 
     async fn read_again(&self, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
         let strong = self.kv.strong();
-        if self.settles_every_row { strong.read_settled(key).await } else { strong.read(key).await }
+        if self.settles_every_row {
+            strong.read_settled(key).await
+        } else {
+            strong.read(key).await
+        }
     }
 
     /// Plans a run under the current view, without the owners that are known to have failed.
@@ -231,13 +279,22 @@ impl Walk {
         let view = self.view();
         let me = self.kv.me();
         let known = view.bucket(self.bucket).ok_or(NodeError::BucketGone)?;
-        let partitions = view.state.layout.assignments().filter(|(partition, _)| self.partitions.contains(*partition));
-        let rules: Vec<(PartitionId, Quorum)> =
-            partitions.map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers)))).collect();
+        let partitions = view
+            .state
+            .layout
+            .assignments()
+            .filter(|(partition, _)| self.partitions.contains(*partition));
+        let rules: Vec<(PartitionId, Quorum)> = partitions
+            .map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers))))
+            .collect();
 
         let mut without = self.without.clone();
         if let Some(snapshot) = &self.snapshot {
-            let absent = view.state.members.keys().filter(|node| !snapshot.nodes.contains(node));
+            let absent = view
+                .state
+                .members
+                .keys()
+                .filter(|node| !snapshot.nodes.contains(node));
             without.extend(absent.map(|node| (*node, Partitions::ALL)));
         }
         let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &without) {
@@ -252,9 +309,16 @@ impl Walk {
             depth: self.depth,
             snapshot: self.snapshot.as_ref().map(|snapshot| snapshot.id),
         };
-        let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.kv, part(mine))));
+        let here = plan
+            .get(&me)
+            .map(|mine| Box::new(Here::new(&self.kv, part(mine))));
         let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
-        Ok(Ok(Run { view, kind: known.kind, merging, here }))
+        Ok(Ok(Run {
+            view,
+            kind: known.kind,
+            merging,
+            here,
+        }))
     }
 
     async fn hear(&self, run: &mut Run, until: SteadyTime) -> Vec<(NodeId, OwnerRows)> {
@@ -332,36 +396,75 @@ impl Walk {
         let left_ms = time::millis(until.remaining().min(ROWS_BUDGET));
         let epoch = view.state.layout.version;
         let request = match &self.snapshot {
-            Some(snapshot) => Request::Snapshot(snapshot.id, SnapshotRequest::Rows(Box::new(request))),
+            Some(snapshot) => {
+                Request::Snapshot(snapshot.id, SnapshotRequest::Rows(Box::new(request)))
+            }
             None => Request::Rows(Box::new(request)),
         };
         let steady_ms = SteadyTime::now().as_millis();
         let stamp = self.kv.0.cluster.stamp();
-        let question = RequestFrame { epoch, view: view.needed, steady_ms, left_ms, floor: 0, stamp, request };
+        let question = RequestFrame {
+            epoch,
+            view: view.needed,
+            steady_ms,
+            left_ms,
+            floor: 0,
+            stamp,
+            request,
+        };
         let lane = match self.depth {
             Depth::Brief => Lane::Requests,
             Depth::Whole => Lane::Bulk,
         };
-        let answer = self.kv.0.cluster.ask(to, lane, question.encode(), Duration::from_millis(left_ms));
+        let answer =
+            self.kv
+                .0
+                .cluster
+                .ask(to, lane, question.encode(), Duration::from_millis(left_ms));
         let bucket = self.bucket;
         async move {
             let heard = match answer.await {
-                Ok(ResponseFrame { response: Response::Rows { rows, more, without }, .. }) if without.is_empty() => {
-                    let entries: Option<Vec<Entry>> = rows.into_iter().map(|row| row.open(bucket)).collect();
+                Ok(ResponseFrame {
+                    response:
+                        Response::Rows {
+                            rows,
+                            more,
+                            without,
+                        },
+                    ..
+                }) if without.is_empty() => {
+                    let entries: Option<Vec<Entry>> =
+                        rows.into_iter().map(|row| row.open(bucket)).collect();
                     entries.map(|entries| OwnerRows::Rows(entries, more))
                 }
-                Ok(ResponseFrame { response: Response::Rows { without, .. }, .. }) => Some(without.common(partitions))
+                Ok(ResponseFrame {
+                    response: Response::Rows { without, .. },
+                    ..
+                }) => Some(without.common(partitions))
                     .filter(|some| !some.is_empty())
                     .map(|some| OwnerRows::Without(some, None)),
-                Ok(ResponseFrame { response: Response::Refused(Why::Stale), view, .. }) => Some(OwnerRows::Stale(view)),
+                Ok(ResponseFrame {
+                    response: Response::Refused(Why::Stale),
+                    view,
+                    ..
+                }) => Some(OwnerRows::Stale(view)),
                 Ok(_) | Err(_) => None,
             };
-            (to, heard.unwrap_or(OwnerRows::Without(Partitions::ALL, None)))
+            (
+                to,
+                heard.unwrap_or(OwnerRows::Without(Partitions::ALL, None)),
+            )
         }
     }
 
     /// Takes an owner's answer. Returns whether the run can continue.
-    fn took(&mut self, run: &mut Run, from: NodeId, heard: OwnerRows, ahead: &mut Option<u64>) -> bool {
+    fn took(
+        &mut self,
+        run: &mut Run,
+        from: NodeId,
+        heard: OwnerRows,
+        ahead: &mut Option<u64>,
+    ) -> bool {
         match heard {
             OwnerRows::Rows(entries, more) => {
                 let taken = run.merging.take(from, entries, more);
@@ -386,7 +489,10 @@ impl Walk {
     /// If this node is the only owner, its own error is more useful.
     fn too_few(&mut self, TooFew { there, need }: TooFew) -> NodeError {
         let why = self.why.take().filter(|_| (there, need) == (0, 1));
-        why.unwrap_or(NodeError::TooFewOwners { answered: there, need })
+        why.unwrap_or(NodeError::TooFewOwners {
+            answered: there,
+            need,
+        })
     }
 }
 
@@ -403,9 +509,14 @@ fn cut(range: &mut Range) {
 /// Groups the owners in order of preference: this node, responsive nodes, silent nodes. The responsive ones are rotated
 /// at random to spread the load of lists.
 pub fn classes(kv: &Keys, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
-    let owners: BTreeSet<NodeId> = rules.iter().flat_map(|(_, rule)| rule.owners.iter().copied()).collect();
+    let owners: BTreeSet<NodeId> = rules
+        .iter()
+        .flat_map(|(_, rule)| rule.owners.iter().copied())
+        .collect();
     let (mine, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == kv.me());
-    let (silent, mut loud): (Vec<_>, Vec<_>) = others.into_iter().partition(|owner| kv.0.cluster.is_silent(*owner));
+    let (silent, mut loud): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .partition(|owner| kv.0.cluster.is_silent(*owner));
     if loud.len() > 1 {
         let first = usize::try_from(draw() % loud.len() as u64).unwrap_or_default();
         loud.rotate_left(first);

@@ -48,8 +48,13 @@ impl LocalSnapshots {
         let store = Arc::clone(&self.store);
         let scan = worker::block("taking a snapshot", move || Ok(store.freeze())).await?;
 
-        let snapshot = LocalSnapshot { scan, view: self.control.view() };
-        self.all.lock().insert(id, (Arc::new(snapshot), time::mono()));
+        let snapshot = LocalSnapshot {
+            scan,
+            view: self.control.view(),
+        };
+        self.all
+            .lock()
+            .insert(id, (Arc::new(snapshot), time::mono()));
         worker::spawn_for_request("snapshot", Arc::clone(self).expire(id));
         Ok(())
     }
@@ -64,7 +69,9 @@ impl LocalSnapshots {
 
     pub(super) async fn release(&self, id: u64) {
         self.store.journal().resume(id);
-        let Some(snapshot) = self.all.lock().remove(&id) else { return };
+        let Some(snapshot) = self.all.lock().remove(&id) else {
+            return;
+        };
 
         // This deletes the tables that compactions have replaced meanwhile.
         let delete = move || {
@@ -76,10 +83,18 @@ impl LocalSnapshots {
 
     async fn expire(self: Arc<Self>, id: u64) {
         let before = self.disk.health();
-        while self.all.lock().get(&id).is_some_and(|(_, used)| used.elapsed() < IDLE_MAX) {
+        while self
+            .all
+            .lock()
+            .get(&id)
+            .is_some_and(|(_, used)| used.elapsed() < IDLE_MAX)
+        {
             // The replaced tables that it keeps may be what fills the disk, and devices come before a backup.
             // A release cannot bring back more room than there was.
-            let had_room = !before.disk_full && before.space.is_none_or(|space| space.free >= self.disk.reserve());
+            let had_room = !before.disk_full
+                && before
+                    .space
+                    .is_none_or(|space| space.free >= self.disk.reserve());
             if had_room && self.disk.health().disk_full {
                 tracing::warn!("the snapshot of a backup is released, because the disk is full");
                 break;

@@ -33,15 +33,31 @@ struct Vote {
 
 impl Acceptor {
     pub(super) fn new(store: Arc<DiskStore>, control: Arc<Control>, cluster: Arc<Cluster>) -> Self {
-        Self { store, control, cluster }
+        Self {
+            store,
+            control,
+            cluster,
+        }
     }
 
     /// The durable cell, if this node may answer in that epoch.
-    pub(super) fn look_here(&self, key: &IndexKey, epoch: u64) -> Result<Option<Arc<Object>>, NodeError> {
+    pub(super) fn look_here(
+        &self,
+        key: &IndexKey,
+        epoch: u64,
+    ) -> Result<Option<Arc<Object>>, NodeError> {
         let was_serving = self.cluster.is_serving();
         let held = self.store.read(key)?;
-        let is_late = self.control.view().assignment(key.partition()).is_too_late(epoch);
-        if is_late || !was_serving || !self.cluster.is_serving() { Err(NodeError::Busy) } else { Ok(held) }
+        let is_late = self
+            .control
+            .view()
+            .assignment(key.partition())
+            .is_too_late(epoch);
+        if is_late || !was_serving || !self.cluster.is_serving() {
+            Err(NodeError::Busy)
+        } else {
+            Ok(held)
+        }
     }
 
     /// Returns once every promise and acceptance in the answers is durable.
@@ -50,14 +66,24 @@ impl Acceptor {
         let is_serving = self.cluster.is_serving();
         let mut bytes = 0;
         let begin = |question| {
-            let vote =
-                if is_serving && bytes < ANSWER_BYTES_MAX { self.vote(&view, question) } else { Err(Answer::Failed) };
-            if let Ok(Vote { answer: Answer::Holds(Some(object)), .. }) = &vote {
+            let vote = if is_serving && bytes < ANSWER_BYTES_MAX {
+                self.vote(&view, question)
+            } else {
+                Err(Answer::Failed)
+            };
+            if let Ok(Vote {
+                answer: Answer::Holds(Some(object)),
+                ..
+            }) = &vote
+            {
                 bytes += object.approx_size();
             }
             vote
         };
-        let mut votes: Vec<_> = self.store.journal().together(|| questions.into_iter().map(begin).collect());
+        let mut votes: Vec<_> = self
+            .store
+            .journal()
+            .together(|| questions.into_iter().map(begin).collect());
         // The newest record goes first, so that the task wakes once.
         for vote in votes.iter_mut().rev() {
             if let Some(pending) = vote.as_mut().ok().and_then(|vote| vote.pending.take())
@@ -70,50 +96,83 @@ impl Acceptor {
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let end = |vote: Result<Vote, Answer>| match vote {
-            Ok(vote) if view.assignment(vote.partition).is_too_late(vote.epoch) => Answer::Outdated { floor: 0 },
+            Ok(vote) if view.assignment(vote.partition).is_too_late(vote.epoch) => {
+                Answer::Outdated { floor: 0 }
+            }
             Ok(_) if !is_serving => Answer::Failed,
             Ok(Vote { answer, .. }) | Err(answer) => answer,
         };
         votes.into_iter().map(end).collect()
     }
 
-    fn vote(&self, view: &View, Question { key, epoch, floor, step }: Question) -> Result<Vote, Answer> {
+    fn vote(
+        &self,
+        view: &View,
+        Question {
+            key,
+            epoch,
+            floor,
+            step,
+        }: Question,
+    ) -> Result<Vote, Answer> {
         let key = key.get().ok_or(Answer::Failed)?;
         let partition = key.partition();
         if view.assignment(partition).is_over(epoch) {
             return Err(Answer::Outdated { floor: 0 });
         }
-        view.bucket(key.bucket()).filter(|known| known.kind.is_strong()).ok_or(Answer::Failed)?;
+        view.bucket(key.bucket())
+            .filter(|known| known.kind.is_strong())
+            .ok_or(Answer::Failed)?;
         let voted = match step {
             Step::Look { known } => self.store.read(&key).map(|held| {
                 let is_known = known.is_some() && cell::settled(held.as_deref()) == known;
                 (
                     None,
-                    if is_known { Answer::HoldsKnown } else { Answer::Holds(held.as_deref().cloned().map(Box::new)) },
+                    if is_known {
+                        Answer::HoldsKnown
+                    } else {
+                        Answer::Holds(held.as_deref().cloned().map(Box::new))
+                    },
                 )
             }),
-            Step::Prepare { ballot, known } => {
-                self.store.vote(&key, floor, |held, next| match cell::promise(held, ballot, next.above) {
+            Step::Prepare { ballot, known } => self.store.vote(&key, floor, |held, next| {
+                match cell::promise(held, ballot, next.above) {
                     Ok(object) => {
                         let (promised, accepted) = cell::ballots(Some(&object));
-                        assert!(promised >= cell::ballots(held).0, "a promise is never taken back");
+                        assert!(
+                            promised >= cell::ballots(held).0,
+                            "a promise is never taken back"
+                        );
                         assert_eq!(accepted, cell::ballots(held).1, "a promise accepts nothing");
                         let is_known = known == Some(accepted);
-                        let answer =
-                            if is_known { Answer::HoldsKnown } else { Answer::Holds(Some(Box::new(object.clone()))) };
+                        let answer = if is_known {
+                            Answer::HoldsKnown
+                        } else {
+                            Answer::Holds(Some(Box::new(object.clone())))
+                        };
                         Decision::Store(Arc::new(object), answer)
                     }
                     Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
-                })
-            }
-            Step::Accept(proposal) => self.store.vote(&key, floor, |held, _| match cell::accept(held, &proposal) {
-                Ok(()) => Decision::Store(Arc::new(proposal), Answer::Accepted),
-                Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
+                }
             }),
+            Step::Accept(proposal) => {
+                self.store
+                    .vote(&key, floor, |held, _| match cell::accept(held, &proposal) {
+                        Ok(()) => Decision::Store(Arc::new(proposal), Answer::Accepted),
+                        Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
+                    })
+            }
         };
         match voted {
-            Ok((pending, answer)) => Ok(Vote { partition, epoch, pending, answer }),
-            Err(StoreError::BelowFloor) => Err(Answer::Outdated { floor: self.store.floor(partition) }),
+            Ok((pending, answer)) => Ok(Vote {
+                partition,
+                epoch,
+                pending,
+                answer,
+            }),
+            Err(StoreError::BelowFloor) => Err(Answer::Outdated {
+                floor: self.store.floor(partition),
+            }),
             Err(_) => Err(Answer::Failed),
         }
     }

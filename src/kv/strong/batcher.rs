@@ -76,14 +76,21 @@ pub(super) struct VoteBatcher {
 
 impl VoteBatcher {
     pub(super) fn new(acceptor: Arc<Acceptor>, promises: Arc<Promises>) -> Self {
-        Self { acceptor, promises, looks: Batcher::default(), votes: Batcher::default() }
+        Self {
+            acceptor,
+            promises,
+            looks: Batcher::default(),
+            votes: Batcher::default(),
+        }
     }
 
     /// Each owner's [`Reply`] arrives on `letter.back` within [`ANSWER_BUDGET`].
     pub(super) fn send(&self, letter: Letter) {
         let is_read = matches!(letter.question.step, Step::Look { .. });
         let batcher = if is_read { &self.looks } else { &self.votes };
-        let Some(claim) = batcher.push(letter) else { return };
+        let Some(claim) = batcher.push(letter) else {
+            return;
+        };
         let acceptor = Arc::clone(&self.acceptor);
         let promises = (!is_read).then(|| Arc::clone(&self.promises));
         worker::spawn_for_request("votes", async move {
@@ -94,14 +101,22 @@ impl VoteBatcher {
 }
 
 /// `promises` learns of failed and rejected votes here, because the last vote often arrives after its proposer has ended.
-async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn, promises: Option<&Promises>) {
+async fn deliver(
+    acceptor: &Arc<Acceptor>,
+    letters: &[Letter],
+    mut turn: Turn,
+    promises: Option<&Promises>,
+) {
     let me = acceptor.cluster.who.node;
     let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
     for (at, letter) in letters.iter().enumerate() {
         let more = letter.question.approx_size();
         for owner in &letter.to {
             let all = messages.entry(*owner).or_default();
-            match all.last_mut().filter(|(bytes, _)| bytes + more <= MESSAGE_BYTES) {
+            match all
+                .last_mut()
+                .filter(|(bytes, _)| bytes + more <= MESSAGE_BYTES)
+            {
                 Some((bytes, positions)) => {
                     *bytes += more;
                     positions.push(at);
@@ -113,11 +128,22 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn, p
     let mut waits = FuturesUnordered::new();
     for (owner, all) in messages {
         for (_, positions) in all {
-            let questions = positions.iter().filter_map(|at| letters.get(*at)).map(|it| it.question.clone()).collect();
+            let questions = positions
+                .iter()
+                .filter_map(|at| letters.get(*at))
+                .map(|it| it.question.clone())
+                .collect();
             waits.push(ask(acceptor, owner, positions, questions));
         }
     }
-    while let Some(Answers { from, letters: positions, answers, view, steady_ms }) = waits.next().await {
+    while let Some(Answers {
+        from,
+        letters: positions,
+        answers,
+        view,
+        steady_ms,
+    }) = waits.next().await
+    {
         // The first remote answer usually completes the majority. Until then the next batch grows.
         if from != me && steady_ms.is_some() {
             drop(turn.take());
@@ -130,39 +156,82 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn, p
         for letter in positions.into_iter().filter_map(|at| letters.get(at)) {
             let heard = hear(answers.next(), letter, view, steady_ms);
             if from != me
-                && matches!((&letter.question.step, &heard), (Step::Accept(_), Heard::Failed | Heard::Silent))
+                && matches!(
+                    (&letter.question.step, &heard),
+                    (Step::Accept(_), Heard::Failed | Heard::Silent)
+                )
                 && let Some(key) = letter.question.key.get()
             {
                 acceptor.cluster.missed(from, &key);
             }
-            if let (Heard::Rejected(_), Step::Accept(_), Some(promises)) = (&heard, &letter.question.step, promises)
+            if let (Heard::Rejected(_), Step::Accept(_), Some(promises)) =
+                (&heard, &letter.question.step, promises)
                 && let Some(key) = letter.question.key.get()
             {
                 promises.revoke(key);
             }
-            let _ended_or_full = letter.back.try_send(Mail::Reply(Reply { from, ballot: letter.ballot, heard }));
+            let _ended_or_full = letter.back.try_send(Mail::Reply(Reply {
+                from,
+                ballot: letter.ballot,
+                heard,
+            }));
         }
     }
 }
 
-fn ask(acceptor: &Arc<Acceptor>, from: NodeId, letters: Vec<usize>, questions: Vec<Question>) -> Waiting<Answers> {
+fn ask(
+    acceptor: &Arc<Acceptor>,
+    from: NodeId,
+    letters: Vec<usize>,
+    questions: Vec<Question>,
+) -> Waiting<Answers> {
     let cluster = &acceptor.cluster;
     let view = acceptor.control.view().index;
     if from == cluster.who.node {
         let acceptor = Arc::clone(acceptor);
         return Box::pin(async move {
-            Answers { from, letters, answers: acceptor.answer(questions).await, view, steady_ms: None }
+            Answers {
+                from,
+                letters,
+                answers: acceptor.answer(questions).await,
+                view,
+                steady_ms: None,
+            }
         });
     }
-    let frame = RequestFrame { view, ..cluster.frame(Request::Votes(questions), ANSWER_BUDGET) };
+    let frame = RequestFrame {
+        view,
+        ..cluster.frame(Request::Votes(questions), ANSWER_BUDGET)
+    };
     let answer = cluster.ask(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
     Box::pin(async move {
         match answer.await {
-            Ok(ResponseFrame { response: Response::Votes(answers), view, steady_ms, .. }) => {
-                Answers { from, letters, answers, view, steady_ms: Some(steady_ms) }
-            }
-            Ok(_) => Answers { from, answers: vec![Answer::Failed; letters.len()], letters, view, steady_ms: None },
-            Err(_) => Answers { from, letters, answers: Vec::new(), view, steady_ms: None },
+            Ok(ResponseFrame {
+                response: Response::Votes(answers),
+                view,
+                steady_ms,
+                ..
+            }) => Answers {
+                from,
+                letters,
+                answers,
+                view,
+                steady_ms: Some(steady_ms),
+            },
+            Ok(_) => Answers {
+                from,
+                answers: vec![Answer::Failed; letters.len()],
+                letters,
+                view,
+                steady_ms: None,
+            },
+            Err(_) => Answers {
+                from,
+                letters,
+                answers: Vec::new(),
+                view,
+                steady_ms: None,
+            },
         }
     })
 }

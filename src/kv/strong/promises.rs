@@ -36,8 +36,15 @@ struct Size;
 
 impl Weighter<IndexKey, Entry> for Size {
     fn weight(&self, key: &IndexKey, entry: &Entry) -> u64 {
-        let cell_bytes =
-            if let Entry::Held(CachedPromise { cell: Some((cell, _)), .. }) = entry { cell.capacity() } else { 0 };
+        let cell_bytes = if let Entry::Held(CachedPromise {
+            cell: Some((cell, _)),
+            ..
+        }) = entry
+        {
+            cell.capacity()
+        } else {
+            0
+        };
         (ENTRY_BYTES + key.as_bytes().len() + cell_bytes) as u64
     }
 }
@@ -50,7 +57,10 @@ pub(super) struct Promises {
 impl Promises {
     pub(super) fn new() -> Self {
         let cache = Cache::with_weighter(cache_size::scaled(CACHE_BYTES), Size);
-        Self { cache: Mutex::new(cache), failing_voters: Mutex::default() }
+        Self {
+            cache: Mutex::new(cache),
+            failing_voters: Mutex::default(),
+        }
     }
 
     pub(super) fn take(&self, key: &IndexKey) -> Option<CachedPromise> {
@@ -75,7 +85,10 @@ impl Promises {
 
     /// Whether a proposal has used the key's promise, and has not left a new one.
     pub(super) fn is_spent(&self, key: &IndexKey) -> bool {
-        matches!(self.cache.lock().peek(key), Some(Entry::Taken | Entry::Revoked))
+        matches!(
+            self.cache.lock().peek(key),
+            Some(Entry::Taken | Entry::Revoked)
+        )
     }
 
     pub(super) fn remove(&self, key: &IndexKey) {
@@ -107,8 +120,20 @@ mod tests {
     fn a_promise_is_taken_once_and_a_revocation_outlasts_the_proposal_in_flight() {
         let promises = Promises::new();
         let key = IndexKey::in_partition(PartitionId(0), BucketId(1), b"k");
-        let promise = Promise { ballot: Ballot::ZERO, epoch: 0, floor: 0 };
-        let choose = || promises.insert(&key, CachedPromise { promise: promise.clone(), cell: None });
+        let promise = Promise {
+            ballot: Ballot::ZERO,
+            epoch: 0,
+            floor: 0,
+        };
+        let choose = || {
+            promises.insert(
+                &key,
+                CachedPromise {
+                    promise: promise.clone(),
+                    cell: None,
+                },
+            )
+        };
 
         choose();
         assert!(!promises.is_spent(&key));

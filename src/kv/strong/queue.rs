@@ -49,9 +49,16 @@ pub(super) struct Push {
 
 impl Push {
     fn refuse(self) {
-        let end = if self.request.is_untried() { End::Failed } else { End::Unknown };
-        let _client_gone =
-            self.ticket.tell.send(Ending::Decided(Decided { end, accepted_by: Vec::new(), was_crowded: true }));
+        let end = if self.request.is_untried() {
+            End::Failed
+        } else {
+            End::Unknown
+        };
+        let _client_gone = self.ticket.tell.send(Ending::Decided(Decided {
+            end,
+            accepted_by: Vec::new(),
+            was_crowded: true,
+        }));
     }
 }
 
@@ -158,11 +165,10 @@ impl Queue {
                 until = until.min(self.rests_until);
             } else if self.is_due {
                 if self.ahead > 0 {
-                    Box::pin(
-                        self.strong
-                            .control
-                            .wait_for_index(std::mem::take(&mut self.ahead), SteadyTime::now() + CHECK_EVERY),
-                    )
+                    Box::pin(self.strong.control.wait_for_index(
+                        std::mem::take(&mut self.ahead),
+                        SteadyTime::now() + CHECK_EVERY,
+                    ))
                     .await;
                 }
                 if self.start().is_none() {
@@ -193,11 +199,16 @@ impl Queue {
         match mail {
             Mail::Push(push) if self.core.waiting() >= WAITING_MAX => push.refuse(),
             Mail::Push(push) => {
-                let Push { ticket, request, stays } = *push;
+                let Push {
+                    ticket,
+                    request,
+                    stays,
+                } = *push;
                 self.was_crowded |= self.core.waiting() > 0;
                 self.writes += usize::from(ticket.writes);
                 // A request that returns from a silent owner still gets time for a few tries here.
-                let deadline = (ticket.began + NO_MAJORITY_WAIT).max(SteadyTime::now() + CHECK_EVERY);
+                let deadline =
+                    (ticket.began + NO_MAJORITY_WAIT).max(SteadyTime::now() + CHECK_EVERY);
                 if !stays && self.strong.is_contended(&self.key) {
                     self.hand_over(ticket, request, deadline);
                 } else {
@@ -210,12 +221,21 @@ impl Queue {
         self.perform();
     }
 
-    fn hear(&mut self, Reply { from, ballot, heard }: Reply) {
+    fn hear(
+        &mut self,
+        Reply {
+            from,
+            ballot,
+            heard,
+        }: Reply,
+    ) {
         self.failing.retain(|owner| *owner != from);
         let input = match heard {
             Heard::Holds(Some(object)) => Input::Promised(object),
             Heard::Accepted => {
-                self.basis.accepted_by.extend((self.basis.ballot == Some(ballot)).then_some(from));
+                self.basis
+                    .accepted_by
+                    .extend((self.basis.ballot == Some(ballot)).then_some(from));
                 Input::Accepted
             }
             Heard::Rejected(stamp) => {
@@ -233,23 +253,42 @@ impl Queue {
                 Input::Failed
             }
         };
-        self.core.handle(from, ballot, input, SteadyTime::now().as_millis());
+        self.core
+            .handle(from, ballot, input, SteadyTime::now().as_millis());
     }
 
     fn handle_time(&mut self) {
         let now = SteadyTime::now();
-        if self.core.poll_timeout().is_none_or(|until_ms| now < SteadyTime::from_millis(until_ms)) {
+        if self
+            .core
+            .poll_timeout()
+            .is_none_or(|until_ms| now < SteadyTime::from_millis(until_ms))
+        {
             return;
         }
         if self.strong.reaches_majority(&self.key, &self.failing) {
             let later = |it: &Ticket| {
-                if it.tell.is_closed() { 0 } else { (now + CHECK_EVERY).min(it.began + SLOW_MAJORITY_WAIT).as_millis() }
+                if it.tell.is_closed() {
+                    0
+                } else {
+                    (now + CHECK_EVERY)
+                        .min(it.began + SLOW_MAJORITY_WAIT)
+                        .as_millis()
+                }
             };
             self.core.postpone(now.as_millis(), later);
-            self.core.prolong_round((now + CHECK_EVERY).min(self.basis.began + 2 * ANSWER_BUDGET).as_millis());
+            self.core.prolong_round(
+                (now + CHECK_EVERY)
+                    .min(self.basis.began + 2 * ANSWER_BUDGET)
+                    .as_millis(),
+            );
         }
 
-        for step in self.core.expired(now.as_millis()).flat_map(Request::releases) {
+        for step in self
+            .core
+            .expired(now.as_millis())
+            .flat_map(Request::releases)
+        {
             orphans::release(&self.strong, &self.key, step);
         }
         self.core.handle_timeout(now.as_millis());
@@ -257,13 +296,27 @@ impl Queue {
 
     /// None if the bucket is gone.
     fn start(&mut self) -> Option<()> {
-        let Strong { store, control, cluster, dots, counts, .. } = &*self.strong;
+        let Strong {
+            store,
+            control,
+            cluster,
+            dots,
+            counts,
+            ..
+        } = &*self.strong;
         let view = control.view();
         let (rules, epoch) = rules_of(&view, &self.key)?;
         let is_queue = view.bucket(self.key.bucket())?.kind == Kind::Queue;
         let around = Surroundings {
-            sink: view.logs.get(&self.key.bucket()).and_then(|log| log.sinks.last()),
-            time: if is_queue { cluster.time_or_own() } else { Default::default() },
+            sink: view
+                .logs
+                .get(&self.key.bucket())
+                .and_then(|log| log.sinks.last()),
+            time: if is_queue {
+                cluster.time_or_own()
+            } else {
+                Default::default()
+            },
         };
 
         let partition = self.key.partition();
@@ -277,9 +330,15 @@ impl Queue {
             chosen: self.redeem_promise(&rules, own.as_deref(), actor, (epoch, floor)),
             rules,
             around,
-            dot: Dot { actor, counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX },
+            dot: Dot {
+                actor,
+                counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX,
+            },
             wall_ms: cluster.stamp_ms(),
-            above: store.purged(partition).max(Some(promised.stamp)).max(view.state.stamp_floor(self.key.bucket())),
+            above: store
+                .purged(partition)
+                .max(Some(promised.stamp))
+                .max(view.state.stamp_floor(self.key.bucket())),
             keeping: Keeping {
                 memory,
                 proposal_ms: 2 * time::millis(OPERATION_BUDGET),
@@ -306,22 +365,45 @@ impl Queue {
     }
 
     /// Removes the key's promise from the cache. Returns its cell if the proposal may skip the first round.
-    fn redeem_promise(&self, rules: &Rules, own: Option<&Object>, actor: Actor, basis: (u64, u64)) -> Option<Cell> {
+    fn redeem_promise(
+        &self,
+        rules: &Rules,
+        own: Option<&Object>,
+        actor: Actor,
+        basis: (u64, u64),
+    ) -> Option<Cell> {
         let CachedPromise { promise, cell } = self.strong.promises.take(&self.key)?;
         // Without a majority, a first round fails with no effect, but an accept leaves the outcome unknown.
-        if !self.strong.reaches_quorums(rules, &self.strong.promises.failing_voters()) {
+        if !self
+            .strong
+            .reaches_quorums(rules, &self.strong.promises.failing_voters())
+        {
             return None;
         }
 
         match cell {
             Some((_, expiry)) if expiry <= SteadyTime::now() => None,
-            Some((encoded, _)) => promise.redeem(Some(&Object::decode(&self.key, &encoded).ok()?), actor, basis),
+            Some((encoded, _)) => promise.redeem(
+                Some(&Object::decode(&self.key, &encoded).ok()?),
+                actor,
+                basis,
+            ),
             None => promise.redeem(own, actor, basis),
         }
     }
 
-    fn promise_for(&self, owners: &Owners, ballot: Ballot, proposal: &Object) -> Option<CachedPromise> {
-        let Basis { epoch, floor, is_ungrouped_job, .. } = self.basis;
+    fn promise_for(
+        &self,
+        owners: &Owners,
+        ballot: Ballot,
+        proposal: &Object,
+    ) -> Option<CachedPromise> {
+        let Basis {
+            epoch,
+            floor,
+            is_ungrouped_job,
+            ..
+        } = self.basis;
         // The key of a finished job is not written again, and would only displace others.
         if is_ungrouped_job && cell::value(proposal).is_none() {
             return None;
@@ -330,8 +412,20 @@ impl Queue {
         let is_owner = owners.contains(&self.strong.cluster.who.node);
         // The key remembers the proposals of rivals for longer than this. After that, a retry could not tell that a
         // rejected proposal had no effect.
-        let cell = (!is_owner).then(|| (proposal.encode(&self.key), SteadyTime::now() + OPERATION_BUDGET));
-        Some(CachedPromise { promise: Promise { ballot, epoch, floor }, cell })
+        let cell = (!is_owner).then(|| {
+            (
+                proposal.encode(&self.key),
+                SteadyTime::now() + OPERATION_BUDGET,
+            )
+        });
+        Some(CachedPromise {
+            promise: Promise {
+                ballot,
+                epoch,
+                floor,
+            },
+            cell,
+        })
     }
 
     fn perform(&mut self) {
@@ -340,18 +434,32 @@ impl Queue {
                 Effect::Start => self.is_due = true,
                 Effect::Prepare { to, ballot } => {
                     count(&self.strong.counts.prepares);
-                    let known = self.basis.known.as_deref().map(|own| cell::ballots(Some(own)).1);
+                    let known = self
+                        .basis
+                        .known
+                        .as_deref()
+                        .map(|own| cell::ballots(Some(own)).1);
                     self.send(to, ballot, Step::Prepare { ballot, known });
                 }
-                Effect::Accept { to, ballot, proposal } => {
+                Effect::Accept {
+                    to,
+                    ballot,
+                    proposal,
+                } => {
                     self.basis.promise = self.promise_for(&to, ballot, &proposal);
                     self.send(to, ballot, Step::Accept(Arc::unwrap_or_clone(proposal)));
                 }
-                Effect::Chosen(ballot) => match self.basis.promise.take_if(|it| it.promise.ballot == ballot) {
-                    Some(promise) => self.strong.promises.insert(&self.key, promise),
-                    None => self.strong.promises.remove(&self.key),
-                },
-                Effect::HandOver { ticket, request, deadline_ms } => {
+                Effect::Chosen(ballot) => {
+                    match self.basis.promise.take_if(|it| it.promise.ballot == ballot) {
+                        Some(promise) => self.strong.promises.insert(&self.key, promise),
+                        None => self.strong.promises.remove(&self.key),
+                    }
+                }
+                Effect::HandOver {
+                    ticket,
+                    request,
+                    deadline_ms,
+                } => {
                     self.strong.note_rival(&self.key);
                     self.hand_over(ticket, request, SteadyTime::from_millis(deadline_ms));
                 }
@@ -363,7 +471,12 @@ impl Queue {
     fn send(&mut self, to: Owners, ballot: Ballot, step: Step) {
         self.basis.ballot = Some(ballot);
         let Basis { epoch, floor, .. } = self.basis;
-        let question = Question { key: WireKey::from(&self.key), epoch, floor, step };
+        let question = Question {
+            key: WireKey::from(&self.key),
+            epoch,
+            floor,
+            step,
+        };
         self.strong.batcher.send(Letter {
             to,
             question,
@@ -385,7 +498,11 @@ impl Queue {
             let now = SteadyTime::now();
             self.rests_until = now + (2 * now.since(self.basis.began)).clamp(REST, CHECK_EVERY);
         }
-        let decided = Decided { end, accepted_by: self.basis.accepted_by.clone(), was_crowded: self.was_crowded };
+        let decided = Decided {
+            end,
+            accepted_by: self.basis.accepted_by.clone(),
+            was_crowded: self.was_crowded,
+        };
         self.tell(ticket, Ending::Decided(decided));
     }
 

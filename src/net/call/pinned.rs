@@ -20,7 +20,10 @@ pub(super) struct Verifier {
 impl Verifier {
     fn is_trusted_root(&self, certificate: &CertificateDer<'_>) -> bool {
         let as_authority = crate::roots::store(vec![certificate.clone().into_owned()]);
-        as_authority.roots.iter().any(|it| it.name_constraints.is_none() && self.authorities.roots.contains(it))
+        as_authority
+            .roots
+            .iter()
+            .any(|it| it.name_constraints.is_none() && self.authorities.roots.contains(it))
     }
 }
 
@@ -34,10 +37,17 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        match verify_server_cert_signed_by_trust_anchor(&parsed, &self.authorities, chain, now, self.algorithms.all) {
+        match verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.authorities,
+            chain,
+            now,
+            self.algorithms.all,
+        ) {
             // An expired certificate does not get here: webpki checks the validity period first, and reports a
             // different error for it.
-            Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.is_trusted_root(end_entity) => {}
+            Err(Error::InvalidCertificate(CertificateError::Other(_)))
+                if self.is_trusted_root(end_entity) => {}
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if chain.is_empty() => {
                 return Err(CertificateError::UnknownIssuer.into());
             }

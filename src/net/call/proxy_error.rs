@@ -25,13 +25,26 @@ const NOT_SENT_CODES: [&str; 15] = [
 
 /// The error that a proxy reports in these response headers, if any.
 pub fn from_headers(status: u16, headers: &HeaderMap) -> Option<RequestError> {
-    let lines = |name| headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default());
+    let lines = |name| {
+        headers
+            .get_all(name)
+            .iter()
+            .map(|line| line.to_str().unwrap_or_default())
+    };
     let mut parameters = lines("proxy-status").flat_map(|line| line.split(';').skip(1));
-    let error = lines("x-squid-error").next().or_else(|| parameters.find_map(|it| it.trim().strip_prefix("error=")))?;
+    let error = lines("x-squid-error")
+        .next()
+        .or_else(|| parameters.find_map(|it| it.trim().strip_prefix("error=")))?;
 
-    let code = error.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next().unwrap_or_default();
+    let code = error
+        .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+        .next()
+        .unwrap_or_default();
     let text = format!("the proxy responds with {status} {code:.40} in place of the server");
-    Some(RequestError { text, may_have_arrived: !NOT_SENT_CODES.contains(&code) })
+    Some(RequestError {
+        text,
+        may_have_arrived: !NOT_SENT_CODES.contains(&code),
+    })
 }
 
 #[cfg(test)]
@@ -44,7 +57,9 @@ mod tests {
             ("proxy-status", "a, b; error=dns_error, c", Some(false)),
             ("proxy-status", "a; received-status=503", None),
         ] {
-            let headers = [(name.parse().unwrap(), value.parse().unwrap())].into_iter().collect();
+            let headers = [(name.parse().unwrap(), value.parse().unwrap())]
+                .into_iter()
+                .collect();
             assert_eq!(
                 super::from_headers(503, &headers).map(|error| error.may_have_arrived),
                 may_have_arrived,

@@ -25,7 +25,12 @@ pub struct Session {
 
 impl Session {
     pub async fn open(endpoint: Endpoint, stream: Box<dyn Stream>) -> Result<Self, String> {
-        Ok(Self { endpoint, connection: Connection::open(stream).await.map_err(|error| error.to_string())? })
+        Ok(Self {
+            endpoint,
+            connection: Connection::open(stream)
+                .await
+                .map_err(|error| error.to_string())?,
+        })
     }
 
     /// Sends a POST and reads the whole response. Fails if the server sends nothing for `idle_timeout`. After an error
@@ -37,22 +42,42 @@ impl Session {
         bytes_max: usize,
         idle_timeout: Duration,
     ) -> Result<BufferedResponse, String> {
-        let Self { endpoint, connection } = self;
+        let Self {
+            endpoint,
+            connection,
+        } = self;
         let upload_s = body.len() as u64 / BYTES_PER_S_MIN;
-        let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", endpoint.host, endpoint.port);
+        let failed =
+            |error: &dyn std::fmt::Display| format!("{}:{}: {error}", endpoint.host, endpoint.port);
 
         let request = Request::post(endpoint.uri.path())
-            .header(header::HOST, endpoint.uri.authority().map_or("", |authority| authority.as_str()))
+            .header(
+                header::HOST,
+                endpoint
+                    .uri
+                    .authority()
+                    .map_or("", |authority| authority.as_str()),
+            )
             .header(header::AUTHORIZATION, format!("Bearer {bearer}"))
             .header(header::CONTENT_TYPE, "application/octet-stream");
-        let request = request.body(client::full_body(body)).map_err(|error| failed(&error))?;
-        let response = timeout(idle_timeout + Duration::from_secs(upload_s), connection.send(request)).await;
-        let mut response = response.map_err(|_elapsed| failed(&"no answer"))?.map_err(|error| failed(&error))?;
+        let request = request
+            .body(client::full_body(body))
+            .map_err(|error| failed(&error))?;
+        let response = timeout(
+            idle_timeout + Duration::from_secs(upload_s),
+            connection.send(request),
+        )
+        .await;
+        let mut response = response
+            .map_err(|_elapsed| failed(&"no answer"))?
+            .map_err(|error| failed(&error))?;
 
         let mut received = Vec::new();
         let stalled = |_elapsed| failed(&"the response stalled");
-        while let Some(chunk) =
-            timeout(idle_timeout, response.next_chunk()).await.map_err(stalled)?.map_err(|error| failed(&error))?
+        while let Some(chunk) = timeout(idle_timeout, response.next_chunk())
+            .await
+            .map_err(stalled)?
+            .map_err(|error| failed(&error))?
         {
             received.extend_from_slice(&chunk);
             if received.len() > bytes_max {

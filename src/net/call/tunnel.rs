@@ -20,20 +20,33 @@ pub(super) fn auth_required_message(proxy: &Proxy) -> String {
 }
 
 /// Sends `CONNECT` to the proxy on `stream`. On success, `stream` is a tunnel to `target`.
-pub(super) async fn open(stream: &mut impl Stream, proxy: &Proxy, target: &str) -> Result<(), String> {
-    let login = proxy.authorization.as_ref().map(|it| format!("Proxy-Authorization: {}\r\n", it.reveal()));
+pub(super) async fn open(
+    stream: &mut impl Stream,
+    proxy: &Proxy,
+    target: &str,
+) -> Result<(), String> {
+    let login = proxy
+        .authorization
+        .as_ref()
+        .map(|it| format!("Proxy-Authorization: {}\r\n", it.reveal()));
     let request = format!(
         "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: ringfort/{}\r\n{}\r\n",
         ringfort_base::release::own(),
         login.unwrap_or_default()
     );
 
-    let status = timeout(TIMEOUT, exchange(stream, &request)).await.unwrap_or(Err("does not answer"));
+    let status = timeout(TIMEOUT, exchange(stream, &request))
+        .await
+        .unwrap_or(Err("does not answer"));
     match status.map_err(|why| format!("the proxy {proxy} {why}"))? {
         200..=299 => Ok(()),
         407 => Err(auth_required_message(proxy)),
-        403 => Err(format!("the proxy {proxy} answers 403; its rules must allow CONNECT to this host and port")),
-        status => Err(format!("the proxy {proxy} answers {status}, so it does not reach the server")),
+        403 => Err(format!(
+            "the proxy {proxy} answers 403; its rules must allow CONNECT to this host and port"
+        )),
+        status => Err(format!(
+            "the proxy {proxy} answers {status}, so it does not reach the server"
+        )),
     }
 }
 
@@ -41,7 +54,10 @@ pub(super) async fn open(stream: &mut impl Stream, proxy: &Proxy, target: &str) 
 /// nothing before its client does.
 async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, &'static str> {
     const CLOSED: &str = "closed the connection";
-    stream.write_all(request.as_bytes()).await.map_err(|_broken| CLOSED)?;
+    stream
+        .write_all(request.as_bytes())
+        .await
+        .map_err(|_broken| CLOSED)?;
 
     let mut head = Vec::with_capacity(1024);
     while head.len() < HEAD_BYTES_MAX {

@@ -56,9 +56,14 @@ impl Present {
     /// The oldest connection of the address that has the most, so that a flood evicts its own connections.
     fn crowded_out(&self) -> Option<u64> {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
-        self.running.values().for_each(|arriving| *counts.entry(arriving.from).or_default() += 1);
+        self.running
+            .values()
+            .for_each(|arriving| *counts.entry(arriving.from).or_default() += 1);
         let most = counts.values().copied().max()?;
-        self.running.iter().find(|(_, arriving)| counts.get(&arriving.from) == Some(&most)).map(|(number, _)| *number)
+        self.running
+            .iter()
+            .find(|(_, arriving)| counts.get(&arriving.from) == Some(&most))
+            .map(|(number, _)| *number)
     }
 }
 
@@ -79,7 +84,9 @@ impl ArrivalPermit {
     fn give(shared: &Arc<Shared>, from: IpAddr, task: impl FnOnce(Self) -> JoinHandle<()>) {
         let mut present = shared.arrivals.lock();
         if present.running.len() >= ARRIVALS_MAX
-            && let Some(gone) = present.crowded_out().and_then(|number| present.running.remove(&number))
+            && let Some(gone) = present
+                .crowded_out()
+                .and_then(|number| present.running.remove(&number))
         {
             if let Some(end) = gone.end {
                 end.abort();
@@ -90,7 +97,11 @@ impl ArrivalPermit {
         let number = present.last;
         present.running.insert(number, Arriving { from, end: None });
         drop(present);
-        let running = task(Self { shared: Arc::clone(shared), number }).abort_handle();
+        let running = task(Self {
+            shared: Arc::clone(shared),
+            number,
+        })
+        .abort_handle();
         // The task may have finished already.
         if let Some(known) = shared.arrivals.lock().running.get_mut(&number) {
             known.end = Some(running);
@@ -184,18 +195,32 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
         Ok(accepted) => accepted,
         Err(error) => {
             let bad = tls::is_bad_certificate(&error);
-            shared.counters.add(if bad { Count::BadCertificate } else { Count::HandshakeFailed });
+            shared.counters.add(if bad {
+                Count::BadCertificate
+            } else {
+                Count::HandshakeFailed
+            });
             tracing::debug!(%from, %error, "a caller at the peers' port did not get through the handshake");
             return None;
         }
     };
-    let mut arrival = Arrival { proof: Proof::of(stream.get_ref().1), stream: Stream::new(stream), from, certified };
+    let mut arrival = Arrival {
+        proof: Proof::of(stream.get_ref().1),
+        stream: Stream::new(stream),
+        from,
+        certified,
+    };
     match arrival.hear().await {
         Ok(hello) => arrival.judge(shared, hello).await,
         // The caller uses another frame layout. It can still read the refusal, whose layout never changes.
         Err((Count::FrameUnknown, _)) => {
-            let text = format!("a frame of layout {} is understood here", crate::wire::LAYOUT);
-            arrival.refuse(shared, Count::FrameUnknown, Reason::Versions, text).await
+            let text = format!(
+                "a frame of layout {} is understood here",
+                crate::wire::LAYOUT
+            );
+            arrival
+                .refuse(shared, Count::FrameUnknown, Reason::Versions, text)
+                .await
         }
         Err((count, ended)) => {
             shared.counters.add(count);
@@ -207,12 +232,19 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
 
 impl Arrival {
     async fn hear(&mut self) -> Result<Hello, (Count, Ended)> {
-        let frame = self.stream.reader.next().await.map_err(|ended| match ended {
-            Ended::Frame(error) => (Count::from(error), ended),
-            Ended::Closed | Ended::Io(_) | Ended::Silent | Ended::Replaced | Ended::Unneeded => {
-                (Count::HandshakeFailed, ended)
-            }
-        })?;
+        let frame = self
+            .stream
+            .reader
+            .next()
+            .await
+            .map_err(|ended| match ended {
+                Ended::Frame(error) => (Count::from(error), ended),
+                Ended::Closed
+                | Ended::Io(_)
+                | Ended::Silent
+                | Ended::Replaced
+                | Ended::Unneeded => (Count::HandshakeFailed, ended),
+            })?;
         if frame.kind != Kind::Hello {
             return Err((Count::BeforeHello, Ended::Frame(FrameError::Unexpected)));
         }
@@ -224,7 +256,11 @@ impl Arrival {
         let (count, reason, text) = match self.find(shared, &hello) {
             Ok(found) => {
                 let incarnation = self.certified.and(shared.incarnation);
-                let answer = Hello { versions: shared.versions, purpose: hello.purpose, incarnation };
+                let answer = Hello {
+                    versions: shared.versions,
+                    purpose: hello.purpose,
+                    incarnation,
+                };
                 self.stream.greet(&answer).await.ok()?;
                 return Some(found.caller(shared, self));
             }
@@ -234,7 +270,10 @@ impl Arrival {
     }
 
     fn find(&self, shared: &Arc<Shared>, hello: &Hello) -> Result<Found, (Count, Reason, String)> {
-        if let Some(node) = self.certified.filter(|_| !shared.inbox.has_its_key(&self.proof)) {
+        if let Some(node) = self
+            .certified
+            .filter(|_| !shared.inbox.has_its_key(&self.proof))
+        {
             // A machine that was removed before it could be pinned must still learn that.
             return Err(match shared.inbox.removed(node) {
                 Some(why) => (Count::NotAdmitted, Reason::Removed, why),
@@ -246,8 +285,14 @@ impl Arrival {
             });
         }
         if self.certified == Some(shared.node) {
-            shared.inbox.twin(DuplicateNode::Called { from: self.from.ip() });
-            return Err((Count::SameNode, Reason::SameNode, format!("this is machine {} already", shared.node)));
+            shared.inbox.twin(DuplicateNode::Called {
+                from: self.from.ip(),
+            });
+            return Err((
+                Count::SameNode,
+                Reason::SameNode,
+                format!("this is machine {} already", shared.node),
+            ));
         }
         if let Err(text) = shared.versions.agree(&hello.versions) {
             return Err((Count::VersionRefused, Reason::Versions, text));
@@ -255,23 +300,36 @@ impl Arrival {
         match (self.certified, hello.purpose) {
             (None, Purpose::Join) => Ok(Found::UnauthenticatedPeer),
             (None, _) => {
-                let text = "without a certificate there is nothing to do here but to join".to_owned();
+                let text =
+                    "without a certificate there is nothing to do here but to join".to_owned();
                 Err((Count::NotAuthenticated, Reason::Purpose, text))
             }
             (Some(node), Purpose::Lane(lane)) => match shared.peer(node) {
                 Some(peer) if lane != Lane::Control && !peer.named.load(Ordering::Relaxed) => {
                     Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node)))
                 }
-                Some(peer) if peer.out.of(lane).is_cut() => Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned())),
-                Some(peer) => match shared.admit(&peer, hello.incarnation, Met::From(self.from.ip())) {
-                    Ok(()) => Ok(Found::Peer(peer, lane, hello.incarnation)),
-                    Err(text) => Err((Count::EarlierIncarnation, Reason::SameNode, text)),
-                },
-                None if let Some(why) = shared.inbox.removed(node) => Err((Count::NotAdmitted, Reason::Removed, why)),
-                None if lane == Lane::Control && shared.inbox.may_speak(node) => match shared.meet(node) {
-                    Some(peer) => Ok(Found::Peer(peer, lane, hello.incarnation)),
-                    None => Err((Count::NotAdmitted, Reason::Busy, "no room for another node".to_owned())),
-                },
+                Some(peer) if peer.out.of(lane).is_cut() => {
+                    Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
+                }
+                Some(peer) => {
+                    match shared.admit(&peer, hello.incarnation, Met::From(self.from.ip())) {
+                        Ok(()) => Ok(Found::Peer(peer, lane, hello.incarnation)),
+                        Err(text) => Err((Count::EarlierIncarnation, Reason::SameNode, text)),
+                    }
+                }
+                None if let Some(why) = shared.inbox.removed(node) => {
+                    Err((Count::NotAdmitted, Reason::Removed, why))
+                }
+                None if lane == Lane::Control && shared.inbox.may_speak(node) => {
+                    match shared.meet(node) {
+                        Some(peer) => Ok(Found::Peer(peer, lane, hello.incarnation)),
+                        None => Err((
+                            Count::NotAdmitted,
+                            Reason::Busy,
+                            "no room for another node".to_owned(),
+                        )),
+                    }
+                }
                 None => Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node))),
             },
             // A crash sender has no incarnation and does not affect which one is current.
@@ -293,10 +351,22 @@ impl Arrival {
         }
     }
 
-    async fn refuse<T>(self, shared: &Shared, count: Count, reason: Reason, text: String) -> Option<T> {
+    async fn refuse<T>(
+        self,
+        shared: &Shared,
+        count: Count,
+        reason: Reason,
+        text: String,
+    ) -> Option<T> {
         shared.counters.add(count);
         tracing::debug!(from = %self.from, node = self.certified.map(|node| node.0), text, "a caller was refused");
-        self.stream.refuse(&Refusal { versions: shared.versions, reason, text }).await;
+        self.stream
+            .refuse(&Refusal {
+                versions: shared.versions,
+                reason,
+                text,
+            })
+            .await;
         None
     }
 }

@@ -29,8 +29,21 @@ struct Entry {
 }
 
 impl PendingCall {
-    pub(super) fn new(peer: Arc<Peer>, lane: Lane, id: u64, answer: oneshot::Receiver<Answer>) -> Self {
-        Self { answer, entry: Entry { peer, lane, id, is_ended: false } }
+    pub(super) fn new(
+        peer: Arc<Peer>,
+        lane: Lane,
+        id: u64,
+        answer: oneshot::Receiver<Answer>,
+    ) -> Self {
+        Self {
+            answer,
+            entry: Entry {
+                peer,
+                lane,
+                id,
+                is_ended: false,
+            },
+        }
     }
 
     /// On the bulk lane the call outlasts `within` while long frames are under way. Otherwise a page that takes longer
@@ -43,8 +56,10 @@ impl PendingCall {
             }
 
             let Entry { peer, lane, .. } = &self.entry;
-            let is_moving = *lane == Lane::Bulk && peer.out.of(*lane).heard.has_long_frame_within(EXTENSION);
-            if !is_moving || overdue_since.get_or_insert_with(time::mono).elapsed() >= EXTENDED_MAX {
+            let is_moving =
+                *lane == Lane::Bulk && peer.out.of(*lane).heard.has_long_frame_within(EXTENSION);
+            if !is_moving || overdue_since.get_or_insert_with(time::mono).elapsed() >= EXTENDED_MAX
+            {
                 return Err(CallError::TimedOut);
             }
             within = EXTENSION;

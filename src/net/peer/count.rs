@@ -90,7 +90,9 @@ impl From<FrameError> for Count {
             FrameError::TooLong { .. } => Self::FrameTooLong,
             FrameError::UnknownVersion(_) | FrameError::UnknownKind(_) => Self::FrameUnknown,
             FrameError::Truncated => Self::FrameTruncated,
-            FrameError::Empty | FrameError::TooShort | FrameError::Checksum | FrameError::Hello => Self::FrameSpoilt,
+            FrameError::Empty | FrameError::TooShort | FrameError::Checksum | FrameError::Hello => {
+                Self::FrameSpoilt
+            }
             FrameError::Unexpected => Self::FrameUnexpected,
         }
     }
@@ -118,11 +120,15 @@ impl Counters {
     }
 
     pub fn get(&self, count: Count) -> u64 {
-        self.0.get(count as usize).map_or(0, |counter| counter.load(Ordering::Relaxed))
+        self.0
+            .get(count as usize)
+            .map_or(0, |counter| counter.load(Ordering::Relaxed))
     }
 
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        Count::ALL.into_iter().map(|(count, name)| (name, self.get(count)))
+        Count::ALL
+            .into_iter()
+            .map(|(count, name)| (name, self.get(count)))
     }
 }
 

@@ -33,7 +33,10 @@ impl CrashSender {
     pub(super) async fn serve(mut self, shared: &Arc<Shared>, place: ArrivalPermit) {
         let Ok(turn) = shared.crash_senders.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
-            let _gone = self.stream.say(Kind::Unanswered, 1, &Silence::Busy.encode()).await;
+            let _gone = self
+                .stream
+                .say(Kind::Unanswered, 1, &Silence::Busy.encode())
+                .await;
             return self.stream.close().await;
         };
         place.leave();
@@ -46,12 +49,15 @@ impl CrashSender {
         };
         let node = self.node;
         let question = frame.body;
-        let answering = AssertUnwindSafe(async { shared.inbox.crash_sender(node, question).await }).catch_unwind();
+        let answering = AssertUnwindSafe(async { shared.inbox.crash_sender(node, question).await })
+            .catch_unwind();
         let said = match answering.await {
             Ok(answer) => self.stream.say(Kind::Answer, frame.id, &answer).await,
             Err(_panic) => {
                 shared.counters.add(Count::HandlerFailed);
-                self.stream.say(Kind::Unanswered, frame.id, &Silence::Failed.encode()).await
+                self.stream
+                    .say(Kind::Unanswered, frame.id, &Silence::Failed.encode())
+                    .await
             }
         };
         drop(turn);
@@ -73,12 +79,21 @@ pub async fn ask(
     asked.unwrap_or_else(|_late| Err("no answer in time".to_owned()))
 }
 
-async fn ask_there(identity: &PeerIdentity, to: NodeId, address: &str, body: &[u8]) -> Result<Vec<u8>, String> {
+async fn ask_there(
+    identity: &PeerIdentity,
+    to: NodeId,
+    address: &str,
+    body: &[u8],
+) -> Result<Vec<u8>, String> {
     let words = |error: std::io::Error| error.to_string();
     let tls = PeerTls::new(identity).map_err(|error| error.to_string())?;
-    let place = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let place = address
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = place.ok_or("is not written as host:port")?;
-    let found = resolve::resolve(host, port).await.map_err(|error| error.to_string())?;
+    let found = resolve::resolve(host, port)
+        .await
+        .map_err(|error| error.to_string())?;
     let mut last = "has no address".to_owned();
     for place in found {
         let tcp = match TcpStream::connect(place).await {
@@ -90,12 +105,23 @@ async fn ask_there(identity: &PeerIdentity, to: NodeId, address: &str, body: &[u
         };
         stream::tune(&tcp).map_err(words)?;
         let mut stream = Stream::new(tls.dial(tcp, to).await.map_err(words)?);
-        let (kind, answer) = converse(&mut stream, body).await.map_err(|ended| ended.to_string())?;
+        let (kind, answer) = converse(&mut stream, body)
+            .await
+            .map_err(|ended| ended.to_string())?;
         let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, stream.close()).await;
         return match kind {
             Kind::Answer => Ok(answer),
-            Kind::Refusal => Err(Refusal::decode(&answer).map_or_else(|error| error.to_string(), |said| said.text)),
-            Kind::Unanswered | Kind::Hello | Kind::Message | Kind::Question | Kind::Ping | Kind::Pong | Kind::Part => {
+            Kind::Refusal => {
+                Err(Refusal::decode(&answer)
+                    .map_or_else(|error| error.to_string(), |said| said.text))
+            }
+            Kind::Unanswered
+            | Kind::Hello
+            | Kind::Message
+            | Kind::Question
+            | Kind::Ping
+            | Kind::Pong
+            | Kind::Part => {
                 Err("the node is overloaded, or failed to handle the report".to_owned())
             }
         };
@@ -109,7 +135,13 @@ async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     body: &[u8],
 ) -> Result<(Kind, Vec<u8>), Ended> {
     stream.reader.trust();
-    stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::CrashSender, incarnation: None }).await?;
+    stream
+        .greet(&Hello {
+            versions: VERSIONS,
+            purpose: Purpose::CrashSender,
+            incarnation: None,
+        })
+        .await?;
     let mut frame = stream.reader.next().await?;
     if frame.kind == Kind::Hello {
         stream.say(Kind::Question, 1, body).await?;

@@ -17,7 +17,10 @@ type Lanes = [bool; Lane::ALL.len()];
 impl Cuts {
     pub(super) fn set(&mut self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
         let lanes = |of: &mut Lanes| {
-            let named = of.iter_mut().zip(Lane::ALL).filter(|(_, name)| lane.is_none_or(|lane| lane == *name));
+            let named = of
+                .iter_mut()
+                .zip(Lane::ALL)
+                .filter(|(_, name)| lane.is_none_or(|lane| lane == *name));
             named.for_each(|(is_cut, _)| *is_cut = cut);
         };
         match node {
@@ -31,7 +34,10 @@ impl Cuts {
 
     pub(super) fn is_cut(&self, lane: Lane, node: NodeId) -> bool {
         let lanes = self.nodes.get(&node).unwrap_or(&self.all);
-        lanes.iter().zip(Lane::ALL).any(|(is_cut, name)| *is_cut && name == lane)
+        lanes
+            .iter()
+            .zip(Lane::ALL)
+            .any(|(is_cut, name)| *is_cut && name == lane)
     }
 }
 
@@ -47,12 +53,22 @@ mod tests {
         let mut check = |lane, node: Option<u64>, cut, expected: [bool; 4]| {
             cuts.set(lane, node.map(NodeId), cut);
             let of = |lane, node| cuts.is_cut(lane, NodeId(node));
-            let seen = [of(Lane::Gossip, 2), of(Lane::Gossip, 3), of(Lane::Bulk, 2), of(Lane::Bulk, 3)];
+            let seen = [
+                of(Lane::Gossip, 2),
+                of(Lane::Gossip, 3),
+                of(Lane::Bulk, 2),
+                of(Lane::Bulk, 3),
+            ];
             assert_eq!(seen, expected, "{lane:?} {node:?} {cut}");
         };
         check(Some(Lane::Gossip), None, true, [true, true, false, false]);
         check(None, Some(3), true, [true, true, false, true]);
-        check(Some(Lane::Gossip), Some(2), false, [false, true, false, true]);
+        check(
+            Some(Lane::Gossip),
+            Some(2),
+            false,
+            [false, true, false, true],
+        );
         check(None, Some(3), false, [false, false, false, false]);
         check(None, None, true, [true; 4]);
         check(Some(Lane::Bulk), None, false, [true, true, false, false]);

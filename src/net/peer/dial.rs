@@ -50,7 +50,10 @@ pub(super) enum DialError {
     Resolve(#[from] ResolveError),
     /// The TCP connection or the TLS handshake failed.
     #[error("{address}: {source}")]
-    Connect { address: SocketAddr, source: io::Error },
+    Connect {
+        address: SocketAddr,
+        source: io::Error,
+    },
     #[error(
         "{address} does not answer{}{}",
         if *.nobody { ", and nobody on the network says that it is there" } else { "" },
@@ -67,7 +70,9 @@ pub(super) enum DialError {
     OtherNode { address: SocketAddr, there: NodeId },
     #[error("{0} has its name, but not its key")]
     OtherKey(SocketAddr),
-    #[error("{0} has another certificate authority, so one of the two machines has missed a replacement")]
+    #[error(
+        "{0} has another certificate authority, so one of the two machines has missed a replacement"
+    )]
     OtherAuthority(SocketAddr),
     /// TCP connected, but the handshake timed out.
     #[error("{0} takes connections and says nothing")]
@@ -111,7 +116,14 @@ pub(super) async fn keep(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
                 }
                 let lived = began.elapsed() >= PEER_REDIAL_MAX;
                 tracing::debug!(node = %peer.node, lane = lane.name(), %ended, "a connection to a peer ended");
-                out.lost(if lived { LaneState::Dialling } else { LaneState::Down }, Trouble::ended(&ended));
+                out.lost(
+                    if lived {
+                        LaneState::Dialling
+                    } else {
+                        LaneState::Down
+                    },
+                    Trouble::ended(&ended),
+                );
                 shared.changed();
                 if lived {
                     backoff.reset();
@@ -135,7 +147,11 @@ pub(super) async fn keep(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
     shared.changed();
 }
 
-type Dialled = (Stream<TlsStream<TcpStream>>, Option<Incarnation>, SocketAddr);
+type Dialled = (
+    Stream<TlsStream<TcpStream>>,
+    Option<Incarnation>,
+    SocketAddr,
+);
 
 /// Connects to the first address at which the peer accepts.
 async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<Dialled, DialError> {
@@ -166,19 +182,35 @@ async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<Dialled, DialE
     Err(last)
 }
 
-async fn dial_at(shared: &Shared, peer: &Peer, lane: Lane, text: &str) -> Result<Dialled, DialError> {
-    let late = |nobody, by| DialError::Timeout { address: text.to_owned(), nobody, by };
+async fn dial_at(
+    shared: &Shared,
+    peer: &Peer,
+    lane: Lane,
+    text: &str,
+) -> Result<Dialled, DialError> {
+    let late = |nobody, by| DialError::Timeout {
+        address: text.to_owned(),
+        nobody,
+        by,
+    };
     let (host, port) = text.rsplit_once(':').ok_or(DialError::NoAddress)?;
-    let Ok(port) = port.parse() else { return Err(DialError::NoAddress) };
-    let found = within(resolve::resolve(host, port)).await.ok_or_else(|| late(false, None))??;
+    let Ok(port) = port.parse() else {
+        return Err(DialError::NoAddress);
+    };
+    let found = within(resolve::resolve(host, port))
+        .await
+        .ok_or_else(|| late(false, None))??;
     let mut last = DialError::NoAddress;
     for address in found {
         let connected = match within(TcpStream::connect(address)).await {
-            Some(Ok(tcp)) => {
-                within(introduce(shared, peer, lane, tcp, address)).await.unwrap_or(Err(DialError::Mute(address)))
-            }
+            Some(Ok(tcp)) => within(introduce(shared, peer, lane, tcp, address))
+                .await
+                .unwrap_or(Err(DialError::Mute(address))),
             Some(Err(source)) => Err(DialError::Connect { address, source }),
-            None => Err(late(neighbours::is_unassigned(address.ip()), routes::interface_to(address.ip()))),
+            None => Err(late(
+                neighbours::is_unassigned(address.ip()),
+                routes::interface_to(address.ip()),
+            )),
         };
         match connected {
             Ok((stream, incarnation)) => return Ok((stream, incarnation, address)),
@@ -202,22 +234,31 @@ async fn introduce(
 ) -> Result<(Stream<TlsStream<TcpStream>>, Option<Incarnation>), DialError> {
     let failed = |source| DialError::Connect { address, source };
     stream::tune(&tcp).map_err(failed)?;
-    let shaken = shared.tls().dial(tcp, peer.node).await.map_err(|error| match tls::other_node(&error) {
-        Some(there) => {
-            shared.counters.add(Count::WrongNode);
-            shared.find(there, address.to_string());
-            DialError::OtherNode { address, there }
-        }
-        None if tls::has_other_authority(&error) => DialError::OtherAuthority(address),
-        None => failed(error),
-    });
+    let shaken =
+        shared
+            .tls()
+            .dial(tcp, peer.node)
+            .await
+            .map_err(|error| match tls::other_node(&error) {
+                Some(there) => {
+                    shared.counters.add(Count::WrongNode);
+                    shared.find(there, address.to_string());
+                    DialError::OtherNode { address, there }
+                }
+                None if tls::has_other_authority(&error) => DialError::OtherAuthority(address),
+                None => failed(error),
+            });
     let shaken = shaken?;
     if !shared.inbox.has_its_key(&Proof::of(shaken.get_ref().1)) {
         shared.counters.add(Count::BadCertificate);
         return Err(DialError::OtherKey(address));
     }
     let mut stream = Stream::new(shaken);
-    let hello = Hello { versions: shared.versions, purpose: Purpose::Lane(lane), incarnation: shared.incarnation };
+    let hello = Hello {
+        versions: shared.versions,
+        purpose: Purpose::Lane(lane),
+        incarnation: shared.incarnation,
+    };
     stream.greet(&hello).await?;
     let frame = stream.reader.next().await?;
     match frame.kind {
@@ -229,11 +270,20 @@ async fn introduce(
                 shared.inbox.is_removed(peer.node, &refusal.text);
             }
             if refusal.reason == Reason::SameNode {
-                shared.inbox.twin(DuplicateNode::Fenced { by: peer.node, why: refusal.text.clone() });
+                shared.inbox.twin(DuplicateNode::Fenced {
+                    by: peer.node,
+                    why: refusal.text.clone(),
+                });
             }
             return Err(DialError::Refused(refusal));
         }
-        Kind::Message | Kind::Question | Kind::Answer | Kind::Unanswered | Kind::Ping | Kind::Pong | Kind::Part => {
+        Kind::Message
+        | Kind::Question
+        | Kind::Answer
+        | Kind::Unanswered
+        | Kind::Ping
+        | Kind::Pong
+        | Kind::Part => {
             return Err(DialError::Ended(Ended::Frame(FrameError::Unexpected)));
         }
     }
@@ -242,7 +292,10 @@ async fn introduce(
     if theirs.purpose != hello.purpose || shared.versions.agree(&theirs.versions).is_err() {
         return Err(DialError::Ended(Ended::Frame(FrameError::Hello)));
     }
-    if shared.admit(peer, theirs.incarnation, Met::At(address)).is_err() {
+    if shared
+        .admit(peer, theirs.incarnation, Met::At(address))
+        .is_err()
+    {
         shared.counters.add(Count::EarlierIncarnation);
         return Err(DialError::EarlierIncarnation(address));
     }
@@ -251,9 +304,17 @@ async fn introduce(
 }
 
 /// Runs a connection until it ends.
-async fn converse(shared: &Shared, peer: &Peer, lane: Lane, stream: Stream<TlsStream<TcpStream>>) -> Ended {
+async fn converse(
+    shared: &Shared,
+    peer: &Peer,
+    lane: Lane,
+    stream: Stream<TlsStream<TcpStream>>,
+) -> Ended {
     let out = peer.out.of(lane);
-    let Stream { mut reader, mut writer } = stream;
+    let Stream {
+        mut reader,
+        mut writer,
+    } = stream;
     let ended = {
         let mut writing = std::pin::pin!(stream::write(&mut writer, out));
         let (ended, writes) = tokio::select! {
@@ -269,12 +330,17 @@ async fn converse(shared: &Shared, peer: &Peer, lane: Lane, stream: Stream<TlsSt
         ended
     };
     if matches!(ended, Ended::Unneeded) {
-        let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
+        let _late =
+            tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
     }
     ended
 }
 
-async fn listen<S: tokio::io::AsyncRead>(shared: &Shared, out: &OutLane, reader: &mut Reader<S>) -> Ended {
+async fn listen<S: tokio::io::AsyncRead>(
+    shared: &Shared,
+    out: &OutLane,
+    reader: &mut Reader<S>,
+) -> Ended {
     loop {
         let frame = match reader.next_heard(&out.heard).await {
             Ok(frame) => frame,

@@ -41,13 +41,17 @@ impl UnauthenticatedPeer {
         };
         let Ok(turn) = shared.guests.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
-            let _gone = self.stream.say(Kind::Unanswered, frame.id, &Silence::Busy.encode()).await;
+            let _gone = self
+                .stream
+                .say(Kind::Unanswered, frame.id, &Silence::Busy.encode())
+                .await;
             return self.stream.close().await;
         };
         place.leave();
         let from = self.from;
         let question = frame.body;
-        let answering = AssertUnwindSafe(async { shared.inbox.guest(from, question).await }).catch_unwind();
+        let answering =
+            AssertUnwindSafe(async { shared.inbox.guest(from, question).await }).catch_unwind();
         let said = match answering.await {
             Ok(answer) if answer.len() <= GUEST_BODY_BYTES_MAX => {
                 shared.counters.add(Count::GuestAnswered);
@@ -55,7 +59,9 @@ impl UnauthenticatedPeer {
             }
             Ok(_) | Err(_) => {
                 shared.counters.add(Count::HandlerFailed);
-                self.stream.say(Kind::Unanswered, frame.id, &Silence::Failed.encode()).await
+                self.stream
+                    .say(Kind::Unanswered, frame.id, &Silence::Failed.encode())
+                    .await
             }
         };
         // Release the permit first, because the guest may be slow to close.
@@ -91,49 +97,88 @@ pub async fn ask(
     within: Duration,
 ) -> Result<Vec<u8>, AskError> {
     let asking = ask_there(address, authority_sha256, body);
-    let late = |_late| AskError::Unreachable { address: address.to_owned(), reason: "no answer in time".to_owned() };
+    let late = |_late| AskError::Unreachable {
+        address: address.to_owned(),
+        reason: "no answer in time".to_owned(),
+    };
     tokio::time::timeout(within, asking).await.map_err(late)?
 }
 
 /// Returns the id of the node at `address` (`host:port`), which must have a certificate from that authority.
-pub async fn identify(address: &str, authority_sha256: [u8; 32], within: Duration) -> Result<NodeId, AskError> {
-    let failed = |reason: &str| AskError::Unreachable { address: address.to_owned(), reason: reason.to_owned() };
+pub async fn identify(
+    address: &str,
+    authority_sha256: [u8; 32],
+    within: Duration,
+) -> Result<NodeId, AskError> {
+    let failed = |reason: &str| AskError::Unreachable {
+        address: address.to_owned(),
+        reason: reason.to_owned(),
+    };
     let asking = async {
         let shaken = connect(address, authority_sha256).await?;
         let node = tls::node_of(&shaken);
         // Without a Hello, the other node would count a failed handshake.
         let mut stream = Stream::new(shaken);
-        if stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::Join, incarnation: None }).await.is_ok() {
+        if stream
+            .greet(&Hello {
+                versions: VERSIONS,
+                purpose: Purpose::Join,
+                incarnation: None,
+            })
+            .await
+            .is_ok()
+        {
             let _anything = stream.reader.next().await;
         }
         stream.close().await;
         node.ok_or_else(|| failed("its certificate names no node"))
     };
-    tokio::time::timeout(within, asking).await.map_err(|_late| failed("no answer in time"))?
+    tokio::time::timeout(within, asking)
+        .await
+        .map_err(|_late| failed("no answer in time"))?
 }
 
-async fn ask_there(text: &str, authority_sha256: [u8; 32], body: &[u8]) -> Result<Vec<u8>, AskError> {
+async fn ask_there(
+    text: &str,
+    authority_sha256: [u8; 32],
+    body: &[u8],
+) -> Result<Vec<u8>, AskError> {
     let address = || text.to_owned();
-    let failed = |reason: String| AskError::Unreachable { address: address(), reason };
+    let failed = |reason: String| AskError::Unreachable {
+        address: address(),
+        reason,
+    };
     let mut stream = Stream::new(connect(text, authority_sha256).await?);
-    let (kind, answer) = converse(&mut stream, body).await.map_err(|ended| failed(ended.to_string()))?;
+    let (kind, answer) = converse(&mut stream, body)
+        .await
+        .map_err(|ended| failed(ended.to_string()))?;
     stream.close().await;
     match (kind, Silence::decode(&answer)) {
         (Kind::Answer, _) => Ok(answer),
         (Kind::Unanswered, Silence::Busy) => Err(AskError::Busy { address: address() }),
         (Kind::Refusal, _) => {
             let refusal = Refusal::decode(&answer).map_err(|error| failed(error.to_string()))?;
-            Err(AskError::Refused { address: address(), reason: refusal.text })
+            Err(AskError::Refused {
+                address: address(),
+                reason: refusal.text,
+            })
         }
         _ => Err(AskError::Failed { address: address() }),
     }
 }
 
 async fn connect(text: &str, authority_sha256: [u8; 32]) -> Result<TlsStream<TcpStream>, AskError> {
-    let failed = |reason: String| AskError::Unreachable { address: text.to_owned(), reason };
-    let place = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let failed = |reason: String| AskError::Unreachable {
+        address: text.to_owned(),
+        reason,
+    };
+    let place = text
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = place.ok_or_else(|| failed("is not written as host:port".to_owned()))?;
-    let found = resolve::resolve(host, port).await.map_err(|error| failed(error.to_string()))?;
+    let found = resolve::resolve(host, port)
+        .await
+        .map_err(|error| failed(error.to_string()))?;
     let mut last = failed("has no address".to_owned());
     for place in found {
         let tcp = match TcpStream::connect(place).await {
@@ -144,7 +189,9 @@ async fn connect(text: &str, authority_sha256: [u8; 32]) -> Result<TlsStream<Tcp
             }
         };
         stream::tune(&tcp).map_err(|error| failed(error.to_string()))?;
-        return tls::dial_as_guest(tcp, authority_sha256).await.map_err(|error| failed(error.to_string()));
+        return tls::dial_as_guest(tcp, authority_sha256)
+            .await
+            .map_err(|error| failed(error.to_string()));
     }
     Err(last)
 }
@@ -154,7 +201,13 @@ async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     stream: &mut Stream<S>,
     body: &[u8],
 ) -> Result<(Kind, Vec<u8>), Ended> {
-    stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::Join, incarnation: None }).await?;
+    stream
+        .greet(&Hello {
+            versions: VERSIONS,
+            purpose: Purpose::Join,
+            incarnation: None,
+        })
+        .await?;
     let mut frame = stream.reader.next().await?;
     if frame.kind == Kind::Hello {
         stream.say(Kind::Question, 1, body).await?;

@@ -22,9 +22,15 @@ impl Incarnations {
     }
 
     /// Whether to accept a connection of this incarnation. If it becomes current, the previous one's connections end.
-    pub(super) fn admit(&self, incarnation: Option<Incarnation>, is_silent: impl FnOnce() -> bool) -> bool {
+    pub(super) fn admit(
+        &self,
+        incarnation: Option<Incarnation>,
+        is_silent: impl FnOnce() -> bool,
+    ) -> bool {
         // The peer's release does not send an incarnation.
-        let Some(incarnation) = incarnation else { return true };
+        let Some(incarnation) = incarnation else {
+            return true;
+        };
         let mut is_admitted = true;
         self.0.send_if_modified(|counts| {
             is_admitted = counts.is_none_or(|counts| counts <= incarnation) || is_silent();
@@ -39,7 +45,9 @@ impl Incarnations {
 
     /// Returns when `of` stops being the current incarnation.
     pub(super) async fn end(&self, of: Option<Incarnation>) {
-        let Some(incarnation) = of else { return std::future::pending().await };
+        let Some(incarnation) = of else {
+            return std::future::pending().await;
+        };
         let mut counts = self.0.subscribe();
         // The sender lives as long as the peer.
         let _other = counts.wait_for(|counts| *counts != Some(incarnation)).await;
@@ -57,16 +65,30 @@ mod tests {
     fn the_later_life_counts_as_long_as_it_is_heard() {
         let incarnations = Incarnations::default();
         let incarnation = |start, draw| Some(Incarnation { start, draw });
-        assert!(incarnations.admit(incarnation(3, 9), || false) && incarnations.admit(incarnation(3, 9), || false));
+        assert!(
+            incarnations.admit(incarnation(3, 9), || false)
+                && incarnations.admit(incarnation(3, 9), || false)
+        );
         assert!(incarnations.end(incarnation(3, 9)).now_or_never().is_none());
-        assert!(!incarnations.admit(incarnation(2, 99), || false) && !incarnations.admit(incarnation(3, 8), || false));
-        assert!(incarnations.end(incarnation(3, 9)).now_or_never().is_none(), "who is refused ends nothing");
-        assert!(incarnations.admit(None, || false) && incarnations.end(None).now_or_never().is_none());
+        assert!(
+            !incarnations.admit(incarnation(2, 99), || false)
+                && !incarnations.admit(incarnation(3, 8), || false)
+        );
+        assert!(
+            incarnations.end(incarnation(3, 9)).now_or_never().is_none(),
+            "who is refused ends nothing"
+        );
+        assert!(
+            incarnations.admit(None, || false) && incarnations.end(None).now_or_never().is_none()
+        );
         assert!(
             incarnations.admit(incarnation(4, 1), || false)
                 && incarnations.end(incarnation(3, 9)).now_or_never().is_some()
         );
-        assert!(!incarnations.admit(incarnation(3, 9), || false) && incarnations.admit(incarnation(3, 9), || true));
+        assert!(
+            !incarnations.admit(incarnation(3, 9), || false)
+                && incarnations.admit(incarnation(3, 9), || true)
+        );
         assert!(incarnations.end(incarnation(4, 1)).now_or_never().is_some());
     }
 }

@@ -123,7 +123,10 @@ impl OutLane {
         self.put(&mut state, &frame).map(|(_, dropped)| dropped)
     }
 
-    pub(super) fn ask(&self, body: &[u8]) -> Result<(u64, oneshot::Receiver<Answer>, usize), NotSent> {
+    pub(super) fn ask(
+        &self,
+        body: &[u8],
+    ) -> Result<(u64, oneshot::Receiver<Answer>, usize), NotSent> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let frame = Ready::new(Kind::Question, id, body).ok_or(NotSent::TooLarge)?;
         let (tell, answer) = oneshot::channel();
@@ -220,7 +223,12 @@ impl OutLane {
 
     pub(super) fn seen(&self) -> LaneView {
         let state = self.state();
-        LaneView { link: state.link, since: state.since, address: state.address, why: state.why.clone() }
+        LaneView {
+            link: state.link,
+            since: state.since,
+            address: state.address,
+            why: state.why.clone(),
+        }
     }
 
     pub(super) fn waiting_bytes(&self) -> usize {
@@ -251,7 +259,11 @@ impl State {
     fn drop_all(&mut self, unsent: NotSent) {
         let untaken = self.waiting.clear();
         for (_, pending) in self.calls.drain() {
-            let end = if pending.at >= untaken { CallError::NotSent(unsent) } else { CallError::Lost };
+            let end = if pending.at >= untaken {
+                CallError::NotSent(unsent)
+            } else {
+                CallError::Lost
+            };
             // The caller may have given up.
             let _gone = pending.tell.send(Err(end));
         }

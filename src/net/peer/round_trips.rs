@@ -37,7 +37,14 @@ impl RoundTrips {
 
     pub(super) fn pings(&self) -> Pings {
         let late_from = self.history.iter().min().copied().unwrap_or_default() + PING_LATE;
-        Pings { answered: self.history.len(), late: self.history.iter().filter(|took| **took >= late_from).count() }
+        Pings {
+            answered: self.history.len(),
+            late: self
+                .history
+                .iter()
+                .filter(|took| **took >= late_from)
+                .count(),
+        }
     }
 
     pub(super) fn ask(&mut self, now: Instant) {
@@ -49,7 +56,9 @@ impl RoundTrips {
 
     /// Records the pong for the oldest ping.
     pub(super) fn answered(&mut self, now: Instant) {
-        let Some(asked) = self.asked.pop_front() else { return };
+        let Some(asked) = self.asked.pop_front() else {
+            return;
+        };
         if self.took.len() >= ROUND_TRIPS_KEPT {
             self.took.pop_front();
         }
@@ -64,7 +73,10 @@ impl RoundTrips {
     pub(super) fn middle(&self) -> Option<Duration> {
         let mut sorted: Vec<Duration> = self.took.iter().copied().collect();
         sorted.sort_unstable();
-        sorted.get(sorted.len() / 2).copied().filter(|_| sorted.len() >= ROUND_TRIPS_KEPT / 2)
+        sorted
+            .get(sorted.len() / 2)
+            .copied()
+            .filter(|_| sorted.len() >= ROUND_TRIPS_KEPT / 2)
     }
 }
 
@@ -84,7 +96,13 @@ mod tests {
             trips.answered(now + Duration::from_millis(ms));
             trips.reconnected();
         }
-        assert_eq!(trips.pings(), Pings { answered: 4, late: 2 });
+        assert_eq!(
+            trips.pings(),
+            Pings {
+                answered: 4,
+                late: 2
+            }
+        );
     }
 
     #[test]
@@ -98,7 +116,12 @@ mod tests {
             trips.answered(now);
         };
         assert_eq!(trips.middle(), None);
-        for ms in [3, 900].into_iter().cycle().take(ROUND_TRIPS_KEPT / 2 - 1).chain([3]) {
+        for ms in [3, 900]
+            .into_iter()
+            .cycle()
+            .take(ROUND_TRIPS_KEPT / 2 - 1)
+            .chain([3])
+        {
             trip(&mut trips, ms);
         }
         trip(&mut trips, 3);

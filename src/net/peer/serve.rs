@@ -101,7 +101,9 @@ impl Connection {
 
     /// Queues a frame. Returns false if it is too long or the queue is full.
     fn say(&self, kind: Kind, id: u64, body: &[u8]) -> bool {
-        let Some(frame) = Ready::new(kind, id, body) else { return false };
+        let Some(frame) = Ready::new(kind, id, body) else {
+            return false;
+        };
         let mut waiting = self.waiting();
         let was_empty = waiting.is_empty();
         let put = waiting.push(&frame).is_ok();
@@ -145,10 +147,16 @@ impl Admitted {
         incarnation: Option<Incarnation>,
         arrival: Arrival,
     ) -> Self {
-        let Arrival { mut stream, from, .. } = arrival;
+        let Arrival {
+            mut stream, from, ..
+        } = arrival;
         stream.reader.trust();
         let connection = Arc::new(Connection::new(from.ip()));
-        let older = peer.inbound.of(lane).connection().replace(Arc::clone(&connection));
+        let older = peer
+            .inbound
+            .of(lane)
+            .connection()
+            .replace(Arc::clone(&connection));
         if let Some(older) = older {
             older.replaced.notify_one();
         }
@@ -158,16 +166,30 @@ impl Admitted {
         if peer.out.of(lane).seen().link == LaneState::Down {
             peer.out.of(lane).redial.notify_one();
         }
-        Self { peer, lane, incarnation, stream, connection }
+        Self {
+            peer,
+            lane,
+            incarnation,
+            stream,
+            connection,
+        }
     }
 
     pub(super) fn start(self, shared: &Arc<Shared>) {
         let own = Arc::clone(shared);
-        shared.tasks.serve(self.lane, async move { self.serve(&own).await });
+        shared
+            .tasks
+            .serve(self.lane, async move { self.serve(&own).await });
     }
 
     async fn serve(self, shared: &Arc<Shared>) {
-        let Self { peer, lane, incarnation, stream, connection } = self;
+        let Self {
+            peer,
+            lane,
+            incarnation,
+            stream,
+            connection,
+        } = self;
         let ended = tokio::select! {
             ended = converse(shared, &peer, lane, stream, &connection) => ended,
             // Another incarnation took over the node id, so this one gets no more responses.
@@ -176,7 +198,10 @@ impl Admitted {
         shared.count_end(&ended);
         tracing::debug!(node = %peer.node, lane = lane.name(), %ended, "a connection of a peer ended");
         let mut newest = peer.inbound.of(lane).connection();
-        if newest.as_ref().is_some_and(|newest| Arc::ptr_eq(newest, &connection)) {
+        if newest
+            .as_ref()
+            .is_some_and(|newest| Arc::ptr_eq(newest, &connection))
+        {
             *newest = None;
         }
         drop(newest);
@@ -192,7 +217,10 @@ async fn converse(
     stream: Incoming,
     connection: &Arc<Connection>,
 ) -> Ended {
-    let Stream { mut reader, mut writer } = stream;
+    let Stream {
+        mut reader,
+        mut writer,
+    } = stream;
     let ended = {
         let mut writing = std::pin::pin!(stream::write(&mut writer, connection));
         let ended = tokio::select! {
@@ -210,7 +238,8 @@ async fn converse(
         ended
     };
     if matches!(ended, Ended::Unneeded) {
-        let _late = tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
+        let _late =
+            tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
     }
     ended
 }
@@ -255,12 +284,16 @@ fn take(
     frame: Frame,
 ) -> Result<(), FrameError> {
     let Frame { kind, id, body } = frame;
-    if peer.out.of(lane).is_cut() || matches!(kind, Kind::Message | Kind::Question) && shared.loses() {
+    if peer.out.of(lane).is_cut()
+        || matches!(kind, Kind::Message | Kind::Question) && shared.loses()
+    {
         return Ok(());
     }
     match kind {
         Kind::Message => {
-            let handing = catch_unwind(AssertUnwindSafe(|| shared.inbox.message(peer.node, lane, body)));
+            let handing = catch_unwind(AssertUnwindSafe(|| {
+                shared.inbox.message(peer.node, lane, body)
+            }));
             if handing.is_err() {
                 shared.counters.add(Count::HandlerFailed);
             }
@@ -341,7 +374,9 @@ impl Drop for Answering {
     fn drop(&mut self) {
         if !self.is_answered && !self.is_cut() {
             self.shared.counters.add(Count::HandlerFailed);
-            let _full = self.connection.say(Kind::Unanswered, self.id, &Silence::Failed.encode());
+            let _full = self
+                .connection
+                .say(Kind::Unanswered, self.id, &Silence::Failed.encode());
         }
         self.peer.inbound.of(self.lane).end(self.bytes);
         self.connection.running.fetch_sub(1, Ordering::AcqRel);

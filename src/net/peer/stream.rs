@@ -58,11 +58,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     pub(super) fn new(stream: S) -> Self {
         let (from, writer) = tokio::io::split(stream);
         let chunk = vec![0; PEER_READ_BYTES].into_boxed_slice();
-        Self { reader: Reader { from, decoder: Decoder::default(), chunk, at: 0, end: 0 }, writer }
+        Self {
+            reader: Reader {
+                from,
+                decoder: Decoder::default(),
+                chunk,
+                at: 0,
+                end: 0,
+            },
+            writer,
+        }
     }
 
     pub(super) async fn say(&mut self, kind: Kind, id: u64, body: &[u8]) -> Result<(), Ended> {
-        let frame = wire::encode(kind, id, body).ok_or(FrameError::TooLong { length: 0, max: wire::BODY_BYTES_MAX })?;
+        let frame = wire::encode(kind, id, body).ok_or(FrameError::TooLong {
+            length: 0,
+            max: wire::BODY_BYTES_MAX,
+        })?;
         self.writer.write_all(&frame).await?;
         Ok(self.writer.flush().await?)
     }
@@ -140,7 +152,11 @@ pub(super) struct LastReceived {
 
 impl Default for LastReceived {
     fn default() -> Self {
-        Self { began: time::mono(), last_us: AtomicU64::new(0), long_frame_us: AtomicU64::new(0) }
+        Self {
+            began: time::mono(),
+            last_us: AtomicU64::new(0),
+            long_frame_us: AtomicU64::new(0),
+        }
     }
 }
 
@@ -152,7 +168,8 @@ impl LastReceived {
 
     /// Notes that the last received bytes show a frame that is still under way.
     pub(super) fn note_long_frame(&self) {
-        self.long_frame_us.store(self.last_us.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.long_frame_us
+            .store(self.last_us.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     pub(super) fn has_long_frame_within(&self, time: Duration) -> bool {
@@ -185,7 +202,10 @@ pub(super) trait Queue {
 }
 
 /// Writes the queue in batches until it is done.
-pub(super) async fn write<S: AsyncWrite>(to: &mut WriteHalf<S>, queue: &impl Queue) -> Result<(), Ended> {
+pub(super) async fn write<S: AsyncWrite>(
+    to: &mut WriteHalf<S>,
+    queue: &impl Queue,
+) -> Result<(), Ended> {
     let mut batch = Vec::new();
     loop {
         if queue.take(&mut batch) {
@@ -218,7 +238,9 @@ mod tests {
     #[tokio::test]
     async fn a_connection_of_a_peer_waits_neither_to_send_nor_for_the_dead() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let tcp = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         tune(&tcp).unwrap();
         assert!(tcp.nodelay().unwrap());
         assert_eq!(rustix::net::sockopt::tcp_user_timeout(&tcp).unwrap(), 2000);

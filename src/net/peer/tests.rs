@@ -7,7 +7,10 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use rcgen::{BasicConstraints, Certificate, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair,
+};
 use tokio::sync::{Semaphore, watch};
 
 use crate::peer::count::Count;
@@ -37,7 +40,11 @@ impl Authority {
     fn new() -> Self {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = Self::params().self_signed(&key).unwrap();
-        Self { cluster: ClusterId(0xc1), key, certificate }
+        Self {
+            cluster: ClusterId(0xc1),
+            key,
+            certificate,
+        }
     }
 
     fn params() -> CertificateParams {
@@ -61,11 +68,14 @@ impl Authority {
 
     fn node_with(&self, node: u64, change: impl FnOnce(&mut CertificateParams)) -> PeerIdentity {
         let node = NodeId(node);
-        let mut params = CertificateParams::new(vec![certificate::peer_name(self.cluster, node)]).unwrap();
+        let mut params =
+            CertificateParams::new(vec![certificate::peer_name(self.cluster, node)]).unwrap();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         change(&mut params);
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let issued = params.signed_by(&key, &Issuer::new(Self::params(), &self.key)).unwrap();
+        let issued = params
+            .signed_by(&key, &Issuer::new(Self::params(), &self.key))
+            .unwrap();
         PeerIdentity {
             cluster: self.cluster,
             node,
@@ -147,7 +157,10 @@ struct Node {
 
 impl Node {
     fn start(identity: &PeerIdentity) -> Self {
-        Self::start_with(identity, Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap())
+        Self::start_with(
+            identity,
+            Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap(),
+        )
     }
 
     fn start_with(identity: &PeerIdentity, settings: Settings) -> Self {
@@ -158,7 +171,11 @@ impl Node {
             waiting: watch::Sender::new(0),
         });
         let peers = Peers::start(settings, identity, Arc::<Tray>::clone(&inbox)).unwrap();
-        Self { peers, inbox, id: identity.node }
+        Self {
+            peers,
+            inbox,
+            id: identity.node,
+        }
     }
 
     fn place(&self) -> String {
@@ -170,12 +187,18 @@ impl Node {
     }
 
     async fn ask(&self, other: &Self, lane: Lane, body: &[u8]) -> Vec<u8> {
-        self.peers.call(other.id, lane, body, TIMEOUT).await.unwrap()
+        self.peers
+            .call(other.id, lane, body, TIMEOUT)
+            .await
+            .unwrap()
     }
 
     /// Waits until `times` requests have blocked on `let_go`.
     async fn asked(&self, times: usize) {
-        eventually("the questions are there", || *self.inbox.waiting.borrow() == times).await;
+        eventually("the questions are there", || {
+            *self.inbox.waiting.borrow() == times
+        })
+        .await;
     }
 
     fn count(&self, count: Count) -> u64 {
@@ -185,12 +208,19 @@ impl Node {
     fn link(&self, other: &Self, lane: Lane) -> Option<LaneState> {
         let links = self.peers.links();
         let link = links.iter().find(|link| link.node == other.id)?;
-        link.lanes.iter().find(|view| view.lane == lane).map(|view| view.state)
+        link.lanes
+            .iter()
+            .find(|view| view.lane == lane)
+            .map(|view| view.state)
     }
 
     async fn all_up(&self, other: &Self) {
-        eventually("all lanes are up", || Lane::ALL.iter().all(|lane| self.link(other, *lane) == Some(LaneState::Up)))
-            .await;
+        eventually("all lanes are up", || {
+            Lane::ALL
+                .iter()
+                .all(|lane| self.link(other, *lane) == Some(LaneState::Up))
+        })
+        .await;
     }
 }
 
@@ -201,7 +231,10 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
             often.tick().await;
         }
     };
-    assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "not in time: {what}");
+    assert!(
+        tokio::time::timeout(TIMEOUT, waiting).await.is_ok(),
+        "not in time: {what}"
+    );
 }
 
 /// Two nodes that know each other.

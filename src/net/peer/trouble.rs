@@ -41,7 +41,10 @@ impl fmt::Display for Trouble {
 impl Trouble {
     /// The end of an established connection.
     pub(super) fn ended(why: &impl fmt::Display) -> Self {
-        Self { kind: Kind::Other, text: why.to_string() }
+        Self {
+            kind: Kind::Other,
+            text: why.to_string(),
+        }
     }
 }
 
@@ -55,14 +58,19 @@ impl From<&DialError> for Trouble {
             DialError::OtherNode { .. } => Kind::Stranger,
             DialError::OtherKey(_) | DialError::OtherAuthority(_) => Kind::Untrusted,
             DialError::Resolve(_) => Kind::NoSuchName,
-            DialError::Refused(refusal) if refusal.reason == Reason::NotAdmitted => Kind::NotAdmitted,
+            DialError::Refused(refusal) if refusal.reason == Reason::NotAdmitted => {
+                Kind::NotAdmitted
+            }
             DialError::NoAddress
             | DialError::Refused(_)
             | DialError::Ended(_)
             | DialError::EarlierIncarnation(_)
             | DialError::Cut => Kind::Other,
         };
-        Self { kind, text: error.to_string() }
+        Self {
+            kind,
+            text: error.to_string(),
+        }
     }
 }
 
@@ -77,7 +85,10 @@ fn of_connect(source: &io::Error) -> Kind {
     if tls::is_bad_certificate(source) {
         return Kind::Stranger;
     }
-    known.into_iter().find(|(kind, _)| *kind == source.kind()).map_or(Kind::Other, |(_, kind)| kind)
+    known
+        .into_iter()
+        .find(|(kind, _)| *kind == source.kind())
+        .map_or(Kind::Other, |(_, kind)| kind)
 }
 
 #[cfg(test)]
@@ -91,18 +102,57 @@ mod tests {
     #[test]
     fn what_a_failed_try_says_of_the_machine_is_told_apart() {
         let address = ([10, 0, 0, 3], 7400).into();
-        let connect = |kind: io::ErrorKind| DialError::Connect { address, source: kind.into() };
+        let connect = |kind: io::ErrorKind| DialError::Connect {
+            address,
+            source: kind.into(),
+        };
         let kind = |error: DialError| Trouble::from(&error).kind;
-        assert_eq!(kind(connect(io::ErrorKind::ConnectionRefused)), Kind::Refused);
-        assert_eq!(kind(connect(io::ErrorKind::HostUnreachable)), Kind::NobodyThere);
+        assert_eq!(
+            kind(connect(io::ErrorKind::ConnectionRefused)),
+            Kind::Refused
+        );
+        assert_eq!(
+            kind(connect(io::ErrorKind::HostUnreachable)),
+            Kind::NobodyThere
+        );
         assert_eq!(kind(connect(io::ErrorKind::AddrNotAvailable)), Kind::Here);
         assert_eq!(kind(connect(io::ErrorKind::ConnectionReset)), Kind::Other);
-        assert_eq!(kind(DialError::Timeout { address: "a:1".into(), nobody: true, by: None }), Kind::NobodyThere);
-        assert_eq!(kind(DialError::Timeout { address: "a:1".into(), nobody: false, by: None }), Kind::NoAnswer);
+        assert_eq!(
+            kind(DialError::Timeout {
+                address: "a:1".into(),
+                nobody: true,
+                by: None
+            }),
+            Kind::NobodyThere
+        );
+        assert_eq!(
+            kind(DialError::Timeout {
+                address: "a:1".into(),
+                nobody: false,
+                by: None
+            }),
+            Kind::NoAnswer
+        );
         assert_eq!(kind(DialError::Mute(address)), Kind::Mute);
-        assert_eq!(kind(DialError::OtherNode { address, there: NodeId(3) }), Kind::Stranger);
-        let late = DialError::Timeout { address: "a:1".into(), nobody: false, by: Some("vpn0".into()) };
-        assert_eq!(Trouble::from(&late).text, "a:1 does not answer (asked by the interface vpn0)");
-        assert_eq!(Trouble::from(&DialError::Mute(address)).text, "10.0.0.3:7400 takes connections and says nothing");
+        assert_eq!(
+            kind(DialError::OtherNode {
+                address,
+                there: NodeId(3)
+            }),
+            Kind::Stranger
+        );
+        let late = DialError::Timeout {
+            address: "a:1".into(),
+            nobody: false,
+            by: Some("vpn0".into()),
+        };
+        assert_eq!(
+            Trouble::from(&late).text,
+            "a:1 does not answer (asked by the interface vpn0)"
+        );
+        assert_eq!(
+            Trouble::from(&DialError::Mute(address)).text,
+            "10.0.0.3:7400 takes connections and says nothing"
+        );
     }
 }

@@ -23,7 +23,9 @@ impl Met {
     /// Adds the listening port if `known` has the same IP address.
     fn or_at(self, known: Option<SocketAddr>) -> Self {
         match (self, known) {
-            (Self::From(from), Some(known)) if known.ip().to_canonical() == from.to_canonical() => Self::At(known),
+            (Self::From(from), Some(known)) if known.ip().to_canonical() == from.to_canonical() => {
+                Self::At(known)
+            }
             (Self::At(_) | Self::From(_), _) => self,
         }
     }
@@ -58,10 +60,18 @@ pub enum DuplicateNode {
 impl Shared {
     /// Admits this incarnation of a peer, seen at `there`. Otherwise reports the duplicate and returns the text of the
     /// refusal.
-    pub(super) fn admit(&self, peer: &Peer, incarnation: Option<Incarnation>, there: Met) -> Result<(), String> {
+    pub(super) fn admit(
+        &self,
+        peer: &Peer,
+        incarnation: Option<Incarnation>,
+        there: Met,
+    ) -> Result<(), String> {
         let listens = peer.listens_at();
         let counted = peer.incarnations.counts();
-        let is_silent = || peer.last_heard().is_none_or(|heard| heard.elapsed() >= self.twin_remembered);
+        let is_silent = || {
+            peer.last_heard()
+                .is_none_or(|heard| heard.elapsed() >= self.twin_remembered)
+        };
         if peer.incarnations.admit(incarnation, is_silent) {
             if counted.is_some_and(|counted| Some(counted) != incarnation) && listens.is_some() {
                 *peer.before() = listens;
@@ -71,11 +81,21 @@ impl Shared {
         let node = peer.node;
         let before = *peer.before();
         // A connection to the earlier incarnation may still be open.
-        let listens = listens.filter(|listens| Some(*listens) != before).map(Met::At);
+        let listens = listens
+            .filter(|listens| Some(*listens) != before)
+            .map(Met::At);
         let other = listens.or_else(|| peer.calls_from().map(Met::From));
-        let place = other.map(|other| format!("at {other} and ")).unwrap_or_default();
-        self.inbox.twin(DuplicateNode::Refused { node, there: there.or_at(before), other });
-        Err(format!("a later start of machine {node} is {place}spoken with: its directory was copied, or put back"))
+        let place = other
+            .map(|other| format!("at {other} and "))
+            .unwrap_or_default();
+        self.inbox.twin(DuplicateNode::Refused {
+            node,
+            there: there.or_at(before),
+            other,
+        });
+        Err(format!(
+            "a later start of machine {node} is {place}spoken with: its directory was copied, or put back"
+        ))
     }
 }
 
@@ -86,12 +106,16 @@ impl Peer {
 
     /// The remote address of this node's connections to the peer.
     pub(super) fn listens_at(&self) -> Option<SocketAddr> {
-        Lane::ALL.into_iter().find_map(|lane| self.out.of(lane).seen().address)
+        Lane::ALL
+            .into_iter()
+            .find_map(|lane| self.out.of(lane).seen().address)
     }
 
     /// The source address of the peer's connections to this node.
     fn calls_from(&self) -> Option<IpAddr> {
-        Lane::ALL.into_iter().find_map(|lane| self.inbound.of(lane).from())
+        Lane::ALL
+            .into_iter()
+            .find_map(|lane| self.inbound.of(lane).from())
     }
 }
 
@@ -104,7 +128,10 @@ mod tests {
         let from = |text: &str| Met::From(text.parse().unwrap());
         let known = Some("10.0.0.3:7400".parse().unwrap());
         assert_eq!(from("10.0.0.3").or_at(known).to_string(), "10.0.0.3:7400");
-        assert_eq!(from("::ffff:10.0.0.3").or_at(known).to_string(), "10.0.0.3:7400");
+        assert_eq!(
+            from("::ffff:10.0.0.3").or_at(known).to_string(),
+            "10.0.0.3:7400"
+        );
         assert_eq!(from("10.0.0.4").or_at(known).to_string(), "10.0.0.4");
         assert_eq!(from("::ffff:10.0.0.3").or_at(None).to_string(), "10.0.0.3");
         let at = Met::At("10.0.0.9:7400".parse().unwrap());

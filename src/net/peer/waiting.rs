@@ -35,7 +35,14 @@ impl Waiting {
     /// When full, the gossip lane drops its oldest frames, and the other lanes refuse new ones.
     pub(super) fn to_peer(lane: Lane) -> Self {
         let drops_oldest = lane == Lane::Gossip;
-        Self::new(if drops_oldest { GOSSIP_QUEUE_BYTES_MAX } else { PEER_QUEUE_BYTES_MAX }, drops_oldest)
+        Self::new(
+            if drops_oldest {
+                GOSSIP_QUEUE_BYTES_MAX
+            } else {
+                PEER_QUEUE_BYTES_MAX
+            },
+            drops_oldest,
+        )
     }
 
     pub(super) fn answers() -> Self {
@@ -43,7 +50,15 @@ impl Waiting {
     }
 
     fn new(bytes_max: usize, drops_oldest: bool) -> Self {
-        Self { bytes: Vec::new(), start: 0, frames: 0, bytes_max, drops_oldest, pushed: 0, taken: 0 }
+        Self {
+            bytes: Vec::new(),
+            start: 0,
+            frames: 0,
+            bytes_max,
+            drops_oldest,
+            pushed: 0,
+            taken: 0,
+        }
     }
 
     /// Appends a message. Returns its offset in all bytes ever pushed, and how many older frames were dropped for it.
@@ -55,7 +70,9 @@ impl Waiting {
         }
         while self.is_full_for(frame.len()) {
             let oldest = self.bytes.get(self.start..).and_then(wire::first_len);
-            let Some(oldest) = oldest.filter(|_| self.drops_oldest) else { return Err(Full) };
+            let Some(oldest) = oldest.filter(|_| self.drops_oldest) else {
+                return Err(Full);
+            };
             self.start += oldest;
             self.frames -= 1;
             self.taken += oldest as u64;
@@ -75,7 +92,8 @@ impl Waiting {
 
     fn is_full_for(&self, len: usize) -> bool {
         self.frames > 0
-            && (self.frames >= PEER_QUEUE_FRAMES_MAX || self.bytes.len() - self.start + len > self.bytes_max)
+            && (self.frames >= PEER_QUEUE_FRAMES_MAX
+                || self.bytes.len() - self.start + len > self.bytes_max)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -113,7 +131,8 @@ impl Waiting {
 #[cfg(test)]
 mod tests {
     use super::{
-        Full, GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX, Waiting,
+        Full, GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX,
+        PEER_QUEUE_FRAMES_MAX, Waiting,
     };
     use crate::wire::decode::Decoder;
     use crate::wire::{Kind, Lane, Ready};
@@ -125,7 +144,9 @@ mod tests {
     fn bodies(mut bytes: &[u8]) -> Vec<Vec<u8>> {
         let mut decoder = Decoder::default();
         decoder.trust();
-        core::iter::from_fn(|| decoder.next(&mut bytes).unwrap()).map(|frame| frame.body).collect()
+        core::iter::from_fn(|| decoder.next(&mut bytes).unwrap())
+            .map(|frame| frame.body)
+            .collect()
     }
 
     #[test]
@@ -133,7 +154,10 @@ mod tests {
         let mut waiting = Waiting::to_peer(Lane::Requests);
         let mut batch = Vec::new();
         assert!(!waiting.take(&mut batch) && waiting.is_empty());
-        assert_eq!((push(&mut waiting, b"a"), push(&mut waiting, b"bc")), (Ok((0, 0)), Ok((11, 0))));
+        assert_eq!(
+            (push(&mut waiting, b"a"), push(&mut waiting, b"bc")),
+            (Ok((0, 0)), Ok((11, 0)))
+        );
         assert!(waiting.take(&mut batch) && waiting.is_empty());
         assert_eq!(bodies(&batch), [b"a".to_vec(), b"bc".to_vec()]);
         assert_eq!(push(&mut waiting, b"d"), Ok((23, 0)));
@@ -157,10 +181,14 @@ mod tests {
     fn a_full_lane_refuses_what_is_new() {
         let mut waiting = Waiting::to_peer(Lane::Control);
         let large = vec![1; PEER_QUEUE_BYTES_MAX / 16];
-        let taken = (0..100).take_while(|_| push(&mut waiting, &large).is_ok()).count();
+        let taken = (0..100)
+            .take_while(|_| push(&mut waiting, &large).is_ok())
+            .count();
         assert_eq!(taken, 15, "heads need room as well");
         let mut waiting = Waiting::answers();
-        let taken = (0..100_000).take_while(|_| push(&mut waiting, b"x").is_ok()).count();
+        let taken = (0..100_000)
+            .take_while(|_| push(&mut waiting, b"x").is_ok())
+            .count();
         assert_eq!(taken, PEER_QUEUE_FRAMES_MAX);
     }
 
@@ -168,7 +196,9 @@ mod tests {
     fn a_full_lane_of_gossip_drops_the_oldest() {
         let mut waiting = Waiting::to_peer(Lane::Gossip);
         let body = |number: u32| [number.to_le_bytes().as_slice(), &[0; 1000]].concat();
-        let dropped: usize = (0..1000).map(|number| push(&mut waiting, &body(number)).unwrap().1).sum();
+        let dropped: usize = (0..1000)
+            .map(|number| push(&mut waiting, &body(number)).unwrap().1)
+            .sum();
         assert!(waiting.bytes.len() <= 2 * GOSSIP_QUEUE_BYTES_MAX);
         let mut batch = Vec::new();
         assert!(waiting.take(&mut batch) && batch.len() <= GOSSIP_QUEUE_BYTES_MAX);

@@ -22,7 +22,9 @@ impl Voucher for Certificate {
     }
 
     fn is_signed_by(&self, key: &[u8]) -> bool {
-        UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key).verify(&self.0.signed, &self.0.signature).is_ok()
+        UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key)
+            .verify(&self.0.signed, &self.0.signature)
+            .is_ok()
     }
 }
 
@@ -30,11 +32,23 @@ impl Proof {
     pub(crate) fn of(session: &CommonState) -> Self {
         let chain = session.peer_certificates().unwrap_or_default();
         // The second one is the authority's.
-        let of_nodes = chain.iter().take(1).chain(chain.iter().skip(2).take(VOUCHERS_MAX));
-        Self(of_nodes.map_while(|der| certificate::of_node(der)).map(Certificate).collect())
+        let of_nodes = chain
+            .iter()
+            .take(1)
+            .chain(chain.iter().skip(2).take(VOUCHERS_MAX));
+        Self(
+            of_nodes
+                .map_while(|der| certificate::of_node(der))
+                .map(Certificate)
+                .collect(),
+        )
     }
 
     pub fn holds_in(&self, state: &State) -> bool {
-        self.0.split_first().is_some_and(|(Certificate(own), vouchers)| state.is_key_of(own.node, &own.key, vouchers))
+        self.0
+            .split_first()
+            .is_some_and(|(Certificate(own), vouchers)| {
+                state.is_key_of(own.node, &own.key, vouchers)
+            })
     }
 }

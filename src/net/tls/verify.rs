@@ -24,7 +24,12 @@ impl Shown<'_> {
         let mut chain = self.intermediates.iter().chain([self.certificate]);
         let authority = chain.find(|shown| checksum::sha256(&[shown]) == sha256);
         let mut roots = RootCertStore::empty();
-        roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone().into_owned())?;
+        roots.add(
+            authority
+                .ok_or(CertificateError::UnknownIssuer)?
+                .clone()
+                .into_owned(),
+        )?;
         Ok(roots)
     }
 }
@@ -35,7 +40,10 @@ pub fn servers_by(
     check: impl Fn(&Shown<'_>) -> Result<ServerCertVerified, Error> + Send + Sync + 'static,
 ) -> Arc<dyn ServerCertVerifier> {
     let algorithms = crate::tls::provider().signature_verification_algorithms;
-    Arc::new(Verifier { check: Box::new(check), algorithms })
+    Arc::new(Verifier {
+        check: Box::new(check),
+        algorithms,
+    })
 }
 
 struct Verifier {
@@ -58,7 +66,12 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        (self.check)(&Shown { certificate, intermediates, name, now })
+        (self.check)(&Shown {
+            certificate,
+            intermediates,
+            name,
+            now,
+        })
     }
 
     fn verify_tls12_signature(

@@ -4,7 +4,9 @@
 
 use crate::wire::{Frame, FrameError, Kind, LAYOUT, LENGTH_BYTES, LONG_HEAD, SHORT_HEAD};
 use ringfort_base::checksum;
-use ringfort_base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
+use ringfort_base::limits::{
+    FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
+};
 
 /// Decodes one direction of a connection.
 #[derive(Debug)]
@@ -29,7 +31,13 @@ struct Body {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self { max: GUEST_FRAME_BYTES_MAX, begun: Vec::new(), head: [0; LONG_HEAD], head_len: 0, body: None }
+        Self {
+            max: GUEST_FRAME_BYTES_MAX,
+            begun: Vec::new(),
+            head: [0; LONG_HEAD],
+            head_len: 0,
+            body: None,
+        }
     }
 }
 
@@ -64,7 +72,11 @@ impl Decoder {
     /// Checks that the stream did not end inside a frame or after a part.
     pub fn end(&self) -> Result<(), FrameError> {
         let is_between = self.head_len == 0 && self.body.is_none() && self.begun.is_empty();
-        if is_between { Ok(()) } else { Err(FrameError::Truncated) }
+        if is_between {
+            Ok(())
+        } else {
+            Err(FrameError::Truncated)
+        }
     }
 
     /// Bytes allocated for the incomplete message.
@@ -79,7 +91,9 @@ impl Decoder {
             if self.head_len >= wanted {
                 return self.begin_body().map(|()| true);
             }
-            let Some(room) = self.head.get_mut(self.head_len..wanted) else { return Err(FrameError::TooShort) };
+            let Some(room) = self.head.get_mut(self.head_len..wanted) else {
+                return Err(FrameError::TooShort);
+            };
             let taken = room.len().min(input.len());
             let (now, later) = input.split_at_checked(taken).unwrap_or_default();
             room.iter_mut().zip(now).for_each(|(to, from)| *to = *from);
@@ -95,14 +109,19 @@ impl Decoder {
     /// Validates the head so far, and returns how many of its bytes are needed next.
     fn head_wanted(&self) -> Result<usize, FrameError> {
         let known = self.head.get(..self.head_len).unwrap_or_default();
-        let Some(length) = known.first_chunk::<LENGTH_BYTES>() else { return Ok(LENGTH_BYTES) };
+        let Some(length) = known.first_chunk::<LENGTH_BYTES>() else {
+            return Ok(LENGTH_BYTES);
+        };
         let length = u32::from_le_bytes(*length);
         let bytes = usize::try_from(length).unwrap_or(usize::MAX);
         if length == 0 {
             return Err(FrameError::Empty);
         }
         if bytes > self.max {
-            return Err(FrameError::TooLong { length, max: self.max });
+            return Err(FrameError::TooLong {
+                length,
+                max: self.max,
+            });
         }
         if bytes + LENGTH_BYTES < SHORT_HEAD {
             return Err(FrameError::TooShort);
@@ -112,10 +131,14 @@ impl Decoder {
         {
             return Err(FrameError::UnknownVersion(*version));
         }
-        let Some(code) = known.get(5) else { return Ok(LENGTH_BYTES + 2) };
+        let Some(code) = known.get(5) else {
+            return Ok(LENGTH_BYTES + 2);
+        };
         let kind = Kind::from_code(*code).ok_or(FrameError::UnknownKind(*code))?;
         let head = kind.head();
-        let Some(body) = (bytes + LENGTH_BYTES).checked_sub(head) else { return Err(FrameError::TooShort) };
+        let Some(body) = (bytes + LENGTH_BYTES).checked_sub(head) else {
+            return Err(FrameError::TooShort);
+        };
         self.judge_parts(kind, body, length)?;
         Ok(head)
     }
@@ -123,39 +146,73 @@ impl Decoder {
     /// A part must come from a trusted sender, must not be empty, and must be followed by a kind that may be long.
     fn judge_parts(&self, kind: Kind, body: usize, length: u32) -> Result<(), FrameError> {
         let is_part = kind == Kind::Part;
-        if is_part && self.max < PEER_FRAME_BYTES_MAX || !self.begun.is_empty() && !is_part && !kind.may_be_long() {
+        if is_part && self.max < PEER_FRAME_BYTES_MAX
+            || !self.begun.is_empty() && !is_part && !kind.may_be_long()
+        {
             return Err(FrameError::Unexpected);
         }
         if is_part && body == 0 {
             return Err(FrameError::TooShort);
         }
         let max = PEER_MESSAGE_BYTES_MAX.saturating_sub(self.begun.len());
-        if body > max { Err(FrameError::TooLong { length, max }) } else { Ok(()) }
+        if body > max {
+            Err(FrameError::TooLong { length, max })
+        } else {
+            Ok(())
+        }
     }
 
     fn begin_body(&mut self) -> Result<(), FrameError> {
-        let kind = self.head.get(5).and_then(|code| Kind::from_code(*code)).ok_or(FrameError::TooShort)?;
-        let length = self.head.first_chunk::<LENGTH_BYTES>().map_or(0, |bytes| u32::from_le_bytes(*bytes));
+        let kind = self
+            .head
+            .get(5)
+            .and_then(|code| Kind::from_code(*code))
+            .ok_or(FrameError::TooShort)?;
+        let length = self
+            .head
+            .first_chunk::<LENGTH_BYTES>()
+            .map_or(0, |bytes| u32::from_le_bytes(*bytes));
         let bytes = usize::try_from(length).unwrap_or(usize::MAX);
-        let missing = (bytes + LENGTH_BYTES).checked_sub(kind.head()).ok_or(FrameError::TooShort)?;
+        let missing = (bytes + LENGTH_BYTES)
+            .checked_sub(kind.head())
+            .ok_or(FrameError::TooShort)?;
         let mut bytes = core::mem::take(&mut self.begun);
         let from = bytes.len();
         bytes.reserve(missing.min(FRAME_STEP_BYTES));
-        self.body = Some(Body { kind, missing, bytes, from });
+        self.body = Some(Body {
+            kind,
+            missing,
+            bytes,
+            from,
+        });
         Ok(())
     }
 
     fn finish(&mut self) -> Result<Frame, FrameError> {
         let body = self.body.take().ok_or(FrameError::TooShort)?;
         self.head_len = 0;
-        let head = self.head.get(..body.kind.head()).ok_or(FrameError::TooShort)?;
+        let head = self
+            .head
+            .get(..body.kind.head())
+            .ok_or(FrameError::TooShort)?;
         let (before, crc) = head.split_last_chunk::<4>().ok_or(FrameError::TooShort)?;
-        if checksum::crc32c(&[before, body.bytes.get(body.from..).unwrap_or_default()]) != u32::from_le_bytes(*crc) {
+        if checksum::crc32c(&[before, body.bytes.get(body.from..).unwrap_or_default()])
+            != u32::from_le_bytes(*crc)
+        {
             return Err(FrameError::Checksum);
         }
-        let id =
-            if body.kind.is_numbered() { before.last_chunk::<8>().map_or(0, |id| u64::from_le_bytes(*id)) } else { 0 };
-        Ok(Frame { kind: body.kind, id, body: body.bytes })
+        let id = if body.kind.is_numbered() {
+            before
+                .last_chunk::<8>()
+                .map_or(0, |id| u64::from_le_bytes(*id))
+        } else {
+            0
+        };
+        Ok(Frame {
+            kind: body.kind,
+            id,
+            body: body.bytes,
+        })
     }
 }
 

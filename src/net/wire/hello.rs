@@ -23,7 +23,12 @@ pub struct Versions {
 }
 
 /// This release.
-pub const VERSIONS: Versions = Versions { lowest: 1, highest: 1, features: 0, required: 0 };
+pub const VERSIONS: Versions = Versions {
+    lowest: 1,
+    highest: 1,
+    features: 0,
+    required: 0,
+};
 
 /// One run of a node. Of two with the same node id, the later start wins. `draw` breaks a tie in the same way on every
 /// node.
@@ -95,7 +100,9 @@ impl Versions {
         let unknown = theirs.required & !self.features;
         let missing = self.required & !theirs.features;
         if unknown | missing != 0 {
-            return Err(format!("features are missing: {unknown:#x} on this node, {missing:#x} on the other"));
+            return Err(format!(
+                "features are missing: {unknown:#x} on this node, {missing:#x} on the other"
+            ));
         }
         Ok(version)
     }
@@ -116,13 +123,21 @@ impl Purpose {
 
     fn from_code(code: u8) -> Self {
         let lanes = Lane::ALL.into_iter().map(Self::Lane);
-        lanes.chain([Self::Join, Self::CrashSender]).find(|purpose| purpose.code() == code).unwrap_or(Self::Other)
+        lanes
+            .chain([Self::Join, Self::CrashSender])
+            .find(|purpose| purpose.code() == code)
+            .unwrap_or(Self::Other)
     }
 }
 
 impl Hello {
     pub fn encode(&self) -> Vec<u8> {
-        let Versions { lowest, highest, features, required } = self.versions;
+        let Versions {
+            lowest,
+            highest,
+            features,
+            required,
+        } = self.versions;
         let mut body = [lowest.to_le_bytes(), highest.to_le_bytes()].concat();
         body.extend(required.to_le_bytes());
         body.extend(features.to_le_bytes());
@@ -145,15 +160,28 @@ impl Hello {
         let [purpose] = take(&mut rest)?;
         let start = take(&mut rest).ok();
         let draw = take(&mut rest).ok();
-        let incarnation = start.zip(draw).map(|(start, draw)| (u64::from_le_bytes(start), u64::from_le_bytes(draw)));
+        let incarnation = start
+            .zip(draw)
+            .map(|(start, draw)| (u64::from_le_bytes(start), u64::from_le_bytes(draw)));
         let incarnation = incarnation.map(|(start, draw)| Incarnation { start, draw });
-        Ok(Self { versions, purpose: Purpose::from_code(purpose), incarnation })
+        Ok(Self {
+            versions,
+            purpose: Purpose::from_code(purpose),
+            incarnation,
+        })
     }
 }
 
 impl Reason {
-    const ALL: [Self; 7] =
-        [Self::Versions, Self::NotAdmitted, Self::SameNode, Self::Busy, Self::Purpose, Self::Removed, Self::Other];
+    const ALL: [Self; 7] = [
+        Self::Versions,
+        Self::NotAdmitted,
+        Self::SameNode,
+        Self::Busy,
+        Self::Purpose,
+        Self::Removed,
+        Self::Other,
+    ];
 
     fn code(self) -> u8 {
         match self {
@@ -170,7 +198,12 @@ impl Reason {
 
 impl Refusal {
     pub fn encode(&self) -> Vec<u8> {
-        let Versions { lowest, highest, features, required: _ } = self.versions;
+        let Versions {
+            lowest,
+            highest,
+            features,
+            required: _,
+        } = self.versions;
         let mut body = [lowest.to_le_bytes(), highest.to_le_bytes()].concat();
         body.extend(features.to_le_bytes());
         body.push(self.reason.code());
@@ -188,10 +221,20 @@ impl Refusal {
             required: 0,
         };
         let [code] = take(&mut rest)?;
-        let reason = Reason::ALL.into_iter().find(|reason| reason.code() == code).unwrap_or(Reason::Other);
+        let reason = Reason::ALL
+            .into_iter()
+            .find(|reason| reason.code() == code)
+            .unwrap_or(Reason::Other);
         let text = String::from_utf8_lossy(rest.get(..REFUSAL_TEXT_BYTES_MAX).unwrap_or(rest));
-        let text = text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect();
-        Ok(Self { versions, reason, text })
+        let text = text
+            .chars()
+            .map(|c| if c.is_control() { '\u{fffd}' } else { c })
+            .collect();
+        Ok(Self {
+            versions,
+            reason,
+            text,
+        })
     }
 }
 

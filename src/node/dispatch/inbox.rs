@@ -36,7 +36,14 @@ impl Post {
     /// Also returns the receiver of gossip messages.
     pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
         let (gossip, heard) = mpsc::channel(GOSSIP_QUEUE);
-        (Self { group: OnceLock::new(), node: OnceLock::new(), gossip }, heard)
+        (
+            Self {
+                group: OnceLock::new(),
+                node: OnceLock::new(),
+                gossip,
+            },
+            heard,
+        )
     }
 
     pub fn group_is(&self, group: Group) {
@@ -65,8 +72,15 @@ impl Inbox for Post {
                     Some(group) => {
                         let body = Blob(Box::pin(group.handle(from, body)).await.into());
                         // Read after the group has answered, so that the positions cover what the answer calls durable.
-                        let durable_positions = self.node.get().and_then(|node| node.durability.durable_positions());
-                        Vouched { durable_positions, body }.encode()
+                        let durable_positions = self
+                            .node
+                            .get()
+                            .and_then(|node| node.durability.durable_positions());
+                        Vouched {
+                            durable_positions,
+                            body,
+                        }
+                        .encode()
                     }
                     None => Vec::new(),
                 },
@@ -98,17 +112,25 @@ impl Inbox for Post {
     }
 
     fn has_its_key(&self, proof: &Proof) -> bool {
-        self.group.get().is_some_and(|group| proof.holds_in(&group.state()))
+        self.group
+            .get()
+            .is_some_and(|group| proof.holds_in(&group.state()))
     }
 
     fn may_speak(&self, node: NodeId) -> bool {
-        self.group.get().is_some_and(|group| !group.state().is_gone(node) || group.votes(node))
+        self.group
+            .get()
+            .is_some_and(|group| !group.state().is_gone(node) || group.votes(node))
     }
 
     fn twin(&self, twin: DuplicateNode) {
         let said = format!("{twin:?}");
         // The duplicate keeps reconnecting, so log it only once.
-        if self.node.get().is_none_or(|node| node.membership.note_twin(twin)) {
+        if self
+            .node
+            .get()
+            .is_none_or(|node| node.membership.note_twin(twin))
+        {
             tracing::error!(
                 twin = said,
                 "two machines show the number of one node: a data directory was copied or put back; stop one of them for ever"
@@ -122,15 +144,23 @@ impl Inbox for Post {
         if group.votes(node) {
             return None;
         }
-        let tombstone = state.members.get(&node).filter(|member| member.state == MemberState::Removed)?;
-        Some(format!("machine {node} is no member of this cluster any more: {}", tombstone.reason))
+        let tombstone = state
+            .members
+            .get(&node)
+            .filter(|member| member.state == MemberState::Removed)?;
+        Some(format!(
+            "machine {node} is no member of this cluster any more: {}",
+            tombstone.reason
+        ))
     }
 
     fn is_removed(&self, by: NodeId, why: &str) {
-        let first = self
-            .node
-            .get()
-            .is_some_and(|node| node.control.departure_reason.set(format!("machine {by} says: {why}")).is_ok());
+        let first = self.node.get().is_some_and(|node| {
+            node.control
+                .departure_reason
+                .set(format!("machine {by} says: {why}"))
+                .is_ok()
+        });
         if first {
             tracing::error!(
                 %by,
@@ -151,10 +181,27 @@ mod tests {
 
     #[test]
     fn a_starting_node_refuses_a_request_so_that_its_sender_can_use_another_node() {
-        let request = Request::Roots { partitions: Vec::new() };
-        let frame = RequestFrame { epoch: 0, view: 0, steady_ms: 0, left_ms: 1000, floor: 0, stamp: 0, request };
+        let request = Request::Roots {
+            partitions: Vec::new(),
+        };
+        let frame = RequestFrame {
+            epoch: 0,
+            view: 0,
+            steady_ms: 0,
+            left_ms: 1000,
+            floor: 0,
+            stamp: 0,
+            request,
+        };
 
-        let response = Post::new().0.question(NodeId(2), wire::Lane::Requests, frame.encode()).now_or_never().unwrap();
-        assert_eq!(ResponseFrame::decode(&response).unwrap().response, Response::Refused(Why::NotYet));
+        let response = Post::new()
+            .0
+            .question(NodeId(2), wire::Lane::Requests, frame.encode())
+            .now_or_never()
+            .unwrap();
+        assert_eq!(
+            ResponseFrame::decode(&response).unwrap().response,
+            Response::Refused(Why::NotYet)
+        );
     }
 }

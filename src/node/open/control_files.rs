@@ -22,14 +22,23 @@ use ringfort_store::repair::journal::JournalRepair;
 const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Replaces the damaged control directory of a member. Call it before the file `memory` is opened, which records that.
-pub(super) fn prepare(dir: &DataDir, identity: &Identity, birth: Birth) -> Result<(), NodeOpenError> {
+pub(super) fn prepare(
+    dir: &DataDir,
+    identity: &Identity,
+    birth: Birth,
+) -> Result<(), NodeOpenError> {
     let control = dir.sub("control");
     if !identity.born {
         // It belongs to a node that had this directory before.
-        return copy::remove(&control).map_err(|source| NodeOpenError::Io { doing: "removing an old file", source });
+        return copy::remove(&control).map_err(|source| NodeOpenError::Io {
+            doing: "removing an old file",
+            source,
+        });
     }
 
-    if let Some((damage, aside)) = salvage::heal_member(&control, birth).map_err(NodeOpenError::Control)? {
+    if let Some((damage, aside)) =
+        salvage::heal_member(&control, birth).map_err(NodeOpenError::Control)?
+    {
         tracing::error!(
             %damage,
             kept_as = %aside.display(),
@@ -41,9 +50,24 @@ pub(super) fn prepare(dir: &DataDir, identity: &Identity, birth: Birth) -> Resul
 
 /// Refuses a single node whose control files were put back without its data. A new bucket would get the id, and so the
 /// values, of an earlier one. A member gets the missing entries from its peers.
-pub(super) fn refuse_older_state(dir: &DataDir, state: &State, store: &DiskStore) -> Result<(), NodeOpenError> {
-    let is_older = |state: &State| store.highest_bucket_number().is_some_and(|number| number >= state.next_bucket);
-    if state.members.keys().filter(|node| state.member(**node).is_some()).count() > 1 || !is_older(state) {
+pub(super) fn refuse_older_state(
+    dir: &DataDir,
+    state: &State,
+    store: &DiskStore,
+) -> Result<(), NodeOpenError> {
+    let is_older = |state: &State| {
+        store
+            .highest_bucket_number()
+            .is_some_and(|number| number >= state.next_bucket)
+    };
+    if state
+        .members
+        .keys()
+        .filter(|node| state.member(**node).is_some())
+        .count()
+        > 1
+        || !is_older(state)
+    {
         return Ok(());
     }
 
@@ -51,7 +75,10 @@ pub(super) fn refuse_older_state(dir: &DataDir, state: &State, store: &DiskStore
     let control = dir.sub("control");
     let examine = || recover::examine(&control).map_err(NodeOpenError::Control);
     if is_older(&examine()?.0) {
-        let failed = |source| NodeOpenError::Io { doing: "marking the control directory as outdated", source };
+        let failed = |source| NodeOpenError::Io {
+            doing: "marking the control directory as outdated",
+            source,
+        };
         recover::mark_outdated(&control).map_err(failed)?;
     }
     examine().map(drop)
@@ -65,17 +92,30 @@ pub(super) fn drop_disputed_buckets(
     owner: Owner,
     open_store: impl FnOnce() -> Result<DiskStore, NodeOpenError>,
 ) -> Result<(), NodeOpenError> {
-    let failed = |source| NodeOpenError::Io { doing: "dropping the data of another history", source };
+    let failed = |source| NodeOpenError::Io {
+        doing: "dropping the data of another history",
+        source,
+    };
     let control = dir.sub("control");
-    let Some(Fork { generation, first_bucket }) = Fork::read(&control).map_err(failed)? else { return Ok(()) };
+    let Some(Fork {
+        generation,
+        first_bucket,
+    }) = Fork::read(&control).map_err(failed)?
+    else {
+        return Ok(());
+    };
 
     if state.generation >= generation {
         let store = open_store()?;
         // Closing blocks on the journal, which a runtime thread must not do.
-        let dropped = thread::scope(|scope| scope.spawn(|| drop_and_close(&store, first_bucket)).join());
-        dropped.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(failed)?;
+        let dropped =
+            thread::scope(|scope| scope.spawn(|| drop_and_close(&store, first_bucket)).join());
+        dropped
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            .map_err(failed)?;
         drop(store);
-        let aside = JournalRepair::drop_applied_groups(&dir.sub("journal"), &dir.sub("index"), owner)?;
+        let aside =
+            JournalRepair::drop_applied_groups(&dir.sub("journal"), &dir.sub("index"), owner)?;
         fs::remove_dir_all(aside).map_err(failed)?;
 
         // They have rows of the dropped keys, and are built again.
@@ -83,7 +123,10 @@ pub(super) fn drop_disputed_buckets(
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             Ok(()) | Err(_) => {}
         }
-        tracing::warn!(first_bucket, "this node has dropped the buckets that only its former history had");
+        tracing::warn!(
+            first_bucket,
+            "this node has dropped the buckets that only its former history had"
+        );
     }
     Fork::remove(&control).map_err(failed)
 }
@@ -93,11 +136,16 @@ fn drop_and_close(store: &DiskStore, first_bucket: u32) -> io::Result<()> {
     let dropped = drop_buckets(store, first_bucket);
     store.close();
     dropped.map_err(io::Error::other)?;
-    store.progress().failure().map_or(Ok(()), |failure| Err(io::Error::other(failure.reason)))
+    store
+        .progress()
+        .failure()
+        .map_or(Ok(()), |failure| Err(io::Error::other(failure.reason)))
 }
 
 fn drop_buckets(store: &DiskStore, first_bucket: u32) -> Result<(), StoreError> {
-    store.progress().wait_for(store.journal().durable(), time::mono() + INDEX_TIMEOUT)?;
+    store
+        .progress()
+        .wait_for(store.journal().durable(), time::mono() + INDEX_TIMEOUT)?;
 
     let is_disputed = |bucket| number_of(bucket) >= first_bucket;
     for partition in PartitionId::all() {

@@ -21,15 +21,23 @@ pub(super) async fn others_there(
     identity_dir: &Path,
     token: Option<&JoinToken>,
 ) -> Result<BTreeSet<NodeId>, NodeOpenError> {
-    let Some(token) = token else { return Ok(BTreeSet::new()) };
+    let Some(token) = token else {
+        return Ok(BTreeSet::new());
+    };
     if !replacement::is_or_was(identity_dir, token.authority)? {
         // `unused` handles a token of another cluster.
         return Ok(BTreeSet::new());
     }
-    let there =
-        join::identify_nodes(&JoinToken { authority: Authority::read(identity_dir)?.sha256, ..token.clone() }).await;
+    let there = join::identify_nodes(&JoinToken {
+        authority: Authority::read(identity_dir)?.sha256,
+        ..token.clone()
+    })
+    .await;
     match there.iter().find(|(node, _)| **node == known.node) {
-        Some((node, at)) => Err(NodeOpenError::Double { node: *node, at: at.clone() }),
+        Some((node, at)) => Err(NodeOpenError::Double {
+            node: *node,
+            at: at.clone(),
+        }),
         None => Ok(there.into_keys().collect()),
     }
 }
@@ -42,5 +50,8 @@ pub(super) fn refuse_to_be_outgrown(
     state: &control::State,
 ) -> Result<(), NodeOpenError> {
     let is_alone = state.members.keys().all(|node| *node == me);
-    others.first().filter(|_| is_alone).map_or(Ok(()), |other| Err(NodeOpenError::Outgrown(*other)))
+    others
+        .first()
+        .filter(|_| is_alone)
+        .map_or(Ok(()), |other| Err(NodeOpenError::Outgrown(*other)))
 }

@@ -26,11 +26,19 @@ use ringfort_store::repair;
 use ringfort_store::repair::journal::{JournalRepair, finish_replacement};
 
 /// Opens the files that record the durable positions of journals, and this node's part in the ring.
-pub(crate) fn open_notes(dir: &DataDir, identity: &Identity) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
+pub(crate) fn open_notes(
+    dir: &DataDir,
+    identity: &Identity,
+) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
     let journal = dir.sub("journal");
-    let io = |source| NodeOpenError::Io { doing: "reading what is remembered of journals", source };
-    finish_replacement(&journal)
-        .map_err(|source| NodeOpenError::Io { doing: "replacing the damaged journal", source })?;
+    let io = |source| NodeOpenError::Io {
+        doing: "reading what is remembered of journals",
+        source,
+    };
+    finish_replacement(&journal).map_err(|source| NodeOpenError::Io {
+        doing: "replacing the damaged journal",
+        source,
+    })?;
     let (memory, aside) = MemoryFile::open(&journal).map_err(io)?;
     if let Some(aside) = aside {
         tracing::warn!(kept_as = %aside.display(), "what this node remembered of journals was damaged; the others are asked");
@@ -63,12 +71,19 @@ fn others_have_it(dir: &DataDir, identity: &Identity) -> bool {
 }
 
 fn can_be_refilled(state: &State, identity: &Identity) -> bool {
-    let members = state.members.keys().filter(|node| state.member(**node).is_some()).count();
+    let members = state
+        .members
+        .keys()
+        .filter(|node| state.member(**node).is_some())
+        .count();
     identity.born && members > 1 && state.layout.has_others(identity.node)
 }
 
 fn note(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
-    tracing::error!(why, "this node has lost what it had acked; it gets it back from the others before it serves");
+    tracing::error!(
+        why,
+        "this node has lost what it had acked; it gets it back from the others before it serves"
+    );
     memory
         .change(|known| {
             let before = known.loss.take().map(|loss| loss.why);
@@ -79,7 +94,10 @@ fn note(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
             };
             known.loss = Some(Loss { why, begun: false });
         })
-        .map_err(|source| NodeOpenError::Io { doing: "noting what is lost", source })
+        .map_err(|source| NodeOpenError::Io {
+            doing: "noting what is lost",
+            source,
+        })
 }
 
 /// Opens the store. If peers can refill it, damaged files are set aside instead of failing the start.
@@ -99,7 +117,9 @@ pub(crate) fn open_store(
     }
     let why = match opened {
         Err(OpenError::Journal(error @ JournalError::Corrupt { .. })) => error.to_string(),
-        Err(OpenError::Index(error @ IndexError::Corrupt { .. })) => format!("the index is damaged: {error}"),
+        Err(OpenError::Index(error @ IndexError::Corrupt { .. })) => {
+            format!("the index is damaged: {error}")
+        }
         opened => return Ok(opened?),
     };
     note(memory, why)?;
@@ -111,19 +131,33 @@ pub(crate) fn open_store(
     }
 
     let (store, report) = look(&journal, &index, owner, on_poison)?;
-    leave_gaps_to_the_refill(&store, state, identity.node)
-        .map_err(|error| NodeOpenError::Io { doing: "closing gaps", source: std::io::Error::other(error) })?;
+    leave_gaps_to_the_refill(&store, state, identity.node).map_err(|error| NodeOpenError::Io {
+        doing: "closing gaps",
+        source: std::io::Error::other(error),
+    })?;
     Ok((store, report))
 }
 
 /// The refill of the whole node brings back every bucket that has another owner. The others keep their gaps.
-fn leave_gaps_to_the_refill(store: &DiskStore, state: &State, me: NodeId) -> Result<(), StoreError> {
+fn leave_gaps_to_the_refill(
+    store: &DiskStore,
+    state: &State,
+    me: NodeId,
+) -> Result<(), StoreError> {
     let only_here = |gap: &Gap| {
         let assignment = state.layout.assignment(gap.partition());
-        let buckets = state.buckets.values().filter(|bucket| assignment.write_owners(bucket.numbers).eq([me]));
+        let buckets = state
+            .buckets
+            .values()
+            .filter(|bucket| assignment.write_owners(bucket.numbers).eq([me]));
         buckets.map(|bucket| bucket.id).collect()
     };
-    let closed: Vec<_> = store.gaps().all().into_iter().map(|gap| (gap.clone(), only_here(&gap))).collect();
+    let closed: Vec<_> = store
+        .gaps()
+        .all()
+        .into_iter()
+        .map(|gap| (gap.clone(), only_here(&gap)))
+        .collect();
     store.close_gaps(&closed)
 }
 

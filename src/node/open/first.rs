@@ -16,9 +16,15 @@ use ringfort_store::identity::Identity;
 const JOIN_STATE_REMINDER: Duration = Duration::from_secs(10);
 
 /// Proposes the cluster's first commands, unless that is done. A new cluster starts at its release's format level.
-pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::ClusterIdentity, NodeOpenError> {
+pub(super) async fn begin(
+    group: &Group,
+    identity: &Identity,
+) -> Result<control::ClusterIdentity, NodeOpenError> {
     let birth = birth(group, identity).await?;
-    if let Some(format) = Level::of(release::own()).format().filter(|_| !identity.born && !identity.joined) {
+    if let Some(format) = Level::of(release::own())
+        .format()
+        .filter(|_| !identity.born && !identity.joined)
+    {
         // Refused only if an older release began this first start. `migrate` raises the level then.
         match group.propose(Command::RaiseLevel(format)).await {
             Ok(_) | Err(ProposeError::Refused(_)) => {}
@@ -28,21 +34,30 @@ pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control:
     Ok(birth)
 }
 
-async fn birth(group: &Group, identity: &Identity) -> Result<control::ClusterIdentity, NodeOpenError> {
+async fn birth(
+    group: &Group,
+    identity: &Identity,
+) -> Result<control::ClusterIdentity, NodeOpenError> {
     if let Some(birth) = group.state().birth.clone() {
         return Ok(birth);
     }
     if identity.joined {
         return Ok(first_state(group).await);
     }
-    let context_secret = rng::array().map_err(|source| NodeOpenError::Io { doing: "asking for randomness", source })?;
+    let context_secret = rng::array().map_err(|source| NodeOpenError::Io {
+        doing: "asking for randomness",
+        source,
+    })?;
     let birth = control::ClusterIdentity {
         cluster: identity.cluster,
         node: identity.node,
         at_ms: WallTime::now().as_millis(),
         context_secret,
     };
-    group.propose(Command::Begin(birth.clone())).await.map_err(NodeOpenError::Begin)?;
+    group
+        .propose(Command::Begin(birth.clone()))
+        .await
+        .map_err(NodeOpenError::Begin)?;
     Ok(birth)
 }
 

@@ -21,9 +21,13 @@ async fn stopped_node(data: &Path) {
         config: Default::default(),
         join: None,
     };
-    let opened = open::open(options, || Box::new(|error| panic!("{error}"))).await.unwrap();
+    let opened = open::open(options, || Box::new(|error| panic!("{error}")))
+        .await
+        .unwrap();
     let node = opened.node.clone();
-    tokio::task::spawn_blocking(move || node.close()).await.unwrap();
+    tokio::task::spawn_blocking(move || node.close())
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,16 +36,25 @@ async fn an_examination_that_is_ended_early_says_so_and_one_that_is_not_names_ev
     let data = dir.path().join("data");
     stopped_node(&data).await;
     let all = offline::examine_held(&data, &mut |_seen| ControlFlow::Continue(()));
-    let names =
-        |examination: &Examination| examination.checks.iter().map(|check| check.name.clone()).collect::<Vec<_>>();
-    assert_eq!(names(&all), ["identity", "disk", "control", "journal", "marks", "objects"]);
+    let names = |examination: &Examination| {
+        examination
+            .checks
+            .iter()
+            .map(|check| check.name.clone())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        names(&all),
+        ["identity", "disk", "control", "journal", "marks", "objects"]
+    );
     assert_eq!(all.verdict(), Verdict::Ok, "{all:?}");
     let ended = offline::examine_held(&data, &mut |seen| match seen {
         CheckStep::Begins("journal") => ControlFlow::Break(()),
         CheckStep::Begins(_) | CheckStep::Read | CheckStep::Done(_) => ControlFlow::Continue(()),
     });
     assert!(
-        names(&ended).ends_with(&["unfinished".to_owned()]) && !names(&ended).contains(&"objects".to_owned()),
+        names(&ended).ends_with(&["unfinished".to_owned()])
+            && !names(&ended).contains(&"objects".to_owned()),
         "{ended:?}"
     );
 }

@@ -28,7 +28,9 @@ const GIVEN_UP: &str = "node.given-up";
 /// In the data directory: the token that `ringfort install` left.
 const JOIN_FILE: &str = "join";
 /// What belongs to the old cluster. The releases in `slots` belong to the machine: one of them may be running.
-const EMPTIED: [&str; 7] = ["journal", "index", "control", "blackbox", "crashes", "bundles", "identity"];
+const EMPTIED: [&str; 7] = [
+    "journal", "index", "control", "blackbox", "crashes", "bundles", "identity",
+];
 
 /// Joins the cluster of the token, if this node's own cluster holds nothing.
 pub(super) async fn join_instead(
@@ -39,16 +41,23 @@ pub(super) async fn join_instead(
 ) -> Result<(Identity, Vec<Neighbour>), NodeOpenError> {
     if let Some(holds) = what_it_holds(dir, known) {
         forget_token(dir);
-        return Err(NodeOpenError::OtherCluster { cluster: known.cluster, holds });
+        return Err(NodeOpenError::OtherCluster {
+            cluster: known.cluster,
+            holds,
+        });
     }
     let staged = dir.path().join(STAGED);
-    data_dir::make(&staged).and_then(|()| sync(dir.path())).map_err(failed)?;
-    let joined = join::join(&staged, token, applicant).await.inspect_err(|error| {
-        // After trouble with the disk the supervisor tries again, and needs the token.
-        if !matches!(error, JoinError::Identity(_)) {
-            forget_token(dir);
-        }
-    })?;
+    data_dir::make(&staged)
+        .and_then(|()| sync(dir.path()))
+        .map_err(failed)?;
+    let joined = join::join(&staged, token, applicant)
+        .await
+        .inspect_err(|error| {
+            // After trouble with the disk the supervisor tries again, and needs the token.
+            if !matches!(error, JoinError::Identity(_)) {
+                forget_token(dir);
+            }
+        })?;
     tracing::info!(cluster = %known.cluster, "this cluster of one never stored anything, and is given up");
     let identity = dir.sub("identity");
     fs::rename(identity.join(WHO), identity.join(GIVEN_UP)).map_err(failed)?;
@@ -75,7 +84,9 @@ pub(super) fn finish(dir: &DataDir) -> Result<(), NodeOpenError> {
     }
     // In this order, so that a crash leaves no nonce behind by which a copy of this directory would pass for this node.
     empty(&staged, |_| false).map_err(failed)?;
-    fs::remove_file(identity.join(GIVEN_UP)).and_then(|()| sync(&identity)).map_err(failed)?;
+    fs::remove_file(identity.join(GIVEN_UP))
+        .and_then(|()| sync(&identity))
+        .map_err(failed)?;
     fs::remove_dir(&staged).map_err(failed)
 }
 
@@ -86,7 +97,9 @@ fn replace(dir: &DataDir, staged: &Path) -> io::Result<()> {
     sync(&identity)?;
     for name in EMPTIED {
         // The supervisor writes `running.json` meanwhile.
-        empty(&dir.sub(name), |name| name == GIVEN_UP || name.starts_with("running.json"))?;
+        empty(&dir.sub(name), |name| {
+            name == GIVEN_UP || name.starts_with("running.json")
+        })?;
     }
     for entry in fs::read_dir(staged)? {
         let entry = entry?;
@@ -115,7 +128,10 @@ fn use_of(state: &State) -> Option<&'static str> {
     // Ids are never reused, so the counters also reveal removed buckets and members.
     let uses = [
         (state.generation > 0, "its settings were recovered"),
-        (state.next_node > 2, "that cluster has or had other machines"),
+        (
+            state.next_node > 2,
+            "that cluster has or had other machines",
+        ),
         (state.tasks.is_used(), "it has or had tasks or programs"),
         (state.next_bucket > 1, "it has or had buckets"),
         (!state.users.is_empty(), "it has users"),
@@ -123,16 +139,21 @@ fn use_of(state: &State) -> Option<&'static str> {
         (!state.sections.fleets.is_empty(), "it has fleets"),
         (!state.invites.is_empty(), "it has invites"),
     ];
-    uses.into_iter().find_map(|(is_so, words)| is_so.then_some(words))
+    uses.into_iter()
+        .find_map(|(is_so, words)| is_so.then_some(words))
 }
 
 /// A token that stayed would keep this node from starting in its own cluster.
 fn forget_token(dir: &DataDir) {
     let path = dir.path().join(JOIN_FILE);
     match fs::remove_file(&path) {
-        Ok(()) => tracing::warn!("the join token is removed; the next start goes on in this machine's own cluster"),
+        Ok(()) => tracing::warn!(
+            "the join token is removed; the next start goes on in this machine's own cluster"
+        ),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => tracing::error!(%error, path = %path.display(), "remove this file, or no start will succeed"),
+        Err(error) => {
+            tracing::error!(%error, path = %path.display(), "remove this file, or no start will succeed")
+        }
     }
 }
 
@@ -142,7 +163,11 @@ fn empty(dir: &Path, stays: impl Fn(&str) -> bool) -> io::Result<()> {
         let entry = entry?;
         if !entry.file_name().to_str().is_some_and(&stays) {
             let path = entry.path();
-            if entry.file_type()?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(path)
+            } else {
+                fs::remove_file(path)
+            }?;
         }
     }
     sync(dir)
@@ -153,7 +178,10 @@ fn sync(dir: &Path) -> io::Result<()> {
 }
 
 fn failed(source: io::Error) -> NodeOpenError {
-    NodeOpenError::Io { doing: "leaving an unused cluster of one for another cluster", source }
+    NodeOpenError::Io {
+        doing: "leaving an unused cluster of one for another cluster",
+        source,
+    }
 }
 
 #[cfg(test)]

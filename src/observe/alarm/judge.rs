@@ -51,8 +51,11 @@ pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
     };
 
     let max = i64::try_from(millis(CLOCK_SKEW_MAX)).unwrap_or(i64::MAX);
-    let off = ahead_ms.iter().map(|(node, ahead)| (*node, ahead.saturating_sub(median)));
-    off.filter(|(node, off)| off.saturating_abs() > max && (ahead_ms.len() != 2 || *node != me)).collect()
+    let off = ahead_ms
+        .iter()
+        .map(|(node, ahead)| (*node, ahead.saturating_sub(median)));
+    off.filter(|(node, off)| off.saturating_abs() > max && (ahead_ms.len() != 2 || *node != me))
+        .collect()
 }
 
 /// Bucket i of the sync histogram counts durations below 2^i ms that fit no earlier bucket.
@@ -82,7 +85,11 @@ impl Syncs {
     pub fn too_slow_ms(&self) -> Option<u64> {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
-        let counts: Vec<u64> = last.iter().zip(first).map(|(now, then)| now.saturating_sub(*then)).collect();
+        let counts: Vec<u64> = last
+            .iter()
+            .zip(first)
+            .map(|(now, then)| now.saturating_sub(*then))
+            .collect();
         let all: u64 = counts.iter().sum();
         if all < SLOW_SYNCS_MIN {
             return None;
@@ -99,7 +106,11 @@ pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
         below += **count;
         below >= rank.max(1)
     };
-    counts.iter().enumerate().find(reaches_rank).map(|(bucket, _)| 1_u64 << bucket)
+    counts
+        .iter()
+        .enumerate()
+        .find(reaches_rank)
+        .map(|(bucket, _)| 1_u64 << bucket)
 }
 
 /// How late a periodic check ran recently.
@@ -123,9 +134,17 @@ impl Lateness {
     /// one means that the process was stopped, not starved.
     pub fn look(&mut self, due_ms: u64, late_ms: u64) {
         let counts_ms = late_ms.min(millis(SINGLE_DELAY_MAX));
-        self.samples.push_back(DelaySample { took_ms: due_ms.saturating_add(counts_ms), counts_ms, late_ms });
+        self.samples.push_back(DelaySample {
+            took_ms: due_ms.saturating_add(counts_ms),
+            counts_ms,
+            late_ms,
+        });
         let mut all_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
-        while let Some(first) = self.samples.front().filter(|first| all_ms - first.took_ms >= millis(STARVED_WINDOW)) {
+        while let Some(first) = self
+            .samples
+            .front()
+            .filter(|first| all_ms - first.took_ms >= millis(STARVED_WINDOW))
+        {
             all_ms -= first.took_ms;
             self.samples.pop_front();
         }
@@ -135,8 +154,17 @@ impl Lateness {
     pub fn late(&self) -> (u64, u64) {
         let all_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
         let late_ms: u64 = self.samples.iter().map(|sample| sample.counts_ms).sum();
-        let longest = self.samples.iter().map(|sample| sample.late_ms).max().unwrap_or(0);
-        if all_ms < millis(STARVED_WINDOW) / 2 { (0, longest) } else { (late_ms * 100 / all_ms, longest) }
+        let longest = self
+            .samples
+            .iter()
+            .map(|sample| sample.late_ms)
+            .max()
+            .unwrap_or(0);
+        if all_ms < millis(STARVED_WINDOW) / 2 {
+            (0, longest)
+        } else {
+            (late_ms * 100 / all_ms, longest)
+        }
     }
 }
 
@@ -152,10 +180,13 @@ impl Stall {
     pub fn look(&mut self, partitions_left: usize, received_bytes: u64, now_ms: u64) -> u64 {
         self.last_progress = match self.last_progress {
             _ if partitions_left == 0 => None,
-            Some((progress, since_ms)) if progress == (partitions_left, received_bytes) => Some((progress, since_ms)),
+            Some((progress, since_ms)) if progress == (partitions_left, received_bytes) => {
+                Some((progress, since_ms))
+            }
             Some(_) | None => Some(((partitions_left, received_bytes), now_ms)),
         };
-        self.last_progress.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms))
+        self.last_progress
+            .map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms))
     }
 }
 
@@ -170,12 +201,17 @@ impl CpuThrottling {
     /// Takes the total throttled time and returns its percentage of the window, or 0 while the samples are too few.
     /// Calls within `THROTTLING_SAMPLE_EVERY` add no sample.
     pub fn look(&mut self, now_ms: u64, held_back_ms: u64) -> u64 {
-        if self.samples.back().is_some_and(|(_, last)| *last > held_back_ms) {
+        if self
+            .samples
+            .back()
+            .is_some_and(|(_, last)| *last > held_back_ms)
+        {
             // The counter has gone down, so it belongs to a different CPU limit now.
             self.samples.clear();
         }
-        if self.samples.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(THROTTLING_SAMPLE_EVERY))
-        {
+        if self.samples.back().is_none_or(|(at_ms, _)| {
+            now_ms.saturating_sub(*at_ms) >= millis(THROTTLING_SAMPLE_EVERY)
+        }) {
             self.samples.push_back((now_ms, held_back_ms));
         }
 
@@ -184,10 +220,16 @@ impl CpuThrottling {
             self.samples.pop_front();
         }
 
-        let Some((since_ms, before_ms)) = self.samples.front().copied() else { return 0 };
+        let Some((since_ms, before_ms)) = self.samples.front().copied() else {
+            return 0;
+        };
         let took_ms = now_ms.saturating_sub(since_ms);
         let held_ms = held_back_ms.saturating_sub(before_ms);
-        if took_ms < millis(STARVED_WINDOW) / 2 { 0 } else { (held_ms.saturating_mul(100) / took_ms).min(100) }
+        if took_ms < millis(STARVED_WINDOW) / 2 {
+            0
+        } else {
+            (held_ms.saturating_mul(100) / took_ms).min(100)
+        }
     }
 }
 
@@ -201,10 +243,15 @@ pub struct RefusedThreads {
 impl RefusedThreads {
     /// Whether the count rose within `THREAD_REFUSAL_WINDOW`. Refusals before the first call are ignored.
     pub fn look(&mut self, now_ms: u64, refused: u64) -> bool {
-        if self.last_count.replace(refused).is_some_and(|last_count| refused > last_count) {
+        if self
+            .last_count
+            .replace(refused)
+            .is_some_and(|last_count| refused > last_count)
+        {
             self.rose_ms = Some(now_ms);
         }
-        self.rose_ms.is_some_and(|rose| now_ms.saturating_sub(rose) <= millis(THREAD_REFUSAL_WINDOW))
+        self.rose_ms
+            .is_some_and(|rose| now_ms.saturating_sub(rose) <= millis(THREAD_REFUSAL_WINDOW))
     }
 }
 
@@ -219,7 +266,11 @@ impl PageFaults {
     /// Takes the total and returns the lowest rate per second of the last `FAULTS_STEPS` steps, or 0 while the
     /// samples are too few. The minimum ignores the short burst in which a start loads the program.
     pub fn look(&mut self, now_ms: u64, faults: u64) -> u64 {
-        if self.samples.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULTS_STEP)) {
+        if self
+            .samples
+            .back()
+            .is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULTS_STEP))
+        {
             self.samples.push_back((now_ms, faults));
         }
         while self.samples.len() > FAULTS_STEPS + 1 {
@@ -231,7 +282,8 @@ impl PageFaults {
 
         let steps = self.samples.iter().zip(self.samples.iter().skip(1));
         let rates = steps.map(|((since_ms, before), (at_ms, now))| {
-            now.saturating_sub(*before).saturating_mul(1000) / at_ms.saturating_sub(*since_ms).max(1)
+            now.saturating_sub(*before).saturating_mul(1000)
+                / at_ms.saturating_sub(*since_ms).max(1)
         });
         rates.min().unwrap_or(0)
     }
@@ -281,12 +333,18 @@ pub struct ManyRefused {
 impl RefusedTokens {
     pub fn note(&mut self, why: TokenRefusal, from: Option<IpAddr>, now_ms: u64) {
         self.drop_old_steps(now_ms);
-        let is_new = |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(ACCESS_REFUSED_STEP);
+        let is_new =
+            |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(ACCESS_REFUSED_STEP);
         if self.steps.back().is_none_or(is_new) {
-            self.steps.push_back(WindowStep { began_ms: now_ms, ..WindowStep::default() });
+            self.steps.push_back(WindowStep {
+                began_ms: now_ms,
+                ..WindowStep::default()
+            });
         }
 
-        let Some(step) = self.steps.back_mut() else { return };
+        let Some(step) = self.steps.back_mut() else {
+            return;
+        };
         match why {
             TokenRefusal::Missing => step.missing += 1,
             TokenRefusal::Unknown => step.unknown += 1,
@@ -295,7 +353,9 @@ impl RefusedTokens {
 
         let has_room = step.from.len() < ACCESS_REFUSED_ADDRESSES;
         match from.map(|from| from.to_canonical()) {
-            Some(from) if has_room || step.from.contains_key(&from) => *step.from.entry(from).or_default() += 1,
+            Some(from) if has_room || step.from.contains_key(&from) => {
+                *step.from.entry(from).or_default() += 1
+            }
             Some(_) | None => step.has_more_addresses = true,
         }
     }
@@ -334,7 +394,9 @@ impl RefusedTokens {
     }
 
     fn drop_old_steps(&mut self, now_ms: u64) {
-        let is_old = |step: &WindowStep| now_ms.saturating_sub(step.began_ms) >= millis(ACCESS_REFUSED_WINDOW);
+        let is_old = |step: &WindowStep| {
+            now_ms.saturating_sub(step.began_ms) >= millis(ACCESS_REFUSED_WINDOW)
+        };
         while self.steps.front().is_some_and(is_old) {
             self.steps.pop_front();
         }

@@ -95,7 +95,9 @@ pub struct ManyRejected {
 impl Rejections {
     pub fn note(&mut self, rejection: Rejection<'_>, requests: u64, now_ms: u64) {
         self.advance(requests, now_ms);
-        let Some(step) = self.steps.back_mut() else { return };
+        let Some(step) = self.steps.back_mut() else {
+            return;
+        };
         step.uncounted += u64::from(!rejection.counted);
         if step.by_code.len() >= REJECTED_CODES && !step.by_code.contains_key(rejection.code) {
             return;
@@ -124,12 +126,18 @@ impl Rejections {
 
     /// Advances the window. `requests` is the total of requests since the start.
     pub fn advance(&mut self, requests: u64, now_ms: u64) {
-        let is_new = |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(REJECTED_STEP);
+        let is_new =
+            |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(REJECTED_STEP);
         if self.steps.back().is_none_or(is_new) {
-            self.steps.push_back(WindowStep { began_ms: now_ms, requests, ..WindowStep::default() });
+            self.steps.push_back(WindowStep {
+                began_ms: now_ms,
+                requests,
+                ..WindowStep::default()
+            });
         }
 
-        let is_old = |step: &WindowStep| now_ms.saturating_sub(step.began_ms) >= millis(REJECTED_WINDOW);
+        let is_old =
+            |step: &WindowStep| now_ms.saturating_sub(step.began_ms) >= millis(REJECTED_WINDOW);
         while self.steps.len() > 1 && self.steps.front().is_some_and(is_old) {
             self.steps.pop_front();
         }
@@ -140,17 +148,28 @@ impl Rejections {
     #[must_use]
     pub fn many(&mut self, requests: u64, now_ms: u64) -> Option<ManyRejected> {
         self.advance(requests, now_ms);
-        let requests =
-            requests.saturating_sub(self.steps.front()?.requests) + self.steps.iter().map(|s| s.uncounted).sum::<u64>();
+        let requests = requests.saturating_sub(self.steps.front()?.requests)
+            + self.steps.iter().map(|s| s.uncounted).sum::<u64>();
         let summary_for = |fault, percent| self.summarize(fault, percent, requests, now_ms);
         summary_for(Fault::Ours, REJECTED_CLUSTER_FAULT_PERCENT)
             .or_else(|| summary_for(Fault::Theirs, REJECTED_CLIENT_FAULT_PERCENT))
     }
 
-    fn summarize(&self, fault: Fault, percent: u64, requests: u64, now_ms: u64) -> Option<ManyRejected> {
+    fn summarize(
+        &self,
+        fault: Fault,
+        percent: u64,
+        requests: u64,
+        now_ms: u64,
+    ) -> Option<ManyRejected> {
         let counts = |step: &'_ WindowStep| -> Vec<(&'static str, CodeCount)> {
-            let matching = step.by_code.iter().filter(|(_, count)| count.fault == fault);
-            matching.map(|(code, count)| (*code, count.clone())).collect()
+            let matching = step
+                .by_code
+                .iter()
+                .filter(|(_, count)| count.fault == fault);
+            matching
+                .map(|(code, count)| (*code, count.clone()))
+                .collect()
         };
         let affected_steps: Vec<(u64, Vec<_>)> = self
             .steps
@@ -162,7 +181,9 @@ impl Rejections {
 
         let mut all: BTreeMap<&'static str, CodeCount> = BTreeMap::new();
         for (code, count) in affected_steps.iter().flat_map(|(_, counts)| counts) {
-            all.entry(*code).and_modify(|sum| sum.add(count)).or_insert_with(|| count.clone());
+            all.entry(*code)
+                .and_modify(|sum| sum.add(count))
+                .or_insert_with(|| count.clone());
         }
 
         let refused: u64 = all.values().map(|count| count.times).sum();
@@ -175,8 +196,16 @@ impl Rejections {
             return None;
         }
 
-        let (code, CodeCount { times, last_message, from, bucket, .. }) =
-            all.into_iter().max_by_key(|(_, count)| count.times)?;
+        let (
+            code,
+            CodeCount {
+                times,
+                last_message,
+                from,
+                bucket,
+                ..
+            },
+        ) = all.into_iter().max_by_key(|(_, count)| count.times)?;
         Some(ManyRejected {
             requests,
             refused,
@@ -223,18 +252,27 @@ mod tests {
         for second in 0..seconds {
             all += requests;
             away.advance(all, second * 1000);
-            refused.iter().for_each(|no| away.note(*no, all, second * 1000));
+            refused
+                .iter()
+                .for_each(|no| away.note(*no, all, second * 1000));
         }
         (away, all)
     }
 
     #[test]
     fn a_good_part_of_what_is_asked_is_told_with_its_commonest_reason() {
-        let refused = [no("busy", Fault::Ours, 1), no("no_quorum", Fault::Ours, 2), no("no_quorum", Fault::Ours, 2)];
+        let refused = [
+            no("busy", Fault::Ours, 1),
+            no("no_quorum", Fault::Ours, 2),
+            no("no_quorum", Fault::Ours, 2),
+        ];
         let (mut away, all) = after(30, 20, &refused);
         let many = away.many(all, 29_000).unwrap();
         assert_eq!((many.code, many.times, many.refused), ("no_quorum", 60, 90));
-        assert_eq!((many.fault, many.top_address), (Fault::Ours, Some(([10, 0, 0, 2].into(), 60))));
+        assert_eq!(
+            (many.fault, many.top_address),
+            (Fault::Ours, Some(([10, 0, 0, 2].into(), 60)))
+        );
         assert_eq!(many.last_message, "two of three owners");
         assert!((560..=600).contains(&many.requests), "{}", many.requests);
         assert!(away.many(all, 29_000 + 60_000).is_none(), "it is over");
@@ -256,7 +294,10 @@ mod tests {
 
     #[test]
     fn connections_that_never_became_requests_count_among_what_was_asked() {
-        let shut = [Rejection { counted: false, ..no("tls_handshake", Fault::Theirs, 1) }; 3];
+        let shut = [Rejection {
+            counted: false,
+            ..no("tls_handshake", Fault::Theirs, 1)
+        }; 3];
         let (mut away, all) = after(30, 0, &shut);
         let many = away.many(all, 29_000).unwrap();
         assert_eq!((many.requests, many.refused), (90, 90));
@@ -266,9 +307,17 @@ mod tests {
     fn what_is_remembered_is_bounded() {
         let mut away = Rejections::default();
         for n in 0..100_000_u32 {
-            let code: &'static str = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"][n as usize % 10];
+            let code: &'static str =
+                ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"][n as usize % 10];
             let [_, a, b, c] = n.to_be_bytes();
-            away.note(Rejection { from: Some([10, a, b, c].into()), ..no(code, Fault::Ours, 0) }, 0, u64::from(n));
+            away.note(
+                Rejection {
+                    from: Some([10, a, b, c].into()),
+                    ..no(code, Fault::Ours, 0)
+                },
+                0,
+                u64::from(n),
+            );
         }
         assert!(away.steps.len() <= 13, "{}", away.steps.len());
         for step in &away.steps {

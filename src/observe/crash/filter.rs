@@ -18,12 +18,18 @@ pub struct Filter {
 impl Filter {
     pub fn new(search: &CrashSearch) -> Result<Self, SearchError> {
         for (what, given) in [("text", &search.text), ("regex", &search.regex)] {
-            if given.as_ref().is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX) {
+            if given
+                .as_ref()
+                .is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX)
+            {
                 return Err(SearchError::TooLong { what });
             }
         }
         let regex = search.regex.as_deref().map(filter::compile).transpose()?;
-        Ok(Self { text: search.text.as_deref().map(Phrase::new), regex })
+        Ok(Self {
+            text: search.text.as_deref().map(Phrase::new),
+            regex,
+        })
     }
 
     /// Whether every report matches.
@@ -33,14 +39,29 @@ impl Filter {
 
     /// Searches the kind, reason, backtrace, log and the other texts.
     pub fn fits(&self, report: &Report) -> bool {
-        self.says(report, &|said| self.text.as_ref().is_none_or(|text| text.is_in(said)))
-            && self.says(report, &|said| self.regex.as_ref().is_none_or(|regex| regex.is_match(said)))
+        self.says(report, &|said| {
+            self.text.as_ref().is_none_or(|text| text.is_in(said))
+        }) && self.says(report, &|said| {
+            self.regex.as_ref().is_none_or(|regex| regex.is_match(said))
+        })
     }
 
     fn says(&self, report: &Report, fits: &dyn Fn(&str) -> bool) -> bool {
-        let words = [&report.reason, &report.fingerprint, &report.name, &report.release];
+        let words = [
+            &report.reason,
+            &report.fingerprint,
+            &report.name,
+            &report.release,
+        ];
         let maybe = [&report.thread, &report.task];
-        let lines = [&report.backtrace, &report.log, &report.events, &report.members, &report.threads, &report.kernel];
+        let lines = [
+            &report.backtrace,
+            &report.log,
+            &report.events,
+            &report.members,
+            &report.threads,
+            &report.kernel,
+        ];
         self.takes_all()
             || fits(report.kind.name())
             || fits(report.id.as_str())
@@ -58,29 +79,65 @@ mod tests {
 
     fn report() -> Report {
         let id = CrashId::new(5, NodeId(3), 9);
-        let mut report = Report::new(id, "then".to_owned(), 5, Kind::Watchdog, "the runtime did not turn".to_owned());
+        let mut report = Report::new(
+            id,
+            "then".to_owned(),
+            5,
+            Kind::Watchdog,
+            "the runtime did not turn".to_owned(),
+        );
         report.name = "n3".to_owned();
         report.task = Some("repair".to_owned());
-        report.backtrace = vec!["ringfort::store::journal::sync".to_owned(), "main".to_owned()];
-        report.log = vec!["2026 INFO started".to_owned(), "2026 WARN The Disk is slow, 1234 ms".to_owned()];
+        report.backtrace = vec![
+            "ringfort::store::journal::sync".to_owned(),
+            "main".to_owned(),
+        ];
+        report.log = vec![
+            "2026 INFO started".to_owned(),
+            "2026 WARN The Disk is slow, 1234 ms".to_owned(),
+        ];
         report.finish()
     }
 
     fn fits(text: &str, regex: &str) -> bool {
         let given = |said: &str| (!said.is_empty()).then(|| said.to_owned());
-        let search = CrashSearch { text: given(text), regex: given(regex) };
+        let search = CrashSearch {
+            text: given(text),
+            regex: given(regex),
+        };
         Filter::new(&search).unwrap().fits(&report())
     }
 
     #[test]
     fn a_report_is_found_by_any_of_its_texts() {
-        for text in ["watchdog", "did not turn", "JOURNAL::sync", "the disk is", "repair", "N3", ""] {
+        for text in [
+            "watchdog",
+            "did not turn",
+            "JOURNAL::sync",
+            "the disk is",
+            "repair",
+            "N3",
+            "",
+        ] {
             assert!(fits(text, ""), "{text}");
         }
-        for regex in ["^watchdog$", "did (not|never)", "::sync$", r"\d{4} ms$", "(?i)the DISK", "^repair$", "^n3$"] {
+        for regex in [
+            "^watchdog$",
+            "did (not|never)",
+            "::sync$",
+            r"\d{4} ms$",
+            "(?i)the DISK",
+            "^repair$",
+            "^n3$",
+        ] {
             assert!(fits("", regex), "{regex}");
         }
-        for (text, regex) in [("panic", ""), ("", "^turn"), ("slow", "panic"), ("panic", "slow")] {
+        for (text, regex) in [
+            ("panic", ""),
+            ("", "^turn"),
+            ("slow", "panic"),
+            ("panic", "slow"),
+        ] {
             assert!(!fits(text, regex), "{text} {regex}");
         }
         assert!(fits("slow", "watchdog"), "each may be in another text");
@@ -88,16 +145,36 @@ mod tests {
 
     #[test]
     fn what_costs_too_much_is_refused_and_nothing_takes_for_ever() {
-        for bad in ["(", "a{99999}{99999}", r"(?:\w{500}){500}", &"(".repeat(200), &"x".repeat(300)] {
-            let search = CrashSearch { text: None, regex: Some(bad.to_owned()) };
+        for bad in [
+            "(",
+            "a{99999}{99999}",
+            r"(?:\w{500}){500}",
+            &"(".repeat(200),
+            &"x".repeat(300),
+        ] {
+            let search = CrashSearch {
+                text: None,
+                regex: Some(bad.to_owned()),
+            };
             let says = Filter::new(&search).unwrap_err().to_string();
             assert!(!says.contains('\n') && says.contains('`'), "{says}");
         }
-        let long = CrashSearch { text: Some("x".repeat(300)), regex: None };
-        assert!(Filter::new(&long).unwrap_err().to_string().contains("`text`"));
+        let long = CrashSearch {
+            text: Some("x".repeat(300)),
+            regex: None,
+        };
+        assert!(
+            Filter::new(&long)
+                .unwrap_err()
+                .to_string()
+                .contains("`text`")
+        );
         let mut report = report();
         report.log = vec!["a".repeat(2000); 50];
-        let costly = CrashSearch { text: None, regex: Some("(a*)*(a*)*b$".to_owned()) };
+        let costly = CrashSearch {
+            text: None,
+            regex: Some("(a*)*(a*)*b$".to_owned()),
+        };
         assert!(!Filter::new(&costly).unwrap().fits(&report));
     }
 }

@@ -44,13 +44,19 @@ enum PresenceState {
 impl Presence {
     /// The changes since the last call, each with the machine's name.
     pub fn update(&mut self, snapshot: &ClusterSnapshot) -> Vec<(String, Change)> {
-        self.logged.retain(|node, _| snapshot.members.contains_key(node));
+        self.logged
+            .retain(|node, _| snapshot.members.contains_key(node));
         let mut changes = Vec::new();
         for (node, member) in &snapshot.members {
             // A new machine is assumed to be up, so nothing is logged for it.
-            let logged =
-                self.logged.entry(*node).or_insert(LastPresence { presence: PresenceState::Up, state: member.state });
-            let alarm = snapshot.alarms.get(&Key { code: Code::MemberDown, subject: Subject::Node(*node) });
+            let logged = self.logged.entry(*node).or_insert(LastPresence {
+                presence: PresenceState::Up,
+                state: member.state,
+            });
+            let alarm = snapshot.alarms.get(&Key {
+                code: Code::MemberDown,
+                subject: Subject::Node(*node),
+            });
             let now = LastPresence {
                 presence: presence_of(member, alarm.is_some()).unwrap_or(logged.presence),
                 state: member.state,
@@ -65,7 +71,9 @@ impl Presence {
             if now.state != MemberState::Removed && logged.presence != now.presence {
                 emit(match now.presence {
                     PresenceState::Up => Change::UpAgain,
-                    PresenceState::Down => Change::Down(alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default()),
+                    PresenceState::Down => {
+                        Change::Down(alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default())
+                    }
                     PresenceState::Stopping => Change::Stops(member.reason),
                 });
             }
@@ -79,7 +87,9 @@ impl Presence {
 fn presence_of(member: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState> {
     match (member.status, has_alarm) {
         (Status::Gone, _) | (Status::Leaving, false) => Some(PresenceState::Stopping),
-        (Status::Up | Status::Suspect | Status::Down | Status::Leaving, true) => Some(PresenceState::Down),
+        (Status::Up | Status::Suspect | Status::Down | Status::Leaving, true) => {
+            Some(PresenceState::Down)
+        }
         (Status::Up, false) => Some(PresenceState::Up),
         (Status::Suspect | Status::Down, false) => None,
     }
@@ -98,21 +108,45 @@ mod tests {
     const UP: (Status, &str, bool) = (Status::Up, "answers", false);
     const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);
 
-    fn scene((status, reason, has_alarm): (Status, &'static str, bool), state: MemberState) -> ClusterSnapshot {
+    fn scene(
+        (status, reason, has_alarm): (Status, &'static str, bool),
+        state: MemberState,
+    ) -> ClusterSnapshot {
         let node = NodeId(2);
-        let seen =
-            MemberSnapshot { name: "n2".to_owned(), state, addresses: Vec::new(), status, reason, drained: None };
-        let alarm =
-            AlarmSnapshot { resources: Vec::new(), since_ms: 1, cause: "It failed.".to_owned(), to_do: String::new() };
-        let key = Key { code: Code::MemberDown, subject: Subject::Node(node) };
+        let seen = MemberSnapshot {
+            name: "n2".to_owned(),
+            state,
+            addresses: Vec::new(),
+            status,
+            reason,
+            drained: None,
+        };
+        let alarm = AlarmSnapshot {
+            resources: Vec::new(),
+            since_ms: 1,
+            cause: "It failed.".to_owned(),
+            to_do: String::new(),
+        };
+        let key = Key {
+            code: Code::MemberDown,
+            subject: Subject::Node(node),
+        };
         let alarms = has_alarm.then_some((key, alarm)).into_iter().collect();
-        ClusterSnapshot { members: [(node, seen)].into(), alarms, ..ClusterSnapshot::default() }
+        ClusterSnapshot {
+            members: [(node, seen)].into(),
+            alarms,
+            ..ClusterSnapshot::default()
+        }
     }
 
     fn told(looks: &[(Status, &'static str, bool)]) -> Vec<Change> {
         let mut presence = Presence::default();
-        let changes = looks.iter().flat_map(|look| presence.update(&scene(*look, MemberState::Member)));
-        changes.map(|(name, change)| (name == "n2").then_some(change).unwrap()).collect()
+        let changes = looks
+            .iter()
+            .flat_map(|look| presence.update(&scene(*look, MemberState::Member)));
+        changes
+            .map(|(name, change)| (name == "n2").then_some(change).unwrap())
+            .collect()
     }
 
     #[test]
@@ -121,14 +155,20 @@ mod tests {
         // The alarm stays briefly after the machine returns, because it may fail again.
         let shaky = (Status::Up, "answers", true);
         let looks = [UP, suspect, DOWN, DOWN, shaky, DOWN, shaky, UP, suspect, UP];
-        assert_eq!(told(&looks), [Change::Down("It failed.".to_owned()), Change::UpAgain]);
+        assert_eq!(
+            told(&looks),
+            [Change::Down("It failed.".to_owned()), Change::UpAgain]
+        );
     }
 
     #[test]
     fn a_start_says_nothing_of_those_that_come_too_and_tells_of_one_that_does_not() {
         let unheard = (Status::Down, "was not heard since this node started", false);
         assert_eq!(told(&[unheard, unheard, UP]), []);
-        assert_eq!(told(&[unheard, DOWN, UP]), [Change::Down("It failed.".to_owned()), Change::UpAgain]);
+        assert_eq!(
+            told(&[unheard, DOWN, UP]),
+            [Change::Down("It failed.".to_owned()), Change::UpAgain]
+        );
     }
 
     #[test]
@@ -140,11 +180,20 @@ mod tests {
             [Change::Stops("said that it restarts"), Change::UpAgain]
         );
         let stays_away = told(&[UP, restarts, DOWN]);
-        assert_eq!(stays_away, [Change::Stops("said that it restarts"), Change::Down("It failed.".to_owned())]);
+        assert_eq!(
+            stays_away,
+            [
+                Change::Stops("said that it restarts"),
+                Change::Down("It failed.".to_owned())
+            ]
+        );
         // A machine that stopped for good also raises the alarm, but was already logged as stopping.
         let stopping = (Status::Leaving, "said that it stops", false);
         let stopped = (Status::Gone, "said that it stops, and did", true);
-        assert_eq!(told(&[UP, stopping, stopped, stopped]), [Change::Stops("said that it stops")]);
+        assert_eq!(
+            told(&[UP, stopping, stopped, stopped]),
+            [Change::Stops("said that it stops")]
+        );
     }
 
     #[test]
@@ -152,7 +201,10 @@ mod tests {
         let mut presence = Presence::default();
         let mut look = |seen, state| {
             let changes = presence.update(&scene(seen, state));
-            changes.into_iter().map(|(_, change)| change).collect::<Vec<_>>()
+            changes
+                .into_iter()
+                .map(|(_, change)| change)
+                .collect::<Vec<_>>()
         };
         assert_eq!(look(UP, MemberState::Member), []);
         assert_eq!(look(UP, MemberState::Leaving), [Change::Leaves]);

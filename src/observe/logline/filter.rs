@@ -37,9 +37,20 @@ pub struct Filter {
 }
 
 impl Filter {
-    pub fn new(search: LineSearch, after: Option<Key>, before: Option<Key>) -> Result<Self, SearchError> {
-        for (what, given) in [("text", &search.text), ("regex", &search.regex), ("target", &search.target)] {
-            if given.as_ref().is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX) {
+    pub fn new(
+        search: LineSearch,
+        after: Option<Key>,
+        before: Option<Key>,
+    ) -> Result<Self, SearchError> {
+        for (what, given) in [
+            ("text", &search.text),
+            ("regex", &search.regex),
+            ("target", &search.target),
+        ] {
+            if given
+                .as_ref()
+                .is_some_and(|given| given.len() > LOG_SEARCH_BYTES_MAX)
+            {
                 return Err(SearchError::TooLong { what });
             }
         }
@@ -47,7 +58,15 @@ impl Filter {
         let written = search.regex.as_deref().and_then(written_regex);
 
         let text = search.text.as_deref().unwrap_or_default();
-        Ok(Self { phrase: Phrase::new(text), written_word: written_word(text)?, search, regex, written, after, before })
+        Ok(Self {
+            phrase: Phrase::new(text),
+            written_word: written_word(text)?,
+            search,
+            regex,
+            written,
+            after,
+            before,
+        })
     }
 
     /// The number of the least important level that matches.
@@ -68,20 +87,33 @@ impl Filter {
 
     /// The last stamp that can match.
     pub fn until(&self) -> u64 {
-        let until = self.search.until_ms.map_or(u64::MAX, |ms| Stamp::end_of_ms(ms).0);
+        let until = self
+            .search
+            .until_ms
+            .map_or(u64::MAX, |ms| Stamp::end_of_ms(ms).0);
         until.min(self.before.map_or(u64::MAX, |before| before.stamp.0))
     }
 
     /// Whether a block of encoded lines may contain a match.
     pub fn may_be_in(&self, bytes: &[u8]) -> bool {
-        let span = Span { start: 0, end: bytes.len() };
-        self.written.as_ref().is_none_or(|written| written.find(bytes, span).is_some())
-            && self.written_word.as_ref().is_none_or(|word| word.is_match(bytes) || !bytes.is_ascii())
+        let span = Span {
+            start: 0,
+            end: bytes.len(),
+        };
+        self.written
+            .as_ref()
+            .is_none_or(|written| written.find(bytes, span).is_some())
+            && self
+                .written_word
+                .as_ref()
+                .is_none_or(|word| word.is_match(bytes) || !bytes.is_ascii())
     }
 
     /// Whether an encoded line matches.
     pub fn fits(&self, line: &[u8]) -> bool {
-        let Some(head) = head(line).filter(|head| self.fits_key(head.key)) else { return false };
+        let Some(head) = head(line).filter(|head| self.fits_key(head.key)) else {
+            return false;
+        };
         if head.level.number() > self.level_max() || !self.may_be_in(line) {
             return false;
         }
@@ -111,7 +143,10 @@ impl Filter {
             && record.level.number() <= self.level_max()
             && self.search.target.as_ref().is_none_or(under)
             && (self.phrase.is_empty() || self.phrase.is_in(&as_shown(record)))
-            && self.regex.as_ref().is_none_or(|regex| says(&|said| regex.is_match(said)))
+            && self
+                .regex
+                .as_ref()
+                .is_none_or(|regex| says(&|said| regex.is_match(said)))
     }
 }
 
@@ -123,18 +158,34 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
         .dfa_size_limit(Some(LOG_REGEX_BYTES_MAX))
         .hybrid_cache_capacity(LOG_REGEX_BYTES_MAX);
     let syntax = syntax::Config::new().nest_limit(LOG_REGEX_DEPTH_MAX);
-    let built = meta::Builder::new().configure(config).syntax(syntax).build(regex);
+    let built = meta::Builder::new()
+        .configure(config)
+        .syntax(syntax)
+        .build(regex);
     built.map_err(|error| {
-        let reason = error.syntax_error().map_or_else(|| error.to_string(), ToString::to_string);
+        let reason = error
+            .syntax_error()
+            .map_or_else(|| error.to_string(), ToString::to_string);
         // The parser's message spans several lines, and the last one is the reason.
-        let last = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        SearchError::Regex { reason: last.to_owned() }
+        let last = reason
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .trim_start_matches("error: ");
+        SearchError::Regex {
+            reason: last.to_owned(),
+        }
     })
 }
 
 /// A line as the console and `ringfort logs` show it, so that a part which was copied from there matches.
 fn as_shown(record: &Record) -> String {
-    let fields = String::from_iter(record.fields.iter().map(|(name, value)| format!(" {name}={value}")));
+    let fields = String::from_iter(
+        record
+            .fields
+            .iter()
+            .map(|(name, value)| format!(" {name}={value}")),
+    );
     let spans = record.spans.join(" › ");
     let console = match (record.fields.get("by"), record.fields.get("what")) {
         (Some(by), Some(what)) => format!("{by}: {what}"),
@@ -145,8 +196,13 @@ fn as_shown(record: &Record) -> String {
 
 /// Searches for the longest ASCII word of a text, in any letter case. JSON escaping does not change a word.
 fn written_word(text: &str) -> Result<Option<meta::Regex>, SearchError> {
-    let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
-    words.max_by_key(|word| word.len()).map(|word| compile(&format!("(?i){word}"))).transpose()
+    let words = text
+        .split(|c: char| !c.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty());
+    words
+        .max_by_key(|word| word.len())
+        .map(|word| compile(&format!("(?i){word}")))
+        .transpose()
 }
 
 /// Searches for the prefix of every match, if JSON escaping cannot have changed it.
@@ -163,6 +219,10 @@ fn written_regex(regex: &str) -> Option<Prefilter> {
         }
         after_backslash = !after_backslash && c == '\\';
     }
-    let hir = syntax::parse_with(regex, &syntax::Config::new().nest_limit(LOG_REGEX_DEPTH_MAX)).ok()?;
+    let hir = syntax::parse_with(
+        regex,
+        &syntax::Config::new().nest_limit(LOG_REGEX_DEPTH_MAX),
+    )
+    .ok()?;
     Prefilter::from_hir_prefix(MatchKind::LeftmostFirst, &hir)
 }

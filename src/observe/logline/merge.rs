@@ -38,7 +38,11 @@ pub fn merge(parts: Vec<Part>, direction: Direction, lines_max: usize) -> Merged
             Direction::Backward => records.retain(|record| record.stamp >= horizon),
         }
         next = Some(match direction {
-            Direction::Forward => Key { stamp: horizon, node: ringfort_base::id::NodeId(u64::MAX), n: u64::MAX },
+            Direction::Forward => Key {
+                stamp: horizon,
+                node: ringfort_base::id::NodeId(u64::MAX),
+                n: u64::MAX,
+            },
             Direction::Backward => Key::at(horizon),
         });
     }

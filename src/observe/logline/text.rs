@@ -43,7 +43,11 @@ pub fn from_bytes(bytes: &[u8]) -> String {
 pub fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for c in text.chars() {
-        if is_harmless(c) || c == '\n' || c == '\t' { plain.push(c) } else { plain.extend(c.escape_default()) }
+        if is_harmless(c) || c == '\n' || c == '\t' {
+            plain.push(c)
+        } else {
+            plain.extend(c.escape_default())
+        }
     }
     plain
 }
@@ -51,7 +55,11 @@ pub fn plain(text: &str) -> String {
 /// Escapes all texts of a record, and removes a request that an older release quoted in it.
 pub fn plain_record(mut record: Record) -> Record {
     migrate::quotes::remove(&mut record.message);
-    let fields = record.fields.iter().map(|(name, value)| (plain(name), plain(value))).collect();
+    let fields = record
+        .fields
+        .iter()
+        .map(|(name, value)| (plain(name), plain(value)))
+        .collect();
     Record {
         target: plain(&record.target),
         message: plain(&record.message),
@@ -105,5 +113,9 @@ pub fn body(record: &Record) -> String {
 pub fn line(record: &Record, name_of_node: &str) -> String {
     let at = time::rfc3339(record.stamp.ms());
     let level = record.level.name().to_uppercase();
-    format!("{at} {level:<5} {} {}", one_line(name_of_node), body(record))
+    format!(
+        "{at} {level:<5} {} {}",
+        one_line(name_of_node),
+        body(record)
+    )
 }

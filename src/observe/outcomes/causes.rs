@@ -40,20 +40,33 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
     while !symptoms.is_empty() {
         // Descend from the most informative symptom. A worker may put into its own queue, so there can be a cycle.
         let mut chain = vec![symptoms.remove(0)];
-        while let Some(at) = chain.first().and_then(|lead| closest_cause(traffic, &symptoms, lead, &explains)) {
+        while let Some(at) = chain
+            .first()
+            .and_then(|lead| closest_cause(traffic, &symptoms, lead, &explains))
+        {
             chain.insert(0, symptoms.remove(at));
         }
-        while let Some(at) = symptoms.iter().position(|it| chain.iter().any(|known| explains(known, it))) {
+        while let Some(at) = symptoms
+            .iter()
+            .position(|it| chain.iter().any(|known| explains(known, it)))
+        {
             chain.push(symptoms.remove(at));
         }
 
-        causes.push(Cause { lead: chain.remove(0), effects: chain, beside: Vec::new() });
+        causes.push(Cause {
+            lead: chain.remove(0),
+            effects: chain,
+            beside: Vec::new(),
+        });
     }
 
     let mut groups = Vec::new();
     while !causes.is_empty() {
         let mut group = causes.remove(0);
-        while let Some(at) = causes.iter().position(|other| group.is_related_to(other, dependencies)) {
+        while let Some(at) = causes
+            .iter()
+            .position(|other| group.is_related_to(other, dependencies))
+        {
             group.absorb(causes.remove(at));
         }
         groups.push(group);
@@ -69,33 +82,65 @@ fn closest_cause(
     explains: &dyn Fn(&Trend, &Trend) -> bool,
 ) -> Option<usize> {
     let count = |trend: &Trend| traffic.total(&|it| *it == trend.series, TOGETHER_S).calls;
-    let distance = |it: &Trend| (it.age_s.abs_diff(effect.age_s) / SAME_ONSET_S, (count(it) - count(effect)).abs());
+    let distance = |it: &Trend| {
+        (
+            it.age_s.abs_diff(effect.age_s) / SAME_ONSET_S,
+            (count(it) - count(effect)).abs(),
+        )
+    };
 
-    let candidates = symptoms.iter().enumerate().filter(|(_, it)| explains(it, effect));
+    let candidates = symptoms
+        .iter()
+        .enumerate()
+        .filter(|(_, it)| explains(it, effect));
     // A fault says more than a change of rate in the same place.
     let ranked = candidates.map(|(at, it)| (at, !it.is_fault(), distance(it)));
     let closest = ranked.min_by(|(_, is_rate, one), (_, other_is_rate, other)| {
-        (is_rate, one.0).cmp(&(other_is_rate, other.0)).then(one.1.total_cmp(&other.1))
+        (is_rate, one.0)
+            .cmp(&(other_is_rate, other.0))
+            .then(one.1.total_cmp(&other.1))
     });
     closest.map(|(at, ..)| at)
 }
 
 fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec<Trend> {
-    let Faults { certain: mut symptoms, mut possible } = faults::find(traffic);
-    sort::by_key(&mut symptoms, |it| (it.change != FAILS, !it.series.is_request(), std::cmp::Reverse(it.age_s)));
+    let Faults {
+        certain: mut symptoms,
+        mut possible,
+    } = faults::find(traffic);
+    sort::by_key(&mut symptoms, |it| {
+        (
+            it.change != FAILS,
+            !it.series.is_request(),
+            std::cmp::Reverse(it.age_s),
+        )
+    });
 
     // A failure already says that failures have risen and successes have fallen.
     let mut trends = trends::find(&traffic.counts);
     trends.retain(|trend| {
-        let has_fault = symptoms.iter().any(|it| it.change == FAILS && it.series.is_sibling_of(&trend.series));
+        let has_fault = symptoms
+            .iter()
+            .any(|it| it.change == FAILS && it.series.is_sibling_of(&trend.series));
         !(has_fault && (trend.series.is_failure() || trend.is_fall()) || is_over(traffic, trend))
     });
     // A change in the requests comes before the work that they cause.
-    sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), it.series.stage(), !it.series.is_request()));
-    possible.retain(|it| it.change == SLOWED || trends.iter().all(|trend| trend.series != it.series));
+    sort::by_key(&mut trends, |it| {
+        (
+            it.series.meaning(),
+            !it.is_fall(),
+            it.series.stage(),
+            !it.series.is_request(),
+        )
+    });
+    possible
+        .retain(|it| it.change == SLOWED || trends.iter().all(|trend| trend.series != it.series));
     symptoms.extend(trends);
 
-    while let Some(at) = possible.iter().position(|it| symptoms.iter().any(|effect| explains(it, effect))) {
+    while let Some(at) = possible
+        .iter()
+        .position(|it| symptoms.iter().any(|effect| explains(it, effect)))
+    {
         symptoms.push(possible.remove(at));
     }
     symptoms
@@ -107,12 +152,17 @@ fn is_over(traffic: &Traffic, trend: &Trend) -> bool {
         return faults::has_ended(traffic, &trend.series);
     }
 
-    let [latest, since_onset] = [STEP_S, trend.age_s].map(|span_s| traffic.total(&|it| *it == trend.series, span_s));
-    trend.is_fall() && latest.calls >= RECOVERY_CALLS_MIN && latest.calls_per_s() > 3.0 * since_onset.calls_per_s()
+    let [latest, since_onset] =
+        [STEP_S, trend.age_s].map(|span_s| traffic.total(&|it| *it == trend.series, span_s));
+    trend.is_fall()
+        && latest.calls >= RECOVERY_CALLS_MIN
+        && latest.calls_per_s() > 3.0 * since_onset.calls_per_s()
 }
 
 fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effect: &Trend) -> bool {
-    let Some((used, user)) = cause.series.component().zip(effect.series.component()) else { return false };
+    let Some((used, user)) = cause.series.component().zip(effect.series.component()) else {
+        return false;
+    };
     let is_in_time = cause.age_s + cause.uncertainty_s + TOGETHER_S >= effect.age_s;
     let is_backlog = effect.series.meaning() == Meaning::Backlog;
     if !is_in_time || !(effect.is_bad() || is_backlog) {
@@ -136,13 +186,16 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
     }
 
     // A removed bucket has no name in its series.
-    let is_used = |it: &Resource| it.kind == used.kind && (it.name == used.name || used.name.is_empty());
+    let is_used =
+        |it: &Resource| it.kind == used.kind && (it.name == used.name || used.name.is_empty());
     let is_edge = match used.kind {
         // Only the jobs of a queue depend on its worker, and its puts do not.
         ResourceKind::Export => effect.series.activity != JOB_PUTS,
         ResourceKind::Server => true,
         // What other callers get from a bucket says nothing about the app.
-        ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => cause.series.is_nested(),
+        ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => {
+            cause.series.is_nested()
+        }
         ResourceKind::Index
         | ResourceKind::Token
         | ResourceKind::User
@@ -162,34 +215,49 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
 
     // A handler that responds with a 5xx has not failed itself, so the app's calls also depend on what it uses.
     let handler = ResourceKind::Export.named(HANDLER);
-    let through_handler = (user == Resource::APP).then(|| dependencies.used_by(&handler)).into_iter().flatten();
+    let through_handler = (user == Resource::APP)
+        .then(|| dependencies.used_by(&handler))
+        .into_iter()
+        .flatten();
 
     // A refused token never reaches the handler. A backlog builds up over time, but a call fails with its dependency.
     is_edge
         && !effect.is_about_access()
-        && dependencies.used_by(&user).chain(through_handler).any(is_used)
+        && dependencies
+            .used_by(&user)
+            .chain(through_handler)
+            .any(is_used)
         && (is_backlog || cause.began_with(effect))
 }
 
 fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -> bool {
-    let is_of_workers = cause.series.activity != JOB_PUTS && cause.series.meaning() == Meaning::Failed;
+    let is_of_workers =
+        cause.series.activity != JOB_PUTS && cause.series.meaning() == Meaning::Failed;
     let workers_have_left = || {
         [JOB_TAKES, "pulls"].contains(&cause.series.activity.as_str())
             && cause.change == "stopped"
-            && traffic.total(&|it| it.has_same_object(&cause.series), TOGETHER_S).calls == 0.0
+            && traffic
+                .total(&|it| it.has_same_object(&cause.series), TOGETHER_S)
+                .calls
+                == 0.0
     };
 
     match (effect.series.meaning(), effect.series.result.as_str()) {
         (Meaning::Backlog, _) => is_of_workers || workers_have_left(),
         (_, "group_full") => is_of_workers || cause.series.meaning() == Meaning::Backlog,
-        (_, "repeated") => is_of_workers && (cause.series.activity == JOB_TRIES || cause.series.is_refusal()),
+        (_, "repeated") => {
+            is_of_workers && (cause.series.activity == JOB_TRIES || cause.series.is_refusal())
+        }
         _ => false,
     }
 }
 
 impl Cause {
     pub fn symptoms(&self) -> impl Iterator<Item = &Trend> {
-        [&self.lead].into_iter().chain(&self.effects).chain(&self.beside)
+        [&self.lead]
+            .into_iter()
+            .chain(&self.effects)
+            .chain(&self.beside)
     }
 
     /// Whether something fails or is slow. Otherwise only rates have changed, which may be intended.
@@ -198,53 +266,82 @@ impl Cause {
     }
 
     pub fn absorb(&mut self, other: Self) {
-        self.beside.extend([other.lead].into_iter().chain(other.effects).chain(other.beside));
+        self.beside.extend(
+            [other.lead]
+                .into_iter()
+                .chain(other.effects)
+                .chain(other.beside),
+        );
     }
 
     /// The resources whose change could have caused this.
     pub fn suspects(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
-        let is_of_setup =
-            series.result == "server_unavailable" || ["401", "403", "407"].contains(&series.detail.as_str());
+        let is_of_setup = series.result == "server_unavailable"
+            || ["401", "403", "407"].contains(&series.detail.as_str());
         if series.kind == SERVER && is_of_setup {
             // The app's code sees neither the address nor the secret.
             suspects.remove(&Resource::APP);
         } else if self.lead.is_bad() && !self.lead.is_about_access() {
-            suspects.extend(series.component().iter().flat_map(|it| dependencies.reachable_from(it)));
+            suspects.extend(
+                series
+                    .component()
+                    .iter()
+                    .flat_map(|it| dependencies.reachable_from(it)),
+            );
         }
 
-        let cannot_connect = series.result == "server_unavailable" || (series.kind == SERVER && series.detail == "407");
+        let cannot_connect = series.result == "server_unavailable"
+            || (series.kind == SERVER && series.detail == "407");
         if cannot_connect || (series.kind == "sink" && series.result == "failed") {
             suspects.insert(Resource::CALL_SETTINGS);
         }
 
         // Keys go missing when the task that renews them no longer runs.
-        if let Some(bucket) = series.component().filter(|_| series.meaning() == Meaning::Missed) {
-            let users = dependencies.users_of(&bucket).flat_map(|export| dependencies.users_of(export));
+        if let Some(bucket) = series
+            .component()
+            .filter(|_| series.meaning() == Meaning::Missed)
+        {
+            let users = dependencies
+                .users_of(&bucket)
+                .flat_map(|export| dependencies.users_of(export));
             suspects.extend(users.filter(|it| it.kind == ResourceKind::Task).cloned());
         }
 
         // A server that rejects the content of a job's request may get it from the export that has put the job.
-        if let Some(server) =
-            series.component().filter(|_| series.kind == SERVER && ["400", "422"].contains(&&*series.detail))
+        if let Some(server) = series
+            .component()
+            .filter(|_| series.kind == SERVER && ["400", "422"].contains(&&*series.detail))
         {
-            let queues = dependencies.users_of(&server).flat_map(|worker| dependencies.users_of(worker));
+            let queues = dependencies
+                .users_of(&server)
+                .flat_map(|worker| dependencies.users_of(worker));
             let producers = queues.flat_map(|queue| dependencies.fillers_of(queue));
             let inputs = producers.flat_map(|producer| dependencies.used_by(producer));
-            suspects.extend(inputs.filter(|it| it.kind == ResourceKind::Document).cloned());
+            suspects.extend(
+                inputs
+                    .filter(|it| it.kind == ResourceKind::Document)
+                    .cloned(),
+            );
         }
 
         // The series of a removed bucket does not name it, so any bucket of the failing export may be the one.
         if series.is_nested() && series.kind != SERVER && series.object.is_empty() {
-            let users = self.effects.iter().filter_map(|effect| effect.series.component());
+            let users = self
+                .effects
+                .iter()
+                .filter_map(|effect| effect.series.component());
             let used = users.flat_map(|user| dependencies.reachable_from(&user));
             suspects.extend(used.filter(|it| ResourceKind::parse(&series.kind) == Some(it.kind)));
         }
 
         // Among changes of rate, the lead need not be the origin. A fall at a later stage is only an effect.
         if !self.is_fault() {
-            let origins = self.beside.iter().filter(|it| !it.is_fall() || it.series.stage() <= series.stage());
+            let origins = self
+                .beside
+                .iter()
+                .filter(|it| !it.is_fall() || it.series.stage() <= series.stage());
             suspects.extend(origins.flat_map(|trend| trend.resources.iter().cloned()));
         }
         suspects.into_iter().collect()
@@ -254,13 +351,16 @@ impl Cause {
         let (own, theirs) = (&self.lead.series, &other.lead.series);
         if other.lead.change == FAILS || (other.is_fault() && theirs.kind == SERVER) {
             // Two failures stay apart, unless they are one refusal of one caller or show in one component.
-            let is_same_refusal = own.is_refusal() && own.is_request() && own.result == theirs.result;
+            let is_same_refusal =
+                own.is_refusal() && own.is_request() && own.result == theirs.result;
             return (is_same_refusal && own.token == theirs.token)
                 || (own.component() == theirs.component() && self.lead.began_with(&other.lead));
         }
 
         // When requests fail, the work that they would have caused falls, also in components that nothing links to them.
-        let fails_requests = self.symptoms().any(|it| it.change == FAILS && it.series.is_request());
+        let fails_requests = self
+            .symptoms()
+            .any(|it| it.change == FAILS && it.series.is_request());
         // Background work also falls when an earlier stage changes without failing.
         let is_downstream = own.stage() < theirs.stage() && theirs.stage() >= 2;
         if (fails_requests || is_downstream)
@@ -270,11 +370,20 @@ impl Cause {
             return true;
         }
 
-        let is_of_app = |it: &Trend| it.series.component().is_some_and(|it| dependencies.contains(&it));
-        let is_near = |one: &Trend, other: &Trend| {
-            one.resources.iter().any(|it| other.resources.contains(it)) || (is_of_app(one) && is_of_app(other))
+        let is_of_app = |it: &Trend| {
+            it.series
+                .component()
+                .is_some_and(|it| dependencies.contains(&it))
         };
-        self.symptoms().any(|own| other.symptoms().any(|theirs| own.began_with(theirs) && is_near(own, theirs)))
+        let is_near = |one: &Trend, other: &Trend| {
+            one.resources.iter().any(|it| other.resources.contains(it))
+                || (is_of_app(one) && is_of_app(other))
+        };
+        self.symptoms().any(|own| {
+            other
+                .symptoms()
+                .any(|theirs| own.began_with(theirs) && is_near(own, theirs))
+        })
     }
 }
 
@@ -289,7 +398,13 @@ impl Trend {
     }
 
     pub fn is_about_access(&self) -> bool {
-        ["unauthorized", "forbidden", "device_blocked", "too_many_requests"].contains(&self.series.result.as_str())
+        [
+            "unauthorized",
+            "forbidden",
+            "device_blocked",
+            "too_many_requests",
+        ]
+        .contains(&self.series.result.as_str())
             && !self.series.is_nested()
     }
 

@@ -43,7 +43,13 @@ pub struct RecentError {
 impl Dependencies {
     pub fn merge(all: impl IntoIterator<Item = Self>) -> Self {
         let mut merged = Self::default();
-        for Self { uses, fills, errors, obstacles } in all {
+        for Self {
+            uses,
+            fills,
+            errors,
+            obstacles,
+        } in all
+        {
             merged.uses.extend(uses);
             merged.fills.extend(fills);
             merged.obstacles.extend(obstacles);
@@ -64,19 +70,30 @@ impl Dependencies {
     }
 
     pub fn used_by<'d>(&'d self, user: &'d Resource) -> impl Iterator<Item = &'d Resource> {
-        self.uses.iter().filter(move |(it, _)| it == user).map(|(_, used)| used)
+        self.uses
+            .iter()
+            .filter(move |(it, _)| it == user)
+            .map(|(_, used)| used)
     }
 
     pub fn users_of<'d>(&'d self, used: &'d Resource) -> impl Iterator<Item = &'d Resource> {
-        self.uses.iter().filter(move |(_, it)| it == used).map(|(user, _)| user)
+        self.uses
+            .iter()
+            .filter(move |(_, it)| it == used)
+            .map(|(user, _)| user)
     }
 
     pub fn fillers_of<'d>(&'d self, bucket: &'d Resource) -> impl Iterator<Item = &'d Resource> {
-        self.fills.iter().filter(move |(_, it)| it == bucket).map(|(export, _)| export)
+        self.fills
+            .iter()
+            .filter(move |(_, it)| it == bucket)
+            .map(|(export, _)| export)
     }
 
     pub fn contains(&self, component: &Resource) -> bool {
-        self.uses.iter().any(|(user, used)| user == component || used == component)
+        self.uses
+            .iter()
+            .any(|(user, used)| user == component || used == component)
     }
 
     /// A component, and all that it uses during a call. The search ends at a queue, because a put does not wait for the

@@ -5,8 +5,8 @@ use super::shift::DAY_S;
 use super::traffic::{Period, Traffic, duration_text};
 use super::trends::Trend;
 use super::{
-    APP_CALLS, EXPORT, JOB_PUTS, JOB_TRIES, Meaning, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS, SERVER, Series,
-    WRITES,
+    APP_CALLS, EXPORT, JOB_PUTS, JOB_TRIES, Meaning, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS,
+    SERVER, Series, WRITES,
 };
 
 pub const FAILS: &str = "fails";
@@ -56,22 +56,34 @@ struct Run {
 }
 
 pub fn find(traffic: &Traffic) -> Faults {
-    let counters = Vec::from_iter(traffic.series().filter(|series| series.measure == Measure::Count));
+    let counters = Vec::from_iter(
+        traffic
+            .series()
+            .filter(|series| series.measure == Measure::Count),
+    );
     let mut faults = Faults::default();
     for siblings in counters.chunk_by(|one, other| one.is_sibling_of(other)) {
-        let Some(first) = siblings.first() else { continue };
-        faults.certain.extend(failure(traffic, siblings, &Series::is_failure));
+        let Some(first) = siblings.first() else {
+            continue;
+        };
+        faults
+            .certain
+            .extend(failure(traffic, siblings, &Series::is_failure));
 
         if first.is_nested() || first.kind == SERVER {
-            let is_unwanted =
-                |it: &Series| !it.is_failure() && matches!(it.meaning(), Meaning::Failed | Meaning::Missed);
-            faults.possible.extend(failure(traffic, siblings, &is_unwanted));
+            let is_unwanted = |it: &Series| {
+                !it.is_failure() && matches!(it.meaning(), Meaning::Failed | Meaning::Missed)
+            };
+            faults
+                .possible
+                .extend(failure(traffic, siblings, &is_unwanted));
         }
 
         // The time of other requests depends on their size, or includes a wait.
         let is_timed = [EXPORT, SERVER].contains(&first.kind.as_str())
             || first.is_nested()
-            || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS].contains(&first.activity.as_str());
+            || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS]
+                .contains(&first.activity.as_str());
         match is_timed.then(|| slowdown(traffic, first)).flatten() {
             Some((trend, true)) => faults.certain.push(trend),
             Some((trend, false)) => faults.possible.push(trend),
@@ -81,23 +93,32 @@ pub fn find(traffic: &Traffic) -> Faults {
     faults
 }
 
-fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> bool) -> Option<Trend> {
+fn failure(
+    traffic: &Traffic,
+    siblings: &[&Series],
+    is_bad: &dyn Fn(&Series) -> bool,
+) -> Option<Trend> {
     let first = siblings.iter().find(|series| is_bad(series))?;
     let mut periods = traffic.periods_with_failures(&|it| it.is_sibling_of(first), is_bad);
     periods.retain(|period| period.calls > 0.0);
 
     // A wrong path or name never succeeds, so occasional typos would otherwise add up to one long run.
     if first.is_request() && siblings.iter().all(|series| is_bad(series)) {
-        let burst = periods.chunk_by(|newer, older| older.age_s <= newer.began_s() + REQUEST_PAUSE_S_MAX).next()?;
+        let burst = periods
+            .chunk_by(|newer, older| older.age_s <= newer.began_s() + REQUEST_PAUSE_S_MAX)
+            .next()?;
         periods.truncate(burst.len());
     }
 
-    let run = failing_run(&periods).filter(|run| !first.is_request() || run.total.age_s <= REQUEST_PAUSE_S_MAX)?;
+    let run = failing_run(&periods)
+        .filter(|run| !first.is_request() || run.total.age_s <= REQUEST_PAUSE_S_MAX)?;
     if first.activity == JOB_TRIES && run.total.failed_share() < FAILED_TRIES_SHARE_MIN {
         return None;
     }
 
-    let Period { calls, failures, .. } = run.total;
+    let Period {
+        calls, failures, ..
+    } = run.total;
     let is_frequent = failures >= FAILURES_MIN && run.steps >= 2;
     let is_constant = !first.is_request() && run.steps >= 3 && run.total.failed_share() > 0.7;
     if !is_frequent && !is_constant {
@@ -105,10 +126,16 @@ fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> 
     }
 
     // Name the result that is most frequent now, which may differ from the one with which the run began.
-    let latest_s = periods.iter().filter(|it| it.failures > 0.0).take(2).last()?.began_s();
+    let latest_s = periods
+        .iter()
+        .filter(|it| it.failures > 0.0)
+        .take(2)
+        .last()?
+        .began_s();
     let count = |series: &Series, span_s| traffic.total(&|it| it == series, span_s).calls;
     let bad = siblings.iter().filter(|series| is_bad(series));
-    let series = bad.max_by(|one, other| count(one, latest_s).total_cmp(&count(other, latest_s)))?;
+    let series =
+        bad.max_by(|one, other| count(one, latest_s).total_cmp(&count(other, latest_s)))?;
 
     let predicate = match series.result.as_str() {
         "server_unavailable" if series.detail == NO_ADDRESS => {
@@ -118,31 +145,55 @@ fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> 
         "server_unfinished" => "get no complete response".to_owned(),
         _ => series.predicate(),
     };
-    let others = if count(series, run.age_s) + 0.5 < failures { ", or fail in another way" } else { "" };
+    let others = if count(series, run.age_s) + 0.5 < failures {
+        ", or fail in another way"
+    } else {
+        ""
+    };
     let percent = run.total.failed_percent();
-    let text = format!("{} {predicate}{others}: {failures:.0} of {calls:.0} ({percent}).", series.subject());
+    let text = format!(
+        "{} {predicate}{others}: {failures:.0} of {calls:.0} ({percent}).",
+        series.subject()
+    );
     Some(run.to_trend(series, FAILS, text))
 }
 
 /// Whether a series of failures is over.
 pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
-    let mut periods = traffic.periods_with_failures(&|it| it.is_sibling_of(series), &|it| it == series);
+    let mut periods =
+        traffic.periods_with_failures(&|it| it.is_sibling_of(series), &|it| it == series);
     periods.retain(|period| period.calls > 0.0);
-    let Some(last) = periods.iter().position(|period| period.failures > 0.0) else { return true };
+    let Some(last) = periods.iter().position(|period| period.failures > 0.0) else {
+        return true;
+    };
 
     let (since, earlier) = periods.split_at(last);
     let latest: Period = earlier.iter().take(6).sum();
     let expected = since.iter().sum::<Period>().calls * latest.failed_share();
 
-    let span_s = earlier.iter().take(6).next_back().map_or(0, Period::began_s) - latest.age_s;
-    let failing_steps = earlier.iter().take(6).filter(|period| period.failures > 0.0).count() as u64;
+    let span_s = earlier
+        .iter()
+        .take(6)
+        .next_back()
+        .map_or(0, Period::began_s)
+        - latest.age_s;
+    let failing_steps = earlier
+        .iter()
+        .take(6)
+        .filter(|period| period.failures > 0.0)
+        .count() as u64;
     let has_paused = since.is_empty() && latest.age_s > PAUSE_S_MAX.max(3 * span_s / failing_steps);
     expected >= EXPECTED_FAILURES || has_paused
 }
 
 /// `periods` are those with calls, newest first.
 fn failing_run(periods: &[Period]) -> Option<Run> {
-    let failing = || periods.iter().enumerate().filter(|(_, period)| period.failures > 0.0);
+    let failing = || {
+        periods
+            .iter()
+            .enumerate()
+            .filter(|(_, period)| period.failures > 0.0)
+    };
     let (last, _) = failing().next()?;
     let (third_last, _) = failing().take(3).last()?;
 
@@ -150,7 +201,11 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
     // failure may dilute that share, or a fault that is over would seem to go on at a lower rate.
     let latest: Period = periods.get(last..=third_last.min(last + 30))?.iter().sum();
     let newest: Period = periods.iter().skip(last).take(2).sum();
-    let share = if newest.failures >= FAILURES_MIN { newest.failed_share() } else { latest.failed_share() };
+    let share = if newest.failures >= FAILURES_MIN {
+        newest.failed_share()
+    } else {
+        latest.failed_share()
+    };
 
     // Walk back until the failures fall short of that share: the start of the run is where their surplus peaks.
     let mut surplus = 0.0;
@@ -175,7 +230,13 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
 
     // In a complete outage, the successes of the first period came before the fault.
     let mut total: Period = run.iter().sum();
-    if run.len() > 3 && run.iter().rev().skip(1).all(|period| period.failures >= period.calls) {
+    if run.len() > 3
+        && run
+            .iter()
+            .rev()
+            .skip(1)
+            .all(|period| period.failures >= period.calls)
+    {
         total.calls = total.failures;
     }
 
@@ -185,7 +246,8 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
         age_s,
         uncertainty_s: worked_s.saturating_sub(age_s),
     };
-    (share.min(found.total.failed_share()) >= FAILED_SHARE_MIN && found.is_ongoing()).then_some(found)
+    (share.min(found.total.failed_share()) >= FAILED_SHARE_MIN && found.is_ongoing())
+        .then_some(found)
 }
 
 /// A rise of the mean duration, and whether it is certain.
@@ -193,36 +255,69 @@ fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let mut periods = traffic.periods(&|it| it.is_sibling_of(series));
     periods.retain(|period| period.mean_ms().is_some());
 
-    let latest_ms = periods.iter().take(SLOW_STEPS_MIN).sum::<Period>().mean_ms()?;
-    let steps = periods.iter().take_while(|it| it.mean_ms() >= Some(latest_ms / 3.0)).count();
+    let latest_ms = periods
+        .iter()
+        .take(SLOW_STEPS_MIN)
+        .sum::<Period>()
+        .mean_ms()?;
+    let steps = periods
+        .iter()
+        .take_while(|it| it.mean_ms() >= Some(latest_ms / 3.0))
+        .count();
     let (slow, earlier) = periods.split_at(steps);
     let age_s = slow.last()?.began_s();
     // The step before the run may hold its first calls, and a call counts only when it has ended.
-    let earlier = earlier.get(1..).filter(|rest| !rest.is_empty()).unwrap_or(earlier);
-    let worked_s = earlier.first().map_or(age_s + UNKNOWN_ONSET_S, Period::began_s);
-    let run = Run { total: slow.iter().sum(), steps, age_s, uncertainty_s: worked_s.saturating_sub(age_s) };
+    let earlier = earlier
+        .get(1..)
+        .filter(|rest| !rest.is_empty())
+        .unwrap_or(earlier);
+    let worked_s = earlier
+        .first()
+        .map_or(age_s + UNKNOWN_ONSET_S, Period::began_s);
+    let run = Run {
+        total: slow.iter().sum(),
+        steps,
+        age_s,
+        uncertainty_s: worked_s.saturating_sub(age_s),
+    };
     if steps < 2 || !run.is_ongoing() {
         return None;
     }
 
     let now_ms = run.total.mean_ms()?;
-    let series = Series { result: OK.to_owned(), detail: String::new(), ..series.clone() };
-    let text = format!("{} are slow: they take {} on average", series.subject(), duration_text(now_ms));
-    // Calls that fail at once are no baseline, or each repair would be a slowdown.
-    let baseline = earlier.iter().filter(|it| it.failed_share() < FAILED_SHARE_MIN).take(10 * SLOW_STEPS_MIN);
-    let Some(before_ms) = baseline.sum::<Period>().mean_ms() else {
-        return (now_ms >= ALWAYS_SLOW_MS).then(|| (run.to_trend(&series, SLOWED, format!("{text}.")), false));
+    let series = Series {
+        result: OK.to_owned(),
+        detail: String::new(),
+        ..series.clone()
     };
-    let is_slow = |ms: f64| ms >= SLOWDOWN_FACTOR_MIN * before_ms && ms - before_ms >= SLOWDOWN_MS_MIN;
+    let text = format!(
+        "{} are slow: they take {} on average",
+        series.subject(),
+        duration_text(now_ms)
+    );
+    // Calls that fail at once are no baseline, or each repair would be a slowdown.
+    let baseline = earlier
+        .iter()
+        .filter(|it| it.failed_share() < FAILED_SHARE_MIN)
+        .take(10 * SLOW_STEPS_MIN);
+    let Some(before_ms) = baseline.sum::<Period>().mean_ms() else {
+        return (now_ms >= ALWAYS_SLOW_MS)
+            .then(|| (run.to_trend(&series, SLOWED, format!("{text}.")), false));
+    };
+    let is_slow =
+        |ms: f64| ms >= SLOWDOWN_FACTOR_MIN * before_ms && ms - before_ms >= SLOWDOWN_MS_MIN;
     if !is_slow(now_ms) || !is_slow(latest_ms) {
         return None;
     }
 
     // After a day it is the new normal. So is a load that came at this time yesterday too.
     let yesterday = DAY_S - 3600..DAY_S + 3600;
-    let is_daily = earlier.iter().any(|it| yesterday.contains(&it.age_s) && it.mean_ms() >= Some(now_ms / 2.0));
-    let is_certain =
-        steps >= SLOW_STEPS_MIN && (SLOWDOWN_S_MIN..DAY_S).contains(&(age_s - run.total.age_s)) && !is_daily;
+    let is_daily = earlier
+        .iter()
+        .any(|it| yesterday.contains(&it.age_s) && it.mean_ms() >= Some(now_ms / 2.0));
+    let is_certain = steps >= SLOW_STEPS_MIN
+        && (SLOWDOWN_S_MIN..DAY_S).contains(&(age_s - run.total.age_s))
+        && !is_daily;
     let text = format!("{text}, and took {} before.", duration_text(before_ms));
     Some((run.to_trend(&series, SLOWED, text), is_certain))
 }

@@ -89,7 +89,11 @@ impl Slots {
     fn means(&self, ran: &Self) -> Means {
         let mut means = Means::default();
         for (means, (sums, steps)) in means.0.iter_mut().zip(self.0.iter().zip(&ran.0)) {
-            means.extend(sums.iter().zip(steps).map(|(sum, steps)| f64::from(*sum) / f64::from(*steps).max(1.0)));
+            means.extend(
+                sums.iter()
+                    .zip(steps)
+                    .map(|(sum, steps)| f64::from(*sum) / f64::from(*steps).max(1.0)),
+            );
         }
         means
     }
@@ -101,8 +105,11 @@ impl History {
     pub fn add(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
         let [.., (steps, slots)] = TIERS;
         let last = std::mem::replace(&mut self.step, step);
-        let from =
-            if (1..steps * slots as u64).contains(&step.saturating_sub(last)) { last } else { step.saturating_sub(1) };
+        let from = if (1..steps * slots as u64).contains(&step.saturating_sub(last)) {
+            last
+        } else {
+            step.saturating_sub(1)
+        };
 
         self.ran.advance(from, step);
         self.ran.add(1);
@@ -129,7 +136,8 @@ impl History {
     }
 
     fn find(&self, series: &Series) -> Result<usize, usize> {
-        self.series.binary_search_by(|(known, ..)| known.cmp(series))
+        self.series
+            .binary_search_by(|(known, ..)| known.cmp(series))
     }
 
     /// Returns whether another series fits, after evicting a rarely used one if necessary. A series that was in steady
@@ -138,23 +146,38 @@ impl History {
         if self.series.len() < SERIES_MAX {
             return true;
         }
-        let unused =
-            self.series.iter().position(|(_, _, slots)| slots.0[0].is_empty() && slots.active_slot_count() <= 2);
+        let unused = self
+            .series
+            .iter()
+            .position(|(_, _, slots)| slots.0[0].is_empty() && slots.active_slot_count() <= 2);
         unused.map(|at| self.series.remove(at)).is_some()
     }
 
     /// The total of each count, and the latest value of each level.
     pub fn latest(&self) -> impl Iterator<Item = (&Series, u64)> {
-        self.series.iter().map(|(series, total, slots)| match series.measure {
-            Measure::Count => (series, *total),
-            Measure::Level | Measure::ClusterLevel => (series, slots.0[0].front().copied().unwrap_or(0).into()),
-        })
+        self.series
+            .iter()
+            .map(|(series, total, slots)| match series.measure {
+                Measure::Count => (series, *total),
+                Measure::Level | Measure::ClusterLevel => {
+                    (series, slots.0[0].front().copied().unwrap_or(0).into())
+                }
+            })
     }
 
     /// The series that belong to part `number` of the [`PARTS`].
     pub fn part(&self, number: u8) -> Self {
-        let series = self.series.iter().filter(|(series, ..)| series.part() == number).cloned().collect();
-        Self { step: self.step, ran: self.ran.clone(), series }
+        let series = self
+            .series
+            .iter()
+            .filter(|(series, ..)| series.part() == number)
+            .cloned()
+            .collect();
+        Self {
+            step: self.step,
+            ran: self.ran.clone(),
+            series,
+        }
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -164,7 +187,10 @@ impl History {
     /// Decodes a stored history. The totals restart at zero, as Prometheus expects of a new process.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut history: Self = codec::unseal(VERSION, CONTEXT, bytes)?;
-        history.series.iter_mut().for_each(|(_, total, _)| *total = 0);
+        history
+            .series
+            .iter_mut()
+            .for_each(|(_, total, _)| *total = 0);
         Ok(history)
     }
 }
@@ -172,7 +198,13 @@ impl History {
 impl Series {
     /// Which of the [`PARTS`] of a history holds this series.
     pub fn part(&self) -> u8 {
-        let texts = [&self.activity, &self.object, &self.token, &self.result, &self.detail];
+        let texts = [
+            &self.activity,
+            &self.object,
+            &self.token,
+            &self.result,
+            &self.detail,
+        ];
         checksum::sha256(&texts.map(String::as_bytes))[0] % PARTS
     }
 }
@@ -181,13 +213,16 @@ impl Means {
     pub(super) fn join(&mut self, other: &Self, combine: fn(f64, f64) -> f64) {
         for (own, other) in self.0.iter_mut().zip(&other.0) {
             own.resize(own.len().max(other.len()), 0.0);
-            own.iter_mut().zip(other).for_each(|(own, other)| *own = combine(*own, *other));
+            own.iter_mut()
+                .zip(other)
+                .for_each(|(own, other)| *own = combine(*own, *other));
         }
     }
 
     pub(super) fn sum<'m>(all: impl IntoIterator<Item = &'m Self>) -> Self {
         let mut sum = Self::default();
-        all.into_iter().for_each(|means| sum.join(means, |one, other| one + other));
+        all.into_iter()
+            .for_each(|means| sum.join(means, |one, other| one + other));
         sum
     }
 }
@@ -195,12 +230,23 @@ impl Means {
 impl Merged {
     /// Merges whole histories or their parts. This machine's history must come first.
     pub fn of(histories: &[History]) -> Self {
-        let mut merged = Self { step: histories.first().map_or(0, |own| own.step), ..Self::default() };
+        let mut merged = Self {
+            step: histories.first().map_or(0, |own| own.step),
+            ..Self::default()
+        };
         for History { ran, series, .. } in histories {
             merged.ran.join(&ran.means(ran), f64::max);
             for (series, _, slots) in series {
-                let combine = if series.measure == Measure::ClusterLevel { f64::max } else { |one, other| one + other };
-                merged.series.entry(series.clone()).or_default().join(&slots.means(ran), combine);
+                let combine = if series.measure == Measure::ClusterLevel {
+                    f64::max
+                } else {
+                    |one, other| one + other
+                };
+                merged
+                    .series
+                    .entry(series.clone())
+                    .or_default()
+                    .join(&slots.means(ran), combine);
             }
         }
         merged
@@ -208,16 +254,25 @@ impl Merged {
 
     /// The points of one tier, newest first. Only completed slots in which a machine was running are used.
     pub(super) fn points(&self, means: &Means, tier: usize, slots_per_point: usize) -> Vec<Point> {
-        let (Some((steps, _)), Some(ran), Some(means)) = (TIERS.get(tier), self.ran.0.get(tier), means.0.get(tier))
+        let (Some((steps, _)), Some(ran), Some(means)) =
+            (TIERS.get(tier), self.ran.0.get(tier), means.0.get(tier))
         else {
             return Vec::new();
         };
 
         let steps_in_newest_slot = self.step % steps + 1;
         let values = means.iter().copied().chain(std::iter::repeat(0.0));
-        let slots = (0..).zip(ran).zip(values).filter(|((_, ran), _)| **ran > 0.0);
+        let slots = (0..)
+            .zip(ran)
+            .zip(values)
+            .filter(|((_, ran), _)| **ran > 0.0);
         let slots: Vec<(u64, f64)> = slots
-            .filter_map(|((at, _), value)| Some(((at * steps + steps_in_newest_slot).checked_sub(*steps)?, value)))
+            .filter_map(|((at, _), value)| {
+                Some((
+                    (at * steps + steps_in_newest_slot).checked_sub(*steps)?,
+                    value,
+                ))
+            })
             .collect();
 
         let point = |slots: &[(u64, f64)]| Point {
@@ -248,11 +303,19 @@ impl Merged {
     /// The curve of a series in display units: counts are per minute.
     pub fn curve_of(&self, series: &Series) -> Vec<Point> {
         let curve = self.curve(self.series.get(series).unwrap_or(&Means::default()));
-        curve.into_iter().map(|point| Point { value: series.measure.in_display_unit(point.value), ..point }).collect()
+        curve
+            .into_iter()
+            .map(|point| Point {
+                value: series.measure.in_display_unit(point.value),
+                ..point
+            })
+            .collect()
     }
 
     pub fn curves(&self) -> impl Iterator<Item = (&Series, Vec<Point>)> {
-        self.series.keys().map(|series| (series, self.curve_of(series)))
+        self.series
+            .keys()
+            .map(|series| (series, self.curve_of(series)))
     }
 
     /// The mean duration of one outcome in the last `span_s` seconds. `times` is the history of the summed durations,
@@ -260,7 +323,14 @@ impl Merged {
     pub fn mean_ms(&self, times: &Self, series: &Series, span_s: u64) -> Option<f64> {
         // After an update from a release that recorded no durations, the counts reach further back than the durations.
         let span_s = span_s.min(times.known_s());
-        let recent = |merged: &Self| mean(merged.curve_of(series).iter().filter(|point| point.age_s < span_s));
+        let recent = |merged: &Self| {
+            mean(
+                merged
+                    .curve_of(series)
+                    .iter()
+                    .filter(|point| point.age_s < span_s),
+            )
+        };
 
         let count = recent(self);
         let ms = recent(times);
@@ -276,7 +346,11 @@ impl Merged {
 impl Measure {
     /// Converts a mean per step to display units: counts become a rate per minute.
     pub(super) fn in_display_unit(self, per_step: f64) -> f64 {
-        if self == Self::Count { per_step * 60.0 / STEP_S as f64 } else { per_step }
+        if self == Self::Count {
+            per_step * 60.0 / STEP_S as f64
+        } else {
+            per_step
+        }
     }
 }
 
@@ -289,8 +363,12 @@ impl Point {
 
 /// The mean over time; 0 without points.
 pub fn mean<'p>(points: impl IntoIterator<Item = &'p Point>) -> f64 {
-    let add =
-        |(sum, span_s): (f64, u64), point: &Point| (sum + point.value * point.span_s as f64, span_s + point.span_s);
+    let add = |(sum, span_s): (f64, u64), point: &Point| {
+        (
+            sum + point.value * point.span_s as f64,
+            span_s + point.span_s,
+        )
+    };
     let (sum, span_s) = points.into_iter().fold((0.0, 0), add);
     sum / span_s.max(1) as f64
 }

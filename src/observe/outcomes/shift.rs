@@ -40,14 +40,49 @@ struct Scale {
 }
 
 const SCALES: [Scale; 7] = [
-    Scale { tier: 0, slots_per_point: 1, after_min: 9, before_min: 3 },
-    Scale { tier: 0, slots_per_point: 3, after_min: 3, before_min: 3 },
-    Scale { tier: 0, slots_per_point: 6, after_min: 3, before_min: 3 },
-    Scale { tier: 1, slots_per_point: 1, after_min: 3, before_min: 4 },
-    Scale { tier: 1, slots_per_point: 6, after_min: 3, before_min: 4 },
-    Scale { tier: 2, slots_per_point: 1, after_min: 3, before_min: 24 },
+    Scale {
+        tier: 0,
+        slots_per_point: 1,
+        after_min: 9,
+        before_min: 3,
+    },
+    Scale {
+        tier: 0,
+        slots_per_point: 3,
+        after_min: 3,
+        before_min: 3,
+    },
+    Scale {
+        tier: 0,
+        slots_per_point: 6,
+        after_min: 3,
+        before_min: 3,
+    },
+    Scale {
+        tier: 1,
+        slots_per_point: 1,
+        after_min: 3,
+        before_min: 4,
+    },
+    Scale {
+        tier: 1,
+        slots_per_point: 6,
+        after_min: 3,
+        before_min: 4,
+    },
+    Scale {
+        tier: 2,
+        slots_per_point: 1,
+        after_min: 3,
+        before_min: 24,
+    },
     // With daily points a shift must last three days, so that a weekend does not count as one.
-    Scale { tier: 2, slots_per_point: 24, after_min: 3, before_min: 2 },
+    Scale {
+        tier: 2,
+        slots_per_point: 24,
+        after_min: 3,
+        before_min: 2,
+    },
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +114,11 @@ pub(super) struct ShiftDetector<'m> {
 
 /// How long a series has been in use, without its first slot, which may be partly empty.
 pub(super) fn active_s(merged: &Merged, means: &Means) -> u64 {
-    merged.curve(means).iter().rfind(|point| point.value > 0.0).map_or(0, |point| point.age_s)
+    merged
+        .curve(means)
+        .iter()
+        .rfind(|point| point.value > 0.0)
+        .map_or(0, |point| point.age_s)
 }
 
 impl ShiftDetector<'_> {
@@ -87,11 +126,16 @@ impl ShiftDetector<'_> {
         let at_scale = |scale: &Scale| {
             let points = self.points(scale.tier, scale.slots_per_point);
             // Try the earliest split first, so that the finding names the true beginning of the shift.
-            let shift =
-                (scale.after_min..points.len()).rev().find_map(|at| self.split(&points, at, scale, direction))?;
-            (self.is_established(&shift) && self.is_ongoing(&shift) && !self.is_ordinary(&shift)).then_some(shift)
+            let shift = (scale.after_min..points.len())
+                .rev()
+                .find_map(|at| self.split(&points, at, scale, direction))?;
+            (self.is_established(&shift) && self.is_ongoing(&shift) && !self.is_ordinary(&shift))
+                .then_some(shift)
         };
-        SCALES.iter().find_map(at_scale).or_else(|| self.against_last_week(direction))
+        SCALES
+            .iter()
+            .find_map(at_scale)
+            .or_else(|| self.against_last_week(direction))
     }
 
     fn points(&self, tier: usize, slots_per_point: usize) -> Vec<Point> {
@@ -101,7 +145,13 @@ impl ShiftDetector<'_> {
     }
 
     /// Compares the newest `at` points with earlier ones. Up to two points between them may hold the change itself.
-    fn split(&self, points: &[Point], at: usize, scale: &Scale, direction: Direction) -> Option<Shift> {
+    fn split(
+        &self,
+        points: &[Point],
+        at: usize,
+        scale: &Scale,
+        direction: Direction,
+    ) -> Option<Shift> {
         let (after, rest) = points.split_at_checked(at)?;
         let first = after.last()?;
         (0..=2).find_map(|between| {
@@ -126,25 +176,35 @@ impl ShiftDetector<'_> {
                 && after.iter().all(|it| direction.has_gap(usual, it.value));
             // Leave the first points after the split out of the new mean. They may lie in the transition, and would
             // make a complete stop look like a fall.
-            is_shift.then(|| Shift { now: mean(after.iter().take(at - 1 - at / 4)), ..shift })
+            is_shift.then(|| Shift {
+                now: mean(after.iter().take(at - 1 - at / 4)),
+                ..shift
+            })
         })
     }
 
     /// Whether the shift is beyond the noise of the points before it.
     fn is_significant(&self, shift: &Shift, before: &[Point]) -> bool {
         let points = before.len() as f64;
-        let variance = before.iter().map(|it| (it.value - shift.before).powi(2)).sum::<f64>() / (points - 1.0);
-        let exceeds_noise = |variance: f64| shift.now == 0.0 || (shift.now - shift.before).powi(2) > 16.0 * variance;
+        let variance = before
+            .iter()
+            .map(|it| (it.value - shift.before).powi(2))
+            .sum::<f64>()
+            / (points - 1.0);
+        let exceeds_noise = |variance: f64| {
+            shift.now == 0.0 || (shift.now - shift.before).powi(2) > 16.0 * variance
+        };
         if self.measure != Measure::Count {
             return exceeds_noise(variance);
         }
 
         // The G-test compares two rates of independent events. Requests on a timer vary far less, so they get a lower
         // threshold.
-        let sides =
-            [(shift.before, shift.before_s), (shift.now, shift.age_s)].map(|(rate, s)| (rate, (s / STEP_S) as f64));
+        let sides = [(shift.before, shift.before_s), (shift.now, shift.age_s)]
+            .map(|(rate, s)| (rate, (s / STEP_S) as f64));
         let [(_, steps_before), (_, steps_after)] = sides;
-        let pooled = sides.iter().map(|(rate, steps)| rate * steps).sum::<f64>() / (steps_before + steps_after);
+        let pooled = sides.iter().map(|(rate, steps)| rate * steps).sum::<f64>()
+            / (steps_before + steps_after);
         let g: f64 = sides
             .iter()
             .filter(|(rate, _)| *rate > 0.0)
@@ -152,19 +212,33 @@ impl ShiftDetector<'_> {
             .sum();
 
         let poisson_variance = shift.before * points / steps_before;
-        let is_on_a_timer = variance <= poisson_variance / 8.0 && (before.len() >= 5 || shift.before == 0.0);
-        g >= if is_on_a_timer { G_TEST_PERIODIC_MIN } else { G_TEST_MIN } && exceeds_noise(variance - poisson_variance)
+        let is_on_a_timer =
+            variance <= poisson_variance / 8.0 && (before.len() >= 5 || shift.before == 0.0);
+        g >= if is_on_a_timer {
+            G_TEST_PERIODIC_MIN
+        } else {
+            G_TEST_MIN
+        } && exceeds_noise(variance - poisson_variance)
     }
 
     fn is_large(&self, shift: &Shift) -> bool {
-        let Shift { direction, before, now, age_s, .. } = *shift;
+        let Shift {
+            direction,
+            before,
+            now,
+            age_s,
+            ..
+        } = *shift;
         let steps = (age_s / STEP_S) as f64;
         match (direction, self.measure) {
             // A count of independent events varies by its square root.
             (Direction::Down, Measure::Count) => {
-                now <= FALL_FACTOR_MAX * before && (before - now) * steps >= 4.0 * (before * steps).sqrt()
+                now <= FALL_FACTOR_MAX * before
+                    && (before - now) * steps >= 4.0 * (before * steps).sqrt()
             }
-            (Direction::Up, Measure::Count) => now >= RISE_FACTOR_MIN * before && (now - before) * steps >= 20.0,
+            (Direction::Up, Measure::Count) => {
+                now >= RISE_FACTOR_MIN * before && (now - before) * steps >= 20.0
+            }
             (Direction::Down, Measure::Level | Measure::ClusterLevel) => {
                 now <= FALL_FACTOR_MAX * before && before - now >= 3.0
             }
@@ -186,26 +260,42 @@ impl ShiftDetector<'_> {
     /// Whether the shift still holds. Coarse points lag, so this checks the last minute and the last half hour.
     fn is_ongoing(&self, shift: &Shift) -> bool {
         let latest = self.merged.points(self.means, 0, 1);
-        [6, latest.len()].into_iter().filter(|steps| *steps as u64 * STEP_S <= shift.age_s).all(|steps| {
-            let recent_mean = mean(latest.iter().take(steps));
-            let is_too_rare = shift.before.max(shift.now) * (steps as f64) < 10.0;
-            if shift.now == 0.0 { recent_mean == 0.0 } else { is_too_rare || shift.progress(recent_mean) >= 0.5 }
-        })
+        [6, latest.len()]
+            .into_iter()
+            .filter(|steps| *steps as u64 * STEP_S <= shift.age_s)
+            .all(|steps| {
+                let recent_mean = mean(latest.iter().take(steps));
+                let is_too_rare = shift.before.max(shift.now) * (steps as f64) < 10.0;
+                if shift.now == 0.0 {
+                    recent_mean == 0.0
+                } else {
+                    is_too_rare || shift.progress(recent_mean) >= 0.5
+                }
+            })
     }
 
     fn is_ordinary(&self, shift: &Shift) -> bool {
         let minutes = self.points(1, 1);
         let hours = self.points(2, 1);
-        let has_yesterday = around(&minutes, DAY_S + shift.age_s).any(|it| shift.resembles_baseline(it));
+        let has_yesterday =
+            around(&minutes, DAY_S + shift.age_s).any(|it| shift.resembles_baseline(it));
         // Days before yesterday have only hourly slots, in which a short pause hardly shows. Accept such weak evidence
         // only if yesterday is not comparable, as on a Monday.
-        let slot_s = if has_yesterday { FIVE_MINUTES_S } else { HOUR_S };
-        let recurred_on = |day| shift.recurs_in(&minutes, day, FIVE_MINUTES_S) || shift.recurs_in(&hours, day, slot_s);
+        let slot_s = if has_yesterday {
+            FIVE_MINUTES_S
+        } else {
+            HOUR_S
+        };
+        let recurred_on = |day| {
+            shift.recurs_in(&minutes, day, FIVE_MINUTES_S) || shift.recurs_in(&hours, day, slot_s)
+        };
 
         shift.has_precedent(&self.points(0, 3))
             || shift.has_precedent(&minutes)
             || shift.is_back_to_normal(&hours)
-            || (1..=14).filter(|day| day * DAY_S > shift.age_s + LEEWAY_S).any(recurred_on)
+            || (1..=14)
+                .filter(|day| day * DAY_S > shift.age_s + LEEWAY_S)
+                .any(recurred_on)
     }
 
     /// Compares the last day with the same day a week ago. This covers a series that is idle at night or on weekends,
@@ -215,18 +305,46 @@ impl ShiftDetector<'_> {
         let hours = self.points(2, 1);
 
         // The two windows differ in length, so that a nightly job at their edge counts in favour of "no change".
-        let (recent, earlier) = if direction == Direction::Down { (0..26, 1..25) } else { (1..25, 0..26) };
-        let day = |number: usize| hours.get(number * 24 + earlier.start..number * 24 + earlier.end).map(mean);
+        let (recent, earlier) = if direction == Direction::Down {
+            (0..26, 1..25)
+        } else {
+            (1..25, 0..26)
+        };
+        let day = |number: usize| {
+            hours
+                .get(number * 24 + earlier.start..number * 24 + earlier.end)
+                .map(mean)
+        };
         let mut days: Vec<f64> = (1..14).filter_map(day).collect();
         days.sort_by(f64::total_cmp);
         let median = *days.get(days.len() / 2)?;
-        let before = if direction == Direction::Down { day(7)?.min(median) } else { day(7)?.max(median) };
+        let before = if direction == Direction::Down {
+            day(7)?.min(median)
+        } else {
+            day(7)?.max(median)
+        };
 
-        let pairs = hours.iter().zip(hours.get(WEEK..)?).filter(|(now, then)| now.value.max(then.value) > before / 2.0);
-        let (first, _) = pairs.take_while(|(now, then)| direction.has_gap(then.value, now.value)).last()?;
+        let pairs = hours
+            .iter()
+            .zip(hours.get(WEEK..)?)
+            .filter(|(now, then)| now.value.max(then.value) > before / 2.0);
+        let (first, _) = pairs
+            .take_while(|(now, then)| direction.has_gap(then.value, now.value))
+            .last()?;
         let now = mean(hours.get(recent)?);
-        let shift = Shift { direction, before, now, age_s: first.began_s(), uncertainty_s: HOUR_S, before_s: DAY_S };
-        let is_large = before > 0.0 && self.is_large(&Shift { age_s: DAY_S, ..shift });
+        let shift = Shift {
+            direction,
+            before,
+            now,
+            age_s: first.began_s(),
+            uncertainty_s: HOUR_S,
+            before_s: DAY_S,
+        };
+        let is_large = before > 0.0
+            && self.is_large(&Shift {
+                age_s: DAY_S,
+                ..shift
+            });
         (is_large && (now > 0.0 || self.is_ongoing(&shift))).then_some(shift)
     }
 }
@@ -243,7 +361,13 @@ impl Direction {
     /// The value that only a tenth of the points pass in this direction.
     fn outer_decile(self, points: &[Point]) -> f64 {
         let mut values: Vec<f64> = points.iter().map(|point| point.value).collect();
-        values.sort_by(|one, other| if self == Self::Down { one.total_cmp(other) } else { other.total_cmp(one) });
+        values.sort_by(|one, other| {
+            if self == Self::Down {
+                one.total_cmp(other)
+            } else {
+                other.total_cmp(one)
+            }
+        });
         values.get(values.len() / 10).copied().unwrap_or(0.0)
     }
 }
@@ -257,25 +381,38 @@ impl Shift {
     /// Whether the series already stayed near its new value for some time in the hour before the shift.
     fn has_precedent(&self, points: &[Point]) -> bool {
         let from_s = self.age_s + self.uncertainty_s;
-        let earlier = points.iter().filter(|it| (from_s..from_s + LEEWAY_S).contains(&it.age_s));
+        let earlier = points
+            .iter()
+            .filter(|it| (from_s..from_s + LEEWAY_S).contains(&it.age_s));
         let earlier: Vec<Point> = earlier.copied().collect();
-        let Some(span_s) = earlier.first().map(|it| it.span_s) else { return false };
+        let Some(span_s) = earlier.first().map(|it| it.span_s) else {
+            return false;
+        };
 
         // Require a long window, so that a normal gap between rare events does not count as an earlier stop.
         let needed_s = (self.age_s / 2).min(self.before_s);
-        let count = usize::try_from(needed_s.div_ceil(span_s)).unwrap_or(usize::MAX).max(1);
-        earlier.windows(count).any(|window| self.progress(mean(window)) >= 0.6 * visible_share(self.age_s, span_s))
+        let count = usize::try_from(needed_s.div_ceil(span_s))
+            .unwrap_or(usize::MAX)
+            .max(1);
+        earlier
+            .windows(count)
+            .any(|window| self.progress(mean(window)) >= 0.6 * visible_share(self.age_s, span_s))
     }
 
     /// Whether the series is back where it has been most of the time, as after an outage or a burst.
     fn is_back_to_normal(&self, hours: &[Point]) -> bool {
         let earlier = hours.iter().filter(|it| it.age_s >= self.age_s);
-        2 * earlier.clone().filter(|it| (it.value - self.now).abs() < 0.25 * self.now).count() > earlier.count()
+        2 * earlier
+            .clone()
+            .filter(|it| (it.value - self.now).abs() < 0.25 * self.now)
+            .count()
+            > earlier.count()
     }
 
     /// Whether the series made the same move at these times, `day` days ago.
     fn recurs_in(&self, points: &[Point], day: u64, slot_s: u64) -> bool {
-        let is_new = |it: &Point| self.progress(it.value) >= 0.45 * visible_share(self.age_s, slot_s);
+        let is_new =
+            |it: &Point| self.progress(it.value) >= 0.45 * visible_share(self.age_s, slot_s);
         let at_start = || around(points, day * DAY_S + self.age_s);
         at_start().any(|it| self.resembles_baseline(it))
             && at_start().any(is_new)
@@ -290,7 +427,9 @@ impl Shift {
 
 /// The points within [`LEEWAY_S`] of the given age.
 fn around(points: &[Point], age_s: u64) -> impl Iterator<Item = &Point> {
-    points.iter().filter(move |it| it.began_s() + LEEWAY_S > age_s && it.age_s < age_s + LEEWAY_S)
+    points
+        .iter()
+        .filter(move |it| it.began_s() + LEEWAY_S > age_s && it.age_s < age_s + LEEWAY_S)
 }
 
 /// How much of a change that lasts `lasts_s` shows in the mean of a slot.

@@ -39,12 +39,17 @@ impl Traffic {
 
     /// The totals of the selected counters over the last `span_s` seconds.
     pub fn total(&self, select: &dyn Fn(&Series) -> bool, span_s: u64) -> Period {
-        self.periods(select).iter().take_while(|period| period.age_s < span_s).sum()
+        self.periods(select)
+            .iter()
+            .take_while(|period| period.age_s < span_s)
+            .sum()
     }
 
     /// The history of the sum of the selected gauges, newest first.
     pub fn levels(&self, select: &dyn Fn(&Series) -> bool) -> Vec<Point> {
-        self.counts.curve(&sum(&self.counts, &|series| series.measure != Measure::Count && select(series)))
+        self.counts.curve(&sum(&self.counts, &|series| {
+            series.measure != Measure::Count && select(series)
+        }))
     }
 
     pub(super) fn periods_with_failures(
@@ -54,13 +59,19 @@ impl Traffic {
     ) -> Vec<Period> {
         let select = |series: &Series| series.measure == Measure::Count && select(series);
         let calls = self.counts.curve(&sum(&self.counts, &select));
-        let failures = self.counts.curve(&sum(&self.counts, &|series| select(series) && is_failure(series)));
+        let failures = self.counts.curve(&sum(&self.counts, &|series| {
+            select(series) && is_failure(series)
+        }));
         // Use the time slots of the counts, so that the three curves line up.
         let times = self.counts.curve(&sum(&self.times, &select));
 
         let period = |((calls, failures), time): ((Point, Point), Point)| {
             let steps = (calls.span_s / STEP_S) as f64;
-            let timed_steps = if time.value > 0.0 && calls.began_s() <= self.timed_s { steps } else { 0.0 };
+            let timed_steps = if time.value > 0.0 && calls.began_s() <= self.timed_s {
+                steps
+            } else {
+                0.0
+            };
             Period {
                 age_s: calls.age_s,
                 span_s: calls.span_s,
@@ -70,12 +81,23 @@ impl Traffic {
                 time_ms: time.value * timed_steps,
             }
         };
-        calls.into_iter().zip(failures).zip(times).map(period).collect()
+        calls
+            .into_iter()
+            .zip(failures)
+            .zip(times)
+            .map(period)
+            .collect()
     }
 }
 
 fn sum(merged: &Merged, select: &dyn Fn(&Series) -> bool) -> Means {
-    Means::sum(merged.series.iter().filter(|(series, _)| select(series)).map(|(_, means)| means))
+    Means::sum(
+        merged
+            .series
+            .iter()
+            .filter(|(series, _)| select(series))
+            .map(|(_, means)| means),
+    )
 }
 
 impl Period {
@@ -93,7 +115,11 @@ impl Period {
 
     /// From 0 to 1; 0 without calls.
     pub fn failed_share(&self) -> f64 {
-        if self.calls > 0.0 { self.failures / self.calls } else { 0.0 }
+        if self.calls > 0.0 {
+            self.failures / self.calls
+        } else {
+            0.0
+        }
     }
 
     /// [`Self::failed_share`] as text. It is 0 % or 100 % only if that is exact.

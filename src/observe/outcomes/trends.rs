@@ -32,33 +32,68 @@ pub struct Trend {
 
 /// The lasting changes of rates and levels, the most informative first.
 pub fn find(merged: &Merged) -> Vec<Trend> {
-    let mut trends: Vec<Trend> =
-        merged.series.iter().filter_map(|(it, means)| series_trend(merged, it, means)).collect();
+    let mut trends: Vec<Trend> = merged
+        .series
+        .iter()
+        .filter_map(|(it, means)| series_trend(merged, it, means))
+        .collect();
     trends.extend(trends_across_callers(merged, &trends));
 
     // A new kind of success is reported only if another kind has fallen, as when redirects get a new target.
-    let fallen: Vec<Series> = trends.iter().filter(|it| it.is_fall()).map(|it| it.series.clone()).collect();
+    let fallen: Vec<Series> = trends
+        .iter()
+        .filter(|it| it.is_fall())
+        .map(|it| it.series.clone())
+        .collect();
     trends.retain(|it| {
         it.change != "began"
             || it.series.meaning() != Meaning::Served
-            || fallen.iter().any(|series| series.has_same_object(&it.series))
+            || fallen
+                .iter()
+                .any(|series| series.has_same_object(&it.series))
     });
 
-    sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), std::cmp::Reverse(it.age_s)));
+    sort::by_key(&mut trends, |it| {
+        (
+            it.series.meaning(),
+            !it.is_fall(),
+            std::cmp::Reverse(it.age_s),
+        )
+    });
     trends
 }
 
 fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend> {
-    let same_object = || merged.series.iter().filter(|(other, _)| other.has_same_object(series));
-    let all = Means::sum(same_object().filter(|(other, _)| other.is_sibling_of(series)).map(|(_, means)| means));
-    let tokens: BTreeSet<&str> = same_object().map(|(other, _)| other.token.as_str()).collect();
+    let same_object = || {
+        merged
+            .series
+            .iter()
+            .filter(|(other, _)| other.has_same_object(series))
+    };
+    let all = Means::sum(
+        same_object()
+            .filter(|(other, _)| other.is_sibling_of(series))
+            .map(|(_, means)| means),
+    );
+    let tokens: BTreeSet<&str> = same_object()
+        .map(|(other, _)| other.token.as_str())
+        .collect();
     let is_one_of_many = tokens.len() > TOKENS_WATCHED_MAX && !series.token.contains(':');
     let meaning = series.meaning();
 
-    let detector = |active_s| ShiftDetector { merged, means, measure: series.measure, active_s };
+    let detector = |active_s| ShiftDetector {
+        merged,
+        means,
+        measure: series.measure,
+        active_s,
+    };
     // The zeros before a backlog's first entry are a valid baseline. For a result, the baseline begins only with the
     // first request.
-    let in_use_s = if meaning == Meaning::Backlog { merged.known_s() } else { shift::active_s(merged, &all) };
+    let in_use_s = if meaning == Meaning::Backlog {
+        merged.known_s()
+    } else {
+        shift::active_s(merged, &all)
+    };
     let own_s = shift::active_s(merged, means);
     let rise = || detector(in_use_s).shift(Direction::Up);
     let fall = || detector(own_s).shift(Direction::Down);
@@ -66,9 +101,14 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
     let shift = match meaning {
         Meaning::Failed | Meaning::Missed | Meaning::Load => rise(),
         Meaning::Served if is_one_of_many => rise().filter(|shift| shift.before > 0.0),
-        Meaning::Served => fall().filter(|shift| !is_replaced(merged, series, shift)).or_else(rise),
+        Meaning::Served => fall()
+            .filter(|shift| !is_replaced(merged, series, shift))
+            .or_else(rise),
         Meaning::Backlog => {
-            let current = rise().map(|shift| Shift { now: mean(merged.points(means, 0, 1).first()), ..shift });
+            let current = rise().map(|shift| Shift {
+                now: mean(merged.points(means, 0, 1).first()),
+                ..shift
+            });
             current.filter(|shift| shift.now > 2.0 * shift.before)
         }
         Meaning::Present => fall(),
@@ -93,43 +133,67 @@ fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
             && it.detail == series.detail
             && (it.result == series.result || it.result == "not_modified")
     };
-    merged.series.iter().filter(|(it, _)| may_replace(it)).any(|(_, means)| {
-        let curve = merged.curve(means);
-        let now = mean(curve.iter().filter(|it| it.age_s < fall.age_s));
-        let before = mean(
-            curve.iter().filter(|it| (fall.age_s..fall.age_s + fall.uncertainty_s + fall.before_s).contains(&it.age_s)),
-        );
-        now > 2.0 * before && now - before > 0.6 * (fall.before - fall.now)
-    })
+    merged
+        .series
+        .iter()
+        .filter(|(it, _)| may_replace(it))
+        .any(|(_, means)| {
+            let curve = merged.curve(means);
+            let now = mean(curve.iter().filter(|it| it.age_s < fall.age_s));
+            let before = mean(curve.iter().filter(|it| {
+                (fall.age_s..fall.age_s + fall.uncertainty_s + fall.before_s).contains(&it.age_s)
+            }));
+            now > 2.0 * before && now - before > 0.6 * (fall.before - fall.now)
+        })
 }
 
 /// Finds trends that show only in the sum over all callers: many callers stop, or a new caller sends more than all
 /// others.
 fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
-    let without_caller = |series: &Series| Series { token: String::new(), ..series.clone() };
+    let without_caller = |series: &Series| Series {
+        token: String::new(),
+        ..series.clone()
+    };
     let mut sums: BTreeMap<Series, Vec<&Means>> = BTreeMap::new();
-    for (series, means) in merged.series.iter().filter(|(series, _)| series.meaning() == Meaning::Served) {
+    for (series, means) in merged
+        .series
+        .iter()
+        .filter(|(series, _)| series.meaning() == Meaning::Served)
+    {
         sums.entry(without_caller(series)).or_default().push(means);
     }
-    sums.retain(|series, all| all.len() > 1 && !known.iter().any(|it| without_caller(&it.series) == *series));
+    sums.retain(|series, all| {
+        all.len() > 1 && !known.iter().any(|it| without_caller(&it.series) == *series)
+    });
 
     let trend = |(series, all): (Series, Vec<&Means>)| {
         let means = &Means::sum(all);
-        let detector =
-            ShiftDetector { merged, means, measure: series.measure, active_s: shift::active_s(merged, means) };
+        let detector = ShiftDetector {
+            merged,
+            means,
+            measure: series.measure,
+            active_s: shift::active_s(merged, means),
+        };
         let shift = detector
             .shift(Direction::Down)
             .filter(|shift| !is_replaced(merged, &series, shift))
             .or_else(|| detector.shift(Direction::Up))?;
 
         let mut trend = Trend::of(&series, &shift, detector.active_s);
-        let callers = merged.series.iter().filter(|(it, _)| without_caller(it) == series && !it.token.is_empty());
-        let sends_majority = |means: &Means| mean(merged.points(means, 0, 1).iter().take(9)) > shift.now / 2.0;
-        if let Some((top_caller, _)) =
-            callers.into_iter().find(|(_, means)| shift.direction == Direction::Up && sends_majority(means))
+        let callers = merged
+            .series
+            .iter()
+            .filter(|(it, _)| without_caller(it) == series && !it.token.is_empty());
+        let sends_majority =
+            |means: &Means| mean(merged.points(means, 0, 1).iter().take(9)) > shift.now / 2.0;
+        if let Some((top_caller, _)) = callers
+            .into_iter()
+            .find(|(_, means)| shift.direction == Direction::Up && sends_majority(means))
         {
             trend.text += &format!(" Most come from {}.", CallerName(&top_caller.token));
-            trend.resources.push(CallerName(&top_caller.token).resource());
+            trend
+                .resources
+                .push(CallerName(&top_caller.token).resource());
         }
         Some(trend)
     };
@@ -145,20 +209,36 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
         Meaning::Failed => (0.45, FAILURES_MIN),
         // Misses that began more than a day ago count as normal polling for an item that is seldom there.
         Meaning::Missed if shift::active_s(merged, means) < DAY_S => (0.95, MISSES_MIN),
-        Meaning::Missed | Meaning::Backlog | Meaning::Present | Meaning::Served | Meaning::Load | Meaning::Idle => {
+        Meaning::Missed
+        | Meaning::Backlog
+        | Meaning::Present
+        | Meaning::Served
+        | Meaning::Load
+        | Meaning::Idle => {
             return None;
         }
     };
 
     let run = |(tier, slots_per_point)| -> Vec<(Point, Point)> {
-        let pairs =
-            merged.points(means, tier, slots_per_point).into_iter().zip(merged.points(all, tier, slots_per_point));
-        pairs.take_while(|(it, all)| it.value > 0.0 && it.value >= share_min * all.value).collect()
+        let pairs = merged
+            .points(means, tier, slots_per_point)
+            .into_iter()
+            .zip(merged.points(all, tier, slots_per_point));
+        pairs
+            .take_while(|(it, all)| it.value > 0.0 && it.value >= share_min * all.value)
+            .collect()
     };
-    let count = |run: &[(Point, Point)]| run.iter().map(|(it, _)| it.value * (it.span_s / STEP_S) as f64).sum::<f64>();
+    let count = |run: &[(Point, Point)]| {
+        run.iter()
+            .map(|(it, _)| it.value * (it.span_s / STEP_S) as f64)
+            .sum::<f64>()
+    };
     let runs = [(0, 3), (0, 12), (1, 1), (2, 1)].map(run);
-    let is_ongoing = !runs[0].is_empty() || (!runs[1].is_empty() && count(runs[1].get(..1)?) < FAILURES_MIN);
-    let lasting = runs.iter().filter(|run| is_ongoing && run.len() >= 3 && count(run) >= count_min);
+    let is_ongoing =
+        !runs[0].is_empty() || (!runs[1].is_empty() && count(runs[1].get(..1)?) < FAILURES_MIN);
+    let lasting = runs
+        .iter()
+        .filter(|run| is_ongoing && run.len() >= 3 && count(run) >= count_min);
     let run = lasting.max_by_key(|run| run.last().map(|(first, _)| first.age_s))?;
     let (first, _) = run.last()?;
 
@@ -166,12 +246,19 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
     let percent = 100.0 * now / mean(run.iter().map(|(_, all)| all));
     let (rate, unit) = in_unit(series.measure, now, now);
     // These activities have no other results, so their share would always be 100 %.
-    let share = if matches!(series.result.as_str(), "no_room" | "no_such_path" | "no_such_method") {
+    let share = if matches!(
+        series.result.as_str(),
+        "no_room" | "no_such_path" | "no_such_method"
+    ) {
         String::new()
     } else {
         format!(", {percent:.0} % of all")
     };
-    let text = format!("{} {}: {rate}{unit}{share}.", series.subject(), series.predicate());
+    let text = format!(
+        "{} {}: {rate}{unit}{share}.",
+        series.subject(),
+        series.predicate()
+    );
     Some(Trend {
         series: series.clone(),
         resources: series.resources(),
@@ -192,13 +279,19 @@ impl Trend {
         let what = series.in_words();
 
         let (change, text) = match shift.direction {
-            Direction::Down if shift.now == 0.0 && is_count => {
-                ("stopped", format!("{what} have stopped. There were {before}{unit}."))
-            }
+            Direction::Down if shift.now == 0.0 && is_count => (
+                "stopped",
+                format!("{what} have stopped. There were {before}{unit}."),
+            ),
             Direction::Down => ("fell", format!("{what} fell from {before} to {now}{unit}.")),
-            Direction::Up if active_s <= shift.age_s + shift.uncertainty_s && is_count => {
-                ("began", format!("{} now {}: {now}{unit}.", series.subject(), series.predicate()))
-            }
+            Direction::Up if active_s <= shift.age_s + shift.uncertainty_s && is_count => (
+                "began",
+                format!(
+                    "{} now {}: {now}{unit}.",
+                    series.subject(),
+                    series.predicate()
+                ),
+            ),
             Direction::Up => ("rose", format!("{what} rose from {before} to {now}{unit}.")),
         };
 
@@ -225,5 +318,8 @@ fn in_unit(measure: Measure, per_step: f64, larger: f64) -> (String, &'static st
         Measure::Count => (1440.0, " a day"),
         Measure::Level | Measure::ClusterLevel => (1.0, ""),
     };
-    (format!("{:.0}", measure.in_display_unit(per_step) * factor), unit)
+    (
+        format!("{:.0}", measure.in_display_unit(per_step) * factor),
+        unit,
+    )
 }

@@ -32,9 +32,19 @@ pub struct Effects {
 
 impl Effects {
     pub fn of(action: Action) -> Self {
-        let plain = |impact| Self { impact, is_destructive: false, events: &[] };
-        let destructive = |impact| Self { is_destructive: true, ..plain(impact) };
-        let causing = |events| Self { events, ..plain(Impact::Immediate) };
+        let plain = |impact| Self {
+            impact,
+            is_destructive: false,
+            events: &[],
+        };
+        let destructive = |impact| Self {
+            is_destructive: true,
+            ..plain(impact)
+        };
+        let causing = |events| Self {
+            events,
+            ..plain(Impact::Immediate)
+        };
 
         match action {
             Action::Internal
@@ -48,7 +58,9 @@ impl Effects {
             | Action::InviteNode => plain(Impact::None),
             Action::Create | Action::Resume => plain(Impact::Adds),
             Action::Change | Action::Pause | Action::ChangeColumns => plain(Impact::Delayed),
-            Action::ChangeTtl | Action::ChangeRights | Action::Remove => destructive(Impact::Delayed),
+            Action::ChangeTtl | Action::ChangeRights | Action::Remove => {
+                destructive(Impact::Delayed)
+            }
             Action::Block | Action::DeleteData => destructive(Impact::Immediate),
             Action::Unblock
             | Action::WriteData
@@ -63,13 +75,18 @@ impl Effects {
             | Action::RestartNode
             | Action::Recover => plain(Impact::Immediate),
 
-            Action::AdmitNode => Self { events: &[Kind::MemberJoined], ..plain(Impact::Adds) },
+            Action::AdmitNode => Self {
+                events: &[Kind::MemberJoined],
+                ..plain(Impact::Adds)
+            },
             Action::ChangeNode => causing(&[Kind::LayoutCommitted, Kind::PlanStaged]),
             Action::DrainNode => causing(&[Kind::MemberDrained]),
             Action::UndrainNode => causing(&[Kind::MemberUndrained]),
             Action::LeaveNode => causing(&[Kind::MemberLeaving, Kind::PlanStaged]),
             Action::RemoveNode => causing(&[Kind::MemberRemoved, Kind::PlanStaged]),
-            Action::ReplaceNode => causing(&[Kind::MemberLeaving, Kind::MemberRemoved, Kind::PlanStaged]),
+            Action::ReplaceNode => {
+                causing(&[Kind::MemberLeaving, Kind::MemberRemoved, Kind::PlanStaged])
+            }
             Action::PauseHandoff => causing(&[Kind::HandoffPaused]),
             Action::ResumeHandoff => causing(&[Kind::HandoffResumed]),
             Action::StagePlan => causing(&[Kind::PlanStaged]),
@@ -86,40 +103,59 @@ impl Effects {
 
 /// Finds a resource that `change` has altered and that the problem is about. `code` is the problem's alarm, if it
 /// has one.
-pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<Code>) -> Option<Resource> {
+pub fn shared_resource(
+    change: &EventFacts,
+    problem: &[Resource],
+    code: Option<Code>,
+) -> Option<Resource> {
     let action = change.action?;
     // A blocked device raises no alarm.
-    if !Effects::of(action).alters() || (code.is_some() && matches!(action, Action::Block | Action::Unblock)) {
+    if !Effects::of(action).alters()
+        || (code.is_some() && matches!(action, Action::Block | Action::Unblock))
+    {
         return None;
     }
 
     // Only a change to a token or a fleet explains refused tokens. A change to a bucket does not.
     let is_relevant = |kind: &ResourceKind| {
         // A plain change of a fleet removes no key and no pattern.
-        let changes_access = *kind == ResourceKind::Token || (*kind == ResourceKind::Fleet && action != Action::Change);
+        let changes_access = *kind == ResourceKind::Token
+            || (*kind == ResourceKind::Fleet && action != Action::Change);
         code != Some(Code::AccessRefused) || changes_access
     };
 
     // The address of a server belongs to the app, but concerns only the calls of that server.
-    let server = change.resources.iter().find(|resource| resource.kind == ResourceKind::Server);
+    let server = change
+        .resources
+        .iter()
+        .find(|resource| resource.kind == ResourceKind::Server);
     let changed = server.map_or(change.resources.as_slice(), std::slice::from_ref);
-    changed.iter().find(|resource| problem.contains(resource) && is_relevant(&resource.kind)).cloned()
+    changed
+        .iter()
+        .find(|resource| problem.contains(resource) && is_relevant(&resource.kind))
+        .cloned()
 }
 
 /// Whether an operator's command has caused `effect`.
 pub(super) fn has_caused(command: &EventFacts, effect: &Entry) -> bool {
-    let Some((action, kind)) = command.action.zip(effect.kind()) else { return false };
+    let Some((action, kind)) = command.action.zip(effect.kind()) else {
+        return false;
+    };
     if kind == Kind::AlarmRaised {
         return shared_resource(command, &effect.facts.resources, effect.code()).is_some();
     }
 
     // A bucket's number of replicas is part of the layout.
     if matches!(action, Action::Create | Action::Change | Action::ChangeTtl) {
-        let is_of_bucket = command.resources.first().is_some_and(|subject| subject.kind == ResourceKind::Bucket);
+        let is_of_bucket = command
+            .resources
+            .first()
+            .is_some_and(|subject| subject.kind == ResourceKind::Bucket);
         return is_of_bucket && kind == Kind::LayoutCommitted;
     }
 
     // A node that is being admitted has no number yet.
-    let is_same_node = action == Action::AdmitNode || effect.node.is_none() || effect.node == command.node;
+    let is_same_node =
+        action == Action::AdmitNode || effect.node.is_none() || effect.node == command.node;
     is_same_node && Effects::of(action).events.contains(&kind)
 }

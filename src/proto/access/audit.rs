@@ -88,15 +88,33 @@ pub struct Entry {
 
 impl Entry {
     /// An entry that has no hash yet.
-    fn new(seq: u64, by: Attribution, what: String, record: Option<AuditRecord>, outcome: Outcome) -> Self {
+    fn new(
+        seq: u64,
+        by: Attribution,
+        what: String,
+        record: Option<AuditRecord>,
+        outcome: Outcome,
+    ) -> Self {
         let is_derived = record.is_none();
         let record = record.unwrap_or_else(|| migrate::audit::record(&what));
-        Self { seq, by, what, outcome, hash: [0; 32], record, is_derived }
+        Self {
+            seq,
+            by,
+            what,
+            outcome,
+            hash: [0; 32],
+            record,
+            is_derived,
+        }
     }
 
     /// The hash that this entry must have after one with the hash `previous`.
     pub fn expected_hash(&self, previous: &[u8; 32]) -> [u8; 32] {
-        let from = self.by.from.map(|from| from.to_string()).unwrap_or_default();
+        let from = self
+            .by
+            .from
+            .map(|from| from.to_string())
+            .unwrap_or_default();
         let len = |text: &str| (text.len() as u64).to_le_bytes();
         let kinds = [self.by.via as u8, self.outcome as u8];
         checksum::sha256(&[
@@ -134,7 +152,9 @@ impl Chain {
     }
 
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::All, Self::Access, Self::Sessions].into_iter().find(|chain| chain.name() == name)
+        [Self::All, Self::Access, Self::Sessions]
+            .into_iter()
+            .find(|chain| chain.name() == name)
     }
 }
 
@@ -165,9 +185,23 @@ struct StoredLog {
 
 impl From<StoredLog> for Log {
     fn from(stored: StoredLog) -> Self {
-        let mut log = Self { anchor: stored.anchor, chunks: Vec::new() };
-        for Entry { seq, by, what, outcome, hash, .. } in stored.entries {
-            log.append(Entry { hash, ..Entry::new(seq, by, what, None, outcome) });
+        let mut log = Self {
+            anchor: stored.anchor,
+            chunks: Vec::new(),
+        };
+        for Entry {
+            seq,
+            by,
+            what,
+            outcome,
+            hash,
+            ..
+        } in stored.entries
+        {
+            log.append(Entry {
+                hash,
+                ..Entry::new(seq, by, what, None, outcome)
+            });
         }
         log
     }
@@ -175,7 +209,10 @@ impl From<StoredLog> for Log {
 
 impl From<Log> for StoredLog {
     fn from(log: Log) -> Self {
-        Self { anchor: log.anchor, entries: log.entries().cloned().collect() }
+        Self {
+            anchor: log.anchor,
+            entries: log.entries().cloned().collect(),
+        }
     }
 }
 
@@ -191,11 +228,20 @@ impl Log {
     /// The last entry, or the anchor if there is none.
     pub fn head(&self) -> Anchor {
         let last = self.chunks.last().and_then(|chunk| chunk.last());
-        last.map_or(self.anchor, |entry| Anchor { seq: entry.seq, hash: entry.hash })
+        last.map_or(self.anchor, |entry| Anchor {
+            seq: entry.seq,
+            hash: entry.hash,
+        })
     }
 
     /// Adds an entry. Drops the oldest chunk once the rest holds [`AUDIT_ENTRIES_MAX`] entries.
-    pub fn push(&mut self, by: Attribution, what: String, record: Option<AuditRecord>, outcome: Outcome) {
+    pub fn push(
+        &mut self,
+        by: Attribution,
+        what: String,
+        record: Option<AuditRecord>,
+        outcome: Outcome,
+    ) {
         let previous = self.head();
         let mut entry = Entry::new(previous.seq.saturating_add(1), by, what, record, outcome);
         entry.hash = entry.expected_hash(&previous.hash);
@@ -205,13 +251,19 @@ impl Log {
         let oldest = self.chunks.first();
         if oldest.is_some_and(|oldest| kept - oldest.len() >= AUDIT_ENTRIES_MAX) {
             let dropped = self.chunks.remove(0);
-            self.anchor = dropped.last().map_or(self.anchor, |entry| Anchor { seq: entry.seq, hash: entry.hash });
+            self.anchor = dropped.last().map_or(self.anchor, |entry| Anchor {
+                seq: entry.seq,
+                hash: entry.hash,
+            });
         }
     }
 
     /// The entries' records by sequence number. The control state stores them in a section of its own.
     pub fn records(&self) -> BTreeMap<u64, &AuditRecord> {
-        self.entries().filter(|entry| !entry.is_derived).map(|entry| (entry.seq, &entry.record)).collect()
+        self.entries()
+            .filter(|entry| !entry.is_derived)
+            .map(|entry| (entry.seq, &entry.record))
+            .collect()
     }
 
     /// Puts the result of [`Self::records`] back into a decoded log.
@@ -228,25 +280,35 @@ impl Log {
         match self.chunks.last_mut() {
             // Chunks begin at the same sequence numbers on every node, so that logs with the same entries compare
             // equal.
-            Some(chunk) if !entry.seq.is_multiple_of(CHUNK_ENTRIES) => Arc::make_mut(chunk).push(entry),
+            Some(chunk) if !entry.seq.is_multiple_of(CHUNK_ENTRIES) => {
+                Arc::make_mut(chunk).push(entry)
+            }
             Some(_) | None => self.chunks.push(Arc::new(vec![entry])),
         }
     }
 
     /// The entries after this number, oldest first, each with the previous hash.
     pub fn entries_after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &Entry)> {
-        let previous = std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
-        previous.zip(self.entries()).skip_while(move |(_, entry)| entry.seq <= seq)
+        let previous =
+            std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
+        previous
+            .zip(self.entries())
+            .skip_while(move |(_, entry)| entry.seq <= seq)
     }
 
     /// Checks the chain. The error is the number of the first bad entry.
     pub fn verify(&self) -> Result<(), u64> {
         let mut previous = self.anchor;
         for entry in self.entries() {
-            if entry.seq != previous.seq.saturating_add(1) || entry.hash != entry.expected_hash(&previous.hash) {
+            if entry.seq != previous.seq.saturating_add(1)
+                || entry.hash != entry.expected_hash(&previous.hash)
+            {
                 return Err(entry.seq);
             }
-            previous = Anchor { seq: entry.seq, hash: entry.hash };
+            previous = Anchor {
+                seq: entry.seq,
+                hash: entry.hash,
+            };
         }
         Ok(())
     }
@@ -277,7 +339,14 @@ pub struct AuditEntryView {
 
 impl AuditEntryView {
     pub fn new(previous: &[u8; 32], entry: &Entry) -> Self {
-        let Entry { seq, by, what, outcome, hash, .. } = entry.clone();
+        let Entry {
+            seq,
+            by,
+            what,
+            outcome,
+            hash,
+            ..
+        } = entry.clone();
         Self {
             seq,
             at: time::rfc3339(by.at_ms),
@@ -294,11 +363,18 @@ impl AuditEntryView {
 
     /// Whether this entry's hash is correct and it directly follows the entry with this number and hash.
     pub fn follows(&self, seq: u64, hash: &str) -> bool {
-        let Some(previous) = codec::from_hex::<32>(&self.prev) else { return false };
-        let by = Attribution { name: self.by.clone(), via: self.via, from: self.from, at_ms: self.at_ms };
+        let Some(previous) = codec::from_hex::<32>(&self.prev) else {
+            return false;
+        };
+        let by = Attribution {
+            name: self.by.clone(),
+            via: self.via,
+            from: self.from,
+            at_ms: self.at_ms,
+        };
         let entry = Entry::new(self.seq, by, self.what.clone(), None, self.outcome);
-        let is_intact =
-            self.at == time::rfc3339(self.at_ms) && self.hash == codec::hex(&entry.expected_hash(&previous));
+        let is_intact = self.at == time::rfc3339(self.at_ms)
+            && self.hash == codec::hex(&entry.expected_hash(&previous));
         is_intact && self.prev == hash && self.seq == seq.saturating_add(1)
     }
 }

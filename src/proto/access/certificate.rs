@@ -18,9 +18,17 @@ pub fn peer_name(cluster: ClusterId, node: NodeId) -> String {
 
 /// The node that a certificate names; `None` unless it names exactly one node and nothing else.
 pub fn peer(facts: &Facts) -> Option<(ClusterId, NodeId)> {
-    let [name] = facts.names.as_slice() else { return None };
-    let (node, cluster) = name.strip_prefix('n')?.strip_suffix(PEER_SUFFIX)?.split_once('.')?;
-    let who = (ClusterId(u128::from_str_radix(cluster, 16).ok()?), NodeId(node.parse().ok()?));
+    let [name] = facts.names.as_slice() else {
+        return None;
+    };
+    let (node, cluster) = name
+        .strip_prefix('n')?
+        .strip_suffix(PEER_SUFFIX)?
+        .split_once('.')?;
+    let who = (
+        ClusterId(u128::from_str_radix(cluster, 16).ok()?),
+        NodeId(node.parse().ok()?),
+    );
     // Accept only the canonical spelling.
     (peer_name(who.0, who.1) == *name).then_some(who)
 }
@@ -40,18 +48,30 @@ pub struct Facts {
 /// Reads a certificate in DER; `None` if it is not one.
 pub fn read(der: &[u8]) -> Option<Facts> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-    let issuer = certificate.issuer().iter_common_name().next().map(|name| printable(name.as_slice()));
+    let issuer = certificate
+        .issuer()
+        .iter_common_name()
+        .next()
+        .map(|name| printable(name.as_slice()));
     let name = |name: &GeneralName<'_>| {
         if let GeneralName::IPAddress(bytes) = name {
             return address(bytes).map(|address| address.to_string());
         }
-        if let GeneralName::DNSName(name) = name { Some(printable(name.as_bytes())) } else { None }
+        if let GeneralName::DNSName(name) = name {
+            Some(printable(name.as_bytes()))
+        } else {
+            None
+        }
     };
     let names = certificate.subject_alternative_name().ok()?;
     let wall_ms = |at: ASN1Time| u64::try_from(at.timestamp()).unwrap_or(0) * 1000;
     Some(Facts {
         issuer: issuer.unwrap_or_default(),
-        names: names.iter().flat_map(|names| &names.value.general_names).filter_map(name).collect(),
+        names: names
+            .iter()
+            .flat_map(|names| &names.value.general_names)
+            .filter_map(name)
+            .collect(),
         not_before_ms: wall_ms(certificate.validity().not_before),
         not_after_ms: wall_ms(certificate.validity().not_after),
     })
@@ -80,12 +100,17 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(four) = <[u8; 4]>::try_from(bytes) {
         return Some(four.into());
     }
-    <[u8; 16]>::try_from(bytes).ok().map(|sixteen| Ipv6Addr::from(sixteen).into())
+    <[u8; 16]>::try_from(bytes)
+        .ok()
+        .map(|sixteen| Ipv6Addr::from(sixteen).into())
 }
 
 /// Replaces control characters, for display.
 fn printable(text: &[u8]) -> String {
-    String::from_utf8_lossy(text).chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    String::from_utf8_lossy(text)
+        .chars()
+        .map(|c| if c.is_control() { '\u{fffd}' } else { c })
+        .collect()
 }
 
 #[cfg(test)]
@@ -100,11 +125,19 @@ mod tests {
     fn made(names: &[&str]) -> Vec<u8> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
-        params.distinguished_name.push(DnType::CommonName, "Some\u{1b}[1mbody");
-        params.distinguished_name.push(DnType::OrganizationName, "Somewhere");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "Some\u{1b}[1mbody");
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, "Somewhere");
         params.not_before = rcgen::date_time_ymd(1975, 1, 1);
         params.not_after = rcgen::date_time_ymd(2051, 3, 1);
-        params.self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()).unwrap().der().to_vec()
+        params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap()
+            .der()
+            .to_vec()
     }
 
     #[test]
@@ -112,7 +145,10 @@ mod tests {
         let facts = read(&made(&["a.example", "10.0.0.5", "fd00::1"])).unwrap();
         assert_eq!(facts.issuer, "Some\u{fffd}[1mbody");
         assert_eq!(facts.names, ["a.example", "10.0.0.5", "fd00::1"]);
-        assert_eq!((facts.not_before_ms, facts.not_after_ms), (157_766_400_000, 2_561_241_600_000));
+        assert_eq!(
+            (facts.not_before_ms, facts.not_after_ms),
+            (157_766_400_000, 2_561_241_600_000)
+        );
         assert_eq!(read(&made(&[])).unwrap().names, Vec::<String>::new());
     }
 
@@ -124,7 +160,11 @@ mod tests {
         let of = |names: &[&str]| peer(&read(&made(names)).unwrap());
         assert_eq!(of(&[&name]), Some(who));
         assert_eq!((of(&[]), of(&[&name, "a.example"])), (None, None));
-        for other in ["n07.000000000000000000000000000000ab.peer.ringfort", "n7.ab.peer.ringfort", "n7.peer.ringfort"] {
+        for other in [
+            "n07.000000000000000000000000000000ab.peer.ringfort",
+            "n7.ab.peer.ringfort",
+            "n7.peer.ringfort",
+        ] {
             assert_eq!(of(&[other]), None, "{other}");
         }
         assert_eq!(of(&[&name.replace(".peer", "")]), None);

@@ -21,11 +21,20 @@ impl Credential {
         match self {
             Self::Token(id) => {
                 let token = state.tokens.get(id)?;
-                token.expires_ms.is_none_or(|expires| now_ms < expires).then_some(token.rights.scopes.as_slice())
+                token
+                    .expires_ms
+                    .is_none_or(|expires| now_ms < expires)
+                    .then_some(token.rights.scopes.as_slice())
             }
-            Self::Device(device) => state.check_device(device, now_ms).ok().map(|()| device.definition.scopes()),
+            Self::Device(device) => state
+                .check_device(device, now_ms)
+                .ok()
+                .map(|()| device.definition.scopes()),
             Self::Session(key, _) => {
-                let session = state.sessions.get(key).filter(|session| session.is_valid_at(now_ms))?;
+                let session = state
+                    .sessions
+                    .get(key)
+                    .filter(|session| session.is_valid_at(now_ms))?;
                 Some(&state.users.get(&session.user)?.scopes)
             }
         }
@@ -35,7 +44,9 @@ impl Credential {
     pub fn is_valid(&self, state: &State, now_ms: u64) -> bool {
         self.scopes(state, now_ms).is_some_and(|now| match self {
             Self::Token(_) | Self::Device(_) => true,
-            Self::Session(_, before) => now.contains(&Scope::Admin) || before.iter().all(|scope| now.contains(scope)),
+            Self::Session(_, before) => {
+                now.contains(&Scope::Admin) || before.iter().all(|scope| now.contains(scope))
+            }
         })
     }
 }

@@ -77,26 +77,31 @@ pub struct Device {
 /// A slash ends the id in every pattern, so an id without one reaches no key of another id. The error does not repeat
 /// the id.
 pub fn check_id(id: &str) -> Result<(), String> {
-    let is_good = (1..=ID_BYTES_MAX).contains(&id.len()) && !id.contains(|c: char| c == '/' || c.is_control());
-    is_good
-        .then_some(())
-        .ok_or_else(|| format!("a device's id has 1 to {ID_BYTES_MAX} bytes, no slash and no control character"))
+    let is_good = (1..=ID_BYTES_MAX).contains(&id.len())
+        && !id.contains(|c: char| c == '/' || c.is_control());
+    is_good.then_some(()).ok_or_else(|| {
+        format!("a device's id has 1 to {ID_BYTES_MAX} bytes, no slash and no control character")
+    })
 }
 
 /// Checks the name to which a token can be bound.
 pub fn check_site_name(name: &str) -> Result<(), String> {
-    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
+    let is_plain =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
     let is_good = (1..=ID_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain);
-    is_good
-        .then_some(())
-        .ok_or_else(|| format!("a site's name has 1 to {ID_BYTES_MAX} characters a-z, 0-9, `.`, `_` and `-`"))
+    is_good.then_some(()).ok_or_else(|| {
+        format!("a site's name has 1 to {ID_BYTES_MAX} characters a-z, 0-9, `.`, `_` and `-`")
+    })
 }
 
 impl PublicKey {
     /// Identifies a key in lists and in the audit log.
     pub fn fingerprint(&self) -> String {
         let (Self::Ed25519(bytes) | Self::P256(bytes)) = self;
-        codec::hex(&checksum::sha256(&[bytes])).chars().take(12).collect()
+        codec::hex(&checksum::sha256(&[bytes]))
+            .chars()
+            .take(12)
+            .collect()
     }
 }
 
@@ -110,12 +115,17 @@ impl Target<'_> {
 
 impl Pattern {
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (head, tail) = text.split_once(ID).map_or((text, None), |(head, tail)| (head, Some(tail)));
+        let (head, tail) = text
+            .split_once(ID)
+            .map_or((text, None), |(head, tail)| (head, Some(tail)));
         let wrong = |rule: &str| Err(format!("`{}` is no pattern: {rule}", text.escape_debug()));
         if text.len() > 2 * ID_BYTES_MAX {
             return wrong("it has more than 256 bytes");
         }
-        if [head, tail.unwrap_or_default()].iter().any(|part| part.contains(['{', '}'])) {
+        if [head, tail.unwrap_or_default()]
+            .iter()
+            .any(|part| part.contains(['{', '}']))
+        {
             return wrong("it may have `{id}` once, and no other braces");
         }
         if text.starts_with(rights::SINK) {
@@ -128,15 +138,27 @@ impl Pattern {
             return wrong("it begins with a bucket and a slash, such as `readings/{id}/`");
         }
         if tail.is_some_and(|tail| !tail.is_empty() && !tail.starts_with('/')) {
-            return wrong("a slash or the end must follow `{id}`, or one id could reach the keys of another");
+            return wrong(
+                "a slash or the end must follow `{id}`, or one id could reach the keys of another",
+            );
         }
-        Ok(Self { head: Area::parse(head)?, tail: tail.map(str::to_owned) })
+        Ok(Self {
+            head: Area::parse(head)?,
+            tail: tail.map(str::to_owned),
+        })
     }
 
     /// The area that it grants to this id.
     pub fn area(&self, id: &str) -> Area {
-        let own = self.tail.as_ref().map(|tail| format!("{id}{tail}")).unwrap_or_default();
-        Area { bucket: self.head.bucket.clone(), prefix: format!("{}{own}", self.head.prefix) }
+        let own = self
+            .tail
+            .as_ref()
+            .map(|tail| format!("{id}{tail}"))
+            .unwrap_or_default();
+        Area {
+            bucket: self.head.bucket.clone(),
+            prefix: format!("{}{own}", self.head.prefix),
+        }
     }
 
     pub fn has_id(&self) -> bool {
@@ -149,18 +171,28 @@ impl Pattern {
     }
 
     fn covers(&self, id: &str, bucket: &str, target: Target<'_>) -> bool {
-        let rest = target.bytes().strip_prefix(self.head.prefix.as_bytes()).filter(|_| self.head.bucket == bucket);
-        let Some(tail) = &self.tail else { return rest.is_some() };
-        rest.and_then(|rest| rest.strip_prefix(id.as_bytes())).is_some_and(|rest| match target {
-            _ if !tail.is_empty() => rest.starts_with(tail.as_bytes()),
-            Target::Key(_) => rest.is_empty(),
-            Target::Prefix(_) => false,
-        })
+        let rest = target
+            .bytes()
+            .strip_prefix(self.head.prefix.as_bytes())
+            .filter(|_| self.head.bucket == bucket);
+        let Some(tail) = &self.tail else {
+            return rest.is_some();
+        };
+        rest.and_then(|rest| rest.strip_prefix(id.as_bytes()))
+            .is_some_and(|rest| match target {
+                _ if !tail.is_empty() => rest.starts_with(tail.as_bytes()),
+                Target::Key(_) => rest.is_empty(),
+                Target::Prefix(_) => false,
+            })
     }
 
     /// Whether an id in this pattern could spell the beginning of the other one, as `site` does in `data/{id}/` and `data/site/{id}/`.
     pub fn could_enter(&self, other: &Self) -> bool {
-        self.has_id() && self.head != other.head && self.head.covers(&other.head.bucket, other.head.prefix.as_bytes())
+        self.has_id()
+            && self.head != other.head
+            && self
+                .head
+                .covers(&other.head.bucket, other.head.prefix.as_bytes())
     }
 }
 
@@ -196,11 +228,17 @@ impl Definition {
         if self.keys.len() > KEYS_MAX {
             return Err(format!("keys: a fleet has at most {KEYS_MAX}"));
         }
-        if let Some(pattern) = self.write.iter().find(|it| matches!(it.head.subject(), Subject::Document(_))) {
+        if let Some(pattern) = self
+            .write
+            .iter()
+            .find(|it| matches!(it.head.subject(), Subject::Document(_)))
+        {
             return Err(format!("write: a device can only read `{pattern}`"));
         }
         if self.read.len().max(self.write.len()) > PATTERNS_MAX {
-            return Err(format!("a fleet has at most {PATTERNS_MAX} patterns to read, and as many to write"));
+            return Err(format!(
+                "a fleet has at most {PATTERNS_MAX} patterns to read, and as many to write"
+            ));
         }
         (1..=RATE_MAX)
             .contains(&self.rate)
@@ -212,8 +250,14 @@ impl Definition {
 impl Device {
     /// Checks the write patterns if `need` is a write, and the read patterns otherwise.
     pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
-        let patterns = if need == Need::WriteValues { &self.definition.write } else { &self.definition.read };
-        patterns.iter().any(|pattern| pattern.covers(&self.id, bucket, target))
+        let patterns = if need == Need::WriteValues {
+            &self.definition.write
+        } else {
+            &self.definition.read
+        };
+        patterns
+            .iter()
+            .any(|pattern| pattern.covers(&self.id, bucket, target))
     }
 
     /// Whether the definition `now` still has the device's key and all its patterns.
@@ -221,7 +265,10 @@ impl Device {
         let before = &self.definition;
         let has_all = |old: &[Pattern], new: &[Pattern]| old.iter().all(|it| new.contains(it));
         Arc::ptr_eq(before, now)
-            || (before.keys.get(self.key).is_some_and(|key| now.keys.contains(key))
+            || (before
+                .keys
+                .get(self.key)
+                .is_some_and(|key| now.keys.contains(key))
                 && has_all(&before.read, &now.read)
                 && has_all(&before.write, &now.write))
     }
@@ -230,9 +277,17 @@ impl Device {
     pub fn in_words(&self) -> String {
         let list = |patterns: &[Pattern]| match patterns {
             [] => "nothing".to_owned(),
-            all => all.iter().map(|pattern| format!("`{}`", pattern.area(&self.id))).collect::<Vec<_>>().join(", "),
+            all => all
+                .iter()
+                .map(|pattern| format!("`{}`", pattern.area(&self.id)))
+                .collect::<Vec<_>>()
+                .join(", "),
         };
-        format!("this device may read {} and write {}", list(&self.definition.read), list(&self.definition.write))
+        format!(
+            "this device may read {} and write {}",
+            list(&self.definition.read),
+            list(&self.definition.write)
+        )
     }
 }
 
@@ -280,7 +335,9 @@ impl Volume {
     /// may overdraw it.
     pub fn admit(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
         let per_hour = u128::from(bytes_per_hour.max(1));
-        self.level = self.level.saturating_sub(u128::from(now_ms.saturating_sub(self.at_ms)) * per_hour);
+        self.level = self
+            .level
+            .saturating_sub(u128::from(now_ms.saturating_sub(self.at_ms)) * per_hour);
         self.at_ms = self.at_ms.max(now_ms);
         if let Some(over) = self.level.checked_sub(per_hour * HOUR_MS) {
             return Err(u64::try_from(over / per_hour / 1000 + 1).unwrap_or(u64::MAX));
@@ -320,26 +377,45 @@ mod tests {
     /// All texts of up to `length` of these characters.
     fn texts(signs: &str, length: usize) -> Vec<String> {
         let longer = |texts: &Vec<String>| {
-            Some(texts.iter().flat_map(|text| signs.chars().map(move |sign| format!("{text}{sign}"))).collect())
+            Some(
+                texts
+                    .iter()
+                    .flat_map(|text| signs.chars().map(move |sign| format!("{text}{sign}")))
+                    .collect(),
+            )
         };
-        std::iter::successors(Some(vec![String::new()]), longer).take(length + 1).flatten().collect()
+        std::iter::successors(Some(vec![String::new()]), longer)
+            .take(length + 1)
+            .flatten()
+            .collect()
     }
 
     #[test]
     fn two_ids_never_reach_the_same_key_through_patterns_that_may_stand_together() {
-        let patterns = texts("a/", 2)
+        let patterns = texts("a/", 2).into_iter().flat_map(|head| {
+            texts("a/", 2)
+                .into_iter()
+                .map(move |tail| format!("b/{head}{{id}}{tail}"))
+        });
+        let patterns: Vec<Pattern> = patterns
+            .filter_map(|text| Pattern::parse(&text).ok())
+            .collect();
+        let ids: Vec<String> = texts("ab/", 2)
             .into_iter()
-            .flat_map(|head| texts("a/", 2).into_iter().map(move |tail| format!("b/{head}{{id}}{tail}")));
-        let patterns: Vec<Pattern> = patterns.filter_map(|text| Pattern::parse(&text).ok()).collect();
-        let ids: Vec<String> = texts("ab/", 2).into_iter().filter(|id| check_id(id).is_ok()).collect();
+            .filter(|id| check_id(id).is_ok())
+            .collect();
         let mut reached = 0;
         for key in texts("ab/", 6) {
-            let all = patterns.iter().flat_map(|pattern| ids.iter().map(move |id| (pattern, id)));
-            let owners: Vec<_> =
-                all.filter(|(pattern, id)| pattern.covers(id, "b", Target::Key(key.as_bytes()))).collect();
+            let all = patterns
+                .iter()
+                .flat_map(|pattern| ids.iter().map(move |id| (pattern, id)));
+            let owners: Vec<_> = all
+                .filter(|(pattern, id)| pattern.covers(id, "b", Target::Key(key.as_bytes())))
+                .collect();
             reached += owners.len();
-            for ((one, its), (other, others)) in
-                owners.iter().flat_map(|one| owners.iter().map(move |other| (one, other)))
+            for ((one, its), (other, others)) in owners
+                .iter()
+                .flat_map(|one| owners.iter().map(move |other| (one, other)))
             {
                 assert!(
                     its == others || one.could_enter(other) || other.could_enter(one),
@@ -355,7 +431,13 @@ mod tests {
         let pattern = Pattern::parse("online/{id}").unwrap();
         let covers = |target| pattern.covers("m1", "online", target);
         assert_eq!(
-            [Target::Key(b"m1"), Target::Key(b"m10"), Target::Key(b"m1/x"), Target::Prefix(b"m1")].map(covers),
+            [
+                Target::Key(b"m1"),
+                Target::Key(b"m10"),
+                Target::Key(b"m1/x"),
+                Target::Prefix(b"m1")
+            ]
+            .map(covers),
             [true, false, false, false]
         );
         for text in ["online/{id}", "a/b/{id}/c", "firmware", "firmware/stable/"] {
@@ -369,9 +451,15 @@ mod tests {
     #[test]
     fn a_device_gets_its_burst_and_then_its_rate() {
         let mut pace = Pace::default();
-        let mut admitted =
-            |second: u64| (0..10_000).filter(|n| pace.admit(1, 100, second * 1_000_000 + n * 100).is_ok()).count();
-        assert_eq!([admitted(1), admitted(2), admitted(3), admitted(100)], [600, 100, 100, 600]);
+        let mut admitted = |second: u64| {
+            (0..10_000)
+                .filter(|n| pace.admit(1, 100, second * 1_000_000 + n * 100).is_ok())
+                .count()
+        };
+        assert_eq!(
+            [admitted(1), admitted(2), admitted(3), admitted(100)],
+            [600, 100, 100, 600]
+        );
     }
 
     #[test]
@@ -379,18 +467,30 @@ mod tests {
         const MIB: u64 = 1024 * 1024;
         let mut volume = super::Volume::default();
         let mut write_during = |span_ms: std::ops::Range<u64>| {
-            span_ms.step_by(10).filter(|now_ms| volume.admit(MIB, 60 * MIB, *now_ms).is_ok()).count()
+            span_ms
+                .step_by(10)
+                .filter(|now_ms| volume.admit(MIB, 60 * MIB, *now_ms).is_ok())
+                .count()
         };
         assert_eq!(write_during(0..1000), 61);
         assert_eq!(write_during(1000..3_601_000), 60);
         assert_eq!(volume.admit(0, 60 * MIB, 3_601_000), Err(60));
-        assert_eq!(volume.admit(0, 120 * MIB, 3_601_000), Ok(()), "a larger volume holds at once");
+        assert_eq!(
+            volume.admit(0, 120 * MIB, 3_601_000),
+            Ok(()),
+            "a larger volume holds at once"
+        );
     }
 
     #[test]
     fn a_fleet_reads_whole_documents_and_writes_none() {
         let hours = super::Pattern::parse("document:hours").unwrap();
-        let fleet = |read, write| super::Definition { keys: Vec::new(), read, write, rate: 1 };
+        let fleet = |read, write| super::Definition {
+            keys: Vec::new(),
+            read,
+            write,
+            rate: 1,
+        };
         assert!(fleet(vec![hours.clone()], Vec::new()).check().is_ok());
         assert!(fleet(Vec::new(), vec![hours]).check().is_err());
         for bad in ["document:{id}", "document:a/{id}", "sink:office"] {

@@ -26,24 +26,41 @@ impl IssuingAdmin {
     /// The admin who has this name now, if there is one.
     pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
         let stamp = admin_stamp(state, via, name, now_ms)?;
-        Some(Self { name: name.to_owned(), via, stamp })
+        Some(Self {
+            name: name.to_owned(),
+            via,
+            stamp,
+        })
     }
 
     /// The maker of an invite; `None` if the audit log no longer has its entry.
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
         let wanted = invite_reference(invite);
-        let (entry, stamp) = state.access_audit.entries().rev().find_map(|entry| match &entry.record.detail {
-            Some(Detail::Invite { reference, stamp }) if *reference == wanted => Some((entry, stamp.clone())),
-            _ => None,
-        })?;
-        Some(Self { name: entry.by.name.clone(), via: entry.by.via, stamp })
+        let (entry, stamp) =
+            state
+                .access_audit
+                .entries()
+                .rev()
+                .find_map(|entry| match &entry.record.detail {
+                    Some(Detail::Invite { reference, stamp }) if *reference == wanted => {
+                        Some((entry, stamp.clone()))
+                    }
+                    _ => None,
+                })?;
+        Some(Self {
+            name: entry.by.name.clone(),
+            via: entry.by.via,
+            stamp,
+        })
     }
 
     /// The audit record for a new invite, which [`IssuingAdmin::of_invite`] reads.
     pub fn audit_record(&self, invite: &Invite) -> AuditRecord {
         let stamp = self.stamp.clone();
-        AuditRecord::from(AuditAction::InviteNode)
-            .with_detail(Detail::Invite { reference: invite_reference(invite), stamp })
+        AuditRecord::from(AuditAction::InviteNode).with_detail(Detail::Invite {
+            reference: invite_reference(invite),
+            stamp,
+        })
     }
 
     /// Whether an invite or link that this admin has created is still valid.
@@ -56,27 +73,49 @@ impl IssuingAdmin {
 /// revoked.
 pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
-        && !IssuingAdmin::of_invite(state, invite).is_some_and(|maker| maker.still_authorizes(state, now_ms))
+        && !IssuingAdmin::of_invite(state, invite)
+            .is_some_and(|maker| maker.still_authorizes(state, now_ms))
 }
 
 /// Whether the maker of the open invite for a second site can no longer reach the data that it shares. An invite whose
 /// maker is unknown counts as revoked.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
-    let is_invite = |record: &AuditRecord| record.action == AuditAction::Grant && record.resources == [Resource::SITE];
-    let Some(entry) = state.access_audit.entries().rev().find(|entry| is_invite(&entry.record)) else { return true };
+    let is_invite = |record: &AuditRecord| {
+        record.action == AuditAction::Grant && record.resources == [Resource::SITE]
+    };
+    let Some(entry) = state
+        .access_audit
+        .entries()
+        .rev()
+        .find(|entry| is_invite(&entry.record))
+    else {
+        return true;
+    };
 
     // A token or user may have been created again under the maker's name.
-    let mut later = state.access_audit.entries().filter(|later| later.seq > entry.seq);
-    let kind = if entry.by.via == Via::Token { ResourceKind::Token } else { ResourceKind::User };
+    let mut later = state
+        .access_audit
+        .entries()
+        .filter(|later| later.seq > entry.seq);
+    let kind = if entry.by.via == Via::Token {
+        ResourceKind::Token
+    } else {
+        ResourceKind::User
+    };
     let maker = kind.named(&entry.by.name);
-    let is_removed = later.any(|it| it.outcome == Outcome::Removed && it.record.resources.contains(&maker));
+    let is_removed =
+        later.any(|it| it.outcome == Outcome::Removed && it.record.resources.contains(&maker));
 
     let has_access = match entry.by.via {
         Via::Local => return false,
         Via::Anonymous => false,
-        Via::Token => (state.tokens.values())
-            .any(|token| token.name == entry.by.name && token.expires_ms.is_none_or(|expires| now_ms < expires)),
-        Via::Session => state.users.get(&entry.by.name).is_some_and(|user| Need::Data.met_by(&user.scopes)),
+        Via::Token => (state.tokens.values()).any(|token| {
+            token.name == entry.by.name && token.expires_ms.is_none_or(|expires| now_ms < expires)
+        }),
+        Via::Session => state
+            .users
+            .get(&entry.by.name)
+            .is_some_and(|user| Need::Data.met_by(&user.scopes)),
     };
     is_removed || !has_access
 }
@@ -92,10 +131,17 @@ fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Strin
             (valid && Need::Admin.met_by(&token.rights.scopes)).then(|| id.to_string())
         }
         Via::Session => {
-            let user = state.users.get(name).filter(|user| Need::Admin.met_by(&user.scopes))?;
+            let user = state
+                .users
+                .get(name)
+                .filter(|user| Need::Admin.met_by(&user.scopes))?;
             // The hash contains a random salt, so a reader of the audit cannot test passwords against the stamp.
             let basis = sign_on::basis_of_rights(state, user);
-            Some(digest(&[user.password_hash.as_bytes(), &user.made_ms.to_le_bytes(), basis.as_bytes()]))
+            Some(digest(&[
+                user.password_hash.as_bytes(),
+                &user.made_ms.to_le_bytes(),
+                basis.as_bytes(),
+            ]))
         }
     }
 }
@@ -106,7 +152,10 @@ fn invite_reference(invite: &Invite) -> String {
 }
 
 fn digest(parts: &[&[u8]]) -> String {
-    codec::hex(&checksum::sha256(parts)).chars().take(12).collect()
+    codec::hex(&checksum::sha256(parts))
+        .chars()
+        .take(12)
+        .collect()
 }
 
 #[cfg(test)]
@@ -117,24 +166,62 @@ mod tests {
     use crate::control::members::Invite;
     use crate::control::{State, Token};
 
-    const INVITE: Invite = Invite { hash: [0; 32], made_ms: 10, expires_ms: 100, replaces: None, used_by: None };
+    const INVITE: Invite = Invite {
+        hash: [0; 32],
+        made_ms: 10,
+        expires_ms: 100,
+        replaces: None,
+        used_by: None,
+    };
 
     fn state(audited: &str, id: u64, made_ms: u64) -> State {
         let mut state = State::default();
         let rights = vec![Scope::Admin].into();
-        state.tokens.insert(id, Token { name: "ci".to_owned(), hash: [1; 32], rights, made_ms, expires_ms: Some(50) });
-        let by = Attribution { name: "ci".to_owned(), via: Via::Token, from: None, at_ms: 10 };
-        state.access_audit.push(by, audited.to_owned(), None, Outcome::Made);
+        state.tokens.insert(
+            id,
+            Token {
+                name: "ci".to_owned(),
+                hash: [1; 32],
+                rights,
+                made_ms,
+                expires_ms: Some(50),
+            },
+        );
+        let by = Attribution {
+            name: "ci".to_owned(),
+            via: Via::Token,
+            from: None,
+            at_ms: 10,
+        };
+        state
+            .access_audit
+            .push(by, audited.to_owned(), None, Outcome::Made);
         state
     }
 
     #[test]
     fn the_stored_text_binds_an_invite_to_the_number_of_its_token() {
         let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z (ref 66687aadf862-7)";
-        assert!(!is_revoked(&state(text, 7, 15), &INVITE, 20), "clocks that differ do not matter");
+        assert!(
+            !is_revoked(&state(text, 7, 15), &INVITE, 20),
+            "clocks that differ do not matter"
+        );
         assert!(is_revoked(&state(text, 8, 5), &INVITE, 20));
-        assert!(is_revoked(&state(text, 7, 5), &INVITE, 50), "the token has expired");
-        assert!(is_revoked(&state(text, 7, 5), &Invite { hash: [2; 32], ..INVITE }, 20), "its maker is unknown");
+        assert!(
+            is_revoked(&state(text, 7, 5), &INVITE, 50),
+            "the token has expired"
+        );
+        assert!(
+            is_revoked(
+                &state(text, 7, 5),
+                &Invite {
+                    hash: [2; 32],
+                    ..INVITE
+                },
+                20
+            ),
+            "its maker is unknown"
+        );
     }
 
     #[test]

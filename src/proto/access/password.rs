@@ -16,8 +16,14 @@ const PRODUCT: &str = "ringfort";
 const DRESSING_MAX: usize = 5;
 
 /// The alphabet and keyboard rows. A walk along one is easy to guess.
-const WALKS: [&str; 6] =
-    ["abcdefghijklmnopqrstuvwxyz", "01234567890", "qwertyuiop", "qwertzuiop", "asdfghjkl", "zxcvbnm"];
+const WALKS: [&str; 6] = [
+    "abcdefghijklmnopqrstuvwxyz",
+    "01234567890",
+    "qwertyuiop",
+    "qwertzuiop",
+    "asdfghjkl",
+    "zxcvbnm",
+];
 /// The shortest run of characters that counts as a walk.
 const WALK_PIECE: usize = 4;
 
@@ -25,7 +31,9 @@ const WALK_PIECE: usize = 4;
 pub fn check(name: &str, password: &str) -> Result<(), String> {
     let chars = password.chars().count();
     if chars < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
-        return Err(format!("it has {PASSWORD_CHARS_MIN} characters at least and {PASSWORD_BYTES_MAX} bytes at most"));
+        return Err(format!(
+            "it has {PASSWORD_CHARS_MIN} characters at least and {PASSWORD_BYTES_MAX} bytes at most"
+        ));
     }
     let refused = |reason: &str| Err(format!("{reason}; take several unrelated words"));
     let plain = password.to_lowercase();
@@ -46,7 +54,9 @@ pub fn check(name: &str, password: &str) -> Result<(), String> {
 }
 
 fn is_listed(word: &str) -> bool {
-    COMMON.lines().any(|line| line == word && !line.starts_with('#'))
+    COMMON
+        .lines()
+        .any(|line| line == word && !line.starts_with('#'))
 }
 
 fn is_common(plain: &str) -> bool {
@@ -86,8 +96,15 @@ fn is_pattern(plain: &str) -> bool {
     let mut different = chars.clone();
     different.sort_unstable();
     different.dedup();
-    let repeats = |piece: usize| chars.iter().zip(chars.iter().skip(piece)).all(|(a, b)| a == b);
-    different.len() < 4 || (1..=chars.len() / 2).any(repeats) || outside_walks(&chars) < PASSWORD_CHARS_MIN / 2
+    let repeats = |piece: usize| {
+        chars
+            .iter()
+            .zip(chars.iter().skip(piece))
+            .all(|(a, b)| a == b)
+    };
+    different.len() < 4
+        || (1..=chars.len() / 2).any(repeats)
+        || outside_walks(&chars) < PASSWORD_CHARS_MIN / 2
 }
 
 /// The length if each walk of at least [`WALK_PIECE`] counts as one character.
@@ -95,7 +112,9 @@ fn outside_walks(chars: &[char]) -> usize {
     let mut outside = 0;
     let mut rest = chars;
     while let [_, tail @ ..] = rest {
-        let walk = (WALK_PIECE..=rest.len()).take_while(|len| rest.get(..*len).is_some_and(is_walk)).last();
+        let walk = (WALK_PIECE..=rest.len())
+            .take_while(|len| rest.get(..*len).is_some_and(is_walk))
+            .last();
         rest = walk.and_then(|len| rest.get(len..)).unwrap_or(tail);
         outside += 1;
     }
@@ -105,5 +124,7 @@ fn outside_walks(chars: &[char]) -> usize {
 fn is_walk(piece: &[char]) -> bool {
     let forward: String = piece.iter().collect();
     let backward: String = piece.iter().rev().collect();
-    WALKS.iter().any(|walk| walk.contains(&forward) || walk.contains(&backward))
+    WALKS
+        .iter()
+        .any(|walk| walk.contains(&forward) || walk.contains(&backward))
 }

@@ -37,11 +37,15 @@ pub enum Subject<'a> {
 impl Area {
     /// Parses `BUCKET`, `BUCKET/PREFIX`, `document:NAME` or `sink:NAME`.
     pub fn parse(text: &str) -> Result<Self, String> {
-        match text.strip_prefix(DOCUMENT).or_else(|| text.strip_prefix(SINK)) {
+        match text
+            .strip_prefix(DOCUMENT)
+            .or_else(|| text.strip_prefix(SINK))
+        {
             None => Self::parse_keys(text),
-            Some(name) if key::check_bucket_name(name).is_ok() => {
-                Ok(Self { bucket: text.to_owned(), prefix: String::new() })
-            }
+            Some(name) if key::check_bucket_name(name).is_ok() => Ok(Self {
+                bucket: text.to_owned(),
+                prefix: String::new(),
+            }),
             Some(_) => Err(format!(
                 "`{}` is no part of the data: one whole name follows the colon, such as `document:hours`",
                 text.escape_debug()
@@ -55,14 +59,22 @@ impl Area {
         if key::check_bucket_name(bucket).is_err() || prefix.len() > KEY_BYTES_MAX {
             let rule = "it is a bucket, or a bucket, a slash and how its keys begin, such as `readings/site-7/`; or \
                         `document:NAME`, or `sink:NAME`";
-            return Err(format!("`{}` is no part of the data: {rule}", text.escape_debug()));
+            return Err(format!(
+                "`{}` is no part of the data: {rule}",
+                text.escape_debug()
+            ));
         }
-        Ok(Self { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
+        Ok(Self {
+            bucket: bucket.to_owned(),
+            prefix: prefix.to_owned(),
+        })
     }
 
     pub fn subject(&self) -> Subject<'_> {
         let document = self.bucket.strip_prefix(DOCUMENT).map(Subject::Document);
-        document.or_else(|| self.bucket.strip_prefix(SINK).map(Subject::Sink)).unwrap_or(Subject::Bucket(&self.bucket))
+        document
+            .or_else(|| self.bucket.strip_prefix(SINK).map(Subject::Sink))
+            .unwrap_or(Subject::Bucket(&self.bucket))
     }
 
     /// Whether the area contains every key of `bucket` that begins with `start`. For a single key, pass the key.
@@ -74,7 +86,11 @@ impl Area {
 impl fmt::Display for Area {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.bucket)?;
-        if self.prefix.is_empty() { Ok(()) } else { write!(f, "/{}", self.prefix) }
+        if self.prefix.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "/{}", self.prefix)
+        }
     }
 }
 
@@ -88,14 +104,22 @@ pub struct Rights {
 
 impl Rights {
     /// Parses and checks the areas in `only`. Without any, the scopes apply to all data.
-    pub fn new<'a>(scopes: Vec<Scope>, only: impl Iterator<Item = &'a str>) -> Result<Self, String> {
-        let rights = Self { scopes, only: only.map(Area::parse).collect::<Result<_, _>>()? };
+    pub fn new<'a>(
+        scopes: Vec<Scope>,
+        only: impl Iterator<Item = &'a str>,
+    ) -> Result<Self, String> {
+        let rights = Self {
+            scopes,
+            only: only.map(Area::parse).collect::<Result<_, _>>()?,
+        };
         rights.check().map(|()| rights)
     }
 
     /// Whether it has only the `device:` scopes.
     pub fn is_for_devices(&self) -> bool {
-        self.scopes.iter().all(|scope| matches!(scope, Scope::DeviceRead | Scope::DeviceWrite))
+        self.scopes
+            .iter()
+            .all(|scope| matches!(scope, Scope::DeviceRead | Scope::DeviceWrite))
     }
 
     /// Checks that the areas suit the scopes and are within their limits.
@@ -107,7 +131,11 @@ impl Rights {
             ));
         }
 
-        let bytes: usize = self.only.iter().map(|area| area.bucket.len() + area.prefix.len()).sum();
+        let bytes: usize = self
+            .only
+            .iter()
+            .map(|area| area.bucket.len() + area.prefix.len())
+            .sum();
         if self.only.len() > TOKEN_AREAS_MAX || bytes > TOKEN_AREAS_BYTES_MAX {
             return Err(format!(
                 "a token is limited to {TOKEN_AREAS_MAX} parts of the data at most, of {TOKEN_AREAS_BYTES_MAX} bytes together"
@@ -125,12 +153,19 @@ impl Rights {
 }
 
 pub fn in_words(areas: &[Area]) -> String {
-    areas.iter().map(|area| format!("`{area}`")).collect::<Vec<_>>().join(", ")
+    areas
+        .iter()
+        .map(|area| format!("`{area}`"))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 impl From<Vec<Scope>> for Rights {
     fn from(scopes: Vec<Scope>) -> Self {
-        Self { scopes, only: Vec::new() }
+        Self {
+            scopes,
+            only: Vec::new(),
+        }
     }
 }
 
@@ -166,7 +201,12 @@ impl From<Rights> for Vec<Right> {
             Scope::App => Right::App,
             Scope::AppRead => Right::AppRead,
         };
-        rights.scopes.into_iter().map(scope).chain(rights.only.into_iter().map(Right::Only)).collect()
+        rights
+            .scopes
+            .into_iter()
+            .map(scope)
+            .chain(rights.only.into_iter().map(Right::Only))
+            .collect()
     }
 }
 
@@ -217,7 +257,9 @@ mod tests {
         ] {
             assert_eq!(site.covers(bucket, start), covered, "{bucket} {start:?}");
         }
-        assert!(area("readings").covers("readings", b"") && area("readings/").covers("readings", b"a"));
+        assert!(
+            area("readings").covers("readings", b"") && area("readings/").covers("readings", b"a")
+        );
         assert!(!area("readings").covers("other", b""));
     }
 
@@ -227,7 +269,14 @@ mod tests {
             assert_eq!(area(text).to_string(), text);
         }
         assert_eq!(area("readings/").to_string(), "readings");
-        for bad in ["", "/", "/site-7", "Readings", "a b/c", &format!("a/{}", "x".repeat(1025))] {
+        for bad in [
+            "",
+            "/",
+            "/site-7",
+            "Readings",
+            "a b/c",
+            &format!("a/{}", "x".repeat(1025)),
+        ] {
             assert!(Area::parse(bad).is_err(), "{bad}");
         }
     }
@@ -236,9 +285,21 @@ mod tests {
     fn an_area_names_one_whole_document_or_sink() {
         assert_eq!(area("document:hours").subject(), Subject::Document("hours"));
         assert_eq!(area("sink:office").subject(), Subject::Sink("office"));
-        assert_eq!(area("documents/hours").subject(), Subject::Bucket("documents"));
-        assert!(!area("document:hours").covers("hours", b"") && !area("document:hours").covers("sink:hours", b""));
-        for bad in ["document:", "document:a/b", "document:*", "sink:~site", "task:nightly"] {
+        assert_eq!(
+            area("documents/hours").subject(),
+            Subject::Bucket("documents")
+        );
+        assert!(
+            !area("document:hours").covers("hours", b"")
+                && !area("document:hours").covers("sink:hours", b"")
+        );
+        for bad in [
+            "document:",
+            "document:a/b",
+            "document:*",
+            "sink:~site",
+            "task:nightly",
+        ] {
             assert!(Area::parse(bad).is_err(), "{bad}");
         }
     }
@@ -249,16 +310,33 @@ mod tests {
             scopes: scopes.to_vec(),
             only: only.iter().map(|text| area(text)).collect(),
         };
-        let (of_users, of_tokens): (Vec<_>, Vec<_>) = Scope::ALL.into_iter().partition(|scope| scope.is_for_pages());
-        assert!(of_users.iter().all(|scope| rights(&[*scope], &[]).check().is_err()));
+        let (of_users, of_tokens): (Vec<_>, Vec<_>) = Scope::ALL
+            .into_iter()
+            .partition(|scope| scope.is_for_pages());
+        assert!(
+            of_users
+                .iter()
+                .all(|scope| rights(&[*scope], &[]).check().is_err())
+        );
         assert_eq!(rights(&of_tokens, &[]).check(), Ok(()));
         for scope in of_tokens {
             let limited = rights(&[Scope::DeviceRead, scope], &["a"]).check();
-            let data = !matches!(scope, Scope::Routes | Scope::Operate | Scope::Support | Scope::Admin);
+            let data = !matches!(
+                scope,
+                Scope::Routes | Scope::Operate | Scope::Support | Scope::Admin
+            );
             assert_eq!(limited.is_ok(), data, "{scope:?}");
         }
-        assert!(rights(&[Scope::Data], &["a"; TOKEN_AREAS_MAX]).check().is_ok());
-        assert!(rights(&[Scope::Data], &["a"; TOKEN_AREAS_MAX + 1]).check().is_err());
+        assert!(
+            rights(&[Scope::Data], &["a"; TOKEN_AREAS_MAX])
+                .check()
+                .is_ok()
+        );
+        assert!(
+            rights(&[Scope::Data], &["a"; TOKEN_AREAS_MAX + 1])
+                .check()
+                .is_err()
+        );
         let long = format!("a/{}", "x".repeat(1024));
         assert!(
             rights(&[Scope::Data], &[&long]).check().is_ok()
@@ -268,12 +346,20 @@ mod tests {
 
     #[test]
     fn rights_without_areas_are_stored_as_scopes_were_and_others_in_these_bytes() {
-        let before: Vec<_> =
-            Scope::ALL.into_iter().filter(|scope| !scope.is_for_pages() && *scope != Scope::Routes).collect();
+        let before: Vec<_> = Scope::ALL
+            .into_iter()
+            .filter(|scope| !scope.is_for_pages() && *scope != Scope::Routes)
+            .collect();
         let bytes = postcard::to_vec(&before).unwrap();
-        assert_eq!(postcard::from_bytes::<Rights>(&bytes).unwrap(), before.clone().into());
+        assert_eq!(
+            postcard::from_bytes::<Rights>(&bytes).unwrap(),
+            before.clone().into()
+        );
         assert_eq!(postcard::to_vec(&Rights::from(before)).unwrap(), bytes);
-        let limited = Rights { scopes: vec![Scope::DeviceRead, Scope::DataRead], only: vec![area("a"), area("b/c/")] };
+        let limited = Rights {
+            scopes: vec![Scope::DeviceRead, Scope::DataRead],
+            only: vec![area("a"), area("b/c/")],
+        };
         let stored = postcard::to_vec(&limited).unwrap();
         assert_eq!(codec::hex(&stored), "0400060701610007016202632f");
         assert_eq!(postcard::from_bytes::<Rights>(&stored).unwrap(), limited);
@@ -287,7 +373,10 @@ mod tests {
             Admin,
             DataRead,
         }
-        assert_eq!(codec::hex(&postcard::to_vec(&Rights::from(vec![Scope::Routes])).unwrap()), "0108");
+        assert_eq!(
+            codec::hex(&postcard::to_vec(&Rights::from(vec![Scope::Routes])).unwrap()),
+            "0108"
+        );
         assert!(
             postcard::from_bytes::<Vec<ScopeBeforeAreas>>(&stored).is_err(),
             "who knows no areas does not leave them out"

@@ -4,7 +4,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// One right of a token or user. Stored by number: variants are appended, never reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 pub enum Scope {
     /// Read values (`/v1/kv`, `/v1/batch`, `/v1/nodes`).
     #[serde(rename = "device:read")]
@@ -73,7 +75,12 @@ impl Scope {
     pub fn is_about_data(self) -> bool {
         match self {
             Self::DeviceRead | Self::DeviceWrite | Self::Data | Self::DataRead => true,
-            Self::Routes | Self::App | Self::AppRead | Self::Operate | Self::Support | Self::Admin => false,
+            Self::Routes
+            | Self::App
+            | Self::AppRead
+            | Self::Operate
+            | Self::Support
+            | Self::Admin => false,
         }
     }
 
@@ -145,11 +152,19 @@ impl Need {
 
 /// The scopes of which a user needs one for a request to the app's pages.
 pub fn for_pages(is_read: bool) -> &'static [Scope] {
-    if is_read { &[Scope::AppRead, Scope::App, Scope::Admin] } else { &[Scope::App, Scope::Admin] }
+    if is_read {
+        &[Scope::AppRead, Scope::App, Scope::Admin]
+    } else {
+        &[Scope::App, Scope::Admin]
+    }
 }
 
 pub fn in_words(scopes: &[Scope]) -> String {
-    scopes.iter().map(|scope| scope.name()).collect::<Vec<_>>().join(", ")
+    scopes
+        .iter()
+        .map(|scope| scope.name())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Joins the names as alternatives: `a, b or c`.
@@ -169,25 +184,54 @@ mod tests {
     fn a_device_token_opens_values_and_nothing_else() {
         let device = [Scope::DeviceRead, Scope::DeviceWrite];
         assert!(Need::ReadValues.met_by(&device) && Need::WriteValues.met_by(&device));
-        for need in [Need::ReadData, Need::Data, Need::Observe, Need::Metrics, Need::Operate, Need::Admin, Need::Owner]
-        {
+        for need in [
+            Need::ReadData,
+            Need::Data,
+            Need::Observe,
+            Need::Metrics,
+            Need::Operate,
+            Need::Admin,
+            Need::Owner,
+        ] {
             assert!(!need.met_by(&device), "{need:?}");
         }
         for scope in [Scope::Data, Scope::Support] {
-            assert!(!Need::Operate.met_by(&[scope]), "{scope:?} sees how the cluster runs and changes nothing of it");
+            assert!(
+                !Need::Operate.met_by(&[scope]),
+                "{scope:?} sees how the cluster runs and changes nothing of it"
+            );
         }
         assert!(!Need::WriteValues.met_by(&[Scope::DeviceRead]));
         assert!(!Need::ReadValues.met_by(&[Scope::Operate, Scope::Support]));
-        assert!(Scope::ALL.iter().all(|scope| Scope::parse(scope.name()) == Some(*scope)));
+        assert!(
+            Scope::ALL
+                .iter()
+                .all(|scope| Scope::parse(scope.name()) == Some(*scope))
+        );
     }
 
     #[test]
     fn who_may_only_read_data_sees_what_who_may_change_it_sees_and_changes_nothing() {
         let may = |need: Need, scope| need.met_by(&[scope]);
-        for need in [Need::ReadValues, Need::AnyValues, Need::ReadData, Need::Observe, Need::Metrics] {
-            assert!(may(need, Scope::DataRead) && may(need, Scope::Data), "{need:?}");
+        for need in [
+            Need::ReadValues,
+            Need::AnyValues,
+            Need::ReadData,
+            Need::Observe,
+            Need::Metrics,
+        ] {
+            assert!(
+                may(need, Scope::DataRead) && may(need, Scope::Data),
+                "{need:?}"
+            );
         }
-        for need in [Need::WriteValues, Need::Data, Need::Operate, Need::Admin, Need::Owner] {
+        for need in [
+            Need::WriteValues,
+            Need::Data,
+            Need::Operate,
+            Need::Admin,
+            Need::Owner,
+        ] {
             assert!(!may(need, Scope::DataRead), "{need:?}");
         }
         assert!(!may(Need::ReadData, Scope::Support) && !may(Need::ReadData, Scope::Operate));
@@ -196,7 +240,14 @@ mod tests {
     #[test]
     fn no_scopes_open_nothing_but_probes() {
         assert!(Need::Nothing.met_by(&[]));
-        for need in [Need::ReadValues, Need::WriteValues, Need::AnyValues, Need::Data, Need::Observe, Need::Operate] {
+        for need in [
+            Need::ReadValues,
+            Need::WriteValues,
+            Need::AnyValues,
+            Need::Data,
+            Need::Observe,
+            Need::Operate,
+        ] {
             assert!(!need.met_by(&[]), "{need:?}");
         }
     }

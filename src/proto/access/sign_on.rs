@@ -19,33 +19,48 @@ const SUFFIX_DIGITS: usize = 8;
 
 /// A group's name may have spaces and `=`, so a wrong separator would make one group of two grants.
 fn hides_a_grant(group: &str) -> bool {
-    let first_words = group.split('=').skip(1).filter_map(|rest| rest.trim_start().split([' ', ';', '|']).next());
+    let first_words = group
+        .split('=')
+        .skip(1)
+        .filter_map(|rest| rest.trim_start().split([' ', ';', '|']).next());
     first_words.filter_map(Scope::parse).next().is_some()
 }
 
 /// Parses `GROUP=SCOPE,GROUP=SCOPE`.
 pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
     let grant = |item: &str| {
-        let (group, scope) =
-            item.rsplit_once('=').filter(|(group, _)| !group.trim().is_empty() && !hides_a_grant(group))?;
+        let (group, scope) = item
+            .rsplit_once('=')
+            .filter(|(group, _)| !group.trim().is_empty() && !hides_a_grant(group))?;
         Some((group.trim().to_owned(), Scope::parse(scope.trim())?))
     };
     let wrong = |item| {
-        format!("`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}", scope::in_words(&Scope::ALL))
+        format!(
+            "`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}",
+            scope::in_words(&Scope::ALL)
+        )
     };
-    text.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| grant(it).ok_or_else(|| wrong(it))).collect()
+    text.split(',')
+        .map(str::trim)
+        .filter(|it| !it.is_empty())
+        .map(|it| grant(it).ok_or_else(|| wrong(it)))
+        .collect()
 }
 
 const PROVIDER_SETTINGS: [&str; 4] = ["oidc_issuer", "oidc_client", "oidc_claim", "oidc_audiences"];
 
 /// Whether a change of the settings may take rights from people who have signed in through the provider.
 pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
-    let grants = |settings: &Settings| parse_grants(settings.get("oidc_scopes").map_or("", Secret::reveal));
+    let grants =
+        |settings: &Settings| parse_grants(settings.get("oidc_scopes").map_or("", Secret::reveal));
     let keeps_grants = match (grants(old), grants(new)) {
         (Ok(old), Ok(new)) => old.iter().all(|grant| new.contains(grant)),
         (old, new) => old == new,
     };
-    !keeps_grants || PROVIDER_SETTINGS.iter().any(|key| old.get(*key) != new.get(*key))
+    !keeps_grants
+        || PROVIDER_SETTINGS
+            .iter()
+            .any(|key| old.get(*key) != new.get(*key))
 }
 
 /// The settings from which a user of the provider has its scopes. Its stored scopes are as old as its last sign-in, so
@@ -59,7 +74,11 @@ pub fn basis_of_rights(state: &State, user: &User) -> String {
 }
 
 pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scope> {
-    let is_granted = |scope: &Scope| grants.iter().any(|(group, of)| of == scope && groups.contains(group));
+    let is_granted = |scope: &Scope| {
+        grants
+            .iter()
+            .any(|(group, of)| of == scope && groups.contains(group))
+    };
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
 
@@ -67,19 +86,35 @@ pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scop
 /// hundreds. Empty unless a grant opens the app's pages.
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
     let uses_pages = grants.iter().any(|(_, scope)| scope.is_for_pages());
-    grants.iter().map(|(group, _)| group).filter(|group| uses_pages && groups.contains(*group)).cloned().collect()
+    grants
+        .iter()
+        .map(|(group, _)| group)
+        .filter(|group| uses_pages && groups.contains(*group))
+        .cloned()
+        .collect()
 }
 
 /// `claim` is a name, or a path such as `realm_access.roles`. `None` if it is missing or has no names.
 pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
-    let found = claims.get(claim).or_else(|| claim.split('.').try_fold(claims, |inner, name| inner.get(name)))?;
+    let found = claims.get(claim).or_else(|| {
+        claim
+            .split('.')
+            .try_fold(claims, |inner, name| inner.get(name))
+    })?;
 
     // Zitadel maps each role to the organisations that grant it. A key with a value such as `false` grants nothing.
     if let Some(roles) = found.as_object() {
-        return roles.iter().map(|(role, grants)| grants.is_object().then(|| role.clone())).collect();
+        return roles
+            .iter()
+            .map(|(role, grants)| grants.is_object().then(|| role.clone()))
+            .collect();
     }
-    let all = found.as_array().map_or(std::slice::from_ref(found), Vec::as_slice);
-    all.iter().map(|group| Some(group.as_str()?.to_owned())).collect()
+    let all = found
+        .as_array()
+        .map_or(std::slice::from_ref(found), Vec::as_slice);
+    all.iter()
+        .map(|group| Some(group.as_str()?.to_owned()))
+        .collect()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -96,38 +131,62 @@ pub enum NoGroups {
 
 /// `all` has the claims of the ID token, and perhaps those of the user info.
 pub fn groups_among(all: &[Value], claim: &str) -> Result<BTreeSet<String>, NoGroups> {
-    let mut marks = all.iter().filter_map(|claims| claims.get(format!("{claim}_verified")));
+    let mut marks = all
+        .iter()
+        .filter_map(|claims| claims.get(format!("{claim}_verified")));
     if marks.any(|mark| mark != true && mark != "true") {
         return Err(NoGroups::Unverified);
     }
 
     // Entra ID sends a link to its own API in place of more than 200 groups.
-    let is_elsewhere =
-        all.iter().any(|claims| claims.get("_claim_names").is_some_and(|names| names.get(claim).is_some()));
-    all.iter().find_map(|claims| groups(claims, claim)).ok_or(if is_elsewhere {
-        NoGroups::TooMany
-    } else {
-        NoGroups::Missing
-    })
+    let is_elsewhere = all.iter().any(|claims| {
+        claims
+            .get("_claim_names")
+            .is_some_and(|names| names.get(claim).is_some())
+    });
+    all.iter()
+        .find_map(|claims| groups(claims, claim))
+        .ok_or(if is_elsewhere {
+            NoGroups::TooMany
+        } else {
+            NoGroups::Missing
+        })
 }
 
 /// AD FS has only the last two.
 const NAME_CLAIMS: [&str; 4] = ["preferred_username", "email", "upn", "unique_name"];
 
 pub fn name_among(all: &[Value]) -> Option<&str> {
-    NAME_CLAIMS
-        .iter()
-        .find_map(|name| all.iter().find_map(|claims| claims.get(name)?.as_str().filter(|it| !it.is_empty())))
+    NAME_CLAIMS.iter().find_map(|name| {
+        all.iter()
+            .find_map(|claims| claims.get(name)?.as_str().filter(|it| !it.is_empty()))
+    })
 }
 
 /// Whether many providers let people change this claim themselves.
 pub fn is_editable(claim: &str) -> bool {
-    ["email", "family_name", "given_name", "name", "nickname", "phone_number", "preferred_username"].contains(&claim)
+    [
+        "email",
+        "family_name",
+        "given_name",
+        "name",
+        "nickname",
+        "phone_number",
+        "preferred_username",
+    ]
+    .contains(&claim)
 }
 
 /// Only issuer and subject identify a person (OpenID Connect Core, 5.7). People can often choose their other claims.
 pub fn mark(issuer: &str, subject: &str) -> String {
-    format!("{MARK}{}", codec::hex(&checksum::sha256(&[issuer.as_bytes(), b"\0", subject.as_bytes()])))
+    format!(
+        "{MARK}{}",
+        codec::hex(&checksum::sha256(&[
+            issuer.as_bytes(),
+            b"\0",
+            subject.as_bytes()
+        ]))
+    )
 }
 
 impl User {
@@ -152,15 +211,30 @@ impl User {
 
 /// The name that this person has, or else a free one like `wish`.
 pub fn user_name(state: &State, mark: &str, wish: &str) -> Option<String> {
-    if let Some((name, _)) = state.users.iter().find(|(_, user)| user.password_hash == mark) {
+    if let Some((name, _)) = state
+        .users
+        .iter()
+        .find(|(_, user)| user.password_hash == mark)
+    {
         return Some(name.clone());
     }
-    let plain = |c: char| if c.is_ascii_alphanumeric() || "._-@".contains(c) { c } else { '_' };
-    let name: String = wish.chars().map(plain).take(NAME_BYTES_MAX - SUFFIX_DIGITS - 1).collect();
+    let plain = |c: char| {
+        if c.is_ascii_alphanumeric() || "._-@".contains(c) {
+            c
+        } else {
+            '_'
+        }
+    };
+    let name: String = wish
+        .chars()
+        .map(plain)
+        .take(NAME_BYTES_MAX - SUFFIX_DIGITS - 1)
+        .collect();
     let longer = format!("{name}-{}", mark.strip_prefix(MARK)?.get(..SUFFIX_DIGITS)?);
     // A name of dots alone cannot stand in a URL's path.
-    let is_free =
-        |name: &String| name.contains(|c| c != '.') && !state.users.keys().any(|it| it.eq_ignore_ascii_case(name));
+    let is_free = |name: &String| {
+        name.contains(|c| c != '.') && !state.users.keys().any(|it| it.eq_ignore_ascii_case(name))
+    };
     [name, longer].into_iter().find(is_free)
 }
 
@@ -173,10 +247,26 @@ mod tests {
     #[test]
     fn a_refusal_tells_an_unverified_address_and_too_many_groups_from_none() {
         for (claims, claim, why) in [
-            (json!({ "email": "a", "email_verified": "true" }), "email", None),
-            (json!({ "email": "a", "email_verified": false }), "email", Some(NoGroups::Unverified)),
-            (json!({ "_claim_names": { "groups": "src1" } }), "groups", Some(NoGroups::TooMany)),
-            (json!({ "roles": { "admin": false } }), "roles", Some(NoGroups::Missing)),
+            (
+                json!({ "email": "a", "email_verified": "true" }),
+                "email",
+                None,
+            ),
+            (
+                json!({ "email": "a", "email_verified": false }),
+                "email",
+                Some(NoGroups::Unverified),
+            ),
+            (
+                json!({ "_claim_names": { "groups": "src1" } }),
+                "groups",
+                Some(NoGroups::TooMany),
+            ),
+            (
+                json!({ "roles": { "admin": false } }),
+                "roles",
+                Some(NoGroups::Missing),
+            ),
         ] {
             assert_eq!(groups_among(&[claims], claim).err(), why);
         }
@@ -186,35 +276,67 @@ mod tests {
     fn groups_give_scopes() {
         let grants = parse_grants("Help Desk = support, /ops=operate,/ops=data,").unwrap();
         let of = |claims, claim| groups(&claims, claim).map(|groups| scopes(&grants, &groups));
-        assert_eq!(of(json!({ "a": { "b": ["/ops", "x"] } }), "a.b"), Some(vec![Scope::Data, Scope::Operate]));
-        assert_eq!(of(json!({ "a.b": "Help Desk" }), "a.b"), Some(vec![Scope::Support]));
+        assert_eq!(
+            of(json!({ "a": { "b": ["/ops", "x"] } }), "a.b"),
+            Some(vec![Scope::Data, Scope::Operate])
+        );
+        assert_eq!(
+            of(json!({ "a.b": "Help Desk" }), "a.b"),
+            Some(vec![Scope::Support])
+        );
         assert_eq!(of(json!({ "g": ["help desk"] }), "g"), Some(vec![]));
         assert_eq!(of(json!({ "g": { "/ops": 1 } }), "g"), None);
         assert!(
-            ["ops", "=admin", "ops=root", "a=admin; b=data", "a=admin b=data"]
-                .iter()
-                .all(|wrong| parse_grants(wrong).is_err())
+            [
+                "ops",
+                "=admin",
+                "ops=root",
+                "a=admin; b=data",
+                "a=admin b=data"
+            ]
+            .iter()
+            .all(|wrong| parse_grants(wrong).is_err())
         );
     }
 
     #[test]
     fn the_id_of_a_user_never_changes() {
-        let id = |hash: &str, made_ms| User { password_hash: hash.to_owned(), scopes: Vec::new(), made_ms }.id("a");
-        assert_eq!([id("$old", 1), id("$new", 1)], ["ae6121c88ba555f64c3d8121"; 2]);
+        let id = |hash: &str, made_ms| {
+            User {
+                password_hash: hash.to_owned(),
+                scopes: Vec::new(),
+                made_ms,
+            }
+            .id("a")
+        };
+        assert_eq!(
+            [id("$old", 1), id("$new", 1)],
+            ["ae6121c88ba555f64c3d8121"; 2]
+        );
         assert_ne!(id("$old", 1), id("$old", 2));
         assert_eq!(id(&mark("issuer", "1"), 1), id(&mark("issuer", "1"), 2));
     }
 
     #[test]
     fn nobody_gets_the_account_of_another_by_its_name() {
-        let user = |hash: &str| User { password_hash: hash.to_owned(), scopes: Vec::new(), made_ms: 0 };
+        let user = |hash: &str| User {
+            password_hash: hash.to_owned(),
+            scopes: Vec::new(),
+            made_ms: 0,
+        };
         let [known, new] = ["1", "2"].map(|subject| mark("https://id.example", subject));
         let mut state = State::default();
-        state.users.extend([("admin".to_owned(), user("$argon2id$")), ("first".to_owned(), user(&known))]);
+        state.users.extend([
+            ("admin".to_owned(), user("$argon2id$")),
+            ("first".to_owned(), user(&known)),
+        ]);
         assert_eq!(user_name(&state, &known, "renamed").unwrap(), "first");
         assert_eq!(user_name(&state, &new, "<ü>").unwrap(), "___");
         for taken in ["Admin", "first", "", ".."] {
-            assert_eq!(user_name(&state, &new, taken).unwrap(), format!("{taken}-{}", &new[6..14]));
+            assert_eq!(
+                user_name(&state, &new, taken).unwrap(),
+                format!("{taken}-{}", &new[6..14])
+            );
         }
     }
 }

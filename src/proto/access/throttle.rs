@@ -62,21 +62,41 @@ pub struct Throttle {
 impl Throttle {
     /// Keeps at most `records_max` keys, each until `forget_ms` without a failure.
     pub fn new(records_max: usize, forget_ms: u64) -> Self {
-        Self { records: BTreeMap::new(), order: BTreeMap::new(), touches: 0, records_max, forget_ms }
+        Self {
+            records: BTreeMap::new(),
+            order: BTreeMap::new(),
+            touches: 0,
+            records_max,
+            forget_ms,
+        }
     }
 
     /// Counts an attempt as failed under all of these keys. If any must wait, counts nothing and returns the longest
     /// wait.
     pub fn begin(&mut self, keys: &[(Key, Rule)], now_ms: u64) -> Result<(), Wait> {
-        let wait = |(key, _): &(Key, Rule)| self.record(key, now_ms).map(|record| record.free_at_ms);
+        let wait =
+            |(key, _): &(Key, Rule)| self.record(key, now_ms).map(|record| record.free_at_ms);
         let free_at_ms = keys.iter().filter_map(wait).max().unwrap_or(0);
         if free_at_ms > now_ms {
-            return Err(Wait { ms: free_at_ms - now_ms });
+            return Err(Wait {
+                ms: free_at_ms - now_ms,
+            });
         }
         for (key, rule) in keys {
-            let failures = self.record(key, now_ms).map_or(0, |record| record.failures).saturating_add(1);
+            let failures = self
+                .record(key, now_ms)
+                .map_or(0, |record| record.failures)
+                .saturating_add(1);
             let free_at_ms = now_ms.saturating_add(rule.wait_ms(failures));
-            self.touch(*key, Record { failures, free_at_ms, touched: 0, last_ms: now_ms });
+            self.touch(
+                *key,
+                Record {
+                    failures,
+                    free_at_ms,
+                    touched: 0,
+                    last_ms: now_ms,
+                },
+            );
         }
         Ok(())
     }
@@ -103,13 +123,18 @@ impl Throttle {
 
     fn touch(&mut self, key: Key, record: Record) {
         self.touches += 1;
-        let record = Record { touched: self.touches, ..record };
+        let record = Record {
+            touched: self.touches,
+            ..record
+        };
         if let Some(before) = self.records.insert(key, record) {
             self.order.remove(&before.touched);
         }
         self.order.insert(self.touches, key);
         while self.records.len() > self.records_max {
-            let Some((_, oldest)) = self.order.pop_first() else { return };
+            let Some((_, oldest)) = self.order.pop_first() else {
+                return;
+            };
             self.records.remove(&oldest);
         }
     }

@@ -96,10 +96,19 @@ impl Archive {
     }
 
     /// Looks for a key that is not in the row, and returns the result of its call.
-    pub fn find(&self, row: &Row, key: &OnceKey, now_ms: u64) -> Result<Option<(Repeat, Json)>, DecodeError> {
+    pub fn find(
+        &self,
+        row: &Row,
+        key: &OnceKey,
+        now_ms: u64,
+    ) -> Result<Option<(Repeat, Json)>, DecodeError> {
         let archived = self.calls(row)?;
         let fingerprints = key.fingerprints();
-        let compare = |call: &Call<'_>| fingerprints.iter().find_map(|own| own.compare(call.fingerprint));
+        let compare = |call: &Call<'_>| {
+            fingerprints
+                .iter()
+                .find_map(|own| own.compare(call.fingerprint))
+        };
 
         // Most calls are new, and need not compute which keys have expired.
         if archived.iter().all(|call| compare(call).is_none()) {
@@ -107,7 +116,10 @@ impl Archive {
         }
 
         let remembered = remembered(row, archived, now_ms);
-        let Some((repeat, call)) = remembered.iter().find_map(|call| Some((compare(call)?, call))) else {
+        let Some((repeat, call)) = remembered
+            .iter()
+            .find_map(|call| Some((compare(call)?, call)))
+        else {
             return Ok(None);
         };
         let result = serde_json::from_str(call.result).map_err(|_any| DecodeError::Content)?;
@@ -124,18 +136,34 @@ impl Archive {
 
         if row.done.len() >= ROW_CALLS_MAX {
             let calls = remembered(row, archived, now_ms);
-            let action = Action::Put { content_type: CONTENT_TYPE.to_owned(), body: encode(&calls), ttl_ms: None };
+            let action = Action::Put {
+                content_type: CONTENT_TYPE.to_owned(),
+                body: encode(&calls),
+                ttl_ms: None,
+            };
             let newest_ms = row.done.last().map(|call| call.at);
-            return Ok(Maintenance::Write { action, condition: condition(), newest_ms });
+            return Ok(Maintenance::Write {
+                action,
+                condition: condition(),
+                newest_ms,
+            });
         }
 
         let mut retention = Retention::new(row, now_ms);
-        let is_needed = row.done.iter().rev().all(|call| retention.keeps(call.at, call.bytes()))
-            && archived.first().is_some_and(|call| retention.keeps(call.at, call.bytes()));
+        let is_needed = row
+            .done
+            .iter()
+            .rev()
+            .all(|call| retention.keeps(call.at, call.bytes()))
+            && archived
+                .first()
+                .is_some_and(|call| retention.keeps(call.at, call.bytes()));
         Ok(match (&row.archive, &self.stored) {
-            (Some(_), Some(_)) if !is_needed => {
-                Maintenance::Write { action: Action::Delete, condition: condition(), newest_ms: None }
-            }
+            (Some(_), Some(_)) if !is_needed => Maintenance::Write {
+                action: Action::Delete,
+                condition: condition(),
+                newest_ms: None,
+            },
             (Some(_), None) => Maintenance::DropReference,
             (Some(_), Some(_)) | (None, _) => Maintenance::None,
         })
@@ -143,15 +171,27 @@ impl Archive {
 
     /// The archived calls, the newest first. An archive that the row does not refer to may be that of a deleted row.
     fn calls(&self, row: &Row) -> Result<Vec<Call<'_>>, DecodeError> {
-        let (Some(_), Some((body, _))) = (&row.archive, &self.stored) else { return Ok(Vec::new()) };
+        let (Some(_), Some((body, _))) = (&row.archive, &self.stored) else {
+            return Ok(Vec::new());
+        };
         codec::verify(&[], &body.0)?;
         let entries: Vec<Entry<'_>> = codec::parse_verified(VERSION, &body.0)?;
 
         let mut at = 0_u64;
-        let calls = entries.into_iter().map(|Entry { fingerprint, offset_ms, result }| {
-            at = at.wrapping_add_signed(offset_ms);
-            Call { fingerprint, at, result }
-        });
+        let calls = entries.into_iter().map(
+            |Entry {
+                 fingerprint,
+                 offset_ms,
+                 result,
+             }| {
+                at = at.wrapping_add_signed(offset_ms);
+                Call {
+                    fingerprint,
+                    at,
+                    result,
+                }
+            },
+        );
         Ok(calls.collect())
     }
 }
@@ -172,7 +212,11 @@ fn remembered<'a>(row: &'a Row, mut archived: Vec<Call<'a>>, now_ms: u64) -> Vec
     let mut calls: Vec<_> = in_row.collect();
 
     // A turn that has stopped after step 2 leaves calls in both places.
-    archived.retain(|old| calls.iter().all(|new| new.fingerprint.compare(old.fingerprint).is_none()));
+    archived.retain(|old| {
+        calls
+            .iter()
+            .all(|new| new.fingerprint.compare(old.fingerprint).is_none())
+    });
     calls.append(&mut archived);
 
     let mut retention = Retention::new(row, now_ms);
@@ -182,10 +226,22 @@ fn remembered<'a>(row: &'a Row, mut archived: Vec<Call<'a>>, now_ms: u64) -> Vec
 
 fn encode(calls: &[Call<'_>]) -> Blob {
     let mut previous_ms = 0;
-    let entries = calls.iter().map(|&Call { fingerprint, at, result }| {
-        let offset_ms = at.wrapping_sub(std::mem::replace(&mut previous_ms, at)).cast_signed();
-        Entry { fingerprint, offset_ms, result }
-    });
+    let entries = calls.iter().map(
+        |&Call {
+             fingerprint,
+             at,
+             result,
+         }| {
+            let offset_ms = at
+                .wrapping_sub(std::mem::replace(&mut previous_ms, at))
+                .cast_signed();
+            Entry {
+                fingerprint,
+                offset_ms,
+                result,
+            }
+        },
+    );
     Blob(codec::seal(VERSION, &[], &entries.collect::<Vec<_>>()).into())
 }
 

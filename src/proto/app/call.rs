@@ -41,7 +41,9 @@ pub enum ObjectError {
     Barred,
     #[error("a disk is full; nothing was changed")]
     DiskFull,
-    #[error("whether the call took effect is unknown; it is safe to repeat only with its `once` key")]
+    #[error(
+        "whether the call took effect is unknown; it is safe to repeat only with its `once` key"
+    )]
     Unknown,
     #[error("the change log is full; nothing was changed")]
     LogFull,

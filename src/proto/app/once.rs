@@ -28,8 +28,12 @@ impl OnceScope {
             value.sort_all_objects();
             value.to_string()
         });
-        let [a, b, c, d, e, f, ..] = checksum::sha256_16(&[canonical.as_deref().unwrap_or(text).as_bytes()]);
-        Self { caller: checksum::sha256_16(&[caller]), argument: [a, b, c, d, e, f] }
+        let [a, b, c, d, e, f, ..] =
+            checksum::sha256_16(&[canonical.as_deref().unwrap_or(text).as_bytes()]);
+        Self {
+            caller: checksum::sha256_16(&[caller]),
+            argument: [a, b, c, d, e, f],
+        }
     }
 }
 
@@ -61,16 +65,26 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     pub(super) fn of(stored: &str) -> Self {
         let has_scope = !stored.contains('/');
-        let (key, argument) = stored.split_at_checked(SCOPED_KEY_BYTES).filter(|_| has_scope).unwrap_or((stored, ""));
+        let (key, argument) = stored
+            .split_at_checked(SCOPED_KEY_BYTES)
+            .filter(|_| has_scope)
+            .unwrap_or((stored, ""));
 
         let [key @ .., _, _, _, _] = checksum::sha256_16(&[key.as_bytes()]);
         let [a, b, c, d, ..] = checksum::sha256_16(&[argument.as_bytes()]);
-        Self { key, argument: [a, b, c, d] }
+        Self {
+            key,
+            argument: [a, b, c, d],
+        }
     }
 
     /// `None` if `remembered` is another key.
     pub(super) fn compare(self, remembered: Self) -> Option<Repeat> {
-        let repeat = if self.argument == remembered.argument { Repeat::SameArgument } else { Repeat::OtherArgument };
+        let repeat = if self.argument == remembered.argument {
+            Repeat::SameArgument
+        } else {
+            Repeat::OtherArgument
+        };
         (self.key == remembered.key).then_some(repeat)
     }
 }
@@ -82,19 +96,31 @@ impl OnceKey {
     pub fn new(method: &str, once: &str, scope: Option<OnceScope>) -> Self {
         let unscoped = format!("{method}/{once}");
         let Some(OnceScope { caller, argument }) = scope else {
-            return Self { key_bytes: unscoped.len(), stored: unscoped, unscoped: None };
+            return Self {
+                key_bytes: unscoped.len(),
+                stored: unscoped,
+                unscoped: None,
+            };
         };
 
         let hash = checksum::sha256_16(&[&caller, unscoped.as_bytes()]);
         let key = format!("#{}", codec::base64url(hash.split_at(12).0));
         // A job's key has no scope, and no other caller may get its result.
         let unscoped = JobId::parse(once).is_none().then_some(unscoped);
-        Self { key_bytes: key.len(), stored: key + &codec::base64url(&argument), unscoped }
+        Self {
+            key_bytes: key.len(),
+            stored: key + &codec::base64url(&argument),
+            unscoped,
+        }
     }
 
     /// Each form in which an archive may hold this key.
     pub(super) fn fingerprints(&self) -> Vec<Fingerprint> {
-        self.unscoped.iter().chain([&self.stored]).map(|stored| Fingerprint::of(stored)).collect()
+        self.unscoped
+            .iter()
+            .chain([&self.stored])
+            .map(|stored| Fingerprint::of(stored))
+            .collect()
     }
 
     /// `None` if `remembered` is another key.
@@ -113,21 +139,34 @@ mod tests {
     use super::{OnceKey, OnceScope, Repeat};
 
     fn key(caller: &str, argument: &str) -> OnceKey {
-        OnceKey::new("book", "1", Some(OnceScope::new(caller.as_bytes(), Some(argument))))
+        OnceKey::new(
+            "book",
+            "1",
+            Some(OnceScope::new(caller.as_bytes(), Some(argument))),
+        )
     }
 
     #[test]
     fn a_key_belongs_to_its_caller_and_its_argument() {
         let first = key("van-1", r#"{"a":1,"b":2}"#).stored;
 
-        assert_eq!(key("van-1", r#"{ "b": 2, "a": 1 }"#).compare(&first), Some(Repeat::SameArgument));
-        assert_eq!(key("van-1", r#"{"a":2,"b":2}"#).compare(&first), Some(Repeat::OtherArgument));
+        assert_eq!(
+            key("van-1", r#"{ "b": 2, "a": 1 }"#).compare(&first),
+            Some(Repeat::SameArgument)
+        );
+        assert_eq!(
+            key("van-1", r#"{"a":2,"b":2}"#).compare(&first),
+            Some(Repeat::OtherArgument)
+        );
         assert_eq!(key("van-2", r#"{"a":1,"b":2}"#).compare(&first), None);
     }
 
     #[test]
     fn a_key_from_before_the_update_still_counts() {
-        assert_eq!(key("van-1", "1").compare("book/1"), Some(Repeat::SameArgument));
+        assert_eq!(
+            key("van-1", "1").compare("book/1"),
+            Some(Repeat::SameArgument)
+        );
         assert_eq!(OnceKey::new("book", "1", None).compare("book/12"), None);
     }
 }

@@ -41,18 +41,36 @@ mod tests {
 
     #[test]
     fn a_commit_is_stored_in_these_bytes() {
-        let commit = Commit { bucket: BucketId(7), stamp: Stamp::after(2000, None) };
-        assert_eq!(serde_json::to_string(&commit).unwrap(), r#"{"bucket":7,"stamp":131072000}"#);
+        let commit = Commit {
+            bucket: BucketId(7),
+            stamp: Stamp::after(2000, None),
+        };
+        assert_eq!(
+            serde_json::to_string(&commit).unwrap(),
+            r#"{"bucket":7,"stamp":131072000}"#
+        );
     }
 
     #[test]
     fn only_a_version_between_the_commit_and_now_supersedes_a_put() {
-        let commit = Commit { bucket: BucketId(7), stamp: Stamp::after(2000, None) };
+        let commit = Commit {
+            bucket: BucketId(7),
+            stamp: Stamp::after(2000, None),
+        };
         let supersedes = |at_ms| commit.is_superseded_by(Stamp::after(at_ms, None), 5000);
-        assert_eq!([1999, 2000, 5000, 5001].map(supersedes), [false, true, true, false]);
+        assert_eq!(
+            [1999, 2000, 5000, 5001].map(supersedes),
+            [false, true, true, false]
+        );
 
         assert!(commit.is_comparable(BucketId(7), 1000));
-        assert!(!commit.is_comparable(BucketId(8), 1000), "the bucket was restored");
-        assert!(!commit.is_comparable(BucketId(7), 3000), "the site was restored");
+        assert!(
+            !commit.is_comparable(BucketId(8), 1000),
+            "the bucket was restored"
+        );
+        assert!(
+            !commit.is_comparable(BucketId(7), 3000),
+            "the site was restored"
+        );
     }
 }

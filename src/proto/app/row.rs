@@ -121,7 +121,13 @@ pub(super) struct Retention {
 
 impl Retention {
     pub(super) fn new(row: &Row, now_ms: u64) -> Self {
-        Self { removed_ms: row.state.is_none().then_some(now_ms), later_ms: now_ms, age_ms: 0, bytes: 0, count: 0 }
+        Self {
+            removed_ms: row.state.is_none().then_some(now_ms),
+            later_ms: now_ms,
+            age_ms: 0,
+            bytes: 0,
+            count: 0,
+        }
     }
 
     /// What a call counts towards [`DEDUP_BYTES_MAX`].
@@ -130,7 +136,10 @@ impl Retention {
     }
 
     pub(super) fn keeps(&mut self, at_ms: u64, bytes: usize) -> bool {
-        if self.removed_ms.is_some_and(|now_ms| at_ms.saturating_add(DEDUP_AFTER_REMOVAL_MS) <= now_ms) {
+        if self
+            .removed_ms
+            .is_some_and(|now_ms| at_ms.saturating_add(DEDUP_AFTER_REMOVAL_MS) <= now_ms)
+        {
             return false;
         }
 
@@ -138,7 +147,8 @@ impl Retention {
         self.age_ms += gap_ms.min(DEDUP_GAP_MS_MAX);
         self.bytes += bytes;
         self.count += 1;
-        self.count <= DEDUP_ENTRIES_MIN || (self.bytes <= DEDUP_BYTES_MAX && self.age_ms < DEDUP_WINDOW_MS)
+        self.count <= DEDUP_ENTRIES_MIN
+            || (self.bytes <= DEDUP_BYTES_MAX && self.age_ms < DEDUP_WINDOW_MS)
     }
 }
 
@@ -172,7 +182,11 @@ impl Put {
 impl Row {
     /// The size of the remembered `once` calls, capped at `DEDUP_BYTES_MAX`.
     pub fn dedup_bytes(&self) -> usize {
-        self.done.iter().map(CompletedCall::bytes).sum::<usize>().min(DEDUP_BYTES_MAX)
+        self.done
+            .iter()
+            .map(CompletedCall::bytes)
+            .sum::<usize>()
+            .min(DEDUP_BYTES_MAX)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
@@ -185,14 +199,20 @@ impl Row {
 
     /// Encodes the row. Returns `None` if it holds nothing worth keeping, so that its key can be deleted.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
-        let is_needed = self.state.is_some() || !self.out.is_empty() || !self.done.is_empty() || self.archive.is_some();
+        let is_needed = self.state.is_some()
+            || !self.out.is_empty()
+            || !self.done.is_empty()
+            || self.archive.is_some();
         is_needed.then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
     /// Whether a clock that ran ahead has scheduled a delivery or a retry too far in the future.
     pub(super) fn is_due_too_late(&self, now_ms: u64) -> bool {
         let waits = !self.out.is_empty() || self.wake_at.is_some_and(|at| at <= now_ms);
-        waits && self.due.is_some_and(|due| due > now_ms + 2 * BACKOFF_MS_MAX)
+        waits
+            && self
+                .due
+                .is_some_and(|due| due > now_ms + 2 * BACKOFF_MS_MAX)
     }
 
     /// When a removed object must forget its calls.
@@ -203,9 +223,12 @@ impl Row {
         match (self.done.last(), &self.archive) {
             (Some(last), _) => Some(last.at.saturating_add(DEDUP_AFTER_REMOVAL_MS)),
             // A turn deletes an expired archive after its write. The next timer is needed only if that fails.
-            (None, Some(archive)) => {
-                Some(archive.at.saturating_add(DEDUP_AFTER_REMOVAL_MS).max(now_ms + DELIVERY_BACKOFF_MS_MAX))
-            }
+            (None, Some(archive)) => Some(
+                archive
+                    .at
+                    .saturating_add(DEDUP_AFTER_REMOVAL_MS)
+                    .max(now_ms + DELIVERY_BACKOFF_MS_MAX),
+            ),
             (None, None) => None,
         }
     }
@@ -214,26 +237,50 @@ impl Row {
     pub(super) fn prune_and_reschedule(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
         let mut retention = Retention::new(self, now_ms);
         self.done.reverse();
-        self.done.retain(|done| retention.keeps(done.at, done.bytes()));
+        self.done
+            .retain(|done| retention.keeps(done.at, done.bytes()));
         self.done.reverse();
 
         let forget = self.forget_at(now_ms);
-        let delivery_ms = delivery_pause_ms.unwrap_or(0).clamp(DELIVERY_GRACE_MS, BACKOFF_MS_MAX);
+        let delivery_ms = delivery_pause_ms
+            .unwrap_or(0)
+            .clamp(DELIVERY_GRACE_MS, BACKOFF_MS_MAX);
         let deliver = (!self.out.is_empty()).then_some(now_ms + delivery_ms);
         let has_due_timer = self.wake_at.is_some_and(|at| at <= now_ms);
-        let pause_ms_max = if has_due_timer { BACKOFF_MS_MAX } else { DELIVERY_BACKOFF_MS_MAX };
+        let pause_ms_max = if has_due_timer {
+            BACKOFF_MS_MAX
+        } else {
+            DELIVERY_BACKOFF_MS_MAX
+        };
         let retry = self.failure.as_ref().map_or(0, |failure| {
-            failure.at.min(now_ms) + (FIRST_BACKOFF_MS << failure.tries.saturating_sub(1).min(10)).min(pause_ms_max)
+            failure.at.min(now_ms)
+                + (FIRST_BACKOFF_MS << failure.tries.saturating_sub(1).min(10)).min(pause_ms_max)
         });
 
-        let due = [self.wake_at, deliver, forget].into_iter().flatten().min().map(|due| due.max(retry));
+        let due = [self.wake_at, deliver, forget]
+            .into_iter()
+            .flatten()
+            .min()
+            .map(|due| due.max(retry));
         // The back-off of a delivery does not delay a timer that has not failed itself.
-        let untried = self.wake_at.filter(|at| self.failure.as_ref().is_some_and(|failure| *at > failure.at));
+        let untried = self.wake_at.filter(|at| {
+            self.failure
+                .as_ref()
+                .is_some_and(|failure| *at > failure.at)
+        });
         // `due` is never set in the past, where only a full sweep would find the row.
-        self.due = due.into_iter().chain(untried).min().map(|due| due.max(now_ms));
+        self.due = due
+            .into_iter()
+            .chain(untried)
+            .min()
+            .map(|due| due.max(now_ms));
 
         self.alarms.remove(STUCK_ALARM);
-        if self.failure.as_ref().is_some_and(|failure| failure.tries >= STUCK_AFTER_TRIES) {
+        if self
+            .failure
+            .as_ref()
+            .is_some_and(|failure| failure.tries >= STUCK_AFTER_TRIES)
+        {
             self.alarms.insert(STUCK_ALARM.to_owned());
         }
     }

@@ -23,7 +23,11 @@ impl Senders {
 
     fn join(&mut self, new: Self) {
         if new != Self::Nobody {
-            *self = if [Self::Nobody, new].contains(self) { new } else { Self::Others };
+            *self = if [Self::Nobody, new].contains(self) {
+                new
+            } else {
+                Self::Others
+            };
         }
     }
 }
@@ -88,7 +92,12 @@ impl Tally {
 
     /// Returns the reason if this version fails and is worse than the previous one, whose counts are `before`.
     pub fn failure_reason(&self, before: &Self) -> Option<String> {
-        let Self { calls, failures, deaths, .. } = *self;
+        let Self {
+            calls,
+            failures,
+            deaths,
+            ..
+        } = *self;
         // Ignore the failures of a single device. It could otherwise force a rollback, even of the update that locks it
         // out.
         if self.works_for_all_but_one() {
@@ -98,7 +107,8 @@ impl Tally {
         // If the previous version broke a limit too, the fault may be old. Then only the rates count.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         let is_new_fault = before.deaths == 0 || before.works_for_all_but_one();
-        let mostly_dies = 2 * deaths >= calls && product(deaths, before.calls) >= 2 * product(before.deaths, calls);
+        let mostly_dies = 2 * deaths >= calls
+            && product(deaths, before.calls) >= 2 * product(before.deaths, calls);
         if deaths >= DEATHS_MAX && (is_new_fault || mostly_dies) {
             return Some(format!("{deaths} of its processes died or broke a limit"));
         }
@@ -106,10 +116,12 @@ impl Tally {
         let is_worse = before.failures < FAILURES_MAX
             || before.works_for_all_but_one()
             || product(failures, before.calls) > 2 * product(before.failures, calls)
-            || 2 * product(calls - failures, before.calls) < product(before.calls - before.failures, calls);
+            || 2 * product(calls - failures, before.calls)
+                < product(before.calls - before.failures, calls);
         let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
         // A handler that only passes on the failure of a method or a server is not among `failures`.
-        (is_failing && is_worse).then(|| format!("{failures} of its {calls} calls failed in their own code"))
+        (is_failing && is_worse)
+            .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }
 }
 
@@ -128,6 +140,9 @@ mod tests {
     fn a_limit_that_the_previous_version_broke_too_is_no_reason_for_a_rollback() {
         assert!(tally(24, 6).failure_reason(&tally(1000, 0)).is_some());
         assert_eq!(tally(24, 6).failure_reason(&tally(1000, 3)), None);
-        assert!(tally(6, 6).failure_reason(&tally(1000, 3)).is_some(), "it serves nobody");
+        assert!(
+            tally(6, 6).failure_reason(&tally(1000, 3)).is_some(),
+            "it serves nobody"
+        );
     }
 }

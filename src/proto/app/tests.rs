@@ -1,7 +1,10 @@
 //! The rules of deployments, rollbacks and alarms, and their stored bytes.
 
 use super::tally::Tally;
-use super::{App, AppAlarmState, AppCommand, DeployedVersion, Rollback, Secret, Server, TRIAL_MS, VERSIONS_MAX};
+use super::{
+    App, AppAlarmState, AppCommand, DeployedVersion, Rollback, Secret, Server, TRIAL_MS,
+    VERSIONS_MAX,
+};
 use crate::control::format::Level;
 use crate::control::{Applied, Command, Refused, State};
 use crate::tasks::definition::Document;
@@ -19,15 +22,37 @@ fn activate(revision: u64, number: u8, names: &[&str]) -> AppCommand {
         alarms: names(),
     };
     let fleet_keys = [("f".into(), names())].into();
-    AppCommand::Activate { revision, version: Box::new(version), is_on_trial: true, fleet_keys, paused: [].into() }
+    AppCommand::Activate {
+        revision,
+        version: Box::new(version),
+        is_on_trial: true,
+        fleet_keys,
+        paused: [].into(),
+    }
 }
 
 fn roll_back(revision: u64) -> AppCommand {
-    AppCommand::RollBack { revision, rollback: Rollback { why: "w".into(), at_ms: 9, is_automatic: true } }
+    AppCommand::RollBack {
+        revision,
+        rollback: Rollback {
+            why: "w".into(),
+            at_ms: 9,
+            is_automatic: true,
+        },
+    }
 }
 
 fn raise(name: &str) -> AppCommand {
-    AppCommand::SetAlarms([(name.to_owned(), AppAlarmState { is_on: true, at_ms: 9 })].into())
+    AppCommand::SetAlarms(
+        [(
+            name.to_owned(),
+            AppAlarmState {
+                is_on: true,
+                at_ms: 9,
+            },
+        )]
+        .into(),
+    )
 }
 
 fn order(state: &mut State, command: AppCommand) -> Result<Applied, Refused> {
@@ -36,7 +61,9 @@ fn order(state: &mut State, command: AppCommand) -> Result<Applied, Refused> {
 
 fn state() -> State {
     let mut state = State::default();
-    state.apply(Command::RaiseLevel(Level::OLDEST.format().unwrap())).unwrap();
+    state
+        .apply(Command::RaiseLevel(Level::OLDEST.format().unwrap()))
+        .unwrap();
     state
 }
 
@@ -46,12 +73,27 @@ fn rival_orders_move_the_app_by_one_version() {
     order(&mut state, activate(0, 0, &[])).unwrap();
     assert!(!state.sections.app.is_on_trial && order(&mut state, roll_back(1)).is_err());
     (1..8).for_each(|number| _ = order(&mut state, activate(number.into(), number, &[])).unwrap());
-    assert_eq!(order(&mut state, activate(7, 7, &[])), Ok(Applied::Unchanged));
+    assert_eq!(
+        order(&mut state, activate(7, 7, &[])),
+        Ok(Applied::Unchanged)
+    );
     assert!(order(&mut state, activate(7, 9, &[])).is_err());
-    assert!(state.sections.app.is_on_trial_at(9) && !state.sections.app.is_on_trial_at(9 + TRIAL_MS));
-    assert_eq!([8, 8, 8].map(|seen| order(&mut state, roll_back(seen)).is_ok()), [true, false, false]);
+    assert!(
+        state.sections.app.is_on_trial_at(9) && !state.sections.app.is_on_trial_at(9 + TRIAL_MS)
+    );
+    assert_eq!(
+        [8, 8, 8].map(|seen| order(&mut state, roll_back(seen)).is_ok()),
+        [true, false, false]
+    );
     let app = &state.sections.app;
-    assert_eq!((&*app.current().unwrap().version, app.versions.len(), app.is_on_trial), ("6", VERSIONS_MAX - 1, false));
+    assert_eq!(
+        (
+            &*app.current().unwrap().version,
+            app.versions.len(),
+            app.is_on_trial
+        ),
+        ("6", VERSIONS_MAX - 1, false)
+    );
 }
 
 #[test]
@@ -60,11 +102,21 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
     for name in ["t", "u"] {
         let definition = Box::new(Document::always().parse().unwrap());
         state
-            .apply(Command::Task(TaskCommand::Put { name: name.into(), definition, fence_floor: 0, at_ms: 0 }))
+            .apply(Command::Task(TaskCommand::Put {
+                name: name.into(),
+                definition,
+                fence_floor: 0,
+                at_ms: 0,
+            }))
             .unwrap();
     }
     state.apply(Command::Task(Change::Pause.of("u"))).unwrap();
-    for command in [activate(0, 1, &["t", "u", "gone"]), raise("t"), activate(1, 2, &[]), raise("u")] {
+    for command in [
+        activate(0, 1, &["t", "u", "gone"]),
+        raise("t"),
+        activate(1, 2, &[]),
+        raise("u"),
+    ] {
         order(&mut state, command).unwrap();
     }
     assert!(state.tasks.all["t"].paused && state.sections.app.alarms.is_empty());
@@ -75,12 +127,33 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
 #[test]
 fn the_latest_word_about_an_alarm_wins_unless_its_clock_was_ahead() {
     let overrules = |known_ms, own_ms| {
-        let app =
-            App { alarms: [("a".into(), AppAlarmState { is_on: true, at_ms: known_ms })].into(), ..App::default() };
-        app.should_publish_alarm("a", AppAlarmState { is_on: false, at_ms: own_ms }, 100)
+        let app = App {
+            alarms: [(
+                "a".into(),
+                AppAlarmState {
+                    is_on: true,
+                    at_ms: known_ms,
+                },
+            )]
+            .into(),
+            ..App::default()
+        };
+        app.should_publish_alarm(
+            "a",
+            AppAlarmState {
+                is_on: false,
+                at_ms: own_ms,
+            },
+            100,
+        )
     };
     assert_eq!(
-        [overrules(1, 2), overrules(2, 1), overrules(1 << 40, 1), overrules(1, 1 << 40)],
+        [
+            overrules(1, 2),
+            overrules(2, 1),
+            overrules(1 << 40, 1),
+            overrules(1, 1 << 40)
+        ],
         [true, false, true, false]
     );
 }
@@ -93,19 +166,37 @@ fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
         tally
     };
     let fails = |failures, calls, before| {
-        tally(failures, calls, |call| call).failure_reason(&tally(before, 100, |call| call)).is_some()
+        tally(failures, calls, |call| call)
+            .failure_reason(&tally(before, 100, |call| call))
+            .is_some()
     };
     assert!(fails(10, 499, 0) && fails(21, 100, 10));
     assert!(!fails(9, 9, 0) && !fails(10, 500, 0) && !fails(20, 100, 10));
     assert!(fails(100, 100, 60) && !fails(70, 100, 60) && !fails(100, 100, 100));
-    assert!(tally(10, 10, |call| call).failure_reason(&tally(1, 1, |_| 1)).is_some());
-    for (elsewhere, fails) in [(tally(0, 1, |_| 2), false), (tally(1, 1, |_| 2), true), (Tally::default(), true)] {
+    assert!(
+        tally(10, 10, |call| call)
+            .failure_reason(&tally(1, 1, |_| 1))
+            .is_some()
+    );
+    for (elsewhere, fails) in [
+        (tally(0, 1, |_| 2), false),
+        (tally(1, 1, |_| 2), true),
+        (Tally::default(), true),
+    ] {
         let mut here = tally(10, 10, |_| 1);
         here.add_senders_of(&elsewhere);
         assert_eq!(here.failure_reason(&Tally::default()).is_some(), fails);
     }
-    assert!(tally(10, 10, |_| 1).failure_reason(&Tally::default()).is_some());
-    assert!(tally(10, 11, |call| call / 10).failure_reason(&Tally::default()).is_none());
+    assert!(
+        tally(10, 10, |_| 1)
+            .failure_reason(&Tally::default())
+            .is_some()
+    );
+    assert!(
+        tally(10, 11, |call| call / 10)
+            .failure_reason(&Tally::default())
+            .is_none()
+    );
 }
 
 #[test]
@@ -119,7 +210,11 @@ fn the_stored_bytes_stay_as_they_are() {
         raise("t"),
         AppCommand::SetServer {
             name: "s".into(),
-            server: Some(Server { url: "u".into(), header: "h".into(), secret: Some(Secret::new("x".into())) }),
+            server: Some(Server {
+                url: "u".into(),
+                header: "h".into(),
+                secret: Some(Secret::new("x".into())),
+            }),
         },
         AppCommand::Remove { revision: 0 },
     ];
@@ -129,8 +224,14 @@ fn the_stored_bytes_stay_as_they_are() {
         let _the_last_is_stale = order(&mut state, command);
     }
     lines.push(codec::hex(&postcard::to_vec(&state.sections.app).unwrap()));
-    assert_eq!(lines, include_str!("golden_v1.hex").lines().collect::<Vec<_>>());
-    assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(), state);
+    assert_eq!(
+        lines,
+        include_str!("golden_v1.hex").lines().collect::<Vec<_>>()
+    );
+    assert_eq!(
+        postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(),
+        state
+    );
 }
 
 #[test]

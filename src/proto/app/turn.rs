@@ -41,7 +41,11 @@ const BACKLOG_BYTES_MAX: usize = 576 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Trigger {
     /// A method call. `argument` is JSON, and `once` is an idempotency key.
-    Call { method: String, argument: Option<String>, once: Option<String> },
+    Call {
+        method: String,
+        argument: Option<String>,
+        once: Option<String>,
+    },
     /// A node thinks that the row is due.
     Timer,
     /// An operator runs `wake` now.
@@ -141,7 +145,11 @@ pub struct Turn {
 
 impl Trigger {
     pub fn method(&self) -> &str {
-        if let Self::Call { method, .. } = self { method } else { "wake" }
+        if let Self::Call { method, .. } = self {
+            method
+        } else {
+            "wake"
+        }
     }
 }
 
@@ -180,7 +188,14 @@ impl Turn {
     }
 
     fn once_key(&self) -> Option<OnceKey> {
-        let Trigger::Call { method, once: Some(once), .. } = &self.trigger else { return None };
+        let Trigger::Call {
+            method,
+            once: Some(once),
+            ..
+        } = &self.trigger
+        else {
+            return None;
+        };
         Some(OnceKey::new(method, once, self.once_scope))
     }
 
@@ -239,7 +254,11 @@ impl Turn {
             }
             self.is_dirty = true;
         }
-        if self.row.out.is_empty() { self.run_or_finish(now_ms) } else { Step::Deliver }
+        if self.row.out.is_empty() {
+            self.run_or_finish(now_ms)
+        } else {
+            Step::Deliver
+        }
     }
 
     /// Whether [`Self::row`] may be stale. The driver may then discard a run, and go on with [`Step::Read`].
@@ -261,7 +280,11 @@ impl Turn {
     /// The puts before the one at this index that write the same key.
     pub fn earlier_puts(&self, index: usize) -> impl Iterator<Item = &Put> {
         let put = self.row.out.get(index);
-        self.row.out.iter().take(index).filter(move |earlier| put.is_some_and(|put| put.has_key_of(earlier)))
+        self.row
+            .out
+            .iter()
+            .take(index)
+            .filter(move |earlier| put.is_some_and(|put| put.has_key_of(earlier)))
     }
 
     /// Whether the response is decided. Any further write only records deliveries or a failure.
@@ -275,13 +298,18 @@ impl Turn {
     /// A put stays while a later one for its key waits, which must recognise its value: see [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.out.iter().enumerate();
-        let waiting: Vec<_> = puts.filter(|(index, put)| !indexes.contains(index) && put.committed.is_some()).collect();
+        let waiting: Vec<_> = puts
+            .filter(|(index, put)| !indexes.contains(index) && put.committed.is_some())
+            .collect();
         let is_needed = |put: &Put| waiting.iter().any(|(_, later)| later.has_key_of(put));
         let mut removed = indexes.clone();
         removed.retain(|index| self.row.out.get(*index).is_some_and(|put| !is_needed(put)));
 
         let puts = std::mem::take(&mut self.row.out).into_iter().enumerate();
-        self.row.out = puts.filter(|(index, _)| !removed.contains(index)).map(|(_, put)| put).collect();
+        self.row.out = puts
+            .filter(|(index, _)| !removed.contains(index))
+            .map(|(_, put)| put)
+            .collect();
         self.is_dirty |= !removed.is_empty();
     }
 
@@ -303,7 +331,8 @@ impl Turn {
             return self.finish(Ok(result), now_ms);
         }
 
-        let has_no_method = self.trigger == Trigger::Timer && self.row.wake_at.is_none_or(|at| at > now_ms);
+        let has_no_method =
+            self.trigger == Trigger::Timer && self.row.wake_at.is_none_or(|at| at > now_ms);
         match outcome {
             Ok(()) => self.row.failure = None,
             Err(why) if self.restore_pause_ms.is_some() => self.blocked = Some(why),
@@ -333,10 +362,21 @@ impl Turn {
 
     /// `None` unless the object remembers the call's `once` key.
     fn response_to_repeat(&self, now_ms: u64) -> Option<Result<Json, Refusal>> {
-        let once = self.once_key().filter(|_| !Mutant::ForgetAOnceKey.is_on())?;
-        let found = match self.row.done.iter().find_map(|done| Some((once.compare(&done.once)?, done))) {
+        let once = self
+            .once_key()
+            .filter(|_| !Mutant::ForgetAOnceKey.is_on())?;
+        let found = match self
+            .row
+            .done
+            .iter()
+            .find_map(|done| Some((once.compare(&done.once)?, done)))
+        {
             Some((repeat, done)) => Ok((repeat, done.result.clone())),
-            None => self.archive.as_ref()?.find(&self.row, &once, now_ms).transpose()?,
+            None => self
+                .archive
+                .as_ref()?
+                .find(&self.row, &once, now_ms)
+                .transpose()?,
         };
 
         Some(match found {
@@ -358,17 +398,31 @@ impl Turn {
 
         let exists = self.row.state.is_some();
         match self.trigger {
-            Trigger::Timer if self.row.wake_at.is_none_or(|at| at > now_ms) => self.finish(Ok(Json::default()), now_ms),
+            Trigger::Timer if self.row.wake_at.is_none_or(|at| at > now_ms) => {
+                self.finish(Ok(Json::default()), now_ms)
+            }
             Trigger::Wake if !exists => self.fail(Refusal::Absent, now_ms),
-            _ if exists && self.row.format > self.format => self.fail(Refusal::NewerFormat(self.row.format), now_ms),
-            Trigger::Call { .. } => Step::Run { wake_at: self.row.wake_at },
+            _ if exists && self.row.format > self.format => {
+                self.fail(Refusal::NewerFormat(self.row.format), now_ms)
+            }
+            Trigger::Call { .. } => Step::Run {
+                wake_at: self.row.wake_at,
+            },
             Trigger::Timer | Trigger::Wake => Step::Run { wake_at: None },
         }
     }
 
     /// Handles the result of [`Step::Run`]: the method's change, or the error that it threw.
     pub fn on_method_result(&mut self, outcome: Result<Change, String>, now_ms: u64) -> Step {
-        let Change { state, mut wake_at, mut alarms, mut out, result, seed, doubt_ms } = match outcome {
+        let Change {
+            state,
+            mut wake_at,
+            mut alarms,
+            mut out,
+            result,
+            seed,
+            doubt_ms,
+        } = match outcome {
             Ok(change) => change,
             Err(error) => return self.fail(Refusal::Threw(error), now_ms),
         };
@@ -404,7 +458,10 @@ impl Turn {
         }));
 
         let keeps_timer = is_call && wake_at == old.wake_at;
-        let failure = old.failure.take().filter(|_| keeps_timer || self.blocked.is_some());
+        let failure = old
+            .failure
+            .take()
+            .filter(|_| keeps_timer || self.blocked.is_some());
         let seed = match old.seed.zip(old.wake_at) {
             Some((old_seed, _)) if keeps_timer => Some(old_seed),
             Some((old_seed, at)) if self.trigger == Trigger::Timer => {
@@ -418,33 +475,54 @@ impl Turn {
         out.splice(..0, old.out.drain(..));
         let seed = wake_at.and(seed);
         let archive = old.archive.take();
-        self.row = Row { due: old.due, alarms, format: self.format, state, wake_at, seed, out, done, archive, failure };
-        self.answer = Mutant::AnswerBeforeTheCommit.is_on().then(|| Ok(result.clone()));
+        self.row = Row {
+            due: old.due,
+            alarms,
+            format: self.format,
+            state,
+            wake_at,
+            seed,
+            out,
+            done,
+            archive,
+            failure,
+        };
+        self.answer = Mutant::AnswerBeforeTheCommit
+            .is_on()
+            .then(|| Ok(result.clone()));
         self.phase = Phase::Committing(result);
         self.write(now_ms)
     }
 
     /// Checks whether the `new` puts may be added while earlier ones cannot be delivered.
     fn check_backlog(&self, new: &[Put]) -> Result<(), Refusal> {
-        let Some(why) = &self.blocked else { return Ok(()) };
+        let Some(why) = &self.blocked else {
+            return Ok(());
+        };
         if new.is_empty() {
             return Ok(());
         }
 
         let waiting = &self.row.out;
         let bytes = serde_json::to_vec(&(waiting, new)).map_or(usize::MAX, |json| json.len());
-        let must_wait = |put: &Put| waiting.iter().any(|it| it.bucket == put.bucket && it.group() == put.group());
-        let is_in_same_queue = |job: &RunningJob| {
+        let must_wait = |put: &Put| {
             waiting
                 .iter()
-                .any(|put| job.blocks_group(&put.bucket, put.group()) || job.queue.as_ref() == Some(&put.bucket))
+                .any(|it| it.bucket == put.bucket && it.group() == put.group())
+        };
+        let is_in_same_queue = |job: &RunningJob| {
+            waiting.iter().any(|put| {
+                job.blocks_group(&put.bucket, put.group())
+                    || job.queue.as_ref() == Some(&put.bucket)
+            })
         };
 
         match &self.job {
             Some(job) if is_in_same_queue(job) && bytes <= BACKLOG_BYTES_MAX => Ok(()),
             // Waiting might never end, so this counts as the job's own failure.
             Some(job) if is_in_same_queue(job) => Err(Refusal::Threw(
-                "the jobs of this queue enqueue more jobs into it than the object can keep".to_owned(),
+                "the jobs of this queue enqueue more jobs into it than the object can keep"
+                    .to_owned(),
             )),
             // Half of the limit is reserved for the jobs whose completion lets the backlog drain.
             Some(_) if bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
@@ -458,7 +536,9 @@ impl Turn {
     pub fn on_written(&mut self, etag: String, now_ms: u64) -> Step {
         self.etag = Some(etag);
         self.is_unconfirmed = false;
-        let Phase::Committing(result) = &mut self.phase else { return self.maintain_archive(now_ms) };
+        let Phase::Committing(result) = &mut self.phase else {
+            return self.maintain_archive(now_ms);
+        };
         if self.new_puts > 0 {
             return Step::Deliver;
         }
@@ -468,14 +548,22 @@ impl Turn {
 
     /// The last step of a turn that has written its row.
     fn maintain_archive(&mut self, now_ms: u64) -> Step {
-        match self.archive.take().map(|archive| archive.maintenance(&self.row, now_ms)) {
+        match self
+            .archive
+            .take()
+            .map(|archive| archive.maintenance(&self.row, now_ms))
+        {
             // An unreadable archive is never overwritten. Calls that need it are refused.
             None | Some(Ok(Maintenance::None) | Err(_)) => Step::End,
             Some(Ok(Maintenance::DropReference)) => {
                 self.row.archive = None;
                 self.write(now_ms)
             }
-            Some(Ok(Maintenance::Write { action, condition, newest_ms })) => {
+            Some(Ok(Maintenance::Write {
+                action,
+                condition,
+                newest_ms,
+            })) => {
                 self.phase = Phase::Archiving(newest_ms);
                 Step::WriteArchive(action, condition)
             }
@@ -484,7 +572,9 @@ impl Turn {
 
     /// Handles a successful [`Step::WriteArchive`].
     pub fn on_archive_written(&mut self, etag: String, now_ms: u64) -> Step {
-        let Phase::Archiving(newest_ms) = self.phase else { return Step::End };
+        let Phase::Archiving(newest_ms) = self.phase else {
+            return Step::End;
+        };
         self.row.archive = newest_ms.map(|at| ArchiveRef { etag, at });
         if self.row.archive.is_some() {
             self.row.done.clear();
@@ -508,9 +598,19 @@ impl Turn {
 
     fn record_timer_failure(&mut self, refusal: &Refusal, now_ms: u64) {
         if self.trigger == Trigger::Timer {
-            let tries = self.row.failure.as_ref().map_or(1, |last| last.tries.saturating_add(1));
-            self.row.failure = Some(TimerFailure { at: now_ms, tries, error: refusal.to_string() });
-            self.row.wake_at.take_if(|_| Mutant::LoseAFailedTimer.is_on());
+            let tries = self
+                .row
+                .failure
+                .as_ref()
+                .map_or(1, |last| last.tries.saturating_add(1));
+            self.row.failure = Some(TimerFailure {
+                at: now_ms,
+                tries,
+                error: refusal.to_string(),
+            });
+            self.row
+                .wake_at
+                .take_if(|_| Mutant::LoseAFailedTimer.is_on());
         }
     }
 
@@ -524,7 +624,9 @@ impl Turn {
         match std::mem::replace(&mut self.phase, Phase::Answered) {
             _ if self.is_dirty => self.write(now_ms),
             Phase::Committing(_) => self.maintain_archive(now_ms),
-            Phase::Preparing | Phase::Confirming(_) | Phase::Answered | Phase::Archiving(_) => Step::End,
+            Phase::Preparing | Phase::Confirming(_) | Phase::Answered | Phase::Archiving(_) => {
+                Step::End
+            }
         }
     }
 
@@ -557,8 +659,15 @@ impl Turn {
 /// Derives each job's idempotency key from a unique `origin`, so that the jobs keep their ids if a restore repeats the
 /// turn. The content is hashed too, because a worker would drop a different job that has a known id.
 pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
-    for (index, put) in puts.iter_mut().enumerate().filter(|(_, put)| put.job.is_some()) {
+    for (index, put) in puts
+        .iter_mut()
+        .enumerate()
+        .filter(|(_, put)| put.job.is_some())
+    {
         let head = format!("{origin} {index} {}\n", put.bucket);
-        put.key = codec::hex(&checksum::sha256_16(&[head.as_bytes(), put.text().as_bytes()]));
+        put.key = codec::hex(&checksum::sha256_16(&[
+            head.as_bytes(),
+            put.text().as_bytes(),
+        ]));
     }
 }

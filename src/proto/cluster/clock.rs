@@ -46,13 +46,21 @@ pub struct Time {
 impl Time {
     /// The time of a clock that is always right.
     pub fn right(wall_ms: u64) -> Self {
-        Self { wall_ms, jumped_at_ms: 0, certain_ms: wall_ms }
+        Self {
+            wall_ms,
+            jumped_at_ms: 0,
+            certain_ms: wall_ms,
+        }
     }
 
     /// The current time for a value that was written at `at_ms`. A jump does not matter to a value that was written
     /// after it. A write time in the future proves nothing, because the stamp was raised above an older write.
     pub fn now_ms(self, at_ms: u64) -> u64 {
-        if (self.jumped_at_ms..=self.wall_ms).contains(&at_ms) { self.wall_ms } else { self.certain_ms }
+        if (self.jumped_at_ms..=self.wall_ms).contains(&at_ms) {
+            self.wall_ms
+        } else {
+            self.certain_ms
+        }
     }
 }
 
@@ -75,28 +83,47 @@ impl Clock {
     /// For a node that has stored nothing yet. It trusts the clock, because no value is older.
     #[must_use]
     pub fn begin(now: Reading) -> Self {
-        Self { last: now, watched_ms: 0, ahead_ms: [0; 2], jumped_at_ms: now.wall_ms, jumped_ms: 0, told_ms: 0 }
+        Self {
+            last: now,
+            watched_ms: 0,
+            ahead_ms: [0; 2],
+            jumped_at_ms: now.wall_ms,
+            jumped_ms: 0,
+            told_ms: 0,
+        }
     }
 
     /// For a node that has no stored clock history, and last ran at wall time `before_ms`.
     pub fn after(before_ms: u64, now: Reading) -> Self {
         // A time in the future shows only that one of the two is wrong.
-        let certain_ms = if before_ms <= now.wall_ms { before_ms } else { 0 };
-        Self { ahead_ms: [now.wall_ms - certain_ms; 2], ..Self::begin(now) }
+        let certain_ms = if before_ms <= now.wall_ms {
+            before_ms
+        } else {
+            0
+        };
+        Self {
+            ahead_ms: [now.wall_ms - certain_ms; 2],
+            ..Self::begin(now)
+        }
     }
 
     /// Takes a reading. Returns the wall clock's jump since the last one, if it should be reported.
     pub fn look(&mut self, now: Reading) -> Option<i64> {
         let last = std::mem::replace(&mut self.last, now);
         let is_same_start = now.boot == last.boot && now.boot != 0;
-        let passed_ms = now.steady_ms.checked_sub(last.steady_ms).filter(|_| is_same_start);
+        let passed_ms = now
+            .steady_ms
+            .checked_sub(last.steady_ms)
+            .filter(|_| is_same_start);
         let expected_ms = last.wall_ms.saturating_add(passed_ms.unwrap_or(0));
         let jump_ms = now.wall_ms.checked_signed_diff(expected_ms).unwrap_or(0);
         let is_jump = jump_ms.unsigned_abs() >= millis(CLOCK_SKEW_MAX);
         if is_jump && jump_ms > 0 {
             self.jumped_at_ms = now.wall_ms;
         }
-        self.ahead_ms = self.ahead_ms.map(|ahead| ahead.saturating_add_signed(jump_ms));
+        self.ahead_ms = self
+            .ahead_ms
+            .map(|ahead| ahead.saturating_add_signed(jump_ms));
         self.pass(passed_ms.unwrap_or(0).min(millis(CLOCK_LOOKS_APART)));
         if !is_jump {
             return None;
@@ -133,13 +160,26 @@ impl Clock {
         let jumped_ms = self.jumped_ms.unsigned_abs();
         // A jump stops mattering once as much time has passed as it skipped or repeated.
         let told_ms = jumped_ms.min(2 * millis(CLOCK_BELIEVED_AFTER));
-        self.told_ms = if jumped_ms < millis(CLOCK_SKEW_MAX) { 0 } else { told_ms };
+        self.told_ms = if jumped_ms < millis(CLOCK_SKEW_MAX) {
+            0
+        } else {
+            told_ms
+        };
     }
 
     /// The time at the last reading.
     pub fn time(&self) -> Time {
-        let Self { last: Reading { wall_ms, .. }, ahead_ms: [before, lately], jumped_at_ms, .. } = *self;
-        Time { wall_ms, jumped_at_ms, certain_ms: wall_ms.saturating_sub(before.max(lately)) }
+        let Self {
+            last: Reading { wall_ms, .. },
+            ahead_ms: [before, lately],
+            jumped_at_ms,
+            ..
+        } = *self;
+        Time {
+            wall_ms,
+            jumped_at_ms,
+            certain_ms: wall_ms.saturating_sub(before.max(lately)),
+        }
     }
 
     /// The time that is certain for values of any age. `None` on a node that has joined and cannot judge its clock yet.
@@ -182,13 +222,27 @@ mod tests {
 
     impl Machine {
         fn new() -> Self {
-            let now = Reading { boot: 1, steady_ms: DAY, wall_ms: NOON };
-            Self { clock: Clock::begin(now), true_ms: NOON, wrong_ms: 0, boot: 1, began_ms: NOON - DAY }
+            let now = Reading {
+                boot: 1,
+                steady_ms: DAY,
+                wall_ms: NOON,
+            };
+            Self {
+                clock: Clock::begin(now),
+                true_ms: NOON,
+                wrong_ms: 0,
+                boot: 1,
+                began_ms: NOON - DAY,
+            }
         }
 
         fn read(&self) -> Reading {
             let wall_ms = self.true_ms.saturating_add_signed(self.wrong_ms);
-            Reading { boot: self.boot, steady_ms: self.true_ms - self.began_ms, wall_ms }
+            Reading {
+                boot: self.boot,
+                steady_ms: self.true_ms - self.began_ms,
+                wall_ms,
+            }
         }
 
         fn look(&mut self) -> Option<i64> {
@@ -205,19 +259,31 @@ mod tests {
         /// Turns the machine off for `off_ms`. Afterwards its clock is wrong by `wrong_ms`.
         fn restart(&mut self, off_ms: u64, wrong_ms: i64) {
             self.true_ms += off_ms;
-            (self.wrong_ms, self.boot, self.began_ms) = (wrong_ms, self.boot + 1, self.true_ms - 10_000);
+            (self.wrong_ms, self.boot, self.began_ms) =
+                (wrong_ms, self.boot + 1, self.true_ms - 10_000);
             self.look();
         }
 
         /// How far the certain time is ahead of the true time.
         fn too_late_ms(&self) -> i64 {
-            self.clock.time().certain_ms.checked_signed_diff(self.true_ms).unwrap()
+            self.clock
+                .time()
+                .certain_ms
+                .checked_signed_diff(self.true_ms)
+                .unwrap()
         }
     }
 
     #[test]
     fn a_joining_node_adopts_the_trusted_time_once_and_not_its_own_wrong_one() {
-        let mut clock = Clock::after(0, Reading { boot: 1, steady_ms: DAY, wall_ms: NOON + 60 * DAY });
+        let mut clock = Clock::after(
+            0,
+            Reading {
+                boot: 1,
+                steady_ms: DAY,
+                wall_ms: NOON + 60 * DAY,
+            },
+        );
         assert_eq!(clock.trusted_ms(), None);
 
         clock.adopt(NOON);
@@ -244,7 +310,11 @@ mod tests {
                 machine.wrong_ms = 0;
                 machine.run(MINUTE);
                 assert_eq!(machine.clock.time().wall_ms, machine.true_ms);
-                assert!((-3 * MINUTE.cast_signed()..=0).contains(&machine.too_late_ms()), "{}", machine.too_late_ms());
+                assert!(
+                    (-3 * MINUTE.cast_signed()..=0).contains(&machine.too_late_ms()),
+                    "{}",
+                    machine.too_late_ms()
+                );
             }
         }
     }
@@ -270,27 +340,45 @@ mod tests {
             let mut machine = Machine::new();
             machine.restart(MINUTE, wrong);
             machine.run(HOUR);
-            assert!(machine.clock.time().now_ms(NOON) <= machine.true_ms, "{wrong}");
+            assert!(
+                machine.clock.time().now_ms(NOON) <= machine.true_ms,
+                "{wrong}"
+            );
             machine.restart(MINUTE, 0);
             let written = machine.true_ms;
             machine.run(HOUR);
-            assert!(machine.true_ms - machine.clock.time().now_ms(written) <= 2 * MINUTE, "{wrong}");
+            assert!(
+                machine.true_ms - machine.clock.time().now_ms(written) <= 2 * MINUTE,
+                "{wrong}"
+            );
             machine.run(2 * millis(CLOCK_BELIEVED_AFTER));
-            assert_eq!(machine.clock.time().now_ms(NOON), machine.true_ms, "{wrong}");
+            assert_eq!(
+                machine.clock.time().now_ms(NOON),
+                machine.true_ms,
+                "{wrong}"
+            );
         }
     }
 
     #[test]
     fn nothing_waits_for_ever() {
         // Off for months; every night; for a moment each hour.
-        for (off, on, times) in [(200 * DAY, 7 * DAY, 1), (14 * HOUR, 10 * HOUR, 30), (MINUTE, HOUR, 200)] {
+        for (off, on, times) in [
+            (200 * DAY, 7 * DAY, 1),
+            (14 * HOUR, 10 * HOUR, 30),
+            (MINUTE, HOUR, 200),
+        ] {
             let mut machine = Machine::new();
             for _ in 0..times {
                 machine.restart(off, 0);
                 machine.run(on);
             }
             let waits = 2 * millis(CLOCK_BELIEVED_AFTER) / on * off + off;
-            assert!(machine.too_late_ms() >= -waits.cast_signed(), "{off}: {}", machine.too_late_ms());
+            assert!(
+                machine.too_late_ms() >= -waits.cast_signed(),
+                "{off}: {}",
+                machine.too_late_ms()
+            );
             machine.run(2 * millis(CLOCK_BELIEVED_AFTER));
             assert_eq!(machine.too_late_ms(), 0, "{off}");
         }
@@ -298,7 +386,10 @@ mod tests {
         for before in [NOON + 60 * DAY, NOON - 60 * DAY, 0] {
             let mut machine = Machine::new();
             machine.clock = Clock::after(before, machine.read());
-            assert_eq!(machine.clock.time().certain_ms, if before > NOON { 0 } else { before });
+            assert_eq!(
+                machine.clock.time().certain_ms,
+                if before > NOON { 0 } else { before }
+            );
             machine.run(2 * millis(CLOCK_BELIEVED_AFTER));
             assert_eq!(machine.too_late_ms(), 0);
         }
@@ -314,7 +405,11 @@ mod tests {
         assert_eq!(time.now_ms(written), machine.true_ms);
         assert_eq!(time.now_ms(written - 1), machine.true_ms - 10 * HOUR);
         let to_come = machine.true_ms + DAY;
-        assert_eq!(time.now_ms(to_come), machine.true_ms - 10 * HOUR, "a time that is still to come tells nothing");
+        assert_eq!(
+            time.now_ms(to_come),
+            machine.true_ms - 10 * HOUR,
+            "a time that is still to come tells nothing"
+        );
     }
 
     #[test]
@@ -325,17 +420,31 @@ mod tests {
             assert_eq!(machine.look(), Some(jump));
             machine.run(HOUR);
             machine.restart(5_000, jump);
-            assert_eq!(machine.clock.jumped_ms(), Some(jump), "a restart changes nothing");
+            assert_eq!(
+                machine.clock.jumped_ms(),
+                Some(jump),
+                "a restart changes nothing"
+            );
             machine.run(HOUR);
             let mut mended = machine.clock;
-            let right = Reading { wall_ms: machine.true_ms, ..machine.read() };
-            assert_eq!((mended.look(right), mended.jumped_ms()), (Some(-jump), None));
+            let right = Reading {
+                wall_ms: machine.true_ms,
+                ..machine.read()
+            };
+            assert_eq!(
+                (mended.look(right), mended.jumped_ms()),
+                (Some(-jump), None)
+            );
             machine.run(8 * HOUR);
             assert_eq!(machine.clock.jumped_ms(), None);
         }
         let mut machine = Machine::new();
         machine.wrong_ms = 9_999;
-        assert_eq!((machine.look(), machine.clock.jumped_ms()), (None, None), "NTP sets a clock by so much");
+        assert_eq!(
+            (machine.look(), machine.clock.jumped_ms()),
+            (None, None),
+            "NTP sets a clock by so much"
+        );
     }
 
     #[test]

@@ -70,7 +70,9 @@ impl Gap {
     pub fn in_words(self) -> String {
         match self {
             Self::WentBack { from, to } => format!("went back from group {from} to {to}"),
-            Self::Another { from } => format!("is another one than that of which others know up to group {from}"),
+            Self::Another { from } => {
+                format!("is another one than that of which others know up to group {from}")
+            }
         }
     }
 }
@@ -96,7 +98,10 @@ impl Reach {
         if self.journal != remembered.journal {
             return Some(Gap::Another { from });
         }
-        (from > self.opened).then_some(Gap::WentBack { from, to: self.opened })
+        (from > self.opened).then_some(Gap::WentBack {
+            from,
+            to: self.opened,
+        })
     }
 
     /// Whether this position, from an earlier run, is beyond the one at which a later run began.
@@ -113,15 +118,29 @@ impl ClaimedReach {
             *known = Some(said);
             return None;
         };
-        let (earlier, later) = if said.start < before.start { (said, before) } else { (before, said) };
+        let (earlier, later) = if said.start < before.start {
+            (said, before)
+        } else {
+            (before, said)
+        };
         if earlier.start < later.start && earlier.reach.outreaches(&later.reach) {
             // The later run counts again after a refill, which gives the journal a new number.
             *known = Some(earlier);
             return Some(earlier);
         }
         let same = earlier.reach.journal == later.reach.journal;
-        let group = if same { later.reach.group.max(earlier.reach.group) } else { later.reach.group };
-        *known = Some(Self { reach: Reach { group, ..later.reach }, ..later });
+        let group = if same {
+            later.reach.group.max(earlier.reach.group)
+        } else {
+            later.reach.group
+        };
+        *known = Some(Self {
+            reach: Reach {
+                group,
+                ..later.reach
+            },
+            ..later
+        });
         None
     }
 }
@@ -135,10 +154,17 @@ impl Memory {
     /// node.
     pub fn hear(&mut self, node: NodeId, said: DurablePositions) -> Option<Remembered> {
         let known = self.0.entry(node).or_default();
-        let word = |reach| ClaimedReach { start: said.start, reach };
+        let word = |reach| ClaimedReach {
+            start: said.start,
+            reach,
+        };
         let refuted = Remembered {
-            data: said.data.and_then(|reach| ClaimedReach::hear(&mut known.data, word(reach))),
-            control: said.control.and_then(|reach| ClaimedReach::hear(&mut known.control, word(reach))),
+            data: said
+                .data
+                .and_then(|reach| ClaimedReach::hear(&mut known.data, word(reach))),
+            control: said
+                .control
+                .and_then(|reach| ClaimedReach::hear(&mut known.control, word(reach))),
         };
         (refuted != Remembered::default()).then_some(refuted)
     }
@@ -185,7 +211,12 @@ pub struct Doubt {
 
 impl Doubt {
     pub fn new(reach: Reach, patient_until_ms: u64) -> Self {
-        Self { reach, patient_until_ms, answered: BTreeSet::new(), gap: None }
+        Self {
+            reach,
+            patient_until_ms,
+            answered: BTreeSet::new(),
+            gap: None,
+        }
     }
 
     /// Records what a peer remembers of this journal.
@@ -205,7 +236,10 @@ impl Doubt {
         if let Some(gap) = self.gap {
             return Verdict::Misses(gap);
         }
-        let answered = others.iter().filter(|node| self.answered.contains(node)).count();
+        let answered = others
+            .iter()
+            .filter(|node| self.answered.contains(node))
+            .count();
         let is_majority = 2 * (answered + 1) > others.len() + 1;
         if answered == others.len() || (is_majority && now_ms >= self.patient_until_ms) {
             return Verdict::Whole;
@@ -284,36 +318,64 @@ mod tests {
     const C: NodeId = NodeId(3);
 
     fn reach(journal: u64, opened: u64, group: u64) -> Reach {
-        Reach { journal, opened, group }
+        Reach {
+            journal,
+            opened,
+            group,
+        }
     }
 
     fn durable_positions(start: u64, data: Reach) -> DurablePositions {
-        DurablePositions { start, data: Some(data), control: None }
+        DurablePositions {
+            start,
+            data: Some(data),
+            control: None,
+        }
     }
 
     #[test]
     fn the_highest_is_remembered_over_lives_and_another_journal_replaces_it() {
         let mut memory = Memory::default();
-        for (start, opened, group, known) in [(1, 0, 5, 5), (1, 0, 3, 5), (2, 7, 8, 8), (1, 0, 6, 8)] {
-            assert_eq!(memory.hear(A, durable_positions(start, reach(1, opened, group))), None);
+        for (start, opened, group, known) in
+            [(1, 0, 5, 5), (1, 0, 3, 5), (2, 7, 8, 8), (1, 0, 6, 8)]
+        {
+            assert_eq!(
+                memory.hear(A, durable_positions(start, reach(1, opened, group))),
+                None
+            );
             assert_eq!(memory.of(A).data.unwrap().reach.group, known);
         }
-        assert_eq!(memory.hear(A, durable_positions(2, reach(2, 1, 1))), None, "it merged anew what it had lost");
+        assert_eq!(
+            memory.hear(A, durable_positions(2, reach(2, 1, 1))),
+            None,
+            "it merged anew what it had lost"
+        );
         assert_eq!(memory.of(A).data.unwrap().reach, reach(2, 1, 1));
-        assert_eq!((memory.of(A).control, memory.of(B)), (None, Remembered::default()));
+        assert_eq!(
+            (memory.of(A).control, memory.of(B)),
+            (None, Remembered::default())
+        );
         memory.keep(|node| node == B);
         assert_eq!(memory.of(A), Remembered::default());
     }
 
     #[test]
     fn a_refilled_journal_covers_only_its_predecessor() {
-        let [first, second] = [1 << 32, 2 << 32].map(|random| super::refilled_journal_id(7, random));
-        let misses = |own, remembered| reach(own, 3, 3).misses(&reach(remembered, 0, 900)).is_some();
+        let [first, second] =
+            [1 << 32, 2 << 32].map(|random| super::refilled_journal_id(7, random));
+        let misses = |own, remembered| {
+            reach(own, 3, 3)
+                .misses(&reach(remembered, 0, 900))
+                .is_some()
+        };
 
         assert!(!misses(first, 7));
         assert!(misses(first, 8));
         assert!(misses(7, first), "the disk went back behind its refill");
-        assert!(misses(second, first), "two refills of the same disk are different journals");
+        assert!(
+            misses(second, first),
+            "two refills of the same disk are different journals"
+        );
     }
 
     #[test]
@@ -322,37 +384,87 @@ mod tests {
         memory.hear(A, durable_positions(4, reach(1, 0, 812)));
         let known = memory.of(A);
         for group in [641, 813, 2000] {
-            assert_eq!(memory.hear(A, durable_positions(5, reach(1, 640, group))), Some(known));
+            assert_eq!(
+                memory.hear(A, durable_positions(5, reach(1, 640, group))),
+                Some(known)
+            );
             assert_eq!(memory.of(A), known, "it is still known");
         }
-        let control =
-            |start, opened, group| DurablePositions { start, data: None, control: Some(reach(9, opened, group)) };
+        let control = |start, opened, group| DurablePositions {
+            start,
+            data: None,
+            control: Some(reach(9, opened, group)),
+        };
         assert_eq!(memory.hear(B, control(4, 0, 7)), None);
-        let refuted = memory.hear(B, DurablePositions { data: Some(reach(1, 0, 5)), ..control(5, 6, 6) }).unwrap();
-        assert_eq!((refuted.data, refuted.control.unwrap().reach.group), (None, 7), "each journal for itself");
+        let refuted = memory
+            .hear(
+                B,
+                DurablePositions {
+                    data: Some(reach(1, 0, 5)),
+                    ..control(5, 6, 6)
+                },
+            )
+            .unwrap();
+        assert_eq!(
+            (refuted.data, refuted.control.unwrap().reach.group),
+            (None, 7),
+            "each journal for itself"
+        );
         assert_eq!(memory.of(B).data.unwrap().start, 5);
         // The report of the earlier run arrives late.
-        assert_eq!(memory.hear(C, durable_positions(5, reach(1, 640, 650))), None);
-        assert_eq!(memory.hear(C, durable_positions(4, reach(1, 0, 640))), None, "that much was there");
-        let late = memory.hear(C, durable_positions(4, reach(1, 0, 700))).unwrap();
-        assert_eq!((late.data.unwrap().start, late.data.unwrap().reach.group), (4, 700));
-        assert_eq!(memory.hear(C, durable_positions(5, reach(2, 1, 2))), None, "until it is made good");
+        assert_eq!(
+            memory.hear(C, durable_positions(5, reach(1, 640, 650))),
+            None
+        );
+        assert_eq!(
+            memory.hear(C, durable_positions(4, reach(1, 0, 640))),
+            None,
+            "that much was there"
+        );
+        let late = memory
+            .hear(C, durable_positions(4, reach(1, 0, 700)))
+            .unwrap();
+        assert_eq!(
+            (late.data.unwrap().start, late.data.unwrap().reach.group),
+            (4, 700)
+        );
+        assert_eq!(
+            memory.hear(C, durable_positions(5, reach(2, 1, 2))),
+            None,
+            "until it is made good"
+        );
     }
 
     #[test]
     fn what_one_remembers_is_enough_and_all_are_waited_for_but_not_for_ever() {
         let others = BTreeSet::from([B, C]);
         let mut doubt = Doubt::new(reach(1, 640, 640), 3000);
-        assert_eq!(doubt.verdict(&BTreeSet::new(), 0), Verdict::Whole, "nobody else counts on it");
-        assert_eq!(doubt.verdict(&others, 9000), Verdict::Wait, "nobody has spoken");
+        assert_eq!(
+            doubt.verdict(&BTreeSet::new(), 0),
+            Verdict::Whole,
+            "nobody else counts on it"
+        );
+        assert_eq!(
+            doubt.verdict(&others, 9000),
+            Verdict::Wait,
+            "nobody has spoken"
+        );
         doubt.hear(B, Some(&reach(1, 0, 640)));
         assert_eq!(
-            (doubt.verdict(&others, 2999), doubt.has_heard(B), doubt.has_heard(C)),
+            (
+                doubt.verdict(&others, 2999),
+                doubt.has_heard(B),
+                doubt.has_heard(C)
+            ),
             (Verdict::Wait, true, false)
         );
         assert_eq!(doubt.verdict(&others, 3000), Verdict::Whole);
         let five = BTreeSet::from([B, C, NodeId(4), NodeId(5)]);
-        assert_eq!(doubt.verdict(&five, 9000), Verdict::Wait, "two of five are no majority");
+        assert_eq!(
+            doubt.verdict(&five, 9000),
+            Verdict::Wait,
+            "two of five are no majority"
+        );
         doubt.hear(C, Some(&reach(1, 0, 641)));
         let gap = Gap::WentBack { from: 641, to: 640 };
         assert_eq!(doubt.verdict(&others, 0), Verdict::Misses(gap));
@@ -362,24 +474,36 @@ mod tests {
         doubt.hear(C, None);
         assert_eq!(doubt.verdict(&others, 0), Verdict::Whole);
         doubt.hear(C, Some(&reach(2, 0, 3)));
-        assert_eq!(doubt.verdict(&others, 0), Verdict::Misses(Gap::Another { from: 3 }));
+        assert_eq!(
+            doubt.verdict(&others, 0),
+            Verdict::Misses(Gap::Another { from: 3 })
+        );
     }
 
     #[test]
     fn a_voter_that_forgot_takes_entries_above_all_terms_first_and_votes_when_it_has_one_of_them() {
-        for (vote_guard, term) in
-            [(VoteGuard::Asking, 9), (VoteGuard::Broken, 9), (VoteGuard::CatchingUp { floor: 5 }, 4)]
-        {
+        for (vote_guard, term) in [
+            (VoteGuard::Asking, 9),
+            (VoteGuard::Broken, 9),
+            (VoteGuard::CatchingUp { floor: 5 }, 4),
+        ] {
             assert!(!vote_guard.may_vote() && !vote_guard.may_take(term));
         }
         let vote_guard = VoteGuard::CatchingUp { floor: 5 };
         assert!(vote_guard.may_take(5) && !vote_guard.may_vote());
         assert_eq!(
-            (vote_guard.after(None), vote_guard.after(Some(4)), vote_guard.after(Some(5))),
+            (
+                vote_guard.after(None),
+                vote_guard.after(Some(4)),
+                vote_guard.after(Some(5))
+            ),
             (vote_guard, vote_guard, VoteGuard::Kept)
         );
         assert_eq!(
-            (VoteGuard::Asking.after(Some(9)), VoteGuard::Broken.after(Some(9))),
+            (
+                VoteGuard::Asking.after(Some(9)),
+                VoteGuard::Broken.after(Some(9))
+            ),
             (VoteGuard::Asking, VoteGuard::Broken)
         );
         assert!(VoteGuard::Kept.may_vote() && VoteGuard::Kept.may_take(0));

@@ -38,7 +38,11 @@ pub const SUSPECTS_MAX: usize = 2_000;
 /// Whether this owner starts the comparisons of a partition with `other`.
 pub fn asks(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
     // Each node of a pair starts for every second partition.
-    let lower = me.0.wrapping_add(other.0).wrapping_add(u64::from(partition.0)) % 2 == 0;
+    let lower =
+        me.0.wrapping_add(other.0)
+            .wrapping_add(u64::from(partition.0))
+            % 2
+            == 0;
     me != other && (me < other) == lower
 }
 
@@ -183,7 +187,9 @@ impl<P: Clone + Ord> Compare<P> {
         }
 
         match &self.difference {
-            Some(earlier) if self.mode == Mode::Busy && self.pages == 0 => sample.keep_unchanged(earlier),
+            Some(earlier) if self.mode == Mode::Busy && self.pages == 0 => {
+                sample.keep_unchanged(earlier)
+            }
             Some(earlier) => sample.keep_common(earlier),
             None => {}
         }
@@ -201,17 +207,27 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     fn ask_leaves(&mut self, now_ms: u64) {
-        self.ask(Step::Leaves, now_ms, |_, question| Effect::AskLeaves { question });
+        self.ask(Step::Leaves, now_ms, |_, question| Effect::AskLeaves {
+            question,
+        });
     }
 
     fn next_page(&mut self, now_ms: u64) {
-        if self.pages.is_multiple_of(PAGES_PER_SAMPLE) { self.ask_leaves(now_ms) } else { self.ask_digests(now_ms) }
+        if self.pages.is_multiple_of(PAGES_PER_SAMPLE) {
+            self.ask_leaves(now_ms)
+        } else {
+            self.ask_digests(now_ms)
+        }
     }
 
     fn ask_digests(&mut self, now_ms: u64) {
         self.ask(Step::Digests, now_ms, |this, question| Effect::AskDigests {
             question,
-            scope: this.difference.as_ref().map(Difference::scope).unwrap_or_default(),
+            scope: this
+                .difference
+                .as_ref()
+                .map(Difference::scope)
+                .unwrap_or_default(),
             after: this.after.clone(),
         });
     }
@@ -229,12 +245,30 @@ impl<P: Clone + Ord> Compare<P> {
         if !self.is_awaited(question, Step::Digests) {
             return;
         }
-        let mut page: BTreeMap<P, Pair> =
-            mine.into_iter().map(|(key, mine)| (key, Pair { mine: Some(mine), theirs: None })).collect();
+        let mut page: BTreeMap<P, Pair> = mine
+            .into_iter()
+            .map(|(key, mine)| {
+                (
+                    key,
+                    Pair {
+                        mine: Some(mine),
+                        theirs: None,
+                    },
+                )
+            })
+            .collect();
         for (key, theirs) in theirs {
-            page.entry(key).or_insert(Pair { mine: None, theirs: None }).theirs = Some(theirs);
+            page.entry(key)
+                .or_insert(Pair {
+                    mine: None,
+                    theirs: None,
+                })
+                .theirs = Some(theirs);
         }
-        self.suspects.extend(page.into_iter().filter(|(_, pair)| pair.mine != pair.theirs));
+        self.suspects.extend(
+            page.into_iter()
+                .filter(|(_, pair)| pair.mine != pair.theirs),
+        );
         self.pages += 1;
         self.at_end = last.is_none();
         self.after = last.or(self.after.take());
@@ -257,7 +291,9 @@ impl<P: Clone + Ord> Compare<P> {
         // is usually a repair by a third owner, which nothing passes on.
         let is_settled = self.mode == Mode::Settled;
         self.suspects.retain(|key, pair| {
-            let Some(current) = now.get(key) else { return false };
+            let Some(current) = now.get(key) else {
+                return false;
+            };
             let is_unchanged = std::mem::replace(pair, *current) == *current;
             is_unchanged || (is_settled && current.mine != current.theirs)
         });
@@ -267,7 +303,10 @@ impl<P: Clone + Ord> Compare<P> {
         if keys.is_empty() {
             self.send(now_ms);
         } else {
-            self.ask(Step::Bring, now_ms, |_, question| Effect::Bring { question, keys });
+            self.ask(Step::Bring, now_ms, |_, question| Effect::Bring {
+                question,
+                keys,
+            });
         }
     }
 
@@ -280,12 +319,16 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     fn send(&mut self, now_ms: u64) {
-        let here = |(key, pair): (&P, &Pair)| pair.mine.is_some().then(|| (key.clone(), pair.theirs));
+        let here =
+            |(key, pair): (&P, &Pair)| pair.mine.is_some().then(|| (key.clone(), pair.theirs));
         let keys: Vec<_> = self.suspects.iter().filter_map(here).collect();
         if keys.is_empty() {
             self.on_with_the_rest(now_ms);
         } else {
-            self.ask(Step::Send, now_ms, |_, question| Effect::Send { question, keys });
+            self.ask(Step::Send, now_ms, |_, question| Effect::Send {
+                question,
+                keys,
+            });
         }
     }
 
@@ -299,7 +342,11 @@ impl<P: Clone + Ord> Compare<P> {
 
     fn on_with_the_rest(&mut self, now_ms: u64) {
         self.suspects.clear();
-        if self.at_end { self.step = Step::End } else { self.next_page(now_ms) }
+        if self.at_end {
+            self.step = Step::End
+        } else {
+            self.next_page(now_ms)
+        }
     }
 
     /// The other owner is silent or refuses, or a write to disk failed. A later comparison starts over.
@@ -329,11 +376,16 @@ impl<P: Clone + Ord> Compare<P> {
         match self.step {
             Step::Rest => {
                 let keys = self.suspects.keys().cloned().collect();
-                self.ask(Step::LookAgain, now_ms, |_, question| Effect::LookAgain { question, keys });
+                self.ask(Step::LookAgain, now_ms, |_, question| Effect::LookAgain {
+                    question,
+                    keys,
+                });
             }
             Step::BetweenSamples => self.ask_leaves(now_ms),
             Step::End => {}
-            Step::Leaves | Step::Digests | Step::LookAgain | Step::Bring | Step::Send => self.break_off(),
+            Step::Leaves | Step::Digests | Step::LookAgain | Step::Bring | Step::Send => {
+                self.break_off()
+            }
         }
     }
 

@@ -40,7 +40,11 @@ pub enum Effect<P> {
         after: Option<P>,
     },
     /// Ask for the next page of digests.
-    AskDigests { from: NodeId, question: u64, after: Option<P> },
+    AskDigests {
+        from: NodeId,
+        question: u64,
+        after: Option<P>,
+    },
     /// Ask for these objects, whose digests differ.
     AskThese {
         from: NodeId,
@@ -96,11 +100,25 @@ pub struct Pull<P> {
 impl<P: Clone> Pull<P> {
     /// `sources` is in order of preference.
     pub fn new(me: NodeId, sources: Vec<NodeId>, here: Here) -> Self {
-        let merged = if here == Here::All { BTreeSet::from([me]) } else { BTreeSet::new() };
+        let merged = if here == Here::All {
+            BTreeSet::from([me])
+        } else {
+            BTreeSet::new()
+        };
         let some = here != Here::Nothing;
         let sources = sources.into_iter().filter(|source| *source != me).collect();
         let cursors = BTreeMap::new();
-        Self { sources, merged, some, cursors, turn: 0, copying: None, rest_until_ms: 0, question: 0, todo: None }
+        Self {
+            sources,
+            merged,
+            some,
+            cursors,
+            turn: 0,
+            copying: None,
+            rest_until_ms: 0,
+            question: 0,
+            todo: None,
+        }
     }
 
     /// The starting point of the next pull, if this one ends early.
@@ -122,9 +140,20 @@ impl<P: Clone> Pull<P> {
             let source = self.sources.get(self.turn % count).copied();
             self.turn += 1;
             if let Some(from) = source.filter(|source| !self.merged.contains(source)) {
-                let step = if self.some { Step::Digests } else { Step::Objects };
+                let step = if self.some {
+                    Step::Digests
+                } else {
+                    Step::Objects
+                };
                 let after = self.cursors.get(&from).cloned();
-                self.copying = Some(Copying { from, step, after, at_end: false, until_ms: None, storing: 0 });
+                self.copying = Some(Copying {
+                    from,
+                    step,
+                    after,
+                    at_end: false,
+                    until_ms: None,
+                    storing: 0,
+                });
                 self.ask(now_ms);
                 return;
             }
@@ -133,25 +162,44 @@ impl<P: Clone> Pull<P> {
     }
 
     fn ask(&mut self, now_ms: u64) {
-        let Some(copying) = &mut self.copying else { return };
+        let Some(copying) = &mut self.copying else {
+            return;
+        };
         self.question += 1;
         let from = copying.from;
         let after = copying.after.clone();
         let question = self.question;
         copying.until_ms = Some(now_ms + PAGE_MS);
         self.todo = Some(match copying.step {
-            Step::Objects => Effect::AskObjects { from, question, after },
+            Step::Objects => Effect::AskObjects {
+                from,
+                question,
+                after,
+            },
             Step::Digests | Step::These => {
                 copying.step = Step::Digests;
-                Effect::AskDigests { from, question, after }
+                Effect::AskDigests {
+                    from,
+                    question,
+                    after,
+                }
             }
         });
     }
 
     /// Takes a page of `count` objects that ends at `last`. After [`Effect::AskThese`], `last` and `more` are ignored.
     /// The driver merges each object and calls [`Pull::stored`] with the same number once it is durable.
-    pub fn objects(&mut self, question: u64, count: usize, last: Option<P>, more: bool, now_ms: u64) {
-        let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else { return };
+    pub fn objects(
+        &mut self,
+        question: u64,
+        count: usize,
+        last: Option<P>,
+        more: bool,
+        now_ms: u64,
+    ) {
+        let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else {
+            return;
+        };
         match copying.step {
             Step::Objects => {
                 copying.after = last.or(copying.after.take());
@@ -169,8 +217,17 @@ impl<P: Clone> Pull<P> {
     /// Takes a page of digests that ends at `last`. A key is in `differing` unless the matching local object is both
     /// durable and the newest under that key. An object that is being removed stays durable for a moment. One that is
     /// not durable could be lost after the partition is marked synced, because that mark is in a separate file.
-    pub fn digests(&mut self, question: u64, differing: Vec<P>, last: Option<P>, more: bool, now_ms: u64) {
-        let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else { return };
+    pub fn digests(
+        &mut self,
+        question: u64,
+        differing: Vec<P>,
+        last: Option<P>,
+        more: bool,
+        now_ms: u64,
+    ) {
+        let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else {
+            return;
+        };
         if copying.step != Step::Digests {
             return;
         }
@@ -185,7 +242,11 @@ impl<P: Clone> Pull<P> {
             self.question += 1;
             let from = copying.from;
             let question = self.question;
-            self.todo = Some(Effect::AskThese { from, question, keys: differing });
+            self.todo = Some(Effect::AskThese {
+                from,
+                question,
+                keys: differing,
+            });
         }
     }
 
@@ -202,12 +263,15 @@ impl<P: Clone> Pull<P> {
 
     /// Once nothing is in flight or being stored, asks for the next page or finishes the source.
     fn step_on(&mut self, now_ms: u64) {
-        let Some(copying) = &mut self.copying else { return };
+        let Some(copying) = &mut self.copying else {
+            return;
+        };
         if copying.until_ms.is_some() || copying.storing > 0 {
             return;
         }
         if !copying.at_end {
-            self.cursors.extend(copying.after.clone().map(|after| (copying.from, after)));
+            self.cursors
+                .extend(copying.after.clone().map(|after| (copying.from, after)));
             self.ask(now_ms);
             return;
         }
@@ -248,14 +312,19 @@ impl<P: Clone> Pull<P> {
         match &self.copying {
             // Only the local disk is awaited.
             Some(Copying { until_ms: None, .. }) => u64::MAX,
-            Some(Copying { until_ms: Some(until), .. }) => *until,
+            Some(Copying {
+                until_ms: Some(until),
+                ..
+            }) => *until,
             None => self.rest_until_ms,
         }
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
         match &self.copying {
-            Some(copying) if copying.until_ms.is_some_and(|until| now_ms >= until) => self.give_up(now_ms),
+            Some(copying) if copying.until_ms.is_some_and(|until| now_ms >= until) => {
+                self.give_up(now_ms)
+            }
             Some(_) => {}
             None => self.go_on(now_ms),
         }
@@ -275,22 +344,57 @@ mod tests {
     fn the_first_source_gives_everything_and_the_second_what_differs() {
         let mut pull = Pull::<u8>::new(ME, vec![A, B], Here::Nothing);
         pull.go_on(0);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskObjects { from: A, question: 1, after: None }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskObjects {
+                from: A,
+                question: 1,
+                after: None
+            })
+        );
         pull.objects(1, 2, Some(7), true, 1);
         assert_eq!(pull.poll_effect(), None, "not before what came is stored");
         pull.stored(1, 2);
         pull.stored(1, 3);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskObjects { from: A, question: 2, after: Some(7) }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskObjects {
+                from: A,
+                question: 2,
+                after: Some(7)
+            })
+        );
         pull.objects(2, 0, None, false, 4);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: A }));
         pull.go_on(5);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: B, question: 3, after: None }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskDigests {
+                from: B,
+                question: 3,
+                after: None
+            })
+        );
         pull.digests(3, vec![3, 5], Some(6), true, 6);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskThese { from: B, question: 4, keys: vec![3, 5] }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskThese {
+                from: B,
+                question: 4,
+                keys: vec![3, 5]
+            })
+        );
         pull.objects(4, 2, None, false, 7);
         pull.stored(4, 8);
         pull.stored(4, 9);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: B, question: 5, after: Some(6) }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskDigests {
+                from: B,
+                question: 5,
+                after: Some(6)
+            })
+        );
         pull.digests(5, vec![], None, false, 10);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: B }));
         assert_eq!(pull.merged().iter().collect::<Vec<_>>(), [&A, &B]);
@@ -302,14 +406,28 @@ mod tests {
         pull.go_on(0);
         let _asked = pull.poll_effect();
         pull.refused(1, 1);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskObjects { from: B, question: 3, after: None }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskObjects {
+                from: B,
+                question: 3,
+                after: None
+            })
+        );
         pull.handle_timeout(1 + PAGE_MS);
         assert_eq!(pull.poll_effect(), None);
         assert_eq!(pull.poll_timeout(), 1 + PAGE_MS + RETRY_MS);
         pull.objects(3, 1, Some(1), false, 2 + PAGE_MS);
         assert_eq!(pull.poll_effect(), None, "it was given up");
         pull.handle_timeout(1 + PAGE_MS + RETRY_MS);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskObjects { from: A, question: 5, after: None }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskObjects {
+                from: A,
+                question: 5,
+                after: None
+            })
+        );
     }
 
     #[test]
@@ -319,9 +437,23 @@ mod tests {
         let _asked = pull.poll_effect();
         pull.objects(1, 1, Some(1), true, 1);
         pull.refused(1, 2);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: B, question: 3, after: None }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskDigests {
+                from: B,
+                question: 3,
+                after: None
+            })
+        );
         pull.digests(3, vec![2], None, false, 3);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskThese { from: B, question: 4, keys: vec![2] }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskThese {
+                from: B,
+                question: 4,
+                keys: vec![2]
+            })
+        );
         pull.objects(4, 1, None, false, 3);
         pull.stored(1, 4);
         assert_eq!(pull.poll_effect(), None, "that was the first source's");
@@ -337,7 +469,14 @@ mod tests {
         pull.objects(1, 2, Some(7), true, 1);
         let mut next = Pull::<u8>::new(ME, vec![A, B], pull.here());
         next.go_on(2);
-        assert_eq!(next.poll_effect(), Some(Effect::AskDigests { from: A, question: 1, after: None }));
+        assert_eq!(
+            next.poll_effect(),
+            Some(Effect::AskDigests {
+                from: A,
+                question: 1,
+                after: None
+            })
+        );
         assert!(next.merged().is_empty(), "nothing of it counts");
     }
 
@@ -347,18 +486,43 @@ mod tests {
         pull.go_on(0);
         let _asked = pull.poll_effect();
         pull.refused(1, 0);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskObjects { from: B, question: 3, after: None }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskObjects {
+                from: B,
+                question: 3,
+                after: None
+            })
+        );
         pull.objects(3, 0, None, false, 0);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: B }));
         pull.go_on(0);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: A, question: 4, after: None }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskDigests {
+                from: A,
+                question: 4,
+                after: None
+            })
+        );
         for round in 0..3 {
             let now_ms = round * RETRY_MS;
             pull.refused(4 + 2 * round, now_ms);
-            assert_eq!((pull.poll_effect(), pull.poll_timeout()), (None, now_ms + RETRY_MS), "round {round}");
+            assert_eq!(
+                (pull.poll_effect(), pull.poll_timeout()),
+                (None, now_ms + RETRY_MS),
+                "round {round}"
+            );
             pull.handle_timeout(now_ms + RETRY_MS);
             let question = 6 + 2 * round;
-            assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: A, question, after: None }));
+            assert_eq!(
+                pull.poll_effect(),
+                Some(Effect::AskDigests {
+                    from: A,
+                    question,
+                    after: None
+                })
+            );
         }
     }
 
@@ -369,7 +533,14 @@ mod tests {
         let _asked = pull.poll_effect();
         pull.objects(1, 1, Some(7), true, 0);
         pull.stored(1, 0);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskObjects { from: A, question: 2, after: Some(7) }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskObjects {
+                from: A,
+                question: 2,
+                after: Some(7)
+            })
+        );
         pull.objects(2, 2, Some(9), true, 0);
         pull.stored(2, 0);
         pull.refused(2, 0);
@@ -377,16 +548,34 @@ mod tests {
         let asked = pull.poll_effect();
         assert_eq!(
             asked,
-            Some(Effect::AskDigests { from: A, question: 4, after: Some(7) }),
+            Some(Effect::AskDigests {
+                from: A,
+                question: 4,
+                after: Some(7)
+            }),
             "of the second page one is not"
         );
         pull.digests(4, vec![8], Some(9), true, RETRY_MS);
         let _asked = pull.poll_effect();
         pull.refused(5, RETRY_MS);
         pull.handle_timeout(2 * RETRY_MS);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: A, question: 7, after: Some(7) }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskDigests {
+                from: A,
+                question: 7,
+                after: Some(7)
+            })
+        );
         pull.digests(7, vec![], Some(9), true, 2 * RETRY_MS);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: A, question: 8, after: Some(9) }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskDigests {
+                from: A,
+                question: 8,
+                after: Some(9)
+            })
+        );
         pull.digests(8, vec![], None, false, 2 * RETRY_MS);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: A }));
     }
@@ -395,6 +584,13 @@ mod tests {
     fn a_node_that_holds_the_partition_asks_for_differences_only() {
         let mut pull = Pull::<u8>::new(A, vec![A, B], Here::All);
         pull.go_on(0);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: B, question: 1, after: None }));
+        assert_eq!(
+            pull.poll_effect(),
+            Some(Effect::AskDigests {
+                from: B,
+                question: 1,
+                after: None
+            })
+        );
     }
 }

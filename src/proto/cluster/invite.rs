@@ -36,7 +36,9 @@ pub struct JoinToken {
 /// Why a text is not a token. Nothing has been sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
-    #[error("this is no join token: it does not begin with `ringfort-join-`; copy the whole line of `ringfort invite`")]
+    #[error(
+        "this is no join token: it does not begin with `ringfort-join-`; copy the whole line of `ringfort invite`"
+    )]
     Foreign,
     #[error("this join token is cut off; copy the whole line of `ringfort invite`")]
     Cut,
@@ -44,9 +46,13 @@ pub enum BadToken {
     Long,
     #[error("this join token is damaged: at least one letter was changed; copy it again")]
     Changed,
-    #[error("this join token is of form {found}, which this release does not know; join with the cluster's release")]
+    #[error(
+        "this join token is of form {found}, which this release does not know; join with the cluster's release"
+    )]
     Version { found: u8 },
-    #[error("this join token names no authority, so nobody's answer could be believed; make another")]
+    #[error(
+        "this join token names no authority, so nobody's answer could be believed; make another"
+    )]
     NoAuthority,
     #[error(
         "this join token has no good address of a node; make another, with `--advertise` if the node is behind NAT"
@@ -69,12 +75,22 @@ pub fn secret_hash(secret: &Redacted<[u8; 32]>) -> [u8; 32] {
 impl JoinToken {
     /// The line to copy. It is a secret.
     pub fn reveal(&self) -> String {
-        let Self { seeds, authority, secret, expires_ms } = self;
+        let Self {
+            seeds,
+            authority,
+            secret,
+            expires_ms,
+        } = self;
         let authority = *authority;
         let secret = *secret.reveal();
         let expires_ms = *expires_ms;
         let seeds = seeds.clone();
-        let body = Body { authority, secret, expires_ms, seeds };
+        let body = Body {
+            authority,
+            secret,
+            expires_ms,
+            seeds,
+        };
         let body = postcard::to_vec(&body).unwrap_or_else(|error| {
             // Only a type that postcard cannot represent fails here, and any test would find that bug.
             unreachable!("a token must be representable: {error}")
@@ -83,22 +99,37 @@ impl JoinToken {
         let len = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let bytes = [&[VERSION][..], &len, &body].concat();
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();
-        format!("{PREFIX}{}", codec::base64url(&[bytes, crc.to_vec()].concat()))
+        format!(
+            "{PREFIX}{}",
+            codec::base64url(&[bytes, crc.to_vec()].concat())
+        )
     }
 
     /// Ignores white space, which a mail program may have inserted.
     pub fn parse(text: &str) -> Result<Self, BadToken> {
-        let text: String = text.chars().filter(|c| !c.is_ascii_whitespace()).take(JOIN_TOKEN_CHARS_MAX + 1).collect();
+        let text: String = text
+            .chars()
+            .filter(|c| !c.is_ascii_whitespace())
+            .take(JOIN_TOKEN_CHARS_MAX + 1)
+            .collect();
         let letters = text.strip_prefix(PREFIX).ok_or(BadToken::Foreign)?;
         if text.len() > JOIN_TOKEN_CHARS_MAX {
             return Err(BadToken::Long);
         }
-        if !letters.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_')) {
+        if !letters
+            .bytes()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_'))
+        {
             return Err(BadToken::Changed);
         }
         let whole = letters.len() - letters.len() % 4;
-        let start = letters.get(..whole).and_then(codec::from_base64url).ok_or(BadToken::Changed)?;
-        let Some(&[version, low, high]) = start.first_chunk::<HEAD_BYTES>() else { return Err(BadToken::Cut) };
+        let start = letters
+            .get(..whole)
+            .and_then(codec::from_base64url)
+            .ok_or(BadToken::Changed)?;
+        let Some(&[version, low, high]) = start.first_chunk::<HEAD_BYTES>() else {
+            return Err(BadToken::Cut);
+        };
         if version != VERSION {
             return Err(BadToken::Version { found: version });
         }
@@ -113,16 +144,33 @@ impl JoinToken {
             return Err(BadToken::Changed);
         }
         let body = rest.get(HEAD_BYTES..).unwrap_or_default();
-        let Ok((Body { authority, secret, expires_ms, seeds }, [])) = postcard::take_from_bytes(body) else {
+        let Ok((
+            Body {
+                authority,
+                secret,
+                expires_ms,
+                seeds,
+            },
+            [],
+        )) = postcard::take_from_bytes(body)
+        else {
             return Err(BadToken::Changed);
         };
         if authority == [0; 32] {
             return Err(BadToken::NoAuthority);
         }
-        if seeds.is_empty() || seeds.len() > NODE_ADDRESSES_MAX || !seeds.iter().all(|seed| is_address(seed)) {
+        if seeds.is_empty()
+            || seeds.len() > NODE_ADDRESSES_MAX
+            || !seeds.iter().all(|seed| is_address(seed))
+        {
             return Err(BadToken::NoSeeds);
         }
-        Ok(Self { seeds, authority, secret: Redacted::new(secret), expires_ms })
+        Ok(Self {
+            seeds,
+            authority,
+            secret: Redacted::new(secret),
+            expires_ms,
+        })
     }
 
     pub fn secret_hash(&self) -> [u8; 32] {
@@ -153,11 +201,15 @@ mod tests {
     /// Changes a token's bytes and recomputes the checksum.
     fn forged(change: impl Fn(&mut Vec<u8>)) -> String {
         let text = token().reveal();
-        let mut bytes = codec::from_base64url(text.strip_prefix("ringfort-join-").unwrap()).unwrap();
+        let mut bytes =
+            codec::from_base64url(text.strip_prefix("ringfort-join-").unwrap()).unwrap();
         bytes.truncate(bytes.len() - 4);
         change(&mut bytes);
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();
-        format!("ringfort-join-{}", codec::base64url(&[bytes, crc.to_vec()].concat()))
+        format!(
+            "ringfort-join-{}",
+            codec::base64url(&[bytes, crc.to_vec()].concat())
+        )
     }
 
     #[test]
@@ -170,7 +222,9 @@ mod tests {
         let golden = "ringfort-join-AWQABwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQ\
                       kJCYCg8cKxNAINMTAuMC4wLjE6NzQwMA5bZmQwMDo6MV06NzQwMNCDryw";
         assert_eq!(text, golden);
-        assert!(token().seems_expired(1_800_000_000_000) && !token().seems_expired(1_799_999_999_999));
+        assert!(
+            token().seems_expired(1_800_000_000_000) && !token().seems_expired(1_799_999_999_999)
+        );
     }
 
     #[test]
@@ -178,7 +232,11 @@ mod tests {
         let text = token().reveal();
         for len in 0..text.len() {
             let bad = JoinToken::parse(&text[..len]).unwrap_err();
-            let expected = if len < "ringfort-join-".len() { BadToken::Foreign } else { BadToken::Cut };
+            let expected = if len < "ringfort-join-".len() {
+                BadToken::Foreign
+            } else {
+                BadToken::Cut
+            };
             assert_eq!(bad, expected, "{len}");
         }
         for at in 0..text.len() {
@@ -191,16 +249,32 @@ mod tests {
                 }
             }
         }
-        assert_eq!(JoinToken::parse(&format!("{text}AAAA")), Err(BadToken::Changed));
-        assert_eq!(JoinToken::parse(&format!("ringfort-join-{}", "A".repeat(5000))), Err(BadToken::Long));
+        assert_eq!(
+            JoinToken::parse(&format!("{text}AAAA")),
+            Err(BadToken::Changed)
+        );
+        assert_eq!(
+            JoinToken::parse(&format!("ringfort-join-{}", "A".repeat(5000))),
+            Err(BadToken::Long)
+        );
     }
 
     #[test]
     fn what_could_be_answered_by_anybody_is_no_token() {
-        assert_eq!(JoinToken::parse(&forged(|bytes| bytes[3..35].fill(0))), Err(BadToken::NoAuthority));
-        assert_eq!(JoinToken::parse(&forged(|bytes| bytes[0] = 2)), Err(BadToken::Version { found: 2 }));
+        assert_eq!(
+            JoinToken::parse(&forged(|bytes| bytes[3..35].fill(0))),
+            Err(BadToken::NoAuthority)
+        );
+        assert_eq!(
+            JoinToken::parse(&forged(|bytes| bytes[0] = 2)),
+            Err(BadToken::Version { found: 2 })
+        );
         assert_eq!(JoinToken::parse(&forged(|_| {})), Ok(token()));
-        for seeds in [vec![], vec!["nowhere".to_owned()], vec!["a:1".to_owned(); 9]] {
+        for seeds in [
+            vec![],
+            vec!["nowhere".to_owned()],
+            vec!["a:1".to_owned(); 9],
+        ] {
             let bad = JoinToken { seeds, ..token() };
             assert_eq!(JoinToken::parse(&bad.reveal()), Err(BadToken::NoSeeds));
         }
@@ -209,8 +283,18 @@ mod tests {
     #[test]
     fn the_secret_is_not_printed_and_the_cluster_knows_only_its_hash() {
         let shown = format!("{:?}", token());
-        assert!(shown.contains("[redacted]") && !shown.contains("9, 9"), "{shown}");
+        assert!(
+            shown.contains("[redacted]") && !shown.contains("9, 9"),
+            "{shown}"
+        );
         assert_ne!(token().secret_hash(), [9; 32]);
-        assert_ne!(token().secret_hash(), JoinToken { secret: Redacted::new([8; 32]), ..token() }.secret_hash());
+        assert_ne!(
+            token().secret_hash(),
+            JoinToken {
+                secret: Redacted::new([8; 32]),
+                ..token()
+            }
+            .secret_hash()
+        );
     }
 }

@@ -9,7 +9,11 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 const VERSION: u8 = 1;
 /// These tags enter the checksum, so that one kind of message never decodes as another.
-const KNOCK: &[u8] = if cfg!(target_arch = "aarch64") { KNOCKS[1].1 } else { KNOCKS[0].1 };
+const KNOCK: &[u8] = if cfg!(target_arch = "aarch64") {
+    KNOCKS[1].1
+} else {
+    KNOCKS[0].1
+};
 const WELCOME: &[u8] = b"welcome";
 /// By architecture. An update is one file for all machines, so no release admits a machine of another.
 const KNOCKS: [(&str, &[u8]); 2] = [("x86_64", b"knock"), ("aarch64", b"knock aarch64")];
@@ -60,7 +64,10 @@ pub enum JoinResponse {
 impl JoinRequest {
     /// The architecture of the machine that sent these bytes, unless it is ours.
     pub fn other_architecture(bytes: &[u8]) -> Option<&'static str> {
-        KNOCKS.into_iter().find(|(_, tag)| *tag != KNOCK && codec::verify(tag, bytes).is_ok()).map(|(name, _)| name)
+        KNOCKS
+            .into_iter()
+            .find(|(_, tag)| *tag != KNOCK && codec::verify(tag, bytes).is_ok())
+            .map(|(name, _)| name)
     }
 
     pub fn encode(&self) -> Vec<u8> {

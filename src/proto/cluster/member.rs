@@ -14,7 +14,8 @@ use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use foca::{
-    Config, Foca, Member, NoCustomBroadcast, Notification, PeriodicParams, PostcardCodec, Runtime, State, Timer,
+    Config, Foca, Member, NoCustomBroadcast, Notification, PeriodicParams, PostcardCodec, Runtime,
+    State, Timer,
 };
 use rand_core::SeedableRng;
 use rand_xoshiro::SplitMix64;
@@ -149,16 +150,32 @@ pub struct Membership {
 impl Membership {
     /// All times come from a steady clock.
     pub fn new(setup: Setup, now_ms: u64) -> Self {
-        let Setup { node, start, seed, .. } = setup;
-        let id = Id { node, start, bump: 0 };
+        let Setup {
+            node, start, seed, ..
+        } = setup;
+        let id = Id {
+            node,
+            start,
+            bump: 0,
+        };
         Self {
             setup,
-            swim: Foca::new(id, config(0), SplitMix64::seed_from_u64(seed), PostcardCodec),
+            swim: Foca::new(
+                id,
+                config(0),
+                SplitMix64::seed_from_u64(seed),
+                PostcardCodec,
+            ),
             out: Out::default(),
             timers: Timers::default(),
             rng: SplitMix64::seed_from_u64(!seed),
             peers: BTreeMap::new(),
-            record: Record { start, seq: 1, goodbye: None, news: News::default() },
+            record: Record {
+                start,
+                seq: 1,
+                goodbye: None,
+                news: News::default(),
+            },
             clock_read_ms: now_ms,
             effects: VecDeque::new(),
             score: 0,
@@ -180,8 +197,18 @@ impl Membership {
         let knock_ms = now_ms.saturating_add(jitter(&mut self.rng, wait_ms / 2));
         let seen = PeerState::unheard(now_ms);
         let link = Link::Unknown;
-        self.peers
-            .insert(node, Peer { record: None, heard_ms: None, reported_start: None, link, knock_ms, wait_ms, seen });
+        self.peers.insert(
+            node,
+            Peer {
+                record: None,
+                heard_ms: None,
+                reported_start: None,
+                link,
+                knock_ms,
+                wait_ms,
+                seen,
+            },
+        );
         self.look(now_ms);
     }
 
@@ -190,7 +217,11 @@ impl Membership {
         if self.peers.remove(&node).is_none() {
             return;
         }
-        let id = self.swim.iter_membership_state().find(|member| member.id().node == node).map(|member| *member.id());
+        let id = self
+            .swim
+            .iter_membership_state()
+            .find(|member| member.id().node == node)
+            .map(|member| *member.id());
         if let Some(id) = id {
             self.take_out(id, true);
         }
@@ -198,15 +229,23 @@ impl Membership {
     }
 
     /// Takes a gossip message from an authenticated node. The error is only counted.
-    pub fn handle_message(&mut self, from: NodeId, bytes: &[u8], now_ms: u64) -> Result<(), Ignored> {
+    pub fn handle_message(
+        &mut self,
+        from: NodeId,
+        bytes: &[u8],
+        now_ms: u64,
+    ) -> Result<(), Ignored> {
         if from == self.setup.node {
             return Err(Ignored::Twin);
         }
-        let Some(peer) = self.peers.get_mut(&from) else { return Err(Ignored::Stranger) };
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return Err(Ignored::Stranger);
+        };
         let (mut record, packet) = message::decode(self.setup.cluster, from, bytes)?;
         peer.heard_ms = Some(now_ms);
         peer.reported_start = Some(record.start);
-        let newer = |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
+        let newer =
+            |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
         if peer.record.as_ref().is_none_or(newer) {
             let went = record.goodbye.is_some().then_some(record.start);
             if let Some(expected_ms) = peer.seen.wall_ms(now_ms) {
@@ -221,7 +260,10 @@ impl Membership {
         // A node that has said goodbye must not rejoin the protocol. An unsupported one must see this node as down.
         let is_unsupported = self.news_of(from).is_some_and(News::is_unsupported);
         if !packet.is_empty() && self.record.goodbye.is_none() && !is_unsupported {
-            taken = self.swim.handle_data(packet, &mut self.out).map_err(|_error| Ignored::Refused);
+            taken = self
+                .swim
+                .handle_data(packet, &mut self.out)
+                .map_err(|_error| Ignored::Refused);
         }
         self.end_turn(now_ms);
         taken
@@ -259,7 +301,8 @@ impl Membership {
             if self.skips > 0 {
                 // The next probe also judges the previous one, so bad health delays both.
                 self.skips -= 1;
-                self.timers.add(now_ms.saturating_add(millis(PROBE_EVERY)), timer);
+                self.timers
+                    .add(now_ms.saturating_add(millis(PROBE_EVERY)), timer);
                 return;
             }
             self.skips = self.score;
@@ -281,14 +324,31 @@ impl Membership {
     }
 
     pub fn poll_timeout(&self) -> Option<u64> {
-        let knock = self.peers.values().filter(|peer| !peer.seen.is_active()).map(|peer| peer.knock_ms).min();
+        let knock = self
+            .peers
+            .values()
+            .filter(|peer| !peer.seen.is_active())
+            .map(|peer| peer.knock_ms)
+            .min();
         let knock = knock.filter(|_| self.record.goodbye.is_none());
-        [self.timers.next_ms(), knock, self.goodbye_ms, Some(self.beat_ms)].into_iter().flatten().min()
+        [
+            self.timers.next_ms(),
+            knock,
+            self.goodbye_ms,
+            Some(self.beat_ms),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// A node's last report on itself.
     pub fn news_of(&self, node: NodeId) -> Option<&News> {
-        self.peers.get(&node)?.record.as_ref().map(|(record, _)| &record.news)
+        self.peers
+            .get(&node)?
+            .record
+            .as_ref()
+            .map(|(record, _)| &record.news)
     }
 
     /// The highest known start number of a node, if its last message had a lower one. Such messages are ignored for
@@ -296,9 +356,17 @@ impl Membership {
     pub fn higher_start_of(&self, node: NodeId, remembered: Option<u64>) -> Option<u64> {
         let peer = self.peers.get(&node)?;
         let reported = peer.reported_start?;
-        let ids = self.swim.iter_membership_state().map(Member::id).filter(|id| id.node == node);
+        let ids = self
+            .swim
+            .iter_membership_state()
+            .map(Member::id)
+            .filter(|id| id.node == node);
         let recorded = peer.record.as_ref().map(|(record, _)| record.start);
-        ids.map(|id| id.start).chain(recorded).chain(remembered).max().filter(|known| *known > reported)
+        ids.map(|id| id.start)
+            .chain(recorded)
+            .chain(remembered)
+            .max()
+            .filter(|known| *known > reported)
     }
 
     /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes with later
@@ -311,7 +379,8 @@ impl Membership {
 
         let old = &self.record.news;
         let has_clock_stepped = old.wall_ms.abs_diff(news.wall_ms) > CLOCK_ROUNDING_MS;
-        let is_urgent = has_clock_stepped || (old.serving, &old.release) != (news.serving, &news.release);
+        let is_urgent =
+            has_clock_stepped || (old.serving, &old.release) != (news.serving, &news.release);
         self.record.news = news;
         self.record.seq += 1;
 
@@ -354,7 +423,11 @@ impl Membership {
     /// Stops probing a node that said goodbye, without gossiping that it is down.
     fn take_leave(&mut self, node: NodeId, start: u64) {
         let life = |member: &&Member<Id>| member.id().node == node && member.id().start == start;
-        let id = self.swim.iter_members().find(life).map(|member| *member.id());
+        let id = self
+            .swim
+            .iter_members()
+            .find(life)
+            .map(|member| *member.id());
         if let Some(id) = id {
             let gone = std::iter::once(Member::down(id));
             let _counted_nowhere: Result<_, _> = self.swim.apply_many(gone, false, &mut self.out);
@@ -368,7 +441,10 @@ impl Membership {
         }
         let was_good = self.score == 0;
         let points = if lag_ms >= millis(LAG_PAUSE) { 2 } else { 1 };
-        self.set_score(self.score.saturating_add(points).min(HEALTH_SCORE_MAX), now_ms);
+        self.set_score(
+            self.score.saturating_add(points).min(HEALTH_SCORE_MAX),
+            now_ms,
+        );
         if was_good {
             // Only the first lag postpones the next probe, or it might never run.
             self.skips = self.score;
@@ -390,7 +466,9 @@ impl Membership {
 
     /// Records the state of the connection to a peer. A new connection triggers an announcement.
     pub fn link(&mut self, node: NodeId, link: Link, now_ms: u64) {
-        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return;
+        };
         if link == Link::Good && peer.link != Link::Good {
             (peer.knock_ms, peer.wait_ms) = (now_ms, millis(KNOCK_FIRST));
         }
@@ -421,7 +499,8 @@ impl Membership {
             }
         }
         for node in doors {
-            let _counted_nowhere: Result<_, _> = self.swim.announce(Id::unheard(node), &mut self.out);
+            let _counted_nowhere: Result<_, _> =
+                self.swim.announce(Id::unheard(node), &mut self.out);
         }
     }
 
@@ -436,9 +515,15 @@ impl Membership {
                 && now_ms >= verdict_ms.saturating_add(millis(SUSPICION))
                 && peer.heard_ms.is_some_and(|heard_ms| heard_ms > verdict_ms)
         };
-        let suspects = self.swim.iter_membership_state().filter(|member| member.state() == State::Suspect);
-        let suspects = suspects.filter(|member| self.peers.get(&member.id().node).is_some_and(cleared));
-        let cleared: Vec<(Id, u16)> = suspects.map(|member| (*member.id(), member.incarnation())).collect();
+        let suspects = self
+            .swim
+            .iter_membership_state()
+            .filter(|member| member.state() == State::Suspect);
+        let suspects =
+            suspects.filter(|member| self.peers.get(&member.id().node).is_some_and(cleared));
+        let cleared: Vec<(Id, u16)> = suspects
+            .map(|member| (*member.id(), member.incarnation()))
+            .collect();
         for (id, incarnation) in cleared {
             self.take_out(id, false);
             let there = std::iter::once(Member::new(id, incarnation, State::Alive));
@@ -449,14 +534,18 @@ impl Membership {
     /// Removes an identity from `foca` completely.
     fn take_out(&mut self, id: Id, tells_others: bool) {
         let gone = std::iter::once(Member::down(id));
-        let _counted_nowhere: Result<_, _> = self.swim.apply_many(gone, tells_others, &mut self.out);
-        let _counted_nowhere: Result<_, _> = self.swim.handle_timer(Timer::RemoveDown(id), &mut self.out);
+        let _counted_nowhere: Result<_, _> =
+            self.swim.apply_many(gone, tells_others, &mut self.out);
+        let _counted_nowhere: Result<_, _> =
+            self.swim.handle_timer(Timer::RemoveDown(id), &mut self.out);
     }
 
     /// Sends this node's report to every member.
     fn tell_all(&mut self, now_ms: u64) {
         let everyone: Vec<NodeId> = self.peers.keys().copied().collect();
-        everyone.into_iter().for_each(|to| self.send(to, &[], now_ms));
+        everyone
+            .into_iter()
+            .for_each(|to| self.send(to, &[], now_ms));
     }
 
     fn send(&mut self, to: NodeId, packet: &[u8], now_ms: u64) {
@@ -480,9 +569,15 @@ impl Membership {
     }
 
     fn end_turn(&mut self, now_ms: u64) {
-        if let Some((timer, fired_ms)) = self.paused_gossip.take_if(|_| self.swim.updates_backlog() > 0) {
+        if let Some((timer, fired_ms)) = self
+            .paused_gossip
+            .take_if(|_| self.swim.updates_backlog() > 0)
+        {
             let period_ms = millis(GOSSIP_EVERY);
-            self.timers.add(now_ms + period_ms - now_ms.saturating_sub(fired_ms) % period_ms, timer);
+            self.timers.add(
+                now_ms + period_ms - now_ms.saturating_sub(fired_ms) % period_ms,
+                timer,
+            );
         }
         self.take_timers(now_ms);
         for (to, packet) in std::mem::take(&mut self.out.packets) {
@@ -500,9 +595,18 @@ impl Membership {
             .collect();
         for (node, peer) in &mut self.peers {
             let heard = states.get(node).copied();
-            let record = peer.record.as_ref().map(|(record, said_ms)| (record, *said_ms));
+            let record = peer
+                .record
+                .as_ref()
+                .map(|(record, said_ms)| (record, *said_ms));
             let was_active = peer.seen.is_active();
-            peer.seen = PeerStatuses { heard, record, link: peer.link, now_ms }.after(&peer.seen);
+            peer.seen = PeerStatuses {
+                heard,
+                record,
+                link: peer.link,
+                now_ms,
+            }
+            .after(&peer.seen);
             if was_active && !peer.seen.is_active() {
                 peer.wait_ms = millis(KNOCK_FIRST);
                 peer.knock_ms = now_ms.saturating_add(jitter(&mut self.rng, peer.wait_ms));
@@ -513,7 +617,12 @@ impl Membership {
 
 /// The settings for this health score. The periods are fixed, because `foca` rejects changing them while it runs.
 fn config(score: u8) -> Config {
-    let each = |every, members| Some(PeriodicParams { frequency: every, num_members: members });
+    let each = |every, members| {
+        Some(PeriodicParams {
+            frequency: every,
+            num_members: members,
+        })
+    };
     Config {
         probe_period: PROBE_EVERY,
         probe_rtt: PROBE_ANSWER,

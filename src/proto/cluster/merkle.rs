@@ -89,7 +89,13 @@ impl Tree {
 
     /// The difference of two trees that span all buckets.
     pub fn difference(&self, other: &Self) -> Difference {
-        let whole = |tree: &Self| [BucketTree { bucket: BucketId(0), root: tree.root(), leaves: Some(tree.clone()) }];
+        let whole = |tree: &Self| {
+            [BucketTree {
+                bucket: BucketId(0),
+                root: tree.root(),
+                leaves: Some(tree.clone()),
+            }]
+        };
         Difference::between(&whole(self), &whole(other))
     }
 }
@@ -111,8 +117,15 @@ impl TryFrom<Vec<u64>> for Tree {
 impl Difference {
     /// A bucket that one side does not list is empty there.
     pub fn between(mine: &[BucketTree], theirs: &[BucketTree]) -> Self {
-        let empty = BucketTree { bucket: BucketId(0), root: 0, leaves: Some(Tree::default()) };
-        let mut pairs: BTreeMap<_, _> = mine.iter().map(|tree| (tree.bucket, (tree, &empty))).collect();
+        let empty = BucketTree {
+            bucket: BucketId(0),
+            root: 0,
+            leaves: Some(Tree::default()),
+        };
+        let mut pairs: BTreeMap<_, _> = mine
+            .iter()
+            .map(|tree| (tree.bucket, (tree, &empty)))
+            .collect();
         for tree in theirs {
             pairs.entry(tree.bucket).or_insert((&empty, &empty)).1 = tree;
         }
@@ -137,7 +150,8 @@ impl Difference {
 
     /// Keeps the leaves that differed by the same amount earlier.
     pub fn keep_unchanged(&mut self, earlier: &Self) {
-        self.0.retain(|leaf, amount| earlier.0.get(leaf) == Some(amount));
+        self.0
+            .retain(|leaf, amount| earlier.0.get(leaf) == Some(amount));
     }
 
     /// Keeps the leaves that differed by any amount earlier.
@@ -175,7 +189,10 @@ impl Leaves {
     pub const ALL: Self = Self([u64::MAX; _]);
 
     pub fn overlaps(&self, other: Self) -> bool {
-        self.0.iter().zip(other.0).any(|(mine, theirs)| mine & theirs != 0)
+        self.0
+            .iter()
+            .zip(other.0)
+            .any(|(mine, theirs)| mine & theirs != 0)
     }
 
     pub fn add(&mut self, leaf: u8) {
@@ -187,7 +204,9 @@ impl Leaves {
     /// Whether the key falls into one of these leaves.
     pub fn has(&self, key: &[u8]) -> bool {
         let leaf = leaf_of(key);
-        self.0.get(usize::from(leaf / 64)).is_some_and(|word| word & 1 << (leaf % 64) != 0)
+        self.0
+            .get(usize::from(leaf / 64))
+            .is_some_and(|word| word & 1 << (leaf % 64) != 0)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -205,7 +224,8 @@ mod tests {
 
     fn tree(of: &BTreeMap<Vec<u8>, u64>) -> Tree {
         let mut tree = Tree::default();
-        of.iter().for_each(|(key, fingerprint)| tree.add(key, *fingerprint));
+        of.iter()
+            .for_each(|(key, fingerprint)| tree.add(key, *fingerprint));
         tree
     }
 
@@ -215,7 +235,11 @@ mod tests {
         tree.add(b"a", 1);
         assert_eq!(Tree::of(tree.leaves()), Some(tree.clone()));
         assert_eq!(Tree::of(&tree.leaves()[1..]), None);
-        assert_eq!(Tree::of(&[0; LEAVES]).unwrap().root(), 0, "nothing is nothing");
+        assert_eq!(
+            Tree::of(&[0; LEAVES]).unwrap().root(),
+            0,
+            "nothing is nothing"
+        );
     }
 
     #[test]
@@ -223,7 +247,10 @@ mod tests {
         // Golden: two releases compare their trees with each other.
         let mut tree = Tree::default();
         tree.add(b"a place", 7);
-        assert_eq!((leaf_of(b"a place"), tree.root()), (147, 1_331_114_259_239_143_480));
+        assert_eq!(
+            (leaf_of(b"a place"), tree.root()),
+            (147, 1_331_114_259_239_143_480)
+        );
     }
 
     proptest! {

@@ -55,13 +55,26 @@ impl Due {
         }
 
         let mut last_ms = None;
-        for value in object.siblings.iter().filter(|sibling| sibling.content != Content::Tombstone) {
+        for value in object
+            .siblings
+            .iter()
+            .filter(|sibling| sibling.content != Content::Tombstone)
+        {
             last_ms = last_ms.max(Some(value.expires_ms?));
         }
 
         Some(match last_ms {
-            Some(last_ms) => Self::Expires { at_ms: last_ms.saturating_add(EXPIRED_MARGIN_MS) },
-            None => Self::Deleted { written_ms: object.siblings.iter().map(Sibling::at_ms).max().unwrap_or(0) },
+            Some(last_ms) => Self::Expires {
+                at_ms: last_ms.saturating_add(EXPIRED_MARGIN_MS),
+            },
+            None => Self::Deleted {
+                written_ms: object
+                    .siblings
+                    .iter()
+                    .map(Sibling::at_ms)
+                    .max()
+                    .unwrap_or(0),
+            },
         })
     }
 }
@@ -77,7 +90,10 @@ pub struct Floor {
 impl Floor {
     /// A floor that was read from disk.
     pub fn at(floor: u64) -> Self {
-        Self { current: floor, enforced: floor }
+        Self {
+            current: floor,
+            enforced: floor,
+        }
     }
 
     pub fn get(self) -> u64 {
@@ -110,7 +126,12 @@ impl Floor {
     /// sender would adopt the floor and could no longer agree, so one busy key would stop every purge of its partition.
     pub fn refuses(self, read_at: u64, holds_key: bool) -> bool {
         !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on())
-            && read_at < if holds_key { self.enforced } else { self.current }
+            && read_at
+                < if holds_key {
+                    self.enforced
+                } else {
+                    self.current
+                }
     }
 }
 
@@ -138,13 +159,19 @@ pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
 /// write, a cell looks like a tombstone. A purge at its stamp would hide the outcome of that write, and of other first
 /// writes in its partition.
 pub fn may_have_a_proposer(cell: &Object, wall_ms: u64) -> bool {
-    cell.siblings.iter().any(|sibling| sibling.at_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
+    cell.siblings
+        .iter()
+        .any(|sibling| sibling.at_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<P> {
     /// Ask this member which of these tombstones may be purged: [`Purge::agreed`].
-    Ask { to: NodeId, floor: u64, tombstones: Vec<(P, u64)> },
+    Ask {
+        to: NodeId,
+        floor: u64,
+        tombstones: Vec<(P, u64)>,
+    },
     /// Raise the local floor durably. Call [`Purge::raised`] if it was lower, else [`Purge::refused`].
     Raise { floor: u64 },
     /// Remove these locally if they are unchanged.
@@ -186,13 +213,35 @@ pub struct Purge<P> {
 impl<P: Clone> Purge<P> {
     /// This node must hold the tombstones durably, and `floor` must be above its own.
     #[must_use]
-    pub fn begin(others: BTreeSet<NodeId>, floor: u64, tombstones: Vec<(P, u64)>, now_ms: u64) -> Self {
-        let todo = others.iter().map(|to| Effect::Ask { to: *to, floor, tombstones: tombstones.clone() }).collect();
+    pub fn begin(
+        others: BTreeSet<NodeId>,
+        floor: u64,
+        tombstones: Vec<(P, u64)>,
+        now_ms: u64,
+    ) -> Self {
+        let todo = others
+            .iter()
+            .map(|to| Effect::Ask {
+                to: *to,
+                floor,
+                tombstones: tombstones.clone(),
+            })
+            .collect();
         let waits = others.clone();
         let agreed = vec![true; tombstones.len()];
         let step = Step::Asking;
         let until_ms = now_ms + ANSWER_MS;
-        let mut purge = Self { step, floor, tombstones, agreed, others, waits, until_ms, tells: 0, todo };
+        let mut purge = Self {
+            step,
+            floor,
+            tombstones,
+            agreed,
+            others,
+            waits,
+            until_ms,
+            tells: 0,
+            todo,
+        };
         purge.decide(now_ms);
         purge
     }
@@ -201,7 +250,9 @@ impl<P: Clone> Purge<P> {
     pub fn raised(&mut self, now_ms: u64) {
         if self.step == Step::Raising {
             self.step = Step::Telling;
-            self.todo.push_back(Effect::Remove { tombstones: self.tombstones.clone() });
+            self.todo.push_back(Effect::Remove {
+                tombstones: self.tombstones.clone(),
+            });
             self.waits.clone_from(&self.others);
             self.tell(now_ms);
         }
@@ -216,7 +267,10 @@ impl<P: Clone> Purge<P> {
             return self.refused();
         }
         self.waits.remove(&from);
-        self.agreed.iter_mut().zip(agreed).for_each(|(all, agrees)| *all &= agrees);
+        self.agreed
+            .iter_mut()
+            .zip(agreed)
+            .for_each(|(all, agrees)| *all &= agrees);
         self.decide(now_ms);
     }
 
@@ -237,7 +291,8 @@ impl<P: Clone> Purge<P> {
     }
 
     fn decide(&mut self, now_ms: u64) {
-        let is_early = Mutant::CollectATombstoneEarly.is_on() && self.waits.len() < self.others.len();
+        let is_early =
+            Mutant::CollectATombstoneEarly.is_on() && self.waits.len() < self.others.len();
         if self.keeps_all() {
             self.end();
         } else if self.waits.is_empty() || is_early {
@@ -251,7 +306,11 @@ impl<P: Clone> Purge<P> {
     fn tell(&mut self, now_ms: u64) {
         self.tells += 1;
         self.until_ms = now_ms + ANSWER_MS;
-        let tell = |to: &NodeId| Effect::Tell { to: *to, floor: self.floor, tombstones: self.tombstones.clone() };
+        let tell = |to: &NodeId| Effect::Tell {
+            to: *to,
+            floor: self.floor,
+            tombstones: self.tombstones.clone(),
+        };
         let tells: Vec<_> = self.waits.iter().map(tell).collect();
         self.todo.extend(tells);
         if self.waits.is_empty() {
@@ -304,7 +363,9 @@ impl<P: Clone> Purge<P> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{ANSWER_MS, Due, EXPIRED_MARGIN_MS, Effect, Purge, TELLS_MAX, may_go, may_have_a_proposer};
+    use super::{
+        ANSWER_MS, Due, EXPIRED_MARGIN_MS, Effect, Purge, TELLS_MAX, may_go, may_have_a_proposer,
+    };
     use crate::cluster::clock::Time;
     use crate::kv::causal::{Actor, Dot};
     use crate::kv::object::{Content, Memory, Object, SeenOp, Sibling, Stamp};
@@ -318,16 +379,27 @@ mod tests {
     fn begin() -> Purge<u8> {
         let mut purge = Purge::begin(BTreeSet::from([B, C]), 5, vec![(1, 10), (2, 20)], 0);
         for to in [B, C] {
-            assert_eq!(purge.poll_effect(), Some(Effect::Ask { to, floor: 5, tombstones: vec![(1, 10), (2, 20)] }));
+            assert_eq!(
+                purge.poll_effect(),
+                Some(Effect::Ask {
+                    to,
+                    floor: 5,
+                    tombstones: vec![(1, 10), (2, 20)]
+                })
+            );
         }
         purge
     }
 
     #[test]
     fn a_promise_stays_while_its_write_may_run_unless_its_clock_was_far_ahead() {
-        let ballot = Ballot { stamp: Stamp::after(1_000_000, None), ..Ballot::ZERO };
+        let ballot = Ballot {
+            stamp: Stamp::after(1_000_000, None),
+            ..Ballot::ZERO
+        };
         let cell = cell::promise(None, ballot, None).unwrap();
-        let stays = [500_000, 999_000, 1_000_000, 1_009_000, 1_010_000].map(|now| may_have_a_proposer(&cell, now));
+        let stays = [500_000, 999_000, 1_000_000, 1_009_000, 1_010_000]
+            .map(|now| may_have_a_proposer(&cell, now));
         assert_eq!(stays, [false, true, true, true, false]);
     }
 
@@ -341,13 +413,33 @@ mod tests {
         assert_eq!(purge.poll_effect(), Some(Effect::Raise { floor: 5 }));
         assert_eq!(purge.poll_effect(), None, "this node has not");
         purge.raised(2);
-        assert_eq!(purge.poll_effect(), Some(Effect::Remove { tombstones: vec![(1, 10)] }));
+        assert_eq!(
+            purge.poll_effect(),
+            Some(Effect::Remove {
+                tombstones: vec![(1, 10)]
+            })
+        );
         for to in [B, C] {
-            assert_eq!(purge.poll_effect(), Some(Effect::Tell { to, floor: 5, tombstones: vec![(1, 10)] }));
+            assert_eq!(
+                purge.poll_effect(),
+                Some(Effect::Tell {
+                    to,
+                    floor: 5,
+                    tombstones: vec![(1, 10)]
+                })
+            );
         }
         purge.removed(B);
         purge.handle_timeout(2 + ANSWER_MS);
-        assert_eq!(purge.poll_effect(), Some(Effect::Tell { to: C, floor: 5, tombstones: vec![(1, 10)] }), "once more");
+        assert_eq!(
+            purge.poll_effect(),
+            Some(Effect::Tell {
+                to: C,
+                floor: 5,
+                tombstones: vec![(1, 10)]
+            }),
+            "once more"
+        );
         purge.removed(C);
         assert!(purge.has_ended());
     }
@@ -362,7 +454,10 @@ mod tests {
         purge.agreed(B, &[true, true], 1);
         purge.agreed(C, &[true, true], 1);
         purge.refused();
-        assert!(purge.has_ended() && purge.poll_effect().is_none(), "the own floor was as high already");
+        assert!(
+            purge.has_ended() && purge.poll_effect().is_none(),
+            "the own floor was as high already"
+        );
         let mut purge = begin();
         purge.agreed(B, &[true, true], 1);
         purge.handle_timeout(ANSWER_MS);
@@ -410,40 +505,102 @@ mod tests {
         let mut alone = Purge::<u8>::begin(BTreeSet::new(), 1, vec![(1, 10)], 0);
         assert_eq!(alone.poll_effect(), Some(Effect::Raise { floor: 1 }));
         alone.raised(0);
-        assert_eq!(alone.poll_effect(), Some(Effect::Remove { tombstones: vec![(1, 10)] }));
+        assert_eq!(
+            alone.poll_effect(),
+            Some(Effect::Remove {
+                tombstones: vec![(1, 10)]
+            })
+        );
         assert!(alone.has_ended());
     }
 
     #[test]
     fn an_object_is_a_tombstone_when_nothing_in_it_lives_or_is_promised() {
-        let dot = Dot { actor: Actor { node: B, incarnation: Incarnation(1) }, counter: 1 };
-        let sibling = |content, expires_ms| Sibling { dot, stamp: Stamp(1), expires_ms, content };
-        let value = || Content::Value { content_type: String::new(), body: Blob::default() };
-        let op = |until_ms| SeenOp { id: OpId(1), dot, stamp: Stamp(1), digest: 0, until_ms, answer: None };
-        let object = |siblings, ops| Object { siblings, ops, ..Object::default() };
-        let memory = Memory { now_ms: 100, just_begun: false };
+        let dot = Dot {
+            actor: Actor {
+                node: B,
+                incarnation: Incarnation(1),
+            },
+            counter: 1,
+        };
+        let sibling = |content, expires_ms| Sibling {
+            dot,
+            stamp: Stamp(1),
+            expires_ms,
+            content,
+        };
+        let value = || Content::Value {
+            content_type: String::new(),
+            body: Blob::default(),
+        };
+        let op = |until_ms| SeenOp {
+            id: OpId(1),
+            dot,
+            stamp: Stamp(1),
+            digest: 0,
+            until_ms,
+            answer: None,
+        };
+        let object = |siblings, ops| Object {
+            siblings,
+            ops,
+            ..Object::default()
+        };
+        let memory = Memory {
+            now_ms: 100,
+            just_begun: false,
+        };
         let wall = 10 * EXPIRED_MARGIN_MS;
         let time = Time::right(wall);
         let check = |object: &Object, expected| {
             assert_eq!((may_go(object, memory, time), Due::of(object)), expected);
         };
-        check(&object(vec![sibling(Content::Tombstone, None)], vec![]), (true, Some(Due::Deleted { written_ms: 0 })));
-        check(&object(vec![], vec![op(100)]), (true, Some(Due::Deleted { written_ms: 0 })));
         check(
-            &object(vec![sibling(Content::Tombstone, None)], vec![op(130), op(120)]),
+            &object(vec![sibling(Content::Tombstone, None)], vec![]),
+            (true, Some(Due::Deleted { written_ms: 0 })),
+        );
+        check(
+            &object(vec![], vec![op(100)]),
+            (true, Some(Due::Deleted { written_ms: 0 })),
+        );
+        check(
+            &object(
+                vec![sibling(Content::Tombstone, None)],
+                vec![op(130), op(120)],
+            ),
             (false, Some(Due::Deleted { written_ms: 0 })),
         );
         check(&object(vec![sibling(value(), None)], vec![]), (false, None));
         check(
             &object(vec![sibling(value(), Some(wall))], vec![]),
-            (false, Some(Due::Expires { at_ms: wall + EXPIRED_MARGIN_MS })),
+            (
+                false,
+                Some(Due::Expires {
+                    at_ms: wall + EXPIRED_MARGIN_MS,
+                }),
+            ),
         );
         check(
-            &object(vec![sibling(value(), Some(wall - EXPIRED_MARGIN_MS))], vec![]),
+            &object(
+                vec![sibling(value(), Some(wall - EXPIRED_MARGIN_MS))],
+                vec![],
+            ),
             (true, Some(Due::Expires { at_ms: wall })),
         );
-        check(&object(vec![sibling(Content::Tombstone, None), sibling(value(), None)], vec![]), (false, None));
-        let begun = Memory { just_begun: true, ..memory };
-        assert!(!may_go(&object(vec![], vec![]), begun, time), "it may have promised something in its last life");
+        check(
+            &object(
+                vec![sibling(Content::Tombstone, None), sibling(value(), None)],
+                vec![],
+            ),
+            (false, None),
+        );
+        let begun = Memory {
+            just_begun: true,
+            ..memory
+        };
+        assert!(
+            !may_go(&object(vec![], vec![]), begun, time),
+            "it may have promised something in its last life"
+        );
     }
 }

@@ -31,14 +31,18 @@ pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
 
 /// The partition of all keys that begin with `prefix`, if they share one.
 pub fn partition_of_all(bucket: BucketId, prefix: &[u8]) -> Option<PartitionId> {
-    (PartitionBy::of(bucket) == PartitionBy::Prefix && prefix.contains(&b'/')).then(|| partition_of(bucket, prefix))
+    (PartitionBy::of(bucket) == PartitionBy::Prefix && prefix.contains(&b'/'))
+        .then(|| partition_of(bucket, prefix))
 }
 
 /// A key's position on the ring. Its top byte is the partition.
 pub fn position_of(bucket: BucketId, key: &[u8]) -> u64 {
     match PartitionBy::of(bucket) {
         PartitionBy::Key => hash_of(bucket, key),
-        PartitionBy::Prefix => hash_of(bucket, key.split(|byte| *byte == b'/').next().unwrap_or(key)),
+        PartitionBy::Prefix => hash_of(
+            bucket,
+            key.split(|byte| *byte == b'/').next().unwrap_or(key),
+        ),
     }
 }
 
@@ -64,11 +68,19 @@ mod tests {
     fn a_prefix_keeps_its_keys_in_one_partition() {
         let bucket = PartitionBy::Prefix.id(1);
         for key in ["m7", "m7/", "m7/2027-01-02", "m7/a/b"] {
-            assert_eq!(partition_of(bucket, key.as_bytes()), PartitionId(219), "golden: {key}");
+            assert_eq!(
+                partition_of(bucket, key.as_bytes()),
+                PartitionId(219),
+                "golden: {key}"
+            );
         }
 
         assert_eq!(partition_of_all(bucket, b"m7/20"), Some(PartitionId(219)));
-        assert_eq!(partition_of_all(bucket, b"m7"), None, "`m70/` begins so too");
+        assert_eq!(
+            partition_of_all(bucket, b"m7"),
+            None,
+            "`m70/` begins so too"
+        );
         assert_eq!(partition_of_all(BucketId(1), b"m7/"), None);
     }
 
@@ -79,6 +91,9 @@ mod tests {
             counts[usize::from(partition_of(BucketId(1), &i.to_be_bytes()).0)] += 1;
         }
         // 100 expected in each; 5 standard deviations are 50.
-        assert!(counts.iter().all(|count| (50..=150).contains(count)), "{counts:?}");
+        assert!(
+            counts.iter().all(|count| (50..=150).contains(count)),
+            "{counts:?}"
+        );
     }
 }

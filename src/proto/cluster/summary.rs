@@ -38,7 +38,10 @@ impl Footprint {
     /// For a stored object whose checksum is verified.
     pub fn of_verified(sealed: &[u8]) -> Result<Self, DecodeError> {
         let (outline, value_bytes) = verified::outline(sealed)?;
-        Ok(Self { value_bytes, ..Self::of(&outline) })
+        Ok(Self {
+            value_bytes,
+            ..Self::of(&outline)
+        })
     }
 }
 
@@ -69,15 +72,32 @@ pub struct Summary(Vec<Bucket>);
 
 impl Summary {
     /// Records that the object under an index key has changed.
-    pub fn replace(&mut self, bucket: BucketId, key: &[u8], old: Option<Footprint>, new: Option<Footprint>) {
+    pub fn replace(
+        &mut self,
+        bucket: BucketId,
+        key: &[u8],
+        old: Option<Footprint>,
+        new: Option<Footprint>,
+    ) {
         let at = self.position(bucket).unwrap_or_else(|at| {
             self.make_room_for_tree();
-            self.0.insert(at, Bucket { id: bucket, totals: Totals::default(), tree: Some(Tree::default()) });
+            self.0.insert(
+                at,
+                Bucket {
+                    id: bucket,
+                    totals: Totals::default(),
+                    tree: Some(Tree::default()),
+                },
+            );
             at
         });
-        let Some(Bucket { totals, tree, .. }) = self.0.get_mut(at) else { return };
+        let Some(Bucket { totals, tree, .. }) = self.0.get_mut(at) else {
+            return;
+        };
 
-        let entry = |footprint: Option<Footprint>| footprint.map_or(0, |it| merkle::entry(key, it.fingerprint));
+        let entry = |footprint: Option<Footprint>| {
+            footprint.map_or(0, |it| merkle::entry(key, it.fingerprint))
+        };
         let delta = entry(new).wrapping_sub(entry(old));
         totals.root = totals.root.wrapping_add(delta);
         if let Some(tree) = tree {
@@ -105,7 +125,11 @@ impl Summary {
     /// The smallest bucket gives up its leaves, because it is the cheapest to search. If it grows, the scrub restores them.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|it| it.tree.is_some()).count() >= TREES_MAX
-            && let Some(smallest) = self.0.iter_mut().filter(|it| it.tree.is_some()).min_by_key(|it| it.totals.bytes)
+            && let Some(smallest) = self
+                .0
+                .iter_mut()
+                .filter(|it| it.tree.is_some())
+                .min_by_key(|it| it.totals.bytes)
         {
             smallest.tree = None;
         }
@@ -116,7 +140,11 @@ impl Summary {
     }
 
     pub fn bucket(&self, bucket: BucketId) -> Totals {
-        self.position(bucket).ok().and_then(|at| self.0.get(at)).map(|it| it.totals).unwrap_or_default()
+        self.position(bucket)
+            .ok()
+            .and_then(|at| self.0.get(at))
+            .map(|it| it.totals)
+            .unwrap_or_default()
     }
 
     pub fn buckets(&self) -> impl Iterator<Item = (BucketId, Totals)> {
@@ -138,14 +166,23 @@ impl Summary {
 
     pub fn trees(&self, selected: impl Fn(BucketId) -> bool) -> Vec<BucketTree> {
         let buckets = self.0.iter().filter(|it| selected(it.id));
-        buckets.map(|it| BucketTree { bucket: it.id, root: it.totals.root, leaves: it.tree.clone() }).collect()
+        buckets
+            .map(|it| BucketTree {
+                bucket: it.id,
+                root: it.totals.root,
+                leaves: it.tree.clone(),
+            })
+            .collect()
     }
 
     /// Whether both describe the same objects in the selected buckets. They may keep the leaves of different buckets.
     pub fn agrees_with(&self, other: &Self, selected: impl Fn(BucketId) -> bool) -> bool {
         let is_selected = |(id, _): &(BucketId, Totals)| selected(*id);
-        self.buckets().filter(is_selected).eq(other.buckets().filter(is_selected))
-            && merkle::Difference::between(&self.trees(&selected), &other.trees(&selected)).is_empty()
+        self.buckets()
+            .filter(is_selected)
+            .eq(other.buckets().filter(is_selected))
+            && merkle::Difference::between(&self.trees(&selected), &other.trees(&selected))
+                .is_empty()
     }
 }
 
@@ -158,13 +195,19 @@ mod tests {
         let mut summary = Summary::default();
         for id in 0..1000 {
             let value_bytes = if id == 3 { 99 } else { 1 };
-            let footprint = Footprint { value_bytes, ..Footprint::of(&Object::default()) };
+            let footprint = Footprint {
+                value_bytes,
+                ..Footprint::of(&Object::default())
+            };
             summary.replace(BucketId(id), b"key", None, Some(footprint));
         }
 
         let trees = summary.trees(|_| true);
         assert_eq!(trees.iter().filter(|it| it.root != 0).count(), 1000);
-        assert_eq!(trees.iter().filter(|it| it.leaves.is_some()).count(), TREES_MAX);
+        assert_eq!(
+            trees.iter().filter(|it| it.leaves.is_some()).count(),
+            TREES_MAX
+        );
         assert!(trees[3].leaves.is_some());
     }
 }

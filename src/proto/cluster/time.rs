@@ -35,7 +35,10 @@ pub struct ClusterTime {
 
 impl ClusterTime {
     pub fn agreed(now_ms: u64) -> Self {
-        Self { now_ms, doubt_ms: 0 }
+        Self {
+            now_ms,
+            doubt_ms: 0,
+        }
     }
 
     /// `known_ms` has the clocks of some of the `voters`. `None` if they are too few to reveal a wrong one.
@@ -51,25 +54,50 @@ impl ClusterTime {
         if Mutant::StampByTheOwnClock.is_on() {
             return own_ms;
         }
-        Self::preferring_own(own_ms, known_ms, voters, STAMP_TOLERANCE_MS).map_or(own_ms, Self::latest_ms)
+        Self::preferring_own(own_ms, known_ms, voters, STAMP_TOLERANCE_MS)
+            .map_or(own_ms, Self::latest_ms)
     }
 
-    fn preferring_own(own_ms: u64, mut known_ms: Vec<u64>, voters: usize, within_ms: u64) -> Option<Self> {
+    fn preferring_own(
+        own_ms: u64,
+        mut known_ms: Vec<u64>,
+        voters: usize,
+        within_ms: u64,
+    ) -> Option<Self> {
         if known_ms.len() < voters.min(2) {
             return None;
         }
         known_ms.sort_unstable();
-        let spread_ms = |clocks: &[u64]| clocks.last().zip(clocks.first()).map_or(0, |(last, first)| last - first);
+        let spread_ms = |clocks: &[u64]| {
+            clocks
+                .last()
+                .zip(clocks.first())
+                .map_or(0, |(last, first)| last - first)
+        };
 
         // The median of all clocks is stable. That of only some jumps when the others return.
         let is_stable = known_ms.len() == voters && voters > 2;
-        let tolerance_ms = if is_stable { DRIFT_MS_MAX } else { millis(CLOCK_SKEW_MAX) };
-        if known_ms.windows(known_ms.len() / 2 + 1).all(|majority| spread_ms(majority) > tolerance_ms) {
-            return Some(Self { now_ms: known_ms.first().copied().unwrap_or(own_ms), doubt_ms: spread_ms(&known_ms) });
+        let tolerance_ms = if is_stable {
+            DRIFT_MS_MAX
+        } else {
+            millis(CLOCK_SKEW_MAX)
+        };
+        if known_ms
+            .windows(known_ms.len() / 2 + 1)
+            .all(|majority| spread_ms(majority) > tolerance_ms)
+        {
+            return Some(Self {
+                now_ms: known_ms.first().copied().unwrap_or(own_ms),
+                doubt_ms: spread_ms(&known_ms),
+            });
         }
 
         let median_ms = *known_ms.get((known_ms.len() - 1) / 2)?;
-        Some(Self::agreed(if own_ms.abs_diff(median_ms) <= within_ms { own_ms } else { median_ms }))
+        Some(Self::agreed(if own_ms.abs_diff(median_ms) <= within_ms {
+            own_ms
+        } else {
+            median_ms
+        }))
     }
 
     pub fn latest_ms(self) -> u64 {
@@ -88,7 +116,11 @@ mod tests {
 
     /// The bounds of the time, with all clocks in minutes.
     fn bounds(known: &[u64], voters: usize) -> Option<[u64; 2]> {
-        let time = ClusterTime::of(0, known.iter().map(|minutes| minutes * 60_000).collect(), voters)?;
+        let time = ClusterTime::of(
+            0,
+            known.iter().map(|minutes| minutes * 60_000).collect(),
+            voters,
+        )?;
         Some([time.now_ms, time.latest_ms()].map(|ms| ms / 60_000))
     }
 
@@ -110,14 +142,25 @@ mod tests {
 
     #[test]
     fn versions_are_stamped_by_the_median_even_if_the_own_clock_is_only_a_little_off() {
-        let stamp_ms = |own_ms| super::ClusterTime::stamp_ms(own_ms, vec![own_ms, 90_000_000, 90_000_000], 3);
-        assert_eq!([90_000_900, 89_999_100, 1, 176_400_000].map(stamp_ms), [90_000_000; 4]);
-        assert_eq!(super::ClusterTime::stamp_ms(1, vec![1, 90_000_000], 3), 90_000_000, "a dispute");
+        let stamp_ms =
+            |own_ms| super::ClusterTime::stamp_ms(own_ms, vec![own_ms, 90_000_000, 90_000_000], 3);
+        assert_eq!(
+            [90_000_900, 89_999_100, 1, 176_400_000].map(stamp_ms),
+            [90_000_000; 4]
+        );
+        assert_eq!(
+            super::ClusterTime::stamp_ms(1, vec![1, 90_000_000], 3),
+            90_000_000,
+            "a dispute"
+        );
     }
 
     #[test]
     fn a_late_report_hardly_moves_a_clock_and_a_jump_does() {
         let after = |reported_ms| super::filter_report(50_000, reported_ms);
-        assert_eq!([50_700, 49_995, 49_200, 40_000].map(after), [50_700, 49_995, 49_990, 40_000]);
+        assert_eq!(
+            [50_700, 49_995, 49_200, 40_000].map(after),
+            [50_700, 49_995, 49_990, 40_000]
+        );
     }
 }

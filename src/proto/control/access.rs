@@ -78,27 +78,43 @@ impl State {
             | Command::RaiseLevel(_)
             | Command::Cluster(_) => return None,
         };
-        let mut admins = self.users.iter().filter(|(_, user)| user.is_admin()).map(|(admin, _)| admin);
+        let mut admins = self
+            .users
+            .iter()
+            .filter(|(_, user)| user.is_admin())
+            .map(|(admin, _)| admin);
         (admins.next() == Some(name) && admins.next().is_none()).then_some(name)
     }
 
     pub fn token_with_hash(&self, hash: &[u8; 32]) -> Option<(&u64, &Token)> {
-        self.tokens_by_hash.get(hash).and_then(|id| self.tokens.get_key_value(id))
+        self.tokens_by_hash
+            .get(hash)
+            .and_then(|id| self.tokens.get_key_value(id))
     }
 
     /// The name of a recently removed token.
     pub fn removed_token(&self, hash: &[u8; 32]) -> Option<&str> {
-        self.sections.removed_tokens.iter().find(|(known, _)| known == hash).map(|(_, name)| name.as_str())
+        self.sections
+            .removed_tokens
+            .iter()
+            .find(|(known, _)| known == hash)
+            .map(|(_, name)| name.as_str())
     }
 
     pub(super) fn add_token(&mut self, token: Token) -> Result<Applied, Refused> {
         check_name(&token.name)?;
         token.rights.check().map_err(Refused::BadName)?;
         if self.tokens.values().any(|known| known.name == token.name) {
-            return Err(Refused::Taken { what: "token", name: token.name });
+            return Err(Refused::Taken {
+                what: "token",
+                name: token.name,
+            });
         }
         if self.tokens.len() >= TOKENS_MAX {
-            return Err(Refused::Full { what: "tokens", max: TOKENS_MAX });
+            return Err(Refused::Full {
+                what: "tokens",
+                max: TOKENS_MAX,
+            });
         }
         let id = self.next_token;
         self.next_token = self.next_token.saturating_add(1);
@@ -110,14 +126,20 @@ impl State {
     pub(super) fn put_user(&mut self, name: String, user: User) -> Result<Applied, Refused> {
         check_name(&name)?;
         if !self.users.contains_key(&name) && self.users.len() >= USERS_MAX {
-            return Err(Refused::Full { what: "users", max: USERS_MAX });
+            return Err(Refused::Full {
+                what: "users",
+                max: USERS_MAX,
+            });
         }
         let Some(known) = self.users.get_mut(&name) else {
             self.users.insert(name, user);
             return Ok(Applied::Made);
         };
         let other_password = known.password_hash != user.password_hash;
-        *known = User { made_ms: known.made_ms, ..user };
+        *known = User {
+            made_ms: known.made_ms,
+            ..user
+        };
         if other_password {
             // Anyone who knew the old password is signed out.
             self.sessions.retain(|_, session| session.user != name);
@@ -127,11 +149,25 @@ impl State {
 
     /// If the password was replaced since it was checked, the command is refused as if the user did not exist.
     pub(super) fn check_proved(&self, name: &str, password_hash: &str) -> Result<(), Refused> {
-        let holds = self.users.get(name).is_some_and(|user| user.password_hash == password_hash);
-        if holds { Ok(()) } else { Err(Refused::NotFound { what: "user", name: name.to_owned() }) }
+        let holds = self
+            .users
+            .get(name)
+            .is_some_and(|user| user.password_hash == password_hash);
+        if holds {
+            Ok(())
+        } else {
+            Err(Refused::NotFound {
+                what: "user",
+                name: name.to_owned(),
+            })
+        }
     }
 
-    pub(super) fn set_password(&mut self, name: String, password_hash: String) -> Result<Applied, Refused> {
+    pub(super) fn set_password(
+        &mut self,
+        name: String,
+        password_hash: String,
+    ) -> Result<Applied, Refused> {
         let Some(user) = self.users.get_mut(&name) else {
             return Err(Refused::NotFound { what: "user", name });
         };
@@ -155,12 +191,23 @@ impl State {
         self.sections.user_groups.get(user).unwrap_or(&NONE)
     }
 
-    pub(super) fn restore_user_id(&mut self, name: String, made_ms: u64) -> Result<Applied, Refused> {
-        self.users.get_mut(&name).ok_or(Refused::NotFound { what: "user", name })?.made_ms = made_ms;
+    pub(super) fn restore_user_id(
+        &mut self,
+        name: String,
+        made_ms: u64,
+    ) -> Result<Applied, Refused> {
+        self.users
+            .get_mut(&name)
+            .ok_or(Refused::NotFound { what: "user", name })?
+            .made_ms = made_ms;
         Ok(Applied::Changed)
     }
 
-    pub(super) fn set_groups(&mut self, name: String, groups: BTreeSet<String>) -> Result<Applied, Refused> {
+    pub(super) fn set_groups(
+        &mut self,
+        name: String,
+        groups: BTreeSet<String>,
+    ) -> Result<Applied, Refused> {
         check_groups(&groups)?;
         if !self.users.contains_key(&name) {
             return Err(Refused::NotFound { what: "user", name });
@@ -177,7 +224,11 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    pub(super) fn set_scopes(&mut self, name: String, scopes: Vec<Scope>) -> Result<Applied, Refused> {
+    pub(super) fn set_scopes(
+        &mut self,
+        name: String,
+        scopes: Vec<Scope>,
+    ) -> Result<Applied, Refused> {
         match self.users.get_mut(&name) {
             Some(user) if user.scopes == scopes => Ok(Applied::Unchanged),
             Some(user) => {
@@ -188,14 +239,29 @@ impl State {
         }
     }
 
-    pub(super) fn add_session(&mut self, key: SessionKey, session: Session) -> Result<Applied, Refused> {
+    pub(super) fn add_session(
+        &mut self,
+        key: SessionKey,
+        session: Session,
+    ) -> Result<Applied, Refused> {
         let Some(user) = self.users.get(&session.user) else {
-            return Err(Refused::NotFound { what: "user", name: session.user });
+            return Err(Refused::NotFound {
+                what: "user",
+                name: session.user,
+            });
         };
-        let is_of_app = user.scopes.iter().all(|scope| matches!(scope, Scope::App | Scope::AppRead));
-        let max = if is_of_app && self.level() >= Level::FOUR { APP_USER_SESSIONS_MAX } else { USER_SESSIONS_MAX };
+        let is_of_app = user
+            .scopes
+            .iter()
+            .all(|scope| matches!(scope, Scope::App | Scope::AppRead));
+        let max = if is_of_app && self.level() >= Level::FOUR {
+            APP_USER_SESSIONS_MAX
+        } else {
+            USER_SESSIONS_MAX
+        };
 
-        self.sessions.retain(|_, known| known.expires_ms > session.made_ms);
+        self.sessions
+            .retain(|_, known| known.expires_ms > session.made_ms);
         let mut mine: Vec<_> = self
             .sessions
             .iter()
@@ -222,14 +288,21 @@ impl State {
                 }
                 Ok(Applied::Removed)
             }
-            None => Err(Refused::NotFound { what: "token", name: id.to_string() }),
+            None => Err(Refused::NotFound {
+                what: "token",
+                name: id.to_string(),
+            }),
         }
     }
 }
 
 pub fn check_groups(groups: &BTreeSet<String>) -> Result<(), Refused> {
-    let is_name = |it: &String| !it.is_empty() && it.trim() == it && !it.contains(|c: char| c == ',' || c.is_control());
-    if groups.iter().all(is_name) && groups.iter().map(String::len).sum::<usize>() <= GROUPS_BYTES_MAX {
+    let is_name = |it: &String| {
+        !it.is_empty() && it.trim() == it && !it.contains(|c: char| c == ',' || c.is_control())
+    };
+    if groups.iter().all(is_name)
+        && groups.iter().map(String::len).sum::<usize>() <= GROUPS_BYTES_MAX
+    {
         return Ok(());
     }
     Err(Refused::BadName(format!(
@@ -241,7 +314,9 @@ pub fn check_groups(groups: &BTreeSet<String>) -> Result<(), Refused> {
 /// A node's name may not be a number, which would be mistaken for a node id.
 pub(super) fn check_node_name(name: &str) -> Result<(), Refused> {
     if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(Refused::BadName("the name of a node is not a number: numbers name nodes already".to_owned()));
+        return Err(Refused::BadName(
+            "the name of a node is not a number: numbers name nodes already".to_owned(),
+        ));
     }
     check_name(name)
 }
@@ -251,7 +326,9 @@ pub(super) fn check_name(name: &str) -> Result<(), Refused> {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ' ');
     let edge = name.starts_with(' ') || name.ends_with(' ');
     if name.is_empty() || edge || name.len() > NAME_BYTES_MAX || !name.chars().all(good) {
-        let rule = format!("a name has 1 to {NAME_BYTES_MAX} characters of A-Z a-z 0-9 . _ - @ and inner spaces");
+        let rule = format!(
+            "a name has 1 to {NAME_BYTES_MAX} characters of A-Z a-z 0-9 . _ - @ and inner spaces"
+        );
         return Err(Refused::BadName(rule));
     }
     Ok(())

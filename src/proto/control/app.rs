@@ -3,8 +3,8 @@
 use crate::app::archive::{archive_key, archives_bucket};
 use crate::app::row::ALARMS_INDEX;
 use crate::app::{
-    App, AppCommand, BUCKET, DeclaredBuckets, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX, SERVERS_MAX,
-    SINK_JOB_PREFIX, Server, VERSIONS_MAX,
+    App, AppCommand, BUCKET, DeclaredBuckets, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX,
+    SERVERS_MAX, SINK_JOB_PREFIX, Server, VERSIONS_MAX,
 };
 use crate::cluster::ring::layout::Layout;
 use crate::control::format::Level;
@@ -24,15 +24,29 @@ impl State {
         let mut app = App::clone(&self.sections.app);
         match command {
             AppCommand::Prepare => Ok(self.add_packages_bucket()),
-            AppCommand::Activate { revision, version, is_on_trial, fleet_keys, paused } => {
+            AppCommand::Activate {
+                revision,
+                version,
+                is_on_trial,
+                fleet_keys,
+                paused,
+            } => {
                 self.check_app_name(&version.name)?;
-                app.fleet_keys.retain(|fleet, _| self.sections.fleets.contains_key(fleet));
+                app.fleet_keys
+                    .retain(|fleet, _| self.sections.fleets.contains_key(fleet));
                 app.fleet_keys.extend(fleet_keys);
                 app.paused.extend(paused);
                 app.rolled_back = None;
-                if app.current().is_some_and(|it| it.package == version.package) {
+                if app
+                    .current()
+                    .is_some_and(|it| it.package == version.package)
+                {
                     app.is_on_trial &= is_on_trial;
-                    let applied = if app == *self.sections.app { Applied::Unchanged } else { Applied::Changed };
+                    let applied = if app == *self.sections.app {
+                        Applied::Unchanged
+                    } else {
+                        Applied::Changed
+                    };
                     self.sections.app = app.into();
                     self.sections.rolled_back_package = None;
                     return Ok(applied);
@@ -41,13 +55,19 @@ impl State {
                 let at_ms = version.at_ms;
                 app.is_on_trial = is_on_trial && app.current().is_some();
                 app.versions.push(*version);
-                app.versions.drain(..app.versions.len().saturating_sub(VERSIONS_MAX));
-                self.switch_app(app, revision, at_ms).inspect(|_| self.sections.rolled_back_package = None)
+                app.versions
+                    .drain(..app.versions.len().saturating_sub(VERSIONS_MAX));
+                self.switch_app(app, revision, at_ms)
+                    .inspect(|_| self.sections.rolled_back_package = None)
             }
             AppCommand::RollBack { revision, rollback } => {
                 self.previous_app()?;
                 app.is_on_trial = false;
-                let (version, package) = app.versions.pop().map(|it| (it.version, it.package)).unwrap_or_default();
+                let (version, package) = app
+                    .versions
+                    .pop()
+                    .map(|it| (it.version, it.package))
+                    .unwrap_or_default();
                 let at_ms = app.rolled_back.insert(rollback).at_ms;
                 let applied = self.switch_app(app, revision, at_ms)?;
                 self.record_rollback(OfferKind::App, version);
@@ -59,7 +79,11 @@ impl State {
             AppCommand::Remove { revision } => self.remove_app(app, revision),
             AppCommand::Hold(is_held) => {
                 let was_held = std::mem::replace(&mut self.sections.app_site.is_held, is_held);
-                Ok(if was_held == is_held { Applied::Unchanged } else { Applied::Changed })
+                Ok(if was_held == is_held {
+                    Applied::Unchanged
+                } else {
+                    Applied::Changed
+                })
             }
             AppCommand::AddOutputs(buckets) => {
                 let outputs = &mut self.sections.app_site.outputs;
@@ -80,7 +104,10 @@ impl State {
             AppCommand::SetServer { name, server } => self.set_server(name, server),
             AppCommand::SetSecret { name, value } => self.set_secret(name, value),
             AppCommand::SetAlarms(mut alarms) => {
-                alarms.retain(|name, _| app.current().is_some_and(|current| current.alarms.contains(name)));
+                alarms.retain(|name, _| {
+                    app.current()
+                        .is_some_and(|current| current.alarms.contains(name))
+                });
                 self.sections.app.alarms.extend(alarms);
                 Ok(Applied::Changed)
             }
@@ -89,7 +116,11 @@ impl State {
 
     fn remove_app(&mut self, app: App, revision: u64) -> Result<Applied, Refused> {
         let package = self.current_app()?.package;
-        let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
+        let rest = App {
+            paused: app.paused,
+            fleet_keys: app.fleet_keys,
+            ..App::default()
+        };
         self.switch_app(rest, revision, 0)?;
 
         self.sections.app_site = Default::default();
@@ -107,13 +138,22 @@ impl State {
 
     /// The buckets that the active version declares. `None` without an app, and until they are recorded.
     pub fn app_buckets(&self) -> Option<&DeclaredBuckets> {
-        self.sections.app_buckets.get(&self.sections.app.current()?.package)
+        self.sections
+            .app_buckets
+            .get(&self.sections.app.current()?.package)
     }
 
     /// Refuses to remove a bucket that the app declares.
-    pub fn check_not_declared(&self, declared: &DeclaredBuckets, bucket: &str) -> Result<(), Refused> {
+    pub fn check_not_declared(
+        &self,
+        declared: &DeclaredBuckets,
+        bucket: &str,
+    ) -> Result<(), Refused> {
         // The next attempt of an interrupted restore empties its buckets by removing them.
-        let is_closed = || self.unfinished_restores().any(|restore| restore.closed.contains(bucket));
+        let is_closed = || {
+            self.unfinished_restores()
+                .any(|restore| restore.closed.contains(bucket))
+        };
         if !declared.all.contains(bucket) || !self.buckets.contains_key(bucket) || is_closed() {
             return Ok(());
         }
@@ -131,7 +171,8 @@ impl State {
 
         // Below format level 4, only the index that a class creates shows it.
         let is_of_class = |bucket: &Bucket| {
-            bucket.definition.kind == Kind::Strong && self.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
+            bucket.definition.kind == Kind::Strong
+                && self.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
         };
         self.sections.app.current().is_some() && self.buckets.get(name).is_some_and(is_of_class)
     }
@@ -139,8 +180,16 @@ impl State {
     /// A bucket of the app into which its objects can put values.
     pub fn bucket_open_to_puts(&self) -> Option<&String> {
         let declared = self.app_buckets()?;
-        let takes_puts = |bucket: &Bucket| matches!(bucket.definition.kind, Kind::Lww | Kind::Siblings | Kind::Strong);
-        declared.all.difference(&declared.of_objects).find(|name| self.buckets.get(*name).is_some_and(takes_puts))
+        let takes_puts = |bucket: &Bucket| {
+            matches!(
+                bucket.definition.kind,
+                Kind::Lww | Kind::Siblings | Kind::Strong
+            )
+        };
+        declared
+            .all
+            .difference(&declared.of_objects)
+            .find(|name| self.buckets.get(*name).is_some_and(takes_puts))
     }
 
     /// Refuses to fill a bucket of the app's objects from a file.
@@ -156,18 +205,31 @@ impl State {
     }
 
     pub fn current_app(&self) -> Result<&DeployedVersion, Refused> {
-        self.sections.app.current().ok_or_else(|| Reason::NotFound.because("this cluster has no app"))
+        self.sections
+            .app
+            .current()
+            .ok_or_else(|| Reason::NotFound.because("this cluster has no app"))
     }
 
     pub fn previous_app(&self) -> Result<&DeployedVersion, Refused> {
         self.current_app()?;
         let why = "no earlier version of the app is kept; apply another package, or stop it with `ringfort app remove`";
-        self.sections.app.previous().ok_or_else(|| Reason::Conflict.because(why))
+        self.sections
+            .app
+            .previous()
+            .ok_or_else(|| Reason::Conflict.because(why))
     }
 
     /// Fails if an app with a different name is deployed.
     pub fn check_app_name(&self, name: &str) -> Result<(), Refused> {
-        let Some(other) = self.sections.app.current().filter(|current| current.name != name) else { return Ok(()) };
+        let Some(other) = self
+            .sections
+            .app
+            .current()
+            .filter(|current| current.name != name)
+        else {
+            return Ok(());
+        };
         let runs = &other.name;
         Err(Reason::Conflict.because(format!(
             "this cluster runs the app `{runs}`, not `{name}`; a cluster has one app, so remove that one first"
@@ -179,8 +241,9 @@ impl State {
         let servers = &mut self.sections.app.servers;
         let Some(mut server) = server else {
             let removed = servers.remove(&name).map(|_| Applied::Removed);
-            return removed
-                .ok_or_else(|| Reason::NotFound.because(format!("the app's server `{name}` has no address")));
+            return removed.ok_or_else(|| {
+                Reason::NotFound.because(format!("the app's server `{name}` has no address"))
+            });
         };
         if servers.len() >= SERVERS_MAX && !servers.contains_key(&name) {
             return Err(Reason::Full.because(format!("an app has at most {SERVERS_MAX} servers")));
@@ -188,11 +251,16 @@ impl State {
 
         // Keep the stored secret only for the same URL, so that nobody can obtain it by pointing the name at their own
         // server.
-        if let Some(known) = servers.get(&name).filter(|known| known.url == server.url && server.secret.is_none()) {
+        if let Some(known) = servers
+            .get(&name)
+            .filter(|known| known.url == server.url && server.secret.is_none())
+        {
             server = known.clone();
         }
         server.secret.take_if(|secret| secret.reveal().is_empty());
-        Ok(servers.insert(name, server).map_or(Applied::Made, |_| Applied::Changed))
+        Ok(servers
+            .insert(name, server)
+            .map_or(Applied::Made, |_| Applied::Changed))
     }
 
     /// Secrets outlast the app, because one may be the only key to its data.
@@ -200,26 +268,35 @@ impl State {
         let secrets = &mut self.sections.app_secrets;
         let Some(value) = value else {
             let removed = secrets.remove(&name).map(|_| Applied::Removed);
-            return removed.ok_or_else(|| Reason::NotFound.because(format!("the app's secret `{name}` is not set")));
+            return removed.ok_or_else(|| {
+                Reason::NotFound.because(format!("the app's secret `{name}` is not set"))
+            });
         };
 
         if !(1..=SECRET_BYTES_MAX).contains(&value.reveal().len()) {
-            return Err(invalid_field("value", format!("a secret has 1 to {SECRET_BYTES_MAX} bytes")));
+            return Err(invalid_field(
+                "value",
+                format!("a secret has 1 to {SECRET_BYTES_MAX} bytes"),
+            ));
         }
         if secrets.len() >= SECRETS_MAX && !secrets.contains_key(&name) {
             return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));
         }
 
         // The same value counts as a change too, or the audit would confirm a guess.
-        Ok(secrets.insert(name, value).map_or(Applied::Made, |_| Applied::Changed))
+        Ok(secrets
+            .insert(name, value)
+            .map_or(Applied::Made, |_| Applied::Changed))
     }
 
     /// Whether a task, source or sink consumer is paused. `None` if it no longer exists.
     fn is_job_paused(&self, job: &str) -> Option<bool> {
         match job.strip_prefix(SINK_JOB_PREFIX) {
-            Some(sink) => {
-                self.sink(sink).ok().filter(|sink| sink.definition.export().is_some()).map(|sink| sink.paused)
-            }
+            Some(sink) => self
+                .sink(sink)
+                .ok()
+                .filter(|sink| sink.definition.export().is_some())
+                .map(|sink| sink.paused),
             None => self.tasks.all.get(job).map(|task| task.paused),
         }
     }
@@ -227,8 +304,23 @@ impl State {
     /// Pauses or resumes a job. Returns whether that succeeded.
     fn set_job_paused(&mut self, job: &str, paused: bool, at_ms: u64) -> bool {
         match job.strip_prefix(SINK_JOB_PREFIX) {
-            Some(sink) => self.apply_to_sinks(SinkCommand::Pause { name: sink.to_owned(), paused }).is_ok(),
-            None => self.tasks.apply(if paused { Change::Pause } else { Change::Resume { at_ms } }.of(job)).is_ok(),
+            Some(sink) => self
+                .apply_to_sinks(SinkCommand::Pause {
+                    name: sink.to_owned(),
+                    paused,
+                })
+                .is_ok(),
+            None => self
+                .tasks
+                .apply(
+                    if paused {
+                        Change::Pause
+                    } else {
+                        Change::Resume { at_ms }
+                    }
+                    .of(job),
+                )
+                .is_ok(),
         }
     }
 
@@ -236,7 +328,10 @@ impl State {
         if self.buckets.contains_key(BUCKET) {
             return Applied::Unchanged;
         }
-        let definition = Definition { kind: Kind::File, ..Definition::default() };
+        let definition = Definition {
+            kind: Kind::File,
+            ..Definition::default()
+        };
         let id = BucketId(self.next_bucket);
         self.add_bucket(BUCKET.to_owned(), definition.clone());
         self.add_chunks_bucket(id, &definition);
@@ -258,9 +353,13 @@ impl State {
         if self.archives_of(objects).is_some() {
             return Ok(Applied::Unchanged);
         }
-        let bucket =
-            self.buckets.values().find(|bucket| bucket.id == objects && bucket.definition.kind == Kind::Strong);
-        let bucket = bucket.ok_or_else(|| Reason::NotFound.because("the bucket of these objects no longer exists"))?;
+        let bucket = self
+            .buckets
+            .values()
+            .find(|bucket| bucket.id == objects && bucket.definition.kind == Kind::Strong);
+        let bucket = bucket.ok_or_else(|| {
+            Reason::NotFound.because("the bucket of these objects no longer exists")
+        })?;
 
         self.add_bucket_with_id(
             archives_bucket(objects),
@@ -277,26 +376,47 @@ impl State {
         definition: &Definition,
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
-        let Some(archives) = self.archives_of(objects) else { return Ok(None) };
-        Ok(Some((archives_bucket(objects), archives.redefined(definition.clone(), layout)?)))
+        let Some(archives) = self.archives_of(objects) else {
+            return Ok(None);
+        };
+        Ok(Some((
+            archives_bucket(objects),
+            archives.redefined(definition.clone(), layout)?,
+        )))
     }
 
     /// Activates the last version of `app`. Pauses the jobs that it no longer declares, and resumes those that it
     /// declares again.
-    fn switch_app(&mut self, mut app: App, expected_revision: u64, at_ms: u64) -> Result<Applied, Refused> {
+    fn switch_app(
+        &mut self,
+        mut app: App,
+        expected_revision: u64,
+        at_ms: u64,
+    ) -> Result<Applied, Refused> {
         if expected_revision != self.sections.app.revision {
-            return Err(Reason::Conflict.because("the app's version has changed meanwhile; see `ringfort app status`"));
+            return Err(Reason::Conflict
+                .because("the app's version has changed meanwhile; see `ringfort app status`"));
         }
 
-        let old_jobs = self.sections.app.current().map(|old| old.jobs.clone()).unwrap_or_default();
-        let (jobs, alarms) = app.current().map(|new| (new.jobs.clone(), new.alarms.clone())).unwrap_or_default();
-        app.paused.retain(|name| self.is_job_paused(name) == Some(true));
+        let old_jobs = self
+            .sections
+            .app
+            .current()
+            .map(|old| old.jobs.clone())
+            .unwrap_or_default();
+        let (jobs, alarms) = app
+            .current()
+            .map(|new| (new.jobs.clone(), new.alarms.clone()))
+            .unwrap_or_default();
+        app.paused
+            .retain(|name| self.is_job_paused(name) == Some(true));
         for name in old_jobs.difference(&jobs) {
             if self.is_job_paused(name) == Some(false) && self.set_job_paused(name, true, at_ms) {
                 app.paused.insert(name.clone());
             }
         }
-        app.paused.retain(|name| !(jobs.contains(name) && self.set_job_paused(name, false, at_ms)));
+        app.paused
+            .retain(|name| !(jobs.contains(name) && self.set_job_paused(name, false, at_ms)));
 
         app.alarms.retain(|name, _| alarms.contains(name));
         app.revision = expected_revision + 1;

@@ -16,7 +16,9 @@ use crate::documents::DocumentCommand;
 use crate::kv::bucket::Definition;
 use crate::log::sink::SinkCommand;
 use crate::resource::Resource;
-use crate::resource::ResourceKind::{Bucket, Document, Fleet, Index, Server, Sink, Source, Task, Token, User};
+use crate::resource::ResourceKind::{
+    Bucket, Document, Fleet, Index, Server, Sink, Source, Task, Token, User,
+};
 use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
 use crate::tasks::state::{self as tasks, TaskCommand};
@@ -25,7 +27,12 @@ impl Command {
     /// Wraps this command so that it leaves an audit entry.
     #[must_use]
     pub fn with_audit(self, by: Attribution, what: String, record: AuditRecord) -> Self {
-        Self::Audited { by, what, record: Box::new(record), command: Box::new(self) }
+        Self::Audited {
+            by,
+            what,
+            record: Box::new(record),
+            command: Box::new(self),
+        }
     }
 
     /// The audit record that describes what this command would do to `state`.
@@ -42,23 +49,43 @@ impl Command {
             Self::AddToken(token) => Action::Grant.on(Token, &token.name),
             Self::RemoveToken { id } => AuditRecord::from(Action::Remove)
                 .with_resources(state.tokens.get(id).map(|token| Token.named(&token.name))),
-            Self::PutUser { name, user: super::User { scopes, .. } } | Self::SetScopes { name, scopes } => {
-                let changes_rights = state.users.get(name).is_some_and(|old| old.scopes != *scopes);
-                let action = if changes_rights { Action::ChangeRights } else { Action::Grant };
+            Self::PutUser {
+                name,
+                user: super::User { scopes, .. },
+            }
+            | Self::SetScopes { name, scopes } => {
+                let changes_rights = state
+                    .users
+                    .get(name)
+                    .is_some_and(|old| old.scopes != *scopes);
+                let action = if changes_rights {
+                    Action::ChangeRights
+                } else {
+                    Action::Grant
+                };
                 action.on(User, name)
             }
-            Self::AddFirstUser { name, .. } | Self::SetPassword { name, .. } => Action::Grant.on(User, name),
-            Self::SetGroups { name, groups } if state.groups_of(name).is_subset(groups) => Action::Grant.on(User, name),
+            Self::AddFirstUser { name, .. } | Self::SetPassword { name, .. } => {
+                Action::Grant.on(User, name)
+            }
+            Self::SetGroups { name, groups } if state.groups_of(name).is_subset(groups) => {
+                Action::Grant.on(User, name)
+            }
             Self::SetGroups { name, .. } => Action::ChangeRights.on(User, name),
             Self::RestoreUserId { name, .. } => Action::Grant.on(User, name),
             Self::RemoveUser { name } => Action::Remove.on(User, name),
             Self::ChangePassword { session, .. } => Action::Grant.on(User, &session.user),
-            Self::AddSession { session, .. } | Self::SignIn { session, .. } => Action::Session.on(User, &session.user),
+            Self::AddSession { session, .. } | Self::SignIn { session, .. } => {
+                Action::Session.on(User, &session.user)
+            }
             Self::RemoveSession { .. } => Action::Session.into(),
 
             Self::Set(changes) => {
-                let affects_calls = changes.keys().any(|key| key == "may_call" || key.starts_with("call_"));
-                AuditRecord::from(Action::Change).with_resources(affects_calls.then_some(Resource::CALL_SETTINGS))
+                let affects_calls = changes
+                    .keys()
+                    .any(|key| key == "may_call" || key.starts_with("call_"));
+                AuditRecord::from(Action::Change)
+                    .with_resources(affects_calls.then_some(Resource::CALL_SETTINGS))
             }
             Self::RaiseLevel(_) => Action::RaiseLevel.into(),
             Self::Recovered { .. } => Action::Recover.into(),
@@ -78,7 +105,8 @@ impl Command {
             Self::Restore(RestoreCommand::MarkCopy(_)) => Action::Internal.into(),
             Self::Restore(RestoreCommand::Promote) => Action::Restore.into(),
             Self::Restore(RestoreCommand::ReplaceBucket(restore)) => {
-                AuditRecord::from(Action::Restore).with_resources(restore.replaced().map(|name| Bucket.named(name)))
+                AuditRecord::from(Action::Restore)
+                    .with_resources(restore.replaced().map(|name| Bucket.named(name)))
             }
 
             Self::Cluster(change) => cluster_record(change),
@@ -87,13 +115,17 @@ impl Command {
             Self::Document(command) => document_record(command),
             Self::Source(command) => source_record(state, command),
             Self::Sink(command) => sink_record(state, command),
-            Self::Site(command) => AuditRecord::from(site_action(command)).with_resources([Resource::SITE]),
+            Self::Site(command) => {
+                AuditRecord::from(site_action(command)).with_resources([Resource::SITE])
+            }
             Self::Schema(command) => schema_record(state, command),
             Self::Fleet(command) => fleet_record(state, command),
-            Self::App(command @ AppCommand::SetServer { name, .. }) => {
-                app_action(command).on(Server, name).with_resources([Resource::APP])
+            Self::App(command @ AppCommand::SetServer { name, .. }) => app_action(command)
+                .on(Server, name)
+                .with_resources([Resource::APP]),
+            Self::App(command) => {
+                AuditRecord::from(app_action(command)).with_resources([Resource::APP])
             }
-            Self::App(command) => AuditRecord::from(app_action(command)).with_resources([Resource::APP]),
             Self::Ordered { command, .. } => command.audit_record(state),
             Self::Audited { record, .. } => AuditRecord::clone(record),
         }
@@ -109,12 +141,18 @@ impl State {
 }
 
 fn create_or_change(exists: bool) -> Action {
-    if exists { Action::Change } else { Action::Create }
+    if exists {
+        Action::Change
+    } else {
+        Action::Create
+    }
 }
 
 fn put_bucket_record(state: &State, name: &str, new: &Definition) -> AuditRecord {
     let action = match state.buckets.get(name) {
-        Some(old) if new.ttl_ms.is_some() && new.ttl_ms != old.definition.ttl_ms => Action::ChangeTtl,
+        Some(old) if new.ttl_ms.is_some() && new.ttl_ms != old.definition.ttl_ms => {
+            Action::ChangeTtl
+        }
         old => create_or_change(old.is_some()),
     };
     action.on(Bucket, name)
@@ -126,10 +164,22 @@ fn cluster_record(change: &Change) -> AuditRecord {
         Change::RemoveInvite { .. } => Action::Remove.into(),
         Change::Admit(_) => Action::AdmitNode.into(),
         Change::Alter { node, .. } => Action::ChangeNode.on_node(*node),
-        Change::Parting { part: Part::Leave { node }, .. } => Action::LeaveNode.on_node(*node),
-        Change::Parting { part: Part::Remove { node, .. }, .. } => Action::RemoveNode.on_node(*node),
-        Change::Parting { part: Part::Replace { old, .. }, .. } => Action::ReplaceNode.on_node(*old),
-        Change::Drain { node, drain: Some(_) } => Action::DrainNode.on_node(*node),
+        Change::Parting {
+            part: Part::Leave { node },
+            ..
+        } => Action::LeaveNode.on_node(*node),
+        Change::Parting {
+            part: Part::Remove { node, .. },
+            ..
+        } => Action::RemoveNode.on_node(*node),
+        Change::Parting {
+            part: Part::Replace { old, .. },
+            ..
+        } => Action::ReplaceNode.on_node(*old),
+        Change::Drain {
+            node,
+            drain: Some(_),
+        } => Action::DrainNode.on_node(*node),
         Change::Drain { node, drain: None } => Action::UndrainNode.on_node(*node),
         Change::PauseHandoff { pause: Some(_) } => Action::PauseHandoff.into(),
         Change::PauseHandoff { pause: None } => Action::ResumeHandoff.into(),
@@ -147,30 +197,42 @@ fn cluster_record(change: &Change) -> AuditRecord {
 fn update_action(command: &UpdateCommand) -> Action {
     match command {
         UpdateCommand::Offer { waits: false, .. } => Action::BeginUpdate,
-        UpdateCommand::Pause | UpdateCommand::Resume | UpdateCommand::RollBack { .. } | UpdateCommand::Finish => {
-            Action::ControlUpdate
-        }
+        UpdateCommand::Pause
+        | UpdateCommand::Resume
+        | UpdateCommand::RollBack { .. }
+        | UpdateCommand::Finish => Action::ControlUpdate,
         UpdateCommand::Offer { waits: true, .. } | UpdateCommand::Report { .. } => Action::Internal,
     }
 }
 
 fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
     match command {
-        TaskCommand::Put { name, .. } => create_or_change(state.tasks.all.contains_key(name)).on(Task, name),
+        TaskCommand::Put { name, .. } => {
+            create_or_change(state.tasks.all.contains_key(name)).on(Task, name)
+        }
         TaskCommand::Remove { name } => Action::Remove.on(Task, name),
         TaskCommand::Change { name, change } => {
             let action = match **change {
                 tasks::Change::Pause => Action::Pause,
                 tasks::Change::Resume { .. } => Action::Resume,
                 tasks::Change::RunNow { .. } => Action::Run,
-                tasks::Change::Report { .. } | tasks::Change::Trim { .. } | tasks::Change::Decide { .. } => {
-                    Action::Internal
-                }
+                tasks::Change::Report { .. }
+                | tasks::Change::Trim { .. }
+                | tasks::Change::Decide { .. } => Action::Internal,
             };
             // A source is scheduled by a task of the same name.
-            action.on(if state.sections.sources.contains_key(name) { Source } else { Task }, name)
+            action.on(
+                if state.sections.sources.contains_key(name) {
+                    Source
+                } else {
+                    Task
+                },
+                name,
+            )
         }
-        TaskCommand::Lead(_) | TaskCommand::Enrol { .. } | TaskCommand::Retire { .. } => Action::Internal.into(),
+        TaskCommand::Lead(_) | TaskCommand::Enrol { .. } | TaskCommand::Retire { .. } => {
+            Action::Internal.into()
+        }
     }
 }
 
@@ -211,16 +273,28 @@ fn source_record(state: &State, command: &SourceCommand) -> AuditRecord {
 
 fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
     match command {
-        SinkCommand::Put { name, buckets, .. } | SinkCommand::PutAuthorized { name, buckets, .. } => {
+        SinkCommand::Put { name, buckets, .. }
+        | SinkCommand::PutAuthorized { name, buckets, .. } => {
             let old = state.sections.sinks.by_name.get(name);
-            let dropped = old.into_iter().flat_map(|sink| sink.feeds.keys()).filter(|it| !buckets.contains(it));
+            let dropped = old
+                .into_iter()
+                .flat_map(|sink| sink.feeds.keys())
+                .filter(|it| !buckets.contains(it));
             create_or_change(old.is_some())
                 .on(Sink, name)
-                .with_resources(buckets.iter().chain(dropped).map(|bucket| Bucket.named(bucket)))
+                .with_resources(
+                    buckets
+                        .iter()
+                        .chain(dropped)
+                        .map(|bucket| Bucket.named(bucket)),
+                )
         }
         SinkCommand::Remove { name } => Action::Remove.on(Sink, name),
         SinkCommand::Pause { name, paused: true } => Action::Pause.on(Sink, name),
-        SinkCommand::Pause { name, paused: false } => Action::Resume.on(Sink, name),
+        SinkCommand::Pause {
+            name,
+            paused: false,
+        } => Action::Resume.on(Sink, name),
         SinkCommand::Copy { name } => Action::Run.on(Sink, name),
         SinkCommand::Copied { .. } => Action::Internal.into(),
     }
@@ -237,15 +311,18 @@ fn site_action(command: &SiteCommand) -> Action {
 
 fn schema_record(state: &State, command: &SchemaCommand) -> AuditRecord {
     match command {
-        SchemaCommand::PutMap { name, definition, .. } | SchemaCommand::PutByPrefix { name, definition, .. } => {
-            put_bucket_record(state, name, definition)
+        SchemaCommand::PutMap {
+            name, definition, ..
         }
-        SchemaCommand::PutIndex { bucket, name, .. } => {
-            Action::Create.on(Index, name).with_resources([Bucket.named(bucket)])
-        }
-        SchemaCommand::RemoveIndex { bucket, name } => {
-            Action::Remove.on(Index, name).with_resources([Bucket.named(bucket)])
-        }
+        | SchemaCommand::PutByPrefix {
+            name, definition, ..
+        } => put_bucket_record(state, name, definition),
+        SchemaCommand::PutIndex { bucket, name, .. } => Action::Create
+            .on(Index, name)
+            .with_resources([Bucket.named(bucket)]),
+        SchemaCommand::RemoveIndex { bucket, name } => Action::Remove
+            .on(Index, name)
+            .with_resources([Bucket.named(bucket)]),
     }
 }
 
@@ -267,9 +344,13 @@ fn fleet_record(state: &State, command: &FleetCommand) -> AuditRecord {
 
 fn app_action(command: &AppCommand) -> Action {
     match command {
-        AppCommand::Activate { .. } | AppCommand::RollBack { .. } | AppCommand::Hold(_) => Action::Deploy,
+        AppCommand::Activate { .. } | AppCommand::RollBack { .. } | AppCommand::Hold(_) => {
+            Action::Deploy
+        }
         AppCommand::Remove { .. } | AppCommand::SetServer { server: None, .. } => Action::Remove,
-        AppCommand::SetServer { server: Some(_), .. } => Action::Change,
+        AppCommand::SetServer {
+            server: Some(_), ..
+        } => Action::Change,
         AppCommand::SetSecret { value: Some(_), .. } => Action::Change,
         AppCommand::SetSecret { value: None, .. } => Action::Remove,
         AppCommand::Prepare
@@ -290,21 +371,42 @@ mod tests {
     use crate::control::format::Level;
 
     fn note(state: &mut State, what: &str) {
-        let by = Attribution { name: "admin".to_owned(), via: Via::Local, from: None, at_ms: 7 };
-        let record = Action::EditValue.on(Bucket, "b").with_detail(Detail::Key(9));
-        state.apply(crate::migrate::with_audit(state, Command::NoteAccess, by, what.to_owned(), record)).unwrap();
+        let by = Attribution {
+            name: "admin".to_owned(),
+            via: Via::Local,
+            from: None,
+            at_ms: 7,
+        };
+        let record = Action::EditValue
+            .on(Bucket, "b")
+            .with_detail(Detail::Key(9));
+        state
+            .apply(crate::migrate::with_audit(
+                state,
+                Command::NoteAccess,
+                by,
+                what.to_owned(),
+                record,
+            ))
+            .unwrap();
     }
 
     #[test]
     fn only_a_restriction_of_a_fleet_counts_as_a_change_of_rights() {
         let definition = |read: &[&str], rate| Definition {
             keys: Vec::new(),
-            read: read.iter().map(|pattern| Pattern::parse(pattern).unwrap()).collect(),
+            read: read
+                .iter()
+                .map(|pattern| Pattern::parse(pattern).unwrap())
+                .collect(),
             write: Vec::new(),
             rate,
         };
         let mut state = State::default();
-        let fleet = Fleet { definition: definition(&["a"], 100).into(), blocked: <_>::default() };
+        let fleet = Fleet {
+            definition: definition(&["a"], 100).into(),
+            blocked: <_>::default(),
+        };
         state.sections.fleets.insert("f".to_owned(), fleet);
 
         for (read, rate, action) in [
@@ -313,24 +415,40 @@ mod tests {
             (&["a"], 50, Action::ChangeRights),
             (&["b"], 200, Action::ChangeRights),
         ] {
-            let put = FleetCommand::Put { name: "f".to_owned(), definition: definition(read, rate) };
-            assert_eq!(Command::Fleet(put).audit_record(&state), action.on(super::Fleet, "f"), "{read:?} {rate}");
+            let put = FleetCommand::Put {
+                name: "f".to_owned(),
+                definition: definition(read, rate),
+            };
+            assert_eq!(
+                Command::Fleet(put).audit_record(&state),
+                action.on(super::Fleet, "f"),
+                "{read:?} {rate}"
+            );
         }
     }
 
     #[test]
     fn records_have_these_bytes_and_need_no_particular_text() {
         let mut state = State::default();
-        note(&mut state, "changes a value in bucket `b` by hand (key 0000000000000009)");
+        note(
+            &mut state,
+            "changes a value in bucket `b` by hand (key 0000000000000009)",
+        );
         state.sections.format = Level::OLDEST.format();
         note(&mut state, "any text");
 
         let bytes = postcard::to_vec(&state).unwrap();
         let chain = [1, 2, 17, 1, 0, 1, b'b', 0, 1, 2, 9];
-        assert!(bytes.ends_with(&[&[21, 22], &chain[..], &chain].concat()), "{bytes:?}");
+        assert!(
+            bytes.ends_with(&[&[21, 22], &chain[..], &chain].concat()),
+            "{bytes:?}"
+        );
 
         let decoded: State = postcard::from_bytes(&bytes).unwrap();
         let records: Vec<_> = decoded.audit.entries().map(|entry| &entry.record).collect();
-        assert_eq!((&decoded, records[0], decoded.audit.verify()), (&state, records[1], Ok(())));
+        assert_eq!(
+            (&decoded, records[0], decoded.audit.verify()),
+            (&state, records[1], Ok(()))
+        );
     }
 }

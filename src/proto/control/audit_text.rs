@@ -19,51 +19,78 @@ impl Command {
             Self::PutBucket { name, definition } => describe_bucket(name, definition),
             Self::RemoveBucket { name } => format!("removes bucket `{name}` with all its data"),
             Self::SetColumns { bucket, columns } => {
-                format!("sets the {} columns of bucket `{bucket}` for CSV", columns.len())
+                format!(
+                    "sets the {} columns of bucket `{bucket}` for CSV",
+                    columns.len()
+                )
             }
             Self::AddToken(token) => describe_new_token(token),
             Self::RemoveToken { id } => format!("removes token {id}"),
             Self::PutUser { name, user } => {
                 let method = sign_in_method(user);
-                format!("sets user `{name}` {method} for {}", scope::in_words(&user.scopes))
+                format!(
+                    "sets user `{name}` {method} for {}",
+                    scope::in_words(&user.scopes)
+                )
             }
             Self::RemoveUser { name } => format!("removes user `{name}`"),
             Self::AddFirstUser { name, user } => {
-                format!("creates the first user `{name}`, with the rights {}", scope::in_words(&user.scopes))
+                format!(
+                    "creates the first user `{name}`, with the rights {}",
+                    scope::in_words(&user.scopes)
+                )
             }
             Self::SetScopes { name, scopes } => {
-                format!("sets what user `{name}` may do to {}", scope::in_words(scopes))
+                format!(
+                    "sets what user `{name}` may do to {}",
+                    scope::in_words(scopes)
+                )
             }
             Self::RestoreUserId { name, .. } => format!("gives user `{name}` its id from a backup"),
-            Self::SetGroups { name, groups } if groups.is_empty() => format!("removes user `{name}` from all groups"),
+            Self::SetGroups { name, groups } if groups.is_empty() => {
+                format!("removes user `{name}` from all groups")
+            }
             Self::SetGroups { name, groups } => {
                 let groups = Vec::from_iter(groups.iter().map(String::as_str)).join(", ");
-                format!("sets the groups of user `{name}` to {}", super::difference::private(&groups))
+                format!(
+                    "sets the groups of user `{name}` to {}",
+                    super::difference::private(&groups)
+                )
             }
             Self::SetPassword { name, .. } => format!("gives user `{name}` another password"),
             Self::AddSession { session, .. } | Self::SignIn { session, .. } => {
                 format!("signs in as `{}`", session.user)
             }
-            Self::ChangePassword { .. } => "changes their own password, which ends their other sessions".to_owned(),
+            Self::ChangePassword { .. } => {
+                "changes their own password, which ends their other sessions".to_owned()
+            }
             Self::RemoveSession { .. } => "signs out".to_owned(),
             Self::Note | Self::NoteAccess | Self::Hub(_) => "notes something".to_owned(),
             Self::Recovered { generation } => {
-                format!("begins generation {generation} of the control plane, without the voters that are lost")
+                format!(
+                    "begins generation {generation} of the control plane, without the voters that are lost"
+                )
             }
             Self::Ordered { what, .. } | Self::Audited { what, .. } => what.clone(),
             Self::Cluster(change) => change.in_words(|node| machine_label(node, None)),
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
-            Self::RaiseFences { register, .. } => format!("ends all fences of register `{register}`"),
+            Self::RaiseFences { register, .. } => {
+                format!("ends all fences of register `{register}`")
+            }
             Self::RaiseFloors { .. } => {
                 "raises new fences and version numbers above those of the lost cluster".to_owned()
             }
-            Self::RaiseStamps { bucket, .. } => format!("raises new versions in `{bucket}` above the saved ones"),
+            Self::RaiseStamps { bucket, .. } => {
+                format!("raises new versions in `{bucket}` above the saved ones")
+            }
             Self::UpdateRestore { .. } => "records the progress of a restore".to_owned(),
             Self::Restore(command) => command.in_words(),
             Self::BeginBranch { .. } => "begins to lead the control group".to_owned(),
             Self::StartCacheDrops => "starts the cache".to_owned(),
-            Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
+            Self::StopPresence { bucket } => {
+                format!("stops presence in bucket `{bucket}`, where nobody is present")
+            }
             Self::App(command) => command.in_words(),
             Self::Trust(command) => command.in_words(),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
@@ -71,11 +98,17 @@ impl Command {
             Self::Site(command) => command.in_words(),
             Self::Source(command) => command.in_words(),
             Self::Schema(command) => command.in_words(),
-            Self::Set(changes) => format!("changes the settings {}", super::restore::quoted(changes.keys())),
+            Self::Set(changes) => format!(
+                "changes the settings {}",
+                super::restore::quoted(changes.keys())
+            ),
             Self::Fleet(command) => command.in_words(),
             Self::Sink(command) => command.in_words(),
             Self::RaiseLevel(format) => {
-                format!("raises the format level to {}, which needs release {}", format.level.0, format.release)
+                format!(
+                    "raises the format level to {}, which needs release {}",
+                    format.level.0, format.release
+                )
             }
         }
     }
@@ -104,7 +137,9 @@ impl Command {
             | Self::App(_)
             | Self::Trust(_)
             | Self::Recovered { .. } => true,
-            Self::Ordered { command, .. } | Self::Audited { command, .. } => command.concerns_access(),
+            Self::Ordered { command, .. } | Self::Audited { command, .. } => {
+                command.concerns_access()
+            }
             Self::Cluster(change) => change.concerns_access(),
             Self::Begin(_)
             | Self::PutBucket { .. }
@@ -140,9 +175,18 @@ impl Command {
 impl Change {
     pub(super) fn in_words(&self, machine: impl Fn(NodeId) -> String) -> String {
         match self {
-            Self::Invite { expires_ms, replaces, .. } => {
-                let replacement = replaces.map(|old| format!(" in the place of {}", machine(old))).unwrap_or_default();
-                format!("makes an invite for one machine{replacement}, good until {}", time::rfc3339(*expires_ms))
+            Self::Invite {
+                expires_ms,
+                replaces,
+                ..
+            } => {
+                let replacement = replaces
+                    .map(|old| format!(" in the place of {}", machine(old)))
+                    .unwrap_or_default();
+                format!(
+                    "makes an invite for one machine{replacement}, good until {}",
+                    time::rfc3339(*expires_ms)
+                )
             }
             Self::RemoveInvite { id } => format!("takes back invite {id}"),
             Self::Admit(admission) => format!(
@@ -153,10 +197,15 @@ impl Change {
                 comma_list(&admission.addresses),
             ),
             Self::Announce { node, announcement } => {
-                let name =
-                    announcement.name.as_deref().map_or_else(|| machine(*node), |it| machine_label(*node, Some(it)));
+                let name = announcement
+                    .name
+                    .as_deref()
+                    .map_or_else(|| machine(*node), |it| machine_label(*node, Some(it)));
                 let at = comma_list(&announcement.addresses);
-                format!("says where {name} is: at {at}, release {}", announcement.release)
+                format!(
+                    "says where {name} is: at {at}, release {}",
+                    announcement.release
+                )
             }
             Self::Alter { node, zone, weight } => {
                 let zone = zone.as_ref().map(|zone| format!("zone {zone}"));
@@ -164,35 +213,84 @@ impl Change {
                 let what: Vec<_> = zone.into_iter().chain(weight).collect();
                 format!("gives {} {}", machine(*node), comma_list(&what))
             }
-            Self::Parting { part: Part::Leave { node }, .. } => format!("lets {} leave", machine(*node)),
-            Self::Parting { part: Part::Remove { node, accept_loss }, .. } => {
-                let loss = if *accept_loss { ", and gives up what only it had" } else { "" };
+            Self::Parting {
+                part: Part::Leave { node },
+                ..
+            } => format!("lets {} leave", machine(*node)),
+            Self::Parting {
+                part: Part::Remove { node, accept_loss },
+                ..
+            } => {
+                let loss = if *accept_loss {
+                    ", and gives up what only it had"
+                } else {
+                    ""
+                };
                 format!("removes {}{loss}", machine(*node))
             }
-            Self::Parting { part: Part::Replace { old, new }, .. } => {
+            Self::Parting {
+                part: Part::Replace { old, new },
+                ..
+            } => {
                 format!("replaces {} by {}", machine(*old), machine(*new))
             }
-            Self::Drain { node, drain: None } => format!("sends devices to {} again", machine(*node)),
-            Self::Drain { node, drain: Some(Drain { reason, until_ms }) } => {
-                let until = until_ms.map(|until| format!(" until {}", time::rfc3339(until))).unwrap_or_default();
-                format!("sends devices away from {}{until}: {}", machine(*node), private(reason))
+            Self::Drain { node, drain: None } => {
+                format!("sends devices to {} again", machine(*node))
+            }
+            Self::Drain {
+                node,
+                drain: Some(Drain { reason, until_ms }),
+            } => {
+                let until = until_ms
+                    .map(|until| format!(" until {}", time::rfc3339(until)))
+                    .unwrap_or_default();
+                format!(
+                    "sends devices away from {}{until}: {}",
+                    machine(*node),
+                    private(reason)
+                )
             }
             Self::PauseHandoff { pause: None } => "lets handoff go on".to_owned(),
-            Self::PauseHandoff { pause: Some(Pause { reason, until_ms, .. }) } => {
-                format!("pauses handoff on all machines until {}: {}", time::rfc3339(*until_ms), private(reason))
+            Self::PauseHandoff {
+                pause: Some(Pause {
+                    reason, until_ms, ..
+                }),
+            } => {
+                format!(
+                    "pauses handoff on all machines until {}: {}",
+                    time::rfc3339(*until_ms),
+                    private(reason)
+                )
             }
             Self::StagePlan => "stages a plan for all machines".to_owned(),
             Self::ClearPlan => "drops the staged plan".to_owned(),
-            Self::CommitPlan { version, accept_loss } if accept_loss.is_empty() => format!("commits plan {version}"),
-            Self::CommitPlan { version, accept_loss } => {
+            Self::CommitPlan {
+                version,
+                accept_loss,
+            } if accept_loss.is_empty() => format!("commits plan {version}"),
+            Self::CommitPlan {
+                version,
+                accept_loss,
+            } => {
                 let gone: Vec<_> = accept_loss.iter().map(|node| machine(*node)).collect();
-                format!("commits plan {version}, and gives up what only {} had", comma_list(&gone))
+                format!(
+                    "commits plan {version}, and gives up what only {} had",
+                    comma_list(&gone)
+                )
             }
-            Self::SetLayoutCommit(LayoutCommit::Auto) => "lets plans be committed by themselves".to_owned(),
-            Self::SetLayoutCommit(LayoutCommit::Manual) => "lets plans wait for an operator".to_owned(),
-            Self::Report { node, synced, .. } => format!("reports {} lists of {}", synced.len(), machine(*node)),
+            Self::SetLayoutCommit(LayoutCommit::Auto) => {
+                "lets plans be committed by themselves".to_owned()
+            }
+            Self::SetLayoutCommit(LayoutCommit::Manual) => {
+                "lets plans wait for an operator".to_owned()
+            }
+            Self::Report { node, synced, .. } => {
+                format!("reports {} lists of {}", synced.len(), machine(*node))
+            }
             Self::Lost { node } => format!("says that {} lost what it had", machine(*node)),
-            Self::Recovered { generation } => format!("recovers the control plane as generation {generation}"),
+            Self::Recovered { generation } => {
+                format!("recovers the control plane as generation {generation}")
+            }
         }
     }
 
@@ -219,8 +317,19 @@ impl Change {
 }
 
 fn describe_bucket(name: &str, definition: &Definition) -> String {
-    let Definition { kind, n, r, w, ttl_ms, class } = *definition;
-    let copies = if n == 1 { "1 copy".to_owned() } else { format!("{n} copies, {w} for a write, {r} for a read") };
+    let Definition {
+        kind,
+        n,
+        r,
+        w,
+        ttl_ms,
+        class,
+    } = *definition;
+    let copies = if n == 1 {
+        "1 copy".to_owned()
+    } else {
+        format!("{n} copies, {w} for a write, {r} for a read")
+    };
     if kind == Kind::Queue {
         return format!("defines queue `{name}`: {copies}");
     }
@@ -236,15 +345,33 @@ fn describe_bucket(name: &str, definition: &Definition) -> String {
         Some(ms) => format!("values are deleted after {}", short_duration(ms)),
         None => "values stay".to_owned(),
     };
-    let class = if class == Class::Normal { String::new() } else { format!("; {class:?}").to_lowercase() };
+    let class = if class == Class::Normal {
+        String::new()
+    } else {
+        format!("; {class:?}").to_lowercase()
+    };
 
-    format!("defines bucket `{name}` of kind {}: {copies}; {order}; {expiry}{class}", kind.name())
+    format!(
+        "defines bucket `{name}` of kind {}: {copies}; {order}; {expiry}{class}",
+        kind.name()
+    )
 }
 
 fn describe_new_token(Token { name, rights, .. }: &Token) -> String {
-    let areas: Vec<_> = rights.only.iter().map(|area| private(&area.to_string())).collect();
-    let only = if areas.is_empty() { String::new() } else { format!(", only in {}", areas.join(", ")) };
-    format!("makes token `{name}` for {}{only}", scope::in_words(&rights.scopes))
+    let areas: Vec<_> = rights
+        .only
+        .iter()
+        .map(|area| private(&area.to_string()))
+        .collect();
+    let only = if areas.is_empty() {
+        String::new()
+    } else {
+        format!(", only in {}", areas.join(", "))
+    };
+    format!(
+        "makes token `{name}` for {}{only}",
+        scope::in_words(&rights.scopes)
+    )
 }
 
 fn sign_in_method(user: &super::User) -> &'static str {
@@ -256,5 +383,9 @@ fn sign_in_method(user: &super::User) -> &'static str {
 }
 
 fn comma_list(items: &[String]) -> String {
-    if items.is_empty() { "nothing".to_owned() } else { items.join(", ") }
+    if items.is_empty() {
+        "nothing".to_owned()
+    } else {
+        items.join(", ")
+    }
 }

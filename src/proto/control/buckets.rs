@@ -17,28 +17,50 @@ use ringfort_base::limits::BUCKETS_MAX;
 impl Bucket {
     /// This bucket with another definition. New numbers start a transition in `layout`, during which the old ones apply
     /// too.
-    pub(super) fn redefined(&self, definition: Definition, layout: &mut Layout) -> Result<Self, Refused> {
+    pub(super) fn redefined(
+        &self,
+        definition: Definition,
+        layout: &mut Layout,
+    ) -> Result<Self, Refused> {
         let to = Numbers::from(&definition);
-        let numbers = if self.numbers.now == to { self.numbers } else { layout.change_numbers(self.numbers, to)? };
-        Ok(Self { definition, numbers, ..self.clone() })
+        let numbers = if self.numbers.now == to {
+            self.numbers
+        } else {
+            layout.change_numbers(self.numbers, to)?
+        };
+        Ok(Self {
+            definition,
+            numbers,
+            ..self.clone()
+        })
     }
 }
 
 impl State {
     /// All buckets but the internal ones.
     pub fn user_buckets(&self) -> impl Iterator<Item = (&String, &Bucket)> {
-        self.buckets.iter().filter(|(name, _)| !key::is_internal_bucket(name))
+        self.buckets
+            .iter()
+            .filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
     /// The user's bucket that an internal one belongs to. The name of such a part ends with its owner's id.
     pub fn owner_of_part(&self, name: &str) -> Option<&String> {
-        let (_, id) = name.rsplit_once(['.', '-']).filter(|_| key::is_internal_bucket(name))?;
-        self.user_buckets().find(|(_, bucket)| bucket.id.0.to_string() == id).map(|(name, _)| name)
+        let (_, id) = name
+            .rsplit_once(['.', '-'])
+            .filter(|_| key::is_internal_bucket(name))?;
+        self.user_buckets()
+            .find(|(_, bucket)| bucket.id.0.to_string() == id)
+            .map(|(name, _)| name)
     }
 
     /// Refuses to change how an existing bucket is partitioned.
     pub fn check_partition_by(&self, name: &str, wanted: PartitionBy) -> Result<(), Refused> {
-        match self.buckets.get(name).map(|bucket| PartitionBy::of(bucket.id)) {
+        match self
+            .buckets
+            .get(name)
+            .map(|bucket| PartitionBy::of(bucket.id))
+        {
             Some(fixed) if fixed != wanted => Err(Reason::Conflict.because(format!(
                 "bucket `{name}` stays partitioned by {}; export it into a new bucket",
                 fixed.name()
@@ -47,7 +69,11 @@ impl State {
         }
     }
 
-    pub(super) fn put_bucket(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {
+    pub(super) fn put_bucket(
+        &mut self,
+        name: String,
+        definition: Definition,
+    ) -> Result<Applied, Refused> {
         self.put_partitioned_bucket(name, definition, PartitionBy::Key)
     }
 
@@ -68,7 +94,10 @@ impl State {
             return self.change_bucket(name, &bucket, definition);
         }
         if self.user_buckets().count() >= BUCKETS_MAX {
-            return Err(Refused::Full { what: "buckets", max: BUCKETS_MAX });
+            return Err(Refused::Full {
+                what: "buckets",
+                max: BUCKETS_MAX,
+            });
         }
         self.create_bucket(name, &definition, partition_by);
         Ok(Applied::Made)
@@ -95,7 +124,12 @@ impl State {
     }
 
     /// Changes a bucket together with its internal buckets.
-    fn change_bucket(&mut self, name: String, bucket: &Bucket, definition: Definition) -> Result<Applied, Refused> {
+    fn change_bucket(
+        &mut self,
+        name: String,
+        bucket: &Bucket,
+        definition: Definition,
+    ) -> Result<Applied, Refused> {
         if bucket.definition.kind != definition.kind {
             return Err(Refused::KindFixed(name));
         }
@@ -113,7 +147,17 @@ impl State {
             return Ok(Applied::Unchanged);
         }
         self.layout = layout;
-        self.buckets.extend([strong, refused, chunks, archives, Some((name.clone(), changed))].into_iter().flatten());
+        self.buckets.extend(
+            [
+                strong,
+                refused,
+                chunks,
+                archives,
+                Some((name.clone(), changed)),
+            ]
+            .into_iter()
+            .flatten(),
+        );
         self.let_log_follow(&name);
         self.settle();
         Ok(Applied::Changed)
@@ -123,7 +167,10 @@ impl State {
         if self.buckets.contains_key(cache::DROPS_BUCKET) {
             return Applied::Unchanged;
         }
-        let definition = Definition { ttl_ms: Some(cache::DROP_KEPT_MS), ..Definition::default() };
+        let definition = Definition {
+            ttl_ms: Some(cache::DROP_KEPT_MS),
+            ..Definition::default()
+        };
         self.add_bucket(cache::DROPS_BUCKET.to_owned(), definition);
         Applied::Made
     }
@@ -132,21 +179,42 @@ impl State {
         self.add_partitioned_bucket(name, definition, PartitionBy::Key);
     }
 
-    pub(super) fn add_partitioned_bucket(&mut self, name: String, definition: Definition, by: PartitionBy) -> BucketId {
+    pub(super) fn add_partitioned_bucket(
+        &mut self,
+        name: String,
+        definition: Definition,
+        by: PartitionBy,
+    ) -> BucketId {
         self.add_bucket_with_id(name, definition, by.id(self.next_bucket))
     }
 
     /// `id` is the next number with its flags.
-    pub(super) fn add_bucket_with_id(&mut self, name: String, definition: Definition, id: BucketId) -> BucketId {
+    pub(super) fn add_bucket_with_id(
+        &mut self,
+        name: String,
+        definition: Definition,
+        id: BucketId,
+    ) -> BucketId {
         self.next_bucket = self.next_bucket.saturating_add(1);
         let numbers = Numbers::from(&definition).into();
-        self.buckets.insert(name, Bucket { id, definition, numbers, columns: Vec::new() });
+        self.buckets.insert(
+            name,
+            Bucket {
+                id,
+                definition,
+                numbers,
+                columns: Vec::new(),
+            },
+        );
         id
     }
 
     pub(super) fn start_presence(&mut self, bucket: String) -> Result<Applied, Refused> {
         let Some(known) = self.buckets.get(&bucket) else {
-            return Err(Refused::NotFound { what: "bucket", name: bucket });
+            return Err(Refused::NotFound {
+                what: "bucket",
+                name: bucket,
+            });
         };
         let rows = presence::rows_bucket(known.id);
         let max = presence::BUCKETS_MAX;
@@ -154,15 +222,25 @@ impl State {
             return Ok(Applied::Unchanged);
         }
         if self.buckets_with_presence().count() >= max {
-            return Err(Reason::Full
-                .because(format!("{max} buckets have presence already, which is the most; use one of them")));
+            return Err(Reason::Full.because(format!(
+                "{max} buckets have presence already, which is the most; use one of them"
+            )));
         }
-        self.add_bucket(rows, Definition { kind: Kind::Siblings, ..Definition::default() });
+        self.add_bucket(
+            rows,
+            Definition {
+                kind: Kind::Siblings,
+                ..Definition::default()
+            },
+        );
         Ok(Applied::Made)
     }
 
     pub(super) fn stop_presence(&mut self, bucket: &str) -> Applied {
-        let rows = self.buckets.get(bucket).map(|known| presence::rows_bucket(known.id));
+        let rows = self
+            .buckets
+            .get(bucket)
+            .map(|known| presence::rows_bucket(known.id));
         if rows.and_then(|rows| self.buckets.remove(&rows)).is_none() {
             return Applied::Unchanged;
         }
@@ -171,7 +249,9 @@ impl State {
     }
 
     pub fn buckets_with_presence(&self) -> impl Iterator<Item = BucketId> {
-        self.buckets.keys().filter_map(|name| presence::bucket_of_rows(name))
+        self.buckets
+            .keys()
+            .filter_map(|name| presence::bucket_of_rows(name))
     }
 
     /// A transition may have waited only for them.
@@ -181,14 +261,21 @@ impl State {
         self.settle();
     }
 
-    pub(super) fn set_columns(&mut self, bucket: String, columns: Vec<String>) -> Result<Applied, Refused> {
+    pub(super) fn set_columns(
+        &mut self,
+        bucket: String,
+        columns: Vec<String>,
+    ) -> Result<Applied, Refused> {
         match self.buckets.get_mut(&bucket) {
             Some(known) if known.columns == columns => Ok(Applied::Unchanged),
             Some(known) => {
                 known.columns = columns;
                 Ok(Applied::Changed)
             }
-            None => Err(Refused::NotFound { what: "bucket", name: bucket }),
+            None => Err(Refused::NotFound {
+                what: "bucket",
+                name: bucket,
+            }),
         }
     }
 
@@ -202,7 +289,10 @@ impl State {
         self.check_no_source_fills(&name)?;
         self.release_from_sinks(&name)?;
 
-        let removed = self.buckets.remove(&name).ok_or(Refused::NotFound { what: "bucket", name })?;
+        let removed = self.buckets.remove(&name).ok_or(Refused::NotFound {
+            what: "bucket",
+            name,
+        })?;
         self.remove_parts_of(removed.id);
         Ok(Applied::Removed)
     }

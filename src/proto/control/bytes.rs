@@ -36,14 +36,24 @@ impl Command {
 
 /// The nesting depth of the encoded command, counted only up to one above the limit.
 fn nesting_depth(bytes: &[u8]) -> usize {
-    std::iter::successors(inner_command(bytes), |bytes| inner_command(bytes)).take(NESTING_MAX + 1).count()
+    std::iter::successors(inner_command(bytes), |bytes| inner_command(bytes))
+        .take(NESTING_MAX + 1)
+        .count()
 }
 
 /// The bytes of the command that this one wraps. `None` if it wraps none or is invalid.
 fn inner_command(bytes: &[u8]) -> Option<&[u8]> {
     match postcard::take_from_bytes::<u32>(bytes).ok()? {
-        (ORDERED, rest) => Some(postcard::take_from_bytes::<(Attribution, String)>(rest).ok()?.1),
-        (AUDITED, rest) => Some(postcard::take_from_bytes::<(Attribution, String, AuditRecord)>(rest).ok()?.1),
+        (ORDERED, rest) => Some(
+            postcard::take_from_bytes::<(Attribution, String)>(rest)
+                .ok()?
+                .1,
+        ),
+        (AUDITED, rest) => Some(
+            postcard::take_from_bytes::<(Attribution, String, AuditRecord)>(rest)
+                .ok()?
+                .1,
+        ),
         _ => None,
     }
 }
@@ -56,36 +66,75 @@ mod tests {
     use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
     fn ordered(command: Command) -> Command {
-        let by = Attribution { name: "ann".into(), via: Via::Local, from: None, at_ms: 1 };
-        Command::Ordered { by, what: "notes".into(), command: Box::new(command) }
+        let by = Attribution {
+            name: "ann".into(),
+            via: Via::Local,
+            from: None,
+            at_ms: 1,
+        };
+        Command::Ordered {
+            by,
+            what: "notes".into(),
+            command: Box::new(command),
+        }
     }
 
     #[test]
     fn a_command_is_read_as_it_was_written_and_a_tower_of_orders_is_not() {
         let mut command = Command::Note;
         for _ in 0..=2 {
-            assert_eq!(Command::from_bytes(&command.to_bytes()), Ok(command.clone()));
+            assert_eq!(
+                Command::from_bytes(&command.to_bytes()),
+                Ok(command.clone())
+            );
             command = ordered(command);
         }
-        assert_eq!(Command::from_bytes(&command.to_bytes()), Err(DecodeError::Content));
+        assert_eq!(
+            Command::from_bytes(&command.to_bytes()),
+            Err(DecodeError::Content)
+        );
         let order = ordered(Command::Note).to_bytes();
         let (_note, head) = order.split_last().unwrap();
         let tower = head.repeat(CONTROL_COMMAND_BYTES_MAX / head.len());
         assert_eq!(Command::from_bytes(&tower), Err(DecodeError::Content));
-        assert_eq!(Command::from_bytes(&[Command::Note.to_bytes(), vec![0]].concat()), Err(DecodeError::Content));
-        let long = Command::RemoveBucket { name: "a".repeat(CONTROL_COMMAND_BYTES_MAX) };
-        assert_eq!(Command::from_bytes(&long.to_bytes()), Err(DecodeError::Content));
+        assert_eq!(
+            Command::from_bytes(&[Command::Note.to_bytes(), vec![0]].concat()),
+            Err(DecodeError::Content)
+        );
+        let long = Command::RemoveBucket {
+            name: "a".repeat(CONTROL_COMMAND_BYTES_MAX),
+        };
+        assert_eq!(
+            Command::from_bytes(&long.to_bytes()),
+            Err(DecodeError::Content)
+        );
     }
 
     #[test]
     fn an_audited_command_counts_towards_the_nesting_limit() {
         let audited = |command| {
-            let by = Attribution { name: "ops".into(), via: Via::Local, from: None, at_ms: 1 };
-            Command::Audited { by, what: "notes".into(), record: Box::default(), command: Box::new(command) }
+            let by = Attribution {
+                name: "ops".into(),
+                via: Via::Local,
+                from: None,
+                at_ms: 1,
+            };
+            Command::Audited {
+                by,
+                what: "notes".into(),
+                record: Box::default(),
+                command: Box::new(command),
+            }
         };
         let deepest = audited(ordered(Command::Note));
 
-        assert_eq!(Command::from_bytes(&deepest.to_bytes()), Ok(deepest.clone()));
-        assert_eq!(Command::from_bytes(&audited(deepest).to_bytes()), Err(DecodeError::Content));
+        assert_eq!(
+            Command::from_bytes(&deepest.to_bytes()),
+            Ok(deepest.clone())
+        );
+        assert_eq!(
+            Command::from_bytes(&audited(deepest).to_bytes()),
+            Err(DecodeError::Content)
+        );
     }
 }

@@ -8,8 +8,7 @@ use super::{Applied, Refused, State};
 use crate::tasks::definition::Definition;
 
 /// Why a copy refuses to contact a server.
-pub const COPY_IS_ISOLATED: &str =
-    "this cluster is a restored copy, which contacts no server; if it replaces the site, run `ringfort promote`";
+pub const COPY_IS_ISOLATED: &str = "this cluster is a restored copy, which contacts no server; if it replaces the site, run `ringfort promote`";
 
 /// The backup that a copy was restored from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +26,11 @@ impl State {
 
     /// Refuses an action that would contact a server, if this cluster is a copy.
     pub fn check_not_copy(&self) -> Result<(), Refused> {
-        if self.is_restored_copy() { Err(Reason::Conflict.because(COPY_IS_ISOLATED)) } else { Ok(()) }
+        if self.is_restored_copy() {
+            Err(Reason::Conflict.because(COPY_IS_ISOLATED))
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether a task or source waits for the promotion. That includes the app's tasks, because one that writes before

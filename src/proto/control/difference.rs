@@ -24,21 +24,39 @@ impl Command {
     /// Like [`Self::in_words`], but with the old values if the command changes something in `state`.
     pub fn in_words_at(&self, state: &State) -> String {
         let plain = || {
-            let Self::Cluster(change) = self else { return self.in_words() };
+            let Self::Cluster(change) = self else {
+                return self.in_words();
+            };
             change.in_words(|node| state.machine_label(node))
         };
-        let Some((subject, old, new)) = self.compared(state) else { return plain() };
+        let Some((subject, old, new)) = self.compared(state) else {
+            return plain();
+        };
         let differing = old.iter().zip(&new).filter(|(old, new)| old != new);
-        let changes: Vec<_> = differing.map(|((name, old), (_, new))| format!("{name} from {old} to {new}")).collect();
-        if changes.is_empty() { plain() } else { format!("changes {subject}: {}", changes.join("; ")) }
+        let changes: Vec<_> = differing
+            .map(|((name, old), (_, new))| format!("{name} from {old} to {new}"))
+            .collect();
+        if changes.is_empty() {
+            plain()
+        } else {
+            format!("changes {subject}: {}", changes.join("; "))
+        }
     }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "any other command says all in its own words")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "any other command says all in its own words"
+    )]
     fn compared(&self, state: &State) -> Option<(String, Fields, Fields)> {
         Some(match self {
-            Self::PutBucket { name, definition } | Self::Schema(SchemaCommand::PutMap { name, definition, .. }) => {
-                (format!("bucket `{name}`"), of_bucket(&state.buckets.get(name)?.definition), of_bucket(definition))
-            }
+            Self::PutBucket { name, definition }
+            | Self::Schema(SchemaCommand::PutMap {
+                name, definition, ..
+            }) => (
+                format!("bucket `{name}`"),
+                of_bucket(&state.buckets.get(name)?.definition),
+                of_bucket(definition),
+            ),
             Self::Fleet(FleetCommand::Put { name, definition }) => (
                 format!("fleet `{name}`"),
                 fleets::fields(&state.fleet(name).ok()?.definition),
@@ -46,39 +64,96 @@ impl Command {
             ),
             Self::SetScopes { name, scopes } => {
                 let fields = |scopes| vec![("rights", scope::in_words(scopes))];
-                (format!("user `{name}`"), fields(&state.users.get(name)?.scopes), fields(scopes))
+                (
+                    format!("user `{name}`"),
+                    fields(&state.users.get(name)?.scopes),
+                    fields(scopes),
+                )
             }
             Self::PutUser { name, user } => {
-                let old = state.users.get(name).filter(|old| old.scopes != user.scopes)?;
-                let password =
-                    if old.password_hash == user.password_hash { "" } else { " and replaces their password" };
+                let old = state
+                    .users
+                    .get(name)
+                    .filter(|old| old.scopes != user.scopes)?;
+                let password = if old.password_hash == user.password_hash {
+                    ""
+                } else {
+                    " and replaces their password"
+                };
                 let fields = |scopes| vec![("rights", scope::in_words(scopes))];
-                (format!("user `{name}`{password}"), fields(&old.scopes), fields(&user.scopes))
+                (
+                    format!("user `{name}`{password}"),
+                    fields(&old.scopes),
+                    fields(&user.scopes),
+                )
             }
-            Self::Task(TaskCommand::Put { name, definition, .. }) => {
-                (format!("task `{name}`"), of_task(&state.tasks.all.get(name)?.definition), of_task(definition))
-            }
-            Self::Source(SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. }) => {
+            Self::Task(TaskCommand::Put {
+                name, definition, ..
+            }) => (
+                format!("task `{name}`"),
+                of_task(&state.tasks.all.get(name)?.definition),
+                of_task(definition),
+            ),
+            Self::Source(
+                SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. },
+            ) => {
                 let (old, task) = state.source(name).ok()?;
-                let subject = format!("source `{name}`{}", if put.secret.is_some() { " and its secret" } else { "" });
+                let subject = format!(
+                    "source `{name}`{}",
+                    if put.secret.is_some() {
+                        " and its secret"
+                    } else {
+                        ""
+                    }
+                );
                 // The query may be a secret.
                 let differs_unseen = old.definition.from != put.definition.from
                     && old.definition.public_from() == put.definition.public_from();
-                let note = if differs_unseen { " (the query changes)" } else { "" };
-                (subject, of_source(&old.definition, &task.definition, ""), of_source(&put.definition, &put.task, note))
+                let note = if differs_unseen {
+                    " (the query changes)"
+                } else {
+                    ""
+                };
+                (
+                    subject,
+                    of_source(&old.definition, &task.definition, ""),
+                    of_source(&put.definition, &put.task, note),
+                )
             }
-            Self::Sink(SinkCommand::Put { name, buckets, definition, .. }) => {
+            Self::Sink(SinkCommand::Put {
+                name,
+                buckets,
+                definition,
+                ..
+            }) => {
                 let old = state.sections.sinks.by_name.get(name)?;
                 let before = of_sink(&old.definition, old.feeds.keys().cloned().collect(), "");
                 let has_same_path = old.definition.path_and_query() == definition.path_and_query();
-                let path_note = if has_same_path { "" } else { " (the path changes)" };
-                (format!("sink `{name}`"), before, of_sink(definition, buckets.clone(), path_note))
+                let path_note = if has_same_path {
+                    ""
+                } else {
+                    " (the path changes)"
+                };
+                (
+                    format!("sink `{name}`"),
+                    before,
+                    of_sink(definition, buckets.clone(), path_note),
+                )
             }
             Self::Cluster(Change::Alter { node, zone, weight }) => {
                 let old = state.member(*node)?;
-                let fields = |zone: &str, weight: u32| vec![("zone", zone.to_owned()), ("weight", weight.to_string())];
-                let new = fields(zone.as_ref().unwrap_or(&old.zone), weight.unwrap_or(old.weight));
-                (state.machine_label(*node), fields(&old.zone, old.weight), new)
+                let fields = |zone: &str, weight: u32| {
+                    vec![("zone", zone.to_owned()), ("weight", weight.to_string())]
+                };
+                let new = fields(
+                    zone.as_ref().unwrap_or(&old.zone),
+                    weight.unwrap_or(old.weight),
+                );
+                (
+                    state.machine_label(*node),
+                    fields(&old.zone, old.weight),
+                    new,
+                )
             }
             _ => return None,
         })
@@ -90,7 +165,10 @@ fn of_bucket(it: &bucket::Definition) -> Fields {
         ("n", it.n.to_string()),
         ("r", it.r.to_string()),
         ("w", it.w.to_string()),
-        ("ttl", it.ttl_ms.map_or_else(|| "none".to_owned(), short_duration)),
+        (
+            "ttl",
+            it.ttl_ms.map_or_else(|| "none".to_owned(), short_duration),
+        ),
         ("class", format!("{:?}", it.class).to_lowercase()),
     ]
 }
@@ -98,7 +176,10 @@ fn of_bucket(it: &bucket::Definition) -> Fields {
 fn of_task(it: &Definition) -> Fields {
     vec![
         ("schedule", it.schedule.to_string()),
-        ("call", it.public_call().map_or_else(|| "none".to_owned(), private)),
+        (
+            "call",
+            it.public_call().map_or_else(|| "none".to_owned(), private),
+        ),
         ("late", short_duration(it.late_ms)),
         ("overlap", format!("{:?}", it.overlap).to_lowercase()),
         ("tries", it.tries.to_string()),
@@ -106,7 +187,11 @@ fn of_task(it: &Definition) -> Fields {
     ]
 }
 
-fn of_source(it: &sources::definition::Definition, task: &Definition, address_note: &str) -> Fields {
+fn of_source(
+    it: &sources::definition::Definition,
+    task: &Definition,
+    address_note: &str,
+) -> Fields {
     vec![
         ("address", private(it.public_from()) + address_note),
         ("target", format!("bucket `{}`", it.bucket)),

@@ -5,7 +5,10 @@ use crate::documents::{BUCKET, DocumentCommand, Documents};
 use crate::kv::bucket::Definition;
 
 impl State {
-    pub(super) fn apply_to_documents(&mut self, command: DocumentCommand) -> Result<Applied, Refused> {
+    pub(super) fn apply_to_documents(
+        &mut self,
+        command: DocumentCommand,
+    ) -> Result<Applied, Refused> {
         let mut documents = Documents::clone(&self.sections.documents);
         let applied = documents.apply(command, self.version_floor())?;
         if documents.is_used() && !self.buckets.contains_key(BUCKET) {

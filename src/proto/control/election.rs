@@ -49,7 +49,15 @@ impl ElectionTimer {
     pub fn new(me: NodeId, lease_ms: u64, now_ms: u64, draw: u64) -> Self {
         let patience_ms = lease_ms + draw % lease_ms.max(1);
         let heard_ms = Some(now_ms);
-        Self { me, lease_ms, heard_ms, since_ms: now_ms, patience_ms, attempts: 0, asked: None }
+        Self {
+            me,
+            lease_ms,
+            heard_ms,
+            since_ms: now_ms,
+            patience_ms,
+            attempts: 0,
+            asked: None,
+        }
     }
 
     /// A leader was heard on the raft lane.
@@ -70,7 +78,8 @@ impl ElectionTimer {
 
     /// This node's answer to a pre-vote.
     pub fn hears_leader(&self, now_ms: u64) -> bool {
-        self.heard_ms.is_some_and(|heard| now_ms < heard + self.lease_ms)
+        self.heard_ms
+            .is_some_and(|heard| now_ms < heard + self.lease_ms)
     }
 
     /// Call this often. A majority of each set in `voters` is needed.
@@ -81,7 +90,9 @@ impl ElectionTimer {
             self.asked = None;
             return None;
         }
-        let alone = voters.iter().all(|set| set.len() == 1 && set.contains(&self.me));
+        let alone = voters
+            .iter()
+            .all(|set| set.len() == 1 && set.contains(&self.me));
         if alone && (self.attempts == 0 || self.is_over(now_ms)) {
             self.attempts += 1;
             self.wait(now_ms, self.lease_ms, draw);
@@ -91,10 +102,15 @@ impl ElectionTimer {
             return None;
         }
         self.attempts += 1;
-        self.asked = Some(PreVote { attempt: self.attempts, hear_none: BTreeSet::from([self.me]) });
+        self.asked = Some(PreVote {
+            attempt: self.attempts,
+            hear_none: BTreeSet::from([self.me]),
+        });
         // If too few answer, retry sooner than the first time, because no leader has been heard for long.
         self.wait_with(now_ms, self.lease_ms / 4, draw);
-        Some(Step::Ask { attempt: self.attempts })
+        Some(Step::Ask {
+            attempt: self.attempts,
+        })
     }
 
     /// A voter hears no leader and would vote for this node.
@@ -106,7 +122,10 @@ impl ElectionTimer {
         voters: &[BTreeSet<NodeId>],
         draw: u64,
     ) -> Option<Step> {
-        let asked = self.asked.as_mut().filter(|asked| asked.attempt == attempt)?;
+        let asked = self
+            .asked
+            .as_mut()
+            .filter(|asked| asked.attempt == attempt)?;
         asked.hear_none.insert(from);
         if !voters::is_majority(voters, |node| asked.hear_none.contains(&node)) {
             return None;
@@ -152,9 +171,15 @@ mod tests {
     fn it_waits_for_a_lease_and_a_drawn_part_and_draws_anew_each_time() {
         let mut campaign = ElectionTimer::new(NodeId(1), LEASE, 0, 200);
         assert_eq!(campaign.tick(949, &three(), 0), None);
-        assert_eq!(campaign.tick(950, &three(), 100), Some(Step::Ask { attempt: 1 }));
+        assert_eq!(
+            campaign.tick(950, &three(), 100),
+            Some(Step::Ask { attempt: 1 })
+        );
         assert_eq!(campaign.tick(950 + LEASE / 4 + 99, &three(), 0), None);
-        assert_eq!(campaign.tick(950 + LEASE / 4 + 100, &three(), 0), Some(Step::Ask { attempt: 2 }));
+        assert_eq!(
+            campaign.tick(950 + LEASE / 4 + 100, &three(), 0),
+            Some(Step::Ask { attempt: 2 })
+        );
         campaign.heard(2000, 30);
         assert_eq!(campaign.tick(2000 + LEASE + 29, &three(), 0), None);
         assert!(campaign.tick(2000 + LEASE + 30, &three(), 0).is_some());
@@ -163,26 +188,58 @@ mod tests {
     #[test]
     fn it_stands_only_where_a_majority_hears_no_leader() {
         let mut campaign = of(1);
-        let Some(Step::Ask { attempt }) = campaign.tick(LEASE, &three(), 0) else { panic!() };
-        assert_eq!(campaign.hears_none(NodeId(2), attempt + 1, LEASE, &three(), 0), None, "of another attempt");
-        assert_eq!(campaign.hears_none(NodeId(7), attempt, LEASE, &three(), 0), None, "no voter");
-        assert_eq!(campaign.hears_none(NodeId(2), attempt, LEASE, &three(), 0), Some(Step::Elect));
-        assert_eq!(campaign.hears_none(NodeId(3), attempt, LEASE, &three(), 0), None, "it stands already");
+        let Some(Step::Ask { attempt }) = campaign.tick(LEASE, &three(), 0) else {
+            panic!()
+        };
+        assert_eq!(
+            campaign.hears_none(NodeId(2), attempt + 1, LEASE, &three(), 0),
+            None,
+            "of another attempt"
+        );
+        assert_eq!(
+            campaign.hears_none(NodeId(7), attempt, LEASE, &three(), 0),
+            None,
+            "no voter"
+        );
+        assert_eq!(
+            campaign.hears_none(NodeId(2), attempt, LEASE, &three(), 0),
+            Some(Step::Elect)
+        );
+        assert_eq!(
+            campaign.hears_none(NodeId(3), attempt, LEASE, &three(), 0),
+            None,
+            "it stands already"
+        );
         // During a change of voters both sets need a majority.
         let mut campaign = of(1);
         let changing = vec![(1..=3).map(NodeId).collect(), [1, 4, 5].map(NodeId).into()];
-        assert_eq!(campaign.tick(LEASE, &changing, 0), Some(Step::Ask { attempt: 1 }));
+        assert_eq!(
+            campaign.tick(LEASE, &changing, 0),
+            Some(Step::Ask { attempt: 1 })
+        );
         assert_eq!(campaign.hears_none(NodeId(2), 1, LEASE, &changing, 0), None);
-        assert_eq!(campaign.hears_none(NodeId(5), 1, LEASE, &changing, 0), Some(Step::Elect));
+        assert_eq!(
+            campaign.hears_none(NodeId(5), 1, LEASE, &changing, 0),
+            Some(Step::Elect)
+        );
     }
 
     #[test]
     fn a_leader_that_is_heard_meanwhile_ends_the_attempt() {
         let mut campaign = of(1);
-        assert_eq!(campaign.tick(LEASE, &three(), 0), Some(Step::Ask { attempt: 1 }));
+        assert_eq!(
+            campaign.tick(LEASE, &three(), 0),
+            Some(Step::Ask { attempt: 1 })
+        );
         campaign.heard(LEASE + 1, 0);
-        assert_eq!(campaign.hears_none(NodeId(2), 1, LEASE + 2, &three(), 0), None);
-        assert!(campaign.hears_leader(LEASE + 1 + LEASE - 1) && !campaign.hears_leader(LEASE + 1 + LEASE));
+        assert_eq!(
+            campaign.hears_none(NodeId(2), 1, LEASE + 2, &three(), 0),
+            None
+        );
+        assert!(
+            campaign.hears_leader(LEASE + 1 + LEASE - 1)
+                && !campaign.hears_leader(LEASE + 1 + LEASE)
+        );
     }
 
     #[test]
@@ -190,12 +247,20 @@ mod tests {
         let alone = vec![BTreeSet::from([NodeId(1)])];
         let mut campaign = of(1);
         assert_eq!(campaign.tick(0, &alone, 0), Some(Step::Elect));
-        assert_eq!(campaign.tick(1, &alone, 0), None, "the first one is under way");
+        assert_eq!(
+            campaign.tick(1, &alone, 0),
+            None,
+            "the first one is under way"
+        );
         assert_eq!(campaign.tick(LEASE, &alone, 0), Some(Step::Elect));
         let mut learner = of(4);
         assert_eq!(learner.tick(100 * LEASE, &three(), 0), None);
         let with_it = vec![[1, 2, 4].map(NodeId).into()];
-        assert_eq!(learner.tick(100 * LEASE + 1, &with_it, 0), None, "its time begins with its vote");
+        assert_eq!(
+            learner.tick(100 * LEASE + 1, &with_it, 0),
+            None,
+            "its time begins with its vote"
+        );
         assert!(learner.tick(102 * LEASE, &with_it, 0).is_some());
     }
 
@@ -221,7 +286,9 @@ mod tests {
     fn two_of_three_that_stand_at_the_same_time_are_told_apart_by_their_draws() {
         let mut draws = 1_u64;
         let mut draw = || {
-            draws = draws.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            draws = draws
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             draws >> 33
         };
         for _ in 0..100 {
@@ -229,7 +296,10 @@ mod tests {
             let mut two = of(2);
             let mut apart = None;
             for now in LEASE..20 * LEASE {
-                let stand = (one.tick(now, &three(), draw()).is_some(), two.tick(now, &three(), draw()).is_some());
+                let stand = (
+                    one.tick(now, &three(), draw()).is_some(),
+                    two.tick(now, &three(), draw()).is_some(),
+                );
                 if stand.0 != stand.1 {
                     apart = Some(now);
                     break;

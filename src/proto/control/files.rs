@@ -8,7 +8,10 @@ use crate::kv::bucket::{Definition, Kind};
 use ringfort_base::id::BucketId;
 
 fn chunks_like(files: &Definition) -> Definition {
-    Definition { kind: Kind::Lww, ..*files }
+    Definition {
+        kind: Kind::Lww,
+        ..*files
+    }
 }
 
 impl Bucket {
@@ -31,7 +34,9 @@ impl State {
     }
 
     pub fn check_no_files(&self, name: &str) -> Result<(), Refused> {
-        self.buckets.get(name).map_or(Ok(()), |bucket| bucket.check_holds_values(name))
+        self.buckets
+            .get(name)
+            .map_or(Ok(()), |bucket| bucket.check_holds_values(name))
     }
 
     pub(super) fn add_chunks_bucket(&mut self, of: BucketId, definition: &Definition) {
@@ -45,7 +50,12 @@ impl State {
         definition: &Definition,
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
-        let Some(chunks) = self.chunks_of(files) else { return Ok(None) };
-        Ok(Some((chunks_bucket(files), chunks.redefined(chunks_like(definition), layout)?)))
+        let Some(chunks) = self.chunks_of(files) else {
+            return Ok(None);
+        };
+        Ok(Some((
+            chunks_bucket(files),
+            chunks.redefined(chunks_like(definition), layout)?,
+        )))
     }
 }

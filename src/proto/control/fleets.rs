@@ -73,15 +73,23 @@ impl FleetCommand {
         };
         match self {
             Self::Put { name, definition } => {
-                let fields: Vec<_> =
-                    fields(definition).into_iter().map(|(field, value)| format!("{field} {value}")).collect();
+                let fields: Vec<_> = fields(definition)
+                    .into_iter()
+                    .map(|(field, value)| format!("{field} {value}"))
+                    .collect();
                 format!("sets fleet `{name}`: {}", fields.join("; "))
             }
             Self::Remove { name } => format!("removes fleet `{name}`"),
             Self::Block { name, ids } => format!("blocks {} of fleet `{name}`", devices(ids)),
             Self::Unblock { name, ids } => format!("unblocks {} of fleet `{name}`", devices(ids)),
-            Self::SetVolume { name, bytes_per_hour } => {
-                format!("sets the volume of fleet `{name}`: {}", size::limit_in_words(*bytes_per_hour))
+            Self::SetVolume {
+                name,
+                bytes_per_hour,
+            } => {
+                format!(
+                    "sets the volume of fleet `{name}`: {}",
+                    size::limit_in_words(*bytes_per_hour)
+                )
             }
         }
     }
@@ -89,7 +97,15 @@ impl FleetCommand {
 
 /// A definition's fields for the audit log.
 pub(super) fn fields(it: &Definition) -> Vec<(&'static str, String)> {
-    let list = |patterns: &[Pattern]| private(&patterns.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
+    let list = |patterns: &[Pattern]| {
+        private(
+            &patterns
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(", "),
+        )
+    };
     let keys: Vec<String> = it.keys.iter().map(fleet::PublicKey::fingerprint).collect();
     vec![
         ("keys", format!("[{}]", keys.join(", "))),
@@ -101,20 +117,36 @@ pub(super) fn fields(it: &Definition) -> Vec<(&'static str, String)> {
 
 impl State {
     pub fn fleet(&self, name: &str) -> Result<&Fleet, Refused> {
-        self.sections
-            .fleets
-            .get(name)
-            .ok_or_else(|| Reason::NotFound.because(format!("there is no fleet `{}`", name.escape_debug())))
+        self.sections.fleets.get(name).ok_or_else(|| {
+            Reason::NotFound.because(format!("there is no fleet `{}`", name.escape_debug()))
+        })
     }
 
     pub fn check_device(&self, device: &Device, now_ms: u64) -> Result<(), Lapse> {
-        let fleet = self.sections.fleets.get(&device.fleet).filter(|fleet| device.is_kept_by(fleet.definition.arc()));
+        let fleet = self
+            .sections
+            .fleets
+            .get(&device.fleet)
+            .filter(|fleet| device.is_kept_by(fleet.definition.arc()));
         match fleet {
             None => Err(Lapse::Changed),
             Some(fleet) if fleet.blocked.contains(&device.id) => Err(Lapse::Blocked),
-            Some(_) if device.expires_ms.is_some_and(|expires_ms| now_ms >= expires_ms) => Err(Lapse::Expired),
+            Some(_)
+                if device
+                    .expires_ms
+                    .is_some_and(|expires_ms| now_ms >= expires_ms) =>
+            {
+                Err(Lapse::Expired)
+            }
             Some(_) if now_ms < device.not_before_ms => Err(Lapse::TooEarly),
-            Some(_) if device.sites.as_deref().is_some_and(|sites| !self.is_among(sites)) => Err(Lapse::OtherSite),
+            Some(_)
+                if device
+                    .sites
+                    .as_deref()
+                    .is_some_and(|sites| !self.is_among(sites)) =>
+            {
+                Err(Lapse::OtherSite)
+            }
             Some(_) => Ok(()),
         }
     }
@@ -126,8 +158,16 @@ impl State {
 
     /// The bytes that one device of a fleet may write in an hour; 0 is no limit.
     pub fn fleet_volume(&self, name: &str) -> u64 {
-        let default = if self.has_rule(Rule::LimitsFleetVolumes) { fleet::VOLUME_DEFAULT } else { 0 };
-        self.sections.fleet_volumes.get(name).copied().unwrap_or(default)
+        let default = if self.has_rule(Rule::LimitsFleetVolumes) {
+            fleet::VOLUME_DEFAULT
+        } else {
+            0
+        };
+        self.sections
+            .fleet_volumes
+            .get(name)
+            .copied()
+            .unwrap_or(default)
     }
 
     fn set_volume(&mut self, name: String, bytes_per_hour: u64) -> Result<Applied, Refused> {
@@ -141,7 +181,11 @@ impl State {
     }
 
     pub fn blocked_devices(&self) -> usize {
-        self.sections.fleets.values().map(|fleet| fleet.blocked.len()).sum()
+        self.sections
+            .fleets
+            .values()
+            .map(|fleet| fleet.blocked.len())
+            .sum()
     }
 
     pub(super) fn apply_to_fleets(&mut self, command: FleetCommand) -> Result<Applied, Refused> {
@@ -155,14 +199,19 @@ impl State {
             }
             FleetCommand::Block { name, ids } => self.block(&name, ids, true),
             FleetCommand::Unblock { name, ids } => self.block(&name, ids, false),
-            FleetCommand::SetVolume { name, bytes_per_hour } => self.set_volume(name, bytes_per_hour),
+            FleetCommand::SetVolume {
+                name,
+                bytes_per_hour,
+            } => self.set_volume(name, bytes_per_hour),
         }
     }
 
     fn put_fleet(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {
         let rule = "a fleet's name has 1 to 63 small letters, digits and `. _ -`, and begins with a letter or digit";
         check_bucket_name(&name).map_err(|_other| Reason::Invalid.because(rule))?;
-        definition.check().map_err(|why| Reason::Invalid.because(why))?;
+        definition
+            .check()
+            .map_err(|why| Reason::Invalid.because(why))?;
         let others = self
             .sections
             .fleets
@@ -170,8 +219,13 @@ impl State {
             .filter(|(other, _)| **other != name)
             .flat_map(|(_, other)| other.definition.patterns());
         for other in others.chain(definition.patterns()) {
-            let pairs = definition.patterns().flat_map(|own| [(own, other), (other, own)]);
-            if let Some((outer, inner)) = pairs.into_iter().find(|(outer, inner)| outer.could_enter(inner)) {
+            let pairs = definition
+                .patterns()
+                .flat_map(|own| [(own, other), (other, own)]);
+            if let Some((outer, inner)) = pairs
+                .into_iter()
+                .find(|(outer, inner)| outer.could_enter(inner))
+            {
                 return Err(Reason::Invalid.because(format!(
                     "a device of `{outer}` could reach `{inner}` by its id; give each a prefix of its own"
                 )));
@@ -181,30 +235,53 @@ impl State {
             Some(known) if *known.definition == definition => return Ok(Applied::Unchanged),
             Some(known) => (known.blocked.clone(), Applied::Changed),
             None if self.sections.fleets.len() >= FLEETS_MAX => {
-                return Err(Reason::Full.because(format!("a cluster has at most {FLEETS_MAX} fleets")));
+                return Err(
+                    Reason::Full.because(format!("a cluster has at most {FLEETS_MAX} fleets"))
+                );
             }
             None => (Shared::default(), Applied::Made),
         };
-        self.sections.fleets.insert(name, Fleet { definition: definition.into(), blocked });
+        self.sections.fleets.insert(
+            name,
+            Fleet {
+                definition: definition.into(),
+                blocked,
+            },
+        );
         Ok(applied)
     }
 
-    fn block(&mut self, name: &str, ids: Vec<String>, is_blocked: bool) -> Result<Applied, Refused> {
+    fn block(
+        &mut self,
+        name: &str,
+        ids: Vec<String>,
+        is_blocked: bool,
+    ) -> Result<Applied, Refused> {
         if ids.len() > IDS_AT_ONCE {
             return Err(Reason::Invalid.because(format!("ids: at most {IDS_AT_ONCE} at once")));
         }
-        ids.iter().try_for_each(|id| fleet::check_id(id)).map_err(|why| Reason::Invalid.because(why))?;
+        ids.iter()
+            .try_for_each(|id| fleet::check_id(id))
+            .map_err(|why| Reason::Invalid.because(why))?;
         let known = &self.fleet(name)?.blocked;
-        let changes: BTreeSet<String> = ids.into_iter().filter(|id| known.contains(id) != is_blocked).collect();
+        let changes: BTreeSet<String> = ids
+            .into_iter()
+            .filter(|id| known.contains(id) != is_blocked)
+            .collect();
         if changes.is_empty() {
             return Ok(Applied::Unchanged);
         }
         if is_blocked && self.blocked_devices() + changes.len() > BLOCKED_MAX {
-            return Err(Reason::Full
-                .because(format!("a cluster blocks at most {BLOCKED_MAX} devices; replace the fleet's key instead")));
+            return Err(Reason::Full.because(format!(
+                "a cluster blocks at most {BLOCKED_MAX} devices; replace the fleet's key instead"
+            )));
         }
         if let Some(Fleet { blocked, .. }) = self.sections.fleets.get_mut(name) {
-            if is_blocked { blocked.extend(changes) } else { blocked.retain(|id| !changes.contains(id)) }
+            if is_blocked {
+                blocked.extend(changes)
+            } else {
+                blocked.retain(|id| !changes.contains(id))
+            }
         }
         Ok(Applied::Changed)
     }
@@ -219,16 +296,30 @@ mod tests {
     use ringfort_base::codec;
 
     fn put(name: &str, keys: &[u8], read: &[&str]) -> Command {
-        let keys = keys.iter().map(|byte| PublicKey::Ed25519(vec![*byte])).collect();
-        let read = read.iter().map(|text| Pattern::parse(text).unwrap()).collect();
+        let keys = keys
+            .iter()
+            .map(|byte| PublicKey::Ed25519(vec![*byte]))
+            .collect();
+        let read = read
+            .iter()
+            .map(|text| Pattern::parse(text).unwrap())
+            .collect();
         Command::Fleet(FleetCommand::Put {
             name: name.to_owned(),
-            definition: Definition { keys, read, write: Vec::new(), rate: 9 },
+            definition: Definition {
+                keys,
+                read,
+                write: Vec::new(),
+                rate: 9,
+            },
         })
     }
 
     fn block() -> Command {
-        Command::Fleet(FleetCommand::Block { name: "f".to_owned(), ids: vec!["x".to_owned()] })
+        Command::Fleet(FleetCommand::Block {
+            name: "f".to_owned(),
+            ids: vec!["x".to_owned()],
+        })
     }
 
     fn with_fleet() -> State {
@@ -259,8 +350,16 @@ mod tests {
             (vec![put("f", &[2, 1], &["c/", "b/{id}/"])], Ok(())),
             (vec![put("f", &[2], &["b/{id}/"])], Err(Lapse::Changed)),
             (vec![put("f", &[1], &["c/"])], Err(Lapse::Changed)),
-            (vec![block(), put("f", &[1, 2], &["b/{id}/"])], Err(Lapse::Blocked)),
-            (vec![Command::Fleet(FleetCommand::Remove { name: "f".to_owned() })], Err(Lapse::Changed)),
+            (
+                vec![block(), put("f", &[1, 2], &["b/{id}/"])],
+                Err(Lapse::Blocked),
+            ),
+            (
+                vec![Command::Fleet(FleetCommand::Remove {
+                    name: "f".to_owned(),
+                })],
+                Err(Lapse::Changed),
+            ),
         ] {
             let mut state = state.clone();
             for command in commands {
@@ -278,10 +377,19 @@ mod tests {
             put("g", &[1], &["b/shared/"]),
             put("g", &[1], &["c/a{id}", "c/ab{id}"]),
         ] {
-            assert!(state.apply(wrong).unwrap_err().to_string().contains("could reach"));
+            assert!(
+                state
+                    .apply(wrong)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("could reach")
+            );
         }
         assert_eq!(state, with_fleet());
-        assert_eq!(state.apply(put("g", &[1], &["b", "b/{id}"])), Ok(Applied::Made));
+        assert_eq!(
+            state.apply(put("g", &[1], &["b", "b/{id}"])),
+            Ok(Applied::Made)
+        );
     }
 
     #[test]
@@ -289,7 +397,11 @@ mod tests {
         let mut state = with_fleet();
         state.apply(block()).unwrap();
         let bytes = postcard::to_vec(&state).unwrap();
-        assert!(codec::hex(&bytes).ends_with("0b13010166010001010101620001012f0009010178"), "{}", codec::hex(&bytes));
+        assert!(
+            codec::hex(&bytes).ends_with("0b13010166010001010101620001012f0009010178"),
+            "{}",
+            codec::hex(&bytes)
+        );
         assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
         let hex = |command| codec::hex(&postcard::to_vec(&command).unwrap());
         assert_eq!(

@@ -24,7 +24,14 @@ impl State {
     }
 
     pub(super) fn raise_stamps(&mut self, name: String, floor_ms: u64) -> Result<Applied, Refused> {
-        let id = self.buckets.get(&name).ok_or(Refused::NotFound { what: "bucket", name })?.id;
+        let id = self
+            .buckets
+            .get(&name)
+            .ok_or(Refused::NotFound {
+                what: "bucket",
+                name,
+            })?
+            .id;
         let floor = Stamp::after(floor_ms, self.stamp_floor(id));
         self.sections.stamp_floors.insert(id, floor);
         Ok(Applied::Changed)
@@ -42,7 +49,8 @@ impl State {
 
     /// The fences of a new task or register are above it.
     pub(super) fn fence_floor(&self) -> u64 {
-        floor_after_restore(0, self.sections.restored_ms).saturating_add(self.recoveries() * FENCE_JUMP)
+        floor_after_restore(0, self.sections.restored_ms)
+            .saturating_add(self.recoveries() * FENCE_JUMP)
     }
 
     /// The number of a document's next version is above it.
@@ -50,6 +58,8 @@ impl State {
         if !self.has_rule(Rule::SkipsDocumentVersions) {
             return 0;
         }
-        self.sections.restored_ms.saturating_add(self.recoveries() * VERSION_JUMP)
+        self.sections
+            .restored_ms
+            .saturating_add(self.recoveries() * VERSION_JUMP)
     }
 }

@@ -31,14 +31,21 @@ impl Level {
 
     /// The highest level that a release reads, as far as this program knows. The default for an unsupported release.
     pub fn of(name: &str) -> Self {
-        let reached = FIRST_RELEASES.into_iter().filter(|(_, first)| !release::is_newer(first, name));
+        let reached = FIRST_RELEASES
+            .into_iter()
+            .filter(|(_, first)| !release::is_newer(first, name));
         reached.map(|(level, _)| level).max().unwrap_or_default()
     }
 
     /// This level with its first release. `None` for a level at which this program does not serve.
     pub fn format(self) -> Option<Format> {
-        let (level, first) = FIRST_RELEASES.into_iter().find(|(level, _)| *level == self)?;
-        Some(Format { level, release: first.to_owned() })
+        let (level, first) = FIRST_RELEASES
+            .into_iter()
+            .find(|(level, _)| *level == self)?;
+        Some(Format {
+            level,
+            release: first.to_owned(),
+        })
     }
 }
 
@@ -87,35 +94,66 @@ impl Command {
         if let Self::Ordered { command, .. } | Self::Audited { command, .. } = self {
             return command.raises_to();
         }
-        if let Self::RaiseLevel(format) = self { Some(format) } else { None }
+        if let Self::RaiseLevel(format) = self {
+            Some(format)
+        } else {
+            None
+        }
     }
 }
 
 impl State {
     pub fn level(&self) -> Level {
-        self.sections.format.as_ref().map(|format| format.level).unwrap_or_default()
+        self.sections
+            .format
+            .as_ref()
+            .map(|format| format.level)
+            .unwrap_or_default()
     }
 
     /// Whether a node understands the messages of this level. That is enough for one that stores no new format.
     pub fn understands(&self, node: NodeId, level: Level) -> bool {
-        self.level() >= level || self.member(node).is_some_and(|member| Level::of(&member.release) >= level)
+        self.level() >= level
+            || self
+                .member(node)
+                .is_some_and(|member| Level::of(&member.release) >= level)
     }
 
     /// Fails while a machine runs an older release, or a rollback could bring one back.
     pub fn check_raise(&self, format: &Format) -> Result<(), Refused> {
         let is_older = |name: &str| release::is_newer(&format.release, name);
-        let refuse = |why: String| Err(Refused::Level(format!("this needs release {}, but {why}", format.release)));
-        let members: Vec<_> = self.members.values().filter(|member| member.state != MemberState::Removed).collect();
+        let refuse = |why: String| {
+            Err(Refused::Level(format!(
+                "this needs release {}, but {why}",
+                format.release
+            )))
+        };
+        let members: Vec<_> = self
+            .members
+            .values()
+            .filter(|member| member.state != MemberState::Removed)
+            .collect();
         // A founder raises the level before it has announced its release.
         let has_told = |name: &str| !name.is_empty() || members.len() > 1;
-        if let Some(old) = members.iter().find(|member| has_told(&member.release) && is_older(&member.release)) {
+        if let Some(old) = members
+            .iter()
+            .find(|member| has_told(&member.release) && is_older(&member.release))
+        {
             let name = &old.name;
             let runs = &old.release;
-            let finish = self.update.open_releases().next().map_or("", |_| ", then run `ringfort update finish`");
-            return refuse(format!("{name} still runs {runs}; update all machines{finish}"));
+            let finish = self
+                .update
+                .open_releases()
+                .next()
+                .map_or("", |_| ", then run `ringfort update finish`");
+            return refuse(format!(
+                "{name} still runs {runs}; update all machines{finish}"
+            ));
         }
         match self.update.open_releases().find(|name| is_older(name)) {
-            Some(old) => refuse(format!("the cluster can still go back to {old}; run `ringfort update finish` first")),
+            Some(old) => refuse(format!(
+                "the cluster can still go back to {old}; run `ringfort update finish` first"
+            )),
             None => Ok(()),
         }
     }
@@ -137,12 +175,17 @@ impl State {
         if needed <= self.level() {
             return Ok(());
         }
-        Err(Refused::Level(format!("this needs format level {}; run `ringfort update finish` first", needed.0)))
+        Err(Refused::Level(format!(
+            "this needs format level {}; run `ringfort update finish` first",
+            needed.0
+        )))
     }
 
     /// Keeps a program out that cannot read the cluster's data.
     pub(super) fn check_release(&self, runs: &str) -> Result<(), Refused> {
-        let Some(Format { release: first, .. }) = &self.sections.format else { return Ok(()) };
+        let Some(Format { release: first, .. }) = &self.sections.format else {
+            return Ok(());
+        };
         if !release::is_newer(first, runs) {
             return Ok(());
         }

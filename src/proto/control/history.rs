@@ -57,7 +57,10 @@ impl History {
     /// The tip of the entries before `next`.
     pub fn tip(&self, next: u64) -> Tip {
         match self.branches.iter().rfind(|branch| branch.first < next) {
-            Some(branch) => Tip::Entry { branch: branch.id, index: branch.last.min(next - 1) },
+            Some(branch) => Tip::Entry {
+                branch: branch.id,
+                index: branch.last.min(next - 1),
+            },
             None if self.is_truncated => Tip::Unknown,
             None => Tip::None,
         }
@@ -66,22 +69,46 @@ impl History {
     /// The lowest bucket number that the two histories may have issued differently. `None` if they have no common part
     /// that both remember.
     pub fn first_disputed_bucket(&self, other: &Self) -> Option<u32> {
-        let position_in_other = |branch: &Branch| other.branches.iter().rposition(|known| known.id == branch.id);
-        let common = self.branches.iter().enumerate().rev().find_map(|(at, it)| Some((at, position_in_other(it)?)));
+        let position_in_other = |branch: &Branch| {
+            other
+                .branches
+                .iter()
+                .rposition(|known| known.id == branch.id)
+        };
+        let common = self
+            .branches
+            .iter()
+            .enumerate()
+            .rev()
+            .find_map(|(at, it)| Some((at, position_in_other(it)?)));
         let (own, theirs) = match common {
             Some((own, theirs)) => (own + 1, theirs + 1),
             None if self.is_truncated || other.is_truncated => return None,
             None => (0, 0),
         };
 
-        let after_fork = self.branches.get(own).into_iter().chain(other.branches.get(theirs));
-        Some(after_fork.map(|branch| branch.next_bucket).min().unwrap_or(u32::MAX))
+        let after_fork = self
+            .branches
+            .get(own)
+            .into_iter()
+            .chain(other.branches.get(theirs));
+        Some(
+            after_fork
+                .map(|branch| branch.next_bucket)
+                .min()
+                .unwrap_or(u32::MAX),
+        )
     }
 
     /// Adds an entry that is not blank. `branch` is the id of the branch that it begins, if any.
     pub fn add(&mut self, index: u64, branch: Option<u64>, next_bucket: u32) {
         match (branch, self.branches.back_mut()) {
-            (Some(id), _) => self.branches.push_back(Branch { id, first: index, last: index, next_bucket }),
+            (Some(id), _) => self.branches.push_back(Branch {
+                id,
+                first: index,
+                last: index,
+                next_bucket,
+            }),
             (None, Some(current)) => current.last = index,
             (None, None) => {}
         }
@@ -107,7 +134,10 @@ pub struct Lineage {
 impl Lineage {
     /// Whether this log has every entry that `other` has applied. `None` if it does not remember that far back.
     pub fn contains(&self, other: &Self) -> Option<bool> {
-        match (self.history.tip(other.applied), other.history.tip(other.applied)) {
+        match (
+            self.history.tip(other.applied),
+            other.history.tip(other.applied),
+        ) {
             // A new node, or one that was last up below level 4.
             (Tip::Unknown, Tip::None) => Some(true),
             (Tip::Unknown, _) => None,
@@ -140,8 +170,14 @@ impl HistoryMark {
 
     /// `None` before the first branch, when peers may run a release that knows no marks.
     pub fn of(history: &History, next: u64) -> Option<Self> {
-        let Tip::Entry { branch, index } = history.tip(next) else { return None };
-        Some(Self { next, branch, index })
+        let Tip::Entry { branch, index } = history.tip(next) else {
+            return None;
+        };
+        Some(Self {
+            next,
+            branch,
+            index,
+        })
     }
 
     pub fn before(self, request: &[u8]) -> Vec<u8> {
@@ -156,7 +192,14 @@ impl HistoryMark {
             let (branch, rest) = rest.split_first_chunk()?;
             let (index, request) = rest.split_first_chunk()?;
             let [next, branch, index] = [*next, *branch, *index].map(u64::from_le_bytes);
-            Some((Some(Self { next, branch, index }), request))
+            Some((
+                Some(Self {
+                    next,
+                    branch,
+                    index,
+                }),
+                request,
+            ))
         };
         parse().unwrap_or((None, bytes))
     }
@@ -164,14 +207,24 @@ impl HistoryMark {
     /// Whether a node that has applied the entries before `applied` can see that it has another history.
     pub fn contradicts(self, history: &History, applied: u64) -> bool {
         let own = history.tip(self.next);
-        applied >= self.next && own != Tip::Unknown && own != Tip::Entry { branch: self.branch, index: self.index }
+        applied >= self.next
+            && own != Tip::Unknown
+            && own
+                != Tip::Entry {
+                    branch: self.branch,
+                    index: self.index,
+                }
     }
 }
 
 impl Command {
     /// The id of the branch that this command begins.
     pub fn begins_branch(&self) -> Option<u64> {
-        if let Self::BeginBranch { id } = self { Some(*id) } else { None }
+        if let Self::BeginBranch { id } = self {
+            Some(*id)
+        } else {
+            None
+        }
     }
 }
 
@@ -191,7 +244,10 @@ impl State {
 
     /// The names of the user's buckets from this number on.
     pub fn buckets_from(&self, number: u32) -> Vec<String> {
-        self.user_buckets().filter(|(_, bucket)| number_of(bucket.id) >= number).map(|(name, _)| name.clone()).collect()
+        self.user_buckets()
+            .filter(|(_, bucket)| number_of(bucket.id) >= number)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// The bucket number from which a node must drop its data, before it replaces this state by `new`. `None` if all its
@@ -203,17 +259,32 @@ impl State {
         }
 
         let (own, theirs) = (&self.sections.history, &new.sections.history);
-        let by_history = own.first_disputed_bucket(theirs).filter(|_| own.tip(applied) != theirs.tip(applied));
+        let by_history = own
+            .first_disputed_bucket(theirs)
+            .filter(|_| own.tip(applied) != theirs.tip(applied));
 
         // Without a history, only a name shows that an id was issued twice. No bucket is renamed at those levels.
         let is_disputed = |(name, id): &(&String, _)| {
-            new.buckets.iter().any(|(other, bucket)| number_of(bucket.id) == *id && other != *name)
+            new.buckets
+                .iter()
+                .any(|(other, bucket)| number_of(bucket.id) == *id && other != *name)
         };
-        let unrecorded = self.buckets.iter().filter(|_| self.level() < Level::FOUR && new.level() < Level::FOUR);
-        let by_name = unrecorded.map(|(name, it)| (name, number_of(it.id))).filter(is_disputed).map(|(_, id)| id);
+        let unrecorded = self
+            .buckets
+            .iter()
+            .filter(|_| self.level() < Level::FOUR && new.level() < Level::FOUR);
+        let by_name = unrecorded
+            .map(|(name, it)| (name, number_of(it.id)))
+            .filter(is_disputed)
+            .map(|(_, id)| id);
 
         let first = by_name.chain(by_history).min()?;
-        (self.next_bucket > first || new.buckets.values().any(|bucket| number_of(bucket.id) >= first)).then_some(first)
+        (self.next_bucket > first
+            || new
+                .buckets
+                .values()
+                .any(|bucket| number_of(bucket.id) >= first))
+        .then_some(first)
     }
 }
 
@@ -226,11 +297,18 @@ mod tests {
     fn log(entries: &str) -> Lineage {
         let mut history = History::default();
         let mut next_bucket = 1;
-        for (index, entry) in (0..).zip(entries.chars()).filter(|(_, entry)| *entry != '.') {
+        for (index, entry) in (0..)
+            .zip(entries.chars())
+            .filter(|(_, entry)| *entry != '.')
+        {
             history.add(index, entry.to_digit(10).map(u64::from), next_bucket);
             next_bucket += u32::from(entry == 'b');
         }
-        Lineage { history, applied: entries.len() as u64, end: entries.len() as u64 }
+        Lineage {
+            history,
+            applied: entries.len() as u64,
+            end: entries.len() as u64,
+        }
     }
 
     #[test]
@@ -249,18 +327,30 @@ mod tests {
             assert!(log(whole).diverges_from(&log(other)), "{other}");
         }
         assert!(
-            !log(whole).diverges_from(&Lineage { applied: 5, ..log("b.1bbb") }),
+            !log(whole).diverges_from(&Lineage {
+                applied: 5,
+                ..log("b.1bbb")
+            }),
             "an entry that was never committed"
         );
     }
 
     #[test]
     fn buckets_are_disputed_from_the_fork_on() {
-        for (one, other, first) in
-            [("1bbb", "1b.2b", 2), ("1b.2bb.3b", "1b.2b.4bb", 3), ("b1b", "bb", 2), ("1b", "2b", 1)]
-        {
+        for (one, other, first) in [
+            ("1bbb", "1b.2b", 2),
+            ("1b.2bb.3b", "1b.2b.4bb", 3),
+            ("b1b", "bb", 2),
+            ("1b", "2b", 1),
+        ] {
             let (one, other) = (log(one).history, log(other).history);
-            assert_eq!([one.first_disputed_bucket(&other), other.first_disputed_bucket(&one)], [Some(first); 2]);
+            assert_eq!(
+                [
+                    one.first_disputed_bucket(&other),
+                    other.first_disputed_bucket(&one)
+                ],
+                [Some(first); 2]
+            );
         }
     }
 
@@ -272,7 +362,13 @@ mod tests {
             assert_eq!(leader.contains(&absent), Some(true));
             leader.history.add(id, Some(id), 2);
         }
-        assert_eq!((leader.contains(&absent), leader.history.first_disputed_bucket(&absent.history)), (None, None));
+        assert_eq!(
+            (
+                leader.contains(&absent),
+                leader.history.first_disputed_bucket(&absent.history)
+            ),
+            (None, None)
+        );
         assert_eq!(leader.contains(&Lineage::default()), Some(true));
     }
 
@@ -280,16 +376,25 @@ mod tests {
     fn a_mark_contradicts_only_another_history_that_has_reached_it() {
         let mark = HistoryMark::of(&log("1b.2b").history, 5).unwrap();
         let contradicts = |entries| mark.contradicts(&log(entries).history, log(entries).applied);
-        assert_eq!(["1b.2bb", "1b.3", "1b.3b", "1bbbb"].map(contradicts), [false, false, true, true]);
+        assert_eq!(
+            ["1b.2bb", "1b.3", "1b.3b", "1bbbb"].map(contradicts),
+            [false, false, true, true]
+        );
 
         let bytes = mark.before(b"r");
-        assert_eq!(codec::hex(&bytes), "ff05000000000000000200000000000000040000000000000072");
+        assert_eq!(
+            codec::hex(&bytes),
+            "ff05000000000000000200000000000000040000000000000072"
+        );
         assert_eq!(HistoryMark::split(&bytes), (Some(mark), b"r".as_slice()));
         assert_eq!(HistoryMark::split(b"r"), (None, b"r".as_slice()));
     }
 
     #[test]
     fn a_history_is_stored_in_these_bytes() {
-        assert_eq!(codec::hex(&postcard::to_vec(&log("1b.2b").history).unwrap()), "02010001010203040200");
+        assert_eq!(
+            codec::hex(&postcard::to_vec(&log("1b.2b").history).unwrap()),
+            "02010001010203040200"
+        );
     }
 }

@@ -49,7 +49,12 @@ impl State {
 
     fn change_parts(&mut self, change: Change) -> Result<Applied, Refused> {
         match change {
-            Change::Invite { hash, made_ms, expires_ms, replaces } => self.invite(hash, made_ms, expires_ms, replaces),
+            Change::Invite {
+                hash,
+                made_ms,
+                expires_ms,
+                replaces,
+            } => self.invite(hash, made_ms, expires_ms, replaces),
             Change::RemoveInvite { id } => self.remove_invite(id),
             Change::Admit(admission) => {
                 let applied = self.admit(*admission)?;
@@ -67,12 +72,23 @@ impl State {
                 Ok(Applied::Changed)
             }
             Change::ClearPlan => Ok(self.clear_plan()),
-            Change::CommitPlan { version, accept_loss } => self.commit_plan(version, &accept_loss),
+            Change::CommitPlan {
+                version,
+                accept_loss,
+            } => self.commit_plan(version, &accept_loss),
             Change::SetLayoutCommit(layout_commit) => {
                 let before = std::mem::replace(&mut self.layout_commit, layout_commit);
-                Ok(if before == layout_commit { Applied::Unchanged } else { Applied::Changed })
+                Ok(if before == layout_commit {
+                    Applied::Unchanged
+                } else {
+                    Applied::Changed
+                })
             }
-            Change::Report { node, adopted, synced } => self.report(node, adopted, &synced),
+            Change::Report {
+                node,
+                adopted,
+                synced,
+            } => self.report(node, adopted, &synced),
             Change::Lost { node } => {
                 self.known(node)?;
                 if !self.layout.lists(node) {
@@ -84,7 +100,10 @@ impl State {
             }
             Change::Recovered { generation } => {
                 if generation <= self.generation {
-                    return Err(Refused::OldGeneration { given: generation, known: self.generation });
+                    return Err(Refused::OldGeneration {
+                        given: generation,
+                        known: self.generation,
+                    });
                 }
                 self.generation = generation;
                 Ok(Applied::Changed)
@@ -95,7 +114,9 @@ impl State {
     /// The numbers on which verdicts for operators are based. Internal buckets, such as the task ledger, must not lower
     /// them.
     pub fn user_numbers(&self) -> Vec<BucketNumbers> {
-        self.user_buckets().map(|(_, bucket)| bucket.numbers).collect()
+        self.user_buckets()
+            .map(|(_, bucket)| bucket.numbers)
+            .collect()
     }
 
     pub fn numbers(&self) -> Vec<BucketNumbers> {
@@ -129,18 +150,35 @@ impl State {
         self.staged = None.into();
         for (node, member) in self.members.iter_mut() {
             if member.state == MemberState::Leaving && self.layout.nodes.contains_key(node) {
-                member.become_state(MemberState::Member, "the plan by which it was to leave was dropped");
+                member.become_state(
+                    MemberState::Member,
+                    "the plan by which it was to leave was dropped",
+                );
             }
         }
         Applied::Changed
     }
 
-    fn commit_plan(&mut self, version: u64, accept_loss: &BTreeSet<NodeId>) -> Result<Applied, Refused> {
-        let Some(staged) = self.staged.as_ref().filter(|staged| staged.version == version) else {
-            return Err(Refused::NoPlan { given: version, staged: self.staged.as_ref().map(|staged| staged.version) });
+    fn commit_plan(
+        &mut self,
+        version: u64,
+        accept_loss: &BTreeSet<NodeId>,
+    ) -> Result<Applied, Refused> {
+        let Some(staged) = self
+            .staged
+            .as_ref()
+            .filter(|staged| staged.version == version)
+        else {
+            return Err(Refused::NoPlan {
+                given: version,
+                staged: self.staged.as_ref().map(|staged| staged.version),
+            });
         };
         let plan = staged.plan.clone();
-        if let Some(node) = accept_loss.iter().find(|node| self.member(**node).is_some()) {
+        if let Some(node) = accept_loss
+            .iter()
+            .find(|node| self.member(**node).is_some())
+        {
             return Err(Refused::StillMember(*node));
         }
         let listed = accept_loss.iter().filter(|node| self.layout.lists(**node));
@@ -148,26 +186,41 @@ impl State {
         let numbers = self.numbers();
         self.force();
         // The plan was current when it was staged, and the forced steps since do not invalidate it.
-        let plan = Plan { base: self.layout.planned, ..plan };
+        let plan = Plan {
+            base: self.layout.planned,
+            ..plan
+        };
         self.layout.commit(plan, &numbers)?;
         self.staged = None.into();
         self.force();
         Ok(Applied::Changed)
     }
 
-    fn report(&mut self, node: NodeId, adopted: u64, synced: &[(PartitionId, u64)]) -> Result<Applied, Refused> {
+    fn report(
+        &mut self,
+        node: NodeId,
+        adopted: u64,
+        synced: &[(PartitionId, u64)],
+    ) -> Result<Applied, Refused> {
         if synced.len() > 2 * PARTITIONS {
             let range = format!("at most {}: two lists for each partition", 2 * PARTITIONS);
-            return Err(
-                OutOfRange { field: "the number of lists in a report", given: synced.len() as u64, range }.into()
-            );
+            return Err(OutOfRange {
+                field: "the number of lists in a report",
+                given: synced.len() as u64,
+                range,
+            }
+            .into());
         }
         // A leaving node's reports count until it is out of every list. A removed node's do not.
         self.known(node)?;
         let before = self.layout.clone();
         let numbers = self.numbers();
         self.layout.report(node, adopted, synced, &numbers);
-        Ok(if self.layout == before { Applied::Unchanged } else { Applied::Changed })
+        Ok(if self.layout == before {
+            Applied::Unchanged
+        } else {
+            Applied::Changed
+        })
     }
 
     /// Applies all consequences of a command. It is idempotent.
@@ -186,7 +239,10 @@ impl State {
     }
 
     fn drop_old_numbers(&mut self) {
-        let changing = self.buckets.iter().filter(|(_, bucket)| bucket.numbers.old.is_some());
+        let changing = self
+            .buckets
+            .iter()
+            .filter(|(_, bucket)| bucket.numbers.old.is_some());
         let settled = changing.filter(|(_, bucket)| self.layout.is_settled(bucket.numbers));
         let settled: Vec<String> = settled.map(|(name, _)| name.clone()).collect();
         for name in settled {
@@ -212,7 +268,12 @@ impl State {
     /// refuse it.
     fn commit_wanted(&mut self) {
         let wanted = self.wanted();
-        if wanted == self.layout.nodes || !self.layout.assignments().all(|(_, assignment)| can_be_aimed(assignment)) {
+        if wanted == self.layout.nodes
+            || !self
+                .layout
+                .assignments()
+                .all(|(_, assignment)| can_be_aimed(assignment))
+        {
             return;
         }
         let plan = Plan::new(&self.layout, wanted);
@@ -223,7 +284,11 @@ impl State {
 
     /// Recomputes a stale staged plan for those of its nodes that remain.
     fn renew_staged(&mut self) {
-        let Some(staged) = self.staged.as_ref().filter(|staged| staged.plan.base != self.layout.planned) else {
+        let Some(staged) = self
+            .staged
+            .as_ref()
+            .filter(|staged| staged.plan.base != self.layout.planned)
+        else {
             return;
         };
         let nodes = staged.plan.nodes.clone();
@@ -238,20 +303,36 @@ impl State {
     fn move_members(&mut self) {
         let layout: &Layout = &self.layout;
         let comes = |node: NodeId, assignment: &Assignment| {
-            let next = assignment.next.as_ref().is_some_and(|next| next.list.owners.contains(&node));
+            let next = assignment
+                .next
+                .as_ref()
+                .is_some_and(|next| next.list.owners.contains(&node));
             next && !assignment.now.owners.contains(&node)
         };
         let has_joined = |node: NodeId| {
-            layout.nodes.contains_key(&node) && !layout.assignments().any(|(_, assignment)| comes(node, assignment))
+            layout.nodes.contains_key(&node)
+                && !layout
+                    .assignments()
+                    .any(|(_, assignment)| comes(node, assignment))
         };
         let moved = |(node, state): (NodeId, MemberState)| match state {
-            MemberState::Joining if has_joined(node) => Some((node, MemberState::Member, "it has joined")),
-            MemberState::Leaving if !layout.lists(node) => {
-                Some((node, MemberState::Removed, "it left, and others have what it had"))
+            MemberState::Joining if has_joined(node) => {
+                Some((node, MemberState::Member, "it has joined"))
             }
-            MemberState::Joining | MemberState::Member | MemberState::Leaving | MemberState::Removed => None,
+            MemberState::Leaving if !layout.lists(node) => Some((
+                node,
+                MemberState::Removed,
+                "it left, and others have what it had",
+            )),
+            MemberState::Joining
+            | MemberState::Member
+            | MemberState::Leaving
+            | MemberState::Removed => None,
         };
-        let states = self.members.iter().map(|(node, member)| (*node, member.state));
+        let states = self
+            .members
+            .iter()
+            .map(|(node, member)| (*node, member.state));
         let moves: Vec<_> = states.filter_map(moved).collect();
         for (node, state, reason) in moves {
             if let Some(member) = self.members.get_mut(&node) {
@@ -263,9 +344,17 @@ impl State {
     /// The candidates that the members call for: all that stay. But a single owner remains alone until there are three.
     pub(super) fn wanted(&self) -> BTreeMap<NodeId, Candidate> {
         let owners = self.candidates(|_| true);
-        let owners: Vec<NodeId> =
-            owners.into_iter().filter(|(_, candidate)| candidate.weight > 0).map(|(node, _)| node).collect();
-        let owns = |node: &&NodeId| self.layout.nodes.get(node).is_some_and(|candidate| candidate.weight > 0);
+        let owners: Vec<NodeId> = owners
+            .into_iter()
+            .filter(|(_, candidate)| candidate.weight > 0)
+            .map(|(node, _)| node)
+            .collect();
+        let owns = |node: &&NodeId| {
+            self.layout
+                .nodes
+                .get(node)
+                .is_some_and(|candidate| candidate.weight > 0)
+        };
         let present = owners.iter().filter(owns).count();
         if owners.len() >= GROWN || present > 1 {
             return self.candidates(|_| true);
@@ -276,8 +365,14 @@ impl State {
 
     /// The node that owns everything while there is no third node, if `node` is the second.
     pub fn only_owner_beside(&self, node: NodeId) -> Option<&Member> {
-        let only = self.layout.nodes.keys().next().filter(|only| self.layout.nodes.len() == 1 && **only != node)?;
-        let waits = |member: &Member| member.stays() && member.weight > 0 && member.replaces.is_none();
+        let only = self
+            .layout
+            .nodes
+            .keys()
+            .next()
+            .filter(|only| self.layout.nodes.len() == 1 && **only != node)?;
+        let waits =
+            |member: &Member| member.stays() && member.weight > 0 && member.replaces.is_none();
         let few = self.members.values().filter(|member| waits(member)).count() < GROWN;
         let is_second = few && self.staged.is_none() && self.member(node).is_some_and(waits);
         self.member(*only).filter(|_| is_second)
@@ -286,11 +381,19 @@ impl State {
     fn candidates(&self, among: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
         // A replacement gets only the positions of the node that it replaces.
         let comes = |member: &Member| member.stays() && member.replaces.is_none();
-        let staying = self.members.iter().filter(|(node, member)| comes(member) && among(**node));
-        staying.map(|(node, member)| (*node, member.candidate())).collect()
+        let staying = self
+            .members
+            .iter()
+            .filter(|(node, member)| comes(member) && among(**node));
+        staying
+            .map(|(node, member)| (*node, member.candidate()))
+            .collect()
     }
 }
 
 fn can_be_aimed(assignment: &Assignment) -> bool {
-    assignment.next.as_ref().is_none_or(|next| next.reads.is_none())
+    assignment
+        .next
+        .as_ref()
+        .is_none_or(|next| next.reads.is_none())
 }

@@ -17,7 +17,9 @@ use crate::control::part::{Drain, Part, Pause};
 use crate::control::{Applied, ClusterIdentity, Refused, State};
 use crate::kv::bucket::OutOfRange;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{NODE_ADDRESSES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX};
+use ringfort_base::limits::{
+    NODE_ADDRESSES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX,
+};
 use ringfort_base::time;
 
 #[cfg(test)]
@@ -222,7 +224,10 @@ impl Member {
     }
 
     pub fn candidate(&self) -> Candidate {
-        Candidate { zone: self.zone.clone(), weight: self.weight }
+        Candidate {
+            zone: self.zone.clone(),
+            weight: self.weight,
+        }
     }
 
     /// Whether it is to own data.
@@ -251,7 +256,10 @@ pub fn machine_label(node: NodeId, name: Option<&str>) -> String {
 impl State {
     /// A node in a sentence: "machine `n2`", or "machine 2" if it is no member.
     pub fn machine_label(&self, node: NodeId) -> String {
-        machine_label(node, self.members.get(&node).map(|member| member.name.as_str()))
+        machine_label(
+            node,
+            self.members.get(&node).map(|member| member.name.as_str()),
+        )
     }
 
     /// Adds the first node, which owns everything.
@@ -270,17 +278,26 @@ impl State {
 
     /// `None` for a removed node.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
-        self.members.get(&node).filter(|member| member.state != MemberState::Removed)
+        self.members
+            .get(&node)
+            .filter(|member| member.state != MemberState::Removed)
     }
 
     /// Whether the node was removed. An id that this state has not issued yet is not, because the state may be stale.
     pub fn is_gone(&self, node: NodeId) -> bool {
-        self.members.get(&node).map_or(node.0 < self.next_node, |member| member.state == MemberState::Removed)
+        self.members
+            .get(&node)
+            .map_or(node.0 < self.next_node, |member| {
+                member.state == MemberState::Removed
+            })
     }
 
     pub(super) fn known(&mut self, node: NodeId) -> Result<&mut Member, Refused> {
         let there = self.member(node).is_some();
-        self.members.get_mut(&node).filter(|_| there).ok_or_else(|| not_there(node))
+        self.members
+            .get_mut(&node)
+            .filter(|_| there)
+            .ok_or_else(|| not_there(node))
     }
 
     pub(super) fn invite(
@@ -294,54 +311,107 @@ impl State {
         let ttl_ms = expires_ms.saturating_sub(made_ms);
         if ttl_ms == 0 || ttl_ms > time::millis(INVITE_TTL_MAX) {
             let range = format!("at most {} h", INVITE_TTL_MAX.as_secs() / 3600);
-            return Err(
-                OutOfRange { field: "the time that an invite holds, in milliseconds,", given: ttl_ms, range }.into()
-            );
+            return Err(OutOfRange {
+                field: "the time that an invite holds, in milliseconds,",
+                given: ttl_ms,
+                range,
+            }
+            .into());
         }
         self.invites.retain(|_, invite| invite.expires_ms > made_ms);
         if self.invites.values().any(|invite| invite.hash == hash) {
-            return Err(Refused::Taken { what: "invite", name: "with this secret".to_owned() });
+            return Err(Refused::Taken {
+                what: "invite",
+                name: "with this secret".to_owned(),
+            });
         }
         if self.invites.len() >= INVITES_MAX {
-            return Err(Refused::Full { what: "invites", max: INVITES_MAX });
+            return Err(Refused::Full {
+                what: "invites",
+                max: INVITES_MAX,
+            });
         }
         let id = self.next_invite;
         self.next_invite = self.next_invite.saturating_add(1);
-        self.invites.insert(id, Invite { hash, made_ms, expires_ms, replaces, used_by: None });
+        self.invites.insert(
+            id,
+            Invite {
+                hash,
+                made_ms,
+                expires_ms,
+                replaces,
+                used_by: None,
+            },
+        );
         Ok(Applied::InviteAdded(id))
     }
 
     pub(super) fn remove_invite(&mut self, id: u64) -> Result<Applied, Refused> {
         match self.invites.remove(&id) {
             Some(_) => Ok(Applied::Removed),
-            None => Err(Refused::NotFound { what: "invite", name: id.to_string() }),
+            None => Err(Refused::NotFound {
+                what: "invite",
+                name: id.to_string(),
+            }),
         }
     }
 
     pub(super) fn admit(&mut self, admission: Admission) -> Result<Applied, Refused> {
-        let Admission { secret_hash, key, name, zone, weight, addresses, url, release, at_ms } = admission;
-        let found = self.invites.iter().find(|(_, invite)| invite.hash == secret_hash);
-        let (id, invite) = found.map(|(id, invite)| (*id, invite)).ok_or(Refused::NotInvited)?;
+        let Admission {
+            secret_hash,
+            key,
+            name,
+            zone,
+            weight,
+            addresses,
+            url,
+            release,
+            at_ms,
+        } = admission;
+        let found = self
+            .invites
+            .iter()
+            .find(|(_, invite)| invite.hash == secret_hash);
+        let (id, invite) = found
+            .map(|(id, invite)| (*id, invite))
+            .ok_or(Refused::NotInvited)?;
         if let Some(used) = invite.used_by {
             let same = used.key == key && self.member(used.node).is_some();
-            return if same { self.admit_again(used.node, addresses) } else { Err(Refused::NotInvited) };
+            return if same {
+                self.admit_again(used.node, addresses)
+            } else {
+                Err(Refused::NotInvited)
+            };
         }
         if at_ms >= invite.expires_ms {
             return Err(Refused::NotInvited);
         }
         // This key was already admitted by another invite. If that node has finished joining, the caller is a copy of
         // it.
-        let mut living = self.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+        let mut living = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.state != MemberState::Removed);
         if let Some((node, known)) = living.clone().find(|(_, member)| member.key == Some(key)) {
             let comes = known.state == MemberState::Joining;
-            return if comes { Ok(Applied::AdmittedBefore(*node)) } else { Err(Refused::NotInvited) };
+            return if comes {
+                Ok(Applied::AdmittedBefore(*node))
+            } else {
+                Err(Refused::NotInvited)
+            };
         }
         if living.clone().count() >= NODES_MAX || self.next_node == u64::MAX {
-            return Err(Refused::Full { what: "nodes", max: NODES_MAX });
+            return Err(Refused::Full {
+                what: "nodes",
+                max: NODES_MAX,
+            });
         }
         check_node_name(&name)?;
         if living.any(|(_, member)| member.name == name) {
-            return Err(Refused::Taken { what: "machine", name });
+            return Err(Refused::Taken {
+                what: "machine",
+                name,
+            });
         }
         check_name(&zone)?;
         check_weight(weight)?;
@@ -392,27 +462,56 @@ impl State {
 
     /// Drops the oldest tombstones beyond the limit. An unknown id is refused just the same.
     fn bury(&mut self) {
-        let tombstones = self.members.iter().filter(|(_, member)| member.state == MemberState::Removed);
+        let tombstones = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.state == MemberState::Removed);
         let tombstones: Vec<NodeId> = tombstones.map(|(node, _)| *node).collect();
-        for node in tombstones.iter().take(tombstones.len().saturating_sub(REMOVED_NODES_MAX)) {
+        for node in tombstones
+            .iter()
+            .take(tombstones.len().saturating_sub(REMOVED_NODES_MAX))
+        {
             self.members.remove(node);
         }
     }
 
-    pub(super) fn announce(&mut self, node: NodeId, announcement: Announcement) -> Result<Applied, Refused> {
-        let Announcement { addresses, url, release, name } = announcement;
+    pub(super) fn announce(
+        &mut self,
+        node: NodeId,
+        announcement: Announcement,
+    ) -> Result<Applied, Refused> {
+        let Announcement {
+            addresses,
+            url,
+            release,
+            name,
+        } = announcement;
         check_places(&addresses, url.as_deref(), &release)?;
         self.check_release(&release)?;
         if let Some(name) = &name {
             check_node_name(name)?;
             let taken = |(id, member): (&NodeId, &Member)| *id != node && member.name == *name;
-            if self.members.iter().filter(|(_, member)| member.state != MemberState::Removed).any(taken) {
-                return Err(Refused::Taken { what: "machine", name: name.clone() });
+            if self
+                .members
+                .iter()
+                .filter(|(_, member)| member.state != MemberState::Removed)
+                .any(taken)
+            {
+                return Err(Refused::Taken {
+                    what: "machine",
+                    name: name.clone(),
+                });
             }
         }
         let known = self.known(node)?;
         let name = name.unwrap_or_else(|| known.name.clone());
-        let changed = Member { name, addresses, url, release, ..known.clone() };
+        let changed = Member {
+            name,
+            addresses,
+            url,
+            release,
+            ..known.clone()
+        };
         if *known == changed {
             return Ok(Applied::Unchanged);
         }
@@ -445,28 +544,48 @@ impl State {
 
     /// Fails if no member would own data.
     pub(super) fn check_owners(&self, without: NodeId) -> Result<(), Refused> {
-        let any = self.members.values().any(|member| member.stays() && member.weight > 0);
-        if any { Ok(()) } else { Err(Refused::LastNode(without)) }
+        let any = self
+            .members
+            .values()
+            .any(|member| member.stays() && member.weight > 0);
+        if any {
+            Ok(())
+        } else {
+            Err(Refused::LastNode(without))
+        }
     }
 }
 
 pub(super) fn not_there(node: NodeId) -> Refused {
-    Refused::NotFound { what: "machine", name: node.to_string() }
+    Refused::NotFound {
+        what: "machine",
+        name: node.to_string(),
+    }
 }
 
 fn check_weight(weight: u32) -> Result<(), Refused> {
     if weight > NODE_WEIGHT_MAX {
         let range = format!("0 to {NODE_WEIGHT_MAX}");
-        return Err(OutOfRange { field: "weight", given: weight.into(), range }.into());
+        return Err(OutOfRange {
+            field: "weight",
+            given: weight.into(),
+            range,
+        }
+        .into());
     }
     Ok(())
 }
 
 /// Checks only the syntax of `host:port`.
 pub fn is_address(text: &str) -> bool {
-    let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '[' | ']' | '%');
-    let port = text.rsplit_once(':').and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));
-    text.len() <= NODE_ADDRESS_BYTES_MAX && text.chars().all(good) && port.is_some_and(|port| port > 0)
+    let good =
+        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '[' | ']' | '%');
+    let port = text
+        .rsplit_once(':')
+        .and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));
+    text.len() <= NODE_ADDRESS_BYTES_MAX
+        && text.chars().all(good)
+        && port.is_some_and(|port| port > 0)
 }
 
 /// These texts go into configurations, logs and pages, so they may contain no control characters or markup.
@@ -476,7 +595,9 @@ fn check_places(addresses: &[String], url: Option<&str>, release: &str) -> Resul
         return bad(format!("a node has at most {NODE_ADDRESSES_MAX} addresses"));
     }
     if !addresses.iter().all(|address| is_address(address)) {
-        return bad(format!("an address of a node is host:port with at most {NODE_ADDRESS_BYTES_MAX} characters"));
+        return bad(format!(
+            "an address of a node is host:port with at most {NODE_ADDRESS_BYTES_MAX} characters"
+        ));
     }
     let plain = |c: char| c.is_ascii_graphic() && !matches!(c, '<' | '>' | '"' | '\'' | '`' | '\\');
     let is_url = |text: &str| {
@@ -484,11 +605,15 @@ fn check_places(addresses: &[String], url: Option<&str>, release: &str) -> Resul
         scheme && text.len() <= NODE_URL_BYTES_MAX && text.chars().all(plain)
     };
     if !url.is_none_or(is_url) {
-        return bad(format!("the URL of a node begins with https:// and has at most {NODE_URL_BYTES_MAX} characters"));
+        return bad(format!(
+            "the URL of a node begins with https:// and has at most {NODE_URL_BYTES_MAX} characters"
+        ));
     }
     let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
     if release.len() > RELEASE_BYTES_MAX || !release.chars().all(named) {
-        return bad(format!("a release has at most {RELEASE_BYTES_MAX} characters of A-Z a-z 0-9 . _ - +"));
+        return bad(format!(
+            "a release has at most {RELEASE_BYTES_MAX} characters of A-Z a-z 0-9 . _ - +"
+        ));
     }
     Ok(())
 }

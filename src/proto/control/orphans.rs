@@ -36,19 +36,35 @@ struct Stored {
 
 impl StoredBuckets {
     pub fn add(&mut self, id: BucketId, object: &Object) {
-        let Some(kind) = apparent_kind(object).filter(|_| id.0 & (LOG_BIT | PLACED_BIT) == 0) else { return };
-        let stored = self.0.entry(number_of(id)).or_insert(Stored { id, kind, fields: Some(BTreeSet::new()) });
+        let Some(kind) = apparent_kind(object).filter(|_| id.0 & (LOG_BIT | PLACED_BIT) == 0)
+        else {
+            return;
+        };
+        let stored = self.0.entry(number_of(id)).or_insert(Stored {
+            id,
+            kind,
+            fields: Some(BTreeSet::new()),
+        });
 
         // If the objects disagree, take the kind that can show all of them.
         if stored.kind != kind {
-            stored.kind = if kind.is_strong() { Kind::Strong } else { Kind::Siblings };
+            stored.kind = if kind.is_strong() {
+                Kind::Strong
+            } else {
+                Kind::Siblings
+            };
         }
 
-        stored.fields = stored.fields.take().filter(|_| kind == Kind::Strong).and_then(|mut fields| {
-            let record: BTreeMap<String, IgnoredAny> = serde_json::from_slice(strong_value(object)?).ok()?;
-            fields.extend(record.into_keys());
-            (fields.len() <= FIELDS_MAX).then_some(fields)
-        });
+        stored.fields = stored
+            .fields
+            .take()
+            .filter(|_| kind == Kind::Strong)
+            .and_then(|mut fields| {
+                let record: BTreeMap<String, IgnoredAny> =
+                    serde_json::from_slice(strong_value(object)?).ok()?;
+                fields.extend(record.into_keys());
+                (fields.len() <= FIELDS_MAX).then_some(fields)
+            });
     }
 }
 
@@ -69,7 +85,8 @@ fn apparent_kind(object: &Object) -> Option<Kind> {
 
     let value = strong_value(object)?;
     // Encoding it again excludes a user's value that merely has a field `fence`.
-    let is_same = |row: register::Row| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
+    let is_same =
+        |row: register::Row| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
     Some(if files::Row::decode(value).is_ok() {
         Kind::File
     } else if queue::row::Row::decode(value).is_some() {
@@ -83,7 +100,11 @@ fn apparent_kind(object: &Object) -> Option<Kind> {
 
 impl State {
     /// Defines the stored buckets that have `skipped` numbers, and returns their names and kinds.
-    pub fn adopt_orphans(&mut self, stored: &StoredBuckets, skipped: Range<u32>) -> Vec<(String, Kind)> {
+    pub fn adopt_orphans(
+        &mut self,
+        stored: &StoredBuckets,
+        skipped: Range<u32>,
+    ) -> Vec<(String, Kind)> {
         let next_bucket = std::mem::replace(&mut self.next_bucket, skipped.start);
         let mut adopted = Vec::new();
 
@@ -96,13 +117,21 @@ impl State {
             // The strong fields of a map have the id after its own, and the map may have no other values.
             let strong_fields_at = |number| self.strong_fields_like(stored.0.get(&number)?);
             let is_previous_free = number > self.next_bucket;
-            let (number, kind, strong) = match strong_fields_at(number).filter(|_| is_previous_free) {
+            let (number, kind, strong) = match strong_fields_at(number).filter(|_| is_previous_free)
+            {
                 Some(strong) => (number - 1, Kind::Map, Some(strong)),
-                None => (number, bucket.kind, strong_fields_at(number + 1).filter(|_| bucket.kind == Kind::Map)),
+                None => (
+                    number,
+                    bucket.kind,
+                    strong_fields_at(number + 1).filter(|_| bucket.kind == Kind::Map),
+                ),
             };
 
             let name = format!("{NAME_PREFIX}{number}");
-            let definition = Definition { kind, ..Definition::default() };
+            let definition = Definition {
+                kind,
+                ..Definition::default()
+            };
             let partition_by = PartitionBy::of(bucket.id);
             self.next_bucket = number;
             let id = self.create_bucket(name.clone(), &definition, partition_by);
@@ -120,6 +149,9 @@ impl State {
     fn strong_fields_like(&self, bucket: &Stored) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
         let known = self.sections.schemas.values().map(|schema| &schema.strong);
-        known.filter(|strong| strong.is_superset(fields)).min_by_key(|strong| strong.len()).cloned()
+        known
+            .filter(|strong| strong.is_superset(fields))
+            .min_by_key(|strong| strong.len())
+            .cloned()
     }
 }

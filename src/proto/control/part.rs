@@ -68,20 +68,30 @@ impl State {
         if known.state == MemberState::Leaving {
             return Ok(Applied::Unchanged);
         }
-        known.become_state(MemberState::Leaving, "asked to leave: it gives away what it owns");
+        known.become_state(
+            MemberState::Leaving,
+            "asked to leave: it gives away what it owns",
+        );
         self.check_owners(node)?;
         self.stage_where_manual();
         Ok(Applied::Changed)
     }
 
     fn remove(&mut self, node: NodeId, accept_loss: bool) -> Result<Applied, Refused> {
-        if self.members.get(&node).is_some_and(|member| member.state == MemberState::Removed)
+        if self
+            .members
+            .get(&node)
+            .is_some_and(|member| member.state == MemberState::Removed)
             && (!accept_loss || self.gone.contains(&node) || !self.layout.lists(node))
         {
             return Ok(Applied::Unchanged);
         }
         let known = self.members.get_mut(&node).ok_or_else(|| not_there(node))?;
-        let reason = if accept_loss { "removed; what only it had is given up" } else { "removed" };
+        let reason = if accept_loss {
+            "removed; what only it had is given up"
+        } else {
+            "removed"
+        };
         known.become_state(MemberState::Removed, reason);
         self.check_owners(node)?;
         if accept_loss {
@@ -101,16 +111,26 @@ impl State {
     /// The number of partitions that may lose acked writes with the removed nodes.
     fn lost_without_removed(&self) -> usize {
         let removed = |node: &&NodeId| {
-            self.members.get(node).is_none_or(|member| member.state == MemberState::Removed)
+            self.members
+                .get(node)
+                .is_none_or(|member| member.state == MemberState::Removed)
                 && !self.gone.contains(node)
         };
         let layout: &Layout = &self.layout;
-        let dead: BTreeSet<NodeId> =
-            layout.nodes.keys().chain(layout.leaving.keys()).filter(removed).copied().collect();
+        let dead: BTreeSet<NodeId> = layout
+            .nodes
+            .keys()
+            .chain(layout.leaving.keys())
+            .filter(removed)
+            .copied()
+            .collect();
         let numbers = self.numbers();
         let mut trial = layout.clone();
         let mut lost: BTreeSet<PartitionId> = trial.force(&dead, &numbers).into_iter().collect();
-        if trial.commit(Plan::new(&trial, self.wanted()), &numbers).is_ok() {
+        if trial
+            .commit(Plan::new(&trial, self.wanted()), &numbers)
+            .is_ok()
+        {
             lost.extend(trial.force(&dead, &numbers));
         }
         lost.len()
@@ -134,7 +154,11 @@ impl State {
         let mut nodes = self.layout.nodes.clone();
         nodes.remove(&old);
         nodes.insert(new, candidate);
-        let plan = Plan { base: self.layout.planned, nodes, lists };
+        let plan = Plan {
+            base: self.layout.planned,
+            nodes,
+            lists,
+        };
         match self.layout_commit {
             LayoutCommit::Manual => self.stage(plan),
             LayoutCommit::Auto => {
@@ -142,14 +166,18 @@ impl State {
                 self.layout.commit(plan, &numbers)?;
             }
         }
-        self.known(old)?.become_state(MemberState::Leaving, "another node takes its place");
+        self.known(old)?
+            .become_state(MemberState::Leaving, "another node takes its place");
         Ok(Applied::Changed)
     }
 
     /// Carries out the pending replacements that the layout allows.
     pub(super) fn take_places(&mut self) {
         let comes = |(new, member): (&NodeId, &super::members::Member)| {
-            member.replaces.filter(|_| member.stays()).map(|old| (*new, old))
+            member
+                .replaces
+                .filter(|_| member.stays())
+                .map(|old| (*new, old))
         };
         let coming: Vec<(NodeId, NodeId)> = self.members.iter().filter_map(comes).collect();
         for (new, old) in coming {
@@ -168,7 +196,10 @@ impl State {
 
     /// Lets `old` leave, if other owners remain.
     fn let_go(&mut self, old: NodeId, new: NodeId) {
-        let others = self.members.iter().any(|(node, member)| *node != old && member.stays() && member.weight > 0);
+        let others = self
+            .members
+            .iter()
+            .any(|(node, member)| *node != old && member.stays() && member.weight > 0);
         if let Ok(known) = self.known(old)
             && others
             && old != new
@@ -178,7 +209,9 @@ impl State {
     }
 
     pub(super) fn drain(&mut self, node: NodeId, drain: Option<Drain>) -> Result<Applied, Refused> {
-        drain.as_ref().map_or(Ok(()), |drain| check_reason(&drain.reason))?;
+        drain
+            .as_ref()
+            .map_or(Ok(()), |drain| check_reason(&drain.reason))?;
         let known = self.known(node)?;
         if known.drain == drain {
             return Ok(Applied::Unchanged);
@@ -188,7 +221,9 @@ impl State {
     }
 
     pub(super) fn pause(&mut self, pause: Option<Pause>) -> Result<Applied, Refused> {
-        pause.as_ref().map_or(Ok(()), |pause| check_reason(&pause.reason))?;
+        pause
+            .as_ref()
+            .map_or(Ok(()), |pause| check_reason(&pause.reason))?;
         if self.pause == pause {
             return Ok(Applied::Unchanged);
         }
@@ -200,7 +235,9 @@ impl State {
 /// A reason is shown on one line.
 fn check_reason(reason: &str) -> Result<(), Refused> {
     if reason.len() > DRAIN_REASON_BYTES_MAX || reason.chars().any(char::is_control) {
-        let rule = format!("a reason has at most {DRAIN_REASON_BYTES_MAX} bytes and no control characters");
+        let rule = format!(
+            "a reason has at most {DRAIN_REASON_BYTES_MAX} bytes and no control characters"
+        );
         return Err(Refused::BadName(rule));
     }
     Ok(())

@@ -42,19 +42,37 @@ pub struct NextIds {
 impl State {
     pub fn next_ids(&self) -> NextIds {
         let numbered = [self.next_node, self.next_token, self.next_invite];
-        NextIds { bucket: self.next_bucket, sink: self.sections.sinks.last_id, numbered }
+        NextIds {
+            bucket: self.next_bucket,
+            sink: self.sections.sinks.last_id,
+            numbered,
+        }
     }
 
     /// Starts the new generation. The lost nodes stay in the layout's lists, because giving up data takes a separate
     /// command. Fails without a change if the generation is not higher.
     pub fn recover(&mut self, recovery: Recovery) -> Result<(), Refused> {
-        let Recovery { generation, lost, by } = recovery;
+        let Recovery {
+            generation,
+            lost,
+            by,
+        } = recovery;
         if generation <= self.generation {
-            return Err(Refused::OldGeneration { given: generation, known: self.generation });
+            return Err(Refused::OldGeneration {
+                given: generation,
+                known: self.generation,
+            });
         }
         self.generation = generation;
-        for (_, member) in self.members.iter_mut().filter(|(node, _)| lost.contains(node)) {
-            member.become_state(MemberState::Removed, "lost when the control plane was recovered without it");
+        for (_, member) in self
+            .members
+            .iter_mut()
+            .filter(|(node, _)| lost.contains(node))
+        {
+            member.become_state(
+                MemberState::Removed,
+                "lost when the control plane was recovered without it",
+            );
         }
         self.leave_out();
         let names: Vec<String> = lost.iter().map(ToString::to_string).collect();
@@ -63,7 +81,8 @@ impl State {
         } else {
             format!("the voters {} and what only they knew", names.join(", "))
         };
-        let what = format!("recovers the control plane as generation {generation}, without {without}");
+        let what =
+            format!("recovers the control plane as generation {generation}, without {without}");
         self.audit_recovery(by, what);
         Ok(())
     }
@@ -71,15 +90,23 @@ impl State {
     /// The time, author and text of the last audit entry, as a phrase.
     pub fn last_change(&self) -> String {
         match self.audit.entries().next_back() {
-            Some(entry) => format!("{} (`{}` {})", time::rfc3339(entry.by.at_ms), entry.by.name, entry.what),
+            Some(entry) => format!(
+                "{} (`{}` {})",
+                time::rfc3339(entry.by.at_ms),
+                entry.by.name,
+                entry.what
+            ),
             None => "the first start".to_owned(),
         }
     }
 
     /// Records a recovery or a repair in both audit chains, because changes of access may be lost.
     pub fn audit_recovery(&mut self, by: Attribution, what: String) {
-        let record = self.has_rule(Rule::TypesRecoveryRecords).then(|| AuditAction::Recover.into());
-        self.access_audit.push(by.clone(), what.clone(), record.clone(), Outcome::Changed);
+        let record = self
+            .has_rule(Rule::TypesRecoveryRecords)
+            .then(|| AuditAction::Recover.into());
+        self.access_audit
+            .push(by.clone(), what.clone(), record.clone(), Outcome::Changed);
         self.audit.push(by, what, record, Outcome::Changed);
     }
 
@@ -118,35 +145,64 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-        let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
-        Recovery { generation, lost: lost.iter().copied().map(NodeId).collect(), by }
+        let by = Attribution {
+            name: "local owner".to_owned(),
+            via: Via::Local,
+            from: None,
+            at_ms: 7,
+        };
+        Recovery {
+            generation,
+            lost: lost.iter().copied().map(NodeId).collect(),
+            by,
+        }
     }
 
     fn epochs(state: &State) -> BTreeSet<u64> {
-        state.layout.assignments().map(|(_, assignment)| assignment.epoch).collect()
+        state
+            .layout
+            .assignments()
+            .map(|(_, assignment)| assignment.epoch)
+            .collect()
     }
 
     #[test]
-    fn what_the_lost_may_have_given_out_is_not_given_out_again_and_their_epochs_are_below_all_that_count() {
+    fn what_the_lost_may_have_given_out_is_not_given_out_again_and_their_epochs_are_below_all_that_count()
+     {
         let before = grown();
         let mut state = before.clone();
         state.recover(recovery(1, &[1, 2])).unwrap();
         assert_eq!(state.generation, 1);
         assert!(state.layout.version > before.layout.version + 1_000_000);
         assert!(epochs(&state).into_iter().min() > epochs(&before).into_iter().max());
-        assert!(epochs(&state).into_iter().all(|epoch| epoch <= state.layout.version));
+        assert!(
+            epochs(&state)
+                .into_iter()
+                .all(|epoch| epoch <= state.layout.version)
+        );
         assert!(state.next_node > before.next_node && state.next_bucket > before.next_bucket);
         assert!(state.next_token > before.next_token && state.next_invite > before.next_invite);
         let removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
         assert_eq!([1, 2, 3].map(removed), [true, true, false]);
         // Recovery gives up no data.
         let owners = |state: &State| {
-            state.layout.assignments().map(|(_, assignment)| assignment.now.owners.clone()).collect::<Vec<_>>()
+            state
+                .layout
+                .assignments()
+                .map(|(_, assignment)| assignment.now.owners.clone())
+                .collect::<Vec<_>>()
         };
-        assert_eq!((owners(&state), &state.gone), (owners(&before), &BTreeSet::new()));
+        assert_eq!(
+            (owners(&state), &state.gone),
+            (owners(&before), &BTreeSet::new())
+        );
         for log in [&state.audit, &state.access_audit] {
             let last = log.entries().next_back().unwrap();
-            assert!(last.what.contains("generation 1, without the voters 1, 2"), "{}", last.what);
+            assert!(
+                last.what.contains("generation 1, without the voters 1, 2"),
+                "{}",
+                last.what
+            );
         }
         assert_eq!(state.audit.verify(), Ok(()));
     }

@@ -10,7 +10,14 @@ use crate::tasks::state::FENCE_JUMP;
 use ringfort_base::id::{BucketId, NodeId};
 
 pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
-    let Definition { kind, n, r, w, ttl_ms, .. } = *definition;
+    let Definition {
+        kind,
+        n,
+        r,
+        w,
+        ttl_ms,
+        ..
+    } = *definition;
     let majority = n / 2 + 1;
     match ttl_ms {
         _ if !kind.is_strong() => Ok(()),
@@ -33,11 +40,18 @@ pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
         Kind::File => "no sink or second site can send; copy its files with `ringfort file`",
         Kind::Queue => "no sink or second site can send; take its jobs with `ringfort queue work`",
     };
-    Err(Reason::Invalid.because(format!("bucket `{name}` is of kind {}, which {why}", kind.name())))
+    Err(Reason::Invalid.because(format!(
+        "bucket `{name}` is of kind {}, which {why}",
+        kind.name()
+    )))
 }
 
 fn refused_like(register: &Definition) -> Definition {
-    Definition { kind: Kind::Lww, ttl_ms: Some(REFUSED_TTL_MS), ..register.clone() }
+    Definition {
+        kind: Kind::Lww,
+        ttl_ms: Some(REFUSED_TTL_MS),
+        ..register.clone()
+    }
 }
 
 impl State {
@@ -45,10 +59,14 @@ impl State {
     pub fn check_takes_values(&self, name: &str) -> Result<(), Refused> {
         let why = match self.buckets.get(name).map(|bucket| bucket.definition.kind) {
             Some(Kind::Register) => {
-                format!("`{name}` is a register, and only the holder of an id writes it; use /v1/register/{name}/ID")
+                format!(
+                    "`{name}` is a register, and only the holder of an id writes it; use /v1/register/{name}/ID"
+                )
             }
             Some(Kind::Queue) => {
-                format!("`{name}` is a queue, which takes only jobs; use `ringfort queue` or /v1/queue/{name}")
+                format!(
+                    "`{name}` is a queue, which takes only jobs; use `ringfort queue` or /v1/queue/{name}"
+                )
             }
             _ => return Ok(()),
         };
@@ -72,7 +90,10 @@ impl State {
         let name = refused_bucket(register);
         let definition = refused_like(definition);
         match self.buckets.get(&name) {
-            Some(bucket) if bucket.definition != definition && self.has_rule(Rule::RefusedStatesFollowRegister) => {
+            Some(bucket)
+                if bucket.definition != definition
+                    && self.has_rule(Rule::RefusedStatesFollowRegister) =>
+            {
                 Ok(Some((name, bucket.redefined(definition, layout)?)))
             }
             Some(_) | None => Ok(None),
@@ -84,7 +105,9 @@ impl State {
             return;
         }
         let fences = &mut *self.sections.fences;
-        fences.first_floor = fences.first_floor.max(fences.floors.remove(&id).unwrap_or(0) + FENCE_JUMP);
+        fences.first_floor = fences
+            .first_floor
+            .max(fences.floors.remove(&id).unwrap_or(0) + FENCE_JUMP);
         self.buckets.remove(&refused_bucket(id));
         self.tasks.lives.forget(id);
     }
@@ -92,17 +115,32 @@ impl State {
     pub(super) fn raise_fences(&mut self, name: String, floor: u64) -> Result<Applied, Refused> {
         let id = self.buckets.get(&name).map(|bucket| bucket.id);
         let known = id.and_then(|id| self.sections.fences.floors.get_mut(&id));
-        let known = known.ok_or(Refused::NotFound { what: "bucket", name })?;
+        let known = known.ok_or(Refused::NotFound {
+            what: "bucket",
+            name,
+        })?;
         *known = floor.max(*known).saturating_add(FENCE_JUMP);
-        id.into_iter().for_each(|id| self.tasks.lives.retire_all_of(id));
+        id.into_iter()
+            .for_each(|id| self.tasks.lives.retire_all_of(id));
         Ok(Applied::Changed)
     }
 
     /// Ends all fences of the registers whose rows may have gone back, and the lives that hold ids there.
     pub(super) fn void_fences(&mut self, may_have_lost: impl Fn(&Self, &Bucket) -> bool) {
-        let registers = self.buckets.values().filter(|bucket| bucket.definition.kind == Kind::Register);
-        for id in registers.filter(|bucket| may_have_lost(self, bucket)).map(|bucket| bucket.id).collect::<Vec<_>>() {
-            self.sections.fences.floors.entry(id).and_modify(|floor| *floor = floor.saturating_add(FENCE_JUMP));
+        let registers = self
+            .buckets
+            .values()
+            .filter(|bucket| bucket.definition.kind == Kind::Register);
+        for id in registers
+            .filter(|bucket| may_have_lost(self, bucket))
+            .map(|bucket| bucket.id)
+            .collect::<Vec<_>>()
+        {
+            self.sections
+                .fences
+                .floors
+                .entry(id)
+                .and_modify(|floor| *floor = floor.saturating_add(FENCE_JUMP));
             self.tasks.lives.retire_all_of(id);
         }
     }
@@ -110,10 +148,11 @@ impl State {
     /// A node has lost its disk, and the other owners may not have all that it had.
     pub(super) fn void_fences_held_only_by(&mut self, node: NodeId) {
         self.void_fences(|state, &Bucket { numbers, .. }| {
-            state
-                .layout
-                .assignments()
-                .any(|(_, it)| it.is_owner(node, numbers) && it.now.is_synced(node) && !it.is_elsewhere(node, numbers))
+            state.layout.assignments().any(|(_, it)| {
+                it.is_owner(node, numbers)
+                    && it.now.is_synced(node)
+                    && !it.is_elsewhere(node, numbers)
+            })
         });
     }
 }

@@ -20,11 +20,19 @@ pub enum Reason {
 
 impl Reason {
     pub fn because(self, text: impl Into<String>) -> Refused {
-        Refused::Rejected { reason: self, text: text.into(), field: None }
+        Refused::Rejected {
+            reason: self,
+            text: text.into(),
+            field: None,
+        }
     }
 }
 
 /// The refusal of one field of a request.
 pub fn invalid_field(field: &str, why: impl std::fmt::Display) -> Refused {
-    Refused::Rejected { reason: Reason::Invalid, text: format!("{field}: {why}"), field: Some(field.into()) }
+    Refused::Rejected {
+        reason: Reason::Invalid,
+        text: format!("{field}: {why}"),
+        field: Some(field.into()),
+    }
 }

@@ -12,7 +12,10 @@ const STAGING_PREFIX: &str = "ringfort.restoring.";
 
 /// The bucket that a restore fills in order to replace `bucket`.
 pub fn staging_bucket(bucket: &str) -> String {
-    format!("{STAGING_PREFIX}{:016x}", checksum::sha256_u64(&[bucket.as_bytes()]))
+    format!(
+        "{STAGING_PREFIX}{:016x}",
+        checksum::sha256_u64(&[bucket.as_bytes()])
+    )
 }
 
 pub fn is_staging_bucket(name: &str) -> bool {
@@ -49,9 +52,14 @@ impl State {
     pub(super) fn replace_bucket(&mut self, restore: &Unfinished) -> Result<Applied, Refused> {
         let is_current = self.unfinished_restore(&restore.marker).as_ref() == Some(restore);
         let name = restore.replaced().filter(|_| is_current);
-        let name = name.ok_or_else(|| Reason::Conflict.because("the restore has changed meanwhile; try again"))?;
+        let name = name.ok_or_else(|| {
+            Reason::Conflict.because("the restore has changed meanwhile; try again")
+        })?;
         let staging = staging_bucket(name);
-        let (Some(old), Some(new)) = (self.buckets.get(name).cloned(), self.buckets.get(&staging).cloned()) else {
+        let (Some(old), Some(new)) = (
+            self.buckets.get(name).cloned(),
+            self.buckets.get(&staging).cloned(),
+        ) else {
             return Err(Reason::Conflict.because("one of the restore's buckets was removed"));
         };
         self.check_not_linked(name)?;
@@ -85,8 +93,16 @@ mod tests {
     use crate::kv::bucket::{Definition, Kind};
 
     fn create(state: &mut State, name: &str, kind: Kind) {
-        let definition = Definition { kind, ..Definition::default() };
-        state.apply(Command::PutBucket { name: name.to_owned(), definition }).unwrap();
+        let definition = Definition {
+            kind,
+            ..Definition::default()
+        };
+        state
+            .apply(Command::PutBucket {
+                name: name.to_owned(),
+                definition,
+            })
+            .unwrap();
     }
 
     #[test]
@@ -98,15 +114,34 @@ mod tests {
         create(&mut state, "r", Kind::Register);
         create(&mut state, &staging, Kind::Register);
         create(&mut state, &marker, Kind::Lww);
-        state.apply(Command::RaiseFences { register: "r".to_owned(), floor: 1 << 50 }).unwrap();
+        state
+            .apply(Command::RaiseFences {
+                register: "r".to_owned(),
+                floor: 1 << 50,
+            })
+            .unwrap();
 
         let empty = state.unfinished_restore(&marker).unwrap();
-        let record = Unfinished { closed: ["r".to_owned(), staging.clone()].into(), ..empty.clone() };
+        let record = Unfinished {
+            closed: ["r".to_owned(), staging.clone()].into(),
+            ..empty.clone()
+        };
         state.apply(record.clone().replacing(&empty)).unwrap();
-        assert!(state.apply(Command::RemoveBucket { name: "r".to_owned() }).is_err());
+        assert!(
+            state
+                .apply(Command::RemoveBucket {
+                    name: "r".to_owned()
+                })
+                .is_err()
+        );
 
-        let replace = |record: &Unfinished| Command::Restore(RestoreCommand::ReplaceBucket(Box::new(record.clone())));
-        let stale = Unfinished { opened_from: Some("t".to_owned()), ..record.clone() };
+        let replace = |record: &Unfinished| {
+            Command::Restore(RestoreCommand::ReplaceBucket(Box::new(record.clone())))
+        };
+        let stale = Unfinished {
+            opened_from: Some("t".to_owned()),
+            ..record.clone()
+        };
         assert!(state.apply(replace(&stale)).is_err());
 
         let old_floor = state.sections.fences.floors[&state.buckets["r"].id];
@@ -114,7 +149,11 @@ mod tests {
         state.apply(replace(&record)).unwrap();
         assert_eq!(state.buckets["r"].id, new_id);
         assert!(state.sections.fences.floors[&new_id] > old_floor);
-        assert_eq!(state.buckets.len(), 2, "the register and its refused states");
+        assert_eq!(
+            state.buckets.len(),
+            2,
+            "the register and its refused states"
+        );
         assert!(state.apply(replace(&record)).is_err());
     }
 }

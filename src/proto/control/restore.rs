@@ -57,10 +57,16 @@ impl RestoreCommand {
     /// The audit text.
     pub(super) fn in_words(&self) -> String {
         match self {
-            Self::MarkCopy(copy) => format!("makes this cluster a copy of cluster {}", copy.cluster.escape_debug()),
+            Self::MarkCopy(copy) => format!(
+                "makes this cluster a copy of cluster {}",
+                copy.cluster.escape_debug()
+            ),
             Self::Promote => "promotes the restored copy, which replaces the site".to_owned(),
             Self::ReplaceBucket(restore) => {
-                format!("replaces the content of bucket {} with that of a backup", quoted(restore.replaced()))
+                format!(
+                    "replaces the content of bucket {} with that of a backup",
+                    quoted(restore.replaced())
+                )
             }
         }
     }
@@ -78,13 +84,17 @@ pub enum Start {
 /// Why a restore does not start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
-    #[error("this cluster has buckets already: {0}; restore one bucket (`--bucket`), or all of it into a new cluster")]
+    #[error(
+        "this cluster has buckets already: {0}; restore one bucket (`--bucket`), or all of it into a new cluster"
+    )]
     NotEmpty(String),
     #[error(
         "there is a bucket `{0}` already; replace its content (`--replace`), or restore it under another name (`--as`)"
     )]
     Taken(String),
-    #[error("bucket `{0}` belongs to another unfinished restore; finish that one, or remove the bucket")]
+    #[error(
+        "bucket `{0}` belongs to another unfinished restore; finish that one, or remove the bucket"
+    )]
     OtherRestore(String),
     #[error(
         "the backup of {0} is partly restored and in service; let it finish or repeat it with that file, or remove the closed buckets and \
@@ -99,7 +109,10 @@ pub enum Obstacle {
 pub fn marker_of(bucket: Option<&str>) -> String {
     match bucket {
         None => format!("{MARKER_PREFIX}{WHOLE}"),
-        Some(bucket) => format!("{MARKER_PREFIX}{:016x}", checksum::sha256_u64(&[bucket.as_bytes()])),
+        Some(bucket) => format!(
+            "{MARKER_PREFIX}{:016x}",
+            checksum::sha256_u64(&[bucket.as_bytes()])
+        ),
     }
 }
 
@@ -110,7 +123,12 @@ pub fn is_marker(bucket: &str) -> bool {
 /// Lists the first few names for a message.
 pub fn quoted<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
     let mut names = names.into_iter();
-    let first = names.by_ref().take(20).map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
+    let first = names
+        .by_ref()
+        .take(20)
+        .map(|name| format!("`{name}`"))
+        .collect::<Vec<_>>()
+        .join(", ");
     match names.count() {
         0 => first,
         more => format!("{first} and {more} more"),
@@ -121,27 +139,47 @@ impl Unfinished {
     fn read(marker: &str, bucket: &Bucket) -> Self {
         let attempt = bucket.columns.first().and_then(|first| {
             let (node, number) = first.split_once('/')?;
-            Some(Attempt { node: NodeId(node.parse().ok()?), number: number.parse().ok()? })
+            Some(Attempt {
+                node: NodeId(node.parse().ok()?),
+                number: number.parse().ok()?,
+            })
         });
         let others = || bucket.columns.iter().skip(1);
         Self {
             marker: marker.to_owned(),
             attempt,
-            closed: others().filter(|column| !column.starts_with(OPENED_FROM)).cloned().collect(),
-            opened_from: others().find_map(|column| column.strip_prefix(OPENED_FROM)).map(str::to_owned),
+            closed: others()
+                .filter(|column| !column.starts_with(OPENED_FROM))
+                .cloned()
+                .collect(),
+            opened_from: others()
+                .find_map(|column| column.strip_prefix(OPENED_FROM))
+                .map(str::to_owned),
         }
     }
 
     fn columns(&self) -> Vec<String> {
-        let attempt = self.attempt.map(|Attempt { node, number }| format!("{node}/{number}")).unwrap_or_default();
-        let opened_from = self.opened_from.as_ref().map(|time| format!("{OPENED_FROM}{time}"));
-        std::iter::once(attempt).chain(opened_from).chain(self.closed.iter().cloned()).collect()
+        let attempt = self
+            .attempt
+            .map(|Attempt { node, number }| format!("{node}/{number}"))
+            .unwrap_or_default();
+        let opened_from = self
+            .opened_from
+            .as_ref()
+            .map(|time| format!("{OPENED_FROM}{time}"));
+        std::iter::once(attempt)
+            .chain(opened_from)
+            .chain(self.closed.iter().cloned())
+            .collect()
     }
 
     /// Stores this record in place of `old`. The command fails after any change, because a stale record would close a
     /// bucket that has been opened since.
     pub fn replacing(self, old: &Self) -> Command {
-        Command::UpdateRestore { old: Box::new(old.clone()), new: Box::new(self) }
+        Command::UpdateRestore {
+            old: Box::new(old.clone()),
+            new: Box::new(self),
+        }
     }
 
     /// Keeps only some buckets closed, and ends the restore if none is left.
@@ -164,29 +202,40 @@ impl State {
     }
 
     pub fn unfinished_restores(&self) -> impl Iterator<Item = Unfinished> {
-        let markers = self.buckets.range(MARKER_PREFIX.to_owned()..).take_while(|(name, _)| is_marker(name));
+        let markers = self
+            .buckets
+            .range(MARKER_PREFIX.to_owned()..)
+            .take_while(|(name, _)| is_marker(name));
         markers.map(|(name, bucket)| Unfinished::read(name, bucket))
     }
 
     pub fn unfinished_restore(&self, marker: &str) -> Option<Unfinished> {
-        self.buckets.get(marker).map(|bucket| Unfinished::read(marker, bucket))
+        self.buckets
+            .get(marker)
+            .map(|bucket| Unfinished::read(marker, bucket))
     }
 
     pub fn has_closed_buckets(&self) -> bool {
-        self.unfinished_restores().any(|restore| !restore.closed.is_empty())
+        self.unfinished_restores()
+            .any(|restore| !restore.closed.is_empty())
     }
 
     /// Whether the restore of a whole backup still keeps buckets closed.
     pub fn is_being_restored(&self) -> bool {
-        self.unfinished_restore(&marker_of(None)).is_some_and(|restore| !restore.closed.is_empty())
+        self.unfinished_restore(&marker_of(None))
+            .is_some_and(|restore| !restore.closed.is_empty())
     }
 
     /// Whether the restore of a whole backup has yet to open its objects and queues.
     pub fn awaits_first_buckets(&self) -> bool {
-        self.unfinished_restore(&marker_of(None)).is_some_and(|it| !it.closed.is_empty() && it.opened_from.is_none())
+        self.unfinished_restore(&marker_of(None))
+            .is_some_and(|it| !it.closed.is_empty() && it.opened_from.is_none())
     }
 
-    pub(super) fn apply_to_restores(&mut self, command: RestoreCommand) -> Result<Applied, Refused> {
+    pub(super) fn apply_to_restores(
+        &mut self,
+        command: RestoreCommand,
+    ) -> Result<Applied, Refused> {
         match command {
             RestoreCommand::MarkCopy(copy) => Ok(self.set_restored_copy(Some(copy))),
             RestoreCommand::Promote => Ok(self.set_restored_copy(None)),
@@ -194,7 +243,11 @@ impl State {
         }
     }
 
-    pub(super) fn update_restore(&mut self, old: &Unfinished, new: &Unfinished) -> Result<Applied, Refused> {
+    pub(super) fn update_restore(
+        &mut self,
+        old: &Unfinished,
+        new: &Unfinished,
+    ) -> Result<Applied, Refused> {
         if self.unfinished_restore(&new.marker).as_ref() != Some(old) {
             return Err(Reason::Conflict.because("the restore has changed meanwhile; try again"));
         }
@@ -203,7 +256,12 @@ impl State {
 
     /// Decides how a restore with this marker may fill `targets` from the backup of the time `made`. Fails if it would
     /// replace or mix with existing data.
-    pub fn plan_restore(&self, marker: &str, made: &str, targets: &BTreeSet<String>) -> Result<Start, Obstacle> {
+    pub fn plan_restore(
+        &self,
+        marker: &str,
+        made: &str,
+        targets: &BTreeSet<String>,
+    ) -> Result<Start, Obstacle> {
         if let Some(earlier) = self.unfinished_restore(marker)
             && let Some(opened_from) = earlier.opened_from.clone()
         {
@@ -214,14 +272,25 @@ impl State {
             };
         }
 
-        for other in self.unfinished_restores().filter(|other| other.marker != marker) {
+        for other in self
+            .unfinished_restores()
+            .filter(|other| other.marker != marker)
+        {
             if let Some(name) = other.closed.intersection(targets).next() {
                 return Err(Obstacle::OtherRestore(name.clone()));
             }
         }
         let earlier = self.unfinished_restore(marker);
-        let is_open = |name: &&String| earlier.as_ref().is_none_or(|earlier| !earlier.closed.contains(*name));
-        let open: Vec<&String> = self.visible_buckets().map(|(name, _)| name).filter(is_open).collect();
+        let is_open = |name: &&String| {
+            earlier
+                .as_ref()
+                .is_none_or(|earlier| !earlier.closed.contains(*name))
+        };
+        let open: Vec<&String> = self
+            .visible_buckets()
+            .map(|(name, _)| name)
+            .filter(is_open)
+            .collect();
         // Buckets that were created after an interruption do not keep the restore from finishing.
         if marker == marker_of(None) && !open.is_empty() && !self.is_being_restored() {
             return Err(Obstacle::NotEmpty(quoted(open)));
@@ -230,7 +299,13 @@ impl State {
             return Err(Obstacle::Taken(name.clone()));
         }
         let replaced = earlier.iter().filter_map(Unfinished::replaced).count();
-        let total = self.user_buckets().map(|(name, _)| name).filter(is_open).count() + replaced + targets.len();
+        let total = self
+            .user_buckets()
+            .map(|(name, _)| name)
+            .filter(is_open)
+            .count()
+            + replaced
+            + targets.len();
         match earlier {
             _ if total > BUCKETS_MAX => Err(Obstacle::TooManyBuckets),
             Some(earlier) => Ok(Start::Again(earlier)),
@@ -256,33 +331,78 @@ mod tests {
     }
 
     fn create(state: &mut State, name: &str) {
-        state.apply(Command::PutBucket { name: name.to_owned(), definition: Definition::default() }).unwrap();
+        state
+            .apply(Command::PutBucket {
+                name: name.to_owned(),
+                definition: Definition::default(),
+            })
+            .unwrap();
     }
 
     #[test]
     fn a_restore_takes_over_only_the_buckets_that_its_earlier_attempt_closed() {
         let mut state = State::default();
         let whole = marker_of(None);
-        assert_eq!(state.plan_restore(&whole, "t1", &names(&["a", "b"])), Ok(Start::New));
-        let attempt = Some(Attempt { node: NodeId(2), number: 7 });
-        let first = Unfinished { marker: whole.clone(), attempt, closed: names(&["a", "b"]), opened_from: None };
+        assert_eq!(
+            state.plan_restore(&whole, "t1", &names(&["a", "b"])),
+            Ok(Start::New)
+        );
+        let attempt = Some(Attempt {
+            node: NodeId(2),
+            number: 7,
+        });
+        let first = Unfinished {
+            marker: whole.clone(),
+            attempt,
+            closed: names(&["a", "b"]),
+            opened_from: None,
+        };
         create(&mut state, &whole);
-        state.apply(first.clone().replacing(&state.unfinished_restore(&whole).unwrap())).unwrap();
-        assert_eq!(state.buckets["ringfort.unfinished-restore.all"].columns, ["2/7", "a", "b"], "the stored form");
+        state
+            .apply(
+                first
+                    .clone()
+                    .replacing(&state.unfinished_restore(&whole).unwrap()),
+            )
+            .unwrap();
+        assert_eq!(
+            state.buckets["ringfort.unfinished-restore.all"].columns,
+            ["2/7", "a", "b"],
+            "the stored form"
+        );
         create(&mut state, "a");
         create(&mut state, "later");
         assert_eq!(state.visible_buckets().count(), 2);
-        assert_eq!(state.plan_restore(&whole, "t1", &first.closed), Ok(Start::Again(first.clone())));
-        assert_eq!(state.plan_restore(&whole, "t1", &names(&["a", "later"])), Err(Obstacle::Taken("later".into())));
+        assert_eq!(
+            state.plan_restore(&whole, "t1", &first.closed),
+            Ok(Start::Again(first.clone()))
+        );
+        assert_eq!(
+            state.plan_restore(&whole, "t1", &names(&["a", "later"])),
+            Err(Obstacle::Taken("later".into()))
+        );
         assert_eq!(
             state.plan_restore(&marker_of(Some("b")), "t1", &names(&["b"])),
             Err(Obstacle::OtherRestore("b".into()))
         );
-        assert_eq!(state.plan_restore(&marker_of(Some("c")), "t1", &names(&["c"])), Ok(Start::New));
+        assert_eq!(
+            state.plan_restore(&marker_of(Some("c")), "t1", &names(&["c"])),
+            Ok(Start::New)
+        );
 
-        state.apply(Command::RemoveBucket { name: whole.clone() }).unwrap();
-        assert!(state.apply(first.clone().replacing(&first)).is_err(), "a late attempt cannot close the buckets again");
-        assert_eq!(state.plan_restore(&whole, "t1", &first.closed), Err(Obstacle::NotEmpty("`a`, `later`".into())));
+        state
+            .apply(Command::RemoveBucket {
+                name: whole.clone(),
+            })
+            .unwrap();
+        assert!(
+            state.apply(first.clone().replacing(&first)).is_err(),
+            "a late attempt cannot close the buckets again"
+        );
+        assert_eq!(
+            state.plan_restore(&whole, "t1", &first.closed),
+            Err(Obstacle::NotEmpty("`a`, `later`".into()))
+        );
     }
 
     #[test]
@@ -292,24 +412,45 @@ mod tests {
         let whole = marker_of(None);
         create(&mut state, &whole);
         let empty = state.unfinished_restore(&whole).unwrap();
-        let closed = Unfinished { closed: names(&["a", "b", "c"]), ..empty.clone() };
+        let closed = Unfinished {
+            closed: names(&["a", "b", "c"]),
+            ..empty.clone()
+        };
         state.apply(closed.clone().replacing(&empty)).unwrap();
         assert!(state.is_app_held());
 
-        let opened = Unfinished { closed: names(&["b", "c"]), opened_from: Some("t1".into()), ..empty };
+        let opened = Unfinished {
+            closed: names(&["b", "c"]),
+            opened_from: Some("t1".into()),
+            ..empty
+        };
         state.apply(opened.clone().replacing(&closed)).unwrap();
-        assert_eq!(state.buckets[&whole].columns, ["", "=t1", "b", "c"], "the stored form");
+        assert_eq!(
+            state.buckets[&whole].columns,
+            ["", "=t1", "b", "c"],
+            "the stored form"
+        );
         assert!(!state.is_app_held() && state.is_being_restored());
 
         assert!(state.apply(closed.retaining(|name| name != "c")).is_err());
-        assert_eq!(state.plan_restore(&whole, "t1", &closed.closed), Ok(Start::Again(opened)));
-        assert_eq!(state.plan_restore(&whole, "t2", &closed.closed), Err(Obstacle::OtherBackup("t1".into())));
+        assert_eq!(
+            state.plan_restore(&whole, "t1", &closed.closed),
+            Ok(Start::Again(opened))
+        );
+        assert_eq!(
+            state.plan_restore(&whole, "t2", &closed.closed),
+            Err(Obstacle::OtherBackup("t1".into()))
+        );
     }
 
     #[test]
     fn a_backup_with_the_most_buckets_still_fits() {
         let plan = |count| {
-            State::default().plan_restore(&marker_of(None), "t1", &(0..count).map(|n| format!("b{n}")).collect())
+            State::default().plan_restore(
+                &marker_of(None),
+                "t1",
+                &(0..count).map(|n| format!("b{n}")).collect(),
+            )
         };
         assert_eq!(plan(BUCKETS_MAX - 1), Ok(Start::New));
         assert_eq!(plan(BUCKETS_MAX), Ok(Start::Unrecorded));

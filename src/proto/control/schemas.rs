@@ -18,8 +18,7 @@ use crate::site;
 pub const STRONG_FIELDS_MAX: usize = 16;
 /// Of a strong field or an index.
 const NAME_CHARS_MAX: usize = 64;
-pub const NO_TTL: &str =
-    "a bucket with strong fields has no ttl, because the machines' clocks would disagree on when they end";
+pub const NO_TTL: &str = "a bucket with strong fields has no ttl, because the machines' clocks would disagree on when they end";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Schema {
@@ -59,17 +58,38 @@ pub enum SchemaCommand {
 impl SchemaCommand {
     pub(super) fn in_words(&self) -> String {
         match self {
-            Self::PutMap { name, definition, strong } => {
-                let bucket = super::Command::PutBucket { name: name.clone(), definition: definition.clone() };
+            Self::PutMap {
+                name,
+                definition,
+                strong,
+            } => {
+                let bucket = super::Command::PutBucket {
+                    name: name.clone(),
+                    definition: definition.clone(),
+                };
                 format!("{}, strong fields {}", bucket.in_words(), listed(strong))
             }
-            Self::PutByPrefix { name, definition, strong } => {
-                let bucket = super::Command::PutBucket { name: name.clone(), definition: definition.clone() };
-                let strong =
-                    if strong.is_empty() { String::new() } else { format!(", strong fields {}", listed(strong)) };
+            Self::PutByPrefix {
+                name,
+                definition,
+                strong,
+            } => {
+                let bucket = super::Command::PutBucket {
+                    name: name.clone(),
+                    definition: definition.clone(),
+                };
+                let strong = if strong.is_empty() {
+                    String::new()
+                } else {
+                    format!(", strong fields {}", listed(strong))
+                };
                 format!("{}{strong}, partitioned by prefix", bucket.in_words())
             }
-            Self::PutIndex { bucket, name, index } => {
+            Self::PutIndex {
+                bucket,
+                name,
+                index,
+            } => {
                 let of_type = index.of_type.name();
                 let field = index.field.escape_debug();
                 format!(
@@ -77,13 +97,19 @@ impl SchemaCommand {
                     super::difference::private(&field.to_string())
                 )
             }
-            Self::RemoveIndex { bucket, name } => format!("removes index `{name}` of bucket `{bucket}`"),
+            Self::RemoveIndex { bucket, name } => {
+                format!("removes index `{name}` of bucket `{bucket}`")
+            }
         }
     }
 }
 
 fn listed(names: &BTreeSet<String>) -> String {
-    if names.is_empty() { "none".to_owned() } else { super::restore::quoted(names) }
+    if names.is_empty() {
+        "none".to_owned()
+    } else {
+        super::restore::quoted(names)
+    }
 }
 
 /// The internal bucket that holds the strong fields of this one.
@@ -93,7 +119,13 @@ fn strong_bucket(of: BucketId) -> String {
 
 fn strong_like(map: &Definition) -> Definition {
     let majority = map.n / 2 + 1;
-    Definition { kind: Kind::Strong, r: majority, w: majority, ttl_ms: None, ..*map }
+    Definition {
+        kind: Kind::Strong,
+        r: majority,
+        w: majority,
+        ttl_ms: None,
+        ..*map
+    }
 }
 
 /// Why a bucket cannot have these strong fields.
@@ -118,7 +150,10 @@ fn check_strong_fields(definition: &Definition, strong: &BTreeSet<String>) -> Re
 
 impl State {
     pub fn schema(&self, bucket: BucketId) -> &Schema {
-        static NONE: Schema = Schema { strong: BTreeSet::new(), indexes: BTreeMap::new() };
+        static NONE: Schema = Schema {
+            strong: BTreeSet::new(),
+            indexes: BTreeMap::new(),
+        };
         self.sections.schemas.get(&bucket).unwrap_or(&NONE)
     }
 
@@ -130,9 +165,15 @@ impl State {
 
     /// Why the records of this map take no TTL; none if they do.
     pub fn why_no_ttl(&self, map: BucketId) -> Option<&'static str> {
-        let is_this = |name: &String| self.buckets.get(name).is_some_and(|bucket| bucket.id == map);
+        let is_this = |name: &String| {
+            self.buckets
+                .get(name)
+                .is_some_and(|bucket| bucket.id == map)
+        };
         let is_linked = self.sections.site.without_ttl.iter().any(is_this);
-        self.strong_fields(map).map(|_| NO_TTL).or(is_linked.then_some(site::NO_TTL))
+        self.strong_fields(map)
+            .map(|_| NO_TTL)
+            .or(is_linked.then_some(site::NO_TTL))
     }
 
     pub fn indexes(&self) -> impl Iterator<Item = Index> {
@@ -143,39 +184,65 @@ impl State {
     }
 
     pub(super) fn apply_to_schemas(&mut self, command: SchemaCommand) -> Result<Applied, Refused> {
-        if let SchemaCommand::PutIndex { bucket, .. } | SchemaCommand::RemoveIndex { bucket, .. } = &command
+        if let SchemaCommand::PutIndex { bucket, .. } | SchemaCommand::RemoveIndex { bucket, .. } =
+            &command
             && self.user_bucket(bucket)?.definition.kind == Kind::Queue
         {
-            return Err(Reason::Conflict.because(format!("`{bucket}` is a queue, and its indexes cannot be changed")));
+            return Err(Reason::Conflict.because(format!(
+                "`{bucket}` is a queue, and its indexes cannot be changed"
+            )));
         }
         match command {
-            SchemaCommand::PutMap { name, definition, strong } => {
-                self.put_map(name, definition, strong, PartitionBy::Key)
-            }
-            SchemaCommand::PutByPrefix { name, definition, strong } => {
+            SchemaCommand::PutMap {
+                name,
+                definition,
+                strong,
+            } => self.put_map(name, definition, strong, PartitionBy::Key),
+            SchemaCommand::PutByPrefix {
+                name,
+                definition,
+                strong,
+            } => {
                 if let Some(why) = PartitionBy::Prefix.why_not(definition.kind) {
                     return Err(Reason::Invalid.because(why));
                 }
                 self.check_partition_by(&name, PartitionBy::Prefix)?;
                 self.put_map(name, definition, strong, PartitionBy::Prefix)
             }
-            SchemaCommand::PutIndex { bucket, name, index } => self.put_index(&bucket, name, &index),
+            SchemaCommand::PutIndex {
+                bucket,
+                name,
+                index,
+            } => self.put_index(&bucket, name, &index),
             SchemaCommand::RemoveIndex { bucket, name } => {
                 let id = self.user_bucket(&bucket)?.id;
                 if !self.schema(id).indexes.contains_key(&name) {
-                    return Err(Reason::NotFound.because(format!("bucket `{bucket}` has no index `{name}`")));
+                    return Err(Reason::NotFound
+                        .because(format!("bucket `{bucket}` has no index `{name}`")));
                 }
-                self.sections.schemas.entry(id).or_default().indexes.remove(&name);
-                self.sections.schemas.retain(|_, schema| *schema != Schema::default());
+                self.sections
+                    .schemas
+                    .entry(id)
+                    .or_default()
+                    .indexes
+                    .remove(&name);
+                self.sections
+                    .schemas
+                    .retain(|_, schema| *schema != Schema::default());
                 Ok(Applied::Removed)
             }
         }
     }
 
     fn user_bucket(&self, name: &str) -> Result<&Bucket, Refused> {
-        let known =
-            self.buckets.get(name).filter(|_| !key::is_internal_bucket(name) && !super::restore::is_marker(name));
-        known.ok_or_else(|| Refused::NotFound { what: "bucket", name: name.to_owned() })
+        let known = self
+            .buckets
+            .get(name)
+            .filter(|_| !key::is_internal_bucket(name) && !super::restore::is_marker(name));
+        known.ok_or_else(|| Refused::NotFound {
+            what: "bucket",
+            name: name.to_owned(),
+        })
     }
 
     fn put_map(
@@ -186,9 +253,18 @@ impl State {
         partition_by: PartitionBy,
     ) -> Result<Applied, Refused> {
         check_strong_fields(&definition, &strong)?;
-        let known = self.buckets.get(&name).filter(|bucket| bucket.definition.kind == definition.kind);
-        if let Some(has) = known.map(|bucket| &self.schema(bucket.id).strong).filter(|has| **has != strong) {
-            let why = format!("bucket `{name}` keeps its strong fields ({}); export it into a new bucket", listed(has));
+        let known = self
+            .buckets
+            .get(&name)
+            .filter(|bucket| bucket.definition.kind == definition.kind);
+        if let Some(has) = known
+            .map(|bucket| &self.schema(bucket.id).strong)
+            .filter(|has| **has != strong)
+        {
+            let why = format!(
+                "bucket `{name}` keeps its strong fields ({}); export it into a new bucket",
+                listed(has)
+            );
             return Err(Reason::Conflict.because(why));
         }
         let id = partition_by.id(self.next_bucket);
@@ -200,9 +276,24 @@ impl State {
     }
 
     /// Gives a map that was just created its strong fields, and the bucket that stores them.
-    pub(super) fn add_strong_fields(&mut self, map: BucketId, definition: &Definition, strong: BTreeSet<String>) {
-        self.add_partitioned_bucket(strong_bucket(map), strong_like(definition), PartitionBy::of(map));
-        self.sections.schemas.insert(map, Schema { strong, ..Schema::default() });
+    pub(super) fn add_strong_fields(
+        &mut self,
+        map: BucketId,
+        definition: &Definition,
+        strong: BTreeSet<String>,
+    ) {
+        self.add_partitioned_bucket(
+            strong_bucket(map),
+            strong_like(definition),
+            PartitionBy::of(map),
+        );
+        self.sections.schemas.insert(
+            map,
+            Schema {
+                strong,
+                ..Schema::default()
+            },
+        );
     }
 
     /// The bucket of a map's strong fields, as it must be when the map gets this definition. Changes only `layout`.
@@ -212,9 +303,14 @@ impl State {
         definition: &Definition,
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
-        let Some((names, bucket)) = self.strong_fields(map) else { return Ok(None) };
+        let Some((names, bucket)) = self.strong_fields(map) else {
+            return Ok(None);
+        };
         check_strong_fields(definition, names)?;
-        Ok(Some((strong_bucket(map), bucket.redefined(strong_like(definition), layout)?)))
+        Ok(Some((
+            strong_bucket(map),
+            bucket.redefined(strong_like(definition), layout)?,
+        )))
     }
 
     pub(super) fn remove_schema(&mut self, bucket: BucketId) {
@@ -224,7 +320,12 @@ impl State {
         }
     }
 
-    fn put_index(&mut self, bucket: &str, name: String, index: &index::Definition) -> Result<Applied, Refused> {
+    fn put_index(
+        &mut self,
+        bucket: &str,
+        name: String,
+        index: &index::Definition,
+    ) -> Result<Applied, Refused> {
         let Bucket { id, definition, .. } = self.user_bucket(bucket)?;
         self.check_no_files(bucket)?;
         let schema = self.schema(*id);
@@ -235,38 +336,70 @@ impl State {
                 "an index's name has 1 to {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
             )));
         }
-        let path = pointer::of_field(&index.field).map_err(|why| invalid(format!("field: {why}")))?;
+        let path =
+            pointer::of_field(&index.field).map_err(|why| invalid(format!("field: {why}")))?;
         if index.field.is_empty() || index.field.len() > NAME_BYTES_MAX || path.len() > DEPTH_MAX {
             return Err(invalid(format!(
                 "field: give a JSON pointer such as `/country`, of at most {NAME_BYTES_MAX} bytes and {DEPTH_MAX} levels"
             )));
         }
-        if definition.kind == Kind::Register || path.first().is_some_and(|first| schema.strong.contains(first)) {
+        if definition.kind == Kind::Register
+            || path
+                .first()
+                .is_some_and(|first| schema.strong.contains(first))
+        {
             return Err(invalid(
-                "a register or a strong field has no index; a bucket of kind `strong` can have one".to_owned(),
+                "a register or a strong field has no index; a bucket of kind `strong` can have one"
+                    .to_owned(),
             ));
         }
         if schema.indexes.len() >= INDEXES_MAX && !schema.indexes.contains_key(&name) {
-            return Err(Reason::Full
-                .because(format!("bucket `{bucket}` has {INDEXES_MAX} indexes, which is the most; remove one")));
+            return Err(Reason::Full.because(format!(
+                "bucket `{bucket}` has {INDEXES_MAX} indexes, which is the most; remove one"
+            )));
         }
-        let index = index::Definition { field: pointer::join(&path), of_type: index.of_type };
-        Ok(match self.sections.schemas.entry(id).or_default().indexes.insert(name, index.clone()) {
-            None => Applied::Made,
-            Some(old) if old == index => Applied::Unchanged,
-            Some(_) => Applied::Changed,
-        })
+        let index = index::Definition {
+            field: pointer::join(&path),
+            of_type: index.of_type,
+        };
+        Ok(
+            match self
+                .sections
+                .schemas
+                .entry(id)
+                .or_default()
+                .indexes
+                .insert(name, index.clone())
+            {
+                None => Applied::Made,
+                Some(old) if old == index => Applied::Unchanged,
+                Some(_) => Applied::Changed,
+            },
+        )
     }
 }
 
 fn is_name(name: &str) -> bool {
     (1..=NAME_CHARS_MAX).contains(&name.len())
         && !name.starts_with('.')
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
 /// A name for an index of this field.
 pub fn name_for(field: &str) -> String {
-    let plain = |letter: char| if letter.is_ascii_alphanumeric() || "_-".contains(letter) { letter } else { '_' };
-    field.trim_start_matches('/').chars().take(NAME_CHARS_MAX).map(plain).collect()
+    let plain = |letter: char| {
+        if letter.is_ascii_alphanumeric() || "_-".contains(letter) {
+            letter
+        } else {
+            '_'
+        }
+    };
+    field
+        .trim_start_matches('/')
+        .chars()
+        .take(NAME_CHARS_MAX)
+        .map(plain)
+        .collect()
 }

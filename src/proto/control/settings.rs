@@ -27,8 +27,10 @@ pub type Changes = BTreeMap<String, Option<Secret>>;
 
 /// Whether these changes would send the stored password to another relay.
 pub fn drops_password(settings: &Settings, changes: &Changes) -> bool {
-    let moves =
-        changes.get(MAIL_SERVER).zip(settings.get(MAIL_SERVER)).is_some_and(|(new, old)| new.as_ref() != Some(old));
+    let moves = changes
+        .get(MAIL_SERVER)
+        .zip(settings.get(MAIL_SERVER))
+        .is_some_and(|(new, old)| new.as_ref() != Some(old));
     moves && settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD)
 }
 
@@ -42,21 +44,26 @@ impl State {
         for (key, value) in changes {
             match value {
                 Some(value) if value.reveal().len() > VALUE_BYTES_MAX => {
-                    return Err(Reason::Invalid.because(format!("{key}: has more than {VALUE_BYTES_MAX} bytes")));
+                    return Err(Reason::Invalid
+                        .because(format!("{key}: has more than {VALUE_BYTES_MAX} bytes")));
                 }
                 Some(value) => drop(next.insert(key, value)),
                 None => drop(next.remove(&key)),
             }
         }
         if next.len() > SETTINGS_MAX {
-            return Err(Reason::Full.because(format!("a cluster has at most {SETTINGS_MAX} settings")));
+            return Err(
+                Reason::Full.because(format!("a cluster has at most {SETTINGS_MAX} settings"))
+            );
         }
         if next == *self.sections.settings {
             return Ok(Applied::Unchanged);
         }
-        if self.level() >= Level::FOUR && sign_on::withdraws_rights(&self.sections.settings, &next) {
+        if self.level() >= Level::FOUR && sign_on::withdraws_rights(&self.sections.settings, &next)
+        {
             let users = &self.users;
-            self.sessions.retain(|_, session| !users.get(&session.user).is_some_and(User::is_of_provider));
+            self.sessions
+                .retain(|_, session| !users.get(&session.user).is_some_and(User::is_of_provider));
         }
         self.sections.settings = next.into();
         Ok(Applied::Changed)
@@ -79,8 +86,12 @@ mod tests {
     }
 
     fn set(state: &mut State, changes: &[(&str, Option<&str>)]) -> Result<Applied, Refused> {
-        let changes =
-            changes.iter().map(|(key, value)| ((*key).to_owned(), value.map(|it| Secret::new(it.to_owned()))));
+        let changes = changes.iter().map(|(key, value)| {
+            (
+                (*key).to_owned(),
+                value.map(|it| Secret::new(it.to_owned())),
+            )
+        });
         state.apply(Command::Set(changes.collect()))
     }
 
@@ -90,7 +101,13 @@ mod tests {
         for (change, stays) in [
             (&[(MAIL_SERVER, Some("smtp://a"))][..], true),
             (&[("mail_to", Some("x@a"))], true),
-            (&[(MAIL_SERVER, Some("smtp://b")), (MAIL_PASSWORD, Some("new"))], true),
+            (
+                &[
+                    (MAIL_SERVER, Some("smtp://b")),
+                    (MAIL_PASSWORD, Some("new")),
+                ],
+                true,
+            ),
             (&[(MAIL_SERVER, Some("smtp://b"))], false),
             (&[(MAIL_SERVER, None)], false),
         ] {
@@ -121,19 +138,37 @@ mod tests {
         for (key, name, hash) in [(1, "local", "!"), (2, "provided", "!oidc:subject")] {
             state.users.insert(
                 name.to_owned(),
-                User { password_hash: hash.to_owned(), scopes: vec![Scope::Admin], made_ms: 0 },
+                User {
+                    password_hash: hash.to_owned(),
+                    scopes: vec![Scope::Admin],
+                    made_ms: 0,
+                },
             );
-            state.sessions.insert([key; 32], Session { user: name.to_owned(), made_ms: 0, expires_ms: 9 });
+            state.sessions.insert(
+                [key; 32],
+                Session {
+                    user: name.to_owned(),
+                    made_ms: 0,
+                    expires_ms: 9,
+                },
+            );
         }
 
         set(&mut state, &[("oidc_scopes", Some("it=admin,depot=app"))]).unwrap();
         assert_eq!(state.sessions.len(), 2);
-        let maker = |state: &State, name| IssuingAdmin::current(state, Via::Session, name, 0).unwrap();
+        let maker =
+            |state: &State, name| IssuingAdmin::current(state, Via::Session, name, 0).unwrap();
         let makers = ["local", "provided"].map(|name| maker(&state, name));
 
         set(&mut state, &[("oidc_scopes", Some("depot=app"))]).unwrap();
-        assert_eq!(makers.map(|maker| maker.still_authorizes(&state, 0)), [true, false]);
-        assert_eq!(Vec::from_iter(state.sessions.values().map(|session| &session.user)), ["local"]);
+        assert_eq!(
+            makers.map(|maker| maker.still_authorizes(&state, 0)),
+            [true, false]
+        );
+        assert_eq!(
+            Vec::from_iter(state.sessions.values().map(|session| &session.user)),
+            ["local"]
+        );
     }
 
     #[test]
@@ -154,9 +189,16 @@ mod tests {
         assert_eq!(state.removed_token(&[7; 32]), Some("t"));
         let bytes = postcard::to_vec(&state).unwrap();
         let sections = format!("090501016101310a2301{}0174", "07".repeat(32));
-        assert!(codec::hex(&bytes).ends_with(&sections), "{}", codec::hex(&bytes));
+        assert!(
+            codec::hex(&bytes).ends_with(&sections),
+            "{}",
+            codec::hex(&bytes)
+        );
         assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
         let command = Command::Set([("a".to_owned(), Some(Secret::new("1".to_owned())))].into());
-        assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), "1e010161010131");
+        assert_eq!(
+            codec::hex(&postcard::to_vec(&command).unwrap()),
+            "1e010161010131"
+        );
     }
 }

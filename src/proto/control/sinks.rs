@@ -10,7 +10,9 @@ use crate::kv::bucket::{self, Kind};
 use crate::kv::key;
 use crate::log::backlog::Log;
 use crate::log::entry::{LOG_BIT, SinkId, Sinks};
-use crate::log::sink::{BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE, Sink, SinkCommand, log_bucket};
+use crate::log::sink::{
+    BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE, Sink, SinkCommand, log_bucket,
+};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 
@@ -25,7 +27,11 @@ impl State {
 
     /// The bucket that holds this bucket's log.
     pub fn log_id(&self, bucket: &str) -> Option<BucketId> {
-        Some(self.buckets.get(&log_bucket(self.buckets.get(bucket)?.id))?.id)
+        Some(
+            self.buckets
+                .get(&log_bucket(self.buckets.get(bucket)?.id))?
+                .id,
+        )
     }
 
     /// All logs, by the id of the bucket whose changes they hold.
@@ -40,34 +46,65 @@ impl State {
         }
         let log = |(bucket, (feeds, keep_ms)): (&String, _)| {
             let sinks = Sinks::new(SinkId(self.sections.sinks.last_id), feeds);
-            Some((self.buckets.get(bucket)?.id, Log { of: bucket.clone(), id: self.log_id(bucket)?, sinks, keep_ms }))
+            Some((
+                self.buckets.get(bucket)?.id,
+                Log {
+                    of: bucket.clone(),
+                    id: self.log_id(bucket)?,
+                    sinks,
+                    keep_ms,
+                },
+            ))
         };
         of_buckets.into_iter().filter_map(log).collect()
     }
 
     pub(super) fn apply_to_sinks(&mut self, command: SinkCommand) -> Result<Applied, Refused> {
         match command {
-            SinkCommand::Put { name, buckets, definition, secret, paused } => {
+            SinkCommand::Put {
+                name,
+                buckets,
+                definition,
+                secret,
+                paused,
+            } => {
                 if key::check_bucket_name(&name).is_err() {
                     let rule = "a sink's name has 1 to 63 characters a-z 0-9 . _ - and begins with a letter or digit";
                     return Err(Reason::Invalid.because(rule));
                 }
                 self.put_sink(name, &buckets, definition, secret, paused)
             }
-            SinkCommand::PutAuthorized { name, buckets, definition, secret, authorization } => {
-                let put = SinkCommand::Put { name: name.clone(), buckets, definition, secret, paused: false };
+            SinkCommand::PutAuthorized {
+                name,
+                buckets,
+                definition,
+                secret,
+                authorization,
+            } => {
+                let put = SinkCommand::Put {
+                    name: name.clone(),
+                    buckets,
+                    definition,
+                    secret,
+                    paused: false,
+                };
                 let applied = self.apply_to_sinks(put)?;
                 let all = &mut self.sections.sink_authorizations;
                 let is_new = all.remove(&name) != authorization;
                 all.extend(authorization.map(|it| (name, it)));
-                Ok(if is_new && applied == Applied::Unchanged { Applied::Changed } else { applied })
+                Ok(if is_new && applied == Applied::Unchanged {
+                    Applied::Changed
+                } else {
+                    applied
+                })
             }
             SinkCommand::Remove { name } => self.remove_sink(&name),
             SinkCommand::Pause { name, paused } => {
                 let sink = self.sink(&name)?.clone();
                 if !paused && sink.definition.http_url().is_some() && sink.secret.is_none() {
-                    let why =
-                        format!("sink `{name}` has no secret, as after a restore; define it again with its secret");
+                    let why = format!(
+                        "sink `{name}` has no secret, as after a restore; define it again with its secret"
+                    );
                     return Err(Reason::Conflict.because(why));
                 }
                 Ok(self.store_sink(name, Sink { paused, ..sink }))
@@ -78,9 +115,17 @@ impl State {
                 Ok(self.store_sink(name, sink))
             }
             SinkCommand::Copied { feed, copies, to } => {
-                let mut feeds = self.sections.sinks.by_name.values_mut().flat_map(|sink| sink.feeds.values_mut());
-                let running = feeds.find(|it| (it.id, it.copies) == (feed, copies) && it.copied_to.is_some());
-                let Some(running) = running else { return Ok(Applied::Unchanged) };
+                let mut feeds = self
+                    .sections
+                    .sinks
+                    .by_name
+                    .values_mut()
+                    .flat_map(|sink| sink.feeds.values_mut());
+                let running =
+                    feeds.find(|it| (it.id, it.copies) == (feed, copies) && it.copied_to.is_some());
+                let Some(running) = running else {
+                    return Ok(Applied::Unchanged);
+                };
                 running.copied_to = to;
                 Ok(Applied::Changed)
             }
@@ -97,17 +142,34 @@ impl State {
         paused: bool,
     ) -> Result<Applied, Refused> {
         let known = self.sections.sinks.by_name.get(&name).cloned();
-        let others = self.sections.sinks.by_name.keys().filter(|other| *other != SITE).count();
+        let others = self
+            .sections
+            .sinks
+            .by_name
+            .keys()
+            .filter(|other| *other != SITE)
+            .count();
         if known.is_none() && name != SITE && others >= SINKS_MAX {
-            return Err(Reason::Full.because(format!("there are {SINKS_MAX} sinks already; remove one first")));
+            return Err(Reason::Full.because(format!(
+                "there are {SINKS_MAX} sinks already; remove one first"
+            )));
         }
         if !(1..=BUCKETS_MAX).contains(&buckets.len()) {
             return Err(invalid_field("buckets", format!("name 1 to {BUCKETS_MAX}")));
         }
-        if let Some(missing) = buckets.iter().find(|it| !self.visible_buckets().any(|(name, _)| name == *it)) {
-            return Err(Refused::NotFound { what: "bucket", name: missing.clone() });
+        if let Some(missing) = buckets
+            .iter()
+            .find(|it| !self.visible_buckets().any(|(name, _)| name == *it))
+        {
+            return Err(Refused::NotFound {
+                what: "bucket",
+                name: missing.clone(),
+            });
         }
-        for (bucket_name, bucket) in buckets.iter().filter_map(|name| self.buckets.get_key_value(name)) {
+        for (bucket_name, bucket) in buckets
+            .iter()
+            .filter_map(|name| self.buckets.get_key_value(name))
+        {
             if bucket.definition.kind == Kind::Strong && name != SITE {
                 crate::migrate::check_sink_of_strong_bucket(self)?;
             } else {
@@ -115,20 +177,38 @@ impl State {
             }
         }
         // Nobody must obtain the credential by pointing the sink at a server of their own.
-        if known.as_ref().is_some_and(|known| known.definition.public_to() != definition.public_to()) {
+        if known
+            .as_ref()
+            .is_some_and(|known| known.definition.public_to() != definition.public_to())
+        {
             self.sections.sink_authorizations.remove(&name);
         }
-        let (mut feeds, paused, old_secret) =
-            known.map_or((BTreeMap::new(), paused, None), |it| (it.feeds, it.paused, it.secret));
+        let (mut feeds, paused, old_secret) = known.map_or((BTreeMap::new(), paused, None), |it| {
+            (it.feeds, it.paused, it.secret)
+        });
         feeds.retain(|bucket, _| buckets.contains(bucket));
         for bucket in buckets {
             feeds.entry(bucket.clone()).or_insert_with(|| {
                 self.sections.sinks.last_id += 1;
-                Feed { id: SinkId(self.sections.sinks.last_id), copies: 0, copied_to: Some(Blob::default()) }
+                Feed {
+                    id: SinkId(self.sections.sinks.last_id),
+                    copies: 0,
+                    copied_to: Some(Blob::default()),
+                }
             });
         }
-        let secret = secret.or(old_secret).filter(|_| definition.http_url().is_some());
-        Ok(self.store_sink(name, Sink { definition, feeds, secret, paused }))
+        let secret = secret
+            .or(old_secret)
+            .filter(|_| definition.http_url().is_some());
+        Ok(self.store_sink(
+            name,
+            Sink {
+                definition,
+                feeds,
+                secret,
+                paused,
+            },
+        ))
     }
 
     fn store_sink(&mut self, name: String, sink: Sink) -> Applied {
@@ -137,7 +217,13 @@ impl State {
         if old.as_ref().map(ids) != Some(ids(&sink)) {
             self.fit_logs();
         }
-        old.map_or(Applied::Made, |old| if old == sink { Applied::Unchanged } else { Applied::Changed })
+        old.map_or(Applied::Made, |old| {
+            if old == sink {
+                Applied::Unchanged
+            } else {
+                Applied::Changed
+            }
+        })
     }
 
     pub(super) fn remove_sink(&mut self, name: &str) -> Result<Applied, Refused> {
@@ -150,7 +236,11 @@ impl State {
 
     /// Adds and removes logs, and restarts every write in flight so that it sees the current sinks.
     fn fit_logs(&mut self) {
-        for (name, bucket) in self.user_buckets().map(|(name, it)| (name.clone(), it.clone())).collect::<Vec<_>>() {
+        for (name, bucket) in self
+            .user_buckets()
+            .map(|(name, it)| (name.clone(), it.clone()))
+            .collect::<Vec<_>>()
+        {
             let log = log_bucket(bucket.id);
             if self.sinks_of(&name).next().is_none() {
                 self.buckets.remove(&log);
@@ -169,14 +259,20 @@ impl State {
         if self.sinks_of(bucket).next().is_none() {
             return;
         }
-        self.sections.sinks.by_name.values_mut().filter_map(|sink| sink.feeds.get_mut(bucket)).for_each(start_copy);
+        self.sections
+            .sinks
+            .by_name
+            .values_mut()
+            .filter_map(|sink| sink.feeds.get_mut(bucket))
+            .for_each(start_copy);
         self.fit_logs();
     }
 
     /// A log has the owners and quorums of its bucket.
     pub(super) fn let_log_follow(&mut self, name: &str) {
         if let (Some(bucket), Some(id)) = (self.buckets.get(name).cloned(), self.log_id(name)) {
-            self.buckets.insert(log_bucket(bucket.id), log_like(id, &bucket));
+            self.buckets
+                .insert(log_bucket(bucket.id), log_like(id, &bucket));
         }
     }
 
@@ -193,13 +289,22 @@ impl State {
     pub(super) fn release_from_sinks(&mut self, bucket: &str) -> Result<(), Refused> {
         let sinks: Vec<String> = self.sinks_of(bucket).cloned().collect();
         // The next attempt of an interrupted restore removes its buckets, and restores their sinks again.
-        if self.unfinished_restores().any(|restore| restore.closed.contains(bucket)) {
-            return sinks.iter().try_for_each(|sink| self.detach_closed_bucket(sink, bucket).map(drop));
+        if self
+            .unfinished_restores()
+            .any(|restore| restore.closed.contains(bucket))
+        {
+            return sinks
+                .iter()
+                .try_for_each(|sink| self.detach_closed_bucket(sink, bucket).map(drop));
         }
         match sinks.first().map(String::as_str) {
             None => Ok(()),
-            Some(SITE) => Err(format!("bucket `{bucket}` is linked to the second site; run `ringfort site rm` first")),
-            Some(sink) => Err(format!("sink `{sink}` sends bucket `{bucket}`; change or remove the sink first")),
+            Some(SITE) => Err(format!(
+                "bucket `{bucket}` is linked to the second site; run `ringfort site rm` first"
+            )),
+            Some(sink) => Err(format!(
+                "sink `{sink}` sends bucket `{bucket}`; change or remove the sink first"
+            )),
         }
         .map_err(|why| Reason::Conflict.because(why))
     }
@@ -221,21 +326,55 @@ fn start_copy(feed: &mut Feed) {
 }
 
 fn log_like(id: BucketId, bucket: &Bucket) -> Bucket {
-    let definition = bucket::Definition { kind: Kind::Siblings, ttl_ms: None, ..bucket.definition.clone() };
-    Bucket { id, definition, numbers: bucket.numbers, columns: Vec::new() }
+    let definition = bucket::Definition {
+        kind: Kind::Siblings,
+        ttl_ms: None,
+        ..bucket.definition.clone()
+    };
+    Bucket {
+        id,
+        definition,
+        numbers: bucket.numbers,
+        columns: Vec::new(),
+    }
 }
 
 impl SinkCommand {
     /// The audit text. It names only a URL's server, because the rest may hold a secret.
     pub(super) fn in_words(&self) -> String {
         match self {
-            Self::Put { name, buckets, definition, .. } | Self::PutAuthorized { name, buckets, definition, .. } => {
-                let buckets: Vec<_> = buckets.iter().map(|bucket| format!("bucket `{bucket}`")).collect();
-                let more = if matches!(self, Self::Put { .. }) { "" } else { ", and changes its authorization" };
-                format!("defines sink `{name}` for {}, to {}{more}", buckets.join(", "), definition.abridged_to())
+            Self::Put {
+                name,
+                buckets,
+                definition,
+                ..
+            }
+            | Self::PutAuthorized {
+                name,
+                buckets,
+                definition,
+                ..
+            } => {
+                let buckets: Vec<_> = buckets
+                    .iter()
+                    .map(|bucket| format!("bucket `{bucket}`"))
+                    .collect();
+                let more = if matches!(self, Self::Put { .. }) {
+                    ""
+                } else {
+                    ", and changes its authorization"
+                };
+                format!(
+                    "defines sink `{name}` for {}, to {}{more}",
+                    buckets.join(", "),
+                    definition.abridged_to()
+                )
             }
             Self::Remove { name } => format!("removes sink `{name}`"),
-            Self::Pause { name, paused } => format!("{} sink `{name}`", if *paused { "pauses" } else { "resumes" }),
+            Self::Pause { name, paused } => format!(
+                "{} sink `{name}`",
+                if *paused { "pauses" } else { "resumes" }
+            ),
             Self::Copy { name } => format!("starts a copy for sink `{name}`"),
             Self::Copied { .. } => "notes the progress of a sink's copy".to_owned(),
         }
@@ -252,8 +391,16 @@ mod tests {
 
     fn state() -> State {
         let mut state = State::default();
-        let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
-        let bucket = Command::PutBucket { name: "b".to_owned(), definition: bucket::Definition::default() };
+        let birth = ClusterIdentity {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            at_ms: 0,
+            context_secret: [0; 32],
+        };
+        let bucket = Command::PutBucket {
+            name: "b".to_owned(),
+            definition: bucket::Definition::default(),
+        };
         for command in [Command::Begin(birth), bucket] {
             state.apply(command).unwrap();
         }
@@ -262,9 +409,20 @@ mod tests {
     }
 
     fn put(name: &str) -> SinkCommand {
-        let definition = Definition { url: Some("http://a".to_owned()), single: true, keep_ms: 2, behind_ms: 3 };
+        let definition = Definition {
+            url: Some("http://a".to_owned()),
+            single: true,
+            keep_ms: 2,
+            behind_ms: 3,
+        };
         let secret = Some(Secret::new("s".to_owned()));
-        SinkCommand::Put { name: name.to_owned(), buckets: vec!["b".to_owned()], definition, secret, paused: false }
+        SinkCommand::Put {
+            name: name.to_owned(),
+            buckets: vec!["b".to_owned()],
+            definition,
+            secret,
+            paused: false,
+        }
     }
 
     #[test]
@@ -273,29 +431,82 @@ mod tests {
         let mut raises_epochs = |command| {
             let before = state.layout.assignment(PartitionId(7)).epoch;
             state.apply(Command::Sink(command)).unwrap();
-            (state.layout.assignment(PartitionId(7)).epoch > before, state.log_id("b"))
+            (
+                state.layout.assignment(PartitionId(7)).epoch > before,
+                state.log_id("b"),
+            )
         };
-        let remove = |name: &str| SinkCommand::Remove { name: name.to_owned() };
+        let remove = |name: &str| SinkCommand::Remove {
+            name: name.to_owned(),
+        };
         let first = Some(BucketId(2 | LOG_BIT));
         let second = Some(BucketId(3 | LOG_BIT));
-        let seen = [put("x"), put("x"), put("y"), remove("x"), remove("y"), put("x")].map(&mut raises_epochs);
-        assert_eq!(seen, [(true, first), (false, first), (true, first), (true, first), (true, None), (true, second)]);
+        let seen = [
+            put("x"),
+            put("x"),
+            put("y"),
+            remove("x"),
+            remove("y"),
+            put("x"),
+        ]
+        .map(&mut raises_epochs);
+        assert_eq!(
+            seen,
+            [
+                (true, first),
+                (false, first),
+                (true, first),
+                (true, first),
+                (true, None),
+                (true, second)
+            ]
+        );
 
-        let definition = bucket::Definition { n: 5, r: 3, w: 3, ..bucket::Definition::default() };
-        state.apply(Command::PutBucket { name: "b".to_owned(), definition }).unwrap();
+        let definition = bucket::Definition {
+            n: 5,
+            r: 3,
+            w: 3,
+            ..bucket::Definition::default()
+        };
+        state
+            .apply(Command::PutBucket {
+                name: "b".to_owned(),
+                definition,
+            })
+            .unwrap();
         assert_eq!(state.buckets["~log.1"].numbers, state.buckets["b"].numbers);
-        assert!(state.apply(Command::RemoveBucket { name: "b".to_owned() }).is_err());
+        assert!(
+            state
+                .apply(Command::RemoveBucket {
+                    name: "b".to_owned()
+                })
+                .is_err()
+        );
     }
 
     #[test]
     fn the_audit_marks_a_hidden_path_and_its_change() {
         let put_to = |url: &str| {
-            let definition = Definition { url: Some(url.to_owned()), single: true, keep_ms: 2, behind_ms: 3 };
+            let definition = Definition {
+                url: Some(url.to_owned()),
+                single: true,
+                keep_ms: 2,
+                behind_ms: 3,
+            };
             let buckets = vec!["b".to_owned()];
-            Command::Sink(SinkCommand::Put { name: "x".to_owned(), buckets, definition, secret: None, paused: false })
+            Command::Sink(SinkCommand::Put {
+                name: "x".to_owned(),
+                buckets,
+                definition,
+                secret: None,
+                paused: false,
+            })
         };
         let mut state = state();
-        assert_eq!(put_to("http://a/one").in_words_at(&state), "defines sink `x` for bucket `b`, to http://a/…");
+        assert_eq!(
+            put_to("http://a/one").in_words_at(&state),
+            "defines sink `x` for bucket `b`, to http://a/…"
+        );
 
         state.apply(put_to("http://a/one")).unwrap();
         assert_eq!(
@@ -307,8 +518,20 @@ mod tests {
     #[test]
     fn a_report_of_an_earlier_copy_does_not_end_a_later_one() {
         let mut state = state();
-        let ended = |copies| SinkCommand::Copied { feed: SinkId(1), copies, to: None };
-        let runs = [put("x"), SinkCommand::Copy { name: "x".to_owned() }, ended(0), ended(1)].map(|command| {
+        let ended = |copies| SinkCommand::Copied {
+            feed: SinkId(1),
+            copies,
+            to: None,
+        };
+        let runs = [
+            put("x"),
+            SinkCommand::Copy {
+                name: "x".to_owned(),
+            },
+            ended(0),
+            ended(1),
+        ]
+        .map(|command| {
             state.apply(Command::Sink(command)).unwrap();
             state.sink("x").unwrap().feeds["b"].copied_to.is_some()
         });
@@ -321,16 +544,27 @@ mod tests {
         let name = || "x".to_owned();
         state.apply(Command::Sink(put("x"))).unwrap();
         let stored = postcard::to_vec(&state).unwrap();
-        assert!(codec::hex(&stored).ends_with("041c0101780108687474703a2f2f61010203010162010001000101730001"));
+        assert!(
+            codec::hex(&stored)
+                .ends_with("041c0101780108687474703a2f2f61010203010162010001000101730001")
+        );
         assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
         let commands = [
             put("x"),
             SinkCommand::Remove { name: name() },
-            SinkCommand::Pause { name: name(), paused: true },
+            SinkCommand::Pause {
+                name: name(),
+                paused: true,
+            },
             SinkCommand::Copy { name: name() },
-            SinkCommand::Copied { feed: SinkId(1), copies: 2, to: Some(Blob(b"k"[..].into())) },
+            SinkCommand::Copied {
+                feed: SinkId(1),
+                copies: 2,
+                to: Some(Blob(b"k"[..].into())),
+            },
         ];
-        let golden = "0001780101620108687474703a2f2f61010203010173000101780201780103017804010201016b";
+        let golden =
+            "0001780101620108687474703a2f2f61010203010173000101780201780103017804010201016b";
         assert_eq!(codec::hex(&postcard::to_vec(&commands).unwrap()), golden);
     }
 }

@@ -33,9 +33,18 @@ impl State {
                 self.sections.site.invite = Some(invite);
                 Ok(Applied::Made)
             }
-            SiteCommand::Link { link, theirs, invite, is_new_there } => {
-                if invite.is_some() && self.sections.site.invite.as_ref().map(|open| open.hash) != invite {
-                    return Err(Reason::Conflict.because("this invite is used or replaced; make another"));
+            SiteCommand::Link {
+                link,
+                theirs,
+                invite,
+                is_new_there,
+            } => {
+                if invite.is_some()
+                    && self.sections.site.invite.as_ref().map(|open| open.hash) != invite
+                {
+                    return Err(
+                        Reason::Conflict.because("this invite is used or replaced; make another")
+                    );
                 }
                 // On a copy, because a late step may still refuse.
                 let mut next = self.clone();
@@ -51,10 +60,14 @@ impl State {
                 Ok(Applied::Changed)
             }
             SiteCommand::Remove if *self.sections.site == Site::default() => {
-                Err(Reason::NotFound.because("this cluster has no second site and no invite for one"))
+                Err(Reason::NotFound
+                    .because("this cluster has no second site and no invite for one"))
             }
             SiteCommand::Remove => {
-                if self.site_link().is_some_and(|link| link.terms.direction.sends()) {
+                if self
+                    .site_link()
+                    .is_some_and(|link| link.terms.direction.sends())
+                {
                     self.remove_sink(SITE)?;
                 }
                 *self.sections.site = Site::default();
@@ -65,8 +78,13 @@ impl State {
 
     /// Fails if `other` is this cluster, or this cluster is linked to a third.
     pub fn check_other_site(&self, other: ClusterId) -> Result<(), Refused> {
-        if self.birth.as_ref().is_some_and(|birth| birth.cluster == other) {
-            return Err(Reason::Invalid.because("this cluster made the invite; run the line on the other cluster"));
+        if self
+            .birth
+            .as_ref()
+            .is_some_and(|birth| birth.cluster == other)
+        {
+            return Err(Reason::Invalid
+                .because("this cluster made the invite; run the line on the other cluster"));
         }
         match self.site_link().filter(|link| link.other != other) {
             Some(link) => Err(Reason::Conflict.because(format!(
@@ -84,21 +102,31 @@ impl State {
         }
         for name in &terms.buckets {
             if key::check_bucket_name(name).is_err() || super::restore::is_marker(name) {
-                return Err(invalid_field("buckets", format!("`{}` is no bucket name", name.escape_debug())));
+                return Err(invalid_field(
+                    "buckets",
+                    format!("`{}` is no bucket name", name.escape_debug()),
+                ));
             }
-            self.buckets
-                .get(name)
-                .map_or(Ok(()), |bucket| super::registers::check_may_be_sent(name, bucket.definition.kind))?;
+            self.buckets.get(name).map_or(Ok(()), |bucket| {
+                super::registers::check_may_be_sent(name, bucket.definition.kind)
+            })?;
         }
-        let mut mirrors = self.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
+        let mut mirrors = self
+            .sections
+            .sources
+            .iter()
+            .filter(|(_, source)| source.definition.mode == Mode::Mirror);
         let mirror = mirrors.find(|(_, source)| terms.buckets.contains(&source.definition.bucket));
         if let Some((name, source)) = mirror.filter(|_| terms.direction.receives()) {
             let bucket = &source.definition.bucket;
-            return Err(Reason::Conflict
-                .because(format!("only source `{name}` writes bucket `{bucket}`, so its site can only send it")));
+            return Err(Reason::Conflict.because(format!(
+                "only source `{name}` writes bucket `{bucket}`, so its site can only send it"
+            )));
         }
         // Either change would drop changes that are still to be sent.
-        let shrinks = |old: &Terms| old.direction != terms.direction || !old.buckets.is_subset(&terms.buckets);
+        let shrinks = |old: &Terms| {
+            old.direction != terms.direction || !old.buckets.is_subset(&terms.buckets)
+        };
         if self.site_link().is_some_and(|link| shrinks(&link.terms)) {
             return Err(Reason::Conflict.because(
                 "a link keeps its direction and its buckets; to change them, run `ringfort site rm` on both sites",
@@ -110,22 +138,40 @@ impl State {
     /// Whether this site has objects that a restore has set back, and whose puts would reach the other site in `bucket`.
     /// Objects that number their puts would use the numbers from after the backup again.
     pub fn may_overwrite_other_site(&self, terms: &Terms, bucket: &str) -> bool {
-        let is_written_by_objects = |app: &DeclaredBuckets| !app.of_objects.is_empty() && app.all.contains(bucket);
+        let is_written_by_objects =
+            |app: &DeclaredBuckets| !app.of_objects.is_empty() && app.all.contains(bucket);
         // A restore of single buckets of objects leaves no other trace than the hold.
         (self.sections.restored_ms > 0 || self.is_app_held())
             && terms.direction.sends()
             && self.app_buckets().is_some_and(is_written_by_objects)
-            && self.buckets.get(bucket).is_none_or(|it| it.definition.kind == Kind::Lww)
+            && self
+                .buckets
+                .get(bucket)
+                .is_none_or(|it| it.definition.kind == Kind::Lww)
     }
 
     /// The maps that these terms add to the link.
-    pub fn newly_linked_maps(&self, terms: &Terms, theirs: &BTreeMap<String, Definition>) -> Vec<String> {
-        let is_new = |name: &&String| self.site_link().is_none_or(|link| !link.terms.buckets.contains(*name));
+    pub fn newly_linked_maps(
+        &self,
+        terms: &Terms,
+        theirs: &BTreeMap<String, Definition>,
+    ) -> Vec<String> {
+        let is_new = |name: &&String| {
+            self.site_link()
+                .is_none_or(|link| !link.terms.buckets.contains(*name))
+        };
         let is_map = |name: &&String| {
             let here = self.buckets.get(*name).map(|bucket| &bucket.definition);
-            here.or(theirs.get(*name)).is_some_and(|definition| definition.kind == Kind::Map)
+            here.or(theirs.get(*name))
+                .is_some_and(|definition| definition.kind == Kind::Map)
         };
-        terms.buckets.iter().filter(is_new).filter(is_map).cloned().collect()
+        terms
+            .buckets
+            .iter()
+            .filter(is_new)
+            .filter(is_map)
+            .cloned()
+            .collect()
     }
 
     fn link_site(
@@ -140,22 +186,32 @@ impl State {
         if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
             for name in self.newly_linked_maps(&link.terms, &theirs) {
                 let here = self.buckets.get(&name).map(|bucket| &bucket.definition);
-                if here.into_iter().chain(theirs.get(&name)).any(|definition| definition.ttl_ms.is_some()) {
+                if here
+                    .into_iter()
+                    .chain(theirs.get(&name))
+                    .any(|definition| definition.ttl_ms.is_some())
+                {
                     let remedy = format!(
                         "run `ringfort bucket set {name} --ttl none` where it has one, and write its records again"
                     );
-                    return Err(Reason::Conflict.because(format!("map `{name}` has a ttl; {NO_TTL}; {remedy}")));
+                    return Err(Reason::Conflict
+                        .because(format!("map `{name}` has a ttl; {NO_TTL}; {remedy}")));
                 }
                 self.sections.site.without_ttl.insert(name);
             }
         }
         for name in &link.terms.buckets {
-            theirs.get(name).map_or(Ok(()), |definition| super::registers::check_may_be_sent(name, definition.kind))?;
-            match (self.buckets.get(name).map(|bucket| bucket.definition.kind), theirs.remove(name)) {
+            theirs.get(name).map_or(Ok(()), |definition| {
+                super::registers::check_may_be_sent(name, definition.kind)
+            })?;
+            match (
+                self.buckets.get(name).map(|bucket| bucket.definition.kind),
+                theirs.remove(name),
+            ) {
                 (None, None) => {
-                    return Err(
-                        Reason::NotFound.because(format!("neither site has a bucket `{name}`; create it on one"))
-                    );
+                    return Err(Reason::NotFound.because(format!(
+                        "neither site has a bucket `{name}`; create it on one"
+                    )));
                 }
                 (None, Some(definition)) => drop(self.put_bucket(name.clone(), definition)?),
                 (Some(kind), Some(definition)) if kind != definition.kind => {
@@ -168,10 +224,22 @@ impl State {
             }
         }
         if link.terms.direction.sends() {
-            let definition = sink::Definition { keep_ms: 0, behind_ms: link.terms.behind_ms, ..Default::default() };
-            self.put_sink(SITE.to_owned(), &Vec::from_iter(link.terms.buckets.clone()), definition, None, false)?;
+            let definition = sink::Definition {
+                keep_ms: 0,
+                behind_ms: link.terms.behind_ms,
+                ..Default::default()
+            };
+            self.put_sink(
+                SITE.to_owned(),
+                &Vec::from_iter(link.terms.buckets.clone()),
+                definition,
+                None,
+                false,
+            )?;
             if is_new_there && self.site_link().is_some() {
-                self.apply_to_sinks(sink::SinkCommand::Copy { name: SITE.to_owned() })?;
+                self.apply_to_sinks(sink::SinkCommand::Copy {
+                    name: SITE.to_owned(),
+                })?;
             }
         }
         if link.dial().is_none() {
@@ -183,18 +251,34 @@ impl State {
     }
 
     /// Fails if this definition would give a linked map its first TTL.
-    pub fn check_no_new_ttl_on_linked_map(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
-        let had_none = self.buckets.get(name).is_some_and(|bucket| bucket.definition.ttl_ms.is_none());
-        let is_linked = self.site_link().is_some_and(|link| link.terms.buckets.contains(name));
+    pub fn check_no_new_ttl_on_linked_map(
+        &self,
+        name: &str,
+        definition: &Definition,
+    ) -> Result<(), Refused> {
+        let had_none = self
+            .buckets
+            .get(name)
+            .is_some_and(|bucket| bucket.definition.ttl_ms.is_none());
+        let is_linked = self
+            .site_link()
+            .is_some_and(|link| link.terms.buckets.contains(name));
         if definition.kind == Kind::Map && definition.ttl_ms.is_some() && had_none && is_linked {
-            return Err(Reason::Conflict.because(format!("bucket `{name}` is linked to the second site; {NO_TTL}")));
+            return Err(Reason::Conflict.because(format!(
+                "bucket `{name}` is linked to the second site; {NO_TTL}"
+            )));
         }
         Ok(())
     }
 
     pub fn check_not_linked(&self, bucket: &str) -> Result<(), Refused> {
-        if self.site_link().is_some_and(|link| link.terms.buckets.contains(bucket)) {
-            let why = format!("bucket `{bucket}` is linked to the second site; run `ringfort site rm` first");
+        if self
+            .site_link()
+            .is_some_and(|link| link.terms.buckets.contains(bucket))
+        {
+            let why = format!(
+                "bucket `{bucket}` is linked to the second site; run `ringfort site rm` first"
+            );
             return Err(Reason::Conflict.because(why));
         }
         Ok(())
@@ -202,7 +286,10 @@ impl State {
 
     /// A mirror would undo what the other site writes.
     pub(super) fn check_not_received(&self, bucket: &str) -> Result<(), Refused> {
-        if self.site_link().is_some_and(|link| link.terms.direction.receives()) {
+        if self
+            .site_link()
+            .is_some_and(|link| link.terms.direction.receives())
+        {
             self.check_not_linked(bucket)
         } else {
             Ok(())

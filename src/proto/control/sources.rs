@@ -13,17 +13,27 @@ const SOURCES_MAX: usize = 100;
 impl State {
     pub fn source(&self, name: &str) -> Result<(&Source, &Task), Refused> {
         let missing = || Reason::NotFound.because(format!("there is no source `{name}`"));
-        Ok((self.sections.sources.get(name).ok_or_else(missing)?, self.tasks.named(name)?))
+        Ok((
+            self.sections.sources.get(name).ok_or_else(missing)?,
+            self.tasks.named(name)?,
+        ))
     }
 
     pub fn sources(&self) -> impl Iterator<Item = (&String, &Source, &Task)> {
-        self.sections.sources.iter().filter_map(|(name, source)| Some((name, &**source, self.tasks.named(name).ok()?)))
+        self.sections
+            .sources
+            .iter()
+            .filter_map(|(name, source)| Some((name, &**source, self.tasks.named(name).ok()?)))
     }
 
     pub(super) fn apply_to_sources(&mut self, command: SourceCommand) -> Result<Applied, Refused> {
         match command {
             SourceCommand::Put { name, put } => self.put_source(name, *put),
-            SourceCommand::PutTable { name, mut put, table } => {
+            SourceCommand::PutTable {
+                name,
+                mut put,
+                table,
+            } => {
                 put.definition.table = table;
                 self.put_source(name, *put)
             }
@@ -40,7 +50,8 @@ impl State {
             SourceCommand::Approve { name, hash, at_ms } => {
                 let mut source = self.source(&name)?.0.clone();
                 if source.memory.held != Some(hash) {
-                    return Err(Reason::Conflict.because(format!("source `{name}` does not hold this file back")));
+                    return Err(Reason::Conflict
+                        .because(format!("source `{name}` does not hold this file back")));
                 }
                 self.tasks.queue_run(&name, at_ms)?;
                 source.memory.approved = source.memory.held.take();
@@ -49,7 +60,8 @@ impl State {
             }
             SourceCommand::Report { name, report } => {
                 let mut source = self.source(&name)?.0.clone();
-                self.tasks.report(&name, report.fence, report.end.clone(), report.is_last)?;
+                self.tasks
+                    .report(&name, report.fence, report.end.clone(), report.is_last)?;
                 source.record(*report);
                 self.sections.sources.insert(name, source.into());
                 Ok(Applied::Changed)
@@ -58,13 +70,27 @@ impl State {
     }
 
     fn put_source(&mut self, name: String, put: Put) -> Result<Applied, Refused> {
-        let Put { definition, task, secret, paused, at_ms } = put;
-        let known = self.sections.sources.get(&name).map(|source| Source::clone(source));
+        let Put {
+            definition,
+            task,
+            secret,
+            paused,
+            at_ms,
+        } = put;
+        let known = self
+            .sections
+            .sources
+            .get(&name)
+            .map(|source| Source::clone(source));
         if known.is_none() && self.tasks.all.contains_key(&name) {
-            return Err(Reason::Conflict.because(format!("there is a task `{name}`; give the source another name")));
+            return Err(Reason::Conflict.because(format!(
+                "there is a task `{name}`; give the source another name"
+            )));
         }
         if known.is_none() && self.sections.sources.len() >= SOURCES_MAX {
-            return Err(Reason::Full.because(format!("there are {SOURCES_MAX} sources already; remove one first")));
+            return Err(Reason::Full.because(format!(
+                "there are {SOURCES_MAX} sources already; remove one first"
+            )));
         }
         self.check_takes_values(&definition.bucket)?;
         self.check_no_files(&definition.bucket)?;
@@ -72,18 +98,29 @@ impl State {
             self.check_no_objects(&definition.bucket)?;
         }
         self.check_target(&name, &definition)?;
-        let put_task = TaskCommand::Put { name: name.clone(), definition: Box::new(task), fence_floor: 0, at_ms };
+        let put_task = TaskCommand::Put {
+            name: name.clone(),
+            definition: Box::new(task),
+            fence_floor: 0,
+            at_ms,
+        };
         let applied = self.change_tasks(put_task)?;
         match known {
             Some(_) => {}
             None if paused => drop(self.tasks.apply(Change::Pause.of(&name))?),
             None => drop(self.tasks.queue_run(&name, at_ms)?),
         }
-        let mut source = known.clone().unwrap_or_else(|| Source::new(definition.clone()));
+        let mut source = known
+            .clone()
+            .unwrap_or_else(|| Source::new(definition.clone()));
         source.redefine(definition, secret);
         let is_changed = known.is_some_and(|known| known != source);
         self.sections.sources.insert(name, source.into());
-        Ok(if is_changed { Applied::Changed } else { applied })
+        Ok(if is_changed {
+            Applied::Changed
+        } else {
+            applied
+        })
     }
 
     fn check_target(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
@@ -94,17 +131,28 @@ impl State {
         }
         let mut others = self.sources_of(bucket).filter(|(other, _)| *other != name);
         if let Some((other, _)) = others.find(|(_, mode)| is_mirror || *mode == Mode::Mirror) {
-            let why = format!("source `{other}` writes bucket `{bucket}`, and a mirror needs a bucket of its own");
+            let why = format!(
+                "source `{other}` writes bucket `{bucket}`, and a mirror needs a bucket of its own"
+            );
             return Err(Reason::Conflict.because(why));
         }
-        if is_mirror && self.buckets.get(bucket).is_some_and(|known| known.definition.ttl_ms.is_some()) {
+        if is_mirror
+            && self
+                .buckets
+                .get(bucket)
+                .is_some_and(|known| known.definition.ttl_ms.is_some())
+        {
             return Err(mirror_with_ttl(bucket));
         }
         Ok(())
     }
 
     fn sources_of<'s>(&'s self, bucket: &'s str) -> impl Iterator<Item = (&'s String, Mode)> {
-        let all = self.sections.sources.iter().filter(move |(_, source)| source.definition.bucket == bucket);
+        let all = self
+            .sections
+            .sources
+            .iter()
+            .filter(move |(_, source)| source.definition.bucket == bucket);
         all.map(|(name, source)| (name, source.definition.mode))
     }
 
@@ -114,8 +162,9 @@ impl State {
             TaskCommand::Put { name, .. } | TaskCommand::Remove { name }
                 if self.sections.sources.contains_key(name) =>
             {
-                Err(Reason::Conflict
-                    .because(format!("task `{name}` runs a source; use `ringfort source` to change it")))
+                Err(Reason::Conflict.because(format!(
+                    "task `{name}` runs a source; use `ringfort source` to change it"
+                )))
             }
             TaskCommand::Put { .. }
             | TaskCommand::Remove { .. }
@@ -127,7 +176,10 @@ impl State {
     }
 
     pub(super) fn check_ttl_allowed(&self, bucket: &str) -> Result<(), Refused> {
-        if self.sources_of(bucket).any(|(_, mode)| mode == Mode::Mirror) {
+        if self
+            .sources_of(bucket)
+            .any(|(_, mode)| mode == Mode::Mirror)
+        {
             Err(mirror_with_ttl(bucket))
         } else {
             Ok(())
@@ -136,16 +188,24 @@ impl State {
 
     /// The source's next run would only create the bucket again.
     pub(super) fn check_no_source_fills(&self, bucket: &str) -> Result<(), Refused> {
-        let Some((source, _)) = self.sources_of(bucket).next() else { return Ok(()) };
+        let Some((source, _)) = self.sources_of(bucket).next() else {
+            return Ok(());
+        };
         // The next attempt of an interrupted restore empties its buckets by removing them.
-        if self.unfinished_restores().any(|restore| restore.closed.contains(bucket)) {
+        if self
+            .unfinished_restores()
+            .any(|restore| restore.closed.contains(bucket))
+        {
             return Ok(());
         }
-        Err(Reason::Conflict.because(format!("source `{source}` fills bucket `{bucket}`; remove the source first")))
+        Err(Reason::Conflict.because(format!(
+            "source `{source}` fills bucket `{bucket}`; remove the source first"
+        )))
     }
 }
 
 fn mirror_with_ttl(bucket: &str) -> Refused {
-    Reason::Conflict
-        .because(format!("bucket `{bucket}` cannot have both a TTL and a mirror: unchanged rows would expire"))
+    Reason::Conflict.because(format!(
+        "bucket `{bucket}` cannot have both a TTL and a mirror: unchanged rows would expire"
+    ))
 }

@@ -125,7 +125,9 @@ pub struct Sections {
 
 impl Sections {
     /// Encodes the sections that are in use, in ascending order of tags.
-    fn encode(state: &State) -> Result<Vec<(u32, Blob)>, postcard::SerializerError<Infallible, Infallible>> {
+    fn encode(
+        state: &State,
+    ) -> Result<Vec<(u32, Blob)>, postcard::SerializerError<Infallible, Infallible>> {
         let Self {
             format,
             documents,
@@ -163,8 +165,12 @@ impl Sections {
         let records = [state.audit.records(), state.access_audit.records()];
 
         let all = [
-            format.as_ref().map(|format| (FORMAT, postcard::to_vec(format))),
-            documents.is_used().then(|| (DOCUMENTS, postcard::to_vec(documents))),
+            format
+                .as_ref()
+                .map(|format| (FORMAT, postcard::to_vec(format))),
+            documents
+                .is_used()
+                .then(|| (DOCUMENTS, postcard::to_vec(documents))),
             (!sources.is_empty()).then(|| (SOURCES, postcard::to_vec(sources))),
             (sinks.last_id > 0).then(|| (SINKS, postcard::to_vec(sinks))),
             (**site != Site::default()).then(|| (SITE, postcard::to_vec(site))),
@@ -172,31 +178,48 @@ impl Sections {
             (*lives != Lives::default()).then(|| (LIVES, postcard::to_vec(lives))),
             (!schemas.is_empty()).then(|| (SCHEMAS, postcard::to_vec(schemas))),
             (!settings.is_empty()).then(|| (SETTINGS, postcard::to_vec(settings))),
-            (!removed_tokens.is_empty()).then(|| (REMOVED_TOKENS, postcard::to_vec(removed_tokens))),
+            (!removed_tokens.is_empty())
+                .then(|| (REMOVED_TOKENS, postcard::to_vec(removed_tokens))),
             (!fleets.is_empty()).then(|| (FLEETS, postcard::to_vec(fleets))),
             (*restored_ms > 0).then(|| (RESTORED, postcard::to_vec(restored_ms))),
-            first_bucket_scoped_by_name.map(|first| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_vec(&first))),
-            (!site.without_ttl.is_empty()).then(|| (WITHOUT_TTL, postcard::to_vec(&site.without_ttl))),
+            first_bucket_scoped_by_name
+                .map(|first| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_vec(&first))),
+            (!site.without_ttl.is_empty())
+                .then(|| (WITHOUT_TTL, postcard::to_vec(&site.without_ttl))),
             (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_vec(fleet_volumes))),
             (app.revision > 0).then(|| (APP, postcard::to_vec(app))),
-            (!sink_authorizations.is_empty()).then(|| (SINK_AUTHORIZATIONS, postcard::to_vec(sink_authorizations))),
+            (!sink_authorizations.is_empty())
+                .then(|| (SINK_AUTHORIZATIONS, postcard::to_vec(sink_authorizations))),
             (**trust != Trust::default()).then(|| (TRUST, postcard::to_vec(trust))),
             (**app_site != AppStateV3::default()).then(|| (APP_SITE, postcard::to_vec(app_site))),
             (!stamp_floors.is_empty()).then(|| (STAMP_FLOORS, postcard::to_vec(stamp_floors))),
-            records.iter().any(|chain| !chain.is_empty()).then(|| (AUDIT_RECORDS, postcard::to_vec(&records))),
+            records
+                .iter()
+                .any(|chain| !chain.is_empty())
+                .then(|| (AUDIT_RECORDS, postcard::to_vec(&records))),
             (!app_secrets.is_empty()).then(|| (APP_SECRETS, postcard::to_vec(app_secrets))),
             (!user_groups.is_empty()).then(|| (USER_GROUPS, postcard::to_vec(user_groups))),
             (**hub != HubState::default()).then(|| (HUB, postcard::to_vec(hub))),
-            restored_copy.as_ref().map(|copy| (RESTORED_COPY, postcard::to_vec(copy))),
+            restored_copy
+                .as_ref()
+                .map(|copy| (RESTORED_COPY, postcard::to_vec(copy))),
             (!app_buckets.is_empty()).then(|| (APP_BUCKETS, postcard::to_vec(app_buckets))),
             (!history.is_empty()).then(|| (HISTORY, postcard::to_vec(history))),
-            (site.clock_offset_ms != 0).then(|| (SITE_CLOCK, postcard::to_vec(&site.clock_offset_ms))),
-            (session_audit.head().seq > 0)
-                .then(|| (SESSION_AUDIT, postcard::to_vec(&(session_audit, session_audit.records())))),
+            (site.clock_offset_ms != 0)
+                .then(|| (SITE_CLOCK, postcard::to_vec(&site.clock_offset_ms))),
+            (session_audit.head().seq > 0).then(|| {
+                (
+                    SESSION_AUDIT,
+                    postcard::to_vec(&(session_audit, session_audit.records())),
+                )
+            }),
             (!tables.is_empty()).then(|| (SOURCE_TABLES, postcard::to_vec(&tables))),
             rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_vec(&package))),
         ];
-        all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
+        all.into_iter()
+            .flatten()
+            .map(|(tag, bytes)| Ok((tag, Blob(bytes?.into()))))
+            .collect()
     }
 
     fn decode(stored: &[(u32, Blob)], state: &mut State) -> Option<Self> {
@@ -215,7 +238,9 @@ impl Sections {
                 REMOVED_TOKENS => sections.removed_tokens = decode_exact(bytes)?,
                 FLEETS => sections.fleets = decode_exact(bytes)?,
                 RESTORED => sections.restored_ms = decode_exact(bytes)?,
-                FIRST_BUCKET_SCOPED_BY_NAME => sections.first_bucket_scoped_by_name = Some(decode_exact(bytes)?),
+                FIRST_BUCKET_SCOPED_BY_NAME => {
+                    sections.first_bucket_scoped_by_name = Some(decode_exact(bytes)?)
+                }
                 WITHOUT_TTL => sections.site.without_ttl = decode_exact(bytes)?,
                 FLEET_VOLUMES => sections.fleet_volumes = decode_exact(bytes)?,
                 APP => sections.app = decode_exact(bytes)?,
@@ -250,7 +275,9 @@ impl Sections {
             }
         }
 
-        stored.is_sorted_by(|left, right| left.0 < right.0).then_some(sections)
+        stored
+            .is_sorted_by(|left, right| left.0 < right.0)
+            .then_some(sections)
     }
 }
 
@@ -279,7 +306,11 @@ impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let sections = Sections::encode(self).map_err(serde::ser::Error::custom)?;
         let unused = Tasks::default();
-        let tasks = if self.tasks.is_used() { &*self.tasks } else { &unused };
+        let tasks = if self.tasks.is_used() {
+            &*self.tasks
+        } else {
+            &unused
+        };
 
         if !sections.is_empty() {
             (BaseFields(self), &self.update, tasks, sections).serialize(serializer)
@@ -310,11 +341,14 @@ impl<'de> Visitor<'de> for StateVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<State, A::Error> {
-        let BaseFields(state) = parts.next_element()?.ok_or_else(|| A::Error::custom("no state"))?;
+        let BaseFields(state) = parts
+            .next_element()?
+            .ok_or_else(|| A::Error::custom("no state"))?;
         // Read the rest as raw bytes, which fails only at the end of the input. Decoding the parts from those bytes
         // then distinguishes a missing part from a corrupt one.
         let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();
-        decode_tail(state, &tail).ok_or_else(|| A::Error::custom("the end of the control state does not decode"))
+        decode_tail(state, &tail)
+            .ok_or_else(|| A::Error::custom("the end of the control state does not decode"))
     }
 }
 

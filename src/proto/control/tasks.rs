@@ -27,7 +27,10 @@ impl State {
         if applied == Applied::Made && !self.buckets.contains_key(ledger::BUCKET) {
             self.add_bucket(
                 ledger::BUCKET.to_owned(),
-                Definition { ttl_ms: Some(LEDGER_TTL_MS), ..Definition::default() },
+                Definition {
+                    ttl_ms: Some(LEDGER_TTL_MS),
+                    ..Definition::default()
+                },
             );
         }
         if applied == Applied::Removed && self.tasks.all.is_empty() {

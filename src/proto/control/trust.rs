@@ -98,9 +98,15 @@ impl TrustCommand {
     pub(super) fn in_words(&self) -> String {
         match self {
             Self::Pin { node, .. } => format!("pins the key of machine {node}"),
-            Self::Done { node, step, .. } => format!("reports `ca {}` of machine {node}", step.name()),
+            Self::Done { node, step, .. } => {
+                format!("reports `ca {}` of machine {node}", step.name())
+            }
             Self::Begin { authority, step } => {
-                format!("runs `ca {}` for the new certificate authority {:.16}", step.name(), codec::hex(authority))
+                format!(
+                    "runs `ca {}` for the new certificate authority {:.16}",
+                    step.name(),
+                    codec::hex(authority)
+                )
             }
         }
     }
@@ -110,7 +116,9 @@ impl State {
     /// Whether a peer that has proved this key is that node. The transport refuses a removed one by itself.
     /// `vouchers` begin with the peer's own, and go on with those of its admitters.
     pub fn is_key_of(&self, node: NodeId, key: &[u8], vouchers: &[impl Voucher]) -> bool {
-        let Trust { pins, is_enforced, .. } = &*self.sections.trust;
+        let Trust {
+            pins, is_enforced, ..
+        } = &*self.sections.trust;
         if let Some(pin) = pins.get(&node) {
             return pin == key;
         }
@@ -122,12 +130,19 @@ impl State {
             let (subject, its_key) = voucher.subject();
             let is_linked = match below.replace(voucher) {
                 None => (subject, its_key) == (node, key),
-                Some(below) => !self.is_gone(subject) && !pins.contains_key(&subject) && below.is_signed_by(its_key),
+                Some(below) => {
+                    !self.is_gone(subject)
+                        && !pins.contains_key(&subject)
+                        && below.is_signed_by(its_key)
+                }
             };
             if !is_linked {
                 return false;
             }
-            if pins.iter().any(|(member, pin)| self.member(*member).is_some() && voucher.is_signed_by(pin)) {
+            if pins
+                .iter()
+                .any(|(member, pin)| self.member(*member).is_some() && voucher.is_signed_by(pin))
+            {
                 return true;
             }
         }
@@ -148,7 +163,13 @@ impl State {
 
     /// The members that have yet to do the last step of a replacement.
     pub fn behind_in_replacement(&self) -> Vec<String> {
-        self.names_of_members(|node| self.sections.trust.replacement.as_ref().is_some_and(|it| !it.done.contains(node)))
+        self.names_of_members(|node| {
+            self.sections
+                .trust
+                .replacement
+                .as_ref()
+                .is_some_and(|it| !it.done.contains(node))
+        })
     }
 
     /// Whether this node must send [`TrustCommand::Pin`]. It does so again if the last unpinned member was removed.
@@ -160,7 +181,11 @@ impl State {
 
     /// Whether a node with this authority may pass it on to a new machine.
     pub fn may_admit_with(&self, authority: [u8; 32]) -> bool {
-        self.sections.trust.replacement.as_ref().is_none_or(|it| it.step != Step::Switch || it.authority == authority)
+        self.sections
+            .trust
+            .replacement
+            .as_ref()
+            .is_none_or(|it| it.step != Step::Switch || it.authority == authority)
     }
 
     /// Whether this step may begin, or has begun.
@@ -171,43 +196,75 @@ impl State {
             _ if last == Some(step) => return Ok(()),
             (Some(Step::Prepare), Step::Cancel) => return Ok(()),
             // The new key must reach only machines that have proved who they are.
-            (_, Step::Prepare) if !self.sections.trust.is_enforced && !self.unpinned().is_empty() => {
+            (_, Step::Prepare)
+                if !self.sections.trust.is_enforced && !self.unpinned().is_empty() =>
+            {
                 (self.unpinned(), "pin its key")
             }
             (None | Some(Step::Finish | Step::Cancel), Step::Prepare)
             | (Some(Step::Prepare), Step::Switch)
-            | (Some(Step::Switch), Step::Finish) => (self.behind_in_replacement(), "do the previous step"),
+            | (Some(Step::Switch), Step::Finish) => {
+                (self.behind_in_replacement(), "do the previous step")
+            }
             (Some(Step::Prepare), _) => {
-                return refuse("the machines still use the old authority; run `ringfort ca switch` first");
+                return refuse(
+                    "the machines still use the old authority; run `ringfort ca switch` first",
+                );
             }
             (Some(Step::Switch), _) => {
-                return refuse("the machines use the new authority already; run `ringfort ca finish`");
+                return refuse(
+                    "the machines use the new authority already; run `ringfort ca finish`",
+                );
             }
             (None | Some(Step::Finish | Step::Cancel), _) => {
                 return refuse("no replacement is open; `ringfort ca prepare` begins one");
             }
         };
-        behind
-            .first()
-            .map_or(Ok(()), |name| refuse(&format!("{name} has yet to {what}; start or remove it if it is down")))
+        behind.first().map_or(Ok(()), |name| {
+            refuse(&format!(
+                "{name} has yet to {what}; start or remove it if it is down"
+            ))
+        })
     }
 
     pub(super) fn apply_to_trust(&mut self, command: TrustCommand) -> Result<Applied, Refused> {
         match command {
             TrustCommand::Pin { node, key } => {
                 self.known(node)?;
-                if *self.sections.trust.pins.entry(node).or_insert_with(|| key.clone()) != key {
+                if *self
+                    .sections
+                    .trust
+                    .pins
+                    .entry(node)
+                    .or_insert_with(|| key.clone())
+                    != key
+                {
                     return Err(Reason::Conflict.because(format!("machine {node} has another key")));
                 }
-                self.sections.trust.pins.retain(|node, _| self.members.contains_key(node));
+                self.sections
+                    .trust
+                    .pins
+                    .retain(|node, _| self.members.contains_key(node));
                 self.sections.trust.is_enforced |= self.unpinned().is_empty();
                 Ok(Applied::Changed)
             }
             TrustCommand::Begin { authority, step } => self.begin_step(authority, step),
-            TrustCommand::Done { node, authority, step } => {
-                let open =
-                    self.sections.trust.replacement.as_mut().filter(|it| (it.authority, it.step) == (authority, step));
-                Ok(if open.is_some_and(|it| it.done.insert(node)) { Applied::Changed } else { Applied::Unchanged })
+            TrustCommand::Done {
+                node,
+                authority,
+                step,
+            } => {
+                let open = self
+                    .sections
+                    .trust
+                    .replacement
+                    .as_mut()
+                    .filter(|it| (it.authority, it.step) == (authority, step));
+                Ok(if open.is_some_and(|it| it.done.insert(node)) {
+                    Applied::Changed
+                } else {
+                    Applied::Unchanged
+                })
             }
         }
     }
@@ -217,7 +274,8 @@ impl State {
         match &self.sections.trust.replacement {
             Some(last) if last.step == step => return Ok(Applied::Unchanged),
             Some(last) if (last.authority == authority) == (step == Step::Prepare) => {
-                return Err(Reason::Conflict.because("another replacement came in between; see `ringfort ca status`"));
+                return Err(Reason::Conflict
+                    .because("another replacement came in between; see `ringfort ca status`"));
             }
             Some(_) | None => {}
         }
@@ -226,7 +284,11 @@ impl State {
             self.invites.retain(|_, invite| invite.used_by.is_some());
         }
         self.sections.trust.is_enforced = true;
-        self.sections.trust.replacement = Some(Replacement { authority, step, done: BTreeSet::new() });
+        self.sections.trust.replacement = Some(Replacement {
+            authority,
+            step,
+            done: BTreeSet::new(),
+        });
         Ok(Applied::Changed)
     }
 }

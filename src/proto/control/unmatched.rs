@@ -12,8 +12,14 @@ impl State {
     pub fn warnings_of_token(&self, rights: &Rights) -> Vec<String> {
         let warning = |area: &Area| {
             let has_id = area.prefix.contains(fleet::ID);
-            let of_id =
-                || has_id.then(|| format!("only a fleet fills in `{}`, so `{area}` means these letters", fleet::ID));
+            let of_id = || {
+                has_id.then(|| {
+                    format!(
+                        "only a fleet fills in `{}`, so `{area}` means these letters",
+                        fleet::ID
+                    )
+                })
+            };
             self.why_unmatched(area, &rights.scopes).or_else(of_id)
         };
         rights.only.iter().filter_map(warning).collect()
@@ -22,8 +28,9 @@ impl State {
     /// One sentence for each pattern that currently grants nothing.
     pub fn warnings_of_fleet(&self, definition: &Definition) -> Vec<String> {
         let areas = definition.patterns().map(|pattern| pattern.area(fleet::ID));
-        let mut warnings: Vec<String> =
-            areas.filter_map(|area| self.why_unmatched(&area, definition.scopes())).collect();
+        let mut warnings: Vec<String> = areas
+            .filter_map(|area| self.why_unmatched(&area, definition.scopes()))
+            .collect();
         warnings.sort();
         warnings.dedup();
         warnings
@@ -33,8 +40,9 @@ impl State {
         let missing = |what: &str, name: &str| {
             format!("there is no {what} `{name}`, so `{area}` opens nothing until you make it")
         };
-        let lacks =
-            |need: Need, what: &str| (!need.met_by(scopes)).then(|| format!("`{area}` opens nothing without {what}"));
+        let lacks = |need: Need, what: &str| {
+            (!need.met_by(scopes)).then(|| format!("`{area}` opens nothing without {what}"))
+        };
         match area.subject() {
             Subject::Bucket(name) if !self.buckets.contains_key(name) => {
                 let other = ["document", "sink"].into_iter().find(|word| name.trim_end_matches('s') == *word);

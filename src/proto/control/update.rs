@@ -152,7 +152,10 @@ pub enum Action {
 impl Update {
     /// The releases that machines may yet switch to.
     pub fn open_releases(&self) -> impl Iterator<Item = &str> {
-        let open = self.rollout.iter().filter(|rollout| rollout.stage != Stage::Finished);
+        let open = self
+            .rollout
+            .iter()
+            .filter(|rollout| rollout.stage != Stage::Finished);
         open.flat_map(|rollout| [rollout.before.as_str(), rollout.release.as_str()])
     }
 
@@ -160,7 +163,12 @@ impl Update {
     /// it requires the rollout to name the release.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
-            let is_way_back = release == if rollout.is_back { &rollout.release } else { &rollout.before };
+            let is_way_back = release
+                == if rollout.is_back {
+                    &rollout.release
+                } else {
+                    &rollout.before
+                };
             is_way_back || (release == rollout.release && rollout.stage == Stage::Finished)
         })
     }
@@ -168,18 +176,30 @@ impl Update {
 
 impl Rollout {
     /// Decides from the current state alone, so a machine that lost power at any step can continue.
-    pub fn next_action(&self, node: NodeId, members: &BTreeMap<NodeId, Member>, local: Local<'_>) -> Action {
+    pub fn next_action(
+        &self,
+        node: NodeId,
+        members: &BTreeMap<NodeId, Member>,
+        local: Local<'_>,
+    ) -> Action {
         let goes_back = self.stage != Stage::Finished && local.running == self.before;
         // An operator may have installed a newer release by hand.
         let is_done = !goes_back && !release::is_newer(&self.release, local.running);
         // Machines leave a bad release in the order of their ids. Each announces its release when it is back.
         let leaves_next = || {
             let runs_it = |(id, member): &(&NodeId, &Member)| {
-                let is_out = local.down.contains(id) || matches!(self.machines.get(id), Some(Progress::Failed { .. }));
+                let is_out = local.down.contains(id)
+                    || matches!(self.machines.get(id), Some(Progress::Failed { .. }));
                 member.state != MemberState::Removed && member.release == local.running && !is_out
             };
-            let is_first = members.iter().find(runs_it).is_some_and(|(id, _)| *id == node);
-            is_first && local.is_well && local.nobody_restarts && self.previous(local.running).is_some()
+            let is_first = members
+                .iter()
+                .find(runs_it)
+                .is_some_and(|(id, _)| *id == node);
+            is_first
+                && local.is_well
+                && local.nobody_restarts
+                && self.previous(local.running).is_some()
         };
         match self.machines.get(&node) {
             Some(Progress::Failed { .. }) => Action::Wait,
@@ -193,17 +213,29 @@ impl Rollout {
                 Some(_) | None => Action::Wait,
             },
             _ if is_done && (local.on_probation || !local.is_well) => Action::Wait,
-            _ if is_done => Action::Report(Progress::Updated { away_ms: 0, failed: 0 }),
+            _ if is_done => Action::Report(Progress::Updated {
+                away_ms: 0,
+                failed: 0,
+            }),
             Some(Progress::Away) => match local.refused {
-                Some(reason) => Action::Report(Progress::Failed { reason: reason.to_owned() }),
+                Some(reason) => Action::Report(Progress::Failed {
+                    reason: reason.to_owned(),
+                }),
                 None => Action::Switch,
             },
-            Some(Progress::Updated { .. } | Progress::Ready) if let Some(reason) = local.refused => {
-                Action::Report(Progress::Failed { reason: reason.to_owned() })
+            Some(Progress::Updated { .. } | Progress::Ready)
+                if let Some(reason) = local.refused =>
+            {
+                Action::Report(Progress::Failed {
+                    reason: reason.to_owned(),
+                })
             }
             // The state would not give this machine its turn before the others are ready.
             Some(Progress::Ready)
-                if local.has_release && self.is_back && self.stage == Stage::Going && !local.down.is_empty() =>
+                if local.has_release
+                    && self.is_back
+                    && self.stage == Stage::Going
+                    && !local.down.is_empty() =>
             {
                 if leaves_next() {
                     Action::Switch
@@ -212,8 +244,14 @@ impl Rollout {
                 }
             }
             Some(Progress::Ready) if local.has_release => {
-                let may_go = self.next_machine(members) == Some(node) && local.is_well && local.others_are_well;
-                if may_go { Action::Report(Progress::Away) } else { Action::Wait }
+                let may_go = self.next_machine(members) == Some(node)
+                    && local.is_well
+                    && local.others_are_well;
+                if may_go {
+                    Action::Report(Progress::Away)
+                } else {
+                    Action::Wait
+                }
             }
             _ if local.has_release => Action::Report(Progress::Ready),
             // A machine that joined later may run any release.
@@ -224,24 +262,41 @@ impl Rollout {
 
     /// The release that a machine which runs `running` may go back to.
     pub fn previous(&self, running: &str) -> Option<&str> {
-        let (newer, older) = if self.is_back { (&self.before, &self.release) } else { (&self.release, &self.before) };
+        let (newer, older) = if self.is_back {
+            (&self.before, &self.release)
+        } else {
+            (&self.release, &self.before)
+        };
         (self.stage != Stage::Finished && running == newer).then_some(older)
     }
 
     /// A machine on which the release crashed repeatedly after its test, and which runs the previous release again.
     fn crash_loop(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
-        let is_there = |node| members.get(node).is_some_and(|member| member.state != MemberState::Removed);
-        let crashed =
-            |progress: &Progress| matches!(progress, Progress::Failed { reason } if reason.contains(CRASH_LOOP));
-        self.machines.iter().find(|(node, progress)| is_there(*node) && crashed(progress)).map(|(node, _)| *node)
+        let is_there = |node| {
+            members
+                .get(node)
+                .is_some_and(|member| member.state != MemberState::Removed)
+        };
+        let crashed = |progress: &Progress| matches!(progress, Progress::Failed { reason } if reason.contains(CRASH_LOOP));
+        self.machines
+            .iter()
+            .find(|(node, progress)| is_there(*node) && crashed(progress))
+            .map(|(node, _)| *node)
     }
 
     /// The first machine that is not updated, once all are ready or updated.
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
-        let there = || members.iter().filter(|(_, member)| member.state != MemberState::Removed).map(|(node, _)| *node);
-        let is_updated = |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Updated { .. }));
+        let there = || {
+            members
+                .iter()
+                .filter(|(_, member)| member.state != MemberState::Removed)
+                .map(|(node, _)| *node)
+        };
+        let is_updated =
+            |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Updated { .. }));
         let is_ready = |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Ready));
-        if self.stage == Stage::Paused || !there().all(|node| is_updated(&node) || is_ready(&node)) {
+        if self.stage == Stage::Paused || !there().all(|node| is_updated(&node) || is_ready(&node))
+        {
             return None;
         }
         there().find(|node| !is_updated(node))
@@ -251,12 +306,15 @@ impl Rollout {
         std::mem::swap(&mut self.release, &mut self.before);
         std::mem::swap(&mut self.file, &mut self.file_before);
         // A machine that is restarting must come back first.
-        self.machines.retain(|_, progress| *progress == Progress::Away);
+        self.machines
+            .retain(|_, progress| *progress == Progress::Away);
         (self.is_back, self.begun_ms, self.stage) = (true, at_ms, Stage::Going);
     }
 
     pub fn is_complete(&self, members: &BTreeMap<NodeId, Member>) -> bool {
-        let mut there = members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+        let mut there = members
+            .iter()
+            .filter(|(_, member)| member.state != MemberState::Removed);
         there.all(|(node, _)| matches!(self.machines.get(node), Some(Progress::Updated { .. })))
     }
 }
@@ -264,47 +322,78 @@ impl Rollout {
 impl State {
     /// The release whose formats may be written, because all machines read them even after a rollback.
     pub fn agreed_release(&self) -> &str {
-        let members = self.members.values().filter(|member| member.state != MemberState::Removed);
-        let all = members.map(|member| member.release.as_str()).chain(self.update.open_releases());
-        all.min_by(|one, other| release::compare(one, other)).unwrap_or_default()
+        let members = self
+            .members
+            .values()
+            .filter(|member| member.state != MemberState::Removed);
+        let all = members
+            .map(|member| member.release.as_str())
+            .chain(self.update.open_releases());
+        all.min_by(|one, other| release::compare(one, other))
+            .unwrap_or_default()
     }
 
     pub(super) fn update(&mut self, command: UpdateCommand) -> Result<Applied, Refused> {
         let refuse = |reason: &str| Err(Refused::Update(reason.to_owned()));
-        if let UpdateCommand::Offer { release, file, at_ms, waits } = command {
+        if let UpdateCommand::Offer {
+            release,
+            file,
+            at_ms,
+            waits,
+        } = command
+        {
             return self.offer(release, file, at_ms, waits);
         }
-        let Some(rollout) = &mut self.update.rollout else { return refuse("there is no update") };
+        let Some(rollout) = &mut self.update.rollout else {
+            return refuse("there is no update");
+        };
         let is_complete = rollout.is_complete(&self.members);
         let is_finished = rollout.stage == Stage::Finished;
         let gives_up = matches!(
             command,
-            UpdateCommand::RollBack { .. } | UpdateCommand::Report { progress: Progress::Failed { .. }, .. }
+            UpdateCommand::RollBack { .. }
+                | UpdateCommand::Report {
+                    progress: Progress::Failed { .. },
+                    ..
+                }
         );
         let failed_release = (gives_up && !rollout.is_back).then(|| rollout.release.clone());
 
         match command {
-            UpdateCommand::Pause | UpdateCommand::Resume if is_complete => return refuse("the update is complete"),
+            UpdateCommand::Pause | UpdateCommand::Resume if is_complete => {
+                return refuse("the update is complete");
+            }
             UpdateCommand::Pause if is_finished => return refuse("the update is finished"),
             UpdateCommand::Pause => rollout.stage = Stage::Paused,
             UpdateCommand::Resume => {
                 if !is_finished {
                     rollout.stage = Stage::Going;
                 }
-                rollout.machines.retain(|_, progress| !matches!(progress, Progress::Failed { .. }));
+                rollout
+                    .machines
+                    .retain(|_, progress| !matches!(progress, Progress::Failed { .. }));
             }
             // A repeated request changes nothing.
-            UpdateCommand::RollBack { .. } if rollout.is_back && !is_finished => return Ok(Applied::Unchanged),
+            UpdateCommand::RollBack { .. } if rollout.is_back && !is_finished => {
+                return Ok(Applied::Unchanged);
+            }
             UpdateCommand::RollBack { .. } if is_finished => {
                 return refuse("the update is finished: there is no way back any more");
             }
             UpdateCommand::RollBack { at_ms } => rollout.turn_back(at_ms),
             UpdateCommand::Finish if is_finished => return Ok(Applied::Unchanged),
-            UpdateCommand::Finish if !is_complete => return refuse("not all machines are updated yet"),
+            UpdateCommand::Finish if !is_complete => {
+                return refuse("not all machines are updated yet");
+            }
             UpdateCommand::Finish => rollout.stage = Stage::Finished,
-            UpdateCommand::Report { node, of_ms, progress } => {
+            UpdateCommand::Report {
+                node,
+                of_ms,
+                progress,
+            } => {
                 if of_ms != rollout.begun_ms
-                    || progress == Progress::Away && rollout.next_machine(&self.members) != Some(node)
+                    || progress == Progress::Away
+                        && rollout.next_machine(&self.members) != Some(node)
                 {
                     return refuse("the update has gone on meanwhile");
                 }
@@ -326,24 +415,52 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    fn offer(&mut self, release: String, file: ReleaseFile, at_ms: u64, waits: bool) -> Result<Applied, Refused> {
-        let Some(before) = self.check_offer(&release, file)? else { return Ok(Applied::Unchanged) };
+    fn offer(
+        &mut self,
+        release: String,
+        file: ReleaseFile,
+        at_ms: u64,
+        waits: bool,
+    ) -> Result<Applied, Refused> {
+        let Some(before) = self.check_offer(&release, file)? else {
+            return Ok(Applied::Unchanged);
+        };
         let stage = if waits { Stage::Paused } else { Stage::Going };
-        let file_before = self.update.rollout.as_ref().filter(|last| last.release == before).and_then(|last| last.file);
+        let file_before = self
+            .update
+            .rollout
+            .as_ref()
+            .filter(|last| last.release == before)
+            .and_then(|last| last.file);
         let file = Some(file);
         let machines = BTreeMap::new();
-        let rollout = Rollout { release, before, file, file_before, is_back: false, begun_ms: at_ms, stage, machines };
+        let rollout = Rollout {
+            release,
+            before,
+            file,
+            file_before,
+            is_back: false,
+            begun_ms: at_ms,
+            stage,
+            machines,
+        };
         self.update.rollout = Some(rollout);
         Ok(Applied::Made)
     }
 
     /// The release that this update would start from. `None` if it is already under way.
     pub fn check_offer(&self, release: &str, file: ReleaseFile) -> Result<Option<String>, Refused> {
-        let members = || self.members.values().filter(|member| member.state != MemberState::Removed);
+        let members = || {
+            self.members
+                .values()
+                .filter(|member| member.state != MemberState::Removed)
+        };
         migrate::check_offer(self, release)?;
 
         let last = self.update.rollout.as_ref();
-        if let Some(last) = last.filter(|last| last.stage != Stage::Finished && !last.is_complete(&self.members)) {
+        if let Some(last) =
+            last.filter(|last| last.stage != Stage::Finished && !last.is_complete(&self.members))
+        {
             // A machine may have lost the file before another one had it.
             if last.release == release && last.file == Some(file) {
                 return Ok(None);
@@ -354,9 +471,14 @@ impl State {
             )));
         }
         let running = members().map(|member| member.release.as_str());
-        let before = running.max_by(|one, other| release::compare(one, other)).unwrap_or_default().to_owned();
+        let before = running
+            .max_by(|one, other| release::compare(one, other))
+            .unwrap_or_default()
+            .to_owned();
         if !release::is_newer(release, &before) {
-            return Err(Refused::Update(format!("{release} is no update: release {before} runs here")));
+            return Err(Refused::Update(format!(
+                "{release} is no update: release {before} runs here"
+            )));
         }
         Ok(Some(before))
     }
@@ -366,18 +488,38 @@ impl UpdateCommand {
     /// The audit text: the rest of a sentence that begins with the author.
     pub(super) fn in_words(&self) -> String {
         match self {
-            Self::Offer { release, waits: true, .. } => format!("offers release {release}"),
-            Self::Offer { release, waits: false, .. } => format!("begins the update to release {release}"),
+            Self::Offer {
+                release,
+                waits: true,
+                ..
+            } => format!("offers release {release}"),
+            Self::Offer {
+                release,
+                waits: false,
+                ..
+            } => format!("begins the update to release {release}"),
             Self::Pause => "pauses the update".to_owned(),
             Self::Resume => "lets the update go on".to_owned(),
             Self::RollBack { .. } => "rolls the update back".to_owned(),
             Self::Finish => "finishes the update".to_owned(),
-            Self::Report { progress: Progress::Ready, .. } => "has the release, and can run it".to_owned(),
-            Self::Report { progress: Progress::Away, .. } => "restarts with the release".to_owned(),
-            Self::Report { progress: Progress::Updated { away_ms, failed }, .. } => {
+            Self::Report {
+                progress: Progress::Ready,
+                ..
+            } => "has the release, and can run it".to_owned(),
+            Self::Report {
+                progress: Progress::Away,
+                ..
+            } => "restarts with the release".to_owned(),
+            Self::Report {
+                progress: Progress::Updated { away_ms, failed },
+                ..
+            } => {
                 format!("runs the release: {away_ms} ms away, {failed} requests failed")
             }
-            Self::Report { progress: Progress::Failed { reason }, .. } => format!("gives the release up: {reason}"),
+            Self::Report {
+                progress: Progress::Failed { reason },
+                ..
+            } => format!("gives the release up: {reason}"),
         }
     }
 }

@@ -43,7 +43,9 @@ pub enum Change {
 
 /// Whether these nodes are a majority of every set.
 pub fn is_majority(voters: &[BTreeSet<NodeId>], of: impl Fn(NodeId) -> bool) -> bool {
-    voters.iter().all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
+    voters
+        .iter()
+        .all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
 }
 
 /// The next change towards the wanted group; `None` if none is needed or possible. `down_ms` says how long each member
@@ -63,11 +65,21 @@ pub fn next_change(
     if let Some(node) = members.keys().find(new) {
         return Some(Change::AddLearner(*node));
     }
-    let wanted = Choice { members, down_ms, present, leader }.wanted(voters);
+    let wanted = Choice {
+        members,
+        down_ms,
+        present,
+        leader,
+    }
+    .wanted(voters);
     if wanted != *voters {
         return Some(Change::SetVoters(wanted));
     }
-    present.learners.iter().find(|node| !members.contains_key(node)).map(|node| Change::Remove(*node))
+    present
+        .learners
+        .iter()
+        .find(|node| !members.contains_key(node))
+        .map(|node| Change::Remove(*node))
 }
 
 struct Choice<'a> {
@@ -79,22 +91,40 @@ struct Choice<'a> {
 
 impl Choice<'_> {
     fn wanted(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let staying = self.members.values().filter(|member| !member.leaving).count();
+        let staying = self
+            .members
+            .values()
+            .filter(|member| !member.leaving)
+            .count();
         let count = if staying < VOTERS { 1 } else { VOTERS };
-        let wanted =
-            if voters.len() == count && count > 1 { self.replace_one(voters) } else { self.choose(voters, count) };
+        let wanted = if voters.len() == count && count > 1 {
+            self.replace_one(voters)
+        } else {
+            self.choose(voters, count)
+        };
         // A voter gets every secret, so a removed one must not wait for a successor. Without it the other two survive no failure either.
-        let keeps_removed = wanted == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
-        if keeps_removed { self.choose(voters, 1) } else { wanted }
+        let keeps_removed =
+            wanted == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
+        if keeps_removed {
+            self.choose(voters, 1)
+        } else {
+            wanted
+        }
     }
 
     /// Prefers the current voters, and the leader above all. Keeps them all if there are too few candidates.
     fn choose(&self, voters: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
-        let mut order: Vec<_> = voters.iter().filter(|node| self.is_good(**node)).copied().collect();
+        let mut order: Vec<_> = voters
+            .iter()
+            .filter(|node| self.is_good(**node))
+            .copied()
+            .collect();
         order.sort_by_key(|node| (*node != self.leader, self.down_ms.contains_key(node)));
         let mut wanted: BTreeSet<_> = order.into_iter().take(count).collect();
         while wanted.len() < count {
-            let Some(best) = self.best(&wanted) else { return voters.clone() };
+            let Some(best) = self.best(&wanted) else {
+                return voters.clone();
+            };
             wanted.insert(best);
         }
         wanted
@@ -103,7 +133,9 @@ impl Choice<'_> {
     /// Replaces the worst unfit voter by the best candidate.
     fn replace_one(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let bad = voters.iter().filter(|node| !self.is_good(**node));
-        let Some(worst) = bad.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default()) else {
+        let Some(worst) =
+            bad.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default())
+        else {
             return voters.clone();
         };
         let mut wanted = voters.clone();
@@ -118,16 +150,34 @@ impl Choice<'_> {
     }
 
     fn is_good(&self, voter: NodeId) -> bool {
-        let stays = self.members.get(&voter).is_some_and(|member| !member.leaving);
-        stays && self.down_ms.get(&voter).is_none_or(|down| *down < VOTER_LOST_MS)
+        let stays = self
+            .members
+            .get(&voter)
+            .is_some_and(|member| !member.leaving);
+        stays
+            && self
+                .down_ms
+                .get(&voter)
+                .is_none_or(|down| *down < VOTER_LOST_MS)
     }
 
     /// The best addition to these voters: one in a new zone, then the oldest member.
     fn best(&self, beside: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let zones: BTreeSet<_> = beside.iter().filter_map(|node| self.members.get(node)).map(|it| &it.zone).collect();
-        let able = |node: &&NodeId| self.present.caught_up.contains(node) && !self.down_ms.contains_key(node);
-        let candidates = self.members.iter().filter(|(node, it)| !it.leaving && !beside.contains(node) && able(node));
-        candidates.min_by_key(|(node, it)| (zones.contains(&it.zone), **node)).map(|(node, _)| *node)
+        let zones: BTreeSet<_> = beside
+            .iter()
+            .filter_map(|node| self.members.get(node))
+            .map(|it| &it.zone)
+            .collect();
+        let able = |node: &&NodeId| {
+            self.present.caught_up.contains(node) && !self.down_ms.contains_key(node)
+        };
+        let candidates = self
+            .members
+            .iter()
+            .filter(|(node, it)| !it.leaving && !beside.contains(node) && able(node));
+        candidates
+            .min_by_key(|(node, it)| (zones.contains(&it.zone), **node))
+            .map(|(node, _)| *node)
     }
 }
 
@@ -138,14 +188,23 @@ pub fn may_remove(
     voters: &BTreeSet<NodeId>,
     down: &BTreeSet<NodeId>,
 ) -> Result<(), String> {
-    let left = voters.iter().filter(|voter| **voter != node && !down.contains(voter)).count();
+    let left = voters
+        .iter()
+        .filter(|voter| **voter != node && !down.contains(voter))
+        .count();
     let needed = voters.len() / 2 + 1;
-    let gone: Vec<_> = voters.iter().filter(|voter| **voter != node && down.contains(voter)).collect();
+    let gone: Vec<_> = voters
+        .iter()
+        .filter(|voter| **voter != node && down.contains(voter))
+        .collect();
     if !voters.contains(&node) || voters.len() == 1 || gone.is_empty() || left >= needed {
         return Ok(());
     }
 
-    let gone: Vec<_> = gone.into_iter().map(|voter| state.machine_label(*voter)).collect();
+    let gone: Vec<_> = gone
+        .into_iter()
+        .map(|voter| state.machine_label(*voter))
+        .collect();
     let gone = gone.join(" and ");
     Err(format!(
         "{} is one of {} voters of the control group, and {gone} is down: without it {left} would be left of the \

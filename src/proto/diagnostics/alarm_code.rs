@@ -212,7 +212,11 @@ impl CodeSet {
     /// encodes as the same varint.
     #[must_use]
     pub fn for_level(self, level: Level) -> Self {
-        if level >= Level::FOUR { self } else { Self(self.0 & u128::from(u64::MAX)) }
+        if level >= Level::FOUR {
+            self
+        } else {
+            Self(self.0 & u128::from(u64::MAX))
+        }
     }
 
     #[must_use]
@@ -226,7 +230,9 @@ impl CodeSet {
 
     /// Skips bits that this release does not know.
     pub fn iter(self) -> impl Iterator<Item = Code> {
-        CODES.into_iter().filter(move |code| self.0 & code.bit() != 0)
+        CODES
+            .into_iter()
+            .filter(move |code| self.0 & code.bit() != 0)
     }
 }
 
@@ -236,7 +242,9 @@ impl FromIterator<Code> for CodeSet {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Requests fail, or data is in danger.
@@ -262,78 +270,143 @@ struct Row {
 }
 
 fn warning(bit: u8, name: &'static str, says: &'static str) -> Row {
-    let patience = Patience { raise_ms: 0, clear_ms: 0 };
-    Row { bit, name, says, severity: Severity::Warning, patience, follows_from: &[] }
+    let patience = Patience {
+        raise_ms: 0,
+        clear_ms: 0,
+    };
+    Row {
+        bit,
+        name,
+        says,
+        severity: Severity::Warning,
+        patience,
+        follows_from: &[],
+    }
 }
 
 fn critical(bit: u8, name: &'static str, says: &'static str) -> Row {
-    Row { severity: Severity::Critical, ..warning(bit, name, says) }
+    Row {
+        severity: Severity::Critical,
+        ..warning(bit, name, says)
+    }
 }
 
 impl Row {
     fn patience_ms(self, raise_ms: u64, clear_ms: u64) -> Self {
-        Self { patience: Patience { raise_ms, clear_ms }, ..self }
+        Self {
+            patience: Patience { raise_ms, clear_ms },
+            ..self
+        }
     }
 
     fn causes(self, follows_from: &'static [Code]) -> Self {
-        Self { follows_from, ..self }
+        Self {
+            follows_from,
+            ..self
+        }
     }
 }
 
 impl Code {
-    #[expect(clippy::too_many_lines, reason = "a table, and a match so that no code lacks its row")]
+    #[expect(
+        clippy::too_many_lines,
+        reason = "a table, and a match so that no code lacks its row"
+    )]
     fn row(self) -> Row {
         match self {
-            Self::Removed => critical(0, "removed", "was removed from the cluster and cannot come back"),
+            Self::Removed => critical(
+                0,
+                "removed",
+                "was removed from the cluster and cannot come back",
+            ),
             // Here and below, a returning node must be heard once or twice before its alarm clears.
-            Self::Twin => critical(1, "twin", "runs twice: two machines have a copy of its data").patience_ms(0, 2_000),
-            Self::ControlDiverged => {
-                critical(64, "control_diverged", "has another history of the control state than the cluster")
+            Self::Twin => critical(
+                1,
+                "twin",
+                "runs twice: two machines have a copy of its data",
+            )
+            .patience_ms(0, 2_000),
+            Self::ControlDiverged => critical(
+                64,
+                "control_diverged",
+                "has another history of the control state than the cluster",
+            ),
+            Self::Recovering => critical(
+                2,
+                "recovering",
+                "lost data that it had confirmed, and gets it back from the others",
+            )
+            .causes(&[Self::CorruptRecord]),
+            Self::FilesGone => critical(
+                3,
+                "files_gone",
+                "lost its files: they were removed or renamed while it runs",
+            ),
+            Self::DiskFull => {
+                critical(4, "disk_full", "has no room for new data").causes(&[Self::DiskForecast])
             }
-            Self::Recovering => {
-                critical(2, "recovering", "lost data that it had confirmed, and gets it back from the others")
-                    .causes(&[Self::CorruptRecord])
+            Self::IndexFailed => {
+                critical(5, "index_failed", "cannot update its index").causes(&[Self::FilesGone])
             }
-            Self::FilesGone => critical(3, "files_gone", "lost its files: they were removed or renamed while it runs"),
-            Self::DiskFull => critical(4, "disk_full", "has no room for new data").causes(&[Self::DiskForecast]),
-            Self::IndexFailed => critical(5, "index_failed", "cannot update its index").causes(&[Self::FilesGone]),
             // Here and for `NoControl`: a starting node has not heard the others yet, and a change of voters or owners
             // takes a moment.
-            Self::NoQuorum => {
-                critical(6, "no_quorum", "refuses some requests: too few machines with their data are up")
-                    .patience_ms(1_000, 2_000)
-                    .causes(&[Self::MemberDown, Self::Recovering, Self::Twin, Self::LinkBroken])
+            Self::NoQuorum => critical(
+                6,
+                "no_quorum",
+                "refuses some requests: too few machines with their data are up",
+            )
+            .patience_ms(1_000, 2_000)
+            .causes(&[
+                Self::MemberDown,
+                Self::Recovering,
+                Self::Twin,
+                Self::LinkBroken,
+            ]),
+            Self::NoControl => critical(
+                7,
+                "no_control",
+                "cannot change settings: too few machines are up",
+            )
+            .patience_ms(1_000, 2_000)
+            .causes(&[Self::MemberDown, Self::Recovering]),
+            Self::CrashLoop => {
+                warning(8, "crash_loop", "fails at every start").patience_ms(0, 2_000)
             }
-            Self::NoControl => critical(7, "no_control", "cannot change settings: too few machines are up")
-                .patience_ms(1_000, 2_000)
-                .causes(&[Self::MemberDown, Self::Recovering]),
-            Self::CrashLoop => warning(8, "crash_loop", "fails at every start").patience_ms(0, 2_000),
             Self::MemberVanished => warning(9, "member_vanished", "fell silent without a word")
                 .patience_ms(0, 2_000)
                 .causes(&[Self::MemberFlaps]),
-            Self::MemberDown => warning(10, "member_down", "is down").patience_ms(0, 2_000).causes(&[
-                Self::CrashLoop,
-                Self::MemberVanished,
-                Self::MemberFlaps,
-            ]),
+            Self::MemberDown => warning(10, "member_down", "is down")
+                .patience_ms(0, 2_000)
+                .causes(&[Self::CrashLoop, Self::MemberVanished, Self::MemberFlaps]),
             // One burst of connections is no alarm. A real shortage recurs.
             Self::FilesUsedUp => {
-                critical(11, "files_used_up", "can open no more files or connections").patience_ms(2_000, 30_000)
+                critical(11, "files_used_up", "can open no more files or connections")
+                    .patience_ms(2_000, 30_000)
             }
             // Judged over a minute.
-            Self::ThreadsUsedUp => critical(32, "threads_used_up", "gets no more threads from the system"),
-            Self::MemoryShort => warning(34, "memory_short", "is short of memory").patience_ms(0, 30_000),
+            Self::ThreadsUsedUp => critical(
+                32,
+                "threads_used_up",
+                "gets no more threads from the system",
+            ),
+            Self::MemoryShort => {
+                warning(34, "memory_short", "is short of memory").patience_ms(0, 30_000)
+            }
             // Brief load is no alarm. A process that waits for memory also runs late.
             Self::Starved => warning(12, "starved", "gets too little processor time")
                 .patience_ms(5_000, 30_000)
                 .causes(&[Self::MemoryShort]),
             // Counted over a minute.
-            Self::AccessRefused => {
-                warning(13, "access_refused", "refuses requests because of their token").patience_ms(0, 10_000)
-            }
+            Self::AccessRefused => warning(
+                13,
+                "access_refused",
+                "refuses requests because of their token",
+            )
+            .patience_ms(0, 10_000),
             // Counted over a minute.
-            Self::RequestsRefused => {
-                warning(28, "requests_refused", "refuses many requests").patience_ms(0, 10_000).causes(&[
+            Self::RequestsRefused => warning(28, "requests_refused", "refuses many requests")
+                .patience_ms(0, 10_000)
+                .causes(&[
                     Self::FilesGone,
                     Self::DiskFull,
                     Self::IndexFailed,
@@ -344,113 +417,198 @@ impl Code {
                     Self::ThreadsUsedUp,
                     Self::MemoryShort,
                     Self::Starved,
-                ])
-            }
+                ]),
             // Requests hit the record only now and then, so the alarm stays until none has for a long time.
-            Self::CorruptRecord => critical(14, "corrupt_record", "found stored data that it cannot read")
-                .patience_ms(0, 60_000)
-                .causes(&[Self::FilesGone]),
-            Self::QuorumAtRisk => warning(15, "quorum_at_risk", "would refuse some requests after one more failure")
-                .patience_ms(1_500, 3_000)
-                .causes(&[Self::MemberDown, Self::Recovering, Self::Twin, Self::LinkBroken]),
-            Self::VoterLost => warning(16, "voter_lost", "lacks a machine that decides on settings")
-                .patience_ms(1_500, 3_000)
-                .causes(&[Self::MemberDown, Self::Recovering]),
-            Self::DiskForecast => {
-                warning(17, "disk_forecast", "will have no room for new data soon").patience_ms(120_000, 600_000)
+            Self::CorruptRecord => critical(
+                14,
+                "corrupt_record",
+                "found stored data that it cannot read",
+            )
+            .patience_ms(0, 60_000)
+            .causes(&[Self::FilesGone]),
+            Self::QuorumAtRisk => warning(
+                15,
+                "quorum_at_risk",
+                "would refuse some requests after one more failure",
+            )
+            .patience_ms(1_500, 3_000)
+            .causes(&[
+                Self::MemberDown,
+                Self::Recovering,
+                Self::Twin,
+                Self::LinkBroken,
+            ]),
+            Self::VoterLost => {
+                warning(16, "voter_lost", "lacks a machine that decides on settings")
+                    .patience_ms(1_500, 3_000)
+                    .causes(&[Self::MemberDown, Self::Recovering])
             }
-            Self::SlowDisk => warning(18, "slow_disk", "has a slow disk").patience_ms(10_000, 60_000).causes(&[
-                Self::ThreadsUsedUp,
-                Self::MemoryShort,
-                Self::Starved,
-            ]),
-            Self::IndexSlow => warning(19, "index_slow", "is held up by its index").patience_ms(0, 5_000).causes(&[
-                Self::IndexFailed,
-                Self::DiskFull,
-                Self::SlowDisk,
-            ]),
-            Self::IndexBehind => warning(20, "index_behind", "gets writes faster than it can index them")
-                .patience_ms(2_000, 10_000)
+            Self::DiskForecast => {
+                warning(17, "disk_forecast", "will have no room for new data soon")
+                    .patience_ms(120_000, 600_000)
+            }
+            Self::SlowDisk => warning(18, "slow_disk", "has a slow disk")
+                .patience_ms(10_000, 60_000)
+                .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
+            Self::IndexSlow => warning(19, "index_slow", "is held up by its index")
+                .patience_ms(0, 5_000)
                 .causes(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
-            Self::TransferStuck => warning(21, "transfer_stuck", "waits for data that does not come")
-                .patience_ms(0, 10_000)
-                .causes(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk]),
+            Self::IndexBehind => warning(
+                20,
+                "index_behind",
+                "gets writes faster than it can index them",
+            )
+            .patience_ms(2_000, 10_000)
+            .causes(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
+            Self::TransferStuck => {
+                warning(21, "transfer_stuck", "waits for data that does not come")
+                    .patience_ms(0, 10_000)
+                    .causes(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
+            }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
             // A jump is an alarm at once. The check for differing clocks has its own delay.
-            Self::ClockSkew => {
-                warning(23, "clock_skew", "has a wrong clock, or one that was set").patience_ms(0, 15_000)
-            }
+            Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
+                .patience_ms(0, 15_000),
             // A broken connection is restored within a second or two.
-            Self::LinkBroken => {
-                warning(24, "link_broken", "is up, and another machine cannot reach it").patience_ms(5_000, 5_000)
-            }
+            Self::LinkBroken => warning(
+                24,
+                "link_broken",
+                "is up, and another machine cannot reach it",
+            )
+            .patience_ms(5_000, 5_000),
             // Counted over a minute.
             Self::LinkFlaps => warning(31, "link_flaps", "loses its connections again and again")
                 .patience_ms(0, 10_000)
                 .causes(&[Self::MemberFlaps]),
-            Self::LinkSlow => warning(30, "link_slow", "has a slow connection").patience_ms(5_000, 15_000).causes(&[
-                Self::ThreadsUsedUp,
-                Self::MemoryShort,
-                Self::Starved,
-            ]),
+            Self::LinkSlow => warning(30, "link_slow", "has a slow connection")
+                .patience_ms(5_000, 15_000)
+                .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
             // Counted over a minute.
             Self::MemberFlaps => warning(25, "member_flaps", "answers only now and then")
                 .patience_ms(0, 10_000)
                 .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
-            Self::ConfigRefused => warning(29, "config_refused", "did not accept its last configuration"),
+            Self::ConfigRefused => warning(
+                29,
+                "config_refused",
+                "did not accept its last configuration",
+            ),
             // An update restarts the node within moments.
-            Self::ProgramReplaced => {
-                warning(33, "program_replaced", "runs a program whose file was replaced or removed")
-                    .patience_ms(10_000, 0)
+            Self::ProgramReplaced => warning(
+                33,
+                "program_replaced",
+                "runs a program whose file was replaced or removed",
+            )
+            .patience_ms(10_000, 0),
+            Self::CertificateEnds => {
+                warning(26, "certificate_ends", "has a certificate that ends soon")
             }
-            Self::CertificateEnds => warning(26, "certificate_ends", "has a certificate that ends soon"),
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
-            Self::BackupMissing => warning(65, "backup_missing", "has no recent backup").causes(&[Self::BackupFailed]),
-            Self::RestoredCopy => warning(66, "restored_copy", "is a restored copy, and calls no server"),
+            Self::BackupMissing => {
+                warning(65, "backup_missing", "has no recent backup").causes(&[Self::BackupFailed])
+            }
+            Self::RestoredCopy => warning(
+                66,
+                "restored_copy",
+                "is a restored copy, and calls no server",
+            ),
             // A task that runs every few seconds may fail once.
-            Self::TaskFailing => warning(46, "task_failing", "has a task that fails").patience_ms(20_000, 0),
+            Self::TaskFailing => {
+                warning(46, "task_failing", "has a task that fails").patience_ms(20_000, 0)
+            }
             Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
             // `snmpd` may be restarting.
-            Self::SnmpFailing => warning(48, "snmp_failing", "cannot reach its snmpd").patience_ms(60_000, 0),
-            Self::AuthorityStuck => {
-                warning(57, "authority_stuck", "holds up the new certificate authority").patience_ms(60_000, 0)
+            Self::SnmpFailing => {
+                warning(48, "snmp_failing", "cannot reach its snmpd").patience_ms(60_000, 0)
             }
-            Self::SignOnFailing => warning(56, "sign_on_failing", "cannot offer single sign-on").patience_ms(60_000, 0),
+            Self::AuthorityStuck => warning(
+                57,
+                "authority_stuck",
+                "holds up the new certificate authority",
+            )
+            .patience_ms(60_000, 0),
+            Self::SignOnFailing => {
+                warning(56, "sign_on_failing", "cannot offer single sign-on").patience_ms(60_000, 0)
+            }
             Self::SyslogFailing => {
-                warning(55, "syslog_failing", "cannot send to its syslog server").patience_ms(60_000, 0)
+                warning(55, "syslog_failing", "cannot send to its syslog server")
+                    .patience_ms(60_000, 0)
             }
             Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
             Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
-            Self::SinkParked => warning(40, "sink_parked", "holds changes that a receiver rejected"),
-            Self::IndexFailing => {
-                warning(45, "index_failing", "cannot build its indexes on fields").patience_ms(15_000, 0)
+            Self::SinkParked => {
+                warning(40, "sink_parked", "holds changes that a receiver rejected")
             }
-            Self::FileBucketFailing => warning(49, "file_bucket_failing", "has a problem with a file bucket"),
+            Self::IndexFailing => {
+                warning(45, "index_failing", "cannot build its indexes on fields")
+                    .patience_ms(15_000, 0)
+            }
+            Self::FileBucketFailing => warning(
+                49,
+                "file_bucket_failing",
+                "has a problem with a file bucket",
+            ),
             Self::AppFailing => warning(50, "app_failing", "has an app that fails"),
-            Self::AppBehind => warning(52, "app_behind", "has an app that is held, or whose work is late"),
+            Self::AppBehind => warning(
+                52,
+                "app_behind",
+                "has an app that is held, or whose work is late",
+            ),
             Self::WebPortFailing => warning(61, "web_port_failing", "cannot serve the app's pages"),
             Self::JobsDead => warning(53, "jobs_dead", "has a queue with dead jobs"),
-            Self::QueueUnattended => warning(54, "queue_unattended", "has a queue that no worker takes from"),
-            Self::CopiesDiffer => warning(58, "copies_differ", "has data that stays different from its other copies")
-                .causes(&[Self::DiskFull, Self::CorruptRecord]),
-            Self::ScrubFailed => warning(59, "scrub_failed", "has data that failed the daily scrub")
-                .causes(&[Self::FilesGone, Self::DiskFull]),
-            Self::CleanupFailing => warning(60, "cleanup_failing", "cannot free the space of old data").causes(&[
-                Self::CorruptRecord,
-                Self::DiskFull,
-                Self::IndexFailed,
-            ]),
-            Self::AppAlarm => warning(51, "app_alarm", "has an alarm from its app"),
-            Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),
-            Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),
-            Self::SiteFailing => warning(42, "site_failing", "cannot exchange changes with its second site"),
-            Self::SiteClockSkew => {
-                warning(43, "site_clock_skew", "has another time than its second site").patience_ms(0, 15_000)
+            Self::QueueUnattended => warning(
+                54,
+                "queue_unattended",
+                "has a queue that no worker takes from",
+            ),
+            Self::CopiesDiffer => warning(
+                58,
+                "copies_differ",
+                "has data that stays different from its other copies",
+            )
+            .causes(&[Self::DiskFull, Self::CorruptRecord]),
+            Self::ScrubFailed => {
+                warning(59, "scrub_failed", "has data that failed the daily scrub")
+                    .causes(&[Self::FilesGone, Self::DiskFull])
             }
-            Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
+            Self::CleanupFailing => {
+                warning(60, "cleanup_failing", "cannot free the space of old data").causes(&[
+                    Self::CorruptRecord,
+                    Self::DiskFull,
+                    Self::IndexFailed,
+                ])
+            }
+            Self::AppAlarm => warning(51, "app_alarm", "has an alarm from its app"),
+            Self::SavesFenced => warning(
+                44,
+                "saves_fenced",
+                "refused a save from a program that had lost its id",
+            ),
+            Self::LogFull => critical(
+                41,
+                "log_full",
+                "refuses writes because its change log is full",
+            ),
+            Self::SiteFailing => warning(
+                42,
+                "site_failing",
+                "cannot exchange changes with its second site",
+            ),
+            Self::SiteClockSkew => warning(
+                43,
+                "site_clock_skew",
+                "has another time than its second site",
+            )
+            .patience_ms(0, 15_000),
+            Self::RestoreUnfinished => {
+                critical(37, "restore_unfinished", "did not finish a restore")
+            }
             Self::UpdateFailed => warning(36, "update_failed", "has stopped an update"),
-            Self::ProgramOutdated => warning(67, "program_outdated", "has an outdated installed program"),
-            Self::CheckInFailing => warning(62, "check_in_failing", "cannot check in with the vendor"),
+            Self::ProgramOutdated => {
+                warning(67, "program_outdated", "has an outdated installed program")
+            }
+            Self::CheckInFailing => {
+                warning(62, "check_in_failing", "cannot check in with the vendor")
+            }
             // Drops are counted only now and then, so the alarm clears after a minute without any.
             Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")
                 .patience_ms(0, 60_000)
@@ -471,15 +629,23 @@ impl Code {
     pub fn summary(self, name: Option<&str>) -> String {
         match (self, name) {
             (Self::MemberVanished, Some(name)) => format!("{name} is down"),
-            (Self::VoterLost, Some(name)) => format!("{name} cannot take part in changes of settings"),
+            (Self::VoterLost, Some(name)) => {
+                format!("{name} cannot take part in changes of settings")
+            }
             (Self::AccessRefused, _) => "Requests are refused because of their token".to_owned(),
             (Self::RequestsRefused, _) => "Many requests are refused".to_owned(),
             (Self::TaskFailing, None) => "A task fails".to_owned(),
             (_, Some(name)) => format!("{name} {}", self.says()),
-            (Self::NoQuorum, None) => "Some requests are refused: too few machines with their data are up".to_owned(),
-            (Self::NoControl, None) => "Settings cannot be changed: too few machines are up".to_owned(),
+            (Self::NoQuorum, None) => {
+                "Some requests are refused: too few machines with their data are up".to_owned()
+            }
+            (Self::NoControl, None) => {
+                "Settings cannot be changed: too few machines are up".to_owned()
+            }
             (Self::QuorumAtRisk, None) => "One more failure would stop some requests".to_owned(),
-            (Self::HandoffPaused, None) => "The copying of data between machines is paused".to_owned(),
+            (Self::HandoffPaused, None) => {
+                "The copying of data between machines is paused".to_owned()
+            }
             (_, None) => format!("The cluster {}", self.says()),
         }
     }
@@ -589,10 +755,21 @@ mod tests {
     #[test]
     fn each_code_has_a_bit_of_its_own_and_what_is_not_known_is_left_out() {
         for (at, code) in CODES.into_iter().enumerate() {
-            assert_eq!(CodeSet::from_iter([code]).iter().collect::<Vec<_>>(), [code]);
-            assert!(CODES[..at].iter().all(|other| other.bit() != code.bit()), "{code}");
+            assert_eq!(
+                CodeSet::from_iter([code]).iter().collect::<Vec<_>>(),
+                [code]
+            );
+            assert!(
+                CODES[..at].iter().all(|other| other.bit() != code.bit()),
+                "{code}"
+            );
         }
         assert_eq!(CodeSet::from_iter(CODES).iter().collect::<Vec<_>>(), CODES);
-        assert_eq!(CodeSet(1 << 63 | Code::DiskFull.bit()).iter().collect::<Vec<_>>(), [Code::DiskFull]);
+        assert_eq!(
+            CodeSet(1 << 63 | Code::DiskFull.bit())
+                .iter()
+                .collect::<Vec<_>>(),
+            [Code::DiskFull]
+        );
     }
 }

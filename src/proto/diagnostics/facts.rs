@@ -34,11 +34,17 @@ impl AlarmFacts {
     pub fn from_cause(cause: &str) -> Self {
         let letters: String = cause.matches(char::is_alphabetic).collect();
         let [a, b, c, d, ..] = checksum::sha256_16(&[letters.as_bytes()]);
-        Self { digest: Some(u32::from_le_bytes([a, b, c, d])), ..Self::default() }
+        Self {
+            digest: Some(u32::from_le_bytes([a, b, c, d])),
+            ..Self::default()
+        }
     }
 
     pub fn first_resource_name(&self, kind: ResourceKind) -> Option<&str> {
-        self.resources.iter().find(|resource| resource.kind == kind).map(|resource| resource.name.as_str())
+        self.resources
+            .iter()
+            .find(|resource| resource.kind == kind)
+            .map(|resource| resource.name.as_str())
     }
 }
 
@@ -58,8 +64,20 @@ pub struct EventFacts {
 }
 
 impl From<AuditRecord> for EventFacts {
-    fn from(AuditRecord { action, resources, node, .. }: AuditRecord) -> Self {
-        Self { action: Some(action), resources, node, crash: None }
+    fn from(
+        AuditRecord {
+            action,
+            resources,
+            node,
+            ..
+        }: AuditRecord,
+    ) -> Self {
+        Self {
+            action: Some(action),
+            resources,
+            node,
+            crash: None,
+        }
     }
 }
 
@@ -75,6 +93,8 @@ pub enum CrashCause {
 }
 
 /// Deserializes facts as `None` if a later release has added a variant, so that their alarm or entry is still shown.
-pub fn deserialize_or_none<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Option<T>, D::Error> {
+pub fn deserialize_or_none<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
     Ok(serde_json::from_value(serde_json::Value::deserialize(from)?).ok())
 }

@@ -41,7 +41,9 @@ pub enum Direction {
 }
 
 /// The most important comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Error,
@@ -54,7 +56,13 @@ pub enum Level {
 }
 
 impl Level {
-    pub const ALL: [Self; 5] = [Self::Error, Self::Warn, Self::Info, Self::Debug, Self::Trace];
+    pub const ALL: [Self; 5] = [
+        Self::Error,
+        Self::Warn,
+        Self::Info,
+        Self::Debug,
+        Self::Trace,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -109,7 +117,11 @@ pub struct Key {
 impl Key {
     /// Sorts before all lines with this stamp.
     pub fn at(stamp: Stamp) -> Self {
-        Self { stamp, node: NodeId(0), n: 0 }
+        Self {
+            stamp,
+            node: NodeId(0),
+            n: 0,
+        }
     }
 
     /// Reads a cursor: `STAMP.NODE.NUMBER`.

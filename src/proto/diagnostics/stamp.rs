@@ -39,19 +39,32 @@ impl Stamp {
     /// clock caught up.
     #[must_use]
     pub fn unless_ahead_of(self, wall_ms: u64) -> Self {
-        if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) { Self::default() } else { self }
+        if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) {
+            Self::default()
+        } else {
+            self
+        }
     }
 
     /// Advances to a received stamp, unless it is so far ahead that its clock must be wrong.
     #[must_use]
     pub fn hear(self, heard: Self, wall_ms: u64) -> Self {
-        if heard.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) { self } else { self.max(heard) }
+        if heard.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) {
+            self
+        } else {
+            self.max(heard)
+        }
     }
 
     pub fn parse(text: &str) -> Option<Self> {
-        let digits =
-            text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
-        digits.then(|| u64::from_str_radix(text, 16).ok()).flatten().map(Self)
+        let digits = text.len() == 16
+            && text
+                .bytes()
+                .all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
+        digits
+            .then(|| u64::from_str_radix(text, 16).ok())
+            .flatten()
+            .map(Self)
     }
 }
 

@@ -53,15 +53,31 @@ impl Table {
     /// The error names the first bad rule.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
         let form = r#"a table is {"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
-        let sent: RoutingTable<'_> = serde_json::from_slice(text).map_err(|error| format!("{error}; {form}"))?;
+        let sent: RoutingTable<'_> =
+            serde_json::from_slice(text).map_err(|error| format!("{error}; {form}"))?;
         let mut table = Self::default();
         for (at, raw) in sent.rules.into_iter().enumerate() {
             let rule: Rule = serde_json::from_str(raw.get()).map_err(|error| {
                 // The error's line and column are relative to the rule, so they are dropped.
-                format!("rule {}: {}", at + 1, error.to_string().split(" at line ").next().unwrap_or_default())
+                format!(
+                    "rule {}: {}",
+                    at + 1,
+                    error
+                        .to_string()
+                        .split(" at line ")
+                        .next()
+                        .unwrap_or_default()
+                )
             })?;
-            let named =
-                format!("rule {} (`{}`)", at + 1, rule.path.chars().take(80).collect::<String>().escape_debug());
+            let named = format!(
+                "rule {} (`{}`)",
+                at + 1,
+                rule.path
+                    .chars()
+                    .take(80)
+                    .collect::<String>()
+                    .escape_debug()
+            );
             table.add(rule).map_err(|why| format!("{named}: {why}"))?;
         }
         Ok(table)
@@ -74,7 +90,11 @@ impl Table {
         let start = rule.start();
         let is_prefix = start.len() < rule.path.len();
         self.lengths.extend(is_prefix.then_some(start.len()));
-        let rules = if is_prefix { &mut self.prefixes } else { &mut self.exact };
+        let rules = if is_prefix {
+            &mut self.prefixes
+        } else {
+            &mut self.exact
+        };
         if let Some(earlier) = rules.insert(start.as_bytes().to_vec(), self.rules.len()) {
             return Err(format!("rule {} has the same path", earlier + 1));
         }
@@ -84,13 +104,22 @@ impl Table {
 
     /// The stored form has one rule a line, so that a diff shows rules.
     pub fn text(&self) -> String {
-        let lines: Vec<String> = self.rules.iter().filter_map(|rule| serde_json::to_string(rule).ok()).collect();
+        let lines: Vec<String> = self
+            .rules
+            .iter()
+            .filter_map(|rule| serde_json::to_string(rule).ok())
+            .collect();
         format!("{{\"rules\":[\n{}\n]}}\n", lines.join(",\n"))
     }
 
     /// The rule for a decoded path, with its number from 1.
     pub fn find(&self, path: &[u8]) -> Option<(usize, &Rule)> {
-        let by_prefix = || self.lengths.range(..=path.len()).rev().find_map(|len| self.prefixes.get(path.get(..*len)?));
+        let by_prefix = || {
+            self.lengths
+                .range(..=path.len())
+                .rev()
+                .find_map(|len| self.prefixes.get(path.get(..*len)?))
+        };
         let at = *self.exact.get(path).or_else(by_prefix)?;
         Some((at + 1, self.rules.get(at)?))
     }
@@ -98,7 +127,9 @@ impl Table {
 
 /// Decodes an escape such as `%2F` at this position.
 fn escaped(path: &[u8], at: usize) -> Option<u8> {
-    let [b'%', high, low] = *path.get(at..)?.first_chunk()? else { return None };
+    let [b'%', high, low] = *path.get(at..)?.first_chunk()? else {
+        return None;
+    };
     u8::try_from(char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?).ok()
 }
 
@@ -122,7 +153,9 @@ impl Rule {
 
         let start = self.start();
         if !start.starts_with('/') || start.contains('*') || start.contains(char::is_control) {
-            return Err("`path` begins with a slash, and may have a `*` only at its end".to_owned());
+            return Err(
+                "`path` begins with a slash, and may have a `*` only at its end".to_owned(),
+            );
         }
         Ok(())
     }
@@ -151,7 +184,11 @@ impl Rule {
             return format!("bucket `{bucket}`");
         }
         let (scheme, rest) = self.to.split_once("://").unwrap_or_default();
-        let server = rest.split(['/', '?', '#']).next().and_then(|it| it.rsplit('@').next()).unwrap_or_default();
+        let server = rest
+            .split(['/', '?', '#'])
+            .next()
+            .and_then(|it| it.rsplit('@').next())
+            .unwrap_or_default();
         crate::control::difference::private(&format!("{scheme}://{server}"))
     }
 
@@ -166,9 +203,15 @@ impl Rule {
         if let Some(area) = self.to.strip_prefix("bucket:") {
             let (bucket, prefix) = area.split_once('/').unwrap_or((area, ""));
             let rest = path.get(self.start().rfind('/')? + 1..)?;
-            return Some(Target::Value { bucket: bucket.to_owned(), key: [prefix.as_bytes(), rest].concat() });
+            return Some(Target::Value {
+                bucket: bucket.to_owned(),
+                key: [prefix.as_bytes(), rest].concat(),
+            });
         }
-        if path.split(|byte| b"/\\".contains(byte)).any(|segment| matches!(segment, b"." | b"..")) {
+        if path
+            .split(|byte| b"/\\".contains(byte))
+            .any(|segment| matches!(segment, b"." | b".."))
+        {
             return None;
         }
         let mut url = self.to.trim_end_matches('/').to_owned();
@@ -186,19 +229,37 @@ impl Rule {
 }
 
 fn check_url(url: &str) -> Result<(), &'static str> {
-    let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
+    let rest = url
+        .strip_prefix("https://")
+        .or_else(|| url.strip_prefix("http://"));
     let rest = rest.ok_or("`to` is an http or https URL, or bucket:NAME")?;
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let (host, port) = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((authority, "1"));
-    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+    let (host, port) = authority
+        .rsplit_once(':')
+        .filter(|(_, port)| !port.ends_with(']'))
+        .unwrap_or((authority, "1"));
+    let is_host = match host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+    {
         Some(address) => address.parse::<core::net::Ipv6Addr>().is_ok(),
-        None => !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)),
+        None => {
+            !host.is_empty()
+                && host
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+        }
     };
     if !is_host || port.starts_with('+') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
         return Err("`to` needs a host and perhaps a port, without a user or password");
     }
-    if !path.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#\\".contains(&byte)) {
-        return Err("the request's path is appended to `to`, so it has no query, fragment or space");
+    if !path
+        .bytes()
+        .all(|byte| byte.is_ascii_graphic() && !b"?#\\".contains(&byte))
+    {
+        return Err(
+            "the request's path is appended to `to`, so it has no query, fragment or space",
+        );
     }
     Ok(())
 }
@@ -212,18 +273,29 @@ mod tests {
     use super::{Rule, Table, Target};
 
     fn table(rules: &[(&str, &str)]) -> Result<Table, String> {
-        let rules: Vec<_> = rules.iter().map(|(path, to)| json!({ "path": path, "to": to })).collect();
+        let rules: Vec<_> = rules
+            .iter()
+            .map(|(path, to)| json!({ "path": path, "to": to }))
+            .collect();
         Table::parse(json!({ "rules": rules }).to_string().as_bytes())
     }
 
     fn naive<'r>(rules: &'r [Rule], path: &str) -> Option<&'r Rule> {
-        let fits = rules.iter().filter(|rule| rule.path.strip_suffix('*').is_some_and(|start| path.starts_with(start)));
-        rules.iter().find(|rule| rule.path == path).or_else(|| fits.max_by_key(|rule| rule.path.len()))
+        let fits = rules.iter().filter(|rule| {
+            rule.path
+                .strip_suffix('*')
+                .is_some_and(|start| path.starts_with(start))
+        });
+        rules
+            .iter()
+            .find(|rule| rule.path == path)
+            .or_else(|| fits.max_by_key(|rule| rule.path.len()))
     }
 
     /// Few letters, so that many paths share a prefix.
     fn path(bits: u32, shortest: u32) -> String {
-        let letters = (0..shortest + bits % 7).map(|at| ['a', 'b', 'é', '/'][(bits >> (4 + 2 * at)) as usize % 4]);
+        let letters = (0..shortest + bits % 7)
+            .map(|at| ['a', 'b', 'é', '/'][(bits >> (4 + 2 * at)) as usize % 4]);
         std::iter::once('/').chain(letters).collect()
     }
 
@@ -258,26 +330,55 @@ mod tests {
             "bucket:",
             "bucket:~runs",
         ];
-        let bad = urls.map(|to| ("/b", to)).into_iter().chain(["b", "/a*b", "/a"].map(|path| (path, "http://h")));
+        let bad = urls
+            .map(|to| ("/b", to))
+            .into_iter()
+            .chain(["b", "/a*b", "/a"].map(|path| (path, "http://h")));
         for rule in bad {
             let refused = table(&[("/a", "https://[::1]:8/x/"), rule]).unwrap_err();
             assert!(refused.starts_with("rule 2 (`"), "{rule:?}: {refused}");
         }
-        assert_eq!(Table::parse(br#"{"rules":[{"path":"/a"}]}"#).unwrap_err(), "rule 1: missing field `to`");
+        assert_eq!(
+            Table::parse(br#"{"rules":[{"path":"/a"}]}"#).unwrap_err(),
+            "rule 1: missing field `to`"
+        );
     }
 
     #[test]
     fn a_path_changes_neither_the_host_nor_the_base_of_its_target() {
-        let target = |to: &str, path: &str| Rule { path: "/s/E*".to_owned(), to: to.to_owned() }.target(path);
+        let target = |to: &str, path: &str| {
+            Rule {
+                path: "/s/E*".to_owned(),
+                to: to.to_owned(),
+            }
+            .target(path)
+        };
         let url = |text: &str| Some(Target::Redirect(text.to_owned()));
-        assert_eq!(target("https://h/api/", "/s/E ?#%\\\r%FF"), url("https://h/api/s/E%20%3F%23%25%5C%0D%FF"));
-        assert_eq!(target("https://h", "/s/E%2Fa%3B;b/c"), url("https://h/s/E%2Fa%3B;b/c"));
-        assert_eq!(target("https://h/api", "/s/E%2F%2e%2e%2Fadmin"), None);
-        assert_eq!(target("https://h", "/s/E@other"), url("https://h/s/E@other"));
-        assert_eq!(target("https://h/api", "/s/E/../../../admin"), None);
-        let value = |key: &[u8]| Some(Target::Value { bucket: "b".to_owned(), key: key.to_vec() });
         assert_eq!(
-            [target("bucket:b", "/s/EDDF"), target("bucket:b/eu/", "/s/ED/..")],
+            target("https://h/api/", "/s/E ?#%\\\r%FF"),
+            url("https://h/api/s/E%20%3F%23%25%5C%0D%FF")
+        );
+        assert_eq!(
+            target("https://h", "/s/E%2Fa%3B;b/c"),
+            url("https://h/s/E%2Fa%3B;b/c")
+        );
+        assert_eq!(target("https://h/api", "/s/E%2F%2e%2e%2Fadmin"), None);
+        assert_eq!(
+            target("https://h", "/s/E@other"),
+            url("https://h/s/E@other")
+        );
+        assert_eq!(target("https://h/api", "/s/E/../../../admin"), None);
+        let value = |key: &[u8]| {
+            Some(Target::Value {
+                bucket: "b".to_owned(),
+                key: key.to_vec(),
+            })
+        };
+        assert_eq!(
+            [
+                target("bucket:b", "/s/EDDF"),
+                target("bucket:b/eu/", "/s/ED/..")
+            ],
             [value(b"EDDF"), value(b"eu/ED/..")]
         );
     }

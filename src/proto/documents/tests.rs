@@ -11,17 +11,35 @@ use ringfort_base::codec::{self, Blob};
 const DAY_MS: u64 = 86_400_000;
 
 fn put(text: &str, from_ms: Option<u64>, based_on: Option<u64>, at_ms: u64) -> DocumentCommand {
-    let content = Some(Content::new("text/plain".to_owned(), Blob(text.to_owned().into())));
-    let draft = Draft { content, from_ms, based_on, author: "a".to_owned(), at_ms };
-    DocumentCommand::Put { name: "t".to_owned(), draft: Box::new(draft) }
+    let content = Some(Content::new(
+        "text/plain".to_owned(),
+        Blob(text.to_owned().into()),
+    ));
+    let draft = Draft {
+        content,
+        from_ms,
+        based_on,
+        author: "a".to_owned(),
+        at_ms,
+    };
+    DocumentCommand::Put {
+        name: "t".to_owned(),
+        draft: Box::new(draft),
+    }
 }
 
 fn at(documents: &Documents, at_ms: u64) -> Option<u64> {
-    documents.named("t").ok()?.in_force(at_ms).map(|version| version.number)
+    documents
+        .named("t")
+        .ok()?
+        .in_force(at_ms)
+        .map(|version| version.number)
 }
 
 fn reason(result: Result<Applied, Refused>) -> Reason {
-    let Err(Refused::Rejected { reason, .. }) = result else { panic!("{result:?}") };
+    let Err(Refused::Rejected { reason, .. }) = result else {
+        panic!("{result:?}")
+    };
     reason
 }
 
@@ -59,18 +77,48 @@ let before = documents.clone();
 #[test]
 fn a_change_under_a_staged_version_needs_its_author_to_know_of_it() {
     let mut documents = Documents::default();
-    documents.apply(put("one", None, Some(0), DAY_MS), 0).unwrap();
+    documents
+        .apply(put("one", None, Some(0), DAY_MS), 0)
+        .unwrap();
     let staged = put("two", Some(3 * DAY_MS), None, DAY_MS);
-    assert_eq!(documents.apply(staged.clone(), 0), Ok(Applied::VersionAdded(2)));
+    assert_eq!(
+        documents.apply(staged.clone(), 0),
+        Ok(Applied::VersionAdded(2))
+    );
     assert_eq!(documents.apply(staged, 0), Ok(Applied::Unchanged));
-    assert_eq!(reason(documents.apply(put("fix", None, None, 2 * DAY_MS), 0)), Reason::VersionNeeded);
-    assert_eq!(reason(documents.apply(put("fix", None, Some(0), 2 * DAY_MS), 0)), Reason::VersionChanged);
-    assert_eq!(reason(documents.apply(put("fix", Some(DAY_MS), Some(2), 2 * DAY_MS), 0)), Reason::Invalid);
-    assert_eq!(documents.apply(put("fix", None, Some(1), 2 * DAY_MS), 0), Ok(Applied::VersionAdded(3)));
-    assert_eq!(reason(documents.apply(put("other", None, Some(1), 2 * DAY_MS), 0)), Reason::VersionChanged);
-    assert_eq!([0, 1, 2, 3].map(|day| at(&documents, day * DAY_MS)), [None, Some(1), Some(3), Some(2)]);
-    let cancel = |at_ms| DocumentCommand::Cancel { name: "t".to_owned(), number: 2, at_ms };
-    assert_eq!(reason(documents.apply(cancel(3 * DAY_MS), 0)), Reason::Conflict);
+    assert_eq!(
+        reason(documents.apply(put("fix", None, None, 2 * DAY_MS), 0)),
+        Reason::VersionNeeded
+    );
+    assert_eq!(
+        reason(documents.apply(put("fix", None, Some(0), 2 * DAY_MS), 0)),
+        Reason::VersionChanged
+    );
+    assert_eq!(
+        reason(documents.apply(put("fix", Some(DAY_MS), Some(2), 2 * DAY_MS), 0)),
+        Reason::Invalid
+    );
+    assert_eq!(
+        documents.apply(put("fix", None, Some(1), 2 * DAY_MS), 0),
+        Ok(Applied::VersionAdded(3))
+    );
+    assert_eq!(
+        reason(documents.apply(put("other", None, Some(1), 2 * DAY_MS), 0)),
+        Reason::VersionChanged
+    );
+    assert_eq!(
+        [0, 1, 2, 3].map(|day| at(&documents, day * DAY_MS)),
+        [None, Some(1), Some(3), Some(2)]
+    );
+    let cancel = |at_ms| DocumentCommand::Cancel {
+        name: "t".to_owned(),
+        number: 2,
+        at_ms,
+    };
+    assert_eq!(
+        reason(documents.apply(cancel(3 * DAY_MS), 0)),
+        Reason::Conflict
+    );
     assert_eq!(documents.apply(cancel(2 * DAY_MS), 0), Ok(Applied::Removed));
     assert_eq!(at(&documents, 3 * DAY_MS), Some(3));
 }
@@ -79,12 +127,19 @@ fn a_change_under_a_staged_version_needs_its_author_to_know_of_it() {
 fn a_reset_undoes_the_seal_of_a_wrong_clock() {
     let mut documents = Documents::default();
     documents.apply(put("one", None, None, DAY_MS), 0).unwrap();
-    documents.apply(put("two", None, None, 300 * DAY_MS), 0).unwrap();
+    documents
+        .apply(put("two", None, None, 300 * DAY_MS), 0)
+        .unwrap();
     let staged = put("three", Some(3 * DAY_MS), None, 2 * DAY_MS);
     assert_eq!(reason(documents.apply(staged.clone(), 0)), Reason::Conflict);
-    documents.apply(DocumentCommand::ResetSeal { at_ms: 2 * DAY_MS }, 0).unwrap();
+    documents
+        .apply(DocumentCommand::ResetSeal { at_ms: 2 * DAY_MS }, 0)
+        .unwrap();
     documents.apply(staged, 0).unwrap();
-    assert_eq!([1, 2, 3, 300].map(|day| at(&documents, day * DAY_MS)), [1, 2, 3, 3].map(Some));
+    assert_eq!(
+        [1, 2, 3, 300].map(|day| at(&documents, day * DAY_MS)),
+        [1, 2, 3, 3].map(Some)
+    );
 }
 
 #[test]
@@ -98,7 +153,13 @@ fn a_time_needs_its_zone() {
     ] {
         assert_eq!(parse_time("from", text), Ok(1_797_728_400_000), "{text}");
     }
-    for text in ["2026-12-20T01:00:00", "2026-12-20 01:00", "2026-12-20", "", "1969-01-01T00:00:00Z"] {
+    for text in [
+        "2026-12-20T01:00:00",
+        "2026-12-20 01:00",
+        "2026-12-20",
+        "",
+        "1969-01-01T00:00:00Z",
+    ] {
         assert!(parse_time("from", text).is_err(), "{text}");
     }
 }
@@ -110,8 +171,10 @@ fn documents_have_these_bytes() {
     let head = postcard::to_vec(&state).unwrap();
     state.sections.documents.apply(command.clone(), 0).unwrap();
     let bytes = postcard::to_vec(&state).unwrap();
-    let stored =
-        [codec::hex(&Command::Document(command).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];
+    let stored = [
+        codec::hex(&Command::Document(command).to_bytes()),
+        codec::hex(bytes.strip_prefix(&head[..]).unwrap()),
+    ];
     assert_eq!(stored.join("\n"), include_str!("golden_v1.hex").trim());
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }

@@ -1,12 +1,21 @@
 //! The rules of a file's row, and its stored form.
 
 use super::{Chunk, Edit, Extent, Precondition, Refusal, Row, UploadId, Version};
-use super::{KEY_BYTES_MAX, REPLACED_VERSIONS_MAX, UPLOAD_STALL_TIMEOUT_MS, UPLOADS_MAX, VERSION_RETENTION_MS};
+use super::{
+    KEY_BYTES_MAX, REPLACED_VERSIONS_MAX, UPLOAD_STALL_TIMEOUT_MS, UPLOADS_MAX,
+    VERSION_RETENTION_MS,
+};
 use crate::kv::key::Key;
 use ringfort_base::codec;
 
 fn version(id: u8) -> Version {
-    Version { upload: UploadId(id.into()), size: 70_000, sha256: [id; 32], content_type: "a/b".to_owned(), at_ms: 5 }
+    Version {
+        upload: UploadId(id.into()),
+        size: 70_000,
+        sha256: [id; 32],
+        content_type: "a/b".to_owned(),
+        at_ms: 5,
+    }
 }
 
 fn extent(id: u8) -> Extent {
@@ -14,27 +23,42 @@ fn extent(id: u8) -> Extent {
 }
 
 fn begun(row: &Row, id: u8) -> Row {
-    row.with_edit(&Edit::Begin(extent(id), Precondition::default()), 0).unwrap()
+    row.with_edit(&Edit::Begin(extent(id), Precondition::default()), 0)
+        .unwrap()
 }
 
 fn stored(row: &Row, id: u8) -> Row {
-    begun(row, id).with_edit(&Edit::Commit(version(id), Precondition::default()), 0).unwrap()
+    begun(row, id)
+        .with_edit(&Edit::Commit(version(id), Precondition::default()), 0)
+        .unwrap()
 }
 
 #[test]
 fn a_stalled_upload_is_dropped_and_never_returns() {
-    let row = begun(&Row::default(), 1).with_edit(&Edit::Renew(UploadId(1)), 10).unwrap();
+    let row = begun(&Row::default(), 1)
+        .with_edit(&Edit::Renew(UploadId(1)), 10)
+        .unwrap();
     assert!(!row.has_expired(UPLOAD_STALL_TIMEOUT_MS));
-    let swept = row.with_edit(&Edit::Expire, UPLOAD_STALL_TIMEOUT_MS + 10).unwrap();
-    assert_eq!((row.uploads_dropped_by(&swept), swept.encode()), (vec![extent(1)], None));
-    for late in [Edit::Renew(UploadId(1)), Edit::Commit(version(1), Precondition::default())] {
+    let swept = row
+        .with_edit(&Edit::Expire, UPLOAD_STALL_TIMEOUT_MS + 10)
+        .unwrap();
+    assert_eq!(
+        (row.uploads_dropped_by(&swept), swept.encode()),
+        (vec![extent(1)], None)
+    );
+    for late in [
+        Edit::Renew(UploadId(1)),
+        Edit::Commit(version(1), Precondition::default()),
+    ] {
         assert_eq!(swept.with_edit(&late, 0), Err(Refusal::Dropped));
     }
 }
 
 #[test]
 fn an_entry_from_a_clock_far_ahead_expires() {
-    let row = begun(&Row::default(), 1).with_edit(&Edit::Renew(UploadId(1)), 1000 * VERSION_RETENTION_MS).unwrap();
+    let row = begun(&Row::default(), 1)
+        .with_edit(&Edit::Renew(UploadId(1)), 1000 * VERSION_RETENTION_MS)
+        .unwrap();
     assert!(row.has_expired(0));
 }
 
@@ -42,7 +66,10 @@ fn an_entry_from_a_clock_far_ahead_expires() {
 fn an_abort_after_the_commit_changes_nothing() {
     let row = stored(&stored(&Row::default(), 1), 2);
     for id in [1, 2] {
-        assert_eq!(row.with_edit(&Edit::Abort(UploadId(id)), 0).as_ref(), Ok(&row));
+        assert_eq!(
+            row.with_edit(&Edit::Abort(UploadId(id)), 0).as_ref(),
+            Ok(&row)
+        );
     }
 }
 
@@ -50,36 +77,77 @@ fn an_abort_after_the_commit_changes_nothing() {
 fn only_a_pinned_version_outlives_many_replacements_and_a_delete() {
     let pinned = stored(&Row::default(), 1).with_edit(&Edit::Pin, 0).unwrap();
     let row = (2..=20).fold(pinned, |row, id| stored(&row, id));
-    assert_eq!((2..20).filter(|id| row.refers_to(UploadId(*id))).count(), REPLACED_VERSIONS_MAX);
-    let deleted = row.with_edit(&Edit::Delete(Precondition::default()), 0).unwrap();
+    assert_eq!(
+        (2..20).filter(|id| row.refers_to(UploadId(*id))).count(),
+        REPLACED_VERSIONS_MAX
+    );
+    let deleted = row
+        .with_edit(&Edit::Delete(Precondition::default()), 0)
+        .unwrap();
     assert_eq!(deleted.extents().collect::<Vec<_>>(), [extent(1)]);
-    assert_eq!(deleted.with_edit(&Edit::Expire, VERSION_RETENTION_MS), Ok(Row::default()));
+    assert_eq!(
+        deleted.with_edit(&Edit::Expire, VERSION_RETENTION_MS),
+        Ok(Row::default())
+    );
 }
 
 #[test]
 fn a_condition_is_checked_again_at_the_commit() {
     let row = stored(&begun(&stored(&Row::default(), 1), 2), 3);
-    let matching = |id| Precondition { if_match: Some(vec![version(id).etag()]), if_absent: false };
-    for outdated in [matching(1), Precondition { if_match: None, if_absent: true }] {
-        assert_eq!(row.with_edit(&Edit::Commit(version(2), outdated), 0), Err(Refusal::ConditionFailed));
+    let matching = |id| Precondition {
+        if_match: Some(vec![version(id).etag()]),
+        if_absent: false,
+    };
+    for outdated in [
+        matching(1),
+        Precondition {
+            if_match: None,
+            if_absent: true,
+        },
+    ] {
+        assert_eq!(
+            row.with_edit(&Edit::Commit(version(2), outdated), 0),
+            Err(Refusal::ConditionFailed)
+        );
     }
-    assert_eq!(row.with_edit(&Edit::Commit(version(2), matching(3)), 0).unwrap().current, Some(version(2)));
+    assert_eq!(
+        row.with_edit(&Edit::Commit(version(2), matching(3)), 0)
+            .unwrap()
+            .current,
+        Some(version(2))
+    );
 }
 
 #[test]
 fn unfinished_uploads_are_limited() {
-    let row = (0..).take(UPLOADS_MAX).fold(Row::default(), |row, id| begun(&row, id));
-    assert_eq!(row.with_edit(&Edit::Begin(extent(99), Precondition::default()), 0), Err(Refusal::TooManyUploads));
+    let row = (0..)
+        .take(UPLOADS_MAX)
+        .fold(Row::default(), |row, id| begun(&row, id));
+    assert_eq!(
+        row.with_edit(&Edit::Begin(extent(99), Precondition::default()), 0),
+        Err(Refusal::TooManyUploads)
+    );
 }
 
 #[test]
 fn the_stored_forms_stay_as_they_were_released() {
-    let row = begun(&stored(&stored(&Row::default(), 1), 2), 3).with_edit(&Edit::Pin, 7).unwrap();
-    let chunk = Chunk { upload: UploadId(2), number: 1 };
+    let row = begun(&stored(&stored(&Row::default(), 1), 2), 3)
+        .with_edit(&Edit::Pin, 7)
+        .unwrap();
+    let chunk = Chunk {
+        upload: UploadId(2),
+        number: 1,
+    };
     let key = chunk.key(&Key::new(b"a".to_vec()).unwrap()).unwrap();
     let bytes = row.encode().unwrap();
-    assert_eq!(format!("{}\n{}\n", codec::hex(&bytes), codec::hex(key.as_bytes())), include_str!("golden_v1.hex"));
+    assert_eq!(
+        format!("{}\n{}\n", codec::hex(&bytes), codec::hex(key.as_bytes())),
+        include_str!("golden_v1.hex")
+    );
     assert_eq!(Row::decode(&bytes).unwrap(), row);
     let longest = Key::new(vec![0xff; KEY_BYTES_MAX]).unwrap();
-    assert_eq!(Chunk::parse(chunk.key(&longest).unwrap().as_bytes()), Some((chunk, longest)));
+    assert_eq!(
+        Chunk::parse(chunk.key(&longest).unwrap().as_bytes()),
+        Some((chunk, longest))
+    );
 }

@@ -13,27 +13,42 @@ impl<'a> HubAddress<'a> {
     pub fn parse(url: &'a str) -> Result<Self, String> {
         if let Some(address) = url.strip_prefix("mailto:") {
             let is_plain = address.contains('@') && !address.contains([':', '?', ',', ' ']);
-            return if is_plain { Ok(Self::Mail(address)) } else { Err("give one mail address after mailto:".into()) };
+            return if is_plain {
+                Ok(Self::Mail(address))
+            } else {
+                Err("give one mail address after mailto:".into())
+            };
         }
 
-        let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")).ok_or(FORM)?;
+        let rest = url
+            .strip_prefix("https://")
+            .or_else(|| url.strip_prefix("http://"))
+            .ok_or(FORM)?;
         let (login, place) = rest.split_once('@').ok_or(FORM)?;
         let (site, token) = login.split_once(':').ok_or(FORM)?;
-        if place.is_empty() || place.starts_with(['/', ':']) || place.contains(['@', '?', '#', ' ']) {
+        if place.is_empty() || place.starts_with(['/', ':']) || place.contains(['@', '?', '#', ' '])
+        {
             return Err(FORM.to_owned());
         }
 
         let (authority, path) = place.split_once('/').unwrap_or((place, ""));
-        let port = authority.rsplit_once(':').map(|(_, port)| port).filter(|port| !port.ends_with(']'));
+        let port = authority
+            .rsplit_once(':')
+            .map(|(_, port)| port)
+            .filter(|port| !port.ends_with(']'));
         if port.is_some_and(|port| port.parse::<u16>().is_err()) {
             return Err("its port is not a number up to 65535".to_owned());
         }
         if matches!(path.trim_end_matches('/'), "app" | "app/check-in") {
-            return Err("leave `/app` out; the address ends with the hub's host and port".to_owned());
+            return Err(
+                "leave `/app` out; the address ends with the hub's host and port".to_owned(),
+            );
         }
 
         if site.len() > SITE_BYTES_MAX || !is_plain_name(site) {
-            return Err(format!("the site's name has 1 to {SITE_BYTES_MAX} letters, digits and `-_.`"));
+            return Err(format!(
+                "the site's name has 1 to {SITE_BYTES_MAX} letters, digits and `-_.`"
+            ));
         }
         if token.split('.').count() != 3 || !is_plain_name(token) {
             return Err("its token is not one of `ringfort fleet token`; check that you have copied all of it".into());
@@ -45,5 +60,7 @@ impl<'a> HubAddress<'a> {
 /// Whether a name can stand in a URL's path as it is, as a single segment.
 pub fn is_plain_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }

@@ -22,14 +22,28 @@ pub struct Schedule {
 
 impl Schedule {
     pub fn new(now_ms: u64) -> Self {
-        Self { begun_ms: now_ms, last_ms: None, failures: 0 }
+        Self {
+            begun_ms: now_ms,
+            last_ms: None,
+            failures: 0,
+        }
     }
 
     pub fn is_due(&self, pace: Pace, has_changed: bool, now_ms: u64) -> bool {
         let (since_ms, delay_ms) = match (self.last_ms, self.failures) {
             (None, _) => (self.begun_ms, pace.first_ms),
-            (Some(last_ms), 0) => (last_ms, if has_changed { pace.spacing_ms } else { pace.every_ms }),
-            (Some(last_ms), failures) => (last_ms, RETRY_MS.saturating_mul(2_u64.saturating_pow(failures - 1))),
+            (Some(last_ms), 0) => (
+                last_ms,
+                if has_changed {
+                    pace.spacing_ms
+                } else {
+                    pace.every_ms
+                },
+            ),
+            (Some(last_ms), failures) => (
+                last_ms,
+                RETRY_MS.saturating_mul(2_u64.saturating_pow(failures - 1)),
+            ),
         };
         now_ms >= since_ms + delay_ms.min(pace.every_ms)
     }
@@ -40,6 +54,10 @@ impl Schedule {
 
     pub fn record<T, E>(&mut self, result: &Result<T, E>, now_ms: u64) {
         self.last_ms = Some(now_ms);
-        self.failures = if result.is_ok() { 0 } else { self.failures.saturating_add(1) };
+        self.failures = if result.is_ok() {
+            0
+        } else {
+            self.failures.saturating_add(1)
+        };
     }
 }

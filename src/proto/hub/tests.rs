@@ -4,8 +4,8 @@ use super::address::HubAddress;
 use super::schedule::{Pace, Schedule};
 use super::window::Window;
 use super::{
-    BundleRequest, DAY_MS, HubCommand, HubResponse, HubState, Offer, OfferFile, OfferKind, RECORDS_MAX,
-    REQUEST_LIFETIME_MS, RequestStatus, VersionId,
+    BundleRequest, DAY_MS, HubCommand, HubResponse, HubState, Offer, OfferFile, OfferKind,
+    RECORDS_MAX, REQUEST_LIFETIME_MS, RequestStatus, VersionId,
 };
 use crate::app::{AppCommand, DeployedVersion, Rollback};
 use crate::control::format::Level;
@@ -15,26 +15,62 @@ use crate::control::{Command, State};
 use ringfort_base::{codec, time};
 
 fn request(id: &str, at_ms: u64) -> HubCommand {
-    let request = Some(BundleRequest { id: id.to_owned(), reason: "why".to_owned() });
-    HubCommand::Receive { response: HubResponse { origin: "o".to_owned(), request, offers: Vec::new() }, at_ms }
+    let request = Some(BundleRequest {
+        id: id.to_owned(),
+        reason: "why".to_owned(),
+    });
+    HubCommand::Receive {
+        response: HubResponse {
+            origin: "o".to_owned(),
+            request,
+            offers: Vec::new(),
+        },
+        at_ms,
+    }
 }
 
 fn nothing() -> HubCommand {
-    HubCommand::Receive { response: HubResponse { origin: "o".to_owned(), ..HubResponse::default() }, at_ms: 0 }
+    HubCommand::Receive {
+        response: HubResponse {
+            origin: "o".to_owned(),
+            ..HubResponse::default()
+        },
+        at_ms: 0,
+    }
 }
 
 fn decide(id: &str, status: RequestStatus) -> HubCommand {
-    HubCommand::Decide { id: id.to_owned(), status }
+    HubCommand::Decide {
+        id: id.to_owned(),
+        status,
+    }
 }
 
 fn app(version: &str) -> VersionId {
-    VersionId { kind: OfferKind::App, version: version.to_owned() }
+    VersionId {
+        kind: OfferKind::App,
+        version: version.to_owned(),
+    }
 }
 
 fn offer(version: &str, at_ms: u64) -> HubCommand {
-    let file = Some(OfferFile { key: "k".to_owned(), sha256: [7; 32] });
-    let offers = vec![Offer { id: app(version), notes: "n".to_owned(), file }];
-    HubCommand::Receive { response: HubResponse { origin: "o".to_owned(), request: None, offers }, at_ms }
+    let file = Some(OfferFile {
+        key: "k".to_owned(),
+        sha256: [7; 32],
+    });
+    let offers = vec![Offer {
+        id: app(version),
+        notes: "n".to_owned(),
+        file,
+    }];
+    HubCommand::Receive {
+        response: HubResponse {
+            origin: "o".to_owned(),
+            request: None,
+            offers,
+        },
+        at_ms,
+    }
 }
 
 fn at_level(level: Level) -> State {
@@ -53,8 +89,13 @@ fn deploy(state: &mut State, version: &str) {
         jobs: [].into(),
         alarms: [].into(),
     });
-    let command =
-        AppCommand::Activate { revision, version, is_on_trial: true, fleet_keys: [].into(), paused: [].into() };
+    let command = AppCommand::Activate {
+        revision,
+        version,
+        is_on_trial: true,
+        fleet_keys: [].into(),
+        paused: [].into(),
+    };
     state.apply(Command::App(command)).unwrap();
 }
 
@@ -65,7 +106,11 @@ fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
     state.apply(nothing());
     assert_eq!(state.open_request(0), None);
 
-    assert_eq!(state.apply(request("a", 1)).request, None, "it is announced once");
+    assert_eq!(
+        state.apply(request("a", 1)).request,
+        None,
+        "it is announced once"
+    );
     assert!(state.open_request(1).is_some());
     assert_eq!(state.open_request(REQUEST_LIFETIME_MS), None);
 
@@ -82,14 +127,20 @@ fn a_request_lasts_while_its_hub_repeats_it_and_ends_with_that_hub() {
     state.apply(request("a", 365 * DAY_MS));
     assert!(state.open_request(365 * DAY_MS).is_some());
 
-    let response = HubResponse { origin: "another".to_owned(), ..HubResponse::default() };
+    let response = HubResponse {
+        origin: "another".to_owned(),
+        ..HubResponse::default()
+    };
     state.apply(HubCommand::Receive { response, at_ms: 0 });
     assert_eq!(state.requests, []);
 }
 
 #[test]
 fn a_bundle_that_has_left_shows_as_sent_in_either_order() {
-    for order in [[RequestStatus::Sent, RequestStatus::Declined], [RequestStatus::Declined, RequestStatus::Sent]] {
+    for order in [
+        [RequestStatus::Sent, RequestStatus::Declined],
+        [RequestStatus::Declined, RequestStatus::Sent],
+    ] {
         let mut state = HubState::default();
         state.apply(request("a", 0));
         for status in order {
@@ -102,10 +153,17 @@ fn a_bundle_that_has_left_shows_as_sent_in_either_order() {
 #[test]
 fn a_hub_in_a_loop_gets_few_requests_and_mails_through() {
     let mut state = HubState::default();
-    let requests = (0..100).filter(|n| state.apply(request(&n.to_string(), *n)).request.is_some()).count();
-    let mails: usize = (0..100).map(|n| state.apply(offer(&format!("1.{n}"), n)).offers.len()).sum();
+    let requests = (0..100)
+        .filter(|n| state.apply(request(&n.to_string(), *n)).request.is_some())
+        .count();
+    let mails: usize = (0..100)
+        .map(|n| state.apply(offer(&format!("1.{n}"), n)).offers.len())
+        .sum();
     assert_eq!((requests, mails), (RECORDS_MAX, 4));
-    assert_eq!((state.requests.len(), state.seen.len()), (RECORDS_MAX, RECORDS_MAX));
+    assert_eq!(
+        (state.requests.len(), state.seen.len()),
+        (RECORDS_MAX, RECORDS_MAX)
+    );
 
     assert!(state.apply(request("next", DAY_MS + 100)).request.is_some());
     assert_eq!(state.apply(offer("2.0", DAY_MS + 100)).offers.len(), 1);
@@ -129,8 +187,17 @@ fn a_rollback_is_remembered_until_that_version_runs_again() {
     deploy(&mut state, "1.1");
     assert!(state.install_obstacle(0).is_some());
 
-    let rollback = Rollback { why: String::new(), at_ms: 0, is_automatic: true };
-    state.apply(Command::App(AppCommand::RollBack { revision: 2, rollback })).unwrap();
+    let rollback = Rollback {
+        why: String::new(),
+        at_ms: 0,
+        is_automatic: true,
+    };
+    state
+        .apply(Command::App(AppCommand::RollBack {
+            revision: 2,
+            rollback,
+        }))
+        .unwrap();
     assert_eq!(state.rolled_back_versions(), [app("1.1")]);
     assert_eq!(state.install_obstacle(0), None);
 
@@ -140,9 +207,15 @@ fn a_rollback_is_remembered_until_that_version_runs_again() {
 
 #[test]
 fn the_hub_has_these_bytes() {
-    let commands = [offer("1", 5), request("r", 6), decide("r", RequestStatus::Declined)].map(Command::Hub);
+    let commands = [
+        offer("1", 5),
+        request("r", 6),
+        decide("r", RequestStatus::Declined),
+    ]
+    .map(Command::Hub);
     let sha256 = "07".repeat(32);
-    let expected = format!("2a00016f0001010131016e01016b{sha256}052a00016f0101720377687900062a01017203");
+    let expected =
+        format!("2a00016f0001010131016e01016b{sha256}052a00016f0101720377687900062a01017203");
     assert_eq!(codec::hex(&postcard::to_vec(&commands).unwrap()), expected);
 
     let mut state = at_level(Level::OLDEST);
@@ -153,14 +226,27 @@ fn the_hub_has_these_bytes() {
 
     let bytes = postcard::to_vec(&state).unwrap();
     let section = format!("183d016f01017203776879060301010131016e01016b{sha256}010101310501000132");
-    assert!(codec::hex(&bytes).ends_with(&section), "{}", codec::hex(&bytes));
+    assert!(
+        codec::hex(&bytes).ends_with(&section),
+        "{}",
+        codec::hex(&bytes)
+    );
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
 #[test]
 fn the_check_of_an_offered_release_has_these_bytes() {
-    let preview = Preview { release: "1".to_owned(), file: ReleaseFile { bytes: 5, sha256: [7; 32] } };
-    let detail = preview.audit_record_of_check(Origin::Hub([8; 32])).detail.unwrap();
+    let preview = Preview {
+        release: "1".to_owned(),
+        file: ReleaseFile {
+            bytes: 5,
+            sha256: [7; 32],
+        },
+    };
+    let detail = preview
+        .audit_record_of_check(Origin::Hub([8; 32]))
+        .detail
+        .unwrap();
     let expected = format!("03013105{}{}", "07".repeat(32), "08".repeat(32));
     assert_eq!(codec::hex(&postcard::to_vec(&detail).unwrap()), expected);
 }
@@ -173,7 +259,11 @@ fn a_window_follows_its_days_and_its_zone() {
         ("Sun 02:00-04:00", "2027-01-03T04:00:00Z", false),
         ("Sun 02:00-04:00", "2027-01-04T03:00:00Z", false),
         ("sun 2:00–4:00 Europe/Berlin", "2027-01-03T01:00:00Z", true),
-        ("Sun 02:00-04:00 Europe/Berlin", "2027-07-04T02:00:00Z", false),
+        (
+            "Sun 02:00-04:00 Europe/Berlin",
+            "2027-07-04T02:00:00Z",
+            false,
+        ),
         ("Sun 23:00-01:00", "2027-01-04T00:30:00Z", true),
         ("Sun 23:00-01:00", "2027-01-03T00:30:00Z", false),
         ("Sat-Mon 00:00-24:00", "2027-01-04T23:59:00Z", true),
@@ -181,10 +271,22 @@ fn a_window_follows_its_days_and_its_zone() {
         ("00:00-24:00", "2027-01-06T00:00:00Z", true),
     ] {
         let now_ms = time::parse_rfc3339(time).unwrap();
-        assert_eq!(window.parse::<Window>().unwrap().is_open_at(now_ms), is_open, "{window} at {time}");
+        assert_eq!(
+            window.parse::<Window>().unwrap().is_open_at(now_ms),
+            is_open,
+            "{window} at {time}"
+        );
     }
 
-    for text in ["Sun", "02:00", "02:00-02:00", "02:00-25:00", "02:60-04:00", "Son 02:00-04:00", "02:00-04:00 Mars"] {
+    for text in [
+        "Sun",
+        "02:00",
+        "02:00-02:00",
+        "02:00-25:00",
+        "02:60-04:00",
+        "Son 02:00-04:00",
+        "02:00-04:00 Mars",
+    ] {
         assert!(text.parse::<Window>().is_err(), "{text}");
     }
 }
@@ -192,9 +294,18 @@ fn a_window_follows_its_days_and_its_zone() {
 #[test]
 fn an_address_names_its_site_and_no_error_quotes_its_token() {
     let parsed = HubAddress::parse("https://plant-7:a.s3cret.c@hub.example:8443/ringfort/");
-    assert!(parsed == Ok(HubAddress::Http { site: "plant-7", token: "a.s3cret.c" }));
+    assert!(
+        parsed
+            == Ok(HubAddress::Http {
+                site: "plant-7",
+                token: "a.s3cret.c"
+            })
+    );
     assert!(HubAddress::parse("https://plant-7:a.s3cret.c@[::1]").is_ok());
-    assert!(HubAddress::parse("mailto:sites@vendor.example") == Ok(HubAddress::Mail("sites@vendor.example")));
+    assert!(
+        HubAddress::parse("mailto:sites@vendor.example")
+            == Ok(HubAddress::Mail("sites@vendor.example"))
+    );
 
     for url in [
         "https://hub.example",
@@ -207,21 +318,34 @@ fn an_address_names_its_site_and_no_error_quotes_its_token() {
         "ftp://plant:a.s3cret.c@hub.example",
         "mailto:a@b?subject=s3cret",
     ] {
-        assert!(HubAddress::parse(url).is_err_and(|why| !why.contains("s3cret")), "{url}");
+        assert!(
+            HubAddress::parse(url).is_err_and(|why| !why.contains("s3cret")),
+            "{url}"
+        );
     }
 }
 
 #[test]
 fn a_change_shortens_the_interval_but_not_the_backoff() {
-    let pace = Pace { every_ms: 900_000, first_ms: 5_000, spacing_ms: 60_000 };
+    let pace = Pace {
+        every_ms: 900_000,
+        first_ms: 5_000,
+        spacing_ms: 60_000,
+    };
     let due_ms = |schedule: &Schedule, has_changed| {
-        (0..).step_by(1000).find(|now_ms| schedule.is_due(pace, has_changed, *now_ms)).unwrap()
+        (0..)
+            .step_by(1000)
+            .find(|now_ms| schedule.is_due(pace, has_changed, *now_ms))
+            .unwrap()
     };
 
     let mut schedule = Schedule::new(0);
     assert_eq!(due_ms(&schedule, true), 5_000);
     schedule.record(&Ok::<(), ()>(()), 0);
-    assert_eq!((due_ms(&schedule, false), due_ms(&schedule, true)), (900_000, 60_000));
+    assert_eq!(
+        (due_ms(&schedule, false), due_ms(&schedule, true)),
+        (900_000, 60_000)
+    );
 
     let retries = [(); 6].map(|()| {
         schedule.record(&Err::<(), ()>(()), 0);

@@ -21,12 +21,16 @@ pub fn has_order(version: &str) -> bool {
 
 /// False if either has no order.
 pub fn is_higher(version: &str, than: &str) -> bool {
-    key(version).zip(key(than)).is_some_and(|(version, than)| version > than)
+    key(version)
+        .zip(key(than))
+        .is_some_and(|(version, than)| version > than)
 }
 
 fn key(version: &str) -> Option<Key> {
     let version = version.strip_prefix(['v', 'V']).unwrap_or(version);
-    let version = version.split_once('+').map_or(version, |(version, _build)| version);
+    let version = version
+        .split_once('+')
+        .map_or(version, |(version, _build)| version);
     let (numbers, label) = match version.split_once('-') {
         Some((_, "")) => return None,
         Some((numbers, label)) => (numbers, label),
@@ -34,17 +38,30 @@ fn key(version: &str) -> Option<Key> {
     };
 
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let mut numbers = numbers.split('.').map(|it| is_number(it).then(|| padded(it))).collect::<Option<Vec<_>>>()?;
+    let mut numbers = numbers
+        .split('.')
+        .map(|it| is_number(it).then(|| padded(it)))
+        .collect::<Option<Vec<_>>>()?;
     while numbers.pop_if(|last| *last == padded("0")).is_some() {}
 
-    Some(Key { numbers, is_final: label.is_empty(), label: padded(label) })
+    Some(Key {
+        numbers,
+        is_final: label.is_empty(),
+        label: padded(label),
+    })
 }
 
 /// Pads each run of digits with zeros.
 fn padded(text: &str) -> String {
-    let runs = text.as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
+    let runs = text
+        .as_bytes()
+        .chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
     let pad = |run: &[u8]| {
-        let width = if run.first().is_some_and(u8::is_ascii_digit) { NUMBER_WIDTH } else { 0 };
+        let width = if run.first().is_some_and(u8::is_ascii_digit) {
+            NUMBER_WIDTH
+        } else {
+            0
+        };
         format!("{:0>width$}", String::from_utf8_lossy(run))
     };
     runs.map(pad).collect()
@@ -58,7 +75,13 @@ mod tests {
     fn list_of_the_hub(name: &str) -> Vec<&'static str> {
         let test = include_str!("../../../docs/examples/hub/app.test.js");
         let (_, rest) = test.split_once(&format!("const {name} = [")).unwrap();
-        rest.split_once(']').unwrap().0.split('"').skip(1).step_by(2).collect()
+        rest.split_once(']')
+            .unwrap()
+            .0
+            .split('"')
+            .skip(1)
+            .step_by(2)
+            .collect()
     }
 
     #[test]
@@ -74,14 +97,20 @@ mod tests {
         let unordered = list_of_the_hub("UNORDERED");
         assert!(!unordered.is_empty());
         for version in unordered {
-            assert!(!has_order(version) && !is_higher(version, "0") && !is_higher("9", version), "{version}");
+            assert!(
+                !has_order(version) && !is_higher(version, "0") && !is_higher("9", version),
+                "{version}"
+            );
         }
     }
 
     #[test]
     fn a_prefix_a_build_and_zeros_make_no_difference() {
         for other in ["v1", "1.0", "01.0.0", "1.0.0+7"] {
-            assert!(has_order(other) && !is_higher("1.0.0", other) && !is_higher(other, "1.0.0"), "{other}");
+            assert!(
+                has_order(other) && !is_higher("1.0.0", other) && !is_higher(other, "1.0.0"),
+                "{other}"
+            );
         }
     }
 }

@@ -9,7 +9,8 @@ const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 const DAY_MINUTES: u16 = 24 * 60;
 /// A shorter window could pass between two check-ins that fail.
 const MINUTES_MIN: u16 = 15;
-const FORM: &str = "write it as `Sun 02:00-04:00 Europe/Berlin`; without days it is daily, and without a zone UTC";
+const FORM: &str =
+    "write it as `Sun 02:00-04:00 Europe/Berlin`; without days it is daily, and without a zone UTC";
 
 /// `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs to the day on which it opens.
 #[derive(Debug, Clone)]
@@ -23,12 +24,23 @@ pub struct Window {
 
 impl Window {
     pub fn is_open_at(&self, now_ms: u64) -> bool {
-        let now = i64::try_from(now_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-        let Some(now) = now.map(|now| self.zone.to_datetime(now)) else { return false };
-        let minute = u16::from(now.hour().unsigned_abs()) * 60 + u16::from(now.minute().unsigned_abs());
+        let now = i64::try_from(now_ms)
+            .ok()
+            .and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        let Some(now) = now.map(|now| self.zone.to_datetime(now)) else {
+            return false;
+        };
+        let minute =
+            u16::from(now.hour().unsigned_abs()) * 60 + u16::from(now.minute().unsigned_abs());
 
-        let opened_on = if minute >= self.opens_minute { now.weekday() } else { now.weekday().previous() };
-        let is_its_day = self.days.get(usize::from(opened_on.to_monday_zero_offset().unsigned_abs())) == Some(&true);
+        let opened_on = if minute >= self.opens_minute {
+            now.weekday()
+        } else {
+            now.weekday().previous()
+        };
+        let is_its_day = self.days.get(usize::from(
+            opened_on.to_monday_zero_offset().unsigned_abs(),
+        )) == Some(&true);
         is_its_day && (minute + DAY_MINUTES - self.opens_minute) % DAY_MINUTES < self.length_minutes
     }
 }
@@ -40,7 +52,10 @@ impl FromStr for Window {
         // Word processors turn a hyphen into a dash.
         let text = text.replace('–', "-");
         let words = Vec::from_iter(text.split_whitespace());
-        let at = words.iter().position(|word| word.contains(':')).ok_or(FORM)?;
+        let at = words
+            .iter()
+            .position(|word| word.contains(':'))
+            .ok_or(FORM)?;
         let (days, hours, zone) = match words.split_at(at) {
             (days, [hours]) => (days, hours, "UTC"),
             (days, [hours, zone]) => (days, hours, *zone),
@@ -49,22 +64,41 @@ impl FromStr for Window {
 
         let (opens, closes) = hours.split_once('-').ok_or(FORM)?;
         let (opens, closes) = parse_minute(opens).zip(parse_minute(closes)).ok_or(FORM)?;
-        let length_minutes = if closes >= opens { closes - opens } else { closes + DAY_MINUTES - opens };
+        let length_minutes = if closes >= opens {
+            closes - opens
+        } else {
+            closes + DAY_MINUTES - opens
+        };
         if length_minutes < MINUTES_MIN || opens == DAY_MINUTES {
-            return Err(format!("a window lasts at least {MINUTES_MIN} minutes; a whole day is 00:00-24:00"));
+            return Err(format!(
+                "a window lasts at least {MINUTES_MIN} minutes; a whole day is 00:00-24:00"
+            ));
         }
 
-        let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|zone| zone.iana_name().is_some());
-        let zone = found.ok_or_else(|| format!("`{zone}` is no time zone; write it as Europe/Berlin or UTC"))?;
-        let days = parse_days(&days.join(",")).ok_or("write days as Sun, as Sat,Sun or as Mon-Fri")?;
-        Ok(Self { days, opens_minute: opens, length_minutes, zone })
+        let found = TimeZoneDatabase::bundled()
+            .get(zone)
+            .ok()
+            .filter(|zone| zone.iana_name().is_some());
+        let zone = found
+            .ok_or_else(|| format!("`{zone}` is no time zone; write it as Europe/Berlin or UTC"))?;
+        let days =
+            parse_days(&days.join(",")).ok_or("write days as Sun, as Sat,Sun or as Mon-Fri")?;
+        Ok(Self {
+            days,
+            opens_minute: opens,
+            length_minutes,
+            zone,
+        })
     }
 }
 
 fn parse_minute(text: &str) -> Option<u16> {
-    let (hour, minute) = text.split_once(':').filter(|(_, minute)| minute.len() == 2)?;
+    let (hour, minute) = text
+        .split_once(':')
+        .filter(|(_, minute)| minute.len() == 2)?;
     let (hour, minute) = (hour.parse::<u8>().ok()?, minute.parse::<u8>().ok()?);
-    Some(u16::from(hour) * 60 + u16::from(minute)).filter(|total| minute < 60 && *total <= DAY_MINUTES)
+    Some(u16::from(hour) * 60 + u16::from(minute))
+        .filter(|total| minute < 60 && *total <= DAY_MINUTES)
 }
 
 fn parse_days(text: &str) -> Option<[bool; 7]> {

@@ -40,7 +40,11 @@ impl<Dir> Schedule<Dir> {
 
     /// The time of the node's next backup; `now_ms` if one is due.
     pub fn next_ms(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> u64 {
-        if self.is_due(newest_ms, now_ms, turn) { now_ms } else { self.last_turn_ms(now_ms, turn) + millis(self.every) }
+        if self.is_due(newest_ms, now_ms, turn) {
+            now_ms
+        } else {
+            self.last_turn_ms(now_ms, turn) + millis(self.every)
+        }
     }
 
     fn last_turn_ms(&self, now_ms: u64, (place, nodes): (u64, u64)) -> u64 {
@@ -51,7 +55,9 @@ impl<Dir> Schedule<Dir> {
 
     /// The time of the newest backup. Files from the future are ignored: the clock was wrong then, or is wrong now.
     pub fn newest(&self, times: impl Iterator<Item = u64>, now_ms: u64) -> Option<u64> {
-        times.filter(|at_ms| *at_ms <= now_ms + millis(self.every.min(CLOCK_TOLERANCE))).max()
+        times
+            .filter(|at_ms| *at_ms <= now_ms + millis(self.every.min(CLOCK_TOLERANCE)))
+            .max()
     }
 
     /// The times of the backups that `new` displaces. It never displaces a later backup, and an empty backup displaces
@@ -64,7 +70,11 @@ impl<Dir> Schedule<Dir> {
         }
         saved.retain(|old| new.has_values || !old.has_values);
         saved.sort_by_key(|old| Reverse((old.has_values, old.at_ms)));
-        saved.iter().skip(self.keep.saturating_sub(1)).map(|old| old.at_ms).collect()
+        saved
+            .iter()
+            .skip(self.keep.saturating_sub(1))
+            .map(|old| old.at_ms)
+            .collect()
     }
 
     /// Whether a backup was missed since the last good one. Half an interval is allowed for the backup itself.
@@ -84,7 +94,13 @@ pub fn plain_name(name: &str) -> &str {
 
 /// The start time in a file name; `None` if the file is no backup.
 pub fn time_of(name: &str) -> Option<u64> {
-    plain_name(name).strip_prefix("ringfort-")?.strip_suffix(ENDING)?.rsplit('-').next()?.parse().ok()
+    plain_name(name)
+        .strip_prefix("ringfort-")?
+        .strip_suffix(ENDING)?
+        .rsplit('-')
+        .next()?
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -96,7 +112,11 @@ mod tests {
     #[test]
     fn nodes_take_turns_and_each_has_one_in_every_span() {
         const MINUTE: u64 = 60_000;
-        let schedule = Schedule { dir: "/b", every: Duration::from_secs(3600), keep: 2 };
+        let schedule = Schedule {
+            dir: "/b",
+            every: Duration::from_secs(3600),
+            keep: 2,
+        };
         let begin = 600_007 * MINUTE;
         let mut newest = [0, begin, begin];
         let mut made = Vec::new();
@@ -109,7 +129,10 @@ mod tests {
             }
         }
         assert!((30..=32).contains(&made.len()), "{made:?}");
-        assert!(made.windows(2).all(|pair| pair[1] - pair[0] >= 13), "{made:?}");
+        assert!(
+            made.windows(2).all(|pair| pair[1] - pair[0] >= 13),
+            "{made:?}"
+        );
         let is_too_old = |minutes| schedule.is_too_old(begin, begin + minutes * MINUTE);
         assert!(!is_too_old(149) && is_too_old(151));
     }
@@ -117,26 +140,59 @@ mod tests {
     #[test]
     fn neither_an_empty_backup_nor_a_wrong_clock_pushes_out_a_good_one() {
         const DAY: u64 = 86_400_000;
-        let schedule = Schedule { dir: "/b", every: Duration::from_millis(DAY), keep: 2 };
-        let good = |day| Saved { at_ms: day * DAY, has_values: true };
-        let empty = |day| Saved { at_ms: day * DAY, has_values: false };
-        assert_eq!(schedule.pushed_out(vec![good(10), good(11), good(400)], good(12)), [10 * DAY]);
-        assert_eq!(schedule.pushed_out(vec![good(10), good(11), empty(12), empty(13)], empty(14)), [12 * DAY]);
-        assert_eq!(schedule.pushed_out(vec![good(11), empty(12)], good(13)), [12 * DAY]);
+        let schedule = Schedule {
+            dir: "/b",
+            every: Duration::from_millis(DAY),
+            keep: 2,
+        };
+        let good = |day| Saved {
+            at_ms: day * DAY,
+            has_values: true,
+        };
+        let empty = |day| Saved {
+            at_ms: day * DAY,
+            has_values: false,
+        };
+        assert_eq!(
+            schedule.pushed_out(vec![good(10), good(11), good(400)], good(12)),
+            [10 * DAY]
+        );
+        assert_eq!(
+            schedule.pushed_out(vec![good(10), good(11), empty(12), empty(13)], empty(14)),
+            [12 * DAY]
+        );
+        assert_eq!(
+            schedule.pushed_out(vec![good(11), empty(12)], good(13)),
+            [12 * DAY]
+        );
         for wrong in [good(1), good(400)] {
-            assert!(schedule.pushed_out(vec![good(10), good(11)], wrong).is_empty());
+            assert!(
+                schedule
+                    .pushed_out(vec![good(10), good(11)], wrong)
+                    .is_empty()
+            );
         }
-        assert_eq!(schedule.newest([10 * DAY, 400 * DAY].into_iter(), 12 * DAY), Some(10 * DAY));
-        assert_eq!(schedule.newest([12 * DAY + 900].into_iter(), 12 * DAY), Some(12 * DAY + 900));
+        assert_eq!(
+            schedule.newest([10 * DAY, 400 * DAY].into_iter(), 12 * DAY),
+            Some(10 * DAY)
+        );
+        assert_eq!(
+            schedule.newest([12 * DAY + 900].into_iter(), 12 * DAY),
+            Some(12 * DAY + 900)
+        );
     }
 
     #[test]
     fn a_name_tells_the_time_and_nothing_else_is_a_backup() {
         assert_eq!(time_of(&name_of("a-b.c", 17)), Some(17));
         assert!(
-            ["ringfort-a-17.backup.gz.part", "../x", "ringfort-a.backup.gz"]
-                .into_iter()
-                .all(|it| time_of(it).is_none())
+            [
+                "ringfort-a-17.backup.gz.part",
+                "../x",
+                "ringfort-a.backup.gz"
+            ]
+            .into_iter()
+            .all(|it| time_of(it).is_none())
         );
     }
 }

@@ -29,7 +29,10 @@ pub enum Kind {
 
 impl Kind {
     pub fn is_strong(self) -> bool {
-        matches!(self, Self::Strong | Self::Register | Self::File | Self::Queue)
+        matches!(
+            self,
+            Self::Strong | Self::Register | Self::File | Self::Queue
+        )
     }
 
     pub fn name(self) -> &'static str {
@@ -62,7 +65,11 @@ pub enum PartitionBy {
 
 impl PartitionBy {
     pub fn of(bucket: BucketId) -> Self {
-        if bucket.0 & PREFIX_BIT == 0 { Self::Key } else { Self::Prefix }
+        if bucket.0 & PREFIX_BIT == 0 {
+            Self::Key
+        } else {
+            Self::Prefix
+        }
     }
 
     /// The id of the bucket with this number.
@@ -139,7 +146,14 @@ pub struct Definition {
 
 impl Default for Definition {
     fn default() -> Self {
-        Self { kind: Kind::Lww, n: 3, r: 2, w: 2, ttl_ms: None, class: Class::Normal }
+        Self {
+            kind: Kind::Lww,
+            n: 3,
+            r: 2,
+            w: 2,
+            ttl_ms: None,
+            class: Class::Normal,
+        }
     }
 }
 
@@ -147,12 +161,17 @@ impl Default for Definition {
 pub type Word = &'static str;
 
 /// Every [`Word`], so that an error from another node decodes to the same value as a local one.
-const WORDS: [&str; 10] = ["bucket", "buckets", "n", "r", "token", "tokens", "ttl", "user", "users", "w"];
+const WORDS: [&str; 10] = [
+    "bucket", "buckets", "n", "r", "token", "tokens", "ttl", "user", "users", "w",
+];
 
 /// Deserializes a [`Word`]. One that this release does not know becomes `thing`.
 pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Word, D::Error> {
     let text = String::deserialize(deserializer)?;
-    Ok(WORDS.into_iter().find(|word| *word == text).unwrap_or("thing"))
+    Ok(WORDS
+        .into_iter()
+        .find(|word| *word == text)
+        .unwrap_or("thing"))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -168,15 +187,25 @@ impl Definition {
     pub fn check(&self) -> Result<(), OutOfRange> {
         let within = |field, given: u8, max: u8| {
             let range = format!("1 to {max}");
-            if (1..=max).contains(&given) { Ok(()) } else { Err(OutOfRange { field, given: given.into(), range }) }
+            if (1..=max).contains(&given) {
+                Ok(())
+            } else {
+                Err(OutOfRange {
+                    field,
+                    given: given.into(),
+                    range,
+                })
+            }
         };
         within("n", self.n, REPLICAS_MAX)?;
         within("r", self.r, self.n)?;
         within("w", self.w, self.n)?;
         match self.ttl_ms {
-            Some(given) if given == 0 || given > TTL_MS_MAX => {
-                Err(OutOfRange { field: "ttl", given, range: "between 1ms and 3660d".to_owned() })
-            }
+            Some(given) if given == 0 || given > TTL_MS_MAX => Err(OutOfRange {
+                field: "ttl",
+                given,
+                range: "between 1ms and 3660d".to_owned(),
+            }),
             Some(_) | None => Ok(()),
         }
     }
@@ -201,12 +230,30 @@ mod tests {
         let good = Definition::default();
         assert!(good.check().is_ok() && !good.is_weak());
         let bad = [
-            Definition { n: 0, ..good.clone() },
-            Definition { n: 10, ..good.clone() },
-            Definition { r: 0, ..good.clone() },
-            Definition { w: 4, ..good.clone() },
-            Definition { ttl_ms: Some(0), ..good.clone() },
-            Definition { ttl_ms: Some(u64::MAX), ..good.clone() },
+            Definition {
+                n: 0,
+                ..good.clone()
+            },
+            Definition {
+                n: 10,
+                ..good.clone()
+            },
+            Definition {
+                r: 0,
+                ..good.clone()
+            },
+            Definition {
+                w: 4,
+                ..good.clone()
+            },
+            Definition {
+                ttl_ms: Some(0),
+                ..good.clone()
+            },
+            Definition {
+                ttl_ms: Some(u64::MAX),
+                ..good.clone()
+            },
         ];
         assert!(bad.iter().all(|definition| definition.check().is_err()));
         assert!(Definition { r: 1, ..good }.is_weak());

@@ -28,7 +28,10 @@ impl Actor {
         }
         // An odd factor gives each bucket another number.
         let offset = u64::from(bucket.0).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        Self { incarnation: Incarnation(self.incarnation.0.wrapping_add(offset)), ..self }
+        Self {
+            incarnation: Incarnation(self.incarnation.0.wrapping_add(offset)),
+            ..self
+        }
     }
 }
 
@@ -57,7 +60,10 @@ impl VersionVector {
 
     pub fn counter(&self, actor: Actor) -> u64 {
         let found = self.0.binary_search_by_key(&actor, |(actor, _)| *actor);
-        found.ok().and_then(|at| self.0.get(at)).map_or(0, |(_, counter)| *counter)
+        found
+            .ok()
+            .and_then(|at| self.0.get(at))
+            .map_or(0, |(_, counter)| *counter)
     }
 
     pub fn covers(&self, dot: Dot) -> bool {
@@ -78,13 +84,19 @@ impl VersionVector {
 
     pub fn merge(&mut self, other: &Self) {
         for (actor, counter) in &other.0 {
-            self.add(Dot { actor: *actor, counter: *counter });
+            self.add(Dot {
+                actor: *actor,
+                counter: *counter,
+            });
         }
     }
 
     fn is_canonical(&self) -> bool {
         self.0.iter().all(|(_, counter)| *counter > 0)
-            && self.0.windows(2).all(|pair| matches!(pair, [a, b] if a.0 < b.0))
+            && self
+                .0
+                .windows(2)
+                .all(|pair| matches!(pair, [a, b] if a.0 < b.0))
     }
 }
 
@@ -120,12 +132,18 @@ impl Context {
 
     /// The last write in the run of an actor.
     pub fn run_of(&self, actor: Actor) -> Dot {
-        Dot { actor, counter: self.runs.counter(actor) }
+        Dot {
+            actor,
+            counter: self.runs.counter(actor),
+        }
     }
 
     /// The sum of its runs. It is higher for a context that includes another.
     pub fn writes(&self) -> u64 {
-        self.runs.0.iter().fold(0, |sum, (_, counter)| sum.saturating_add(*counter))
+        self.runs
+            .0
+            .iter()
+            .fold(0, |sum, (_, counter)| sum.saturating_add(*counter))
     }
 
     /// Adds only this write.
@@ -154,7 +172,10 @@ impl Context {
 
     /// Keeps the runs, and replaces the single dots by `dots`.
     pub fn narrowed(&self, dots: impl IntoIterator<Item = Dot>) -> Self {
-        let mut narrow = Self { runs: self.runs.clone(), apart: Vec::new() };
+        let mut narrow = Self {
+            runs: self.runs.clone(),
+            apart: Vec::new(),
+        };
         for dot in dots {
             narrow.add(dot);
         }
@@ -163,7 +184,15 @@ impl Context {
 
     /// Checks this type's invariants on a decoded context.
     pub fn is_canonical(&self) -> bool {
-        let sorted = self.apart.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
-        self.runs.is_canonical() && sorted && self.apart.iter().all(|dot| dot.counter > 0 && !self.runs.covers(*dot))
+        let sorted = self
+            .apart
+            .windows(2)
+            .all(|pair| matches!(pair, [a, b] if a < b));
+        self.runs.is_canonical()
+            && sorted
+            && self
+                .apart
+                .iter()
+                .all(|dot| dot.counter > 0 && !self.runs.covers(*dot))
     }
 }

@@ -31,12 +31,18 @@ impl<'b> Json<'b> {
     }
 
     pub fn portable(self) -> Option<&'b RawValue> {
-        if let Self::Portable(json) = self { Some(json) } else { None }
+        if let Self::Portable(json) = self {
+            Some(json)
+        } else {
+            None
+        }
     }
 }
 
 /// Reads an optional field, and tells JSON's `null` from a missing one.
-pub fn even_null<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Box<RawValue>>, D::Error> {
+pub fn even_null<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> Result<Option<Box<RawValue>>, D::Error> {
     serde::Deserialize::deserialize(from).map(Some)
 }
 
@@ -49,17 +55,25 @@ pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
 fn is_plain(json: &[u8]) -> bool {
     // Without an early exit, the loop is vectorised.
     let is_special = |found, (before, byte): (&u8, &u8)| {
-        found | matches!(byte, b'\\' | b'$') | (before.is_ascii_digit() & matches!(byte, b'e' | b'E'))
+        found
+            | matches!(byte, b'\\' | b'$')
+            | (before.is_ascii_digit() & matches!(byte, b'e' | b'E'))
     };
     json.len() <= NUMBER_BYTES_MAX.min(2 * DEPTH_MAX)
-        && !json.iter().zip(json.get(1..).unwrap_or_default()).fold(false, is_special)
+        && !json
+            .iter()
+            .zip(json.get(1..).unwrap_or_default())
+            .fold(false, is_special)
 }
 
 /// `json` is valid.
 fn is_portable(json: &str) -> bool {
     let mut depth = 0_usize;
     let mut rest = json;
-    while let Some(at) = rest.bytes().position(|byte| matches!(byte, b'"' | b'[' | b'{' | b']' | b'}' | b'0'..=b'9')) {
+    while let Some(at) = rest
+        .bytes()
+        .position(|byte| matches!(byte, b'"' | b'[' | b'{' | b']' | b'}' | b'0'..=b'9'))
+    {
         let token = first_token(rest.split_at(at).1);
         rest = rest.split_at(at + token.len()).1;
         let fits = match token {
@@ -72,7 +86,9 @@ fn is_portable(json: &str) -> bool {
                 true
             }
             text if text.starts_with('"') && !text.contains("\\u") => !text.contains(RESERVED),
-            text if text.starts_with('"') => serde_json::from_str(text).is_ok_and(|it: String| !it.contains(RESERVED)),
+            text if text.starts_with('"') => {
+                serde_json::from_str(text).is_ok_and(|it: String| !it.contains(RESERVED))
+            }
             number => is_portable_number(number),
         };
         if !fits {
@@ -91,10 +107,14 @@ fn first_token(json: &str) -> &str {
         is_end
     };
     let length = match json.bytes().next() {
-        Some(b'"') => json.bytes().skip(1).position(ends_text).map(|inside| inside + 2),
-        Some(b'0'..=b'9') => {
-            json.bytes().position(|byte| !matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-'))
-        }
+        Some(b'"') => json
+            .bytes()
+            .skip(1)
+            .position(ends_text)
+            .map(|inside| inside + 2),
+        Some(b'0'..=b'9') => json
+            .bytes()
+            .position(|byte| !matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')),
         _ => Some(1),
     };
     json.get(..length.unwrap_or(json.len())).unwrap_or(json)
@@ -119,22 +139,55 @@ mod tests {
     #[test]
     fn json_within_the_limits_is_portable() {
         let in_text = format!(r#"{{"a\"\\":"{} 1e999 {}"}}"#, nested(99), "9".repeat(200));
-        let siblings = format!("[{}]", [nested(DEPTH_MAX - 1), nested(DEPTH_MAX - 1)].join(","));
-        let others = ["-1.5E+308", "1e-999", "true", r#"["\ud83d\ude00","\\ud800","ä"]"#].map(str::to_owned);
-        for json in [in_text, siblings, "9".repeat(NUMBER_BYTES_MAX)].into_iter().chain(others) {
-            assert_eq!(Json::of(json.as_bytes()).portable().map(|it| it.get()), Some(json.as_str()));
+        let siblings = format!(
+            "[{}]",
+            [nested(DEPTH_MAX - 1), nested(DEPTH_MAX - 1)].join(",")
+        );
+        let others = [
+            "-1.5E+308",
+            "1e-999",
+            "true",
+            r#"["\ud83d\ude00","\\ud800","ä"]"#,
+        ]
+        .map(str::to_owned);
+        for json in [in_text, siblings, "9".repeat(NUMBER_BYTES_MAX)]
+            .into_iter()
+            .chain(others)
+        {
+            assert_eq!(
+                Json::of(json.as_bytes()).portable().map(|it| it.get()),
+                Some(json.as_str())
+            );
         }
     }
 
     #[test]
     fn json_that_a_common_parser_refuses_is_extreme() {
-        let others = [r#"{"kwh":-1e999}"#, "[1e-99999]", r#""\ud800""#, r#"{"\udc00":1}"#].map(str::to_owned);
-        for json in [nested(DEPTH_MAX + 1), nested(20_000), "9".repeat(NUMBER_BYTES_MAX + 1)].into_iter().chain(others)
+        let others = [
+            r#"{"kwh":-1e999}"#,
+            "[1e-99999]",
+            r#""\ud800""#,
+            r#"{"\udc00":1}"#,
+        ]
+        .map(str::to_owned);
+        for json in [
+            nested(DEPTH_MAX + 1),
+            nested(20_000),
+            "9".repeat(NUMBER_BYTES_MAX + 1),
+        ]
+        .into_iter()
+        .chain(others)
         {
             std::assert_matches!(Json::of(json.as_bytes()), Json::Extreme, "{json:.40}");
         }
-        std::assert_matches!(Json::of(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#), Json::Extreme);
-        std::assert_matches!(Json::of(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#), Json::Extreme);
+        std::assert_matches!(
+            Json::of(br#"{"a":1,"\u0024serde_json::private::RawValue":"x"}"#),
+            Json::Extreme
+        );
+        std::assert_matches!(
+            Json::of(br#"{"a":1,"$serde_json::private::RawValue":"x"}"#),
+            Json::Extreme
+        );
         std::assert_matches!(Json::of(b"[1"), Json::Invalid);
     }
 }

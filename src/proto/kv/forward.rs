@@ -84,7 +84,10 @@ impl Forward {
     /// Asks the next owner only if the previous one certainly did nothing.
     #[must_use]
     pub fn once(self) -> Self {
-        Self { is_once: !Mutant::ForwardTwice.is_on(), ..self }
+        Self {
+            is_once: !Mutant::ForwardTwice.is_on(),
+            ..self
+        }
     }
 
     fn ask_next(&mut self, now_ms: u64) {
@@ -97,7 +100,9 @@ impl Forward {
                 self.next_at_ms = self.deadline_ms.min(now_ms + RECEIVED_MS);
                 self.todo = Some(Effect::Ask(owner));
             }
-            None if self.is_overdue && now_ms < self.patient_until_ms => self.next_at_ms = self.patient_until_ms,
+            None if self.is_overdue && now_ms < self.patient_until_ms => {
+                self.next_at_ms = self.patient_until_ms
+            }
             None => self.give_up(),
         }
     }
@@ -105,7 +110,9 @@ impl Forward {
     fn give_up(&mut self) {
         self.over = true;
         // An earlier owner may have applied the write, whatever the last one reports.
-        self.todo = Some(Effect::GiveUp { perhaps_done: self.perhaps_done });
+        self.todo = Some(Effect::GiveUp {
+            perhaps_done: self.perhaps_done,
+        });
     }
 
     /// Ignores input from an owner that was passed over. Its result still counts: the driver takes the first from any
@@ -139,7 +146,11 @@ impl Forward {
     }
 
     pub fn poll_timeout(&self) -> Option<u64> {
-        (!self.over).then_some(if self.is_once { self.deadline_ms } else { self.next_at_ms })
+        (!self.over).then_some(if self.is_once {
+            self.deadline_ms
+        } else {
+            self.next_at_ms
+        })
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
@@ -169,9 +180,16 @@ mod tests {
         forward.handle(A, Input::NotDone, 110);
         assert_eq!(forward.poll_effect(), None, "it was given up");
         forward.handle(B, Input::NotDone, 120);
-        assert_eq!(forward.poll_effect(), None, "the result of A may still come");
+        assert_eq!(
+            forward.poll_effect(),
+            None,
+            "the result of A may still come"
+        );
         forward.handle_timeout(1000);
-        assert_eq!(forward.poll_effect(), Some(Effect::GiveUp { perhaps_done: true }));
+        assert_eq!(
+            forward.poll_effect(),
+            Some(Effect::GiveUp { perhaps_done: true })
+        );
         assert_eq!(forward.poll_timeout(), None);
     }
 
@@ -181,7 +199,10 @@ mod tests {
             let mut forward = Forward::new(vec![A], 0, 10_000);
             assert_eq!(forward.poll_effect(), Some(Effect::Ask(A)));
             forward.handle_timeout(RECEIVED_MS);
-            assert_eq!((forward.poll_effect(), forward.poll_timeout()), (None, Some(2000)));
+            assert_eq!(
+                (forward.poll_effect(), forward.poll_timeout()),
+                (None, Some(2000))
+            );
             forward
         };
         let mut at_work = late();
@@ -189,7 +210,10 @@ mod tests {
         assert_eq!(at_work.poll_timeout(), Some(5200));
         let mut silent = late();
         silent.handle_timeout(2000);
-        assert_eq!(silent.poll_effect(), Some(Effect::GiveUp { perhaps_done: true }));
+        assert_eq!(
+            silent.poll_effect(),
+            Some(Effect::GiveUp { perhaps_done: true })
+        );
     }
 
     #[test]
@@ -197,9 +221,19 @@ mod tests {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::NotDone, 1);
         forward.handle(B, Input::NotDone, 2);
-        assert_eq!(forward.poll_effect(), Some(Effect::GiveUp { perhaps_done: false }));
+        assert_eq!(
+            forward.poll_effect(),
+            Some(Effect::GiveUp {
+                perhaps_done: false
+            })
+        );
         let mut nobody = Forward::new(vec![], 0, 1000);
-        assert_eq!(nobody.poll_effect(), Some(Effect::GiveUp { perhaps_done: false }));
+        assert_eq!(
+            nobody.poll_effect(),
+            Some(Effect::GiveUp {
+                perhaps_done: false
+            })
+        );
     }
 
     #[test]
@@ -207,10 +241,18 @@ mod tests {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::Silent, 1);
         forward.handle(B, Input::Failed, 2);
-        assert_eq!(forward.poll_effect(), Some(Effect::GiveUp { perhaps_done: true }));
+        assert_eq!(
+            forward.poll_effect(),
+            Some(Effect::GiveUp { perhaps_done: true })
+        );
         let mut first = Forward::new(vec![A, B], 0, 1000);
         first.handle(A, Input::Failed, 1);
-        assert_eq!(first.poll_effect(), Some(Effect::GiveUp { perhaps_done: false }));
+        assert_eq!(
+            first.poll_effect(),
+            Some(Effect::GiveUp {
+                perhaps_done: false
+            })
+        );
     }
 
     #[test]
@@ -219,7 +261,10 @@ mod tests {
         forward.handle(A, Input::Received, 1);
         forward.handle(A, Input::NotDone, 2);
         forward.handle(B, Input::NotDone, 3);
-        assert_eq!(forward.poll_effect(), Some(Effect::GiveUp { perhaps_done: true }));
+        assert_eq!(
+            forward.poll_effect(),
+            Some(Effect::GiveUp { perhaps_done: true })
+        );
     }
 
     #[test]
@@ -230,7 +275,12 @@ mod tests {
             forward.handle(owner, Input::Received, 1);
             forward.handle(owner, Input::Undone, 2);
         }
-        assert_eq!(forward.poll_effect(), Some(Effect::GiveUp { perhaps_done: false }));
+        assert_eq!(
+            forward.poll_effect(),
+            Some(Effect::GiveUp {
+                perhaps_done: false
+            })
+        );
     }
 
     #[test]
@@ -244,6 +294,9 @@ mod tests {
         forward.handle(B, Input::Received, 560);
         assert_eq!(forward.poll_timeout(), Some(780));
         forward.handle_timeout(1000);
-        assert_eq!(forward.poll_effect(), Some(Effect::GiveUp { perhaps_done: true }));
+        assert_eq!(
+            forward.poll_effect(),
+            Some(Effect::GiveUp { perhaps_done: true })
+        );
     }
 }

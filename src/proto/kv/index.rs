@@ -80,13 +80,28 @@ impl Type {
 }
 
 /// Encodes the nearest float, then an integer's distance from it, so that all 64-bit integers stay distinct.
-#[expect(clippy::cast_possible_truncation, reason = "the float of a whole number is whole, and fits as that does")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the float of a whole number is whole, and fits as that does"
+)]
 fn number(text: &str) -> Option<Vec<u8>> {
     // The sum makes -0 into 0.
     let float = text.parse::<f64>().ok().filter(|float| float.is_finite())? + 0.0;
-    let rest = text.parse::<i128>().map_or(0, |whole| whole.saturating_sub(float as i128).clamp(-0x8000, 0x7fff));
-    let bits = if float < 0.0 { !float.to_bits() } else { float.to_bits() | 1 << 63 };
-    Some([&bits.to_be_bytes()[..], &u16::try_from(rest + 0x8000).ok()?.to_be_bytes()].concat())
+    let rest = text.parse::<i128>().map_or(0, |whole| {
+        whole.saturating_sub(float as i128).clamp(-0x8000, 0x7fff)
+    });
+    let bits = if float < 0.0 {
+        !float.to_bits()
+    } else {
+        float.to_bits() | 1 << 63
+    };
+    Some(
+        [
+            &bits.to_be_bytes()[..],
+            &u16::try_from(rest + 0x8000).ok()?.to_be_bytes(),
+        ]
+        .concat(),
+    )
 }
 
 /// An index as users define it.
@@ -110,7 +125,11 @@ pub struct Index {
 
 impl Index {
     pub fn new(bucket: BucketId, definition: &Definition) -> Self {
-        Self { bucket, path: pointer::of_field(&definition.field).unwrap_or_default(), of_type: definition.of_type }
+        Self {
+            bucket,
+            path: pointer::of_field(&definition.field).unwrap_or_default(),
+            of_type: definition.of_type,
+        }
     }
 
     /// The prefix of all its rows. Never 0.
@@ -120,13 +139,22 @@ impl Index {
 
     /// The field's values in all siblings that are live at `now_ms`.
     fn values(&self, object: &Object, now_ms: u64) -> BTreeSet<Vec<u8>> {
-        let plain = object.siblings.iter().filter(|sibling| sibling.coding().is_empty());
-        let found = plain.filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
+        let plain = object
+            .siblings
+            .iter()
+            .filter(|sibling| sibling.coding().is_empty());
+        let found =
+            plain.filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
         let mut values = BTreeSet::new();
         for json in found {
             if json.starts_with('[') {
                 let elements = serde_json::from_str::<Vec<&RawValue>>(json).unwrap_or_default();
-                values.extend(elements.iter().take(ELEMENTS_MAX).filter_map(|element| self.value(element.get())));
+                values.extend(
+                    elements
+                        .iter()
+                        .take(ELEMENTS_MAX)
+                        .filter_map(|element| self.value(element.get())),
+                );
             } else {
                 values.extend(self.value(json));
             }
@@ -136,7 +164,9 @@ impl Index {
 
     fn value(&self, json: &str) -> Option<Vec<u8>> {
         match json.bytes().next()? {
-            b'"' => self.of_type.value_of_text(&serde_json::from_str::<String>(json).ok()?),
+            b'"' => self
+                .of_type
+                .value_of_text(&serde_json::from_str::<String>(json).ok()?),
             b'[' | b'{' | b'n' => None,
             _ => self.of_type.value(json),
         }
@@ -144,14 +174,21 @@ impl Index {
 
     /// The rows of a key. They do not depend on a clock: a query leaves out what has expired.
     pub fn positions(&self, key: &[u8], object: &Object) -> BTreeSet<Vec<u8>> {
-        self.values(object, 0).iter().map(|value| position(value, key)).collect()
+        self.values(object, 0)
+            .iter()
+            .map(|value| position(value, key))
+            .collect()
     }
 }
 
 fn term(value: &[u8]) -> Vec<u8> {
     let mut term = Vec::with_capacity(value.len().min(TERM_BYTES_MAX) + 32);
     for byte in value.iter().take(TERM_BYTES_MAX) {
-        term.extend_from_slice(if *byte == 0 { &[0, 255] } else { std::slice::from_ref(byte) });
+        term.extend_from_slice(if *byte == 0 {
+            &[0, 255]
+        } else {
+            std::slice::from_ref(byte)
+        });
     }
     term
 }
@@ -210,7 +247,12 @@ impl Span {
     /// Skips this position and all before it in the scan order.
     pub fn pass(&mut self, position: &[u8]) {
         match self.way {
-            Way::Forward => self.from = self.from.clone().max(Blob([position, &[0]].concat().into())),
+            Way::Forward => {
+                self.from = self
+                    .from
+                    .clone()
+                    .max(Blob([position, &[0]].concat().into()))
+            }
             Way::Back => self.to = self.to.clone().min(Blob(position.to_vec().into())),
         }
     }
@@ -219,29 +261,65 @@ impl Span {
 impl Selection {
     fn matches(&self, value: &Vec<u8>) -> bool {
         self.equals.as_ref().is_none_or(|equal| value == equal)
-            && self.starts.as_ref().is_none_or(|start| value.starts_with(start))
+            && self
+                .starts
+                .as_ref()
+                .is_none_or(|start| value.starts_with(start))
             && self.from.as_ref().is_none_or(|from| value >= from)
             && self.before.as_ref().is_none_or(|before| value < before)
     }
 
     /// Includes the position of every hit.
     pub fn span(&self, way: Way) -> Span {
-        let starts = [self.equals.as_ref().map(|it| position(it, &self.prefix)), self.starts.as_deref().map(term)];
+        let starts = [
+            self.equals.as_ref().map(|it| position(it, &self.prefix)),
+            self.starts.as_deref().map(term),
+        ];
         let before = self.before.as_ref().and_then(|value| {
-            if value.len() <= TERM_BYTES_MAX { Some(term(value)) } else { end_of(&position(value, &[])) }
+            if value.len() <= TERM_BYTES_MAX {
+                Some(term(value))
+            } else {
+                end_of(&position(value, &[]))
+            }
         });
-        let to = starts.iter().flatten().filter_map(|start| end_of(start)).chain(before).min();
-        let from = starts.into_iter().flatten().chain(self.from.as_deref().map(term)).max();
+        let to = starts
+            .iter()
+            .flatten()
+            .filter_map(|start| end_of(start))
+            .chain(before)
+            .min();
+        let from = starts
+            .into_iter()
+            .flatten()
+            .chain(self.from.as_deref().map(term))
+            .max();
         let to = to.unwrap_or_else(|| vec![u8::MAX; POSITION_BYTES_MAX]);
-        Span { from: Blob(from.unwrap_or_default().into()), to: Blob(to.into()), way }
+        Span {
+            from: Blob(from.unwrap_or_default().into()),
+            to: Blob(to.into()),
+            way,
+        }
     }
 
     /// Checks a candidate against the key's object. A key with several matching values is a hit only at the first.
-    pub fn is_hit(&self, index: &Index, candidate: &[u8], object: &Object, way: Way, now_ms: u64) -> bool {
+    pub fn is_hit(
+        &self,
+        index: &Index,
+        candidate: &[u8],
+        object: &Object,
+        way: Way,
+        now_ms: u64,
+    ) -> bool {
         let values = index.values(object, now_ms);
         let mut fitting = values.iter().filter(|value| self.matches(value));
-        let first = if way == Way::Forward { fitting.next() } else { fitting.next_back() };
-        first.zip(key_of(candidate)).is_some_and(|(value, key)| position(value, key) == candidate)
+        let first = if way == Way::Forward {
+            fitting.next()
+        } else {
+            fitting.next_back()
+        };
+        first
+            .zip(key_of(candidate))
+            .is_some_and(|(value, key)| position(value, key) == candidate)
     }
 }
 
@@ -268,11 +346,28 @@ impl Candidates {
     /// Joins the candidates of all owners, up to the position that every owner has reached.
     pub fn join(all: Vec<Self>, way: Way) -> Self {
         let reached = all.iter().filter_map(|one| one.reached.clone());
-        let reached = reached.reduce(|one, other| if way.is_before(&other.0, &one.0) { other } else { one });
-        let is_complete = |it: &Blob| reached.as_ref().is_none_or(|reached| !way.is_before(&reached.0, &it.0));
-        let sorted: BTreeSet<Blob> = all.into_iter().flat_map(|one| one.positions).filter(is_complete).collect();
-        let positions =
-            if way == Way::Forward { sorted.into_iter().collect() } else { sorted.into_iter().rev().collect() };
+        let reached = reached.reduce(|one, other| {
+            if way.is_before(&other.0, &one.0) {
+                other
+            } else {
+                one
+            }
+        });
+        let is_complete = |it: &Blob| {
+            reached
+                .as_ref()
+                .is_none_or(|reached| !way.is_before(&reached.0, &it.0))
+        };
+        let sorted: BTreeSet<Blob> = all
+            .into_iter()
+            .flat_map(|one| one.positions)
+            .filter(is_complete)
+            .collect();
+        let positions = if way == Way::Forward {
+            sorted.into_iter().collect()
+        } else {
+            sorted.into_iter().rev().collect()
+        };
         Self { positions, reached }
     }
 }

@@ -49,8 +49,14 @@ pub fn check_bucket_name(name: &str) -> Result<(), KeyError> {
     let alnum = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let good = name.len() <= BUCKET_NAME_BYTES_MAX
         && name.starts_with(alnum)
-        && name.chars().all(|c| alnum(c) || matches!(c, '.' | '_' | '-'));
-    if good { Ok(()) } else { Err(KeyError::BucketName) }
+        && name
+            .chars()
+            .all(|c| alnum(c) || matches!(c, '.' | '_' | '-'));
+    if good {
+        Ok(())
+    } else {
+        Err(KeyError::BucketName)
+    }
 }
 
 /// Whether the cluster keeps this bucket for itself. No request can name it.
@@ -73,7 +79,11 @@ pub const INDEX_KEY_PREFIX_BYTES: usize = 5;
 
 impl IndexKey {
     pub fn new(bucket: BucketId, key: &Key) -> Self {
-        Self::in_partition(ring::partition_of(bucket, key.as_bytes()), bucket, key.as_bytes())
+        Self::in_partition(
+            ring::partition_of(bucket, key.as_bytes()),
+            bucket,
+            key.as_bytes(),
+        )
     }
 
     /// A range bound within one partition. `key` may be empty.
@@ -91,7 +101,8 @@ impl IndexKey {
         let [partition, b0, b1, b2, b3] = *prefix;
         let bucket = BucketId(u32::from_be_bytes([b0, b1, b2, b3]));
         let fits = !key.is_empty() && key.len() <= KEY_BYTES_MAX;
-        (fits && ring::partition_of(bucket, key).0 == partition).then(|| Self(SmallVec::from(bytes)))
+        (fits && ring::partition_of(bucket, key).0 == partition)
+            .then(|| Self(SmallVec::from(bytes)))
     }
 
     /// Takes already validated bytes from one of this node's records. Hashing them again would double the cost of using
@@ -114,7 +125,10 @@ impl IndexKey {
 
     /// The bucket in the bytes of an index key.
     pub fn bucket_of(key: &[u8]) -> BucketId {
-        let bytes = key.get(1..INDEX_KEY_PREFIX_BYTES).and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
+        let bytes = key
+            .get(1..INDEX_KEY_PREFIX_BYTES)
+            .and_then(|bytes| bytes.try_into().ok())
+            .unwrap_or_default();
         BucketId(u32::from_be_bytes(bytes))
     }
 
@@ -131,7 +145,10 @@ mod tests {
     #[test]
     fn a_key_is_any_bytes_within_its_length() {
         assert_eq!(Key::new(vec![]), Err(KeyError::Empty));
-        assert_eq!(Key::new(vec![0; 1025]), Err(KeyError::TooLong { len: 1025 }));
+        assert_eq!(
+            Key::new(vec![0; 1025]),
+            Err(KeyError::TooLong { len: 1025 })
+        );
         for good in [&b"\0"[..], b"\xff", b"../../etc/passwd", &[7; 1024]] {
             assert!(Key::new(good.to_vec()).is_ok());
         }
@@ -150,11 +167,18 @@ mod tests {
     #[test]
     fn an_index_key_carries_its_parts_and_knows_its_partition() {
         let key = IndexKey::new(BucketId(258), &Key::new(b"EDDF".to_vec()).unwrap());
-        assert_eq!((key.bucket(), key.user_key()), (BucketId(258), &b"EDDF"[..]));
+        assert_eq!(
+            (key.bucket(), key.user_key()),
+            (BucketId(258), &b"EDDF"[..])
+        );
         assert_eq!(IndexKey::parse(key.as_bytes()), Some(key.clone()));
         let mut moved = key.as_bytes().to_vec();
         moved[0] ^= 1;
-        assert_eq!(IndexKey::parse(&moved), None, "filed under a partition that is not its own");
+        assert_eq!(
+            IndexKey::parse(&moved),
+            None,
+            "filed under a partition that is not its own"
+        );
         assert_eq!(IndexKey::parse(&moved[..5]), None);
     }
 }

@@ -30,7 +30,9 @@ use self::record::{Field, Part, Shape};
 use self::retries::Side;
 use super::causal::{Actor, Context, Dot};
 use super::object::apply::{self, Outcome, Refusal};
-use super::object::{Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update};
+use super::object::{
+    Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update,
+};
 
 pub const JSON: &str = "application/json";
 /// Fields and put elements in one record. A counter is one item, however many machines have added to it.
@@ -65,7 +67,9 @@ struct Record {
 
 impl Record {
     fn of(object: &Object) -> Option<Self> {
-        let Content::Value { body, .. } = &object.siblings.get(1)?.content else { return None };
+        let Content::Value { body, .. } = &object.siblings.get(1)?.content else {
+            return None;
+        };
         postcard::from_bytes(&body.0)
             .ok()
             .and_then(|(version, record): (u8, Self)| (version == VERSION).then_some(record))
@@ -73,9 +77,20 @@ impl Record {
 
     /// `(stamp, dot)` is the latest write in the record.
     fn siblings(&self, json: Option<String>, (stamp, dot): (Stamp, Dot)) -> Vec<Sibling> {
-        let body = Blob(postcard::to_vec(&(VERSION, self)).unwrap_or_default().into());
-        let items =
-            Sibling { dot, stamp, expires_ms: Some(0), content: Content::Value { content_type: String::new(), body } };
+        let body = Blob(
+            postcard::to_vec(&(VERSION, self))
+                .unwrap_or_default()
+                .into(),
+        );
+        let items = Sibling {
+            dot,
+            stamp,
+            expires_ms: Some(0),
+            content: Content::Value {
+                content_type: String::new(),
+                body,
+            },
+        };
         vec![view(json, stamp, self.ends.and_then(|(_, at)| at)), items]
     }
 }
@@ -84,74 +99,155 @@ impl Record {
 /// write and each visible merge.
 fn view(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
     let hash = xxh3_128(json.as_deref().unwrap_or_default().as_bytes());
-    let [high, low] = [hash >> 64, hash & u128::from(u64::MAX)].map(|half| u64::try_from(half).unwrap_or_default());
-    let dot = Dot { actor: Actor { node: NodeId(0), incarnation: Incarnation(high ^ stamp.0) }, counter: low };
+    let [high, low] = [hash >> 64, hash & u128::from(u64::MAX)]
+        .map(|half| u64::try_from(half).unwrap_or_default());
+    let dot = Dot {
+        actor: Actor {
+            node: NodeId(0),
+            incarnation: Incarnation(high ^ stamp.0),
+        },
+        counter: low,
+    };
     match json {
         Some(json) => {
-            let content = Content::Value { content_type: JSON.to_owned(), body: Blob(json.into_bytes().into()) };
-            Sibling { dot, stamp, expires_ms, content }
+            let content = Content::Value {
+                content_type: JSON.to_owned(),
+                body: Blob(json.into_bytes().into()),
+            };
+            Sibling {
+                dot,
+                stamp,
+                expires_ms,
+                content,
+            }
         }
-        None => Sibling { dot, stamp, expires_ms: None, content: Content::Tombstone },
+        None => Sibling {
+            dot,
+            stamp,
+            expires_ms: None,
+            content: Content::Tombstone,
+        },
     }
 }
 
 /// The latest write in a record; none for an object of another kind.
 pub fn top(object: &Object) -> Option<(Stamp, Dot)> {
-    let [_, items] = object.siblings.as_slice() else { return None };
-    (items.expires_ms == Some(0) && items.content != Content::Tombstone).then_some((items.stamp, items.dot))
+    let [_, items] = object.siblings.as_slice() else {
+        return None;
+    };
+    (items.expires_ms == Some(0) && items.content != Content::Tombstone)
+        .then_some((items.stamp, items.dot))
 }
 
 pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome {
     let mut record = Record::of(old).unwrap_or_default();
     let digest = apply::digest(update);
-    match old.ops.iter().find(|seen| seen.id == update.op && mint.memory.holds(seen)) {
+    match old
+        .ops
+        .iter()
+        .find(|seen| seen.id == update.op && mint.memory.holds(seen))
+    {
         Some(seen) if seen.digest != digest => return Outcome::Refused(Refusal::OpReused),
         Some(seen) => {
-            return Outcome::Duplicate { context: record.root.context_within(&old.context), stamp: seen.stamp };
+            return Outcome::Duplicate {
+                context: record.root.context_within(&old.context),
+                stamp: seen.stamp,
+            };
         }
-        None if update.condition != Condition::None => return Outcome::Refused(Refusal::ConditionOnMap),
+        None if update.condition != Condition::None => {
+            return Outcome::Refused(Refusal::ConditionOnMap);
+        }
         None => {}
     }
-    let dot = Dot { actor: mint.actor, counter: mint.counter };
-    let stamp = Stamp::after(mint.stamp_ms, top(old).map(|(stamp, _)| stamp).max(mint.above));
+    let dot = Dot {
+        actor: mint.actor,
+        counter: mint.counter,
+    };
+    let stamp = Stamp::after(
+        mint.stamp_ms,
+        top(old).map(|(stamp, _)| stamp).max(mint.above),
+    );
     let now_ms = mint.now_ms.saturating_add(mint.behind_ms);
-    let request = (update.keyed && mint.keyed_adds != KeyedAdds::Unnoted).then(|| retries::request(update.op, digest));
-    let mut write = Write { dot, stamp, seen: None, request };
+    let request = (update.keyed && mint.keyed_adds != KeyedAdds::Unnoted)
+        .then(|| retries::request(update.op, digest));
+    let mut write = Write {
+        dot,
+        stamp,
+        seen: None,
+        request,
+    };
     let answer = update.keyed.then(|| retries::mark(request.is_some()));
-    let new = update.op_until_ms.map(|until_ms| SeenOp { id: update.op, dot, stamp, digest, until_ms, answer });
-    let ops = latest(old.ops.iter().filter(|seen| mint.memory.holds(seen)).cloned().chain(new).collect());
+    let new = update.op_until_ms.map(|until_ms| SeenOp {
+        id: update.op,
+        dot,
+        stamp,
+        digest,
+        until_ms,
+        answer,
+    });
+    let ops = latest(
+        old.ops
+            .iter()
+            .filter(|seen| mint.memory.holds(seen))
+            .cloned()
+            .chain(new)
+            .collect(),
+    );
     record.root.forget_adds(&ops, mint.keyed_adds);
 
-    if record.ends.and_then(|(_, at)| at).is_some_and(|at| at <= now_ms) {
+    if record
+        .ends
+        .and_then(|(_, at)| at)
+        .is_some_and(|at| at <= now_ms)
+    {
         record.root.clear(&write);
     }
     if let Basis::Read(Some(read)) = &update.basis {
         write.seen = Some(read).filter(|read| read.parts() > 0);
     }
-    let json = match change(&mut record.root, &update.action, &write, body_of(old, now_ms).map_or(0, <[u8]>::len)) {
+    let json = match change(
+        &mut record.root,
+        &update.action,
+        &write,
+        body_of(old, now_ms).map_or(0, <[u8]>::len),
+    ) {
         Ok(json) => json,
         Err(refusal) => return Outcome::Refused(refusal),
     };
     if update.action != Action::Delete {
-        record.ends = Some((stamp, update.action.ttl_ms().map(|ttl| now_ms.saturating_add(ttl))));
+        record.ends = Some((
+            stamp,
+            update.action.ttl_ms().map(|ttl| now_ms.saturating_add(ttl)),
+        ));
     }
     let mut context = old.context.clone();
     context.add_run(dot);
     let answer = record.root.context_within(&context);
     Outcome::Applied {
-        object: Object { context, siblings: record.siblings(json, (stamp, dot)), ops },
+        object: Object {
+            context,
+            siblings: record.siblings(json, (stamp, dot)),
+            ops,
+        },
         context: answer,
         stamp,
     }
 }
 
 /// Returns the new JSON. A merge may have left a record above its limits, so only a write that grows it is refused.
-fn change(root: &mut Field, action: &Action, write: &Write<'_>, old_bytes: usize) -> Result<Option<String>, Refusal> {
+fn change(
+    root: &mut Field,
+    action: &Action,
+    write: &Write<'_>,
+    old_bytes: usize,
+) -> Result<Option<String>, Refusal> {
     let old_items = root.count();
     let whole = |fault| Refusal::Field { edit: None, fault };
     match action {
         Action::Delete => root.clear(write),
-        Action::Put { body, .. } => root.set(&patch::object(&body.0).map_err(whole)?, 0, write).map_err(whole)?,
+        Action::Put { body, .. } => root
+            .set(&patch::object(&body.0).map_err(whole)?, 0, write)
+            .map_err(whole)?,
         Action::Patch(patch) => root.patch(patch, write)?,
     }
     root.forget_resets(write.stamp);
@@ -167,7 +263,11 @@ fn latest(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
     let mut named = ops.iter().filter(|seen| seen.answer.is_some()).count();
     let mut random = ops.len() - named;
     ops.retain(|seen| {
-        let (left, max) = if seen.answer.is_some() { (&mut named, NAMED_MAX) } else { (&mut random, RANDOM_OPS_MAX) };
+        let (left, max) = if seen.answer.is_some() {
+            (&mut named, NAMED_MAX)
+        } else {
+            (&mut random, RANDOM_OPS_MAX)
+        };
         *left -= 1;
         *left < max
     });
@@ -179,59 +279,93 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     let mut ops = [a.ops.as_slice(), &b.ops].concat();
     ops.sort_by_key(|seen| (seen.stamp, seen.dot));
     ops.dedup_by_key(|seen| seen.dot);
-    let siblings = match (a.context.includes(&b.context), b.context.includes(&a.context), top(a).max(top(b))) {
+    let siblings = match (
+        a.context.includes(&b.context),
+        b.context.includes(&a.context),
+        top(a).max(top(b)),
+    ) {
         (true, ..) | (.., None) => a.siblings.clone(),
         (_, true, _) => b.siblings.clone(),
         (false, false, Some(top)) => {
             let [one, other] = [a, b].map(|side| Record::of(side).unwrap_or_default());
             let copies = retries::copies(&ops);
-            let [this_side, other_side] = [a, b].map(|side| Side { context: &side.context, copies: &copies });
+            let [this_side, other_side] = [a, b].map(|side| Side {
+                context: &side.context,
+                copies: &copies,
+            });
             let root = Field::merge((one.root, this_side), (other.root, other_side));
-            let record = Record { root, ends: one.ends.max(other.ends) };
+            let record = Record {
+                root,
+                ends: one.ends.max(other.ends),
+            };
             record.siblings(record.root.json(), top)
         }
     };
     let mut context = a.context.clone();
     context.merge(&b.context);
-    Object { context, siblings, ops: latest(ops) }
+    Object {
+        context,
+        siblings,
+        ops: latest(ops),
+    }
 }
 
 /// The context that a client gets as `Ringfort-Context`. One that would be too long is empty, which counts as no read.
 pub fn client_context(object: &Object) -> Context {
-    Record::of(object).unwrap_or_default().root.context_within(&object.context)
+    Record::of(object)
+        .unwrap_or_default()
+        .root
+        .context_within(&object.context)
 }
 
 /// Validates a record from another cluster.
 pub fn is_sound(object: &Object) -> bool {
-    let Some((record, top)) = Record::of(object).zip(top(object)) else { return false };
+    let Some((record, top)) = Record::of(object).zip(top(object)) else {
+        return false;
+    };
     let json = record.root.json();
     object.context.is_canonical()
         && record.root.is_sound(&object.context)
-        && json.as_deref().is_none_or(|json| serde_json::from_str::<&RawValue>(json).is_ok())
+        && json
+            .as_deref()
+            .is_none_or(|json| serde_json::from_str::<&RawValue>(json).is_ok())
         && record.siblings(json, top) == object.siblings
 }
 
 /// The record for a site below format level 4, which cannot read the notes of [`KeyedAdds`].
 pub fn without_notes(object: Object) -> Object {
-    let Some((mut record, top)) = Record::of(&object).zip(top(&object)) else { return object };
+    let Some((mut record, top)) = Record::of(&object).zip(top(&object)) else {
+        return object;
+    };
     record.root.retain_adds(&|_| false, false);
-    Object { siblings: record.siblings(record.root.json(), top), ..object }
+    Object {
+        siblings: record.siblings(record.root.json(), top),
+        ..object
+    }
 }
 
 /// Whether a record contains an integer that was set, and whether it contains an add.
 pub fn counter_parts(object: &Object) -> (bool, bool) {
     let mut parts = (false, false);
-    Record::of(object).unwrap_or_default().root.visit(&mut |item| {
-        let is_add = item.run().is_some();
-        parts.0 |= !is_add && item.shape() == Some(Shape::Counter);
-        parts.1 |= is_add;
-    });
+    Record::of(object)
+        .unwrap_or_default()
+        .root
+        .visit(&mut |item| {
+            let is_add = item.run().is_some();
+            parts.0 |= !is_add && item.shape() == Some(Shape::Counter);
+            parts.1 |= is_add;
+        });
     parts
 }
 
 /// Until when a deleted record remembers the counters that it has removed. None for any other object.
 pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
-    top(object).filter(|_| object.siblings.first().is_some_and(|view| view.content == Content::Tombstone))?;
+    top(object).filter(|_| {
+        object
+            .siblings
+            .first()
+            .is_some_and(|view| view.content == Content::Tombstone)
+    })?;
     let mut latest = None;
     Record::of(object)?.root.visit(&mut |item| {
         latest = latest.max(matches!(item.part, Part::Reset { .. }).then_some(item.stamp));
@@ -242,42 +376,81 @@ pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
 /// The record as a sink delivers it. A record that includes another has a higher version.
 pub fn version(object: &Object) -> Option<Sibling> {
     let view = object.siblings.first()?;
-    let actor = Actor { node: NodeId(object.context.writes()), ..view.dot.actor };
-    Some(Sibling { dot: Dot { actor, ..view.dot }, ..view.clone() })
+    let actor = Actor {
+        node: NodeId(object.context.writes()),
+        ..view.dot.actor
+    };
+    Some(Sibling {
+        dot: Dot { actor, ..view.dot },
+        ..view.clone()
+    })
 }
 
 fn body_of(object: &Object, now_ms: u64) -> Option<&[u8]> {
-    object.siblings.iter().find_map(|sibling| Some(&*sibling.live(now_ms)?.1.0))
+    object
+        .siblings
+        .iter()
+        .find_map(|sibling| Some(&*sibling.live(now_ms)?.1.0))
 }
 
 fn first_write(counter: u64) -> Write<'static> {
-    let actor = Actor { node: NodeId(0), incarnation: Incarnation(0) };
-    Write { dot: Dot { actor, counter }, stamp: Stamp(counter), seen: None, request: None }
+    let actor = Actor {
+        node: NodeId(0),
+        incarnation: Incarnation(0),
+    };
+    Write {
+        dot: Dot { actor, counter },
+        stamp: Stamp(counter),
+        seen: None,
+        request: None,
+    }
 }
 
 /// The fields of a JSON object, however many and large they are.
 fn fields_set_by(write: &Write<'_>, body: &[u8]) -> Result<Field, Refusal> {
     let mut root = Field::default();
     let set = patch::object(body).and_then(|json| root.set(&json, 0, write));
-    set.map(|()| root).map_err(|fault| Refusal::Field { edit: None, fault })
+    set.map(|()| root)
+        .map_err(|fault| Refusal::Field { edit: None, fault })
 }
 
 /// The JSON that a read would return after a `PUT` of `body`, ignoring the size limits. Fails if `body` is no JSON
 /// object or is too deep.
 pub fn normal(body: &[u8]) -> Result<String, Refusal> {
-    Ok(fields_set_by(&first_write(1), body)?.json().unwrap_or_default())
+    Ok(fields_set_by(&first_write(1), body)?
+        .json()
+        .unwrap_or_default())
 }
 
 /// Fails if a `PUT` of `body` to a new key would.
 pub fn check_put(body: &[u8]) -> Result<(), Refusal> {
-    let put = Action::Put { content_type: String::new(), body: Blob(body.to_vec().into()), ttl_ms: None };
+    let put = Action::Put {
+        content_type: String::new(),
+        body: Blob(body.to_vec().into()),
+        ttl_ms: None,
+    };
     change(&mut Field::default(), &put, &first_write(1), 0).map(drop)
 }
 
 /// The siblings of a record with this JSON, whatever its size.
-pub(super) fn restored(body: &[u8], (stamp, dot): (Stamp, Dot), ends_ms: Option<u64>) -> Result<Vec<Sibling>, Refusal> {
-    let root = fields_set_by(&Write { dot, stamp, seen: None, request: None }, body)?;
-    let record = Record { root, ends: Some((stamp, ends_ms)) };
+pub(super) fn restored(
+    body: &[u8],
+    (stamp, dot): (Stamp, Dot),
+    ends_ms: Option<u64>,
+) -> Result<Vec<Sibling>, Refusal> {
+    let root = fields_set_by(
+        &Write {
+            dot,
+            stamp,
+            seen: None,
+            request: None,
+        },
+        body,
+    )?;
+    let record = Record {
+        root,
+        ends: Some((stamp, ends_ms)),
+    };
     Ok(record.siblings(record.root.json(), (stamp, dot)))
 }
 
@@ -287,31 +460,58 @@ pub fn patch_plain(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, 
     let mut root = Field::default();
     let whole = |fault| Refusal::Field { edit: None, fault };
     if let Some(old) = old {
-        root.set(&patch::object(old).map_err(whole)?, 0, &first_write(1)).map_err(whole)?;
+        root.set(&patch::object(old).map_err(whole)?, 0, &first_write(1))
+            .map_err(whole)?;
     }
     let json = change(&mut root, &Action::Patch(patch.clone()), &first_write(2), 0)?;
     Ok(json.filter(|json| json != "{}"))
 }
 
 fn fields_of(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
-    json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
+    json.and_then(|json| serde_json::from_slice(json).ok())
+        .unwrap_or_default()
 }
 
 /// A record with its strong fields, as one value. A merged field of the same name, from a second site, is left out.
-pub fn joined(merged: Option<&Object>, strong: Option<&Object>, names: &BTreeSet<String>, now_ms: u64) -> Object {
+pub fn joined(
+    merged: Option<&Object>,
+    strong: Option<&Object>,
+    names: &BTreeSet<String>,
+    now_ms: u64,
+) -> Object {
     let [one, other] = [merged, strong].map(|part| body_of(part?, now_ms));
     let mut fields = fields_of(one);
     fields.retain(|name, _| !names.contains(name));
     fields.extend(fields_of(other));
-    let json = one.or(other).and_then(|_| serde_json::to_string(&fields).ok());
-    let stamp = merged.into_iter().chain(strong).flat_map(|part| part.live(now_ms)).map(|value| value.stamp).max();
-    Object { siblings: vec![view(json, stamp.unwrap_or(Stamp(0)), None)], ..Object::default() }
+    let json = one
+        .or(other)
+        .and_then(|_| serde_json::to_string(&fields).ok());
+    let stamp = merged
+        .into_iter()
+        .chain(strong)
+        .flat_map(|part| part.live(now_ms))
+        .map(|value| value.stamp)
+        .max();
+    Object {
+        siblings: vec![view(json, stamp.unwrap_or(Stamp(0)), None)],
+        ..Object::default()
+    }
 }
 
 /// Takes the strong fields out of a JSON object, as a patch that sets them.
 pub fn split(json: &str, names: &BTreeSet<String>) -> (String, Patch) {
-    let (strong, merged): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        fields_of(Some(json.as_bytes())).into_iter().partition(|(name, _)| names.contains(name));
-    let edits = strong.into_iter().map(|(name, value)| (vec![name], Change::Set(value.get().to_owned()))).collect();
-    (serde_json::to_string(&merged).unwrap_or_default(), Patch { edits, ttl_ms: None })
+    let (strong, merged): (BTreeMap<_, _>, BTreeMap<_, _>) = fields_of(Some(json.as_bytes()))
+        .into_iter()
+        .partition(|(name, _)| names.contains(name));
+    let edits = strong
+        .into_iter()
+        .map(|(name, value)| (vec![name], Change::Set(value.get().to_owned())))
+        .collect();
+    (
+        serde_json::to_string(&merged).unwrap_or_default(),
+        Patch {
+            edits,
+            ttl_ms: None,
+        },
+    )
 }

@@ -49,8 +49,14 @@ pub struct BadContentType;
 
 /// A stored content type is sent as an HTTP header, whichever protocol wrote it.
 pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
-    let printable = content_type.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
-    if printable && content_type.len() <= CONTENT_TYPE_BYTES_MAX { Ok(()) } else { Err(BadContentType) }
+    let printable = content_type
+        .bytes()
+        .all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
+    if printable && content_type.len() <= CONTENT_TYPE_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(BadContentType)
+    }
 }
 
 /// A value with its type, or the tombstone of one.
@@ -105,7 +111,9 @@ impl Sibling {
     /// The value with its content type, unless deleted or expired at `now_ms`.
     pub fn live(&self, now_ms: u64) -> Option<(&str, &Blob)> {
         match &self.content {
-            Content::Value { content_type, body } if self.expires_ms.is_none_or(|at| now_ms < at) => {
+            Content::Value { content_type, body }
+                if self.expires_ms.is_none_or(|at| now_ms < at) =>
+            {
                 Some((coding::split(content_type).0, body))
             }
             Content::Value { .. } | Content::Tombstone => None,
@@ -129,14 +137,20 @@ impl Sibling {
 impl Object {
     /// The siblings that are readable at `now_ms`. Without any, the key does not exist.
     pub fn live(&self, now_ms: u64) -> impl Iterator<Item = &Sibling> {
-        self.siblings.iter().filter(move |sibling| sibling.live(now_ms).is_some())
+        self.siblings
+            .iter()
+            .filter(move |sibling| sibling.live(now_ms).is_some())
     }
 
     /// The total bytes of the readable values, and the time of the latest.
     pub fn size_and_time(&self, now_ms: u64) -> (u64, u64) {
-        let values =
-            self.siblings.iter().filter_map(|sibling| Some((sibling.live(now_ms)?.1.0.len() as u64, sibling.at_ms())));
-        values.fold((0, 0), |(size, last_ms), (more, at_ms)| (size + more, last_ms.max(at_ms)))
+        let values = self
+            .siblings
+            .iter()
+            .filter_map(|sibling| Some((sibling.live(now_ms)?.1.0.len() as u64, sibling.at_ms())));
+        values.fold((0, 0), |(size, last_ms), (more, at_ms)| {
+            (size + more, last_ms.max(at_ms))
+        })
     }
 
     /// Identifies the values that are readable at `now_ms`, so both a write and an expiry change it.
@@ -153,7 +167,10 @@ impl Object {
     /// Converts the expiry of remembered operations from the sender's steady clock to this node's.
     pub fn rebase(&mut self, theirs_ms: u64, mine_ms: u64) {
         for op in &mut self.ops {
-            op.until_ms = op.until_ms.saturating_sub(theirs_ms).saturating_add(mine_ms);
+            op.until_ms = op
+                .until_ms
+                .saturating_sub(theirs_ms)
+                .saturating_add(mine_ms);
         }
     }
 
@@ -163,19 +180,30 @@ impl Object {
 
     /// The highest stamp and its dot: the winner in an `lww` bucket.
     pub fn top(&self) -> Option<(Stamp, Dot)> {
-        self.siblings.iter().map(|sibling| (sibling.stamp, sibling.dot)).max()
+        self.siblings
+            .iter()
+            .map(|sibling| (sibling.stamp, sibling.dot))
+            .max()
     }
 
     /// The stamp that versions must exceed after this object is gone. A strong key keeps the stamp of its deletion only
     /// among its operations.
     pub fn highest_stamp(&self) -> Option<Stamp> {
-        self.siblings.iter().map(|sibling| sibling.stamp).chain(self.ops.iter().map(|op| op.stamp)).max()
+        self.siblings
+            .iter()
+            .map(|sibling| sibling.stamp)
+            .chain(self.ops.iter().map(|op| op.stamp))
+            .max()
     }
 
     /// A hash that compares two copies of a key. It covers the context and the values, but not the remembered
     /// operations.
     pub fn fingerprint(&self) -> u64 {
-        let values: SmallVec<_, 3> = self.siblings.iter().map(|one| (one.dot, one.stamp, one.expires_ms)).collect();
+        let values: SmallVec<_, 3> = self
+            .siblings
+            .iter()
+            .map(|one| (one.dot, one.stamp, one.expires_ms))
+            .collect();
         let covered = (&self.context, values);
 
         // Each write computes this, so the usual case does not allocate.
@@ -233,7 +261,13 @@ impl Action {
     #[must_use]
     pub fn living(self, ttl_ms: Option<u64>) -> Self {
         match self {
-            Self::Put { content_type, body, .. } => Self::Put { content_type, body, ttl_ms },
+            Self::Put {
+                content_type, body, ..
+            } => Self::Put {
+                content_type,
+                body,
+                ttl_ms,
+            },
             Self::Patch(patch) => Self::Patch(Patch { ttl_ms, ..patch }),
             Self::Delete => Self::Delete,
         }

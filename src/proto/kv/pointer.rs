@@ -8,27 +8,44 @@ use serde_json::value::RawValue;
 
 /// The path of a field, given as a pointer or as the plain name of a top-level field.
 pub fn of_field(field: &str) -> Result<Vec<String>, String> {
-    let Some(pointer) = field.strip_prefix('/') else { return Ok(vec![field.to_owned()]) };
-    if pointer.split('~').skip(1).any(|rest| !rest.starts_with(['0', '1'])) {
+    let Some(pointer) = field.strip_prefix('/') else {
+        return Ok(vec![field.to_owned()]);
+    };
+    if pointer
+        .split('~')
+        .skip(1)
+        .any(|rest| !rest.starts_with(['0', '1']))
+    {
         return Err("in a JSON pointer, write `~` as `~0` and `/` as `~1`".to_owned());
     }
-    Ok(pointer.split('/').map(|name| name.replace("~1", "/").replace("~0", "~")).collect())
+    Ok(pointer
+        .split('/')
+        .map(|name| name.replace("~1", "/").replace("~0", "~"))
+        .collect())
 }
 
 pub fn join(path: &[String]) -> String {
-    path.iter().flat_map(|name| ["/".to_owned(), name.replace('~', "~0").replace('/', "~1")]).collect()
+    path.iter()
+        .flat_map(|name| ["/".to_owned(), name.replace('~', "~0").replace('/', "~1")])
+        .collect()
 }
 
 /// The JSON at a path; `None` if it is missing or the bytes are not JSON. It builds no tree, because it runs on each
 /// write.
 pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
-    let json = std::str::from_utf8(json).ok()?.trim_start_matches('\u{feff}');
+    let json = std::str::from_utf8(json)
+        .ok()?
+        .trim_start_matches('\u{feff}');
     path.iter().try_fold(json, |json, name| {
         let found = if json.trim_start().starts_with('[') {
-            *serde_json::from_str::<Vec<&RawValue>>(json).ok()?.get(name.parse::<usize>().ok()?)?
+            *serde_json::from_str::<Vec<&RawValue>>(json)
+                .ok()?
+                .get(name.parse::<usize>().ok()?)?
         } else {
             let mut from = serde_json::Deserializer::from_str(json);
-            from.deserialize_map(Member(name)).ok().filter(|_| from.end().is_ok())??
+            from.deserialize_map(Member(name))
+                .ok()
+                .filter(|_| from.end().is_ok())??
         };
         Some(found.get())
     })
@@ -66,7 +83,8 @@ mod tests {
 
     #[test]
     fn the_examples_of_the_rfc_find_their_values() {
-        let json = br#"{"foo": ["bar", "baz"], "": 0, "a/b": 1, "i\\j": 5, "k\"l": 6, " ": 7, "m~n": 8}"#;
+        let json =
+            br#"{"foo": ["bar", "baz"], "": 0, "a/b": 1, "i\\j": 5, "k\"l": 6, " ": 7, "m~n": 8}"#;
         let all = [
             ("/foo/1", "\"baz\""),
             ("/", "0"),
@@ -78,7 +96,10 @@ mod tests {
         ];
         for (pointer, value) in all {
             let path = of_field(pointer).unwrap();
-            assert_eq!((find(json, &path), join(&path)), (Some(value), pointer.to_owned()));
+            assert_eq!(
+                (find(json, &path), join(&path)),
+                (Some(value), pointer.to_owned())
+            );
         }
         assert_eq!(find(json, &of_field("a/b").unwrap()), Some("1"));
         assert_eq!(find(json, &of_field("/foo/2").unwrap()), None);

@@ -24,12 +24,21 @@ pub struct Quorum {
 impl Quorum {
     /// `less` lowers the requirement. Only mutants use it.
     pub fn is_met(&self, by: &[NodeId], less: usize) -> bool {
-        self.owners.iter().filter(|owner| by.contains(owner)).count() + less >= self.need
+        self.owners
+            .iter()
+            .filter(|owner| by.contains(owner))
+            .count()
+            + less
+            >= self.need
     }
 
     /// Whether enough owners remain without these.
     pub fn can_be_met(&self, without: &[NodeId]) -> bool {
-        self.owners.iter().filter(|owner| !without.contains(owner)).count() >= self.need
+        self.owners
+            .iter()
+            .filter(|owner| !without.contains(owner))
+            .count()
+            >= self.need
     }
 }
 

@@ -178,11 +178,19 @@ impl Row {
         let held = match depth {
             Depth::Brief => Held::Brief {
                 object: entry.object.clone(),
-                sizes: entry.object.siblings.iter().map(|sibling| entry.size_of(sibling.dot)).collect(),
+                sizes: entry
+                    .object
+                    .siblings
+                    .iter()
+                    .map(|sibling| entry.size_of(sibling.dot))
+                    .collect(),
             },
             Depth::Whole => Held::Whole(Sealed::of(&entry.key, &entry.object)),
         };
-        Self { key: Blob(bytes::Bytes::copy_from_slice(entry.key())), held }
+        Self {
+            key: Blob(bytes::Bytes::copy_from_slice(entry.key())),
+            held,
+        }
     }
 
     /// `None` if the row is invalid.
@@ -192,8 +200,18 @@ impl Row {
         match self.held {
             Held::Brief { object, sizes } => {
                 let fits = sizes.len() == object.siblings.len();
-                let sizes = object.siblings.iter().map(|sibling| sibling.dot).zip(sizes).collect();
-                fits.then_some(Entry { key: index_key, object, sizes, is_doubtful: false })
+                let sizes = object
+                    .siblings
+                    .iter()
+                    .map(|sibling| sibling.dot)
+                    .zip(sizes)
+                    .collect();
+                fits.then_some(Entry {
+                    key: index_key,
+                    object,
+                    sizes,
+                    is_doubtful: false,
+                })
             }
             Held::Whole(sealed) => Some(Entry {
                 object: sealed.open(&index_key).ok()?,
@@ -234,7 +252,10 @@ impl Entry {
         match kind {
             // The highest stamp or ballot wins regardless of the context. Records are merged only whole.
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
-                object = Object { siblings: object.siblings, ..Object::default() }
+                object = Object {
+                    siblings: object.siblings,
+                    ..Object::default()
+                }
             }
             Kind::Siblings => {
                 // The presence of an answer decides which operations are forgotten first. Its content does not matter.
@@ -243,11 +264,21 @@ impl Entry {
                 }
             }
         }
-        Self { key, object, sizes, is_doubtful: false }
+        Self {
+            key,
+            object,
+            sizes,
+            is_doubtful: false,
+        }
     }
 
     pub fn whole(key: IndexKey, object: Object) -> Self {
-        Self { key, object, sizes: Vec::new(), is_doubtful: false }
+        Self {
+            key,
+            object,
+            sizes: Vec::new(),
+            is_doubtful: false,
+        }
     }
 
     pub fn key(&self) -> &[u8] {
@@ -260,9 +291,19 @@ impl Entry {
             Content::Value { content_type, body } => content_type.len() + body.0.len(),
             Content::Tombstone => 0,
         };
-        let Object { context, siblings, ops } = &self.object;
-        let values: usize = siblings.iter().map(|one| 2 * DOT_BYTES + of_value(&one.content)).sum();
-        let answers: usize = ops.iter().map(|op| op.answer.as_ref().map_or(0, Context::parts)).sum();
+        let Object {
+            context,
+            siblings,
+            ops,
+        } = &self.object;
+        let values: usize = siblings
+            .iter()
+            .map(|one| 2 * DOT_BYTES + of_value(&one.content))
+            .sum();
+        let answers: usize = ops
+            .iter()
+            .map(|op| op.answer.as_ref().map_or(0, Context::parts))
+            .sum();
         self.key().len() + values + (1 + context.parts() + answers + 3 * ops.len()) * DOT_BYTES
     }
 
@@ -270,7 +311,9 @@ impl Entry {
     pub fn live(&self, now_ms: u64) -> Option<(u64, u64)> {
         let mut live = None;
         for sibling in &self.object.siblings {
-            let Some((_, body)) = sibling.live(now_ms) else { continue };
+            let Some((_, body)) = sibling.live(now_ms) else {
+                continue;
+            };
             let (size, at_ms) = live.unwrap_or((0_u64, 0));
             let own = self.size_of(sibling.dot).max(body.0.len() as u64);
             live = Some((size.saturating_add(own), sibling.at_ms().max(at_ms)));
@@ -279,11 +322,15 @@ impl Entry {
     }
 
     fn size_of(&self, dot: Dot) -> u64 {
-        self.sizes.iter().find(|(of, _)| *of == dot).map_or(0, |(_, size)| *size)
+        self.sizes
+            .iter()
+            .find(|(of, _)| *of == dot)
+            .map_or(0, |(_, size)| *size)
     }
 
     fn merge(mut self, other: Self, kind: Kind) -> Self {
-        self.is_doubtful |= kind.is_strong() && cell::ballots(Some(&self.object)) != cell::ballots(Some(&other.object));
+        self.is_doubtful |= kind.is_strong()
+            && cell::ballots(Some(&self.object)) != cell::ballots(Some(&other.object));
         self.object = merge::merge(&self.object, &other.object, kind);
         for (dot, size) in other.sizes {
             if !self.sizes.iter().any(|(known, _)| *known == dot) {
@@ -312,13 +359,19 @@ pub fn plan(
     let mut can: BTreeMap<NodeId, Partitions> = BTreeMap::new();
     for (partition, rule) in rules {
         for owner in &rule.owners {
-            if !without.get(owner).is_some_and(|lost| lost.contains(*partition)) {
+            if !without
+                .get(owner)
+                .is_some_and(|lost| lost.contains(*partition))
+            {
                 can.entry(*owner).or_default().insert(*partition);
             }
         }
     }
-    let mut missing: BTreeMap<PartitionId, usize> =
-        rules.iter().map(|(partition, rule)| (*partition, rule.need)).filter(|(_, need)| *need > 0).collect();
+    let mut missing: BTreeMap<PartitionId, usize> = rules
+        .iter()
+        .map(|(partition, rule)| (*partition, rule.need))
+        .filter(|(_, need)| *need > 0)
+        .collect();
     let mut open: Partitions = missing.keys().copied().collect();
     let mut asked = BTreeMap::new();
     for class in classes {
@@ -340,11 +393,17 @@ pub fn plan(
             asked.insert(*best, these);
         }
     }
-    match rules.iter().find(|(partition, _)| open.contains(*partition)) {
+    match rules
+        .iter()
+        .find(|(partition, _)| open.contains(*partition))
+    {
         None => Ok(asked),
         Some((partition, rule)) => {
             let left = missing.get(partition).copied().unwrap_or_default();
-            Err(TooFew { there: rule.need.saturating_sub(left), need: rule.need })
+            Err(TooFew {
+                there: rule.need.saturating_sub(left),
+                need: rule.need,
+            })
         }
     }
 }
@@ -381,8 +440,20 @@ struct Stream {
 impl Merging {
     /// Starts after the key `after`.
     pub fn new(plan: BTreeMap<NodeId, Partitions>, way: Way, kind: Kind, after: &[u8]) -> Self {
-        let stream = |partitions| Stream { partitions, ready: VecDeque::new(), after: after.to_vec(), more: true };
-        Self { way, kind, streams: plan.into_iter().map(|(node, these)| (node, stream(these))).collect() }
+        let stream = |partitions| Stream {
+            partitions,
+            ready: VecDeque::new(),
+            after: after.to_vec(),
+            more: true,
+        };
+        Self {
+            way,
+            kind,
+            streams: plan
+                .into_iter()
+                .map(|(node, these)| (node, stream(these)))
+                .collect(),
+        }
     }
 
     /// The owners that must send more rows, each with its partitions and the key to continue after.
@@ -399,7 +470,9 @@ impl Merging {
         }
         let mut last = stream.after.as_slice();
         for row in &rows {
-            if !self.way.is_before(last, row.key()) || !stream.partitions.contains(row.key.partition()) {
+            if !self.way.is_before(last, row.key())
+                || !stream.partitions.contains(row.key.partition())
+            {
                 return Err(Disorder);
             }
             last = row.key();
@@ -417,9 +490,20 @@ impl Merging {
         if self.streams.values().any(Stream::is_wanted) {
             return Step::Wanting;
         }
-        let heads = self.streams.values().filter_map(|stream| stream.ready.front().map(Entry::key));
-        let first = heads.reduce(|one, other| if self.way.is_before(other, one) { other } else { one });
-        let Some(first) = first.map(<[u8]>::to_vec) else { return Step::End };
+        let heads = self
+            .streams
+            .values()
+            .filter_map(|stream| stream.ready.front().map(Entry::key));
+        let first = heads.reduce(|one, other| {
+            if self.way.is_before(other, one) {
+                other
+            } else {
+                one
+            }
+        });
+        let Some(first) = first.map(<[u8]>::to_vec) else {
+            return Step::End;
+        };
         let mut merged = None::<Entry>;
         let mut copies = 0;
         for stream in self.streams.values_mut() {
@@ -432,8 +516,12 @@ impl Merging {
             }
         }
         if let Some(entry) = merged.as_mut().filter(|_| self.kind.is_strong()) {
-            let asked = self.streams.values().filter(|stream| stream.partitions.contains(entry.key.partition()));
-            entry.is_doubtful |= copies < asked.count() || cell::settled(Some(&entry.object)).is_none();
+            let asked = self
+                .streams
+                .values()
+                .filter(|stream| stream.partitions.contains(entry.key.partition()));
+            entry.is_doubtful |=
+                copies < asked.count() || cell::settled(Some(&entry.object)).is_none();
         }
         merged.map_or(Step::End, |entry| Step::Entry(Box::new(entry)))
     }

@@ -46,6 +46,9 @@ impl Rules {
     }
 
     fn without(&self, gone: &[NodeId]) -> Owners {
-        self.owners().into_iter().filter(|owner| !gone.contains(owner)).collect()
+        self.owners()
+            .into_iter()
+            .filter(|owner| !gone.contains(owner))
+            .collect()
     }
 }

@@ -90,7 +90,9 @@ impl Backlog {
         next_log: BucketId,
         mut leads: BTreeMap<(BucketId, PartitionId), u64>,
     ) {
-        leads.iter_mut().for_each(|(part, from_ms)| *from_ms = self.leads.get(part).copied().unwrap_or(*from_ms));
+        leads.iter_mut().for_each(|(part, from_ms)| {
+            *from_ms = self.leads.get(part).copied().unwrap_or(*from_ms)
+        });
         if (&logs, &leads) == (&self.logs, &self.leads) {
             return;
         }
@@ -114,15 +116,23 @@ impl Backlog {
     }
 
     fn leads(&self, segment: Segment) -> bool {
-        self.leads.contains_key(&(segment.bucket, segment.partition))
+        self.leads
+            .contains_key(&(segment.bucket, segment.partition))
     }
 
     fn reopen(&mut self, segment: Segment) {
-        let Some(shelf) = self.shelves.get(&segment).filter(|_| self.leads(segment)) else { return };
+        let Some(shelf) = self.shelves.get(&segment).filter(|_| self.leads(segment)) else {
+            return;
+        };
         if !shelf.is_read {
             self.unread.insert(segment);
         }
-        for sink in self.logs.get(&segment.bucket).into_iter().flat_map(|log| log.sinks.iter()) {
+        for sink in self
+            .logs
+            .get(&segment.bucket)
+            .into_iter()
+            .flat_map(|log| log.sinks.iter())
+        {
             self.open.entry(sink).or_default().insert(segment);
         }
     }
@@ -132,7 +142,11 @@ impl Backlog {
         let segment = match slot {
             Slot::Progress(segment) if self.shelves.contains_key(&segment) => segment,
             Slot::Progress(_) => return,
-            Slot::Entry(id) if !self.knows(id.segment.bucket) && Some(id.segment.bucket) < self.next_log => return,
+            Slot::Entry(id)
+                if !self.knows(id.segment.bucket) && Some(id.segment.bucket) < self.next_log =>
+            {
+                return;
+            }
             Slot::Entry(EntryId { segment, number }) => {
                 let shelf = self.shelves.entry(segment).or_default();
                 if !shelf.held.contains(number) {
@@ -149,11 +163,19 @@ impl Backlog {
 
     /// This node's disk no longer holds this entry. It counts as one of average size.
     pub fn removed(&mut self, EntryId { segment, number }: EntryId) {
-        let Some(shelf) = self.shelves.get_mut(&segment).filter(|shelf| shelf.held.contains(number)) else { return };
+        let Some(shelf) = self
+            .shelves
+            .get_mut(&segment)
+            .filter(|shelf| shelf.held.contains(number))
+        else {
+            return;
+        };
         let bytes = shelf.bytes / shelf.held.count();
         shelf.held.remove(number);
         shelf.bytes -= bytes;
-        self.bytes.entry(segment.bucket).and_modify(|all| *all -= bytes);
+        self.bytes
+            .entry(segment.bucket)
+            .and_modify(|all| *all -= bytes);
         if shelf.held.is_empty() {
             self.shelves.remove(&segment);
             self.unread.remove(&segment);
@@ -167,8 +189,15 @@ impl Backlog {
 
     /// Takes the progress that this node's disk holds.
     pub fn learn(&mut self, segment: Segment, stored: &Progress) {
-        let Some(done) = self.shelves.get(&segment).map(|shelf| shelf.held.common(stored.done())) else { return };
-        self.sweeps.extend((!done.is_empty()).then_some((segment, done)));
+        let Some(done) = self
+            .shelves
+            .get(&segment)
+            .map(|shelf| shelf.held.common(stored.done()))
+        else {
+            return;
+        };
+        self.sweeps
+            .extend((!done.is_empty()).then_some((segment, done)));
         if self.leads(segment) {
             self.ledger.learn(segment, stored);
             self.reopen(segment);
@@ -186,14 +215,24 @@ impl Backlog {
 
     /// Segments to pass to [`Self::read`], the oldest first.
     pub fn unread(&self, now_ms: u64) -> impl Iterator<Item = Segment> {
-        let is_due = move |it: &Segment| self.leads.get(&(it.bucket, it.partition)).is_some_and(|from| *from <= now_ms);
+        let is_due = move |it: &Segment| {
+            self.leads
+                .get(&(it.bucket, it.partition))
+                .is_some_and(|from| *from <= now_ms)
+        };
         self.unread.iter().copied().filter(is_due)
     }
 
     /// Takes the progress from a quorum read, and its write time. Without it a node that was away would resend what
     /// others sent.
     pub fn read(&mut self, segment: Segment, progress: &Progress, written_ms: u64) {
-        let Some(shelf) = self.shelves.get_mut(&segment).filter(|_| self.unread.remove(&segment)) else { return };
+        let Some(shelf) = self
+            .shelves
+            .get_mut(&segment)
+            .filter(|_| self.unread.remove(&segment))
+        else {
+            return;
+        };
         (shelf.is_read, shelf.active_ms) = (true, written_ms);
         self.ledger.learn(segment, progress);
         self.ledger.saved(segment, progress);
@@ -201,36 +240,65 @@ impl Backlog {
 
     /// The oldest waiting entries of each of a sink's buckets that are neither leased nor in `skipped`. The buckets
     /// take turns, so one whose entries cannot be sent starves no other.
-    pub fn next(&mut self, sink: &str, feeds: &[SinkId], limit: usize, skipped: &[Item], now_ms: u64) -> Vec<Item> {
+    pub fn next(
+        &mut self,
+        sink: &str,
+        feeds: &[SinkId],
+        limit: usize,
+        skipped: &[Item],
+        now_ms: u64,
+    ) -> Vec<Item> {
         let mut out: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
         let leases = self.leases.get(sink).into_iter().flat_map(BTreeMap::values);
-        let leased = leases.filter(|lease| now_ms < lease.until_ms).flat_map(|lease| &lease.items);
+        let leased = leases
+            .filter(|lease| now_ms < lease.until_ms)
+            .flat_map(|lease| &lease.items);
         self.set_back.retain(|_, until_ms| now_ms < *until_ms);
         for (feed, id) in leased.chain(skipped).chain(self.set_back.keys()) {
             out.entry((*feed, id.segment)).or_default().add(id.number);
         }
         self.postponed.retain(|_, until_ms| now_ms < *until_ms);
-        let mut queues: Vec<_> = feeds.iter().map(|feed| self.oldest(*feed, limit, &out)).collect();
+        let mut queues: Vec<_> = feeds
+            .iter()
+            .map(|feed| self.oldest(*feed, limit, &out))
+            .collect();
         queues.retain(|queue| !queue.is_empty());
         let turn = self.turns.entry(sink.to_owned()).or_default();
         *turn = turn.wrapping_add(1);
         let first = turn.checked_rem(queues.len()).unwrap_or(0);
         queues.rotate_left(first);
         let rounds = queues.iter().map(Vec::len).max().unwrap_or(0);
-        (0..rounds).flat_map(|nth| queues.iter().filter_map(move |queue| queue.get(nth))).copied().take(limit).collect()
+        (0..rounds)
+            .flat_map(|nth| queues.iter().filter_map(move |queue| queue.get(nth)))
+            .copied()
+            .take(limit)
+            .collect()
     }
 
-    fn oldest(&mut self, feed: SinkId, limit: usize, out: &BTreeMap<(SinkId, Segment), Tally>) -> Vec<Item> {
+    fn oldest(
+        &mut self,
+        feed: SinkId,
+        limit: usize,
+        out: &BTreeMap<(SinkId, Segment), Tally>,
+    ) -> Vec<Item> {
         let open = self.open.entry(feed).or_default();
-        let is_due = |it: &Segment| !self.unread.contains(it) && !self.postponed.contains_key(&(feed, it.partition));
+        let is_due = |it: &Segment| {
+            !self.unread.contains(it) && !self.postponed.contains_key(&(feed, it.partition))
+        };
         let mut items = Vec::new();
         let mut closed = Vec::new();
         for segment in open.iter().copied().filter(is_due) {
             let held = self.shelves.get(&segment).map(|shelf| &shelf.held);
-            let waiting = held.map(|held| self.ledger.waiting(feed, segment, held)).unwrap_or_default();
+            let waiting = held
+                .map(|held| self.ledger.waiting(feed, segment, held))
+                .unwrap_or_default();
             closed.extend(waiting.is_empty().then_some(segment));
             let free = waiting.without(out.get(&(feed, segment)).unwrap_or(&Tally::default()));
-            items.extend(free.iter().take(limit - items.len()).map(|number| (feed, EntryId { segment, number })));
+            items.extend(
+                free.iter()
+                    .take(limit - items.len())
+                    .map(|number| (feed, EntryId { segment, number })),
+            );
             if items.len() == limit {
                 break;
             }
@@ -244,13 +312,22 @@ impl Backlog {
     /// Lets other entries pass this one, which cannot be sent now. The usual cause is a missing owner, so its whole partition
     /// waits.
     pub fn postpone(&mut self, (feed, id): Item, now_ms: u64) {
-        self.postponed.insert((feed, id.segment.partition), now_ms + POSTPONED_MS);
+        self.postponed
+            .insert((feed, id.segment.partition), now_ms + POSTPONED_MS);
     }
 
     /// Whether this node has to send this entry.
     pub fn is_waiting(&self, (feed, EntryId { segment, number }): Item) -> bool {
-        let is_held = self.shelves.get(&segment).is_some_and(|shelf| shelf.held.contains(number));
-        is_held && self.leads(segment) && !self.ledger.waiting(feed, segment, &Tally::from_iter([number])).is_empty()
+        let is_held = self
+            .shelves
+            .get(&segment)
+            .is_some_and(|shelf| shelf.held.contains(number));
+        is_held
+            && self.leads(segment)
+            && !self
+                .ledger
+                .waiting(feed, segment, &Tally::from_iter([number]))
+                .is_empty()
     }
 
     /// The entries of a lease. None if it is not known.
@@ -260,7 +337,11 @@ impl Backlog {
 
     /// Takes entries out of a lease and postpones them, so that its confirmation leaves them waiting.
     pub fn withhold(&mut self, sink: &str, id: u64, items: &[Item], now_ms: u64) {
-        if let Some(lease) = self.leases.get_mut(sink).and_then(|leases| leases.get_mut(&id)) {
+        if let Some(lease) = self
+            .leases
+            .get_mut(sink)
+            .and_then(|leases| leases.get_mut(&id))
+        {
             if let ([alone], [_]) = (items, lease.items.as_slice()) {
                 self.set_back.insert(*alone, now_ms + SET_BACK_MS);
             }
@@ -270,12 +351,24 @@ impl Backlog {
     }
 
     /// Leases entries to a consumer. Returns false if too many leases are open.
-    pub fn lease(&mut self, sink: &str, id: u64, items: Vec<Item>, now_ms: u64, until_ms: u64) -> bool {
+    pub fn lease(
+        &mut self,
+        sink: &str,
+        id: u64,
+        items: Vec<Item>,
+        now_ms: u64,
+        until_ms: u64,
+    ) -> bool {
         let leases = self.leases.entry(sink.to_owned()).or_default();
         // Ended leases stay as long as there is room, so that a late or repeated confirmation counts.
         if leases.len() >= LEASES_MAX {
-            let ended = leases.iter().filter(|(_, lease)| lease.until_ms <= now_ms).min_by_key(|(_, it)| it.until_ms);
-            let Some(ended) = ended.map(|(id, _)| *id) else { return false };
+            let ended = leases
+                .iter()
+                .filter(|(_, lease)| lease.until_ms <= now_ms)
+                .min_by_key(|(_, it)| it.until_ms);
+            let Some(ended) = ended.map(|(id, _)| *id) else {
+                return false;
+            };
             leases.remove(&ended);
         }
         leases.insert(id, Lease { items, until_ms });
@@ -296,29 +389,42 @@ impl Backlog {
 
     pub fn record(&mut self, (sink, id): Item, outcome: Outcome, why: &str, wall_ms: u64) {
         self.ledger.record(sink, id, outcome, why);
-        self.shelves.entry(id.segment).and_modify(|shelf| shelf.active_ms = wall_ms);
+        self.shelves
+            .entry(id.segment)
+            .and_modify(|shelf| shelf.active_ms = wall_ms);
     }
 
     /// Marks as done what no sink needs and `keep` no longer protects. A log that is short of space keeps nothing.
     pub fn retire(&mut self, wall_ms: u64, is_short: bool) {
         for (segment, shelf) in self.shelves.iter().filter(|(_, shelf)| shelf.is_read) {
             if let Some(log) = self.logs.get(&segment.bucket)
-                && self.leads.contains_key(&(segment.bucket, segment.partition))
+                && self
+                    .leads
+                    .contains_key(&(segment.bucket, segment.partition))
                 && (is_short || wall_ms.abs_diff(shelf.active_ms) >= log.keep_ms)
             {
                 self.ledger.retire(*segment, &shelf.held, &log.sinks);
             }
         }
-        let Self { ledger, logs, shelves, leads, .. } = self;
+        let Self {
+            ledger,
+            logs,
+            shelves,
+            leads,
+            ..
+        } = self;
         ledger.retain(|it, is_unsaved| {
-            let is_led = leads.contains_key(&(it.bucket, it.partition)) && shelves.contains_key(&it);
+            let is_led =
+                leads.contains_key(&(it.bucket, it.partition)) && shelves.contains_key(&it);
             is_led || is_unsaved && logs.contains_key(&it.bucket)
         });
     }
 
     /// Omits segments that wait for a quorum read, which usually shows them as saved.
     pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &Progress)> {
-        self.ledger.unsaved().filter(|(segment, _)| !self.unread.contains(segment) && self.knows(segment.bucket))
+        self.ledger
+            .unsaved()
+            .filter(|(segment, _)| !self.unread.contains(segment) && self.knows(segment.bucket))
     }
 
     pub fn saved(&mut self, segment: Segment, progress: &Progress) {
@@ -332,12 +438,20 @@ impl Backlog {
 
     /// Bytes of the entries that were logged from this hour on.
     pub fn bytes_since(&self, hour: u64) -> u64 {
-        self.shelves.iter().rev().take_while(|(it, _)| it.hour >= hour).map(|(_, shelf)| shelf.bytes).sum()
+        self.shelves
+            .iter()
+            .rev()
+            .take_while(|(it, _)| it.hour >= hour)
+            .map(|(_, shelf)| shelf.bytes)
+            .sum()
     }
 
     /// What this node holds of a log, the oldest first.
     pub fn held(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
-        self.shelves.iter().filter(move |(it, _)| it.bucket == log).map(|(segment, shelf)| (*segment, &shelf.held))
+        self.shelves
+            .iter()
+            .filter(move |(it, _)| it.bucket == log)
+            .map(|(segment, shelf)| (*segment, &shelf.held))
     }
 
     fn led(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
@@ -345,12 +459,23 @@ impl Backlog {
     }
 
     /// The waiting entries after `after` in the partitions that this node leads, in the order of their ids.
-    pub fn waiting(&self, feed: SinkId, log: BucketId, after: Option<EntryId>, limit: usize) -> Vec<EntryId> {
+    pub fn waiting(
+        &self,
+        feed: SinkId,
+        log: BucketId,
+        after: Option<EntryId>,
+        limit: usize,
+    ) -> Vec<EntryId> {
         let mut ids = Vec::new();
-        for (segment, held) in self.led(log).filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment))
+        for (segment, held) in self
+            .led(log)
+            .filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment))
         {
             let waiting = self.ledger.waiting(feed, segment, held);
-            let later = waiting.iter().map(|number| EntryId { segment, number }).filter(|id| Some(*id) > after);
+            let later = waiting
+                .iter()
+                .map(|number| EntryId { segment, number })
+                .filter(|id| Some(*id) > after);
             ids.extend(later.take(limit - ids.len()));
             if ids.len() == limit {
                 break;
@@ -361,12 +486,22 @@ impl Backlog {
 
     /// The parked entries of the partitions that this node leads, with their reasons.
     pub fn parked(&self, feed: SinkId, log: BucketId) -> impl Iterator<Item = (EntryId, &str)> {
-        let known = self.led(log).filter_map(|(segment, held)| Some((segment, held, self.ledger.known(segment)?)));
+        let known = self
+            .led(log)
+            .filter_map(|(segment, held)| Some((segment, held, self.ledger.known(segment)?)));
         known.flat_map(move |(segment, held, progress)| {
             let parked = progress.parked(feed).without(&progress.waiting(feed, held));
-            let with_reason =
-                move |number| (EntryId { segment, number }, progress.reason(feed, number).unwrap_or_default());
-            parked.iter().collect::<Vec<_>>().into_iter().map(with_reason)
+            let with_reason = move |number| {
+                (
+                    EntryId { segment, number },
+                    progress.reason(feed, number).unwrap_or_default(),
+                )
+            };
+            parked
+                .iter()
+                .collect::<Vec<_>>()
+                .into_iter()
+                .map(with_reason)
         })
     }
 
@@ -378,8 +513,14 @@ impl Backlog {
             let waiting = progress.waiting(feed, held);
             count.waiting += waiting.count();
             count.parked += progress.parked(feed).without(&waiting).count();
-            if count.oldest.first().is_none_or(|first| first.segment.hour == segment.hour) {
-                count.oldest.extend(waiting.firsts().map(|number| EntryId { segment, number }));
+            if count
+                .oldest
+                .first()
+                .is_none_or(|first| first.segment.hour == segment.hour)
+            {
+                count
+                    .oldest
+                    .extend(waiting.firsts().map(|number| EntryId { segment, number }));
             }
         }
         count

@@ -32,19 +32,43 @@ pub struct Change {
 impl Change {
     /// A write to a map. It has no value, because a sink reads the record when it delivers.
     pub fn of_record(key: Blob, (stamp, dot): (Stamp, Dot), cause: Cause, logged_ms: u64) -> Self {
-        let version = Sibling { dot, stamp, expires_ms: None, content: Content::Tombstone };
-        Self { key, version, replaces: Vec::new(), cause, logged_ms }
+        let version = Sibling {
+            dot,
+            stamp,
+            expires_ms: None,
+            content: Content::Tombstone,
+        };
+        Self {
+            key,
+            version,
+            replaces: Vec::new(),
+            cause,
+            logged_ms,
+        }
     }
 
     /// A version of a strong key. A retry makes no second version there, so the version stands for the operation.
     pub fn of_strong(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
-        let op = xxhash_rust::xxh3::xxh3_128(&postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default());
-        Self { key: Blob(key.to_vec().into()), version, replaces: Vec::new(), cause: Cause::Write(OpId(op)), logged_ms }
+        let op = xxhash_rust::xxh3::xxh3_128(
+            &postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default(),
+        );
+        Self {
+            key: Blob(key.to_vec().into()),
+            version,
+            replaces: Vec::new(),
+            cause: Cause::Write(OpId(op)),
+            logged_ms,
+        }
     }
 
     /// The size of its key and value.
     pub fn bytes(&self) -> usize {
-        self.key.0.len() + if let Content::Value { body, .. } = &self.version.content { body.0.len() } else { 0 }
+        self.key.0.len()
+            + if let Content::Value { body, .. } = &self.version.content {
+                body.0.len()
+            } else {
+                0
+            }
     }
 
     /// Without a checksum: the object around it has one.

@@ -44,7 +44,12 @@ pub struct Delivery<E> {
 
 impl<E> Default for Delivery<E> {
     fn default() -> Self {
-        Self { open: None, halves: Vec::new(), pause_ms: 0, not_before_ms: 0 }
+        Self {
+            open: None,
+            halves: Vec::new(),
+            pause_ms: 0,
+            not_before_ms: 0,
+        }
     }
 }
 
@@ -54,15 +59,20 @@ impl<E> Delivery<E> {
         if self.open.is_some() || now_ms < self.not_before_ms {
             return None;
         }
-        self.open = Some(self.halves.pop().unwrap_or_else(waiting)).filter(|batch| !batch.is_empty());
+        self.open =
+            Some(self.halves.pop().unwrap_or_else(waiting)).filter(|batch| !batch.is_empty());
         self.open.as_deref()
     }
 
     /// Takes the answer to the open batch, and returns the entries that now have an outcome.
     pub fn answered(&mut self, answer: Answer, now_ms: u64) -> Vec<(E, Outcome)> {
-        let Some(mut batch) = self.open.take() else { return Vec::new() };
+        let Some(mut batch) = self.open.take() else {
+            return Vec::new();
+        };
         self.pause_ms = match answer {
-            Answer::Failed | Answer::Unavailable => (self.pause_ms * 2).clamp(FIRST_PAUSE_MS, PAUSE_MS_MAX),
+            Answer::Failed | Answer::Unavailable => {
+                (self.pause_ms * 2).clamp(FIRST_PAUSE_MS, PAUSE_MS_MAX)
+            }
             Answer::Taken | Answer::Rejected => 0,
         };
         self.not_before_ms = now_ms + self.pause_ms;
@@ -70,7 +80,8 @@ impl<E> Delivery<E> {
             Answer::Taken => Outcome::Delivered,
             Answer::Rejected if batch.len() == 1 => Outcome::Parked,
             Answer::Rejected => {
-                self.halves.extend([batch.split_off(batch.len() / 2), batch]);
+                self.halves
+                    .extend([batch.split_off(batch.len() / 2), batch]);
                 return Vec::new();
             }
             // Its entries are still waiting, and come again in a new batch.
@@ -104,7 +115,10 @@ pub struct Suspects<E> {
 
 impl<E> Default for Suspects<E> {
     fn default() -> Self {
-        Self { entries: Vec::new(), due_ms: 0 }
+        Self {
+            entries: Vec::new(),
+            due_ms: 0,
+        }
     }
 }
 
@@ -149,9 +163,14 @@ mod tests {
             let now_ms = delivery.not_before_ms();
             assert!(
                 delivery.next(now_ms, || vec![1]).is_some()
-                    && delivery.answered(Answer::of_status(status), now_ms).is_empty()
+                    && delivery
+                        .answered(Answer::of_status(status), now_ms)
+                        .is_empty()
             );
-            assert!(delivery.next(now_ms, || vec![1]).is_none() && delivery.not_before_ms() <= now_ms + PAUSE_MS_MAX);
+            assert!(
+                delivery.next(now_ms, || vec![1]).is_none()
+                    && delivery.not_before_ms() <= now_ms + PAUSE_MS_MAX
+            );
         }
         let now_ms = delivery.not_before_ms();
         let mut waiting = Vec::from_iter(0..512);
@@ -162,7 +181,16 @@ mod tests {
             outcomes.extend(delivery.answered(answer, now_ms));
             posts += 1;
         }
-        let expected = (0..512).map(|entry| (entry, if entry == 300 { Outcome::Parked } else { Outcome::Delivered }));
+        let expected = (0..512).map(|entry| {
+            (
+                entry,
+                if entry == 300 {
+                    Outcome::Parked
+                } else {
+                    Outcome::Delivered
+                },
+            )
+        });
         assert_eq!((outcomes, posts), (expected.collect(), 19));
     }
 }

@@ -39,7 +39,11 @@ pub struct Segment {
 
 impl Segment {
     pub fn at(bucket: BucketId, partition: PartitionId, wall_ms: u64) -> Self {
-        Self { bucket, partition, hour: wall_ms / HOUR_MS }
+        Self {
+            bucket,
+            partition,
+            hour: wall_ms / HOUR_MS,
+        }
     }
 
     /// The key of its progress.
@@ -64,33 +68,67 @@ pub struct EntryId {
 impl EntryId {
     pub fn index_key(self) -> IndexKey {
         let Dot { actor, counter } = self.number;
-        self.segment
-            .index_key_of(ENTRY, [actor.node.0, actor.incarnation.0, counter].map(u64::to_be_bytes).as_flattened())
+        self.segment.index_key_of(
+            ENTRY,
+            [actor.node.0, actor.incarnation.0, counter]
+                .map(u64::to_be_bytes)
+                .as_flattened(),
+        )
     }
 
     /// Reverses `to_string`.
     pub fn parse(text: &str) -> Option<Self> {
         let (hour, rest) = text.split_once('.')?;
-        let numbers: Option<Vec<u64>> = rest.split('.').map(|part| u64::from_str_radix(part, 16).ok()).collect();
+        let numbers: Option<Vec<u64>> = rest
+            .split('.')
+            .map(|part| u64::from_str_radix(part, 16).ok())
+            .collect();
         let [bucket, partition, node, incarnation, series, count] = numbers?.try_into().ok()?;
         let bucket = BucketId(u32::try_from(bucket).ok()? | LOG_BIT);
         let partition = PartitionId(partition.try_into().ok()?);
-        let actor = Actor { node: NodeId(node), incarnation: Incarnation(incarnation) };
-        let number = Dot { actor, counter: series << COUNT_BITS | count };
-        Some(Self { segment: Segment { hour: parse_hour(hour)?, bucket, partition }, number })
-            .filter(|id| id.to_string() == text)
+        let actor = Actor {
+            node: NodeId(node),
+            incarnation: Incarnation(incarnation),
+        };
+        let number = Dot {
+            actor,
+            counter: series << COUNT_BITS | count,
+        };
+        Some(Self {
+            segment: Segment {
+                hour: parse_hour(hour)?,
+                bucket,
+                partition,
+            },
+            number,
+        })
+        .filter(|id| id.to_string() == text)
     }
 }
 
 /// The `id` of its event.
 impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Segment { hour, bucket, partition } = self.segment;
+        let Segment {
+            hour,
+            bucket,
+            partition,
+        } = self.segment;
         let Dot { actor, counter } = self.number;
         let series = counter >> COUNT_BITS;
         let count = counter % (1 << COUNT_BITS);
-        write!(f, "{}.{:x}.{:x}.", hour_text(hour), bucket.0 & !LOG_BIT, partition.0)?;
-        write!(f, "{:x}.{:x}.{series:x}.{count:x}", actor.node.0, actor.incarnation.0)
+        write!(
+            f,
+            "{}.{:x}.{:x}.",
+            hour_text(hour),
+            bucket.0 & !LOG_BIT,
+            partition.0
+        )?;
+        write!(
+            f,
+            "{:x}.{:x}.{series:x}.{count:x}",
+            actor.node.0, actor.incarnation.0
+        )
     }
 }
 
@@ -105,13 +143,24 @@ impl Slot {
     pub fn of(bucket: BucketId, key: &[u8]) -> Option<Self> {
         let (&[sort, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
         let partition = PartitionId(*key.last()?);
-        let segment = Segment { hour: u32::from_be_bytes([h0, h1, h2, h3]).into(), bucket, partition };
+        let segment = Segment {
+            hour: u32::from_be_bytes([h0, h1, h2, h3]).into(),
+            bucket,
+            partition,
+        };
         match (sort, rest.as_chunks()) {
             (PROGRESS, ([], [_])) => Some(Self::Progress(segment)),
             (ENTRY, (&[node, incarnation, counter], [_])) => {
-                let [node, incarnation, counter] = [node, incarnation, counter].map(u64::from_be_bytes);
-                let actor = Actor { node: NodeId(node), incarnation: Incarnation(incarnation) };
-                Some(Self::Entry(EntryId { segment, number: Dot { actor, counter } }))
+                let [node, incarnation, counter] =
+                    [node, incarnation, counter].map(u64::from_be_bytes);
+                let actor = Actor {
+                    node: NodeId(node),
+                    incarnation: Incarnation(incarnation),
+                };
+                Some(Self::Entry(EntryId {
+                    segment,
+                    number: Dot { actor, counter },
+                }))
             }
             _ => None,
         }
@@ -165,13 +214,20 @@ impl Addressees {
             Self::UpTo(sink) => u64::from(sink.0) * 2,
             Self::Only(sink) => u64::from(sink.0) * 2 + 1,
         };
-        Dot { actor, counter: series << COUNT_BITS | count }
+        Dot {
+            actor,
+            counter: series << COUNT_BITS | count,
+        }
     }
 
     pub fn of(number: Dot) -> Self {
         let series = number.counter >> COUNT_BITS;
         let sink = SinkId(u32::try_from(series / 2).unwrap_or(u32::MAX));
-        if series.is_multiple_of(2) { Self::UpTo(sink) } else { Self::Only(sink) }
+        if series.is_multiple_of(2) {
+            Self::UpTo(sink)
+        } else {
+            Self::Only(sink)
+        }
     }
 
     pub fn include(self, sink: SinkId) -> bool {
@@ -192,7 +248,10 @@ pub struct Sinks {
 
 impl Sinks {
     pub fn new(newest: SinkId, present: BTreeSet<SinkId>) -> Self {
-        Self { newest: Some(newest), present }
+        Self {
+            newest: Some(newest),
+            present,
+        }
     }
 
     /// The caller must raise all epochs in the same step.
@@ -233,19 +292,31 @@ mod tests {
 
     #[test]
     fn places_and_ids_keep_their_form() {
-        let actor = Actor { node: NodeId(2), incarnation: Incarnation(0xabc) };
+        let actor = Actor {
+            node: NodeId(2),
+            incarnation: Incarnation(0xabc),
+        };
         let segment = Segment::at(BucketId(7 | LOG_BIT), PartitionId(0x11), 1_796_133_600_000);
-        let id = EntryId { segment, number: Addressees::Only(SinkId(3)).number(actor, 26) };
+        let id = EntryId {
+            segment,
+            number: Addressees::Only(SinkId(3)).number(actor, 26),
+        };
         assert_eq!(id.to_string(), "2026-12-01T14.7.11.2.abc.7.1a");
         assert_eq!(
             (EntryId::parse(&id.to_string()), Addressees::of(id.number)),
             (Some(id), Addressees::Only(SinkId(3)))
         );
         assert_eq!(EntryId::parse("2026-12-01T14.7.11.2.ABC.7.1a"), None);
-        let golden =
-            ["11800000076500079cee00000000000000020000000000000abc000007000000001a11", "11800000077000079cee11"];
-        for ((key, slot), golden) in
-            [(id.index_key(), Slot::Entry(id)), (segment.index_key(), Slot::Progress(segment))].into_iter().zip(golden)
+        let golden = [
+            "11800000076500079cee00000000000000020000000000000abc000007000000001a11",
+            "11800000077000079cee11",
+        ];
+        for ((key, slot), golden) in [
+            (id.index_key(), Slot::Entry(id)),
+            (segment.index_key(), Slot::Progress(segment)),
+        ]
+        .into_iter()
+        .zip(golden)
         {
             assert_eq!(codec::hex(key.as_bytes()), golden);
             assert_eq!(IndexKey::parse(key.as_bytes()).as_ref(), Some(&key));

@@ -26,7 +26,8 @@ pub struct Load {
 impl Load {
     /// The limit of entries at which this batch is full.
     fn limit(self) -> usize {
-        self.entries.max((self.bytes.min(BYTES_MAX) * ENTRIES_MAX).div_ceil(BYTES_MAX))
+        self.entries
+            .max((self.bytes.min(BYTES_MAX) * ENTRIES_MAX).div_ceil(BYTES_MAX))
     }
 }
 
@@ -44,8 +45,15 @@ impl Pace {
 
     /// Clamps `entries_max` to its range.
     pub const fn of(entries_max: usize) -> Self {
-        let entries_max = if entries_max > ENTRIES_MAX { ENTRIES_MAX } else { entries_max };
-        Self { entries_max: if entries_max == 0 { 1 } else { entries_max }, doublings: 0 }
+        let entries_max = if entries_max > ENTRIES_MAX {
+            ENTRIES_MAX
+        } else {
+            entries_max
+        };
+        Self {
+            entries_max: if entries_max == 0 { 1 } else { entries_max },
+            doublings: 0,
+        }
     }
 
     pub fn entries_max(self) -> usize {
@@ -85,12 +93,22 @@ mod tests {
     use super::{DEADLINE_MS_MAX, Load, Pace};
 
     /// Sends entries of one size. Returns the time that this took and the best possible time.
-    fn send(pace: &mut Pace, count: usize, entry_bytes: usize, takes_ms: impl Fn(Load) -> u64) -> (u64, u64) {
+    fn send(
+        pace: &mut Pace,
+        count: usize,
+        entry_bytes: usize,
+        takes_ms: impl Fn(Load) -> u64,
+    ) -> (u64, u64) {
         let mut left = count;
         let mut now_ms = 0;
         for _ in 0..10_000 {
-            let entries = left.min(pace.entries_max()).min(pace.bytes_max().div_ceil(entry_bytes));
-            let load = Load { entries, bytes: entries * entry_bytes };
+            let entries = left
+                .min(pace.entries_max())
+                .min(pace.bytes_max().div_ceil(entry_bytes));
+            let load = Load {
+                entries,
+                bytes: entries * entry_bytes,
+            };
             let deadline_ms = pace.deadline_ms(load);
             now_ms += takes_ms(load).min(deadline_ms);
             if takes_ms(load) < deadline_ms {
@@ -100,7 +118,13 @@ mod tests {
                 pace.failed(load, deadline_ms);
             }
             if left == 0 {
-                return (now_ms, takes_ms(Load { entries: count, bytes: count * entry_bytes }));
+                return (
+                    now_ms,
+                    takes_ms(Load {
+                        entries: count,
+                        bytes: count * entry_bytes,
+                    }),
+                );
             }
         }
         panic!("{left} of {count} entries of {entry_bytes} bytes never arrive");
@@ -111,8 +135,9 @@ mod tests {
         for bytes_per_s in [100, 300, 2000, 6000, 1_000_000] {
             for (count, entry_bytes) in [(4000, 1000), (400, 50_000), (20, 1 << 20)] {
                 for mut pace in [Pace::FULL, Pace::CAUTIOUS] {
-                    let (took_ms, best_ms) =
-                        send(&mut pace, count, entry_bytes, |load| load.bytes as u64 * 1000 / bytes_per_s);
+                    let (took_ms, best_ms) = send(&mut pace, count, entry_bytes, |load| {
+                        load.bytes as u64 * 1000 / bytes_per_s
+                    });
                     assert!(
                         took_ms <= best_ms * 5 / 4,
                         "{bytes_per_s} B/s, {entry_bytes} B: {took_ms} ms for {best_ms}"
@@ -126,8 +151,12 @@ mod tests {
     fn a_slow_receiver_gets_small_batches_and_a_recovered_one_full_batches() {
         for entry_ms in [100, 5000, 100_000] {
             let mut pace = Pace::FULL;
-            let (took_ms, best_ms) = send(&mut pace, 3000, 10, |load| load.entries as u64 * entry_ms);
-            assert!(took_ms <= best_ms * 5 / 4 && pace.entries_max() < 300, "{entry_ms} ms: {took_ms} ms, {pace:?}");
+            let (took_ms, best_ms) =
+                send(&mut pace, 3000, 10, |load| load.entries as u64 * entry_ms);
+            assert!(
+                took_ms <= best_ms * 5 / 4 && pace.entries_max() < 300,
+                "{entry_ms} ms: {took_ms} ms, {pace:?}"
+            );
             send(&mut pace, 2000, 10, |_| 1);
             assert_eq!(pace, Pace::FULL);
         }
@@ -136,7 +165,10 @@ mod tests {
     #[test]
     fn the_deadline_for_a_silent_server_has_a_bound() {
         let mut pace = Pace::FULL;
-        let load = Load { entries: 1, bytes: 10 };
+        let load = Load {
+            entries: 1,
+            bytes: 10,
+        };
         (0..100).for_each(|_| pace.failed(load, u64::MAX));
         assert_eq!(pace.deadline_ms(load), DEADLINE_MS_MAX);
     }

@@ -50,13 +50,21 @@ pub struct Progress {
 
 impl Progress {
     pub fn encode(&self) -> Blob {
-        Blob(postcard::to_vec(&(VERSION, self)).unwrap_or_default().into())
+        Blob(
+            postcard::to_vec(&(VERSION, self))
+                .unwrap_or_default()
+                .into(),
+        )
     }
 
     /// The union of an object's siblings, including expired ones, which are still valid.
     pub fn of(object: Option<&Object>) -> Self {
         let mut all = Self::default();
-        for (_, body) in object.into_iter().flat_map(|object| &object.siblings).filter_map(|sibling| sibling.live(0)) {
+        for (_, body) in object
+            .into_iter()
+            .flat_map(|object| &object.siblings)
+            .filter_map(|sibling| sibling.live(0))
+        {
             if let Ok((VERSION, one)) = postcard::from_bytes::<(u8, Self)>(&body.0) {
                 all.merge(&one);
             }
@@ -65,19 +73,27 @@ impl Progress {
     }
 
     pub fn merge(&mut self, other: &Self) {
-        other.outcomes.iter().for_each(|(of, tally)| self.outcomes.entry(*of).or_default().merge(tally));
+        other
+            .outcomes
+            .iter()
+            .for_each(|(of, tally)| self.outcomes.entry(*of).or_default().merge(tally));
         for (order, Again { asked, answered }) in &other.again {
             let again = self.again.entry(*order).or_default();
             again.asked.merge(asked);
             again.answered.merge(answered);
         }
-        other.reasons.iter().for_each(|((sink, number), why)| self.explain(*sink, *number, why));
+        other
+            .reasons
+            .iter()
+            .for_each(|((sink, number), why)| self.explain(*sink, *number, why));
         self.done.merge(&other.done);
     }
 
     /// Keeps the greater text and the last entries, so that merges agree in any order.
     fn explain(&mut self, sink: SinkId, number: Dot, why: &str) {
-        let why = why.get(..why.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default();
+        let why = why
+            .get(..why.floor_char_boundary(REASON_BYTES_MAX))
+            .unwrap_or_default();
         let known = self.reasons.entry((sink, number)).or_default();
         if why > known.as_str() {
             why.clone_into(known);
@@ -88,26 +104,55 @@ impl Progress {
     }
 
     pub fn reason(&self, sink: SinkId, number: Dot) -> Option<&str> {
-        let of_another = || self.reasons.iter().find(|((of, _), _)| *of == sink).map(|(_, why)| why);
-        self.reasons.get(&(sink, number)).or_else(of_another).map(String::as_str)
+        let of_another = || {
+            self.reasons
+                .iter()
+                .find(|((of, _), _)| *of == sink)
+                .map(|(_, why)| why)
+        };
+        self.reasons
+            .get(&(sink, number))
+            .or_else(of_another)
+            .map(String::as_str)
     }
 
     fn orders(&self, sink: SinkId) -> impl Iterator<Item = (u64, &Again)> {
-        self.again.range((sink, 0)..=(sink, u64::MAX)).map(|((_, order), again)| (*order, again))
+        self.again
+            .range((sink, 0)..=(sink, u64::MAX))
+            .map(|((_, order), again)| (*order, again))
     }
 
     pub fn record(&mut self, sink: SinkId, number: Dot, outcome: Outcome) {
         if outcome != Outcome::Parked {
             self.unpark_resent(sink, &Tally::from_iter([number]));
         } else if self.outcome(sink, number) == Some(Outcome::Delivered) {
-            let is_open = |(_, again): &(u64, &Again)| again.asked.contains(number) && !again.answered.contains(number);
-            for order in self.orders(sink).filter(is_open).map(|(order, _)| order).collect::<Vec<_>>() {
-                self.again.entry((sink, !order)).or_default().answered.add(number);
+            let is_open = |(_, again): &(u64, &Again)| {
+                again.asked.contains(number) && !again.answered.contains(number)
+            };
+            for order in self
+                .orders(sink)
+                .filter(is_open)
+                .map(|(order, _)| order)
+                .collect::<Vec<_>>()
+            {
+                self.again
+                    .entry((sink, !order))
+                    .or_default()
+                    .answered
+                    .add(number);
             }
         }
-        self.outcomes.entry((sink, outcome)).or_default().add(number);
-        let orders = self.again.range_mut((sink, 0)..=(sink, u64::MAX)).map(|(_, again)| again);
-        orders.filter(|again| again.asked.contains(number)).for_each(|again| again.answered.add(number));
+        self.outcomes
+            .entry((sink, outcome))
+            .or_default()
+            .add(number);
+        let orders = self
+            .again
+            .range_mut((sink, 0)..=(sink, u64::MAX))
+            .map(|(_, again)| again);
+        orders
+            .filter(|again| again.asked.contains(number))
+            .for_each(|again| again.answered.add(number));
     }
 
     fn unpark_resent(&mut self, sink: SinkId, numbers: &Tally) {
@@ -119,7 +164,8 @@ impl Progress {
     /// The delivered entries that a resend has parked.
     fn parked_resent(&self, sink: SinkId) -> Tally {
         let mut parked = Tally::default();
-        self.orders(sink).for_each(|(_, again)| parked.merge(&again.answered.clone().without(&again.asked)));
+        self.orders(sink)
+            .for_each(|(_, again)| parked.merge(&again.answered.clone().without(&again.asked)));
         parked.without(&self.done)
     }
 
@@ -140,20 +186,30 @@ impl Progress {
         let kept = numbers.without(&self.done);
         if !kept.is_empty() {
             self.unpark_resent(sink, &kept);
-            self.again.entry((sink, order)).or_default().asked.merge(&kept);
+            self.again
+                .entry((sink, order))
+                .or_default()
+                .asked
+                .merge(&kept);
         }
         kept
     }
 
     /// None while the entry has had no answer.
     pub fn outcome(&self, sink: SinkId, number: Dot) -> Option<Outcome> {
-        let mut tallies = self.outcomes.range((sink, Outcome::Parked)..=(sink, Outcome::Delivered));
-        tallies.rfind(|(_, tally)| tally.contains(number)).map(|((_, outcome), _)| *outcome)
+        let mut tallies = self
+            .outcomes
+            .range((sink, Outcome::Parked)..=(sink, Outcome::Delivered));
+        tallies
+            .rfind(|(_, tally)| tally.contains(number))
+            .map(|((_, outcome), _)| *outcome)
     }
 
     /// The entries that have this outcome.
     pub fn with(&self, sink: SinkId, outcome: Outcome) -> Tally {
-        let mut tallies = self.outcomes.range((sink, outcome)..=(sink, Outcome::Delivered));
+        let mut tallies = self
+            .outcomes
+            .range((sink, outcome)..=(sink, Outcome::Delivered));
         let Some((_, found)) = tallies.next().filter(|((_, first), _)| *first == outcome) else {
             return Tally::default();
         };
@@ -162,8 +218,12 @@ impl Progress {
 
     /// Those of `held` that are for this sink, and lack this outcome or a later one.
     pub fn lacking(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
-        let addressed = held.filter(|number| Addressees::of(number).include(sink)).without(&self.done);
-        let tallies = self.outcomes.range((sink, least)..=(sink, Outcome::Delivered));
+        let addressed = held
+            .filter(|number| Addressees::of(number).include(sink))
+            .without(&self.done);
+        let tallies = self
+            .outcomes
+            .range((sink, least)..=(sink, Outcome::Delivered));
         tallies.fold(addressed, |left, (_, tally)| left.without(tally))
     }
 
@@ -211,7 +271,10 @@ struct Page {
 impl Ledger {
     fn change(&mut self, segment: Segment, change: impl FnOnce(&mut Progress, &mut Progress)) {
         let page = self.pages.entry(segment).or_default();
-        let mut known = page.known.take().unwrap_or_else(|| Box::new(page.saved.clone()));
+        let mut known = page
+            .known
+            .take()
+            .unwrap_or_else(|| Box::new(page.saved.clone()));
         change(&mut known, &mut page.saved);
         page.known = Some(known).filter(|known| **known != page.saved);
         if page.known.is_some() {
@@ -223,7 +286,9 @@ impl Ledger {
 
     /// All that this node knows of a segment, saved or not.
     pub fn known(&self, segment: Segment) -> Option<&Progress> {
-        self.pages.get(&segment).map(|page| page.known.as_deref().unwrap_or(&page.saved))
+        self.pages
+            .get(&segment)
+            .map(|page| page.known.as_deref().unwrap_or(&page.saved))
     }
 
     /// Adds what this node's disk holds. That may never have been acknowledged, so it is saved once more.
@@ -240,17 +305,25 @@ impl Ledger {
 
     /// Those of `held` that must be sent to this sink.
     pub fn waiting(&self, sink: SinkId, segment: Segment, held: &Tally) -> Tally {
-        self.known(segment).unwrap_or(&Progress::default()).waiting(sink, held)
+        self.known(segment)
+            .unwrap_or(&Progress::default())
+            .waiting(sink, held)
     }
 
     /// Marks those of `held` as done that no sink needs. Only saved outcomes count: if an entry went and its outcome were lost,
     /// the balance could not prove the delivery.
     pub fn retire(&mut self, segment: Segment, held: &Tally, sinks: &Sinks) {
         let saved = &self.pages.entry(segment).or_default().saved;
-        let known = held.filter(|number| sinks.know(Addressees::of(number))).without(&saved.done);
-        let mut free = sinks.iter().fold(known, |free, sink| free.without(&saved.needed(sink, held)));
+        let known = held
+            .filter(|number| sinks.know(Addressees::of(number)))
+            .without(&saved.done);
+        let mut free = sinks
+            .iter()
+            .fold(known, |free, sink| free.without(&saved.needed(sink, held)));
         if Mutant::TrimTooEarly.is_on() {
-            sinks.iter().for_each(|sink| free.merge(&saved.with(sink, Outcome::Delivered)));
+            sinks
+                .iter()
+                .for_each(|sink| free.merge(&saved.with(sink, Outcome::Delivered)));
         }
         if !free.is_empty() {
             self.change(segment, |known, _| known.done.merge(&free));
@@ -258,20 +331,26 @@ impl Ledger {
     }
 
     pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &Progress)> {
-        self.unsaved.iter().filter_map(|segment| Some((*segment, self.known(*segment)?)))
+        self.unsaved
+            .iter()
+            .filter_map(|segment| Some((*segment, self.known(*segment)?)))
     }
 
     /// A write quorum holds this progress.
     pub fn saved(&mut self, segment: Segment, progress: &Progress) {
         if self.pages.contains_key(&segment) {
-            self.change(segment, |known, saved| [known, saved].into_iter().for_each(|it| it.merge(progress)));
+            self.change(segment, |known, saved| {
+                [known, saved].into_iter().for_each(|it| it.merge(progress))
+            });
         }
     }
 
     /// Keeps only the segments that pass this test. Its second argument says whether the segment has unsaved progress.
     pub fn retain(&mut self, mut keeps: impl FnMut(Segment, bool) -> bool) {
-        self.pages.retain(|segment, page| keeps(*segment, page.known.is_some()));
-        self.unsaved.retain(|segment| self.pages.contains_key(segment));
+        self.pages
+            .retain(|segment, page| keeps(*segment, page.known.is_some()));
+        self.unsaved
+            .retain(|segment| self.pages.contains_key(segment));
     }
 }
 
@@ -284,7 +363,10 @@ mod tests {
     use ringfort_base::codec;
     use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId, PartitionId};
 
-    const ACTOR: Actor = Actor { node: NodeId(1), incarnation: Incarnation(1) };
+    const ACTOR: Actor = Actor {
+        node: NodeId(1),
+        incarnation: Incarnation(1),
+    };
 
     #[test]
     fn an_entry_stays_until_saved_outcomes_show_that_no_sink_needs_it() {
@@ -301,20 +383,31 @@ mod tests {
             assert!(ledger.known(segment).unwrap().done.is_empty());
             ledger.saved(segment, &progress);
             ledger.retire(segment, &held, sinks);
-            ledger.unsaved().any(|(_, progress)| progress.done.contains(number))
+            ledger
+                .unsaved()
+                .any(|(_, progress)| progress.done.contains(number))
         };
         sinks.add(old);
         ledger.record(old, id, Outcome::Delivered, "");
-        assert!(!is_done_after_a_save(&mut ledger, &sinks), "this node has not heard of the new sink");
+        assert!(
+            !is_done_after_a_save(&mut ledger, &sinks),
+            "this node has not heard of the new sink"
+        );
         sinks.add(new);
         sinks.add(later);
         ledger.record(new, id, Outcome::Parked, "no");
-        assert!(!is_done_after_a_save(&mut ledger, &sinks) && ledger.waiting(new, segment, &held).is_empty());
+        assert!(
+            !is_done_after_a_save(&mut ledger, &sinks)
+                && ledger.waiting(new, segment, &held).is_empty()
+        );
         let mut order = Progress::default();
         order.ask_again(old, 9, held.clone());
         ledger.learn(segment, &order);
         ledger.record(new, id, Outcome::Dropped, "");
-        assert!(!is_done_after_a_save(&mut ledger, &sinks) && ledger.waiting(old, segment, &held) == held);
+        assert!(
+            !is_done_after_a_save(&mut ledger, &sinks)
+                && ledger.waiting(old, segment, &held) == held
+        );
         ledger.record(old, id, Outcome::Delivered, "");
         assert!(is_done_after_a_save(&mut ledger, &sinks));
     }
@@ -322,7 +415,10 @@ mod tests {
     #[test]
     fn a_resent_entry_that_is_rejected_stays_parked_until_a_person_decides() {
         let sink = SinkId(1);
-        let dot = Dot { actor: ACTOR, counter: 5 };
+        let dot = Dot {
+            actor: ACTOR,
+            counter: 5,
+        };
         let held = Tally::from_iter([dot]);
         let mut progress = Progress::default();
         progress.record(sink, dot, Outcome::Delivered);
@@ -343,20 +439,43 @@ mod tests {
     #[test]
     fn stored_forms_keep_their_bytes() {
         let sink = SinkId(1);
-        let dot = Dot { actor: ACTOR, counter: 5 };
+        let dot = Dot {
+            actor: ACTOR,
+            counter: 5,
+        };
         let mut progress = Progress::default();
         progress.record(sink, dot, Outcome::Parked);
         progress.explain(sink, dot, "no");
         progress.ask_again(sink, 9, Tally::from_iter([dot]));
         progress.done.add(Dot { counter: 4, ..dot });
-        assert_eq!(codec::hex(&progress.encode().0), "0101010001010105050101090101010505000101010105026e6f0101010404");
+        assert_eq!(
+            codec::hex(&progress.encode().0),
+            "0101010001010105050101090101010505000101010105026e6f0101010404"
+        );
 
-        let content = Content::Value { content_type: "t".to_owned(), body: Blob(b"v"[..].into()) };
-        let version = Sibling { dot, stamp: Stamp(6), expires_ms: Some(7), content };
+        let content = Content::Value {
+            content_type: "t".to_owned(),
+            body: Blob(b"v"[..].into()),
+        };
+        let version = Sibling {
+            dot,
+            stamp: Stamp(6),
+            expires_ms: Some(7),
+            content,
+        };
         let key = Blob(b"k"[..].into());
         let replaces = vec![(Stamp(2), dot)];
-        let change = Change { key, version, replaces, cause: Cause::Write(OpId(8)), logged_ms: 3 };
-        assert_eq!(codec::hex(&change.encode().0), "01016b01010506010700017401760102010105000803");
+        let change = Change {
+            key,
+            version,
+            replaces,
+            cause: Cause::Write(OpId(8)),
+            logged_ms: 3,
+        };
+        assert_eq!(
+            codec::hex(&change.encode().0),
+            "01016b01010506010700017401760102010105000803"
+        );
         assert_eq!(Change::decode(&change.encode().0), Some(change));
     }
 }

@@ -71,7 +71,12 @@ pub struct Definition {
 
 impl Default for Definition {
     fn default() -> Self {
-        Self { url: None, single: false, keep_ms: DAY_MS, behind_ms: BEHIND_MS }
+        Self {
+            url: None,
+            single: false,
+            keep_ms: DAY_MS,
+            behind_ms: BEHIND_MS,
+        }
     }
 }
 
@@ -90,18 +95,29 @@ impl Definition {
         let Some((scheme, rest)) = self.url.as_ref().and_then(|url| url.split_once("://")) else {
             return self.url.as_deref().unwrap_or(PULL).to_owned();
         };
-        format!("{scheme}://{}", rest.split(['/', '?', '#']).next().unwrap_or_default())
+        format!(
+            "{scheme}://{}",
+            rest.split(['/', '?', '#']).next().unwrap_or_default()
+        )
     }
 
     /// What [`Self::public_to`] leaves out. It may hold a secret.
     pub fn path_and_query(&self) -> &str {
-        let rest = self.url.as_ref().and_then(|url| url.strip_prefix(&self.public_to()));
+        let rest = self
+            .url
+            .as_ref()
+            .and_then(|url| url.strip_prefix(&self.public_to()));
         rest.filter(|rest| *rest != "/").unwrap_or_default()
     }
 
     /// [`Self::public_to`] for a sentence, with an ellipsis in place of a path.
     pub fn abridged_to(&self) -> String {
-        self.public_to() + if self.path_and_query().is_empty() { "" } else { "/…" }
+        self.public_to()
+            + if self.path_and_query().is_empty() {
+                ""
+            } else {
+                "/…"
+            }
     }
 }
 
@@ -179,8 +195,11 @@ fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Ref
 
 /// The key of a Standard Webhooks secret.
 pub fn signing_key(secret: &Secret) -> Option<Vec<u8>> {
-    let text = secret.reveal().trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
-    codec::from_base64(text.strip_prefix(SECRET_PREFIX).unwrap_or(text)).filter(|key| (16..=256).contains(&key.len()))
+    let text = secret
+        .reveal()
+        .trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+    codec::from_base64(text.strip_prefix(SECRET_PREFIX).unwrap_or(text))
+        .filter(|key| (16..=256).contains(&key.len()))
 }
 
 pub fn secret_of(key: &[u8]) -> String {
@@ -190,20 +209,38 @@ pub fn secret_of(key: &[u8]) -> String {
 impl Document {
     /// The header's value, unless `authorization` is missing or empty.
     pub fn authorization(&self, definition: &Definition) -> Result<Option<Secret>, Refused> {
-        let text = self.authorization.as_ref().map_or("", |it| it.reveal().trim_start_matches('\u{feff}').trim());
+        let text = self
+            .authorization
+            .as_ref()
+            .map_or("", |it| it.reveal().trim_start_matches('\u{feff}').trim());
         if text.is_empty() {
             return Ok(None);
         }
         if definition.http_url().is_none() {
-            return Err(invalid_field("authorization", "it is for a sink with a URL"));
+            return Err(invalid_field(
+                "authorization",
+                "it is for a sink with a URL",
+            ));
         }
-        if text.len() > AUTHORIZATION_BYTES_MAX || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
-            return Err(invalid_field("authorization", "it is one line of at most 4 KiB in ASCII"));
+        if text.len() > AUTHORIZATION_BYTES_MAX
+            || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+        {
+            return Err(invalid_field(
+                "authorization",
+                "it is one line of at most 4 KiB in ASCII",
+            ));
         }
         if text.to_ascii_lowercase().starts_with("authorization:") {
-            return Err(invalid_field("authorization", "leave the name of the header out"));
+            return Err(invalid_field(
+                "authorization",
+                "leave the name of the header out",
+            ));
         }
-        Ok(Some(Secret::new(if text.contains(' ') { text.to_owned() } else { format!("Bearer {text}") })))
+        Ok(Some(Secret::new(if text.contains(' ') {
+            text.to_owned()
+        } else {
+            format!("Bearer {text}")
+        })))
     }
 
     pub fn parse(&self) -> Result<Definition, Refused> {
@@ -211,15 +248,33 @@ impl Document {
         let default = Definition::default();
         let url = (to != PULL).then(|| to.to_owned());
         let is_http = url.is_some() && crate::app::export_of(to).is_none();
-        if is_http && (to.len() > URL_BYTES_MAX || !["http://", "https://"].iter().any(|it| to.starts_with(it))) {
-            return Err(invalid_field("to", "write `pull`, or a URL such as https://erp.example/in, or app:NAME"));
+        if is_http
+            && (to.len() > URL_BYTES_MAX
+                || !["http://", "https://"].iter().any(|it| to.starts_with(it)))
+        {
+            return Err(invalid_field(
+                "to",
+                "write `pull`, or a URL such as https://erp.example/in, or app:NAME",
+            ));
         }
         if (url.is_none() && self.single) || (!is_http && self.secret.is_some()) {
-            let field = if self.secret.is_some() { "secret" } else { "single" };
-            return Err(invalid_field(field, "`single` and `secret` are for a sink with a URL"));
+            let field = if self.secret.is_some() {
+                "secret"
+            } else {
+                "single"
+            };
+            return Err(invalid_field(
+                field,
+                "`single` and `secret` are for a sink with a URL",
+            ));
         }
-        if self.secret.as_ref().is_some_and(|secret| signing_key(secret).is_none()) {
-            let why = "write `whsec_` and at least 16 bytes in base64, or leave it out to get a new one";
+        if self
+            .secret
+            .as_ref()
+            .is_some_and(|secret| signing_key(secret).is_none())
+        {
+            let why =
+                "write `whsec_` and at least 16 bytes in base64, or leave it out to get a new one";
             return Err(invalid_field("secret", why));
         }
         let keep_ms = duration("keep", self.keep.as_deref(), default.keep_ms)?;
@@ -230,22 +285,39 @@ impl Document {
         if behind_ms < 1000 {
             return Err(invalid_field("behind", "at least 1s"));
         }
-        Ok(Definition { url, single: self.single, keep_ms, behind_ms })
+        Ok(Definition {
+            url,
+            single: self.single,
+            keep_ms,
+            behind_ms,
+        })
     }
 }
 
 impl Sink {
     /// Without the secret.
     pub fn document(&self) -> Document {
-        self.definition.document(self.feeds.keys().cloned().collect())
+        self.definition
+            .document(self.feeds.keys().cloned().collect())
     }
 }
 
 impl Definition {
     /// Reverses [`Document::parse`].
     pub fn document(&self, buckets: Vec<String>) -> Document {
-        let Self { url, single, keep_ms, behind_ms } = self;
-        let text = |ms: u64| Some(if ms == 0 { "0s".to_owned() } else { units::short_duration(ms) });
+        let Self {
+            url,
+            single,
+            keep_ms,
+            behind_ms,
+        } = self;
+        let text = |ms: u64| {
+            Some(if ms == 0 {
+                "0s".to_owned()
+            } else {
+                units::short_duration(ms)
+            })
+        };
         Document {
             buckets,
             to: url.clone().unwrap_or_else(|| PULL.to_owned()),

@@ -18,12 +18,18 @@ pub struct Tally(Vec<Range>);
 impl Tally {
     /// The positions of the writer's ranges that share a number with `first..=last`.
     fn overlapping(&self, actor: Actor, first: u64, last: u64) -> std::ops::Range<usize> {
-        let from = self.0.partition_point(|range| (range.actor, range.last) < (actor, first));
-        from..self.0.partition_point(|range| (range.actor, range.first) <= (actor, last))
+        let from = self
+            .0
+            .partition_point(|range| (range.actor, range.last) < (actor, first));
+        from..self
+            .0
+            .partition_point(|range| (range.actor, range.first) <= (actor, last))
     }
 
     pub fn contains(&self, number: Dot) -> bool {
-        !self.overlapping(number.actor, number.counter, number.counter).is_empty()
+        !self
+            .overlapping(number.actor, number.counter, number.counter)
+            .is_empty()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -31,30 +37,65 @@ impl Tally {
     }
 
     pub fn count(&self) -> u64 {
-        self.0.iter().map(|range| range.last - range.first + 1).sum()
+        self.0
+            .iter()
+            .map(|range| range.last - range.first + 1)
+            .sum()
     }
 
     pub fn add(&mut self, number: Dot) {
-        self.add_range(Range { actor: number.actor, first: number.counter, last: number.counter });
+        self.add_range(Range {
+            actor: number.actor,
+            first: number.counter,
+            last: number.counter,
+        });
     }
 
     fn add_range(&mut self, new: Range) {
-        let touched = self.overlapping(new.actor, new.first.saturating_sub(1), new.last.saturating_add(1));
-        let join =
-            |all: Range, one: &Range| Range { first: all.first.min(one.first), last: all.last.max(one.last), ..all };
-        let joined = self.0.get(touched.clone()).into_iter().flatten().fold(new, join);
+        let touched = self.overlapping(
+            new.actor,
+            new.first.saturating_sub(1),
+            new.last.saturating_add(1),
+        );
+        let join = |all: Range, one: &Range| Range {
+            first: all.first.min(one.first),
+            last: all.last.max(one.last),
+            ..all
+        };
+        let joined = self
+            .0
+            .get(touched.clone())
+            .into_iter()
+            .flatten()
+            .fold(new, join);
         self.0.splice(touched, [joined]);
     }
 
     pub fn remove(&mut self, number: Dot) {
-        self.remove_range(Range { actor: number.actor, first: number.counter, last: number.counter });
+        self.remove_range(Range {
+            actor: number.actor,
+            first: number.counter,
+            last: number.counter,
+        });
     }
 
     fn remove_range(&mut self, gone: Range) {
         let hit = self.overlapping(gone.actor, gone.first, gone.last);
         let ranges = self.0.get(hit.clone()).unwrap_or_default();
-        let below = ranges.first().filter(|it| it.first < gone.first).map(|it| Range { last: gone.first - 1, ..*it });
-        let above = ranges.last().filter(|it| it.last > gone.last).map(|it| Range { first: gone.last + 1, ..*it });
+        let below = ranges
+            .first()
+            .filter(|it| it.first < gone.first)
+            .map(|it| Range {
+                last: gone.first - 1,
+                ..*it
+            });
+        let above = ranges
+            .last()
+            .filter(|it| it.last > gone.last)
+            .map(|it| Range {
+                first: gone.last + 1,
+                ..*it
+            });
         self.0.splice(hit, below.into_iter().chain(above));
     }
 
@@ -74,18 +115,32 @@ impl Tally {
 
     /// The ranges whose first number passes the test.
     pub fn filter(&self, keeps: impl Fn(Dot) -> bool) -> Self {
-        Self(self.0.iter().copied().filter(|it| keeps(Dot { actor: it.actor, counter: it.first })).collect())
+        Self(
+            self.0
+                .iter()
+                .copied()
+                .filter(|it| {
+                    keeps(Dot {
+                        actor: it.actor,
+                        counter: it.first,
+                    })
+                })
+                .collect(),
+        )
     }
 
     /// The first number of each range.
     pub fn firsts(&self) -> impl Iterator<Item = Dot> {
-        self.0.iter().map(|it| Dot { actor: it.actor, counter: it.first })
+        self.0.iter().map(|it| Dot {
+            actor: it.actor,
+            counter: it.first,
+        })
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Dot> {
-        self.0
-            .iter()
-            .flat_map(|&Range { actor, first, last }| (first..=last).map(move |counter| Dot { actor, counter }))
+        self.0.iter().flat_map(|&Range { actor, first, last }| {
+            (first..=last).map(move |counter| Dot { actor, counter })
+        })
     }
 }
 
@@ -108,7 +163,10 @@ mod tests {
     #[test]
     fn it_is_a_set_whatever_the_order_of_additions_and_merges() {
         let dot = |number: u64| Dot {
-            actor: Actor { node: NodeId(number % 2), incarnation: Incarnation(1) },
+            actor: Actor {
+                node: NodeId(number % 2),
+                incarnation: Incarnation(1),
+            },
             counter: number / 2,
         };
         for seed in 0..100_u8 {
@@ -120,16 +178,35 @@ mod tests {
                 set.insert(number);
             }
             let [one, other] = &halves;
-            let only: Tally = one.iter().filter(|number| !other.contains(*number)).collect();
-            let both: Tally = one.iter().filter(|number| other.contains(*number)).collect();
-            assert_eq!((one.clone().without(other), one.common(other)), (only, both), "seed {seed}");
+            let only: Tally = one
+                .iter()
+                .filter(|number| !other.contains(*number))
+                .collect();
+            let both: Tally = one
+                .iter()
+                .filter(|number| other.contains(*number))
+                .collect();
+            assert_eq!(
+                (one.clone().without(other), one.common(other)),
+                (only, both),
+                "seed {seed}"
+            );
             assert_eq!(one.count(), one.iter().count() as u64);
             let [mut merged, other] = halves;
             let mut in_order = Tally::default();
             merged.merge(&other);
             set.iter().for_each(|number| in_order.add(*number));
-            assert_eq!((&merged, merged.iter().collect::<BTreeSet<_>>()), (&in_order, set.clone()), "seed {seed}");
-            assert!((0..62).map(dot).all(|number| merged.contains(number) == set.contains(&number)), "seed {seed}");
+            assert_eq!(
+                (&merged, merged.iter().collect::<BTreeSet<_>>()),
+                (&in_order, set.clone()),
+                "seed {seed}"
+            );
+            assert!(
+                (0..62)
+                    .map(dot)
+                    .all(|number| merged.contains(number) == set.contains(&number)),
+                "seed {seed}"
+            );
         }
     }
 }

@@ -9,13 +9,30 @@ use ringfort_base::id::BucketId;
 fn a_word_is_read_as_it_was_said_and_no_other_is() {
     let key = IndexKey::new(BucketId(7), &Key::new(b"k".to_vec()).unwrap());
     let object = Object::default();
-    let request = Request::Merge { key: WireKey::from(&key), object: Sealed::of(&key, &object), round: 3 };
-    let question = RequestFrame { epoch: 1, view: 2, steady_ms: 3, left_ms: 4, floor: 5, stamp: 6, request };
+    let request = Request::Merge {
+        key: WireKey::from(&key),
+        object: Sealed::of(&key, &object),
+        round: 3,
+    };
+    let question = RequestFrame {
+        epoch: 1,
+        view: 2,
+        steady_ms: 3,
+        left_ms: 4,
+        floor: 5,
+        stamp: 6,
+        request,
+    };
     let bytes = question.encode();
     assert_eq!(RequestFrame::decode(&bytes), Ok(question.clone()));
     assert_eq!(question.partition(), Some(key.partition()));
-    assert!(ResponseFrame::decode(&bytes).is_err(), "a question is no answer");
-    let Request::Merge { object: sealed, .. } = &question.request else { unreachable!() };
+    assert!(
+        ResponseFrame::decode(&bytes).is_err(),
+        "a question is no answer"
+    );
+    let Request::Merge { object: sealed, .. } = &question.request else {
+        unreachable!()
+    };
     assert_eq!(sealed.open(&key), Ok(object));
     let other = IndexKey::new(BucketId(8), &Key::new(b"k".to_vec()).unwrap());
     assert!(sealed.open(&other).is_err(), "sealed for its place");
@@ -29,10 +46,19 @@ fn a_word_is_read_as_it_was_said_and_no_other_is() {
         response: Response::Received,
     };
     assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
-    let asked = RequestFrame { request: Request::Where { key: WireKey::from(&key) }, ..question };
+    let asked = RequestFrame {
+        request: Request::Where {
+            key: WireKey::from(&key),
+        },
+        ..question
+    };
     assert_eq!(asked.partition(), Some(key.partition()));
     assert_eq!(RequestFrame::decode(&asked.encode()), Ok(asked));
-    let told = Response::Where(Holding::Object { digest: 1, size: 2, values: 3 });
+    let told = Response::Where(Holding::Object {
+        digest: 1,
+        size: 2,
+        values: 3,
+    });
     let answer = ResponseFrame {
         view: 1,
         steady_ms: 2,

@@ -93,13 +93,29 @@ pub fn record(text: &str) -> AuditRecord {
 }
 
 fn action(text: &str) -> Action {
-    let sets_ttl = || text.split_once("ttl from ").is_some_and(|(_, rest)| !rest.contains(" to none"));
-    match PREFIXES.iter().find(|(prefix, _)| text.starts_with(prefix)).map(|(_, action)| *action) {
+    let sets_ttl = || {
+        text.split_once("ttl from ")
+            .is_some_and(|(_, rest)| !rest.contains(" to none"))
+    };
+    match PREFIXES
+        .iter()
+        .find(|(prefix, _)| text.starts_with(prefix))
+        .map(|(_, action)| *action)
+    {
         Some(Action::Change) if text.ends_with(" for CSV") => Action::Internal,
-        Some(Action::Change) if text.starts_with("changes bucket") && sets_ttl() => Action::ChangeTtl,
-        Some(Action::WriteData) if text.starts_with("sets document") && text.contains("` from ") => Action::Create,
+        Some(Action::Change) if text.starts_with("changes bucket") && sets_ttl() => {
+            Action::ChangeTtl
+        }
+        Some(Action::WriteData)
+            if text.starts_with("sets document") && text.contains("` from ") =>
+        {
+            Action::Create
+        }
         Some(action) => action,
-        None if text.split_once(' ').is_some_and(|(_verb, rest)| rest.starts_with("diagnostics bundle ")) => {
+        None if text
+            .split_once(' ')
+            .is_some_and(|(_verb, rest)| rest.starts_with("diagnostics bundle ")) =>
+        {
             Action::ShareBundle
         }
         None => Action::Internal,
@@ -109,13 +125,27 @@ fn action(text: &str) -> Action {
 fn release(text: &str) -> Option<Detail> {
     let (release, file) = text.strip_prefix(CHECKS)?.split_once(": ")?;
     let (bytes, sha256) = file.split_once(" bytes, SHA-256 ")?;
-    let file = ReleaseFile { bytes: bytes.parse().ok()?, sha256: codec::from_hex(sha256)? };
-    Some(Detail::Release(Box::new(Preview { release: release.to_owned(), file })))
+    let file = ReleaseFile {
+        bytes: bytes.parse().ok()?,
+        sha256: codec::from_hex(sha256)?,
+    };
+    Some(Detail::Release(Box::new(Preview {
+        release: release.to_owned(),
+        file,
+    })))
 }
 
 fn invite(text: &str) -> Option<Detail> {
-    let (reference, stamp) = text.strip_prefix(INVITES)?.split_once(" (ref ")?.1.strip_suffix(')')?.split_once('-')?;
-    Some(Detail::Invite { reference: reference.to_owned(), stamp: stamp.to_owned() })
+    let (reference, stamp) = text
+        .strip_prefix(INVITES)?
+        .split_once(" (ref ")?
+        .1
+        .strip_suffix(')')?
+        .split_once('-')?;
+    Some(Detail::Invite {
+        reference: reference.to_owned(),
+        stamp: stamp.to_owned(),
+    })
 }
 
 fn key(text: &str) -> Option<Detail> {

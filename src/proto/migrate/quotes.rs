@@ -6,9 +6,15 @@ use ringfort_base::time;
 /// Removes the quote and all that follows it. The end of a quote cannot be found safely: the device chose the text, and a long
 /// one was stored without its end.
 pub fn remove(text: &mut String) {
-    let Some((_, alarm)) = text.split_once(" %) were refused, ") else { return };
-    let Some((_, code)) = alarm.split_once(" with `") else { return };
-    let Some((_, rest)) = code.split_once('`') else { return };
+    let Some((_, alarm)) = text.split_once(" %) were refused, ") else {
+        return;
+    };
+    let Some((_, code)) = alarm.split_once(" with `") else {
+        return;
+    };
+    let Some((_, rest)) = code.split_once('`') else {
+        return;
+    };
     if rest.starts_with(" (\"") {
         text.truncate(text.len() - rest.len());
         text.push('.');
@@ -17,7 +23,12 @@ pub fn remove(text: &mut String) {
 
 /// The same for the events of a crash report. A line end in a quote began a new row there, which has no date.
 pub fn remove_from_events(rows: &mut Vec<String>) {
-    let is_dated = |row: &String| row.split(' ').next().and_then(time::parse_rfc3339).is_some();
+    let is_dated = |row: &String| {
+        row.split(' ')
+            .next()
+            .and_then(time::parse_rfc3339)
+            .is_some()
+    };
     // The buffer may have overwritten the beginning of its oldest event.
     let mut in_quote = rows.iter().any(is_dated);
     rows.retain_mut(|row| {
@@ -33,13 +44,15 @@ pub fn remove_from_events(rows: &mut Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    const ALARM: &str =
-        "In the last minute 30 of 30 requests of devices (100 %) were refused, for what was asked: 30 with `bad`";
+    const ALARM: &str = "In the last minute 30 of 30 requests of devices (100 %) were refused, for what was asked: 30 with `bad`";
 
     #[test]
     fn only_a_quote_is_removed_however_it_ends() {
-        for (rest, left) in [(" (\"a\"). Look.", "."), (" (\"a\"), b\nc", "."), (" (fixed words).", " (fixed words).")]
-        {
+        for (rest, left) in [
+            (" (\"a\"). Look.", "."),
+            (" (\"a\"), b\nc", "."),
+            (" (fixed words).", " (fixed words)."),
+        ] {
             let mut text = format!("{ALARM}{rest}");
             super::remove(&mut text);
             assert_eq!(text, format!("{ALARM}{left}"));

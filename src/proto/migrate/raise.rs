@@ -29,10 +29,17 @@ pub enum Liveness {
 
 /// `state` must be current, or this could finish a later update. No member that is up may run an unsupported release.
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
-    let Some(format) = Level::OLDEST.format().filter(|_| super::is_pending(state)) else { return RaiseStep::Done };
+    let Some(format) = Level::OLDEST.format().filter(|_| super::is_pending(state)) else {
+        return RaiseStep::Done;
+    };
 
-    let older: Vec<_> = members(state).filter(|(_, member)| !release::is_supported(&member.release)).collect();
-    if let Some((node, _)) = older.iter().find(|(node, _)| liveness(*node) == Liveness::Unsettled) {
+    let older: Vec<_> = members(state)
+        .filter(|(_, member)| !release::is_supported(&member.release))
+        .collect();
+    if let Some((node, _)) = older
+        .iter()
+        .find(|(node, _)| liveness(*node) == Liveness::Unsettled)
+    {
         return RaiseStep::WaitFor(*node);
     }
 
@@ -40,12 +47,22 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
     // returns with its old program, the others refuse it.
     if let Some((node, member)) = older.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
-        let announcement = Announcement { addresses, url, release: OLDEST_PEER.to_owned(), name: None };
-        return RaiseStep::Propose(Command::Cluster(Change::Announce { node: *node, announcement }));
+        let announcement = Announcement {
+            addresses,
+            url,
+            release: OLDEST_PEER.to_owned(),
+            name: None,
+        };
+        return RaiseStep::Propose(Command::Cluster(Change::Announce {
+            node: *node,
+            announcement,
+        }));
     }
 
     match &state.update.rollout {
-        Some(rollout) if !state.update.open_releases().all(release::is_supported) => close(state, rollout, liveness),
+        Some(rollout) if !state.update.open_releases().all(release::is_supported) => {
+            close(state, rollout, liveness)
+        }
         Some(_) | None => RaiseStep::Propose(Command::RaiseLevel(format)),
     }
 }
@@ -60,20 +77,34 @@ fn close(state: &State, rollout: &Rollout, liveness: impl Fn(NodeId) -> Liveness
 
     // Finishing it would install that release, which has never run here, without a way back.
     if !rollout.is_back && release::is_newer(&rollout.release, release::own()) {
-        let roll_back = UpdateCommand::RollBack { at_ms: rollout.begun_ms + 1 };
+        let roll_back = UpdateCommand::RollBack {
+            at_ms: rollout.begun_ms + 1,
+        };
         return serving.map_or_else(|| propose(roll_back), RaiseStep::WayBackOpen);
     }
 
     // A serving member reports for itself. `update finish` there needs the reports of the others.
     let is_updated = |node| matches!(rollout.machines.get(&node), Some(Progress::Updated { .. }));
-    if let Some((node, _)) = members(state).find(|member| !is_updated(member.0) && !still_serves(member)) {
-        let progress = Progress::Updated { away_ms: 0, failed: 0 };
-        return propose(UpdateCommand::Report { node, of_ms: rollout.begun_ms, progress });
+    if let Some((node, _)) =
+        members(state).find(|member| !is_updated(member.0) && !still_serves(member))
+    {
+        let progress = Progress::Updated {
+            away_ms: 0,
+            failed: 0,
+        };
+        return propose(UpdateCommand::Report {
+            node,
+            of_ms: rollout.begun_ms,
+            progress,
+        });
     }
 
     serving.map_or_else(|| propose(UpdateCommand::Finish), RaiseStep::WayBackOpen)
 }
 
 fn members(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
-    state.members.keys().filter_map(|node| Some((*node, state.member(*node)?)))
+    state
+        .members
+        .keys()
+        .filter_map(|node| Some((*node, state.member(*node)?)))
 }

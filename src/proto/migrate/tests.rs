@@ -15,14 +15,26 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::release;
 
-const FILE: ReleaseFile = ReleaseFile { bytes: 9, sha256: [1; 32] };
+const FILE: ReleaseFile = ReleaseFile {
+    bytes: 9,
+    sha256: [1; 32],
+};
 
 fn three_machines(release: &str) -> State {
     let mut state = begun();
     for (secret, key) in [(1, 2), (2, 3)] {
-        let invite = Change::Invite { hash: [secret; 32], made_ms: 1, expires_ms: 100, replaces: None };
+        let invite = Change::Invite {
+            hash: [secret; 32],
+            made_ms: 1,
+            expires_ms: 100,
+            replaces: None,
+        };
         state.apply(Command::Cluster(invite)).unwrap();
-        state.apply(Command::Cluster(Change::Admit(Box::new(admission(secret, key))))).unwrap();
+        state
+            .apply(Command::Cluster(Change::Admit(Box::new(admission(
+                secret, key,
+            )))))
+            .unwrap();
     }
     announce(&mut state, &[1, 2, 3], release);
     state
@@ -35,15 +47,28 @@ fn announce(state: &mut State, nodes: &[u64], release: &str) {
 }
 
 fn offer(release: &str) -> Command {
-    Command::Update(UpdateCommand::Offer { release: release.to_owned(), file: FILE, at_ms: 5, waits: false })
+    Command::Update(UpdateCommand::Offer {
+        release: release.to_owned(),
+        file: FILE,
+        at_ms: 5,
+        waits: false,
+    })
 }
 
 /// Applies each proposal, until there is none.
 fn migrate(state: &mut State, absent: &[u64]) -> RaiseStep {
     for _ in 0..10 {
-        match next_step(state, |node| if absent.contains(&node.0) { Liveness::Absent } else { Liveness::Unsettled }) {
+        match next_step(state, |node| {
+            if absent.contains(&node.0) {
+                Liveness::Absent
+            } else {
+                Liveness::Unsettled
+            }
+        }) {
             RaiseStep::Propose(command) => assert_eq!(state.apply(command), Ok(Applied::Changed)),
-            ended @ (RaiseStep::Done | RaiseStep::WaitFor(_) | RaiseStep::WayBackOpen(_)) => return ended,
+            ended @ (RaiseStep::Done | RaiseStep::WaitFor(_) | RaiseStep::WayBackOpen(_)) => {
+                return ended;
+            }
         }
     }
     panic!("the migration does not end");
@@ -52,7 +77,12 @@ fn migrate(state: &mut State, absent: &[u64]) -> RaiseStep {
 #[test]
 fn the_level_rises_once_each_member_is_newer_or_absent_however_the_last_update_stood() {
     let rollback = Command::Update(UpdateCommand::RollBack { at_ms: 6 });
-    for commands in [vec![], vec![offer("0.4.0")], vec![offer("0.6.0")], vec![offer("0.4.0"), rollback]] {
+    for commands in [
+        vec![],
+        vec![offer("0.4.0")],
+        vec![offer("0.6.0")],
+        vec![offer("0.4.0"), rollback],
+    ] {
         let mut state = three_machines("0.3.0");
         for command in commands {
             state.apply(command).unwrap();
@@ -65,7 +95,10 @@ fn the_level_rises_once_each_member_is_newer_or_absent_however_the_last_update_s
 
         let mut without_it = state.clone();
         announce(&mut state, &[3], "0.6.0");
-        assert_eq!([migrate(&mut state, &[]), migrate(&mut without_it, &[3])], [RaiseStep::Done, RaiseStep::Done]);
+        assert_eq!(
+            [migrate(&mut state, &[]), migrate(&mut without_it, &[3])],
+            [RaiseStep::Done, RaiseStep::Done]
+        );
         assert_eq!([state.level(), without_it.level()], [Level::OLDEST; 2]);
     }
 }
@@ -77,7 +110,10 @@ fn an_update_beyond_this_release_is_rolled_back_and_not_installed() {
     announce(&mut state, &[1, 2, 3], release::own());
 
     assert_eq!(migrate(&mut state, &[]), RaiseStep::Done);
-    assert_eq!(state.update.rollout.map(|it| (it.release, it.stage)), Some(("0.4.0".to_owned(), Stage::Finished)));
+    assert_eq!(
+        state.update.rollout.map(|it| (it.release, it.stage)),
+        Some(("0.4.0".to_owned(), Stage::Finished))
+    );
 }
 
 #[test]
@@ -87,8 +123,17 @@ fn the_way_back_of_serving_members_stays_open_until_an_operator_closes_it() {
     announce(&mut state, &[1, 2], "0.5.0");
     announce(&mut state, &[3], release::own());
     for node in [NodeId(1), NodeId(2)] {
-        let progress = Progress::Updated { away_ms: 0, failed: 0 };
-        state.apply(Command::Update(UpdateCommand::Report { node, of_ms: 5, progress })).unwrap();
+        let progress = Progress::Updated {
+            away_ms: 0,
+            failed: 0,
+        };
+        state
+            .apply(Command::Update(UpdateCommand::Report {
+                node,
+                of_ms: 5,
+                progress,
+            }))
+            .unwrap();
     }
 
     assert_eq!(migrate(&mut state, &[]), RaiseStep::WayBackOpen(NodeId(1)));
@@ -114,8 +159,17 @@ fn the_preflight_refuses_an_older_peer_an_older_launcher_and_a_lower_level() {
     assert_eq!(preflight::check(&state, None), Err(Unsupported::Level(0)));
 
     migrate(&mut state, &[]);
-    assert_eq!(preflight::check(&state, Some("0.2.0")), Err(Unsupported::Launcher("0.2.0".to_owned())));
-    assert_eq!([preflight::check(&state, Some("0.5.0")), preflight::check(&state, None)], [Ok(()), Ok(())]);
+    assert_eq!(
+        preflight::check(&state, Some("0.2.0")),
+        Err(Unsupported::Launcher("0.2.0".to_owned()))
+    );
+    assert_eq!(
+        [
+            preflight::check(&state, Some("0.5.0")),
+            preflight::check(&state, None)
+        ],
+        [Ok(()), Ok(())]
+    );
 }
 
 #[test]
@@ -126,16 +180,28 @@ fn an_old_log_refuses_the_offers_that_its_release_has_refused() {
     state.update.newest = "0.4.0".to_owned();
     assert!(state.apply(offer("0.3.0")).is_err());
 
-    state.sections.format = Some(Format { level: Level(1), release: "0.3.0".to_owned() });
+    state.sections.format = Some(Format {
+        level: Level(1),
+        release: "0.3.0".to_owned(),
+    });
     assert_eq!(state.apply(offer("0.3.0")), Ok(Applied::Made));
 }
 
 #[test]
 fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
     let create = |state: &mut State, name: &str| {
-        let definition =
-            Definition { keys: Vec::new(), read: vec![Pattern::parse("a").unwrap()], write: Vec::new(), rate: 1 };
-        state.apply(Command::Fleet(FleetCommand::Put { name: name.to_owned(), definition })).unwrap();
+        let definition = Definition {
+            keys: Vec::new(),
+            read: vec![Pattern::parse("a").unwrap()],
+            write: Vec::new(),
+            rate: 1,
+        };
+        state
+            .apply(Command::Fleet(FleetCommand::Put {
+                name: name.to_owned(),
+                definition,
+            }))
+            .unwrap();
     };
     let mut state = three_machines("0.6.0");
     create(&mut state, "old");
@@ -143,18 +209,26 @@ fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
 
     migrate(&mut state, &[]);
     create(&mut state, "new");
-    assert_eq!([state.fleet_volume("old"), state.fleet_volume("new")], [0, VOLUME_DEFAULT]);
+    assert_eq!(
+        [state.fleet_volume("old"), state.fleet_volume("new")],
+        [0, VOLUME_DEFAULT]
+    );
 }
 
 #[test]
 fn level_one_has_these_bytes() {
     let mut state = State::default();
     let head = postcard::to_vec(&state).unwrap();
-    let format = Format { level: Level(1), release: "0.3.0".to_owned() };
+    let format = Format {
+        level: Level(1),
+        release: "0.3.0".to_owned(),
+    };
     state.sections.format = Some(format.clone());
     let bytes = postcard::to_vec(&state).unwrap();
-    let stored =
-        [codec::hex(&Command::RaiseLevel(format).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];
+    let stored = [
+        codec::hex(&Command::RaiseLevel(format).to_bytes()),
+        codec::hex(bytes.strip_prefix(&head[..]).unwrap()),
+    ];
     assert_eq!(stored.join("\n"), include_str!("golden_level_1.hex").trim());
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
@@ -166,10 +240,21 @@ fn level_two_has_these_bytes() {
     state.sections.first_bucket_scoped_by_name = Some(BucketId(7));
     state.sections.site.without_ttl.insert("m".to_owned());
     let bytes = postcard::to_vec(&state).unwrap();
-    let commands = [Command::RaiseFloors { at_ms: 300 }, Command::StartCacheDrops].map(|it| codec::hex(&it.to_bytes()));
-    let (of_commands, of_sections) = include_str!("golden_level_2.hex").trim().rsplit_once('\n').unwrap();
+    let commands = [
+        Command::RaiseFloors { at_ms: 300 },
+        Command::StartCacheDrops,
+    ]
+    .map(|it| codec::hex(&it.to_bytes()));
+    let (of_commands, of_sections) = include_str!("golden_level_2.hex")
+        .trim()
+        .rsplit_once('\n')
+        .unwrap();
     assert_eq!(commands.join("\n"), of_commands);
-    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
+    assert!(
+        codec::hex(&bytes).ends_with(of_sections),
+        "{}",
+        codec::hex(&bytes)
+    );
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
@@ -178,39 +263,85 @@ fn volumes_and_the_end_of_presence_have_these_bytes() {
     let mut state = State::default();
     state.sections.fleet_volumes.insert("m".to_owned(), 300);
     let bytes = postcard::to_vec(&state).unwrap();
-    let volume = Command::Fleet(FleetCommand::SetVolume { name: "m".to_owned(), bytes_per_hour: 300 });
-    let commands = [volume, Command::StopPresence { bucket: "b".to_owned() }].map(|it| codec::hex(&it.to_bytes()));
-    let (of_commands, of_sections) = include_str!("golden_level_2_fleets.hex").trim().rsplit_once('\n').unwrap();
+    let volume = Command::Fleet(FleetCommand::SetVolume {
+        name: "m".to_owned(),
+        bytes_per_hour: 300,
+    });
+    let commands = [
+        volume,
+        Command::StopPresence {
+            bucket: "b".to_owned(),
+        },
+    ]
+    .map(|it| codec::hex(&it.to_bytes()));
+    let (of_commands, of_sections) = include_str!("golden_level_2_fleets.hex")
+        .trim()
+        .rsplit_once('\n')
+        .unwrap();
     assert_eq!(commands.join("\n"), of_commands);
-    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
+    assert!(
+        codec::hex(&bytes).ends_with(of_sections),
+        "{}",
+        codec::hex(&bytes)
+    );
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
 #[test]
 fn an_index_with_decimal_commas_has_these_bytes() {
     let put = |of_type| {
-        let index = index::Definition { field: "/n".to_owned(), of_type };
-        Command::Schema(SchemaCommand::PutIndex { bucket: "b".to_owned(), name: "i".to_owned(), index })
+        let index = index::Definition {
+            field: "/n".to_owned(),
+            of_type,
+        };
+        Command::Schema(SchemaCommand::PutIndex {
+            bucket: "b".to_owned(),
+            name: "i".to_owned(),
+            index,
+        })
     };
     let with_comma = put(index::Type::NumberWithComma);
-    assert_eq!(codec::hex(&with_comma.to_bytes()), include_str!("golden_level_2_index.hex").trim());
+    assert_eq!(
+        codec::hex(&with_comma.to_bytes()),
+        include_str!("golden_level_2_index.hex").trim()
+    );
 }
 
 #[test]
 fn level_three_has_these_bytes() {
     use crate::app::AppCommand::{AddOutputs, Hold};
 
-    let raise = Command::RaiseStamps { bucket: "b".to_owned(), floor_ms: 300 };
-    let commands = [Command::App(Hold(true)), Command::App(AddOutputs(["b".to_owned()].into())), raise];
-    let (of_commands, of_sections) = include_str!("golden_level_3.hex").trim().rsplit_once('\n').unwrap();
-    assert_eq!(commands.map(|it| codec::hex(&it.to_bytes())).join("\n"), of_commands);
+    let raise = Command::RaiseStamps {
+        bucket: "b".to_owned(),
+        floor_ms: 300,
+    };
+    let commands = [
+        Command::App(Hold(true)),
+        Command::App(AddOutputs(["b".to_owned()].into())),
+        raise,
+    ];
+    let (of_commands, of_sections) = include_str!("golden_level_3.hex")
+        .trim()
+        .rsplit_once('\n')
+        .unwrap();
+    assert_eq!(
+        commands.map(|it| codec::hex(&it.to_bytes())).join("\n"),
+        of_commands
+    );
 
     let mut state = State::default();
     state.sections.app_site.is_held = true;
     state.sections.app_site.outputs.insert("b".to_owned());
-    state.sections.stamp_floors.insert(BucketId(7), crate::kv::object::Stamp(300));
+    state
+        .sections
+        .stamp_floors
+        .insert(BucketId(7), crate::kv::object::Stamp(300));
     let bytes = postcard::to_vec(&state).unwrap();
-    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
+    assert!(
+        codec::hex(&bytes).ends_with(of_sections),
+        "{}",
+        codec::hex(&bytes)
+    );
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
@@ -220,9 +351,19 @@ const MACHINES: &str = "04010002010302ae0301040303626164";
 /// A rollout in each of its stages is stored with these bytes in the control state.
 #[test]
 fn an_update_is_stored_in_these_bytes() {
-    let away = Progress::Updated { away_ms: 430, failed: 1 };
-    let failed = Progress::Failed { reason: "bad".to_owned() };
-    let machines = [(NodeId(1), Progress::Ready), (NodeId(2), Progress::Away), (NodeId(3), away), (NodeId(4), failed)];
+    let away = Progress::Updated {
+        away_ms: 430,
+        failed: 1,
+    };
+    let failed = Progress::Failed {
+        reason: "bad".to_owned(),
+    };
+    let machines = [
+        (NodeId(1), Progress::Ready),
+        (NodeId(2), Progress::Away),
+        (NodeId(3), away),
+        (NodeId(4), failed),
+    ];
     let rollout = |stage| Rollout {
         release: "0.3.0".to_owned(),
         before: "0.2.0".to_owned(),
@@ -233,11 +374,21 @@ fn an_update_is_stored_in_these_bytes() {
         stage,
         machines: machines.clone().into(),
     };
-    for (number, stage) in [Stage::Paused, Stage::Going, Stage::Finished].into_iter().enumerate() {
-        let update = Update { newest: "0.3.0".to_owned(), rollout: Some(rollout(stage)) };
+    for (number, stage) in [Stage::Paused, Stage::Going, Stage::Finished]
+        .into_iter()
+        .enumerate()
+    {
+        let update = Update {
+            newest: "0.3.0".to_owned(),
+            rollout: Some(rollout(stage)),
+        };
         let sealed = codec::seal(1, b"update", &update);
         let golden = format!("{HEAD}{number:02x}{MACHINES}");
-        assert!(codec::hex(&sealed).starts_with(&golden), "{}", codec::hex(&sealed));
+        assert!(
+            codec::hex(&sealed).starts_with(&golden),
+            "{}",
+            codec::hex(&sealed)
+        );
         assert_eq!(codec::unseal::<Update>(1, b"update", &sealed), Ok(update));
     }
 }

@@ -16,8 +16,14 @@ pub(super) fn resources(text: &str) -> Vec<Resource> {
     let quoted = text.split('`').skip(1).step_by(2);
     let named = outside.zip(quoted).filter_map(|(before, name)| {
         // A token may have its number before its name.
-        let is_number = |word: &str| word.strip_suffix(',').is_some_and(|it| it.parse::<u64>().is_ok());
-        let word = before.strip_suffix(' ')?.rsplit([' ', '(']).find(|word| !is_number(word))?;
+        let is_number = |word: &str| {
+            word.strip_suffix(',')
+                .is_some_and(|it| it.parse::<u64>().is_ok())
+        };
+        let word = before
+            .strip_suffix(' ')?
+            .rsplit([' ', '('])
+            .find(|word| !is_number(word))?;
         Some(ResourceKind::parse(&word.to_ascii_lowercase())?.named(name))
     });
 
@@ -27,14 +33,24 @@ pub(super) fn resources(text: &str) -> Vec<Resource> {
 }
 
 pub(super) fn number_after(text: &str, phrase: &str) -> Option<u64> {
-    text.split_once(phrase)?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+    text.split_once(phrase)?
+        .1
+        .split(|c: char| !c.is_ascii_digit())
+        .next()?
+        .parse()
+        .ok()
 }
 
 /// `kind` is the name of a timeline entry's kind.
 pub fn event_facts(kind: &str, text: &str) -> EventFacts {
-    let mut facts = EventFacts { resources: resources(text), ..EventFacts::default() };
+    let mut facts = EventFacts {
+        resources: resources(text),
+        ..EventFacts::default()
+    };
     match kind {
-        "ordered" => facts = audit::record(text.split_once(": ").map_or(text, |(_author, what)| what)).into(),
+        "ordered" => {
+            facts = audit::record(text.split_once(": ").map_or(text, |(_author, what)| what)).into()
+        }
         "data_changed" => facts.action = Some(data_action(text)),
         "config_reloaded" => facts.action = Some(AuditAction::Change),
         "leader_changed" => facts.node = number_after(text, "instead of node ").map(NodeId),
@@ -72,5 +88,10 @@ pub fn exit_status(reason: &str) -> Option<i32> {
     if reason.starts_with("SIGKILL") {
         return Some(128 + 9);
     }
-    reason.strip_prefix("exit status ")?.split(':').next()?.parse().ok()
+    reason
+        .strip_prefix("exit status ")?
+        .split(':')
+        .next()?
+        .parse()
+        .ok()
 }

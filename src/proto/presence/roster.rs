@@ -52,19 +52,32 @@ impl Roster {
         for (node, _) in old.iter().flat_map(|old| &old.nodes) {
             self.rows_by_node.entry(*node).and_modify(|rows| *rows -= 1);
         }
-        let Some(version) = version(rows) else { return true };
-        rows.iter().for_each(|row| *self.rows_by_node.entry(row.node).or_default() += 1);
-        self.ids.insert(id.into(), Seen { version, nodes: rows.iter().map(|row| (row.node, row.ttl_ms)).collect() });
+        let Some(version) = version(rows) else {
+            return true;
+        };
+        rows.iter()
+            .for_each(|row| *self.rows_by_node.entry(row.node).or_default() += 1);
+        self.ids.insert(
+            id.into(),
+            Seen {
+                version,
+                nodes: rows.iter().map(|row| (row.node, row.ttl_ms)).collect(),
+            },
+        );
         old.is_none_or(|old| old.version != version)
     }
 
     pub fn count(&self, prefix: &str, is_up: impl Fn(NodeId) -> bool) -> Count {
-        let from_prefix = self.ids.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let from_prefix = self
+            .ids
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let mut count = Count::default();
         for (_, seen) in from_prefix.take_while(|(id, _)| id.starts_with(prefix)) {
             count.ids += 1;
             count.unknown += u64::from(!seen.nodes.iter().any(|(node, _)| is_up(*node)));
-            seen.nodes.iter().for_each(|(node, _)| *count.by_node.entry(*node).or_default() += 1);
+            seen.nodes
+                .iter()
+                .for_each(|(node, _)| *count.by_node.entry(*node).or_default() += 1);
         }
         count
     }
@@ -72,11 +85,18 @@ impl Roster {
     /// The ids with a row that is [abandoned](is_abandoned).
     pub fn abandoned(&self, away_ms: impl Fn(NodeId) -> Option<u64>) -> Vec<Box<str>> {
         let holders = self.rows_by_node.iter().filter(|(_, rows)| **rows > 0);
-        let away: BTreeMap<NodeId, u64> = holders.filter_map(|(node, _)| Some((*node, away_ms(*node)?))).collect();
+        let away: BTreeMap<NodeId, u64> = holders
+            .filter_map(|(node, _)| Some((*node, away_ms(*node)?)))
+            .collect();
         if away.is_empty() {
             return Vec::new();
         }
-        let is_over = |(node, ttl_ms): &(NodeId, u64)| is_abandoned(*ttl_ms, away.get(node).copied());
-        self.ids.iter().filter(|(_, seen)| seen.nodes.iter().any(is_over)).map(|(id, _)| id.clone()).collect()
+        let is_over =
+            |(node, ttl_ms): &(NodeId, u64)| is_abandoned(*ttl_ms, away.get(node).copied());
+        self.ids
+            .iter()
+            .filter(|(_, seen)| seen.nodes.iter().any(is_over))
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 }

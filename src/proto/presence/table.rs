@@ -47,7 +47,14 @@ impl Table {
         let until_ms = now_ms + row.ttl_ms;
         self.first_end_ms = self.first_end_ms.min(until_ms);
         let Some(entry) = self.entries.get_mut(id) else {
-            self.entries.insert(id.into(), Entry { until_ms, known: Known::Doubted, holder: None });
+            self.entries.insert(
+                id.into(),
+                Entry {
+                    until_ms,
+                    known: Known::Doubted,
+                    holder: None,
+                },
+            );
             return false;
         };
         entry.until_ms = until_ms;
@@ -56,7 +63,11 @@ impl Table {
 
     /// Counts an id for the first holder that renews it.
     pub fn assign(&mut self, id: &str, holder: NonZeroU64) {
-        if let Some(entry) = self.entries.get_mut(id).filter(|entry| entry.holder.is_none()) {
+        if let Some(entry) = self
+            .entries
+            .get_mut(id)
+            .filter(|entry| entry.holder.is_none())
+        {
             entry.holder = Some(holder);
             *self.held.entry(holder).or_default() += 1;
         }
@@ -73,7 +84,11 @@ impl Table {
 
     /// Marks the row as stored, unless [`Self::doubt`] was called meanwhile, which may concern a later write.
     pub fn stored(&mut self, id: &str, row: &Row) {
-        if let Some(entry) = self.entries.get_mut(id).filter(|entry| entry.known == Known::Checking) {
+        if let Some(entry) = self
+            .entries
+            .get_mut(id)
+            .filter(|entry| entry.known == Known::Checking)
+        {
             entry.known = Known::Stored(row.digest());
         }
     }
@@ -94,7 +109,9 @@ impl Table {
 
     /// Another node may have removed any of this node's rows.
     pub fn doubt_all(&mut self) {
-        self.entries.values_mut().for_each(|entry| entry.known = Known::Doubted);
+        self.entries
+            .values_mut()
+            .for_each(|entry| entry.known = Known::Doubted);
     }
 
     fn set(&mut self, id: &str, known: Known) {
@@ -118,12 +135,23 @@ impl Table {
         if now_ms < self.first_end_ms {
             return Vec::new();
         }
-        self.first_end_ms = self.entries.values().map(|entry| entry.until_ms).min().unwrap_or(u64::MAX);
-        self.entries.iter().filter(|(_, entry)| entry.until_ms <= now_ms).map(|(id, _)| id.clone()).collect()
+        self.first_end_ms = self
+            .entries
+            .values()
+            .map(|entry| entry.until_ms)
+            .min()
+            .unwrap_or(u64::MAX);
+        self.entries
+            .iter()
+            .filter(|(_, entry)| entry.until_ms <= now_ms)
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     pub fn is_due(&self, id: &str, now_ms: u64) -> bool {
-        self.entries.get(id).is_some_and(|entry| entry.until_ms <= now_ms)
+        self.entries
+            .get(id)
+            .is_some_and(|entry| entry.until_ms <= now_ms)
     }
 
     /// The row is removed. An id that has renewed meanwhile stays, and writes its row again.

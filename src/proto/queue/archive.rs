@@ -28,7 +28,11 @@ pub fn group_of(key: &str) -> Option<&str> {
 }
 
 pub fn row_of(job: Job) -> Row {
-    let mut row = Row { at: job.death.map_or(0, |death| death.at), dead: vec![job], ..Row::default() };
+    let mut row = Row {
+        at: job.death.map_or(0, |death| death.at),
+        dead: vec![job],
+        ..Row::default()
+    };
     row.update_derived_fields();
     row
 }
@@ -53,10 +57,15 @@ impl Row {
     /// The oldest dead jobs, which must move to the archive.
     pub fn jobs_to_archive(&self) -> &[Job] {
         let mut bytes = 0;
-        let staying = self.dead.iter().rev().take(GROUP_DEAD_JOBS_MAX).take_while(|job| {
-            bytes += job.bytes();
-            bytes <= GROUP_BYTES_MAX
-        });
+        let staying = self
+            .dead
+            .iter()
+            .rev()
+            .take(GROUP_DEAD_JOBS_MAX)
+            .take_while(|job| {
+                bytes += job.bytes();
+                bytes <= GROUP_BYTES_MAX
+            });
         self.dead.split_at(self.dead.len() - staying.count()).0
     }
 }

@@ -72,7 +72,12 @@ impl JobId {
     pub fn parse(text: &str) -> Option<Self> {
         let (job, key) = text.split_once('.')?;
         let key = String::from_utf8(codec::from_base64url(key)?).ok()?;
-        (1..=GROUP_NAME_BYTES_MAX).contains(&key.len()).then_some(Self { job: job.try_into().ok()?, key })
+        (1..=GROUP_NAME_BYTES_MAX)
+            .contains(&key.len())
+            .then_some(Self {
+                job: job.try_into().ok()?,
+                key,
+            })
     }
 
     pub fn group(&self) -> Option<&str> {
@@ -83,13 +88,21 @@ impl JobId {
 impl Receipt {
     pub fn parse(text: &str) -> Option<Self> {
         let (id, take) = text.rsplit_once('.')?;
-        Some(Self { take: take.try_into().ok()?, id: JobId::parse(id)? })
+        Some(Self {
+            take: take.try_into().ok()?,
+            id: JobId::parse(id)?,
+        })
     }
 }
 
 impl fmt::Display for JobId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}.{}", self.job.0, codec::base64url(self.key.as_bytes()))
+        write!(
+            f,
+            "{:016x}.{}",
+            self.job.0,
+            codec::base64url(self.key.as_bytes())
+        )
     }
 }
 

@@ -38,14 +38,22 @@ pub struct InvalidJobOption {
 }
 
 fn check(is_valid: bool, field: &'static str, rule: &'static str) -> Result<(), InvalidJobOption> {
-    if is_valid { Ok(()) } else { Err(InvalidJobOption { field, rule }) }
+    if is_valid {
+        Ok(())
+    } else {
+        Err(InvalidJobOption { field, rule })
+    }
 }
 
 pub fn check_group(group: &str) -> Result<(), InvalidJobOption> {
     let is_valid = (1..=GROUP_NAME_BYTES_MAX).contains(&group.len())
         && !group.starts_with(UNGROUPED_PREFIX)
         && !group.contains(char::is_control);
-    check(is_valid, "group", "it has 1 to 256 bytes, no control character, and does not begin with `~`")
+    check(
+        is_valid,
+        "group",
+        "it has 1 to 256 bytes, no control character, and does not begin with `~`",
+    )
 }
 
 pub fn check_duration(field: &'static str, ms: Option<u64>) -> Result<(), InvalidJobOption> {
@@ -53,14 +61,22 @@ pub fn check_duration(field: &'static str, ms: Option<u64>) -> Result<(), Invali
 }
 
 pub fn check_lease(lease_ms: u64) -> Result<(), InvalidJobOption> {
-    check((1000..=12 * 3_600_000).contains(&lease_ms), "lease", "it is between 1s and 12h")
+    check(
+        (1000..=12 * 3_600_000).contains(&lease_ms),
+        "lease",
+        "it is between 1s and 12h",
+    )
 }
 
 impl JobOptions {
     /// Validates the options and the body, and fills in the defaults.
     pub fn build_job(&self, content_type: String, body: &[u8]) -> Result<NewJob, InvalidJobOption> {
         self.group.as_deref().map_or(Ok(()), check_group)?;
-        check(body.len() <= JOB_BYTES_MAX, "job", "it has at most 64 KiB; store the rest in a bucket")?;
+        check(
+            body.len() <= JOB_BYTES_MAX,
+            "job",
+            "it has at most 64 KiB; store the rest in a bucket",
+        )?;
         check_duration("delay", self.delay)?;
         check_duration("ttl", self.ttl)?;
         check_duration("backoff", self.backoff)?;
@@ -72,7 +88,11 @@ impl JobOptions {
             "it counts from the put, so it must be above 0 and above `delay`",
         )?;
         let tries = self.tries.unwrap_or(DEFAULT_TRIES);
-        check((1..=TRIES_MAX).contains(&tries), "tries", "it is between 1 and 1000")?;
+        check(
+            (1..=TRIES_MAX).contains(&tries),
+            "tries",
+            "it is between 1 and 1000",
+        )?;
 
         Ok(NewJob {
             content_type,

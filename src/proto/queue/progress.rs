@@ -33,6 +33,9 @@ impl Progress {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.0.values().map(|result| ENTRY_OVERHEAD_BYTES + escaped_bytes(result)).sum()
+        self.0
+            .values()
+            .map(|result| ENTRY_OVERHEAD_BYTES + escaped_bytes(result))
+            .sum()
     }
 }

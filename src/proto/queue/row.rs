@@ -175,7 +175,11 @@ impl Body {
 
 impl Span {
     pub(super) fn new(from: u64, ms: u64) -> Self {
-        Self { from, ms, again: None }
+        Self {
+            from,
+            ms,
+            again: None,
+        }
     }
 
     pub fn end(self) -> u64 {
@@ -185,7 +189,10 @@ impl Span {
     /// Restarts the span now if its start lies in the future, and undoes that once the clock has caught up. Returns
     /// whether the span changed.
     fn follow_clock(&mut self, now_ms: u64) -> bool {
-        let restart = self.again.filter(|again| !is_in_the_future(*again, now_ms)).unwrap_or(now_ms);
+        let restart = self
+            .again
+            .filter(|again| !is_in_the_future(*again, now_ms))
+            .unwrap_or(now_ms);
         let again = is_in_the_future(self.from, now_ms).then_some(restart);
         std::mem::replace(&mut self.again, again) != again
     }
@@ -204,7 +211,11 @@ impl Job {
     }
 
     pub(super) fn lease(&self) -> Option<Span> {
-        if self.take.is_some() && !self.failed { self.wait } else { None }
+        if self.take.is_some() && !self.failed {
+            self.wait
+        } else {
+            None
+        }
     }
 
     pub fn expires_ms(&self) -> Option<u64> {
@@ -214,7 +225,11 @@ impl Job {
     /// When the job dies unless it finishes first. A running job may outlive its TTL until its lease ends.
     fn dies_at_ms(&self) -> Option<u64> {
         let free_ms = self.lease().map_or(0, Span::end);
-        if self.taken >= self.tries { Some(free_ms) } else { self.expires_ms().map(|at| at.max(free_ms)) }
+        if self.taken >= self.tries {
+            Some(free_ms)
+        } else {
+            self.expires_ms().map(|at| at.max(free_ms))
+        }
     }
 
     /// Why the job must be marked dead at `time`, or `None` if it stays live.
@@ -240,14 +255,21 @@ impl Head {
     /// Reads only the start of a row, because each owner does this for every change.
     pub fn decode(row: &[u8]) -> Option<Self> {
         const JOBS: &[u8] = br#","jobs":"#;
-        let start = row.windows(JOBS.len()).position(|it| it == JOBS).and_then(|end| row.get(..end))?;
+        let start = row
+            .windows(JOBS.len())
+            .position(|it| it == JOBS)
+            .and_then(|end| row.get(..end))?;
         serde_json::from_slice(&[start, b"}"].concat()).ok()
     }
 
     /// The time until a take could succeed, and so is worth a Paxos round. `None` if the row has no job to hand out.
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
         let left_ms = self.ready?.saturating_sub(now_ms.max(self.at));
-        Some(if is_in_the_future(self.at, now_ms) { 0 } else { left_ms })
+        Some(if is_in_the_future(self.at, now_ms) {
+            0
+        } else {
+            left_ms
+        })
     }
 }
 
@@ -258,7 +280,8 @@ impl Row {
 
     /// Returns `None` if the row has no jobs, in which case its key can be deleted.
     pub fn encode(&self) -> Option<Vec<u8>> {
-        (!self.jobs.is_empty() || !self.dead.is_empty()).then(|| serde_json::to_vec(self).unwrap_or_default())
+        (!self.jobs.is_empty() || !self.dead.is_empty())
+            .then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
     /// Like [`Self::advance`], but also takes into account how far the nodes' clocks disagree.
@@ -268,7 +291,10 @@ impl Row {
     }
 
     pub(super) fn time(&self) -> ClusterTime {
-        ClusterTime { now_ms: self.at, doubt_ms: self.doubt_ms }
+        ClusterTime {
+            now_ms: self.at,
+            doubt_ms: self.doubt_ms,
+        }
     }
 
     /// Advances the row to `now_ms`, and marks expired and abandoned jobs as dead. Returns whether the row must be
@@ -276,7 +302,11 @@ impl Row {
     pub fn advance(&mut self, now_ms: u64) -> bool {
         let mut is_changed = is_in_the_future(self.at, now_ms);
         // Small differences between clocks never turn the time of a group back.
-        let now_ms = if is_changed { now_ms } else { now_ms.max(self.at) };
+        let now_ms = if is_changed {
+            now_ms
+        } else {
+            now_ms.max(self.at)
+        };
         self.at = now_ms;
         for wait in self.jobs.iter_mut().filter_map(|job| job.wait.as_mut()) {
             is_changed |= wait.follow_clock(now_ms);
@@ -304,15 +334,24 @@ impl Row {
 
     pub(super) fn mark_dead(&mut self, index: usize, cause: Cause) {
         // The archive's retention period starts at the death, so use the latest time that any clock may show.
-        let death = Death { at: self.time().latest_ms(), cause };
-        self.dead.push(Job { wait: None, death: Some(death), ..self.jobs.remove(index) });
+        let death = Death {
+            at: self.time().latest_ms(),
+            cause,
+        };
+        self.dead.push(Job {
+            wait: None,
+            death: Some(death),
+            ..self.jobs.remove(index)
+        });
     }
 
     /// Ends the lease of the running job and refunds its try, because no worker will report to a restored cluster. The
     /// job can then rerun at once, before the app objects that it called forget the idempotency keys of those calls.
     /// Returns whether a job was running.
     pub fn release_after_restore(&mut self) -> bool {
-        let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else { return false };
+        let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {
+            return false;
+        };
         job.taken = job.taken.saturating_sub(1);
         job.wait = None;
         self.update_derived_fields();
@@ -322,10 +361,18 @@ impl Row {
     /// Recomputes `ready`, `due`, `died` and `displaced` from the jobs.
     pub(super) fn update_derived_fields(&mut self) {
         let previous_job_ended = self.ready.filter(|ready| *ready <= self.at).unwrap_or(0);
-        self.ready =
-            self.jobs.first().map(|first| first.wait.map_or(first.put.min(self.at), Span::end).max(previous_job_ended));
+        self.ready = self.jobs.first().map(|first| {
+            first
+                .wait
+                .map_or(first.put.min(self.at), Span::end)
+                .max(previous_job_ended)
+        });
         self.due = self.jobs.iter().filter_map(Job::dies_at_ms).min();
-        self.died = self.dead.last().and_then(|job| job.death).map(|death| death.at);
+        self.died = self
+            .dead
+            .last()
+            .and_then(|job| job.death)
+            .map(|death| death.at);
 
         if !self.jobs_to_archive().is_empty() {
             self.due = self.died.min(Some(self.at));
@@ -337,7 +384,10 @@ impl Row {
 
     /// The next time at which a job may change its state without a write.
     pub fn next_change_at_ms(&self) -> Option<u64> {
-        let times = self.jobs.iter().flat_map(|job| [job.wait.map(Span::end), job.dies_at_ms(), job.expires_ms()]);
+        let times = self
+            .jobs
+            .iter()
+            .flat_map(|job| [job.wait.map(Span::end), job.dies_at_ms(), job.expires_ms()]);
         times.flatten().filter(|at| *at > self.at).min()
     }
 

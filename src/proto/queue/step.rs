@@ -90,8 +90,17 @@ pub struct LeaseTerms {
 }
 
 impl From<LeaseTerms> for Step {
-    fn from(LeaseTerms { lease_ms, uses_a_try }: LeaseTerms) -> Self {
-        if uses_a_try { Self::Take { lease_ms } } else { Self::Lease { lease_ms } }
+    fn from(
+        LeaseTerms {
+            lease_ms,
+            uses_a_try,
+        }: LeaseTerms,
+    ) -> Self {
+        if uses_a_try {
+            Self::Take { lease_ms }
+        } else {
+            Self::Lease { lease_ms }
+        }
     }
 }
 
@@ -199,17 +208,43 @@ pub enum Reply {
 
 impl Step {
     pub fn new_job(&self) -> Option<&NewJob> {
-        if let Self::Put(new) | Self::PutByJob(new, ..) | Self::PutByDevice(new, _) = self { Some(new) } else { None }
+        if let Self::Put(new) | Self::PutByJob(new, ..) | Self::PutByDevice(new, _) = self {
+            Some(new)
+        } else {
+            None
+        }
     }
 
     /// The step that gives back the job that this one has leased, with its try.
     pub fn release(&self, reply: &Reply) -> Option<Self> {
-        let (Reply::Taken(taken) | Reply::TakenWith { taken, .. }) = reply else { return None };
-        if matches!(self, Self::Take { .. } | Self::ReportAndTake { next: LeaseTerms { uses_a_try: true, .. }, .. }) {
-            return Some(Self::UndoTake { job: taken.job, take: taken.take });
+        let (Reply::Taken(taken) | Reply::TakenWith { taken, .. }) = reply else {
+            return None;
+        };
+        if matches!(
+            self,
+            Self::Take { .. }
+                | Self::ReportAndTake {
+                    next: LeaseTerms {
+                        uses_a_try: true,
+                        ..
+                    },
+                    ..
+                }
+        ) {
+            return Some(Self::UndoTake {
+                job: taken.job,
+                take: taken.take,
+            });
         }
-        let report = Report::Defer { reason: "its take timed out".to_owned(), delay_ms: 0 };
-        Some(Self::Report { job: taken.job, take: taken.take, report })
+        let report = Report::Defer {
+            reason: "its take timed out".to_owned(),
+            delay_ms: 0,
+        };
+        Some(Self::Report {
+            job: taken.job,
+            take: taken.take,
+            report,
+        })
     }
 }
 
@@ -217,7 +252,11 @@ impl Reply {
     pub fn is_a_change(&self) -> bool {
         matches!(
             self,
-            Self::Put(_) | Self::Taken(_) | Self::TakenWith { .. } | Self::Noted | Self::Ordered { jobs: 1.., .. }
+            Self::Put(_)
+                | Self::Taken(_)
+                | Self::TakenWith { .. }
+                | Self::Noted
+                | Self::Ordered { jobs: 1.., .. }
         )
     }
 }
@@ -234,25 +273,38 @@ impl Row {
     /// Applies a [`Step::UndoTake`], and returns whether the row has changed. Call it before [`Self::advance`], which
     /// would kill the job if an outage has outlasted the lease of its last try.
     pub fn undo_take(&mut self, step: &Step) -> bool {
-        let Step::UndoTake { job, take } = step else { return false };
-        self.apply_report(*job, *take, &Report::Release).is_a_change()
+        let Step::UndoTake { job, take } = step else {
+            return false;
+        };
+        self.apply_report(*job, *take, &Report::Release)
+            .is_a_change()
     }
 
     /// Applies a step at the row's time; call [`Self::advance`] first. `tag` becomes the id of the new job or take.
     pub fn apply(&mut self, step: &Step, tag: Tag) -> Reply {
         let reply = match step {
             Step::Put(new) => self.put(new, tag, None, Reserve::None, None),
-            Step::PutByDevice(new, device) => self.put(new, tag, None, Reserve::None, Some(*device)),
-            Step::PutByJob(new, parent_job, reserve) => self.put(new, tag, Some(*parent_job), *reserve, None),
+            Step::PutByDevice(new, device) => {
+                self.put(new, tag, None, Reserve::None, Some(*device))
+            }
+            Step::PutByJob(new, parent_job, reserve) => {
+                self.put(new, tag, Some(*parent_job), *reserve, None)
+            }
             Step::Take { lease_ms } => self.take(*lease_ms, tag, 1),
             Step::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
             Step::Evict(copied) => {
-                let jobs = self.dead.extract_if(.., |job| copied.contains(&job.fingerprint())).count();
+                let jobs = self
+                    .dead
+                    .extract_if(.., |job| copied.contains(&job.fingerprint()))
+                    .count();
                 Reply::Ordered { jobs, left: 0 }
             }
             Step::Revive(json) => serde_json::from_str(json).map_or(Reply::Unreadable, |job| {
                 let is_requeued = self.revive(job);
-                Reply::Ordered { jobs: is_requeued.into(), left: (!is_requeued).into() }
+                Reply::Ordered {
+                    jobs: is_requeued.into(),
+                    left: (!is_requeued).into(),
+                }
             }),
             Step::Report { job, take, report } => {
                 let jobs_before = self.jobs.len();
@@ -263,8 +315,20 @@ impl Row {
                 }
                 reply
             }
-            Step::ReportAndTake { job, take, report, next } => {
-                let reported = self.apply(&Step::Report { job: *job, take: *take, report: report.clone() }, tag);
+            Step::ReportAndTake {
+                job,
+                take,
+                report,
+                next,
+            } => {
+                let reported = self.apply(
+                    &Step::Report {
+                        job: *job,
+                        take: *take,
+                        report: report.clone(),
+                    },
+                    tag,
+                );
                 if !reported.is_a_change() {
                     return reported;
                 }
@@ -286,7 +350,11 @@ impl Row {
 
     /// How full the group is by job count or by bytes, whichever is higher. [`GROUP_BYTES_MAX`] means full.
     pub fn fill_level(&self) -> usize {
-        self.jobs.iter().map(Job::bytes).sum::<usize>().max(self.jobs.len() * (GROUP_BYTES_MAX / GROUP_JOBS_MAX))
+        self.jobs
+            .iter()
+            .map(Job::bytes)
+            .sum::<usize>()
+            .max(self.jobs.len() * (GROUP_BYTES_MAX / GROUP_JOBS_MAX))
     }
 
     /// Whether the group is too full for the largest possible job. JSON escaping can double a job's size.
@@ -305,23 +373,51 @@ impl Row {
 
     fn row_has_room(&self, job: &Job) -> bool {
         self.dead.is_empty()
-            || (self.jobs.len() + self.dead.len() < ROW_JOBS_MAX && self.bytes() + job.bytes() <= ROW_BYTES_MAX)
+            || (self.jobs.len() + self.dead.len() < ROW_JOBS_MAX
+                && self.bytes() + job.bytes() <= ROW_BYTES_MAX)
     }
 
     fn next_sequence_number(&self) -> u64 {
-        self.jobs.iter().chain(&self.dead).map(|job| job.place.saturating_add(1)).max().unwrap_or(0)
+        self.jobs
+            .iter()
+            .chain(&self.dead)
+            .map(|job| job.place.saturating_add(1))
+            .max()
+            .unwrap_or(0)
     }
 
-    fn put(&mut self, new: &NewJob, id: Tag, parent_job: Option<Tag>, reserve: Reserve, device: Option<Tag>) -> Reply {
-        let once = new.name.map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
+    fn put(
+        &mut self,
+        new: &NewJob,
+        id: Tag,
+        parent_job: Option<Tag>,
+        reserve: Reserve,
+        device: Option<Tag>,
+    ) -> Reply {
+        let once = new
+            .name
+            .map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
         let other_dead = self.dead.iter().filter(|job| Some(job.id) != parent_job);
-        if let Some(known) = self.jobs.iter().chain(other_dead).find(|job| once.is_some() && job.once == once) {
-            return if known.body == new.body { Reply::Duplicate(known.id) } else { Reply::NameReused };
+        if let Some(known) = self
+            .jobs
+            .iter()
+            .chain(other_dead)
+            .find(|job| once.is_some() && job.once == once)
+        {
+            return if known.body == new.body {
+                Reply::Duplicate(known.id)
+            } else {
+                Reply::NameReused
+            };
         }
 
         // An app object may repeat its put after the idempotency key is forgotten. Deriving the id from that key lets
         // workers detect the duplicate.
-        let id = if new.since_ms.is_some() { once.unwrap_or(id) } else { id };
+        let id = if new.since_ms.is_some() {
+            once.unwrap_or(id)
+        } else {
+            id
+        };
         let put = new.since_ms.unwrap_or(self.time().latest_ms());
         let job = Job {
             id,
@@ -348,7 +444,11 @@ impl Row {
             return Reply::Full;
         }
 
-        if let Some(first) = self.jobs.first_mut().filter(|it| Mutant::PutRenewsTheLease.is_on() && it.take.is_some()) {
+        if let Some(first) = self
+            .jobs
+            .first_mut()
+            .filter(|it| Mutant::PutRenewsTheLease.is_on() && it.take.is_some())
+        {
             first.wait = first.wait.map(|wait| Span::new(self.at, wait.ms));
         }
         self.jobs.push(job);
@@ -359,8 +459,17 @@ impl Row {
     /// tries.
     fn take(&mut self, lease_ms: u64, take: Tag, tries_used: u32) -> Reply {
         let from_ms = self.time().latest_ms();
-        let eligible_jobs = if Mutant::SkipTheFirstJob.is_on() { 2 } else { 1 };
-        let Some(job) = self.jobs.iter_mut().take(eligible_jobs).find(|job| !job.is_waiting(self.at)) else {
+        let eligible_jobs = if Mutant::SkipTheFirstJob.is_on() {
+            2
+        } else {
+            1
+        };
+        let Some(job) = self
+            .jobs
+            .iter_mut()
+            .take(eligible_jobs)
+            .find(|job| !job.is_waiting(self.at))
+        else {
             return Reply::Nothing;
         };
 
@@ -383,7 +492,11 @@ impl Row {
         if job.progress.is_empty() && job.device.is_none() {
             Reply::Taken(taken)
         } else {
-            Reply::TakenWith { taken, progress: job.progress.clone(), device: job.device }
+            Reply::TakenWith {
+                taken,
+                progress: job.progress.clone(),
+                device: job.device,
+            }
         }
     }
 
@@ -396,26 +509,49 @@ impl Row {
 
         let mut all = self.jobs.iter_mut().chain(&mut self.dead).enumerate();
         let Some((index, job)) = all.find(|(_, job)| job.id == id) else {
-            return if matches!(report, Report::Extend { .. }) { Reply::Stale } else { Reply::Nothing };
+            return if matches!(report, Report::Extend { .. }) {
+                Reply::Stale
+            } else {
+                Reply::Nothing
+            };
         };
 
         match report {
-            _ if job.take != Some(take) && !Mutant::CountAStaleReceipt.is_on() => return Reply::Stale,
-            Report::Fail { .. } | Report::Charge { .. } | Report::Defer { .. } | Report::Release if job.failed => {
+            _ if job.take != Some(take) && !Mutant::CountAStaleReceipt.is_on() => {
+                return Reply::Stale;
+            }
+            Report::Fail { .. }
+            | Report::Charge { .. }
+            | Report::Defer { .. }
+            | Report::Release
+                if job.failed =>
+            {
                 return Reply::Nothing;
             }
             _ if job.failed => return Reply::Stale,
-            Report::Done => [&mut self.jobs, &mut self.dead].into_iter().for_each(|it| it.retain(|job| job.id != id)),
+            Report::Done => [&mut self.jobs, &mut self.dead]
+                .into_iter()
+                .for_each(|it| it.retain(|job| job.id != id)),
             Report::Extend { lease_ms } => {
-                let Some(lease) = job.wait else { return Reply::Stale };
+                let Some(lease) = job.wait else {
+                    return Reply::Stale;
+                };
                 job.wait = Some(Span::new(from_ms, lease_ms.unwrap_or(lease.ms)));
             }
-            Report::Fail { error, delay_ms, retry } => {
-                let doubled_ms = job.backoff.saturating_mul(2_u64.saturating_pow(job.taken.saturating_sub(1)));
+            Report::Fail {
+                error,
+                delay_ms,
+                retry,
+            } => {
+                let doubled_ms = job
+                    .backoff
+                    .saturating_mul(2_u64.saturating_pow(job.taken.saturating_sub(1)));
                 let backoff_ms = doubled_ms.min(BACKOFF_MS_MAX).max(job.backoff);
                 job.failed = true;
                 job.error = may_grow.then(|| error.clone());
-                job.wait = job.wait.map(|_| Span::new(from_ms, delay_ms.unwrap_or(backoff_ms)));
+                job.wait = job
+                    .wait
+                    .map(|_| Span::new(from_ms, delay_ms.unwrap_or(backoff_ms)));
                 if job.death.is_none() && (!retry || job.taken >= job.tries) {
                     self.mark_dead(index, Cause::Failed);
                 }
@@ -425,11 +561,19 @@ impl Row {
                 return self.apply_report(
                     id,
                     take,
-                    &Report::Fail { error: error.clone(), delay_ms: None, retry: true },
+                    &Report::Fail {
+                        error: error.clone(),
+                        delay_ms: None,
+                        retry: true,
+                    },
                 );
             }
             Report::Defer { reason, delay_ms } => {
-                let report = Report::Fail { error: reason.clone(), delay_ms: Some(*delay_ms), retry: true };
+                let report = Report::Fail {
+                    error: reason.clone(),
+                    delay_ms: Some(*delay_ms),
+                    retry: true,
+                };
                 return self.apply_report(id, take, &report);
             }
             Report::Save(_) if !may_grow => return Reply::Full,
@@ -448,36 +592,67 @@ impl Row {
         let is_selected = |job: &Job| which == TargetJobs::All || which == TargetJobs::One(job.id);
         if order == JobCommand::RetryNow {
             let is_delayed = |job: &Job| job.is_waiting(self.at) && job.lease().is_none();
-            let delayed = self.jobs.iter_mut().filter(|job| is_selected(job) && is_delayed(job));
-            return Reply::Ordered { jobs: delayed.filter_map(|job| job.wait.take()).count(), left: 0 };
+            let delayed = self
+                .jobs
+                .iter_mut()
+                .filter(|job| is_selected(job) && is_delayed(job));
+            return Reply::Ordered {
+                jobs: delayed.filter_map(|job| job.wait.take()).count(),
+                left: 0,
+            };
         }
 
-        let list = if order == JobCommand::Cancel { &mut self.jobs } else { &mut self.dead };
+        let list = if order == JobCommand::Cancel {
+            &mut self.jobs
+        } else {
+            &mut self.dead
+        };
         let selected = list.iter().filter(|job| is_selected(job)).count();
         if order != JobCommand::Retry {
             list.retain(|job| !is_selected(job));
-            return Reply::Ordered { jobs: selected, left: 0 };
+            return Reply::Ordered {
+                jobs: selected,
+                left: 0,
+            };
         }
 
         let mut jobs = 0;
-        while let Some(job) = self.dead.iter().filter(|job| is_selected(job)).min_by_key(|job| job.place).cloned()
+        while let Some(job) = self
+            .dead
+            .iter()
+            .filter(|job| is_selected(job))
+            .min_by_key(|job| job.place)
+            .cloned()
             && self.revive(job)
         {
             jobs += 1;
         }
-        Reply::Ordered { jobs, left: selected - jobs }
+        Reply::Ordered {
+            jobs,
+            left: selected - jobs,
+        }
     }
 
     /// Requeues a dead job at the end of the group. Returns false if the group is full. A job can be both in this row
     /// and in the archive, so one that is already live is not added again.
     fn revive(&mut self, job: Job) -> bool {
-        let [is_alive, is_dead] = [&self.jobs, &self.dead].map(|list| list.iter().any(|it| it.id == job.id));
+        let [is_alive, is_dead] =
+            [&self.jobs, &self.dead].map(|list| list.iter().any(|it| it.id == job.id));
         if !is_alive {
             if !self.group_has_room(&job, Reserve::None) || !(is_dead || self.row_has_room(&job)) {
                 return false;
             }
             let (place, put) = (self.next_sequence_number(), self.time().latest_ms());
-            self.jobs.push(Job { place, put, taken: 0, take: None, failed: false, error: None, death: None, ..job });
+            self.jobs.push(Job {
+                place,
+                put,
+                taken: 0,
+                take: None,
+                failed: false,
+                error: None,
+                death: None,
+                ..job
+            });
         }
         self.dead.retain(|it| it.id != job.id);
         true

@@ -67,7 +67,8 @@ impl Entry {
 impl Window {
     /// If the window needs a refill, returns the position after which to search the index.
     pub fn refill_position(&self, now_ms: u64) -> Option<&Position> {
-        (self.rows.len() < REFILL_ROWS_MAX as usize && self.end.0 <= now_ms + SKEW_MS).then_some(&self.end)
+        (self.rows.len() < REFILL_ROWS_MAX as usize && self.end.0 <= now_ms + SKEW_MS)
+            .then_some(&self.end)
     }
 
     /// Extends the window to the position that a search has reached. Pass the search's rows to [`Self::update_row`] next.
@@ -77,31 +78,61 @@ impl Window {
 
     /// Updates the entry of `key` with the head and version of the local row, or removes it if `stored` is `None`.
     pub fn update_row(&mut self, key: Blob, partition: PartitionId, stored: Option<(Head, u64)>) {
-        let old = self.ready_by_key.remove(&key).and_then(|ready| self.rows.remove(&(ready, key.clone())));
-        let Some((head @ Head { ready: Some(ready), .. }, version)) = stored else { return };
+        let old = self
+            .ready_by_key
+            .remove(&key)
+            .and_then(|ready| self.rows.remove(&(ready, key.clone())));
+        let Some((
+            head @ Head {
+                ready: Some(ready), ..
+            },
+            version,
+        )) = stored
+        else {
+            return;
+        };
         if (ready, &key) > (self.end.0, &self.end.1) {
             return;
         }
 
         // Keep the reservation if the version is unchanged: the first Paxos phase of a take rewrites the stored cell
         // with the same value.
-        let reserved_until_ms = old.filter(|old| old.version == version).map_or(0, |old| old.reserved_until_ms);
+        let reserved_until_ms = old
+            .filter(|old| old.version == version)
+            .map_or(0, |old| old.reserved_until_ms);
         self.ready_by_key.insert(key.clone(), ready);
-        self.rows.insert((ready, key), Entry { head, partition, version, reserved_until_ms });
+        self.rows.insert(
+            (ready, key),
+            Entry {
+                head,
+                partition,
+                version,
+                reserved_until_ms,
+            },
+        );
 
         if self.rows.len() > ROWS_MAX
             && let Some(((_, last), _)) = self.rows.pop_last()
         {
             self.ready_by_key.remove(&last);
-            self.end = self.rows.last_key_value().map(|(position, _)| position.clone()).unwrap_or_default();
+            self.end = self
+                .rows
+                .last_key_value()
+                .map(|(position, _)| position.clone())
+                .unwrap_or_default();
         }
     }
 
     /// Returns the oldest ready rows, and reserves those for which this node is the first owner.
     pub fn offer(&mut self, moment: &OfferContext, limit: usize) -> Offer {
         let mut offer = Offer::default();
-        let upcoming = self.rows.iter_mut().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
-        for ((ready, key), entry) in upcoming.filter(|(_, entry)| entry.available_in_ms(moment) == 0) {
+        let upcoming = self
+            .rows
+            .iter_mut()
+            .take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+        for ((ready, key), entry) in
+            upcoming.filter(|(_, entry)| entry.available_in_ms(moment) == 0)
+        {
             if moment.leads.contains(entry.partition) {
                 entry.reserved_until_ms = moment.steady_ms + RESERVATION_MS;
                 offer.own.push(key.clone());
@@ -118,23 +149,32 @@ impl Window {
 
     /// The partition whose first owner should get the next request for an offer. `None` if no row is ready.
     pub fn preferred_partition(&self, moment: &OfferContext) -> Option<PartitionId> {
-        let upcoming = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+        let upcoming = self
+            .rows
+            .iter()
+            .take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
         let available = upcoming.filter(|(_, entry)| entry.available_in_ms(moment) == 0);
         let ((oldest_ms, _), oldest) = available.clone().next()?;
 
         // Groups take turns, so none passes another row or is passed.
         let own = available
             .take(OVERTAKE_ROWS_MAX)
-            .take_while(|((ready, key), _)| *ready <= oldest_ms + OVERTAKE_MS && is_ungrouped(&key.0))
+            .take_while(|((ready, key), _)| {
+                *ready <= oldest_ms + OVERTAKE_MS && is_ungrouped(&key.0)
+            })
             .find(|(_, entry)| moment.leads.contains(entry.partition));
         Some(own.map_or(oldest.partition, |(_, entry)| entry.partition))
     }
 
     /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at [`SKEW_MS`].
     pub fn next_offer_in_ms(&self, moment: &OfferContext) -> u64 {
-        let upcoming = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+        let upcoming = self
+            .rows
+            .iter()
+            .take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
         let own = upcoming.filter(|(_, entry)| moment.leads.contains(entry.partition));
-        own.map(|(_, entry)| entry.available_in_ms(moment)).fold(SKEW_MS, u64::min)
+        own.map(|(_, entry)| entry.available_in_ms(moment))
+            .fold(SKEW_MS, u64::min)
     }
 }
 
@@ -144,24 +184,50 @@ mod tests {
 
     use super::*;
 
-    const NOW: OfferContext = OfferContext { now_ms: 100, steady_ms: 0, leads: Partitions::ALL };
+    const NOW: OfferContext = OfferContext {
+        now_ms: 100,
+        steady_ms: 0,
+        leads: Partitions::ALL,
+    };
 
     fn note(window: &mut Window, (ready, key): &Position, version: u64) {
-        window.update_row(key.clone(), PartitionId(0), Some((Head { ready: Some(*ready), at: 0 }, version)));
+        window.update_row(
+            key.clone(),
+            PartitionId(0),
+            Some((
+                Head {
+                    ready: Some(*ready),
+                    at: 0,
+                },
+                version,
+            )),
+        );
     }
 
     #[test]
     fn a_backlog_larger_than_the_window_is_offered_once_and_in_order() {
-        let all: Vec<Position> = (0..10_000_u64).map(|it| (it * 7 % 5, Blob(it.to_string().into()))).collect();
+        let all: Vec<Position> = (0..10_000_u64)
+            .map(|it| (it * 7 % 5, Blob(it.to_string().into())))
+            .collect();
         let mut window = Window::default();
         window.extend_to((LOOK_AHEAD_MS, Blob::default()));
         all.iter().for_each(|row| note(&mut window, row, 0));
-        assert_eq!((window.rows.len(), window.ready_by_key.len()), (ROWS_MAX, ROWS_MAX));
+        assert_eq!(
+            (window.rows.len(), window.ready_by_key.len()),
+            (ROWS_MAX, ROWS_MAX)
+        );
         let index = BTreeSet::from_iter(all);
         for (_, key) in &index {
             if let Some(after) = window.refill_position(NOW.now_ms).cloned() {
-                let page: Vec<_> = index.iter().filter(|it| **it > after).take(REFILL_ROWS_MAX as usize).collect();
-                window.extend_to(page.last().map_or((LOOK_AHEAD_MS, Blob::default()), |last| (*last).clone()));
+                let page: Vec<_> = index
+                    .iter()
+                    .filter(|it| **it > after)
+                    .take(REFILL_ROWS_MAX as usize)
+                    .collect();
+                window.extend_to(
+                    page.last()
+                        .map_or((LOOK_AHEAD_MS, Blob::default()), |last| (*last).clone()),
+                );
                 page.into_iter().for_each(|row| note(&mut window, row, 0));
             }
             assert_eq!(window.offer(&NOW, 1).own, std::slice::from_ref(key));
@@ -173,17 +239,48 @@ mod tests {
     #[test]
     fn a_local_row_goes_first_only_among_ungrouped_jobs_of_about_the_same_age() {
         let [local, remote] = [0, 1].map(PartitionId);
-        let mut moment = OfferContext { now_ms: 1000, leads: Partitions::default(), ..NOW };
+        let mut moment = OfferContext {
+            now_ms: 1000,
+            leads: Partitions::default(),
+            ..NOW
+        };
         moment.leads.insert(local);
 
-        for (older, younger, ready, preferred) in
-            [("~a", "~b", 100, local), ("~a", "~b", 101, remote), ("a", "~b", 1, remote), ("~a", "b", 1, remote)]
-        {
+        for (older, younger, ready, preferred) in [
+            ("~a", "~b", 100, local),
+            ("~a", "~b", 101, remote),
+            ("a", "~b", 1, remote),
+            ("~a", "b", 1, remote),
+        ] {
             let mut window = Window::default();
             window.extend_to((LOOK_AHEAD_MS, Blob::default()));
-            window.update_row(Blob(older.into()), remote, Some((Head { ready: Some(0), at: 0 }, 0)));
-            window.update_row(Blob(younger.into()), local, Some((Head { ready: Some(ready), at: 0 }, 0)));
-            assert_eq!(window.preferred_partition(&moment), Some(preferred), "{older} {younger} {ready}");
+            window.update_row(
+                Blob(older.into()),
+                remote,
+                Some((
+                    Head {
+                        ready: Some(0),
+                        at: 0,
+                    },
+                    0,
+                )),
+            );
+            window.update_row(
+                Blob(younger.into()),
+                local,
+                Some((
+                    Head {
+                        ready: Some(ready),
+                        at: 0,
+                    },
+                    0,
+                )),
+            );
+            assert_eq!(
+                window.preferred_partition(&moment),
+                Some(preferred),
+                "{older} {younger} {ready}"
+            );
         }
     }
 
@@ -193,7 +290,18 @@ mod tests {
         let mut window = Window::default();
         window.extend_to((LOOK_AHEAD_MS, Blob::default()));
         note(&mut window, &row, 1);
-        assert_eq!(window.offer(&OfferContext { leads: Partitions::default(), ..NOW }, 9).others, [(row.1.clone(), 5)]);
+        assert_eq!(
+            window
+                .offer(
+                    &OfferContext {
+                        leads: Partitions::default(),
+                        ..NOW
+                    },
+                    9
+                )
+                .others,
+            [(row.1.clone(), 5)]
+        );
         assert_eq!(window.offer(&NOW, 9).own.len(), 1);
         note(&mut window, &row, 1);
         assert_eq!(window.next_offer_in_ms(&NOW), RESERVATION_MS);

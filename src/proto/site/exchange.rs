@@ -56,10 +56,14 @@ impl<T: Serialize + DeserializeOwned> Frame<T> {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let frame: Self = codec::unseal(VERSION, CONTEXT, bytes)
-            .map_err(|error| format!("this is no message of a site that this release can read: {error}"))?;
+        let frame: Self = codec::unseal(VERSION, CONTEXT, bytes).map_err(|error| {
+            format!("this is no message of a site that this release can read: {error}")
+        })?;
         if frame.level > Level::NEWEST {
-            return Err(format!("one site uses format level {}; update the other site", frame.level.0));
+            return Err(format!(
+                "one site uses format level {}; update the other site",
+                frame.level.0
+            ));
         }
         Ok(frame)
     }
@@ -75,7 +79,10 @@ pub struct Floors {
 impl Floors {
     /// None if the partition has changed owners since.
     pub fn of(&self, partition: PartitionId, epoch: u64) -> Option<u64> {
-        self.by_partition.get(usize::from(partition.0)).copied().filter(|_| epoch <= self.layout)
+        self.by_partition
+            .get(usize::from(partition.0))
+            .copied()
+            .filter(|_| epoch <= self.layout)
     }
 }
 
@@ -92,9 +99,13 @@ impl Wanted {
     pub fn of(changes: impl Iterator<Item = (String, Change)>) -> Vec<Self> {
         let mut keys: BTreeMap<(String, Blob), Vec<Dot>> = BTreeMap::new();
         for (bucket, change) in changes.filter(|(_, change)| change.cause != Cause::Site) {
-            keys.entry((bucket, change.key)).or_default().push(change.version.dot);
+            keys.entry((bucket, change.key))
+                .or_default()
+                .push(change.version.dot);
         }
-        keys.into_iter().map(|((bucket, key), dots)| Self { bucket, key, dots }).collect()
+        keys.into_iter()
+            .map(|((bucket, key), dots)| Self { bucket, key, dots })
+            .collect()
     }
 }
 
@@ -109,7 +120,10 @@ pub struct Parcel {
 impl Parcel {
     /// A generous estimate.
     pub fn approx_size(&self) -> usize {
-        self.objects.iter().map(|(wanted, object)| wanted.key.0.len() + object.approx_size()).sum()
+        self.objects
+            .iter()
+            .map(|(wanted, object)| wanted.key.0.len() + object.approx_size())
+            .sum()
     }
 }
 
@@ -144,11 +158,27 @@ pub fn tombstone_kept_ms(object: &Object, now_ms: u64) -> u64 {
 }
 
 /// What a received object changes here, for the sinks of this site.
-pub fn changes(key: &Blob, held: &Object, received: &Object, kind: Kind, logged_ms: u64) -> Vec<Change> {
+pub fn changes(
+    key: &Blob,
+    held: &Object,
+    received: &Object,
+    kind: Kind,
+    logged_ms: u64,
+) -> Vec<Change> {
     let merged = merge::merge(held, received, kind);
-    let is_gone = |old: &&Sibling| kind == Kind::Siblings && merged.siblings.iter().all(|kept| kept.dot != old.dot);
-    let replaces: Vec<(Stamp, Dot)> = held.siblings.iter().filter(is_gone).map(|old| (old.stamp, old.dot)).collect();
-    let new = merged.siblings.iter().filter(|sibling| held.siblings.iter().all(|old| old.dot != sibling.dot));
+    let is_gone = |old: &&Sibling| {
+        kind == Kind::Siblings && merged.siblings.iter().all(|kept| kept.dot != old.dot)
+    };
+    let replaces: Vec<(Stamp, Dot)> = held
+        .siblings
+        .iter()
+        .filter(is_gone)
+        .map(|old| (old.stamp, old.dot))
+        .collect();
+    let new = merged
+        .siblings
+        .iter()
+        .filter(|sibling| held.siblings.iter().all(|old| old.dot != sibling.dot));
     let change = |version: &Sibling| Change {
         key: key.clone(),
         version: version.clone(),
@@ -208,7 +238,8 @@ pub struct Compared {
 impl Compared {
     /// Compares two pages that begin at the same key. If `theirs` ends earlier, both count only up to there.
     pub fn add(&mut self, mine: &Page, theirs: &Page) {
-        let in_range = |row: &&(Blob, u64)| theirs.until.as_ref().is_none_or(|until| row.0 <= *until);
+        let in_range =
+            |row: &&(Blob, u64)| theirs.until.as_ref().is_none_or(|until| row.0 <= *until);
         let mut here = mine.rows.iter().take_while(in_range).peekable();
         let mut there = theirs.rows.iter().peekable();
         loop {
@@ -219,12 +250,15 @@ impl Compared {
             };
             let one = here.next_if(|_| order.is_le());
             let other = there.next_if(|_| order.is_ge());
-            let Some((key, _)) = one.or(other) else { return };
+            let Some((key, _)) = one.or(other) else {
+                return;
+            };
             self.keys_here += u64::from(one.is_some());
             self.keys_there += u64::from(other.is_some());
             self.differing += u64::from(one != other);
             if one != other && self.named.len() < NAMED_MAX {
-                self.named.push((key.clone(), one.is_some(), other.is_some()));
+                self.named
+                    .push((key.clone(), one.is_some(), other.is_some()));
             }
         }
     }
@@ -232,8 +266,17 @@ impl Compared {
     /// As the other site sees it.
     #[must_use]
     pub fn reversed(self) -> Self {
-        let named = self.named.into_iter().map(|(key, here, there)| (key, there, here)).collect();
-        Self { keys_here: self.keys_there, keys_there: self.keys_here, named, ..self }
+        let named = self
+            .named
+            .into_iter()
+            .map(|(key, here, there)| (key, there, here))
+            .collect();
+        Self {
+            keys_here: self.keys_there,
+            keys_there: self.keys_here,
+            named,
+            ..self
+        }
     }
 }
 
@@ -328,7 +371,9 @@ pub enum News {
 
 /// A lower bound on the difference of two clocks. The other was read between `sent_ms` and `back_ms` of this one.
 pub fn skew_ms(sent_ms: u64, back_ms: u64, theirs_ms: u64) -> u64 {
-    sent_ms.saturating_sub(theirs_ms).max(theirs_ms.saturating_sub(back_ms))
+    sent_ms
+        .saturating_sub(theirs_ms)
+        .max(theirs_ms.saturating_sub(back_ms))
 }
 
 /// How far the other site's time is ahead, if this measurement rules out the offset `known_ms`. The other clock was read
@@ -336,5 +381,9 @@ pub fn skew_ms(sent_ms: u64, back_ms: u64, theirs_ms: u64) -> u64 {
 pub fn new_clock_offset(known_ms: i64, sent_ms: u64, back_ms: u64, theirs_ms: u64) -> Option<i64> {
     let [sent, back] = [sent_ms, back_ms].map(|own_ms| own_ms.saturating_add_signed(known_ms));
     let is_ruled_out = skew_ms(sent, back, theirs_ms) > CLOCK_OFFSET_TOLERANCE_MS;
-    is_ruled_out.then(|| theirs_ms.wrapping_sub(sent_ms.midpoint(back_ms)).cast_signed())
+    is_ruled_out.then(|| {
+        theirs_ms
+            .wrapping_sub(sent_ms.midpoint(back_ms))
+            .cast_signed()
+    })
 }

@@ -72,7 +72,9 @@ pub fn obstacle(here: Contents, there: Contents) -> Option<Obstacle> {
         (false, false) => None,
         (false, true) => Some(Obstacle::OnlyDeletesHere),
         (true, false) => Some(Obstacle::OnlyDeletesThere),
-        (true, true) if here.set_numbers && there.adds || there.set_numbers && here.adds => Some(Obstacle::Counters),
+        (true, true) if here.set_numbers && there.adds || there.set_numbers && here.adds => {
+            Some(Obstacle::Counters)
+        }
         (true, true) => Some(Obstacle::ValuesOnBoth),
     }
 }
@@ -98,7 +100,9 @@ impl Obstacle {
                  the bucket on the site with the older data, after an export if you need its records"
             ),
             Self::Ttl => {
-                format!("map `{bucket}` has records that expire; {NO_TTL}; write them without one, or let them end")
+                format!(
+                    "map `{bucket}` has records that expire; {NO_TTL}; write them without one, or let them end"
+                )
             }
         }
     }

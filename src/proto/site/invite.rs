@@ -28,20 +28,33 @@ impl Code {
         let direction = terms.direction.reversed().name();
         let code = codec::seal(VERSION, CONTEXT, self);
         let code = codec::base64url(&code);
-        format!("ringfort site link --bucket {} --direction {direction} {PREFIX}{code}", buckets.join(","))
+        format!(
+            "ringfort site link --bucket {} --direction {direction} {PREFIX}{code}",
+            buckets.join(",")
+        )
     }
 
     /// Ignores white space, which mail programs add.
     pub fn parse(text: &str) -> Option<Self> {
         let text: String = text.split_whitespace().collect();
-        codec::unseal(VERSION, CONTEXT, &codec::from_base64url(text.strip_prefix(PREFIX)?)?).ok()
+        codec::unseal(
+            VERSION,
+            CONTEXT,
+            &codec::from_base64url(text.strip_prefix(PREFIX)?)?,
+        )
+        .ok()
     }
 }
 
 /// The buckets, the direction and the code of a whole line.
 pub fn split_line(line: &str) -> Option<(Vec<String>, Direction, &str)> {
     let (options, code) = line.split_at(line.rfind(PREFIX)?);
-    let value = |option| options.split_whitespace().skip_while(|word| *word != option).nth(1);
+    let value = |option| {
+        options
+            .split_whitespace()
+            .skip_while(|word| *word != option)
+            .nth(1)
+    };
     let buckets = value("--bucket")?.split(',').map(str::to_owned).collect();
     Some((buckets, Direction::named(value("--direction")?)?, code))
 }

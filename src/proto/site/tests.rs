@@ -15,13 +15,21 @@ use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId, PartitionId};
 
 fn terms(buckets: &[&str], direction: Direction) -> Terms {
-    Terms { buckets: buckets.iter().map(|name| (*name).to_owned()).collect(), direction, behind_ms: 1000 }
+    Terms {
+        buckets: buckets.iter().map(|name| (*name).to_owned()).collect(),
+        direction,
+        behind_ms: 1000,
+    }
 }
 
 fn dial() -> Dial {
     let addresses = vec!["https://a:1".to_owned()];
     let secret = Secret::new("s".to_owned());
-    Dial { addresses, authority: Some(blob("ca")), secret }
+    Dial {
+        addresses,
+        authority: Some(blob("ca")),
+        secret,
+    }
 }
 
 fn blob(text: &str) -> Blob {
@@ -29,15 +37,41 @@ fn blob(text: &str) -> Blob {
 }
 
 fn link(other: u128, terms: Terms, kind: Kind) -> Command {
-    let theirs =
-        terms.buckets.iter().map(|name| (name.clone(), Definition { kind, ..Definition::default() })).collect();
-    let link = Box::new(Link { other: ClusterId(other), terms, role: Role::Calls(dial()), since_ms: 5 });
-    Command::Site(SiteCommand::Link { link, theirs, invite: None, is_new_there: false })
+    let theirs = terms
+        .buckets
+        .iter()
+        .map(|name| {
+            (
+                name.clone(),
+                Definition {
+                    kind,
+                    ..Definition::default()
+                },
+            )
+        })
+        .collect();
+    let link = Box::new(Link {
+        other: ClusterId(other),
+        terms,
+        role: Role::Calls(dial()),
+        since_ms: 5,
+    });
+    Command::Site(SiteCommand::Link {
+        link,
+        theirs,
+        invite: None,
+        is_new_there: false,
+    })
 }
 
 fn begun() -> State {
     let mut state = State::default();
-    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
+    let birth = ClusterIdentity {
+        cluster: ClusterId(1),
+        node: NodeId(1),
+        at_ms: 1,
+        context_secret: [0; 32],
+    };
     state.apply(Command::Begin(birth)).unwrap();
     state.sections.format = Level::OLDEST.format();
     state
@@ -46,88 +80,218 @@ fn begun() -> State {
 #[test]
 fn a_link_only_grows_and_a_refusal_changes_nothing() {
     let mut state = begun();
-    state.apply(link(2, terms(&["b"], Direction::Both), Kind::Lww)).unwrap();
+    state
+        .apply(link(2, terms(&["b"], Direction::Both), Kind::Lww))
+        .unwrap();
     assert!(state.sink(SITE).is_ok() && state.buckets.contains_key("b"));
     let before = state.clone();
     for (command, why) in [
-        (link(3, terms(&["b"], Direction::Both), Kind::Lww), "two sites"),
-        (link(1, terms(&["b"], Direction::Both), Kind::Lww), "other cluster"),
-        (link(2, terms(&["a", "b"], Direction::Both), Kind::Siblings), "of kind"),
-        (link(2, terms(&["a"], Direction::Both), Kind::Lww), "keeps its"),
-        (link(2, terms(&["b"], Direction::Send), Kind::Lww), "keeps its"),
-        (link(2, terms(&["b", "~log.1"], Direction::Both), Kind::Lww), "no bucket name"),
-        (Command::RemoveBucket { name: "b".to_owned() }, "site rm"),
+        (
+            link(3, terms(&["b"], Direction::Both), Kind::Lww),
+            "two sites",
+        ),
+        (
+            link(1, terms(&["b"], Direction::Both), Kind::Lww),
+            "other cluster",
+        ),
+        (
+            link(2, terms(&["a", "b"], Direction::Both), Kind::Siblings),
+            "of kind",
+        ),
+        (
+            link(2, terms(&["a"], Direction::Both), Kind::Lww),
+            "keeps its",
+        ),
+        (
+            link(2, terms(&["b"], Direction::Send), Kind::Lww),
+            "keeps its",
+        ),
+        (
+            link(2, terms(&["b", "~log.1"], Direction::Both), Kind::Lww),
+            "no bucket name",
+        ),
+        (
+            Command::RemoveBucket {
+                name: "b".to_owned(),
+            },
+            "site rm",
+        ),
     ] {
         let refused = state.apply(command).unwrap_err().to_string();
         assert!(refused.contains(why) && state == before, "{refused}");
     }
-    state.apply(link(2, terms(&["a", "b"], Direction::Both), Kind::Lww)).unwrap();
+    state
+        .apply(link(2, terms(&["a", "b"], Direction::Both), Kind::Lww))
+        .unwrap();
     assert_eq!(state.sink(SITE).unwrap().feeds.len(), 2);
     state.apply(Command::Site(SiteCommand::Remove)).unwrap();
-    state.apply(link(3, terms(&["b"], Direction::Receive), Kind::Lww)).unwrap();
-    assert!(state.sink(SITE).is_err() && state.apply(Command::RemoveBucket { name: "b".to_owned() }).is_err());
+    state
+        .apply(link(3, terms(&["b"], Direction::Receive), Kind::Lww))
+        .unwrap();
+    assert!(
+        state.sink(SITE).is_err()
+            && state
+                .apply(Command::RemoveBucket {
+                    name: "b".to_owned()
+                })
+                .is_err()
+    );
 }
 
 #[test]
 fn stored_and_sent_forms_keep_their_bytes() {
     let mut state = begun();
     let terms = terms(&["a"], Direction::Send);
-    let invite = Command::Site(SiteCommand::Invite(Invite { hash: [7; 32], expires_ms: 9, terms: terms.clone() }));
-    let commands = [link(2, terms.clone(), Kind::Lww), invite, Command::Site(SiteCommand::Remove)];
-    commands.iter().take(2).for_each(|command| assert!(state.apply(command.clone()).is_ok()));
-    assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(), state);
-    let wanted = Wanted { bucket: "a".to_owned(), key: blob("k"), dots: vec![dot(1)] };
-    let parcel = exchange::Parcel { objects: vec![(wanted, object(&[1], &[1]))], steady_ms: 3 };
-    let body = exchange::Call::Deliver(Some((Floors { layout: 4, by_partition: vec![5] }, parcel)));
+    let invite = Command::Site(SiteCommand::Invite(Invite {
+        hash: [7; 32],
+        expires_ms: 9,
+        terms: terms.clone(),
+    }));
+    let commands = [
+        link(2, terms.clone(), Kind::Lww),
+        invite,
+        Command::Site(SiteCommand::Remove),
+    ];
+    commands
+        .iter()
+        .take(2)
+        .for_each(|command| assert!(state.apply(command.clone()).is_ok()));
+    assert_eq!(
+        postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(),
+        state
+    );
+    let wanted = Wanted {
+        bucket: "a".to_owned(),
+        key: blob("k"),
+        dots: vec![dot(1)],
+    };
+    let parcel = exchange::Parcel {
+        objects: vec![(wanted, object(&[1], &[1]))],
+        steady_ms: 3,
+    };
+    let body = exchange::Call::Deliver(Some((
+        Floors {
+            layout: 4,
+            by_partition: vec![5],
+        },
+        parcel,
+    )));
     let bytes = [
         postcard::to_vec(&commands).unwrap(),
         postcard::to_vec(&state.sections.site).unwrap(),
-        Frame { cluster: ClusterId(1), level: Level(1), body }.encode(),
+        Frame {
+            cluster: ClusterId(1),
+            level: Level(1),
+            body,
+        }
+        .encode(),
     ];
     let mut lines = bytes.map(|bytes| codec::hex(&bytes)).to_vec();
-    lines.push(Code { cluster: ClusterId(1), dial: dial() }.line(&terms));
-    assert_eq!(lines, include_str!("golden_v1.hex").lines().collect::<Vec<_>>());
+    lines.push(
+        Code {
+            cluster: ClusterId(1),
+            dial: dial(),
+        }
+        .line(&terms),
+    );
+    assert_eq!(
+        lines,
+        include_str!("golden_v1.hex").lines().collect::<Vec<_>>()
+    );
 }
 
 #[test]
 fn a_line_survives_a_mail_program_and_a_damaged_one_is_refused() {
-    let code = Code { cluster: ClusterId(1), dial: dial() };
+    let code = Code {
+        cluster: ClusterId(1),
+        dial: dial(),
+    };
     let line = code.line(&terms(&["a", "ringfort-site-b"], Direction::Send));
     let (buckets, direction, text) = invite::split_line(&line).unwrap();
-    assert_eq!((buckets.join(" ").as_str(), direction), ("a ringfort-site-b", Direction::Receive));
+    assert_eq!(
+        (buckets.join(" ").as_str(), direction),
+        ("a ringfort-site-b", Direction::Receive)
+    );
     let (head, tail) = text.split_at(30);
     assert_eq!(Code::parse(&format!("{head}\r\n {tail}")), Some(code));
-    assert_eq!((Code::parse(head), Code::parse(&format!("{head}AAAA{tail}"))), (None, None));
-    let newer = Frame { cluster: ClusterId(1), level: Level(Level::NEWEST.0 + 1), body: 0_u8 };
-    assert!(Frame::<u8>::decode(&newer.encode()).unwrap_err().contains("update"));
+    assert_eq!(
+        (Code::parse(head), Code::parse(&format!("{head}AAAA{tail}"))),
+        (None, None)
+    );
+    let newer = Frame {
+        cluster: ClusterId(1),
+        level: Level(Level::NEWEST.0 + 1),
+        body: 0_u8,
+    };
+    assert!(
+        Frame::<u8>::decode(&newer.encode())
+            .unwrap_err()
+            .contains("update")
+    );
 }
 
 fn dot(actor: u64) -> Dot {
-    Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(actor) }, counter: 1 }
+    Dot {
+        actor: Actor {
+            node: NodeId(1),
+            incarnation: Incarnation(actor),
+        },
+        counter: 1,
+    }
 }
 
 fn object(seen: &[u64], held: &[u64]) -> Object {
-    let sibling = |n: &u64| Sibling { dot: dot(*n), stamp: Stamp(*n), expires_ms: None, content: Content::Tombstone };
-    let mut object = Object { siblings: held.iter().map(sibling).collect(), ..Object::default() };
+    let sibling = |n: &u64| Sibling {
+        dot: dot(*n),
+        stamp: Stamp(*n),
+        expires_ms: None,
+        content: Content::Tombstone,
+    };
+    let mut object = Object {
+        siblings: held.iter().map(sibling).collect(),
+        ..Object::default()
+    };
     seen.iter().for_each(|n| object.context.add_run(dot(*n)));
     object
 }
 
 #[test]
 fn only_new_versions_are_logged_and_none_goes_back() {
-    let changes = |held: &Object, received: &Object, kind| exchange::changes(&blob("k"), held, received, kind, 0);
+    let changes = |held: &Object, received: &Object, kind| {
+        exchange::changes(&blob("k"), held, received, kind, 0)
+    };
     let held = object(&[1, 2], &[1, 2]);
     let received = object(&[1, 3], &[3]);
     let new = changes(&held, &received, Kind::Siblings);
-    assert_eq!((new.len(), new[0].version.dot, &new[0].replaces), (1, dot(3), &vec![(Stamp(1), dot(1))]));
+    assert_eq!(
+        (new.len(), new[0].version.dot, &new[0].replaces),
+        (1, dot(3), &vec![(Stamp(1), dot(1))])
+    );
     assert_eq!(changes(&received, &received, Kind::Siblings), []);
-    assert_eq!(changes(&received, &object(&[2], &[2]), Kind::Lww), [], "it lost");
-    let own = crate::log::change::Change { cause: Cause::Copy, ..new[0].clone() };
-    assert_eq!(Wanted::of(new.into_iter().map(|change| ("a".to_owned(), change))), []);
-    let wanted = Wanted::of([own.clone(), own].into_iter().map(|change| ("a".to_owned(), change)));
+    assert_eq!(
+        changes(&received, &object(&[2], &[2]), Kind::Lww),
+        [],
+        "it lost"
+    );
+    let own = crate::log::change::Change {
+        cause: Cause::Copy,
+        ..new[0].clone()
+    };
+    assert_eq!(
+        Wanted::of(new.into_iter().map(|change| ("a".to_owned(), change))),
+        []
+    );
+    let wanted = Wanted::of(
+        [own.clone(), own]
+            .into_iter()
+            .map(|change| ("a".to_owned(), change)),
+    );
     assert!(
         wanted.len() == 1
-            && wanted[0].dots.iter().all(|dot| received.context.covers(*dot) && !held.context.covers(*dot))
+            && wanted[0]
+                .dots
+                .iter()
+                .all(|dot| received.context.covers(*dot) && !held.context.covers(*dot))
     );
     assert!(exchange::is_sound(&held, Kind::Siblings) && !exchange::is_sound(&held, Kind::Lww));
     assert!(!exchange::is_sound(&object(&[1], &[2]), Kind::Lww));
@@ -135,23 +299,44 @@ fn only_new_versions_are_logged_and_none_goes_back() {
 
 #[test]
 fn floors_end_with_their_layout_and_delay_is_no_skew() {
-    let floors = Floors { layout: 4, by_partition: vec![7] };
-    assert_eq!([(0, 4), (0, 5), (1, 4)].map(|(at, epoch)| floors.of(PartitionId(at), epoch)), [Some(7), None, None]);
-    assert_eq!([50, 150, 230].map(|theirs| exchange::skew_ms(100, 200, theirs)), [50, 0, 30]);
+    let floors = Floors {
+        layout: 4,
+        by_partition: vec![7],
+    };
+    assert_eq!(
+        [(0, 4), (0, 5), (1, 4)].map(|(at, epoch)| floors.of(PartitionId(at), epoch)),
+        [Some(7), None, None]
+    );
+    assert_eq!(
+        [50, 150, 230].map(|theirs| exchange::skew_ms(100, 200, theirs)),
+        [50, 0, 30]
+    );
 }
 
 #[test]
 fn pages_are_compared_as_far_as_both_reach() {
     let page = |rows: &[(&str, u64)], until: Option<&str>| Page {
-        rows: rows.iter().map(|(key, print)| (blob(key), *print)).collect(),
+        rows: rows
+            .iter()
+            .map(|(key, print)| (blob(key), *print))
+            .collect(),
         until: until.map(blob),
     };
     let mut compared = Compared::default();
-    compared
-        .add(&page(&[("a", 1), ("b", 1), ("d", 1), ("z", 1)], None), &page(&[("b", 2), ("c", 1), ("d", 1)], Some("e")));
-    assert_eq!((compared.keys_here, compared.keys_there, compared.differing), (3, 3, 3));
+    compared.add(
+        &page(&[("a", 1), ("b", 1), ("d", 1), ("z", 1)], None),
+        &page(&[("b", 2), ("c", 1), ("d", 1)], Some("e")),
+    );
+    assert_eq!(
+        (compared.keys_here, compared.keys_there, compared.differing),
+        (3, 3, 3)
+    );
     assert_eq!(
         compared.reversed().named,
-        [(blob("a"), false, true), (blob("b"), true, true), (blob("c"), true, false)]
+        [
+            (blob("a"), false, true),
+            (blob("b"), true, true),
+            (blob("c"), true, false)
+        ]
     );
 }

@@ -54,10 +54,13 @@ pub struct TableOptions {
 impl TableOptions {
     pub fn check(&self) -> Result<(), String> {
         if self.skip_footer > Some(FOOTER_ROWS_MAX) {
-            return Err(format!("skip_footer: a footer has at most {FOOTER_ROWS_MAX} rows"));
+            return Err(format!(
+                "skip_footer: a footer has at most {FOOTER_ROWS_MAX} rows"
+            ));
         }
-        let is_wrong =
-            |names: &String| names.len() > COLUMN_NAMES_BYTES_MAX || names.split(',').any(|it| it.trim().is_empty());
+        let is_wrong = |names: &String| {
+            names.len() > COLUMN_NAMES_BYTES_MAX || names.split(',').any(|it| it.trim().is_empty())
+        };
         if self.no_header.as_ref().is_some_and(is_wrong) {
             return Err(format!(
                 "no_header: name each column, as in `id,name`, with at most {COLUMN_NAMES_BYTES_MAX} bytes"
@@ -139,12 +142,26 @@ impl Document {
         if restore::is_marker(&self.bucket) {
             return Err(invalid("bucket", "this name is reserved for restores"));
         }
-        for (field, text) in [("key", &self.key), ("encoding", &self.encoding), ("sheet", &self.sheet)] {
-            if text.as_ref().is_some_and(|text| !(1..=TASK_TEXT_BYTES_MAX).contains(&text.len())) {
-                return Err(invalid(field, format!("must have 1 to {TASK_TEXT_BYTES_MAX} bytes")));
+        for (field, text) in [
+            ("key", &self.key),
+            ("encoding", &self.encoding),
+            ("sheet", &self.sheet),
+        ] {
+            if text
+                .as_ref()
+                .is_some_and(|text| !(1..=TASK_TEXT_BYTES_MAX).contains(&text.len()))
+            {
+                return Err(invalid(
+                    field,
+                    format!("must have 1 to {TASK_TEXT_BYTES_MAX} bytes"),
+                ));
             }
         }
-        let percent = self.max_removed.map_or(Ok(MAX_REMOVED_DEFAULT), u8::try_from).ok().filter(|it| *it <= 100);
+        let percent = self
+            .max_removed
+            .map_or(Ok(MAX_REMOVED_DEFAULT), u8::try_from)
+            .ok()
+            .filter(|it| *it <= 100);
         let definition = Definition {
             from: self.from.clone(),
             bucket: self.bucket.clone(),
@@ -155,14 +172,28 @@ impl Document {
             separator: self.separator.as_deref().map(separator).transpose()?,
             sheet: self.sheet.clone(),
             skip_lines: self.skip_lines,
-            table: TableOptions { no_header: self.no_header.clone(), skip_footer: self.skip_footer },
-            max_removed: percent.ok_or_else(|| invalid("max_removed", "is a percentage from 0 to 100"))?,
+            table: TableOptions {
+                no_header: self.no_header.clone(),
+                skip_footer: self.skip_footer,
+            },
+            max_removed: percent
+                .ok_or_else(|| invalid("max_removed", "is a percentage from 0 to 100"))?,
         };
         definition.check_from()?;
-        definition.table.check().map_err(|why| Reason::Invalid.because(why))?;
+        definition
+            .table
+            .check()
+            .map_err(|why| Reason::Invalid.because(why))?;
         let secret = self.secret.as_ref().map_or("", Secret::reveal);
-        if secret.len() > SECRET_BYTES_MAX || !secret.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
-            return Err(invalid("secret", format!("must be one line of at most {SECRET_BYTES_MAX} ASCII characters")));
+        if secret.len() > SECRET_BYTES_MAX
+            || !secret
+                .bytes()
+                .all(|byte| byte == b' ' || byte.is_ascii_graphic())
+        {
+            return Err(invalid(
+                "secret",
+                format!("must be one line of at most {SECRET_BYTES_MAX} ASCII characters"),
+            ));
         }
         if !secret.is_empty() && definition.origin().is_none() {
             return Err(invalid("secret", "goes with a URL only"));
@@ -172,10 +203,17 @@ impl Document {
 
     /// The task that runs the source `name`.
     pub fn task(&self, name: &str) -> Result<task::Definition, Refused> {
-        check_bucket_name(name)
-            .map_err(|_rule| invalid("name", "use a-z, 0-9, `.`, `_` and `-`, as in the name of a bucket"))?;
+        check_bucket_name(name).map_err(|_rule| {
+            invalid(
+                "name",
+                "use a-z, 0-9, `.`, `_` and `-`, as in the name of a bucket",
+            )
+        })?;
         if self.every.is_some() == self.cron.is_some() {
-            return Err(invalid("schedule", "give exactly one of `every` and `cron`"));
+            return Err(invalid(
+                "schedule",
+                "give exactly one of `every` and `cron`",
+            ));
         }
         let task = task::Document {
             every: self.every.clone(),
@@ -193,38 +231,62 @@ fn separator(text: &str) -> Result<u8, Refused> {
     match text.as_bytes() {
         b"tab" | b"\t" => Ok(b'\t'),
         [one] if one.is_ascii_punctuation() && *one != b'"' => Ok(*one),
-        _ => Err(invalid("separator", "is one character such as `;`, or `tab`")),
+        _ => Err(invalid(
+            "separator",
+            "is one character such as `;`, or `tab`",
+        )),
     }
 }
 
 impl Definition {
     fn check_from(&self) -> Result<(), Refused> {
-        if !(1..=FROM_BYTES_MAX).contains(&self.from.len()) || self.from.contains(char::is_control) {
-            return Err(invalid("from", format!("give a URL or a file in one line of at most {FROM_BYTES_MAX} bytes")));
+        if !(1..=FROM_BYTES_MAX).contains(&self.from.len()) || self.from.contains(char::is_control)
+        {
+            return Err(invalid(
+                "from",
+                format!("give a URL or a file in one line of at most {FROM_BYTES_MAX} bytes"),
+            ));
         }
         match self.origin() {
-            None if self.from.contains("://") => Err(invalid("from", "a URL begins with http:// or https://")),
-            None if self.from.split('/').any(|part| part == "..") => Err(invalid("from", "a path cannot contain `..`")),
+            None if self.from.contains("://") => {
+                Err(invalid("from", "a URL begins with http:// or https://"))
+            }
+            None if self.from.split('/').any(|part| part == "..") => {
+                Err(invalid("from", "a path cannot contain `..`"))
+            }
             Some(_) | None => Ok(()),
         }
     }
 
     /// The scheme, host and port of a URL; none for a file.
     pub fn origin(&self) -> Option<&str> {
-        let rest = self.from.strip_prefix("http://").or_else(|| self.from.strip_prefix("https://"))?;
+        let rest = self
+            .from
+            .strip_prefix("http://")
+            .or_else(|| self.from.strip_prefix("https://"))?;
         let path = rest.find(['/', '?', '#']).map_or(0, |at| rest.len() - at);
         self.from.get(..self.from.len() - path)
     }
 
     /// `from` without a URL's query, which may hold a secret.
     pub fn public_from(&self) -> &str {
-        self.origin().and_then(|_| self.from.split(['?', '#']).next()).unwrap_or(&self.from)
+        self.origin()
+            .and_then(|_| self.from.split(['?', '#']).next())
+            .unwrap_or(&self.from)
     }
 
     /// Reverses [`Document::parse`] and [`Document::task`].
     pub fn document(&self, task: &task::Definition) -> Document {
-        let task::Document { every, cron, zone, .. } = task.document();
-        let separator = |byte| if byte == b'\t' { "tab".to_owned() } else { char::from(byte).to_string() };
+        let task::Document {
+            every, cron, zone, ..
+        } = task.document();
+        let separator = |byte| {
+            if byte == b'\t' {
+                "tab".to_owned()
+            } else {
+                char::from(byte).to_string()
+            }
+        };
         Document {
             from: self.from.clone(),
             bucket: self.bucket.clone(),

@@ -36,30 +36,47 @@ impl Trouble {
             Self::NotReady => "the cluster cannot take the import now",
             Self::Denied => "the server refuses or redirects the request",
             Self::TooLarge => "the file is larger than 1 GiB",
-            Self::NoLength => "the server sends no length, so a whole file cannot be told from a cut-off one",
+            Self::NoLength => {
+                "the server sends no length, so a whole file cannot be told from a cut-off one"
+            }
             Self::CutOff => "the download broke off, so nothing was stored",
             Self::WebPage => "a web page came in place of the file, so nothing was stored",
             Self::Unreadable => "the file cannot be imported, so nothing was stored",
             Self::Interrupted => "the import stopped before its end",
             Self::Empty => "the file has no rows, so nothing was stored or removed",
-            Self::LastLineCut => "the file no longer ends in a newline and may be cut off, so nothing was stored",
-            Self::MostRowsGone => "the file lacks most rows of the bucket, so nothing was stored or removed",
+            Self::LastLineCut => {
+                "the file no longer ends in a newline and may be cut off, so nothing was stored"
+            }
+            Self::MostRowsGone => {
+                "the file lacks most rows of the bucket, so nothing was stored or removed"
+            }
             Self::ColumnGone => {
                 "the file lacks a column of the stored rows, or has another as its key, so nothing was stored"
             }
-            Self::RejectedRows => "the file has rejected rows; the others were stored, and nothing was removed",
-            Self::TooManyGone => "more rows vanished than `max_removed` allows, so nothing was removed",
+            Self::RejectedRows => {
+                "the file has rejected rows; the others were stored, and nothing was removed"
+            }
+            Self::TooManyGone => {
+                "more rows vanished than `max_removed` allows, so nothing was removed"
+            }
         }
     }
 
     /// A miss changed nothing and costs no try, so the next machine takes the run at once.
     pub fn outcome(self) -> Outcome {
-        if matches!(self, Self::Unreachable | Self::NotReady) { Outcome::Missed } else { Outcome::Failed }
+        if matches!(self, Self::Unreachable | Self::NotReady) {
+            Outcome::Missed
+        } else {
+            Outcome::Failed
+        }
     }
 
     /// Whether another try of the same run may succeed.
     pub fn may_pass(self) -> bool {
-        matches!(self, Self::Unreachable | Self::NotReady | Self::CutOff | Self::Interrupted)
+        matches!(
+            self,
+            Self::Unreachable | Self::NotReady | Self::CutOff | Self::Interrupted
+        )
     }
 
     /// Whether the file's rows are stored all the same.
@@ -85,14 +102,20 @@ impl Comparison {
     /// Why the mirror needs an approval before it follows this file.
     pub fn objection(&self, max_removed: u8) -> Option<Trouble> {
         // One row may always be removed, or a small bucket could never lose any.
-        let exceeds = |percent: u8| self.vanished > 1 && self.vanished * 100 > self.keys * u64::from(percent);
+        let exceeds =
+            |percent: u8| self.vanished > 1 && self.vanished * 100 > self.keys * u64::from(percent);
         let rules = [
             (self.rows == 0, Trouble::Empty),
             (self.lost_newline, Trouble::LastLineCut),
-            (exceeds(max_removed.max(WRONG_FILE_PERCENT)), Trouble::MostRowsGone),
+            (
+                exceeds(max_removed.max(WRONG_FILE_PERCENT)),
+                Trouble::MostRowsGone,
+            ),
             (self.rejected > 0, Trouble::RejectedRows),
             (exceeds(max_removed), Trouble::TooManyGone),
         ];
-        rules.into_iter().find_map(|(applies, trouble)| applies.then_some(trouble))
+        rules
+            .into_iter()
+            .find_map(|(applies, trouble)| applies.then_some(trouble))
     }
 }

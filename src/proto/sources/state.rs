@@ -154,8 +154,17 @@ pub struct Put {
 
 impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { added, changed, removed, unchanged, rejected } = self;
-        write!(f, "{added} added, {changed} changed, {removed} removed, {unchanged} unchanged, {rejected} rejected")
+        let Self {
+            added,
+            changed,
+            removed,
+            unchanged,
+            rejected,
+        } = self;
+        write!(
+            f,
+            "{added} added, {changed} changed, {removed} removed, {unchanged} unchanged, {rejected} rejected"
+        )
     }
 }
 
@@ -163,12 +172,20 @@ impl Run {
     /// Keeps what the run did to the columns behind `detail`, because the stored form has no field for it.
     pub fn set_columns(&mut self, columns: Option<&str>) {
         self.detail = self.detail.replace(BEFORE_COLUMNS, " ");
-        self.detail.extend(columns.into_iter().flat_map(|columns| [BEFORE_COLUMNS, columns]));
+        self.detail.extend(
+            columns
+                .into_iter()
+                .flat_map(|columns| [BEFORE_COLUMNS, columns]),
+        );
     }
 
     /// The text that may quote the file, and what the run did to the columns.
     pub fn detail_and_columns(&self) -> (&str, Option<&str>) {
-        self.detail.split_once(BEFORE_COLUMNS).map_or((&self.detail, None), |(detail, columns)| (detail, Some(columns)))
+        self.detail
+            .split_once(BEFORE_COLUMNS)
+            .map_or((&self.detail, None), |(detail, columns)| {
+                (detail, Some(columns))
+            })
     }
 
     pub fn outcome(&self) -> Outcome {
@@ -179,7 +196,9 @@ impl Run {
     pub fn note(&self) -> String {
         match self.trouble {
             None => self.counts.to_string(),
-            Some(trouble) if trouble.stores_rows() => format!("{}; {}", self.counts, trouble.text()),
+            Some(trouble) if trouble.stores_rows() => {
+                format!("{}; {}", self.counts, trouble.text())
+            }
             Some(trouble) => trouble.text().to_owned(),
         }
     }
@@ -200,26 +219,52 @@ impl Source {
 
     pub(crate) fn redefine(&mut self, definition: Definition, secret: Option<Secret>) {
         // A user who may define a source must not obtain its secret by pointing it at their own server.
-        let kept = self.secret.take().filter(|_| definition.origin() == self.definition.origin());
+        let kept = self
+            .secret
+            .take()
+            .filter(|_| definition.origin() == self.definition.origin());
         self.secret = secret.or(kept).filter(|secret| !secret.reveal().is_empty());
         if definition != self.definition {
-            (self.definition, self.revision, self.memory) = (definition, self.revision + 1, Memory::default());
+            (self.definition, self.revision, self.memory) =
+                (definition, self.revision + 1, Memory::default());
         }
     }
 
-    pub(crate) fn record(&mut self, Report { fence, revision, run, memory, .. }: Report) {
+    pub(crate) fn record(
+        &mut self,
+        Report {
+            fence,
+            revision,
+            run,
+            memory,
+            ..
+        }: Report,
+    ) {
         if run.outcome() == Outcome::Missed {
             self.misses = self.misses.saturating_add(1);
-            if let Some(imported) = self.memory.imported.as_mut().filter(|it| it.fence + 1 == fence) {
+            if let Some(imported) = self
+                .memory
+                .imported
+                .as_mut()
+                .filter(|it| it.fence + 1 == fence)
+            {
                 imported.fence = fence;
             }
         } else {
             (self.failed, self.misses) = (run.trouble, 0);
             if revision == self.revision {
                 // An approval that came while the try ran is newer than what the try knows.
-                let is_approved_since = memory.held.is_some() && memory.held == self.memory.approved;
-                self.memory =
-                    if is_approved_since { Memory { held: None, approved: memory.held, ..memory } } else { memory };
+                let is_approved_since =
+                    memory.held.is_some() && memory.held == self.memory.approved;
+                self.memory = if is_approved_since {
+                    Memory {
+                        held: None,
+                        approved: memory.held,
+                        ..memory
+                    }
+                } else {
+                    memory
+                };
             }
         }
         self.runs.pop_if(|last| last.tick_ms == run.tick_ms);
@@ -229,17 +274,27 @@ impl Source {
 
     /// The file that the try with this fence need not import again.
     pub fn imported(&self, fence: u64, bucket: BucketId) -> Option<&Imported> {
-        self.memory.imported.as_ref().filter(|it| it.fence + 1 == fence && it.bucket == bucket)
+        self.memory
+            .imported
+            .as_ref()
+            .filter(|it| it.fence + 1 == fence && it.bucket == bucket)
     }
 
     /// Why the source needs an operator. A few misses do not: the file may be on another machine.
     pub fn failure(&self, task: &Task, members: usize) -> Option<Trouble> {
-        let last_row = task.rows.all().iter().rfind(|row| row.end.outcome != Outcome::Skipped);
+        let last_row = task
+            .rows
+            .all()
+            .iter()
+            .rfind(|row| row.end.outcome != Outcome::Skipped);
         if last_row.is_some_and(|row| row.end.outcome == Outcome::Unknown) {
             return Some(Trouble::Interrupted);
         }
         let keeps_missing = self.misses as usize >= MISSES_MIN.max(members + 1);
-        self.runs.last().filter(|_| keeps_missing).map_or(self.failed, |run| run.trouble)
+        self.runs
+            .last()
+            .filter(|_| keeps_missing)
+            .map_or(self.failed, |run| run.trouble)
     }
 }
 
@@ -248,14 +303,23 @@ impl SourceCommand {
     pub fn put(name: String, put: Put) -> Self {
         let table = put.definition.table.clone();
         let put = Box::new(put);
-        if table == TableOptions::default() { Self::Put { name, put } } else { Self::PutTable { name, put, table } }
+        if table == TableOptions::default() {
+            Self::Put { name, put }
+        } else {
+            Self::PutTable { name, put, table }
+        }
     }
 
     /// The audit text: the rest of a sentence that begins with the author.
     pub fn in_words(&self) -> String {
         match self {
             Self::Put { name, put } | Self::PutTable { name, put, .. } => {
-                let Put { definition, task, secret, .. } = &**put;
+                let Put {
+                    definition,
+                    task,
+                    secret,
+                    ..
+                } = &**put;
                 let secret = match secret.as_ref().map(Secret::reveal) {
                     None => "",
                     Some("") => ", without a secret",
@@ -264,11 +328,16 @@ impl SourceCommand {
                 let from = private(definition.public_from());
                 let mode = definition.mode.name();
                 let bucket = &definition.bucket;
-                format!("sets source `{name}`: {mode} {from} to bucket `{bucket}`, {}{secret}", task.schedule)
+                format!(
+                    "sets source `{name}`: {mode} {from} to bucket `{bucket}`, {}{secret}",
+                    task.schedule
+                )
             }
             Self::Remove { name } => format!("removes source `{name}`"),
             Self::Run { name, .. } => format!("runs source `{name}` now"),
-            Self::Approve { name, hash, .. } => format!("approves file {} of source `{name}`", codec::hex(hash)),
+            Self::Approve { name, hash, .. } => {
+                format!("approves file {} of source `{name}`", codec::hex(hash))
+            }
             Self::Report { name, .. } => format!("records a run of source `{name}`"),
         }
     }

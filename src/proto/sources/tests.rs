@@ -9,7 +9,9 @@ use ringfort_base::id::BucketId;
 
 use crate::sources::definition::Document;
 use crate::sources::guard::{Comparison, Trouble};
-use crate::sources::state::{Counts, Imported, Memory, Put, RUNS_KEPT, Report, Run, Source, SourceCommand};
+use crate::sources::state::{
+    Counts, Imported, Memory, Put, RUNS_KEPT, Report, Run, Source, SourceCommand,
+};
 use crate::tasks::ledger::End;
 use crate::tasks::program::Holder;
 use crate::tasks::state::{Change, Decision, Leader, TaskCommand};
@@ -19,14 +21,25 @@ use ringfort_base::id::{ClusterId, NodeId};
 const LEADER: Leader = Leader { term: 1, node: 1 };
 
 fn put(name: &str, fields: Value) -> SourceCommand {
-    let mut document =
-        json!({ "from": "https://a.example/x.csv?k=1", "bucket": "b", "every": "10m", "mode": "mirror" });
-    document.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    let mut document = json!({ "from": "https://a.example/x.csv?k=1", "bucket": "b", "every": "10m", "mode": "mirror" });
+    document
+        .as_object_mut()
+        .unwrap()
+        .extend(fields.as_object().unwrap().clone());
     let document: Document = serde_json::from_value(document).unwrap();
     let definition = document.parse().unwrap();
     let task = document.task(name).unwrap();
-    let put = Put { definition, task, secret: document.secret, paused: false, at_ms: 5 };
-    SourceCommand::Put { name: name.to_owned(), put: Box::new(put) }
+    let put = Put {
+        definition,
+        task,
+        secret: document.secret,
+        paused: false,
+        at_ms: 5,
+    };
+    SourceCommand::Put {
+        name: name.to_owned(),
+        put: Box::new(put),
+    }
 }
 
 fn apply(state: &mut State, command: SourceCommand) -> Result<Applied, Refused> {
@@ -35,11 +48,21 @@ fn apply(state: &mut State, command: SourceCommand) -> Result<Applied, Refused> 
 
 fn with_source() -> State {
     let mut state = State::default();
-    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
+    let birth = ClusterIdentity {
+        cluster: ClusterId(1),
+        node: NodeId(1),
+        at_ms: 1,
+        context_secret: [0; 32],
+    };
     state.apply(Command::Begin(birth)).unwrap();
     state.sections.format = Level::OLDEST.format();
-    assert_eq!(apply(&mut state, put("s", json!({ "secret": "word" }))), Ok(Applied::Made));
-    state.apply(Command::Task(TaskCommand::Lead(LEADER))).unwrap();
+    assert_eq!(
+        apply(&mut state, put("s", json!({ "secret": "word" }))),
+        Ok(Applied::Made)
+    );
+    state
+        .apply(Command::Task(TaskCommand::Lead(LEADER)))
+        .unwrap();
     state
 }
 
@@ -50,26 +73,59 @@ fn source(state: &State) -> &Source {
 /// Begins the next try, and returns its fence.
 fn begin(state: &mut State, tick_ms: u64) -> u64 {
     let task = state.source("s").unwrap().1;
-    let holder = Holder { node: "n1".to_owned(), life: None, ticket: 1 };
+    let holder = Holder {
+        node: "n1".to_owned(),
+        life: None,
+        ticket: 1,
+    };
     let decision = if task.run.is_some() {
         Decision::Again { holder }
     } else {
-        Decision::Begin { tick_ms, by_hand: false, holder }
+        Decision::Begin {
+            tick_ms,
+            by_hand: false,
+            holder,
+        }
     };
-    let decide = Change::Decide { leader: LEADER, revision: task.revision, at_ms: tick_ms, decision };
+    let decide = Change::Decide {
+        leader: LEADER,
+        revision: task.revision,
+        at_ms: tick_ms,
+        decision,
+    };
     state.apply(Command::Task(decide.of("s"))).unwrap();
     state.source("s").unwrap().1.fence
 }
 
 fn report(fence: u64, tick_ms: u64, trouble: Option<Trouble>, memory: Memory) -> SourceCommand {
-    let counts = Counts { added: 1, changed: 2, removed: 3, unchanged: 4, rejected: 5 };
-    let run =
-        Run { tick_ms, took_ms: 6, by: "n1".to_owned(), counts, same_file: false, trouble, detail: "d".to_owned() };
+    let counts = Counts {
+        added: 1,
+        changed: 2,
+        removed: 3,
+        unchanged: 4,
+        rejected: 5,
+    };
+    let run = Run {
+        tick_ms,
+        took_ms: 6,
+        by: "n1".to_owned(),
+        counts,
+        same_file: false,
+        trouble,
+        detail: "d".to_owned(),
+    };
     let end = End::new(run.outcome(), "note", tick_ms);
     let is_last = !trouble.is_some_and(Trouble::may_pass);
     SourceCommand::Report {
         name: "s".to_owned(),
-        report: Box::new(Report { fence, revision: 0, run, end, is_last, memory }),
+        report: Box::new(Report {
+            fence,
+            revision: 0,
+            run,
+            end,
+            is_last,
+            memory,
+        }),
     }
 }
 
@@ -79,16 +135,34 @@ fn run(state: &mut State, tick_ms: u64, trouble: Option<Trouble>, memory: Memory
 }
 
 fn imported(fence: u64) -> Memory {
-    let imported = Imported { fence, bucket: BucketId(7), hash: [1; 32], etag: Some("e".to_owned()), rows: 9 };
-    Memory { imported: Some(imported), ends_in_newline: true, ..Memory::default() }
+    let imported = Imported {
+        fence,
+        bucket: BucketId(7),
+        hash: [1; 32],
+        etag: Some("e".to_owned()),
+        rows: 9,
+    };
+    Memory {
+        imported: Some(imported),
+        ends_in_newline: true,
+        ..Memory::default()
+    }
 }
 
 fn held() -> Memory {
-    Memory { held: Some([2; 32]), keys_before_hold: Some(8), ..Memory::default() }
+    Memory {
+        held: Some([2; 32]),
+        keys_before_hold: Some(8),
+        ..Memory::default()
+    }
 }
 
 fn approve(hash: u8) -> SourceCommand {
-    SourceCommand::Approve { name: "s".to_owned(), hash: [hash; 32], at_ms: 9 }
+    SourceCommand::Approve {
+        name: "s".to_owned(),
+        hash: [hash; 32],
+        at_ms: 9,
+    }
 }
 
 #[test]
@@ -97,12 +171,20 @@ fn a_source_protects_its_task_and_its_bucket() {
     let name = |name: &str| name.to_owned();
     let bucket = |ttl_ms| Command::PutBucket {
         name: name("b"),
-        definition: bucket::Definition { ttl_ms, ..Default::default() },
+        definition: bucket::Definition {
+            ttl_ms,
+            ..Default::default()
+        },
     };
     state.apply(bucket(None)).unwrap();
     let definition = Box::new(state.source("s").unwrap().1.definition.clone());
     let task = |task| {
-        Command::Task(TaskCommand::Put { name: name(task), definition: definition.clone(), fence_floor: 0, at_ms: 1 })
+        Command::Task(TaskCommand::Put {
+            name: name(task),
+            definition: definition.clone(),
+            fence_floor: 0,
+            at_ms: 1,
+        })
     };
     state.apply(task("plain")).unwrap();
     let before = state.clone();
@@ -113,22 +195,36 @@ fn a_source_protects_its_task_and_its_bucket() {
         bucket(Some(60_000)),
         Command::Source(put("second", json!({ "mode": "add" }))),
         Command::Source(put("plain", json!({ "bucket": "c" }))),
-        Command::Source(SourceCommand::Remove { name: name("plain") }),
+        Command::Source(SourceCommand::Remove {
+            name: name("plain"),
+        }),
         Command::Source(approve(2)),
     ] {
-        std::assert_matches!(state.apply(command.clone()), Err(Refused::Rejected { .. }), "{command:?}");
+        std::assert_matches!(
+            state.apply(command.clone()),
+            Err(Refused::Rejected { .. }),
+            "{command:?}"
+        );
         assert_eq!(state, before);
     }
     apply(&mut state, SourceCommand::Remove { name: name("s") }).unwrap();
     assert!(state.tasks.named("s").is_err());
     state.apply(bucket(Some(60_000))).unwrap();
-    assert!(apply(&mut state, put("s", json!({}))).unwrap_err().to_string().contains("TTL"));
+    assert!(
+        apply(&mut state, put("s", json!({})))
+            .unwrap_err()
+            .to_string()
+            .contains("TTL")
+    );
 }
 
 #[test]
 fn the_secret_stays_with_its_origin() {
     let mut state = with_source();
-    assert_eq!(apply(&mut state, put("s", json!({}))), Ok(Applied::Unchanged));
+    assert_eq!(
+        apply(&mut state, put("s", json!({}))),
+        Ok(Applied::Unchanged)
+    );
     for (fields, is_kept) in [
         (json!({ "from": "https://a.example/other" }), true),
         (json!({ "from": "https://a.example?x" }), true),
@@ -138,7 +234,10 @@ fn the_secret_stays_with_its_origin() {
         (json!({ "secret": "" }), false),
     ] {
         let mut state = state.clone();
-        assert_eq!(apply(&mut state, put("s", fields.clone())), Ok(Applied::Changed));
+        assert_eq!(
+            apply(&mut state, put("s", fields.clone())),
+            Ok(Applied::Changed)
+        );
         assert_eq!(source(&state).secret.is_some(), is_kept, "{fields}");
     }
     let words = put("s", json!({ "secret": "word" })).in_words();
@@ -149,46 +248,108 @@ fn the_secret_stays_with_its_origin() {
 fn a_file_is_skipped_only_while_every_try_since_its_import_is_known() {
     let mut state = with_source();
     run(&mut state, 10, None, imported(1));
-    assert!(source(&state).imported(2, BucketId(7)).is_some() && source(&state).imported(2, BucketId(8)).is_none());
-    run(&mut state, 20, Some(Trouble::Unreachable), Memory::default());
+    assert!(
+        source(&state).imported(2, BucketId(7)).is_some()
+            && source(&state).imported(2, BucketId(8)).is_none()
+    );
+    run(
+        &mut state,
+        20,
+        Some(Trouble::Unreachable),
+        Memory::default(),
+    );
     assert!(source(&state).imported(3, BucketId(7)).is_some());
     let silent = begin(&mut state, 20);
-    run(&mut state, 20, Some(Trouble::Unreachable), Memory::default());
+    run(
+        &mut state,
+        20,
+        Some(Trouble::Unreachable),
+        Memory::default(),
+    );
     assert!(source(&state).imported(5, BucketId(7)).is_none());
     assert!(apply(&mut state, report(silent, 20, None, imported(silent))).is_err());
     // The definition changes while a try runs.
     let fence = begin(&mut state, 20);
     apply(&mut state, put("s", json!({ "key": "other" }))).unwrap();
     apply(&mut state, report(fence, 20, None, imported(fence))).unwrap();
-    assert_eq!((&source(&state).memory, source(&state).runs.len()), (&Memory::default(), 2));
+    assert_eq!(
+        (&source(&state).memory, source(&state).runs.len()),
+        (&Memory::default(), 2)
+    );
 }
 
 #[test]
 fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
     let mut state = with_source();
-    let failure = |state: &State, members| source(state).failure(state.source("s").unwrap().1, members);
+    let failure =
+        |state: &State, members| source(state).failure(state.source("s").unwrap().1, members);
     for misses in 1..=4 {
-        run(&mut state, 10, Some(Trouble::Unreachable), Memory::default());
-        assert_eq!([1, 3].map(|members| failure(&state, members).is_some()), [misses >= 3, misses >= 4]);
+        run(
+            &mut state,
+            10,
+            Some(Trouble::Unreachable),
+            Memory::default(),
+        );
+        assert_eq!(
+            [1, 3].map(|members| failure(&state, members).is_some()),
+            [misses >= 3, misses >= 4]
+        );
     }
     run(&mut state, 10, Some(Trouble::Empty), held());
-    assert!(state.source("s").unwrap().1.run.is_none(), "the same file needs no second try");
-    run(&mut state, 20, Some(Trouble::Unreachable), Memory::default());
+    assert!(
+        state.source("s").unwrap().1.run.is_none(),
+        "the same file needs no second try"
+    );
+    run(
+        &mut state,
+        20,
+        Some(Trouble::Unreachable),
+        Memory::default(),
+    );
     assert_eq!(failure(&state, 3), Some(Trouble::Empty));
     let fence = begin(&mut state, 20);
     assert!(apply(&mut state, approve(3)).is_err() && apply(&mut state, approve(2)).is_ok());
     apply(&mut state, report(fence, 20, Some(Trouble::Empty), held())).unwrap();
-    assert_eq!((source(&state).memory.held, source(&state).memory.approved), (None, Some([2; 32])));
+    assert_eq!(
+        (source(&state).memory.held, source(&state).memory.approved),
+        (None, Some([2; 32]))
+    );
     (3..40).for_each(|tick| run(&mut state, tick * 10, None, Memory::default()));
-    assert_eq!((failure(&state, 3), source(&state).runs.len()), (None, RUNS_KEPT));
+    assert_eq!(
+        (failure(&state, 3), source(&state).runs.len()),
+        (None, RUNS_KEPT)
+    );
 }
 
 #[test]
 fn the_guard_objects_by_the_share_of_vanished_rows() {
-    let judge = |keys, vanished, max| Comparison { rows: 5, keys, vanished, ..Comparison::default() }.objection(max);
-    assert_eq!([judge(100, 10, 10), judge(1, 1, 0), judge(0, 0, 10), judge(100, 80, 80), judge(9, 9, 100)], [None; 5]);
-    assert_eq!([judge(100, 11, 10), judge(100, 50, 10), judge(100, 2, 0)], [Some(Trouble::TooManyGone); 3]);
-    assert_eq!([judge(100, 51, 10), judge(100, 81, 80)], [Some(Trouble::MostRowsGone); 2]);
+    let judge = |keys, vanished, max| {
+        Comparison {
+            rows: 5,
+            keys,
+            vanished,
+            ..Comparison::default()
+        }
+        .objection(max)
+    };
+    assert_eq!(
+        [
+            judge(100, 10, 10),
+            judge(1, 1, 0),
+            judge(0, 0, 10),
+            judge(100, 80, 80),
+            judge(9, 9, 100)
+        ],
+        [None; 5]
+    );
+    assert_eq!(
+        [judge(100, 11, 10), judge(100, 50, 10), judge(100, 2, 0)],
+        [Some(Trouble::TooManyGone); 3]
+    );
+    assert_eq!(
+        [judge(100, 51, 10), judge(100, 81, 80)],
+        [Some(Trouble::MostRowsGone); 2]
+    );
     assert_eq!(Comparison::default().objection(100), Some(Trouble::Empty));
 }
 
@@ -199,19 +360,37 @@ fn the_stored_bytes_stay() {
         &mut state,
         10,
         Some(Trouble::TooManyGone),
-        Memory { approved: Some([3; 32]), imported: imported(1).imported, ..held() },
+        Memory {
+            approved: Some([3; 32]),
+            imported: imported(1).imported,
+            ..held()
+        },
     );
     let all = json!({ "key": "k", "format": "ndjson", "encoding": "cp850", "separator": "tab", "sheet": "t", "skip_lines": 2, "secret": "word" });
     let commands = [
         put("s", all),
-        SourceCommand::Remove { name: "s".to_owned() },
-        SourceCommand::Run { name: "s".to_owned(), at_ms: 9 },
+        SourceCommand::Remove {
+            name: "s".to_owned(),
+        },
+        SourceCommand::Run {
+            name: "s".to_owned(),
+            at_ms: 9,
+        },
         approve(2),
         report(1, 10, Some(Trouble::Empty), imported(1)),
     ];
-    let bytes = [postcard::to_vec(&state.sections.sources).unwrap(), postcard::to_vec(&commands).unwrap()];
+    let bytes = [
+        postcard::to_vec(&state.sections.sources).unwrap(),
+        postcard::to_vec(&commands).unwrap(),
+    ];
     let golden: Vec<&str> = include_str!("golden_v1.hex").lines().collect();
-    assert_eq!(bytes.iter().map(|bytes| codec::hex(bytes)).collect::<Vec<_>>(), golden);
+    assert_eq!(
+        bytes
+            .iter()
+            .map(|bytes| codec::hex(bytes))
+            .collect::<Vec<_>>(),
+        golden
+    );
     let stored = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
     let section = [vec![3], postcard::to_vec(&bytes[0]).unwrap()].concat();

@@ -74,41 +74,72 @@ pub struct Document {
 impl Document {
     /// The task of `ringfort alone`.
     pub fn always() -> Self {
-        Self { always: true, ..Self::default() }
+        Self {
+            always: true,
+            ..Self::default()
+        }
     }
 
     /// Checks the fields and fills in the defaults. The error names the field.
     pub fn parse(&self) -> Result<Definition, TaskError> {
-        for (field, text) in [("cron", &self.cron), ("zone", &self.zone), ("call", &self.call)] {
-            if text.as_ref().is_some_and(|text| text.len() > TASK_TEXT_BYTES_MAX) {
-                return Err(TaskError::invalid(field, format!("has more than {TASK_TEXT_BYTES_MAX} bytes")));
+        for (field, text) in [
+            ("cron", &self.cron),
+            ("zone", &self.zone),
+            ("call", &self.call),
+        ] {
+            if text
+                .as_ref()
+                .is_some_and(|text| text.len() > TASK_TEXT_BYTES_MAX)
+            {
+                return Err(TaskError::invalid(
+                    field,
+                    format!("has more than {TASK_TEXT_BYTES_MAX} bytes"),
+                ));
             }
         }
         let tries = self.tries.unwrap_or(3);
         if !(1..=TASK_TRIES_MAX).contains(&tries) {
-            return Err(TaskError::invalid("tries", format!("{tries} is not between 1 and {TASK_TRIES_MAX}")));
+            return Err(TaskError::invalid(
+                "tries",
+                format!("{tries} is not between 1 and {TASK_TRIES_MAX}"),
+            ));
         }
         Ok(Definition {
             schedule: self.schedule()?,
             on: self.on.unwrap_or_default(),
             call: self.call.clone(),
-            late_ms: duration_ms("late", self.late.as_deref().unwrap_or("1h"), TASK_DURATION_MS)?,
+            late_ms: duration_ms(
+                "late",
+                self.late.as_deref().unwrap_or("1h"),
+                TASK_DURATION_MS,
+            )?,
             overlap: self.overlap.unwrap_or_default(),
             tries,
-            limit_ms: duration_ms("limit", self.limit.as_deref().unwrap_or("30m"), TASK_DURATION_MS)?,
+            limit_ms: duration_ms(
+                "limit",
+                self.limit.as_deref().unwrap_or("30m"),
+                TASK_DURATION_MS,
+            )?,
         })
     }
 
     fn schedule(&self) -> Result<Schedule, TaskError> {
         match (&self.every, &self.cron, self.always) {
-            (None, Some(cron), false) => Schedule::cron(cron, self.zone.as_deref().unwrap_or("UTC")),
-            (Some(_), None, false) if self.zone.is_some() => Err(TaskError::invalid("zone", "goes with `cron` only")),
-            (Some(every), None, false) => {
-                Ok(Schedule::Every { interval_ms: duration_ms("every", every, TASK_INTERVAL_MS)? })
+            (None, Some(cron), false) => {
+                Schedule::cron(cron, self.zone.as_deref().unwrap_or("UTC"))
             }
+            (Some(_), None, false) if self.zone.is_some() => {
+                Err(TaskError::invalid("zone", "goes with `cron` only"))
+            }
+            (Some(every), None, false) => Ok(Schedule::Every {
+                interval_ms: duration_ms("every", every, TASK_INTERVAL_MS)?,
+            }),
             (None, None, true) if *self == Self::always() => Ok(Schedule::Always),
             (None, None, true) => Err(TaskError::invalid("always", "goes with no other field")),
-            _ => Err(TaskError::invalid("schedule", "give exactly one of `every`, `cron` and `always`")),
+            _ => Err(TaskError::invalid(
+                "schedule",
+                "give exactly one of `every`, `cron` and `always`",
+            )),
         }
     }
 }
@@ -121,7 +152,9 @@ impl Definition {
     /// Reverses [`Document::parse`].
     pub fn document(&self) -> Document {
         let (every, cron, zone) = match self.schedule.clone() {
-            Schedule::Every { interval_ms } => (Some(units::short_duration(interval_ms)), None, None),
+            Schedule::Every { interval_ms } => {
+                (Some(units::short_duration(interval_ms)), None, None)
+            }
             Schedule::Cron { expression, zone } => (None, Some(expression), Some(zone)),
             Schedule::Always => return Document::always(),
         };
@@ -156,5 +189,8 @@ pub fn duration_ms(field: &str, text: &str, range: RangeInclusive<u64>) -> Resul
     }
     let least = units::short_duration(*range.start());
     let most = units::short_duration(*range.end());
-    Err(TaskError::invalid(field, format!("`{text}` is not between {least} and {most}")))
+    Err(TaskError::invalid(
+        field,
+        format!("`{text}` is not between {least} and {most}"),
+    ))
 }

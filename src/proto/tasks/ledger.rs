@@ -55,13 +55,19 @@ pub struct End {
 
 impl End {
     pub fn note_and_output(&self) -> (&str, Option<&str>) {
-        self.note.split_once(BEFORE_OUTPUT).map_or((&self.note, None), |(note, output)| (note, Some(output)))
+        self.note
+            .split_once(BEFORE_OUTPUT)
+            .map_or((&self.note, None), |(note, output)| (note, Some(output)))
     }
 
     /// Cuts a note that is too long.
     pub fn new(outcome: Outcome, note: &str, at_ms: u64) -> Self {
         let (note, _cut) = note.split_at(note.floor_char_boundary(TASK_TEXT_BYTES_MAX));
-        Self { outcome, note: note.to_owned(), at_ms }
+        Self {
+            outcome,
+            note: note.to_owned(),
+            at_ms,
+        }
     }
 }
 
@@ -118,16 +124,37 @@ impl Rows {
         }
         let next = self.0.remove(LEDGER_ROWS_WAITING_MAX + 1);
         if let Some(sum) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
-            let ticks = Ticks { last_ms: next.ticks.last_ms, count: sum.ticks.count + next.ticks.count, ..sum.ticks };
-            let outcome = if sum.end.outcome == next.end.outcome { sum.end.outcome } else { Outcome::Unknown };
-            let end = End::new(outcome, "rows were added up while the ledger took no writes", next.end.at_ms);
-            *sum = Row { number: sum.number, ticks, by_hand: false, last_try: None, end };
+            let ticks = Ticks {
+                last_ms: next.ticks.last_ms,
+                count: sum.ticks.count + next.ticks.count,
+                ..sum.ticks
+            };
+            let outcome = if sum.end.outcome == next.end.outcome {
+                sum.end.outcome
+            } else {
+                Outcome::Unknown
+            };
+            let end = End::new(
+                outcome,
+                "rows were added up while the ledger took no writes",
+                next.end.at_ms,
+            );
+            *sum = Row {
+                number: sum.number,
+                ticks,
+                by_hand: false,
+                last_try: None,
+                end,
+            };
         }
     }
 
     /// Drops the copied rows except the latest.
     pub(super) fn trim(&mut self, copied: u64) {
-        let old = self.0.iter().take(self.0.len().saturating_sub(LEDGER_ROWS_KEPT));
+        let old = self
+            .0
+            .iter()
+            .take(self.0.len().saturating_sub(LEDGER_ROWS_KEPT));
         let count = old.take_while(|row| row.number <= copied).count();
         self.0.drain(..count);
     }

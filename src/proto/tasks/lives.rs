@@ -36,7 +36,8 @@ impl Lives {
     }
 
     pub fn is_enrolled(&self, life: &str, register: BucketId) -> bool {
-        self.get(life).is_some_and(|enrolment| enrolment.registers.contains(&register))
+        self.get(life)
+            .is_some_and(|enrolment| enrolment.registers.contains(&register))
     }
 
     pub fn is_retired(&self, life: &Life) -> bool {
@@ -47,17 +48,29 @@ impl Lives {
         self.enrolled.values().map(|enrolment| &enrolment.life)
     }
 
-    pub(super) fn enrol(&mut self, life: Life, url: Option<String>, register: BucketId) -> Result<(), TaskError> {
+    pub(super) fn enrol(
+        &mut self,
+        life: Life,
+        url: Option<String>,
+        register: BucketId,
+    ) -> Result<(), TaskError> {
         if self.is_retired(&life) {
             return Err(TaskError::LifeOver(life.name));
         }
         let text = life.to_string();
         if self.enrolled.len() >= ENROLLED_MAX && !self.enrolled.contains_key(&text) {
-            return Err(TaskError::Full { what: "programs that hold ids".to_owned(), max: ENROLLED_MAX });
+            return Err(TaskError::Full {
+                what: "programs that hold ids".to_owned(),
+                max: ENROLLED_MAX,
+            });
         }
         self.enrolled
             .entry(text)
-            .or_insert(Enrolment { life, url, registers: BTreeSet::new() })
+            .or_insert(Enrolment {
+                life,
+                url,
+                registers: BTreeSet::new(),
+            })
             .registers
             .insert(register);
         Ok(())
@@ -74,8 +87,15 @@ impl Lives {
     }
 
     pub(crate) fn retire_all_of(&mut self, register: BucketId) {
-        let of_it = self.enrolled.values().filter(|enrolment| enrolment.registers.contains(&register));
-        of_it.map(|enrolment| enrolment.life.clone()).collect::<Vec<_>>().iter().for_each(|life| self.retire(life));
+        let of_it = self
+            .enrolled
+            .values()
+            .filter(|enrolment| enrolment.registers.contains(&register));
+        of_it
+            .map(|enrolment| enrolment.life.clone())
+            .collect::<Vec<_>>()
+            .iter()
+            .for_each(|life| self.retire(life));
     }
 
     /// A register was removed.

@@ -27,10 +27,16 @@ impl Life {
     pub fn new(name: &str, patience_ms: u64, random: u64) -> Result<Self, TaskError> {
         let is_good = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
         if !(1..=PROGRAM_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_good) {
-            let rule = format!("a program's name has 1 to {PROGRAM_NAME_BYTES_MAX} of A-Z a-z 0-9 . _ @ -");
+            let rule = format!(
+                "a program's name has 1 to {PROGRAM_NAME_BYTES_MAX} of A-Z a-z 0-9 . _ @ -"
+            );
             return Err(TaskError::invalid("name", rule));
         }
-        Ok(Self { name: name.to_owned(), patience_ms, random })
+        Ok(Self {
+            name: name.to_owned(),
+            patience_ms,
+            random,
+        })
     }
 
     /// Parses its text. The error names `field`.
@@ -38,10 +44,16 @@ impl Life {
         let read = || {
             let mut parts = text.splitn(3, '.');
             let random = u64::from_str_radix(parts.next()?, 16).ok()?;
-            let patience_ms = parts.next()?.parse().ok().filter(|ms| TIMEOUT_MS.contains(ms))?;
+            let patience_ms = parts
+                .next()?
+                .parse()
+                .ok()
+                .filter(|ms| TIMEOUT_MS.contains(ms))?;
             Self::new(parts.next()?, patience_ms, random).ok()
         };
-        read().ok_or_else(|| TaskError::invalid(field, "give the `life` that PUT /v1/programs/NAME answered"))
+        read().ok_or_else(|| {
+            TaskError::invalid(field, "give the `life` that PUT /v1/programs/NAME answered")
+        })
     }
 }
 
@@ -64,7 +76,9 @@ pub struct Holder {
 
 impl Holder {
     pub fn patience_ms(&self) -> u64 {
-        self.life.as_ref().map_or(NODE_TIMEOUT_MS, |life| life.patience_ms)
+        self.life
+            .as_ref()
+            .map_or(NODE_TIMEOUT_MS, |life| life.patience_ms)
     }
 }
 
@@ -96,12 +110,17 @@ impl Programs {
         let is_up = |(known, beat_ms): &(Program, u64)| now_ms < beat_ms + known.life.patience_ms;
         let name = program.life.name.clone();
         match self.0.get(&name) {
-            Some((known, _)) if known.life == program.life => program.url = program.url.or_else(|| known.url.clone()),
+            Some((known, _)) if known.life == program.life => {
+                program.url = program.url.or_else(|| known.url.clone())
+            }
             Some(known) if is_up(known) => return Err(TaskError::NameTaken(name)),
             None if self.0.len() >= PROGRAMS_MAX => {
                 self.0.retain(|_, known| is_up(known));
                 if self.0.len() >= PROGRAMS_MAX {
-                    return Err(TaskError::Full { what: "programs".to_owned(), max: PROGRAMS_MAX });
+                    return Err(TaskError::Full {
+                        what: "programs".to_owned(),
+                        max: PROGRAMS_MAX,
+                    });
                 }
             }
             Some(_) | None => {}
@@ -112,24 +131,41 @@ impl Programs {
 
     /// Milliseconds since the last heartbeat of a life.
     pub(super) fn silence_ms(&self, life: &Life, now_ms: u64) -> Option<u64> {
-        let (_, beat_ms) = self.0.get(&life.name).filter(|(known, _)| known.life == *life)?;
+        let (_, beat_ms) = self
+            .0
+            .get(&life.name)
+            .filter(|(known, _)| known.life == *life)?;
         Some(now_ms.saturating_sub(*beat_ms))
     }
 
     pub(super) fn url(&self, life: &Life) -> Option<String> {
-        self.0.get(&life.name).filter(|(known, _)| known.life == *life)?.0.url.clone()
+        self.0
+            .get(&life.name)
+            .filter(|(known, _)| known.life == *life)?
+            .0
+            .url
+            .clone()
     }
 
     /// Frees the name of a life that is over.
     pub(super) fn forget(&mut self, life: &Life) {
-        if self.0.get(&life.name).is_some_and(|(known, _)| known.life == *life) {
+        if self
+            .0
+            .get(&life.name)
+            .is_some_and(|(known, _)| known.life == *life)
+        {
             self.0.remove(&life.name);
         }
     }
 
     /// Each with the milliseconds since its last heartbeat.
     pub(super) fn list(&mut self, now_ms: u64) -> Vec<(Program, u64)> {
-        self.0.retain(|_, (known, beat_ms)| now_ms < *beat_ms + known.life.patience_ms + PROGRAM_LISTED_MS);
-        self.0.values().map(|(known, beat_ms)| (known.clone(), now_ms.saturating_sub(*beat_ms))).collect()
+        self.0.retain(|_, (known, beat_ms)| {
+            now_ms < *beat_ms + known.life.patience_ms + PROGRAM_LISTED_MS
+        });
+        self.0
+            .values()
+            .map(|(known, beat_ms)| (known.clone(), now_ms.saturating_sub(*beat_ms)))
+            .collect()
     }
 }

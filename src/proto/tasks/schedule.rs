@@ -33,7 +33,11 @@ pub struct Ticks {
 
 impl Ticks {
     pub fn one(at_ms: u64) -> Self {
-        Self { first_ms: at_ms, last_ms: at_ms, count: 1 }
+        Self {
+            first_ms: at_ms,
+            last_ms: at_ms,
+            count: 1,
+        }
     }
 }
 
@@ -43,14 +47,21 @@ impl Schedule {
     pub fn cron(expression: &str, zone: &str) -> Result<Self, TaskError> {
         let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
         let calendar = Calendar::new(&expression, zone.trim())?;
-        calendar.next(0).ok_or_else(|| TaskError::invalid("cron", format!("`{expression}` is never due")))?;
-        Ok(Self::Cron { expression, zone: calendar.zone.iana_name().unwrap_or(zone).to_owned() })
+        calendar
+            .next(0)
+            .ok_or_else(|| TaskError::invalid("cron", format!("`{expression}` is never due")))?;
+        Ok(Self::Cron {
+            expression,
+            zone: calendar.zone.iana_name().unwrap_or(zone).to_owned(),
+        })
     }
 
     /// The first tick after a moment.
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         match self {
-            Self::Every { interval_ms } => (after_ms.checked_div(*interval_ms)? + 1).checked_mul(*interval_ms),
+            Self::Every { interval_ms } => {
+                (after_ms.checked_div(*interval_ms)? + 1).checked_mul(*interval_ms)
+            }
             Self::Cron { expression, zone } => Calendar::new(expression, zone).ok()?.next(after_ms),
             Self::Always => None,
         }
@@ -66,16 +77,29 @@ impl Schedule {
         let mut ticks = Ticks::one(first_ms);
         match self {
             Self::Every { interval_ms } => {
-                ticks.count = now_ms.saturating_sub(first_ms).checked_div(*interval_ms).unwrap_or(1).max(1);
+                ticks.count = now_ms
+                    .saturating_sub(first_ms)
+                    .checked_div(*interval_ms)
+                    .unwrap_or(1)
+                    .max(1);
                 ticks.last_ms += (ticks.count - 1) * interval_ms;
             }
             Self::Cron { expression, zone } => {
-                let Ok(calendar) = Calendar::new(expression, zone) else { return ticks };
-                let due = std::iter::successors(calendar.next(first_ms), |at_ms| calendar.next(*at_ms));
+                let Ok(calendar) = Calendar::new(expression, zone) else {
+                    return ticks;
+                };
+                let due =
+                    std::iter::successors(calendar.next(first_ms), |at_ms| calendar.next(*at_ms));
                 let mut due = due.take_while(|at_ms| *at_ms <= now_ms).peekable();
-                while let Some(last_ms) = due.next().filter(|_| due.peek().is_some() && ticks.count < TICKS_PER_ROW_MAX)
+                while let Some(last_ms) = due
+                    .next()
+                    .filter(|_| due.peek().is_some() && ticks.count < TICKS_PER_ROW_MAX)
                 {
-                    ticks = Ticks { first_ms, last_ms, count: ticks.count + 1 };
+                    ticks = Ticks {
+                        first_ms,
+                        last_ms,
+                        count: ticks.count + 1,
+                    };
                 }
             }
             Self::Always => {}
@@ -87,7 +111,9 @@ impl Schedule {
 impl std::fmt::Display for Schedule {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Every { interval_ms } => write!(f, "every {}", units::short_duration(*interval_ms)),
+            Self::Every { interval_ms } => {
+                write!(f, "every {}", units::short_duration(*interval_ms))
+            }
             Self::Cron { expression, zone } => write!(f, "{expression} in {zone}"),
             Self::Always => f.write_str("always"),
         }
@@ -101,28 +127,59 @@ struct Calendar {
 
 impl Calendar {
     fn new(expression: &str, zone: &str) -> Result<Self, TaskError> {
-        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
+        let parser = CronParser::builder()
+            .seconds(Seconds::Disallowed)
+            .year(Year::Disallowed);
         // Debian's cron looks only at the first character of a field, so `*/2` counts as a star and `0-23/2` does not.
-        let has_star = |field| expression.split(' ').nth(field).is_some_and(|text| text.starts_with('*'));
+        let has_star = |field| {
+            expression
+                .split(' ')
+                .nth(field)
+                .is_some_and(|text| text.starts_with('*'))
+        };
         let [minute, hour, day, weekday] = [0, 1, 2, 4].map(has_star);
         // A fixed time runs once when summer time repeats or skips it. Other jobs follow the clock.
         let follows_clock = minute || hour || expression.eq_ignore_ascii_case("@hourly");
-        let rule = if follows_clock { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
-        let parser = parser.sloppy_ranges(true).dom_and_dow(day || weekday).fixed_time_rule(rule).build();
+        let rule = if follows_clock {
+            FixedTimeRule::NoWildcard
+        } else {
+            FixedTimeRule::All
+        };
+        let parser = parser
+            .sloppy_ranges(true)
+            .dom_and_dow(day || weekday)
+            .fixed_time_rule(rule)
+            .build();
         let cron = parser.parse(expression).map_err(|error| {
             let form = "write minute, hour, day, month and weekday, such as `0 2 * * *`";
-            TaskError::invalid("cron", format!("`{expression}` is not understood ({error}); {form}"))
+            TaskError::invalid(
+                "cron",
+                format!("`{expression}` is not understood ({error}); {form}"),
+            )
         })?;
         // Use the bundled table, because the machine may have none, or another one than its peers.
-        let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|zone| zone.iana_name().is_some());
-        let unknown =
-            || TaskError::invalid("zone", format!("`{zone}` is no time zone; write it as Europe/Stockholm or UTC"));
-        Ok(Self { cron, zone: found.ok_or_else(unknown)? })
+        let found = TimeZoneDatabase::bundled()
+            .get(zone)
+            .ok()
+            .filter(|zone| zone.iana_name().is_some());
+        let unknown = || {
+            TaskError::invalid(
+                "zone",
+                format!("`{zone}` is no time zone; write it as Europe/Stockholm or UTC"),
+            )
+        };
+        Ok(Self {
+            cron,
+            zone: found.ok_or_else(unknown)?,
+        })
     }
 
     fn next(&self, after_ms: u64) -> Option<u64> {
         let after = Timestamp::from_second(i64::try_from(after_ms / 1000).ok()?).ok()?;
-        let next = self.cron.find_next_occurrence(&after.to_zoned_datetime(self.zone.clone()), false).ok()?;
+        let next = self
+            .cron
+            .find_next_occurrence(&after.to_zoned_datetime(self.zone.clone()), false)
+            .ok()?;
         u64::try_from(next.timestamp().as_millisecond()).ok()
     }
 }

@@ -158,7 +158,16 @@ impl Scheduler {
         let programs = Default::default();
         let retiring = Default::default();
         let starts = Default::default();
-        Self { leader, on, is_successor, listened_ms: None, timers, programs, retiring, starts }
+        Self {
+            leader,
+            on,
+            is_successor,
+            listened_ms: None,
+            timers,
+            programs,
+            retiring,
+            starts,
+        }
     }
 
     pub fn leader(&self) -> Leader {
@@ -176,10 +185,21 @@ impl Scheduler {
         self.timers.retain(|name, _| tasks.all.contains_key(name));
         let on = self.on;
         let leader = self.leader;
-        let mine = tasks.all.iter().filter(|(_, task)| task.definition.on == on);
+        let mine = tasks
+            .all
+            .iter()
+            .filter(|(_, task)| task.definition.on == on);
         mine.filter_map(|(name, task)| {
             let decision = self.timers(name, task, now).overdue(task, now)?;
-            Some(Change::Decide { leader, revision: task.revision, at_ms: now.wall_ms, decision }.of(name))
+            Some(
+                Change::Decide {
+                    leader,
+                    revision: task.revision,
+                    at_ms: now.wall_ms,
+                    decision,
+                }
+                .of(name),
+            )
         })
         .collect()
     }
@@ -189,18 +209,30 @@ impl Scheduler {
             return Step::Answer(TaskResponse::NotReady);
         }
         if tasks.leader != Some(self.leader) {
-            return Step::Propose { command: TaskCommand::Lead(self.leader), then: request };
+            return Step::Propose {
+                command: TaskCommand::Lead(self.leader),
+                then: request,
+            };
         }
         if let Some(step) = self.refuse_life(tasks, &request) {
             return step;
         }
         let step = match request {
-            TaskRequest::Take { name, holder, is_repeated } => self.take(tasks, name, holder, is_repeated, now),
-            TaskRequest::Beat { name, fence } => {
-                self.beat(tasks, &name, fence, now).map(TaskResponse::Lease).map(Step::Answer)
+            TaskRequest::Take {
+                name,
+                holder,
+                is_repeated,
+            } => self.take(tasks, name, holder, is_repeated, now),
+            TaskRequest::Beat { name, fence } => self
+                .beat(tasks, &name, fence, now)
+                .map(TaskResponse::Lease)
+                .map(Step::Answer),
+            TaskRequest::Program { program, is_new } => {
+                self.program(tasks, program, is_new, now).map(Step::Answer)
             }
-            TaskRequest::Program { program, is_new } => self.program(tasks, program, is_new, now).map(Step::Answer),
-            TaskRequest::Programs => Ok(Step::Answer(TaskResponse::Programs(self.programs.list(now.steady_ms)))),
+            TaskRequest::Programs => Ok(Step::Answer(TaskResponse::Programs(
+                self.programs.list(now.steady_ms),
+            ))),
             TaskRequest::Enrol { program, register } => self.enrol(tasks, program, register, now),
             TaskRequest::Challenge(life) => Ok(self.challenge(tasks, life, now)),
         };
@@ -211,42 +243,80 @@ impl Scheduler {
     fn refuse_life(&mut self, tasks: &Tasks, request: &TaskRequest) -> Option<Step> {
         let life = match request {
             TaskRequest::Take { holder, .. } => holder.life.as_ref()?,
-            TaskRequest::Program { program, .. } | TaskRequest::Enrol { program, .. } => &program.life,
-            TaskRequest::Beat { .. } | TaskRequest::Programs | TaskRequest::Challenge(_) => return None,
+            TaskRequest::Program { program, .. } | TaskRequest::Enrol { program, .. } => {
+                &program.life
+            }
+            TaskRequest::Beat { .. } | TaskRequest::Programs | TaskRequest::Challenge(_) => {
+                return None;
+            }
         };
         if tasks.lives.is_retired(life) {
             self.programs.forget(life);
-            return Some(Step::Answer(TaskResponse::Refused(TaskError::LifeOver(life.name.clone()))));
+            return Some(Step::Answer(TaskResponse::Refused(TaskError::LifeOver(
+                life.name.clone(),
+            ))));
         }
-        self.retiring.contains(&life.random).then(|| self.retire(tasks, life.clone(), request.clone()))
+        self.retiring
+            .contains(&life.random)
+            .then(|| self.retire(tasks, life.clone(), request.clone()))
     }
 
     fn retire(&mut self, tasks: &Tasks, life: Life, then: TaskRequest) -> Step {
-        self.retiring.retain(|random| tasks.lives.all().any(|enrolled| enrolled.random == *random));
+        self.retiring
+            .retain(|random| tasks.lives.all().any(|enrolled| enrolled.random == *random));
         self.retiring.insert(life.random);
-        Step::Propose { command: TaskCommand::Retire { life, leader: self.leader }, then }
+        Step::Propose {
+            command: TaskCommand::Retire {
+                life,
+                leader: self.leader,
+            },
+            then,
+        }
     }
 
     /// An earlier leader may have renewed a life up to the moment at which this one began to listen.
     fn silence_ms(&self, life: &Life, now: Now) -> u64 {
-        self.programs.silence_ms(life, now.steady_ms).unwrap_or(u64::MAX).min(now.steady_ms - self.listens_since_ms())
+        self.programs
+            .silence_ms(life, now.steady_ms)
+            .unwrap_or(u64::MAX)
+            .min(now.steady_ms - self.listens_since_ms())
     }
 
-    fn enrol(&mut self, tasks: &Tasks, program: Program, register: BucketId, now: Now) -> Result<Step, TaskError> {
+    fn enrol(
+        &mut self,
+        tasks: &Tasks,
+        program: Program,
+        register: BucketId,
+        now: Now,
+    ) -> Result<Step, TaskError> {
         let life = program.life.clone();
-        let then = TaskRequest::Enrol { program: program.clone(), register };
+        let then = TaskRequest::Enrol {
+            program: program.clone(),
+            register,
+        };
         self.programs.beat(program, now.steady_ms)?;
         if tasks.lives.is_enrolled(&life.to_string(), register) {
             return Ok(Step::Answer(TaskResponse::Recorded));
         }
         // Lives whose ids nobody asks for stay enrolled until their room is needed.
         let is_full = tasks.lives.all().len() >= ENROLLED_MAX;
-        Ok(match tasks.lives.all().find(|other| is_full && self.silence_ms(other, now) >= other.patience_ms) {
-            Some(silent) => self.retire(tasks, silent.clone(), then),
-            None => {
-                Step::Propose { command: TaskCommand::Enrol { url: self.programs.url(&life), life, register }, then }
-            }
-        })
+        Ok(
+            match tasks
+                .lives
+                .all()
+                .find(|other| is_full && self.silence_ms(other, now) >= other.patience_ms)
+            {
+                Some(silent) => self.retire(tasks, silent.clone(), then),
+                None => Step::Propose {
+                    command: TaskCommand::Enrol {
+                        url: self.programs.url(&life),
+                        life,
+                        register,
+                    },
+                    then,
+                },
+            },
+        )
     }
 
     fn challenge(&mut self, tasks: &Tasks, life: Life, now: Now) -> Step {
@@ -266,8 +336,13 @@ impl Scheduler {
             self.listened_ms = None;
             return false;
         }
-        let unbroken = self.listened_ms.filter(|(_, until_ms)| now.steady_ms <= until_ms + LEADER_GAP_MS_MAX);
-        self.listened_ms = Some((unbroken.map_or(now.steady_ms, |(since_ms, _)| since_ms), now.steady_ms));
+        let unbroken = self
+            .listened_ms
+            .filter(|(_, until_ms)| now.steady_ms <= until_ms + LEADER_GAP_MS_MAX);
+        self.listened_ms = Some((
+            unbroken.map_or(now.steady_ms, |(since_ms, _)| since_ms),
+            now.steady_ms,
+        ));
         true
     }
 
@@ -281,7 +356,13 @@ impl Scheduler {
         let timers = self.timers.entry(name.to_owned()).or_default();
         let phase = (task.id, task.fence, task.current().is_some());
         if timers.phase != phase {
-            *timers = Timers { phase, since_ms: now.steady_ms, beat_ms: now.steady_ms, is_revoked: false, ..*timers };
+            *timers = Timers {
+                phase,
+                since_ms: now.steady_ms,
+                beat_ms: now.steady_ms,
+                is_revoked: false,
+                ..*timers
+            };
         }
         timers.beat_ms = timers.beat_ms.max(listens_since_ms);
         let cursor_ms = task.cursor_ms(now.wall_ms);
@@ -303,17 +384,26 @@ impl Scheduler {
     ) -> Result<Step, TaskError> {
         let task = tasks.named(&name)?;
         if task.definition.call.is_some() == holder.life.is_some() {
-            return Err(TaskError::conflict(&name, "has a `call`, so workers cannot take it"));
+            return Err(TaskError::conflict(
+                &name,
+                "has a `call`, so workers cannot take it",
+            ));
         }
         if let Some(life) = &holder.life {
             if !is_repeated {
                 self.note_life(life, &holder, now)?;
             }
-            if self.programs.silence_ms(life, now.steady_ms).is_none_or(|ms| ms >= life.patience_ms) {
+            if self
+                .programs
+                .silence_ms(life, now.steady_ms)
+                .is_none_or(|ms| ms >= life.patience_ms)
+            {
                 return Ok(Step::Answer(TaskResponse::Silent));
             }
         }
-        if task.current().is_some_and(|current| current.holder == holder)
+        if task
+            .current()
+            .is_some_and(|current| current.holder == holder)
             && let Ok(lease) = self.beat(tasks, &name, task.fence, now)
         {
             return Ok(Step::Answer(TaskResponse::Lease(lease)));
@@ -325,39 +415,89 @@ impl Scheduler {
         let timers = self.timers(&name, task, now);
         // Rows of earlier ticks come first, and `poll` writes them.
         let is_free = has_room && timers.overdue(task, now).is_none();
-        let next = if is_free { timers.next_try(task, holder, now) } else { Err(time::millis(TASK_POLL)) };
+        let next = if is_free {
+            timers.next_try(task, holder, now)
+        } else {
+            Err(time::millis(TASK_POLL))
+        };
         Ok(match next {
-            Err(ms) => Step::Answer(TaskResponse::Wait { ms: ms.min(TASK_ASK_MS_MAX) }),
+            Err(ms) => Step::Answer(TaskResponse::Wait {
+                ms: ms.min(TASK_ASK_MS_MAX),
+            }),
             Ok(decision) => {
                 self.starts.1.insert(task.revision);
-                let change =
-                    Change::Decide { leader: self.leader, revision: task.revision, at_ms: now.wall_ms, decision };
-                Step::Propose { command: change.of(&name), then: TaskRequest::Beat { name, fence: task.fence + 1 } }
+                let change = Change::Decide {
+                    leader: self.leader,
+                    revision: task.revision,
+                    at_ms: now.wall_ms,
+                    decision,
+                };
+                Step::Propose {
+                    command: change.of(&name),
+                    then: TaskRequest::Beat {
+                        name,
+                        fence: task.fence + 1,
+                    },
+                }
             }
         })
     }
 
     fn note_life(&mut self, life: &Life, holder: &Holder, now: Now) -> Result<(), TaskError> {
-        self.programs.beat(Program { life: life.clone(), node: holder.node.clone(), url: None }, now.steady_ms)
+        self.programs.beat(
+            Program {
+                life: life.clone(),
+                node: holder.node.clone(),
+                url: None,
+            },
+            now.steady_ms,
+        )
     }
 
-    fn beat(&mut self, tasks: &Tasks, name: &str, fence: u64, now: Now) -> Result<Lease, TaskError> {
+    fn beat(
+        &mut self,
+        tasks: &Tasks,
+        name: &str,
+        fence: u64,
+        now: Now,
+    ) -> Result<Lease, TaskError> {
         let task = tasks.named(name)?;
         let timers = self.timers(name, task, now);
-        let is_over = (timers.is_revoked && !Mutant::RenewARevokedTry.is_on()) || timers.must_stop(task, now);
-        let current = task.current().filter(|current| current.fence == fence && fence == task.fence && !is_over);
-        let (run, current) =
-            task.run.as_ref().zip(current).ok_or(TaskError::Fenced { given: fence, latest: task.fence })?;
+        let is_over =
+            (timers.is_revoked && !Mutant::RenewARevokedTry.is_on()) || timers.must_stop(task, now);
+        let current = task
+            .current()
+            .filter(|current| current.fence == fence && fence == task.fence && !is_over);
+        let (run, current) = task.run.as_ref().zip(current).ok_or(TaskError::Fenced {
+            given: fence,
+            latest: task.fence,
+        })?;
         timers.beat_ms = now.steady_ms;
-        if let Some(life) = current.holder.life.as_ref().filter(|life| !tasks.lives.is_retired(life)) {
+        if let Some(life) = current
+            .holder
+            .life
+            .as_ref()
+            .filter(|life| !tasks.lives.is_retired(life))
+        {
             // The fence decides who holds a try, whoever has the name.
             let _name_taken = self.note_life(life, &current.holder, now);
         }
         let good_for_ms = lease_ms(current.holder.patience_ms(), now);
-        Ok(Lease { tick_ms: run.tick_ms, fence, try_number: current.number, good_for_ms })
+        Ok(Lease {
+            tick_ms: run.tick_ms,
+            fence,
+            try_number: current.number,
+            good_for_ms,
+        })
     }
 
-    fn program(&mut self, tasks: &Tasks, program: Program, is_new: bool, now: Now) -> Result<TaskResponse, TaskError> {
+    fn program(
+        &mut self,
+        tasks: &Tasks,
+        program: Program,
+        is_new: bool,
+        now: Now,
+    ) -> Result<TaskResponse, TaskError> {
         let life = program.life.clone();
         // The process that has this name gets the time to find the new leader.
         let open_at_ms = self.listens_since_ms() + life.patience_ms.min(TIMEOUT_MS_DEFAULT);
@@ -365,15 +505,26 @@ impl Scheduler {
             return Ok(TaskResponse::NotReady);
         }
         self.programs.beat(program, now.steady_ms)?;
-        let renewed = tasks.held_by(&life).filter(|(name, task)| self.beat(tasks, name, task.fence, now).is_ok());
-        let fences = renewed.map(|(name, task)| (name.clone(), task.fence)).collect();
-        Ok(TaskResponse::Program { good_for_ms: lease_ms(life.patience_ms, now), fences })
+        let renewed = tasks
+            .held_by(&life)
+            .filter(|(name, task)| self.beat(tasks, name, task.fence, now).is_ok());
+        let fences = renewed
+            .map(|(name, task)| (name.clone(), task.fence))
+            .collect();
+        Ok(TaskResponse::Program {
+            good_for_ms: lease_ms(life.patience_ms, now),
+            fences,
+        })
     }
 }
 
 /// A tenth is left for clocks that run unevenly.
 fn lease_ms(patience_ms: u64, now: Now) -> u64 {
-    let unconfirmed_ms = if Mutant::LeaseWithoutAMajority.is_on() { 0 } else { now.confirmed_ago_ms };
+    let unconfirmed_ms = if Mutant::LeaseWithoutAMajority.is_on() {
+        0
+    } else {
+        now.confirmed_ago_ms
+    };
     (patience_ms / 10 * 9).saturating_sub(unconfirmed_ms)
 }
 
@@ -394,20 +545,49 @@ impl Timers {
     /// The try that a holder may begin now, or the milliseconds until there may be one.
     fn next_try(&mut self, task: &Task, holder: Holder, now: Now) -> Result<Decision, u64> {
         let (wait_ms, decision) = match (&task.run, task.requested_ms()) {
-            (Some(Run { current: Some(current), .. }), _) => {
-                (self.patience_left_ms(current, now), Decision::Again { holder })
-            }
+            (
+                Some(Run {
+                    current: Some(current),
+                    ..
+                }),
+                _,
+            ) => (
+                self.patience_left_ms(current, now),
+                Decision::Again { holder },
+            ),
             (Some(Run { last_try, .. }), _) => {
                 // A try that reached no program has a later fence than `last_try`, and the next one follows at once.
                 let failed = last_try.as_ref().filter(|last| last.fence == task.fence);
-                let pause_ms = failed.map_or(0, |last| TASK_RETRY_MS << last.number.saturating_sub(1));
-                ((self.since_ms + pause_ms).saturating_sub(now.steady_ms), Decision::Again { holder })
+                let pause_ms =
+                    failed.map_or(0, |last| TASK_RETRY_MS << last.number.saturating_sub(1));
+                (
+                    (self.since_ms + pause_ms).saturating_sub(now.steady_ms),
+                    Decision::Again { holder },
+                )
             }
-            (None, Some(tick_ms)) => (0, Decision::Begin { tick_ms, by_hand: true, holder }),
+            (None, Some(tick_ms)) => (
+                0,
+                Decision::Begin {
+                    tick_ms,
+                    by_hand: true,
+                    holder,
+                },
+            ),
             (None, None) if task.paused => return Err(u64::MAX),
             (None, None) => {
-                let tick_ms = if task.definition.is_always() { now.wall_ms } else { self.next_ms };
-                (tick_ms.saturating_sub(now.wall_ms), Decision::Begin { tick_ms, by_hand: false, holder })
+                let tick_ms = if task.definition.is_always() {
+                    now.wall_ms
+                } else {
+                    self.next_ms
+                };
+                (
+                    tick_ms.saturating_sub(now.wall_ms),
+                    Decision::Begin {
+                        tick_ms,
+                        by_hand: false,
+                        holder,
+                    },
+                )
             }
         };
         if wait_ms > 0 {
@@ -421,20 +601,33 @@ impl Timers {
     fn overdue(&mut self, task: &Task, now: Now) -> Option<Decision> {
         let definition = &task.definition;
         if let Some((schedule, after_ms, until_ms)) = &task.replaced {
-            let first_ms = schedule.next(*after_ms).filter(|first_ms| first_ms <= until_ms);
-            return Some(Decision::CloseSchedule { due: first_ms.map(|first_ms| schedule.due(first_ms, *until_ms)) });
+            let first_ms = schedule
+                .next(*after_ms)
+                .filter(|first_ms| first_ms <= until_ms);
+            return Some(Decision::CloseSchedule {
+                due: first_ms.map(|first_ms| schedule.due(first_ms, *until_ms)),
+            });
         }
         // As after a night in which the whole site was off.
-        let is_old = |it: &Try| now.wall_ms > it.began_ms + definition.limit_ms + definition.late_ms;
+        let is_old =
+            |it: &Try| now.wall_ms > it.began_ms + definition.limit_ms + definition.late_ms;
         match &task.run {
-            Some(Run { current: Some(current), by_hand, .. }) => {
+            Some(Run {
+                current: Some(current),
+                by_hand,
+                ..
+            }) => {
                 let is_last = !definition.is_always()
-                    && (current.number >= definition.tries || is_old(current) || (task.paused && !by_hand));
+                    && (current.number >= definition.tries
+                        || is_old(current)
+                        || (task.paused && !by_hand));
                 let must_stop = self.must_stop(task, now);
                 let silent_ms = now.steady_ms.saturating_sub(self.beat_ms);
-                let has_no_successor =
-                    definition.is_always() && silent_ms >= current.holder.patience_ms() + SUCCESSOR_MS;
-                if self.patience_left_ms(current, now) == 0 && (is_last || must_stop || has_no_successor) {
+                let has_no_successor = definition.is_always()
+                    && silent_ms >= current.holder.patience_ms() + SUCCESSOR_MS;
+                if self.patience_left_ms(current, now) == 0
+                    && (is_last || must_stop || has_no_successor)
+                {
                     self.is_revoked = true;
                     let note = if must_stop && !definition.is_always() {
                         over_limit(definition.limit_ms)
@@ -452,32 +645,61 @@ impl Timers {
                     Some(last) => is_old(last) || last.number >= definition.tries,
                     None => now.wall_ms > run.tick_ms + definition.late_ms,
                 };
-                if is_late || if task.paused { !run.by_hand } else { self.next_ms <= now.wall_ms } {
+                if is_late
+                    || if task.paused {
+                        !run.by_hand
+                    } else {
+                        self.next_ms <= now.wall_ms
+                    }
+                {
                     return Some(Decision::GiveUp);
                 }
             }
             None => {}
         }
-        if definition.is_always() { None } else { self.passed(task, now.wall_ms) }
+        if definition.is_always() {
+            None
+        } else {
+            self.passed(task, now.wall_ms)
+        }
     }
 
     /// The next ticks that will not run.
     fn passed(&self, task: &Task, now_ms: u64) -> Option<Decision> {
         let definition = &task.definition;
         let pass = |ticks, by_hand, outcome, note| {
-            Some(Decision::Pass { ticks, by_hand, end: End::new(outcome, note, now_ms) })
+            Some(Decision::Pass {
+                ticks,
+                by_hand,
+                end: End::new(outcome, note, now_ms),
+            })
         };
-        let nobody =
-            if definition.call.is_some() { "no machine could call it in time" } else { "no program took it in time" };
+        let nobody = if definition.call.is_some() {
+            "no machine could call it in time"
+        } else {
+            "no program took it in time"
+        };
         if task.must_rewind(now_ms) {
             return Some(Decision::Rewind);
         }
         // Stored at once, because the next start with a wrong clock would overwrite the cursor that was set aside.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
-            let note = "the clocks have passed the tick that was set aside; the task continues after it";
-            return pass(Ticks { count: 0, ..Ticks::one(cursor_ms) }, false, Outcome::Skipped, note);
+            let note =
+                "the clocks have passed the tick that was set aside; the task continues after it";
+            return pass(
+                Ticks {
+                    count: 0,
+                    ..Ticks::one(cursor_ms)
+                },
+                false,
+                Outcome::Skipped,
+                note,
+            );
         }
-        if let Some(requested_ms) = task.requested_ms().filter(|at_ms| now_ms > at_ms + definition.late_ms) {
+        if let Some(requested_ms) = task
+            .requested_ms()
+            .filter(|at_ms| now_ms > at_ms + definition.late_ms)
+        {
             return pass(Ticks::one(requested_ms), true, Outcome::Missed, nobody);
         }
         if task.paused || self.next_ms > now_ms {
@@ -487,7 +709,12 @@ impl Timers {
         let all = |by_ms| definition.schedule.due(self.next_ms, by_ms);
         // A pause that ends in the far future was ended under a wrong clock.
         if (self.next_ms..=now_ms + TASK_ASK_MS_MAX).contains(&task.resumed_ms) {
-            return pass(all(task.resumed_ms.min(now_ms)), false, Outcome::Skipped, "the task was paused");
+            return pass(
+                all(task.resumed_ms.min(now_ms)),
+                false,
+                Outcome::Skipped,
+                "the task was paused",
+            );
         }
         let (outcome, note) = if task.run.is_some() {
             (Outcome::Skipped, "the run before had not ended")
@@ -505,7 +732,11 @@ impl Timers {
             .next(now_ms.saturating_sub(definition.late_ms + 1))
             .is_some_and(|at_ms| at_ms <= now_ms);
         pass(
-            if latest_may_run { definition.schedule.overtaken(self.next_ms, now_ms) } else { all(now_ms) },
+            if latest_may_run {
+                definition.schedule.overtaken(self.next_ms, now_ms)
+            } else {
+                all(now_ms)
+            },
             false,
             outcome,
             note,
@@ -515,5 +746,8 @@ impl Timers {
 
 /// The note of a try that took too long.
 pub fn over_limit(limit_ms: u64) -> String {
-    format!("it did not end within its limit of {}", units::short_duration(limit_ms))
+    format!(
+        "it did not end within its limit of {}",
+        units::short_duration(limit_ms)
+    )
 }

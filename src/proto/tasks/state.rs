@@ -155,7 +155,11 @@ pub enum Change {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
     /// The first try of a run.
-    Begin { tick_ms: u64, by_hand: bool, holder: Holder },
+    Begin {
+        tick_ms: u64,
+        by_hand: bool,
+        holder: Holder,
+    },
     /// The next try; it takes the place of one whose holder is silent.
     Again { holder: Holder },
     /// Ends a try whose holder reported nothing.
@@ -163,7 +167,11 @@ pub enum Decision {
     /// Ends a run that waits for its next try.
     GiveUp,
     /// Writes the row of ticks that do not run.
-    Pass { ticks: Ticks, by_hand: bool, end: End },
+    Pass {
+        ticks: Ticks,
+        by_hand: bool,
+        end: End,
+    },
     /// Moves a cursor from the future to the present.
     Rewind,
     /// Writes the row of the ticks that a replaced schedule left.
@@ -172,7 +180,10 @@ pub enum Decision {
 
 impl Change {
     pub fn of(self, name: &str) -> TaskCommand {
-        TaskCommand::Change { name: name.to_owned(), change: Box::new(self) }
+        TaskCommand::Change {
+            name: name.to_owned(),
+            change: Box::new(self),
+        }
     }
 }
 
@@ -180,8 +191,13 @@ impl TaskCommand {
     /// The audit text: the rest of a sentence that begins with the author.
     pub fn in_words(&self) -> String {
         match self {
-            Self::Put { name, definition, .. } => {
-                let call = definition.public_call().map(|url| format!(", calls {}", private(url))).unwrap_or_default();
+            Self::Put {
+                name, definition, ..
+            } => {
+                let call = definition
+                    .public_call()
+                    .map(|url| format!(", calls {}", private(url)))
+                    .unwrap_or_default();
                 format!("sets task `{name}`: {}{call}", definition.schedule)
             }
             Self::Remove { name } => format!("removes task `{name}`"),
@@ -207,18 +223,29 @@ impl Tasks {
     }
 
     pub fn named(&self, name: &str) -> Result<&Task, TaskError> {
-        self.all.get(name).map(|task| &**task).ok_or_else(|| TaskError::NotFound(name.to_owned()))
+        self.all
+            .get(name)
+            .map(|task| &**task)
+            .ok_or_else(|| TaskError::NotFound(name.to_owned()))
     }
 
     /// The tasks whose current try is that of a program.
     pub fn held_by(&self, life: &Life) -> impl Iterator<Item = (&String, &Shared<Task>)> {
-        self.all.iter().filter(move |(_, task)| task.current().is_some_and(|it| it.holder.life.as_ref() == Some(life)))
+        self.all.iter().filter(move |(_, task)| {
+            task.current()
+                .is_some_and(|it| it.holder.life.as_ref() == Some(life))
+        })
     }
 
     /// An error leaves the state unchanged.
     pub fn apply(&mut self, command: TaskCommand) -> Result<Applied, TaskError> {
         match command {
-            TaskCommand::Put { name, definition, fence_floor, at_ms } => {
+            TaskCommand::Put {
+                name,
+                definition,
+                fence_floor,
+                at_ms,
+            } => {
                 let task = self.define(&name, *definition, fence_floor, at_ms)?;
                 Ok(self.store(name, task))
             }
@@ -226,7 +253,10 @@ impl Tasks {
                 let task = self.named(&name)?;
                 // A new task of this name would begin while the old holder still counts on its lease.
                 if task.definition.is_always() && task.run.is_some() {
-                    return Err(TaskError::conflict(&name, "is running; pause it first, which stops its command"));
+                    return Err(TaskError::conflict(
+                        &name,
+                        "is running; pause it first, which stops its command",
+                    ));
                 }
                 self.remove(&name);
                 Ok(Applied::Removed)
@@ -241,10 +271,17 @@ impl Tasks {
                 Ok(Applied::Changed)
             }
             TaskCommand::Lead(_) => Ok(Applied::Unchanged),
-            TaskCommand::Enrol { life, url, register } => {
-                self.lives.enrol(life, url, register).map(|()| Applied::Changed)
+            TaskCommand::Enrol {
+                life,
+                url,
+                register,
+            } => self
+                .lives
+                .enrol(life, url, register)
+                .map(|()| Applied::Changed),
+            TaskCommand::Retire { leader, .. } if Some(leader) != self.leader => {
+                Err(TaskError::Stale)
             }
-            TaskCommand::Retire { leader, .. } if Some(leader) != self.leader => Err(TaskError::Stale),
             TaskCommand::Retire { life, .. } => {
                 self.lives.retire(&life);
                 Ok(Applied::Changed)
@@ -256,15 +293,28 @@ impl Tasks {
     pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
         let mut task = self.named(name)?.clone();
         // A request with the time of the last served one would count as served.
-        task.requested_ms = if at_ms | 1 == task.served_ms { task.served_ms + 2 } else { at_ms | 1 };
+        task.requested_ms = if at_ms | 1 == task.served_ms {
+            task.served_ms + 2
+        } else {
+            at_ms | 1
+        };
         Ok(self.store(name.to_owned(), task))
     }
 
     /// Ends the current try. With `is_last` it also ends the run, whatever tries are left.
-    pub(crate) fn report(&mut self, name: &str, fence: u64, end: End, is_last: bool) -> Result<(), TaskError> {
+    pub(crate) fn report(
+        &mut self,
+        name: &str,
+        fence: u64,
+        end: End,
+        is_last: bool,
+    ) -> Result<(), TaskError> {
         let mut task = self.named(name)?.clone();
         if task.current().is_none_or(|current| current.fence != fence) {
-            return Err(TaskError::Fenced { given: fence, latest: task.fence });
+            return Err(TaskError::Fenced {
+                given: fence,
+                latest: task.fence,
+            });
         }
         task.change(name, Change::Report { fence, end }, self.leader)?;
         if is_last {
@@ -274,9 +324,17 @@ impl Tasks {
         Ok(())
     }
 
-    fn define(&self, name: &str, definition: Definition, fence_floor: u64, at_ms: u64) -> Result<Task, TaskError> {
+    fn define(
+        &self,
+        name: &str,
+        definition: Definition,
+        fence_floor: u64,
+        at_ms: u64,
+    ) -> Result<Task, TaskError> {
         if let Ok(known) = self.named(name) {
-            if (known.definition.on, known.definition.is_always()) != (definition.on, definition.is_always()) {
+            if (known.definition.on, known.definition.is_always())
+                != (definition.on, definition.is_always())
+            {
                 return Err(TaskError::conflict(
                     name,
                     "exists, and cannot change `on` or `always`; remove it, or use another name",
@@ -289,7 +347,10 @@ impl Tasks {
         }
         check_name(name)?;
         if self.all.len() >= TASKS_MAX {
-            return Err(TaskError::Full { what: "tasks".to_owned(), max: TASKS_MAX });
+            return Err(TaskError::Full {
+                what: "tasks".to_owned(),
+                max: TASKS_MAX,
+            });
         }
         Ok(Task {
             id: self.revision + 1,
@@ -314,12 +375,25 @@ impl Tasks {
             return Applied::Unchanged;
         }
         self.revision += 1;
-        let before = self.all.insert(name, Task { revision: self.revision, ..task }.into());
-        if before.is_some() { Applied::Changed } else { Applied::Made }
+        let before = self.all.insert(
+            name,
+            Task {
+                revision: self.revision,
+                ..task
+            }
+            .into(),
+        );
+        if before.is_some() {
+            Applied::Changed
+        } else {
+            Applied::Made
+        }
     }
 
     fn remove(&mut self, name: &str) {
-        self.fence_floor = self.fence_floor.max(self.all.remove(name).map_or(0, |task| task.fence));
+        self.fence_floor = self
+            .fence_floor
+            .max(self.all.remove(name).map_or(0, |task| task.fence));
         self.revision += 1;
     }
 
@@ -338,13 +412,20 @@ impl Tasks {
 
     /// Brings a node's own tasks in step with the cluster's tasks that run on each node.
     pub fn follow(&mut self, cluster: &Self, now_ms: u64) {
-        let removed = self.all.iter().filter(|(name, task)| cluster.all.get(*name).is_none_or(|it| it.id != task.id));
+        let removed = self
+            .all
+            .iter()
+            .filter(|(name, task)| cluster.all.get(*name).is_none_or(|it| it.id != task.id));
         for name in removed.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.remove(&name);
         }
         // What was due before a node knew of a task is not its work.
         let known_ms = now_ms.saturating_sub(TASK_ASK_MS_MAX);
-        for (name, wanted) in cluster.all.iter().filter(|(_, task)| task.definition.on == On::Each) {
+        for (name, wanted) in cluster
+            .all
+            .iter()
+            .filter(|(_, task)| task.definition.on == On::Each)
+        {
             let mut task = self.named(name).cloned().unwrap_or_else(|_new| Task {
                 cursor_ms: wanted.cursor_ms.max(known_ms),
                 served_ms: wanted.requested_ms.min(known_ms),
@@ -355,7 +436,8 @@ impl Tasks {
             // No scheduler rewinds the cluster's copy of this task, so its cursor may come from a wrong clock.
             task.redefine(wanted.definition.clone(), wanted.cursor_ms.min(now_ms));
             task.fence = task.fence.max(wanted.fence);
-            (task.paused, task.resumed_ms, task.requested_ms) = (wanted.paused, wanted.resumed_ms, wanted.requested_ms);
+            (task.paused, task.resumed_ms, task.requested_ms) =
+                (wanted.paused, wanted.resumed_ms, wanted.requested_ms);
             self.store(name.clone(), task);
         }
     }
@@ -363,8 +445,9 @@ impl Tasks {
 
 /// Task names follow the rule for bucket names.
 pub fn check_name(name: &str) -> Result<(), TaskError> {
-    let rule =
-        format!("a task's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit");
+    let rule = format!(
+        "a task's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit"
+    );
     key::check_bucket_name(name).map_err(|_of_buckets| TaskError::invalid("name", rule))
 }
 
@@ -391,7 +474,11 @@ impl Task {
         }
         // A clock that gets there at its normal pace leaves no earlier tick open.
         let has_leapt = now_ms > self.set_aside_ms + self.definition.late_ms
-            || self.definition.schedule.next(self.cursor_ms).is_some_and(|next_ms| next_ms < self.set_aside_ms);
+            || self
+                .definition
+                .schedule
+                .next(self.cursor_ms)
+                .is_some_and(|next_ms| next_ms < self.set_aside_ms);
         has_leapt.then_some(self.set_aside_ms)
     }
 
@@ -401,29 +488,49 @@ impl Task {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
         let is_held_up = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_lately(tick_ms);
         ahead_ms > TICK_AHEAD_MS_MAX
-            || (ahead_ms > CLOCK_STEP_MS_MAX && self.definition.schedule.next(now_ms).is_some_and(is_held_up))
+            || (ahead_ms > CLOCK_STEP_MS_MAX
+                && self
+                    .definition
+                    .schedule
+                    .next(now_ms)
+                    .is_some_and(is_held_up))
     }
 
     fn has_run_lately(&self, tick_ms: u64) -> bool {
         self.run.as_ref().is_some_and(|run| run.tick_ms == tick_ms)
-            || self.rows.all().iter().any(|row| row.last_try.is_some() && row.ticks.first_ms == tick_ms)
+            || self
+                .rows
+                .all()
+                .iter()
+                .any(|row| row.last_try.is_some() && row.ticks.first_ms == tick_ms)
     }
 
     fn redefine(&mut self, definition: Definition, at_ms: u64) {
         if definition.schedule != self.definition.schedule {
-            self.replaced.get_or_insert((self.definition.schedule.clone(), self.cursor_ms, at_ms));
+            self.replaced
+                .get_or_insert((self.definition.schedule.clone(), self.cursor_ms, at_ms));
             self.cursor_ms = self.cursor_ms.max(at_ms);
         }
         self.definition = definition;
     }
 
-    fn change(&mut self, name: &str, change: Change, latest: Option<Leader>) -> Result<(), TaskError> {
+    fn change(
+        &mut self,
+        name: &str,
+        change: Change,
+        latest: Option<Leader>,
+    ) -> Result<(), TaskError> {
         match change {
             Change::Pause => self.paused = true,
-            Change::Resume { at_ms } if self.paused => (self.paused, self.resumed_ms) = (false, at_ms),
+            Change::Resume { at_ms } if self.paused => {
+                (self.paused, self.resumed_ms) = (false, at_ms)
+            }
             Change::Resume { .. } => {}
             Change::RunNow { .. } if self.definition.is_always() => {
-                return Err(TaskError::conflict(name, "has no schedule: it runs whenever a program is there for it"));
+                return Err(TaskError::conflict(
+                    name,
+                    "has no schedule: it runs whenever a program is there for it",
+                ));
             }
             Change::RunNow { .. } if self.run.is_some() => {
                 return Err(TaskError::conflict(name, "has a run under way"));
@@ -435,11 +542,23 @@ impl Task {
                 self.end_try(end);
             }
             Change::Report { fence, end } if self.reported == Some((fence, end.outcome)) => {}
-            Change::Report { fence, .. } => return Err(TaskError::Fenced { given: fence, latest: self.fence }),
+            Change::Report { fence, .. } => {
+                return Err(TaskError::Fenced {
+                    given: fence,
+                    latest: self.fence,
+                });
+            }
             Change::Trim { copied } => self.rows.trim(copied),
-            Change::Decide { leader, revision, at_ms, decision } => {
+            Change::Decide {
+                leader,
+                revision,
+                at_ms,
+                decision,
+            } => {
                 let is_deposed = Some(leader) != latest && !Mutant::ObeyADeposedLeader.is_on();
-                if is_deposed || (revision != self.revision && !Mutant::DecideOnAnOldRevision.is_on()) {
+                if is_deposed
+                    || (revision != self.revision && !Mutant::DecideOnAnOldRevision.is_on())
+                {
                     return Err(TaskError::Stale);
                 }
                 self.decide(decision, at_ms);
@@ -450,13 +569,21 @@ impl Task {
 
     fn decide(&mut self, decision: Decision, at_ms: u64) {
         match decision {
-            Decision::Begin { tick_ms, by_hand, holder } => {
+            Decision::Begin {
+                tick_ms,
+                by_hand,
+                holder,
+            } => {
                 self.begin_run(tick_ms, by_hand, at_ms);
                 self.begin_try(holder, None, at_ms);
             }
             Decision::Again { holder } => {
                 let silent = self.current().map(|current| current.holder.clone());
-                self.end_try(End::new(Outcome::Unknown, "it fell silent, and another took over", at_ms));
+                self.end_try(End::new(
+                    Outcome::Unknown,
+                    "it fell silent, and another took over",
+                    at_ms,
+                ));
                 if self.definition.is_always() {
                     self.begin_run(at_ms, false, at_ms);
                 }
@@ -464,22 +591,35 @@ impl Task {
             }
             Decision::Expire { note } => self.end_try(End::new(Outcome::Unknown, &note, at_ms)),
             Decision::GiveUp => self.end_run(),
-            Decision::Pass { ticks, by_hand, end } => {
+            Decision::Pass {
+                ticks,
+                by_hand,
+                end,
+            } => {
                 self.advance(ticks.last_ms, by_hand);
                 self.record(ticks, by_hand, None, end);
             }
             Decision::CloseSchedule { due } => {
                 self.replaced = None;
                 if let Some(ticks) = due {
-                    self.record(ticks, false, None, End::new(Outcome::Skipped, "the schedule was changed", at_ms));
+                    self.record(
+                        ticks,
+                        false,
+                        None,
+                        End::new(Outcome::Skipped, "the schedule was changed", at_ms),
+                    );
                 }
             }
             Decision::Rewind => {
                 let ahead = tick_text(self.cursor_ms);
-                let note =
-                    format!("the last tick, {ahead}, lies in the future and is set aside: the clocks were wrong");
+                let note = format!(
+                    "the last tick, {ahead}, lies in the future and is set aside: the clocks were wrong"
+                );
                 self.record(
-                    Ticks { count: 0, ..Ticks::one(at_ms) },
+                    Ticks {
+                        count: 0,
+                        ..Ticks::one(at_ms)
+                    },
                     false,
                     None,
                     End::new(Outcome::Skipped, &note, at_ms),
@@ -490,13 +630,22 @@ impl Task {
     }
 
     fn advance(&mut self, tick_ms: u64, by_hand: bool) {
-        if by_hand { self.served_ms = tick_ms } else { self.cursor_ms = tick_ms }
+        if by_hand {
+            self.served_ms = tick_ms
+        } else {
+            self.cursor_ms = tick_ms
+        }
     }
 
     fn begin_run(&mut self, tick_ms: u64, by_hand: bool, at_ms: u64) {
         self.advance(tick_ms, by_hand);
-        self.run =
-            Some(Run { tick_ms, by_hand, current: None, last_try: None, end: End::new(Outcome::Missed, "", at_ms) });
+        self.run = Some(Run {
+            tick_ms,
+            by_hand,
+            current: None,
+            last_try: None,
+            end: End::new(Outcome::Missed, "", at_ms),
+        });
     }
 
     fn begin_try(&mut self, holder: Holder, silent: Option<Holder>, began_ms: u64) {
@@ -504,20 +653,29 @@ impl Task {
         self.fence += 1;
         let number = run.last_try.as_ref().map_or(1, |last| last.number + 1);
         let taken_over_from = silent.or_else(|| run.last_try.as_ref()?.taken_over_from.clone());
-        run.current = Some(Try { holder, fence: self.fence, number, began_ms, taken_over_from });
+        run.current = Some(Try {
+            holder,
+            fence: self.fence,
+            number,
+            began_ms,
+            taken_over_from,
+        });
     }
 
     fn end_try(&mut self, end: End) {
         let Some(run) = &mut self.run else { return };
-        let Some(ended) = run.current.take() else { return };
+        let Some(ended) = run.current.take() else {
+            return;
+        };
         if end.outcome == Outcome::Missed {
             if run.last_try.is_none() {
                 run.end = end;
             }
             return;
         }
-        let is_last =
-            end.outcome == Outcome::Ok || ended.number >= self.definition.tries || self.definition.is_always();
+        let is_last = end.outcome == Outcome::Ok
+            || ended.number >= self.definition.tries
+            || self.definition.is_always();
         (run.last_try, run.end) = (Some(ended), end);
         if is_last {
             self.end_run();
@@ -532,6 +690,12 @@ impl Task {
 
     fn record(&mut self, ticks: Ticks, by_hand: bool, last_try: Option<Try>, end: End) {
         // A change writes one row at most, and revisions do not repeat even after a recovery.
-        self.rows.push(Row { number: self.revision, ticks, by_hand, last_try, end });
+        self.rows.push(Row {
+            number: self.revision,
+            ticks,
+            by_hand,
+            last_try,
+            end,
+        });
     }
 }

@@ -19,12 +19,26 @@ const YEAR: u64 = 365 * DAY;
 const START: u64 = 56 * YEAR;
 
 fn put(name: &str, document: Value) -> TaskCommand {
-    let definition = Box::new(serde_json::from_value::<Document>(document).unwrap().parse().unwrap());
-    TaskCommand::Put { name: name.to_owned(), definition, fence_floor: 0, at_ms: START }
+    let definition = Box::new(
+        serde_json::from_value::<Document>(document)
+            .unwrap()
+            .parse()
+            .unwrap(),
+    );
+    TaskCommand::Put {
+        name: name.to_owned(),
+        definition,
+        fence_floor: 0,
+        at_ms: START,
+    }
 }
 
 fn holder(name: &str) -> Holder {
-    Holder { node: "n1".to_owned(), life: Some(Life::new(name, 10_000, 1).unwrap()), ticket: 0 }
+    Holder {
+        node: "n1".to_owned(),
+        life: Some(Life::new(name, 10_000, 1).unwrap()),
+        ticket: 0,
+    }
 }
 
 /// A leader with the task `t`.
@@ -39,7 +53,15 @@ impl Site {
         let mut tasks = Tasks::default();
         tasks.apply(put("t", document)).unwrap();
         let scheduler = Scheduler::new(Leader::default(), On::One, &tasks);
-        Self { tasks, scheduler, now: Now { steady_ms: 0, wall_ms: START, confirmed_ago_ms: 0 } }
+        Self {
+            tasks,
+            scheduler,
+            now: Now {
+                steady_ms: 0,
+                wall_ms: START,
+                confirmed_ago_ms: 0,
+            },
+        }
     }
 
     fn task(&self) -> &Task {
@@ -71,8 +93,16 @@ impl Site {
     }
 
     fn take_of(&mut self, task: &str, who: &str) -> Option<Lease> {
-        let response = self.ask(TaskRequest::Take { name: task.to_owned(), holder: holder(who), is_repeated: false });
-        if let TaskResponse::Lease(lease) = response { Some(lease) } else { None }
+        let response = self.ask(TaskRequest::Take {
+            name: task.to_owned(),
+            holder: holder(who),
+            is_repeated: false,
+        });
+        if let TaskResponse::Lease(lease) = response {
+            Some(lease)
+        } else {
+            None
+        }
     }
 
     fn take(&mut self, who: &str) -> Option<Lease> {
@@ -80,7 +110,15 @@ impl Site {
     }
 
     fn done(&mut self, fence: u64) -> Result<(), TaskError> {
-        self.tasks.apply(Change::Report { fence, end: End::new(Outcome::Ok, "", self.now.wall_ms) }.of("t")).map(drop)
+        self.tasks
+            .apply(
+                Change::Report {
+                    fence,
+                    end: End::new(Outcome::Ok, "", self.now.wall_ms),
+                }
+                .of("t"),
+            )
+            .map(drop)
     }
 
     /// The tick that runs at this time.
@@ -92,7 +130,12 @@ impl Site {
     }
 
     fn rows(&self) -> Vec<(&'static str, u64)> {
-        self.task().rows.all().iter().map(|row| (row.end.outcome.name(), row.ticks.count)).collect()
+        self.task()
+            .rows
+            .all()
+            .iter()
+            .map(|row| (row.end.outcome.name(), row.ticks.count))
+            .collect()
     }
 }
 
@@ -100,10 +143,16 @@ impl Site {
 fn after_four_hours_off_the_latest_tick_runs_unless_it_is_too_late() {
     for (field, schedule) in [("every", "10m"), ("cron", "*/10 * * * *")] {
         let mut site = Site::new(json!({ field: schedule }));
-        assert_eq!(site.run_at(START + 245 * MINUTE), Some(START + 240 * MINUTE));
+        assert_eq!(
+            site.run_at(START + 245 * MINUTE),
+            Some(START + 240 * MINUTE)
+        );
         assert_eq!(site.rows(), [("missed", 23), ("ok", 1)]);
         let mut site = Site::new(json!({ field: schedule, "late": "4m" }));
-        assert_eq!((site.run_at(START + 245 * MINUTE), site.rows()), (None, vec![("missed", 24)]));
+        assert_eq!(
+            (site.run_at(START + 245 * MINUTE), site.rows()),
+            (None, vec![("missed", 24)])
+        );
     }
 }
 
@@ -138,7 +187,11 @@ fn every_tick_runs_on_time_after_a_start_with_a_clock_that_was_ahead() {
             assert_eq!(site.run_at(START + MINUTE), None);
             for tick in (1..400).map(|number| START + number * interval) {
                 site.wait(1);
-                assert_eq!(site.run_at(tick), Some(tick), "every {every}, {ahead} ms ahead");
+                assert_eq!(
+                    site.run_at(tick),
+                    Some(tick),
+                    "every {every}, {ahead} ms ahead"
+                );
             }
         }
     }
@@ -149,9 +202,27 @@ fn a_task_runs_while_the_clock_is_behind_and_misses_nothing_when_it_is_right_aga
     for behind in [3 * 60 * MINUTE, 2 * DAY, YEAR] {
         let mut site = Site::new(json!({ "every": "10m" }));
         let wrong = START - behind;
-        let times = [START + 10 * MINUTE, wrong - MINUTE, wrong, START + 15 * MINUTE, START + 20 * MINUTE];
-        assert_eq!(times.map(|at| site.run_at(at) == Some(at)), [true, false, true, false, true]);
-        assert_eq!(site.rows(), [("ok", 1), ("skipped", 0), ("ok", 1), ("skipped", 0), ("ok", 1)]);
+        let times = [
+            START + 10 * MINUTE,
+            wrong - MINUTE,
+            wrong,
+            START + 15 * MINUTE,
+            START + 20 * MINUTE,
+        ];
+        assert_eq!(
+            times.map(|at| site.run_at(at) == Some(at)),
+            [true, false, true, false, true]
+        );
+        assert_eq!(
+            site.rows(),
+            [
+                ("ok", 1),
+                ("skipped", 0),
+                ("ok", 1),
+                ("skipped", 0),
+                ("ok", 1)
+            ]
+        );
     }
 }
 
@@ -159,7 +230,10 @@ fn a_task_runs_while_the_clock_is_behind_and_misses_nothing_when_it_is_right_aga
 fn a_nightly_job_does_not_run_again_when_the_clock_goes_back_over_it() {
     let mut site = Site::new(json!({ "cron": "0 2 * * *" }));
     let tick = START + 120 * MINUTE;
-    assert_eq!([tick, START, tick, tick + DAY].map(|at| site.run_at(at)), [Some(tick), None, None, Some(tick + DAY)]);
+    assert_eq!(
+        [tick, START, tick, tick + DAY].map(|at| site.run_at(at)),
+        [Some(tick), None, None, Some(tick + DAY)]
+    );
 }
 
 #[test]
@@ -167,8 +241,14 @@ fn a_last_tick_ten_years_ahead_is_set_aside() {
     let mut site = Site::new(json!({ "cron": "0 0 * * *" }));
     assert!(site.run_at(START + 10 * YEAR).is_some());
     assert_eq!(site.run_at(START + MINUTE), None);
-    assert_eq!(site.run_at(START + 1440 * MINUTE), Some(START + 1440 * MINUTE));
-    assert_eq!(site.rows(), [("missed", 3649), ("ok", 1), ("skipped", 0), ("ok", 1)]);
+    assert_eq!(
+        site.run_at(START + 1440 * MINUTE),
+        Some(START + 1440 * MINUTE)
+    );
+    assert_eq!(
+        site.rows(),
+        [("missed", 3649), ("ok", 1), ("skipped", 0), ("ok", 1)]
+    );
 }
 
 #[test]
@@ -181,10 +261,22 @@ fn a_silent_holder_keeps_its_try_until_another_asks_for_it() {
         assert_eq!(site.take("b"), None);
         site.wait(1);
         if another_asks {
-            assert_eq!(site.take("b").map(|lease| (lease.fence, lease.try_number)), Some((2, 2)));
-            assert_eq!(site.done(1), Err(TaskError::Fenced { given: 1, latest: 2 }));
+            assert_eq!(
+                site.take("b").map(|lease| (lease.fence, lease.try_number)),
+                Some((2, 2))
+            );
+            assert_eq!(
+                site.done(1),
+                Err(TaskError::Fenced {
+                    given: 1,
+                    latest: 2
+                })
+            );
         } else {
-            assert_eq!((site.done(1), site.done(1), site.rows()), (Ok(()), Ok(()), vec![("ok", 1)]));
+            assert_eq!(
+                (site.done(1), site.done(1), site.rows()),
+                (Ok(()), Ok(()), vec![("ok", 1)])
+            );
         }
     }
 }
@@ -212,8 +304,18 @@ fn a_tick_during_a_run_is_skipped_or_waits_and_a_pause_is_one_row() {
         assert_eq!(site.run_at(site.now.wall_ms), next);
         site.tasks.apply(Change::Pause.of("t")).unwrap();
         assert_eq!(site.run_at(START + 9 * MINUTE), None);
-        site.tasks.apply(Change::Resume { at_ms: site.now.wall_ms }.of("t")).unwrap();
-        assert_eq!((site.run_at(site.now.wall_ms), &site.rows()[2..]), (None, &[("skipped", 7)][..]));
+        site.tasks
+            .apply(
+                Change::Resume {
+                    at_ms: site.now.wall_ms,
+                }
+                .of("t"),
+            )
+            .unwrap();
+        assert_eq!(
+            (site.run_at(site.now.wall_ms), &site.rows()[2..]),
+            (None, &[("skipped", 7)][..])
+        );
     }
 }
 
@@ -231,17 +333,39 @@ fn a_lost_answer_costs_no_try_and_a_pause_lets_none_follow() {
 fn a_new_definition_leaves_no_tick_without_a_row_and_may_raise_the_fence() {
     let mut site = Site::new(json!({ "every": "1m" }));
     site.wait(61);
-    let TaskCommand::Put { name, definition, .. } = put("t", json!({ "every": "1h" })) else { panic!() };
-    site.tasks.apply(TaskCommand::Put { name, definition, fence_floor: 70, at_ms: site.now.wall_ms }).unwrap();
+    let TaskCommand::Put {
+        name, definition, ..
+    } = put("t", json!({ "every": "1h" }))
+    else {
+        panic!()
+    };
+    site.tasks
+        .apply(TaskCommand::Put {
+            name,
+            definition,
+            fence_floor: 70,
+            at_ms: site.now.wall_ms,
+        })
+        .unwrap();
     site.run_at(START + 60 * MINUTE).unwrap();
-    assert_eq!((site.rows(), site.task().fence), (vec![("skipped", 1), ("ok", 1)], 71));
+    assert_eq!(
+        (site.rows(), site.task().fence),
+        (vec![("skipped", 1), ("ok", 1)], 71)
+    );
 }
 
 #[test]
 fn a_name_belongs_to_one_life_until_it_is_silent_also_after_an_election() {
     let beat = |site: &mut Site, random, is_new| {
-        let program = Program { life: Life::new("p", 10_000, random).unwrap(), node: "n1".to_owned(), url: None };
-        matches!(site.ask(TaskRequest::Program { program, is_new }), TaskResponse::Program { .. })
+        let program = Program {
+            life: Life::new("p", 10_000, random).unwrap(),
+            node: "n1".to_owned(),
+            url: None,
+        };
+        matches!(
+            site.ask(TaskRequest::Program { program, is_new }),
+            TaskResponse::Program { .. }
+        )
     };
     let mut site = Site::new(json!({ "always": true }));
     assert!(beat(&mut site, 1, true) && !beat(&mut site, 2, true));
@@ -258,21 +382,45 @@ fn tasks_starts_and_waiting_rows_are_bounded() {
         site.wait(1);
         site.run_at(START + tick * 10 * MINUTE).unwrap();
     }
-    assert_eq!((site.rows().len(), site.rows().iter().map(|(_, ticks)| ticks).sum()), (56, 100));
-    let made =
-        (0..300).filter(|name| site.tasks.apply(put(&name.to_string(), json!({ "always": true }))).is_ok()).count();
+    assert_eq!(
+        (
+            site.rows().len(),
+            site.rows().iter().map(|(_, ticks)| ticks).sum()
+        ),
+        (56, 100)
+    );
+    let made = (0..300)
+        .filter(|name| {
+            site.tasks
+                .apply(put(&name.to_string(), json!({ "always": true })))
+                .is_ok()
+        })
+        .count();
     site.wait(1);
-    assert_eq!((made, (0..made).filter_map(|name| site.take_of(&name.to_string(), "a")).count()), (199, 20));
+    assert_eq!(
+        (
+            made,
+            (0..made)
+                .filter_map(|name| site.take_of(&name.to_string(), "a"))
+                .count()
+        ),
+        (199, 20)
+    );
 }
 
 #[test]
 fn fences_rise_over_a_removal_and_a_recovery() {
     let mut site = Site::new(json!({ "always": true }));
-    let remove = || TaskCommand::Remove { name: "t".to_owned() };
+    let remove = || TaskCommand::Remove {
+        name: "t".to_owned(),
+    };
     site.take("a").unwrap();
     assert!(site.tasks.apply(remove()).is_err());
     site.done(1).unwrap();
-    site.tasks.apply(remove()).and_then(|_| site.tasks.apply(put("t", json!({ "always": true })))).unwrap();
+    site.tasks
+        .apply(remove())
+        .and_then(|_| site.tasks.apply(put("t", json!({ "always": true }))))
+        .unwrap();
     assert_eq!(site.take("a").unwrap().fence, 2);
     site.tasks.jump();
     site.wait(11);
@@ -280,7 +428,8 @@ fn fences_rise_over_a_removal_and_a_recovery() {
     let mut lost = State::default();
     lost.skip_lost_ids(0);
     lost.apply(Command::Begin(grown().birth.unwrap())).unwrap();
-    lost.apply(Command::Task(put("t", json!({ "always": true })))).unwrap();
+    lost.apply(Command::Task(put("t", json!({ "always": true }))))
+        .unwrap();
     assert_eq!(lost.tasks.all["t"].fence, FENCE_JUMP);
 }
 
@@ -292,7 +441,10 @@ fn tasks_are_stored_with_or_without_an_update() {
     assert!(state.buckets.contains_key(BUCKET));
     for newest in ["", "1.3.0"] {
         state.update.newest = newest.to_owned();
-        assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(), state);
+        assert_eq!(
+            postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(),
+            state
+        );
     }
 }
 
@@ -300,38 +452,102 @@ fn tasks_are_stored_with_or_without_an_update() {
 fn commands_state_and_rows_are_stored_in_these_bytes() {
     let leader = Leader { term: 3, node: 2 };
     let end = |outcome| End::new(outcome, "note", 9);
-    let decide = |revision, decision| Change::Decide { leader, revision, at_ms: 8, decision }.of("t");
+    let decide = |revision, decision| {
+        Change::Decide {
+            leader,
+            revision,
+            at_ms: 8,
+            decision,
+        }
+        .of("t")
+    };
     let commands = vec![
-        put("t", json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm", "overlap": "wait" })),
+        put(
+            "t",
+            json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm", "overlap": "wait" }),
+        ),
         TaskCommand::Lead(leader),
-        decide(1, Decision::Begin { tick_ms: 5, by_hand: false, holder: holder("a") }),
-        decide(2, Decision::Again { holder: holder("b") }),
-        decide(3, Decision::Expire { note: "late".to_owned() }),
+        decide(
+            1,
+            Decision::Begin {
+                tick_ms: 5,
+                by_hand: false,
+                holder: holder("a"),
+            },
+        ),
+        decide(
+            2,
+            Decision::Again {
+                holder: holder("b"),
+            },
+        ),
+        decide(
+            3,
+            Decision::Expire {
+                note: "late".to_owned(),
+            },
+        ),
         decide(4, Decision::GiveUp),
-        decide(5, Decision::Pass { ticks: Ticks::one(6), by_hand: false, end: end(Outcome::Missed) }),
+        decide(
+            5,
+            Decision::Pass {
+                ticks: Ticks::one(6),
+                by_hand: false,
+                end: end(Outcome::Missed),
+            },
+        ),
         decide(6, Decision::Rewind),
         Change::RunNow { at_ms: 7 }.of("t"),
-        decide(8, Decision::Begin { tick_ms: 7, by_hand: true, holder: holder("a") }),
-        Change::Report { fence: 3, end: end(Outcome::Failed) }.of("t"),
+        decide(
+            8,
+            Decision::Begin {
+                tick_ms: 7,
+                by_hand: true,
+                holder: holder("a"),
+            },
+        ),
+        Change::Report {
+            fence: 3,
+            end: end(Outcome::Failed),
+        }
+        .of("t"),
         Change::Pause.of("t"),
         Change::Resume { at_ms: 4 }.of("t"),
         Change::Trim { copied: 1 }.of("t"),
         put("t", json!({ "every": "1h" })),
         decide(13, Decision::CloseSchedule { due: None }),
         put("t", json!({ "cron": "@daily" })),
-        put("e", json!({ "every": "10s", "on": "each", "call": "http://localhost" })),
+        put(
+            "e",
+            json!({ "every": "10s", "on": "each", "call": "http://localhost" }),
+        ),
         put("a", json!({ "always": true })),
-        TaskCommand::Remove { name: "a".to_owned() },
+        TaskCommand::Remove {
+            name: "a".to_owned(),
+        },
     ];
     let mut tasks = Tasks::default();
     for command in &commands {
         tasks.apply(command.clone()).unwrap();
     }
     let row = &tasks.all["t"].rows.all()[0];
-    let commands = commands.into_iter().flat_map(|command| Command::Task(command).to_bytes()).collect();
-    let stored = [commands, postcard::to_vec(&tasks).unwrap(), row.encode(Some("n1"))];
-    assert_eq!(Row::decode(&stored[2]), Some((row.clone(), Some("n1".to_owned()))));
-    assert_eq!(stored.map(|bytes| codec::hex(&bytes)).join("\n"), include_str!("golden_v1.hex").trim());
+    let commands = commands
+        .into_iter()
+        .flat_map(|command| Command::Task(command).to_bytes())
+        .collect();
+    let stored = [
+        commands,
+        postcard::to_vec(&tasks).unwrap(),
+        row.encode(Some("n1")),
+    ];
+    assert_eq!(
+        Row::decode(&stored[2]),
+        Some((row.clone(), Some("n1".to_owned())))
+    );
+    assert_eq!(
+        stored.map(|bytes| codec::hex(&bytes)).join("\n"),
+        include_str!("golden_v1.hex").trim()
+    );
 }
 
 #[test]
@@ -345,7 +561,10 @@ fn a_task_that_should_always_run_fails_until_a_program_runs_it_again() {
     assert!(site.task().current().is_none() && failure(&site).is_none());
     for seconds in [31, 3600] {
         site.wait(seconds);
-        assert_eq!(failure(&site).as_deref(), Some("it should always run, and no program runs it"));
+        assert_eq!(
+            failure(&site).as_deref(),
+            Some("it should always run, and no program runs it")
+        );
     }
     site.take("b").unwrap();
     assert_eq!(failure(&site), None);

@@ -54,7 +54,14 @@ pub struct Audience<E, S> {
 
 impl<E, S> Default for Audience<E, S> {
     fn default() -> Self {
-        Self { last: 0, has_begun: false, events: BTreeMap::new(), bytes: 0, prefixes: BTreeMap::new(), lingering: 0 }
+        Self {
+            last: 0,
+            has_begun: false,
+            events: BTreeMap::new(),
+            bytes: 0,
+            prefixes: BTreeMap::new(),
+            lingering: 0,
+        }
     }
 }
 
@@ -62,19 +69,36 @@ impl<E: Clone, S: Default> Audience<E, S> {
     /// Adds a client, and returns its signal.
     pub fn join(&mut self, prefix: &[u8]) -> &S {
         let same_length = self.prefixes.entry(prefix.len()).or_default();
-        self.lingering -= usize::from(same_length.get(prefix).is_some_and(|entry| entry.clients == 0));
+        self.lingering -= usize::from(
+            same_length
+                .get(prefix)
+                .is_some_and(|entry| entry.clients == 0),
+        );
         let last = &mut self.last;
         let entry = same_length.entry(prefix.to_vec()).or_insert_with(|| {
             *last += 1;
-            Prefix { clients: 0, left_ms: 0, complete_from: *last, numbers: VecDeque::new(), signal: S::default() }
+            Prefix {
+                clients: 0,
+                left_ms: 0,
+                complete_from: *last,
+                numbers: VecDeque::new(),
+                signal: S::default(),
+            }
         });
         entry.clients += 1;
         &entry.signal
     }
 
     pub fn leave(&mut self, prefix: &[u8], now_ms: u64) {
-        let Some(same_length) = self.prefixes.get_mut(&prefix.len()) else { return };
-        let Some(entry) = same_length.get_mut(prefix).filter(|entry| entry.clients > 0) else { return };
+        let Some(same_length) = self.prefixes.get_mut(&prefix.len()) else {
+            return;
+        };
+        let Some(entry) = same_length
+            .get_mut(prefix)
+            .filter(|entry| entry.clients > 0)
+        else {
+            return;
+        };
         entry.clients -= 1;
         entry.left_ms = now_ms;
         if entry.clients == 0 && self.lingering >= LINGERING_MAX {
@@ -89,17 +113,24 @@ impl<E: Clone, S: Default> Audience<E, S> {
     }
 
     pub fn clients(&self) -> usize {
-        self.prefixes.values().flat_map(BTreeMap::values).map(|entry| entry.clients).sum()
+        self.prefixes
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|entry| entry.clients)
+            .sum()
     }
 
     pub fn wants(&self, key: &[u8]) -> bool {
-        self.prefixes
-            .range(..=key.len())
-            .any(|(len, same)| key.get(..*len).is_some_and(|start| same.contains_key(start)))
+        self.prefixes.range(..=key.len()).any(|(len, same)| {
+            key.get(..*len)
+                .is_some_and(|start| same.contains_key(start))
+        })
     }
 
     fn matching(&mut self, key: &[u8]) -> impl Iterator<Item = &mut Prefix<S>> {
-        self.prefixes.range_mut(..=key.len()).filter_map(move |(len, same)| same.get_mut(key.get(..*len)?))
+        self.prefixes
+            .range_mut(..=key.len())
+            .filter_map(move |(len, same)| same.get_mut(key.get(..*len)?))
     }
 
     pub fn publish(&mut self, key: &[u8], event: E, bytes: usize, now_ms: u64, wake: impl Fn(&S)) {
@@ -110,12 +141,21 @@ impl<E: Clone, S: Default> Audience<E, S> {
             wake(&entry.signal);
         }
         self.bytes += bytes;
-        self.events.insert(number, Kept { key: key.to_vec(), event, bytes, at_ms: now_ms });
+        self.events.insert(
+            number,
+            Kept {
+                key: key.to_vec(),
+                event,
+                bytes,
+                at_ms: now_ms,
+            },
+        );
         self.trim(now_ms);
     }
 
     pub fn reset(&mut self, wake: impl Fn(&S)) {
-        (self.last, self.has_begun, self.events, self.bytes) = (self.last + 1, true, BTreeMap::new(), 0);
+        (self.last, self.has_begun, self.events, self.bytes) =
+            (self.last + 1, true, BTreeMap::new(), 0);
         for entry in self.prefixes.values_mut().flat_map(BTreeMap::values_mut) {
             (entry.complete_from, entry.numbers) = (self.last, VecDeque::new());
             wake(&entry.signal);
@@ -123,12 +163,17 @@ impl<E: Clone, S: Default> Audience<E, S> {
     }
 
     fn trim(&mut self, now_ms: u64) {
-        while let Some(first) =
-            self.events.first_entry().filter(|first| self.bytes > BYTES_MAX || now_ms >= first.get().at_ms + KEPT_MS)
+        while let Some(first) = self
+            .events
+            .first_entry()
+            .filter(|first| self.bytes > BYTES_MAX || now_ms >= first.get().at_ms + KEPT_MS)
         {
             let (number, kept) = first.remove_entry();
             self.bytes -= kept.bytes;
-            for entry in self.matching(&kept.key).filter(|entry| entry.numbers.front() == Some(&number)) {
+            for entry in self
+                .matching(&kept.key)
+                .filter(|entry| entry.numbers.front() == Some(&number))
+            {
                 entry.numbers.pop_front();
                 entry.complete_from = number;
             }
@@ -148,11 +193,18 @@ impl<E: Clone, S: Default> Audience<E, S> {
 
     /// What follows the number `seen`; a new client has seen none.
     pub fn next(&self, prefix: &[u8], seen: Option<u64>) -> Option<Next<E>> {
-        let entry = self.prefixes.get(&prefix.len())?.get(prefix).filter(|_| self.has_begun)?;
-        let Some(seen) = seen.filter(|seen| (entry.complete_from..=self.last).contains(seen)) else {
+        let entry = self
+            .prefixes
+            .get(&prefix.len())?
+            .get(prefix)
+            .filter(|_| self.has_begun)?;
+        let Some(seen) = seen.filter(|seen| (entry.complete_from..=self.last).contains(seen))
+        else {
             return Some(Next::Reset(self.last));
         };
-        let number = entry.numbers.get(entry.numbers.partition_point(|number| *number <= seen))?;
+        let number = entry
+            .numbers
+            .get(entry.numbers.partition_point(|number| *number <= seen))?;
         Some(Next::Event(*number, self.events.get(number)?.event.clone()))
     }
 }
@@ -166,24 +218,39 @@ mod tests {
         let mut audience = Audience::<usize, ()>::default();
         audience.join(b"busy/");
         audience.join(b"quiet/");
-        assert_eq!(audience.next(b"busy/", None), None, "not before all owners are polled");
+        assert_eq!(
+            audience.next(b"busy/", None),
+            None,
+            "not before all owners are polled"
+        );
         audience.reset(|()| ());
-        let Some(Next::Reset(start)) = audience.next(b"busy/", None) else { panic!() };
+        let Some(Next::Reset(start)) = audience.next(b"busy/", None) else {
+            panic!()
+        };
         let mut seen = start;
         for event in 0..100 {
             audience.publish(b"busy/1", event, BYTES_MAX / 10, 0, |()| ());
             seen += 1;
-            assert_eq!(audience.next(b"busy/", Some(seen - 1)), Some(Next::Event(seen, event)));
+            assert_eq!(
+                audience.next(b"busy/", Some(seen - 1)),
+                Some(Next::Event(seen, event))
+            );
         }
         assert!(audience.bytes <= BYTES_MAX && !audience.wants(b"other"));
-        assert_eq!(audience.next(b"busy/", Some(start)), Some(Next::Reset(seen)));
+        assert_eq!(
+            audience.next(b"busy/", Some(start)),
+            Some(Next::Reset(seen))
+        );
         assert_eq!(audience.next(b"quiet/", Some(start)), None);
 
         // Nobody has collected changes for it in between.
         audience.leave(b"quiet/", 0);
         audience.tick(LINGER_MS);
         audience.join(b"quiet/");
-        assert_eq!(audience.next(b"quiet/", Some(seen)), Some(Next::Reset(seen + 1)));
+        assert_eq!(
+            audience.next(b"quiet/", Some(seen)),
+            Some(Next::Reset(seen + 1))
+        );
     }
 
     #[test]
@@ -193,7 +260,10 @@ mod tests {
             audience.join(&number.to_be_bytes());
             audience.leave(&number.to_be_bytes(), 0);
         }
-        assert!(audience.wants(&0_usize.to_be_bytes()) && !audience.wants(&super::LINGERING_MAX.to_be_bytes()));
+        assert!(
+            audience.wants(&0_usize.to_be_bytes())
+                && !audience.wants(&super::LINGERING_MAX.to_be_bytes())
+        );
         audience.tick(super::LINGER_MS);
         assert_eq!(audience.lingering, 0);
     }

@@ -63,7 +63,13 @@ pub struct Feed {
 
 impl Feed {
     pub fn new(id: u64) -> Self {
-        Self { id, first: 0, keys: VecDeque::new(), bytes: 0, pollers: BTreeMap::new() }
+        Self {
+            id,
+            first: 0,
+            keys: VecDeque::new(),
+            bytes: 0,
+            pollers: BTreeMap::new(),
+        }
     }
 
     fn end(&self) -> u64 {
@@ -79,19 +85,37 @@ impl Feed {
     }
 
     fn pop(&mut self) {
-        self.bytes -= self.keys.pop_front().map_or(0, |key| key.0.len() + KEY_WEIGHT);
+        self.bytes -= self
+            .keys
+            .pop_front()
+            .map_or(0, |key| key.0.len() + KEY_WEIGHT);
         self.first += 1;
     }
 
     /// The keys after `cursor`, the position after them, and whether there is a gap before that position.
-    pub fn poll(&mut self, poller: NodeId, cursor: Option<Cursor>, now_ms: u64) -> (Vec<Blob>, Cursor, bool) {
-        let known = cursor.filter(|it| it.feed == self.id && (self.first..=self.end()).contains(&it.position));
+    pub fn poll(
+        &mut self,
+        poller: NodeId,
+        cursor: Option<Cursor>,
+        now_ms: u64,
+    ) -> (Vec<Blob>, Cursor, bool) {
+        let known = cursor
+            .filter(|it| it.feed == self.id && (self.first..=self.end()).contains(&it.position));
         let from = known.map_or(self.end(), |it| it.position);
         self.pollers.insert(poller, (from, now_ms));
         let skipped = usize::try_from(from - self.first).unwrap_or(usize::MAX);
-        let keys: Vec<Blob> = self.keys.iter().skip(skipped).take(PAGE_KEYS_MAX).cloned().collect();
+        let keys: Vec<Blob> = self
+            .keys
+            .iter()
+            .skip(skipped)
+            .take(PAGE_KEYS_MAX)
+            .cloned()
+            .collect();
         self.is_polled(now_ms);
-        let next = Cursor { feed: self.id, position: from + keys.len() as u64 };
+        let next = Cursor {
+            feed: self.id,
+            position: from + keys.len() as u64,
+        };
         (keys, next, known.is_none())
     }
 
@@ -101,8 +125,14 @@ impl Feed {
 
     /// Forgets silent pollers and the keys that all others have; false when no poller is left.
     pub fn is_polled(&mut self, now_ms: u64) -> bool {
-        self.pollers.retain(|_, (_, asked_ms)| now_ms < *asked_ms + POLLER_LEASE_MS);
-        let needed = self.pollers.values().map(|(position, _)| *position).min().unwrap_or(self.end());
+        self.pollers
+            .retain(|_, (_, asked_ms)| now_ms < *asked_ms + POLLER_LEASE_MS);
+        let needed = self
+            .pollers
+            .values()
+            .map(|(position, _)| *position)
+            .min()
+            .unwrap_or(self.end());
         while self.first < needed {
             self.pop();
         }
@@ -124,7 +154,10 @@ mod tests {
         feed.push(key(1));
         // An answer may be lost, so the same poll gives the same keys.
         let (keys, next, has_gap) = feed.poll(me, Some(start), 1);
-        assert_eq!((feed.poll(me, Some(start), 2), has_gap), ((keys, next, false), false));
+        assert_eq!(
+            (feed.poll(me, Some(start), 2), has_gap),
+            ((keys, next, false), false)
+        );
         (0..BYTES_MAX / 1000).for_each(|_| feed.push(key(1000)));
         assert!(feed.bytes <= BYTES_MAX && feed.poll(me, Some(next), 3).2);
         assert!(!feed.is_polled(POLLER_LEASE_MS + 3) && feed.bytes == 0);

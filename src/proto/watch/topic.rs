@@ -21,7 +21,9 @@ pub struct Sequence {
 impl Sequence {
     /// Every key will sort after all keys from before `ms`.
     pub fn from(ms: u64) -> Self {
-        Self { last: ms << COUNTER_BITS }
+        Self {
+            last: ms << COUNTER_BITS,
+        }
     }
 
     /// The next key, and the time in it.
@@ -32,7 +34,13 @@ impl Sequence {
         self.last = (self.last + 1).max(now_ms << COUNTER_BITS);
         let ms = self.last >> COUNTER_BITS;
         let counter = self.last % (1 << COUNTER_BITS);
-        (text(u128::from(ms) << 80 | u128::from(counter) << 64 | u128::from(random), 7), ms)
+        (
+            text(
+                u128::from(ms) << 80 | u128::from(counter) << 64 | u128::from(random),
+                7,
+            ),
+            ms,
+        )
     }
 }
 
@@ -49,7 +57,9 @@ fn text(bits: u128, version: u8) -> String {
 /// The key of every try of one append. `operation` names the caller and its `Idempotency-Key`.
 pub fn name_of_retries(idempotency_key: &[u8], operation: &[u8]) -> String {
     let hash = checksum::sha256_16(&[b"topic\0", operation]);
-    let digits: String = String::from_utf8_lossy(idempotency_key).to_ascii_lowercase().replace('-', "");
+    let digits: String = String::from_utf8_lossy(idempotency_key)
+        .to_ascii_lowercase()
+        .replace('-', "");
     let uuid = codec::from_hex::<16>(&digits)
         .map(u128::from_be_bytes)
         .filter(|bits| text(*bits, 7).replace('-', "") == digits);
@@ -71,8 +81,13 @@ mod tests {
     fn keys_rise_also_when_the_clock_stands_or_shows_a_year_before_2026() {
         let mut sequence = Sequence::from(0);
         let now_ms = 0x017f_22e2_79b0;
-        let times = [now_ms; 0xcc4].into_iter().chain([now_ms - 86_400_000; 5000]).chain([now_ms + 9]);
-        let keys: Vec<String> = times.map(|now_ms| sequence.next(now_ms, 0x18c4_dc0c_0c07_398f).0).collect();
+        let times = [now_ms; 0xcc4]
+            .into_iter()
+            .chain([now_ms - 86_400_000; 5000])
+            .chain([now_ms + 9]);
+        let keys: Vec<String> = times
+            .map(|now_ms| sequence.next(now_ms, 0x18c4_dc0c_0c07_398f).0)
+            .collect();
         assert!(keys.is_sorted_by(|one, next| one < next));
         assert_eq!(keys[0xcc3], EXAMPLE);
     }
@@ -80,11 +95,18 @@ mod tests {
     #[test]
     fn keys_follow_a_large_correction_of_the_clock_and_rise_through_a_small_one() {
         let now_ms = 1_800_000_000_000;
-        for (ahead_ms, next_ms) in [(365 * 86_400_000, now_ms), (STEP_BACK_MS_MAX, now_ms + STEP_BACK_MS_MAX)] {
+        for (ahead_ms, next_ms) in [
+            (365 * 86_400_000, now_ms),
+            (STEP_BACK_MS_MAX, now_ms + STEP_BACK_MS_MAX),
+        ] {
             let mut sequence = Sequence::from(0);
             sequence.next(now_ms + ahead_ms, 0);
             assert_eq!(sequence.next(now_ms, 0).1, next_ms);
-            assert_eq!(Sequence::from(now_ms + ahead_ms).next(now_ms, 0).1, next_ms, "after a restart");
+            assert_eq!(
+                Sequence::from(now_ms + ahead_ms).next(now_ms, 0).1,
+                next_ms,
+                "after a restart"
+            );
         }
     }
 

@@ -123,7 +123,11 @@ impl Tracker {
         let rules: Vec<Rule> = rules.collect();
         self.layout = layout.version;
         if rules != self.rules {
-            let owners: BTreeSet<NodeId> = rules.iter().flat_map(|rule| &rule.owners).copied().collect();
+            let owners: BTreeSet<NodeId> = rules
+                .iter()
+                .flat_map(|rule| &rule.owners)
+                .copied()
+                .collect();
             let known = |node| (node, self.owners.remove(&node).unwrap_or_default());
             self.owners = owners.into_iter().map(known).collect();
             self.rules = rules;
@@ -133,7 +137,9 @@ impl Tracker {
 
     /// The nodes to poll, each with the position to name.
     pub fn owners(&self) -> impl Iterator<Item = (NodeId, Option<Cursor>)> {
-        self.owners.iter().map(|(node, owner)| (*node, owner.cursor))
+        self.owners
+            .iter()
+            .map(|(node, owner)| (*node, owner.cursor))
     }
 
     /// Takes an owner's answer to a poll at `asked`. `wanted` gives the partition of each key that a client waits for.
@@ -145,7 +151,13 @@ impl Tracker {
         wanted: impl Fn(&[u8]) -> Option<PartitionId>,
         now_ms: u64,
     ) {
-        let Some(owner) = self.owners.get_mut(&from).filter(|owner| owner.cursor == asked) else { return };
+        let Some(owner) = self
+            .owners
+            .get_mut(&from)
+            .filter(|owner| owner.cursor == asked)
+        else {
+            return;
+        };
         owner.cursor = Some(page.next);
         // With an old layout this node may be polling the wrong owners.
         if page.layout <= self.layout {
@@ -153,9 +165,18 @@ impl Tracker {
         }
         self.owes_reset |= page.has_gap;
         for (key, context) in page.changes {
-            let rule = wanted(&key.0).and_then(|partition| self.rules.get(usize::from(partition.0)));
-            if rule.is_some_and(|rule| rule.owners.contains(&from)) && !self.is_settled(&key, &context) {
-                self.add(key, Pending { reports: vec![(from, context)], ..Pending::default() });
+            let rule =
+                wanted(&key.0).and_then(|partition| self.rules.get(usize::from(partition.0)));
+            if rule.is_some_and(|rule| rule.owners.contains(&from))
+                && !self.is_settled(&key, &context)
+            {
+                self.add(
+                    key,
+                    Pending {
+                        reports: vec![(from, context)],
+                        ..Pending::default()
+                    },
+                );
             }
         }
         if self.pending_bytes > PENDING_BYTES_MAX {
@@ -166,7 +187,13 @@ impl Tracker {
 
     /// Reads a key without a report: after a reset, for clients that wait for exactly this key.
     pub fn recheck(&mut self, key: Blob) {
-        self.add(key, Pending { is_forced: true, ..Pending::default() });
+        self.add(
+            key,
+            Pending {
+                is_forced: true,
+                ..Pending::default()
+            },
+        );
     }
 
     fn add(&mut self, key: Blob, more: Pending) {
@@ -193,33 +220,54 @@ impl Tracker {
     }
 
     fn last_settled(&self, key: &Blob) -> Option<&Settled> {
-        self.settled.iter().find_map(|generation| generation.get(key))
+        self.settled
+            .iter()
+            .find_map(|generation| generation.get(key))
     }
 
     fn is_settled(&self, key: &Blob, context: &Context) -> bool {
-        self.last_settled(key).is_some_and(|settled| settled.found.includes(context))
+        self.last_settled(key)
+            .is_some_and(|settled| settled.found.includes(context))
     }
 
     fn hears(&self, node: NodeId, now_ms: u64) -> bool {
-        self.owners.get(&node).and_then(|owner| owner.heard_ms).is_some_and(|heard_ms| now_ms < heard_ms + HEARD_FOR_MS)
+        self.owners
+            .get(&node)
+            .and_then(|owner| owner.heard_ms)
+            .is_some_and(|heard_ms| now_ms < heard_ms + HEARD_FOR_MS)
     }
 
     /// Whether a change may go unnoticed now.
     pub fn is_blind(&self, now_ms: u64) -> bool {
-        let heard: BTreeSet<NodeId> = self.owners.keys().copied().filter(|node| self.hears(*node, now_ms)).collect();
-        let lacks_owners = |rule: &Rule| rule.owners.iter().filter(|owner| heard.contains(owner)).count() < rule.need;
+        let heard: BTreeSet<NodeId> = self
+            .owners
+            .keys()
+            .copied()
+            .filter(|node| self.hears(*node, now_ms))
+            .collect();
+        let lacks_owners = |rule: &Rule| {
+            rule.owners
+                .iter()
+                .filter(|owner| heard.contains(owner))
+                .count()
+                < rule.need
+        };
         let failing = self
             .resting
             .iter()
             .filter_map(|key| self.pending.get(key))
             .chain(self.reading.values().map(|(pending, _)| pending));
         self.rules.iter().any(lacks_owners)
-            || failing.filter_map(|it| it.failing_since_ms).any(|since_ms| now_ms >= since_ms + RESET_EVERY_MS)
+            || failing
+                .filter_map(|it| it.failing_since_ms)
+                .any(|since_ms| now_ms >= since_ms + RESET_EVERY_MS)
     }
 
     /// Call it every [`TICK_MS`].
     pub fn tick(&mut self, now_ms: u64) {
-        let is_due = self.last_reset_ms.is_some_and(|last_ms| now_ms >= last_ms + RESET_EVERY_MS);
+        let is_due = self
+            .last_reset_ms
+            .is_some_and(|last_ms| now_ms >= last_ms + RESET_EVERY_MS);
         self.owes_reset |= is_due && self.is_blind(now_ms);
         self.queue.extend(std::mem::take(&mut self.resting));
     }
@@ -234,13 +282,22 @@ impl Tracker {
         }
         while self.reading.len() < READS_MAX {
             let key = self.queue.pop_front()?;
-            let Some(mut pending) = self.pending.remove(&key) else { continue };
+            let Some(mut pending) = self.pending.remove(&key) else {
+                continue;
+            };
             self.pending_bytes -= weight(&key);
             let owns = |node: &NodeId| self.owners.contains_key(node);
-            pending.reports.retain(|(node, context)| owns(node) && !self.is_settled(&key, context));
-            let heard = pending.reports.iter().map(|(node, _)| *node).filter(|node| self.hears(*node, now_ms));
+            pending
+                .reports
+                .retain(|(node, context)| owns(node) && !self.is_settled(&key, context));
+            let heard = pending
+                .reports
+                .iter()
+                .map(|(node, _)| *node)
+                .filter(|node| self.hears(*node, now_ms));
             // This node's copy costs no message. After a failure it is the turn of the next reporter.
-            let reporter = heard.min_by_key(|node| *node != self.me || pending.failing_since_ms.is_some());
+            let reporter =
+                heard.min_by_key(|node| *node != self.me || pending.failing_since_ms.is_some());
             if reporter.is_some() || pending.is_forced {
                 self.reading.insert(key.clone(), (pending, reporter));
                 return Some(Effect::Read { key, reporter });
@@ -248,7 +305,13 @@ impl Tracker {
             // Only silent owners hold it. It may still be acknowledged, so it waits for their return.
             if !pending.reports.is_empty() {
                 self.resting.insert(key.clone());
-                self.keep(key, Pending { failing_since_ms: None, ..pending });
+                self.keep(
+                    key,
+                    Pending {
+                        failing_since_ms: None,
+                        ..pending
+                    },
+                );
             }
         }
         None
@@ -257,19 +320,29 @@ impl Tracker {
     /// Takes the context that a read found: empty for no object, `None` if the read failed. Returns whether that is a
     /// change.
     pub fn read_ended(&mut self, key: &Blob, found: Option<&Context>, now_ms: u64) -> bool {
-        let Some((mut pending, reporter)) = self.reading.remove(key) else { return false };
+        let Some((mut pending, reporter)) = self.reading.remove(key) else {
+            return false;
+        };
         let mut is_news = false;
         let came_meanwhile = self.pending.contains_key(key);
         if let Some(found) = found {
             // A read without a reporter is no event, so it must not make the reports of that change look old.
-            if let Some((_, reported)) = pending.reports.iter().find(|(node, _)| Some(*node) == reporter) {
+            if let Some((_, reported)) = pending
+                .reports
+                .iter()
+                .find(|(node, _)| Some(*node) == reporter)
+            {
                 is_news = self.remember(key, found, reported);
-                pending.reports.retain(|(node, context)| Some(*node) != reporter && !found.includes(context));
+                pending
+                    .reports
+                    .retain(|(node, context)| Some(*node) != reporter && !found.includes(context));
             }
             (pending.is_forced, pending.failing_since_ms) = (false, None);
         } else {
             pending.failing_since_ms.get_or_insert(now_ms);
-            pending.reports.sort_by_key(|(node, _)| Some(*node) == reporter);
+            pending
+                .reports
+                .sort_by_key(|(node, _)| Some(*node) == reporter);
         }
         let is_left = pending.is_forced || !pending.reports.is_empty();
         if found.is_none() {
@@ -295,7 +368,13 @@ impl Tracker {
         if young.len() >= SETTLED_KEYS {
             *old = std::mem::take(young);
         }
-        young.insert(key.clone(), Settled { found: found.clone(), gone });
+        young.insert(
+            key.clone(),
+            Settled {
+                found: found.clone(),
+                gone,
+            },
+        );
         is_news
     }
 }
@@ -311,13 +390,33 @@ mod tests {
     fn each_deletion_is_news_once_although_the_read_finds_no_tombstone() {
         let me = NodeId(1);
         let key = Blob(b"k".to_vec().into());
-        let layout = Layout::first(me, Candidate { zone: String::new(), weight: 1 });
+        let layout = Layout::first(
+            me,
+            Candidate {
+                zone: String::new(),
+                weight: 1,
+            },
+        );
         let mut tracker = Tracker::new(me, &layout, BucketNumbers::default(), 0);
         let mut is_news = |counter| {
             let mut context = Context::new();
-            context.add(Dot { actor: Actor { node: me, incarnation: Incarnation(1) }, counter });
-            let next = Cursor { feed: 1, position: counter };
-            let page = Page { changes: vec![(key.clone(), context)], next, has_gap: false, layout: 0 };
+            context.add(Dot {
+                actor: Actor {
+                    node: me,
+                    incarnation: Incarnation(1),
+                },
+                counter,
+            });
+            let next = Cursor {
+                feed: 1,
+                position: counter,
+            };
+            let page = Page {
+                changes: vec![(key.clone(), context)],
+                next,
+                has_gap: false,
+                layout: 0,
+            };
             let asked = tracker.owners().next().unwrap().1;
             tracker.report(me, asked, page, |_| Some(PartitionId(0)), 0);
             while tracker.poll_effect(0).is_some() {}

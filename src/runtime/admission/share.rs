@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 
-use super::{BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX};
+use super::{
+    BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
+};
 use crate::error::NodeError;
 use crate::telemetry::Gauge;
 use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, SMALL_BYTES};
@@ -53,11 +55,18 @@ pub enum Owner {
 
 impl Owner {
     pub fn device(fleet: &str, id: &str) -> Self {
-        Self::Device(checksum::sha256_u64(&[fleet.as_bytes(), b"/", id.as_bytes()]))
+        Self::Device(checksum::sha256_u64(&[
+            fleet.as_bytes(),
+            b"/",
+            id.as_bytes(),
+        ]))
     }
 
     pub fn user(id: &str) -> Self {
-        Self::User(with_prefix(USER_PREFIX, checksum::sha256_u64(&[id.as_bytes()])))
+        Self::User(with_prefix(
+            USER_PREFIX,
+            checksum::sha256_u64(&[id.as_bytes()]),
+        ))
     }
 
     /// An IPv6 client counts by its /64 network, within which it can change its address at will.
@@ -125,7 +134,11 @@ pub enum Pool {
 impl Pool {
     /// The pool for the bytes of a body that has reached this length.
     pub fn of_body(bytes: usize) -> Self {
-        if bytes <= SMALL_BYTES { Self::SmallBodies } else { Self::Bodies }
+        if bytes <= SMALL_BYTES {
+            Self::SmallBodies
+        } else {
+            Self::Bodies
+        }
     }
 
     fn in_words(self, limit: usize) -> String {
@@ -136,7 +149,9 @@ impl Pool {
             Self::Uploads => format!("{limit} uploads open"),
             Self::AppCalls => format!("{limit} calls of the app open"),
             Self::Watches => format!("{limit} buckets watched"),
-            Self::SmallBodies | Self::Bodies => format!("{} MiB of bodies on their way", limit / MIB),
+            Self::SmallBodies | Self::Bodies => {
+                format!("{} MiB of bodies on their way", limit / MIB)
+            }
             Self::Answers => format!("{} MiB of answers on their way", limit / MIB),
         }
     }
@@ -180,12 +195,20 @@ impl Limits {
     /// Over HTTP/2, a browser requests all images of a page at once, and retries none.
     fn of_user(waits_of_all: usize) -> Self {
         let device = Self::of_device(waits_of_all);
-        Self { downloads: device.requests, app_calls: device.requests, ..device }
+        Self {
+            downloads: device.requests,
+            app_calls: device.requests,
+            ..device
+        }
     }
 
     /// A user's limits, except those with which one address could use up the share of all visitors.
     fn of_visitor(waits_of_all: usize) -> Self {
-        Self { bodies: 4 * MIB, answers: 4 * MIB, ..Self::of_user(waits_of_all / 4) }
+        Self {
+            bodies: 4 * MIB,
+            answers: 4 * MIB,
+            ..Self::of_user(waits_of_all / 4)
+        }
     }
 
     fn of_all_visitors(connections: usize, waits_of_all: usize) -> Self {
@@ -264,12 +287,17 @@ impl Shares {
             by_owner: Mutex::default(),
             refusals: AtomicU64::new(0),
         };
-        Self { table: Arc::new(table), writers: Arc::default() }
+        Self {
+            table: Arc::new(table),
+            writers: Arc::default(),
+        }
     }
 
     pub fn of(&self, owner: Owner) -> Arc<Share> {
         let group = matches!(owner, Owner::Visitor(_)).then(|| self.of(Owner::AllVisitors));
-        group.iter().for_each(|group| group.set_volume(ALL_VISITORS_VOLUME));
+        group
+            .iter()
+            .for_each(|group| group.set_volume(ALL_VISITORS_VOLUME));
 
         let mut by_owner = self.table.by_owner.lock();
         if let Some(share) = by_owner.get(&owner).and_then(Weak::upgrade) {
@@ -292,7 +320,10 @@ impl Shares {
     pub fn of_active_device(&self, number: u64) -> Option<Arc<Share>> {
         let number = number.checked_sub(1)?;
         let by_owner = self.table.by_owner.lock();
-        [Owner::Device, Owner::User, Owner::Visitor].iter().find_map(|owner| by_owner.get(&owner(number)))?.upgrade()
+        [Owner::Device, Owner::User, Owner::Visitor]
+            .iter()
+            .find_map(|owner| by_owner.get(&owner(number)))?
+            .upgrade()
     }
 
     pub fn gauge(&self) -> Gauge {
@@ -355,7 +386,10 @@ struct Rates {
 impl Share {
     /// Whether it stands for one client, unlike that of a token.
     pub fn is_of_device(&self) -> bool {
-        matches!(self.owner, Owner::Device(_) | Owner::User(_) | Owner::Visitor(_))
+        matches!(
+            self.owner,
+            Owner::Device(_) | Owner::User(_) | Owner::Visitor(_)
+        )
     }
 
     pub fn is_of_visitor(&self) -> bool {
@@ -365,7 +399,10 @@ impl Share {
     /// A compact id of the owner, for large tables.
     pub fn number(&self) -> NonZeroU64 {
         NonZeroU64::MIN.saturating_add(match self.owner {
-            Owner::Device(number) | Owner::Token(number) | Owner::User(number) | Owner::Visitor(number) => number,
+            Owner::Device(number)
+            | Owner::Token(number)
+            | Owner::User(number)
+            | Owner::Visitor(number) => number,
             Owner::AllVisitors => 0,
         })
     }
@@ -387,8 +424,12 @@ impl Share {
     fn try_hold(&self, pool: Pool, amount: usize) -> Result<(), NodeError> {
         let limit = self.table.limits(self.owner).of(pool);
         let within_limit = |held: usize| Some(held + amount).filter(|sum| *sum <= limit);
-        let grown = self.held(pool).try_update(Ordering::Relaxed, Ordering::Relaxed, within_limit);
-        grown.map(drop).map_err(|_held| self.refuse(&pool.in_words(limit)))
+        let grown = self
+            .held(pool)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, within_limit);
+        grown
+            .map(drop)
+            .map_err(|_held| self.refuse(&pool.in_words(limit)))
     }
 
     fn release(&self, pool: Pool, amount: usize) {
@@ -407,7 +448,11 @@ impl Share {
         if let Some(group) = &self.group {
             group.held(pool).fetch_add(amount, Ordering::Relaxed);
         }
-        Part { share: Arc::clone(self), pool, amount }
+        Part {
+            share: Arc::clone(self),
+            pool,
+            amount,
+        }
     }
 
     pub fn count_refusal(&self) {
@@ -417,11 +462,17 @@ impl Share {
     /// Counts a refusal and returns its error. `has` describes what the owner already holds.
     pub fn refuse(&self, has: &str) -> NodeError {
         self.count_refusal();
-        NodeError::ShareUsedUp { owner: self.owner, has: has.to_owned() }
+        NodeError::ShareUsedUp {
+            owner: self.owner,
+            has: has.to_owned(),
+        }
     }
 
     pub(super) fn refuse_turn(&self) -> NodeError {
-        self.refuse(&format!("{} requests at work", self.table.limits(self.owner).at_work))
+        self.refuse(&format!(
+            "{} requests at work",
+            self.table.limits(self.owner).at_work
+        ))
     }
 
     /// Counts one request of a device under its fleet's current limits. The error is the number of seconds until the
@@ -468,7 +519,9 @@ impl Share {
         let volume = size::limit_in_words(per_hour);
         Err(NodeError::OutOfRange {
             field: "volume",
-            reason: format!("the file is larger than the {volume} that this caller may write in an hour"),
+            reason: format!(
+                "the file is larger than the {volume} that this caller may write in an hour"
+            ),
         })
     }
 
@@ -484,12 +537,16 @@ impl Share {
         if per_hour == 0 {
             return Ok(());
         }
-        let admitted = rates.volume.admit(bytes, per_hour, SteadyTime::now().as_millis());
+        let admitted = rates
+            .volume
+            .admit(bytes, per_hour, SteadyTime::now().as_millis());
         drop(rates);
 
         self.remember_if_heavy_writer();
         admitted.map_err(|wait_s| self.refuse_volume(per_hour, wait_s))?;
-        self.group.as_ref().map_or(Ok(()), |group| group.use_volume(bytes))
+        self.group
+            .as_ref()
+            .map_or(Ok(()), |group| group.use_volume(bytes))
     }
 
     /// Counts bytes that are written already, even beyond the volume. Later writes are refused until they are paid for.
@@ -507,7 +564,11 @@ impl Share {
         drop(rates);
 
         self.remember_if_heavy_writer();
-        wait_s.max(self.group.as_ref().map_or(0, |group| group.overdraw_volume(bytes)))
+        wait_s.max(
+            self.group
+                .as_ref()
+                .map_or(0, |group| group.overdraw_volume(bytes)),
+        )
     }
 
     fn remember_if_heavy_writer(self: &Arc<Self>) {
@@ -525,7 +586,11 @@ impl Share {
 
     fn refuse_volume(&self, per_hour: u64, wait_s: u64) -> NodeError {
         self.count_refusal();
-        NodeError::VolumeUsedUp { owner: self.owner, volume: size::limit_in_words(per_hour), wait_s }
+        NodeError::VolumeUsedUp {
+            owner: self.owner,
+            volume: size::limit_in_words(per_hour),
+            wait_s,
+        }
     }
 }
 
@@ -537,7 +602,10 @@ impl Drop for Share {
     fn drop(&mut self) {
         let mut by_owner = self.table.by_owner.lock();
         // A new request may have inserted another share since the last reference to this one was dropped.
-        if by_owner.get(&self.owner).is_some_and(|share| share.strong_count() == 0) {
+        if by_owner
+            .get(&self.owner)
+            .is_some_and(|share| share.strong_count() == 0)
+        {
             by_owner.remove(&self.owner);
         }
     }
@@ -567,10 +635,16 @@ pub struct Part {
 impl Part {
     /// Keeps its previous amount if the share is used up.
     pub fn grow(&mut self, more: usize) -> Result<(), NodeError> {
-        let Self { share, pool, amount } = self;
+        let Self {
+            share,
+            pool,
+            amount,
+        } = self;
         share.try_hold(*pool, more)?;
         if let Some(group) = &share.group {
-            group.try_hold(*pool, more).inspect_err(|_| share.release(*pool, more))?;
+            group
+                .try_hold(*pool, more)
+                .inspect_err(|_| share.release(*pool, more))?;
         }
         *amount += more;
         Ok(())
@@ -597,7 +671,9 @@ mod tests {
         for (owner, most) in [(Owner::device("meters", "a"), 64), (Owner::Token(1), 700)] {
             let mut held: Vec<_> = std::iter::from_fn(|| wait(owner)).collect();
             assert_eq!(held.len(), most);
-            assert!(wait(Owner::device("meters", "b")).is_some() && wait(Owner::Token(2)).is_some());
+            assert!(
+                wait(Owner::device("meters", "b")).is_some() && wait(Owner::Token(2)).is_some()
+            );
             held.pop();
             assert!(wait(owner).is_some());
         }
@@ -610,12 +686,17 @@ mod tests {
         let shares = Shares::new(1000, 800);
         let visitor = |address: String| shares.of(Owner::visitor(address.parse().unwrap()));
         let streams = |address: fn(u16) -> String| {
-            Vec::from_iter((0..500).filter_map(|number| visitor(address(number)).take(Pool::Waits, 1).ok())).len()
+            Vec::from_iter(
+                (0..500).filter_map(|number| visitor(address(number)).take(Pool::Waits, 1).ok()),
+            )
+            .len()
         };
 
         assert_eq!(streams(|number| format!("2001:db8::{number}")), 50);
         assert_eq!(streams(|number| format!("2001:db8:{number}::1")), 200);
-        assert!(super::is_number_of_visitor(visitor("192.0.2.1".to_owned()).number().get()));
+        assert!(super::is_number_of_visitor(
+            visitor("192.0.2.1".to_owned()).number().get()
+        ));
         assert!(shares.table.by_owner.lock().is_empty());
     }
 
@@ -626,8 +707,13 @@ mod tests {
         share.admit_request(100, 4 * MIB as u64).unwrap();
 
         let minutes = [5, 1, 100].map(|mib| {
-            shares.of_active_device(share.number().get()).unwrap().overdraw_volume(mib * MIB as u64);
-            let Err(super::NodeError::VolumeUsedUp { wait_s, .. }) = share.check_volume() else { panic!("admitted") };
+            shares
+                .of_active_device(share.number().get())
+                .unwrap()
+                .overdraw_volume(mib * MIB as u64);
+            let Err(super::NodeError::VolumeUsedUp { wait_s, .. }) = share.check_volume() else {
+                panic!("admitted")
+            };
             (wait_s + 30) / 60
         });
         assert_eq!(minutes, [15, 30, 60]);

@@ -34,9 +34,17 @@ impl Cluster {
         let peer_status = self.peer_status();
         let steady_ms = SteadyTime::now().as_millis();
 
-        let clock_of =
-            |node| if node == &self.who.node { Some(own_ms) } else { peer_status.get(node)?.wall_ms(steady_ms) };
-        (view.owners.iter().filter_map(clock_of).collect(), view.owners.len())
+        let clock_of = |node| {
+            if node == &self.who.node {
+                Some(own_ms)
+            } else {
+                peer_status.get(node)?.wall_ms(steady_ms)
+            }
+        };
+        (
+            view.owners.iter().filter_map(clock_of).collect(),
+            view.owners.len(),
+        )
     }
 
     /// `None` while this node knows too few clocks to notice a wrong one.
@@ -52,7 +60,12 @@ impl Cluster {
         loop {
             match self.time() {
                 Some(time) => return Ok(time),
-                None if began.elapsed() >= CLOCK_WAIT => return Err(NodeError::TooFewOwners { answered: 1, need: 2 }),
+                None if began.elapsed() >= CLOCK_WAIT => {
+                    return Err(NodeError::TooFewOwners {
+                        answered: 1,
+                        need: 2,
+                    });
+                }
                 None => Box::pin(tokio::time::sleep(CLOCK_POLL)).await,
             }
         }
@@ -60,7 +73,8 @@ impl Cluster {
 
     /// [`Self::time`], or else this node's own clock.
     pub fn time_or_own(&self) -> ClusterTime {
-        self.time().unwrap_or_else(|| ClusterTime::agreed(WallTime::now().as_millis()))
+        self.time()
+            .unwrap_or_else(|| ClusterTime::agreed(WallTime::now().as_millis()))
     }
 
     /// The earliest that the cluster's time can be.
@@ -70,7 +84,11 @@ impl Cluster {
 
     /// The time that orders new versions: see [`ClusterTime::stamp_ms`].
     pub fn stamp_ms(&self) -> u64 {
-        let StampClock { offset_ms, valid_until_ms, .. } = &self.stamp_clock;
+        let StampClock {
+            offset_ms,
+            valid_until_ms,
+            ..
+        } = &self.stamp_clock;
         let steady_ms = SteadyTime::now().as_millis();
         if steady_ms < valid_until_ms.load(Ordering::Acquire) {
             return steady_ms.wrapping_add(offset_ms.load(Ordering::Relaxed));
@@ -86,7 +104,11 @@ impl Cluster {
 
     /// Waits until [`Self::stamp_ms`] no longer rests on this node's clock alone. Fails on a node that has started alone.
     pub async fn wait_for_stamps(&self) -> Result<(), NodeError> {
-        let StampClock { valid_until_ms, is_set, .. } = &self.stamp_clock;
+        let StampClock {
+            valid_until_ms,
+            is_set,
+            ..
+        } = &self.stamp_clock;
         if !is_set.load(Ordering::Acquire) {
             Box::pin(self.wait_for_time()).await?;
             valid_until_ms.store(0, Ordering::Release);
@@ -99,13 +121,19 @@ impl Cluster {
     pub fn latest_time_ms(&self) -> u64 {
         let own_ms = WallTime::now().as_millis();
         let time_ms = self.time_or_own().latest_ms();
-        if own_ms.abs_diff(time_ms) < REPORT_LAG_MS { time_ms } else { time_ms + REPORT_LAG_MS }
+        if own_ms.abs_diff(time_ms) < REPORT_LAG_MS {
+            time_ms
+        } else {
+            time_ms + REPORT_LAG_MS
+        }
     }
 
     /// What a TTL that begins by this node's clock needs in addition, so that it does not end early.
     pub fn own_clock_behind_ms(&self) -> u64 {
         match self.time().filter(|time| time.doubt_ms > 0) {
-            Some(disputed) => disputed.latest_ms().saturating_sub(WallTime::now().as_millis()),
+            Some(disputed) => disputed
+                .latest_ms()
+                .saturating_sub(WallTime::now().as_millis()),
             None => self.behind_ms.load(Ordering::Relaxed),
         }
     }

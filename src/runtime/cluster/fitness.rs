@@ -21,9 +21,11 @@ pub enum Impairment {
 impl Cluster {
     pub fn set_impaired(&self, impairment: Impairment, is_impaired: bool) {
         if is_impaired {
-            self.impairments.fetch_or(impairment as u8, Ordering::Relaxed);
+            self.impairments
+                .fetch_or(impairment as u8, Ordering::Relaxed);
         } else {
-            self.impairments.fetch_and(!(impairment as u8), Ordering::Relaxed);
+            self.impairments
+                .fetch_and(!(impairment as u8), Ordering::Relaxed);
         }
     }
 
@@ -38,14 +40,20 @@ impl Cluster {
         }
 
         let peer_status = self.peer_status.borrow();
-        let news = peer_status.get(&node).filter(|peer| peer.status == Status::Up).and_then(|peer| peer.news.as_ref());
+        let news = peer_status
+            .get(&node)
+            .filter(|peer| peer.status == Status::Up)
+            .and_then(|peer| peer.news.as_ref());
         news.is_some_and(|news| news.serving == Serving::Yes && !news.alarms.is_impaired())
     }
 
     /// The candidates that are up, in the order in which they take work: the fit ones, those that serve, and the rest.
     /// Nodes that know the same agree on it.
     pub fn by_fitness(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-        let mut up: Vec<NodeId> = candidates.into_iter().filter(|node| self.is_up(*node)).collect();
+        let mut up: Vec<NodeId> = candidates
+            .into_iter()
+            .filter(|node| self.is_up(*node))
+            .collect();
         if up.iter().any(|node| !self.is_fit(*node)) {
             let serving = self.serving();
             up.sort_by_cached_key(|node| (!self.is_fit(*node), !serving.contains(node)));
@@ -56,15 +64,22 @@ impl Cluster {
     /// The owners of a key that are up. The first one does the work for it.
     pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let view = self.control.view();
-        let owners =
-            view.bucket(key.bucket()).map(|known| view.assignment(key.partition()).write_owners(known.numbers));
+        let owners = view
+            .bucket(key.bucket())
+            .map(|known| view.assignment(key.partition()).write_owners(known.numbers));
         self.by_fitness(owners.into_iter().flatten())
     }
 
     /// The members that are up. The first one does the work that the cluster needs once.
     pub fn live_members(&self) -> Vec<NodeId> {
         let state = self.control.state();
-        self.by_fitness(state.members.keys().copied().filter(|node| state.member(*node).is_some()))
+        self.by_fitness(
+            state
+                .members
+                .keys()
+                .copied()
+                .filter(|node| state.member(*node).is_some()),
+        )
     }
 
     pub fn works_for_cluster(&self) -> bool {

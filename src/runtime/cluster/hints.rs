@@ -49,7 +49,13 @@ impl Open {
     }
 
     fn take(&mut self) -> Self {
-        mem::replace(self, Self { number: self.number + 1, ..Self::default() })
+        mem::replace(
+            self,
+            Self {
+                number: self.number + 1,
+                ..Self::default()
+            },
+        )
     }
 }
 
@@ -62,7 +68,11 @@ pub struct Hints {
 }
 
 fn or_lost<T>(result: io::Result<T>) -> Option<T> {
-    result.inspect_err(|error| tracing::warn!(%error, "a file of hints failed; anti-entropy covers its keys")).ok()
+    result
+        .inspect_err(
+            |error| tracing::warn!(%error, "a file of hints failed; anti-entropy covers its keys"),
+        )
+        .ok()
 }
 
 impl Hints {
@@ -74,7 +84,11 @@ impl Hints {
             queue.closed.insert(number, bytes);
             queue.open.number = queue.open.number.max(number + 1);
         }
-        Self { queues: Mutex::new(queues), files: Mutex::new(files), dropped: AtomicU64::new(0) }
+        Self {
+            queues: Mutex::new(queues),
+            files: Mutex::new(files),
+            dropped: AtomicU64::new(0),
+        }
     }
 
     /// Records that a node missed a key.
@@ -95,13 +109,23 @@ impl Hints {
 
     /// The hints in memory.
     pub fn loaded(&self) -> usize {
-        self.queues.lock().values().map(|queue| queue.head.len() + queue.open.keys.len()).sum()
+        self.queues
+            .lock()
+            .values()
+            .map(|queue| queue.head.len() + queue.open.keys.len())
+            .sum()
     }
 
     /// The bytes of all undelivered hints.
     pub fn bytes(&self) -> u64 {
-        let of_queue =
-            |it: &Queue| it.head.iter().map(bytes_of).chain(it.closed.values().copied()).sum::<u64>() + it.open.bytes;
+        let of_queue = |it: &Queue| {
+            it.head
+                .iter()
+                .map(bytes_of)
+                .chain(it.closed.values().copied())
+                .sum::<u64>()
+                + it.open.bytes
+        };
         self.queues.lock().values().map(of_queue).sum()
     }
 
@@ -113,11 +137,16 @@ impl Hints {
     /// Whether a node may have missed this key.
     pub fn is_pending(&self, node: NodeId, key: &IndexKey) -> bool {
         let queues = self.queues.lock();
-        queues.get(&node).is_some_and(|it| !it.closed.is_empty() || it.open.keys.contains(key) || it.head.contains(key))
+        queues.get(&node).is_some_and(|it| {
+            !it.closed.is_empty() || it.open.keys.contains(key) || it.head.contains(key)
+        })
     }
 
     pub fn has_unsaved(&self) -> bool {
-        self.queues.lock().values().any(|queue| !queue.open.unsaved.is_empty())
+        self.queues
+            .lock()
+            .values()
+            .any(|queue| !queue.open.unsaved.is_empty())
     }
 
     /// Appends new hints to their files. Blocks.
@@ -128,7 +157,12 @@ impl Hints {
         }
 
         let mut appends = Vec::new();
-        for (node, queue) in self.queues.lock().iter_mut().filter(|(_, queue)| !queue.open.unsaved.is_empty()) {
+        for (node, queue) in self
+            .queues
+            .lock()
+            .iter_mut()
+            .filter(|(_, queue)| !queue.open.unsaved.is_empty())
+        {
             appends.push((*node, queue.open.number, mem::take(&mut queue.open.unsaved)));
             if queue.open.bytes >= SEGMENT_BYTES {
                 let full = queue.open.take();
@@ -180,13 +214,22 @@ impl Hints {
 
     /// The next loaded hints of a node. They stay until [`Self::delivered`].
     pub fn next(&self, node: NodeId, at_most: usize) -> Vec<IndexKey> {
-        self.queues.lock().get(&node).iter().flat_map(|queue| &queue.head).take(at_most).cloned().collect()
+        self.queues
+            .lock()
+            .get(&node)
+            .iter()
+            .flat_map(|queue| &queue.head)
+            .take(at_most)
+            .cloned()
+            .collect()
     }
 
     /// Takes the outcome for each of the first hints. Those that failed go behind the others.
     pub fn delivered(&self, node: NodeId, outcomes: &[bool]) {
         let mut queues = self.queues.lock();
-        let Some(Queue { head, .. }) = queues.get_mut(&node) else { return };
+        let Some(Queue { head, .. }) = queues.get_mut(&node) else {
+            return;
+        };
         for is_delivered in outcomes {
             let failed = head.pop_front().filter(|_| !is_delivered);
             head.extend(failed);
@@ -204,8 +247,15 @@ impl Hints {
     /// Drops the hints for a node that has left for good. Blocks.
     pub fn forget(&self, node: NodeId) {
         let files = self.files.lock();
-        let Some(queue) = self.queues.lock().remove(&node) else { return };
-        for number in queue.closed.into_keys().chain(queue.head_number).chain([queue.open.number]) {
+        let Some(queue) = self.queues.lock().remove(&node) else {
+            return;
+        };
+        for number in queue
+            .closed
+            .into_keys()
+            .chain(queue.head_number)
+            .chain([queue.open.number])
+        {
             or_lost(files.remove(node, number));
         }
     }
@@ -220,7 +270,10 @@ mod tests {
     const ABSENT: NodeId = NodeId(2);
 
     fn key(number: usize) -> IndexKey {
-        IndexKey::new(BucketId(1), &Key::new(format!("{number:0500}").into_bytes()).unwrap())
+        IndexKey::new(
+            BucketId(1),
+            &Key::new(format!("{number:0500}").into_bytes()).unwrap(),
+        )
     }
 
     #[test]
@@ -238,8 +291,16 @@ mod tests {
         let mut missing: BTreeSet<_> = (0..5000).map(key).collect();
         assert!(hints.is_pending(ABSENT, &key(0)) && !hints.is_pending(NodeId(3), &key(0)));
         while let Some(count) = hints.load(ABSENT) {
-            let accepts = |it: &IndexKey| (*it != key(0) || missing.len() == 1) && missing.remove(it);
-            hints.delivered(ABSENT, &hints.next(ABSENT, count).iter().map(accepts).collect::<Vec<_>>());
+            let accepts =
+                |it: &IndexKey| (*it != key(0) || missing.len() == 1) && missing.remove(it);
+            hints.delivered(
+                ABSENT,
+                &hints
+                    .next(ABSENT, count)
+                    .iter()
+                    .map(accepts)
+                    .collect::<Vec<_>>(),
+            );
         }
 
         assert!(missing.is_empty() && hints.nodes().is_empty() && open().nodes().is_empty());

@@ -41,8 +41,23 @@ pub struct LoadReport {
 
 impl LoadReport {
     pub fn of(news: &News) -> Self {
-        let News { load, requests_per_s, disk, handoff, digests, wall_ms, .. } = *news;
-        Self { load, requests_per_s, disk, handoff, digests, wall_ms }
+        let News {
+            load,
+            requests_per_s,
+            disk,
+            handoff,
+            digests,
+            wall_ms,
+            ..
+        } = *news;
+        Self {
+            load,
+            requests_per_s,
+            disk,
+            handoff,
+            digests,
+            wall_ms,
+        }
     }
 }
 
@@ -58,16 +73,25 @@ pub(super) struct OwnReport {
 impl Cluster {
     /// The nodes that are up or suspect, including this one.
     pub fn live(&self) -> BTreeSet<NodeId> {
-        let there =
-            |(node, seen): (&NodeId, &PeerState)| matches!(seen.status, Status::Up | Status::Suspect).then_some(*node);
-        self.peer_status().iter().filter_map(there).chain([self.who.node]).collect()
+        let there = |(node, seen): (&NodeId, &PeerState)| {
+            matches!(seen.status, Status::Up | Status::Suspect).then_some(*node)
+        };
+        self.peer_status()
+            .iter()
+            .filter_map(there)
+            .chain([self.who.node])
+            .collect()
     }
 
     /// The members that are up and not drained.
     pub fn undrained(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
         let mut nodes = self.live();
-        nodes.retain(|node| state.member(*node).is_some_and(|member| drain_of(member).is_none()));
+        nodes.retain(|node| {
+            state
+                .member(*node)
+                .is_some_and(|member| drain_of(member).is_none())
+        });
         nodes
     }
 
@@ -79,7 +103,10 @@ impl Cluster {
     /// The live nodes that this one can reach. A node can be up for others while its link to this one stays broken.
     pub fn reached(&self) -> BTreeSet<NodeId> {
         let broken = self.not_reached();
-        self.live().into_iter().filter(|node| !broken.contains(node)).collect()
+        self.live()
+            .into_iter()
+            .filter(|node| !broken.contains(node))
+            .collect()
     }
 
     /// The unreachable nodes, if their absence makes this node refuse requests that other nodes can serve. Devices are
@@ -88,8 +115,12 @@ impl Cluster {
         let broken = self.not_reached();
         let state = self.control.state();
         let live = self.live();
-        let can_serve = |there: &BTreeSet<NodeId>| margin(&state, there).is_none_or(|margin| margin.left.is_some());
-        let lacks = broken.iter().any(|node| live.contains(node)) && can_serve(&live) && !can_serve(&self.reached());
+        let can_serve = |there: &BTreeSet<NodeId>| {
+            margin(&state, there).is_none_or(|margin| margin.left.is_some())
+        };
+        let lacks = broken.iter().any(|node| live.contains(node))
+            && can_serve(&live)
+            && !can_serve(&self.reached());
         if lacks { broken } else { BTreeSet::new() }
     }
 
@@ -102,7 +133,12 @@ impl Cluster {
         }
         let state = self.control.state();
         let live = self.live();
-        let owners = state.layout.nodes.keys().filter(|node| live.contains(node)).count();
+        let owners = state
+            .layout
+            .nodes
+            .keys()
+            .filter(|node| live.contains(node))
+            .count();
         let met = 2 * owners > state.layout.nodes.len();
         if met {
             self.met.store(true, Ordering::Release);
@@ -120,7 +156,11 @@ impl Cluster {
         if node == self.who.node {
             return Some(self.own_load());
         }
-        self.peer_status().get(&node)?.news.as_ref().map(LoadReport::of)
+        self.peer_status()
+            .get(&node)?
+            .news
+            .as_ref()
+            .map(LoadReport::of)
     }
 
     pub fn own_load(&self) -> LoadReport {
@@ -130,13 +170,21 @@ impl Cluster {
     /// The codes of the alarms that are about this node.
     pub fn own_alarms(&self) -> CodeSet {
         let alarms = self.report.lock().alarms;
-        if self.is_impaired() { alarms.impaired() } else { alarms }
+        if self.is_impaired() {
+            alarms.impaired()
+        } else {
+            alarms
+        }
     }
 
     /// Whether a node's last report has this alarm.
     pub fn has_alarm(&self, node: NodeId, code: Code) -> bool {
         let of_peer = || Some(self.peer_status().get(&node)?.news.as_ref()?.alarms);
-        let alarms = if node == self.who.node { self.own_alarms() } else { of_peer().unwrap_or_default() };
+        let alarms = if node == self.who.node {
+            self.own_alarms()
+        } else {
+            of_peer().unwrap_or_default()
+        };
         alarms.iter().any(|raised| raised == code)
     }
 
@@ -150,7 +198,9 @@ impl Cluster {
 
     /// Updates this node's report from the full list of alarms that it has raised.
     pub fn publish_alarms(&self, raised: &[Alarm]) {
-        let own = raised.iter().filter(|alarm| alarm.subject == Subject::Node(self.who.node));
+        let own = raised
+            .iter()
+            .filter(|alarm| alarm.subject == Subject::Node(self.who.node));
         let broken = raised.iter().filter(|alarm| alarm.code == Code::LinkBroken);
         let mut report = self.report.lock();
         report.alarms = own.map(|alarm| alarm.code).collect();
@@ -160,7 +210,12 @@ impl Cluster {
     /// Stores the peers' reports. Subscribers wake only for a change of status, because figures change with every report.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
         let status = |(node, peer): (&NodeId, &PeerState)| {
-            (*node, peer.status, peer.reason, peer.news.as_ref().map(|news| news.serving))
+            (
+                *node,
+                peer.status,
+                peer.reason,
+                peer.news.as_ref().map(|news| news.serving),
+            )
         };
         self.peer_status.send_if_modified(|shown| {
             if **shown == peer_status {
@@ -176,17 +231,26 @@ impl Cluster {
 
 /// How many more machines can fail before a request does, if the nodes in `there` are up. `None` if no data is placed.
 pub fn margin(state: &State, there: &BTreeSet<NodeId>) -> Option<Margin> {
-    survives::survives(&state.layout, there, &state.user_numbers()).strict.map(|margins| margins.machines)
+    survives::survives(&state.layout, there, &state.user_numbers())
+        .strict
+        .map(|margins| margins.machines)
 }
 
 /// Whether every owner is synced and no partition is moving.
 pub fn is_synced(state: &State) -> bool {
     let whole = |list: &List| list.owners.iter().all(|owner| list.is_synced(*owner));
-    state.layout.assignments().all(|(_, assignment)| assignment.next.is_none() && whole(&assignment.now))
+    state
+        .layout
+        .assignments()
+        .all(|(_, assignment)| assignment.next.is_none() && whole(&assignment.now))
 }
 
 /// A member's drain, unless it has expired by this node's wall clock.
 pub fn drain_of(member: &Member) -> Option<Drain> {
-    let lasts = |drain: &&Drain| drain.until_ms.is_none_or(|until| until > WallTime::now().as_millis());
+    let lasts = |drain: &&Drain| {
+        drain
+            .until_ms
+            .is_none_or(|until| until > WallTime::now().as_millis())
+    };
     member.drain.as_ref().filter(lasts).cloned()
 }

@@ -52,7 +52,13 @@ pub enum Lane {
 /// The transport to other nodes.
 pub trait Wire: Send + Sync + 'static {
     /// Sends a request. The answer arrives within the time, or not at all.
-    fn ask(&self, to: NodeId, lane: Lane, body: &[u8], within: Duration) -> Waiting<Result<Vec<u8>, NotAnswered>>;
+    fn ask(
+        &self,
+        to: NodeId,
+        lane: Lane,
+        body: &[u8],
+        within: Duration,
+    ) -> Waiting<Result<Vec<u8>, NotAnswered>>;
     /// Sends a one-way message, best effort.
     fn say(&self, to: NodeId, body: Vec<u8>);
 
@@ -116,39 +122,89 @@ impl View {
     /// A leader can die after it has told only one node of a change. The others then lack it until the next election, so
     /// requests must not wait for a change that concerns no data.
     pub fn following(&self, index: u64, state: Arc<State>) -> Self {
-        let mut old =
-            State { audit: state.audit.clone(), access_audit: state.access_audit.clone(), ..State::clone(&self.state) };
+        let mut old = State {
+            audit: state.audit.clone(),
+            access_audit: state.access_audit.clone(),
+            ..State::clone(&self.state)
+        };
         old.sections.trust = state.sections.trust.clone();
         old.sections.history = state.sections.history.clone();
         old.sections.session_audit = state.sections.session_audit.clone();
         old.invites = state.invites.clone();
         old.sessions = state.sessions.clone();
-        let needed = if old == *state { self.needed.min(index) } else { index };
-        Self { needed, ..Self::new(index, state) }
+        let needed = if old == *state {
+            self.needed.min(index)
+        } else {
+            index
+        };
+        Self {
+            needed,
+            ..Self::new(index, state)
+        }
     }
 
     /// `index` is the position of `state` in the control log.
     pub fn new(index: u64, state: Arc<State>) -> Self {
-        let known = |bucket: &Bucket| Known { kind: bucket.definition.kind, numbers: bucket.numbers };
-        let buckets = state.buckets.values().map(|bucket| (bucket.id, known(bucket))).collect();
-        let closed = state.unfinished_restores().flat_map(|restore| restore.closed).collect();
-        let mirrors = state.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
-        let mirrors = mirrors.map(|(name, source)| (source.definition.bucket.clone(), name.clone())).collect();
+        let known = |bucket: &Bucket| Known {
+            kind: bucket.definition.kind,
+            numbers: bucket.numbers,
+        };
+        let buckets = state
+            .buckets
+            .values()
+            .map(|bucket| (bucket.id, known(bucket)))
+            .collect();
+        let closed = state
+            .unfinished_restores()
+            .flat_map(|restore| restore.closed)
+            .collect();
+        let mirrors = state
+            .sections
+            .sources
+            .iter()
+            .filter(|(_, source)| source.definition.mode == Mode::Mirror);
+        let mirrors = mirrors
+            .map(|(name, source)| (source.definition.bucket.clone(), name.clone()))
+            .collect();
         let first = state.sections.first_bucket_scoped_by_name;
-        let newer = state.user_buckets().filter(|(_, bucket)| first.is_some_and(|first| bucket.id >= first));
-        let name_hashes = newer.map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes()))).collect();
-        let linked = state.site_link().into_iter().flat_map(|link| &link.terms.buckets);
-        let linked = linked.filter_map(|name| Some(state.buckets.get(name)?.id)).collect();
+        let newer = state
+            .user_buckets()
+            .filter(|(_, bucket)| first.is_some_and(|first| bucket.id >= first));
+        let name_hashes = newer
+            .map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes())))
+            .collect();
+        let linked = state
+            .site_link()
+            .into_iter()
+            .flat_map(|link| &link.terms.buckets);
+        let linked = linked
+            .filter_map(|name| Some(state.buckets.get(name)?.id))
+            .collect();
         let mut owners = BTreeSet::new();
-        state.layout.assignments().for_each(|(_, assignment)| owners.extend(assignment.now.owners.iter().copied()));
+        state
+            .layout
+            .assignments()
+            .for_each(|(_, assignment)| owners.extend(assignment.now.owners.iter().copied()));
         owners.retain(|node| state.member(*node).is_some());
-        Self { index, needed: index, logs: state.logs(), state, owners, buckets, name_hashes, linked, closed, mirrors }
+        Self {
+            index,
+            needed: index,
+            logs: state.logs(),
+            state,
+            owners,
+            buckets,
+            name_hashes,
+            linked,
+            closed,
+            mirrors,
+        }
     }
 
     /// How much longer the second site needs this tombstone kept, even if it has received it.
     pub fn tombstone_kept_ms(&self, key: &IndexKey, object: &Object, time: Time) -> u64 {
         let stamp_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
-        let written_ms = stamp_ms.saturating_sub_signed(self.state.sections.site.clock_offset_ms.min(0));
+        let written_ms =
+            stamp_ms.saturating_sub_signed(self.state.sections.site.clock_offset_ms.min(0));
         if self.linked.contains(&key.bucket()) {
             exchange::tombstone_kept_ms(object, time.now_ms(written_ms))
         } else {
@@ -177,8 +233,12 @@ impl View {
     /// Refuses a client's write to a register or queue, or to a mirror's bucket, where a later run would undo it.
     pub fn check_writable(&self, bucket: &str) -> Result<(), NodeError> {
         self.check_takes_values(bucket)?;
-        let Some(source) = self.mirrors.get(bucket) else { return Ok(()) };
-        let why = format!("bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file");
+        let Some(source) = self.mirrors.get(bucket) else {
+            return Ok(());
+        };
+        let why = format!(
+            "bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file"
+        );
         Err(Reason::Conflict.because(why).into())
     }
 
@@ -194,18 +254,29 @@ impl View {
 
     /// Whether these nodes could acknowledge a write to some key of a bucket without any other node.
     pub fn can_write_alone(&self, numbers: BucketNumbers, nodes: &[NodeId]) -> bool {
-        let mut quorums = self.state.layout.assignments().flat_map(|(_, assignment)| assignment.writes(numbers));
+        let mut quorums = self
+            .state
+            .layout
+            .assignments()
+            .flat_map(|(_, assignment)| assignment.writes(numbers));
         quorums.any(|quorum| rule(quorum).is_met(nodes, 0))
     }
 
     /// Fails unless these nodes include a read quorum of each partition of a bucket.
     pub fn check_read_quorums(&self, bucket: BucketId, nodes: &[NodeId]) -> Result<(), NodeError> {
         let known = self.bucket(bucket).ok_or(NodeError::BucketGone)?;
-        self.state.layout.assignments().try_for_each(|(_, assignment)| {
-            let layout::Quorum { owners, need } = assignment.reads(known.numbers);
-            let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();
-            if answered >= need { Ok(()) } else { Err(NodeError::TooFewOwners { answered, need }) }
-        })
+        self.state
+            .layout
+            .assignments()
+            .try_for_each(|(_, assignment)| {
+                let layout::Quorum { owners, need } = assignment.reads(known.numbers);
+                let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();
+                if answered >= need {
+                    Ok(())
+                } else {
+                    Err(NodeError::TooFewOwners { answered, need })
+                }
+            })
     }
 
     /// A bucket whose values may be read and written. Fails like [`Self::of_any_kind`], and for a file bucket.
@@ -223,14 +294,25 @@ impl View {
 
     /// Refuses a bucket that is being restored.
     pub fn check_open(&self, bucket: &str) -> Result<(), NodeError> {
-        if self.closed.contains(bucket) { Err(NodeError::Restoring { name: bucket.to_owned() }) } else { Ok(()) }
+        if self.closed.contains(bucket) {
+            Err(NodeError::Restoring {
+                name: bucket.to_owned(),
+            })
+        } else {
+            Ok(())
+        }
     }
 
     /// A user's bucket, even while it is being restored.
     pub fn defined(&self, bucket: &str) -> Result<&Bucket, NodeError> {
-        let known =
-            self.state.buckets.get(bucket).filter(|_| !key::is_internal_bucket(bucket) && !restore::is_marker(bucket));
-        known.ok_or_else(|| NodeError::NoSuchBucket { name: bucket.to_owned() })
+        let known = self
+            .state
+            .buckets
+            .get(bucket)
+            .filter(|_| !key::is_internal_bucket(bucket) && !restore::is_marker(bucket));
+        known.ok_or_else(|| NodeError::NoSuchBucket {
+            name: bucket.to_owned(),
+        })
     }
 
     pub fn bucket(&self, id: BucketId) -> Option<Known> {
@@ -245,7 +327,10 @@ impl View {
 
 /// Converts a quorum of the layout into the owned form that the cores take.
 pub fn rule(rule: layout::Quorum<'_>) -> Quorum {
-    Quorum { owners: rule.owners.into_owned(), need: rule.need }
+    Quorum {
+        owners: rule.owners.into_owned(),
+        need: rule.need,
+    }
 }
 
 /// The result of a forwarded write, and the owner that reported it.
@@ -267,6 +352,9 @@ mod tests {
         state.sections.trust.is_enforced = true;
         let second = first.following(6, Arc::new(state.clone()));
         state.layout.version += 1;
-        assert_eq!([second.needed, second.following(7, Arc::new(state)).needed], [5, 7]);
+        assert_eq!(
+            [second.needed, second.following(7, Arc::new(state)).needed],
+            [5, 7]
+        );
     }
 }

@@ -29,33 +29,59 @@ impl BucketOptions {
     pub fn command(self, name: &str, definition: Definition) -> Command {
         if self.partition_by == Some(PartitionBy::Prefix) {
             let strong = self.strong_fields.unwrap_or_default();
-            return Command::Schema(SchemaCommand::PutByPrefix { name: name.to_owned(), definition, strong });
+            return Command::Schema(SchemaCommand::PutByPrefix {
+                name: name.to_owned(),
+                definition,
+                strong,
+            });
         }
 
-        match self.strong_fields.filter(|strong| !strong.is_empty() || definition.kind == Kind::Map) {
-            Some(strong) => Command::Schema(SchemaCommand::PutMap { name: name.to_owned(), definition, strong }),
-            None => Command::PutBucket { name: name.to_owned(), definition },
+        match self
+            .strong_fields
+            .filter(|strong| !strong.is_empty() || definition.kind == Kind::Map)
+        {
+            Some(strong) => Command::Schema(SchemaCommand::PutMap {
+                name: name.to_owned(),
+                definition,
+                strong,
+            }),
+            None => Command::PutBucket {
+                name: name.to_owned(),
+                definition,
+            },
         }
     }
 }
 
 impl Control {
     /// Creates or changes a bucket. Returns whether it is new.
-    pub async fn put_bucket(&self, caller: &Caller, name: &str, mut options: BucketOptions) -> Result<bool, NodeError> {
+    pub async fn put_bucket(
+        &self,
+        caller: &Caller,
+        name: &str,
+        mut options: BucketOptions,
+    ) -> Result<bool, NodeError> {
         // Unset options must keep the newest definition's values, not those of a stale copy. Without a leader the
         // change would fail anyway.
         self.group.catch_up().await?;
         self.view().check_open(name)?;
         if restore::is_marker(name) {
-            return Err(NodeError::Control(Refused::BadName("this name is reserved for restores".to_owned())));
+            return Err(NodeError::Control(Refused::BadName(
+                "this name is reserved for restores".to_owned(),
+            )));
         }
-        let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
+        let known = self
+            .state()
+            .buckets
+            .get(name)
+            .map(|bucket| bucket.definition.clone());
         if let Some(wanted) = options.partition_by.take_if(|_| known.is_some()) {
             self.state().check_partition_by(name, wanted)?;
         }
 
         let definition = with_options(known.unwrap_or_default(), &options);
-        self.state().check_no_new_ttl_on_linked_map(name, &definition)?;
+        self.state()
+            .check_no_new_ttl_on_linked_map(name, &definition)?;
         let command = options.command(name, definition);
         let applied = self.submit(caller, command).await?;
         if applied == Applied::Made {
@@ -65,7 +91,10 @@ impl Control {
     }
 
     pub fn buckets(&self) -> Vec<(String, Bucket)> {
-        self.state().visible_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
+        self.state()
+            .visible_buckets()
+            .map(|(name, bucket)| (name.clone(), bucket.clone()))
+            .collect()
     }
 }
 
@@ -73,7 +102,12 @@ impl Control {
 pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
     if let Some(n) = options.n.filter(|n| *n != old.n) {
         let majority = n / 2 + 1;
-        old = Definition { n, r: majority, w: majority, ..old };
+        old = Definition {
+            n,
+            r: majority,
+            w: majority,
+            ..old
+        };
     }
     Definition {
         kind: options.kind.unwrap_or(old.kind),
@@ -92,18 +126,43 @@ mod tests {
 
     #[test]
     fn a_wish_for_fewer_replicas_brings_their_majority() {
-        let one = with_options(Definition::default(), &BucketOptions { n: Some(1), ..BucketOptions::default() });
+        let one = with_options(
+            Definition::default(),
+            &BucketOptions {
+                n: Some(1),
+                ..BucketOptions::default()
+            },
+        );
         assert_eq!((one.n, one.r, one.w), (1, 1, 1));
-        let five =
-            with_options(Definition::default(), &BucketOptions { n: Some(5), w: Some(4), ..BucketOptions::default() });
+        let five = with_options(
+            Definition::default(),
+            &BucketOptions {
+                n: Some(5),
+                w: Some(4),
+                ..BucketOptions::default()
+            },
+        );
         assert_eq!((five.n, five.r, five.w), (5, 3, 4));
         assert!(one.check().is_ok() && five.check().is_ok());
     }
 
     #[test]
     fn only_another_n_resets_the_quorums() {
-        let strict = Definition { n: 3, r: 1, w: 3, ..Definition::default() };
-        let with_n = |n| with_options(strict.clone(), &BucketOptions { n: Some(n), ..BucketOptions::default() });
+        let strict = Definition {
+            n: 3,
+            r: 1,
+            w: 3,
+            ..Definition::default()
+        };
+        let with_n = |n| {
+            with_options(
+                strict.clone(),
+                &BucketOptions {
+                    n: Some(n),
+                    ..BucketOptions::default()
+                },
+            )
+        };
         assert_eq!(with_n(3), strict);
         assert_eq!((with_n(5).r, with_n(5).w), (3, 3));
     }

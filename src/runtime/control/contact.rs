@@ -53,11 +53,15 @@ impl Control {
             return None;
         }
         // The group measures the age with a clock that stops during a suspend.
-        let age = self.group.contact().map(|age| age + pulse::stood_still_within(age));
+        let age = self
+            .group
+            .contact()
+            .map(|age| age + pulse::stood_still_within(age));
         match age {
             Some(age) if age <= CONTROL_CONTACT_MAX => {
                 let until = now + (CONTROL_CONTACT_MAX - age);
-                self.contact_until_ms.store(until.as_millis(), Ordering::Relaxed);
+                self.contact_until_ms
+                    .store(until.as_millis(), Ordering::Relaxed);
                 None
             }
             Some(age) => Some(age),
@@ -78,7 +82,9 @@ impl Control {
         let began = time::mono();
         while self.age().is_some() {
             if began.elapsed() >= CONTROL_CONTACT_TIMEOUT && !self.group.is_worth_waiting(began) {
-                return Err(NodeError::NoContact { age: self.group.contact() });
+                return Err(NodeError::NoContact {
+                    age: self.group.contact(),
+                });
             }
             Box::pin(tokio::time::sleep(CONTROL_TICK)).await;
         }
@@ -95,12 +101,22 @@ mod tests {
 
     #[test]
     fn only_what_operators_and_admins_may_needs_contact_and_the_owner_never_does() {
-        let by = |via| Caller { via, scopes: [Scope::Admin].into(), ..Caller::anonymous(None) };
+        let by = |via| Caller {
+            via,
+            scopes: [Scope::Admin].into(),
+            ..Caller::anonymous(None)
+        };
         for via in [Via::Token, Via::Session] {
             let without = |need| goes_without(&by(via), need);
             assert!(!without(Need::Operate) && !without(Need::Admin));
-            for need in [Need::ReadValues, Need::WriteValues, Need::AnyValues, Need::Data, Need::Observe, Need::Metrics]
-            {
+            for need in [
+                Need::ReadValues,
+                Need::WriteValues,
+                Need::AnyValues,
+                Need::Data,
+                Need::Observe,
+                Need::Metrics,
+            ] {
                 assert!(without(need), "{need:?}");
             }
         }

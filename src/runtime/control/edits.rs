@@ -27,8 +27,16 @@ pub struct Edit {
 
 impl Control {
     /// Records an edit that has been made. Without a control majority it is only logged, so that data stays editable.
-    pub async fn audit_manual_change(&self, caller: &Caller, change: ManualChange, bucket: &str, key: &Key) {
-        let Some(hash) = self.key_hash(bucket, key) else { return };
+    pub async fn audit_manual_change(
+        &self,
+        caller: &Caller,
+        change: ManualChange,
+        bucket: &str,
+        key: &Key,
+    ) {
+        let Some(hash) = self.key_hash(bucket, key) else {
+            return;
+        };
         let (action, description) = match change {
             ManualChange::EditValue => (AuditAction::EditValue, "changes a value"),
             ManualChange::DeleteValue => (AuditAction::DeleteData, "deletes a value"),
@@ -38,7 +46,9 @@ impl Control {
             ManualChange::PutJob => (AuditAction::WriteData, "puts a job"),
         };
 
-        let record = action.on(ResourceKind::Bucket, bucket).with_detail(Detail::Key(hash));
+        let record = action
+            .on(ResourceKind::Bucket, bucket)
+            .with_detail(Detail::Key(hash));
         let audit_text = format!("{description} in bucket `{bucket}` by hand (key {hash:016x})");
         if let Err(error) = self.record_audit(caller, record, audit_text).await {
             tracing::warn!(%error, by = %caller.name, bucket, "a manual edit could not be audited");
@@ -51,12 +61,21 @@ impl Control {
             .on(ResourceKind::Bucket, bucket)
             .with_detail(Detail::Key(self.key_hash(bucket, key)?));
         let state = self.state();
-        let entry = state.audit.entries().rfind(|entry| entry.record == record)?;
-        Some(Edit { by: entry.by.name.clone(), at_ms: entry.by.at_ms })
+        let entry = state
+            .audit
+            .entries()
+            .rfind(|entry| entry.record == record)?;
+        Some(Edit {
+            by: entry.by.name.clone(),
+            at_ms: entry.by.at_ms,
+        })
     }
 
     /// The audit names a key by its hash, because keys may contain personal data and many people read the audit.
     fn key_hash(&self, bucket: &str, key: &Key) -> Option<u64> {
-        Some(ring::hash_of(self.view().of_any_kind(bucket).ok()?.id, key.as_bytes()))
+        Some(ring::hash_of(
+            self.view().of_any_kind(bucket).ok()?.id,
+            key.as_bytes(),
+        ))
     }
 }

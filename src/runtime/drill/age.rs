@@ -13,14 +13,20 @@ static AGE_MS: Mutex<u64> = Mutex::new(0);
 
 /// Applies the age at the start of a process, which would otherwise begin in the past.
 pub fn begin() {
-    let Some(path) = std::env::var_os(CUT_FILE) else { return };
+    let Some(path) = std::env::var_os(CUT_FILE) else {
+        return;
+    };
     set(number_of(&read(Path::new(&path)), "age="), 0);
 }
 
 pub(super) fn set(age_s: u32, clock_error_s: i64) {
     let mut age_ms = AGE_MS.lock();
     *age_ms = u64::from(age_s) * 1000;
-    time::move_wall(clock_error_s.saturating_add(age_s.into()).saturating_mul(1000));
+    time::move_wall(
+        clock_error_s
+            .saturating_add(age_s.into())
+            .saturating_mul(1000),
+    );
 }
 
 /// The boot time, with the age, and the wall time of the same moment.

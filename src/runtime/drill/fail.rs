@@ -69,17 +69,23 @@ impl Failures {
     /// Causes each failure whose word is new.
     pub(super) fn look(&mut self, text: &str) {
         let now = named(text, self.node);
-        now.difference(&self.seen).for_each(|failure| fail(*failure));
+        now.difference(&self.seen)
+            .for_each(|failure| fail(*failure));
         self.seen = now;
     }
 }
 
 fn named(text: &str, node: NodeId) -> BTreeSet<Failure> {
-    let words = text.split_whitespace().filter_map(|word| match word.split_once('@') {
-        Some((word, number)) => (number == node.to_string()).then_some(word),
-        None => Some(word),
-    });
-    words.filter_map(|word| ALL.iter().find(|(name, _)| *name == word)).map(|(_, failure)| *failure).collect()
+    let words = text
+        .split_whitespace()
+        .filter_map(|word| match word.split_once('@') {
+            Some((word, number)) => (number == node.to_string()).then_some(word),
+            None => Some(word),
+        });
+    words
+        .filter_map(|word| ALL.iter().find(|(name, _)| *name == word))
+        .map(|(_, failure)| *failure)
+        .collect()
 }
 
 /// Called when a request begins. Panics if a drill has ordered it.
@@ -118,7 +124,9 @@ fn fail(failure: Failure) {
         Failure::PanicRequest => PANIC_IN_REQUEST.store(true, Ordering::SeqCst),
         Failure::PanicBody => PANIC_IN_BODY.store(true, Ordering::SeqCst),
         Failure::PanicFeed => PANIC_IN_FEED.store(true, Ordering::SeqCst),
-        Failure::PanicTask => drop(worker::spawn("drilled task", async { panic!("a drill made this task panic") })),
+        Failure::PanicTask => drop(worker::spawn("drilled task", async {
+            panic!("a drill made this task panic")
+        })),
         Failure::Abort => std::process::abort(),
         Failure::Segv => memory::segfault(),
         Failure::Deadlock => block_all(),
@@ -176,7 +184,10 @@ mod tests {
     #[test]
     fn only_the_named_node_fails_and_not_for_what_stood_there_before() {
         let wanted = |text| named(text, NodeId(2)).into_iter().collect::<Vec<_>>();
-        assert_eq!(wanted("bulk abort@2 segv@1 loss=5 oom nonsense@2"), [Failure::Abort, Failure::Oom]);
+        assert_eq!(
+            wanted("bulk abort@2 segv@1 loss=5 oom nonsense@2"),
+            [Failure::Abort, Failure::Oom]
+        );
         assert_eq!(wanted("abort@22 abort@ @2"), []);
         let before = Failures::begin("abort@2 exit1-always@2", NodeId(2));
         assert!(before.seen.contains(&Failure::Abort) && !before.seen.contains(&Failure::Loop));

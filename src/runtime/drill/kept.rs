@@ -11,7 +11,9 @@ const WORD: &str = "panic-kept";
 
 /// Starts to poll the drill file, if the environment names one.
 pub fn begin() {
-    let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else { return };
+    let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else {
+        return;
+    };
     worker::keep("drilled", move || fail_on_order(path.clone()));
 }
 

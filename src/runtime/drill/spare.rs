@@ -8,7 +8,14 @@ static NO_VOTER_CHANGES: AtomicBool = AtomicBool::new(false);
 
 /// Turns off the parts that the text names, and turns on the others.
 pub(super) fn look(text: &str) {
-    let parts = [("no-box", "the black box", &NO_BOX), ("no-seats", "the looks at who should vote", &NO_VOTER_CHANGES)];
+    let parts = [
+        ("no-box", "the black box", &NO_BOX),
+        (
+            "no-seats",
+            "the looks at who should vote",
+            &NO_VOTER_CHANGES,
+        ),
+    ];
     for (word, part, is_off) in parts {
         let named = text.split_whitespace().any(|said| said == word);
         if is_off.swap(named, Ordering::Relaxed) != named {

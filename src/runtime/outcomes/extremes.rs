@@ -64,7 +64,9 @@ pub fn is_sampled(number: u64) -> bool {
 pub fn keep_slowest(all: &mut Vec<SlowRequest>) {
     all.sort_by_key(|it| std::cmp::Reverse(it.time_us));
     for request in std::mem::take(all) {
-        if all.len() < ROWS_MAX && all.iter().filter(|it| it.series == request.series).count() < ALIKE_MAX {
+        if all.len() < ROWS_MAX
+            && all.iter().filter(|it| it.series == request.series).count() < ALIKE_MAX
+        {
             all.push(request);
         }
     }
@@ -78,12 +80,25 @@ impl Extremes {
     }
 
     /// Builds the request only if it makes the list, because under overload every request is slow.
-    pub fn note_slow(&self, time_us: u64, is_alike: impl Fn(&Series) -> bool, request: impl FnOnce() -> SlowRequest) {
+    pub fn note_slow(
+        &self,
+        time_us: u64,
+        is_alike: impl Fn(&Series) -> bool,
+        request: impl FnOnce() -> SlowRequest,
+    ) {
         let [current, _] = &mut *self.slow.lock();
-        if current.iter().filter(|it| it.time_us >= time_us && is_alike(&it.series)).count() < ALIKE_MAX {
+        if current
+            .iter()
+            .filter(|it| it.time_us >= time_us && is_alike(&it.series))
+            .count()
+            < ALIKE_MAX
+        {
             current.push(request());
             keep_slowest(current);
-            self.floor_us.store(current.get(ROWS_MAX - 1).map_or(0, |last| last.time_us), Ordering::Relaxed);
+            self.floor_us.store(
+                current.get(ROWS_MAX - 1).map_or(0, |last| last.time_us),
+                Ordering::Relaxed,
+            );
         }
     }
 
@@ -116,6 +131,8 @@ impl Extremes {
     pub fn busiest(&self) -> Vec<(BusyKey, u64)> {
         let periods = self.keys.lock();
         let repeated = periods.iter().flatten().filter(|(_, count)| **count > 1);
-        repeated.map(|(key, count)| (key.clone(), count * SAMPLED)).collect()
+        repeated
+            .map(|(key, count)| (key.clone(), count * SAMPLED))
+            .collect()
     }
 }

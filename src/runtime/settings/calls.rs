@@ -32,7 +32,9 @@ pub struct Calls {
 impl Calls {
     pub(super) fn of(config: &Config) -> Self {
         Self {
-            proxy: config.named("call_proxy").and_then(|checked| checked.parse().ok()),
+            proxy: config
+                .named("call_proxy")
+                .and_then(|checked| checked.parse().ok()),
             direct: config.list("call_direct"),
             authorities: config.named("call_ca"),
             loaded: Mutex::default(),
@@ -42,18 +44,32 @@ impl Calls {
 
     /// For a restored copy, which connects to no server.
     pub(super) fn refusing() -> Self {
-        Self { refuses_all: true, ..Self::default() }
+        Self {
+            refuses_all: true,
+            ..Self::default()
+        }
     }
 
     /// Fails on a restored copy. [`Self::connect`] checks this by itself.
     pub fn check_allowed(&self) -> Result<(), String> {
-        if self.refuses_all { Err(COPY_IS_ISOLATED.to_owned()) } else { Ok(()) }
+        if self.refuses_all {
+            Err(COPY_IS_ISOLATED.to_owned())
+        } else {
+            Ok(())
+        }
     }
 
     /// Gives an endpoint the proxy, if it is to use one.
     pub fn route(&self, endpoint: &mut Endpoint) {
-        let is_exempt = || self.direct.iter().any(|entry| proxy::is_exempt(entry, &endpoint.address()));
-        endpoint.proxy = self.proxy.clone().filter(|_| !endpoint.is_loopback() && !is_exempt());
+        let is_exempt = || {
+            self.direct
+                .iter()
+                .any(|entry| proxy::is_exempt(entry, &endpoint.address()))
+        };
+        endpoint.proxy = self
+            .proxy
+            .clone()
+            .filter(|_| !endpoint.is_loopback() && !is_exempt());
     }
 
     /// After an error the server has received no request.
@@ -61,20 +77,31 @@ impl Calls {
         self.check_allowed()?;
         self.route(endpoint);
         if !endpoint.is_tls {
-            return Ok(Box::new(Box::pin(endpoint.connect_tcp()).await.map_err(|error| error.to_string())?));
+            return Ok(Box::new(
+                Box::pin(endpoint.connect_tcp())
+                    .await
+                    .map_err(|error| error.to_string())?,
+            ));
         }
-        Box::pin(endpoint.connect(self.authorities().await?)).await.map_err(|why| {
-            if !matches!(why, ConnectError::UnknownIssuer { .. }) {
-                return why.to_string();
-            }
-            // The owner may add the authority to the system's now.
-            *self.loaded.lock() = None;
-            format!("{why}; give the server's authority in `call_ca`")
-        })
+        Box::pin(endpoint.connect(self.authorities().await?))
+            .await
+            .map_err(|why| {
+                if !matches!(why, ConnectError::UnknownIssuer { .. }) {
+                    return why.to_string();
+                }
+                // The owner may add the authority to the system's now.
+                *self.loaded.lock() = None;
+                format!("{why}; give the server's authority in `call_ca`")
+            })
     }
 
     pub async fn authorities(&self) -> Result<Arc<RootCertStore>, String> {
-        if let Some((_, kept)) = self.loaded.lock().clone().filter(|(at, _)| at.elapsed() < AUTHORITIES_KEPT) {
+        if let Some((_, kept)) = self
+            .loaded
+            .lock()
+            .clone()
+            .filter(|(at, _)| at.elapsed() < AUTHORITIES_KEPT)
+        {
             return Ok(kept);
         }
         let own = self.authorities.clone();
@@ -85,7 +112,9 @@ impl Calls {
                 .map_err(|why| format!("`call_ca`: {why}")),
             None => roots::load(None),
         };
-        let loaded = worker::block("reading certificate authorities", move || Ok(load().map(roots::store)));
+        let loaded = worker::block("reading certificate authorities", move || {
+            Ok(load().map(roots::store))
+        });
         let loaded = loaded.await.map_err(|error| error.to_string())??;
         *self.loaded.lock() = Some((time::mono(), Arc::clone(&loaded)));
         Ok(loaded)

@@ -30,19 +30,36 @@ impl HubSettings {
     pub(super) fn of(config: &Config, server_at: impl Fn(String) -> Vendor) -> Self {
         let url = config.named("hub_url").unwrap_or_default();
         let (client, mail_to) = match HubAddress::parse(&url) {
-            Ok(HubAddress::Http { site, token }) => (Some(HubClient::new(server_at(url.clone()), site, token)), None),
+            Ok(HubAddress::Http { site, token }) => (
+                Some(HubClient::new(server_at(url.clone()), site, token)),
+                None,
+            ),
             Ok(HubAddress::Mail(address)) => (None, Some(address.to_owned())),
             // The configuration has refused any invalid value.
             Err(_unset) => (None, None),
         };
 
-        let every = config.named("check_in_every").and_then(|text| units::parse_duration_ms(&text).ok());
+        let every = config
+            .named("check_in_every")
+            .and_then(|text| units::parse_duration_ms(&text).ok());
         Self {
-            every: every.map_or(if client.is_some() { HUB_INTERVAL } else { DAILY_INTERVAL }, Duration::from_millis),
+            every: every.map_or(
+                if client.is_some() {
+                    HUB_INTERVAL
+                } else {
+                    DAILY_INTERVAL
+                },
+                Duration::from_millis,
+            ),
             client,
             mail_to,
-            consent: config.named("hub_bundles").and_then(|name| Consent::named(&name)).unwrap_or_default(),
-            window: config.named("update_window").and_then(|text| Some((text.parse().ok()?, text))),
+            consent: config
+                .named("hub_bundles")
+                .and_then(|name| Consent::named(&name))
+                .unwrap_or_default(),
+            window: config
+                .named("update_window")
+                .and_then(|text| Some((text.parse().ok()?, text))),
         }
     }
 

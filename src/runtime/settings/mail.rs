@@ -54,9 +54,9 @@ pub enum Security {
 /// Fails if the relay at `server` would get the user's password without TLS.
 pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
     match place(server) {
-        Some((_, _, Security::None)) if !user.is_empty() => {
-            Err("a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`")
-        }
+        Some((_, _, Security::None)) if !user.is_empty() => Err(
+            "a password is never sent without TLS; unset `mail_user`, or use smtp:// in `mail_server`",
+        ),
         _ => Ok(()),
     }
 }
@@ -69,7 +69,10 @@ pub fn place(server: &str) -> Option<(String, u16, Security)> {
         ("smtp+plain", rest) => (Security::None, 25, rest),
         _ => return None,
     };
-    let (host, port) = match rest.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+    let (host, port) = match rest
+        .rsplit_once(':')
+        .filter(|(_, port)| !port.ends_with(']'))
+    {
         Some((host, port)) => (host, port.parse().ok()?),
         None => (rest, default_port),
     };
@@ -82,20 +85,28 @@ fn mailbox(text: &str) -> Result<Mailbox, String> {
     if text.contains(char::is_control) {
         return Err(format!("{text:?} has a control character"));
     }
-    text.parse().map_err(|_invalid| format!("`{text}` is no mail address; separate several by commas"))
+    text.parse()
+        .map_err(|_invalid| format!("`{text}` is no mail address; separate several by commas"))
 }
 
 pub fn check(key: &str, value: &str) -> Result<(), String> {
     match key {
-        MAIL_SERVER => place(value).map(drop).ok_or_else(|| "write it as smtp://HOST or smtp://HOST:PORT".to_owned()),
+        MAIL_SERVER => place(value)
+            .map(drop)
+            .ok_or_else(|| "write it as smtp://HOST or smtp://HOST:PORT".to_owned()),
         "mail_from" => mailbox(value).map(drop),
-        "hub_url" => value.strip_prefix("mailto:").map_or(Ok(()), |address| mailbox(address).map(drop)),
-        "mail_to" | "support_mail" => {
-            value.split(',').map(str::trim).filter(|it| !it.is_empty()).try_for_each(|it| mailbox(it).map(drop))
-        }
-        "mail_alarms" => {
-            value.split(',').filter_map(|it| it.split_once('=')).try_for_each(|(_, to)| mailbox(to.trim()).map(drop))
-        }
+        "hub_url" => value
+            .strip_prefix("mailto:")
+            .map_or(Ok(()), |address| mailbox(address).map(drop)),
+        "mail_to" | "support_mail" => value
+            .split(',')
+            .map(str::trim)
+            .filter(|it| !it.is_empty())
+            .try_for_each(|it| mailbox(it).map(drop)),
+        "mail_alarms" => value
+            .split(',')
+            .filter_map(|it| it.split_once('='))
+            .try_for_each(|(_, to)| mailbox(to.trim()).map(drop)),
         _ => Ok(()),
     }
 }
@@ -103,24 +114,39 @@ pub fn check(key: &str, value: &str) -> Result<(), String> {
 impl MailOptions {
     pub fn of(config: &Config, shared_password: Option<&Secret>, name: &str) -> Option<Self> {
         // The owner's password goes only to the owner's relay: an admin must not get it by naming another one.
-        let file = config.named("mail_password_file").filter(|_| !config.is_of_cluster(MAIL_SERVER));
+        let file = config
+            .named("mail_password_file")
+            .filter(|_| !config.is_of_cluster(MAIL_SERVER));
         // Nor by naming an authority that lets another server pass for that relay.
         let ignores_authorities = file.is_some() && config.is_of_cluster("mail_ca");
-        let password =
-            file.map(|file| Password::File(file.into())).or_else(|| shared_password.cloned().map(Password::OfCluster));
+        let password = file
+            .map(|file| Password::File(file.into()))
+            .or_else(|| shared_password.cloned().map(Password::OfCluster));
         // RFC 5321 §4.1.4 asks for the full name, which the kernel often does not have.
-        let full_name = config.names().into_iter().find(|name| name.contains('.') && name.parse::<IpAddr>().is_err());
+        let full_name = config
+            .names()
+            .into_iter()
+            .find(|name| name.contains('.') && name.parse::<IpAddr>().is_err());
         Some(Self {
             server: config.named(MAIL_SERVER)?,
             user: config.named("mail_user").unwrap_or_default(),
             password,
-            from: config.named("mail_from").unwrap_or_else(|| format!("ringfort@{name}")),
+            from: config
+                .named("mail_from")
+                .unwrap_or_else(|| format!("ringfort@{name}")),
             to: config.list("mail_to"),
             of_alarms: config.list("mail_alarms"),
             authorities: config.named("mail_ca").filter(|_| !ignores_authorities),
             ignores_authorities,
-            is_weekly: config.named("mail_weekly").is_some_and(|value| value == "true"),
-            host: full_name.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()),
+            is_weekly: config
+                .named("mail_weekly")
+                .is_some_and(|value| value == "true"),
+            host: full_name.unwrap_or_else(|| {
+                rustix::system::uname()
+                    .nodename()
+                    .to_string_lossy()
+                    .into_owned()
+            }),
         })
     }
 
@@ -135,8 +161,15 @@ impl MailOptions {
 
     /// The same relay with the recipients of bundles. A site without a support address sends them to `mail_to`.
     pub fn for_bundles(&self, support: &Support) -> Option<Self> {
-        let to = if support.mail.is_empty() { &self.to } else { &support.mail };
-        (!to.is_empty()).then(|| Self { to: to.clone(), ..self.clone() })
+        let to = if support.mail.is_empty() {
+            &self.to
+        } else {
+            &support.mail
+        };
+        (!to.is_empty()).then(|| Self {
+            to: to.clone(),
+            ..self.clone()
+        })
     }
 
     /// The same relay with other recipients.
@@ -146,9 +179,15 @@ impl MailOptions {
 
     /// The own recipients of an alarm of the app, or with `None` those of any.
     pub fn recipients_of(&self, alarm: Option<&str>) -> Vec<String> {
-        let all = self.of_alarms.iter().filter_map(|item| item.split_once('='));
-        let fitting = all.filter(|(name, _)| alarm.is_none_or(|alarm| [alarm, "*"].contains(&name.trim())));
-        BTreeSet::from_iter(fitting.map(|(_, to)| to.trim().to_owned())).into_iter().collect()
+        let all = self
+            .of_alarms
+            .iter()
+            .filter_map(|item| item.split_once('='));
+        let fitting =
+            all.filter(|(name, _)| alarm.is_none_or(|alarm| [alarm, "*"].contains(&name.trim())));
+        BTreeSet::from_iter(fitting.map(|(_, to)| to.trim().to_owned()))
+            .into_iter()
+            .collect()
     }
 
     /// Blocks.
@@ -157,23 +196,42 @@ impl MailOptions {
             None => None,
             Some(Password::OfCluster(secret)) => Some(secret.reveal().to_owned()),
             Some(Password::File(file)) => {
-                let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-                Some(text.trim_start_matches('\u{feff}').lines().next().unwrap_or_default().to_owned())
+                let text = std::fs::read_to_string(file)
+                    .map_err(|error| format!("{}: {error}", file.display()))?;
+                Some(
+                    text.trim_start_matches('\u{feff}')
+                        .lines()
+                        .next()
+                        .unwrap_or_default()
+                        .to_owned(),
+                )
             }
         })
     }
 
     pub fn message(&self, subject: &str, parts: MultiPart) -> Result<Vec<u8>, String> {
-        let id = format!("<{:032x}@ringfort>", rng::u128().map_err(|error| error.to_string())?);
-        let mut message = Message::builder().from(mailbox(&self.from)?).subject(one_line(subject)).message_id(Some(id));
+        let id = format!(
+            "<{:032x}@ringfort>",
+            rng::u128().map_err(|error| error.to_string())?
+        );
+        let mut message = Message::builder()
+            .from(mailbox(&self.from)?)
+            .subject(one_line(subject))
+            .message_id(Some(id));
         for to in &self.to {
             message = message.to(mailbox(to)?);
         }
-        message.multipart(parts).map(|message| message.formatted()).map_err(|error| error.to_string())
+        message
+            .multipart(parts)
+            .map(|message| message.formatted())
+            .map_err(|error| error.to_string())
     }
 
     pub fn text(&self, subject: &str, text: String) -> Result<Vec<u8>, String> {
-        self.message(subject, MultiPart::mixed().singlepart(SinglePart::plain(text)))
+        self.message(
+            subject,
+            MultiPart::mixed().singlepart(SinglePart::plain(text)),
+        )
     }
 }
 
@@ -190,30 +248,54 @@ mod tests {
 
     #[test]
     fn the_password_in_a_machines_file_never_goes_to_a_relay_that_an_admin_named() {
-        let machine = Config::from_text("mail_user = \"u\"\nmail_password_file = \"/etc/passwd\"").unwrap();
-        let config = machine.with_cluster(&[("mail_server".to_owned(), Secret::new("smtp://other".to_owned()))].into());
-        assert_eq!(MailOptions::of(&config, None, "n1").unwrap().password(), Ok(None));
+        let machine =
+            Config::from_text("mail_user = \"u\"\nmail_password_file = \"/etc/passwd\"").unwrap();
+        let config = machine.with_cluster(
+            &[(
+                "mail_server".to_owned(),
+                Secret::new("smtp://other".to_owned()),
+            )]
+            .into(),
+        );
+        assert_eq!(
+            MailOptions::of(&config, None, "n1").unwrap().password(),
+            Ok(None)
+        );
     }
 
     #[test]
     fn a_machine_that_ignores_the_clusters_authority_says_so() {
-        let machine = Config::from_text("mail_server = \"smtp://relay\"\nmail_password_file = \"/p\"").unwrap();
-        let config = machine.with_cluster(&[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into());
+        let machine =
+            Config::from_text("mail_server = \"smtp://relay\"\nmail_password_file = \"/p\"")
+                .unwrap();
+        let config = machine
+            .with_cluster(&[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into());
         let ignoring = MailOptions::of(&config, None, "n1").unwrap();
         assert_eq!(ignoring.authorities, None);
-        assert!(ignoring.certificate_advice().contains("ignores the cluster's `mail_ca`"));
+        assert!(
+            ignoring
+                .certificate_advice()
+                .contains("ignores the cluster's `mail_ca`")
+        );
         assert!(!options().certificate_advice().contains("ignores"));
     }
 
     fn options() -> MailOptions {
-        let config =
-            Config::from_text("mail_server = \"smtp://relay\"\nmail_to = \"Support <help@vendor.example>\"").unwrap();
+        let config = Config::from_text(
+            "mail_server = \"smtp://relay\"\nmail_to = \"Support <help@vendor.example>\"",
+        )
+        .unwrap();
         MailOptions::of(&config, None, "n1").unwrap()
     }
 
     #[test]
     fn a_line_end_in_a_subject_begins_no_header() {
-        let mail = String::from_utf8(options().text("n1\r\nBcc: all@site.example", "x".to_owned()).unwrap()).unwrap();
+        let mail = String::from_utf8(
+            options()
+                .text("n1\r\nBcc: all@site.example", "x".to_owned())
+                .unwrap(),
+        )
+        .unwrap();
         let (head, _) = mail.split_once("\r\n\r\n").unwrap();
         assert!(!head.lines().any(|line| line.starts_with("Bcc")), "{head}");
     }
@@ -226,8 +308,14 @@ mod tests {
             "A\r\n B <a@site.example>",
         ] {
             for options in [
-                MailOptions { from: text.to_owned(), ..options() },
-                MailOptions { to: vec![text.to_owned()], ..options() },
+                MailOptions {
+                    from: text.to_owned(),
+                    ..options()
+                },
+                MailOptions {
+                    to: vec![text.to_owned()],
+                    ..options()
+                },
             ] {
                 assert!(options.text("s", "x".to_owned()).is_err(), "{options:?}");
             }
@@ -236,10 +324,22 @@ mod tests {
 
     #[test]
     fn a_relay_has_a_host_and_a_port() {
-        assert_eq!(place("smtp://a.example/"), Some(("a.example".to_owned(), 587, Security::StartTls)));
-        assert_eq!(place("smtps://[::1]"), Some(("::1".to_owned(), 465, Security::Tls)));
-        assert_eq!(place("smtp://[::1]:25"), Some(("::1".to_owned(), 25, Security::StartTls)));
-        assert_eq!(place("smtp+plain://relay"), Some(("relay".to_owned(), 25, Security::None)));
+        assert_eq!(
+            place("smtp://a.example/"),
+            Some(("a.example".to_owned(), 587, Security::StartTls))
+        );
+        assert_eq!(
+            place("smtps://[::1]"),
+            Some(("::1".to_owned(), 465, Security::Tls))
+        );
+        assert_eq!(
+            place("smtp://[::1]:25"),
+            Some(("::1".to_owned(), 25, Security::StartTls))
+        );
+        assert_eq!(
+            place("smtp+plain://relay"),
+            Some(("relay".to_owned(), 25, Security::None))
+        );
         assert_eq!((place("smtp://a:b"), place("smtp://:25")), (None, None));
     }
 }

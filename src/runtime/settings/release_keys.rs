@@ -16,10 +16,14 @@ const INLINE: &str = "ed25519:";
 struct BuiltIn;
 
 fn parse(bytes: &[u8]) -> Result<VerifyingKey, String> {
-    parse_verifying_key(bytes).map(|key| key.to_bytes()).map_err(|error| match parse_signing_key(bytes) {
-        Ok(_) => "this is a private key, which stays with the vendor; give its public key".to_owned(),
-        Err(_) => error.to_string(),
-    })
+    parse_verifying_key(bytes)
+        .map(|key| key.to_bytes())
+        .map_err(|error| match parse_signing_key(bytes) {
+            Ok(_) => {
+                "this is a private key, which stays with the vendor; give its public key".to_owned()
+            }
+            Err(_) => error.to_string(),
+        })
 }
 
 fn read(word: &str) -> Result<VerifyingKey, String> {
@@ -31,22 +35,33 @@ fn read(word: &str) -> Result<VerifyingKey, String> {
 
 /// Blocks.
 pub fn read_file(path: &Path) -> Result<VerifyingKey, String> {
-    let key = std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes));
+    let key = std::fs::read(path)
+        .map_err(|error| error.to_string())
+        .and_then(|bytes| parse(&bytes));
     key.map_err(|why| format!("{}: {why}", path.display()))
 }
 
 /// Blocks.
 pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
-    let built_in = BuiltIn::iter().filter(|name| name.ends_with(".pub")).filter_map(|name| BuiltIn::get(&name));
-    let configured = configured
-        .iter()
-        .map(|word| read(word).inspect_err(|error| tracing::error!(error, "a key for releases cannot be read")));
-    built_in.map(|file| parse(&file.data)).chain(configured).flatten().collect()
+    let built_in = BuiltIn::iter()
+        .filter(|name| name.ends_with(".pub"))
+        .filter_map(|name| BuiltIn::get(&name));
+    let configured = configured.iter().map(|word| {
+        read(word).inspect_err(|error| tracing::error!(error, "a key for releases cannot be read"))
+    });
+    built_in
+        .map(|file| parse(&file.data))
+        .chain(configured)
+        .flatten()
+        .collect()
 }
 
 /// Replaces each file name in a list with the key in that file. Blocks.
 pub fn inline(list: &str) -> Result<String, String> {
-    let words = list.split(',').map(str::trim).filter(|word| !word.is_empty());
+    let words = list
+        .split(',')
+        .map(str::trim)
+        .filter(|word| !word.is_empty());
     let keys = words.map(|word| read(word).map(|key| format!("{INLINE}{}", codec::hex(&key))));
     Ok(keys.collect::<Result<Vec<_>, _>>()?.join(","))
 }
@@ -59,6 +74,10 @@ mod tests {
     #[test]
     fn a_private_key_is_named_as_one() {
         let private = encode_signing_key(&SigningKey::from_bytes(&[7; 32]));
-        assert!(super::parse(private.as_bytes()).unwrap_err().starts_with("this is a private key"));
+        assert!(
+            super::parse(private.as_bytes())
+                .unwrap_err()
+                .starts_with("this is a private key")
+        );
     }
 }

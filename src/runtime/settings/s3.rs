@@ -24,12 +24,17 @@ impl S3Folder {
         let folder = config.named("backup_s3_folder").unwrap_or_default();
         let kms_key = config.named("backup_s3_kms_key");
         // S3 refuses a KMS key without a method.
-        let encryption =
-            config.named("backup_s3_encryption").or_else(|| kms_key.as_ref().map(|_| "aws:kms".to_owned()));
+        let encryption = config
+            .named("backup_s3_encryption")
+            .or_else(|| kms_key.as_ref().map(|_| "aws:kms".to_owned()));
 
         Some(Self {
             url: config.named(S3_URL)?.trim_end_matches('/').to_owned(),
-            prefix: folder.split('/').filter(|name| !name.is_empty()).flat_map(|name| [name, "/"]).collect(),
+            prefix: folder
+                .split('/')
+                .filter(|name| !name.is_empty())
+                .flat_map(|name| [name, "/"])
+                .collect(),
             region: config.named("backup_s3_region").unwrap_or_default(),
             access_key: config.named("backup_s3_access_key"),
             secret: shared.get(S3_SECRET).cloned(),
@@ -46,6 +51,10 @@ impl S3Folder {
     pub fn fingerprint(&self) -> u64 {
         let access_key = self.access_key.as_deref().unwrap_or_default();
         let secret = self.secret.as_ref().map_or("", Secret::reveal);
-        checksum::sha256_u64(&[[&self.url, &self.prefix, &self.region, access_key, secret].join("\n").as_bytes()])
+        checksum::sha256_u64(
+            &[[&self.url, &self.prefix, &self.region, access_key, secret]
+                .join("\n")
+                .as_bytes()],
+        )
     }
 }

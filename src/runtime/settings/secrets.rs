@@ -15,22 +15,43 @@ pub(super) fn reveals(way: &str, address: &str) -> bool {
 }
 
 fn is_new(settings: &Settings, changes: &Changes, key: &str) -> bool {
-    changes.get(key).and_then(Option::as_ref).is_some_and(|new| settings.get(key) != Some(new))
+    changes
+        .get(key)
+        .and_then(Option::as_ref)
+        .is_some_and(|new| settings.get(key) != Some(new))
 }
 
 /// A setting that an admin changes, and the stored address whose secret it would reveal.
-pub(super) fn revealed(settings: &Settings, changes: &Changes) -> Option<(&'static str, &'static str)> {
-    WAYS.into_iter().filter(|way| is_new(settings, changes, way)).find_map(|way| {
-        let mut kept = ADDRESSES.into_iter().filter(|key| !changes.contains_key(*key));
-        kept.find(|key| settings.get(*key).is_some_and(|address| reveals(way, address.reveal()))).map(|key| (way, key))
-    })
+pub(super) fn revealed(
+    settings: &Settings,
+    changes: &Changes,
+) -> Option<(&'static str, &'static str)> {
+    WAYS.into_iter()
+        .filter(|way| is_new(settings, changes, way))
+        .find_map(|way| {
+            let mut kept = ADDRESSES
+                .into_iter()
+                .filter(|key| !changes.contains_key(*key));
+            kept.find(|key| {
+                settings
+                    .get(*key)
+                    .is_some_and(|address| reveals(way, address.reveal()))
+            })
+            .map(|key| (way, key))
+        })
 }
 
 /// The passwords that these changes must also remove.
-pub fn dropped_passwords(settings: &Settings, changes: &Changes, is_owner: bool) -> Vec<&'static str> {
-    let mut dropped = Vec::from_iter(drops_mail_password(settings, changes, is_owner).then_some(MAIL_PASSWORD));
+pub fn dropped_passwords(
+    settings: &Settings,
+    changes: &Changes,
+    is_owner: bool,
+) -> Vec<&'static str> {
+    let mut dropped =
+        Vec::from_iter(drops_mail_password(settings, changes, is_owner).then_some(MAIL_PASSWORD));
     for (address, secret) in [("oidc_issuer", OIDC_SECRET), (S3_URL, S3_SECRET)] {
-        let moves = is_new(settings, changes, address) && (!is_owner || settings.contains_key(address));
+        let moves =
+            is_new(settings, changes, address) && (!is_owner || settings.contains_key(address));
         if moves && settings.contains_key(secret) && !changes.contains_key(secret) {
             dropped.push(secret);
         }
@@ -40,7 +61,10 @@ pub fn dropped_passwords(settings: &Settings, changes: &Changes, is_owner: bool)
 
 /// Whether these changes must also remove the mail password. The relay that it was set for may be in a machine's file.
 fn drops_mail_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
-    let moves = !is_owner && [MAIL_SERVER, "mail_ca"].into_iter().any(|key| is_new(settings, changes, key));
+    let moves = !is_owner
+        && [MAIL_SERVER, "mail_ca"]
+            .into_iter()
+            .any(|key| is_new(settings, changes, key));
     let is_kept = settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
     moves && is_kept || settings::drops_password(settings, changes)
 }

@@ -74,9 +74,14 @@ fn unknown(key: &str) -> NodeError {
 /// The settings that a backup may hold: no password, and no address with a secret in it. Nor the hub, because a copy
 /// must not pass for the site, nor the update window, because it does not know which versions were rolled back.
 pub fn for_backup(state: &State) -> BTreeMap<String, String> {
-    let all = state.sections.settings.iter().map(|(key, value)| (key.clone(), value.reveal().to_owned()));
+    let all = state
+        .sections
+        .settings
+        .iter()
+        .map(|(key, value)| (key.clone(), value.reveal().to_owned()));
     all.filter(|(key, value)| {
-        !["hub_url", "update_window"].contains(&key.as_str()) && shared::public(key, value).as_ref() == Some(value)
+        !["hub_url", "update_window"].contains(&key.as_str())
+            && shared::public(key, value).as_ref() == Some(value)
     })
     .collect()
 }
@@ -84,7 +89,10 @@ pub fn for_backup(state: &State) -> BTreeMap<String, String> {
 impl Configuration {
     /// All settings, and where a machine overrides one.
     pub async fn view(&self) -> SettingsView {
-        let (answers, unanswered) = self.cluster.ask_all(Question::Locks, ASK_WITHIN, async { self.locks() }).await;
+        let (answers, unanswered) = self
+            .cluster
+            .ask_all(Question::Locks, ASK_WITHIN, async { self.locks() })
+            .await;
         let state = self.control.state();
         let view = |(key, group): (&'static str, shared::Group)| {
             let value = state.sections.settings.get(key);
@@ -98,32 +106,63 @@ impl Configuration {
                 is_for_owner: group == GUARDS,
                 default: default.to_owned(),
                 help: help.to_owned(),
-                locked: answers.iter().filter_map(|locks| locks.get(key).cloned()).collect(),
+                locked: answers
+                    .iter()
+                    .filter_map(|locks| locks.get(key).cloned())
+                    .collect(),
             }
         };
-        SettingsView { settings: shared::keys().map(view).collect(), unanswered }
+        SettingsView {
+            settings: shared::keys().map(view).collect(),
+            unanswered,
+        }
     }
 
     pub async fn view_of(&self, key: &str) -> Result<SettingView, NodeError> {
-        self.view().await.settings.into_iter().find(|setting| setting.key == key).ok_or_else(|| unknown(key))
+        self.view()
+            .await
+            .settings
+            .into_iter()
+            .find(|setting| setting.key == key)
+            .ok_or_else(|| unknown(key))
     }
 
     pub fn locks(&self) -> BTreeMap<String, Lock> {
         let machine = self.machine.lock();
-        let own = machine.in_force.rows().filter(|row| *row.source != Source::Default);
+        let own = machine
+            .in_force
+            .rows()
+            .filter(|row| *row.source != Source::Default);
         let locks = own.filter_map(|row| {
-            let key = if row.key == "mail_password_file" { MAIL_PASSWORD } else { row.key };
+            let key = if row.key == "mail_password_file" {
+                MAIL_PASSWORD
+            } else {
+                row.key
+            };
             let machine = self.cluster.who.name.clone();
             let value = shared::short(row.value);
             let source = row.source.to_string();
-            shared::group(key).map(|_| (key.to_owned(), Lock { machine, value, source }))
+            shared::group(key).map(|_| {
+                (
+                    key.to_owned(),
+                    Lock {
+                        machine,
+                        value,
+                        source,
+                    },
+                )
+            })
         });
         locks.collect()
     }
 
     /// Changes several settings at once. An empty value removes a setting. Nothing changes if any key or value is
     /// invalid, or needs the owner and the caller is not.
-    pub async fn set(&self, caller: &Caller, values: &[(&str, &str)]) -> Result<Changed, NodeError> {
+    pub async fn set(
+        &self,
+        caller: &Caller,
+        values: &[(&str, &str)],
+    ) -> Result<Changed, NodeError> {
         let mut changes = Changes::new();
         for (key, value) in values {
             changes.insert((*key).to_owned(), self.checked(caller, key, value).await?);
@@ -146,27 +185,44 @@ impl Configuration {
         let text = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
         if changes.contains_key(MAIL_SERVER) || changes.contains_key(MAIL_USER) {
             let new = |key| text(changes.get(key).map_or(old.get(key), Option::as_ref));
-            mail::check_login(&new(MAIL_SERVER), &new(MAIL_USER)).map_err(|why| invalid(MAIL_USER, why))?;
+            mail::check_login(&new(MAIL_SERVER), &new(MAIL_USER))
+                .map_err(|why| invalid(MAIL_USER, why))?;
         }
 
-        let differing = changes.iter().filter(|(key, new)| old.get(*key) != new.as_ref());
+        let differing = changes
+            .iter()
+            .filter(|(key, new)| old.get(*key) != new.as_ref());
         let words: Vec<_> = differing
-            .map(|(key, new)| shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref())))
+            .map(|(key, new)| {
+                shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref()))
+            })
             .collect();
         if !words.is_empty() {
-            let level =
-                changes.iter().map(|(key, new)| shared::level(key, &text(new.as_ref()))).max().unwrap_or_default();
+            let level = changes
+                .iter()
+                .map(|(key, new)| shared::level(key, &text(new.as_ref())))
+                .max()
+                .unwrap_or_default();
             Box::pin(self.control.require_level(caller, level)).await?;
             let what = format!("changes the settings: {}", words.join("; "));
-            self.control.submit_with_text(caller, what, Command::Set(changes)).await?;
+            self.control
+                .submit_with_text(caller, what, Command::Set(changes))
+                .await?;
             self.change_machine(|_| {});
         }
         Ok(Changed { dropped_password })
     }
 
     /// Validates a value, and returns it in its stored form.
-    async fn checked(&self, caller: &Caller, key: &str, value: &str) -> Result<Option<Secret>, NodeError> {
-        let (key, group) = shared::keys().find(|(known, _)| *known == key).ok_or_else(|| unknown(key))?;
+    async fn checked(
+        &self,
+        caller: &Caller,
+        key: &str,
+        value: &str,
+    ) -> Result<Option<Secret>, NodeError> {
+        let (key, group) = shared::keys()
+            .find(|(known, _)| *known == key)
+            .ok_or_else(|| unknown(key))?;
         if group == GUARDS && !caller.may(Need::Owner) {
             return Err(NodeError::Forbidden(format!(
                 "`{key}` guards the machines from their admins, so only their owner sets it; nothing was changed; on one of \
@@ -177,32 +233,44 @@ impl Configuration {
         let value = if key == MAIL_PASSWORD {
             value.to_owned()
         } else {
-            value.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n")
+            value
+                .trim_start_matches('\u{feff}')
+                .trim()
+                .replace("\r\n", "\n")
         };
         if value.is_empty() {
             return Ok(None);
         }
         let checked = self.machine.lock().in_force.check_shared(key, &value);
-        checked.and_then(|()| mail::check(key, &value)).map_err(|why| invalid(key, why))?;
+        checked
+            .and_then(|()| mail::check(key, &value))
+            .map_err(|why| invalid(key, why))?;
         let read = move || match key {
             // The other machines do not have the owner's files.
             "update_keys" => release_keys::inline(&value).map_err(|why| invalid(key, why)),
-            _ if shared::is_pem(&value) && key.ends_with("_ca") => {
-                roots::load(Some(&value)).map(|_| value).map_err(|why| invalid(key, why))
-            }
+            _ if shared::is_pem(&value) && key.ends_with("_ca") => roots::load(Some(&value))
+                .map(|_| value)
+                .map_err(|why| invalid(key, why)),
             _ => Ok(value),
         };
-        Ok(Some(Secret::new(worker::block("checking a setting", read).await?)))
+        Ok(Some(Secret::new(
+            worker::block("checking a setting", read).await?,
+        )))
     }
 
     /// Restores the saved settings that are unset here. Returns those that it leaves as they are.
-    pub async fn restore(&self, caller: &Caller, saved: &BTreeMap<String, String>) -> Result<Vec<String>, NodeError> {
+    pub async fn restore(
+        &self,
+        caller: &Caller,
+        saved: &BTreeMap<String, String>,
+    ) -> Result<Vec<String>, NodeError> {
         let state = self.control.state();
         let mut values = Vec::new();
         let mut kept = Vec::new();
         let reveals = |key: &String, value: &String| {
             let change = Changes::from([(key.clone(), Some(Secret::new(value.clone())))]);
-            !caller.may(Need::Owner) && secrets::revealed(&state.sections.settings, &change).is_some()
+            !caller.may(Need::Owner)
+                && secrets::revealed(&state.sections.settings, &change).is_some()
         };
         // The restore may be reading from that storage, and an unset folder or region is part of its address.
         let has_s3 = state.sections.settings.contains_key(S3_URL);
@@ -212,7 +280,10 @@ impl Configuration {
             match state.sections.settings.get(key) {
                 Some(here) if here.reveal() == value => {}
                 // An admin can write any file, so a backup must not be a way around the owner.
-                None if !is_fixed && !reveals(key, value) && self.checked(caller, key, value).await.is_ok() => {
+                None if !is_fixed
+                    && !reveals(key, value)
+                    && self.checked(caller, key, value).await.is_ok() =>
+                {
                     values.push((key.as_str(), value.as_str()))
                 }
                 Some(_) | None => kept.push(format!("setting {key}")),

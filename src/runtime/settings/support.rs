@@ -25,7 +25,11 @@ pub struct Support {
 
 impl Support {
     /// The hub takes bundles if no other address is set.
-    pub(super) fn of(config: &Config, hub: &HubSettings, server_at: impl Fn(String) -> Vendor) -> Self {
+    pub(super) fn of(
+        config: &Config,
+        hub: &HubSettings,
+        server_at: impl Fn(String) -> Vendor,
+    ) -> Self {
         let mut support = Self {
             key: config.support_key(),
             upload: config.support_url().map(server_at),
@@ -45,9 +49,14 @@ pub(crate) fn keep_key(data: &Path, key: Option<&str>) -> Result<(), NodeError> 
     if fs::read_to_string(&path).ok().as_deref() == key {
         return Ok(());
     }
-    let kept: io::Result<()> =
-        key.map_or_else(|| fs::remove_file(&path), |key| data_dir::write_whole(&path, key.as_bytes()));
-    kept.map_err(|source| NodeError::Io { doing: "noting the vendor's key", source })
+    let kept: io::Result<()> = key.map_or_else(
+        || fs::remove_file(&path),
+        |key| data_dir::write_whole(&path, key.as_bytes()),
+    );
+    kept.map_err(|source| NodeError::Io {
+        doing: "noting the vendor's key",
+        source,
+    })
 }
 
 /// Blocks.

@@ -19,12 +19,26 @@ pub struct WebSettings {
 impl WebSettings {
     /// The configuration has checked all values.
     pub(super) fn of(config: &Config) -> Self {
-        let url = |key| config.named(key).map(|url| url.trim_end_matches('/').to_owned());
+        let url = |key| {
+            config
+                .named(key)
+                .map(|url| url.trim_end_matches('/').to_owned())
+        };
         Self {
-            port: config.named("web_port").and_then(|port| if port == "any" { Some(0) } else { port.parse().ok() }),
+            port: config.named("web_port").and_then(|port| {
+                if port == "any" {
+                    Some(0)
+                } else {
+                    port.parse().ok()
+                }
+            }),
             url: url("web_url"),
             console_url: url("web_console_url"),
-            proxies: config.list("web_proxies").iter().filter_map(|address| address.parse().ok()).collect(),
+            proxies: config
+                .list("web_proxies")
+                .iter()
+                .filter_map(|address| address.parse().ok())
+                .collect(),
         }
     }
 
@@ -35,15 +49,28 @@ impl WebSettings {
 
     /// Checks that the console's cookie reaches the pages, and that their scripts do not reach the console.
     pub fn check_urls(&self) -> Result<(), &'static str> {
-        let origin = |url: &String| Vec::from_iter(url.split('/').take(3)).join("/").to_ascii_lowercase();
-        let Some((pages, console)) = self.url.as_ref().map(origin).zip(self.console_url.as_ref().map(origin)) else {
+        let origin = |url: &String| {
+            Vec::from_iter(url.split('/').take(3))
+                .join("/")
+                .to_ascii_lowercase()
+        };
+        let Some((pages, console)) = self
+            .url
+            .as_ref()
+            .map(origin)
+            .zip(self.console_url.as_ref().map(origin))
+        else {
             return Ok(());
         };
 
         if pages == console {
-            Err("`web_url` and `web_console_url` need different ports, or the app's scripts could use the console")
+            Err(
+                "`web_url` and `web_console_url` need different ports, or the app's scripts could use the console",
+            )
         } else if without_port(&pages) != without_port(&console) {
-            Err("`web_url` and `web_console_url` need the same scheme and host, because they share the sign-in")
+            Err(
+                "`web_url` and `web_console_url` need the same scheme and host, because they share the sign-in",
+            )
         } else {
             Ok(())
         }
@@ -52,6 +79,8 @@ impl WebSettings {
 
 /// Removes the port from the end of a host or an origin.
 pub fn without_port(host: &str) -> &str {
-    let split = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
+    let split = host
+        .rsplit_once(':')
+        .filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     split.map_or(host, |(name, _)| name)
 }

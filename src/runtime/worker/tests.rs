@@ -11,7 +11,10 @@ use ringfort_base::tasks::{Kind, TaskStats};
 use ringfort_base::{tasks, time};
 
 fn looked(name: &str) -> TaskStats {
-    tasks::look().into_iter().find(|looked| looked.name == name).unwrap()
+    tasks::look()
+        .into_iter()
+        .find(|looked| looked.name == name)
+        .unwrap()
 }
 
 #[tokio::test]
@@ -30,7 +33,15 @@ async fn a_kept_task_that_panics_is_begun_again_and_the_failure_is_known() {
     told.wait_for(|life| *life == 2).await.unwrap();
     kept.await.unwrap();
     let looked = looked("test-kept");
-    assert_eq!((looked.kind, looked.failed, looked.begun_again, looked.running), (Kind::Kept, 1, 1, 0));
+    assert_eq!(
+        (
+            looked.kind,
+            looked.failed,
+            looked.begun_again,
+            looked.running
+        ),
+        (Kind::Kept, 1, 1, 0)
+    );
     assert_eq!(looked.failure.unwrap().why, "the first life ends badly");
     assert!(looked.since > ringfort_base::time::WallTime::ZERO);
 }
@@ -43,7 +54,15 @@ async fn a_task_that_ends_badly_is_counted_and_harms_no_other() {
     assert!(failed.is_err());
     assert_eq!(good.await.unwrap(), Some("test-once"));
     let looked = looked("test-once");
-    assert_eq!((looked.begun, looked.failed, looked.running, looked.begun_again), (2, 1, 0, 0));
+    assert_eq!(
+        (
+            looked.begun,
+            looked.failed,
+            looked.running,
+            looked.begun_again
+        ),
+        (2, 1, 0, 0)
+    );
 }
 
 #[tokio::test]
@@ -52,10 +71,19 @@ async fn what_blocks_is_named_measured_and_its_panic_is_an_error() {
     let named = block("test-blocking", || Ok(name())).await.unwrap();
     assert_eq!(named, Some("test-blocking"));
     let failed: Result<(), NodeError> = block("test-blocking", || panic!("it happens")).await;
-    std::assert_matches!(failed, Err(NodeError::Io { doing: "test-blocking", .. }));
+    std::assert_matches!(
+        failed,
+        Err(NodeError::Io {
+            doing: "test-blocking",
+            ..
+        })
+    );
     let looked = looked("test-blocking");
     assert_eq!((looked.turns, looked.failed), (2, 1));
-    assert!(looked.busy <= begun.elapsed() && looked.longest <= looked.busy + std::time::Duration::from_micros(1));
+    assert!(
+        looked.busy <= begun.elapsed()
+            && looked.longest <= looked.busy + std::time::Duration::from_micros(1)
+    );
 }
 
 #[tokio::test]
@@ -70,7 +98,10 @@ async fn a_sample_tells_how_busy_a_task_was_since() {
     spawn("test-sampled", async move { spun() }).await.unwrap();
     let after = looked("test-sampled");
     let sampled = before.busy.get("test-sampled").copied().unwrap_or_default();
-    assert!(after.busy - sampled >= std::time::Duration::from_millis(5), "{after:?}, before {sampled:?}");
+    assert!(
+        after.busy - sampled >= std::time::Duration::from_millis(5),
+        "{after:?}, before {sampled:?}"
+    );
     assert!(after.longest >= std::time::Duration::from_millis(5));
 }
 
@@ -89,5 +120,8 @@ async fn timed_measuring_costs_little() {
     let each = begun.elapsed() / TURNS;
     println!("a turn of a measured task takes {each:?}, with all there is around it");
     assert!(looked("test-cost").turns >= u64::from(TURNS));
-    assert!(each.as_micros() < 50, "{each:?}: even on a busy machine, built without optimisation");
+    assert!(
+        each.as_micros() < 50,
+        "{each:?}: even on a busy machine, built without optimisation"
+    );
 }

@@ -9,64 +9,113 @@ use ringfort_proto::cluster::summary::{Footprint, Summary};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 
-const GOLDEN: &str =
-    concat!(r#"{"gaps":"AQEGBwAAAAFhBgcAAAABYv___________wH___________8B___________"#, r#"_Af___________wEBAEltjrM"}"#);
+const GOLDEN: &str = concat!(
+    r#"{"gaps":"AQEGBwAAAAFhBgcAAAABYv___________wH___________8B___________"#,
+    r#"_Af___________wEBAEltjrM"}"#
+);
 
 #[test]
 fn golden_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    let lost = LostRange { keys: b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec(), hides_newer: true };
+    let lost = LostRange {
+        keys: b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec(),
+        hides_newer: true,
+    };
     Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
 
     assert_eq!(fs::read_to_string(dir.path().join(NAME)).unwrap(), GOLDEN);
-    assert!(Gaps::open(dir.path()).unwrap().hides_newer(b"\x07\0\0\0\x01aa"));
+    assert!(
+        Gaps::open(dir.path())
+            .unwrap()
+            .hides_newer(b"\x07\0\0\0\x01aa")
+    );
 }
 
 #[test]
 fn an_older_release_gets_the_range_of_absent_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let lost = LostRange { keys: b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec(), hides_newer: false };
+    let lost = LostRange {
+        keys: b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec(),
+        hides_newer: false,
+    };
     Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
 
-    assert!(fs::read_to_string(dir.path().join(NAME)).unwrap().starts_with(r#"{"ranges":[["BwAAAAFh","BwAAAAFi"]],"#));
+    assert!(
+        fs::read_to_string(dir.path().join(NAME))
+            .unwrap()
+            .starts_with(r#"{"ranges":[["BwAAAAFh","BwAAAAFi"]],"#)
+    );
 }
 
 #[test]
 fn the_ranges_of_an_older_release_stay_lost() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join(NAME), r#"{ "ranges": [["BwAAAAFh", "BwAAAAFi"]] }"#).unwrap();
+    fs::write(
+        dir.path().join(NAME),
+        r#"{ "ranges": [["BwAAAAFh", "BwAAAAFi"]] }"#,
+    )
+    .unwrap();
 
     let gaps = Gaps::open(dir.path()).unwrap();
     assert!(gaps.contains(b"\x07\0\0\0\x01aa") && !gaps.contains(b"\x07\0\0\0\x01b"));
-    assert!(gaps.unverified().is_empty(), "its summaries were built from what is left");
+    assert!(
+        gaps.unverified().is_empty(),
+        "its summaries were built from what is left"
+    );
 }
 
 #[test]
 fn a_damaged_file_puts_every_key_in_doubt() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join(NAME), GOLDEN.replace("gaps\":\"A", "gaps\":\"B")).unwrap();
+    fs::write(
+        dir.path().join(NAME),
+        GOLDEN.replace("gaps\":\"A", "gaps\":\"B"),
+    )
+    .unwrap();
 
-    assert!(Gaps::open(dir.path()).unwrap().hides_newer(b"\x09\0\0\0\x02z"));
+    assert!(
+        Gaps::open(dir.path())
+            .unwrap()
+            .hides_newer(b"\x09\0\0\0\x02z")
+    );
 }
 
 #[test]
 fn a_summary_narrows_a_gap_to_the_leaf_of_the_lost_key() {
-    let key = |number: u32| IndexKey::new(BucketId(1 + number % 2), &Key::new(number.to_string().into()).unwrap());
+    let key = |number: u32| {
+        IndexKey::new(
+            BucketId(1 + number % 2),
+            &Key::new(number.to_string().into()).unwrap(),
+        )
+    };
     let partition = key(0).partition();
-    let keys: Vec<_> = (0..u32::MAX).map(key).filter(|key| key.partition() == partition).take(20).collect();
+    let keys: Vec<_> = (0..u32::MAX)
+        .map(key)
+        .filter(|key| key.partition() == partition)
+        .take(20)
+        .collect();
     let summary_of = |keys: &[IndexKey]| {
         let mut summary = Summary::default();
         for key in keys {
-            summary.replace(key.bucket(), key.as_bytes(), None, Some(Footprint::of(&Object::default())));
+            summary.replace(
+                key.bucket(),
+                key.as_bytes(),
+                None,
+                Some(Footprint::of(&Object::default())),
+            );
         }
         summary
     };
 
     let gaps = Gaps::default();
     gaps.add(&[LostRange::everything(true)]).unwrap();
-    gaps.verify(partition, &summary_of(&keys), &summary_of(&keys[1..])).unwrap();
+    gaps.verify(partition, &summary_of(&keys), &summary_of(&keys[1..]))
+        .unwrap();
 
-    let in_doubt: Vec<_> = keys.iter().filter(|key| gaps.contains(key.as_bytes())).collect();
+    let in_doubt: Vec<_> = keys
+        .iter()
+        .filter(|key| gaps.contains(key.as_bytes()))
+        .collect();
     assert_eq!(in_doubt, [&keys[0]]);
     assert_eq!(gaps.all().last().unwrap().extent, Extent::Missing(1));
     assert_eq!(gaps.unverified().len(), 255);

@@ -33,7 +33,9 @@ pub struct Operator {
 
 impl std::fmt::Debug for Operator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Operator").field("scopes", &self.scopes).finish_non_exhaustive()
+        f.debug_struct("Operator")
+            .field("scopes", &self.scopes)
+            .finish_non_exhaustive()
     }
 }
 
@@ -49,7 +51,10 @@ struct OperatorsFile {
 /// Replaces the file atomically, with mode 0600.
 pub fn write(dir: &Path, operators: &Operators) -> Result<(), IdentityError> {
     let path = dir.join(FILE);
-    let file = OperatorsFile { version: VERSION, operators: operators.clone() };
+    let file = OperatorsFile {
+        version: VERSION,
+        operators: operators.clone(),
+    };
     let text = serde_json::to_vec_pretty(&file).map_err(io::Error::other);
     let written = text.and_then(|text| data_dir::write_whole(&path, &text));
     written.map_err(|source| IdentityError::Io { path, source })
@@ -64,10 +69,17 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
         return Ok(None);
     }
     let bytes = file::read(&path, OPERATORS_BYTES_MAX, Privacy::Secret)?;
-    let damaged = |reason: String| IdentityError::Damaged { path: path.clone(), reason };
-    let file: OperatorsFile = serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
+    let damaged = |reason: String| IdentityError::Damaged {
+        path: path.clone(),
+        reason,
+    };
+    let file: OperatorsFile =
+        serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
     if file.version != VERSION {
-        return Err(damaged(format!("version {} is not known to this release", file.version)));
+        return Err(damaged(format!(
+            "version {} is not known to this release",
+            file.version
+        )));
     }
     let fits = |(name, operator): (&String, &Operator)| {
         (1..=NAME_BYTES_MAX).contains(&name.len())
@@ -75,7 +87,9 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
             && operator.scopes.len() <= Scope::ALL.len()
     };
     if file.operators.len() > USERS_MAX || !file.operators.iter().all(fits) {
-        return Err(damaged("it has more or longer entries than there may be".to_owned()));
+        return Err(damaged(
+            "it has more or longer entries than there may be".to_owned(),
+        ));
     }
     Ok(Some(file.operators))
 }
@@ -85,12 +99,17 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
-    use super::{FILE, OPERATORS_BYTES_MAX, Operator, Operators, PASSWORD_HASH_BYTES_MAX, read, write};
+    use super::{
+        FILE, OPERATORS_BYTES_MAX, Operator, Operators, PASSWORD_HASH_BYTES_MAX, read, write,
+    };
     use ringfort_base::limits::USERS_MAX;
     use ringfort_proto::access::scope::Scope;
 
     fn ann() -> Operators {
-        let operator = Operator { scopes: vec![Scope::Operate], password_hash: "$argon2id$x".to_owned() };
+        let operator = Operator {
+            scopes: vec![Scope::Operate],
+            password_hash: "$argon2id$x".to_owned(),
+        };
         [("ann".to_owned(), operator)].into()
     }
 
@@ -101,7 +120,10 @@ mod tests {
         write(dir.path(), &ann()).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some(ann()));
         let path = dir.path().join(FILE);
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         assert!(!format!("{:?}", ann()).contains("argon2"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         assert!(read(dir.path()).is_err(), "others could have read it");
@@ -112,7 +134,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let golden = include_str!("golden_operators_v1.json");
         write(dir.path(), &ann()).unwrap();
-        assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), golden.trim_end());
+        assert_eq!(
+            fs::read_to_string(dir.path().join(FILE)).unwrap(),
+            golden.trim_end()
+        );
     }
 
     #[test]
@@ -132,15 +157,24 @@ mod tests {
         ];
         for text in bad {
             fs::write(&path, &text).unwrap();
-            assert!(read(dir.path()).is_err(), "{}", text.get(..text.len().min(200)).unwrap());
+            assert!(
+                read(dir.path()).is_err(),
+                "{}",
+                text.get(..text.len().min(200)).unwrap()
+            );
         }
     }
 
     #[test]
     fn as_many_users_as_there_may_be_fit() {
         let dir = tempfile::tempdir().unwrap();
-        let one = Operator { scopes: Scope::ALL.to_vec(), password_hash: "h".repeat(PASSWORD_HASH_BYTES_MAX) };
-        let all: Operators = (0..USERS_MAX).map(|n| (format!("{n:064}"), one.clone())).collect();
+        let one = Operator {
+            scopes: Scope::ALL.to_vec(),
+            password_hash: "h".repeat(PASSWORD_HASH_BYTES_MAX),
+        };
+        let all: Operators = (0..USERS_MAX)
+            .map(|n| (format!("{n:064}"), one.clone()))
+            .collect();
         write(dir.path(), &all).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some(all));
     }

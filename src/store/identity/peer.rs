@@ -44,14 +44,21 @@ pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
     }
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
         + &identity::replacement::other(dir)?.unwrap_or_default();
-    Ok(PeerFiles { authority, certificate, key: Redacted::new(key) })
+    Ok(PeerFiles {
+        authority,
+        certificate,
+        key: Redacted::new(key),
+    })
 }
 
 /// Fails if a file is missing or damaged without which the node cannot start. Changes nothing.
 pub fn check(dir: &Path) -> Result<(), IdentityError> {
     // A start restricts permissions that are too wide.
     let text = |name| identity::read_text(&dir.join(name), Privacy::Public);
-    let damaged = |name, reason: &str| IdentityError::Damaged { path: dir.join(name), reason: reason.to_owned() };
+    let damaged = |name, reason: &str| IdentityError::Damaged {
+        path: dir.join(name),
+        reason: reason.to_owned(),
+    };
 
     text(CERTIFICATE_FILE)?;
     KeyPair::from_pem(&text(KEY_FILE)?).map_err(|error| damaged(KEY_FILE, &error.to_string()))?;
@@ -68,20 +75,38 @@ pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, 
     let key = super::new_key()?;
     let mut certificate = params(cluster, node)?.signed_by(&key, &issuer)?.pem();
     let mut admitter = CertificateParams::default();
-    admitter.distinguished_name.push(DnType::CommonName, "Ringfort member");
-    certificate += &params(cluster, node)?.signed_by(&key, &Issuer::new(admitter, own_key(dir)?))?.pem();
+    admitter
+        .distinguished_name
+        .push(DnType::CommonName, "Ringfort member");
+    certificate += &params(cluster, node)?
+        .signed_by(&key, &Issuer::new(admitter, own_key(dir)?))?
+        .pem();
     certificate += &vouchers(dir, VOUCHERS_MAX - 1)?;
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?;
-    Ok(PeerFiles { authority, certificate, key: Redacted::new(key.serialize_pem()) })
+    Ok(PeerFiles {
+        authority,
+        certificate,
+        key: Redacted::new(key.serialize_pem()),
+    })
 }
 
 /// This node's certificate from that authority, with its vouchers.
-pub(super) fn reissue(dir: &Path, who: &Identity, issuer: &Issuer<'_, KeyPair>) -> Result<String, IdentityError> {
-    Ok(params(who.cluster, who.node)?.signed_by(&own_key(dir)?, issuer)?.pem() + &vouchers(dir, VOUCHERS_MAX)?)
+pub(super) fn reissue(
+    dir: &Path,
+    who: &Identity,
+    issuer: &Issuer<'_, KeyPair>,
+) -> Result<String, IdentityError> {
+    Ok(params(who.cluster, who.node)?
+        .signed_by(&own_key(dir)?, issuer)?
+        .pem()
+        + &vouchers(dir, VOUCHERS_MAX)?)
 }
 
 fn own_key(dir: &Path) -> Result<KeyPair, IdentityError> {
-    Ok(KeyPair::from_pem(&identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?)?)
+    Ok(KeyPair::from_pem(&identity::read_text(
+        &dir.join(KEY_FILE),
+        Privacy::Secret,
+    )?)?)
 }
 
 /// As it is pinned.
@@ -92,13 +117,20 @@ pub fn public_key(dir: &Path) -> Result<Vec<u8>, IdentityError> {
 /// They follow this node's certificate in its file.
 fn vouchers(dir: &Path, most: usize) -> Result<String, IdentityError> {
     let text = identity::read_text(&dir.join(CERTIFICATE_FILE), Privacy::Secret)?;
-    Ok(text.split_inclusive("-----END CERTIFICATE-----\n").skip(1).take(most).collect())
+    Ok(text
+        .split_inclusive("-----END CERTIFICATE-----\n")
+        .skip(1)
+        .take(most)
+        .collect())
 }
 
 /// The certificate is valid from 1970, because many clocks start there.
 pub(super) fn params(cluster: ClusterId, node: NodeId) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(vec![certificate::peer_name(cluster, node)])?;
-    params.distinguished_name.push(DnType::CommonName, format!("Ringfort node {node} among nodes"));
+    params.distinguished_name.push(
+        DnType::CommonName,
+        format!("Ringfort node {node} among nodes"),
+    );
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -128,7 +160,11 @@ mod tests {
         let who = identity::create(dir.path(), "n1").unwrap();
         let files = read(dir.path(), &who).unwrap();
         assert_eq!(named(&files.certificate), Some((who.cluster, NodeId(1))));
-        assert_eq!(read(dir.path(), &who).unwrap().certificate, files.certificate, "issued once");
+        assert_eq!(
+            read(dir.path(), &who).unwrap().certificate,
+            files.certificate,
+            "issued once"
+        );
         let other = issue(dir.path(), who.cluster, NodeId(7)).unwrap();
         assert_eq!(named(&other.certificate), Some((who.cluster, NodeId(7))));
         assert_eq!(other.authority, files.authority);
@@ -141,12 +177,22 @@ mod tests {
         let who = identity::create(dir.path(), "n1").unwrap();
         let files = read(dir.path(), &who).unwrap();
         let key = rcgen::KeyPair::from_pem(files.key.reveal()).unwrap();
-        let old = rcgen::CertificateParams::new(vec![format!("n1.{}.ringfort", who.cluster)]).unwrap();
-        let old = old.signed_by(&key, &Issuer::new(rcgen::CertificateParams::default(), &key)).unwrap().pem();
+        let old =
+            rcgen::CertificateParams::new(vec![format!("n1.{}.ringfort", who.cluster)]).unwrap();
+        let old = old
+            .signed_by(
+                &key,
+                &Issuer::new(rcgen::CertificateParams::default(), &key),
+            )
+            .unwrap()
+            .pem();
         std::fs::write(dir.path().join(CERTIFICATE_FILE), &old).unwrap();
         let again = read(dir.path(), &who).unwrap();
         assert_eq!(named(&again.certificate), Some((who.cluster, NodeId(1))));
         assert_eq!(again.key.reveal(), files.key.reveal());
-        assert_eq!(std::fs::read_to_string(dir.path().join(CERTIFICATE_FILE)).unwrap(), again.certificate);
+        assert_eq!(
+            std::fs::read_to_string(dir.path().join(CERTIFICATE_FILE)).unwrap(),
+            again.certificate
+        );
     }
 }

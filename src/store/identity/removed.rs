@@ -17,8 +17,12 @@ pub fn reason(dir: &Path) -> Option<String> {
 /// Deletes the authority's key and marks the node. The key goes first, because that also works on a full disk. Safe to
 /// retry.
 pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
-    [AUTHORITY_KEY_FILE, replacement::NEW_FILE, replacement::STAGED_KEY_FILE]
-        .into_iter()
-        .try_for_each(|file| replacement::remove(dir, file))?;
+    [
+        AUTHORITY_KEY_FILE,
+        replacement::NEW_FILE,
+        replacement::STAGED_KEY_FILE,
+    ]
+    .into_iter()
+    .try_for_each(|file| replacement::remove(dir, file))?;
     data_dir::write_whole(&dir.join(FILE), reason.as_bytes())
 }

@@ -17,7 +17,9 @@ use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::identity::{self, AUTHORITY_FILE, AUTHORITY_KEY_FILE, IdentityError, peer, server, write_text};
+use crate::identity::{
+    self, AUTHORITY_FILE, AUTHORITY_KEY_FILE, IdentityError, peer, server, write_text,
+};
 use ringfort_base::file::Privacy;
 use ringfort_base::id::ClusterId;
 use ringfort_base::redact::Redacted;
@@ -29,15 +31,21 @@ pub(super) const OLD_FILE: &str = "ca-old.pem";
 /// The SHA-256 of each earlier authority, one in a line.
 const FORMER_FILE: &str = "ca-former";
 pub(super) const STAGED_KEY_FILE: &str = "ca.key.next";
-const STAGED: [(&str, &str); 3] =
-    [(STAGED_KEY_FILE, AUTHORITY_KEY_FILE), ("ca.pem.next", AUTHORITY_FILE), ("node.pem.next", peer::CERTIFICATE_FILE)];
+const STAGED: [(&str, &str); 3] = [
+    (STAGED_KEY_FILE, AUTHORITY_KEY_FILE),
+    ("ca.pem.next", AUTHORITY_FILE),
+    ("node.pem.next", peer::CERTIFICATE_FILE),
+];
 
 /// Nothing is issued in the middle of a switch.
 static SWITCHING: Mutex<()> = Mutex::new(());
 
 /// SHA-256 of the first certificate in a PEM text.
 pub fn sha256(pem: &str) -> Option<[u8; 32]> {
-    Some(checksum::sha256(&[&CertificateDer::from_pem_slice(pem.as_bytes()).ok()?]))
+    Some(checksum::sha256(&[&CertificateDer::from_pem_slice(
+        pem.as_bytes(),
+    )
+    .ok()?]))
 }
 
 fn key_and_certificate(both: &str) -> (&str, &str) {
@@ -47,7 +55,9 @@ fn key_and_certificate(both: &str) -> (&str, &str) {
 pub(super) fn read(dir: &Path, file: &str) -> Result<Option<String>, IdentityError> {
     let path = dir.join(file);
     match path.try_exists() {
-        Ok(exists) => exists.then(|| identity::read_text(&path, Privacy::Public)).transpose(),
+        Ok(exists) => exists
+            .then(|| identity::read_text(&path, Privacy::Public))
+            .transpose(),
         Err(source) => Err(IdentityError::Io { path, source }),
     }
 }
@@ -60,12 +70,16 @@ pub(super) fn remove(dir: &Path, file: &str) -> io::Result<()> {
 }
 
 fn forget(dir: &Path, file: &str) -> Result<(), IdentityError> {
-    remove(dir, file).map_err(|source| IdentityError::Io { path: dir.join(file), source })
+    remove(dir, file).map_err(|source| IdentityError::Io {
+        path: dir.join(file),
+        source,
+    })
 }
 
 /// The certificate that this node trusts besides `ca.pem`.
 pub fn other(dir: &Path) -> Result<Option<String>, IdentityError> {
-    Ok(read(dir, OLD_FILE)?.or(read(dir, NEW_FILE)?.map(|both| key_and_certificate(&both).1.to_owned())))
+    Ok(read(dir, OLD_FILE)?
+        .or(read(dir, NEW_FILE)?.map(|both| key_and_certificate(&both).1.to_owned())))
 }
 
 /// Whether this is, or was, the authority of this node's cluster. A container keeps starting with its first join token.
@@ -82,7 +96,10 @@ pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError>
     }
     let key = super::new_key()?;
     // Some clients choose among their authorities by name alone.
-    let name = format!("Ringfort cluster {cluster} {:.8}", codec::hex(&checksum::sha256(&[key.public_key_raw()])));
+    let name = format!(
+        "Ringfort cluster {cluster} {:.8}",
+        codec::hex(&checksum::sha256(&[key.public_key_raw()]))
+    );
     let certificate = identity::authority_params(name)?.self_signed(&key)?;
     write_new(dir, &(key.serialize_pem() + &certificate.pem()))?;
     Ok(checksum::sha256(&[certificate.der()]))
@@ -104,8 +121,14 @@ fn write_new(dir: &Path, both: &str) -> Result<(), IdentityError> {
 /// The key and the certificate of this authority, if this node has them.
 pub fn find(dir: &Path, authority: [u8; 32]) -> Result<Option<Redacted<String>>, IdentityError> {
     let _settled = settled(dir)?;
-    let current = read(dir, AUTHORITY_KEY_FILE)?.zip(read(dir, AUTHORITY_FILE)?).map(|(key, pem)| key + &pem);
-    Ok(read(dir, NEW_FILE)?.into_iter().chain(current).find(|both| sha256(both) == Some(authority)).map(Redacted::new))
+    let current = read(dir, AUTHORITY_KEY_FILE)?
+        .zip(read(dir, AUTHORITY_FILE)?)
+        .map(|(key, pem)| key + &pem);
+    Ok(read(dir, NEW_FILE)?
+        .into_iter()
+        .chain(current)
+        .find(|both| sha256(both) == Some(authority))
+        .map(Redacted::new))
 }
 
 /// Does a step. Returns false, and changes nothing, if this node must first [`receive`] the authority.
@@ -118,7 +141,9 @@ pub fn take_step(dir: &Path, authority: [u8; 32], step: Step) -> Result<bool, Id
         Step::Cancel if is_prepared => forget(dir, NEW_FILE)?,
         Step::Cancel => {}
         _ if !is_current && !is_prepared => return Ok(false),
-        Step::Switch | Step::Finish if !is_current => decide_switch(dir, &current).and_then(|()| complete(dir))?,
+        Step::Switch | Step::Finish if !is_current => {
+            decide_switch(dir, &current).and_then(|()| complete(dir))?
+        }
         Step::Prepare | Step::Switch | Step::Finish => {}
     }
     if step == Step::Finish {
@@ -135,13 +160,23 @@ pub fn settled(dir: &Path) -> Result<MutexGuard<'static, ()>, IdentityError> {
 
 fn decide_switch(dir: &Path, old: &str) -> Result<(), IdentityError> {
     let former = read(dir, FORMER_FILE)?.unwrap_or_default();
-    if let Some(line) = sha256(old).map(|old| codec::hex(&old) + "\n").filter(|line| !former.contains(line)) {
+    if let Some(line) = sha256(old)
+        .map(|old| codec::hex(&old) + "\n")
+        .filter(|line| !former.contains(line))
+    {
         write_text(dir.join(FORMER_FILE), &(former + &line))?;
     }
     let new = identity::read_text(&dir.join(NEW_FILE), Privacy::Secret)?;
     let (key, certificate) = key_and_certificate(&new);
-    let missing = || IdentityError::Io { path: dir.join("node.json"), source: io::ErrorKind::NotFound.into() };
-    let own = peer::reissue(dir, &identity::read(dir)?.ok_or_else(missing)?, &identity::issuer(key, certificate)?)?;
+    let missing = || IdentityError::Io {
+        path: dir.join("node.json"),
+        source: io::ErrorKind::NotFound.into(),
+    };
+    let own = peer::reissue(
+        dir,
+        &identity::read(dir)?.ok_or_else(missing)?,
+        &identity::issuer(key, certificate)?,
+    )?;
     STAGED
         .into_iter()
         .zip([key, certificate, &own])
@@ -157,8 +192,14 @@ fn complete(dir: &Path) -> Result<(), IdentityError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         renamed => renamed,
     };
-    let renamed = STAGED.into_iter().try_for_each(rename).and_then(|()| fs::File::open(dir)?.sync_all());
-    renamed.map_err(|source| IdentityError::Io { path: dir.to_owned(), source })?;
+    let renamed = STAGED
+        .into_iter()
+        .try_for_each(rename)
+        .and_then(|()| fs::File::open(dir)?.sync_all());
+    renamed.map_err(|source| IdentityError::Io {
+        path: dir.to_owned(),
+        source,
+    })?;
     forget(dir, NEW_FILE)
 }
 
@@ -169,7 +210,12 @@ mod tests {
 
     #[test]
     fn a_switch_that_stops_at_any_file_changes_nothing_or_is_completed() {
-        for (renamed, stops_at) in STAGED.map(|it| it.0).into_iter().chain([OLD_FILE]).enumerate() {
+        for (renamed, stops_at) in STAGED
+            .map(|it| it.0)
+            .into_iter()
+            .chain([OLD_FILE])
+            .enumerate()
+        {
             let dir = tempfile::tempdir().unwrap();
             let dir = dir.path();
             let who = identity::create(dir, "n1").unwrap();
@@ -182,20 +228,32 @@ mod tests {
             let obstacle = dir.join(format!("{stops_at}.new"));
             fs::create_dir(&obstacle).unwrap();
             assert!(take_step(dir, new, Step::Switch).is_err());
-            assert!(server::issue(dir, &who, &[], 0).unwrap().ends_with(old.as_bytes()));
+            assert!(
+                server::issue(dir, &who, &[], 0)
+                    .unwrap()
+                    .ends_with(old.as_bytes())
+            );
             fs::remove_dir(obstacle).unwrap();
             decide_switch(dir, &old).unwrap();
-            STAGED.iter().take(renamed).for_each(|(from, to)| fs::rename(dir.join(from), dir.join(to)).unwrap());
+            STAGED
+                .iter()
+                .take(renamed)
+                .for_each(|(from, to)| fs::rename(dir.join(from), dir.join(to)).unwrap());
             drop(settled(dir).unwrap());
 
             assert!(!dir.join(NEW_FILE).exists() && find(dir, new).unwrap() == Some(both));
             let files = peer::read(dir, &who).unwrap();
-            let [own, authority] =
-                [&files.certificate, &files.authority].map(|it| CertificateDer::from_pem_slice(it.as_bytes()).unwrap());
-            assert_eq!(certificate::read(&own).unwrap().issuer, certificate::read(&authority).unwrap().issuer);
+            let [own, authority] = [&files.certificate, &files.authority]
+                .map(|it| CertificateDer::from_pem_slice(it.as_bytes()).unwrap());
+            assert_eq!(
+                certificate::read(&own).unwrap().issuer,
+                certificate::read(&authority).unwrap().issuer
+            );
             assert_eq!(certificate::of_node(&own).unwrap().key, pin);
             assert!(files.authority.ends_with(&old) && take_step(dir, new, Step::Finish).unwrap());
-            assert!(other(dir).unwrap().is_none() && is_or_was(dir, sha256(&old).unwrap()).unwrap());
+            assert!(
+                other(dir).unwrap().is_none() && is_or_was(dir, sha256(&old).unwrap()).unwrap()
+            );
         }
     }
 }

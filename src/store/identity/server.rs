@@ -18,7 +18,9 @@ use ringfort_proto::access::certificate;
 
 /// Allows for clients whose clocks are behind.
 const SERVER_CERTIFICATE_BACKDATE: Duration = Duration::from_secs(2 * 24 * 3600);
-const _: () = assert!(SERVER_CERTIFICATE_VALID.as_secs() + SERVER_CERTIFICATE_BACKDATE.as_secs() <= 398 * 24 * 3600);
+const _: () = assert!(
+    SERVER_CERTIFICATE_VALID.as_secs() + SERVER_CERTIFICATE_BACKDATE.as_secs() <= 398 * 24 * 3600
+);
 
 const SERVER_FILE: &str = "server.pem";
 
@@ -47,7 +49,9 @@ fn repeated(names: &[String]) -> impl Iterator<Item = &String> {
 
 /// Whether a certificate has exactly the entries that [`issue`] writes for these names.
 pub fn is_for(der: &[u8], names: &[String]) -> bool {
-    let mut found = certificate::read(der).map(|facts| facts.names).unwrap_or_default();
+    let mut found = certificate::read(der)
+        .map(|facts| facts.names)
+        .unwrap_or_default();
     let mut wanted: Vec<String> = names.iter().chain(repeated(names)).cloned().collect();
     found.sort_unstable();
     wanted.sort_unstable();
@@ -56,14 +60,23 @@ pub fn is_for(der: &[u8], names: &[String]) -> bool {
 
 /// Issues and stores a new key and certificate for these names and addresses. Returns what [`read`] would. After an
 /// error the previous one remains.
-pub fn issue(dir: &Path, who: &Identity, names: &[String], now_ms: u64) -> Result<Vec<u8>, IdentityError> {
+pub fn issue(
+    dir: &Path,
+    who: &Identity,
+    names: &[String],
+    now_ms: u64,
+) -> Result<Vec<u8>, IdentityError> {
     let _settled = identity::replacement::settled(dir)?;
     let issuer = identity::authority(dir)?;
     let mut params = CertificateParams::new(names)?;
     for address in repeated(names) {
-        params.subject_alt_names.push(SanType::DnsName(address.as_str().try_into()?));
+        params
+            .subject_alt_names
+            .push(SanType::DnsName(address.as_str().try_into()?));
     }
-    params.distinguished_name.push(DnType::CommonName, format!("Ringfort node {}", who.node));
+    params
+        .distinguished_name
+        .push(DnType::CommonName, format!("Ringfort node {}", who.node));
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -73,8 +86,14 @@ pub fn issue(dir: &Path, who: &Identity, names: &[String], now_ms: u64) -> Resul
     params.not_after = epoch + now + SERVER_CERTIFICATE_VALID;
     let key = super::new_key()?;
     let certificate = params.signed_by(&key, &issuer)?;
-    let text = format!("{}{}{}", key.serialize_pem(), certificate.pem(), authority(dir)?);
+    let text = format!(
+        "{}{}{}",
+        key.serialize_pem(),
+        certificate.pem(),
+        authority(dir)?
+    );
     let path = dir.join(SERVER_FILE);
-    data_dir::write_whole(&path, text.as_bytes()).map_err(|source| IdentityError::Io { path, source })?;
+    data_dir::write_whole(&path, text.as_bytes())
+        .map_err(|source| IdentityError::Io { path, source })?;
     Ok(text.into_bytes())
 }

@@ -32,7 +32,10 @@ pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     };
 
     let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
-    for (offset, sector) in (0..).step_by(SECTOR_BYTES).zip(bytes.chunks_mut(SECTOR_BYTES)) {
+    for (offset, sector) in (0..)
+        .step_by(SECTOR_BYTES)
+        .zip(bytes.chunks_mut(SECTOR_BYTES))
+    {
         match file.read_exact_at(sector, offset) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => sector.fill(0),
             read => read?,
@@ -54,7 +57,9 @@ pub(super) fn pieces(file: &[u8]) -> impl Iterator<Item = Piece> {
             return None;
         }
 
-        let Some((block, after)) = here.split_at_checked(Header::serialized_len() + header.data_length as usize) else {
+        let Some((block, after)) =
+            here.split_at_checked(Header::serialized_len() + header.data_length as usize)
+        else {
             return Some(Piece::Hole);
         };
         rest = Some(after);
@@ -64,15 +69,25 @@ pub(super) fn pieces(file: &[u8]) -> impl Iterator<Item = Piece> {
 
 fn find_next_header(bytes: &[u8]) -> Option<&[u8]> {
     let mut candidates = (1..bytes.len()).filter_map(|offset| bytes.get(offset..));
-    candidates.find(|rest| rest.starts_with(&MAGIC_BYTES) && Header::decode_from(&mut &**rest).is_ok())
+    candidates
+        .find(|rest| rest.starts_with(&MAGIC_BYTES) && Header::decode_from(&mut &**rest).is_ok())
 }
 
 fn decode(block: &[u8]) -> Option<Vec<InternalValue>> {
     // Only the table's metadata names the compression, and it may be lost. A plain block begins with the type of its first
     // entry, which is below 16. LZ4 begins with a token whose upper four bits count at least one literal.
     let first_byte = *block.get(Header::serialized_len())?;
-    let compression = if first_byte < 16 { CompressionType::None } else { CompressionType::Lz4 };
+    let compression = if first_byte < 16 {
+        CompressionType::None
+    } else {
+        CompressionType::Lz4
+    };
 
     let block = DataBlock::new(Block::from_reader(&mut &*block, compression).ok()?);
-    Some(block.iter().map(|entry| entry.materialize(block.as_slice())).collect())
+    Some(
+        block
+            .iter()
+            .map(|entry| entry.materialize(block.as_slice()))
+            .collect(),
+    )
 }

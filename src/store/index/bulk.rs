@@ -22,7 +22,10 @@ pub(super) struct BulkReader {
 impl BulkReader {
     pub(super) fn new() -> Self {
         let cache = Arc::new(Cache::with_capacity_bytes(cache_size::scaled(CACHE_BYTES)));
-        Self { cache, reopened: Mutex::default() }
+        Self {
+            cache,
+            reopened: Mutex::default(),
+        }
     }
 
     /// `None` also if a memtable may have a newer change.
@@ -54,10 +57,21 @@ impl BulkReader {
         let path = table.path.to_path_buf();
         let cache = Arc::clone(&self.cache);
         let tree_id = view.tree.id();
-        let reopened =
-            Table::recover(path, table.checksum(), table.global_seqno(), tree_id, cache, descriptors, false, false)?;
+        let reopened = Table::recover(
+            path,
+            table.checksum(),
+            table.global_seqno(),
+            tree_id,
+            cache,
+            descriptors,
+            false,
+            false,
+        )?;
         let mut all = self.reopened.lock();
-        *all = view.tables().filter_map(|table| all.remove_entry(&table.id())).collect();
+        *all = view
+            .tables()
+            .filter_map(|table| all.remove_entry(&table.id()))
+            .collect();
         all.insert(table.id(), reopened.clone());
         Ok(reopened)
     }

@@ -64,8 +64,19 @@ impl ChunkedIndex {
     pub(super) fn open(tree: FjallIndex, dir: &Path) -> Result<Self, IndexError> {
         tree.expect_salvage();
         let files = ChunkFiles::open(dir)?;
-        let buckets = files.pin().keys().map(|file| (file.bucket, Backlog::default())).collect();
-        Ok(Self { tree, files, writer: Mutex::new(Writer { buckets, ..Writer::default() }) })
+        let buckets = files
+            .pin()
+            .keys()
+            .map(|file| (file.bucket, Backlog::default()))
+            .collect();
+        Ok(Self {
+            tree,
+            files,
+            writer: Mutex::new(Writer {
+                buckets,
+                ..Writer::default()
+            }),
+        })
     }
 
     /// The total size of all chunk files.
@@ -83,7 +94,10 @@ impl ChunkedIndex {
     }
 
     /// See [`FjallIndex::prepare_salvage`].
-    pub(crate) fn prepare_salvage(&self, damaged: &BTreeSet<u64>) -> Result<PreparedSalvage<'_>, IndexError> {
+    pub(crate) fn prepare_salvage(
+        &self,
+        damaged: &BTreeSet<u64>,
+    ) -> Result<PreparedSalvage<'_>, IndexError> {
         self.tree.prepare_salvage(damaged)
     }
 
@@ -93,7 +107,11 @@ impl ChunkedIndex {
     }
 
     /// Returns the object for a tree entry, following it if it is a pointer. `None` if the key was removed meanwhile.
-    fn resolve(&self, key: &[u8], mut stored: RecordBytes) -> Result<Option<RecordBytes>, IndexError> {
+    fn resolve(
+        &self,
+        key: &[u8],
+        mut stored: RecordBytes,
+    ) -> Result<Option<RecordBytes>, IndexError> {
         while let Some(pointer) = Pointer::decode(key, &stored) {
             if let Some(file) = self.files.pin().get(&pointer.file) {
                 return file.read(pointer).map(Some);
@@ -101,7 +119,9 @@ impl ChunkedIndex {
 
             // Either a collection has just moved the object, or its file is lost.
             match self.tree.get_shared(key)? {
-                Some(newer) if newer == stored => return Ok(Some(files::lost_object_placeholder())),
+                Some(newer) if newer == stored => {
+                    return Ok(Some(files::lost_object_placeholder()));
+                }
                 Some(newer) => stored = newer,
                 None => return Ok(None),
             }
@@ -111,13 +131,22 @@ impl ChunkedIndex {
 
     /// Appends a large object to a chunk file. Returns the entry for the tree: a pointer, the object itself, or `None`
     /// for a deletion.
-    fn offload_if_large(&self, writer: &mut Writer, key: &[u8], object: Option<&RecordBytes>) -> Option<RecordBytes> {
+    fn offload_if_large(
+        &self,
+        writer: &mut Writer,
+        key: &[u8],
+        object: Option<&RecordBytes>,
+    ) -> Option<RecordBytes> {
         let bucket = IndexKey::bucket_of(key);
-        let Some(backlog) = writer.buckets.get_mut(&bucket) else { return object.cloned() };
+        let Some(backlog) = writer.buckets.get_mut(&bucket) else {
+            return object.cloned();
+        };
 
         match self.tree.get_shared(key) {
             Ok(old) => {
-                let bytes = old.and_then(|old| Pointer::decode(key, &old)).map_or(0, Pointer::bytes);
+                let bytes = old
+                    .and_then(|old| Pointer::decode(key, &old))
+                    .map_or(0, Pointer::bytes);
                 backlog.garbage_bytes += bytes;
                 writer.replaced_bytes += bytes;
             }
@@ -153,15 +182,17 @@ fn scan_resolved(
     visit: &mut Visit<'_>,
 ) -> Result<(), IndexError> {
     let mut resolved = Ok(());
-    scan(&mut |key, stored| match Pointer::decode(key, stored).map(|pointer| resolve(key, pointer)) {
-        None => visit(key, stored),
-        Some(Ok(Some(object))) => visit(key, &object),
-        Some(Ok(None)) => ControlFlow::Continue(()),
-        Some(Err(error)) => {
-            resolved = Err(error);
-            ControlFlow::Break(())
-        }
-    })?;
+    scan(
+        &mut |key, stored| match Pointer::decode(key, stored).map(|pointer| resolve(key, pointer)) {
+            None => visit(key, stored),
+            Some(Ok(Some(object))) => visit(key, &object),
+            Some(Ok(None)) => ControlFlow::Continue(()),
+            Some(Err(error)) => {
+                resolved = Err(error);
+                ControlFlow::Break(())
+            }
+        },
+    )?;
     resolved
 }
 
@@ -171,11 +202,15 @@ impl Index for ChunkedIndex {
     }
 
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        self.tree.get_shared(key)?.map_or(Ok(None), |stored| self.resolve(key, stored))
+        self.tree
+            .get_shared(key)?
+            .map_or(Ok(None), |stored| self.resolve(key, stored))
     }
 
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        self.tree.get_bulk(key)?.map_or(Ok(None), |stored| self.resolve(key, stored))
+        self.tree
+            .get_bulk(key)?
+            .map_or(Ok(None), |stored| self.resolve(key, stored))
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
@@ -192,12 +227,17 @@ impl Index for ChunkedIndex {
         let writer = &mut *self.writer.lock();
         writer.check_not_failed()?;
         writer.replaced_bytes = 0;
-        if !changes.iter().any(|(key, _)| writer.buckets.contains_key(&IndexKey::bucket_of(key))) {
+        if !changes
+            .iter()
+            .any(|(key, _)| writer.buckets.contains_key(&IndexKey::bucket_of(key)))
+        {
             return self.tree.apply_shared(changes);
         }
 
-        let stored: Vec<_> =
-            changes.iter().map(|(key, object)| (*key, self.offload_if_large(writer, key, object.as_ref()))).collect();
+        let stored: Vec<_> = changes
+            .iter()
+            .map(|(key, object)| (*key, self.offload_if_large(writer, key, object.as_ref())))
+            .collect();
         self.tree.apply_shared(&stored)
     }
 
@@ -212,9 +252,15 @@ impl Index for ChunkedIndex {
     }
 
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
-        let (scan, pinned) = self.files.while_unchanged(|all| (self.tree.freeze(pending), Arc::clone(all)));
+        let (scan, pinned) = self
+            .files
+            .while_unchanged(|all| (self.tree.freeze(pending), Arc::clone(all)));
         Box::new(move |from, to, visit| {
-            scan_resolved(|visit| scan(from, to, visit), |_, pointer| files::read(&pinned, pointer).map(Some), visit)
+            scan_resolved(
+                |visit| scan(from, to, visit),
+                |_, pointer| files::read(&pinned, pointer).map(Some),
+                visit,
+            )
         })
     }
 
@@ -236,7 +282,10 @@ impl Index for ChunkedIndex {
 
     fn seal(&self) {
         let writer = &mut *self.writer.lock();
-        match writer.check_not_failed().and_then(|()| writer.appender.sync().map_err(|error| from_io(&error))) {
+        match writer
+            .check_not_failed()
+            .and_then(|()| writer.appender.sync().map_err(|error| from_io(&error)))
+        {
             Ok(()) => {
                 self.tree.seal();
                 writer.sealed_obsolete.append(&mut writer.obsolete);
@@ -255,7 +304,10 @@ impl Index for ChunkedIndex {
 
         if !obsolete.is_empty() {
             self.files.remove(&obsolete);
-            self.writer.lock().sealed_obsolete.retain(|file| !obsolete.contains(file));
+            self.writer
+                .lock()
+                .sealed_obsolete
+                .retain(|file| !obsolete.contains(file));
         }
         Ok(())
     }
@@ -265,7 +317,9 @@ impl Index for ChunkedIndex {
     }
 
     fn add_garbage(&self, bytes: u64) {
-        self.tree.add_garbage(bytes.saturating_sub(std::mem::take(&mut self.writer.lock().replaced_bytes)));
+        self.tree.add_garbage(
+            bytes.saturating_sub(std::mem::take(&mut self.writer.lock().replaced_bytes)),
+        );
     }
 
     fn garbage_bytes(&self) -> u64 {

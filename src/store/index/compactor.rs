@@ -60,15 +60,19 @@ impl Compactor {
     pub(super) fn start(&self, levels: Levels) -> io::Result<()> {
         self.shared.state.lock().is_closed = false;
         let mut worker = Worker::new(levels, Arc::clone(&self.shared));
-        let thread = thread::Builder::new().name("compactor".to_owned()).spawn(move || {
-            let error = match catch_unwind(AssertUnwindSafe(|| worker.run())) {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => from_lsm(&error),
-                Err(_reported) => IndexError::Io { detail: "the storage engine panicked".into() },
-            };
-            tracing::error!(%error, "the index cannot write its tables");
-            worker.shared.state.lock().failure = Some(error);
-        })?;
+        let thread = thread::Builder::new()
+            .name("compactor".to_owned())
+            .spawn(move || {
+                let error = match catch_unwind(AssertUnwindSafe(|| worker.run())) {
+                    Ok(Ok(())) => return,
+                    Ok(Err(error)) => from_lsm(&error),
+                    Err(_reported) => IndexError::Io {
+                        detail: "the storage engine panicked".into(),
+                    },
+                };
+                tracing::error!(%error, "the index cannot write its tables");
+                worker.shared.state.lock().failure = Some(error);
+            })?;
         *self.thread.lock() = Some(thread);
         Ok(())
     }
@@ -154,7 +158,11 @@ fn has_removals(tables: &[Table]) -> bool {
 
 /// `EIO` may also come from the output. The next flush then fails, and ends the thread.
 fn is_damage(error: &lsm_tree::Error) -> bool {
-    if let lsm_tree::Error::Io(error) = error { files::is_damage(error) } else { true }
+    if let lsm_tree::Error::Io(error) = error {
+        files::is_damage(error)
+    } else {
+        true
+    }
 }
 
 impl Worker {
@@ -163,7 +171,9 @@ impl Worker {
         // The last process may have ended before its pass.
         let tables = levels.tables();
         if has_removals(&tables) {
-            shared.garbage_bytes.store(bytes_of(&tables), Ordering::Release);
+            shared
+                .garbage_bytes
+                .store(bytes_of(&tables), Ordering::Release);
         }
 
         Self {
@@ -185,7 +195,9 @@ impl Worker {
         while self.wait() {
             self.flush()?;
 
-            let Some(_merging) = shared.merging.try_lock() else { continue };
+            let Some(_merging) = shared.merging.try_lock() else {
+                continue;
+            };
             if shared.state.lock().damage.is_some() {
                 continue;
             }
@@ -261,7 +273,11 @@ impl Worker {
     }
 
     fn reclaim_at(&self) -> Option<Instant> {
-        if self.pass.is_some() { Some(self.rests_until) } else { self.pass_at.map(|at| at.max(self.rests_until)) }
+        if self.pass.is_some() {
+            Some(self.rests_until)
+        } else {
+            self.pass_at.map(|at| at.max(self.rests_until))
+        }
     }
 
     /// A pass reads all tables, so it waits for garbage in proportion to them.
@@ -270,12 +286,17 @@ impl Worker {
         self.covered_garbage_bytes = self.flushed_garbage_bytes;
         let is_wanted = std::mem::take(&mut self.is_pass_forced)
             || self.is_short
-            || reclaim::is_worth_measuring(self.covered_garbage_bytes, bytes_of(&self.levels.tables()));
+            || reclaim::is_worth_measuring(
+                self.covered_garbage_bytes,
+                bytes_of(&self.levels.tables()),
+            );
         is_wanted.then(|| (Pass::begin(&self.levels, self.is_short), Duration::ZERO))
     }
 
     fn reclaim(&mut self) -> lsm_tree::Result<()> {
-        let Some((mut pass, worked)) = self.pass.take().or_else(|| self.begin_pass()) else { return Ok(()) };
+        let Some((mut pass, worked)) = self.pass.take().or_else(|| self.begin_pass()) else {
+            return Ok(());
+        };
 
         let began = time::mono();
         let outcome = pass.step(&self.levels)?;
@@ -287,14 +308,19 @@ impl Worker {
 
         if matches!(outcome, Some(Outcome::Done | Outcome::NothingToDo)) {
             let uncovered = |bytes: u64| bytes.saturating_sub(self.covered_garbage_bytes);
-            self.shared.garbage_bytes.update(Ordering::AcqRel, Ordering::Acquire, uncovered);
+            self.shared
+                .garbage_bytes
+                .update(Ordering::AcqRel, Ordering::Acquire, uncovered);
             self.flushed_garbage_bytes = uncovered(self.flushed_garbage_bytes);
         }
 
         match outcome {
             None => self.pass = Some((pass, worked)),
             Some(Outcome::Done) => {
-                tracing::info!(index_bytes = bytes_of(&self.levels.tables()), "the index reclaimed disk space");
+                tracing::info!(
+                    index_bytes = bytes_of(&self.levels.tables()),
+                    "the index reclaimed disk space"
+                );
                 // What is left may be small enough to merge in one go.
                 if bytes_of(&self.levels.tables()) < pass.bytes_before().min(MERGE_BYTES_MAX) {
                     self.is_pass_forced = true;
@@ -303,8 +329,11 @@ impl Worker {
             }
             Some(Outcome::NothingToDo) => self.rests_until = now + worked * REST_FACTOR,
             Some(Outcome::NoRoom) => {
-                tracing::warn!("the index needs more free space to reclaim space; delete other files on its disk");
-                (self.pass_at, self.rests_until) = (Some(now), now + RETRY_AFTER + worked * REST_FACTOR);
+                tracing::warn!(
+                    "the index needs more free space to reclaim space; delete other files on its disk"
+                );
+                (self.pass_at, self.rests_until) =
+                    (Some(now), now + RETRY_AFTER + worked * REST_FACTOR);
             }
         }
         Ok(())

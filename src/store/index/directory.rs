@@ -48,7 +48,11 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     remove_dir(&dir.join(DB)).map_err(|error| from_io(&error))?;
     let index = ChunkedIndex::open(FjallIndex::create(&dir.join(DB))?, &dir.join(CHUNKS))?;
     sync_dir(dir).map_err(|error| from_io(&error))?;
-    Ok(OpenIndex { index, gaps: Gaps::open(dir)?, repairs: Vec::new() })
+    Ok(OpenIndex {
+        index,
+        gaps: Gaps::open(dir)?,
+        repairs: Vec::new(),
+    })
 }
 
 /// Opens the index under `dir`, and salvages what is damaged. `checkpoint` is the first group that the journal replays, if
@@ -56,7 +60,12 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
 pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError> {
     finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
-    let mut repair = Repair { dir, keyspace: keyspace_of(dir), gaps: &gaps, done: Vec::new() };
+    let mut repair = Repair {
+        dir,
+        keyspace: keyspace_of(dir),
+        gaps: &gaps,
+        done: Vec::new(),
+    };
 
     // Unverified gaps are recorded before the new list, so their salvage may have been interrupted.
     let checks_all = is_check_requested(dir) || !gaps.unverified().is_empty();
@@ -70,10 +79,16 @@ pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError
         Err(full @ IndexError::Full { .. }) => return Err(full),
         Err(error) => repair.reopen(&error)?,
     };
-    fs::remove_file(dir.join(CHECK_MARK)).or_else(unless_missing).map_err(|error| from_io(&error))?;
+    fs::remove_file(dir.join(CHECK_MARK))
+        .or_else(unless_missing)
+        .map_err(|error| from_io(&error))?;
 
     let repairs = repair.done;
-    Ok(OpenIndex { index: ChunkedIndex::open(tree, &dir.join(CHUNKS))?, gaps, repairs })
+    Ok(OpenIndex {
+        index: ChunkedIndex::open(tree, &dir.join(CHUNKS))?,
+        gaps,
+        repairs,
+    })
 }
 
 /// Begins an empty index in place of one that has no table left. Every key that it lacks counts as lost.
@@ -99,9 +114,13 @@ fn is_check_requested(dir: &Path) -> bool {
 /// Also reads the position, so that damage to its block is repaired at once.
 fn open_tree(dir: &Path) -> Result<FjallIndex, IndexError> {
     // fjall panics on some kinds of damage, which must not end the process.
-    let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB)))).unwrap_or_else(|_panic| {
-        Err(IndexError::Corrupt { detail: "the storage engine panicked at opening".into() })
-    })?;
+    let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB)))).unwrap_or_else(
+        |_panic| {
+            Err(IndexError::Corrupt {
+                detail: "the storage engine panicked at opening".into(),
+            })
+        },
+    )?;
     tree.position()?;
     Ok(tree)
 }
@@ -122,7 +141,9 @@ impl Repair<'_> {
         };
 
         let files = manifest::table_files(&self.keyspace).map_err(|error| from_io(&error))?;
-        let Some(mut last_id) = files.last().copied() else { return Err(cause) };
+        let Some(mut last_id) = files.last().copied() else {
+            return Err(cause);
+        };
         let mut next_id = || {
             last_id += 1;
             last_id
@@ -130,12 +151,19 @@ impl Repair<'_> {
         let manifest = Salvage::new(&self.keyspace, &mut next_id).merge_files()?;
 
         self.install(&manifest, &[LostRange::everything(true)])?;
-        self.done.push(format!("{cause}; a new list was made from the {} table files", files.len()));
+        self.done.push(format!(
+            "{cause}; a new list was made from the {} table files",
+            files.len()
+        ));
         Ok(manifest)
     }
 
     /// Salvages the damaged ones among the selected tables. Returns whether there were any.
-    fn tables(&mut self, manifest: &Manifest, is_suspect: impl Fn(ListedTable) -> bool) -> Result<bool, IndexError> {
+    fn tables(
+        &mut self,
+        manifest: &Manifest,
+        is_suspect: impl Fn(ListedTable) -> bool,
+    ) -> Result<bool, IndexError> {
         let files = TableFiles::new(&self.keyspace);
         let mut damaged = BTreeSet::new();
         for listed in manifest.tables().filter(|listed| is_suspect(**listed)) {
@@ -148,33 +176,46 @@ impl Repair<'_> {
         }
 
         let in_use = manifest::table_files(&self.keyspace).map_err(|error| from_io(&error))?;
-        let mut last_id = in_use.into_iter().chain(damaged.iter().copied()).max().unwrap_or(0);
+        let mut last_id = in_use
+            .into_iter()
+            .chain(damaged.iter().copied())
+            .max()
+            .unwrap_or(0);
         let mut next_id = || {
             last_id += 1;
             last_id
         };
         fs::create_dir_all(self.keyspace.join(TABLES_FOLDER)).map_err(|error| from_io(&error))?;
-        let replacements = Salvage::new(&self.keyspace, &mut next_id).replace(manifest, &damaged)?;
+        let replacements =
+            Salvage::new(&self.keyspace, &mut next_id).replace(manifest, &damaged)?;
 
         let mut manifest = manifest.clone();
         replacements.apply_to(&mut manifest);
         salvage::keep_for_inspection(&self.keyspace, &damaged, &self.dir.join(DAMAGED));
         self.install(&manifest, &replacements.lost)?;
-        self.done.push(format!("the damaged tables {damaged:?} were replaced by what is readable of them"));
+        self.done.push(format!(
+            "the damaged tables {damaged:?} were replaced by what is readable of them"
+        ));
         Ok(true)
     }
 
     /// The gaps come first: a tree must never lack an entry without a record of that.
     fn install(&self, manifest: &Manifest, lost: &[LostRange]) -> Result<(), IndexError> {
         self.gaps.add(lost)?;
-        manifest.install(&self.keyspace).map_err(|error| from_io(&error))
+        manifest
+            .install(&self.keyspace)
+            .map_err(|error| from_io(&error))
     }
 
     /// Opens a tree that has failed to open, after the cheapest repair that helps.
     fn reopen(&mut self, cause: &IndexError) -> Result<FjallIndex, IndexError> {
         let files = TableFiles::new(&self.keyspace);
-        let is_unreadable =
-            |listed| files.open(listed).and_then(|table| position_in(std::slice::from_ref(&table))).is_err();
+        let is_unreadable = |listed| {
+            files
+                .open(listed)
+                .and_then(|table| position_in(std::slice::from_ref(&table)))
+                .is_err()
+        };
         if self.tables(&Manifest::read(&self.keyspace)?, is_unreadable)?
             && let Ok(tree) = open_tree(self.dir)
         {
@@ -185,7 +226,9 @@ impl Repair<'_> {
         self.tables(&Manifest::read(&self.keyspace)?, |_| true)?;
         settings::recreate(&self.dir.join(DB)).map_err(|error| from_io(&error))?;
         let tree = open_tree(self.dir)?;
-        self.done.push(format!("the index did not open ({cause}); the engine's own files were written again"));
+        self.done.push(format!(
+            "the index did not open ({cause}); the engine's own files were written again"
+        ));
         Ok(tree)
     }
 }
@@ -194,18 +237,37 @@ impl Repair<'_> {
 fn read_current_list(keyspace: &Path, checkpoint: Option<u64>) -> Result<Manifest, IndexError> {
     let manifest = Manifest::read(keyspace)?;
     let mut unlisted = manifest::table_files(keyspace).map_err(|error| from_io(&error))?;
-    manifest.tables().for_each(|listed| _ = unlisted.remove(&listed.id));
+    manifest
+        .tables()
+        .for_each(|listed| _ = unlisted.remove(&listed.id));
 
     // A kill leaves unlisted tables too. They are unfinished, or were merged, or hold only what the journal replays.
     let files = TableFiles::new(keyspace);
-    let position_of = |id: TableId| position_in(&[files.open_unlisted(id).ok()?]).ok()?.map(|at| at.next_group);
+    let position_of = |id: TableId| {
+        position_in(&[files.open_unlisted(id).ok()?])
+            .ok()?
+            .map(|at| at.next_group)
+    };
     let is_checkpointed = |group: &u64| checkpoint.is_none_or(|checkpoint| *group <= checkpoint);
-    let Some(newest_unlisted) = unlisted.into_iter().filter_map(position_of).filter(is_checkpointed).max() else {
+    let Some(newest_unlisted) = unlisted
+        .into_iter()
+        .filter_map(position_of)
+        .filter(is_checkpointed)
+        .max()
+    else {
         return Ok(manifest);
     };
 
-    if manifest.tables().filter_map(|listed| position_of(listed.id)).max() < Some(newest_unlisted) {
-        let detail = format!("{}: its list of tables is older than its tables", keyspace.display());
+    if manifest
+        .tables()
+        .filter_map(|listed| position_of(listed.id))
+        .max()
+        < Some(newest_unlisted)
+    {
+        let detail = format!(
+            "{}: its list of tables is older than its tables",
+            keyspace.display()
+        );
         return Err(IndexError::Corrupt { detail });
     }
     Ok(manifest)
@@ -219,7 +281,10 @@ fn position_in(tables: &[Table]) -> Result<Option<IndexPosition>, IndexError> {
 /// What [`examine`] has found.
 pub enum Examined {
     /// All objects were visited.
-    Intact { position: Option<IndexPosition>, last_change: Option<u64> },
+    Intact {
+        position: Option<IndexPosition>,
+        last_change: Option<u64>,
+    },
     /// No object was visited, because the remaining tables alone would show outdated ones.
     DamagedTables(Vec<DamagedTable>),
 }
@@ -235,8 +300,14 @@ pub type Walk<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), IndexError> + 'a;
 
 /// Checks the tables under `dir`, and visits every object if they are intact. Changes nothing. Fails with `Corrupt` if the
 /// list of tables is missing, damaged or outdated.
-pub fn examine(dir: &Path, checkpoint: Option<u64>, visit: &mut Walk<'_>) -> Result<Examined, IndexError> {
-    let keyspace = dir.join(if dir.join(FRESH).exists() { FRESH } else { DB }).join(KEYSPACE_DIR);
+pub fn examine(
+    dir: &Path,
+    checkpoint: Option<u64>,
+    visit: &mut Walk<'_>,
+) -> Result<Examined, IndexError> {
+    let keyspace = dir
+        .join(if dir.join(FRESH).exists() { FRESH } else { DB })
+        .join(KEYSPACE_DIR);
     let files = TableFiles::new(&keyspace);
     let mut intact = Vec::new();
     let mut damaged = Vec::new();
@@ -248,7 +319,10 @@ pub fn examine(dir: &Path, checkpoint: Option<u64>, visit: &mut Walk<'_>) -> Res
             let path = files.path(listed.id);
             let bytes = blocks::read_file(&path).map_err(|error| from_io(&error))?;
             let has_lost_entries = blocks::pieces(&bytes).any(|piece| matches!(piece, Piece::Hole));
-            damaged.push(DamagedTable { path, has_lost_entries });
+            damaged.push(DamagedTable {
+                path,
+                has_lost_entries,
+            });
         }
     }
     if !damaged.is_empty() {
@@ -268,7 +342,10 @@ pub fn examine(dir: &Path, checkpoint: Option<u64>, visit: &mut Walk<'_>) -> Res
 
     let last_change = intact.iter().map(Table::get_highest_seqno).max();
     let entry = guard::find(&intact, &END_OF_KEYS).map_err(|error| from_lsm(&error))?;
-    Ok(Examined::Intact { position: IndexPosition::if_current(entry, last_change), last_change })
+    Ok(Examined::Intact {
+        position: IndexPosition::if_current(entry, last_change),
+        last_change,
+    })
 }
 
 /// Salvages the tables under `dir`, and visits all that they hold. A chunk is visited as its pointer.
@@ -279,7 +356,12 @@ pub fn visit_salvaged(
 ) -> Result<(), IndexError> {
     finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
-    let mut repair = Repair { dir, keyspace: keyspace_of(dir), gaps: &gaps, done: Vec::new() };
+    let mut repair = Repair {
+        dir,
+        keyspace: keyspace_of(dir),
+        gaps: &gaps,
+        done: Vec::new(),
+    };
     let manifest = match repair.current_list(checkpoint) {
         // No table is left.
         Err(IndexError::Corrupt { .. }) => return Ok(()),
@@ -289,7 +371,10 @@ pub fn visit_salvaged(
 
     let files = TableFiles::new(&repair.keyspace);
     let manifest = Manifest::read(&repair.keyspace)?;
-    let tables = manifest.tables().map(|listed| files.open(*listed)).collect::<Result<Vec<_>, _>>()?;
+    let tables = manifest
+        .tables()
+        .map(|listed| files.open(*listed))
+        .collect::<Result<Vec<_>, _>>()?;
     for entry in tables::newest_values(&tables) {
         let entry = entry?;
         visit(&entry.key.user_key, &entry.value);
@@ -319,7 +404,11 @@ fn remove_dir(dir: &Path) -> io::Result<()> {
 }
 
 fn unless_missing(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+    if error.kind() == io::ErrorKind::NotFound {
+        Ok(())
+    } else {
+        Err(error)
+    }
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {

@@ -106,11 +106,15 @@ impl FjallIndex {
 
     pub(crate) fn create_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         if dir.exists() {
-            return Err(IndexError::Io { detail: format!("{} is there already", dir.display()) });
+            return Err(IndexError::Io {
+                detail: format!("{} is there already", dir.display()),
+            });
         }
         let made = Self::start(dir, cache_bytes)?;
         let keyspaces = std::fs::File::open(dir.join("keyspaces"));
-        keyspaces.and_then(|keyspaces| keyspaces.sync_all()).map_err(|error| from_io(&error))?;
+        keyspaces
+            .and_then(|keyspaces| keyspaces.sync_all())
+            .map_err(|error| from_io(&error))?;
         Ok(made)
     }
 
@@ -147,7 +151,12 @@ impl FjallIndex {
         let index = Self {
             compactor: Compactor::default(),
             database: Mutex::new(Some((database, objects))),
-            seqno: SequenceNumberCounter::new(views.current().highest_seqno().map_or(0, |highest| highest + 1)),
+            seqno: SequenceNumberCounter::new(
+                views
+                    .current()
+                    .highest_seqno()
+                    .map_or(0, |highest| highest + 1),
+            ),
             views,
             guard,
             dir: dir.to_owned(),
@@ -163,14 +172,18 @@ impl FjallIndex {
 
     fn start_compactor(&self) -> Result<(), IndexError> {
         let levels = Levels::new(Arc::clone(&self.views), Arc::clone(&self.guard));
-        self.compactor.start(levels).map_err(|error| from_io(&error))
+        self.compactor
+            .start(levels)
+            .map_err(|error| from_io(&error))
     }
 
     /// A check for each table that may hold keys in `from..to`.
     pub(crate) fn table_checks(&self, from: &[u8], to: &[u8]) -> Vec<TableCheck> {
         let bounds = (Bound::Included(from), Bound::Excluded(to));
         let view = self.views.current();
-        let tables = view.tables().filter(|table| table.metadata.key_range.overlaps_with_bounds(&bounds));
+        let tables = view
+            .tables()
+            .filter(|table| table.metadata.key_range.overlaps_with_bounds(&bounds));
         tables.map(TableCheck::new).collect()
     }
 
@@ -194,41 +207,66 @@ impl FjallIndex {
     }
 
     /// Copies what is readable of these tables, while reads, writes and flushes go on. Merges stay suspended afterwards.
-    pub(super) fn prepare_salvage(&self, damaged: &BTreeSet<TableId>) -> Result<PreparedSalvage<'_>, IndexError> {
-        let cause = IndexError::Corrupt { detail: "a table does not match its checksum".to_owned() };
+    pub(super) fn prepare_salvage(
+        &self,
+        damaged: &BTreeSet<TableId>,
+    ) -> Result<PreparedSalvage<'_>, IndexError> {
+        let cause = IndexError::Corrupt {
+            detail: "a table does not match its checksum".to_owned(),
+        };
         let _no_merge = self.compactor.suspend_merges(cause);
 
         // A merge may have replaced a table whose data blocks were intact.
         let tree = self.views.current().tree.clone();
         let manifest = Manifest::of(&tree);
-        let damaged = manifest.tables().map(|table| table.id).filter(|id| damaged.contains(id)).collect();
+        let damaged = manifest
+            .tables()
+            .map(|table| table.id)
+            .filter(|id| damaged.contains(id))
+            .collect();
 
         let keyspace = self.dir.join(KEYSPACE_DIR);
-        let replacements = Salvage::new(&keyspace, &mut || tree.get_next_table_id()).replace(&manifest, &damaged)?;
-        Ok(PreparedSalvage { damaged, replacements, _no_merge })
+        let replacements = Salvage::new(&keyspace, &mut || tree.get_next_table_id())
+            .replace(&manifest, &damaged)?;
+        Ok(PreparedSalvage {
+            damaged,
+            replacements,
+            _no_merge,
+        })
     }
 
     /// Lists the replacements, and opens the tree again. Reads go on meanwhile. All changes must be flushed, and no other
     /// may be applied. After an error the index takes no more changes.
     pub(super) fn finish_salvage(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
         self.compactor.stop();
-        self.reopen_with(salvage).inspect_err(|error| self.compactor.fail(error.clone()))
+        self.reopen_with(salvage)
+            .inspect_err(|error| self.compactor.fail(error.clone()))
     }
 
     fn reopen_with(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
         let old = self.views.current();
-        assert!(old.active.is_empty() && old.sealed_count() == 0, "the new tree would lack changes in memory");
+        assert!(
+            old.active.is_empty() && old.sealed_count() == 0,
+            "the new tree would lack changes in memory"
+        );
         let mut manifest = Manifest::of(&old.tree);
         salvage.replacements.apply_to(&mut manifest);
 
         let mut database = self.database.lock();
         let keyspace = self.dir.join(KEYSPACE_DIR);
-        salvage::keep_for_inspection(&keyspace, &salvage.damaged, &self.dir.with_file_name(directory::DAMAGED));
-        manifest.install(&keyspace).map_err(|error| from_io(&error))?;
+        salvage::keep_for_inspection(
+            &keyspace,
+            &salvage.damaged,
+            &self.dir.with_file_name(directory::DAMAGED),
+        );
+        manifest
+            .install(&keyspace)
+            .map_err(|error| from_io(&error))?;
 
         *database = None;
         prepare_to_open(&self.dir)?;
-        let (_, objects) = database.insert(open_database(&self.dir, self.cache_bytes, &self.guard)?);
+        let (_, objects) =
+            database.insert(open_database(&self.dir, self.cache_bytes, &self.guard)?);
 
         // A scan may still hold a merged table of the old tree, which deletes its file by name when it is dropped.
         while objects.tree.next_table_id() < old.tree.next_table_id() {
@@ -255,7 +293,12 @@ impl FjallIndex {
     /// Sealing takes the tree's lock, so the memtable grows a while longer if a merge is about to hold that.
     fn is_full_at(&self, memtable_bytes: u64) -> bool {
         let limit = cache_size::scaled(INDEX_MEMTABLE_BYTES);
-        memtable_bytes >= if self.guard.is_finishing.load(Ordering::Acquire) { 2 * limit } else { limit }
+        memtable_bytes
+            >= if self.guard.is_finishing.load(Ordering::Acquire) {
+                2 * limit
+            } else {
+                limit
+            }
     }
 
     /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this too, but they also
@@ -267,7 +310,8 @@ impl FjallIndex {
             let runs_max = match self.compactor.damage() {
                 None => UNORDERED_MAX,
                 Some(_)
-                    if self.is_salvaged.load(Ordering::Relaxed) && view.level_0_runs < UNORDERED_MAX_WHILE_DAMAGED =>
+                    if self.is_salvaged.load(Ordering::Relaxed)
+                        && view.level_0_runs < UNORDERED_MAX_WHILE_DAMAGED =>
                 {
                     UNORDERED_MAX_WHILE_DAMAGED
                 }
@@ -291,18 +335,30 @@ impl FjallIndex {
             if left.is_zero() {
                 return Err(IndexError::Stalled);
             }
-            self.pause.1.wait_for(&mut self.pause.0.lock(), left.min(poll));
+            self.pause
+                .1
+                .wait_for(&mut self.pause.0.lock(), left.min(poll));
         }
         Ok(())
     }
 
     fn value(&self, key: &[u8]) -> Result<Option<lsm_tree::Slice>, IndexError> {
-        let entry = self.views.current().get(key).map_err(|error| from_lsm(&error))?;
-        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value))
+        let entry = self
+            .views
+            .current()
+            .get(key)
+            .map_err(|error| from_lsm(&error))?;
+        Ok(entry
+            .filter(|entry| !entry.is_tombstone())
+            .map(|entry| entry.value))
     }
 }
 
-fn open_database(dir: &Path, cache_bytes: u64, guard: &Arc<Guard>) -> Result<(Database, Keyspace), IndexError> {
+fn open_database(
+    dir: &Path,
+    cache_bytes: u64,
+    guard: &Arc<Guard>,
+) -> Result<(Database, Keyspace), IndexError> {
     let filter: Arc<dyn Factory> = guard.clone();
     let database = Database::builder(dir)
         .cache_size(cache_size::scaled(cache_bytes))
@@ -311,7 +367,9 @@ fn open_database(dir: &Path, cache_bytes: u64, guard: &Arc<Guard>) -> Result<(Da
         .manual_journal_persist(true)
         .open()
         .map_err(from_fjall)?;
-    let objects = database.keyspace(KEYSPACE, settings::wanted).map_err(from_fjall)?;
+    let objects = database
+        .keyspace(KEYSPACE, settings::wanted)
+        .map_err(from_fjall)?;
     Ok((database, objects))
 }
 
@@ -321,8 +379,14 @@ fn prepare_to_open(dir: &Path) -> Result<(), IndexError> {
     manifest::read_checked(&dir.join(KEYSPACE_DIR))?;
 
     // An outdated list of names may have no table, and fjall deletes a keyspace that has no name.
-    if Manifest::read(&dir.join(NAMES_DIR))?.tables().next().is_none() {
-        return Err(IndexError::Corrupt { detail: format!("{}: its keyspace has no name", dir.display()) });
+    if Manifest::read(&dir.join(NAMES_DIR))?
+        .tables()
+        .next()
+        .is_none()
+    {
+        return Err(IndexError::Corrupt {
+            detail: format!("{}: its keyspace has no name", dir.display()),
+        });
     }
     discard_journal(dir).map_err(|error| from_io(&error))
 }
@@ -357,11 +421,20 @@ impl Index for FjallIndex {
 
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
         let found = self.value(key)?;
-        Ok(found.map(|object| if object.len() >= SHARED_BYTES_MIN { object.into() } else { RecordBytes::new(&object) }))
+        Ok(found.map(|object| {
+            if object.len() >= SHARED_BYTES_MIN {
+                object.into()
+            } else {
+                RecordBytes::new(&object)
+            }
+        }))
     }
 
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        let found = self.bulk.get_or_init(BulkReader::new).get(&self.views.current(), key);
+        let found = self
+            .bulk
+            .get_or_init(BulkReader::new)
+            .get(&self.views.current(), key);
         Ok(found.map_err(|error| from_lsm(&error))?.map(Into::into))
     }
 
@@ -405,7 +478,9 @@ impl Index for FjallIndex {
                 None => InternalValue::new_tombstone(key, next),
             });
         }
-        Box::new(move |from, to, visit| visit_all(view.range_at(from, to, next, Arc::clone(&on_top)), visit))
+        Box::new(move |from, to, visit| {
+            visit_all(view.range_at(from, to, next, Arc::clone(&on_top)), visit)
+        })
     }
 
     fn is_full(&self) -> bool {
@@ -417,7 +492,11 @@ impl Index for FjallIndex {
     }
 
     fn record_position(&self, position: IndexPosition) {
-        self.insert(&self.views.current().active, &END_OF_KEYS, Some(position.encode().into()));
+        self.insert(
+            &self.views.current().active,
+            &END_OF_KEYS,
+            Some(position.encode().into()),
+        );
     }
 
     fn position(&self) -> Result<Option<IndexPosition>, IndexError> {
@@ -429,7 +508,9 @@ impl Index for FjallIndex {
     fn seal(&self) {
         if self.has_unsealed_changes() && self.views.rotate() {
             let sealed = self.unsealed_garbage_bytes.swap(0, Ordering::Relaxed);
-            self.compactor.garbage_bytes().fetch_add(sealed, Ordering::AcqRel);
+            self.compactor
+                .garbage_bytes()
+                .fetch_add(sealed, Ordering::AcqRel);
             self.compactor.wake();
         }
     }
@@ -439,15 +520,19 @@ impl Index for FjallIndex {
     }
 
     fn add_garbage(&self, bytes: u64) {
-        self.unsealed_garbage_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.unsealed_garbage_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
     }
 
     fn garbage_bytes(&self) -> u64 {
-        self.compactor.garbage_bytes().load(Ordering::Acquire) + self.unsealed_garbage_bytes.load(Ordering::Relaxed)
+        self.compactor.garbage_bytes().load(Ordering::Acquire)
+            + self.unsealed_garbage_bytes.load(Ordering::Relaxed)
     }
 
     fn restore_garbage(&self, bytes: u64) {
-        self.compactor.garbage_bytes().store(bytes, Ordering::Release);
+        self.compactor
+            .garbage_bytes()
+            .store(bytes, Ordering::Release);
         self.compactor.wake();
     }
 
@@ -470,13 +555,23 @@ impl Index for FjallIndex {
         let version = self.views.current().tree.current_version();
         let keyspace = self.dir.join(KEYSPACE_DIR);
 
-        let mut files = vec![keyspace.join(CURRENT), keyspace.join(format!("v{}", version.id()))];
-        files.extend(version.iter_tables().map(|table| manifest::table_path(&keyspace, table.id())));
+        let mut files = vec![
+            keyspace.join(CURRENT),
+            keyspace.join(format!("v{}", version.id())),
+        ];
+        files.extend(
+            version
+                .iter_tables()
+                .map(|table| manifest::table_path(&keyspace, table.id())),
+        );
         files
     }
 }
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "a foreign enum that may grow")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a foreign enum that may grow"
+)]
 fn from_fjall(error: fjall::Error) -> IndexError {
     match error {
         fjall::Error::Storage(error) => from_lsm(&error),
@@ -486,10 +581,16 @@ fn from_fjall(error: fjall::Error) -> IndexError {
         | fjall::Error::InvalidTag(_)
         | fjall::Error::InvalidVersion(_)
         | fjall::Error::JournalRecovery(_)
-        | fjall::Error::Unrecoverable => IndexError::Corrupt { detail: error.to_string() },
+        | fjall::Error::Unrecoverable => IndexError::Corrupt {
+            detail: error.to_string(),
+        },
         // `Poisoned` has no cause. fjall only logged it.
-        fjall::Error::Poisoned => IndexError::Io { detail: poisoned(error.to_string()) },
-        other => IndexError::Io { detail: other.to_string() },
+        fjall::Error::Poisoned => IndexError::Io {
+            detail: poisoned(error.to_string()),
+        },
+        other => IndexError::Io {
+            detail: other.to_string(),
+        },
     }
 }
 
@@ -500,19 +601,26 @@ fn poisoned(text: String) -> String {
     }
 }
 
-#[expect(clippy::wildcard_enum_match_arm, reason = "a foreign enum that may grow")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a foreign enum that may grow"
+)]
 pub(super) fn from_lsm(error: &lsm_tree::Error) -> IndexError {
     match error {
         // The engine seeks to a table's trailer from the end, which fails so if the file is shorter than that.
         lsm_tree::Error::Io(error) if error.kind() == io::ErrorKind::InvalidInput => {
-            IndexError::Corrupt { detail: format!("a table of the index is truncated: {error}") }
+            IndexError::Corrupt {
+                detail: format!("a table of the index is truncated: {error}"),
+            }
         }
         lsm_tree::Error::Io(error) => from_io(error),
-        lsm_tree::Error::ChecksumMismatch { .. } => {
-            IndexError::Corrupt { detail: "a block of the index does not match its checksum".to_owned() }
-        }
+        lsm_tree::Error::ChecksumMismatch { .. } => IndexError::Corrupt {
+            detail: "a block of the index does not match its checksum".to_owned(),
+        },
         // All other errors mean damaged data.
-        other => IndexError::Corrupt { detail: other.to_string() },
+        other => IndexError::Corrupt {
+            detail: other.to_string(),
+        },
     }
 }
 

@@ -35,12 +35,24 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), newer: AssertUnwindSafe(Mutex::default()), is_finishing: Arc::default() }
+        Self {
+            dir: dir.to_owned(),
+            newer: AssertUnwindSafe(Mutex::default()),
+            is_finishing: Arc::default(),
+        }
     }
 
     /// Whether the disk has room for a compaction that writes `bytes`.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
-        has_free(&self.dir, bytes + if bytes < CHECK_EVERY_BYTES { CHECK_EVERY_BYTES } else { MARGIN_BYTES })
+        has_free(
+            &self.dir,
+            bytes
+                + if bytes < CHECK_EVERY_BYTES {
+                    CHECK_EVERY_BYTES
+                } else {
+                    MARGIN_BYTES
+                },
+        )
     }
 
     /// Runs a compaction that drops every value whose key is in `newer`. These tables must lie above all of its input.
@@ -54,14 +66,20 @@ impl Guard {
 
 /// If the file system does not answer, the write itself reports the cause.
 fn has_free(dir: &Path, bytes: u64) -> bool {
-    space::look(dir).ok().is_none_or(|space| space.free >= bytes && space.has_files_for_a_proof())
+    space::look(dir)
+        .ok()
+        .is_none_or(|space| space.free >= bytes && space.has_files_for_a_proof())
 }
 
 /// The first entry for a key in these tables, a value or a removal.
 pub(super) fn find(tables: &[Table], key: &[u8]) -> lsm_tree::Result<Option<InternalValue>> {
     let hash = Builder::get_hash(key);
-    let mut candidates = tables.iter().filter(|table| table.metadata.key_range.contains_key(key));
-    candidates.find_map(|table| table.get(key, SeqNo::MAX, hash).transpose()).transpose()
+    let mut candidates = tables
+        .iter()
+        .filter(|table| table.metadata.key_range.contains_key(key));
+    candidates
+        .find_map(|table| table.get(key, SeqNo::MAX, hash).transpose())
+        .transpose()
 }
 
 impl Factory for Guard {
@@ -92,8 +110,13 @@ impl Filter {
     /// The merge's last table is among the newest files. Flushes may have added others since.
     fn sync_output(&self) -> io::Result<()> {
         let keyspace = self.dir.join(KEYSPACE_DIR);
-        let newest = manifest::table_files(&keyspace)?.into_iter().rev().take(SYNCED_FILES_MAX);
-        newest.map(|id| manifest::table_path(&keyspace, id)).try_for_each(|path| File::open(path)?.sync_data())
+        let newest = manifest::table_files(&keyspace)?
+            .into_iter()
+            .rev()
+            .take(SYNCED_FILES_MAX);
+        newest
+            .map(|id| manifest::table_path(&keyspace, id))
+            .try_for_each(|path| File::open(path)?.sync_data())
     }
 }
 

@@ -47,12 +47,19 @@ pub(super) struct Levels {
 
 /// Bytes on disk.
 pub(super) fn bytes_of<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
-    tables.into_iter().map(|table| table.metadata.file_size).sum()
+    tables
+        .into_iter()
+        .map(|table| table.metadata.file_size)
+        .sum()
 }
 
 impl Levels {
     pub(super) fn new(views: Arc<Views>, guard: Arc<Guard>) -> Self {
-        Self { tree: views.current().tree.clone(), views, guard }
+        Self {
+            tree: views.current().tree.clone(),
+            views,
+            guard,
+        }
     }
 
     /// All tables in the order in which a read searches them: the newest first.
@@ -62,13 +69,18 @@ impl Levels {
 
     pub(super) fn level(&self, level: u8) -> Vec<Table> {
         let version = self.tree.current_version();
-        let runs = version.level(level.into()).into_iter().flat_map(|level| level.iter());
+        let runs = version
+            .level(level.into())
+            .into_iter()
+            .flat_map(|level| level.iter());
         runs.flat_map(|run| run.iter()).cloned().collect()
     }
 
     /// The levels below level 0 that hold tables, from the top.
     fn used(&self) -> Vec<u8> {
-        (1..=LAST).filter(|level| !self.level(*level).is_empty()).collect()
+        (1..=LAST)
+            .filter(|level| !self.level(*level).is_empty())
+            .collect()
     }
 
     /// A table, and the tables that may hold newer entries for its keys. `None` if it was compacted.
@@ -76,17 +88,30 @@ impl Levels {
         let mut newer = self.tables();
         newer.truncate(newer.iter().position(|table| table.id() == id)? + 1);
         let table = newer.pop()?;
-        newer.retain(|other| other.metadata.key_range.overlaps_with_key_range(&table.metadata.key_range));
+        newer.retain(|other| {
+            other
+                .metadata
+                .key_range
+                .overlaps_with_key_range(&table.metadata.key_range)
+        });
         Some((table, newer))
     }
 
     /// Writes the sealed memtables, and returns the new tables.
     pub(super) fn flush(&self) -> Result<Vec<Table>> {
         let first_new = self.tree.next_table_id();
-        if self.tree.flush(&self.tree.get_flush_lock(), NO_SNAPSHOTS)?.is_some() {
+        if self
+            .tree
+            .flush(&self.tree.get_flush_lock(), NO_SNAPSHOTS)?
+            .is_some()
+        {
             self.views.refresh();
         }
-        Ok(self.level(0).into_iter().filter(|table| table.id() >= first_new).collect())
+        Ok(self
+            .level(0)
+            .into_iter()
+            .filter(|table| table.id() >= first_new)
+            .collect())
     }
 
     pub(super) fn is_level_0_full(&self) -> bool {
@@ -105,10 +130,12 @@ impl Levels {
                 let bytes = bytes_of(self.tables().iter().filter(|table| is_input(table)));
 
                 // Even a tiny table spans all partitions, so it would rewrite the whole next level.
-                let is_small = bytes_of(&flushed) < FLUSHED_BYTES_ENOUGH.min(bytes / FLUSHED_SHARE_MIN);
+                let is_small =
+                    bytes_of(&flushed) < FLUSHED_BYTES_ENOUGH.min(bytes / FLUSHED_SHARE_MIN);
                 if is_small
                     && flushed.iter().any(is_input)
-                    && self.if_room(bytes_of(&flushed), || self.run(PullDown(0, 0)))? == Outcome::Done
+                    && self.if_room(bytes_of(&flushed), || self.run(PullDown(0, 0)))?
+                        == Outcome::Done
                 {
                     return Ok(Outcome::Done);
                 }
@@ -159,10 +186,20 @@ impl Levels {
         if self.sink_leftovers()? == Outcome::NoRoom {
             return Ok(Outcome::NoRoom);
         }
-        let Some((table, newer)) = self.with_newer(id) else { return Ok(Outcome::NothingToDo) };
+        let Some((table, newer)) = self.with_newer(id) else {
+            return Ok(Outcome::NothingToDo);
+        };
         // Moving a level joins its runs, which is only right for a single one.
-        let is_sorted = self.tree.current_version().iter_levels().all(|level| level.run_count() <= 1);
-        if newer.is_empty() || !is_sorted || !self.level(0).is_empty() || self.used().len() == usize::from(LAST) {
+        let is_sorted = self
+            .tree
+            .current_version()
+            .iter_levels()
+            .all(|level| level.run_count() <= 1);
+        if newer.is_empty()
+            || !is_sorted
+            || !self.level(0).is_empty()
+            || self.used().len() == usize::from(LAST)
+        {
             return Ok(Outcome::NothingToDo);
         }
         // A copy of the newest entry changes no read, on whatever level a crash leaves it.
@@ -190,8 +227,13 @@ impl Levels {
     /// in the level above.
     fn sink_leftovers(&self) -> Result<Outcome> {
         let is_leftover = |level: &u8| matches!(&self.level(*level)[..], [table] if table.metadata.item_count == 1);
-        match (2..LAST).find(is_leftover).filter(|_| self.used().len() == usize::from(LAST)) {
-            Some(level) => self.if_room(bytes_of(&self.level(level - 1)), || self.run(PullDown(level - 1, level))),
+        match (2..LAST)
+            .find(is_leftover)
+            .filter(|_| self.used().len() == usize::from(LAST))
+        {
+            Some(level) => self.if_room(bytes_of(&self.level(level - 1)), || {
+                self.run(PullDown(level - 1, level))
+            }),
             None => Ok(Outcome::NothingToDo),
         }
     }
@@ -199,24 +241,43 @@ impl Levels {
     /// Moves all levels as far down as they go.
     fn close_gaps(&self) -> Result<()> {
         let moves = self.used().into_iter().rev().zip((1..=LAST).rev());
-        moves.filter(|(from, to)| from != to).try_for_each(|(from, to)| self.run(MoveDown(from, to)))
+        moves
+            .filter(|(from, to)| from != to)
+            .try_for_each(|(from, to)| self.run(MoveDown(from, to)))
     }
 
     /// Adds a table with one entry to level 0.
     fn add_table(&self, entry: InternalValue) -> Result<TableId> {
         let id = self.tree.get_next_table_id();
         let config = self.tree.tree_config();
-        let path = config.path.join(lsm_tree::file::TABLES_FOLDER).join(id.to_string());
+        let path = config
+            .path
+            .join(lsm_tree::file::TABLES_FOLDER)
+            .join(id.to_string());
         let mut writer = Writer::new(path.clone(), id, 0)?;
         writer.write(entry)?;
         let (_, checksum) = writer.finish()?.ok_or(lsm_tree::Error::Unrecoverable)?;
-        let table = Table::recover(path, checksum, 0, self.tree.id(), Arc::clone(&config.cache), None, false, false)?;
-        self.tree.register_tables(&[table], None, None, &[], NO_SNAPSHOTS)?;
+        let table = Table::recover(
+            path,
+            checksum,
+            0,
+            self.tree.id(),
+            Arc::clone(&config.cache),
+            None,
+            false,
+            false,
+        )?;
+        self.tree
+            .register_tables(&[table], None, None, &[], NO_SNAPSHOTS)?;
         Ok(id)
     }
 
     fn preview(&self, strategy: &Leveled) -> Choice {
-        strategy.choose(&self.tree.current_version(), self.tree.tree_config(), &Default::default())
+        strategy.choose(
+            &self.tree.current_version(),
+            self.tree.tree_config(),
+            &Default::default(),
+        )
     }
 
     fn run(&self, strategy: impl CompactionStrategy + 'static) -> Result<()> {
@@ -235,19 +296,24 @@ impl Levels {
     pub(super) fn with_flushes<T>(&self, merge: impl FnOnce() -> Result<T>) -> Result<T> {
         thread::scope(|scope| {
             let (running, ended) = mpsc::sync_channel::<()>(0);
-            let flusher = thread::Builder::new().name("flusher".to_owned()).spawn_scoped(scope, move || {
-                while ended.recv_timeout(FLUSH_DELAY_MAX) == Err(RecvTimeoutError::Timeout) {
-                    self.flush()?;
-                }
-                Ok(())
-            });
+            let flusher = thread::Builder::new()
+                .name("flusher".to_owned())
+                .spawn_scoped(scope, move || {
+                    while ended.recv_timeout(FLUSH_DELAY_MAX) == Err(RecvTimeoutError::Timeout) {
+                        self.flush()?;
+                    }
+                    Ok(())
+                });
 
             let merged = merge();
             drop(running);
 
             // Without a thread, the flushes follow the merge.
             let Ok(flusher) = flusher else { return merged };
-            flusher.join().unwrap_or_else(|cause| panic::resume_unwind(cause)).and(merged)
+            flusher
+                .join()
+                .unwrap_or_else(|cause| panic::resume_unwind(cause))
+                .and(merged)
         })
     }
 
@@ -257,7 +323,9 @@ impl Levels {
             return Ok(Outcome::NoRoom);
         }
         let first_new = self.tree.next_table_id();
-        let Err(error) = compact() else { return Ok(Outcome::Done) };
+        let Err(error) = compact() else {
+            return Ok(Outcome::Done);
+        };
 
         let version = self.tree.current_version();
         let dir = &self.tree.tree_config().path;
@@ -271,7 +339,11 @@ impl Levels {
                     fs::remove_file(dir.join(lsm_tree::file::TABLES_FOLDER).join(id.to_string()));
             }
         }
-        if matches!(from_lsm(&error), IndexError::Full { .. }) { Ok(Outcome::NoRoom) } else { Err(error) }
+        if matches!(from_lsm(&error), IndexError::Full { .. }) {
+            Ok(Outcome::NoRoom)
+        } else {
+            Err(error)
+        }
     }
 }
 
@@ -280,5 +352,7 @@ fn overflowing_below(above: usize) -> Leveled {
     // Each ratio gives a level's capacity relative to the level above. The first level may hold 255 tables.
     let mut ratios = vec![10.0; above.saturating_sub(1)];
     ratios.extend([1e-20, 1e22, 10.0]);
-    Leveled::default().with_l0_threshold(u8::MAX).with_level_ratio_policy(ratios)
+    Leveled::default()
+        .with_l0_threshold(u8::MAX)
+        .with_level_ratio_policy(ratios)
 }

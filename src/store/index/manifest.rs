@@ -34,7 +34,11 @@ pub(super) struct ListedTable {
 
 impl ListedTable {
     pub fn of(table: &Table) -> Self {
-        Self { id: table.id(), checksum: table.checksum().into_u128(), global_seqno: table.global_seqno() }
+        Self {
+            id: table.id(),
+            checksum: table.checksum().into_u128(),
+            global_seqno: table.global_seqno(),
+        }
     }
 }
 
@@ -52,7 +56,12 @@ impl Manifest {
         let version = tree.current_version();
         let levels = version
             .iter_levels()
-            .map(|level| level.iter().map(|run| run.iter().map(ListedTable::of).collect()).collect())
+            .map(|level| {
+                level
+                    .iter()
+                    .map(|run| run.iter().map(ListedTable::of).collect())
+                    .collect()
+            })
             .collect();
         Self { levels }
     }
@@ -60,8 +69,14 @@ impl Manifest {
     /// A tree with only this run, in its last level.
     pub fn of_last_level(run: Run) -> Self {
         let empty = iter::repeat_n(Vec::new(), usize::from(LEVELS) - 1);
-        let last = if run.is_empty() { Vec::new() } else { vec![run] };
-        Self { levels: empty.chain([last]).collect() }
+        let last = if run.is_empty() {
+            Vec::new()
+        } else {
+            vec![run]
+        };
+        Self {
+            levels: empty.chain([last]).collect(),
+        }
     }
 
     /// Fails with `Corrupt` if the list is missing or damaged.
@@ -84,7 +99,10 @@ impl Manifest {
     pub fn replace(&mut self, id: TableId, new: Option<ListedTable>) {
         for level in &mut self.levels {
             for run in level.iter_mut() {
-                *run = run.iter().filter_map(|table| if table.id == id { new } else { Some(*table) }).collect();
+                *run = run
+                    .iter()
+                    .filter_map(|table| if table.id == id { new } else { Some(*table) })
+                    .collect();
             }
             level.retain(|run| !run.is_empty());
         }
@@ -92,11 +110,18 @@ impl Manifest {
 
     /// Makes this the list of the keyspace, atomically and durably. The next open deletes the tables that it leaves out.
     pub fn install(&self, keyspace: &Path) -> io::Result<()> {
-        let number = numbered_files(keyspace, "v")?.last().map_or(0, |last| last + 1);
+        let number = numbered_files(keyspace, "v")?
+            .last()
+            .map_or(0, |last| last + 1);
         let bytes = self.encode()?;
         data_dir::write_whole(&keyspace.join(format!("v{number}")), &bytes)?;
 
-        let current = [&number.to_le_bytes()[..], &xxh3_128(&bytes).to_le_bytes(), &[0]].concat();
+        let current = [
+            &number.to_le_bytes()[..],
+            &xxh3_128(&bytes).to_le_bytes(),
+            &[0],
+        ]
+        .concat();
         data_dir::write_whole(&keyspace.join(CURRENT), &current)
     }
 
@@ -145,7 +170,11 @@ fn decode(bytes: &[u8]) -> Option<Manifest> {
         let mut level = Vec::new();
         for _ in 0..rest.try_get_u8().ok()? {
             let count = rest.try_get_u32_le().ok()?;
-            level.push((0..count).map(|_| decode_table(&mut rest)).collect::<Option<_>>()?);
+            level.push(
+                (0..count)
+                    .map(|_| decode_table(&mut rest))
+                    .collect::<Option<_>>()?,
+            );
         }
         levels.push(level);
     }
@@ -155,23 +184,41 @@ fn decode(bytes: &[u8]) -> Option<Manifest> {
 fn decode_table(rest: &mut &[u8]) -> Option<ListedTable> {
     let id = rest.try_get_u64_le().ok()?;
     let _checksum_type = rest.try_get_u8().ok()?;
-    Some(ListedTable { id, checksum: rest.try_get_u128_le().ok()?, global_seqno: rest.try_get_u64_le().ok()? })
+    Some(ListedTable {
+        id,
+        checksum: rest.try_get_u128_le().ok()?,
+        global_seqno: rest.try_get_u64_le().ok()?,
+    })
 }
 
 /// The bytes of the current list. Fails with `Corrupt` if it is missing or damaged.
 pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
     let read = |name: &str| {
         fs::read(keyspace.join(name)).map_err(|error| match from_io(&error) {
-            IndexError::Corrupt { detail } => corrupt(keyspace, &format!("its list of tables is missing: {detail}")),
-            other @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled) => other,
+            IndexError::Corrupt { detail } => corrupt(
+                keyspace,
+                &format!("its list of tables is missing: {detail}"),
+            ),
+            other @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled) => {
+                other
+            }
         })
     };
 
     let current = read(CURRENT)?;
-    let number = current.get(..8).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
-    let checksum = current.get(8..24).and_then(|bytes| bytes.try_into().ok()).map(u128::from_le_bytes);
+    let number = current
+        .get(..8)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(u64::from_le_bytes);
+    let checksum = current
+        .get(8..24)
+        .and_then(|bytes| bytes.try_into().ok())
+        .map(u128::from_le_bytes);
     let (Some(number), Some(checksum), Some([0])) = (number, checksum, current.get(24..)) else {
-        return Err(corrupt(keyspace, "the number of its list of tables is damaged"));
+        return Err(corrupt(
+            keyspace,
+            "the number of its list of tables is damaged",
+        ));
     };
 
     // A damaged list changes about half the bits of its hash. A difference of one bit means that only the checksum is
@@ -184,7 +231,9 @@ pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
 }
 
 fn corrupt(keyspace: &Path, what: &str) -> IndexError {
-    IndexError::Corrupt { detail: format!("{}: {what}", keyspace.display()) }
+    IndexError::Corrupt {
+        detail: format!("{}: {what}", keyspace.display()),
+    }
 }
 
 pub(super) fn table_path(keyspace: &Path, id: TableId) -> PathBuf {
@@ -204,7 +253,10 @@ fn numbered_files(dir: &Path, prefix: &str) -> io::Result<BTreeSet<u64>> {
 
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
-        numbers.extend(name.to_str().and_then(|name| name.strip_prefix(prefix)?.parse::<u64>().ok()));
+        numbers.extend(
+            name.to_str()
+                .and_then(|name| name.strip_prefix(prefix)?.parse::<u64>().ok()),
+        );
     }
     Ok(numbers)
 }
@@ -221,7 +273,11 @@ mod tests {
     #[test]
     fn a_list_is_read_and_written_exactly_as_the_library_does() {
         let dir = tempfile::tempdir().unwrap();
-        let tree = Config::new(dir.path(), SequenceNumberCounter::default(), SequenceNumberCounter::default());
+        let tree = Config::new(
+            dir.path(),
+            SequenceNumberCounter::default(),
+            SequenceNumberCounter::default(),
+        );
         let tree = tree.open().unwrap();
         for (seqno, key) in (1..).zip(["a", "a", "b", "a"]) {
             tree.insert(key, "value", seqno);
@@ -234,6 +290,9 @@ mod tests {
         let manifest = Manifest::read(dir.path()).unwrap();
         assert_eq!((manifest.runs().count(), manifest.tables().count()), (3, 4));
         assert_eq!(manifest, Manifest::of(&tree));
-        assert_eq!(manifest.encode().unwrap(), read_checked(dir.path()).unwrap());
+        assert_eq!(
+            manifest.encode().unwrap(),
+            read_checked(dir.path()).unwrap()
+        );
     }
 }

@@ -44,7 +44,10 @@ impl Index for MemoryIndex {
 
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
         let map = self.map.read();
-        for (key, object) in map.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).rev() {
+        for (key, object) in map
+            .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)))
+            .rev()
+        {
             if visit(key, object).is_break() {
                 break;
             }
@@ -61,7 +64,9 @@ impl Index for MemoryIndex {
             };
         }
 
-        let copy = Self { map: RwLock::new(map) };
+        let copy = Self {
+            map: RwLock::new(map),
+        };
         Box::new(move |from, to, visit| copy.scan(from, to, visit))
     }
 
@@ -101,7 +106,9 @@ impl Index for MemoryIndex {
 
     fn bytes(&self) -> u64 {
         let map = self.map.read();
-        map.iter().map(|(key, object)| (key.len() + object.len()) as u64).sum()
+        map.iter()
+            .map(|(key, object)| (key.len() + object.len()) as u64)
+            .sum()
     }
 
     fn files(&self) -> Vec<PathBuf> {

@@ -23,7 +23,13 @@ pub(super) fn has_current_settings(stored: &KeyspaceCreateOptions) -> bool {
 /// with the one of an empty database, in one step. Each table describes its own layout, and gets the new one when it is compacted.
 pub(super) fn replace_settings(dir: &Path) -> io::Result<()> {
     let template = settings::create_template(dir)?;
-    renameat_with(CWD, template.join(NAMES_DIR), CWD, dir.join(NAMES_DIR), RenameFlags::EXCHANGE)?;
+    renameat_with(
+        CWD,
+        template.join(NAMES_DIR),
+        CWD,
+        dir.join(NAMES_DIR),
+        RenameFlags::EXCHANGE,
+    )?;
     File::open(dir.join(NAMES_DIR).join(".."))?.sync_all()?;
     settings::remove_leftover(dir);
     Ok(())
@@ -43,8 +49,16 @@ mod tests {
     fn an_index_with_older_settings_gets_the_new_ones_and_keeps_its_keys() {
         let dir = tempfile::tempdir().unwrap();
         let open = || {
-            let database = Database::builder(dir.path()).worker_threads_unchecked(0).open().unwrap();
-            (database.keyspace(KEYSPACE, KeyspaceCreateOptions::default).unwrap(), database)
+            let database = Database::builder(dir.path())
+                .worker_threads_unchecked(0)
+                .open()
+                .unwrap();
+            (
+                database
+                    .keyspace(KEYSPACE, KeyspaceCreateOptions::default)
+                    .unwrap(),
+                database,
+            )
         };
         let old = open();
         assert!(!has_current_settings(&old.0.config));
@@ -54,7 +68,14 @@ mod tests {
         // As an interrupted change leaves it.
         std::fs::create_dir_all(dir.path().join(TEMPLATE_DIR).join("keyspaces/0")).unwrap();
         for _ in 0..2 {
-            assert_eq!(FjallIndex::open(dir.path()).unwrap().get(b"k").unwrap().unwrap(), b"v");
+            assert_eq!(
+                FjallIndex::open(dir.path())
+                    .unwrap()
+                    .get(b"k")
+                    .unwrap()
+                    .unwrap(),
+                b"v"
+            );
         }
         assert!(has_current_settings(&open().0.config) && !dir.path().join(TEMPLATE_DIR).exists());
     }

@@ -27,8 +27,14 @@ impl IndexPosition {
     }
 
     /// The position in `entry`, unless the tree has a later change.
-    pub(super) fn if_current(entry: Option<InternalValue>, last_change: Option<SeqNo>) -> Option<Self> {
-        entry.filter(|entry| Some(entry.key.seqno) == last_change).as_ref().and_then(Self::decode)
+    pub(super) fn if_current(
+        entry: Option<InternalValue>,
+        last_change: Option<SeqNo>,
+    ) -> Option<Self> {
+        entry
+            .filter(|entry| Some(entry.key.seqno) == last_change)
+            .as_ref()
+            .and_then(Self::decode)
     }
 
     pub(super) fn decode(entry: &InternalValue) -> Option<Self> {
@@ -43,6 +49,13 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        assert_eq!(IndexPosition { next_group: 300, fields_list: 7 }.encode(), [1, 172, 2, 7, 193, 128, 23, 78]);
+        assert_eq!(
+            IndexPosition {
+                next_group: 300,
+                fields_list: 7
+            }
+            .encode(),
+            [1, 172, 2, 7, 193, 128, 23, 78]
+        );
     }
 }

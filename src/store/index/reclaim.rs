@@ -52,7 +52,13 @@ impl Pass {
         let share = if is_short { SHARE_WHEN_SHORT } else { SHARE };
         let tables = levels.tables();
         let unmeasured = tables.iter().map(Table::id).collect();
-        Self { share, bytes_before: bytes_of(&tables), unmeasured, garbage: BTreeMap::new(), chosen: None }
+        Self {
+            share,
+            bytes_before: bytes_of(&tables),
+            unmeasured,
+            garbage: BTreeMap::new(),
+            chosen: None,
+        }
     }
 
     pub(super) fn bytes_before(&self) -> u64 {
@@ -62,13 +68,28 @@ impl Pass {
     /// Measures or rewrites one table. Returns the outcome when the pass has ended.
     pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<Outcome>> {
         if let Some(id) = self.unmeasured.pop() {
-            let scan = || levels.with_newer(id).map(|(table, newer)| measure(&table, &newer)).transpose();
-            self.garbage.extend(levels.with_flushes(scan)?.map(|garbage| (id, garbage)));
+            let scan = || {
+                levels
+                    .with_newer(id)
+                    .map(|(table, newer)| measure(&table, &newer))
+                    .transpose()
+            };
+            self.garbage
+                .extend(levels.with_flushes(scan)?.map(|garbage| (id, garbage)));
             return Ok(None);
         }
-        let Some(chosen) = &mut self.chosen else { return self.choose(levels) };
-        let Some(id) = chosen.pop() else { return Ok(Some(Outcome::Done)) };
-        let Some(live) = levels.with_newer(id).map(|(table, _)| self.live_bytes(&[table])) else { return Ok(None) };
+        let Some(chosen) = &mut self.chosen else {
+            return self.choose(levels);
+        };
+        let Some(id) = chosen.pop() else {
+            return Ok(Some(Outcome::Done));
+        };
+        let Some(live) = levels
+            .with_newer(id)
+            .map(|(table, _)| self.live_bytes(&[table]))
+        else {
+            return Ok(None);
+        };
         let flushed = self.live_bytes(&levels.level(0));
         if levels.empty_level_0(flushed)? == Outcome::NoRoom {
             return Ok(Some(Outcome::NoRoom));
@@ -85,15 +106,22 @@ impl Pass {
     fn choose(&mut self, levels: &Levels) -> Result<Option<Outcome>> {
         let mut tables = levels.tables();
         let total = bytes_of(&tables);
-        let marks = tables.iter().map(|table| self.garbage_of(table).marks).sum();
+        let marks = tables
+            .iter()
+            .map(|table| self.garbage_of(table).marks)
+            .sum();
         let live = self.live_bytes(&tables).saturating_sub(marks);
         let is_small = live <= SMALL_INDEX_BYTES && total <= MERGE_BYTES_MAX;
         if is_small && self.pays(total - live, total) && levels.merge_all(live)? == Outcome::Done {
             return Ok(Some(Outcome::Done));
         }
-        tables.retain(|table| self.garbage_of(table).values * self.share >= table.metadata.file_size);
+        tables
+            .retain(|table| self.garbage_of(table).values * self.share >= table.metadata.file_size);
         // The first rewrite also costs a merge of the upper levels.
-        if !self.pays(bytes_of(&tables) - self.live_bytes(&tables), total.min(MERGE_BYTES_MAX)) {
+        if !self.pays(
+            bytes_of(&tables) - self.live_bytes(&tables),
+            total.min(MERGE_BYTES_MAX),
+        ) {
             return Ok(Some(Outcome::NothingToDo));
         }
         tables.sort_by_key(|table| self.live_bytes(std::slice::from_ref(table)));
@@ -110,7 +138,12 @@ impl Pass {
     }
 
     fn live_bytes(&self, tables: &[Table]) -> u64 {
-        bytes_of(tables).saturating_sub(tables.iter().map(|table| self.garbage_of(table).values).sum())
+        bytes_of(tables).saturating_sub(
+            tables
+                .iter()
+                .map(|table| self.garbage_of(table).values)
+                .sum(),
+        )
     }
 }
 
@@ -135,5 +168,8 @@ fn measure(table: &Table, newer: &[Table]) -> Result<Garbage> {
     }
     // A table may be compressed.
     let on_disk = |bytes: u64| bytes.saturating_mul(table.metadata.file_size) / all.max(1);
-    Ok(Garbage { values: on_disk(garbage.values), marks: on_disk(garbage.marks) })
+    Ok(Garbage {
+        values: on_disk(garbage.values),
+        marks: on_disk(garbage.marks),
+    })
 }

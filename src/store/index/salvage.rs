@@ -34,7 +34,10 @@ pub struct LostRange {
 
 impl LostRange {
     pub fn everything(hides_newer: bool) -> Self {
-        Self { keys: Vec::new()..END_OF_KEYS.to_vec(), hides_newer }
+        Self {
+            keys: Vec::new()..END_OF_KEYS.to_vec(),
+            hides_newer,
+        }
     }
 }
 
@@ -48,7 +51,9 @@ pub(super) struct Replacements {
 
 impl Replacements {
     pub fn apply_to(&self, manifest: &mut Manifest) {
-        self.tables.iter().for_each(|(damaged, new)| manifest.replace(*damaged, *new));
+        self.tables
+            .iter()
+            .for_each(|(damaged, new)| manifest.replace(*damaged, *new));
     }
 }
 
@@ -63,11 +68,20 @@ pub(super) struct Salvage<'a> {
 
 impl<'a> Salvage<'a> {
     pub fn new(keyspace: &Path, next_id: &'a mut dyn FnMut() -> TableId) -> Self {
-        Self { keyspace: keyspace.to_owned(), files: TableFiles::new(keyspace), next_id, created: Vec::new() }
+        Self {
+            keyspace: keyspace.to_owned(),
+            files: TableFiles::new(keyspace),
+            next_id,
+            created: Vec::new(),
+        }
     }
 
     /// Writes a replacement for each damaged table of a list.
-    pub fn replace(mut self, manifest: &Manifest, damaged: &BTreeSet<TableId>) -> Result<Replacements, IndexError> {
+    pub fn replace(
+        mut self,
+        manifest: &Manifest,
+        damaged: &BTreeSet<TableId>,
+    ) -> Result<Replacements, IndexError> {
         let replaced = self.replace_all(manifest, damaged);
         self.clean_up_after(replaced)
     }
@@ -87,7 +101,11 @@ impl<'a> Salvage<'a> {
         result
     }
 
-    fn replace_all(&mut self, manifest: &Manifest, damaged: &BTreeSet<TableId>) -> Result<Replacements, IndexError> {
+    fn replace_all(
+        &mut self,
+        manifest: &Manifest,
+        damaged: &BTreeSet<TableId>,
+    ) -> Result<Replacements, IndexError> {
         let mut replacements = Replacements::default();
         let mut opened = BTreeMap::new();
         for listed in manifest.tables() {
@@ -102,7 +120,12 @@ impl<'a> Salvage<'a> {
         let runs: Vec<&Run> = manifest.runs().collect();
         let mut older = Vec::new();
         for (depth, run) in runs.iter().enumerate().rev() {
-            let newer = runs.iter().take(depth).copied().flatten().filter_map(|listed| opened.get(&listed.id));
+            let newer = runs
+                .iter()
+                .take(depth)
+                .copied()
+                .flatten()
+                .filter_map(|listed| opened.get(&listed.id));
             let newer: Vec<Table> = newer.cloned().collect();
             let mut readable = Vec::new();
 
@@ -113,8 +136,14 @@ impl<'a> Salvage<'a> {
                     continue;
                 }
 
-                let bounds = table.map_or_else(|| between_neighbours(run, position, &opened), range_of);
-                let context = Context { table, bounds, newer: &newer, older: &older };
+                let bounds =
+                    table.map_or_else(|| between_neighbours(run, position, &opened), range_of);
+                let context = Context {
+                    table,
+                    bounds,
+                    newer: &newer,
+                    older: &older,
+                };
                 let new = self.copy(listed.id, &context, &mut replacements.lost)?;
                 readable.extend(new.map(|new| self.files.open(new)).transpose()?);
                 replacements.tables.insert(listed.id, new);
@@ -147,7 +176,9 @@ impl<'a> Salvage<'a> {
 
             for entry in entries {
                 if std::mem::take(&mut is_after_hole) {
-                    lost.extend(context.cover_hole(next_key..entry.key.user_key.to_vec(), &mut new)?);
+                    lost.extend(
+                        context.cover_hole(next_key..entry.key.user_key.to_vec(), &mut new)?,
+                    );
                 }
                 next_key = successor(&entry.key.user_key);
                 new.write(entry)?;
@@ -167,7 +198,12 @@ impl<'a> Salvage<'a> {
                 Ok(table) if table.iter().all(|entry| entry.is_ok()) => inputs.push(table),
                 Ok(_) | Err(_) => {
                     let bounds = Vec::new()..successor(&END_OF_KEYS);
-                    let context = Context { table: None, bounds, newer: &[], older: &[] };
+                    let context = Context {
+                        table: None,
+                        bounds,
+                        newer: &[],
+                        older: &[],
+                    };
                     let copy = self.copy(id, &context, &mut Vec::new())?;
                     inputs.extend(copy.map(|copy| self.files.open(copy)).transpose()?);
                 }
@@ -206,23 +242,33 @@ struct Context<'a> {
 impl Context<'_> {
     /// The search for the next block after a damaged header could find a block that is only the content of a value.
     fn is_plausible(&self, entries: &[InternalValue], next_key: &[u8]) -> bool {
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return false };
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
+            return false;
+        };
         let key = &*first.key.user_key;
         let is_in_order = next_key <= key && *last.key.user_key < *self.bounds.end;
 
-        let is_unknown_to = |table: &Table| matches!(table.get(key, SeqNo::MAX, Builder::get_hash(key)), Ok(None));
+        let is_unknown_to =
+            |table: &Table| matches!(table.get(key, SeqNo::MAX, Builder::get_hash(key)), Ok(None));
         is_in_order && !self.table.is_some_and(is_unknown_to)
     }
 
     /// Keeps the older values that a hole may have replaced from coming back. `None` if the hole held no key.
-    fn cover_hole(&self, keys: Range<Vec<u8>>, new: &mut NewTable) -> Result<Option<LostRange>, IndexError> {
+    fn cover_hole(
+        &self,
+        keys: Range<Vec<u8>>,
+        new: &mut NewTable,
+    ) -> Result<Option<LostRange>, IndexError> {
         let keys = keys.start..keys.end.min(END_OF_KEYS.to_vec());
         if keys.is_empty() {
             return Ok(None);
         }
 
         let range = UserKey::from(&keys.start)..UserKey::from(&keys.end);
-        let mut older_entries = self.older.iter().flat_map(|table| table.range(range.clone()));
+        let mut older_entries = self
+            .older
+            .iter()
+            .flat_map(|table| table.range(range.clone()));
         let Some(table) = self.table else {
             let hides_newer = older_entries.next().is_some();
             return Ok(Some(LostRange { keys, hides_newer }));
@@ -234,7 +280,9 @@ impl Context<'_> {
             let key = entry.key.user_key;
 
             // A lookup fails only if the filter has the key, and so leads to the damaged block.
-            let was_in_hole = table.get(&key, SeqNo::MAX, Builder::get_hash(&key)).is_err();
+            let was_in_hole = table
+                .get(&key, SeqNo::MAX, Builder::get_hash(&key))
+                .is_err();
             if was_in_hole && !matches!(guard::find(self.newer, &key), Ok(Some(_))) {
                 let seqno = replaced.entry(key).or_default();
                 *seqno = entry.key.seqno.max(*seqno);
@@ -242,9 +290,17 @@ impl Context<'_> {
         }
 
         for (key, seqno) in replaced {
-            new.write(InternalValue::from_components(key, [], seqno + 1, ValueType::Value))?;
+            new.write(InternalValue::from_components(
+                key,
+                [],
+                seqno + 1,
+                ValueType::Value,
+            ))?;
         }
-        Ok(Some(LostRange { keys, hides_newer: false }))
+        Ok(Some(LostRange {
+            keys,
+            hides_newer: false,
+        }))
     }
 }
 
@@ -253,9 +309,20 @@ fn range_of(table: &Table) -> Range<Vec<u8>> {
 }
 
 /// The keys between the nearest tables of the same run that open.
-fn between_neighbours(run: &Run, position: usize, opened: &BTreeMap<TableId, Table>) -> Range<Vec<u8>> {
-    let before = run.iter().take(position).rev().find_map(|listed| opened.get(&listed.id));
-    let after = run.iter().skip(position + 1).find_map(|listed| opened.get(&listed.id));
+fn between_neighbours(
+    run: &Run,
+    position: usize,
+    opened: &BTreeMap<TableId, Table>,
+) -> Range<Vec<u8>> {
+    let before = run
+        .iter()
+        .take(position)
+        .rev()
+        .find_map(|listed| opened.get(&listed.id));
+    let after = run
+        .iter()
+        .skip(position + 1)
+        .find_map(|listed| opened.get(&listed.id));
 
     let start = before.map_or_else(Vec::new, |table| range_of(table).end);
     start..after.map_or_else(|| successor(&END_OF_KEYS), |table| range_of(table).start)
@@ -271,7 +338,11 @@ pub(super) fn keep_for_inspection(keyspace: &Path, damaged: &BTreeSet<TableId>, 
         let path = manifest::table_path(keyspace, *id);
         let kept = fs::create_dir_all(dir).and_then(|()| {
             let has_room = fs::read_dir(dir)?.count() < KEPT_TABLES_MAX;
-            if has_room && path.exists() { fs::hard_link(&path, dir.join(format!("table-{id}"))) } else { Ok(()) }
+            if has_room && path.exists() {
+                fs::hard_link(&path, dir.join(format!("table-{id}")))
+            } else {
+                Ok(())
+            }
         });
 
         if let Err(error) = kept {

@@ -26,7 +26,9 @@ const LOCK_FILE: &str = "lock";
 pub(super) fn cache_bytes(memory: Option<u64>) -> u64 {
     let memory = memory.unwrap_or(0);
     let small = (memory / SMALL_CACHE_SHARE).min(SMALL_CACHE_BYTES);
-    (memory / CACHE_SHARE).max(small).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
+    (memory / CACHE_SHARE)
+        .max(small)
+        .clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
 }
 
 /// Filters and block indexes come in small pieces. A whole one can have 3 MB, more than a shard of the cache admits, and each
@@ -51,7 +53,8 @@ pub(super) fn recreate(dir: &Path) -> io::Result<()> {
     for name in [LOCK_FILE, VERSION_FILE, NAMES_DIR] {
         let path = dir.join(name);
         fs::rename(template.join(name), &path)?;
-        path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+        path.parent()
+            .map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
     }
     remove_leftover(dir);
     Ok(())
@@ -60,8 +63,12 @@ pub(super) fn recreate(dir: &Path) -> io::Result<()> {
 pub(super) fn create_template(dir: &Path) -> io::Result<PathBuf> {
     let template = dir.join(TEMPLATE_DIR);
     remove_leftover(dir);
-    let empty = Database::builder(&template).worker_threads_unchecked(0).open();
-    empty.and_then(|empty| empty.keyspace(KEYSPACE, wanted).map(drop)).map_err(io::Error::other)?;
+    let empty = Database::builder(&template)
+        .worker_threads_unchecked(0)
+        .open();
+    empty
+        .and_then(|empty| empty.keyspace(KEYSPACE, wanted).map(drop))
+        .map_err(io::Error::other)?;
     Ok(template)
 }
 
@@ -82,8 +89,15 @@ mod tests {
     #[test]
     fn the_cache_follows_the_memory_within_bounds() {
         assert_eq!(
-            [None, Some(512 << 20), Some(1 << 30), Some(32 << 30), Some(64 << 30), Some(4 << 40)]
-                .map(|memory| cache_bytes(memory) >> 20),
+            [
+                None,
+                Some(512 << 20),
+                Some(1 << 30),
+                Some(32 << 30),
+                Some(64 << 30),
+                Some(4 << 40)
+            ]
+            .map(|memory| cache_bytes(memory) >> 20),
             [16, 32, 64, 64, 128, 1024]
         );
     }
@@ -92,13 +106,24 @@ mod tests {
     fn lookups_read_little_although_the_filter_is_larger_than_the_cache() {
         let bytes_read = || -> u64 {
             let io = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-            io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+            io.lines()
+                .find_map(|line| line.strip_prefix("rchar: "))
+                .unwrap()
+                .parse()
+                .unwrap()
         };
 
         let dir = tempfile::tempdir().unwrap();
         let open = || {
-            let database = Database::builder(dir.path()).cache_size(1).worker_threads_unchecked(0).open().unwrap();
-            (database.keyspace(KEYSPACE, super::wanted).unwrap(), database)
+            let database = Database::builder(dir.path())
+                .cache_size(1)
+                .worker_threads_unchecked(0)
+                .open()
+                .unwrap();
+            (
+                database.keyspace(KEYSPACE, super::wanted).unwrap(),
+                database,
+            )
         };
         let first = open();
         (0..50_000_u32).for_each(|key| _ = first.0.tree.insert(key.to_be_bytes(), "", 1));
@@ -108,7 +133,13 @@ mod tests {
 
         let (keyspace, _database) = open();
         let before = bytes_read();
-        assert!(keyspace.tree.get(7_u32.to_be_bytes(), SeqNo::MAX).unwrap().is_some());
+        assert!(
+            keyspace
+                .tree
+                .get(7_u32.to_be_bytes(), SeqNo::MAX)
+                .unwrap()
+                .is_some()
+        );
         let bytes = bytes_read() - before;
         assert!(bytes < 32 * 1024, "{bytes}");
     }

@@ -32,11 +32,20 @@ pub struct TableCheck {
 
 impl TableCheck {
     pub(super) fn new(table: &Table) -> Self {
-        Self { _pinned: Some(table.clone()), ..Self::of_file(table.path.to_path_buf(), ListedTable::of(table)) }
+        Self {
+            _pinned: Some(table.clone()),
+            ..Self::of_file(table.path.to_path_buf(), ListedTable::of(table))
+        }
     }
 
     pub(super) fn of_file(path: PathBuf, listed: ListedTable) -> Self {
-        Self { path, listed, _pinned: None, offset: 0, hasher: Box::default() }
+        Self {
+            path,
+            listed,
+            _pinned: None,
+            offset: 0,
+            hasher: Box::default(),
+        }
     }
 
     pub fn id(&self) -> u64 {
@@ -45,11 +54,12 @@ impl TableCheck {
 
     /// Reads the next page. Returns its size, and the check unless it has ended. Fails with `Corrupt` if the file is damaged.
     pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
-        let page =
-            read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| match Errno::from_io_error(&error) {
+        let page = read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| {
+            match Errno::from_io_error(&error) {
                 Some(Errno::IO) => self.damaged(error),
                 _ => from_io(&error),
-            })?;
+            }
+        })?;
         let length = page.len();
         self.hasher.update(&page);
         self.offset += length as u64;
@@ -76,7 +86,9 @@ impl TableCheck {
     }
 
     fn damaged(&self, cause: impl std::fmt::Display) -> IndexError {
-        IndexError::Corrupt { detail: format!("{}: {cause}", self.path.display()) }
+        IndexError::Corrupt {
+            detail: format!("{}: {cause}", self.path.display()),
+        }
     }
 }
 
@@ -89,7 +101,10 @@ pub(super) fn read_uncached(path: &Path, offset: u64, len: usize) -> io::Result<
     let blocks = buffer.split_at_mut(padding).1.split_at_mut(aligned_len).0;
 
     let mut read = |flags: OFlags| {
-        let file = File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)?;
+        let file = File::options()
+            .read(true)
+            .custom_flags(flags.bits().cast_signed())
+            .open(path)?;
         file.read_at(blocks, offset - skipped as u64)
     };
 

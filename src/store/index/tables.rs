@@ -44,18 +44,33 @@ impl TableFiles {
             let checksum = Checksum::from_raw(listed.checksum);
             let descriptors = Some(Arc::clone(&self.descriptors));
             let cache = Arc::clone(&self.cache);
-            Table::recover(self.path(listed.id), checksum, listed.global_seqno, 0, cache, descriptors, false, false)
+            Table::recover(
+                self.path(listed.id),
+                checksum,
+                listed.global_seqno,
+                0,
+                cache,
+                descriptors,
+                false,
+                false,
+            )
         };
 
         match catch_unwind(AssertUnwindSafe(recover)) {
             Ok(table) => table.map_err(|error| from_lsm(&error)),
-            Err(_panic) => Err(IndexError::Corrupt { detail: format!("table {} cannot be opened", listed.id) }),
+            Err(_panic) => Err(IndexError::Corrupt {
+                detail: format!("table {} cannot be opened", listed.id),
+            }),
         }
     }
 
     /// Opens a table that no list describes.
     pub fn open_unlisted(&self, id: TableId) -> Result<Table, IndexError> {
-        self.open(ListedTable { id, checksum: 0, global_seqno: 0 })
+        self.open(ListedTable {
+            id,
+            checksum: 0,
+            global_seqno: 0,
+        })
     }
 
     /// Whether the whole file matches its checksum.
@@ -65,8 +80,10 @@ impl TableFiles {
 
     pub fn create(&self, id: TableId) -> Result<NewTable, IndexError> {
         let writer = Writer::new(self.path(id), id, 0).map_err(|error| from_lsm(&error))?;
-        let writer =
-            writer.use_data_block_compression(CompressionType::Lz4).use_partitioned_index().use_partitioned_filter();
+        let writer = writer
+            .use_data_block_compression(CompressionType::Lz4)
+            .use_partitioned_index()
+            .use_partitioned_filter();
         Ok(NewTable { writer, bytes: 0 })
     }
 }
@@ -91,12 +108,18 @@ impl NewTable {
     /// Syncs the table. Without entries it is removed, and the result is `None`.
     pub fn finish(self) -> Result<Option<ListedTable>, IndexError> {
         let finished = self.writer.finish().map_err(|error| from_lsm(&error))?;
-        Ok(finished.map(|(id, checksum)| ListedTable { id, checksum: checksum.into_u128(), global_seqno: 0 }))
+        Ok(finished.map(|(id, checksum)| ListedTable {
+            id,
+            checksum: checksum.into_u128(),
+            global_seqno: 0,
+        }))
     }
 }
 
 /// The newest value of each key in these tables, in key order. Sequence numbers decide, so the tables may have any order.
-pub(super) fn newest_values(tables: &[Table]) -> impl Iterator<Item = Result<InternalValue, IndexError>> {
+pub(super) fn newest_values(
+    tables: &[Table],
+) -> impl Iterator<Item = Result<InternalValue, IndexError>> {
     let entries = MvccStream::new(Merger::new(tables.iter().map(Table::iter).collect()));
     entries
         .filter(|entry| !entry.as_ref().is_ok_and(InternalValue::is_tombstone))

@@ -38,7 +38,11 @@ impl View {
         // Counted before the tables are listed, so that a concurrent flush leaves its entries in at least one of them.
         sealed.truncate(tree.sealed_memtable_count());
         let version = tree.current_version();
-        let runs = version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect();
+        let runs = version
+            .iter_levels()
+            .flat_map(|level| level.iter())
+            .map(|run| run.to_vec())
+            .collect();
 
         let latest = tree.get_version_history_lock().latest_version();
         Self {
@@ -50,7 +54,12 @@ impl View {
             tree: tree.clone(),
             range: Box::new(move |from, to, below, on_top| {
                 let on_top = on_top.map(|memtable| (memtable, SeqNo::MAX));
-                Box::new(Tree::create_internal_range(latest.clone(), &(from..to), below, on_top))
+                Box::new(Tree::create_internal_range(
+                    latest.clone(),
+                    &(from..to),
+                    below,
+                    on_top,
+                ))
             }),
         }
     }
@@ -71,13 +80,15 @@ impl View {
     }
 
     pub fn get_in_memory(&self, key: &[u8]) -> Option<InternalValue> {
-        self.memtables().find_map(|memtable| memtable.get(key, SeqNo::MAX))
+        self.memtables()
+            .find_map(|memtable| memtable.get(key, SeqNo::MAX))
     }
 
     /// The tables whose range includes a key, the newest first.
     pub fn tables_for<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a Table> {
         self.runs.iter().filter_map(move |run| {
-            let table = run.get(run.partition_point(|table| &**table.metadata.key_range.max() < key))?;
+            let table =
+                run.get(run.partition_point(|table| &**table.metadata.key_range.max() < key))?;
             table.metadata.key_range.contains_key(key).then_some(table)
         })
     }
@@ -101,8 +112,12 @@ impl View {
     }
 
     pub fn highest_seqno(&self) -> Option<SeqNo> {
-        let in_memory = self.memtables().filter_map(|memtable| memtable.get_highest_seqno());
-        in_memory.chain(self.tables().map(Table::get_highest_seqno)).max()
+        let in_memory = self
+            .memtables()
+            .filter_map(|memtable| memtable.get_highest_seqno());
+        in_memory
+            .chain(self.tables().map(Table::get_highest_seqno))
+            .max()
     }
 
     fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
@@ -119,7 +134,10 @@ pub(super) struct Views {
 
 impl Views {
     pub fn new(tree: &AnyTree) -> Self {
-        Self { current: RwLock::new(Arc::new(View::of(tree, Vec::new()))), publishing: Mutex::new(()) }
+        Self {
+            current: RwLock::new(Arc::new(View::of(tree, Vec::new()))),
+            publishing: Mutex::new(()),
+        }
     }
 
     pub fn current(&self) -> Arc<View> {
@@ -137,9 +155,13 @@ impl Views {
     pub fn rotate(&self) -> bool {
         let _turn = self.publishing.lock();
         let old = self.current();
-        let Some(newly_sealed) = old.tree.rotate_memtable() else { return false };
+        let Some(newly_sealed) = old.tree.rotate_memtable() else {
+            return false;
+        };
 
-        let sealed = std::iter::once(newly_sealed).chain(old.sealed.iter().cloned()).collect();
+        let sealed = std::iter::once(newly_sealed)
+            .chain(old.sealed.iter().cloned())
+            .collect();
         self.publish(View::of(&old.tree, sealed));
         true
     }

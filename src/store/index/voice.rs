@@ -26,7 +26,10 @@ struct Voice {
 
 impl Voice {
     const fn new() -> Self {
-        Self { first_error: Mutex::new(None), logged_at: Mutex::new(BTreeMap::new()) }
+        Self {
+            first_error: Mutex::new(None),
+            logged_at: Mutex::new(BTreeMap::new()),
+        }
     }
 
     /// Returns false for a message that was logged recently.
@@ -113,6 +116,9 @@ mod tests {
 
         log::error!(logger: voice, target: "fjall::worker_pool", "Worker #0 crashed: Io(Input/output error)");
         log::error!(logger: voice, target: "lsm_tree", "and then");
-        assert_eq!(voice.first_error.lock().as_deref(), Some("Worker #0 crashed: Io(Input/output error)"));
+        assert_eq!(
+            voice.first_error.lock().as_deref(),
+            Some("Worker #0 crashed: Io(Input/output error)")
+        );
     }
 }

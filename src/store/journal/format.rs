@@ -84,7 +84,11 @@ pub fn encode_group<'a>(
     flags: u32,
     records: impl IntoIterator<Item = &'a [u8]> + Clone,
 ) -> (Vec<u8>, Position) {
-    let body: usize = records.clone().into_iter().map(|record| record_bytes(record.len())).sum();
+    let body: usize = records
+        .clone()
+        .into_iter()
+        .map(|record| record_bytes(record.len()))
+        .sum();
     let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES + body + ALIGN);
     bytes.resize(GROUP_HEADER_BYTES, 0);
     let mut count: u32 = 0;
@@ -96,7 +100,14 @@ pub fn encode_group<'a>(
     let body_len = to_u32(bytes.len() - GROUP_HEADER_BYTES);
     bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
     let body_crc = checksum::crc32c(&[bytes.get(GROUP_HEADER_BYTES..).unwrap_or_default()]);
-    let header = GroupHeader { body_len, group: at.group, records: count, flags, chain: at.chain, body_crc };
+    let header = GroupHeader {
+        body_len,
+        group: at.group,
+        records: count,
+        flags,
+        chain: at.chain,
+        body_crc,
+    };
     let header = encode_header(tag, &header);
     if let Some(room) = bytes.get_mut(..GROUP_HEADER_BYTES) {
         room.copy_from_slice(&header);
@@ -115,7 +126,9 @@ fn to_u32(len: usize) -> u32 {
     u32::try_from(len)
         .ok()
         .filter(|len| *len as usize <= GROUP_BYTES_MAX + MERGED_BYTES_MAX)
-        .unwrap_or_else(|| unreachable!("a group of {len} bytes was gathered, more than GROUP_BYTES_MAX"))
+        .unwrap_or_else(|| {
+            unreachable!("a group of {len} bytes was gathered, more than GROUP_BYTES_MAX")
+        })
 }
 
 fn encode_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
@@ -138,7 +151,10 @@ pub fn written_len(mut bytes: &[u8]) -> usize {
         bytes = rest;
     }
 
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
+    bytes
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |last| last + 1)
 }
 
 /// Returns `None` unless the bytes are a valid group header of this journal.
@@ -175,7 +191,8 @@ pub struct Group<'a> {
 pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     let header = decode_header(tag, bytes)?;
     let body_len = usize::try_from(header.body_len).ok()?;
-    let padded = bytes.get(GROUP_HEADER_BYTES..GROUP_HEADER_BYTES + body_len.next_multiple_of(ALIGN))?;
+    let padded =
+        bytes.get(GROUP_HEADER_BYTES..GROUP_HEADER_BYTES + body_len.next_multiple_of(ALIGN))?;
     if checksum::crc32c(&[padded]) != header.body_crc {
         return None;
     }
@@ -183,12 +200,18 @@ pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     let mut records = Vec::new();
     for _ in 0..header.records {
         let (len, behind) = rest.split_first_chunk::<RECORD_HEADER_BYTES>()?;
-        let (record, behind) = behind.split_at_checked(usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
+        let (record, behind) =
+            behind.split_at_checked(usize::try_from(u32::from_le_bytes(*len)).ok()?)?;
         records.push(record);
         rest = behind;
     }
     let chain = checksum::sha256_16(&[bytes.get(..GROUP_HEADER_BYTES)?]);
-    rest.is_empty().then_some(Group { header, records, len: GROUP_HEADER_BYTES + padded.len(), chain })
+    rest.is_empty().then_some(Group {
+        header,
+        records,
+        len: GROUP_HEADER_BYTES + padded.len(),
+        chain,
+    })
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {

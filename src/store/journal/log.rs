@@ -87,7 +87,12 @@ pub(super) struct Owed {
 
 /// Creates a zero-filled segment, syncs it and renames it to its final name. On most file systems later writes to it
 /// need no more space. If filling fails, the partial file is removed.
-pub fn prepare<D: Disk>(disk: &D, tag: u64, number: u64, size: u64) -> io::Result<Segment<D::File>> {
+pub fn prepare<D: Disk>(
+    disk: &D,
+    tag: u64,
+    number: u64,
+    size: u64,
+) -> io::Result<Segment<D::File>> {
     prepare_with(disk, tag, number, size, Fill::Pages)
 }
 
@@ -114,8 +119,19 @@ pub(super) fn prepare_with<D: Disk>(
     Ok(segment)
 }
 
-fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, how: Fill) -> io::Result<Segment<D::File>> {
-    let piece = if how == Fill::Pages { PAGE_BYTES } else { FOLIO_BYTES };
+fn fill<D: Disk>(
+    disk: &D,
+    name: &str,
+    tag: u64,
+    number: u64,
+    size: u64,
+    how: Fill,
+) -> io::Result<Segment<D::File>> {
+    let piece = if how == Fill::Pages {
+        PAGE_BYTES
+    } else {
+        FOLIO_BYTES
+    };
     if disk.list()?.iter().any(|known| known == name) {
         disk.remove(name)?;
     }
@@ -128,7 +144,12 @@ fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, how: Fi
     // Not every file system can reserve blocks. On a full disk the zeros fail too.
     if how == Fill::Reserve && file.allocate(size).is_ok() {
         file.sync_data()?;
-        return Ok(Segment { number, size, filled_to: at, file });
+        return Ok(Segment {
+            number,
+            size,
+            filled_to: at,
+            file,
+        });
     }
 
     loop {
@@ -136,7 +157,12 @@ fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, how: Fi
         zero_in_pieces(&file, at, to, piece)?;
         file.sync_data()?;
         if to == size {
-            return Ok(Segment { number, size, filled_to: size, file });
+            return Ok(Segment {
+                number,
+                size,
+                filled_to: size,
+                file,
+            });
         }
         at = to;
     }
@@ -174,7 +200,12 @@ impl<D: Disk> Log<D> {
 
     /// The arguments of [`prepare`] for the next segment, unless it is ready: disk, tag, number and size.
     pub fn wants_next(&self) -> Option<(Arc<D>, u64, u64, u64)> {
-        let wanted = (Arc::clone(&self.disk), self.superblock.tag, self.current.number + 1, self.sizes.segment);
+        let wanted = (
+            Arc::clone(&self.disk),
+            self.superblock.tag,
+            self.current.number + 1,
+            self.sizes.segment,
+        );
         self.next.is_none().then_some(wanted)
     }
 
@@ -186,7 +217,9 @@ impl<D: Disk> Log<D> {
     /// The size of the largest record that fits into an empty segment.
     pub fn record_bytes_max(&self) -> usize {
         let segment = usize::try_from(self.sizes.segment).unwrap_or(usize::MAX);
-        segment.saturating_sub(format::SEGMENT_HEADER_BYTES + format::group_bytes(format::record_bytes(format::ALIGN)))
+        segment.saturating_sub(
+            format::SEGMENT_HEADER_BYTES + format::group_bytes(format::record_bytes(format::ALIGN)),
+        )
     }
 
     /// Ensures that a group with this body can be written, in the current segment or the next. Fails like
@@ -206,12 +239,15 @@ impl<D: Disk> Log<D> {
 
     /// Retries the writes in `owed`. They stay there after `NoSpace`. After `Poisoned` the process must exit.
     pub(super) fn retry_pending_writes(&mut self) -> Result<(), JournalError> {
-        let Some(owed) = &self.owed else { return Ok(()) };
+        let Some(owed) = &self.owed else {
+            return Ok(());
+        };
         let file = &self.current.file;
         zero(file, self.at.offset, owed.cut_to)
             .and_then(|()| disk::write_all_at(file, &owed.rewrite, 0))
             .map_err(refused_or_poisoned)?;
-        file.sync_data().map_err(|source| JournalError::Poisoned { source })?;
+        file.sync_data()
+            .map_err(|source| JournalError::Poisoned { source })?;
         if let Some(found) = &owed.found {
             superblock::renew(&self.superblock_file, found, &self.superblock)?;
         }
@@ -220,12 +256,21 @@ impl<D: Disk> Log<D> {
     }
 
     fn make_next(&self) -> Result<Segment<D::File>, JournalError> {
-        prepare(&*self.disk, self.superblock.tag, self.current.number + 1, self.sizes.segment)
-            .map_err(|source| JournalError::NoSpace { source })
+        prepare(
+            &*self.disk,
+            self.superblock.tag,
+            self.current.number + 1,
+            self.sizes.segment,
+        )
+        .map_err(|source| JournalError::NoSpace { source })
     }
 
     pub fn give_next(&mut self, segment: Segment<D::File>) {
-        assert_eq!(segment.number, self.current.number + 1, "segments are numbered without a gap");
+        assert_eq!(
+            segment.number,
+            self.current.number + 1,
+            "segments are numbered without a gap"
+        );
         self.next = Some(segment);
     }
 
@@ -243,27 +288,50 @@ impl<D: Disk> Log<D> {
         flags: u32,
         records: impl IntoIterator<Item = &'a [u8]> + Clone,
     ) -> Result<Position, JournalError> {
-        assert!(!self.unsynced, "one group in flight: the one before must be synced first");
+        assert!(
+            !self.unsynced,
+            "one group in flight: the one before must be synced first"
+        );
         self.retry_pending_writes()?;
-        let body: usize = records.clone().into_iter().map(|record| format::record_bytes(record.len())).sum();
+        let body: usize = records
+            .clone()
+            .into_iter()
+            .map(|record| format::record_bytes(record.len()))
+            .sum();
         if !self.fits(body) {
             self.rotate()?;
         }
         let (bytes, behind) = format::encode_group(self.superblock.tag, self.at, flags, records);
-        assert_eq!(behind.group, self.at.group + 1, "groups are numbered without a gap");
-        assert_eq!(behind.segment, self.current.number, "a position names the segment that holds its group");
-        assert!(behind.offset <= self.current.size, "a group fits into an empty segment");
+        assert_eq!(
+            behind.group,
+            self.at.group + 1,
+            "groups are numbered without a gap"
+        );
+        assert_eq!(
+            behind.segment, self.current.number,
+            "a position names the segment that holds its group"
+        );
+        assert!(
+            behind.offset <= self.current.size,
+            "a group fits into an empty segment"
+        );
         self.fill_ahead(body, behind.offset)?;
 
         // Skip trailing zeros, which are already on disk. A partial write then always lacks a nonzero byte and fails
         // its checksum, so recovery cannot take it for complete.
         let len = format::written_len(&bytes);
-        if let Err(source) =
-            disk::write_all_at(&self.current.file, bytes.get(..len).unwrap_or_default(), self.at.offset)
-        {
+        if let Err(source) = disk::write_all_at(
+            &self.current.file,
+            bytes.get(..len).unwrap_or_default(),
+            self.at.offset,
+        ) {
             let error = refused_or_poisoned(source);
             if matches!(error, JournalError::NoSpace { .. }) {
-                self.owed = Some(Owed { cut_to: behind.offset, rewrite: Vec::new(), found: None });
+                self.owed = Some(Owed {
+                    cut_to: behind.offset,
+                    rewrite: Vec::new(),
+                    found: None,
+                });
             }
             return Err(error);
         }
@@ -275,19 +343,27 @@ impl<D: Disk> Log<D> {
 
     /// Keeps the syncs of small groups cheap in a segment that was reserved for large ones.
     fn fill_ahead(&mut self, body_len: usize, end: u64) -> Result<(), JournalError> {
-        self.small_groups = if body_len < LARGE_GROUP_BYTES { self.small_groups.saturating_add(1) } else { 0 };
+        self.small_groups = if body_len < LARGE_GROUP_BYTES {
+            self.small_groups.saturating_add(1)
+        } else {
+            0
+        };
         if end <= self.current.filled_to || self.small_groups < SMALL_GROUPS_BEFORE_FILL {
             return Ok(());
         }
 
         let from = end.next_multiple_of(PAGE_BYTES as u64);
         self.current.filled_to = self.current.size.min(from + FILL_AHEAD_BYTES);
-        zero_in_pieces(&self.current.file, from, self.current.filled_to, PAGE_BYTES).map_err(refused_or_poisoned)
+        zero_in_pieces(&self.current.file, from, self.current.filled_to, PAGE_BYTES)
+            .map_err(refused_or_poisoned)
     }
 
     /// Makes the last group durable. After `Poisoned` the process must exit and never retry.
     pub fn sync(&mut self) -> Result<(), JournalError> {
-        self.current.file.sync_data().map_err(|source| JournalError::Poisoned { source })?;
+        self.current
+            .file
+            .sync_data()
+            .map_err(|source| JournalError::Poisoned { source })?;
         self.unsynced = false;
         if self.rotated {
             match self.write_superblock() {
@@ -315,7 +391,11 @@ impl<D: Disk> Log<D> {
             Some(next) => next,
             None => self.make_next()?,
         };
-        self.at = Position { segment: next.number, offset: format::SEGMENT_HEADER_BYTES as u64, ..self.at };
+        self.at = Position {
+            segment: next.number,
+            offset: format::SEGMENT_HEADER_BYTES as u64,
+            ..self.at
+        };
         self.current = next;
         self.rotated = true;
         Ok(())
@@ -335,7 +415,10 @@ impl<D: Disk> Log<D> {
         if proven.group <= self.superblock.proven.group {
             return Ok(0..0);
         }
-        assert!(proven.group <= self.at.group, "nothing can be proven that was not written");
+        assert!(
+            proven.group <= self.at.group,
+            "nothing can be proven that was not written"
+        );
         let only_a_mark_follows = self.marked && proven.group + 1 == self.at.group;
         let proven = if only_a_mark_follows { self.at } else { proven };
         let first_kept = proven.segment;
@@ -352,12 +435,19 @@ impl<D: Disk> Log<D> {
         let is_empty = unneeded.is_empty();
         for number in unneeded {
             let removed = self.disk.remove(&format::segment_name(number));
-            let gone =
-                removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) });
+            let gone = removed.or_else(|error| {
+                if error.kind() == io::ErrorKind::NotFound {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
+            });
             gone.map_err(JournalError::io("removing an old segment"))?;
         }
         if !is_empty {
-            self.disk.sync_dir().map_err(JournalError::io("removing an old segment"))?;
+            self.disk
+                .sync_dir()
+                .map_err(JournalError::io("removing an old segment"))?;
         }
         Ok(())
     }
@@ -375,13 +465,26 @@ impl<D: Disk> Log<D> {
     }
 
     fn write_superblock(&mut self) -> Result<(), JournalError> {
-        assert!(!self.unsynced, "the superblock only speaks of what is durable");
-        assert!(self.superblock.durable_group < self.at.group, "a durable group stays durable");
-        assert!(self.superblock.proven.segment <= self.current.number, "replay starts in a segment that exists");
+        assert!(
+            !self.unsynced,
+            "the superblock only speaks of what is durable"
+        );
+        assert!(
+            self.superblock.durable_group < self.at.group,
+            "a durable group stays durable"
+        );
+        assert!(
+            self.superblock.proven.segment <= self.current.number,
+            "replay starts in a segment that exists"
+        );
         self.retry_pending_writes()?;
         self.superblock.sequence += 1;
         self.superblock.durable_group = self.at.group - 1;
-        superblock::write(&self.superblock_file, &mut self.superblock_slot, &self.superblock)
+        superblock::write(
+            &self.superblock_file,
+            &mut self.superblock_slot,
+            &self.superblock,
+        )
     }
 }
 

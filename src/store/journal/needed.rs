@@ -9,7 +9,10 @@ pub struct Needed([AtomicU64; 2]);
 
 impl Needed {
     pub fn new(needed: &RangeInclusive<u64>) -> Self {
-        Self([AtomicU64::new(*needed.start()), AtomicU64::new(*needed.end())])
+        Self([
+            AtomicU64::new(*needed.start()),
+            AtomicU64::new(*needed.end()),
+        ])
     }
 
     /// Call this before acking anything in the last segment, and before removing an old one.

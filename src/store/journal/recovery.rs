@@ -35,29 +35,61 @@ pub fn open<D: Disk>(
 ) -> Result<(Log<D>, Report), JournalError> {
     let names = remove_leftovers(&*disk)?;
     if !names.iter().any(|name| name == superblock::NAME) {
-        let birth = birth.ok_or_else(|| JournalError::corrupt(superblock::NAME, "it is missing"))?;
+        let birth =
+            birth.ok_or_else(|| JournalError::corrupt(superblock::NAME, "it is missing"))?;
         return Ok((create(disk, sizes, birth, &names)?, Report::default()));
     }
     // A process killed between a rename and its sync leaves names that a power cut would undo.
-    disk.sync_dir().map_err(JournalError::io("syncing the journal's directory"))?;
-    let file = disk.open(superblock::NAME).map_err(JournalError::io("opening the superblock"))?;
+    disk.sync_dir()
+        .map_err(JournalError::io("syncing the journal's directory"))?;
+    let file = disk
+        .open(superblock::NAME)
+        .map_err(JournalError::io("opening the superblock"))?;
     let found = superblock::read(&file)?;
     let superblock = found.superblock;
-    let mut report = Report { mended: found.mended.iter().cloned().collect(), ..Report::default() };
-    let numbers: BTreeSet<u64> = names.iter().filter_map(|name| format::parse_segment_name(name)).collect();
-    let mut scan = Scan { disk: &*disk, superblock, numbers, report: &mut report };
-    let End { at, marked, file: last, bytes } = scan.run(replay)?;
-    let renewed =
-        Superblock { sequence: superblock.sequence + 1, durable_group: at.group - 1, clean: false, ..superblock };
+    let mut report = Report {
+        mended: found.mended.iter().cloned().collect(),
+        ..Report::default()
+    };
+    let numbers: BTreeSet<u64> = names
+        .iter()
+        .filter_map(|name| format::parse_segment_name(name))
+        .collect();
+    let mut scan = Scan {
+        disk: &*disk,
+        superblock,
+        numbers,
+        report: &mut report,
+    };
+    let End {
+        at,
+        marked,
+        file: last,
+        bytes,
+    } = scan.run(replay)?;
+    let renewed = Superblock {
+        sequence: superblock.sequence + 1,
+        durable_group: at.group - 1,
+        clean: false,
+        ..superblock
+    };
     let size = bytes.len() as u64;
-    let owed = Owed { found: Some(found), ..scan.cut(at, bytes) };
+    let owed = Owed {
+        found: Some(found),
+        ..scan.cut(at, bytes)
+    };
     let mut log = Log {
         disk: Arc::clone(&disk),
         sizes,
         superblock_file: file,
         superblock_slot: 0,
         superblock: renewed,
-        current: Segment { number: at.segment, size, filled_to: size, file: last },
+        current: Segment {
+            number: at.segment,
+            size,
+            filled_to: size,
+            file: last,
+        },
         next: scan.reuse_next(at.segment + 1)?,
         at,
         marked,
@@ -73,7 +105,10 @@ pub fn open<D: Disk>(
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
             // A sync needs no space and makes a killed process's writes durable. It cannot restore what a failed sync
             // lost.
-            log.current.file.sync_data().map_err(JournalError::io("syncing the last segment"))?;
+            log.current
+                .file
+                .sync_data()
+                .map_err(JournalError::io("syncing the last segment"))?;
         }
         Err(error) => return Err(error),
     }
@@ -81,24 +116,48 @@ pub fn open<D: Disk>(
 }
 
 /// Replays a journal from the checkpoint and checks its end like [`open`], without changing anything.
-pub fn examine<D: Disk>(disk: &D, replay: &mut Replay<'_>) -> Result<(Superblock, Report), JournalError> {
-    let names = disk.list().map_err(JournalError::io("listing the journal"))?;
-    let file =
-        disk.open(superblock::NAME).map_err(|error| JournalError::corrupt(superblock::NAME, error.to_string()))?;
-    let superblock::Found { superblock, mended, .. } = superblock::read(&file)?;
-    let mut report = Report { mended: mended.into_iter().collect(), ..Report::default() };
-    let numbers = names.iter().filter_map(|name| format::parse_segment_name(name)).collect();
-    Scan { disk, superblock, numbers, report: &mut report }.run(replay)?;
+pub fn examine<D: Disk>(
+    disk: &D,
+    replay: &mut Replay<'_>,
+) -> Result<(Superblock, Report), JournalError> {
+    let names = disk
+        .list()
+        .map_err(JournalError::io("listing the journal"))?;
+    let file = disk
+        .open(superblock::NAME)
+        .map_err(|error| JournalError::corrupt(superblock::NAME, error.to_string()))?;
+    let superblock::Found {
+        superblock, mended, ..
+    } = superblock::read(&file)?;
+    let mut report = Report {
+        mended: mended.into_iter().collect(),
+        ..Report::default()
+    };
+    let numbers = names
+        .iter()
+        .filter_map(|name| format::parse_segment_name(name))
+        .collect();
+    Scan {
+        disk,
+        superblock,
+        numbers,
+        report: &mut report,
+    }
+    .run(replay)?;
     Ok((superblock, report))
 }
 
 /// The superblock of the journal in a directory, or `None` if there is no journal. Changes nothing.
 pub fn read_superblock<D: Disk>(disk: &D) -> Result<Option<Superblock>, JournalError> {
-    let names = disk.list().map_err(JournalError::io("listing the journal"))?;
+    let names = disk
+        .list()
+        .map_err(JournalError::io("listing the journal"))?;
     if !names.iter().any(|name| name == superblock::NAME) {
         return Ok(None);
     }
-    let file = disk.open(superblock::NAME).map_err(JournalError::io("opening the superblock"))?;
+    let file = disk
+        .open(superblock::NAME)
+        .map_err(JournalError::io("opening the superblock"))?;
     Ok(Some(superblock::read(&file)?.superblock))
 }
 
@@ -115,29 +174,50 @@ fn remove_leftovers<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
         .into_iter()
         .partition(|name| name.ends_with(".new"));
     for name in leftovers {
-        disk.remove(&name).map_err(JournalError::io("removing an unfinished file"))?;
+        disk.remove(&name)
+            .map_err(JournalError::io("removing an unfinished file"))?;
     }
     Ok(names)
 }
 
 /// Creates the first segment, then the superblock. Nothing is acked until the superblock has its final name.
-fn create<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, names: &[String]) -> Result<Log<D>, JournalError> {
+fn create<D: Disk>(
+    disk: Arc<D>,
+    sizes: Sizes,
+    birth: Birth,
+    names: &[String],
+) -> Result<Log<D>, JournalError> {
     for name in names {
         let number = format::parse_segment_name(name);
         if number != Some(1) || !is_unused(&*disk, name)? {
-            return Err(JournalError::corrupt(superblock::NAME, "it is missing, though segments are there"));
+            return Err(JournalError::corrupt(
+                superblock::NAME,
+                "it is missing, though segments are there",
+            ));
         }
-        disk.remove(name).map_err(JournalError::io("removing an unfinished segment"))?;
+        disk.remove(name)
+            .map_err(JournalError::io("removing an unfinished segment"))?;
     }
     create_at(disk, sizes, birth, 1)
 }
 
 /// Creates a journal in an empty directory. Its groups are numbered from `first_group`.
-pub fn create_at<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, first_group: u64) -> Result<Log<D>, JournalError> {
+pub fn create_at<D: Disk>(
+    disk: Arc<D>,
+    sizes: Sizes,
+    birth: Birth,
+    first_group: u64,
+) -> Result<Log<D>, JournalError> {
     let no_space = |source| JournalError::NoSpace { source };
     let current = log::prepare(&*disk, birth.tag, 1, sizes.first_segment).map_err(no_space)?;
-    let chain = ringfort_base::checksum::sha256_16(&[b"ringfort journal", &birth.tag.to_le_bytes()]);
-    let start = Position { segment: 1, offset: format::SEGMENT_HEADER_BYTES as u64, group: first_group, chain };
+    let chain =
+        ringfort_base::checksum::sha256_16(&[b"ringfort journal", &birth.tag.to_le_bytes()]);
+    let start = Position {
+        segment: 1,
+        offset: format::SEGMENT_HEADER_BYTES as u64,
+        group: first_group,
+        chain,
+    };
     let superblock = Superblock {
         sequence: 1,
         cluster: birth.cluster,
@@ -219,21 +299,32 @@ impl<D: Disk> Scan<'_, D> {
                 self.report.records += group.records.len() as u64;
                 at = behind;
             }
-            let next = Position { segment: at.segment + 1, offset: format::SEGMENT_HEADER_BYTES as u64, ..at };
+            let next = Position {
+                segment: at.segment + 1,
+                offset: format::SEGMENT_HEADER_BYTES as u64,
+                ..at
+            };
             if self.continues_in(next.segment)? {
                 if is_zero(&bytes, at.offset) {
                     at = next;
                     continue;
                 }
                 if self.follows(next)? {
-                    self.report.mended.push(format!("{name} has stray bytes behind its last group; none is missing"));
+                    self.report.mended.push(format!(
+                        "{name} has stray bytes behind its last group; none is missing"
+                    ));
                     at = next;
                     continue;
                 }
             }
             self.judge_end(&name, &bytes, at)?;
             self.report.last = at.group - 1;
-            return Ok(End { at, marked, file, bytes });
+            return Ok(End {
+                at,
+                marked,
+                file,
+                bytes,
+            });
         }
     }
 
@@ -242,7 +333,10 @@ impl<D: Disk> Scan<'_, D> {
         if bytes.starts_with(&header) {
             Ok(())
         } else {
-            Err(JournalError::corrupt(name, "its header does not fit its name, length or journal"))
+            Err(JournalError::corrupt(
+                name,
+                "its header does not fit its name, length or journal",
+            ))
         }
     }
 
@@ -259,7 +353,8 @@ impl<D: Disk> Scan<'_, D> {
         if !self.numbers.contains(&number) {
             return Ok(false);
         }
-        Ok(self.numbers.contains(&(number + 1)) || !is_unused(self.disk, &format::segment_name(number))?)
+        Ok(self.numbers.contains(&(number + 1))
+            || !is_unused(self.disk, &format::segment_name(number))?)
     }
 
     /// Whether the expected group is at `at` in the next segment, which shows that none is missing before it.
@@ -272,16 +367,26 @@ impl<D: Disk> Scan<'_, D> {
     fn judge_end(&self, name: &str, bytes: &[u8], at: Position) -> Result<(), JournalError> {
         let place = format!("{name} at byte {}", at.offset);
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
-        let mut later = headers(self.superblock.tag, bytes, start).filter(|(_, header)| header.group > at.group);
+        let mut later = headers(self.superblock.tag, bytes, start)
+            .filter(|(_, header)| header.group > at.group);
         if let Some((offset, header)) = later.next() {
-            let reason = format!("group {} is bad, but group {} follows at byte {offset}", at.group, header.group);
+            let reason = format!(
+                "group {} is bad, but group {} follows at byte {offset}",
+                at.group, header.group
+            );
             return Err(JournalError::corrupt(place, reason));
         }
         for number in self.numbers.range(at.segment + 1..) {
             let (_, bytes) = load(self.disk, &format::segment_name(*number))?;
             let beyond = *number > at.segment + 1;
-            if beyond || headers(self.superblock.tag, &bytes, 0).any(|(_, header)| header.group >= at.group) {
-                let reason = format!("group {} is bad or missing, but segment {number} follows", at.group);
+            if beyond
+                || headers(self.superblock.tag, &bytes, 0)
+                    .any(|(_, header)| header.group >= at.group)
+            {
+                let reason = format!(
+                    "group {} is bad or missing, but segment {number} follows",
+                    at.group
+                );
                 return Err(JournalError::corrupt(place, reason));
             }
         }
@@ -301,7 +406,10 @@ impl<D: Disk> Scan<'_, D> {
         match format::decode_header(self.superblock.tag, here) {
             // A valid header with the wrong number or chain was not written after the preceding group.
             Some(header) if header.group != at.group || header.chain != at.chain => {
-                Err(JournalError::corrupt(place, format!("a group {} is there that does not follow", header.group)))
+                Err(JournalError::corrupt(
+                    place,
+                    format!("a group {} is there that does not follow", header.group),
+                ))
             }
             Some(_) | None => Ok(()),
         }
@@ -311,8 +419,9 @@ impl<D: Disk> Scan<'_, D> {
     /// checkpoint is harmless.
     fn ends_before(&self, bytes: &[u8], offset: usize) -> bool {
         let last = headers(self.superblock.tag, bytes, 0).last();
-        let end = last
-            .map_or(format::SEGMENT_HEADER_BYTES, |(at, header)| at + format::group_bytes(header.body_len as usize));
+        let end = last.map_or(format::SEGMENT_HEADER_BYTES, |(at, header)| {
+            at + format::group_bytes(header.body_len as usize)
+        });
         end < offset && is_zero(bytes, end as u64)
     }
 
@@ -322,12 +431,21 @@ impl<D: Disk> Scan<'_, D> {
         let tail = bytes.get(start..).unwrap_or_default();
         let unfinished = format::written_len(tail) as u64;
         if unfinished > 0 {
-            let records = format::decode_header(self.superblock.tag, tail).map(|header| header.records);
-            self.report.cut = Some(Cut { group: at.group, bytes: unfinished, records });
+            let records =
+                format::decode_header(self.superblock.tag, tail).map(|header| header.records);
+            self.report.cut = Some(Cut {
+                group: at.group,
+                bytes: unfinished,
+                records,
+            });
         }
         // After a failed fsync the page cache may hold data that never reached the disk.
         bytes.truncate(if self.superblock.clean { 0 } else { start });
-        Owed { cut_to: at.offset + unfinished, rewrite: bytes, found: None }
+        Owed {
+            cut_to: at.offset + unfinished,
+            rewrite: bytes,
+            found: None,
+        }
     }
 
     /// Returns a prepared, unused segment if it is intact.
@@ -337,21 +455,32 @@ impl<D: Disk> Scan<'_, D> {
         }
         let name = format::segment_name(number);
         let (file, bytes) = load(self.disk, &name)?;
-        let whole =
-            self.check_segment(&name, number, &bytes).is_ok() && is_zero(&bytes, format::SEGMENT_HEADER_BYTES as u64);
+        let whole = self.check_segment(&name, number, &bytes).is_ok()
+            && is_zero(&bytes, format::SEGMENT_HEADER_BYTES as u64);
         if whole {
             let size = bytes.len() as u64;
-            return Ok(Some(Segment { number, size, filled_to: size, file }));
+            return Ok(Some(Segment {
+                number,
+                size,
+                filled_to: size,
+                file,
+            }));
         }
-        self.report.mended.push(format!("the prepared segment {name} was damaged before its use; it is made again"));
-        self.disk.remove(&name).map_err(JournalError::io("removing a damaged spare segment"))?;
+        self.report.mended.push(format!(
+            "the prepared segment {name} was damaged before its use; it is made again"
+        ));
+        self.disk
+            .remove(&name)
+            .map_err(JournalError::io("removing a damaged spare segment"))?;
         Ok(None)
     }
 
     /// Finishes a purge that a crash interrupted.
     fn remove_before(&self, first: u64) -> Result<(), JournalError> {
         for number in self.numbers.range(..first) {
-            self.disk.remove(&format::segment_name(*number)).map_err(JournalError::io("removing an old segment"))?;
+            self.disk
+                .remove(&format::segment_name(*number))
+                .map_err(JournalError::io("removing an old segment"))?;
         }
         Ok(())
     }
@@ -362,7 +491,11 @@ fn is_zero(bytes: &[u8], from: u64) -> bool {
 }
 
 /// Every valid group header at or after `start`, with its offset.
-pub(super) fn headers(tag: u64, bytes: &[u8], start: usize) -> impl Iterator<Item = (usize, format::GroupHeader)> + '_ {
+pub(super) fn headers(
+    tag: u64,
+    bytes: &[u8],
+    start: usize,
+) -> impl Iterator<Item = (usize, format::GroupHeader)> + '_ {
     let first = start.next_multiple_of(format::ALIGN);
 
     // A header starts with its magic, so none starts in the trailing zeros.

@@ -29,14 +29,21 @@ pub struct Salvage {
 /// header.
 pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
     let io = || JournalError::io("reading the damaged journal");
-    let superblock =
-        disk.open(superblock::NAME).ok().and_then(|file| superblock::read(&file).ok()).map(|found| found.superblock);
+    let superblock = disk
+        .open(superblock::NAME)
+        .ok()
+        .and_then(|file| superblock::read(&file).ok())
+        .map(|found| found.superblock);
     let mut groups = BTreeMap::new();
     let mut remnants = BTreeMap::new();
     let mut has_cut_segment = false;
 
-    let numbers: BTreeSet<_> =
-        disk.list().map_err(io())?.iter().filter_map(|it| format::parse_segment_name(it)).collect();
+    let numbers: BTreeSet<_> = disk
+        .list()
+        .map_err(io())?
+        .iter()
+        .filter_map(|it| format::parse_segment_name(it))
+        .collect();
     for number in numbers {
         let file = disk.open(&format::segment_name(number)).map_err(io())?;
         let len = usize::try_from(file.size().map_err(io())?).unwrap_or(usize::MAX);
@@ -52,9 +59,20 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
 
     let first = superblock.map_or(1, |known| known.proven.group);
     let durable = superblock.map_or(0, |known| known.durable_group);
-    let last = groups.last_key_value().map_or(0, |(group, _)| *group).max(durable);
-    let missing = (first..=last).filter(|group| !groups.contains_key(group)).collect();
-    Ok(Salvage { superblock, groups, missing, remnants, has_cut_segment })
+    let last = groups
+        .last_key_value()
+        .map_or(0, |(group, _)| *group)
+        .max(durable);
+    let missing = (first..=last)
+        .filter(|group| !groups.contains_key(group))
+        .collect();
+    Ok(Salvage {
+        superblock,
+        groups,
+        missing,
+        remnants,
+        has_cut_segment,
+    })
 }
 
 fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, remnants: &mut Groups) {
@@ -64,16 +82,25 @@ fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, remnants: &mut Grou
     for (at, header) in recovery::headers(tag, bytes, 0) {
         // The group before this one has lost its header. If more are missing, their records cannot be told apart.
         let body = bytes.get(expected + format::GROUP_HEADER_BYTES..at);
-        if let Some(body) = body.filter(|_| header.group > 1 && !groups.contains_key(&(header.group - 1))) {
-            remnants.entry(header.group - 1).or_insert_with(|| records_in(body));
+        if let Some(body) =
+            body.filter(|_| header.group > 1 && !groups.contains_key(&(header.group - 1)))
+        {
+            remnants
+                .entry(header.group - 1)
+                .or_insert_with(|| records_in(body));
         }
 
         let here = bytes.get(at..).unwrap_or_default();
         let len = format::group_bytes(header.body_len as usize);
         if let Some(group) = format::decode_group(tag, here) {
-            groups.insert(header.group, group.records.iter().map(|record| record.to_vec()).collect());
+            groups.insert(
+                header.group,
+                group.records.iter().map(|record| record.to_vec()).collect(),
+            );
         } else {
-            let body = here.get(format::GROUP_HEADER_BYTES..len.min(here.len())).unwrap_or_default();
+            let body = here
+                .get(format::GROUP_HEADER_BYTES..len.min(here.len()))
+                .unwrap_or_default();
             let mut records = records_in(body);
             records.resize(header.records as usize, Vec::new());
             remnants.insert(header.group, records);
@@ -86,7 +113,9 @@ fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, remnants: &mut Grou
 fn records_in(mut body: &[u8]) -> Vec<Vec<u8>> {
     let mut records = Vec::new();
     while let Some((len, rest)) = body.split_first_chunk::<{ format::RECORD_HEADER_BYTES }>() {
-        let split = rest.split_at_checked(u32::from_le_bytes(*len) as usize).filter(|(record, _)| !record.is_empty());
+        let split = rest
+            .split_at_checked(u32::from_le_bytes(*len) as usize)
+            .filter(|(record, _)| !record.is_empty());
         let (record, rest) = split.unwrap_or_default();
         records.push(record.to_vec());
         body = rest;
@@ -105,7 +134,7 @@ fn tag_of(bytes: &[u8]) -> Option<u64> {
     let u64_at = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
     let first_group = bytes.get(format::SEGMENT_HEADER_BYTES..)?;
 
-    let of_group =
-        u64_at(format::SEGMENT_HEADER_BYTES + 40).filter(|tag| format::decode_header(*tag, first_group).is_some());
+    let of_group = u64_at(format::SEGMENT_HEADER_BYTES + 40)
+        .filter(|tag| format::decode_header(*tag, first_group).is_some());
     of_group.or_else(|| u64_at(8))
 }

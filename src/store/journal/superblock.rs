@@ -74,7 +74,11 @@ pub fn create<D: Disk>(disk: &D, superblock: &Superblock) -> Result<D::File, Jou
 
 /// Writes and syncs slot `first`, then the other, which must be intact. After an error at least one slot is intact, and
 /// `first` is the slot that failed. For a file that was just opened, use [`renew`].
-pub fn write<F: DiskFile>(file: &F, first: &mut u64, superblock: &Superblock) -> Result<(), JournalError> {
+pub fn write<F: DiskFile>(
+    file: &F,
+    first: &mut u64,
+    superblock: &Superblock,
+) -> Result<(), JournalError> {
     for _slot in 0..2 {
         write_slot(file, *first, superblock)?;
         *first = 1 - *first;
@@ -85,15 +89,25 @@ pub fn write<F: DiskFile>(file: &F, first: &mut u64, superblock: &Superblock) ->
 /// Like [`write()`], for a file that was just opened. Its slots may differ, one may be damaged, and after a failed sync
 /// the page cache may hold data that never reached the disk. So this first rewrites the trusted slot unchanged, then
 /// updates the other, and updates the trusted one last. At least one slot is always intact. Retry after `NoSpace`.
-pub fn renew<F: DiskFile>(file: &F, found: &Found, superblock: &Superblock) -> Result<(), JournalError> {
+pub fn renew<F: DiskFile>(
+    file: &F,
+    found: &Found,
+    superblock: &Superblock,
+) -> Result<(), JournalError> {
     write_slot(file, found.slot, &found.superblock)?;
     write_slot(file, 1 - found.slot, superblock)?;
     write_slot(file, found.slot, superblock)
 }
 
-fn write_slot<F: DiskFile>(file: &F, slot: u64, superblock: &Superblock) -> Result<(), JournalError> {
-    disk::write_all_at(file, &superblock.encode(), slot * SLOT_BYTES as u64).map_err(log::refused_or_poisoned)?;
-    file.sync_data().map_err(|source| JournalError::Poisoned { source })
+fn write_slot<F: DiskFile>(
+    file: &F,
+    slot: u64,
+    superblock: &Superblock,
+) -> Result<(), JournalError> {
+    disk::write_all_at(file, &superblock.encode(), slot * SLOT_BYTES as u64)
+        .map_err(log::refused_or_poisoned)?;
+    file.sync_data()
+        .map_err(|source| JournalError::Poisoned { source })
 }
 
 #[derive(Debug)]
@@ -109,11 +123,17 @@ pub struct Found {
 /// Reads both slots and returns the newer one. Fails with `Corrupt` if neither is intact or the file has the wrong
 /// size.
 pub fn read<F: DiskFile>(file: &F) -> Result<Found, JournalError> {
-    let len = file.size().map_err(JournalError::io("reading the superblock"))?;
+    let len = file
+        .size()
+        .map_err(JournalError::io("reading the superblock"))?;
     if len != 2 * SLOT_BYTES as u64 {
-        return Err(JournalError::corrupt(NAME, format!("it has {len} bytes instead of {}", 2 * SLOT_BYTES)));
+        return Err(JournalError::corrupt(
+            NAME,
+            format!("it has {len} bytes instead of {}", 2 * SLOT_BYTES),
+        ));
     }
-    let bytes = disk::read_exact_at(file, 0, 2 * SLOT_BYTES).map_err(JournalError::io("reading the superblock"))?;
+    let bytes = disk::read_exact_at(file, 0, 2 * SLOT_BYTES)
+        .map_err(JournalError::io("reading the superblock"))?;
     let (first, second) = bytes.split_at(SLOT_BYTES);
     let (superblock, slot, wrong) = match (Superblock::decode(first), Superblock::decode(second)) {
         (Some(a), Some(b)) if a == b => (a, 0, None),
@@ -123,5 +143,9 @@ pub fn read<F: DiskFile>(file: &F) -> Result<Found, JournalError> {
         (None, Some(one)) => (one, 1, Some("first copy was damaged")),
         (None, None) => return Err(JournalError::corrupt(NAME, "both copies are damaged")),
     };
-    Ok(Found { superblock, slot, mended: wrong.map(|wrong| format!("the superblock's {wrong}; it is renewed")) })
+    Ok(Found {
+        superblock,
+        slot,
+        mended: wrong.map(|wrong| format!("the superblock's {wrong}; it is renewed")),
+    })
 }

@@ -36,7 +36,12 @@ impl Opened {
 }
 
 fn birth(tag: u64) -> Birth {
-    Birth { cluster: ClusterId(7), node: NodeId(9), generation: 0, tag }
+    Birth {
+        cluster: ClusterId(7),
+        node: NodeId(9),
+        generation: 0,
+        tag,
+    }
 }
 
 /// Opens what is there; makes a journal where nothing is.
@@ -47,7 +52,11 @@ fn open(disk: &MemoryDisk, sizes: Sizes) -> Result<Opened, JournalError> {
         Ok(())
     };
     let (log, report) = recovery::open(Arc::new(disk.clone()), sizes, Some(birth(TAG)), replay)?;
-    Ok(Opened { log, report, groups })
+    Ok(Opened {
+        log,
+        report,
+        groups,
+    })
 }
 
 /// Appends and syncs one group.

@@ -151,7 +151,12 @@ pub struct Journal<D: Disk> {
 pub type OnPoison = Box<dyn FnOnce(&JournalError) + Send>;
 
 impl<D: Disk> Journal<D> {
-    pub fn spawn(name: &str, log: Log<D>, follower: impl Follower, on_poison: OnPoison) -> std::io::Result<Self> {
+    pub fn spawn(
+        name: &str,
+        log: Log<D>,
+        follower: impl Follower,
+        on_poison: OnPoison,
+    ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue {
                 waiting: VecDeque::new(),
@@ -173,16 +178,27 @@ impl<D: Disk> Journal<D> {
         });
         let record_bytes_max = log.record_bytes_max().min(MERGED_BYTES_MAX);
         let writer = threads::spawn(name, log, &shared, follower, on_poison)?;
-        Ok(Self { record_bytes_max, shared, writer: Mutex::new(Some(writer)) })
+        Ok(Self {
+            record_bytes_max,
+            shared,
+            writer: Mutex::new(Some(writer)),
+        })
     }
 
     /// Queues a record and returns its sequence. `ack` receives the outcome.
-    pub fn submit(&self, record: impl Into<RecordBytes>, ack: Ack) -> Result<Sequence, NotSubmitted> {
+    pub fn submit(
+        &self,
+        record: impl Into<RecordBytes>,
+        ack: Ack,
+    ) -> Result<Sequence, NotSubmitted> {
         self.submit_all([(record.into(), ack)])
     }
 
     /// Queues all of these records in order, or none. Returns the sequence of the last.
-    pub fn submit_all<const N: usize>(&self, records: [(RecordBytes, Ack); N]) -> Result<Sequence, NotSubmitted> {
+    pub fn submit_all<const N: usize>(
+        &self,
+        records: [(RecordBytes, Ack); N],
+    ) -> Result<Sequence, NotSubmitted> {
         let lengths = records.each_ref().map(|(record, _)| record.len());
         if let Some(len) = lengths.into_iter().find(|len| *len > self.record_bytes_max) {
             return Err(NotSubmitted::TooLarge { len });
@@ -198,7 +214,9 @@ impl<D: Disk> Journal<D> {
         queue.bytes += bytes;
         queue.next_sequence += N as u64;
         let sequence = queue.next_sequence - 1;
-        records.into_iter().for_each(|(record, ack)| queue.waiting.push_back(Pending { record, ack }));
+        records
+            .into_iter()
+            .for_each(|(record, ack)| queue.waiting.push_back(Pending { record, ack }));
         if !IS_GATHERING.get() {
             self.shared.wake_if_enough(queue);
         }
@@ -222,7 +240,12 @@ impl<D: Disk> Journal<D> {
 
     /// Ends a pause. Returns false if its deadline had already ended it.
     pub fn resume(&self, id: u64) -> bool {
-        let ended = self.shared.lock().pauses.extract_if(.., |(known, _)| *known == id).last();
+        let ended = self
+            .shared
+            .lock()
+            .pauses
+            .extract_if(.., |(known, _)| *known == id)
+            .last();
         let was_paused = ended.is_some_and(|(_, deadline)| time::mono() < deadline);
         self.shared.wake.notify_one();
         was_paused

@@ -31,7 +31,15 @@ pub struct Block {
 impl Block {
     /// An empty block.
     pub fn at(offset: u32) -> Self {
-        Self { offset, bytes: 0, lines: 0, levels: 0, stamp_min: u64::MAX, stamp_max: 0, marks: 0 }
+        Self {
+            offset,
+            bytes: 0,
+            lines: 0,
+            levels: 0,
+            stamp_min: u64::MAX,
+            stamp_max: 0,
+            marks: 0,
+        }
     }
 
     pub fn end(&self) -> u32 {
@@ -40,7 +48,9 @@ impl Block {
 
     /// `mark` is `None` for an unreadable line.
     pub fn add(&mut self, bytes: usize, mark: Option<&Mark>) {
-        self.bytes = self.bytes.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
+        self.bytes = self
+            .bytes
+            .saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
         self.lines = self.lines.saturating_add(1);
         if let Some(mark) = mark {
             self.levels |= level_bit(mark.level);
@@ -72,8 +82,16 @@ impl Block {
         if checksum::crc32c(&[body]).to_le_bytes() != crc {
             return None;
         }
-        let four = |from: usize| Some(u32::from_le_bytes(body.get(from..from + 4)?.try_into().ok()?));
-        let eight = |from: usize| Some(u64::from_le_bytes(body.get(from..from + 8)?.try_into().ok()?));
+        let four = |from: usize| {
+            Some(u32::from_le_bytes(
+                body.get(from..from + 4)?.try_into().ok()?,
+            ))
+        };
+        let eight = |from: usize| {
+            Some(u64::from_le_bytes(
+                body.get(from..from + 8)?.try_into().ok()?,
+            ))
+        };
         let marks = u128::from_le_bytes(body.get(40..56)?.try_into().ok()?);
         Some(Self {
             offset: four(0)?,
@@ -92,7 +110,11 @@ pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut end = 0;
     for entry in bytes.as_chunks::<ENTRY_BYTES>().0 {
-        let Some(block) = Block::decode(entry).filter(|block| block.offset == end && block.bytes > 0) else { break };
+        let Some(block) =
+            Block::decode(entry).filter(|block| block.offset == end && block.bytes > 0)
+        else {
+            break;
+        };
         if u64::from(block.end()) > segment_bytes {
             break;
         }

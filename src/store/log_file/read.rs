@@ -9,7 +9,9 @@ use std::{fs, io};
 use crate::disk::{DiskFile, read_exact_at};
 use crate::log_file::block::Block;
 use crate::log_file::{Mark, ReadMark, block, index_path, log_path};
-use ringfort_base::limits::{LOG_BLOCK_BYTES, LOG_LINE_BYTES_MAX, LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES_MAX};
+use ringfort_base::limits::{
+    LOG_BLOCK_BYTES, LOG_LINE_BYTES_MAX, LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES_MAX,
+};
 use ringfort_base::time;
 
 #[derive(Debug, Clone)]
@@ -108,8 +110,10 @@ impl Page {
         lines.append(&mut self.lines);
         lines.sort_by_key(|line| line.mark.stamp);
         self.bytes = 0;
-        while !self.is_full(&Want { deadline: None, ..*want })
-            && let Some(line) = lines.pop()
+        while !self.is_full(&Want {
+            deadline: None,
+            ..*want
+        }) && let Some(line) = lines.pop()
         {
             self.bytes += line.bytes.len();
             self.reached = line.mark.stamp;
@@ -118,8 +122,13 @@ impl Page {
     }
 
     fn is_full(&self, want: &Want) -> bool {
-        let late = || want.deadline.is_some_and(|deadline| time::mono() >= deadline);
-        self.lines.len() >= want.lines_max || (!self.lines.is_empty() && self.bytes >= want.bytes_max) || late()
+        let late = || {
+            want.deadline
+                .is_some_and(|deadline| time::mono() >= deadline)
+        };
+        self.lines.len() >= want.lines_max
+            || (!self.lines.is_empty() && self.bytes >= want.bytes_max)
+            || late()
     }
 }
 
@@ -138,7 +147,9 @@ impl Reader {
                 page.missed = from < first;
                 page.next = from.max(first);
                 // Start with the segment that contains the position.
-                let begin = bases.partition_point(|base| *base <= from).saturating_sub(1);
+                let begin = bases
+                    .partition_point(|base| *base <= from)
+                    .saturating_sub(1);
                 for base in bases.get(begin..).unwrap_or_default() {
                     if !self.forward(*base, want, sieve, &mut page)? {
                         return Ok(page);
@@ -166,11 +177,21 @@ impl Reader {
         let mut before = page.next;
         let mut ended = page.ended;
         // A page that only ran out of time keeps its position.
-        while !ended && page.is_full(&Want { deadline: None, ..*want }) {
-            let Some(lowest) = page.lines.iter().map(|line| line.mark.stamp).min() else { break };
+        while !ended
+            && page.is_full(&Want {
+                deadline: None,
+                ..*want
+            })
+        {
+            let Some(lowest) = page.lines.iter().map(|line| line.mark.stamp).min() else {
+                break;
+            };
             page.reached = lowest;
             // In a log that is in order, the index answers this.
-            let higher = Want { since: lowest.saturating_add(1), ..*want };
+            let higher = Want {
+                since: lowest.saturating_add(1),
+                ..*want
+            };
             let more = self.page(ReadFrom::Before(before), &higher, sieve)?;
             if more.lines.is_empty() {
                 break;
@@ -183,7 +204,10 @@ impl Reader {
 
     /// The last lines, oldest first.
     pub fn tail(&self, lines_max: usize) -> io::Result<Vec<Line>> {
-        let want = Want { lines_max, ..Want::default() };
+        let want = Want {
+            lines_max,
+            ..Want::default()
+        };
         let mut page = self.page(ReadFrom::Before(u64::MAX), &want, &Everything)?;
         page.lines.reverse();
         Ok(page.lines)
@@ -191,20 +215,35 @@ impl Reader {
 
     /// The position after the last line, including a torn one.
     pub fn end(&self) -> io::Result<u64> {
-        let Some(last) = bases(&self.dir)?.pop() else { return Ok(0) };
+        let Some(last) = bases(&self.dir)?.pop() else {
+            return Ok(0);
+        };
         let bytes = fs::metadata(log_path(&self.dir, last)).map_or(0, |metadata| metadata.len());
         Ok(last.saturating_add(bytes))
     }
 
     /// Bytes of lines in the log.
     pub fn bytes(&self) -> io::Result<u64> {
-        let sizes = bases(&self.dir)?.into_iter().map(|base| fs::metadata(log_path(&self.dir, base)));
-        Ok(sizes.filter_map(Result::ok).map(|metadata| metadata.len()).sum())
+        let sizes = bases(&self.dir)?
+            .into_iter()
+            .map(|base| fs::metadata(log_path(&self.dir, base)));
+        Ok(sizes
+            .filter_map(Result::ok)
+            .map(|metadata| metadata.len())
+            .sum())
     }
 
     /// Scans a segment. Returns whether to continue with the next.
-    fn forward(&self, base: u64, want: &Want, sieve: &dyn LineFilter, page: &mut Page) -> io::Result<bool> {
-        let Some((log, blocks)) = self.segment(base)? else { return Ok(true) };
+    fn forward(
+        &self,
+        base: u64,
+        want: &Want,
+        sieve: &dyn LineFilter,
+        page: &mut Page,
+    ) -> io::Result<bool> {
+        let Some((log, blocks)) = self.segment(base)? else {
+            return Ok(true);
+        };
         for block in blocks {
             if base + u64::from(block.end()) <= page.next {
                 continue;
@@ -224,14 +263,26 @@ impl Reader {
                     page.next = at + line.len() as u64 + 1;
                 }
             }
-            page.reached = if block.stamp_max > 0 { block.stamp_max } else { page.reached };
+            page.reached = if block.stamp_max > 0 {
+                block.stamp_max
+            } else {
+                page.reached
+            };
             page.next = base + u64::from(block.end());
         }
         Ok(true)
     }
 
-    fn backward(&self, base: u64, want: &Want, sieve: &dyn LineFilter, page: &mut Page) -> io::Result<bool> {
-        let Some((log, blocks)) = self.segment(base)? else { return Ok(true) };
+    fn backward(
+        &self,
+        base: u64,
+        want: &Want,
+        sieve: &dyn LineFilter,
+        page: &mut Page,
+    ) -> io::Result<bool> {
+        let Some((log, blocks)) = self.segment(base)? else {
+            return Ok(true);
+        };
         for block in blocks.into_iter().rev() {
             if base + u64::from(block.offset) >= page.next {
                 continue;
@@ -240,7 +291,8 @@ impl Reader {
                 return Ok(false);
             }
             if let Some(bytes) = self.read_block(&log, &block, want, sieve)? {
-                let found: Vec<(u64, &[u8])> = lines(base + u64::from(block.offset), &bytes).collect();
+                let found: Vec<(u64, &[u8])> =
+                    lines(base + u64::from(block.offset), &bytes).collect();
                 for (at, line) in found.into_iter().rev() {
                     if at >= page.next {
                         continue;
@@ -252,13 +304,24 @@ impl Reader {
                     page.next = at;
                 }
             }
-            page.reached = if block.stamp_min < u64::MAX { block.stamp_min } else { page.reached };
+            page.reached = if block.stamp_min < u64::MAX {
+                block.stamp_min
+            } else {
+                page.reached
+            };
             page.next = base + u64::from(block.offset);
         }
         Ok(true)
     }
 
-    fn take(&self, position: u64, line: &[u8], want: &Want, sieve: &dyn LineFilter, page: &mut Page) {
+    fn take(
+        &self,
+        position: u64,
+        line: &[u8],
+        want: &Want,
+        sieve: &dyn LineFilter,
+        page: &mut Page,
+    ) {
         let Some(mark) = (self.read)(line) else {
             page.damaged += 1;
             return;
@@ -268,7 +331,11 @@ impl Reader {
             && mark.marks & want.marks == want.marks;
         if wanted && sieve.takes(line) {
             page.bytes += line.len();
-            page.lines.push(Line { position, mark, bytes: line.to_vec() });
+            page.lines.push(Line {
+                position,
+                mark,
+                bytes: line.to_vec(),
+            });
         }
         page.reached = mark.stamp;
     }
@@ -308,7 +375,8 @@ fn may_hold(block: &Block, want: &Want) -> bool {
     };
     // A block with only damaged lines has no level. It is read so that they are counted.
     let level = block.levels & levels != 0 || block.levels == 0;
-    let time = block.levels == 0 || (block.stamp_min <= want.until && block.stamp_max >= want.since);
+    let time =
+        block.levels == 0 || (block.stamp_min <= want.until && block.stamp_max >= want.since);
     level && time && (block.marks & want.marks == want.marks || block.levels == 0)
 }
 
@@ -332,7 +400,10 @@ pub fn bases(dir: &Path) -> io::Result<Vec<u64>> {
     let mut bases = Vec::new();
     for entry in entries {
         let name = entry?.file_name();
-        let base = name.to_str().and_then(|name| name.strip_suffix(".log")).filter(|name| name.len() == 20);
+        let base = name
+            .to_str()
+            .and_then(|name| name.strip_suffix(".log"))
+            .filter(|name| name.len() == 20);
         bases.extend(base.and_then(|base| base.parse::<u64>().ok()));
     }
     bases.sort_unstable();
@@ -344,7 +415,11 @@ pub fn known_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
     // Do not load a file that is too large to be this segment's index.
     let path = index_path(dir, base);
     let fits = fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= segment_bytes.max(1) * 2);
-    let bytes = if fits { fs::read(path).unwrap_or_default() } else { Vec::new() };
+    let bytes = if fits {
+        fs::read(path).unwrap_or_default()
+    } else {
+        Vec::new()
+    };
     block::decode_all(&bytes, segment_bytes)
 }
 
@@ -355,7 +430,10 @@ fn known_or_found(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
     let mut blocks = known_blocks(dir, base, size);
     let mut at = blocks.last().map_or(0, Block::end);
     while let Some(bytes) = next_block(log, at, size)? {
-        blocks.push(Block { bytes, ..Block::at(at) });
+        blocks.push(Block {
+            bytes,
+            ..Block::at(at)
+        });
         at = at.saturating_add(bytes);
     }
     Ok(blocks)
@@ -388,7 +466,12 @@ fn next_block(log: &File, at: u32, size: u64) -> io::Result<Option<u32>> {
         }
     }
     bytes.truncate(filled);
-    let whole = bytes.iter().rposition(|byte| *byte == b'\n').map(|last| last + 1);
+    let whole = bytes
+        .iter()
+        .rposition(|byte| *byte == b'\n')
+        .map(|last| last + 1);
     let found = whole.or_else(|| (filled > LOG_LINE_BYTES_MAX).then_some(filled));
-    Ok(found.and_then(|bytes| u32::try_from(bytes).ok()).filter(|bytes| *bytes > 0))
+    Ok(found
+        .and_then(|bytes| u32::try_from(bytes).ok())
+        .filter(|bytes| *bytes > 0))
 }

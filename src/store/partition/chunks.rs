@@ -18,7 +18,9 @@ impl DiskStore {
     /// Keeps the large objects of these buckets out of the tree. Releases before 0.5.0 cannot read them there. Returns the
     /// buckets that need a collection.
     pub fn separate_buckets(&self, wanted: &BTreeSet<BucketId>) -> Vec<BucketId> {
-        self.shared.index.set_chunk_buckets(wanted, self.is_short_of_space())
+        self.shared
+            .index
+            .set_chunk_buckets(wanted, self.is_short_of_space())
     }
 
     /// Only one collection may run at a time.
@@ -26,12 +28,18 @@ impl DiskStore {
         self.shared.index.begin_collection(bucket, wanted)
     }
 
-    pub fn collect_page(&self, mut collection: Collection, room: DiskSpace) -> Result<Collected, StoreError> {
+    pub fn collect_page(
+        &self,
+        mut collection: Collection,
+        room: DiskSpace,
+    ) -> Result<Collected, StoreError> {
         let index = &self.shared.index;
         match index.collect_page(&mut collection, room)? {
             Step::Moves(moves) if moves.is_empty() => Ok(Collected::Page(collection)),
             Step::Moves(moves) => {
-                self.shared.summaries.rearrange(index, || index.relocate(&moves))?;
+                self.shared
+                    .summaries
+                    .rearrange(index, || index.relocate(&moves))?;
                 self.progress.wake();
                 Ok(Collected::Page(collection))
             }
@@ -40,7 +48,11 @@ impl DiskStore {
                     self.progress.force_checkpoint();
                 }
                 collection.check_damage()?;
-                Ok(if collection.is_incomplete() { Collected::Partly } else { Collected::All })
+                Ok(if collection.is_incomplete() {
+                    Collected::Partly
+                } else {
+                    Collected::All
+                })
             }
         }
     }

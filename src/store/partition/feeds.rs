@@ -46,7 +46,9 @@ impl Feeds {
         self.forget_unpolled(&mut all);
         for record in records {
             // A removal changes no value: the key has moved to other owners, or was dead long before.
-            let Some(Record::Object { key, .. }) = record::decode(record) else { continue };
+            let Some(Record::Object { key, .. }) = record::decode(record) else {
+                continue;
+            };
             let key = IndexKey::of_record(key);
             if let Some((feed, more)) = all.get_mut(&key.bucket()) {
                 feed.push(Blob(key.user_key().to_vec().into()));
@@ -72,7 +74,11 @@ impl Feeds {
             let mut page = self.poll(bucket, OWN, Some(all.next))?;
             may_have_more = !page.keys.is_empty();
             all.keys.append(&mut page.keys);
-            all = Polled { keys: all.keys, has_gap: all.has_gap || page.has_gap, ..page };
+            all = Polled {
+                keys: all.keys,
+                has_gap: all.has_gap || page.has_gap,
+                ..page
+            };
         }
         Some(all)
     }
@@ -82,14 +88,24 @@ impl Feeds {
         let mut all = self.all.lock();
         if !all.contains_key(&bucket) {
             self.forget_unpolled(&mut all);
-            let watched = all.values().filter(|(feed, _)| feed.has_other_pollers_than(OWN)).count();
-            let id = rng::nonzero_u64().ok().filter(|_| watched < FEEDS_MAX || poller == OWN)?;
+            let watched = all
+                .values()
+                .filter(|(feed, _)| feed.has_other_pollers_than(OWN))
+                .count();
+            let id = rng::nonzero_u64()
+                .ok()
+                .filter(|_| watched < FEEDS_MAX || poller == OWN)?;
             all.insert(bucket, (Feed::new(id), watch::Sender::new(())));
             self.is_used.store(true, Ordering::SeqCst);
         }
         let (feed, more) = all.get_mut(&bucket)?;
         let (keys, next, has_gap) = feed.poll(poller, after, SteadyTime::now().as_millis());
-        Some(Polled { keys, next, has_gap, more: more.subscribe() })
+        Some(Polled {
+            keys,
+            next,
+            has_gap,
+            more: more.subscribe(),
+        })
     }
 }
 
@@ -101,6 +117,11 @@ mod tests {
     fn queues_use_no_place_of_a_watch() {
         let feeds = Feeds::default();
         assert!((0..300).all(|queue| feeds.drain(BucketId(queue), None).is_some()));
-        assert_eq!((300..600).filter_map(|bucket| feeds.poll(BucketId(bucket), NodeId(1), None)).count(), FEEDS_MAX);
+        assert_eq!(
+            (300..600)
+                .filter_map(|bucket| feeds.poll(BucketId(bucket), NodeId(1), None))
+                .count(),
+            FEEDS_MAX
+        );
     }
 }

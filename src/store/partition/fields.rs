@@ -68,7 +68,11 @@ fn row(id: u64, position: &[u8]) -> Vec<u8> {
 impl Fields {
     /// The partitions in which an index is built.
     pub fn built(&self, index: &index::Index) -> Partitions {
-        self.built.lock().get(&index.id()).map(|(_, built)| *built).unwrap_or_default()
+        self.built
+            .lock()
+            .get(&index.id())
+            .map(|(_, built)| *built)
+            .unwrap_or_default()
     }
 
     pub fn failure(&self) -> Option<String> {
@@ -87,13 +91,24 @@ impl Fields {
             return record.len();
         }
 
-        let elements = record.iter().filter(|byte| **byte == b',').take(index::ELEMENTS_MAX).count();
-        let row_bytes = if elements < CHARGED_ELEMENTS_MIN { 0 } else { ROW_CHARGE_BYTES + key.as_bytes().len() / 8 };
+        let elements = record
+            .iter()
+            .filter(|byte| **byte == b',')
+            .take(index::ELEMENTS_MAX)
+            .count();
+        let row_bytes = if elements < CHARGED_ELEMENTS_MIN {
+            0
+        } else {
+            ROW_CHARGE_BYTES + key.as_bytes().len() / 8
+        };
         record.len().max(elements * row_bytes)
     }
 
     pub(super) fn table_checks(&self) -> Vec<TableCheck> {
-        self.tree.read().as_ref().map_or_else(Vec::new, |tree| tree.table_checks(&[], &END_OF_KEYS))
+        self.tree
+            .read()
+            .as_ref()
+            .map_or_else(Vec::new, |tree| tree.table_checks(&[], &END_OF_KEYS))
     }
 
     /// Has the indexer build the tree again.
@@ -104,11 +119,18 @@ impl Fields {
 
     /// Bytes on disk.
     pub fn bytes(&self) -> u64 {
-        self.tree.try_read().and_then(|tree| tree.as_ref().map(Index::bytes)).unwrap_or(0)
+        self.tree
+            .try_read()
+            .and_then(|tree| tree.as_ref().map(Index::bytes))
+            .unwrap_or(0)
     }
 
     pub(super) fn set_short_of_space(&self, is_short: bool) {
-        self.tree.try_read().iter().flat_map(|tree| tree.as_ref()).for_each(|tree| tree.set_short_of_space(is_short));
+        self.tree
+            .try_read()
+            .iter()
+            .flat_map(|tree| tree.as_ref())
+            .for_each(|tree| tree.set_short_of_space(is_short));
     }
 }
 
@@ -121,13 +143,19 @@ fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
     let to = row(id, &search.span.to.0);
     let mut visit = |row: &[u8], partition: &[u8]| {
         let position = row.get(size_of::<u64>()..).unwrap_or_default();
-        let is_asked = partition.first().is_some_and(|partition| search.partitions.contains(PartitionId(*partition)));
-        if is_asked && index::key_of(position).is_some_and(|key| key.starts_with(&search.prefix.0)) {
+        let is_asked = partition
+            .first()
+            .is_some_and(|partition| search.partitions.contains(PartitionId(*partition)));
+        if is_asked && index::key_of(position).is_some_and(|key| key.starts_with(&search.prefix.0))
+        {
             found.positions.push(Blob(position.to_vec().into()));
             bytes += position.len();
         }
         looked_at += 1;
-        if found.positions.len() < search.limit as usize && looked_at < LOOKED_AT_MAX && bytes < ANSWER_BYTES_MAX {
+        if found.positions.len() < search.limit as usize
+            && looked_at < LOOKED_AT_MAX
+            && bytes < ANSWER_BYTES_MAX
+        {
             return ControlFlow::Continue(());
         }
         found.reached = Some(Blob(position.to_vec().into()));
@@ -161,9 +189,17 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Returns the next matching positions, for the objects that the main index held when the search began. Blocks.
     pub fn search(&self, search: &Search) -> IndexResponse {
         let bucket = search.index.bucket;
-        let is_lost = |partition: &PartitionId| self.shared.gaps.affects(*partition, bucket, Leaves::ALL, [None, None]);
+        let is_lost = |partition: &PartitionId| {
+            self.shared
+                .gaps
+                .affects(*partition, bucket, Leaves::ALL, [None, None])
+        };
         let lost: Partitions = search.partitions.iter().filter(is_lost).collect();
-        if lost.is_empty() { self.search_despite_gaps(search) } else { IndexResponse::Without(lost) }
+        if lost.is_empty() {
+            self.search_despite_gaps(search)
+        } else {
+            IndexResponse::Without(lost)
+        }
     }
 
     /// Like [`Self::search`], but the result may lack lost keys, or name them.
@@ -171,8 +207,16 @@ impl<D: Disk, I: Index> Store<D, I> {
         let fields = &self.shared.fields;
         let tree = fields.tree.read();
         let built = fields.built(&search.index);
-        let unbuilt: Partitions = search.partitions.iter().filter(|partition| !built.contains(*partition)).collect();
-        let Some(found) = tree.as_ref().filter(|_| unbuilt.is_empty()).map(|tree| scan(tree, search)) else {
+        let unbuilt: Partitions = search
+            .partitions
+            .iter()
+            .filter(|partition| !built.contains(*partition))
+            .collect();
+        let Some(found) = tree
+            .as_ref()
+            .filter(|_| unbuilt.is_empty())
+            .map(|tree| scan(tree, search))
+        else {
             return IndexResponse::Building(unbuilt);
         };
         // The indexer takes an index out of `built` before it removes a row.

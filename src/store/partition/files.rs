@@ -25,8 +25,15 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub fn files(&self, journal: &Path) -> Needed {
         let segments = self.journal().needed().segments().map(format::segment_name);
         let named = [superblock::NAME, marks::NAME].map(str::to_owned);
-        let journal = named.into_iter().chain(segments).map(|name| journal.join(name)).collect();
-        Needed { journal, index: self.shared.index.files().into_iter().collect() }
+        let journal = named
+            .into_iter()
+            .chain(segments)
+            .map(|name| journal.join(name))
+            .collect();
+        Needed {
+            journal,
+            index: self.shared.index.files().into_iter().collect(),
+        }
     }
 
     /// While set, the store refuses writes from devices and other nodes, because the next start would not find them.

@@ -98,7 +98,9 @@ impl Progress {
 
     /// How long the current step has taken.
     pub fn busy_for(&self) -> Duration {
-        self.lock().busy_since.map_or(Duration::ZERO, |since| time::mono().saturating_duration_since(since))
+        self.lock().busy_since.map_or(Duration::ZERO, |since| {
+            time::mono().saturating_duration_since(since)
+        })
     }
 
     pub fn failure(&self) -> Option<Failure> {
@@ -111,7 +113,9 @@ impl Progress {
         let mut queue = self.lock();
         while queue.applied < sequence {
             if let Some(failure) = &queue.failed {
-                return Err(IndexError::Io { detail: failure.reason.clone() });
+                return Err(IndexError::Io {
+                    detail: failure.reason.clone(),
+                });
             }
             let left = deadline.saturating_duration_since(time::mono());
             if left.is_zero() {
@@ -181,7 +185,13 @@ impl<I: Index> writer::Follower for Follower<I> {
                 return;
             }
         } else {
-            queue.batches.push_back(Batch { records, bytes, last, behind, due: time::mono() + INDEX_BATCH_DELAY });
+            queue.batches.push_back(Batch {
+                records,
+                bytes,
+                last,
+                behind,
+                due: time::mono() + INDEX_BATCH_DELAY,
+            });
         }
         self.progress.work.notify_one();
     }
@@ -189,16 +199,20 @@ impl<I: Index> writer::Follower for Follower<I> {
     fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
         // Keep older versions of the same key, which may be durable but not yet in the index.
         let before = last - records.len() as u64;
-        let changes =
-            records.iter().any(|record| record::decode(record).is_some_and(|record| record.change().is_some()));
+        let changes = records
+            .iter()
+            .any(|record| record::decode(record).is_some_and(|record| record.change().is_some()));
         if changes {
             self.shared.burnt.store(true, Ordering::Release);
         }
         for record in records {
             if let Some((key, _)) = record::decode(record).as_ref().and_then(Record::change) {
-                forget(&self.shared, &IndexKey::of_record(key), Reason::Refused, |sequence| {
-                    before < sequence && sequence <= last
-                });
+                forget(
+                    &self.shared,
+                    &IndexKey::of_record(key),
+                    Reason::Refused,
+                    |sequence| before < sequence && sequence <= last,
+                );
             }
         }
     }
@@ -218,13 +232,23 @@ enum Reason {
 fn forget<I>(shared: &Shared<I>, key: &IndexKey, reason: Reason, gone: impl Fn(Sequence) -> bool) {
     let partition = &mut *shared.lock(key.partition());
     if let Some(entries) = partition.overlay.get_mut(key) {
-        let newest = entries.iter().rev().find(|entry| gone(entry.sequence)).map(|entry| entry.object.clone());
+        let newest = entries
+            .iter()
+            .rev()
+            .find(|entry| gone(entry.sequence))
+            .map(|entry| entry.object.clone());
         if let (Reason::Applied, Some(object)) = (reason, newest) {
             partition.applied += 1;
             partition.recent.put(key, object);
         }
-        let charged_bytes = entries.iter().filter(|entry| gone(entry.sequence)).map(|entry| entry.charged_bytes).sum();
-        shared.overlay_bytes.fetch_sub(charged_bytes, Ordering::Relaxed);
+        let charged_bytes = entries
+            .iter()
+            .filter(|entry| gone(entry.sequence))
+            .map(|entry| entry.charged_bytes)
+            .sum();
+        shared
+            .overlay_bytes
+            .fetch_sub(charged_bytes, Ordering::Relaxed);
         entries.retain(|entry| !gone(entry.sequence));
         if entries.is_empty() {
             partition.overlay.remove(key);
@@ -274,14 +298,19 @@ impl<I: Index> IndexWriter<I> {
             self.progress.lock().busy_since = Some(time::mono());
             let ended = matches!(work, Work::End);
             let done = catch_unwind(AssertUnwindSafe(|| self.step(work)));
-            let done =
-                done.unwrap_or_else(|_reported| Err(IndexError::Io { detail: "the storage engine panicked".into() }));
+            let done = done.unwrap_or_else(|_reported| {
+                Err(IndexError::Io {
+                    detail: "the storage engine panicked".into(),
+                })
+            });
             let mut queue = self.progress.lock();
             queue.busy_since = None;
             if let Err(error) = &done {
                 tracing::error!(%error, "the index does not follow; reads go on, the journal keeps what it misses");
-                queue.failed =
-                    Some(Failure { reason: error.to_string(), full: matches!(error, IndexError::Full { .. }) });
+                queue.failed = Some(Failure {
+                    reason: error.to_string(),
+                    full: matches!(error, IndexError::Full { .. }),
+                });
             }
             if ended || done.is_err() {
                 queue.ended = true;
@@ -308,13 +337,16 @@ impl<I: Index> IndexWriter<I> {
     }
 
     fn is_worth_a_checkpoint(&self) -> bool {
-        let bytes = self.bytes_since_proof + self.shared.summaries.freed_bytes() + self.fields.unflushed_bytes();
+        let bytes = self.bytes_since_proof
+            + self.shared.summaries.freed_bytes()
+            + self.fields.unflushed_bytes();
         let is_short = self.shared.is_short_of_space.load(Ordering::Relaxed);
         self.is_unproven() && (bytes >= WORTHWHILE_BYTES || is_short || self.is_first_proof)
     }
 
     fn are_removals_due(&self) -> bool {
-        self.shared.summaries.freed_bytes() >= WORTHWHILE_BYTES && self.proven_at.elapsed() >= REMOVALS_FLUSHED_WITHIN
+        self.shared.summaries.freed_bytes() >= WORTHWHILE_BYTES
+            && self.proven_at.elapsed() >= REMOVALS_FLUSHED_WITHIN
     }
 
     fn next_work(&self) -> Work {
@@ -322,16 +354,23 @@ impl<I: Index> IndexWriter<I> {
         loop {
             let applied = queue.applied;
             if !queue.held
-                && ((queue.settle_wanted.take_if(|up_to| *up_to <= applied).is_some() && self.is_unproven())
+                && ((queue
+                    .settle_wanted
+                    .take_if(|up_to| *up_to <= applied)
+                    .is_some()
+                    && self.is_unproven())
                     || std::mem::take(&mut queue.is_forced)
-                    || self.bytes_since_proof.max(self.fields.unflushed_bytes()) >= CHECKPOINT_BYTES
+                    || self.bytes_since_proof.max(self.fields.unflushed_bytes())
+                        >= CHECKPOINT_BYTES
                     || self.are_removals_due())
             {
                 return Work::Settle;
             }
-            let is_urgent = queue.wanted > queue.applied || queue.settle_wanted.is_some() || queue.closed;
-            if let Some(batch) =
-                queue.batches.pop_front_if(|batch| is_urgent || batch.is_full() || batch.due <= time::mono())
+            let is_urgent =
+                queue.wanted > queue.applied || queue.settle_wanted.is_some() || queue.closed;
+            if let Some(batch) = queue
+                .batches
+                .pop_front_if(|batch| is_urgent || batch.is_full() || batch.due <= time::mono())
             {
                 return Work::Apply(batch);
             }
@@ -368,7 +407,12 @@ impl<I: Index> IndexWriter<I> {
 
         // The rows of one batch can take longer than the watchdog allows for a step.
         let on_progress = || self.progress.lock().busy_since = Some(time::mono());
-        self.fields.follow(&self.shared.index, &Change::all_of(&changes), false, &on_progress)?;
+        self.fields.follow(
+            &self.shared.index,
+            &Change::all_of(&changes),
+            false,
+            &on_progress,
+        )?;
         self.shared.summaries.apply(
             &self.shared.index,
             &changes,
@@ -378,7 +422,12 @@ impl<I: Index> IndexWriter<I> {
 
         // Only after the apply, so that a reader that misses the overlay finds the key in the index.
         for (key, _) in &changes {
-            forget(&self.shared, &IndexKey::of_record(key), Reason::Applied, |sequence| sequence <= batch.last);
+            forget(
+                &self.shared,
+                &IndexKey::of_record(key),
+                Reason::Applied,
+                |sequence| sequence <= batch.last,
+            );
         }
         self.bytes_since_proof += batch.bytes;
         (self.applied, self.has_worked) = (batch.behind, true);
@@ -389,8 +438,12 @@ impl<I: Index> IndexWriter<I> {
 
     fn checkpoint(&mut self) -> Result<(), IndexError> {
         self.fields.settle()?;
-        self.shared.summaries.seal(&self.shared.index, self.fields.list_number())?;
-        self.shared.index.wait_for_flush(time::mono() + INDEX_STALL_EXIT)?;
+        self.shared
+            .summaries
+            .seal(&self.shared.index, self.fields.list_number())?;
+        self.shared
+            .index
+            .wait_for_flush(time::mono() + INDEX_STALL_EXIT)?;
 
         self.proven = self.applied;
         self.proven_at = time::mono();
@@ -398,7 +451,8 @@ impl<I: Index> IndexWriter<I> {
         self.is_first_proof = false;
         (self.prove)(self.proven);
         // A burst leaves large hash tables, and a node with steady writes is never idle.
-        PartitionId::all().for_each(|partition| self.shared.lock(partition).overlay.shrink_to_fit());
+        PartitionId::all()
+            .for_each(|partition| self.shared.lock(partition).overlay.shrink_to_fit());
         Ok(())
     }
 

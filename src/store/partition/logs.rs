@@ -31,7 +31,10 @@ impl LogEvents {
             let record = record::decode(bytes);
             let (key, object) = record.as_ref().and_then(Record::change)?;
             let key = Some(IndexKey::of_record(key)).filter(|key| entry::is_log(key.bucket()))?;
-            Some((Slot::of(key.bucket(), key.user_key())?, object.map(|_| bytes.len() as u64)))
+            Some((
+                Slot::of(key.bucket(), key.user_key())?,
+                object.map(|_| bytes.len() as u64),
+            ))
         };
         let mut events = self.events.lock();
         let before = events.len();

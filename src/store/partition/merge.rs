@@ -45,10 +45,12 @@ impl<D: Disk, I: Index> Store<D, I> {
             self.check_space(object, kind)?;
         }
 
-        let (pending, ()) = self.change(Origin::Elsewhere(floor), key, |held, _| match (held, object) {
-            (None, _) => Decision::Leave(()),
-            (Some(_), Some(object)) => Decision::Store(object.into(), ()),
-            (Some(_), None) => Decision::Remove(()),
+        let (pending, ()) = self.change(Origin::Elsewhere(floor), key, |held, _| {
+            match (held, object) {
+                (None, _) => Decision::Leave(()),
+                (Some(_), Some(object)) => Decision::Store(object.into(), ()),
+                (Some(_), None) => Decision::Remove(()),
+            }
         })?;
         Ok(pending)
     }
@@ -75,7 +77,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         let result = merged.as_ref().unwrap_or(object);
         let top = result.top();
         if held.as_ref() == Some(result) {
-            return Ok(Merging { pending: self.confirm(&partition, key)?, top });
+            return Ok(Merging {
+                pending: self.confirm(&partition, key)?,
+                top,
+            });
         }
         self.check_space(result, kind)?;
 
@@ -84,7 +89,10 @@ impl<D: Disk, I: Index> Store<D, I> {
             None => record::encode(key, result),
         };
         let old = (!skips_lookup).then_some(held.as_ref());
-        Ok(Merging { pending: Some(self.submit(&mut partition, origin, None, key, old, record)?), top })
+        Ok(Merging {
+            pending: Some(self.submit(&mut partition, origin, None, key, old, record)?),
+            top,
+        })
     }
 
     /// Small copies may use the disk's reserve. One file would use all of it, and then not even a delete could be stored.

@@ -32,7 +32,10 @@ const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Relative to the index directory.
 pub const FIELDS_DIR: &str = "fields";
-pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES, segment: SEGMENT_BYTES };
+pub const SIZES: Sizes = Sizes {
+    first_segment: FIRST_SEGMENT_BYTES,
+    segment: SEGMENT_BYTES,
+};
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -45,7 +48,10 @@ pub enum OpenError {
     )]
     Foreign { cluster: ClusterId, node: NodeId },
     #[error("{doing}: {source}")]
-    Io { doing: &'static str, source: std::io::Error },
+    Io {
+        doing: &'static str,
+        source: std::io::Error,
+    },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -60,9 +66,15 @@ pub type DiskStore = Store<FsDisk, ChunkedIndex>;
 
 /// Fails with `Foreign` if one of these journals belongs to another node. Ignores unreadable ones, because opening them
 /// reports the error. Changes nothing.
-pub fn check_owner(journals: &[PathBuf], cluster: ClusterId, node: NodeId) -> Result<(), OpenError> {
+pub fn check_owner(
+    journals: &[PathBuf],
+    cluster: ClusterId,
+    node: NodeId,
+) -> Result<(), OpenError> {
     for journal in journals {
-        let owner = recovery::owner(&FsDisk::new(journal.clone())).ok().flatten();
+        let owner = recovery::owner(&FsDisk::new(journal.clone()))
+            .ok()
+            .flatten();
         if let Some((cluster, node)) = owner.filter(|owner| *owner != (cluster, node)) {
             return Err(OpenError::Foreign { cluster, node });
         }
@@ -72,7 +84,9 @@ pub fn check_owner(journals: &[PathBuf], cluster: ClusterId, node: NodeId) -> Re
 
 /// The first group that the journal in `dir` replays. `None` if its superblock is unreadable, which opening it reports.
 pub fn checkpoint_of(dir: &Path) -> Option<u64> {
-    recovery::read_superblock(&FsDisk::new(dir.to_owned())).ok()?.map(|superblock| superblock.proven.group)
+    recovery::read_superblock(&FsDisk::new(dir.to_owned()))
+        .ok()?
+        .map(|superblock| superblock.proven.group)
 }
 
 pub fn open_dir(
@@ -81,22 +95,38 @@ pub fn open_dir(
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(DiskStore, Report), OpenError> {
-    let OpenIndex { index: tree, gaps, repairs } =
-        if owner.newborn { directory::create(index)? } else { directory::open(index, checkpoint_of(journal))? };
+    let OpenIndex {
+        index: tree,
+        gaps,
+        repairs,
+    } = if owner.newborn {
+        directory::create(index)?
+    } else {
+        directory::open(index, checkpoint_of(journal))?
+    };
 
     let db = index.join(directory::DB);
     let recorded = tree.position()?;
-    let next_group =
-        summaries::exact_position(&db, tree.last_change())?.or(recorded.map(|position| position.next_group));
+    let next_group = summaries::exact_position(&db, tree.last_change())?
+        .or(recorded.map(|position| position.next_group));
     let parts = Parts {
         summaries: Summaries::open(Some(&db), &tree)?,
-        fields: Indexer::open(Some(index.join(FIELDS_DIR)), recorded.map_or(0, |position| position.fields_list))?,
+        fields: Indexer::open(
+            Some(index.join(FIELDS_DIR)),
+            recorded.map_or(0, |position| position.fields_list),
+        )?,
         index: tree,
         gaps,
         next_group,
     };
 
-    let (store, mut report) = open_with(Arc::new(FsDisk::new(journal.to_owned())), SIZES, parts, owner, on_poison)?;
+    let (store, mut report) = open_with(
+        Arc::new(FsDisk::new(journal.to_owned())),
+        SIZES,
+        parts,
+        owner,
+        on_poison,
+    )?;
     if !repairs.is_empty() {
         store.damage().note_at_start();
     }
@@ -113,7 +143,13 @@ pub fn open<D: Disk, I: Index>(
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
     let summaries = Summaries::open(None, &index)?;
-    let parts = Parts { index, fields: Indexer::open(None, 0)?, summaries, gaps: Gaps::default(), next_group: None };
+    let parts = Parts {
+        index,
+        fields: Indexer::open(None, 0)?,
+        summaries,
+        gaps: Gaps::default(),
+        next_group: None,
+    };
     open_with(disk, sizes, parts, owner, on_poison)
 }
 
@@ -130,7 +166,13 @@ struct Parts<I> {
 fn open_with<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: Sizes,
-    Parts { index, mut fields, summaries, gaps, next_group }: Parts<I>,
+    Parts {
+        index,
+        mut fields,
+        summaries,
+        gaps,
+        next_group,
+    }: Parts<I>,
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
@@ -154,17 +196,26 @@ fn open_with<D: Disk, I: Index>(
     let mut replay = Replay::new(&shared, &mut fields, &disk);
     if let Some(superblock) = recovery::read_superblock(&*disk)? {
         if (superblock.cluster, superblock.node) != (owner.cluster, owner.node) {
-            return Err(OpenError::Foreign { cluster: superblock.cluster, node: superblock.node });
+            return Err(OpenError::Foreign {
+                cluster: superblock.cluster,
+                node: superblock.node,
+            });
         }
         replay.reach_checkpoint(&superblock, next_group)?;
     }
 
     let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
-    let birth = recovery::Birth { cluster: owner.cluster, node: owner.node, generation: 0, tag };
+    let birth = recovery::Birth {
+        cluster: owner.cluster,
+        node: owner.node,
+        generation: 0,
+        tag,
+    };
     let birth = owner.newborn.then_some(birth);
-    let (mut log, mut report) = recovery::open(Arc::clone(&disk), sizes, birth, &mut |records, behind| {
-        replay.group(records, behind.group - 1)
-    })?;
+    let (mut log, mut report) =
+        recovery::open(Arc::clone(&disk), sizes, birth, &mut |records, behind| {
+            replay.group(records, behind.group - 1)
+        })?;
     report.mended.extend(replay.finish(log.position().group)?);
     let proven = log.superblock().proven;
 
@@ -174,20 +225,47 @@ fn open_with<D: Disk, I: Index>(
         Err(JournalError::NoSpace { .. }) => shared.burnt.store(true, Ordering::Release),
         begun => begun?,
     }
-    shared.summaries.apply(&shared.index, &[], |_| Before::Unknown, Some(log.position().group))?;
+    shared.summaries.apply(
+        &shared.index,
+        &[],
+        |_| Before::Unknown,
+        Some(log.position().group),
+    )?;
 
     let progress = Arc::new(Progress::default());
     let applied = log.position();
-    let follower = Follower { shared: Arc::clone(&shared), progress: Arc::clone(&progress) };
-    let journal = Arc::new(Journal::spawn("journal", log, follower, on_poison).map_err(io("starting a thread"))?);
-    follow(&shared, &progress, &journal, fields, applied, proven).map_err(io("starting a thread"))?;
-    let actor = Actor { node: owner.node, incarnation };
-    Ok((Store { shared, journal, disk, progress, actor: RwLock::new(actor) }, report))
+    let follower = Follower {
+        shared: Arc::clone(&shared),
+        progress: Arc::clone(&progress),
+    };
+    let journal = Arc::new(
+        Journal::spawn("journal", log, follower, on_poison).map_err(io("starting a thread"))?,
+    );
+    follow(&shared, &progress, &journal, fields, applied, proven)
+        .map_err(io("starting a thread"))?;
+    let actor = Actor {
+        node: owner.node,
+        incarnation,
+    };
+    Ok((
+        Store {
+            shared,
+            journal,
+            disk,
+            progress,
+            actor: RwLock::new(actor),
+        },
+        report,
+    ))
 }
 
 /// An incarnation must be on disk before its first dot.
 fn begin_life<D: Disk>(log: &mut Log<D>, incarnation: Incarnation) -> Result<(), JournalError> {
-    log.append(record::encode_start(incarnation).each_ref().map(Vec::as_slice))?;
+    log.append(
+        record::encode_start(incarnation)
+            .each_ref()
+            .map(Vec::as_slice),
+    )?;
     log.sync()
 }
 
@@ -217,6 +295,8 @@ fn follow<D: Disk, I: Index>(
         proven_at: ringfort_base::time::mono(),
         is_first_proof: true,
     };
-    thread::Builder::new().name("index".to_owned()).spawn(move || writer.run())?;
+    thread::Builder::new()
+        .name("index".to_owned())
+        .spawn(move || writer.run())?;
     Ok(())
 }

@@ -19,12 +19,16 @@ use ringfort_proto::message::Sealed;
 impl<D: Disk, I: Index> Store<D, I> {
     /// Reads the newest durable version of a key.
     pub fn read(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        Ok(self.decode(key, self.sealed_up_to(key, self.journal.durable())?)?.map(Arc::new))
+        Ok(self
+            .decode(key, self.sealed_up_to(key, self.journal.durable())?)?
+            .map(Arc::new))
     }
 
     /// Like [`Self::read`], for a large value that should stay out of the main cache.
     pub fn read_bulk(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        if !self.shared.gaps.is_empty() || self.shared.lock(key.partition()).overlay.contains_key(key) {
+        if !self.shared.gaps.is_empty()
+            || self.shared.lock(key.partition()).overlay.contains_key(key)
+        {
             return self.read(key);
         }
         match self.shared.index.get_bulk(key.as_bytes()) {
@@ -39,41 +43,65 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Like [`Self::read`], for the context alone.
     pub fn read_context(&self, key: &IndexKey) -> Result<Option<Context>, StoreError> {
         let sealed = self.sealed_up_to(key, self.journal.durable())?;
-        sealed.map(|sealed| verified::context(&sealed).map_err(|error| self.undecodable(key, &error))).transpose()
+        sealed
+            .map(|sealed| verified::context(&sealed).map_err(|error| self.undecodable(key, &error)))
+            .transpose()
     }
 
     /// Like [`Self::read`], for another node.
     pub fn read_sealed(&self, key: &IndexKey) -> Result<Option<Sealed>, StoreError> {
-        Ok(self.sealed_up_to(key, self.journal.durable())?.map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed))))
+        Ok(self
+            .sealed_up_to(key, self.journal.durable())?
+            .map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed))))
     }
 
     /// Reads the newest version of a key, durable or not.
     pub fn newest(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        Ok(self.decode(key, self.sealed_up_to(key, Sequence::MAX)?)?.map(Arc::new))
+        Ok(self
+            .decode(key, self.sealed_up_to(key, Sequence::MAX)?)?
+            .map(Arc::new))
     }
 
     /// Whether all writes of a key so far are durable.
     pub fn is_durable(&self, key: &IndexKey) -> bool {
         let partition = self.shared.lock(key.partition());
-        partition.overlay.get(key).and_then(|it| it.last()).is_none_or(|it| it.sequence <= self.journal.durable())
+        partition
+            .overlay
+            .get(key)
+            .and_then(|it| it.last())
+            .is_none_or(|it| it.sequence <= self.journal.durable())
     }
 
     /// Whether the durable version and the newest version of a key both have this fingerprint.
     pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let is = |found: Result<Option<Arc<Object>>, StoreError>| {
-            found.ok().flatten().is_some_and(|object| object.fingerprint() == fingerprint)
+            found
+                .ok()
+                .flatten()
+                .is_some_and(|object| object.fingerprint() == fingerprint)
         };
         is(self.newest(key)) && is(self.read(key))
     }
 
     /// [`Self::newest`] under the partition's lock.
-    pub(super) fn newest_in(&self, partition: &Partition, key: &IndexKey) -> Result<Option<Object>, StoreError> {
+    pub(super) fn newest_in(
+        &self,
+        partition: &Partition,
+        key: &IndexKey,
+    ) -> Result<Option<Object>, StoreError> {
         self.unless_lost(key, || self.stored_in(partition, key))
     }
 
     /// Like [`Self::newest_in`], also for a key in a gap.
-    pub(super) fn stored_in(&self, partition: &Partition, key: &IndexKey) -> Result<Option<Object>, StoreError> {
-        self.decode(key, in_memory(partition, key, Sequence::MAX).map_or_else(|| self.read_index(key), Ok)?)
+    pub(super) fn stored_in(
+        &self,
+        partition: &Partition,
+        key: &IndexKey,
+    ) -> Result<Option<Object>, StoreError> {
+        self.decode(
+            key,
+            in_memory(partition, key, Sequence::MAX).map_or_else(|| self.read_index(key), Ok)?,
+        )
     }
 
     /// Refuses a result that a gap puts in doubt. The gap is checked before and after the read: it is recorded before its
@@ -84,11 +112,18 @@ impl<D: Disk, I: Index> Store<D, I> {
         read: impl FnOnce() -> Result<Option<T>, StoreError>,
     ) -> Result<Option<T>, StoreError> {
         let gaps = &self.shared.gaps;
-        let doubt = || (gaps.contains(key.as_bytes()), gaps.hides_newer(key.as_bytes()));
+        let doubt = || {
+            (
+                gaps.contains(key.as_bytes()),
+                gaps.hides_newer(key.as_bytes()),
+            )
+        };
 
         let before = doubt();
         let found = read()?;
-        let is_lost = |(may_be_missing, may_be_outdated)| may_be_outdated || (may_be_missing && found.is_none());
+        let is_lost = |(may_be_missing, may_be_outdated)| {
+            may_be_outdated || (may_be_missing && found.is_none())
+        };
         if is_lost(before) || is_lost(doubt()) {
             let detail = "the part of the index it would be in is lost".to_owned();
             return Err(StoreError::Corrupt { detail });
@@ -96,11 +131,19 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(found)
     }
 
-    fn sealed_up_to(&self, key: &IndexKey, limit: Sequence) -> Result<Option<RecordBytes>, StoreError> {
+    fn sealed_up_to(
+        &self,
+        key: &IndexKey,
+        limit: Sequence,
+    ) -> Result<Option<RecordBytes>, StoreError> {
         self.unless_lost(key, || self.stored_up_to(key, limit))
     }
 
-    fn stored_up_to(&self, key: &IndexKey, limit: Sequence) -> Result<Option<RecordBytes>, StoreError> {
+    fn stored_up_to(
+        &self,
+        key: &IndexKey,
+        limit: Sequence,
+    ) -> Result<Option<RecordBytes>, StoreError> {
         let partition = self.shared.lock(key.partition());
         if let Some(found) = in_memory(&partition, key, limit) {
             return Ok(found);
@@ -119,20 +162,35 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     pub(super) fn read_index(&self, key: &IndexKey) -> Result<Option<RecordBytes>, StoreError> {
-        let found = self.shared.index.get_shared(key.as_bytes()).map_err(|error| self.noted(key, error.into()))?;
+        let found = self
+            .shared
+            .index
+            .get_shared(key.as_bytes())
+            .map_err(|error| self.noted(key, error.into()))?;
         let Some(bytes) = found else { return Ok(None) };
 
         codec::verify(key.as_bytes(), &bytes).map_err(|error| self.undecodable(key, &error))?;
         Ok(Some(bytes))
     }
 
-    pub(super) fn decode(&self, key: &IndexKey, sealed: Option<RecordBytes>) -> Result<Option<Object>, StoreError> {
+    pub(super) fn decode(
+        &self,
+        key: &IndexKey,
+        sealed: Option<RecordBytes>,
+    ) -> Result<Option<Object>, StoreError> {
         let object = sealed.map(|sealed| verified::object(&Bytes::from_owner(sealed)));
-        object.transpose().map_err(|error| self.undecodable(key, &error))
+        object
+            .transpose()
+            .map_err(|error| self.undecodable(key, &error))
     }
 
     fn undecodable(&self, key: &IndexKey, error: &DecodeError) -> StoreError {
-        self.noted(key, StoreError::Corrupt { detail: error.to_string() })
+        self.noted(
+            key,
+            StoreError::Corrupt {
+                detail: error.to_string(),
+            },
+        )
     }
 
     fn noted(&self, key: &IndexKey, error: StoreError) -> StoreError {
@@ -145,8 +203,19 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 /// The newest version in memory whose sequence is at most `limit`. `Some(None)` means that the key was removed.
-fn in_memory(partition: &Partition, key: &IndexKey, limit: Sequence) -> Option<Option<RecordBytes>> {
-    let entries = partition.overlay.get(key).map_or(&[][..], SmallVec::as_slice);
-    let found = entries.iter().rev().find(|entry| entry.sequence <= limit).map(|entry| entry.object.clone());
+fn in_memory(
+    partition: &Partition,
+    key: &IndexKey,
+    limit: Sequence,
+) -> Option<Option<RecordBytes>> {
+    let entries = partition
+        .overlay
+        .get(key)
+        .map_or(&[][..], SmallVec::as_slice);
+    let found = entries
+        .iter()
+        .rev()
+        .find(|entry| entry.sequence <= limit)
+        .map(|entry| entry.object.clone());
     found.or_else(|| partition.recent.get(key).map(Some))
 }

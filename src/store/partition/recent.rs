@@ -40,7 +40,10 @@ pub(super) struct Recent(Cache<IndexKey, RecordBytes, Size>);
 
 impl Default for Recent {
     fn default() -> Self {
-        Self(Cache::with_weighter(cache_size::scaled((RECENT_BYTES / PARTITIONS) as u64), Size))
+        Self(Cache::with_weighter(
+            cache_size::scaled((RECENT_BYTES / PARTITIONS) as u64),
+            Size,
+        ))
     }
 }
 
@@ -78,6 +81,10 @@ impl<D: Disk, I: Index> Store<D, I> {
             self.shared.forget_recent(enlarged.remove(0));
         }
 
-        self.shared.lock(partition).recent.0.set_capacity(cache_size::scaled(ENLARGED_BYTES));
+        self.shared
+            .lock(partition)
+            .recent
+            .0
+            .set_capacity(cache_size::scaled(ENLARGED_BYTES));
     }
 }

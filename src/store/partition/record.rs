@@ -39,7 +39,8 @@ impl<'a> Record<'a> {
 }
 
 fn head_of(key: &IndexKey) -> SmallVec<u8, 64> {
-    let len = u16::try_from(key.as_bytes().len()).unwrap_or_else(|_| unreachable!("a key has at most 1029 bytes"));
+    let len = u16::try_from(key.as_bytes().len())
+        .unwrap_or_else(|_| unreachable!("a key has at most 1029 bytes"));
     let [low, high] = len.to_le_bytes();
     let mut head = SmallVec::from([OBJECT, low, high]);
     head.extend_from_slice_copy(key.as_bytes());
@@ -57,7 +58,9 @@ pub fn of_sealed(key: &IndexKey, sealed: &[u8]) -> RecordBytes {
 
 /// The sealed object in a record, without a copy.
 pub fn object_in(record: &RecordBytes) -> Option<RecordBytes> {
-    let Record::Object { object, .. } = decode(record)? else { return None };
+    let Record::Object { object, .. } = decode(record)? else {
+        return None;
+    };
     Some(record.slice(record.len() - object.len()..))
 }
 
@@ -94,7 +97,9 @@ pub fn decode(record: &[u8]) -> Option<Record<'_>> {
             let (key, object) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
             Some(Record::Object { key, object })
         }
-        INCARNATION => Some(Record::Incarnation(Incarnation(u64::from_le_bytes(rest.try_into().ok()?)))),
+        INCARNATION => Some(Record::Incarnation(Incarnation(u64::from_le_bytes(
+            rest.try_into().ok()?,
+        )))),
         REMOVAL => Some(Record::Removal { key: rest }),
         BARRIER => rest.is_empty().then_some(Record::Barrier),
         _ => None,

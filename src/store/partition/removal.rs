@@ -18,13 +18,23 @@ const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// The highest number of a bucket that has data here. It reads only memory, and misses a partition without a summary.
-    #[expect(clippy::disallowed_methods, reason = "a maximum does not depend on the order")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a maximum does not depend on the order"
+    )]
     pub fn highest_bucket_number(&self) -> Option<u32> {
         let in_partition = |partition| {
             // The overlay comes first, because a version leaves it only after the index has it.
-            let pending = self.shared.lock(partition).overlay.keys().map(|key| number_of(key.bucket())).max();
-            let stored =
-                self.shared.summaries.read(partition, |summary| summary.buckets().map(|(id, _)| number_of(id)).max());
+            let pending = self
+                .shared
+                .lock(partition)
+                .overlay
+                .keys()
+                .map(|key| number_of(key.bucket()))
+                .max();
+            let stored = self.shared.summaries.read(partition, |summary| {
+                summary.buckets().map(|(id, _)| number_of(id)).max()
+            });
             pending.max(stored.flatten())
         };
         PartitionId::all().filter_map(in_partition).max()
@@ -43,29 +53,43 @@ impl<D: Disk, I: Index> Store<D, I> {
         let mut bytes = 0;
 
         while let Some(from) = cursor.take_if(|_| found.is_empty()) {
-            index.scan(&from, &end_of_partition(partition), &mut |stored, sealed| {
-                let key = IndexKey::of_record(stored);
-                if !is_removed(key.bucket()) {
-                    cursor = Some(end_of_bucket(partition, key.bucket()).max([stored, &[0]].concat()));
-                } else if found.len() >= PAGE_KEYS || bytes >= PAGE_BYTES {
-                    cursor = Some(stored.to_vec());
-                } else {
-                    bytes += sealed.len();
-                    found
-                        .push((key, footprint(stored, sealed).map_or(Before::Unknown, |old| Before::Known(Some(old)))));
-                    return ControlFlow::Continue(());
-                }
-                ControlFlow::Break(())
-            })?;
+            index.scan(
+                &from,
+                &end_of_partition(partition),
+                &mut |stored, sealed| {
+                    let key = IndexKey::of_record(stored);
+                    if !is_removed(key.bucket()) {
+                        cursor = Some(
+                            end_of_bucket(partition, key.bucket()).max([stored, &[0]].concat()),
+                        );
+                    } else if found.len() >= PAGE_KEYS || bytes >= PAGE_BYTES {
+                        cursor = Some(stored.to_vec());
+                    } else {
+                        bytes += sealed.len();
+                        found.push((
+                            key,
+                            footprint(stored, sealed)
+                                .map_or(Before::Unknown, |old| Before::Known(Some(old))),
+                        ));
+                        return ControlFlow::Continue(());
+                    }
+                    ControlFlow::Break(())
+                },
+            )?;
         }
 
         if !found.is_empty() {
-            let removals: Vec<_> = found.iter().map(|(key, _)| (key.as_bytes(), None)).collect();
+            let removals: Vec<_> = found
+                .iter()
+                .map(|(key, _)| (key.as_bytes(), None))
+                .collect();
             let before = |key: &IndexKey| {
                 let at = found.partition_point(|(other, _)| other < key);
                 found.get(at).map_or(Before::Unknown, |(_, before)| *before)
             };
-            self.shared.summaries.apply(index, &removals, before, None)?;
+            self.shared
+                .summaries
+                .apply(index, &removals, before, None)?;
             self.shared.forget_recent(partition);
             self.progress.wake();
         }

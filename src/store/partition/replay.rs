@@ -31,15 +31,28 @@ pub(super) struct Replay<'a, D, I> {
 
 impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
     pub fn new(shared: &'a Shared<I>, fields: &'a mut Indexer, disk: &'a Arc<D>) -> Self {
-        Self { shared, fields, disk, must_verify: false, repairs: Vec::new() }
+        Self {
+            shared,
+            fields,
+            disk,
+            must_verify: false,
+            repairs: Vec::new(),
+        }
     }
 
     /// Makes the index hold everything before the checkpoint, or records what it lacks. `next_group` is the first group that
     /// it may lack. Fails with `Corrupt` if the journal ends before that.
-    pub fn reach_checkpoint(&mut self, superblock: &Superblock, next_group: Option<u64>) -> Result<(), OpenError> {
+    pub fn reach_checkpoint(
+        &mut self,
+        superblock: &Superblock,
+        next_group: Option<u64>,
+    ) -> Result<(), OpenError> {
         self.refuse_older_journal(superblock)?;
         let checkpoint = superblock.proven.group;
-        let position = IndexPosition { next_group: checkpoint, fields_list: self.fields.list_number() };
+        let position = IndexPosition {
+            next_group: checkpoint,
+            fields_list: self.fields.list_number(),
+        };
         self.shared.summaries.begin_replay(position);
 
         let behind_from = next_group.filter(|next_group| is_behind(*next_group, checkpoint));
@@ -66,7 +79,11 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 
     /// A replay of such a journal would put older objects over newer ones.
     fn refuse_older_journal(&self, superblock: &Superblock) -> Result<(), OpenError> {
-        let next_group = self.shared.index.position()?.map_or(0, |position| position.next_group);
+        let next_group = self
+            .shared
+            .index
+            .position()?
+            .map_or(0, |position| position.next_group);
         if next_group <= superblock.durable_group + 1 {
             return Ok(());
         }
@@ -77,16 +94,23 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 
     fn catch_up(&mut self, tail: &JournalTail, first: u64) -> Result<(), OpenError> {
         let Some(groups) = tail.groups_from(first) else {
-            self.repairs.push("the index is older than the journal, which no longer has all that it lacks".to_owned());
+            self.repairs.push(
+                "the index is older than the journal, which no longer has all that it lacks"
+                    .to_owned(),
+            );
             return Ok(self.shared.gaps.add(&[LostRange::everything(true)])?);
         };
 
         // An index that has lost tables cannot tell what these groups replace, so their changes could not be counted.
-        if !self.shared.gaps.unverified().is_empty() && first >= self.shared.summaries.next_group() {
+        if !self.shared.gaps.unverified().is_empty() && first >= self.shared.summaries.next_group()
+        {
             self.shared.summaries.begin_repair().discard()?;
         }
         for (number, records) in groups {
-            self.group(&records.iter().map(Vec::as_slice).collect::<Vec<_>>(), *number)?;
+            self.group(
+                &records.iter().map(Vec::as_slice).collect::<Vec<_>>(),
+                *number,
+            )?;
         }
         Ok(())
     }
@@ -94,12 +118,16 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
     /// Applies a journal group to the index again. Groups come in journal order, so the last version wins and replay is
     /// idempotent.
     pub fn group(&mut self, records: &[&[u8]], number: u64) -> Result<(), JournalError> {
-        let unknown = || JournalError::Corrupt {
+        let unknown = || {
+            JournalError::Corrupt {
             place: "a journal record".to_owned(),
             reason: "a record is of a kind that this release does not know; it was written by a newer one".to_owned(),
+        }
         };
-        let decoded: Vec<_> =
-            records.iter().map(|bytes| record::decode(bytes).ok_or_else(unknown)).collect::<Result<_, _>>()?;
+        let decoded: Vec<_> = records
+            .iter()
+            .map(|bytes| record::decode(bytes).ok_or_else(unknown))
+            .collect::<Result<_, _>>()?;
 
         let mut changes = Vec::with_capacity(records.len());
         for (key, object) in decoded.iter().filter_map(Record::change) {
@@ -108,7 +136,12 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         }
         keep_newest(&mut changes);
 
-        self.apply(&changes, number, record::is_start_of_older_release(&decoded)).map_err(|error| JournalError::Io {
+        self.apply(
+            &changes,
+            number,
+            record::is_start_of_older_release(&decoded),
+        )
+        .map_err(|error| JournalError::Io {
             doing: "replaying into the index",
             source: std::io::Error::other(error),
         })
@@ -120,12 +153,15 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         number: u64,
         is_foreign: bool,
     ) -> Result<(), IndexError> {
-        let Shared { index, summaries, .. } = self.shared;
+        let Shared {
+            index, summaries, ..
+        } = self.shared;
         if self.must_verify && number >= summaries.next_group() {
             self.verify_gaps(number)?;
         }
 
-        self.fields.follow(index, &Change::all_of(changes), true, &|| ())?;
+        self.fields
+            .follow(index, &Change::all_of(changes), true, &|| ())?;
         summaries.replay(index, changes, number, is_foreign)
     }
 
@@ -157,6 +193,12 @@ pub(crate) fn check_reaches(last_group: u64, next_group_of_index: u64) -> Result
         return Ok(());
     }
 
-    let reason = format!("it ends with group {last_group}, but the index has group {}", next_group_of_index - 1);
-    Err(JournalError::Corrupt { place: "its last segment".to_owned(), reason })
+    let reason = format!(
+        "it ends with group {last_group}, but the index has group {}",
+        next_group_of_index - 1
+    );
+    Err(JournalError::Corrupt {
+        place: "its last segment".to_owned(),
+        reason,
+    })
 }

@@ -41,40 +41,79 @@ pub(crate) struct JournalTail {
 
 impl JournalTail {
     pub(crate) fn read<D: Disk>(disk: &Arc<D>, next_group: u64) -> Result<Self, IndexError> {
-        let journal = salvage::read(disk).map_err(|error| IndexError::Io { detail: error.to_string() })?;
-        let first = (1..next_group).rev().take_while(|group| journal.groups.contains_key(group)).last();
-        Ok(Self { groups: first.unwrap_or(next_group)..next_group, journal })
+        let journal = salvage::read(disk).map_err(|error| IndexError::Io {
+            detail: error.to_string(),
+        })?;
+        let first = (1..next_group)
+            .rev()
+            .take_while(|group| journal.groups.contains_key(group))
+            .last();
+        Ok(Self {
+            groups: first.unwrap_or(next_group)..next_group,
+            journal,
+        })
     }
 
     /// The groups from `first` on, if it reaches back so far.
-    pub(crate) fn groups_from(&self, first: u64) -> Option<impl Iterator<Item = (&u64, &Vec<Vec<u8>>)>> {
-        self.groups.contains(&first).then(|| self.journal.groups.range(first..self.groups.end))
+    pub(crate) fn groups_from(
+        &self,
+        first: u64,
+    ) -> Option<impl Iterator<Item = (&u64, &Vec<Vec<u8>>)>> {
+        self.groups
+            .contains(&first)
+            .then(|| self.journal.groups.range(first..self.groups.end))
     }
 
     /// Whether it has every write that the node ever took.
     fn is_complete(&self) -> bool {
-        self.groups.start == 1 && self.journal.superblock.is_some_and(|superblock| superblock.generation == 0)
+        self.groups.start == 1
+            && self
+                .journal
+                .superblock
+                .is_some_and(|superblock| superblock.generation == 0)
     }
 
-    fn last_changes(&self, is_wanted: impl Fn(&[u8]) -> bool) -> BTreeMap<&[u8], Option<RecordBytes>> {
-        let records = self.journal.groups.range(self.groups.clone()).flat_map(|(_, records)| records);
-        let changes = records.filter_map(|bytes| record::decode(bytes).as_ref().and_then(Record::change));
+    fn last_changes(
+        &self,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> BTreeMap<&[u8], Option<RecordBytes>> {
+        let records = self
+            .journal
+            .groups
+            .range(self.groups.clone())
+            .flat_map(|(_, records)| records);
+        let changes =
+            records.filter_map(|bytes| record::decode(bytes).as_ref().and_then(Record::change));
         let last: BTreeMap<_, _> = changes.filter(|(key, _)| is_wanted(key)).collect();
-        last.into_iter().map(|(key, object)| (key, object.map(RecordBytes::new))).collect()
+        last.into_iter()
+            .map(|(key, object)| (key, object.map(RecordBytes::new)))
+            .collect()
     }
 }
 
 impl<I: Index> Shared<I> {
     /// Writes the keys of the unverified gaps again, as far as the journal has them.
-    pub(super) fn fill_gaps_from(&self, tail: &JournalTail, repairing: &mut Repairing<'_>) -> Result<(), IndexError> {
+    pub(super) fn fill_gaps_from(
+        &self,
+        tail: &JournalTail,
+        repairing: &mut Repairing<'_>,
+    ) -> Result<(), IndexError> {
         let changes = tail.last_changes(|key| self.gaps.is_unverified(key));
         repairing.rewrite(&self.index, changes)?;
 
-        if tail.is_complete() { self.gaps.close_unverified() } else { Ok(()) }
+        if tail.is_complete() {
+            self.gaps.close_unverified()
+        } else {
+            Ok(())
+        }
     }
 
     /// Writes damaged objects again, from the page cache or the journal. The others become gaps.
-    pub(super) fn repair_objects<D: Disk>(&self, disk: &Arc<D>, keys: &[Vec<u8>]) -> Result<(), IndexError> {
+    pub(super) fn repair_objects<D: Disk>(
+        &self,
+        disk: &Arc<D>,
+        keys: &[Vec<u8>],
+    ) -> Result<(), IndexError> {
         let mut repairing = self.summaries.begin_repair();
         let tail = JournalTail::read(disk, repairing.next_group())?;
         let mut changes = tail.last_changes(|key| keys.iter().any(|damaged| damaged == key));
@@ -82,20 +121,31 @@ impl<I: Index> Shared<I> {
         let mut lost = Vec::new();
         for key in keys {
             match self.index.get_shared(key)? {
-                Some(object) if codec::verify(key, &object).is_ok() && IndexKey::parse(key).is_some() => {
+                Some(object)
+                    if codec::verify(key, &object).is_ok() && IndexKey::parse(key).is_some() =>
+                {
                     changes.insert(key, Some(object));
                 }
                 Some(_) if !changes.contains_key(key.as_slice()) => lost.push(key.clone()),
                 Some(_) | None => {}
             }
         }
-        tracing::error!(rewritten = changes.len(), lost = lost.len(), "stored objects are damaged");
+        tracing::error!(
+            rewritten = changes.len(),
+            lost = lost.len(),
+            "stored objects are damaged"
+        );
         repairing.rewrite(&self.index, changes)?;
         self.gaps.add_damaged_objects(&lost)?;
 
         // The summary counts the lost objects. It must stay while it is needed to verify other gaps.
         for partition in lost.iter().map(|key| IndexKey::of_record(key).partition()) {
-            self.damage.note(partition, &StoreError::Corrupt { detail: "a stored object is damaged".to_owned() });
+            self.damage.note(
+                partition,
+                &StoreError::Corrupt {
+                    detail: "a stored object is damaged".to_owned(),
+                },
+            );
             self.forget_recent(partition);
             if !self.gaps.unverified().contains(partition) {
                 repairing.invalidate(partition);
@@ -140,7 +190,9 @@ impl<D: Disk, I: Index> Store<D, I> {
             (held, theirs) => held.or(theirs),
         };
         let record = match object {
-            Some(_) if partition.floor.refuses(refill.floor, false) => return Err(StoreError::BelowFloor),
+            Some(_) if partition.floor.refuses(refill.floor, false) => {
+                return Err(StoreError::BelowFloor);
+            }
             Some(object) => {
                 self.check_space(&object, refill.kind)?;
                 record::encode(key, &object)
@@ -151,7 +203,15 @@ impl<D: Disk, I: Index> Store<D, I> {
             }
             None => return Ok(None),
         };
-        self.submit(&mut partition, Origin::Elsewhere(refill.floor), None, key, None, record).map(Some)
+        self.submit(
+            &mut partition,
+            Origin::Elsewhere(refill.floor),
+            None,
+            key,
+            None,
+            record,
+        )
+        .map(Some)
     }
 
     /// Closes each gap, except for its parts in the buckets that are listed with it. All refills must be durable, and the
@@ -171,7 +231,13 @@ impl DiskStore {
     /// field indexes.
     pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
         let mut checks = self.shared.index.disk_checks(partition);
-        checks.extend(self.shared.fields.table_checks().into_iter().map(DiskCheck::FieldTable));
+        checks.extend(
+            self.shared
+                .fields
+                .table_checks()
+                .into_iter()
+                .map(DiskCheck::FieldTable),
+        );
         checks
     }
 
@@ -199,7 +265,12 @@ impl DiskStore {
     /// Replaces damaged tables by what is readable of them, and records the rest as gaps. Reads go on throughout. The index
     /// takes no changes only during the last step, whose time does not depend on the size of the tables.
     pub fn salvage_tables(&self, damaged: &BTreeSet<u64>) -> Result<(), StoreError> {
-        let Shared { index, summaries, gaps, .. } = &*self.shared;
+        let Shared {
+            index,
+            summaries,
+            gaps,
+            ..
+        } = &*self.shared;
         let salvage = index.prepare_salvage(damaged)?;
 
         let mut repairing = summaries.begin_repair();
@@ -215,7 +286,11 @@ impl DiskStore {
         self.shared.fill_gaps_from(&tail, &mut repairing)?;
 
         let ranges_lost = salvage.lost().len();
-        tracing::warn!(tables = salvage.table_count(), ranges_lost, "damaged tables were replaced by what is readable");
+        tracing::warn!(
+            tables = salvage.table_count(),
+            ranges_lost,
+            "damaged tables were replaced by what is readable"
+        );
         drop((repairing, salvage));
         index.resume_merges();
         self.shared.damage.count_repair();

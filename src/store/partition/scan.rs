@@ -44,10 +44,12 @@ impl<D: Disk, I: Index> Store<D, I> {
         // The overlay comes first, because a version leaves it only after the index has it.
         let mut pending = Vec::new();
         for partition in PartitionId::all() {
-            pending.extend(self.shared.lock(partition).overlay.iter().filter_map(|(key, entries)| {
-                let newest = entries.iter().rfind(|entry| entry.sequence <= durable)?;
-                Some((key.as_bytes().to_vec(), newest.object.clone()))
-            }));
+            pending.extend(self.shared.lock(partition).overlay.iter().filter_map(
+                |(key, entries)| {
+                    let newest = entries.iter().rfind(|entry| entry.sequence <= durable)?;
+                    Some((key.as_bytes().to_vec(), newest.object.clone()))
+                },
+            ));
         }
 
         // The gaps may close later, but these tables go on lacking their keys.
@@ -56,7 +58,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         gaps.extend(self.shared.gaps.all());
         Box::new(move |from, to, visit| {
             if gaps.iter().any(|gap| gap.overlaps(from, to)) {
-                return Err(IndexError::Corrupt { detail: "a part of the index was lost at that moment".to_owned() });
+                return Err(IndexError::Corrupt {
+                    detail: "a part of the index was lost at that moment".to_owned(),
+                });
             }
             scan(from, to, visit)
         })
@@ -71,7 +75,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         from: Bound<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let index_key = |key| IndexKey::in_partition(partition, bucket, key).as_bytes().to_vec();
+        let index_key = |key| {
+            IndexKey::in_partition(partition, bucket, key)
+                .as_bytes()
+                .to_vec()
+        };
         let from = match from {
             Bound::Unbounded => index_key(&[]),
             Bound::Included(key) => index_key(key),
@@ -95,14 +103,20 @@ impl<D: Disk, I: Index> Store<D, I> {
         keys: Range<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let index_key = |key| IndexKey::in_partition(partition, bucket, key).as_bytes().to_vec();
+        let index_key = |key| {
+            IndexKey::in_partition(partition, bucket, key)
+                .as_bytes()
+                .to_vec()
+        };
         let from = index_key(keys.start);
         let to = index_key(keys.end);
         if from >= to {
             return Ok(());
         }
         self.refuse_lost(partition, &from, &to)?;
-        let scanned = whole(visit, |visit| self.shared.index.scan_back(&from, &to, visit));
+        let scanned = whole(visit, |visit| {
+            self.shared.index.scan_back(&from, &to, visit)
+        });
         scanned.inspect_err(|error| self.shared.damage.note(partition, error))?;
         self.refuse_lost(partition, &from, &to)
     }
@@ -115,8 +129,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         after: Option<&IndexKey>,
         visit: &mut dyn FnMut(Stored<'_>) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
-        let first = IndexKey::in_partition(partition, bucket, &[]).as_bytes().to_vec();
-        let from = after.map(|after| [after.as_bytes(), &[0]].concat()).unwrap_or_default().max(first);
+        let first = IndexKey::in_partition(partition, bucket, &[])
+            .as_bytes()
+            .to_vec();
+        let from = after
+            .map(|after| [after.as_bytes(), &[0]].concat())
+            .unwrap_or_default()
+            .max(first);
         let to = end_of_bucket(partition, bucket);
         if from >= to {
             return Ok(());
@@ -129,28 +148,55 @@ impl<D: Disk, I: Index> Store<D, I> {
                 ControlFlow::Break(())
             })
         });
-        scanned.map_err(StoreError::from).and(visited).inspect_err(|error| self.shared.damage.note(partition, error))
+        scanned
+            .map_err(StoreError::from)
+            .and(visited)
+            .inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
     /// Call it before and after a scan: a gap is recorded before its keys vanish, and closed after they are back.
-    fn refuse_lost(&self, partition: PartitionId, from: &[u8], to: &[u8]) -> Result<(), StoreError> {
+    fn refuse_lost(
+        &self,
+        partition: PartitionId,
+        from: &[u8],
+        to: &[u8],
+    ) -> Result<(), StoreError> {
         if self.shared.gaps.overlaps(from, to) {
-            return Err(StoreError::Corrupt { detail: format!("a part of partition {partition} is lost") });
+            return Err(StoreError::Corrupt {
+                detail: format!("a part of partition {partition} is lost"),
+            });
         }
         Ok(())
     }
 
     /// Visits the entries that are left in a gap, without decoding them.
     pub fn scan_gap(&self, gap: &Gap, visit: &mut Visit<'_>) -> Result<(), StoreError> {
-        let mut in_gap =
-            |key: &[u8], sealed: &[u8]| if gap.contains(key) { visit(key, sealed) } else { ControlFlow::Continue(()) };
-        Ok(self.shared.index.scan(&gap.keys().start, &gap.keys().end, &mut in_gap)?)
+        let mut in_gap = |key: &[u8], sealed: &[u8]| {
+            if gap.contains(key) {
+                visit(key, sealed)
+            } else {
+                ControlFlow::Continue(())
+            }
+        };
+        Ok(self
+            .shared
+            .index
+            .scan(&gap.keys().start, &gap.keys().end, &mut in_gap)?)
     }
 
     /// Visits a partition's entries without decoding them, for integrity checks.
-    pub fn scan_raw(&self, partition: PartitionId, visit: &mut Visit<'_>) -> Result<(), StoreError> {
-        let scanned = self.shared.index.scan(&[partition.0], &end_of_partition(partition), visit);
-        scanned.map_err(StoreError::from).inspect_err(|error| self.shared.damage.note(partition, error))
+    pub fn scan_raw(
+        &self,
+        partition: PartitionId,
+        visit: &mut Visit<'_>,
+    ) -> Result<(), StoreError> {
+        let scanned = self
+            .shared
+            .index
+            .scan(&[partition.0], &end_of_partition(partition), visit);
+        scanned
+            .map_err(StoreError::from)
+            .inspect_err(|error| self.shared.damage.note(partition, error))
     }
 }
 
@@ -166,7 +212,9 @@ fn whole(
         match Object::decode(&key, bytes) {
             Ok(object) => visit(&key, object),
             Err(error) => {
-                bad = Some(StoreError::Corrupt { detail: format!("key {}: {error}", key.user_key().escape_ascii()) });
+                bad = Some(StoreError::Corrupt {
+                    detail: format!("key {}: {error}", key.user_key().escape_ascii()),
+                });
                 ControlFlow::Break(())
             }
         }
@@ -176,13 +224,18 @@ fn whole(
 
 /// The exclusive upper bound of a partition's keys.
 pub(crate) fn end_of_partition(partition: PartitionId) -> Vec<u8> {
-    partition.0.checked_add(1).map_or_else(|| END_OF_KEYS.to_vec(), |next| vec![next])
+    partition
+        .0
+        .checked_add(1)
+        .map_or_else(|| END_OF_KEYS.to_vec(), |next| vec![next])
 }
 
 /// The exclusive upper bound of a bucket's keys in a partition.
 pub(crate) fn end_of_bucket(partition: PartitionId, bucket: BucketId) -> Vec<u8> {
     match bucket.0.checked_add(1) {
-        Some(next) => IndexKey::in_partition(partition, BucketId(next), &[]).as_bytes().to_vec(),
+        Some(next) => IndexKey::in_partition(partition, BucketId(next), &[])
+            .as_bytes()
+            .to_vec(),
         None => vec![partition.0.saturating_add(1)],
     }
 }

@@ -87,7 +87,11 @@ pub struct Summaries {
 impl Summaries {
     /// `dir` is that of the index. Without one, nothing is saved and there is no due index.
     pub(super) fn open(dir: Option<&Path>, index: &impl Index) -> Result<Self, IndexError> {
-        let published = Published { summaries: BTreeMap::new(), changed_at: [None; _], pass: Pass::default() };
+        let published = Published {
+            summaries: BTreeMap::new(),
+            changed_at: [None; _],
+            pass: Pass::default(),
+        };
         let mut this = Self {
             writer: Mutex::default(),
             published: RwLock::new(published),
@@ -97,10 +101,22 @@ impl Summaries {
         };
 
         // The file does not describe tables with later changes.
-        match this.file.read().filter(|saved| index.last_change() <= saved.last_change) {
-            Some(saved) if this.due.open(saved.due_garbage_bytes, &saved.due_unflushed.0) => {
+        match this
+            .file
+            .read()
+            .filter(|saved| index.last_change() <= saved.last_change)
+        {
+            Some(saved)
+                if this
+                    .due
+                    .open(saved.due_garbage_bytes, &saved.due_unflushed.0) =>
+            {
                 index.restore_garbage(saved.garbage_bytes);
-                *this.writer.get_mut() = Writer { next_group: saved.next_group, scan: saved.scan, ..Writer::default() };
+                *this.writer.get_mut() = Writer {
+                    next_group: saved.next_group,
+                    scan: saved.scan,
+                    ..Writer::default()
+                };
                 this.published.get_mut().summaries = saved.summaries.into_owned();
                 this.published.get_mut().pass = saved.pass;
             }
@@ -121,7 +137,13 @@ impl Summaries {
 
     /// Whether the index has applied no change of this partition lately.
     pub(super) fn is_quiet(&self, partition: PartitionId) -> bool {
-        let changed_at = self.published.read().changed_at.get(usize::from(partition.0)).copied().flatten();
+        let changed_at = self
+            .published
+            .read()
+            .changed_at
+            .get(usize::from(partition.0))
+            .copied()
+            .flatten();
         changed_at.is_none_or(|at| at.elapsed() >= SETTLED_AFTER)
     }
 
@@ -151,7 +173,10 @@ impl Summaries {
                 Before::Known(old) => Ok(old),
                 Before::Unknown => read_footprint(index, &key),
             };
-            match (old, object.as_deref().map(Footprint::of_verified).transpose()) {
+            match (
+                old,
+                object.as_deref().map(Footprint::of_verified).transpose(),
+            ) {
                 (Ok(old), Ok(new)) => deltas.push(Delta { key, old, new }),
                 // The rebuild reports the damage, if any is left.
                 (Err(_), _) | (_, Err(_)) => self.invalidate(writer, key.partition()),
@@ -163,7 +188,11 @@ impl Summaries {
             (writer.next_group, writer.position.next_group) = (next_group, next_group);
         }
         self.count(writer, index, &deltas)?;
-        if index.is_full() { self.save_and_seal(writer, index) } else { Ok(()) }
+        if index.is_full() {
+            self.save_and_seal(writer, index)
+        } else {
+            Ok(())
+        }
     }
 
     /// Runs a change that moves objects without altering them. It returns the bytes that it has freed.
@@ -174,10 +203,19 @@ impl Summaries {
     ) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
         self.freed_bytes.fetch_add(change()?, Ordering::Relaxed);
-        if index.is_full() { self.save_and_seal(writer, index) } else { Ok(()) }
+        if index.is_full() {
+            self.save_and_seal(writer, index)
+        } else {
+            Ok(())
+        }
     }
 
-    fn count(&self, writer: &mut Writer, index: &impl Index, deltas: &[Delta]) -> Result<(), IndexError> {
+    fn count(
+        &self,
+        writer: &mut Writer,
+        index: &impl Index,
+        deltas: &[Delta],
+    ) -> Result<(), IndexError> {
         let now = time::mono();
         let mut rows = Rows::default();
         let mut freed_bytes = 0;
@@ -215,7 +253,10 @@ impl Summaries {
     }
 
     pub(super) fn begin_repair(&self) -> Repairing<'_> {
-        Repairing { summaries: self, writer: self.writer.lock() }
+        Repairing {
+            summaries: self,
+            writer: self.writer.lock(),
+        }
     }
 
     /// Applies a journal group at the start. `is_foreign` if a release that keeps no summaries has written it.
@@ -236,7 +277,11 @@ impl Summaries {
             index.apply_shared(changes)?;
             writer.next_group = writer.next_group.max(group + 1);
             writer.position.next_group = group + 1;
-            return if index.is_full() { self.save_and_seal(&mut writer, index) } else { Ok(()) };
+            return if index.is_full() {
+                self.save_and_seal(&mut writer, index)
+            } else {
+                Ok(())
+            };
         }
 
         drop(writer);
@@ -246,7 +291,11 @@ impl Summaries {
     /// Checks that the summaries belong to a journal that ends before this group.
     pub(super) fn end_replay(&self, next_group: u64) -> Result<(), IndexError> {
         let mut writer = self.writer.lock();
-        if writer.continues_at(next_group) { Ok(()) } else { self.discard(&mut writer) }
+        if writer.continues_at(next_group) {
+            Ok(())
+        } else {
+            self.discard(&mut writer)
+        }
     }
 
     /// Saves the summaries, and starts the flush of all changes so far. `fields_list` is [`IndexPosition::fields_list`].
@@ -289,7 +338,11 @@ impl Summaries {
     }
 
     /// A failure of the due index must not stop the main index.
-    fn or_discard(&self, writer: &mut Writer, result: Result<(), IndexError>) -> Result<(), IndexError> {
+    fn or_discard(
+        &self,
+        writer: &mut Writer,
+        result: Result<(), IndexError>,
+    ) -> Result<(), IndexError> {
         let Err(error) = result else { return Ok(()) };
         tracing::warn!(%error, "the due index failed; it is rebuilt");
         self.discard(writer)
@@ -361,9 +414,14 @@ impl Repairing<'_> {
 }
 
 /// The journal position of the summaries that are saved in `dir`, if they describe an index with this last change.
-pub(crate) fn exact_position(dir: &Path, last_change: Option<u64>) -> Result<Option<u64>, IndexError> {
+pub(crate) fn exact_position(
+    dir: &Path,
+    last_change: Option<u64>,
+) -> Result<Option<u64>, IndexError> {
     let saved = SummaryFile::new(Some(dir))?.read();
-    Ok(saved.filter(|saved| saved.last_change == last_change).map(|saved| saved.next_group))
+    Ok(saved
+        .filter(|saved| saved.last_change == last_change)
+        .map(|saved| saved.next_group))
 }
 
 /// Makes the next start rebuild the summaries in `dir`.
@@ -391,12 +449,20 @@ fn freed_by(delta: &Delta) -> u64 {
 }
 
 fn read_footprint(index: &impl Index, key: &IndexKey) -> Result<Option<Footprint>, IndexError> {
-    index.get_shared(key.as_bytes())?.map(|sealed| footprint(key.as_bytes(), &sealed)).transpose()
+    index
+        .get_shared(key.as_bytes())?
+        .map(|sealed| footprint(key.as_bytes(), &sealed))
+        .transpose()
 }
 
 /// Verifies an entry of the index.
 pub(crate) fn footprint(key: &[u8], sealed: &[u8]) -> Result<Footprint, IndexError> {
-    codec::verify(key, sealed).and_then(|()| Footprint::of_verified(sealed)).map_err(|error| IndexError::Corrupt {
-        detail: format!("key {}: {error}", IndexKey::of_record(key).user_key().escape_ascii()),
-    })
+    codec::verify(key, sealed)
+        .and_then(|()| Footprint::of_verified(sealed))
+        .map_err(|error| IndexError::Corrupt {
+            detail: format!(
+                "key {}: {error}",
+                IndexKey::of_record(key).user_key().escape_ascii()
+            ),
+        })
 }

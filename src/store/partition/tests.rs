@@ -39,7 +39,8 @@ impl Gate {
     }
 
     fn pass(&self) {
-        self.changed.wait_while(&mut self.closed.lock(), |closed| *closed);
+        self.changed
+            .wait_while(&mut self.closed.lock(), |closed| *closed);
     }
 }
 
@@ -94,16 +95,38 @@ struct Rig {
 
 impl Rig {
     fn new() -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), gate: Arc::default() }
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            gate: Arc::default(),
+        }
     }
 
     fn open(&self, index: MemoryIndex, newborn: bool) -> Store<GatedDisk, MemoryIndex> {
-        self.open_sized(index, newborn, Sizes { first_segment: 64 * 1024, segment: 64 * 1024 })
+        self.open_sized(
+            index,
+            newborn,
+            Sizes {
+                first_segment: 64 * 1024,
+                segment: 64 * 1024,
+            },
+        )
     }
 
-    fn open_sized(&self, index: MemoryIndex, newborn: bool, sizes: Sizes) -> Store<GatedDisk, MemoryIndex> {
-        let disk = Arc::new(GatedDisk(FsDisk::new(self.dir.path().to_owned()), Arc::clone(&self.gate)));
-        let owner = Owner { cluster: ClusterId(1), node: NodeId(1), newborn };
+    fn open_sized(
+        &self,
+        index: MemoryIndex,
+        newborn: bool,
+        sizes: Sizes,
+    ) -> Store<GatedDisk, MemoryIndex> {
+        let disk = Arc::new(GatedDisk(
+            FsDisk::new(self.dir.path().to_owned()),
+            Arc::clone(&self.gate),
+        ));
+        let owner = Owner {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            newborn,
+        };
         let on_poison = Box::new(|error: &_| panic!("{error}"));
         open::open(disk, sizes, index, owner, on_poison).unwrap().0
     }
@@ -116,22 +139,42 @@ fn place(key: &str) -> IndexKey {
 /// Replaces what is there by a text.
 fn put(store: &Store<GatedDisk, MemoryIndex>, key: &str, text: &str) -> Pending {
     let decide = |old: Option<&Object>, next: Next| {
-        let dot = Dot { actor: store.actor(), counter: next.counter };
-        let content = Content::Value { content_type: String::new(), body: Blob(text.to_owned().into()) };
-        let mut object = Object { siblings: vec![], ..old.cloned().unwrap_or_default() };
+        let dot = Dot {
+            actor: store.actor(),
+            counter: next.counter,
+        };
+        let content = Content::Value {
+            content_type: String::new(),
+            body: Blob(text.to_owned().into()),
+        };
+        let mut object = Object {
+            siblings: vec![],
+            ..old.cloned().unwrap_or_default()
+        };
         object.context.add_run(dot);
-        object.siblings.push(Sibling { dot, stamp: Stamp(0), expires_ms: None, content });
+        object.siblings.push(Sibling {
+            dot,
+            stamp: Stamp(0),
+            expires_ms: None,
+            content,
+        });
         Decision::Store(Arc::new(object), ())
     };
     store.update(&place(key), decide).unwrap().0.unwrap()
 }
 
 fn text_of(object: &Object) -> String {
-    object.live(0).map(|one| String::from_utf8(one.live(0).unwrap().1.0.to_vec()).unwrap()).collect()
+    object
+        .live(0)
+        .map(|one| String::from_utf8(one.live(0).unwrap().1.0.to_vec()).unwrap())
+        .collect()
 }
 
 fn read(store: &Store<GatedDisk, MemoryIndex>, key: &str) -> Option<String> {
-    store.read(&place(key)).unwrap().map(|object| text_of(&object))
+    store
+        .read(&place(key))
+        .unwrap()
+        .map(|object| text_of(&object))
 }
 
 #[test]
@@ -141,17 +184,33 @@ fn a_read_sees_only_what_is_durable_and_a_write_builds_on_what_is_newest() {
     put(&store, "a", "old").durable_blocking().unwrap();
     rig.gate.set(true);
     let first = put(&store, "a", "new");
-    assert_eq!(read(&store, "a").as_deref(), Some("old"), "the new value could still vanish in a power cut");
-    let seen = store.update(&place("a"), |old, _| Decision::Leave(old.map(text_of))).unwrap().1;
+    assert_eq!(
+        read(&store, "a").as_deref(),
+        Some("old"),
+        "the new value could still vanish in a power cut"
+    );
+    let seen = store
+        .update(&place("a"), |old, _| Decision::Leave(old.map(text_of)))
+        .unwrap()
+        .1;
     assert_eq!(seen.as_deref(), Some("new"), "the journal keeps the order");
-    let (confirmed, ()) = store.update(&place("a"), |_, _| Decision::Confirm(())).unwrap();
+    let (confirmed, ()) = store
+        .update(&place("a"), |_, _| Decision::Confirm(()))
+        .unwrap();
     let mut confirmed = confirmed.expect("the new value is not durable yet");
     assert!(confirmed.own.try_recv().is_err());
     rig.gate.set(false);
     first.durable_blocking().unwrap();
     confirmed.durable_blocking().unwrap();
     assert_eq!(read(&store, "a").as_deref(), Some("new"));
-    assert!(store.update(&place("a"), |_, _| Decision::Confirm(())).unwrap().0.is_none(), "nothing to wait for");
+    assert!(
+        store
+            .update(&place("a"), |_, _| Decision::Confirm(()))
+            .unwrap()
+            .0
+            .is_none(),
+        "nothing to wait for"
+    );
     store.close();
 }
 
@@ -160,13 +219,31 @@ fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
     let rig = Rig::new();
     let store = rig.open(MemoryIndex::default(), true);
     for round in 0..50 {
-        ["c", "a", "b"].into_iter().for_each(|key| drop(put(&store, key, &round.to_string())));
+        ["c", "a", "b"]
+            .into_iter()
+            .for_each(|key| drop(put(&store, key, &round.to_string())));
     }
-    store.update(&place("b"), |_, _| Decision::Remove(())).unwrap().0.unwrap().durable_blocking().unwrap();
-    store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET).unwrap();
-    let text_in_index = |key| Some(text_of(&Object::decode(&key, &store.read_index(&key).unwrap()?).unwrap()));
+    store
+        .update(&place("b"), |_, _| Decision::Remove(()))
+        .unwrap()
+        .0
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
+    store
+        .progress()
+        .wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET)
+        .unwrap();
+    let text_in_index = |key| {
+        Some(text_of(
+            &Object::decode(&key, &store.read_index(&key).unwrap()?).unwrap(),
+        ))
+    };
     let indexed = ["a", "b", "c"].map(place).map(text_in_index);
-    assert_eq!(indexed, [Some("49".to_owned()), None, Some("49".to_owned())]);
+    assert_eq!(
+        indexed,
+        [Some("49".to_owned()), None, Some("49".to_owned())]
+    );
     assert_eq!(store.overlay_bytes(), 0);
     store.close();
 }
@@ -195,7 +272,9 @@ fn what_was_acked_is_replayed_into_an_index_that_has_nothing() {
     let store = rig.open(MemoryIndex::default(), true);
     let actor = store.actor();
     for i in 0..300 {
-        put(&store, &format!("k{}", i % 100), &i.to_string()).durable_blocking().unwrap();
+        put(&store, &format!("k{}", i % 100), &i.to_string())
+            .durable_blocking()
+            .unwrap();
     }
     // The journal alone: nothing is proven, and the memory index loses everything.
     store.journal().close();
@@ -224,7 +303,10 @@ fn proofs_that_are_held_back_cost_nothing_but_a_replay() {
         store.close();
         read
     };
-    assert_eq!((after_a_start(true).as_deref(), after_a_start(false)), (Some("x"), None));
+    assert_eq!(
+        (after_a_start(true).as_deref(), after_a_start(false)),
+        (Some("x"), None)
+    );
 }
 
 #[test]
@@ -236,21 +318,38 @@ fn a_place_that_was_given_up_is_empty_before_and_after_a_start() {
     }
     let actor = store.actor();
     rig.gate.set(true);
-    let gone = store.update(&place("a"), |old, _| Decision::Remove(old.is_some())).unwrap();
-    assert_eq!((read(&store, "a").as_deref(), gone.1), (Some("old"), true), "not durable yet");
-    let seen = store.update(&place("a"), |old, _| Decision::Leave(old.is_some())).unwrap().1;
+    let gone = store
+        .update(&place("a"), |old, _| Decision::Remove(old.is_some()))
+        .unwrap();
+    assert_eq!(
+        (read(&store, "a").as_deref(), gone.1),
+        (Some("old"), true),
+        "not durable yet"
+    );
+    let seen = store
+        .update(&place("a"), |old, _| Decision::Leave(old.is_some()))
+        .unwrap()
+        .1;
     assert!(!seen, "the next one builds on nothing");
     rig.gate.set(false);
     gone.0.unwrap().durable_blocking().unwrap();
-    assert_eq!((read(&store, "a"), read(&store, "b").as_deref()), (None, Some("old")));
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    assert_eq!(
+        (read(&store, "a"), read(&store, "b").as_deref()),
+        (None, Some("old"))
+    );
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
     runtime.block_on(store.renew()).unwrap();
     assert_ne!(store.actor(), actor);
     put(&store, "b", "new").durable_blocking().unwrap();
     store.journal().close();
     drop(store);
     let store = rig.open(MemoryIndex::default(), false);
-    assert_eq!((read(&store, "a"), read(&store, "b").as_deref()), (None, Some("new")));
+    assert_eq!(
+        (read(&store, "a"), read(&store, "b").as_deref()),
+        (None, Some("new"))
+    );
     store.close();
 }
 
@@ -258,10 +357,24 @@ fn a_place_that_was_given_up_is_empty_before_and_after_a_start() {
 fn large(owner: u64, bytes: usize) -> Object {
     let mut object = Object::default();
     for counter in 1..=3 {
-        let dot = Dot { actor: Actor { node: NodeId(owner), incarnation: Incarnation(1) }, counter };
-        let content = Content::Value { content_type: String::new(), body: Blob(vec![7; bytes / 3].into()) };
+        let dot = Dot {
+            actor: Actor {
+                node: NodeId(owner),
+                incarnation: Incarnation(1),
+            },
+            counter,
+        };
+        let content = Content::Value {
+            content_type: String::new(),
+            body: Blob(vec![7; bytes / 3].into()),
+        };
         object.context.add_run(dot);
-        object.siblings.push(Sibling { dot, stamp: Stamp(0), expires_ms: None, content });
+        object.siblings.push(Sibling {
+            dot,
+            stamp: Stamp(0),
+            expires_ms: None,
+            content,
+        });
     }
     object
 }
@@ -275,16 +388,42 @@ fn what_each_owner_took_for_itself_is_merged_where_a_write_would_be_too_large() 
     let key = place("a");
     let owners = u64::from(REPLICAS_MAX);
     let put = |object: Object| store.update(&key, |_, _| Decision::Store(Arc::new(object), ()));
-    put(large(1, largest)).unwrap().0.unwrap().durable_blocking().unwrap();
+    put(large(1, largest))
+        .unwrap()
+        .0
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     let theirs = (2..=owners).map(|owner| large(owner, largest));
-    let theirs = theirs.reduce(|one, other| merge::merge(&one, &other, Kind::Siblings)).unwrap();
-    store.merge(&key, &theirs, Kind::Siblings, 0).unwrap().unwrap().durable_blocking().unwrap();
+    let theirs = theirs
+        .reduce(|one, other| merge::merge(&one, &other, Kind::Siblings))
+        .unwrap();
+    store
+        .merge(&key, &theirs, Kind::Siblings, 0)
+        .unwrap()
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     let merged = store.read(&key).unwrap().unwrap();
     assert_eq!(merged.siblings.len(), 3 * usize::from(REPLICAS_MAX));
     let refused = put(merged.as_ref().clone());
-    assert!(matches!(refused, Err(StoreError::TooLarge { .. })), "{:?}", refused.err());
-    put(large(1, largest)).unwrap().0.unwrap().durable_blocking().unwrap();
-    store.merge(&key, &merged, Kind::Siblings, 0).unwrap().unwrap().durable_blocking().unwrap();
+    assert!(
+        matches!(refused, Err(StoreError::TooLarge { .. })),
+        "{:?}",
+        refused.err()
+    );
+    put(large(1, largest))
+        .unwrap()
+        .0
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
+    store
+        .merge(&key, &merged, Kind::Siblings, 0)
+        .unwrap()
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     store.journal().close();
     drop(store);
     let store = open(false);
@@ -299,19 +438,27 @@ fn after_a_write_that_the_disk_refused_another_actor_mints() {
     put(&store, "a", "first").durable_blocking().unwrap();
     rig.gate.full.store(true, Ordering::Relaxed);
     // What the segments that are there have room for is taken.
-    let refused = (0..20).find_map(|_| put(&store, "b", &"x".repeat(20_000)).durable_blocking().err());
+    let refused = (0..20).find_map(|_| {
+        put(&store, "b", &"x".repeat(20_000))
+            .durable_blocking()
+            .err()
+    });
     std::assert_matches!(refused, Some(StoreError::NoSpace), "{refused:?}");
     rig.gate.full.store(false, Ordering::Relaxed);
     assert!(store.is_burnt());
     // Its next dot would claim the one that is not here, though another owner may have it.
-    let next = store.update(&place("a"), |old, _| Decision::Store(Arc::new(old.unwrap().clone()), ()));
+    let next = store.update(&place("a"), |old, _| {
+        Decision::Store(Arc::new(old.unwrap().clone()), ())
+    });
     std::assert_matches!(next, Err(StoreError::NoSpace));
     // What others minted is taken, what is there is read, and what is to go goes.
     let other = Object::default();
     assert!(store.merge(&place("c"), &other, Kind::Siblings, 0).is_ok());
     assert_eq!(read(&store, "a").as_deref(), Some("first"));
     let burnt = store.actor();
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
     runtime.block_on(store.renew()).unwrap();
     assert!(store.actor() != burnt && !store.is_burnt());
     put(&store, "a", "second").durable_blocking().unwrap();
@@ -323,23 +470,51 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
     let rig = Rig::new();
     let index = MemoryIndex::default();
     let key = place("a");
-    index.apply(&[Change { key: key.as_bytes(), object: Some(b"not an object") }]).unwrap();
+    index
+        .apply(&[Change {
+            key: key.as_bytes(),
+            object: Some(b"not an object"),
+        }])
+        .unwrap();
     let store = rig.open(index, true);
     std::assert_matches!(store.read(&key), Err(StoreError::Corrupt { .. }));
-    let replaced = store.update(&key, |_, _| -> Decision<()> { panic!("nothing to decide on") });
+    let replaced = store.update(&key, |_, _| -> Decision<()> {
+        panic!("nothing to decide on")
+    });
     std::assert_matches!(replaced, Err(StoreError::Corrupt { .. }));
-    let scanned = store.scan(key.partition(), BucketId(1), Bound::Unbounded, &mut |_, _| ControlFlow::Continue(()));
-    std::assert_matches!(scanned, Err(StoreError::Corrupt { .. }), "never silently a part");
+    let scanned = store.scan(
+        key.partition(),
+        BucketId(1),
+        Bound::Unbounded,
+        &mut |_, _| ControlFlow::Continue(()),
+    );
+    std::assert_matches!(
+        scanned,
+        Err(StoreError::Corrupt { .. }),
+        "never silently a part"
+    );
     let met = store.damage().met();
-    assert!(met.times >= 2 && met.last.is_some_and(|(partition, _)| partition == key.partition()), "somebody is told");
+    assert!(
+        met.times >= 2
+            && met
+                .last
+                .is_some_and(|(partition, _)| partition == key.partition()),
+        "somebody is told"
+    );
     store.close();
 }
 
 fn remove_buckets(store: &Store<GatedDisk, MemoryIndex>, ids: &[u32]) {
-    store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET).unwrap();
+    store
+        .progress()
+        .wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET)
+        .unwrap();
     for partition in PartitionId::all() {
         let mut cursor = None;
-        while let Some(next) = store.remove_buckets_page(partition, cursor, &|id| ids.contains(&id.0)).unwrap() {
+        while let Some(next) = store
+            .remove_buckets_page(partition, cursor, &|id| ids.contains(&id.0))
+            .unwrap()
+        {
             cursor = Some(next);
         }
     }
@@ -360,7 +535,9 @@ fn the_data_of_a_removed_bucket_goes() {
             left += 1;
             ControlFlow::Continue(())
         };
-        store.scan(partition, BucketId(1), Bound::Unbounded, &mut count).unwrap();
+        store
+            .scan(partition, BucketId(1), Bound::Unbounded, &mut count)
+            .unwrap();
     }
     assert_eq!(left, 0);
 }
@@ -369,16 +546,27 @@ fn the_data_of_a_removed_bucket_goes() {
 fn the_data_of_buckets_that_are_not_there_goes_and_that_of_others_stays() {
     let rig = Rig::new();
     let index = MemoryIndex::default();
-    let keys = |bucket| (0..50).map(move |i: u32| IndexKey::new(bucket, &Key::new(i.to_string().into()).unwrap()));
+    let keys = |bucket| {
+        (0..50).map(move |i: u32| IndexKey::new(bucket, &Key::new(i.to_string().into()).unwrap()))
+    };
     for bucket in [1, 2, 3, 70_000, 70_001].map(BucketId) {
         for key in keys(bucket) {
-            index.apply(&[Change { key: key.as_bytes(), object: Some(b"x") }]).unwrap();
+            index
+                .apply(&[Change {
+                    key: key.as_bytes(),
+                    object: Some(b"x"),
+                }])
+                .unwrap();
         }
     }
     let store = rig.open(index, true);
     remove_buckets(&store, &[1, 3]);
     store.close();
-    let left = |bucket| keys(BucketId(bucket)).filter(|key| store.read(key).is_err()).count();
+    let left = |bucket| {
+        keys(BucketId(bucket))
+            .filter(|key| store.read(key).is_err())
+            .count()
+    };
     assert_eq!([1, 2, 3, 70_000, 70_001].map(left), [0, 50, 0, 50, 50]);
 }
 
@@ -388,10 +576,24 @@ fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
     let mut store = rig.open(MemoryIndex::default(), true);
     let key = place("a");
     let late = large(2, 9);
-    let tombstone = Object { siblings: vec![], ..late.clone() };
-    store.merge(&key, &tombstone, Kind::Siblings, 0).unwrap().unwrap().durable_blocking().unwrap();
+    let tombstone = Object {
+        siblings: vec![],
+        ..late.clone()
+    };
+    store
+        .merge(&key, &tombstone, Kind::Siblings, 0)
+        .unwrap()
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     assert!(store.agree_to_floor(key.partition(), 1));
-    store.update(&key, |_, _| Decision::Remove(())).unwrap().0.unwrap().durable_blocking().unwrap();
+    store
+        .update(&key, |_, _| Decision::Remove(()))
+        .unwrap()
+        .0
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     put(&store, "a", "new").durable_blocking().unwrap();
     for is_restarted in [false, true] {
         if is_restarted {
@@ -402,10 +604,23 @@ fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
         }
         let merged = store.merge(&key, &late, Kind::Siblings, 0);
         assert_eq!(text_of(&store.newest(&key).unwrap().unwrap()), "new");
-        std::assert_matches!(merged, Err(StoreError::BelowFloor), "the sender must not count this copy");
+        std::assert_matches!(
+            merged,
+            Err(StoreError::BelowFloor),
+            "the sender must not count this copy"
+        );
     }
-    store.merge(&key, &large(3, 9), Kind::Siblings, 1).unwrap().unwrap().durable_blocking().unwrap();
-    assert_eq!(store.read(&key).unwrap().unwrap().siblings.len(), 4, "a write that was read again is stored");
+    store
+        .merge(&key, &large(3, 9), Kind::Siblings, 1)
+        .unwrap()
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
+    assert_eq!(
+        store.read(&key).unwrap().unwrap().siblings.len(),
+        4,
+        "a write that was read again is stored"
+    );
     store.close();
 }
 
@@ -416,16 +631,37 @@ fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
     let slot = place("a").partition();
     put(&store, "a", "here").durable_blocking().unwrap();
     assert!(store.agree_to_floor(slot, 3) && !store.raise_floor(slot, 2) && store.floor(slot) == 3);
-    let elsewhere = (0..).map(|n: u32| place(&n.to_string())).find(|key| key.partition() == slot).unwrap();
+    let elsewhere = (0..)
+        .map(|n: u32| place(&n.to_string()))
+        .find(|key| key.partition() == slot)
+        .unwrap();
     let merge = |key: &IndexKey, floor| store.merge(key, &large(2, 9), Kind::Siblings, floor);
     std::assert_matches!(merge(&elsewhere, 2), Err(StoreError::BelowFloor));
     assert_eq!(store.newest(&elsewhere).unwrap(), None);
-    merge(&place("a"), 2).unwrap().unwrap().durable_blocking().unwrap();
-    assert_eq!(store.read(&place("a")).unwrap().unwrap().siblings.len(), 4, "merged with what is there");
-    merge(&elsewhere, 3).unwrap().unwrap().durable_blocking().unwrap();
+    merge(&place("a"), 2)
+        .unwrap()
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
+    assert_eq!(
+        store.read(&place("a")).unwrap().unwrap().siblings.len(),
+        4,
+        "merged with what is there"
+    );
+    merge(&elsewhere, 3)
+        .unwrap()
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     // What is minted here is read here.
     put(&store, "b", "new").durable_blocking().unwrap();
-    store.update(&elsewhere, |_, _| Decision::Remove(())).unwrap().0.unwrap().durable_blocking().unwrap();
+    store
+        .update(&elsewhere, |_, _| Decision::Remove(()))
+        .unwrap()
+        .0
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     assert_eq!(store.read(&elsewhere).unwrap(), None);
     std::assert_matches!(merge(&elsewhere, 0), Err(StoreError::BelowFloor));
     store.close();
@@ -451,7 +687,9 @@ fn a_read_never_returns_less_than_what_was_confirmed_before() {
             });
         }
         for number in 1..=1000 {
-            put(&store, "k", &number.to_string()).durable_blocking().unwrap();
+            put(&store, "k", &number.to_string())
+                .durable_blocking()
+                .unwrap();
             confirmed.store(number, Ordering::Release);
             if number % 100 == 0 {
                 store.progress().settle();
@@ -470,9 +708,15 @@ fn a_context_and_a_sealed_object_show_only_what_is_durable() {
     let old = store.read(&key).unwrap().unwrap();
     rig.gate.set(true);
     let mut pending = put(&store, "a", "new");
-    assert_eq!(text_of(&pending.take_sealed().unwrap().open(&key).unwrap()), "new");
+    assert_eq!(
+        text_of(&pending.take_sealed().unwrap().open(&key).unwrap()),
+        "new"
+    );
     assert_eq!(store.read_context(&key).unwrap().unwrap(), old.context);
-    assert_eq!(store.read_sealed(&key).unwrap(), Some(Sealed::of(&key, &old)));
+    assert_eq!(
+        store.read_sealed(&key).unwrap(),
+        Some(Sealed::of(&key, &old))
+    );
     rig.gate.set(false);
     pending.durable_blocking().unwrap();
     assert_ne!(store.read_context(&key).unwrap().unwrap(), old.context);
@@ -481,12 +725,22 @@ fn a_context_and_a_sealed_object_show_only_what_is_durable() {
 #[test]
 fn sealed_bytes_do_not_replace_what_only_this_node_holds() {
     let rigs = [Rig::new(), Rig::new()];
-    let [here, there] = rigs.each_ref().map(|rig| rig.open(MemoryIndex::default(), true));
+    let [here, there] = rigs
+        .each_ref()
+        .map(|rig| rig.open(MemoryIndex::default(), true));
     put(&here, "both", "1").durable_blocking().unwrap();
     for (name, values) in [("both", 2), ("theirs", 1)] {
         let key = place(name);
         let sealed = put(&there, name, "2").take_sealed().unwrap();
-        let merging = here.merge_sealed(&key, &sealed.open(&key).unwrap(), Some(&sealed), Kind::Siblings, 0).unwrap();
+        let merging = here
+            .merge_sealed(
+                &key,
+                &sealed.open(&key).unwrap(),
+                Some(&sealed),
+                Kind::Siblings,
+                0,
+            )
+            .unwrap();
         merging.pending.unwrap().durable_blocking().unwrap();
         let stored = here.read(&key).unwrap().unwrap();
         assert_eq!((stored.siblings.len(), stored.top()), (values, merging.top));
@@ -495,11 +749,25 @@ fn sealed_bytes_do_not_replace_what_only_this_node_holds() {
 
 /// An object whose only value another node wrote.
 fn foreign_object(text: &str) -> Object {
-    let dot = Dot { actor: Actor { node: NodeId(2), incarnation: Incarnation(1) }, counter: 1 };
-    let content = Content::Value { content_type: String::new(), body: Blob(text.to_owned().into()) };
+    let dot = Dot {
+        actor: Actor {
+            node: NodeId(2),
+            incarnation: Incarnation(1),
+        },
+        counter: 1,
+    };
+    let content = Content::Value {
+        content_type: String::new(),
+        body: Blob(text.to_owned().into()),
+    };
     let mut object = Object::default();
     object.context.add_run(dot);
-    object.siblings.push(Sibling { dot, stamp: Stamp(0), expires_ms: None, content });
+    object.siblings.push(Sibling {
+        dot,
+        stamp: Stamp(0),
+        expires_ms: None,
+        content,
+    });
     object
 }
 
@@ -509,7 +777,12 @@ fn a_replacement_drops_a_sibling_that_a_merge_would_keep() {
     let store = rig.open(MemoryIndex::default(), true);
     put(&store, "k", "purged ").durable_blocking().unwrap();
 
-    store.merge(&place("k"), &foreign_object("new"), Kind::Siblings, 0).unwrap().unwrap().durable_blocking().unwrap();
+    store
+        .merge(&place("k"), &foreign_object("new"), Kind::Siblings, 0)
+        .unwrap()
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     assert_eq!(read(&store, "k").as_deref(), Some("purged new"));
 
     let replaced = store.replace(&place("k"), Some(foreign_object("new")), Kind::Siblings, 0);
@@ -529,7 +802,11 @@ fn a_large_replacement_stays_out_of_the_disk_reserve() {
     std::assert_matches!(replace(&"v".repeat(CHUNK_BYTES)), Err(StoreError::NoSpace));
     assert_eq!(read(&store, "k").as_deref(), Some("old"));
 
-    replace("small").unwrap().unwrap().durable_blocking().unwrap();
+    replace("small")
+        .unwrap()
+        .unwrap()
+        .durable_blocking()
+        .unwrap();
     assert_eq!(read(&store, "k").as_deref(), Some("small"));
     store.close();
 }
@@ -539,14 +816,26 @@ fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
     let rig = Rig::new();
     let store = rig.open_sized(MemoryIndex::default(), true, SIZES);
     let partition = PartitionId(0);
-    let keys: Vec<_> = (0..500_u32).map(|n| IndexKey::in_partition(partition, BucketId(1), &n.to_be_bytes())).collect();
+    let keys: Vec<_> = (0..500_u32)
+        .map(|n| IndexKey::in_partition(partition, BucketId(1), &n.to_be_bytes()))
+        .collect();
     for key in &keys {
         let sealed = foreign_object("expired").encode(key);
-        store.shared.index.apply(&[Change { key: key.as_bytes(), object: Some(&sealed) }]).unwrap();
+        store
+            .shared
+            .index
+            .apply(&[Change {
+                key: key.as_bytes(),
+                object: Some(&sealed),
+            }])
+            .unwrap();
     }
     let cached_after_reads = || {
-        keys.iter().for_each(|key| assert!(store.read(key).unwrap().is_some()));
-        keys.iter().filter(|key| store.shared.lock(partition).recent.get(key).is_some()).count()
+        keys.iter()
+            .for_each(|key| assert!(store.read(key).unwrap().is_some()));
+        keys.iter()
+            .filter(|key| store.shared.lock(partition).recent.get(key).is_some())
+            .count()
     };
 
     store.enlarge_cache_for_purge(partition, keys.len());

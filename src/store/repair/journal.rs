@@ -60,7 +60,9 @@ impl JournalRepair {
 
         let disk = Arc::new(FsDisk::new(journal.to_owned()));
         match recovery::examine(&*disk, &mut |_, _| Ok(())) {
-            Ok((_, report)) if position.is_none_or(|next_group| next_group <= report.last + 1) => return Ok(None),
+            Ok((_, report)) if position.is_none_or(|next_group| next_group <= report.last + 1) => {
+                return Ok(None);
+            }
             Ok(_) | Err(JournalError::Corrupt { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -69,10 +71,19 @@ impl JournalRepair {
 
     /// Replaces an intact journal by one without the groups that the index holds, so that no salvage brings their records
     /// back. Returns where the old one is kept.
-    pub fn drop_applied_groups(journal: &Path, index: &Path, owner: Owner) -> Result<PathBuf, OpenError> {
+    pub fn drop_applied_groups(
+        journal: &Path,
+        index: &Path,
+        owner: Owner,
+    ) -> Result<PathBuf, OpenError> {
         let checkpoint = open::checkpoint_of(journal);
         let position = super::position_of_index(index, checkpoint)?;
-        Self::read(&Arc::new(FsDisk::new(journal.to_owned())), checkpoint, position)?.install(journal, index, owner)
+        Self::read(
+            &Arc::new(FsDisk::new(journal.to_owned())),
+            checkpoint,
+            position,
+        )?
+        .install(journal, index, owner)
     }
 
     fn read(
@@ -93,7 +104,10 @@ impl JournalRepair {
             lost_keys: BTreeSet::new(),
             records: Vec::new(),
             first_group,
-            generation: salvage.superblock.map_or(0, |superblock| superblock.generation) + 1,
+            generation: salvage
+                .superblock
+                .map_or(0, |superblock| superblock.generation)
+                + 1,
             is_derived_data_current: is_exact && checkpoint == Some(first_group),
         };
         repair.collect(salvage);
@@ -102,7 +116,11 @@ impl JournalRepair {
 
     fn collect(&mut self, mut salvage: Salvage) {
         let end = End::of(&salvage, self.first_group);
-        let earlier = salvage.groups.range(..self.first_group).rev().flat_map(|(_, records)| records.iter().rev());
+        let earlier = salvage
+            .groups
+            .range(..self.first_group)
+            .rev()
+            .flat_map(|(_, records)| records.iter().rev());
         let mut last_ms = earlier.filter_map(|bytes| time_of(bytes)).next();
         let mut open_loss = None;
 
@@ -110,23 +128,40 @@ impl JournalRepair {
             let Some(records) = salvage.groups.remove(&number) else {
                 let remnant = salvage.remnants.remove(&number);
                 if remnant.as_ref().is_none_or(|records| !records.is_empty()) {
-                    open_loss.get_or_insert(LostWrites { after_ms: last_ms, before_ms: None });
+                    open_loss.get_or_insert(LostWrites {
+                        after_ms: last_ms,
+                        before_ms: None,
+                    });
                 }
-                remnant.into_iter().flatten().for_each(|bytes| self.add_unverified(bytes));
+                remnant
+                    .into_iter()
+                    .flatten()
+                    .for_each(|bytes| self.add_unverified(bytes));
                 continue;
             };
 
             // A copy from another node can be much older than the writes around it.
-            if let Some(ms) = records.iter().filter_map(|bytes| time_of(bytes)).max().filter(|ms| Some(*ms) >= last_ms)
+            if let Some(ms) = records
+                .iter()
+                .filter_map(|bytes| time_of(bytes))
+                .max()
+                .filter(|ms| Some(*ms) >= last_ms)
             {
-                self.lost_writes.extend(open_loss.take().map(|loss| LostWrites { before_ms: Some(ms), ..loss }));
+                self.lost_writes
+                    .extend(open_loss.take().map(|loss| LostWrites {
+                        before_ms: Some(ms),
+                        ..loss
+                    }));
                 last_ms = Some(ms);
             }
             records.into_iter().for_each(|bytes| self.add(bytes));
         }
 
         if end.is_lost {
-            open_loss.get_or_insert(LostWrites { after_ms: last_ms, before_ms: None });
+            open_loss.get_or_insert(LostWrites {
+                after_ms: last_ms,
+                before_ms: None,
+            });
         }
         self.lost_writes.extend(open_loss);
     }
@@ -140,8 +175,12 @@ impl JournalRepair {
 
     /// Takes a record of a damaged group if it is an object, whose own checksum covers it and its key.
     fn add_unverified(&mut self, bytes: Vec<u8>) {
-        let Some(Record::Object { key, object }) = record::decode(&bytes) else { return };
-        let Some(key) = IndexKey::parse(key) else { return };
+        let Some(Record::Object { key, object }) = record::decode(&bytes) else {
+            return;
+        };
+        let Some(key) = IndexKey::parse(key) else {
+            return;
+        };
 
         if Object::decode(&key, object).is_ok() {
             self.add(bytes);
@@ -152,7 +191,10 @@ impl JournalRepair {
 
     /// Writes the new journal and puts it in place. Returns where the damaged one is kept.
     pub fn install(self, journal: &Path, index: &Path, owner: Owner) -> Result<PathBuf, OpenError> {
-        let io = |source| OpenError::Io { doing: "replacing the damaged journal", source };
+        let io = |source| OpenError::Io {
+            doing: "replacing the damaged journal",
+            source,
+        };
         let unfinished = journal.with_extension(UNFINISHED);
         if unfinished.exists() {
             fs::remove_dir_all(&unfinished).map_err(io)?;
@@ -160,8 +202,18 @@ impl JournalRepair {
         data_dir::make(&unfinished).map_err(io)?;
 
         let tag = rng::nonzero_u64().map_err(io)?;
-        let birth = Birth { cluster: owner.cluster, node: owner.node, generation: self.generation, tag };
-        let mut log = recovery::create_at(Arc::new(FsDisk::new(unfinished.clone())), SIZES, birth, self.first_group)?;
+        let birth = Birth {
+            cluster: owner.cluster,
+            node: owner.node,
+            generation: self.generation,
+            tag,
+        };
+        let mut log = recovery::create_at(
+            Arc::new(FsDisk::new(unfinished.clone())),
+            SIZES,
+            birth,
+            self.first_group,
+        )?;
         append_all(&mut log, &self.records)?;
         log.close()?;
         copy_other_files(journal, &unfinished).map_err(io)?;
@@ -188,26 +240,47 @@ struct End {
 
 impl End {
     fn of(salvage: &Salvage, first_group: u64) -> Self {
-        let last_seen = salvage.groups.keys().chain(salvage.remnants.keys()).max().copied().unwrap_or(0);
-        let durable = salvage.superblock.map_or(0, |superblock| superblock.durable_group);
+        let last_seen = salvage
+            .groups
+            .keys()
+            .chain(salvage.remnants.keys())
+            .max()
+            .copied()
+            .unwrap_or(0);
+        let durable = salvage
+            .superblock
+            .map_or(0, |superblock| superblock.durable_group);
         let next_group = last_seen.max(durable) + 1;
 
         // Nothing follows an orderly stop. If the index is further, this superblock is an older copy.
-        let is_closed = salvage.superblock.is_some_and(|superblock| superblock.clean) && durable + 1 >= first_group;
-        let is_lost =
-            !is_closed && (salvage.has_cut_segment || last_seen + 1 < first_group.max(durable + 1) || last_seen == 0);
-        Self { next_group, is_lost }
+        let is_closed = salvage
+            .superblock
+            .is_some_and(|superblock| superblock.clean)
+            && durable + 1 >= first_group;
+        let is_lost = !is_closed
+            && (salvage.has_cut_segment
+                || last_seen + 1 < first_group.max(durable + 1)
+                || last_seen == 0);
+        Self {
+            next_group,
+            is_lost,
+        }
     }
 }
 
 /// Without a position, only the groups after the last missing one are safe to replay.
 fn start_of_last_run(salvage: &Salvage) -> u64 {
     let mut numbers = salvage.groups.keys().rev();
-    numbers.find(|number| !salvage.groups.contains_key(&(**number - 1))).copied().unwrap_or(1)
+    numbers
+        .find(|number| !salvage.groups.contains_key(&(**number - 1)))
+        .copied()
+        .unwrap_or(1)
 }
 
 fn time_of(record: &[u8]) -> Option<u64> {
-    let Record::Object { key, object } = record::decode(record)? else { return None };
+    let Record::Object { key, object } = record::decode(record)? else {
+        return None;
+    };
     let object = Object::decode(&IndexKey::of_record(key), object).ok()?;
     object.siblings.iter().map(|sibling| sibling.at_ms()).max()
 }
@@ -235,7 +308,9 @@ fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         let name = entry.file_name();
         let is_journal = name.to_str().is_some_and(|name| {
-            name == superblock::NAME || name.ends_with(".new") || format::parse_segment_name(name).is_some()
+            name == superblock::NAME
+                || name.ends_with(".new")
+                || format::parse_segment_name(name).is_some()
         });
 
         if !is_journal && entry.file_type()?.is_file() {
@@ -255,8 +330,14 @@ pub fn finish_replacement(journal: &Path) -> io::Result<Option<PathBuf>> {
 
     // After an interruption the directory may be the empty one that every start creates.
     let is_empty = fs::read_dir(journal)?.next().is_none();
-    let aside = if is_empty { None } else { Some(data_dir::set_aside(journal)?) };
+    let aside = if is_empty {
+        None
+    } else {
+        Some(data_dir::set_aside(journal)?)
+    };
     fs::rename(&fresh, journal)?;
-    journal.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())?;
+    journal
+        .parent()
+        .map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())?;
     Ok(aside)
 }

@@ -27,7 +27,11 @@ use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_proto::kv::rows::{Partitions, Way};
 use ringfort_proto::kv::strong::cell::{self, Ballot};
 
-const OWNER: Owner = Owner { cluster: ClusterId(1), node: NodeId(1), newborn: false };
+const OWNER: Owner = Owner {
+    cluster: ClusterId(1),
+    node: NodeId(1),
+    newborn: false,
+};
 const BUCKET: BucketId = BucketId(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TABLES: &str = "index/db/keyspaces/1/tables";
@@ -38,10 +42,21 @@ fn key(number: u32) -> IndexKey {
 
 fn object(number: u32, version: u64) -> Object {
     let filler = format!("{:x}", xxh3_64_with_seed(&number.to_le_bytes(), version)).repeat(12);
-    let body =
-        Blob(format!(r#"{{"town":"Ulm","mark":"{number}/{version}|","filler":"{filler}"}}"#).into_bytes().into());
-    let content = Content::Value { content_type: String::new(), body };
-    cell::plain(Sibling { dot: Ballot::ZERO.dot, stamp: Stamp(version << 24), expires_ms: None, content })
+    let body = Blob(
+        format!(r#"{{"town":"Ulm","mark":"{number}/{version}|","filler":"{filler}"}}"#)
+            .into_bytes()
+            .into(),
+    );
+    let content = Content::Value {
+        content_type: String::new(),
+        body,
+    };
+    cell::plain(Sibling {
+        dot: Ballot::ZERO.dot,
+        stamp: Stamp(version << 24),
+        expires_ms: None,
+        content,
+    })
 }
 
 /// A data directory, and the last version of each key that was written to it.
@@ -52,10 +67,20 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
-        let site = Self { dir: tempfile::tempdir().unwrap(), versions: BTreeMap::new() };
-        ["journal", "index"].iter().for_each(|name| fs::create_dir(site.path(name)).unwrap());
+        let site = Self {
+            dir: tempfile::tempdir().unwrap(),
+            versions: BTreeMap::new(),
+        };
+        ["journal", "index"]
+            .iter()
+            .for_each(|name| fs::create_dir(site.path(name)).unwrap());
 
-        let store = site.open_as(Owner { newborn: true, ..OWNER }).unwrap();
+        let store = site
+            .open_as(Owner {
+                newborn: true,
+                ..OWNER
+            })
+            .unwrap();
         scrub(&store);
         store.close_and_wait();
         site
@@ -102,11 +127,16 @@ impl Site {
     fn write(&mut self, store: &DiskStore, numbers: impl IntoIterator<Item = u32>, version: u64) {
         let submit = |number| {
             self.versions.insert(number, version);
-            let decide = |_: Option<&Object>, _| Decision::Store(Arc::new(object(number, version)), ());
+            let decide =
+                |_: Option<&Object>, _| Decision::Store(Arc::new(object(number, version)), ());
             store.update(&key(number), decide).unwrap().0.unwrap()
         };
-        let pending: Vec<_> = store.journal().together(|| numbers.into_iter().map(submit).collect());
-        pending.into_iter().for_each(|pending| pending.durable_blocking().unwrap());
+        let pending: Vec<_> = store
+            .journal()
+            .together(|| numbers.into_iter().map(submit).collect());
+        pending
+            .into_iter()
+            .for_each(|pending| pending.durable_blocking().unwrap());
     }
 
     /// Leaves only the groups after the checkpoint, as on a site that has written much since.
@@ -116,19 +146,40 @@ impl Site {
         fs::remove_dir_all(self.path("journal")).unwrap();
         fs::create_dir(self.path("journal")).unwrap();
 
-        let birth = recovery::Birth { cluster: old.cluster, node: old.node, generation: 1, tag: old.tag };
-        recovery::create_at(disk, SIZES, birth, old.proven.group).unwrap().close().unwrap();
+        let birth = recovery::Birth {
+            cluster: old.cluster,
+            node: old.node,
+            generation: 1,
+            tag: old.tag,
+        };
+        recovery::create_at(disk, SIZES, birth, old.proven.group)
+            .unwrap()
+            .close()
+            .unwrap();
     }
 
     /// The oldest first.
     fn tables(&self) -> Vec<PathBuf> {
-        let mut tables: Vec<_> = fs::read_dir(self.path(TABLES)).unwrap().map(|file| file.unwrap().path()).collect();
-        tables.sort_by_key(|path| path.file_name().unwrap().to_str().unwrap().parse::<u64>().unwrap());
+        let mut tables: Vec<_> = fs::read_dir(self.path(TABLES))
+            .unwrap()
+            .map(|file| file.unwrap().path())
+            .collect();
+        tables.sort_by_key(|path| {
+            path.file_name()
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .parse::<u64>()
+                .unwrap()
+        });
         tables
     }
 
     fn copy(&self) -> Self {
-        let copy = Self { dir: tempfile::tempdir().unwrap(), versions: self.versions.clone() };
+        let copy = Self {
+            dir: tempfile::tempdir().unwrap(),
+            versions: self.versions.clone(),
+        };
         copy_files(&self.path("."), &copy.path("."));
         copy
     }
@@ -138,28 +189,49 @@ impl Site {
         let is_corrupt = |(number, version): &(&u32, &u64)| match store.read(&key(**number)) {
             Err(StoreError::Corrupt { .. }) => true,
             read => {
-                assert_eq!(read.unwrap().as_deref(), Some(&object(**number, **version)), "key {number}");
+                assert_eq!(
+                    read.unwrap().as_deref(),
+                    Some(&object(**number, **version)),
+                    "key {number}"
+                );
                 false
             }
         };
-        self.versions.iter().filter(is_corrupt).map(|(number, _)| *number).collect()
+        self.versions
+            .iter()
+            .filter(is_corrupt)
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     /// The keys that are absent, and those that have an older version.
     fn absent_and_outdated(&self, store: &DiskStore) -> (BTreeSet<u32>, BTreeSet<u32>) {
         let read = |number: &u32| store.read(&key(*number)).unwrap();
         let absent = self.versions.keys().filter(|number| read(number).is_none());
-        let is_outdated =
-            |(number, version): &(&u32, &u64)| read(number).is_some_and(|it| *it != object(**number, **version));
-        (absent.copied().collect(), self.versions.iter().filter(is_outdated).map(|(number, _)| *number).collect())
+        let is_outdated = |(number, version): &(&u32, &u64)| {
+            read(number).is_some_and(|it| *it != object(**number, **version))
+        };
+        (
+            absent.copied().collect(),
+            self.versions
+                .iter()
+                .filter(is_outdated)
+                .map(|(number, _)| *number)
+                .collect(),
+        )
     }
 
     fn repair_journal(&self) -> JournalRepair {
-        assert!(matches!(self.open_as(OWNER), Err(OpenError::Journal(JournalError::Corrupt { .. }))));
+        assert!(matches!(
+            self.open_as(OWNER),
+            Err(OpenError::Journal(JournalError::Corrupt { .. }))
+        ));
         let plan = || JournalRepair::plan(&self.path("journal"), &self.path("index")).unwrap();
 
         let (repair, unchanged) = (plan().unwrap(), plan().unwrap());
-        repair.install(&self.path("journal"), &self.path("index"), OWNER).unwrap();
+        repair
+            .install(&self.path("journal"), &self.path("index"), OWNER)
+            .unwrap();
         assert!(plan().is_none());
         unchanged
     }
@@ -170,7 +242,14 @@ impl Site {
 }
 
 fn copy_files(from: &Path, to: &Path) {
-    assert!(Command::new("cp").args(["-rT", "--sparse=always"]).args([from, to]).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .args(["-rT", "--sparse=always"])
+            .args([from, to])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 fn scrub(store: &DiskStore) {
@@ -186,18 +265,32 @@ fn flip_at(path: &Path, offset: usize) {
 }
 
 fn offset_of(path: &Path, text: &str) -> usize {
-    fs::read(path).unwrap().windows(text.len()).position(|window| window == text.as_bytes()).unwrap()
+    fs::read(path)
+        .unwrap()
+        .windows(text.len())
+        .position(|window| window == text.as_bytes())
+        .unwrap()
 }
 
 fn cut(path: &Path, len: u64) {
-    fs::File::options().write(true).open(path).unwrap().set_len(len).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(path)
+        .unwrap()
+        .set_len(len)
+        .unwrap();
 }
 
 /// Does what the scrubber does when it finds damaged tables.
 fn salvage(store: &DiskStore) {
     let mut damaged = BTreeSet::new();
-    for check in PartitionId::all().step_by(64).flat_map(|partition| store.disk_checks(partition)) {
-        let CheckId::Table(id) = check.id() else { continue };
+    for check in PartitionId::all()
+        .step_by(64)
+        .flat_map(|partition| store.disk_checks(partition))
+    {
+        let CheckId::Table(id) = check.id() else {
+            continue;
+        };
         let mut rest = Some(check);
         while let Some(check) = rest.take() {
             match store.check_page(check) {
@@ -220,19 +313,37 @@ fn wait_until(what: &str, is_true: impl Fn() -> bool) {
 }
 
 fn town_index() -> index::Index {
-    index::Index::new(BUCKET, &Definition { field: "/town".to_owned(), of_type: Type::Text })
+    index::Index::new(
+        BUCKET,
+        &Definition {
+            field: "/town".to_owned(),
+            of_type: Type::Text,
+        },
+    )
 }
 
 /// The rows of the field index, once it is built.
 fn rows(store: &DiskStore) -> usize {
     store.keep_indexes(vec![town_index()]);
-    wait_until("the index", || store.fields().built(&town_index()) == Partitions::ALL);
-    store.progress().wait_for(store.journal().durable(), time::mono() + TIMEOUT).unwrap();
+    wait_until("the index", || {
+        store.fields().built(&town_index()) == Partitions::ALL
+    });
+    store
+        .progress()
+        .wait_for(store.journal().durable(), time::mono() + TIMEOUT)
+        .unwrap();
 
     let span = Selection::default().span(Way::Forward);
-    let search =
-        Search { index: town_index(), partitions: Partitions::ALL, span, prefix: Blob::default(), limit: 10_000 };
-    let IndexResponse::Found(found) = store.search(&search) else { panic!("the index is not usable") };
+    let search = Search {
+        index: town_index(),
+        partitions: Partitions::ALL,
+        span,
+        prefix: Blob::default(),
+        limit: 10_000,
+    };
+    let IndexResponse::Found(found) = store.search(&search) else {
+        panic!("the index is not usable")
+    };
     found.positions.len()
 }
 
@@ -244,7 +355,9 @@ fn a_table_that_lost_its_last_byte_costs_no_key() {
     }
 
     for _start in 0..2 {
-        site.run(|site, store| assert!(site.corrupt_keys(store).is_empty() && store.gaps().is_empty()));
+        site.run(|site, store| {
+            assert!(site.corrupt_keys(store).is_empty() && store.gaps().is_empty())
+        });
     }
 }
 
@@ -256,12 +369,19 @@ fn a_deleted_table_costs_its_own_keys_and_their_older_values_come_back_only_on_r
 
     for _start in 0..2 {
         let corrupt = site.run(|site, store| site.corrupt_keys(store));
-        assert!(corrupt.is_superset(&in_table) && corrupt.len() < 110, "{corrupt:?}");
+        assert!(
+            corrupt.is_superset(&in_table) && corrupt.len() < 110,
+            "{corrupt:?}"
+        );
     }
 
     let lost = LostKeys::find(&site.path("journal"), &site.path("index"), OWNER).unwrap();
     for number in &in_table {
-        assert!(lost.gaps.iter().any(|gap| gap.hides_newer && gap.contains(key(*number).as_bytes())));
+        assert!(
+            lost.gaps
+                .iter()
+                .any(|gap| gap.hides_newer && gap.contains(key(*number).as_bytes()))
+        );
     }
     lost.accept(&site.path("index")).unwrap();
     let expected = ((595..600).collect(), (0..100).collect());
@@ -283,9 +403,19 @@ fn a_lost_list_of_tables_costs_no_key() {
     for name in ["keyspaces/1/current", "keyspaces/0", "version", "lock"] {
         let mut site = whole.copy();
         let path = site.path("index/db").join(name);
-        if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.unwrap();
+        if path.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
+        .unwrap();
 
-        site.run(|site, store| assert!(site.corrupt_keys(store).is_empty() && store.gaps().is_empty(), "{name}"));
+        site.run(|site, store| {
+            assert!(
+                site.corrupt_keys(store).is_empty() && store.gaps().is_empty(),
+                "{name}"
+            )
+        });
         site.run(|site, store| site.write(store, 0..3, 3));
         site.run(|site, store| assert!(site.corrupt_keys(store).is_empty(), "{name}"));
     }
@@ -297,7 +427,10 @@ fn an_older_list_of_tables_does_not_cost_the_newer_tables() {
     let older = site.copy();
     site.run(|site, store| site.write(store, 50..150, 3));
     site.forget_journal();
-    copy_files(&older.path("index/db/keyspaces/1"), &site.path("index/db/keyspaces/1"));
+    copy_files(
+        &older.path("index/db/keyspaces/1"),
+        &site.path("index/db/keyspaces/1"),
+    );
 
     site.run(|site, store| assert!(site.corrupt_keys(store).is_empty() && store.gaps().is_empty()));
 }
@@ -315,8 +448,12 @@ fn an_older_index_is_caught_up_from_the_journal_or_else_serves_nothing_outdated(
     without_journal.forget_journal();
     site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
     for _start in 0..2 {
-        without_journal
-            .run(|site, store| assert_eq!((site.corrupt_keys(store).len(), store.gaps().all().len()), (600, 256)));
+        without_journal.run(|site, store| {
+            assert_eq!(
+                (site.corrupt_keys(store).len(), store.gaps().all().len()),
+                (600, 256)
+            )
+        });
     }
 }
 
@@ -327,22 +464,34 @@ fn a_flipped_bit_costs_the_keys_of_its_block_and_uncovers_no_older_value() {
         let mut site = whole.copy();
         let table = site.tables().remove(usize::try_from(round % 2).unwrap());
         let len = fs::metadata(&table).unwrap().len();
-        flip_at(&table, usize::try_from(xxh3_64_with_seed(b"offset", round) % len).unwrap());
+        flip_at(
+            &table,
+            usize::try_from(xxh3_64_with_seed(b"offset", round) % len).unwrap(),
+        );
 
         let corrupt = site.run(|site, store| {
             salvage(store);
 
             // A new key can share a Merkle leaf with a lost one.
-            let writable: Vec<_> = (1000..1020).filter(|number| !store.is_lost(&key(*number))).collect();
+            let writable: Vec<_> = (1000..1020)
+                .filter(|number| !store.is_lost(&key(*number)))
+                .collect();
             assert!(writable.len() >= 18, "round {round}");
             site.write(store, writable, 1);
             site.corrupt_keys(store)
         });
         assert!(corrupt.len() < 25, "round {round}: {corrupt:?}");
 
-        LostKeys::find(&site.path("journal"), &site.path("index"), OWNER).unwrap().accept(&site.path("index")).unwrap();
+        LostKeys::find(&site.path("journal"), &site.path("index"), OWNER)
+            .unwrap()
+            .accept(&site.path("index"))
+            .unwrap();
         site.run(|site, store| {
-            assert_eq!(site.absent_and_outdated(store), (corrupt, BTreeSet::new()), "round {round}")
+            assert_eq!(
+                site.absent_and_outdated(store),
+                (corrupt, BTreeSet::new()),
+                "round {round}"
+            )
         });
     }
 }
@@ -357,7 +506,9 @@ fn a_merge_that_meets_a_damaged_table_waits_for_the_salvage_while_writes_go_on()
         let mut next = 1000;
         let mut flush = |site: &mut Site| {
             let before = site.tables().pop();
-            let fresh: Vec<_> = (next..next + 50).filter(|number| !store.is_lost(&key(*number))).collect();
+            let fresh: Vec<_> = (next..next + 50)
+                .filter(|number| !store.is_lost(&key(*number)))
+                .collect();
             next += 50;
             site.write(store, fresh, 1);
             store.progress().settle();
@@ -395,14 +546,21 @@ fn a_cut_before_the_checkpoint_loses_nothing_and_puts_no_older_value_back() {
 fn a_damaged_record_costs_only_its_key_and_the_field_index_has_the_others() {
     let mut site = Site::new();
     site.run(|_, store| assert_eq!(rows(store), 0));
-    site.run_and_crash(|site, store| [0..10, 10..20, 20..30].into_iter().for_each(|keys| site.write(store, keys, 1)));
+    site.run_and_crash(|site, store| {
+        [0..10, 10..20, 20..30]
+            .into_iter()
+            .for_each(|keys| site.write(store, keys, 1))
+    });
     flip_at(&site.segment(), offset_of(&site.segment(), "\"15/1|"));
 
     let repair = site.repair_journal();
     assert_eq!(repair.lost_keys, [key(15)].into());
     assert_eq!(repair.lost_writes.len(), 1);
     site.run(|site, store| {
-        assert_eq!(site.absent_and_outdated(store), ([15].into(), BTreeSet::new()));
+        assert_eq!(
+            site.absent_and_outdated(store),
+            ([15].into(), BTreeSet::new())
+        );
         assert_eq!(rows(store), 29);
     });
 }
@@ -415,7 +573,11 @@ fn an_older_journal_is_refused_and_its_repair_keeps_the_newer_values() {
     site.run(|site, store| site.write(store, 0..20, 2));
     copy_files(&older.path("journal"), &site.path("journal"));
 
-    assert_eq!(site.repair_journal().lost_writes.len(), 1, "what followed the last flush is unknown");
+    assert_eq!(
+        site.repair_journal().lost_writes.len(),
+        1,
+        "what followed the last flush is unknown"
+    );
     site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
 }
 
@@ -427,16 +589,33 @@ fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
         assert!(site.corrupt_keys(store).is_empty());
         let table = site.tables().pop().unwrap();
         flip_at(&table, 100);
-        let id = table.file_name().unwrap().to_str().unwrap().parse().unwrap();
+        let id = table
+            .file_name()
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .parse()
+            .unwrap();
         store.salvage_tables(&[id].into()).unwrap();
 
         // The refill skips a key that is not lost.
-        let lost = site.versions.keys().map(|number| key(*number)).find(|key| store.is_lost(key)).unwrap();
+        let lost = site
+            .versions
+            .keys()
+            .map(|number| key(*number))
+            .find(|key| store.is_lost(key))
+            .unwrap();
 
         let frozen = store.freeze();
         store.gaps().clear().unwrap();
         let visit = &mut |_: &IndexKey, _| ControlFlow::Continue(());
-        let scanned = store.scan_at(Some(&frozen), lost.partition(), lost.bucket(), Bound::Unbounded, visit);
+        let scanned = store.scan_at(
+            Some(&frozen),
+            lost.partition(),
+            lost.bucket(),
+            Bound::Unbounded,
+            visit,
+        );
         std::assert_matches!(scanned, Err(StoreError::Corrupt { .. }));
     });
 }
@@ -446,7 +625,12 @@ fn no_salvage_takes_records_from_dropped_groups() {
     let mut site = Site::new();
     site.run(|site, store| site.write(store, 0..20, 1));
     site.run(|site, store| site.write(store, 20..40, 1));
-    let end = || recovery::examine(&FsDisk::new(site.path("journal")), &mut |_, _| Ok(())).unwrap().1.last;
+    let end = || {
+        recovery::examine(&FsDisk::new(site.path("journal")), &mut |_, _| Ok(()))
+            .unwrap()
+            .1
+            .last
+    };
     let before = end();
     JournalRepair::drop_applied_groups(&site.path("journal"), &site.path("index"), OWNER).unwrap();
     assert!(end() + 1 >= before, "peers would see the journal go back");
@@ -479,7 +663,10 @@ fn a_replacement_of_the_journal_goes_on_after_an_interruption() {
             fs::write(site.path("journal/superblock"), "damaged").unwrap();
         }
 
-        assert_eq!(finish_replacement(&site.path("journal")).unwrap().is_none(), is_set_aside);
+        assert_eq!(
+            finish_replacement(&site.path("journal")).unwrap().is_none(),
+            is_set_aside
+        );
         site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
     }
 }
@@ -501,7 +688,14 @@ fn an_older_field_index_is_built_again_at_the_start_or_by_the_scrub() {
 
     // As an index of 0.5.0, which records no position.
     let tree = crate::index::fjall::FjallIndex::open(&site.path("index/db")).unwrap();
-    crate::index::Index::apply(&tree, &[crate::index::Change { key: key(99).as_bytes(), object: None }]).unwrap();
+    crate::index::Index::apply(
+        &tree,
+        &[crate::index::Change {
+            key: key(99).as_bytes(),
+            object: None,
+        }],
+    )
+    .unwrap();
     crate::index::Index::settle(&tree, time::mono() + TIMEOUT).unwrap();
     drop(tree);
     put_back(&site);

@@ -27,7 +27,11 @@ pub struct Takeover {
 impl Takeover {
     pub fn new(data: &Path, release: &str, installed: PathBuf) -> io::Result<Self> {
         let file = fs::metadata(slots::program(data, release))?;
-        Ok(Self { release: release.to_owned(), installed, file: (file.ino(), file.ctime(), file.ctime_nsec()) })
+        Ok(Self {
+            release: release.to_owned(),
+            installed,
+            file: (file.ino(), file.ctime(), file.ctime_nsec()),
+        })
     }
 
     /// `None` if the file is missing or unreadable. The launcher writes it again at its next start.
@@ -55,7 +59,9 @@ impl Takeover {
 
 /// The last release from which there is no way back.
 pub fn settled(data: &Path) -> Option<String> {
-    fs::read_to_string(settled_path(data)).ok().filter(|name| release::is_one(name))
+    fs::read_to_string(settled_path(data))
+        .ok()
+        .filter(|name| release::is_one(name))
 }
 
 pub fn settle(data: &Path, release: &str) -> io::Result<()> {
@@ -85,11 +91,22 @@ mod tests {
         let slots = dir.path().join("slots");
         fs::create_dir(&slots).unwrap();
 
-        let takeover = Takeover { release: "0.7.0".to_owned(), installed: "/ringfort".into(), file: (1, 2, 3) };
+        let takeover = Takeover {
+            release: "0.7.0".to_owned(),
+            installed: "/ringfort".into(),
+            file: (1, 2, 3),
+        };
         takeover.write(dir.path()).unwrap();
         super::settle(dir.path(), "0.7.0").unwrap();
 
-        let written = ["launcher.json", "settled"].map(|name| fs::read_to_string(slots.join(name)).unwrap());
-        assert_eq!(written, [r#"{"release":"0.7.0","installed":"/ringfort","file":[1,2,3]}"#, "0.7.0"]);
+        let written =
+            ["launcher.json", "settled"].map(|name| fs::read_to_string(slots.join(name)).unwrap());
+        assert_eq!(
+            written,
+            [
+                r#"{"release":"0.7.0","installed":"/ringfort","file":[1,2,3]}"#,
+                "0.7.0"
+            ]
+        );
     }
 }

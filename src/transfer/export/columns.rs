@@ -41,7 +41,9 @@ impl Columns {
 
         self.rows += 1;
         if self.names.len() > EXPORT_COLUMNS_MAX {
-            let message = format!("the values have more than {EXPORT_COLUMNS_MAX} different fields; export as NDJSON");
+            let message = format!(
+                "the values have more than {EXPORT_COLUMNS_MAX} different fields; export as NDJSON"
+            );
             return Err(NodeError::Unsuitable(message));
         }
         Ok(())
@@ -55,7 +57,12 @@ impl Columns {
             return self;
         }
 
-        let import_order = |name: &String| imported.iter().position(|column| column == name).unwrap_or(usize::MAX);
+        let import_order = |name: &String| {
+            imported
+                .iter()
+                .position(|column| column == name)
+                .unwrap_or(usize::MAX)
+        };
         sort::by_key(&mut self.names, import_order);
 
         if !self.known.values().any(|is_key| *is_key) {
@@ -80,13 +87,18 @@ impl Columns {
         if self.key.is_some() {
             row.push(key_text(key)?.to_owned());
         }
-        row.extend(self.names.iter().map(|name| object.remove(name).unwrap_or_default()));
+        row.extend(
+            self.names
+                .iter()
+                .map(|name| object.remove(name).unwrap_or_default()),
+        );
 
         match object.keys().next() {
             None => Ok(row),
             Some(new) => {
-                let changed =
-                    format!("field `{new}` came in while the export ran; begin it again, or export as NDJSON");
+                let changed = format!(
+                    "field `{new}` came in while the export ran; begin it again, or export as NDJSON"
+                );
                 Err(NodeError::Unsuitable(changed))
             }
         }
@@ -97,19 +109,33 @@ impl Columns {
 fn parse_cells(key: &Key, body: &[u8]) -> Result<BTreeMap<String, String>, NodeError> {
     let to_cell = |(name, value): (String, &RawValue)| {
         let json = value.get();
-        Ok((name, if json.starts_with('"') { serde_json::from_str(json)? } else { compact(json) }))
+        Ok((
+            name,
+            if json.starts_with('"') {
+                serde_json::from_str(json)?
+            } else {
+                compact(json)
+            },
+        ))
     };
 
     let fields = serde_json::from_slice::<BTreeMap<String, &RawValue>>(body);
-    fields.and_then(|fields| fields.into_iter().map(to_cell).collect()).map_err(|error| {
-        let key = key.as_bytes().escape_ascii();
-        NodeError::Unsuitable(format!("the value of `{key}` is not a JSON object ({error}); export as NDJSON"))
-    })
+    fields
+        .and_then(|fields| fields.into_iter().map(to_cell).collect())
+        .map_err(|error| {
+            let key = key.as_bytes().escape_ascii();
+            NodeError::Unsuitable(format!(
+                "the value of `{key}` is not a JSON object ({error}); export as NDJSON"
+            ))
+        })
 }
 
 fn key_text(key: &Key) -> Result<&str, NodeError> {
     std::str::from_utf8(key.as_bytes()).map_err(|_invalid| {
-        NodeError::Unsuitable(format!("key `{}` is not UTF-8 text; export as NDJSON", key.as_bytes().escape_ascii()))
+        NodeError::Unsuitable(format!(
+            "key `{}` is not UTF-8 text; export as NDJSON",
+            key.as_bytes().escape_ascii()
+        ))
     })
 }
 
@@ -123,8 +149,14 @@ mod tests {
         let mut columns = Columns::default();
         columns.add_fields(&text, b"{}").unwrap();
 
-        std::assert_matches!(columns.add_fields(&binary, b"{}"), Err(NodeError::Unsuitable(_)));
-        std::assert_matches!(columns.into_ordered(&[]).row(&binary, b"{}"), Err(NodeError::Unsuitable(_)));
+        std::assert_matches!(
+            columns.add_fields(&binary, b"{}"),
+            Err(NodeError::Unsuitable(_))
+        );
+        std::assert_matches!(
+            columns.into_ordered(&[]).row(&binary, b"{}"),
+            Err(NodeError::Unsuitable(_))
+        );
     }
 
     #[test]
@@ -134,6 +166,9 @@ mod tests {
         let mut columns = Columns::default();
         columns.add_fields(&key, body).unwrap();
 
-        assert_eq!(columns.into_ordered(&[]).row(&key, body).unwrap(), ["89490200001234567890", "a", "[1.50,2]"]);
+        assert_eq!(
+            columns.into_ordered(&[]).row(&key, body).unwrap(),
+            ["89490200001234567890", "a", "[1.50,2]"]
+        );
     }
 }

@@ -21,7 +21,10 @@ pub struct PageRetries {
 impl Default for PageRetries {
     fn default() -> Self {
         let backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
-        Self { backoff, deadline: time::mono() + RETRY_TIMEOUT }
+        Self {
+            backoff,
+            deadline: time::mono() + RETRY_TIMEOUT,
+        }
     }
 }
 
@@ -30,7 +33,10 @@ impl PageRetries {
     pub async fn wait_or_give_up(&mut self, error: NodeError) -> Result<(), NodeError> {
         let is_transient = matches!(
             error,
-            NodeError::TooSlow { .. } | NodeError::TooFewOwners { .. } | NodeError::Busy | NodeError::NotSettled
+            NodeError::TooSlow { .. }
+                | NodeError::TooFewOwners { .. }
+                | NodeError::Busy
+                | NodeError::NotSettled
         );
         if !is_transient || time::mono() >= self.deadline {
             return Err(error);

@@ -18,7 +18,10 @@ pub struct CsvStyle {
 
 impl Default for CsvStyle {
     fn default() -> Self {
-        Self { separator: b',', for_spreadsheet: false }
+        Self {
+            separator: b',',
+            for_spreadsheet: false,
+        }
     }
 }
 
@@ -28,10 +31,20 @@ impl CsvStyle {
             to.extend_from_slice("\u{feff}".as_bytes());
         }
         let names: Vec<String> = columns.names().map(str::to_owned).collect();
-        if names.is_empty() { Ok(()) } else { self.write_line(names, to) }
+        if names.is_empty() {
+            Ok(())
+        } else {
+            self.write_line(names, to)
+        }
     }
 
-    pub fn write_row(self, columns: &Columns, key: &Key, body: &[u8], to: &mut Vec<u8>) -> Result<(), NodeError> {
+    pub fn write_row(
+        self,
+        columns: &Columns,
+        key: &Key,
+        body: &[u8],
+        to: &mut Vec<u8>,
+    ) -> Result<(), NodeError> {
         self.write_line(columns.row(key, body)?, to)
     }
 
@@ -43,8 +56,12 @@ impl CsvStyle {
                 .for_each(|field| *field = as_formula(field));
         }
 
-        let failed = |error: csv::Error| NodeError::Unsuitable(format!("a row cannot be written as CSV: {error}"));
-        let mut writer = csv::WriterBuilder::new().delimiter(self.separator).from_writer(to);
+        let failed = |error: csv::Error| {
+            NodeError::Unsuitable(format!("a row cannot be written as CSV: {error}"))
+        };
+        let mut writer = csv::WriterBuilder::new()
+            .delimiter(self.separator)
+            .from_writer(to);
         writer.write_record(&fields).map_err(failed)?;
         writer.flush().map_err(|error| failed(error.into()))
     }
@@ -64,7 +81,11 @@ fn spreadsheet_would_convert(text: &str) -> bool {
 
 /// Quotes `text` as a CSV cell that a spreadsheet displays unchanged.
 pub fn quote_cell(text: &str) -> String {
-    let text = if spreadsheet_would_convert(text) { as_formula(text) } else { text.to_owned() };
+    let text = if spreadsheet_would_convert(text) {
+        as_formula(text)
+    } else {
+        text.to_owned()
+    };
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
@@ -84,7 +105,15 @@ mod tests {
 
     #[test]
     fn only_what_a_spreadsheet_keeps_stays_plain() {
-        for plain in ["", "0", "42", "123456789012345", "Wien", "ok", "München Süd"] {
+        for plain in [
+            "",
+            "0",
+            "42",
+            "123456789012345",
+            "Wien",
+            "ok",
+            "München Süd",
+        ] {
             assert!(!spreadsheet_would_convert(plain), "{plain}");
         }
         let changed = [

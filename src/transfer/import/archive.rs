@@ -77,20 +77,36 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     if !has("workbook.xml") {
         let is_spreadsheet = has("workbook.bin") || has("mimetype") && has("content.xml");
         return Err(content_error(
-            if is_spreadsheet { UNSUPPORTED_SPREADSHEET_MESSAGE } else { NOT_A_WORKBOOK_MESSAGE }.to_owned(),
+            if is_spreadsheet {
+                UNSUPPORTED_SPREADSHEET_MESSAGE
+            } else {
+                NOT_A_WORKBOOK_MESSAGE
+            }
+            .to_owned(),
         ));
     }
 
-    limit.check(archive.parts.iter().fold(0, |sum, part| part.bytes.saturating_add(sum)), SAVE_AS_CSV_ADVICE)?;
-    for (role, name) in
-        [(Role::SharedTexts, "sharedstrings.xml"), (Role::Styles, "styles.xml"), (Role::Theme, "theme1.xml")]
-    {
+    limit.check(
+        archive
+            .parts
+            .iter()
+            .fold(0, |sum, part| part.bytes.saturating_add(sum)),
+        SAVE_AS_CSV_ADVICE,
+    )?;
+    for (role, name) in [
+        (Role::SharedTexts, "sharedstrings.xml"),
+        (Role::Styles, "styles.xml"),
+        (Role::Theme, "theme1.xml"),
+    ] {
         archive.check_parts(role, &[name.to_owned()].into())?;
     }
 
     let workbooks = archive.workbook_names()?;
     archive.check_parts(Role::Workbook, &workbooks)?;
-    let links = workbooks.iter().map(|name| format!("{name}.rels")).collect();
+    let links = workbooks
+        .iter()
+        .map(|name| format!("{name}.rels"))
+        .collect();
     let sheets = archive.check_parts(Role::WorkbookLinks, &links)?;
     archive.check_parts(Role::Sheet, &sheets).map(drop)
 }
@@ -103,7 +119,9 @@ pub fn asks_for_calculation(file: &File) -> io::Result<bool> {
 
     let Archive { mut zip, parts } = archive;
     for (index, part) in parts.iter().enumerate() {
-        if workbooks.contains(file_name(&part.name)) && has_full_calc(zip.by_index(index).map_err(invalid_archive)?)? {
+        if workbooks.contains(file_name(&part.name))
+            && has_full_calc(zip.by_index(index).map_err(invalid_archive)?)?
+        {
             return Ok(true);
         }
     }
@@ -115,11 +133,15 @@ fn has_full_calc(workbook: impl Read) -> io::Result<bool> {
     let mut buffer = Vec::new();
     loop {
         buffer.clear();
-        let event = xml.read_event_into(&mut buffer).map_err(damaged_workbook_error)?;
+        let event = xml
+            .read_event_into(&mut buffer)
+            .map_err(damaged_workbook_error)?;
         if let Event::Start(tag) | Event::Empty(tag) = &event
             && tag.local_name().as_ref() == "calcPr"
         {
-            let flag = tag.try_get_attribute("fullCalcOnLoad").map_err(damaged_workbook_error)?;
+            let flag = tag
+                .try_get_attribute("fullCalcOnLoad")
+                .map_err(damaged_workbook_error)?;
             return Ok(flag.is_some_and(|flag| matches!(flag.value.as_ref(), "1" | "true")));
         }
         if matches!(event, Event::Eof) {
@@ -133,20 +155,27 @@ fn file_name(path: &str) -> &str {
 }
 
 fn invalid_archive(error: ZipError) -> io::Error {
-    content_error(format!("{NOT_A_WORKBOOK_MESSAGE}; if it is a workbook, it is damaged or cut off ({error})"))
+    content_error(format!(
+        "{NOT_A_WORKBOOK_MESSAGE}; if it is a workbook, it is damaged or cut off ({error})"
+    ))
 }
 
 impl<'f> Archive<'f> {
     fn open(file: &'f File) -> io::Result<Self> {
-        ZipArchive::new(LimitedReader { from: BufReader::new(file), left: DIRECTORY_BYTES_MAX })
-            .map_err(invalid_archive)?;
+        ZipArchive::new(LimitedReader {
+            from: BufReader::new(file),
+            left: DIRECTORY_BYTES_MAX,
+        })
+        .map_err(invalid_archive)?;
         let mut zip = ZipArchive::new(BufReader::new(file)).map_err(invalid_archive)?;
 
         let mut parts = Vec::new();
         for index in 0..zip.len() {
             let part = zip.by_index_raw(index).map_err(invalid_archive)?;
-            parts
-                .push(Part { name: String::from_utf8_lossy(part.name_raw()).to_ascii_lowercase(), bytes: part.size() });
+            parts.push(Part {
+                name: String::from_utf8_lossy(part.name_raw()).to_ascii_lowercase(),
+                bytes: part.size(),
+            });
         }
         Ok(Self { zip, parts })
     }
@@ -160,15 +189,22 @@ impl<'f> Archive<'f> {
     }
 
     /// Checks the parts with these file names, in any directory. Returns the file names that they link to.
-    fn check_parts(&mut self, role: Role, names: &BTreeSet<String>) -> io::Result<BTreeSet<String>> {
+    fn check_parts(
+        &mut self,
+        role: Role,
+        names: &BTreeSet<String>,
+    ) -> io::Result<BTreeSet<String>> {
         let mut linked = BTreeSet::new();
         for (index, Part { name, bytes }) in self.parts.iter().enumerate() {
             if !names.contains(file_name(name)) {
                 continue;
             }
 
-            let too_large =
-                |what: String| content_error(format!("the workbook's part {name} {what}; {SAVE_AS_CSV_ADVICE}"));
+            let too_large = |what: String| {
+                content_error(format!(
+                    "the workbook's part {name} {what}; {SAVE_AS_CSV_ADVICE}"
+                ))
+            };
             if let Some(mib) = role.mib_max().filter(|mib| *bytes > mib << 20) {
                 return Err(too_large(format!("has more than {mib} MiB")));
             }
@@ -176,17 +212,25 @@ impl<'f> Archive<'f> {
             let part = self.zip.by_index(index).map_err(invalid_archive)?;
             let mut content = part.take(bytes.saturating_add(1));
             // Do not parse the theme: it is small, and calamine ignores a theme that it cannot parse.
-            let measured = if role == Role::Theme { Ok(()) } else { measure(&mut content, role, &mut linked) };
+            let measured = if role == Role::Theme {
+                Ok(())
+            } else {
+                measure(&mut content, role, &mut linked)
+            };
             if measured.is_ok() {
                 io::copy(&mut content, &mut io::sink()).map_err(damaged_workbook_error)?;
             }
 
             match measured {
                 _ if content.limit() == 0 => {
-                    return Err(damaged_workbook_error(format!("{name} is larger than declared")));
+                    return Err(damaged_workbook_error(format!(
+                        "{name} is larger than declared"
+                    )));
                 }
                 Err(PartError::TooLarge(what)) => return Err(too_large(what)),
-                Err(PartError::Damaged(cause)) => return Err(damaged_workbook_error(format!("{name}: {cause}"))),
+                Err(PartError::Damaged(cause)) => {
+                    return Err(damaged_workbook_error(format!("{name}: {cause}")));
+                }
                 Ok(()) => {}
             }
         }
@@ -203,7 +247,12 @@ struct LimitedReader<R> {
 impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(to)?;
-        let missing = || io::Error::other(format!("no list of parts ends within {} MiB", DIRECTORY_BYTES_MAX >> 20));
+        let missing = || {
+            io::Error::other(format!(
+                "no list of parts ends within {} MiB",
+                DIRECTORY_BYTES_MAX >> 20
+            ))
+        };
         self.left = self.left.checked_sub(read as u64).ok_or_else(missing)?;
         Ok(read)
     }
@@ -248,7 +297,10 @@ fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result
         }
         let event = xml.read_event_into(&mut buffer);
         if xml.get_ref().limit() == 0 {
-            return Err(PartError::TooLarge(format!("has a text of more than {} MiB", TEXT_BYTES_MAX >> 20)));
+            return Err(PartError::TooLarge(format!(
+                "has a text of more than {} MiB",
+                TEXT_BYTES_MAX >> 20
+            )));
         }
 
         match event.map_err(|error| PartError::Damaged(error.to_string()))? {
@@ -275,8 +327,14 @@ fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result
 
 /// For the fuzzer: measures `part` in each role that is parsed.
 pub fn measure_in_all_roles(part: &[u8]) {
-    for role in [Role::PackageLinks, Role::WorkbookLinks, Role::Workbook, Role::SharedTexts, Role::Styles, Role::Sheet]
-    {
+    for role in [
+        Role::PackageLinks,
+        Role::WorkbookLinks,
+        Role::Workbook,
+        Role::SharedTexts,
+        Role::Styles,
+        Role::Sheet,
+    ] {
         let _ignored = measure(part, role, &mut BTreeSet::new());
     }
 }
@@ -284,7 +342,9 @@ pub fn measure_in_all_roles(part: &[u8]) {
 impl PartStats {
     fn enter_tag(&mut self, tag: &BytesStart<'_>) -> Result<(), PartError> {
         if self.depth >= DEPTH_MAX || tag.name().as_ref().len() > TAG_NAME_BYTES_MAX {
-            return Err(PartError::Damaged("its tags are nested too deeply, or a name is too long".to_owned()));
+            return Err(PartError::Damaged(
+                "its tags are nested too deeply, or a name is too long".to_owned(),
+            ));
         }
         if matches!(tag.local_name().as_ref(), "c" | "si") {
             self.cell_depth.get_or_insert(self.depth);
@@ -293,7 +353,12 @@ impl PartStats {
         Ok(())
     }
 
-    fn count_tag(&mut self, tag: &BytesStart<'_>, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
+    fn count_tag(
+        &mut self,
+        tag: &BytesStart<'_>,
+        role: Role,
+        linked: &mut BTreeSet<String>,
+    ) -> Result<(), PartError> {
         self.tags += 1;
         match (role, tag.local_name().as_ref()) {
             (Role::Styles, name) => self.count_style(name, tag.attributes_raw().len()),
@@ -313,34 +378,55 @@ impl PartStats {
             _ => self.longest_tag = self.longest_tag.max(bytes),
         }
 
-        let bytes = self.items.saturating_mul(2 * self.longest_tag + STYLE_BYTES);
+        let bytes = self
+            .items
+            .saturating_mul(2 * self.longest_tag + STYLE_BYTES);
         let fits = self.tags <= STYLE_TAGS_MAX && bytes <= STYLE_BYTES_MAX;
-        if fits { Ok(()) } else { Err(PartError::TooLarge("has too many styles".to_owned())) }
+        if fits {
+            Ok(())
+        } else {
+            Err(PartError::TooLarge("has too many styles".to_owned()))
+        }
     }
 
     fn count_item(&mut self, limit: usize, what: &str) -> Result<(), PartError> {
         self.items += 1;
-        if self.items > limit { Err(PartError::TooLarge(format!("has more than {limit} {what}"))) } else { Ok(()) }
+        if self.items > limit {
+            Err(PartError::TooLarge(format!("has more than {limit} {what}")))
+        } else {
+            Ok(())
+        }
     }
 }
 
 /// Records the file name of a link's target, if the link's type ends with `type_suffix`. Chart sheets are included,
 /// because calamine opens sheets by name.
-fn record_link(tag: &BytesStart<'_>, type_suffix: &str, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
+fn record_link(
+    tag: &BytesStart<'_>,
+    type_suffix: &str,
+    linked: &mut BTreeSet<String>,
+) -> Result<(), PartError> {
     let attributes: Result<Vec<_>, _> = tag.attributes().collect();
     let attributes = attributes.map_err(|error| PartError::Damaged(error.to_string()))?;
     let values = |name: &'static str| {
-        attributes.iter().filter(move |it| it.key.local_name().as_ref() == name).map(|it| it.value.as_ref())
+        attributes
+            .iter()
+            .filter(move |it| it.key.local_name().as_ref() == name)
+            .map(|it| it.value.as_ref())
     };
 
     let is_wanted = values("Type").any(|value: &str| value.ends_with(type_suffix));
     for target in values("Target") {
         if target.len() > PATH_BYTES_MAX {
-            return Err(PartError::TooLarge(format!("has a path of more than {PATH_BYTES_MAX} bytes")));
+            return Err(PartError::TooLarge(format!(
+                "has a path of more than {PATH_BYTES_MAX} bytes"
+            )));
         }
         // calamine would replace an entity or a line break, and open another part than the one that is checked here.
         if is_wanted && target.contains(|letter: char| letter == '&' || letter.is_control()) {
-            return Err(PartError::Damaged("the path of a part has an entity or a control character".to_owned()));
+            return Err(PartError::Damaged(
+                "the path of a part has an entity or a control character".to_owned(),
+            ));
         }
         if is_wanted {
             linked.insert(file_name(target).to_ascii_lowercase());

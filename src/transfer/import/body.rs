@@ -59,7 +59,9 @@ impl Doubt {
             Self::Heading => "a part of the header",
             Self::Label => "a total, a heading or a footer",
         };
-        format!("this row may be {what}; say how many rows at the end are no data, even if none (`--skip-footer`)")
+        format!(
+            "this row may be {what}; say how many rows at the end are no data, even if none (`--skip-footer`)"
+        )
     }
 }
 
@@ -82,13 +84,19 @@ pub struct Body<R> {
 }
 
 fn values(fields: &Fields) -> impl Iterator<Item = &str> {
-    fields.iter().map(str::trim).filter(|field| !field.is_empty())
+    fields
+        .iter()
+        .map(str::trim)
+        .filter(|field| !field.is_empty())
 }
 
 /// Whether a row's only text is the label of a total.
 fn may_be_total(fields: &Fields) -> bool {
     let mut values = values(fields);
-    let label = values.next().filter(|first| first.len() <= LABEL_BYTES_MAX).unwrap_or_default();
+    let label = values
+        .next()
+        .filter(|first| first.len() <= LABEL_BYTES_MAX)
+        .unwrap_or_default();
     label.starts_with(char::is_alphabetic)
         && TOTAL_LABELS.contains(&label.trim_end_matches([':', ' ']).to_lowercase().as_str())
         && values.all(|value| !value.chars().all(char::is_alphabetic))
@@ -96,15 +104,22 @@ fn may_be_total(fields: &Fields) -> bool {
 
 /// Whether a row is a ruled line, such as `-----`.
 fn is_rule(fields: &Fields) -> bool {
-    let is_line = |value: &str| value.len() >= 3 && value.bytes().all(|byte| b"-=_*".contains(&byte));
+    let is_line =
+        |value: &str| value.len() >= 3 && value.bytes().all(|byte| b"-=_*".contains(&byte));
     values(fields).next().is_some() && values(fields).all(is_line)
 }
 
 /// Whether a row is the count that database shells print below a result, such as `(20 rows affected)`.
 fn is_row_count(fields: &Fields) -> bool {
-    let inner = fields.get(0).and_then(|first| first.trim().strip_prefix('(')?.strip_suffix(')'));
-    let Some((count, unit)) = inner.and_then(|inner| inner.split_once(' ')) else { return false };
-    count.parse::<u64>().is_ok() && unit.starts_with(char::is_alphabetic) && values(fields).count() == 1
+    let inner = fields
+        .get(0)
+        .and_then(|first| first.trim().strip_prefix('(')?.strip_suffix(')'));
+    let Some((count, unit)) = inner.and_then(|inner| inner.split_once(' ')) else {
+        return false;
+    };
+    count.parse::<u64>().is_ok()
+        && unit.starts_with(char::is_alphabetic)
+        && values(fields).count() == 1
 }
 
 #[derive(Default)]
@@ -125,8 +140,11 @@ impl FirstFields {
     /// Whether a field is words below ids. A code in capitals, such as `EDDF`, is an id.
     fn is_unusual(&self, field: &str) -> bool {
         let is_code = field.bytes().all(|byte| byte.is_ascii_uppercase()) && !names_total(field);
-        let lacks_digits = !self.some_lack_digits && !field.bytes().any(|byte| byte.is_ascii_digit());
-        !is_code && self.show_pattern() && (lacks_digits || (!self.some_have_spaces && field.contains(' ')))
+        let lacks_digits =
+            !self.some_lack_digits && !field.bytes().any(|byte| byte.is_ascii_digit());
+        !is_code
+            && self.show_pattern()
+            && (lacks_digits || (!self.some_have_spaces && field.contains(' ')))
     }
 
     fn show_pattern(&self) -> bool {
@@ -136,12 +154,21 @@ impl FirstFields {
 
 /// Whether a field has a word such as "Total".
 fn names_total(field: &str) -> bool {
-    let mut words = field.split([' ', ':']).filter(|word| word.chars().all(char::is_alphabetic));
-    words.any(|word| TOTAL_LABELS.iter().any(|label| word.chars().flat_map(char::to_lowercase).eq(label.chars())))
+    let mut words = field
+        .split([' ', ':'])
+        .filter(|word| word.chars().all(char::is_alphabetic));
+    words.any(|word| {
+        TOTAL_LABELS
+            .iter()
+            .any(|label| word.chars().flat_map(char::to_lowercase).eq(label.chars()))
+    })
 }
 
 fn is_same_name(field: &str, column: &str) -> bool {
-    field.trim_start_matches('\u{feff}').trim().eq_ignore_ascii_case(column.trim())
+    field
+        .trim_start_matches('\u{feff}')
+        .trim()
+        .eq_ignore_ascii_case(column.trim())
 }
 
 impl<R: BufRead> Body<R> {
@@ -170,9 +197,13 @@ impl<R: BufRead> Body<R> {
 
     /// Call this after the last row.
     pub fn notes(&self) -> impl Iterator<Item = String> + use<R> {
-        let repeated = self.repeated_header.map(|line| format!("line {line} repeats the header, so it was left out"));
+        let repeated = self
+            .repeated_header
+            .map(|line| format!("line {line} repeats the header, so it was left out"));
         let footer = self.ahead.front().filter(|_| self.skip_footer.is_some());
-        repeated.into_iter().chain(footer.map(|(row, _)| format!("the footer was left out, from line {}", row.line)))
+        repeated.into_iter().chain(
+            footer.map(|(row, _)| format!("the footer was left out, from line {}", row.line)),
+        )
     }
 
     pub fn next_row(&mut self, columns: &[String]) -> io::Result<Option<(RowInfo, Option<Doubt>)>> {
@@ -180,7 +211,12 @@ impl<R: BufRead> Body<R> {
             if !self.has_column_names(columns) {
                 return Ok(Some((row, self.doubt(row, columns.len())?)));
             }
-            if !self.current.iter().zip(columns).all(|(field, column)| is_same_name(field, column)) {
+            if !self
+                .current
+                .iter()
+                .zip(columns)
+                .all(|(field, column)| is_same_name(field, column))
+            {
                 return Err(content_error(format!(
                     "line {} repeats the header in another order; import the two tables separately",
                     row.line
@@ -195,8 +231,13 @@ impl<R: BufRead> Body<R> {
     fn has_column_names(&self, columns: &[String]) -> bool {
         columns.len() > 1
             && self.current.len() == columns.len()
-            && self.current.iter().all(|field| columns.iter().any(|column| is_same_name(field, column)))
-            && columns.iter().all(|column| self.current.iter().any(|field| is_same_name(field, column)))
+            && self
+                .current
+                .iter()
+                .all(|field| columns.iter().any(|column| is_same_name(field, column)))
+            && columns
+                .iter()
+                .all(|column| self.current.iter().any(|field| is_same_name(field, column)))
     }
 
     /// Makes the next row above the footer the current one.
@@ -209,7 +250,9 @@ impl<R: BufRead> Body<R> {
         }
 
         let has_row = self.read_ahead(footer_rows)?.is_some();
-        let Some((row, fields)) = self.ahead.pop_front_if(|_| has_row) else { return Ok(None) };
+        let Some((row, fields)) = self.ahead.pop_front_if(|_| has_row) else {
+            return Ok(None);
+        };
         self.current = fields;
         Ok(Some(row))
     }
@@ -229,7 +272,10 @@ impl<R: BufRead> Body<R> {
     fn doubt(&mut self, row: RowInfo, columns: usize) -> io::Result<Option<Doubt>> {
         Ok(if self.skip_footer.is_some() || row.is_too_long {
             None
-        } else if self.current.get(0).is_some_and(|first| first.starts_with("# ") || first.starts_with("// "))
+        } else if self
+            .current
+            .get(0)
+            .is_some_and(|first| first.starts_with("# ") || first.starts_with("// "))
             || is_rule(&self.current)
         {
             Some(Doubt::Comment)
@@ -252,7 +298,8 @@ impl<R: BufRead> Body<R> {
             return Ok(Some(Doubt::Label));
         }
 
-        self.first_fields.add(self.current.get(0).unwrap_or_default().trim());
+        self.first_fields
+            .add(self.current.get(0).unwrap_or_default().trim());
         self.first_fields.some_follow_blank_line |= row.follows_blank_line;
         self.fewest_values = self.fewest_values.min(values(&self.current).count());
         Ok(None)
@@ -266,7 +313,9 @@ impl<R: BufRead> Body<R> {
         if !names_total(first) {
             return Ok(is_unusual && is_sparse);
         }
-        Ok(is_sparse || is_unusual || (self.first_fields.show_pattern() && self.read_ahead(0)?.is_none()))
+        Ok(is_sparse
+            || is_unusual
+            || (self.first_fields.show_pattern() && self.read_ahead(0)?.is_none()))
     }
 
     /// No row of one column is emptier than another. There a footer consists of sentences below a list of single words, or
@@ -274,9 +323,13 @@ impl<R: BufRead> Body<R> {
     fn begins_footer_of_list(&mut self, row: RowInfo) -> io::Result<bool> {
         let is_sentence = |fields: &Fields| values(fields).any(|text| text.contains(' '));
         let fields = &self.first_fields;
-        let words = values(&self.current).flat_map(str::split_whitespace).count();
+        let words = values(&self.current)
+            .flat_map(str::split_whitespace)
+            .count();
         // Two words below single ones are often a name, such as `New York`.
-        let is_unusual = fields.show_pattern() && !fields.some_have_spaces && (words > 2 || !fields.some_lack_digits);
+        let is_unusual = fields.show_pattern()
+            && !fields.some_have_spaces
+            && (words > 2 || !fields.some_lack_digits);
         if !is_sentence(&self.current)
             || !(is_unusual
                 || is_row_count(&self.current)

@@ -22,7 +22,10 @@ impl Token {
 /// Formats `number` as its cell displays it. `None` if the number is negative or not an integer, or the format is meant
 /// for amounts.
 pub fn format_as_code(number: &str, format: &str) -> Option<String> {
-    if format.len() > FORMAT_BYTES_MAX || !format.contains('0') || !number.bytes().all(|byte| byte.is_ascii_digit()) {
+    if format.len() > FORMAT_BYTES_MAX
+        || !format.contains('0')
+        || !number.bytes().all(|byte| byte.is_ascii_digit())
+    {
         return None;
     }
 
@@ -37,18 +40,34 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
 
     // Text around contiguous digits is a unit or a currency, and is dropped. Text between digits, or letters before
     // several digits (`ART-00012`), belong to the code.
-    let has_letters =
-        tokens.iter().take(first).any(|token| matches!(token, Token::Literal(letter) if letter.is_alphanumeric()));
-    let keeps_literals = !digit_span.iter().all(|token| token.is_placeholder()) || has_letters && digit_span.len() > 1;
-    Some(fill(if keeps_literals { &tokens } else { digit_span }, number).trim().to_owned())
+    let has_letters = tokens
+        .iter()
+        .take(first)
+        .any(|token| matches!(token, Token::Literal(letter) if letter.is_alphanumeric()));
+    let keeps_literals = !digit_span.iter().all(|token| token.is_placeholder())
+        || has_letters && digit_span.len() > 1;
+    Some(
+        fill(if keeps_literals { &tokens } else { digit_span }, number)
+            .trim()
+            .to_owned(),
+    )
 }
 
 /// The section of a format that applies: the first, unless the number fails its condition `[<=LIMIT]`.
 fn section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
     let mut sections = format.split(';');
     let first = sections.next()?;
-    let Some((limit, _)) = first.strip_prefix("[<=").and_then(|rest| rest.split_once(']')) else { return Some(first) };
-    if number.parse::<u64>().ok()? <= limit.parse::<u64>().ok()? { Some(first) } else { sections.next() }
+    let Some((limit, _)) = first
+        .strip_prefix("[<=")
+        .and_then(|rest| rest.split_once(']'))
+    else {
+        return Some(first);
+    };
+    if number.parse::<u64>().ok()? <= limit.parse::<u64>().ok()? {
+        Some(first)
+    } else {
+        sections.next()
+    }
 }
 
 /// Parses a section of a format. `None` if it has decimals, grouping, a percentage, an exponent or a fraction.
@@ -60,7 +79,12 @@ fn tokens(section: &str) -> Option<Vec<Token>> {
             '0' => tokens.push(Token::Zero),
             '#' => tokens.push(Token::Digit),
             '\\' => tokens.push(Token::Literal(letters.next()?)),
-            '"' => tokens.extend(letters.by_ref().take_while(|letter| *letter != '"').map(Token::Literal)),
+            '"' => tokens.extend(
+                letters
+                    .by_ref()
+                    .take_while(|letter| *letter != '"')
+                    .map(Token::Literal),
+            ),
             // A colour, a locale or a condition.
             '[' => drop(letters.find(|letter| *letter == ']')?),
             // Padding as wide as the next letter.
@@ -104,7 +128,11 @@ mod tests {
             ("2035", "00000;@", "02035"),
             ("20351234", r"00000\-0000", "02035-1234"),
             ("1001", r"000\ 00", "010 01"),
-            ("123456789", r###"0#" "##" "##" "##" "##"###, "01 23 45 67 89"),
+            (
+                "123456789",
+                r###"0#" "##" "##" "##" "##"###,
+                "01 23 45 67 89",
+            ),
             ("205551234", r"\(000\)\ 000\-0000", "(020) 555-1234"),
             ("2035", r"[<=99999]00000;00000\-0000", "02035"),
             ("20351234", r"[<=99999]00000;00000\-0000", "02035-1234"),
@@ -112,11 +140,20 @@ mod tests {
             ("12", r#"[Blue]0\ "kg"_)"#, "12"),
         ];
         for (number, format, code) in codes {
-            assert_eq!(format_as_code(number, format).as_deref(), Some(code), "{format}");
+            assert_eq!(
+                format_as_code(number, format).as_deref(),
+                Some(code),
+                "{format}"
+            );
         }
-        for format in ["General", "", "0.00", "#,##0", r"#\ ##0", "0%", "0E+00", "0 ?/?", "[0"] {
+        for format in [
+            "General", "", "0.00", "#,##0", r"#\ ##0", "0%", "0E+00", "0 ?/?", "[0",
+        ] {
             assert_eq!(format_as_code("1234", format), None, "{format}");
         }
-        assert_eq!([format_as_code("-1", "000"), format_as_code("1.5", "000")], [None, None]);
+        assert_eq!(
+            [format_as_code("-1", "000"), format_as_code("1.5", "000")],
+            [None, None]
+        );
     }
 }

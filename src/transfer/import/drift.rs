@@ -45,8 +45,11 @@ pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
 impl Sample {
     /// Adds the row to the sample if it is a small JSON object and its key digest is among the smallest so far.
     pub(super) fn offer(&mut self, digest: u64, entry: &Entry) {
-        let has_room =
-            self.0.len() < SAMPLE_ROWS_MAX || self.0.last_key_value().is_some_and(|(last, _)| digest <= *last);
+        let has_room = self.0.len() < SAMPLE_ROWS_MAX
+            || self
+                .0
+                .last_key_value()
+                .is_some_and(|(last, _)| digest <= *last);
         if let [Action::Put { body, .. }] = entry.values.as_slice()
             && has_room
             && let Some(row) = parse(&body.0)
@@ -65,14 +68,22 @@ impl Sample {
         bucket: &str,
         known: &[String],
     ) -> Result<Option<Drift>, NodeError> {
-        let stored =
-            future::try_join_all(self.0.values().map(|(key, _)| keys.get(bucket, key, ReadOptions::default()))).await?;
+        let stored = future::try_join_all(
+            self.0
+                .values()
+                .map(|(key, _)| keys.get(bucket, key, ReadOptions::default())),
+        )
+        .await?;
         let (old, new): (Vec<Row>, Vec<Row>) = stored
             .into_iter()
             .zip(self.0.values())
             .filter_map(|(stored, (_, new))| {
                 let stored = stored?;
-                let (_, body) = stored.object.live(stored.now_ms).next()?.live(stored.now_ms)?;
+                let (_, body) = stored
+                    .object
+                    .live(stored.now_ms)
+                    .next()?
+                    .live(stored.now_ms)?;
                 Some((parse(&body.0)?, new.clone()))
             })
             .unzip();
@@ -90,8 +101,15 @@ pub(super) async fn find_lost_column(
     is_keyed_by_position: bool,
     is_replaced: impl Fn(&[u8]) -> bool,
 ) -> Result<Option<Drift>, NodeError> {
-    let missing: Vec<&String> = bucket.columns.iter().filter(|known| !columns.contains(known)).collect();
-    let moved_key = bucket.columns.first().filter(|key| is_keyed_by_position && columns.first() != Some(key));
+    let missing: Vec<&String> = bucket
+        .columns
+        .iter()
+        .filter(|known| !columns.contains(known))
+        .collect();
+    let moved_key = bucket
+        .columns
+        .first()
+        .filter(|key| is_keyed_by_position && columns.first() != Some(key));
     if columns.is_empty() || (missing.is_empty() && moved_key.is_none()) {
         return Ok(None);
     }
@@ -104,9 +122,15 @@ pub(super) async fn find_lost_column(
     let mut replaces_other_row = false;
     let visit = |key: &[u8], object: &Object| {
         let is_needed = moved_key.is_some() || is_replaced(key);
-        if let Some(row) = object.live(0).next().filter(|_| is_needed).and_then(|value| parse(&value.live(0)?.1.0)) {
+        if let Some(row) = object
+            .live(0)
+            .next()
+            .filter(|_| is_needed)
+            .and_then(|value| parse(&value.live(0)?.1.0))
+        {
             let cell = columns.first().and_then(|name| row.get(name)?.as_str());
-            let is_keyed_alike = cell.is_some_and(|cell| cell.trim().as_bytes() == key.trim_ascii());
+            let is_keyed_alike =
+                cell.is_some_and(|cell| cell.trim().as_bytes() == key.trim_ascii());
             shares_key_column |= is_keyed_alike;
             rows += 1;
             if is_replaced(key) {
@@ -117,8 +141,13 @@ pub(super) async fn find_lost_column(
         visited += 1;
         lost.is_none() && visited < SEARCHED_ROWS_MAX
     };
-    let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-    keys.visit_objects(bucket.id, all, SEARCHED_ROWS_MAX, visit).await?;
+    let all = Range {
+        prefix: Vec::new(),
+        after: Vec::new(),
+        way: Way::Forward,
+    };
+    keys.visit_objects(bucket.id, all, SEARCHED_ROWS_MAX, visit)
+        .await?;
 
     let text = match (lost, moved_key) {
         (Some(name), _) => format!("{} is gone", display_name(name)),
@@ -127,7 +156,10 @@ pub(super) async fn find_lost_column(
         }
         (None, _) => return Ok(None),
     };
-    Ok(Some(Drift { text, loses_column: true }))
+    Ok(Some(Drift {
+        text,
+        loses_column: true,
+    }))
 }
 
 fn display_name(name: &str) -> String {
@@ -149,7 +181,9 @@ fn kind_of(cell: &Value) -> &'static str {
         Value::String(text) if text.trim().is_empty() => "nothing",
         Value::String(text) if text.trim() != text => "text with spaces around it",
         Value::String(text) if is_number(text) => "numbers",
-        Value::String(text) if is_number(&text.replace('.', "").replacen(',', ".", 1)) && text.contains(',') => {
+        Value::String(text)
+            if is_number(&text.replace('.', "").replacen(',', ".", 1)) && text.contains(',') =>
+        {
             "numbers with a comma"
         }
         Value::String(_) => "text",
@@ -165,19 +199,29 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
     let is_most = |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old.len() * 8;
     let [before, after] = [old, new].map(|rows| {
         let mut kinds = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
-        rows.iter()
-            .flatten()
-            .for_each(|(name, cell)| *kinds.entry(name).or_default().entry(kind_of(cell)).or_default() += 1);
+        rows.iter().flatten().for_each(|(name, cell)| {
+            *kinds
+                .entry(name)
+                .or_default()
+                .entry(kind_of(cell))
+                .or_default() += 1
+        });
         kinds
     });
 
     let commonest_kind = |kinds: &BTreeMap<&'static str, usize>| {
-        kinds.iter().max_by_key(|(_, count)| **count).map_or("nothing", |(kind, _)| *kind)
+        kinds
+            .iter()
+            .max_by_key(|(_, count)| **count)
+            .map_or("nothing", |(kind, _)| *kind)
     };
 
     let mut changes = Vec::new();
     let mut loses_column = false;
-    for (name, old_kinds) in before.iter().filter(|(_, kinds)| is_most(kinds.values().sum())) {
+    for (name, old_kinds) in before
+        .iter()
+        .filter(|(_, kinds)| is_most(kinds.values().sum()))
+    {
         match after.get(name) {
             None => {
                 loses_column = true;
@@ -190,7 +234,11 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
             }
             Some(new_kinds)
                 if is_most(
-                    new_kinds.iter().filter(|(kind, _)| !old_kinds.contains_key(*kind)).map(|(_, count)| count).sum(),
+                    new_kinds
+                        .iter()
+                        .filter(|(kind, _)| !old_kinds.contains_key(*kind))
+                        .map(|(_, count)| count)
+                        .sum(),
                 ) =>
             {
                 changes.push(format!(
@@ -203,17 +251,26 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
             Some(_) => {}
         }
     }
-    let added = after.iter().filter(|(name, kinds)| is_most(kinds.values().sum()) && !before.contains_key(*name));
+    let added = after
+        .iter()
+        .filter(|(name, kinds)| is_most(kinds.values().sum()) && !before.contains_key(*name));
     changes.extend(added.map(|(name, _)| format!("{} is new", display_name(name))));
 
     // Name no column if all of them differ: the file may have lost its header, and the names would then be values.
     if !changes.is_empty() && !before.keys().any(|name| after.contains_key(name)) {
-        return Some(Drift { text: "all columns have other names".to_owned(), loses_column });
+        return Some(Drift {
+            text: "all columns have other names".to_owned(),
+            loses_column,
+        });
     }
 
-    let more =
-        (changes.len() > CHANGES_LISTED_MAX).then(|| format!("{} more differ", changes.len() - CHANGES_LISTED_MAX));
-    let text = changes.into_iter().take(CHANGES_LISTED_MAX).chain(more).reduce(|one, next| format!("{one}, {next}"))?;
+    let more = (changes.len() > CHANGES_LISTED_MAX)
+        .then(|| format!("{} more differ", changes.len() - CHANGES_LISTED_MAX));
+    let text = changes
+        .into_iter()
+        .take(CHANGES_LISTED_MAX)
+        .chain(more)
+        .reduce(|one, next| format!("{one}, {next}"))?;
     Some(Drift { text, loses_column })
 }
 
@@ -229,11 +286,26 @@ mod tests {
     #[test]
     fn renamed_emptied_and_retyped_columns_are_named_and_values_are_not() {
         let old = r#"{"id":"1","city":"Ulm","price":"1.5","zip":"89073"}"#;
-        assert_eq!(drift(old, r#"{"id":"1","city":"Bonn","price":"20","zip":"53111"}"#), None);
+        assert_eq!(
+            drift(
+                old,
+                r#"{"id":"1","city":"Bonn","price":"20","zip":"53111"}"#
+            ),
+            None
+        );
         let expected = "“city” is gone, “price” holds numbers with a comma instead of numbers, \
                         “zip” holds nothing instead of numbers, “town” is new";
-        assert_eq!(drift(old, r#"{"id":"1","town":"Ulm","price":"1,5","zip":""}"#).unwrap(), expected);
-        assert_eq!(drift(old, r#"{"1":"2","Ulm":"Bonn"}"#).unwrap(), "all columns have other names");
-        assert_eq!(drift(r#"{"id":"1","of a device":1}"#, r#"{"id":"1"}"#).unwrap(), "a field is gone");
+        assert_eq!(
+            drift(old, r#"{"id":"1","town":"Ulm","price":"1,5","zip":""}"#).unwrap(),
+            expected
+        );
+        assert_eq!(
+            drift(old, r#"{"1":"2","Ulm":"Bonn"}"#).unwrap(),
+            "all columns have other names"
+        );
+        assert_eq!(
+            drift(r#"{"id":"1","of a device":1}"#, r#"{"id":"1"}"#).unwrap(),
+            "a field is gone"
+        );
     }
 }

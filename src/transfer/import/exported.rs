@@ -32,7 +32,12 @@ struct Line<'a> {
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_b64: Option<String>,
-    #[serde(borrow, default, deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        borrow,
+        default,
+        deserialize_with = "keep_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     value: Option<&'a RawValue>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_b64: Option<String>,
@@ -82,36 +87,56 @@ pub fn write(
     (bucket, spacing): (Option<&SourceBucket>, Spacing),
     to: &mut Vec<u8>,
 ) -> io::Result<()> {
-    let values: Vec<_> = live.iter().filter_map(|sibling| Some((sibling, sibling.live(now_ms)?))).collect();
+    let values: Vec<_> = live
+        .iter()
+        .filter_map(|sibling| Some((sibling, sibling.live(now_ms)?)))
+        .collect();
     let as_json = |(sibling, (kind, body)): &(&&Sibling, (&str, &Blob))| {
         single_line_json(sibling, kind, &body.0)
             .filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
     };
     let texts: Vec<_> = values.iter().map(as_json).collect();
 
-    let mut lines = values.iter().zip(&texts).map(|((sibling, (kind, body)), text)| {
-        let bytes = text.is_none().then(|| codec::base64(&body.0));
-        Line {
-            value: text.as_deref(),
-            content_type: bytes.is_some().then(|| (*kind).to_owned()),
-            content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
-            value_b64: bytes,
-            expires: sibling.expires_ms.map(time::rfc3339),
-            ..Line::default()
-        }
-    });
+    let mut lines = values
+        .iter()
+        .zip(&texts)
+        .map(|((sibling, (kind, body)), text)| {
+            let bytes = text.is_none().then(|| codec::base64(&body.0));
+            Line {
+                value: text.as_deref(),
+                content_type: bytes.is_some().then(|| (*kind).to_owned()),
+                content_encoding: Some(sibling.coding().to_owned())
+                    .filter(|coding| !coding.is_empty()),
+                value_b64: bytes,
+                expires: sibling.expires_ms.map(time::rfc3339),
+                ..Line::default()
+            }
+        });
 
-    let Some(first) = lines.next() else { return Ok(()) };
+    let Some(first) = lines.next() else {
+        return Ok(());
+    };
     let (key, key_b64) = match key.as_text() {
         Some(text) => (Some(text.to_owned()), None),
         None => (None, Some(codec::base64(key.as_bytes()))),
     };
     let mut siblings: Vec<_> = lines.collect();
     let line = if siblings.is_empty() {
-        Line { key, key_b64, bucket: bucket.cloned(), ..first }
+        Line {
+            key,
+            key_b64,
+            bucket: bucket.cloned(),
+            ..first
+        }
     } else {
         siblings.insert(0, first);
-        Line { key, key_b64, siblings, bucket: bucket.cloned(), ..Line::default() }
+        Line {
+            key,
+            key_b64,
+            siblings,
+            bucket: bucket.cloned(),
+            ..Line::default()
+        }
     };
 
     serde_json::to_writer(&mut *to, &line)?;
@@ -134,7 +159,9 @@ pub fn check_first_line(text: &[u8]) -> io::Result<()> {
     match parse_fields(text) {
         Ok(fields) if !fields.contains_key("key") && !fields.contains_key("key_b64") => {
             let names = key_candidates(&fields);
-            Err(content_error(format!("this is no export of ringfort; say which field is the key (`--key`): {names}")))
+            Err(content_error(format!(
+                "this is no export of ringfort; say which field is the key (`--key`): {names}"
+            )))
         }
         Ok(_) | Err(_) => Ok(()),
     }
@@ -143,21 +170,35 @@ pub fn check_first_line(text: &[u8]) -> io::Result<()> {
 /// Parses a line, and the bucket's definition if the line has one.
 pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<SourceBucket>), Rejection> {
     let reject = |reason: &str| (1, reason.to_owned());
-    let mut line: Line<'_> = serde_json::from_slice(text)
-        .map_err(|error| ((error.column() as u64).max(1), format!("not a line of an export: {error}")))?;
+    let mut line: Line<'_> = serde_json::from_slice(text).map_err(|error| {
+        (
+            (error.column() as u64).max(1),
+            format!("not a line of an export: {error}"),
+        )
+    })?;
 
     let key = match (line.key.take(), line.key_b64.take()) {
         (Some(key), None) => key.into_bytes(),
-        (None, Some(key)) => codec::from_base64(&key).ok_or_else(|| reject("`key_b64` is not base64"))?,
-        (Some(_), Some(_)) | (None, None) => return Err(reject("one of `key` and `key_b64` is needed")),
+        (None, Some(key)) => {
+            codec::from_base64(&key).ok_or_else(|| reject("`key_b64` is not base64"))?
+        }
+        (Some(_), Some(_)) | (None, None) => {
+            return Err(reject("one of `key` and `key_b64` is needed"));
+        }
     };
     let key = Key::new(key).map_err(|error| (1, error.to_string()))?;
 
     let definition = line.bucket.take();
     let siblings = std::mem::take(&mut line.siblings);
-    let values = if siblings.is_empty() { vec![line] } else { siblings };
-    let values =
-        values.into_iter().filter_map(|value| parse_action(value, now_ms).transpose()).collect::<Result<_, _>>()?;
+    let values = if siblings.is_empty() {
+        vec![line]
+    } else {
+        siblings
+    };
+    let values = values
+        .into_iter()
+        .filter_map(|value| parse_action(value, now_ms).transpose())
+        .collect::<Result<_, _>>()?;
     Ok((Entry { key, values }, definition))
 }
 
@@ -166,7 +207,8 @@ fn parse_action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection
     let reject = |reason: String| (1, reason);
     let ttl_ms = match &line.expires {
         Some(text) => {
-            let expires = Period::parse(text).ok_or_else(|| reject(format!("`expires` is not {FORMS}")))?;
+            let expires =
+                Period::parse(text).ok_or_else(|| reject(format!("`expires` is not {FORMS}")))?;
             match expires.first_ms.checked_sub(now_ms) {
                 Some(0) | None => return Ok(None),
                 left => left,
@@ -176,20 +218,31 @@ fn parse_action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection
     };
 
     let (content_type, body) = match (line.value, line.value_b64) {
-        (Some(value), None) => (JSON.to_owned(), Blob(value.get().as_bytes().to_vec().into())),
+        (Some(value), None) => (
+            JSON.to_owned(),
+            Blob(value.get().as_bytes().to_vec().into()),
+        ),
         (None, Some(value)) => {
             let kind = line.content_type.unwrap_or_default();
             let coding = line.content_encoding.unwrap_or_default();
             // Check the content type before joining, because text after a line feed in it would be read as the
             // encoding.
             check_content_type(&kind).map_err(|error| reject(error.to_string()))?;
-            let content_type = coding::join(&kind, &coding).map_err(|error| reject(error.to_string()))?;
-            let body = codec::from_base64(&value).ok_or_else(|| reject("`value_b64` is not base64".to_owned()))?;
+            let content_type =
+                coding::join(&kind, &coding).map_err(|error| reject(error.to_string()))?;
+            let body = codec::from_base64(&value)
+                .ok_or_else(|| reject("`value_b64` is not base64".to_owned()))?;
             (content_type, Blob(body.into()))
         }
         (Some(_), Some(_)) | (None, None) => {
-            return Err(reject("one of `value` and `value_b64` is needed".to_owned()));
+            return Err(reject(
+                "one of `value` and `value_b64` is needed".to_owned(),
+            ));
         }
     };
-    Ok(Some(Action::Put { content_type, body, ttl_ms }))
+    Ok(Some(Action::Put {
+        content_type,
+        body,
+        ttl_ms,
+    }))
 }

@@ -26,7 +26,8 @@ const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
-pub const SKIP_ADVICE: &str = "if the header is further down, say how many lines are above it (`--skip-lines`)";
+pub const SKIP_ADVICE: &str =
+    "if the header is further down, say how many lines are above it (`--skip-lines`)";
 
 /// The beginning of a file.
 #[derive(Clone, Copy)]
@@ -65,7 +66,10 @@ struct Record {
 impl Record {
     /// The number of fields up to the last non-empty one.
     fn width(&self) -> usize {
-        self.fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
+        self.fields
+            .iter()
+            .rposition(|field| !field.is_empty())
+            .map_or(0, |last| last + 1)
     }
 
     fn filled_count(&self) -> usize {
@@ -83,43 +87,64 @@ impl Record {
 
     /// A space follows a separator, as in a sentence.
     fn is_prose(&self) -> bool {
-        self.is_spaced || self.fields.iter().skip(1).any(|field| field.starts_with(' '))
+        self.is_spaced
+            || self
+                .fields
+                .iter()
+                .skip(1)
+                .any(|field| field.starts_with(' '))
     }
 
     /// Whether the row could be a header: it has two or more distinct names, no missing value, and no number outside a
     /// series. Only its first columns may be unnamed.
     fn could_be_header(&self) -> bool {
-        let mut names = (0..self.width()).map(|index| self.field(index)).skip_while(|name| name.is_empty());
+        let mut names = (0..self.width())
+            .map(|index| self.field(index))
+            .skip_while(|name| name.is_empty());
         let mut seen = BTreeSet::new();
         let has_series = headless::has_series(self);
-        names.all(|name| !is_missing(name) && (has_series || !is_number(name)) && seen.insert(name)) && seen.len() > 1
+        names.all(|name| !is_missing(name) && (has_series || !is_number(name)) && seen.insert(name))
+            && seen.len() > 1
     }
 
     /// Whether a column has a name in this row, and only numbers in the rows below.
     fn has_numeric_column(&self, below: &[Record]) -> bool {
         let width = self.width();
-        (0..width).filter(|index| !self.field(*index).is_empty()).any(|index| {
-            let column = below.iter().filter(|row| row.fits(width)).map(|row| row.field(index));
-            let mut values = column.filter(|value| !is_missing(value)).peekable();
-            values.peek().is_some() && values.all(is_number)
-        })
+        (0..width)
+            .filter(|index| !self.field(*index).is_empty())
+            .any(|index| {
+                let column = below
+                    .iter()
+                    .filter(|row| row.fits(width))
+                    .map(|row| row.field(index));
+                let mut values = column.filter(|value| !is_missing(value)).peekable();
+                values.peek().is_some() && values.all(is_number)
+            })
     }
 }
 
 fn is_missing(field: &str) -> bool {
-    MISSING_VALUE_MARKERS.iter().any(|missing| field.eq_ignore_ascii_case(missing))
+    MISSING_VALUE_MARKERS
+        .iter()
+        .any(|missing| field.eq_ignore_ascii_case(missing))
 }
 
 /// Whether a field is a number, date or time in a common notation.
 pub fn is_number(field: &str) -> bool {
-    field.trim_start_matches(['+', '-', '.']).starts_with(|first: char| first.is_ascii_digit())
-        && field.bytes().all(|byte| byte.is_ascii_digit() || b"+-.,:/ %eETZ".contains(&byte))
+    field
+        .trim_start_matches(['+', '-', '.'])
+        .starts_with(|first: char| first.is_ascii_digit())
+        && field
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || b"+-.,:/ %eETZ".contains(&byte))
 }
 
 impl Sample<'_> {
     /// Parses the first rows of the sample. Omits a last row that may be cut off.
     fn records(self, separator: u8) -> Vec<Record> {
-        let Ok(mut table) = CsvReader::with_header(self.text, separator, 1) else { return Vec::new() };
+        let Ok(mut table) = CsvReader::with_header(self.text, separator, 1) else {
+            return Vec::new();
+        };
         let mut records = Vec::<Record>::new();
         // Parse errors are reported when the rows are read.
         while records.len() <= SAMPLE_ROWS
@@ -145,7 +170,10 @@ impl Sample<'_> {
 
     fn without_first_lines(mut self, lines: u32, shape: &ParseOptions) -> io::Result<Self> {
         skip_lines(&mut self.text, lines, shape)?;
-        Ok(Self { line: self.line + u64::from(lines), ..self })
+        Ok(Self {
+            line: self.line + u64::from(lines),
+            ..self
+        })
     }
 }
 
@@ -171,11 +199,16 @@ pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &ParseOptions)
 /// named.
 pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> io::Result<Layout> {
     let first = separator.map_or_else(|| table::detect_separator(sample.text, sample.line), Ok);
-    let records = first.as_ref().map(|separator| sample.records(*separator)).unwrap_or_default();
+    let records = first
+        .as_ref()
+        .map(|separator| sample.records(*separator))
+        .unwrap_or_default();
     let first_fits = first_row_fits(&records);
     let is_single_column = first_fits && records.first().is_some_and(|header| header.width() == 1);
 
-    let separators = separator.as_ref().map_or(SEPARATORS.as_slice(), std::slice::from_ref);
+    let separators = separator
+        .as_ref()
+        .map_or(SEPARATORS.as_slice(), std::slice::from_ref);
     let other = if first_fits && !is_single_column {
         None
     } else {
@@ -184,11 +217,21 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> 
     let is_regular = other.is_none();
     let mut layout = match other {
         Some(layout) => layout,
-        None => Layout { separator: first?, ..Layout::default() },
+        None => Layout {
+            separator: first?,
+            ..Layout::default()
+        },
     };
 
-    let records = sample.without_first_lines(layout.title_lines, shape)?.records(layout.separator);
-    let margins = records.iter().map(|row| row.fields.iter().take_while(|field| field.is_empty()).count());
+    let records = sample
+        .without_first_lines(layout.title_lines, shape)?
+        .records(layout.separator);
+    let margins = records.iter().map(|row| {
+        row.fields
+            .iter()
+            .take_while(|field| field.is_empty())
+            .count()
+    });
     let margin = margins.min().unwrap_or(0);
     // Earlier releases stored a single empty column under the name "" if another column was the key. Keep doing so, for
     // compatibility.
@@ -208,43 +251,77 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> 
 /// How many columns right of the last name have values. The header of a CSV file must have empty fields for them,
 /// because a row that is longer than its header may have an unquoted separator.
 fn unnamed_columns(records: &[Record], shape: &ParseOptions) -> usize {
-    let Some((header, rows)) = records.split_first() else { return 0 };
+    let Some((header, rows)) = records.split_first() else {
+        return 0;
+    };
     let widest = rows.iter().map(Record::width).max().unwrap_or(0);
-    let is_aligned = shape.sheet.is_some() || rows.iter().all(|row| row.fields.len() == header.fields.len());
+    let is_aligned = shape.sheet.is_some()
+        || rows
+            .iter()
+            .all(|row| row.fields.len() == header.fields.len());
     let is_mostly_named = header.could_be_header() && header.filled_count() * 2 > widest;
-    if is_aligned && is_mostly_named { widest.saturating_sub(header.width()) } else { 0 }
+    if is_aligned && is_mostly_named {
+        widest.saturating_sub(header.width())
+    } else {
+        0
+    }
 }
 
 /// Counts the leading comment lines. They begin with `#`, but so do some headers. Fails if both the last such line and
 /// the line below it could be the header.
-pub fn count_comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> io::Result<u32> {
+pub fn count_comment_lines(
+    sample: Sample<'_>,
+    separator: Option<u8>,
+    shape: &ParseOptions,
+) -> io::Result<u32> {
     let mut rest = sample;
     // Each comment line, with the number of lines above it.
     let mut comments = Vec::new();
     let mut lines = 0;
     while !rest.text.is_empty() {
         let next = rest.without_first_lines(1, shape)?;
-        let text = rest.text.get(..rest.text.len() - next.text.len()).unwrap_or_default();
+        let text = rest
+            .text
+            .get(..rest.text.len() - next.text.len())
+            .unwrap_or_default();
         if text.starts_with(b"#") || text.starts_with(b"\"#") {
-            comments.push((lines, Sample { text, is_whole: true, ..rest }));
-        } else if !text.iter().all(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte)) {
+            comments.push((
+                lines,
+                Sample {
+                    text,
+                    is_whole: true,
+                    ..rest
+                },
+            ));
+        } else if !text
+            .iter()
+            .all(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte))
+        {
             break;
         }
         rest = next;
         lines += 1;
     }
 
-    let Some((above_last, last)) = comments.last().copied() else { return Ok(0) };
+    let Some((above_last, last)) = comments.last().copied() else {
+        return Ok(0);
+    };
     if rest.text.is_empty() {
         return Ok(0);
     }
-    let Some(separator) = separator.or_else(|| table::detect_separator(rest.text, rest.line).ok()) else {
+    let Some(separator) = separator.or_else(|| table::detect_separator(rest.text, rest.line).ok())
+    else {
         return Ok(0);
     };
     let records = rest.records(separator);
-    let Some((first, rows)) = records.split_first() else { return Ok(0) };
+    let Some((first, rows)) = records.split_first() else {
+        return Ok(0);
+    };
 
-    let comments: Vec<_> = comments.iter().filter_map(|(_, line)| line.records(separator).into_iter().next()).collect();
+    let comments: Vec<_> = comments
+        .iter()
+        .filter_map(|(_, line)| line.records(separator).into_iter().next())
+        .collect();
     match locate_header(&comments, first, rows, shape.key.as_deref()) {
         Some(HeaderPosition::Top) => Ok(0),
         Some(HeaderPosition::LastComment) => Ok(above_last),
@@ -269,8 +346,15 @@ enum HeaderPosition {
 
 /// Locates the header, or returns `None` if that is ambiguous. `marked` are the lines that begin with `#`, and `first`
 /// is the row below them.
-fn locate_header(marked: &[Record], first: &Record, rows: &[Record], key: Option<&str>) -> Option<HeaderPosition> {
-    let Some((last, earlier)) = marked.split_last() else { return Some(HeaderPosition::Below) };
+fn locate_header(
+    marked: &[Record],
+    first: &Record,
+    rows: &[Record],
+    key: Option<&str>,
+) -> Option<HeaderPosition> {
+    let Some((last, earlier)) = marked.split_last() else {
+        return Some(HeaderPosition::Below);
+    };
     let has_key = |row: &Record| row.fields.iter().any(|field| Some(field.trim()) == key);
     let is_as_wide = |line: &Record| first.fits(line.width());
     let begins_as_text = |line: &Record| line.field(0).starts_with("# ");
@@ -281,7 +365,11 @@ fn locate_header(marked: &[Record], first: &Record, rows: &[Record], key: Option
     }
     // The `#` may be part of a column name and of its values, as in `#rgb,name` above `#f00,red`.
     let are_rows = marked.iter().all(is_as_wide) && !marked.iter().skip(1).any(begins_as_text);
-    if are_rows && marked.first().is_some_and(|top| !begins_as_text(top) || !earlier.is_empty()) {
+    if are_rows
+        && marked
+            .first()
+            .is_some_and(|top| !begins_as_text(top) || !earlier.is_empty())
+    {
         return Some(HeaderPosition::Top);
     }
     if !is_as_wide(last) || is_sentence(last) && first.could_be_header() {
@@ -289,22 +377,34 @@ fn locate_header(marked: &[Record], first: &Record, rows: &[Record], key: Option
     }
 
     if first.width() == 1 {
-        return match (is_number(first.field(0)) || has_key(last), earlier.is_empty()) {
+        return match (
+            is_number(first.field(0)) || has_key(last),
+            earlier.is_empty(),
+        ) {
             (true, _) => Some(HeaderPosition::LastComment),
             (false, false) => Some(HeaderPosition::Below),
             (false, true) => None,
         };
     }
 
-    let is_header = has_key(last) || !first.could_be_header() || earlier.is_empty() && !first.has_numeric_column(rows);
+    let is_header = has_key(last)
+        || !first.could_be_header()
+        || earlier.is_empty() && !first.has_numeric_column(rows);
     is_header.then_some(HeaderPosition::LastComment)
 }
 
 /// Whether the first row can be the header of at least half of the rows.
 fn first_row_fits(records: &[Record]) -> bool {
-    let Some((header, rows)) = records.split_first() else { return false };
+    let Some((header, rows)) = records.split_first() else {
+        return false;
+    };
     let width = header.width();
-    let gaps = header.fields.iter().take(width).skip_while(|name| name.is_empty()).filter(|name| name.is_empty());
+    let gaps = header
+        .fields
+        .iter()
+        .take(width)
+        .skip_while(|name| name.is_empty())
+        .filter(|name| name.is_empty());
     gaps.count() < 2 && rows.iter().filter(|row| row.fits(width)).count() * 2 >= rows.len()
 }
 
@@ -321,21 +421,31 @@ fn find_irregular_layout(
     } else {
         None
     };
-    if let Some(Candidate { layout, is_certain: true }) = &header {
+    if let Some(Candidate {
+        layout,
+        is_certain: true,
+    }) = &header
+    {
         return Ok(Some(layout.clone()));
     }
 
     // Check for a header that lacks its first name. A sheet cannot have one, because each name is above its own column.
     for separator in separators.iter().copied().filter(|_| shape.sheet.is_none()) {
         let records = sample.records(separator);
-        let Some((names, rows)) = records.split_first() else { continue };
+        let Some((names, rows)) = records.split_first() else {
+            continue;
+        };
         let count = names.fields.len();
         if rows.len() < 2 || !rows.iter().all(|row| row.fields.len() == count + 1) {
             continue;
         }
 
         if has_row_names(names, rows, separator) {
-            return Ok(Some(Layout { separator, lacks_first_name: true, ..Layout::default() }));
+            return Ok(Some(Layout {
+                separator,
+                lacks_first_name: true,
+                ..Layout::default()
+            }));
         }
         if count > 1 {
             let line = sample.line;
@@ -348,7 +458,9 @@ fn find_irregular_layout(
         }
     }
 
-    let Some(Candidate { layout, .. }) = header else { return Ok(None) };
+    let Some(Candidate { layout, .. }) = header else {
+        return Ok(None);
+    };
     let first = sample.line;
     let line = sample.line + u64::from(layout.title_lines);
     Err(content_error(format!(
@@ -375,22 +487,50 @@ fn find_header_below_titles(
     let mut rest = sample;
     for title_lines in 1..=TITLE_LINES_MAX {
         let next = rest.without_first_lines(1, shape)?;
-        let text = rest.text.get(..rest.text.len() - next.text.len()).unwrap_or_default();
-        above.push(Sample { text, is_whole: true, ..rest });
+        let text = rest
+            .text
+            .get(..rest.text.len() - next.text.len())
+            .unwrap_or_default();
+        above.push(Sample {
+            text,
+            is_whole: true,
+            ..rest
+        });
         rest = next;
 
-        let first = rest.text.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
-        if first.iter().all(|byte| byte.is_ascii_whitespace() || separators.contains(byte)) {
+        let first = rest
+            .text
+            .split(|byte| matches!(byte, b'\r' | b'\n'))
+            .next()
+            .unwrap_or_default();
+        if first
+            .iter()
+            .all(|byte| byte.is_ascii_whitespace() || separators.contains(byte))
+        {
             continue;
         }
 
         let mut found = separators.iter().filter_map(|separator| {
-            let widths: Vec<_> = above.iter().map(|line| count_filled_fields(*line, *separator)).collect();
-            let is_certain = header_certainty(&widths, &rest.records(*separator), is_single_column)?;
-            Some(Candidate { layout: Layout { separator: *separator, title_lines, ..Layout::default() }, is_certain })
+            let widths: Vec<_> = above
+                .iter()
+                .map(|line| count_filled_fields(*line, *separator))
+                .collect();
+            let is_certain =
+                header_certainty(&widths, &rest.records(*separator), is_single_column)?;
+            Some(Candidate {
+                layout: Layout {
+                    separator: *separator,
+                    title_lines,
+                    ..Layout::default()
+                },
+                is_certain,
+            })
         });
         if let Some(candidate) = found.next() {
-            return Ok(Some(Candidate { is_certain: candidate.is_certain && found.next().is_none(), ..candidate }));
+            return Ok(Some(Candidate {
+                is_certain: candidate.is_certain && found.next().is_none(),
+                ..candidate
+            }));
         }
     }
     Ok(None)
@@ -398,7 +538,10 @@ fn find_header_below_titles(
 
 /// Counts the non-empty fields of one line. A line with stray quotes counts as one field.
 fn count_filled_fields(line: Sample<'_>, separator: u8) -> usize {
-    line.records(separator).first().map_or_else(|| usize::from(line.text.contains(&b'"')), Record::filled_count)
+    line.records(separator).first().map_or_else(
+        || usize::from(line.text.contains(&b'"')),
+        Record::filled_count,
+    )
 }
 
 /// Whether the first record is the header: `Some(true)` if certainly, `Some(false)` if possibly, and `None` if not.
@@ -407,8 +550,15 @@ fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool)
     let (header, rows) = records.split_first()?;
     let width = header.width();
     // A footer below an empty line may be longer than a short table.
-    let is_footer = |at: &usize| rows.get(*at..).is_some_and(|rest| rest.iter().all(|row| !row.fits(width)));
-    let footer_at = rows.iter().position(|row| row.follows_blank_line).filter(|at| *at > 1).filter(is_footer);
+    let is_footer = |at: &usize| {
+        rows.get(*at..)
+            .is_some_and(|rest| rest.iter().all(|row| !row.fits(width)))
+    };
+    let footer_at = rows
+        .iter()
+        .position(|row| row.follows_blank_line)
+        .filter(|at| *at > 1)
+        .filter(is_footer);
     let rows = rows.get(..footer_at.unwrap_or(rows.len()))?;
     let names = header.filled_count();
     let fitting = rows.iter().filter(|row| row.fits(width)).count();
@@ -427,15 +577,23 @@ fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool)
         return outnumbers_titles.then_some(false);
     }
 
-    let is_narrower = above.iter().all(|filled| filled * 2 <= names && filled + 2 <= names);
+    let is_narrower = above
+        .iter()
+        .all(|filled| filled * 2 <= names && filled + 2 <= names);
     let follows_blank_line = above.last() == Some(&0) && above.iter().all(|filled| *filled < names);
     let is_named = |index: &usize| !header.field(*index).is_empty();
-    let repeats =
-        rows.iter().any(|row| (0..width).filter(is_named).any(|index| row.field(index) == header.field(index)));
+    let repeats = rows.iter().any(|row| {
+        (0..width)
+            .filter(is_named)
+            .any(|index| row.field(index) == header.field(index))
+    });
     let has_rival = (0..rows.len())
         .filter_map(|index| rows.get(index..)?.split_first())
-        .any(|(row, below)| below.len() > 2 && row.could_be_header() && row.has_numeric_column(below));
-    let is_certain = has_numbers || (is_narrower || follows_blank_line) && !header.is_prose() && !repeats && !has_rival;
+        .any(|(row, below)| {
+            below.len() > 2 && row.could_be_header() && row.has_numeric_column(below)
+        });
+    let is_certain = has_numbers
+        || (is_narrower || follows_blank_line) && !header.is_prose() && !repeats && !has_rival;
     (is_certain || outnumbers_titles).then_some(is_certain)
 }
 
@@ -443,23 +601,40 @@ fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool)
 fn has_row_names(names: &Record, rows: &[Record], separator: u8) -> bool {
     let numbers: Option<Vec<u64>> = rows.iter().map(|row| row.field(0).parse().ok()).collect();
     let is_rising = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));
-    let is_distinct = rows.iter().map(|row| row.field(0)).collect::<BTreeSet<_>>().len() == rows.len();
+    let is_distinct = rows
+        .iter()
+        .map(|row| row.field(0))
+        .collect::<BTreeSet<_>>()
+        .len()
+        == rows.len();
     let is_quoted = names.begins_quoted && rows.iter().all(|row| row.begins_quoted);
-    let has_decimal_points =
-        rows.iter().flat_map(|row| &row.fields).any(|field| field.contains('.') && is_number(field));
+    let has_decimal_points = rows
+        .iter()
+        .flat_map(|row| &row.fields)
+        .any(|field| field.contains('.') && is_number(field));
     let is_split = |index: usize| {
-        rows.iter().all(|row| row.field(index).parse::<i64>().is_ok() && row.field(index + 1).parse::<u64>().is_ok())
+        rows.iter().all(|row| {
+            row.field(index).parse::<i64>().is_ok() && row.field(index + 1).parse::<u64>().is_ok()
+        })
     };
     let count = names.fields.len();
-    let may_be_decimal = separator == b',' && !has_decimal_points && (usize::from(is_quoted)..count).any(is_split);
+    let may_be_decimal =
+        separator == b',' && !has_decimal_points && (usize::from(is_quoted)..count).any(is_split);
 
     if names.filled_count() < count || !is_distinct {
         false
     } else if is_quoted {
         // One name above two columns of text could also be a title.
-        is_rising || !may_be_decimal && (count > 1 || rows.iter().all(|row| is_number(row.field(1))))
+        is_rising
+            || !may_be_decimal && (count > 1 || rows.iter().all(|row| is_number(row.field(1))))
     } else {
-        let is_counter = COUNTER_COLUMN_NAMES.iter().any(|name| names.field(0).eq_ignore_ascii_case(name));
-        count > 1 && is_rising && !may_be_decimal && !is_counter && !rows.iter().any(Record::is_prose)
+        let is_counter = COUNTER_COLUMN_NAMES
+            .iter()
+            .any(|name| names.field(0).eq_ignore_ascii_case(name));
+        count > 1
+            && is_rising
+            && !may_be_decimal
+            && !is_counter
+            && !rows.iter().any(Record::is_prose)
     }
 }

@@ -20,16 +20,24 @@ struct SummarizedError {
 
 /// Like [`super::text::content_error`], with a summary that quotes nothing of the file.
 pub(super) fn summarized_error(message: String, summary: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, SummarizedError { message, summary })
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        SummarizedError { message, summary },
+    )
 }
 
 impl FileRefusal {
     pub(super) fn unsuitable(message: String, summary: String) -> Self {
-        Self { error: NodeError::Unsuitable(message), summary: Some(summary) }
+        Self {
+            error: NodeError::Unsuitable(message),
+            summary: Some(summary),
+        }
     }
 
     pub(super) fn unreadable(error: &io::Error) -> Self {
-        let summarized = error.get_ref().and_then(|inner| inner.downcast_ref::<SummarizedError>());
+        let summarized = error
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<SummarizedError>());
         Self {
             error: NodeError::Unsuitable(format!("{error}; nothing was stored")),
             summary: summarized.map(|it| it.summary.clone()),
@@ -39,7 +47,10 @@ impl FileRefusal {
 
 impl From<NodeError> for FileRefusal {
     fn from(error: NodeError) -> Self {
-        Self { error, summary: None }
+        Self {
+            error,
+            summary: None,
+        }
     }
 }
 

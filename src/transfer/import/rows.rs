@@ -59,7 +59,11 @@ impl Format {
         TextReader::open(head.as_slice(), None)?;
         // Skips white space, byte order marks and the zero bytes of UTF-16.
         let first = head.iter().find(|byte| byte.is_ascii_graphic());
-        Ok(if matches!(first, Some(b'{' | b'[')) { Self::Ndjson } else { Self::Csv })
+        Ok(if matches!(first, Some(b'{' | b'[')) {
+            Self::Ndjson
+        } else {
+            Self::Csv
+        })
     }
 }
 
@@ -110,9 +114,18 @@ pub struct Rows<R> {
 }
 
 enum Source<R> {
-    Table { table: Body<TextReader<R>>, header: Header },
-    Keyed { values: JsonSplitter<TextReader<R>>, key: String },
-    Exported { values: JsonSplitter<TextReader<R>>, is_first: bool },
+    Table {
+        table: Body<TextReader<R>>,
+        header: Header,
+    },
+    Keyed {
+        values: JsonSplitter<TextReader<R>>,
+        key: String,
+    },
+    Exported {
+        values: JsonSplitter<TextReader<R>>,
+        is_first: bool,
+    },
 }
 
 /// The columns of a table.
@@ -138,7 +151,8 @@ impl<R: Read> Rows<R> {
             (Format::Csv, _) => open_table(text, shape)?,
             (Format::Ndjson, _) if shape.table != TableOptions::default() => {
                 return Err(content_error(
-                    "`no_header` and `skip_footer` apply only to a table, and this file is JSON".to_owned(),
+                    "`no_header` and `skip_footer` apply only to a table, and this file is JSON"
+                        .to_owned(),
                 ));
             }
             (Format::Ndjson, Some(key)) => match key.split_once(wrapper::ARRAY_PATH_SEPARATOR) {
@@ -146,18 +160,30 @@ impl<R: Read> Rows<R> {
                     values: JsonSplitter::open_nested_array(text, IMPORT_ROW_BYTES_MAX, path),
                     key: key.to_owned(),
                 },
-                None => Source::Keyed { values: JsonSplitter::open(text, IMPORT_ROW_BYTES_MAX)?, key: key.clone() },
+                None => Source::Keyed {
+                    values: JsonSplitter::open(text, IMPORT_ROW_BYTES_MAX)?,
+                    key: key.clone(),
+                },
             },
-            (Format::Ndjson, None) => {
-                Source::Exported { values: JsonSplitter::open(text, EXPORTED_LINE_BYTES_MAX)?, is_first: true }
-            }
+            (Format::Ndjson, None) => Source::Exported {
+                values: JsonSplitter::open(text, EXPORTED_LINE_BYTES_MAX)?,
+                is_first: true,
+            },
         };
-        Ok(Self { source, now_ms, definition: None, skipped: skipped.into(), count: 0 })
+        Ok(Self {
+            source,
+            now_ms,
+            definition: None,
+            skipped: skipped.into(),
+            count: 0,
+        })
     }
 
     /// Notes for the report about the layout, and about the rows read so far.
     pub fn notes(&self) -> Vec<String> {
-        let Source::Table { header, table } = &self.source else { return Vec::new() };
+        let Source::Table { header, table } = &self.source else {
+            return Vec::new();
+        };
         header.notes.iter().cloned().chain(table.notes()).collect()
     }
 
@@ -182,14 +208,31 @@ impl<R: Read> Rows<R> {
                 values.next_value()?.map(|row| (row, None))
             }
         };
-        let Some((table::RowInfo { line, is_too_long, .. }, doubt)) = read else { return Ok(None) };
+        let Some((
+            table::RowInfo {
+                line, is_too_long, ..
+            },
+            doubt,
+        )) = read
+        else {
+            return Ok(None);
+        };
         self.count += 1;
 
         let entry = match &mut self.source {
             _ if is_too_long => {
                 let is_exported = matches!(self.source, Source::Exported { .. });
-                let mib = if is_exported { EXPORTED_LINE_BYTES_MAX } else { IMPORT_ROW_BYTES_MAX } >> 20;
-                Err((1, format!("the row has more than {mib} MiB; is a line end or a closing quote missing?")))
+                let mib = if is_exported {
+                    EXPORTED_LINE_BYTES_MAX
+                } else {
+                    IMPORT_ROW_BYTES_MAX
+                } >> 20;
+                Err((
+                    1,
+                    format!(
+                        "the row has more than {mib} MiB; is a line end or a closing quote missing?"
+                    ),
+                ))
             }
             Source::Table { table, header } => match doubt {
                 Some(doubt) => Err((1, doubt.reason())),
@@ -206,17 +249,29 @@ impl<R: Read> Rows<R> {
                 })
             }
         };
-        Ok(Some(Row { line: line + self.skipped, entry: entry.and_then(check_value_sizes) }))
+        Ok(Some(Row {
+            line: line + self.skipped,
+            entry: entry.and_then(check_value_sizes),
+        }))
     }
 
     /// The text of the row that was read last.
     pub fn text(&self) -> String {
         match &self.source {
             Source::Table { table, .. } => {
-                let mut line = csv::WriterBuilder::new().delimiter(table.separator()).from_writer(Vec::new());
-                let written = line.write_record(table.fields().iter()).and_then(|()| Ok(line.flush()?));
-                let bytes = written.ok().and_then(|()| line.into_inner().ok()).unwrap_or_default();
-                String::from_utf8_lossy(&bytes).trim_end_matches('\n').to_owned()
+                let mut line = csv::WriterBuilder::new()
+                    .delimiter(table.separator())
+                    .from_writer(Vec::new());
+                let written = line
+                    .write_record(table.fields().iter())
+                    .and_then(|()| Ok(line.flush()?));
+                let bytes = written
+                    .ok()
+                    .and_then(|()| line.into_inner().ok())
+                    .unwrap_or_default();
+                String::from_utf8_lossy(&bytes)
+                    .trim_end_matches('\n')
+                    .to_owned()
             }
             Source::Keyed { values, .. } | Source::Exported { values, .. } => {
                 String::from_utf8_lossy(values.text()).into_owned()
@@ -226,9 +281,16 @@ impl<R: Read> Rows<R> {
 }
 
 /// Opens a file as text. For JSON, also skips `shape.skip_lines` lines. Returns the text and the number skipped.
-pub(super) fn open_text<R: Read>(from: R, shape: &ParseOptions) -> io::Result<(TextReader<R>, u32)> {
+pub(super) fn open_text<R: Read>(
+    from: R,
+    shape: &ParseOptions,
+) -> io::Result<(TextReader<R>, u32)> {
     let mut text = TextReader::open(from, shape.encoding)?;
-    let skipped = if shape.format == Format::Ndjson { shape.skip_lines.unwrap_or(0) } else { 0 };
+    let skipped = if shape.format == Format::Ndjson {
+        shape.skip_lines.unwrap_or(0)
+    } else {
+        0
+    };
     layout::skip_lines(&mut text, skipped, shape)?;
     text.sample()?;
     Ok((text, skipped))
@@ -240,9 +302,10 @@ fn check_value_sizes(entry: Entry) -> Result<Entry, Rejection> {
         Action::Delete | Action::Patch(_) => 0,
     });
     match sizes.max() {
-        Some(len) if len > VALUE_BYTES_MAX => {
-            Err((1, format!("the value has {len} bytes; {VALUE_BYTES_MAX} are possible")))
-        }
+        Some(len) if len > VALUE_BYTES_MAX => Err((
+            1,
+            format!("the value has {len} bytes; {VALUE_BYTES_MAX} are possible"),
+        )),
         Some(_) | None => Ok(entry),
     }
 }
@@ -250,13 +313,20 @@ fn check_value_sizes(entry: Entry) -> Result<Entry, Rejection> {
 /// If too few rows are valid, returns the text to append to the first row error when the file is refused. Returns
 /// `None` if enough are valid.
 pub(super) fn too_few_valid_message(rows: u64, rejected: u64, format: Format) -> Option<String> {
-    let advice = if format == Format::Csv { format!("; {SKIP_ADVICE}") } else { String::new() };
+    let advice = if format == Format::Csv {
+        format!("; {SKIP_ADVICE}")
+    } else {
+        String::new()
+    };
     match rows - rejected {
         0 if rows == 1 => Some(String::new()),
-        0 => Some(format!("; the other {} rows cannot be stored either{advice}", rows.checked_sub(1)?)),
-        fit if fit * ROWS_PER_VALID_ROW_MAX < rows => {
-            Some(format!("; only {fit} of {rows} rows could be stored{advice}"))
-        }
+        0 => Some(format!(
+            "; the other {} rows cannot be stored either{advice}",
+            rows.checked_sub(1)?
+        )),
+        fit if fit * ROWS_PER_VALID_ROW_MAX < rows => Some(format!(
+            "; only {fit} of {rows} rows could be stored{advice}"
+        )),
         _ => None,
     }
 }
@@ -274,12 +344,24 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
     }
 
     let (head, is_whole) = text.sample()?;
-    let sample = Sample { text: head, is_whole, line: u64::from(skipped) + 1 };
-    let comments = if shape.skip_lines.is_none() { layout::count_comment_lines(sample, separator, shape)? } else { 0 };
+    let sample = Sample {
+        text: head,
+        is_whole,
+        line: u64::from(skipped) + 1,
+    };
+    let comments = if shape.skip_lines.is_none() {
+        layout::count_comment_lines(sample, separator, shape)?
+    } else {
+        0
+    };
     layout::skip_lines(&mut text, comments, shape)?;
 
     let (head, is_whole) = text.sample()?;
-    let sample = Sample { text: head, is_whole, line: u64::from(skipped) + u64::from(comments) + 1 };
+    let sample = Sample {
+        text: head,
+        is_whole,
+        line: u64::from(skipped) + u64::from(comments) + 1,
+    };
     let layout = layout::find(sample, separator, shape)?;
     let line = sample.line + u64::from(layout.title_lines);
     layout::skip_lines(&mut text, layout.title_lines, shape)?;
@@ -295,10 +377,18 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
         )));
     }
 
-    let name = |name: &str| if has_bom { displayed_text(name) } else { name.to_owned() };
+    let name = |name: &str| {
+        if has_bom {
+            displayed_text(name)
+        } else {
+            name.to_owned()
+        }
+    };
     let unnamed = layout.lacks_first_name.then(String::new);
-    let mut columns: Vec<String> =
-        unnamed.into_iter().chain(table.fields().iter().skip(layout.margin).map(name)).collect();
+    let mut columns: Vec<String> = unnamed
+        .into_iter()
+        .chain(table.fields().iter().skip(layout.margin).map(name))
+        .collect();
     // Drop trailing unnamed columns, which spreadsheets write for cells that were once used.
     while columns.last().is_some_and(String::is_empty) {
         columns.pop();
@@ -306,7 +396,9 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
 
     let mut notes = Vec::new();
     if layout.title_lines + comments > 0 {
-        notes.push(format!("line {line} is the header; the text above it was skipped"));
+        notes.push(format!(
+            "line {line} is the header; the text above it was skipped"
+        ));
     }
     if layout.lacks_first_name {
         notes.push(
@@ -319,7 +411,9 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
             "the header has no name for column {first}, so it is stored as `column_{first}`; check that the other \
              names stand above their values"
         ));
-        columns.extend((first..first + layout.unnamed_columns).map(|number| format!("column_{number}")));
+        columns.extend(
+            (first..first + layout.unnamed_columns).map(|number| format!("column_{number}")),
+        );
     }
 
     check_size(&columns)?;
@@ -333,8 +427,22 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
         table.next_row()?;
     }
 
-    let header = Header { columns, key, notes, margin: layout.margin, fields, has_bom };
-    Ok(Source::Table { table: Body::new(table, shape.table.skip_footer, layout.subheads.doubtful_lines), header })
+    let header = Header {
+        columns,
+        key,
+        notes,
+        margin: layout.margin,
+        fields,
+        has_bom,
+    };
+    Ok(Source::Table {
+        table: Body::new(
+            table,
+            shape.table.skip_footer,
+            layout.subheads.doubtful_lines,
+        ),
+        header,
+    })
 }
 
 /// Opens a table whose first row, at `line`, is data. `names` are its columns, separated by commas.
@@ -344,7 +452,10 @@ fn open_headless_table<R: Read>(
     (separator, line): (Option<u8>, u64),
     shape: &ParseOptions,
 ) -> io::Result<Source<R>> {
-    let columns: Vec<String> = names.split(',').map(|name| name.trim().to_owned()).collect();
+    let columns: Vec<String> = names
+        .split(',')
+        .map(|name| name.trim().to_owned())
+        .collect();
     check_header(&columns)?;
     let key = columns::key_parts(shape.key.as_deref(), &columns)?;
 
@@ -358,13 +469,25 @@ fn open_headless_table<R: Read>(
         }
     };
     // A row with more values than names is rejected, also in a sheet.
-    let header = Header { fields: Some(columns.len()), columns, key, notes: Vec::new(), margin: 0, has_bom };
-    Ok(Source::Table { table: Body::new(table, shape.table.skip_footer, Vec::new()), header })
+    let header = Header {
+        fields: Some(columns.len()),
+        columns,
+        key,
+        notes: Vec::new(),
+        margin: 0,
+        has_bom,
+    };
+    Ok(Source::Table {
+        table: Body::new(table, shape.table.skip_footer, Vec::new()),
+        header,
+    })
 }
 
 /// Parses the `sep=;` line that some programs write before the header. Returns the separator and the line's length.
 fn parse_separator_line(text: &[u8]) -> (Option<u8>, usize) {
-    let Some((first, after)) = text.split_at_checked(4) else { return (None, 0) };
+    let Some((first, after)) = text.split_at_checked(4) else {
+        return (None, 0);
+    };
     match (first.eq_ignore_ascii_case(b"sep="), after) {
         (true, [separator, b'\r', b'\n', ..]) => (Some(*separator), 7),
         (true, [separator, b'\n', ..]) => (Some(*separator), 6),
@@ -381,7 +504,9 @@ fn check_size(columns: &[String]) -> io::Result<()> {
         )));
     }
     if bytes > IMPORT_HEADER_BYTES_MAX {
-        return Err(content_error(format!("the header row has {bytes} bytes; {IMPORT_HEADER_BYTES_MAX} are possible")));
+        return Err(content_error(format!(
+            "the header row has {bytes} bytes; {IMPORT_HEADER_BYTES_MAX} are possible"
+        )));
     }
     Ok(())
 }
@@ -394,7 +519,9 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
         if let Some(before) = index_by_name.insert(column, at) {
             let first = before + 1;
             let second = at + 1;
-            let duplicate = format!("columns {first} and {second} of the header row have the same name, `{column}`");
+            let duplicate = format!(
+                "columns {first} and {second} of the header row have the same name, `{column}`"
+            );
             return Err(content_error(format!("{duplicate}; {SKIP_ADVICE}")));
         }
     }
@@ -406,8 +533,12 @@ fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, R
     let columns = &header.columns;
     let margin = header.margin;
     let width = margin + columns.len();
-    let width_mismatch =
-        |at: usize| (to_u64(at) + 1, format!("the row has {} fields, the header {width}", fields.len()));
+    let width_mismatch = |at: usize| {
+        (
+            to_u64(at) + 1,
+            format!("the row has {} fields, the header {width}", fields.len()),
+        )
+    };
     let has_text = |at: &usize| fields.get(*at).is_some_and(|field| !field.is_empty());
     if fields.len() < width {
         return Err(width_mismatch(fields.len()));
@@ -415,23 +546,42 @@ fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, R
 
     // Keep a few values right of the last named column, such as a remark. But reject a row with more fields than the
     // header row, because it may have an unquoted separator.
-    let unnamed: Vec<_> =
-        (width..fields.len()).filter(has_text).map(|at| (at, format!("column_{}", at - margin + 1))).collect();
+    let unnamed: Vec<_> = (width..fields.len())
+        .filter(has_text)
+        .map(|at| (at, format!("column_{}", at - margin + 1)))
+        .collect();
     let is_aligned = header.fields.is_none_or(|count| count == fields.len());
-    let are_few = columns.len() >= unnamed.len().max(2) && !unnamed.iter().any(|(_, name)| columns.contains(name));
+    let are_few = columns.len() >= unnamed.len().max(2)
+        && !unnamed.iter().any(|(_, name)| columns.contains(name));
     if let Some((at, _)) = unnamed.first()
         && (!is_aligned || !are_few)
     {
         return Err(width_mismatch(*at));
     }
     if let Some(at) = (0..margin).find(has_text) {
-        return Err((to_u64(at) + 1, "the header has no name for this column".to_owned()));
+        return Err((
+            to_u64(at) + 1,
+            "the header has no name for this column".to_owned(),
+        ));
     }
 
-    let text = |field: &str| if header.has_bom { displayed_text(field) } else { field.to_owned() };
+    let text = |field: &str| {
+        if header.has_bom {
+            displayed_text(field)
+        } else {
+            field.to_owned()
+        }
+    };
     let mut body = vec![b'{'];
-    let extra_fields = unnamed.iter().filter_map(|(at, name)| Some((name, fields.get(*at)?)));
-    for (at, (column, field)) in columns.iter().zip(fields.iter().skip(margin)).chain(extra_fields).enumerate() {
+    let extra_fields = unnamed
+        .iter()
+        .filter_map(|(at, name)| Some((name, fields.get(*at)?)));
+    for (at, (column, field)) in columns
+        .iter()
+        .zip(fields.iter().skip(margin))
+        .chain(extra_fields)
+        .enumerate()
+    {
         let reject = |error: serde_json::Error| (to_u64(margin + at) + 1, error.to_string());
         if at > 0 {
             body.push(b',');
@@ -446,15 +596,27 @@ fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, R
         KeyPart::Column(at) => text(fields.get(margin + at).unwrap_or_default()),
         KeyPart::RowNumber => number.to_string(),
     };
-    let key_at = if let Some(KeyPart::Column(at)) = header.key.first() { margin + at } else { 0 };
-    let key = Key::new(columns::join(&header.key.iter().map(part).collect::<Vec<_>>()))
-        .map_err(|error| (to_u64(key_at) + 1, error.to_string()))?;
-    Ok(Entry { key, values: vec![json_put_action(body)] })
+    let key_at = if let Some(KeyPart::Column(at)) = header.key.first() {
+        margin + at
+    } else {
+        0
+    };
+    let key = Key::new(columns::join(
+        &header.key.iter().map(part).collect::<Vec<_>>(),
+    ))
+    .map_err(|error| (to_u64(key_at) + 1, error.to_string()))?;
+    Ok(Entry {
+        key,
+        values: vec![json_put_action(body)],
+    })
 }
 
 /// What a spreadsheet shows for a field: the text of `="007"`, and every other field as it is.
 fn displayed_text(field: &str) -> String {
-    let Some(mut rest) = field.strip_prefix("=\"").and_then(|field| field.strip_suffix('"')) else {
+    let Some(mut rest) = field
+        .strip_prefix("=\"")
+        .and_then(|field| field.strip_suffix('"'))
+    else {
         return field.to_owned();
     };
 
@@ -473,25 +635,36 @@ fn displayed_text(field: &str) -> String {
 }
 
 pub fn json_put_action(body: Vec<u8>) -> Action {
-    Action::Put { content_type: "application/json".to_owned(), body: Blob(body.into()), ttl_ms: None }
+    Action::Put {
+        content_type: "application/json".to_owned(),
+        body: Blob(body.into()),
+        ttl_ms: None,
+    }
 }
 
 /// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for byte.
 fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<Entry, Rejection> {
     let key = key_of(&parse_fields(text)?, key, number).map_err(|reason| (1, reason))?;
-    Ok(Entry { key, values: vec![json_put_action(text.to_vec())] })
+    Ok(Entry {
+        key,
+        values: vec![json_put_action(text.to_vec())],
+    })
 }
 
 /// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names. `number` is the value of
 /// `:row`.
 pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, String> {
     let part = |name: &str| match find(fields, name) {
-        Some(value) => scalar_text(value).ok_or_else(|| format!("the field `{name}` is neither text nor a number")),
+        Some(value) => scalar_text(value)
+            .ok_or_else(|| format!("the field `{name}` is neither text nor a number")),
         None if name == ROW_NUMBER => Ok(number.to_string()),
         None => Err(format!("there is no field `{name}`")),
     };
     let parts = if key.contains(',') && find(fields, key).is_none() {
-        key.split(',').map(str::trim).map(part).collect::<Result<_, _>>()?
+        key.split(',')
+            .map(str::trim)
+            .map(part)
+            .collect::<Result<_, _>>()?
     } else {
         vec![part(key)?]
     };
@@ -502,7 +675,11 @@ type JsonFields<'t> = BTreeMap<String, &'t RawValue>;
 
 pub fn parse_fields(text: &[u8]) -> Result<JsonFields<'_>, Rejection> {
     serde_json::from_slice(text).map_err(|error| {
-        let what = if error.is_data() { "not a JSON object" } else { "not JSON" };
+        let what = if error.is_data() {
+            "not a JSON object"
+        } else {
+            "not JSON"
+        };
         (to_u64(error.column()).max(1), format!("{what}: {error}"))
     })
 }
@@ -522,7 +699,9 @@ fn scalar_text(value: &RawValue) -> Option<String> {
     match serde_json::from_str(value.get()).ok()? {
         Value::String(text) => Some(text),
         // Keep the digits as written, because the number may not fit an integer type.
-        Value::Number(_) if value.get().bytes().all(|byte| byte.is_ascii_digit()) => Some(value.get().to_owned()),
+        Value::Number(_) if value.get().bytes().all(|byte| byte.is_ascii_digit()) => {
+            Some(value.get().to_owned())
+        }
         Value::Number(number) => Some(number.to_string()),
         Value::Object(object) => match object.into_iter().next()? {
             (name, Value::String(text)) if name.starts_with('$') => Some(text),
@@ -534,7 +713,10 @@ fn scalar_text(value: &RawValue) -> Option<String> {
 
 /// Lists up to ten fields that could be the key, for an error message.
 pub fn key_candidates(fields: &JsonFields<'_>) -> String {
-    let names = fields.iter().filter(|(_, value)| scalar_text(value).is_some()).map(|(name, _)| name.as_str());
+    let names = fields
+        .iter()
+        .filter(|(_, value)| scalar_text(value).is_some())
+        .map(|(name, _)| name.as_str());
     names.take(10).collect::<Vec<_>>().join(", ")
 }
 

@@ -9,7 +9,9 @@ use tokio::sync::mpsc;
 
 use crate::import::rows::Entry;
 use crate::import::{ImportProgress, ImportReport, RowError};
-use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, KEY_BYTES_MAX, OPERATION_BUDGET, RECORD_BYTES_MAX};
+use ringfort_base::limits::{
+    IMPORT_BYTES_IN_FLIGHT, KEY_BYTES_MAX, OPERATION_BUDGET, RECORD_BYTES_MAX,
+};
 use ringfort_base::time;
 use ringfort_kv::Keys;
 use ringfort_kv::row_write::{Effect, ExistingRow, RowWrite};
@@ -42,7 +44,12 @@ pub struct Progress {
 
 impl Progress {
     pub fn new(to: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
-        Self { to, done: 0, rows, reported_at: time::mono() }
+        Self {
+            to,
+            done: 0,
+            rows,
+            reported_at: time::mono(),
+        }
     }
 
     /// Counts a row. Fails if the receiver is gone, which ends the import.
@@ -54,7 +61,10 @@ impl Progress {
 
         self.reported_at = time::mono();
         let done = self.done.saturating_sub(in_flight as u64);
-        match self.to.try_send(ImportProgress::Progress { done, rows: self.rows }) {
+        match self.to.try_send(ImportProgress::Progress {
+            done,
+            rows: self.rows,
+        }) {
             Err(mpsc::error::TrySendError::Closed(_)) => Err(NodeError::Unknown),
             // An event may be dropped if the channel is full, because the next one has newer numbers.
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
@@ -77,8 +87,23 @@ pub struct ImportWriter {
 }
 
 impl ImportWriter {
-    pub fn new(kv: Keys, bucket: Bucket, existing: ExistingRow, report: ImportReport, progress: Progress) -> Self {
-        Self { kv, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress, lease: None }
+    pub fn new(
+        kv: Keys,
+        bucket: Bucket,
+        existing: ExistingRow,
+        report: ImportReport,
+        progress: Progress,
+    ) -> Self {
+        Self {
+            kv,
+            bucket,
+            existing,
+            in_flight: VecDeque::new(),
+            weight: 0,
+            report,
+            progress,
+            lease: None,
+        }
     }
 
     /// Sets the lease of the task that runs the import. Each row then starts only while that lease is valid.
@@ -104,22 +129,43 @@ impl ImportWriter {
     }
 
     /// Counts an invalid row.
-    pub fn record_invalid_row(&mut self, error: RowError, text: RowText<'_>) -> Result<(), NodeError> {
+    pub fn record_invalid_row(
+        &mut self,
+        error: RowError,
+        text: RowText<'_>,
+    ) -> Result<(), NodeError> {
         self.begin_row()?;
         self.report.rejected += 1;
         self.report_error(error, text())
     }
 
     /// Counts a row whose key a later row repeats.
-    pub fn record_replaced_row(&mut self, line: u64, last: u64, text: RowText<'_>) -> Result<(), NodeError> {
+    pub fn record_replaced_row(
+        &mut self,
+        line: u64,
+        last: u64,
+        text: RowText<'_>,
+    ) -> Result<(), NodeError> {
         self.begin_row()?;
         self.report.replaced += 1;
         let reason = format!("line {last} has the same key, and the last one counts");
-        self.report_error(RowError { line, column: 1, reason }, text())
+        self.report_error(
+            RowError {
+                line,
+                column: 1,
+                reason,
+            },
+            text(),
+        )
     }
 
     /// Stores a row of an import. Rejects it if the bucket cannot hold it, or it exceeds the limits of a normal write.
-    pub fn import_entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
+    pub fn import_entry(
+        &mut self,
+        line: u64,
+        entry: Entry,
+        text: RowText<'_>,
+    ) -> Result<(), NodeError> {
         self.begin_row()?;
         match self.normalize(entry) {
             Ok((entry, None)) => self.store_values(line, entry),
@@ -129,7 +175,12 @@ impl ImportWriter {
 
     /// Stores a row of a backup. The row may exceed the limits of a write, because merging replicas can produce such
     /// rows.
-    pub fn restore_entry(&mut self, line: u64, bucket: &str, entry: Entry) -> Result<(), NodeError> {
+    pub fn restore_entry(
+        &mut self,
+        line: u64,
+        bucket: &str,
+        entry: Entry,
+    ) -> Result<(), NodeError> {
         self.begin_row()?;
         let key = entry.key.clone();
         match self.normalize(entry) {
@@ -137,11 +188,16 @@ impl ImportWriter {
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
                 let bytes = entry.values.iter().map(stored_bytes).sum::<usize>();
-                let row = self.kv.put_merged_row(&self.bucket, &entry.key, entry.values, self.existing);
+                let row =
+                    self.kv
+                        .put_merged_row(&self.bucket, &entry.key, entry.values, self.existing);
                 self.track_write(line, bytes + row.weight(&Action::Delete), row)
             }
             Err(reason) => {
-                let reason = format!("key `{}` of bucket `{bucket}`: {reason}", key.as_bytes().escape_ascii());
+                let reason = format!(
+                    "key `{}` of bucket `{bucket}`: {reason}",
+                    key.as_bytes().escape_ascii()
+                );
                 self.reject(line, reason, String::new())
             }
         }
@@ -165,13 +221,22 @@ impl ImportWriter {
             return Ok(());
         }
 
-        let ImportReport { stored, changed, unchanged, .. } = self.report;
+        let ImportReport {
+            stored,
+            changed,
+            unchanged,
+            ..
+        } = self.report;
         for value in values {
             self.store(line, &key, value, ExistingRow::Beside)?;
             self.drain_to(0)?;
         }
         // All siblings count as one row.
-        (self.report.stored, self.report.changed, self.report.unchanged) = (stored, changed, unchanged);
+        (
+            self.report.stored,
+            self.report.changed,
+            self.report.unchanged,
+        ) = (stored, changed, unchanged);
         Ok(())
     }
 
@@ -188,7 +253,14 @@ impl ImportWriter {
         }
 
         let exceeded_limit = match (kind, entry.values.as_mut_slice()) {
-            (Kind::Strong | Kind::Register, [Action::Put { ttl_ms: Some(_), .. }]) => {
+            (
+                Kind::Strong | Kind::Register,
+                [
+                    Action::Put {
+                        ttl_ms: Some(_), ..
+                    },
+                ],
+            ) => {
                 return Err(format!("the value expires, but {NO_TTL}"));
             }
             (Kind::Map, [record]) => self.normalize_record(record)?,
@@ -199,7 +271,14 @@ impl ImportWriter {
     }
 
     fn normalize_record(&self, record: &mut Action) -> Result<Option<String>, String> {
-        let Action::Put { content_type, body, ttl_ms } = record else { return Ok(None) };
+        let Action::Put {
+            content_type,
+            body,
+            ttl_ms,
+        } = record
+        else {
+            return Ok(None);
+        };
         let view = self.kv.view();
         if let Some(why) = ttl_ms.and_then(|_| view.state.why_no_ttl(self.bucket.id)) {
             return Err(format!("the value expires, but {why}"));
@@ -224,7 +303,14 @@ impl ImportWriter {
     /// Records the rejection of a row that is already counted in `report.rows`.
     fn reject(&mut self, line: u64, reason: String, row: String) -> Result<(), NodeError> {
         self.report.rejected += 1;
-        self.report_error(RowError { line, column: 1, reason }, row)
+        self.report_error(
+            RowError {
+                line,
+                column: 1,
+                reason,
+            },
+            row,
+        )
     }
 
     /// Counts a row and reports progress. If the lease has expired, blocks until it is renewed, or fails if it is lost.
@@ -236,14 +322,22 @@ impl ImportWriter {
         self.progress.count_row(self.in_flight.len())
     }
 
-    fn store(&mut self, line: u64, key: &Key, action: Action, existing: ExistingRow) -> Result<(), NodeError> {
+    fn store(
+        &mut self,
+        line: u64,
+        key: &Key,
+        action: Action,
+        existing: ExistingRow,
+    ) -> Result<(), NodeError> {
         let deadline = time::mono() + OPERATION_BUDGET;
         let row = loop {
             match self.kv.put_row(&self.bucket, key, action.clone(), existing) {
                 // Our own rows fill the queue: wait for them and go on.
                 Err(NodeError::Busy) if !self.in_flight.is_empty() => self.drain_to(0)?,
                 // The storage index lags behind the journal: wait for it to catch up.
-                Err(NodeError::Busy) if time::mono() < deadline => self.kv.wait_for_index(INDEX_WAIT),
+                Err(NodeError::Busy) if time::mono() < deadline => {
+                    self.kv.wait_for_index(INDEX_WAIT)
+                }
                 other => break other,
             }
         };
@@ -274,12 +368,16 @@ impl ImportWriter {
             oldest.push((line, row.after_first_try(&self.kv)));
         }
 
-        oldest
-            .into_iter()
-            .try_for_each(|(line, row)| self.record_outcome(line, row.and_then(|row| row.durable_blocking(&self.kv))))
+        oldest.into_iter().try_for_each(|(line, row)| {
+            self.record_outcome(line, row.and_then(|row| row.durable_blocking(&self.kv)))
+        })
     }
 
-    fn record_outcome(&mut self, line: u64, stored: Result<Effect, NodeError>) -> Result<(), NodeError> {
+    fn record_outcome(
+        &mut self,
+        line: u64,
+        stored: Result<Effect, NodeError>,
+    ) -> Result<(), NodeError> {
         match stored {
             Ok(Effect::Added) => self.report.stored += 1,
             Ok(Effect::Changed) => {
@@ -287,8 +385,15 @@ impl ImportWriter {
                 self.report.changed += 1;
             }
             Ok(Effect::Unchanged) => self.report.unchanged += 1,
-            Err(corrupt @ NodeError::Corrupt { .. }) => self.reject(line, corrupt.to_string(), String::new())?,
-            Err(stopped) => return Err(NodeError::Interrupted { line, source: Box::new(stopped) }),
+            Err(corrupt @ NodeError::Corrupt { .. }) => {
+                self.reject(line, corrupt.to_string(), String::new())?
+            }
+            Err(stopped) => {
+                return Err(NodeError::Interrupted {
+                    line,
+                    source: Box::new(stopped),
+                });
+            }
         }
         Ok(())
     }
@@ -297,13 +402,19 @@ impl ImportWriter {
         if self.report.errors.len() < IMPORT_ERRORS_MAX {
             self.report.errors.push(error.clone());
         }
-        self.progress.to.blocking_send(ImportProgress::Rejected { error, row }).map_err(|_gone| NodeError::Unknown)
+        self.progress
+            .to
+            .blocking_send(ImportProgress::Rejected { error, row })
+            .map_err(|_gone| NodeError::Unknown)
     }
 }
 
 /// An upper estimate of a value's size in its stored object.
 fn stored_bytes(value: &Action) -> usize {
-    if let Action::Put { content_type, body, .. } = value {
+    if let Action::Put {
+        content_type, body, ..
+    } = value
+    {
         content_type.len() + body.0.len() + SIBLING_OVERHEAD_BYTES
     } else {
         0

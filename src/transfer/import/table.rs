@@ -41,7 +41,9 @@ impl Fields {
     }
 
     pub fn get(&self, index: usize) -> Option<&str> {
-        let begin = index.checked_sub(1).map_or(Some(0), |before| self.ends.get(before).copied())?;
+        let begin = index
+            .checked_sub(1)
+            .map_or(Some(0), |before| self.ends.get(before).copied())?;
         std::str::from_utf8(self.text.get(begin..*self.ends.get(index)?)?).ok()
     }
 
@@ -85,20 +87,39 @@ pub struct RowInfo {
 
 impl<R: BufRead> CsvReader<R> {
     pub fn new(from: R, separator: u8, line: u64) -> Self {
-        Self { from, separator, line, after_cr: false, is_spaced: false, is_sheet: false, fields: Fields::default() }
+        Self {
+            from,
+            separator,
+            line,
+            after_cr: false,
+            is_spaced: false,
+            is_sheet: false,
+            fields: Fields::default(),
+        }
     }
 
     /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `from` begins.
     pub fn from_sheet(from: R, row: u64) -> Self {
-        Self { is_sheet: true, ..Self::new(from, b',', row) }
+        Self {
+            is_sheet: true,
+            ..Self::new(from, b',', row)
+        }
     }
 
     /// Like [`Self::new`], starting at the header row, which shows whether a space follows each separator.
     pub fn with_header(mut from: R, separator: u8, line: u64) -> io::Result<Self> {
-        let header = from.fill_buf()?.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
+        let header = from
+            .fill_buf()?
+            .split(|byte| matches!(byte, b'\n' | b'\r'))
+            .next()
+            .unwrap_or_default();
         let mut later_names = header.split(|byte| *byte == separator).skip(1).peekable();
-        let is_spaced = later_names.peek().is_some() && later_names.all(|name| name.starts_with(b" "));
-        Ok(Self { is_spaced, ..Self::new(from, separator, line) })
+        let is_spaced =
+            later_names.peek().is_some() && later_names.all(|name| name.starts_with(b" "));
+        Ok(Self {
+            is_spaced,
+            ..Self::new(from, separator, line)
+        })
     }
 
     pub fn separator(&self) -> u8 {
@@ -127,7 +148,10 @@ impl<R: BufRead> CsvReader<R> {
             let row = self.read_row()?;
             // Skip rows of only separators, which spreadsheets leave for cleared cells, or of only spaces.
             if row.is_none_or(|row| row.is_too_long) || !self.fields.text.trim_ascii().is_empty() {
-                return Ok(row.map(|row| RowInfo { follows_blank_line, ..row }));
+                return Ok(row.map(|row| RowInfo {
+                    follows_blank_line,
+                    ..row
+                }));
             }
             follows_blank_line = true;
         }
@@ -144,10 +168,16 @@ impl<R: BufRead> CsvReader<R> {
             let chunk = self.from.fill_buf()?;
             if chunk.is_empty() {
                 if state == State::Quoted {
-                    return Err(content_error(format!("line {quoted_at}: a quote is opened and never closed")));
+                    return Err(content_error(format!(
+                        "line {quoted_at}: a quote is opened and never closed"
+                    )));
                 }
                 self.fields.end_field();
-                return Ok(first_line.map(|line| RowInfo { line, is_too_long, follows_blank_line: false }));
+                return Ok(first_line.map(|line| RowInfo {
+                    line,
+                    is_too_long,
+                    follows_blank_line: false,
+                }));
             }
 
             let mut used = 0;
@@ -202,7 +232,11 @@ impl<R: BufRead> CsvReader<R> {
             }
             if is_row_complete {
                 self.fields.end_field();
-                return Ok(first_line.map(|line| RowInfo { line, is_too_long, follows_blank_line: false }));
+                return Ok(first_line.map(|line| RowInfo {
+                    line,
+                    is_too_long,
+                    follows_blank_line: false,
+                }));
             }
         }
     }
@@ -227,7 +261,11 @@ pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
 
         match columns.as_slice() {
             [header, rows @ ..] if *header > 1 => {
-                candidates.push((separator, *header, rows.iter().all(|columns| columns == header)));
+                candidates.push((
+                    separator,
+                    *header,
+                    rows.iter().all(|columns| columns == header),
+                ));
             }
             [_, first, rows @ ..] if *first > 1 && rows.iter().all(|columns| columns == first) => {
                 columns_below_title = Some(*first);
@@ -242,17 +280,25 @@ pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
         )));
     }
 
-    let consistent: Vec<_> = candidates.iter().filter(|(_, _, is_consistent)| *is_consistent).collect();
+    let consistent: Vec<_> = candidates
+        .iter()
+        .filter(|(_, _, is_consistent)| *is_consistent)
+        .collect();
     match (candidates.as_slice(), consistent.as_slice()) {
         ([], _) => Ok(b','),
         ([(separator, ..)], _) | (_, [(separator, ..)]) => Ok(*separator),
         (all, _) => {
             let names: Vec<_> = all
                 .iter()
-                .map(|(separator, columns, _)| format!("{columns} with {}", describe_separator(*separator)))
+                .map(|(separator, columns, _)| {
+                    format!("{columns} with {}", describe_separator(*separator))
+                })
                 .collect();
             let advice = "say what stands between the columns (`--separator`)";
-            Err(content_error(format!("line {line}: the header has {}; {advice}", names.join(", "))))
+            Err(content_error(format!(
+                "line {line}: the header has {}; {advice}",
+                names.join(", ")
+            )))
         }
     }
 }
@@ -274,7 +320,21 @@ mod tests {
         let text = format!("a{}\nb,c\n", ",".repeat(IMPORT_ROW_BYTES_MAX));
         let mut table = CsvReader::new(text.as_bytes(), b',', 1);
 
-        assert_eq!(table.next_row().unwrap(), Some(RowInfo { line: 1, is_too_long: true, follows_blank_line: false }));
-        assert_eq!(table.next_row().unwrap(), Some(RowInfo { line: 2, is_too_long: false, follows_blank_line: false }));
+        assert_eq!(
+            table.next_row().unwrap(),
+            Some(RowInfo {
+                line: 1,
+                is_too_long: true,
+                follows_blank_line: false
+            })
+        );
+        assert_eq!(
+            table.next_row().unwrap(),
+            Some(RowInfo {
+                line: 2,
+                is_too_long: false,
+                follows_blank_line: false
+            })
+        );
     }
 }

@@ -39,7 +39,11 @@ fn text_of(entry: &Entry) -> String {
         Action::Put { body, .. } => String::from_utf8(body.0.to_vec()).unwrap(),
         Action::Delete | Action::Patch(_) => "deleted".to_owned(),
     });
-    format!("{}={}", entry.key.as_text().unwrap(), values.collect::<Vec<_>>().join("+"))
+    format!(
+        "{}={}",
+        entry.key.as_text().unwrap(),
+        values.collect::<Vec<_>>().join("+")
+    )
 }
 
 /// Each row with its line: what it stores, or why it does not.
@@ -47,7 +51,10 @@ fn read(bytes: &[u8], shape: &ParseOptions) -> Result<Vec<String>, String> {
     let mut rows = Rows::open(Slow(bytes), shape, NOW_MS).map_err(|error| error.to_string())?;
     let mut all = Vec::new();
     while let Some(row) = rows.next_row().map_err(|error| error.to_string())? {
-        let what = row.entry.map_or_else(|(column, reason)| format!("{column}: {reason}"), |entry| text_of(&entry));
+        let what = row.entry.map_or_else(
+            |(column, reason)| format!("{column}: {reason}"),
+            |entry| text_of(&entry),
+        );
         all.push(format!("{} {what}", row.line));
     }
     Ok(all)
@@ -59,10 +66,18 @@ fn csv(bytes: &[u8]) -> Result<Vec<String>, String> {
 
 #[test]
 fn a_table_is_read_whatever_program_saved_it() {
-    let expected = [r#"2 1={"id":"1","ort":"Köln"}"#, r#"3 2={"id":"2","ort":"a;b,\"c\""}"#].map(str::to_owned);
+    let expected = [
+        r#"2 1={"id":"1","ort":"Köln"}"#,
+        r#"3 2={"id":"2","ort":"a;b,\"c\""}"#,
+    ]
+    .map(str::to_owned);
     let comma = "id,ort\n1,Köln\n2,\"a;b,\"\"c\"\"\"\n";
     let semicolon = "id;ort\r\n1;Köln\r\n2;\"a;b,\"\"c\"\"\"\r\n";
-    let wide = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    let wide = |text: &str| {
+        text.encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect::<Vec<_>>()
+    };
     let files: Vec<Vec<u8>> = vec![
         comma.into(),
         comma.trim_end().into(),
@@ -70,42 +85,79 @@ fn a_table_is_read_whatever_program_saved_it() {
         semicolon.into(),
         format!("\u{feff}{semicolon}").into(),
         "id, ort\n1, Köln\n2, \"a;b,\"\"c\"\"\"\n   \n".into(),
-        format!("{}\r\n;;\r\n;\r\n", semicolon.replace("ort\r\n", "ort;\r\n").replace("Köln\r\n", "Köln;\r\n")).into(),
+        format!(
+            "{}\r\n;;\r\n;\r\n",
+            semicolon
+                .replace("ort\r\n", "ort;\r\n")
+                .replace("Köln\r\n", "Köln;\r\n")
+        )
+        .into(),
         comma.replacen(',', "\t", 2).replace("2,", "2\t").into(),
         comma.replacen(',', "|", 2).replace("2,", "2|").into(),
         wide(&format!("\u{feff}{semicolon}")),
         wide(semicolon),
     ];
     for file in files {
-        assert_eq!(csv(&file).as_deref(), Ok(&expected[..]), "{}", String::from_utf8_lossy(&file));
+        assert_eq!(
+            csv(&file).as_deref(),
+            Ok(&expected[..]),
+            "{}",
+            String::from_utf8_lossy(&file)
+        );
     }
     let named = format!("sep=;\r\n{semicolon}");
-    assert_eq!(csv(named.as_bytes()).unwrap()[0], r#"3 1={"id":"1","ort":"Köln"}"#);
+    assert_eq!(
+        csv(named.as_bytes()).unwrap()[0],
+        r#"3 1={"id":"1","ort":"Köln"}"#
+    );
     let formula = "\u{feff}id,\"=\"\"n1\"\"\"\n\"=\"\"007\"\"\",\"=\"\"a\"\"\"\"b\"\"\"\n";
-    assert_eq!(csv(formula.as_bytes()).unwrap(), [r#"2 007={"id":"007","n1":"a\"b"}"#]);
+    assert_eq!(
+        csv(formula.as_bytes()).unwrap(),
+        [r#"2 007={"id":"007","n1":"a\"b"}"#]
+    );
 }
 
 #[test]
 fn another_encoding_is_read_by_its_name_or_refused_with_the_place() {
     let file = b"id;ort\r\n1;K\xf6ln\r\n";
     let refused = csv(file).unwrap_err();
-    assert!(refused.starts_with("line 2, column 4: byte 0xF6 is not UTF-8; "), "{refused}");
-    let named = |name: &str| ParseOptions { encoding: Encoding::from_name(name), ..shape(Format::Csv, None) };
-    assert_eq!(read(file, &named("Windows-1252")).unwrap(), [r#"2 1={"id":"1","ort":"Köln"}"#]);
-    assert_eq!(read(b"id;ort\r\n1;K\x94ln\r\n", &named("cp850")).unwrap(), [r#"2 1={"id":"1","ort":"Köln"}"#]);
+    assert!(
+        refused.starts_with("line 2, column 4: byte 0xF6 is not UTF-8; "),
+        "{refused}"
+    );
+    let named = |name: &str| ParseOptions {
+        encoding: Encoding::from_name(name),
+        ..shape(Format::Csv, None)
+    };
+    assert_eq!(
+        read(file, &named("Windows-1252")).unwrap(),
+        [r#"2 1={"id":"1","ort":"Köln"}"#]
+    );
+    assert_eq!(
+        read(b"id;ort\r\n1;K\x94ln\r\n", &named("cp850")).unwrap(),
+        [r#"2 1={"id":"1","ort":"Köln"}"#]
+    );
     assert_eq!(Encoding::from_name("klingon"), None);
-    for (begin, word) in
-        [(&b"PK\x03\x04"[..], "workbook"), (b"\x1f\x8b\x08", "gunzip"), (b"\xff\xfe\0\0a\0\0\0", "UTF-32")]
-    {
+    for (begin, word) in [
+        (&b"PK\x03\x04"[..], "workbook"),
+        (b"\x1f\x8b\x08", "gunzip"),
+        (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
+    ] {
         assert!(csv(begin).unwrap_err().contains(word));
     }
 }
 
 #[test]
 fn quotes_that_leave_rows_open_are_errors_at_their_line() {
-    assert_eq!(csv(b"a,b\n1,x\n2,\"5 inch\n3,z\n").unwrap_err(), "line 3: a quote is opened and never closed");
+    assert_eq!(
+        csv(b"a,b\n1,x\n2,\"5 inch\n3,z\n").unwrap_err(),
+        "line 3: a quote is opened and never closed"
+    );
     let behind = csv(b"a,b\r\n1,\"19\" Rack\"\r\n").unwrap_err();
-    assert!(behind.starts_with("line 2: text follows the closing quote"), "{behind}");
+    assert!(
+        behind.starts_with("line 2: text follows the closing quote"),
+        "{behind}"
+    );
     assert_eq!(
         csv(b"a,b\n1,5\" Rack\n").unwrap(),
         [r#"2 1={"a":"1","b":"5\" Rack"}"#],
@@ -129,7 +181,11 @@ fn a_bad_row_costs_itself_and_its_line_is_right() {
     }
     let long = format!("a,b\n1,{}\n2,x\n", "y".repeat(3 << 20));
     let read = csv(long.as_bytes()).unwrap();
-    assert!(read[0].starts_with("2 1: the row has more than 2 MiB") && read[1].starts_with("3 2="), "{}", read.len());
+    assert!(
+        read[0].starts_with("2 1: the row has more than 2 MiB") && read[1].starts_with("3 2="),
+        "{}",
+        read.len()
+    );
 }
 
 #[test]
@@ -137,19 +193,31 @@ fn a_header_that_is_none_is_refused_with_the_reason() {
     let refused = |file: &str| csv(file.as_bytes()).unwrap_err();
     assert!(refused("").contains("there is none"));
     assert!(refused("1,b,1\n1,2,3\n").starts_with("line 1 looks like data"));
-    assert!(refused("1,b,1\nx,y,z\n").starts_with("columns 1 and 3 of the header row have the same name, `1`; if the"));
+    assert!(
+        refused("1,b,1\nx,y,z\n")
+            .starts_with("columns 1 and 3 of the header row have the same name, `1`; if the")
+    );
     assert!(refused("a;b,c\n1;2,3\n").contains("2 with `,`, 2 with `;`"));
     assert!(
-        refused("Inventory of 2024\n1;a\n2;b\n").starts_with("line 1 has one column, and the rows below it have 2")
+        refused("Inventory of 2024\n1;a\n2;b\n")
+            .starts_with("line 1 has one column, and the rows below it have 2")
     );
     assert_eq!(csv(b"note\na; b\nc\n").unwrap().len(), 2, "a list of texts");
     let shape = shape(Format::Csv, Some("x"));
-    assert_eq!(read(b"a,b\n1,2\n", &shape).unwrap_err(), "there is no column `x`; the header row has: a, b");
+    assert_eq!(
+        read(b"a,b\n1,2\n", &shape).unwrap_err(),
+        "there is no column `x`; the header row has: a, b"
+    );
 }
 
 #[test]
 fn json_is_read_in_every_layout() {
-    let expected = |lines: [u64; 2]| [format!("{} 1={{\"id\":1}}", lines[0]), format!("{} 2={{\"id\": 2}}", lines[1])];
+    let expected = |lines: [u64; 2]| {
+        [
+            format!("{} 1={{\"id\":1}}", lines[0]),
+            format!("{} 2={{\"id\": 2}}", lines[1]),
+        ]
+    };
     let keyed = shape(Format::Ndjson, Some("id"));
     let files = [
         ("{\"id\":1}\n{\"id\": 2}", [1, 2]),
@@ -158,23 +226,38 @@ fn json_is_read_in_every_layout() {
         ("[\n  {\"id\":1},\n  {\"id\": 2}\n]\n", [2, 3]),
     ];
     for (file, lines) in files {
-        assert_eq!(read(file.as_bytes(), &keyed).unwrap(), expected(lines), "{file}");
+        assert_eq!(
+            read(file.as_bytes(), &keyed).unwrap(),
+            expected(lines),
+            "{file}"
+        );
     }
     let pretty = "{\n  \"id\": \"a]\\\"\"\n}\n{\n  \"id\": \"b\"\n}\n";
     assert_eq!(read(pretty.as_bytes(), &keyed).unwrap().len(), 2);
     let broken = "{\"id\":1\n{\"id\":2}\nx\n{\"id\":3}\n";
     let read = read(broken.as_bytes(), &keyed).unwrap();
-    assert!(read[0].starts_with("1 ") && read[0].contains("not JSON") && read[1] == "2 2={\"id\":2}", "{read:?}");
-    assert!(read[2].contains("not JSON") && read[3] == "4 3={\"id\":3}", "{read:?}");
+    assert!(
+        read[0].starts_with("1 ") && read[0].contains("not JSON") && read[1] == "2 2={\"id\":2}",
+        "{read:?}"
+    );
+    assert!(
+        read[2].contains("not JSON") && read[3] == "4 3={\"id\":3}",
+        "{read:?}"
+    );
 }
 
 #[test]
 fn a_key_is_found_where_programs_put_it() {
     let key = |key: &str, text: &str| {
         let read = read(text.as_bytes(), &shape(Format::Ndjson, Some(key))).unwrap();
-        read[0].split_once('=').map_or_else(|| read[0].clone(), |(key, _)| key.to_owned())
+        read[0]
+            .split_once('=')
+            .map_or_else(|| read[0].clone(), |(key, _)| key.to_owned())
     };
-    assert_eq!(key("iccid", r#"{"iccid":89490200001234567890}"#), "1 89490200001234567890");
+    assert_eq!(
+        key("iccid", r#"{"iccid":89490200001234567890}"#),
+        "1 89490200001234567890"
+    );
     assert_eq!(key("_id", r#"{"_id":{"$oid":"5f1b"},"a":1}"#), "1 5f1b");
     assert_eq!(key("a.b", r#"{"a":{"b":"x"}}"#), "1 x");
     assert_eq!(key("a.b", r#"{"a.b":"y","a":{"b":"x"}}"#), "1 y");
@@ -187,13 +270,26 @@ fn a_key_is_found_where_programs_put_it() {
 #[test]
 fn the_lines_of_an_export_go_back_in() {
     let exported = |text: &str| read(text.as_bytes(), &shape(Format::Ndjson, None));
-    assert_eq!(exported(r#"{"key":"a","value":null}"#).unwrap(), ["1 a=null"]);
-    assert_eq!(exported(r#"{"key":"a","siblings":[{"value":1},{"value":{"x":2}}]}"#).unwrap(), [r#"1 a=1+{"x":2}"#]);
+    assert_eq!(
+        exported(r#"{"key":"a","value":null}"#).unwrap(),
+        ["1 a=null"]
+    );
+    assert_eq!(
+        exported(r#"{"key":"a","siblings":[{"value":1},{"value":{"x":2}}]}"#).unwrap(),
+        [r#"1 a=1+{"x":2}"#]
+    );
     let ended = r#"{"key":"a","value":1,"expires":"2020-01-01T00:00:00.000Z"}"#;
     assert_eq!(exported(ended).unwrap(), ["1 a="]);
     let refused = exported("{\"serial\":\"SN-1\",\"x\":[],\"site\":\"Wien\"}\n").unwrap_err();
-    assert_eq!(refused, "this is no export of ringfort; say which field is the key (`--key`): serial, site");
-    for bad in [r#"{"key":"a"}"#, r#"{"key":"a","key_b64":"","value":1}"#, r#"{"key":"a","value_b64":"!"}"#] {
+    assert_eq!(
+        refused,
+        "this is no export of ringfort; say which field is the key (`--key`): serial, site"
+    );
+    for bad in [
+        r#"{"key":"a"}"#,
+        r#"{"key":"a","key_b64":"","value":1}"#,
+        r#"{"key":"a","value_b64":"!"}"#,
+    ] {
         let read = exported(bad).unwrap();
         assert!(!read[0].contains('='), "{read:?}");
     }

@@ -28,7 +28,8 @@ impl Encoding {
     pub fn from_name(name: &str) -> Option<Self> {
         match name.trim().to_ascii_lowercase().as_str() {
             "850" | "cp850" | "ibm850" | "dos" => Some(Self::CodePage850),
-            other => encoding_rs::Encoding::for_label_no_replacement(other.as_bytes()).map(Self::Standard),
+            other => encoding_rs::Encoding::for_label_no_replacement(other.as_bytes())
+                .map(Self::Standard),
         }
     }
 }
@@ -56,23 +57,34 @@ const BINARY_SIGNATURES: [(&[u8], &str); 4] = [
 ];
 
 /// The tags that web pages begin with. Not every tag counts, because some CSV headers look like `<TICKER>,<DATE>`.
-const PAGE_TAGS: [&str; 14] =
-    ["html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form", "h1", "p", "error"];
+const PAGE_TAGS: [&str; 14] = [
+    "html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form",
+    "h1", "p", "error",
+];
 
 /// Whether the first bytes of an unpacked file are those of an HTML or XML page.
 pub fn is_web_page(head: &[u8]) -> bool {
     let bom_len = encoding_rs::Encoding::for_bom(head).map_or(0, |(_, len)| len);
     // Dropping zero bytes turns UTF-16 tags into ASCII.
-    let letters = head.iter().skip(bom_len).filter(|byte| **byte != 0).skip_while(|byte| byte.is_ascii_whitespace());
+    let letters = head
+        .iter()
+        .skip(bom_len)
+        .filter(|byte| **byte != 0)
+        .skip_while(|byte| byte.is_ascii_whitespace());
     let prefix: Vec<u8> = letters.take(16).map(u8::to_ascii_lowercase).collect();
-    let Some(tag) = prefix.strip_prefix(b"<") else { return false };
+    let Some(tag) = prefix.strip_prefix(b"<") else {
+        return false;
+    };
 
     let is_tag = |name: &&str| match tag.strip_prefix(name.as_bytes()) {
         Some([b'>', b',' | b';' | b'\t' | b'|', ..]) => false,
         Some([next, ..]) => *next == b'>' || next.is_ascii_whitespace(),
         Some([]) | None => false,
     };
-    ["!doctype", "?xml", "!--"].iter().any(|name| tag.starts_with(name.as_bytes())) || PAGE_TAGS.iter().any(is_tag)
+    ["!doctype", "?xml", "!--"]
+        .iter()
+        .any(|name| tag.starts_with(name.as_bytes()))
+        || PAGE_TAGS.iter().any(is_tag)
 }
 
 /// A file as UTF-8 text, without its byte order mark.
@@ -112,7 +124,10 @@ impl<R: Read> TextReader<R> {
         };
 
         text.read_chunk()?;
-        if let Some((_, remedy)) = BINARY_SIGNATURES.iter().find(|(prefix, _)| text.raw.starts_with(prefix)) {
+        if let Some((_, remedy)) = BINARY_SIGNATURES
+            .iter()
+            .find(|(prefix, _)| text.raw.starts_with(prefix))
+        {
             return Err(content_error((*remedy).to_owned()));
         }
         if let Some(advice) = compressed::advice(&text.raw) {
@@ -129,7 +144,9 @@ impl<R: Read> TextReader<R> {
             _ if is_utf16 => Ok(UTF_16LE.new_decoder()),
             Some(Encoding::CodePage850) if !text.has_bom => {
                 let mut letters = CODE_PAGE_850.chars();
-                Err(std::array::from_fn(|_| letters.next().unwrap_or(char::REPLACEMENT_CHARACTER)))
+                Err(std::array::from_fn(|_| {
+                    letters.next().unwrap_or(char::REPLACEMENT_CHARACTER)
+                }))
             }
             Some(Encoding::Standard(encoding)) => Ok(encoding.new_decoder()),
             Some(Encoding::CodePage850) | None => Ok(UTF_8.new_decoder()),
@@ -151,7 +168,10 @@ impl<R: Read> TextReader<R> {
             rest.extend_from_slice(self.fill_buf()?);
             (self.text, self.text_offset) = (rest, 0);
         }
-        Ok((self.text.get(self.text_offset..).unwrap_or_default(), self.finished))
+        Ok((
+            self.text.get(self.text_offset..).unwrap_or_default(),
+            self.finished,
+        ))
     }
 
     fn read_chunk(&mut self) -> io::Result<()> {
@@ -184,7 +204,8 @@ impl<R: Read> TextReader<R> {
                 for byte in raw {
                     let letter = letters.get(usize::from(*byte).wrapping_sub(128)).copied();
                     let letter = letter.unwrap_or(char::from(*byte));
-                    self.text.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+                    self.text
+                        .extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
                 }
                 self.raw_offset = self.raw.len();
                 self.finished = self.is_input_ended;
@@ -192,8 +213,11 @@ impl<R: Read> TextReader<R> {
             }
             Ok(decoder) => {
                 self.text.resize(CHUNK_BYTES, 0);
-                let (result, read, written) =
-                    decoder.decode_to_utf8_without_replacement(raw, &mut self.text, self.is_input_ended);
+                let (result, read, written) = decoder.decode_to_utf8_without_replacement(
+                    raw,
+                    &mut self.text,
+                    self.is_input_ended,
+                );
                 self.raw_offset += read;
                 self.text.truncate(written);
                 match result {
@@ -203,7 +227,8 @@ impl<R: Read> TextReader<R> {
                     }
                     DecoderResult::OutputFull => None,
                     DecoderResult::Malformed(invalid_len, read_after) => {
-                        let at = read.saturating_sub(usize::from(invalid_len) + usize::from(read_after));
+                        let at =
+                            read.saturating_sub(usize::from(invalid_len) + usize::from(read_after));
                         Some((raw.get(at).copied().unwrap_or_default(), decoder.encoding()))
                     }
                 }
@@ -219,7 +244,9 @@ impl<R: Read> TextReader<R> {
             }
         }
 
-        let Some((byte, encoding)) = malformed else { return Ok(()) };
+        let Some((byte, encoding)) = malformed else {
+            return Ok(());
+        };
         let line = self.line;
         let column = self.column;
         let name = encoding.name();

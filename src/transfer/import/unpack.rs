@@ -38,10 +38,14 @@ fn prepare(mut file: File, shape: ParseOptions, disk: &DataDisk) -> io::Result<U
             io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut io::sink())?;
         }
         return match &shape.sheet {
-            Some(sheet) => {
-                Err(content_error(format!("this file is not an .xlsx workbook, so it has no sheet `{sheet}`")))
-            }
-            None => Ok(UnpackedFile { file, shape, notes: Vec::new() }),
+            Some(sheet) => Err(content_error(format!(
+                "this file is not an .xlsx workbook, so it has no sheet `{sheet}`"
+            ))),
+            None => Ok(UnpackedFile {
+                file,
+                shape,
+                notes: Vec::new(),
+            }),
         };
     }
 
@@ -54,9 +58,18 @@ fn prepare(mut file: File, shape: ParseOptions, disk: &DataDisk) -> io::Result<U
 
     let mut csv = LimitedTempFile::create(disk, limit)?;
     let (sheet, note) = workbook::write_csv(rewound(&file)?, &shape, &mut csv)?;
-    let shape =
-        ParseOptions { format: Format::Csv, encoding: None, separator: Some(b','), sheet: Some(sheet), ..shape };
-    Ok(UnpackedFile { file: LimitedTempFile::finish(csv)?, shape, notes: note.into_iter().collect() })
+    let shape = ParseOptions {
+        format: Format::Csv,
+        encoding: None,
+        separator: Some(b','),
+        sheet: Some(sheet),
+        ..shape
+    };
+    Ok(UnpackedFile {
+        file: LimitedTempFile::finish(csv)?,
+        shape,
+        notes: note.into_iter().collect(),
+    })
 }
 
 fn rewound(mut file: &File) -> io::Result<&File> {
@@ -75,16 +88,30 @@ struct LimitedTempFile<'d> {
 impl<'d> LimitedTempFile<'d> {
     fn create(disk: &'d DataDisk, limit: ImportLimit) -> io::Result<BufWriter<Self>> {
         let file = disk.unnamed_file().map_err(disk_error)?;
-        Ok(BufWriter::with_capacity(64 * 1024, Self { file, bytes: 0, disk, limit }))
+        Ok(BufWriter::with_capacity(
+            64 * 1024,
+            Self {
+                file,
+                bytes: 0,
+                disk,
+                limit,
+            },
+        ))
     }
 
     fn finish(writer: BufWriter<Self>) -> io::Result<File> {
-        Ok(writer.into_inner().map_err(io::IntoInnerError::into_error)?.file)
+        Ok(writer
+            .into_inner()
+            .map_err(io::IntoInnerError::into_error)?
+            .file)
     }
 }
 
 fn disk_error(source: io::Error) -> io::Error {
-    io::Error::other(NodeError::Io { doing: "unpacking a workbook", source })
+    io::Error::other(NodeError::Io {
+        doing: "unpacking a workbook",
+        source,
+    })
 }
 
 impl Write for LimitedTempFile<'_> {

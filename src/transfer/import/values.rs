@@ -48,15 +48,32 @@ impl<R: BufRead> JsonSplitter<R> {
     pub fn open(mut from: R, bytes_max: usize) -> io::Result<Self> {
         let sample = from.fill_buf()?;
         let in_array = sample.trim_ascii_start().starts_with(b"[");
-        let layout = if in_array || spans_lines(sample) { Layout::Brackets } else { Layout::Lines };
-        Ok(Self { from, bytes_max, layout, in_array, is_array_open: in_array, line: 1, text: Vec::new(), inside: None })
+        let layout = if in_array || spans_lines(sample) {
+            Layout::Brackets
+        } else {
+            Layout::Lines
+        };
+        Ok(Self {
+            from,
+            bytes_max,
+            layout,
+            in_array,
+            is_array_open: in_array,
+            line: 1,
+            text: Vec::new(),
+            inside: None,
+        })
     }
 
     /// Reads the elements of the array at `path`. If the file has several objects, such as the pages of an API
     /// response, the array of each is read.
     pub fn open_nested_array(from: R, bytes_max: usize, path: &str) -> Self {
-        let inside =
-            NestedArray { path: path.to_owned(), wrapper: WrapperScanner::default(), is_open: false, was_found: false };
+        let inside = NestedArray {
+            path: path.to_owned(),
+            wrapper: WrapperScanner::default(),
+            is_open: false,
+            was_found: false,
+        };
         Self {
             from,
             bytes_max,
@@ -71,13 +88,22 @@ impl<R: BufRead> JsonSplitter<R> {
 
     /// Moves to the next element of the selected arrays. Returns false at the end of the file.
     fn find_element(&mut self) -> io::Result<bool> {
-        let Some(inside) = &mut self.inside else { return Ok(true) };
+        let Some(inside) = &mut self.inside else {
+            return Ok(true);
+        };
         loop {
             if inside.is_open {
                 match self.from.fill_buf()?.first().copied() {
-                    None => return Err(content_error(format!("the file ends inside the array `{}`", inside.path))),
+                    None => {
+                        return Err(content_error(format!(
+                            "the file ends inside the array `{}`",
+                            inside.path
+                        )));
+                    }
                     Some(b']') => inside.is_open = false,
-                    Some(byte) if byte == b',' || byte.is_ascii_whitespace() => self.line += u64::from(byte == b'\n'),
+                    Some(byte) if byte == b',' || byte.is_ascii_whitespace() => {
+                        self.line += u64::from(byte == b'\n')
+                    }
                     Some(_) => return Ok(true),
                 }
                 self.from.consume(1);
@@ -91,7 +117,12 @@ impl<R: BufRead> JsonSplitter<R> {
                 }
                 Some(_) => inside.wrapper.skip_array(),
                 None if inside.was_found => return Ok(false),
-                None => return Err(content_error(format!("the file has no array `{}`", inside.path))),
+                None => {
+                    return Err(content_error(format!(
+                        "the file has no array `{}`",
+                        inside.path
+                    )));
+                }
             }
         }
     }
@@ -119,7 +150,11 @@ impl<R: BufRead> JsonSplitter<R> {
 
     fn read_line(&mut self) -> io::Result<Option<RowInfo>> {
         self.text.clear();
-        let mut row = RowInfo { line: self.line, is_too_long: false, follows_blank_line: false };
+        let mut row = RowInfo {
+            line: self.line,
+            is_too_long: false,
+            follows_blank_line: false,
+        };
         let mut is_empty = true;
         loop {
             let chunk = self.from.fill_buf()?;
@@ -130,7 +165,8 @@ impl<R: BufRead> JsonSplitter<R> {
             is_empty = false;
             let end = chunk.iter().position(|byte| *byte == b'\n');
             let used = end.map_or(chunk.len(), |at| at + 1);
-            self.text.extend_from_slice(chunk.get(..used).unwrap_or_default());
+            self.text
+                .extend_from_slice(chunk.get(..used).unwrap_or_default());
             self.from.consume(used);
 
             if self.text.len() > self.bytes_max {
@@ -154,7 +190,9 @@ impl<R: BufRead> JsonSplitter<R> {
         loop {
             let chunk = self.from.fill_buf()?;
             if chunk.is_empty() && self.is_array_open {
-                return Err(content_error("the file ends inside its array, so it may be cut off".to_owned()));
+                return Err(content_error(
+                    "the file ends inside its array, so it may be cut off".to_owned(),
+                ));
             }
             if chunk.is_empty() {
                 return Ok(row);
@@ -163,7 +201,9 @@ impl<R: BufRead> JsonSplitter<R> {
             let mut used = 0;
             let mut is_value_complete = false;
             for byte in chunk {
-                let is_separator = depth == 0 && !in_string && (byte.is_ascii_whitespace() || b",]".contains(byte));
+                let is_separator = depth == 0
+                    && !in_string
+                    && (byte.is_ascii_whitespace() || b",]".contains(byte));
                 // Leave the byte after an element for `find_element`, because it may close the array.
                 if is_separator && self.inside.is_some() {
                     is_value_complete = true;
@@ -172,7 +212,9 @@ impl<R: BufRead> JsonSplitter<R> {
                 used += 1;
                 self.is_array_open &= !(is_separator && *byte == b']');
                 self.line += u64::from(*byte == b'\n');
-                if row.is_none() && (is_separator || *byte == b'[' && std::mem::take(&mut self.in_array)) {
+                if row.is_none()
+                    && (is_separator || *byte == b'[' && std::mem::take(&mut self.in_array))
+                {
                     continue;
                 }
                 if is_separator {
@@ -180,7 +222,11 @@ impl<R: BufRead> JsonSplitter<R> {
                     break;
                 }
 
-                row.get_or_insert(RowInfo { line: self.line, is_too_long: false, follows_blank_line: false });
+                row.get_or_insert(RowInfo {
+                    line: self.line,
+                    is_too_long: false,
+                    follows_blank_line: false,
+                });
                 self.text.push(*byte);
                 match byte {
                     _ if escaped => escaped = false,
@@ -194,7 +240,10 @@ impl<R: BufRead> JsonSplitter<R> {
 
             self.from.consume(used);
             if self.text.len() > self.bytes_max {
-                row = row.map(|row| RowInfo { is_too_long: true, ..row });
+                row = row.map(|row| RowInfo {
+                    is_too_long: true,
+                    ..row
+                });
                 self.text.clear();
             }
             if is_value_complete {
@@ -212,5 +261,7 @@ fn spans_lines(sample: &[u8]) -> bool {
     let is_open = serde_json::from_slice::<IgnoredAny>(first).is_err_and(|error| error.is_eof());
     // If the second line is a complete object, the first is a damaged NDJSON line instead.
     is_open
-        && second.is_some_and(|line| !(line.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(line).is_ok()))
+        && second.is_some_and(|line| {
+            !(line.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(line).is_ok())
+        })
 }

@@ -36,34 +36,55 @@ const DATE_SERIAL_END: f64 = 2_958_466.0;
 type Workbook<'f> = Xlsx<BufReader<&'f File>>;
 
 pub fn damaged_workbook_error(cause: impl Display) -> io::Error {
-    content_error(format!("the workbook is damaged ({cause}); open it and save it again"))
+    content_error(format!(
+        "the workbook is damaged ({cause}); open it and save it again"
+    ))
 }
 
 /// Writes the named sheet, or else the first visible one with data. Returns its name and a note for the report. Fails
 /// if the sheet is missing or empty.
-pub fn write_csv(file: &File, shape: &ParseOptions, to: &mut impl Write) -> io::Result<(String, Option<String>)> {
+pub fn write_csv(
+    file: &File,
+    shape: &ParseOptions,
+    to: &mut impl Write,
+) -> io::Result<(String, Option<String>)> {
     let is_uncalculated = archive::asks_for_calculation(file)?;
     let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged_workbook_error)?;
-    let sheets = workbook.sheets_metadata().iter().filter(|sheet| sheet.typ == SheetType::WorkSheet);
-    let sheets: Vec<_> = sheets.map(|sheet| (sheet.name.clone(), sheet.visible == SheetVisible::Visible)).collect();
+    let sheets = workbook
+        .sheets_metadata()
+        .iter()
+        .filter(|sheet| sheet.typ == SheetType::WorkSheet);
+    let sheets: Vec<_> = sheets
+        .map(|sheet| (sheet.name.clone(), sheet.visible == SheetVisible::Visible))
+        .collect();
     let names = || sheets.iter().map(|(name, _)| name);
 
     if let Some(wanted) = shape.sheet.as_deref() {
         // Sheet names are case-insensitive in spreadsheets.
         let found = names().find(|name| name.trim().to_lowercase() == wanted.trim().to_lowercase());
         let name = names().find(|name| *name == wanted).or(found);
-        let missing =
-            || content_error(format!("there is no sheet `{wanted}`; the workbook has: {}", list_names(names())));
+        let missing = || {
+            content_error(format!(
+                "there is no sheet `{wanted}`; the workbook has: {}",
+                list_names(names())
+            ))
+        };
         let name = name.ok_or_else(missing)?;
         if !write_sheet(&mut workbook, name, is_uncalculated, to)? {
-            return Err(content_error(format!("sheet `{name}` is empty; the workbook has: {}", list_names(names()))));
+            return Err(content_error(format!(
+                "sheet `{name}` is empty; the workbook has: {}",
+                list_names(names())
+            )));
         }
         return Ok((name.clone(), None));
     }
 
     // Limit the sheets that are tried. Many sheets can refer to the same part of the archive, so a small file could
     // cause unbounded reading.
-    let visible = sheets.iter().filter(|(_, is_visible)| *is_visible).map(|(name, _)| name);
+    let visible = sheets
+        .iter()
+        .filter(|(_, is_visible)| *is_visible)
+        .map(|(name, _)| name);
     let visible: Vec<_> = visible.take(SHEETS_CONSIDERED_MAX).collect();
     for (at, name) in visible.iter().copied().enumerate() {
         if let Some(later) = visible.get(at + 1..).filter(|later| !later.is_empty()) {
@@ -75,7 +96,10 @@ pub fn write_csv(file: &File, shape: &ParseOptions, to: &mut impl Write) -> io::
             return Ok((name.clone(), (!others.is_empty()).then_some(note)));
         }
     }
-    Err(content_error(format!("found no visible sheet with data; name a sheet (`--sheet`): {}", list_names(names()))))
+    Err(content_error(format!(
+        "found no visible sheet with data; name a sheet (`--sheet`): {}",
+        list_names(names())
+    )))
 }
 
 /// The beginning of a sheet: the texts of each row that has any.
@@ -83,12 +107,19 @@ struct Preview(Vec<Vec<String>>);
 
 impl Preview {
     fn read(workbook: &mut Workbook<'_>, name: &str) -> io::Result<Self> {
-        let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
+        let mut cells = workbook
+            .worksheet_cells_reader(name)
+            .map_err(damaged_workbook_error)?;
         let mut rows: Vec<Vec<String>> = Vec::new();
         let mut last_row = None;
         for _ in 0..PREVIEW_CELLS {
-            let Some(cell) = cells.next_cell().map_err(damaged_workbook_error)? else { break };
-            let text: String = cell_text(cell.get_value(), "", false).chars().take(PREVIEW_CHARS).collect();
+            let Some(cell) = cells.next_cell().map_err(damaged_workbook_error)? else {
+                break;
+            };
+            let text: String = cell_text(cell.get_value(), "", false)
+                .chars()
+                .take(PREVIEW_CHARS)
+                .collect();
             if text.is_empty() {
                 continue;
             }
@@ -117,32 +148,55 @@ impl Preview {
 
     /// The names in the first of the widest rows, in lower case.
     fn header(&self) -> Option<std::collections::BTreeSet<String>> {
-        Some(self.0.iter().rev().max_by_key(|row| row.len())?.iter().map(|name| name.to_lowercase()).collect())
+        Some(
+            self.0
+                .iter()
+                .rev()
+                .max_by_key(|row| row.len())?
+                .iter()
+                .map(|name| name.to_lowercase())
+                .collect(),
+        )
     }
 }
 
 /// Refuses to choose a sheet if it looks like a cover page, or if one of the `later` sheets continues its table.
-fn check_choice(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key: Option<&str>) -> io::Result<()> {
+fn check_choice(
+    workbook: &mut Workbook<'_>,
+    name: &str,
+    later: &[&String],
+    key: Option<&str>,
+) -> io::Result<()> {
     let first = Preview::read(workbook, name)?;
     for other in later {
         let preview = Preview::read(workbook, other)?;
         let doubt = if !preview.is_table() {
             continue;
         } else if first.is_cover(key) {
-            format!("the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table")
+            format!(
+                "the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table"
+            )
         } else if first.header() == preview.header() {
-            format!("sheets `{name}` and `{other}` have the same columns, and an import reads only one")
+            format!(
+                "sheets `{name}` and `{other}` have the same columns, and an import reads only one"
+            )
         } else {
             continue;
         };
         let names = list_names(later.iter().copied());
-        return Err(content_error(format!("{doubt}; name the sheet (`--sheet`): {name}, {names}")));
+        return Err(content_error(format!(
+            "{doubt}; name the sheet (`--sheet`): {name}, {names}"
+        )));
     }
     Ok(())
 }
 
 /// Refuses a sheet with a formula whose result was not saved. A program that cannot calculate writes none, or 0 for all.
-fn check_formulas(workbook: &mut Workbook<'_>, name: &str, is_uncalculated: bool) -> io::Result<()> {
+fn check_formulas(
+    workbook: &mut Workbook<'_>,
+    name: &str,
+    is_uncalculated: bool,
+) -> io::Result<()> {
     let refusal = |(row, column): (u32, u32)| {
         content_error(format!(
             "the formula in row {}, column {} has no saved result; open the workbook in a spreadsheet and save it",
@@ -151,10 +205,15 @@ fn check_formulas(workbook: &mut Workbook<'_>, name: &str, is_uncalculated: bool
         ))
     };
 
-    let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
+    let mut cells = workbook
+        .worksheet_cells_reader(name)
+        .map_err(damaged_workbook_error)?;
     let mut first = None;
     let mut are_placeholders = is_uncalculated;
-    while let Some(cell) = cells.next_cell_with_formula_metadata().map_err(damaged_workbook_error)? {
+    while let Some(cell) = cells
+        .next_cell_with_formula_metadata()
+        .map_err(damaged_workbook_error)?
+    {
         if cell.formula.is_none() {
             continue;
         }
@@ -172,11 +231,16 @@ fn check_formulas(workbook: &mut Workbook<'_>, name: &str, is_uncalculated: bool
 }
 
 fn is_zero(value: &DataRef<'_>) -> bool {
-    *value == DataRef::Float(0.0) || matches!(value, DataRef::DateTime(time) if time.as_f64() == 0.0)
+    *value == DataRef::Float(0.0)
+        || matches!(value, DataRef::DateTime(time) if time.as_f64() == 0.0)
 }
 
 fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
-    let shown: Vec<_> = names.by_ref().take(SHEETS_CONSIDERED_MAX).map(String::as_str).collect();
+    let shown: Vec<_> = names
+        .by_ref()
+        .take(SHEETS_CONSIDERED_MAX)
+        .map(String::as_str)
+        .collect();
     match names.count() {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
@@ -191,7 +255,9 @@ fn write_sheet(
     to: &mut impl Write,
 ) -> io::Result<bool> {
     let is_1904 = workbook.has_1904_epoch();
-    let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
+    let mut cells = workbook
+        .worksheet_cells_reader(name)
+        .map_err(damaged_workbook_error)?;
     let mut row = 0;
     let mut row_bytes = 0;
     let mut fields = Vec::new();
@@ -199,9 +265,19 @@ fn write_sheet(
     let mut has_empty_cells = false;
     let mut has_zeros = false;
 
-    while let Some((cell, style)) = cells.next_cell_with_style_id().map_err(damaged_workbook_error)? {
-        let format = cells.styles().get(style).and_then(|style| style.number_format.as_ref());
-        let text = cell_text(cell.get_value(), format.map_or("", |format| &format.format_code), is_1904);
+    while let Some((cell, style)) = cells
+        .next_cell_with_style_id()
+        .map_err(damaged_workbook_error)?
+    {
+        let format = cells
+            .styles()
+            .get(style)
+            .and_then(|style| style.number_format.as_ref());
+        let text = cell_text(
+            cell.get_value(),
+            format.map_or("", |format| &format.format_code),
+            is_1904,
+        );
         if text.is_empty() {
             has_empty_cells = true;
             continue;
@@ -212,7 +288,10 @@ fn write_sheet(
         let (cell_row, column) = cell.get_position();
         let column = column as usize;
         if cell_row < row || column >= COLUMNS_MAX {
-            return Err(damaged_workbook_error(format!("a cell of row {} is out of place", u64::from(cell_row) + 1)));
+            return Err(damaged_workbook_error(format!(
+                "a cell of row {} is out of place",
+                u64::from(cell_row) + 1
+            )));
         }
         if cell_row > row {
             write_row(&fields, widest, to)?;
@@ -224,7 +303,11 @@ fn write_sheet(
 
         row_bytes += text.len();
         if row_bytes > ROW_BYTES_MAX {
-            return Err(content_error(format!("row {} has more than {} MiB", u64::from(row) + 1, ROW_BYTES_MAX >> 20)));
+            return Err(content_error(format!(
+                "row {} has more than {} MiB",
+                u64::from(row) + 1,
+                ROW_BYTES_MAX >> 20
+            )));
         }
         fields.resize(fields.len().max(column + 1), Cow::Borrowed(""));
         widest = widest.max(fields.len());
@@ -269,10 +352,14 @@ fn cell_text<'w>(value: &DataRef<'w>, format: &str, is_1904: bool) -> Cow<'w, st
         DataRef::Int(value) => value.to_string().into(),
         DataRef::Float(value) => {
             let number = format_number(*value);
-            digits::format_as_code(&number, format).unwrap_or(number).into()
+            digits::format_as_code(&number, format)
+                .unwrap_or(number)
+                .into()
         }
         DataRef::DateTime(value) if value.is_duration() => format_duration(value.as_f64()).into(),
-        DataRef::DateTime(value) => format_date(value.as_f64(), format.contains(':'), is_1904).into(),
+        DataRef::DateTime(value) => {
+            format_date(value.as_f64(), format.contains(':'), is_1904).into()
+        }
         DataRef::DateTimeIso(text) => text.replacen('T', " ", 1).into(),
         DataRef::Error(error) => error.to_string().into(),
     }
@@ -292,13 +379,20 @@ fn format_number(value: f64) -> String {
 
 /// Formats a duration, such as `36:00:00` for a day and a half.
 fn format_duration(days: f64) -> String {
-    let Ok(ms) = format!("{:.0}", days.abs() * 86_400_000.0).parse::<u64>() else { return format_number(days) };
+    let Ok(ms) = format!("{:.0}", days.abs() * 86_400_000.0).parse::<u64>() else {
+        return format_number(days);
+    };
     let sign = if days < 0.0 { "-" } else { "" };
     format!("{sign}{}", format_time(ms))
 }
 
 fn format_time(ms: u64) -> String {
-    let time = format!("{:02}:{:02}:{:02}", ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
+    let time = format!(
+        "{:02}:{:02}:{:02}",
+        ms / 3_600_000,
+        ms / 60_000 % 60,
+        ms / 1000 % 60
+    );
     match ms % 1000 {
         0 => time,
         fraction => format!("{time}.{fraction:03}"),
@@ -312,10 +406,15 @@ fn format_date(serial: f64, shows_time: bool, is_1904: bool) -> String {
     }
 
     // LibreOffice writes dates before 1900 as negative numbers, which calamine does not convert.
-    let (days, years) = if serial < 0.0 { (DAYS_OF_400_YEARS, 400) } else { (0.0, 0) };
+    let (days, years) = if serial < 0.0 {
+        (DAYS_OF_400_YEARS, 400)
+    } else {
+        (0.0, 0)
+    };
     let moment = ExcelDateTime::new(serial + days, ExcelDateTimeType::DateTime, is_1904);
     let (year, month, day, hour, minute, second, milli) = moment.to_ymd_hms_milli();
-    let ms = ((u64::from(hour) * 60 + u64::from(minute)) * 60 + u64::from(second)) * 1000 + u64::from(milli);
+    let ms = ((u64::from(hour) * 60 + u64::from(minute)) * 60 + u64::from(second)) * 1000
+        + u64::from(milli);
 
     let date = format!("{:04}-{month:02}-{day:02}", year - years);
     match (shows_time || ms > 0, (0.0..1.0).contains(&serial)) {

@@ -39,7 +39,11 @@ pub struct WrapperScanner {
 impl WrapperScanner {
     /// Reads past the `[` of the next array, and returns its path. The caller reads up to its `]`, or calls
     /// [`Self::skip_array`].
-    pub fn next_array(&mut self, from: &mut impl BufRead, line: &mut u64) -> io::Result<Option<String>> {
+    pub fn next_array(
+        &mut self,
+        from: &mut impl BufRead,
+        line: &mut u64,
+    ) -> io::Result<Option<String>> {
         loop {
             let chunk = from.fill_buf()?;
             if chunk.is_empty() {
@@ -84,7 +88,9 @@ impl WrapperScanner {
                 self.text.clear();
                 self.text.push(byte);
             }
-            b'{' | b'[' if self.skip_depth > 0 || self.path.len() >= DEPTH_MAX => self.skip_depth += 1,
+            b'{' | b'[' if self.skip_depth > 0 || self.path.len() >= DEPTH_MAX => {
+                self.skip_depth += 1
+            }
             b'}' | b']' if self.skip_depth > 0 => self.skip_depth -= 1,
             b'[' => return true,
             b'{' => {
@@ -110,29 +116,47 @@ fn arrays_of_objects(mut from: impl BufRead) -> io::Result<Vec<String>> {
     while wrapper.objects <= 1
         && let Some(path) = wrapper.next_array(&mut from, &mut 0)?
     {
-        while from.fill_buf()?.first().is_some_and(u8::is_ascii_whitespace) {
+        while from
+            .fill_buf()?
+            .first()
+            .is_some_and(u8::is_ascii_whitespace)
+        {
             from.consume(1);
         }
-        let has_no_rows = path.split('.').any(|name| IGNORED_ARRAYS.contains(&name.to_ascii_lowercase().as_str()));
+        let has_no_rows = path
+            .split('.')
+            .any(|name| IGNORED_ARRAYS.contains(&name.to_ascii_lowercase().as_str()));
         if !has_no_rows && from.fill_buf()?.starts_with(b"{") && paths.len() < ARRAYS_MAX {
             paths.push(path);
         }
         wrapper.skip_array();
     }
-    Ok(if wrapper.objects == 1 { paths } else { Vec::new() })
+    Ok(if wrapper.objects == 1 {
+        paths
+    } else {
+        Vec::new()
+    })
 }
 
 /// Finds the `--key` that reads the rows nested in a file that is a single object. `None` if it has no array of
 /// objects. Fails if no array has `key`, or several do.
-pub fn find_nested_key<R: BufRead>(open: impl Fn() -> io::Result<R>, key: Option<&str>) -> io::Result<Option<String>> {
+pub fn find_nested_key<R: BufRead>(
+    open: impl Fn() -> io::Result<R>,
+    key: Option<&str>,
+) -> io::Result<Option<String>> {
     let paths = arrays_of_objects(open()?)?;
     let mut matching_keys = Vec::new();
     let mut described = Vec::new();
     for path in &paths {
         let mut values = JsonSplitter::open_nested_array(open()?, IMPORT_ROW_BYTES_MAX, path);
         values.next_value()?;
-        let Ok(fields) = rows::parse_fields(values.text()) else { continue };
-        described.push(format!("the rows in `{path}` have: {}", rows::key_candidates(&fields)));
+        let Ok(fields) = rows::parse_fields(values.text()) else {
+            continue;
+        };
+        described.push(format!(
+            "the rows in `{path}` have: {}",
+            rows::key_candidates(&fields)
+        ));
         if let Some(key) = key
             && rows::key_of(&fields, key, 1).is_ok()
         {
@@ -142,12 +166,24 @@ pub fn find_nested_key<R: BufRead>(open: impl Fn() -> io::Result<R>, key: Option
 
     match (matching_keys.as_slice(), key) {
         ([], _) if described.is_empty() => Ok(None),
-        ([], None) => Err(content_error(format!("say which field is the key (`--key`); {}", described.join("; ")))),
-        ([], Some(key)) => Err(content_error(format!("there is no field `{key}`; {}", described.join("; ")))),
+        ([], None) => Err(content_error(format!(
+            "say which field is the key (`--key`); {}",
+            described.join("; ")
+        ))),
+        ([], Some(key)) => Err(content_error(format!(
+            "there is no field `{key}`; {}",
+            described.join("; ")
+        ))),
         ([only], _) => Ok(Some(only.clone())),
         (several, _) => {
-            let options: Vec<_> = several.iter().map(|key| format!("`--key '{key}'`")).collect();
-            Err(content_error(format!("several arrays have such rows; choose one: {}", options.join(" or "))))
+            let options: Vec<_> = several
+                .iter()
+                .map(|key| format!("`--key '{key}'`"))
+                .collect();
+            Err(content_error(format!(
+                "several arrays have such rows; choose one: {}",
+                options.join(" or ")
+            )))
         }
     }
 }

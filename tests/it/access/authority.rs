@@ -35,12 +35,17 @@ struct Site {
 
 impl Site {
     async fn start(count: usize) -> Self {
-        let mut site =
-            Self { nodes: Vec::new(), words: Vec::new(), port: free_ports(12), dir: tempfile::tempdir().unwrap() };
+        let mut site = Self {
+            nodes: Vec::new(),
+            words: Vec::new(),
+            port: free_ports(12),
+            dir: tempfile::tempdir().unwrap(),
+        };
         for _ in 0..count {
             site.grow(0).await;
         }
-        site.until(0, "/v1/ca/status", |it| it["unpinned"] == json!([])).await;
+        site.until(0, "/v1/ca/status", |it| it["unpinned"] == json!([]))
+            .await;
         site.until_at_rest(count).await;
         site
     }
@@ -55,10 +60,19 @@ impl Site {
 
     async fn grow(&mut self, inviter: usize) {
         let at = self.nodes.len();
-        let mut words = format!("--name n{} --listen {} --peer-listen {}", at + 1, self.url(at), self.peer_address(at));
+        let mut words = format!(
+            "--name n{} --listen {} --peer-listen {}",
+            at + 1,
+            self.url(at),
+            self.peer_address(at)
+        );
         if at > 0 {
-            words +=
-                &format!(" --join {}", self.good(inviter, "invite --json").await.json()["token"].as_str().unwrap());
+            words += &format!(
+                " --join {}",
+                self.good(inviter, "invite --json").await.json()["token"]
+                    .as_str()
+                    .unwrap()
+            );
         }
         self.words.push(words);
         self.nodes.push(self.spawn(at));
@@ -90,18 +104,25 @@ impl Site {
     /// Repeats a command while the cluster elects a leader.
     async fn good(&self, at: usize, line: &str) -> Ended {
         eventually(line, async || {
-            Some(self.run(at, line).await).inspect(|it| eprint!("{}", it.err)).filter(|it| it.code == 0)
+            Some(self.run(at, line).await)
+                .inspect(|it| eprint!("{}", it.err))
+                .filter(|it| it.code == 0)
         })
         .await
     }
 
     async fn until(&self, at: usize, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
-        eventually(path, async || self.nodes[at].owner().get(path).await.ok().filter(&holds)).await
+        eventually(path, async || {
+            self.nodes[at].owner().get(path).await.ok().filter(&holds)
+        })
+        .await
     }
 
     async fn until_at_rest(&self, owners: usize) {
         let rests = |ring: &Value| {
-            ring["moving"] == 0 && ring["behind"] == 0 && ring["nodes"].as_array().unwrap().len() == owners
+            ring["moving"] == 0
+                && ring["behind"] == 0
+                && ring["nodes"].as_array().unwrap().len() == owners
         };
         self.until(0, "/v1/status", |it| rests(&it["ring"])).await;
     }
@@ -109,7 +130,11 @@ impl Site {
     fn copy_identity(&self, at: usize) -> PathBuf {
         let copy = tempfile::tempdir_in(self.dir.path()).unwrap().keep();
         for file in ["node.json", "ca.pem", "ca.key", "node.pem", "node.key"] {
-            fs::copy(self.nodes[at].data.join("identity").join(file), copy.join(file)).unwrap();
+            fs::copy(
+                self.nodes[at].data.join("identity").join(file),
+                copy.join(file),
+            )
+            .unwrap();
         }
         copy
     }
@@ -124,10 +149,19 @@ impl Site {
     async fn refusal(&self, at: usize, peers: &Peers) -> String {
         peers.know(NodeId(at as u64 + 1), vec![self.peer_address(at)]);
         let link = eventually("each lane is dialled", async || {
-            peers.links().pop().filter(|link| link.lanes.iter().all(|lane| lane.state != LaneState::Dialling))
+            peers.links().pop().filter(|link| {
+                link.lanes
+                    .iter()
+                    .all(|lane| lane.state != LaneState::Dialling)
+            })
         });
         let link = link.await;
-        assert!(link.lanes.iter().all(|lane| lane.state == LaneState::Down && !lane.inbound), "{link:?}");
+        assert!(
+            link.lanes
+                .iter()
+                .all(|lane| lane.state == LaneState::Down && !lane.inbound),
+            "{link:?}"
+        );
         peers.close().await;
         format!("{link:?}")
     }
@@ -136,41 +170,98 @@ impl Site {
 /// A transport with the certificate that the copy's keys can make for this node.
 fn posing_as(copy: &Path, node: u64, address: &str) -> Peers {
     let cluster = identity::read(copy).unwrap().unwrap().cluster;
-    transport(copy, node, peer::issue(copy, cluster, NodeId(node)).unwrap(), address)
+    transport(
+        copy,
+        node,
+        peer::issue(copy, cluster, NodeId(node)).unwrap(),
+        address,
+    )
 }
 
-fn transport(copy: &Path, node: u64, PeerFiles { authority, certificate, key }: PeerFiles, address: &str) -> Peers {
+fn transport(
+    copy: &Path,
+    node: u64,
+    PeerFiles {
+        authority,
+        certificate,
+        key,
+    }: PeerFiles,
+    address: &str,
+) -> Peers {
     let cluster = identity::read(copy).unwrap().unwrap().cluster;
-    let identity = PeerIdentity { cluster, node: NodeId(node), authority, certificate, key };
-    Peers::start(Settings::bind(address.parse().unwrap()).unwrap(), &identity, Arc::new(RecordingInbox::default()))
-        .unwrap()
+    let identity = PeerIdentity {
+        cluster,
+        node: NodeId(node),
+        authority,
+        certificate,
+        key,
+    };
+    Peers::start(
+        Settings::bind(address.parse().unwrap()).unwrap(),
+        &identity,
+        Arc::new(RecordingInbox::default()),
+    )
+    .unwrap()
 }
 
 #[tokio::test]
 async fn the_copy_of_a_removed_machine_cannot_pose_as_any_member() {
     let mut site = Site::start(4).await;
     let copy = site.copy_identity(3);
-    assert!(call(&site.nodes[0].owner(), "POST", "/v1/members/4/leave", &[], "").await.status < 300);
-    eventually("it has left", async || site.nodes[3].data.join("identity/removed").exists().then_some(())).await;
+    assert!(
+        call(
+            &site.nodes[0].owner(),
+            "POST",
+            "/v1/members/4/leave",
+            &[],
+            ""
+        )
+        .await
+        .status
+            < 300
+    );
+    eventually("it has left", async || {
+        site.nodes[3]
+            .data
+            .join("identity/removed")
+            .exists()
+            .then_some(())
+    })
+    .await;
     for at in 0..3 {
         site.good(at, "ca status").await;
         // Node 99 would be one that this member has not heard of yet.
-        for node in [1, 2, 3, 99].into_iter().filter(|node| *node != at as u64 + 1) {
-            let why = site.refusal(at, &posing_as(&copy, node, "127.0.0.1:0")).await;
-            assert!(why.contains(&format!("not known here as that of machine {node}")), "{why}");
+        for node in [1, 2, 3, 99]
+            .into_iter()
+            .filter(|node| *node != at as u64 + 1)
+        {
+            let why = site
+                .refusal(at, &posing_as(&copy, node, "127.0.0.1:0"))
+                .await;
+            assert!(
+                why.contains(&format!("not known here as that of machine {node}")),
+                "{why}"
+            );
         }
     }
     site.nodes[2].kill();
-    eventually("its port is free", async || std::net::TcpListener::bind(site.peer_address(2)).ok()).await;
+    eventually("its port is free", async || {
+        std::net::TcpListener::bind(site.peer_address(2)).ok()
+    })
+    .await;
     let in_its_place = posing_as(&copy, 3, &site.peer_address(2));
-    site.until(0, "/v1/alarms", |it| it.to_string().contains("has its name, but not its key")).await;
+    site.until(0, "/v1/alarms", |it| {
+        it.to_string().contains("has its name, but not its key")
+    })
+    .await;
     site.refusal(0, &in_its_place).await;
 }
 
 #[tokio::test]
 async fn a_member_that_was_away_accepts_a_newer_one_while_all_that_it_knows_are_down() {
     let mut site = Site::start(3).await;
-    site.until(2, "/v1/ca/status", |it| it["unpinned"] == json!([])).await;
+    site.until(2, "/v1/ca/status", |it| it["unpinned"] == json!([]))
+        .await;
     site.nodes[2].stop();
     site.grow(0).await;
     let fourth = site.copy_identity(3);
@@ -180,27 +271,55 @@ async fn a_member_that_was_away_accepts_a_newer_one_while_all_that_it_knows_are_
     let fifth = posing_as(&fourth, 5, "127.0.0.1:0");
     fifth.know(NodeId(3), vec![site.peer_address(2)]);
     eventually("the control lane is up", async || {
-        fifth.links()[0].lanes.iter().any(|it| it.state == LaneState::Up).then_some(())
+        fifth.links()[0]
+            .lanes
+            .iter()
+            .any(|it| it.state == LaneState::Up)
+            .then_some(())
     })
     .await;
-    let mut forged = peer::issue(&fourth, identity::read(&fourth).unwrap().unwrap().cluster, NodeId(6)).unwrap();
-    forged.certificate.truncate(forged.certificate.rfind("-----BEGIN").unwrap());
-    assert!(site.refusal(2, &transport(&fourth, 6, forged, "127.0.0.1:0")).await.contains("not known here as that of"));
+    let mut forged = peer::issue(
+        &fourth,
+        identity::read(&fourth).unwrap().unwrap().cluster,
+        NodeId(6),
+    )
+    .unwrap();
+    forged
+        .certificate
+        .truncate(forged.certificate.rfind("-----BEGIN").unwrap());
+    assert!(
+        site.refusal(2, &transport(&fourth, 6, forged, "127.0.0.1:0"))
+            .await
+            .contains("not known here as that of")
+    );
 }
 
 /// Writes over new connections until it is told to stop. A request that fails goes to the next machine.
-async fn write(devices: &[Client], writer: usize, written: &Cell<usize>, stops: &Cell<bool>) -> usize {
+async fn write(
+    devices: &[Client],
+    writer: usize,
+    written: &Cell<usize>,
+    stops: &Cell<bool>,
+) -> usize {
     let mut retried = 0;
     while !stops.get() {
         let nth = written.replace(written.get() + 1);
         let put = async |at: usize| {
-            let answer =
-                devices[at % 3].send(Method::PUT, &format!("/v1/kv/b/{nth}"), &[], full_body(nth.to_string())).await?;
+            let answer = devices[at % 3]
+                .send(
+                    Method::PUT,
+                    &format!("/v1/kv/b/{nth}"),
+                    &[],
+                    full_body(nth.to_string()),
+                )
+                .await?;
             answer.bytes().await
         };
         if let Err(first) = put(writer + nth).await {
             retried += 1;
-            put(writer + nth + 1).await.unwrap_or_else(|second| panic!("failed twice: {first:?}, {second:?}"));
+            put(writer + nth + 1)
+                .await
+                .unwrap_or_else(|second| panic!("failed twice: {first:?}, {second:?}"));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
         throttle().await;
@@ -209,31 +328,50 @@ async fn write(devices: &[Client], writer: usize, written: &Cell<usize>, stops: 
 }
 
 /// Kills a machine as soon as the step is ordered, while four devices with these authorities write.
-async fn step_under_load(site: &mut Site, (step, victim): (&str, usize), devices: [Client; 3], written: &Cell<usize>) {
+async fn step_under_load(
+    site: &mut Site,
+    (step, victim): (&str, usize),
+    devices: [Client; 3],
+    written: &Cell<usize>,
+) {
     let stops = Cell::new(false);
     let operate = async {
         let line = format!("ca {step}");
         let first = site.run(0, &line);
-        site.until(0, "/v1/ca/status", |it| it["step"] == step).await;
+        site.until(0, "/v1/ca/status", |it| it["step"] == step)
+            .await;
         site.nodes[victim].kill();
         let at_kill = written.get();
-        eventually("writes go on", async || (written.get() > at_kill + 50).then_some(())).await;
+        eventually("writes go on", async || {
+            (written.get() > at_kill + 50).then_some(())
+        })
+        .await;
         site.restart(victim).await;
         first.await;
         site.good(1, &line).await;
         // The next kill must find three machines that serve.
         for node in &site.nodes {
             eventually("three copies", async || {
-                (call(&node.owner(), "PUT", "/v1/kv/all/k", &[], "").await.status == 200).then_some(())
+                (call(&node.owner(), "PUT", "/v1/kv/all/k", &[], "")
+                    .await
+                    .status
+                    == 200)
+                    .then_some(())
             })
             .await;
         }
         site.until_at_rest(3).await;
         stops.set(true);
     };
-    let writers = futures_util::future::join_all((0..4).map(|writer| write(&devices, writer, written, &stops)));
+    let writers = futures_util::future::join_all(
+        (0..4).map(|writer| write(&devices, writer, written, &stops)),
+    );
     let ((), retried) = tokio::join!(Box::pin(operate), writers);
-    eprintln!("{step}: {} writes so far; {} failed once in this step", written.get(), retried.iter().sum::<usize>());
+    eprintln!(
+        "{step}: {} writes so far; {} failed once in this step",
+        written.get(),
+        retried.iter().sum::<usize>()
+    );
 }
 
 #[tokio::test]
@@ -254,25 +392,52 @@ async fn the_authority_is_replaced_under_load_with_a_kill_in_each_step() {
             step_under_load(&mut site, (step, (round + nth) % 3), devices, &written).await;
         }
         let new = site.good(2, "ca").await.out;
-        assert!(!new.contains(&old) && site.good(0, "invite ls --json").await.json()["invites"] == json!([]));
+        assert!(
+            !new.contains(&old)
+                && site.good(0, "invite ls --json").await.json()["invites"] == json!([])
+        );
         let old_key = fs::read(copy.join("ca.key")).unwrap();
         for at in 0..3 {
             assert!(
-                site.device(at, None, &old).open().await.is_err() && site.device(at, None, &new).open().await.is_ok()
+                site.device(at, None, &old).open().await.is_err()
+                    && site.device(at, None, &new).open().await.is_ok()
             );
             let mut files = fs::read_dir(site.nodes[at].data.join("identity")).unwrap();
-            assert!(!files.any(|file| fs::read(file.unwrap().path()).is_ok_and(|bytes| bytes == old_key)));
+            assert!(
+                !files
+                    .any(|file| fs::read(file.unwrap().path()).is_ok_and(|bytes| bytes == old_key))
+            );
         }
         // Even with a member's pinned key, a certificate of the old authority opens nothing.
         let files = peer::read(&copy, &identity::read(&copy).unwrap().unwrap()).unwrap();
-        let why =
-            site.refusal(0, &transport(&copy, 3, PeerFiles { authority: old + &new, ..files }, "127.0.0.1:0")).await;
+        let why = site
+            .refusal(
+                0,
+                &transport(
+                    &copy,
+                    3,
+                    PeerFiles {
+                        authority: old + &new,
+                        ..files
+                    },
+                    "127.0.0.1:0",
+                ),
+            )
+            .await;
         assert!(why.contains("UnknownCA"), "{why}");
     }
     site.grow(1).await;
     for nth in 0..written.get() {
         assert_eq!(
-            call(&site.nodes[0].owner(), "GET", &format!("/v1/kv/b/{nth}"), &[], "").await.text(),
+            call(
+                &site.nodes[0].owner(),
+                "GET",
+                &format!("/v1/kv/b/{nth}"),
+                &[],
+                ""
+            )
+            .await
+            .text(),
             nth.to_string()
         );
     }
@@ -284,11 +449,23 @@ async fn a_second_site_catches_up_once_it_is_linked_again() {
     let (near, far) = tokio::join!(Site::start(1), Site::start(1));
     near.good(0, "bucket create b").await;
     let link = async || {
-        let line = near.good(0, &format!("site invite --bucket b --address {}", near.url(0))).await.out;
-        far.good(0, line.trim().strip_prefix("ringfort ").unwrap()).await;
+        let line = near
+            .good(
+                0,
+                &format!("site invite --bucket b --address {}", near.url(0)),
+            )
+            .await
+            .out;
+        far.good(0, line.trim().strip_prefix("ringfort ").unwrap())
+            .await;
     };
     link().await;
-    assert!(near.good(0, "ca prepare").await.err.contains("the second site needs a new line"));
+    assert!(
+        near.good(0, "ca prepare")
+            .await
+            .err
+            .contains("the second site needs a new line")
+    );
     near.good(0, "ca switch").await;
     far.good(0, "kv put b k 1").await;
     link().await;
@@ -304,16 +481,35 @@ async fn the_console_of_a_lone_node_takes_the_steps_only_in_order() {
     let browser = Browser::signed_in(&node, "admin", &["admin"]).await;
     let trusted = async || call(&node.owner(), "GET", "/v1/ca", &[], "").await.body;
     let take = async |step, ready| {
-        browser.post("/settings/certificates/authority", &[("step", step), ("ready", ready)]).await.status
+        browser
+            .post(
+                "/settings/certificates/authority",
+                &[("step", step), ("ready", ready)],
+            )
+            .await
+            .status
     };
     let old = trusted().await;
-    for (step, status) in [("switch", 409), ("prepare", 303), ("finish", 409), ("cancel", 303)] {
+    for (step, status) in [
+        ("switch", 409),
+        ("prepare", 303),
+        ("finish", 409),
+        ("cancel", 303),
+    ] {
         assert_eq!(take(step, "yes").await, status, "{step}");
     }
     assert_eq!(trusted().await, old);
-    assert_eq!([take("prepare", "").await, take("switch", "").await], [303, 422]);
+    assert_eq!(
+        [take("prepare", "").await, take("switch", "").await],
+        [303, 422]
+    );
     let both = trusted().await;
-    for (step, status) in [("prepare", 303), ("switch", 303), ("cancel", 409), ("finish", 303)] {
+    for (step, status) in [
+        ("prepare", 303),
+        ("switch", 303),
+        ("cancel", 409),
+        ("finish", 303),
+    ] {
         assert_eq!(take(step, "yes").await, status, "{step}");
     }
     assert_eq!([old, trusted().await].concat(), both);
@@ -322,11 +518,19 @@ async fn the_console_of_a_lone_node_takes_the_steps_only_in_order() {
 #[tokio::test]
 async fn a_machine_of_another_architecture_is_told_why_it_cannot_join() {
     let site = Site::start(1).await;
-    let tag = if cfg!(target_arch = "aarch64") { "knock" } else { "knock aarch64" };
+    let tag = if cfg!(target_arch = "aarch64") {
+        "knock"
+    } else {
+        "knock aarch64"
+    };
     let authority = replacement::sha256(&site.good(0, "ca").await.out).unwrap();
-    let answer =
-        guest::ask(&site.peer_address(0), authority, &codec::seal(1, tag.as_bytes(), &()), Duration::from_secs(30))
-            .await;
+    let answer = guest::ask(
+        &site.peer_address(0),
+        authority,
+        &codec::seal(1, tag.as_bytes(), &()),
+        Duration::from_secs(30),
+    )
+    .await;
     assert!(
         matches!(JoinResponse::decode(&answer.unwrap()), Ok(JoinResponse::Refused(why)) if why.contains("one architecture")
         )
@@ -339,15 +543,23 @@ async fn a_prepared_authority_is_fetched_only_by_its_fingerprint_and_printed_by_
     let old = site.good(0, "ca").await.out;
     let status = site.good(0, "ca prepare --json").await.json();
     let both = site.good(0, "ca").await.out;
-    let [first, second] =
-        ["fingerprint", "new_fingerprint"].map(|it| format!("--fingerprint {}", status[it].as_str().unwrap()));
+    let [first, second] = ["fingerprint", "new_fingerprint"]
+        .map(|it| format!("--fingerprint {}", status[it].as_str().unwrap()));
     let fetch = format!("ca fetch --url {} {first}", site.url(0));
     assert_eq!(site.good(0, &fetch).await.out, old);
     assert_eq!(site.good(0, &format!("{fetch} {second}")).await.out, both);
     assert_eq!(old + &site.good(0, "ca --new").await.out, both);
-    let as_powershell_saves = format!("\u{feff}{both}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+    let as_powershell_saves = format!("\u{feff}{both}")
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect::<Vec<_>>();
     fs::write(site.dir.path().join("saved.pem"), as_powershell_saves).unwrap();
-    assert_eq!(site.run(0, &format!("ca --ca saved.pem --url {}", site.url(0))).await.out, both);
+    assert_eq!(
+        site.run(0, &format!("ca --ca saved.pem --url {}", site.url(0)))
+            .await
+            .out,
+        both
+    );
     site.good(0, "config set call_ca --file saved.pem").await;
     assert!(
         site.good(0, "config list")
@@ -367,14 +579,32 @@ async fn a_removed_voter_is_out_without_a_successor_and_cannot_recover_after_a_s
     site.nodes[3].stop();
     site.nodes[2].stop();
     let gone = json!({ "gone_for_good": true, "accept_loss": true }).to_string();
-    let remove = async || call(&site.nodes[0].owner(), "POST", "/v1/members/3/remove", &[], gone.clone()).await.status;
+    let remove = async || {
+        call(
+            &site.nodes[0].owner(),
+            "POST",
+            "/v1/members/3/remove",
+            &[],
+            gone.clone(),
+        )
+        .await
+        .status
+    };
     eventually("the removal", async || (remove().await < 300).then_some(())).await;
-    site.until(0, "/v1/shared", |it| ["voters 1;", "voters 2;"].iter().any(|one| it.to_string().contains(one))).await;
+    site.until(0, "/v1/shared", |it| {
+        ["voters 1;", "voters 2;"]
+            .iter()
+            .any(|one| it.to_string().contains(one))
+    })
+    .await;
     site.nodes[3] = site.spawn(3);
     site.good(0, "ca prepare").await;
     site.good(0, "ca switch").await;
     let recovery = site.run(2, "recover control").await;
-    assert!(recovery.code != 0 && format!("{recovery:?}").contains("has missed a replacement"), "{recovery:?}");
+    assert!(
+        recovery.code != 0 && format!("{recovery:?}").contains("has missed a replacement"),
+        "{recovery:?}"
+    );
 }
 
 #[tokio::test]
@@ -396,5 +626,14 @@ async fn the_timeline_shows_each_step_of_a_replacement() {
     }
 
     let is_step = |entry: &&Value| entry["facts"]["action"] == "change_certificate";
-    site.until(0, "/v1/timeline", |it| it["entries"].as_array().unwrap().iter().filter(is_step).count() == 3).await;
+    site.until(0, "/v1/timeline", |it| {
+        it["entries"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(is_step)
+            .count()
+            == 3
+    })
+    .await;
 }

@@ -14,7 +14,15 @@ fn give_to_service(path: &Path) {
 /// Needs root: it gives files to another user.
 #[test]
 fn root_starts_no_release_that_another_user_can_change() {
-    for foreign in ["", "slots", "slots/99.0.0", "slots/99.0.0/ringfort", "journal", "ringfort.toml", "../link"] {
+    for foreign in [
+        "",
+        "slots",
+        "slots/99.0.0",
+        "slots/99.0.0/ringfort",
+        "journal",
+        "ringfort.toml",
+        "../link",
+    ] {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         let link = dir.path().join("link");
@@ -29,9 +37,20 @@ fn root_starts_no_release_that_another_user_can_change() {
         symlink(&data, &link).unwrap();
         give_to_service(&data.join(foreign));
         let mut node = Node::spawn(&link, &[], &[]);
-        let code = node.wait_until(Instant::now() + TIMEOUT).and_then(|status| status.code());
-        assert_eq!((ran.exists(), code), (false, Some(77)), "{foreign}: {}", node.log());
-        assert!(node.log().contains("belongs to user 12345"), "{}", node.log());
+        let code = node
+            .wait_until(Instant::now() + TIMEOUT)
+            .and_then(|status| status.code());
+        assert_eq!(
+            (ran.exists(), code),
+            (false, Some(77)),
+            "{foreign}: {}",
+            node.log()
+        );
+        assert!(
+            node.log().contains("belongs to user 12345"),
+            "{}",
+            node.log()
+        );
     }
 }
 
@@ -55,9 +74,17 @@ fn no_command_of_root_writes_in_a_directory_of_the_service() {
             symlink(&outside, data.join("LOCK")).unwrap();
             give_to_service(&data.join(foreign));
             let ended = ringfort_in(dir.path(), &[words, &["--data", "data"]].concat());
-            assert_eq!((outside.exists(), fs::read_dir(&data).unwrap().count()), (false, 2), "{words:?}: {ended:?}");
+            assert_eq!(
+                (outside.exists(), fs::read_dir(&data).unwrap().count()),
+                (false, 2),
+                "{words:?}: {ended:?}"
+            );
             // `rescue` only reads.
-            assert_eq!(ended.err.contains("belongs to user 12345"), words != ["rescue"], "{words:?}: {ended:?}");
+            assert_eq!(
+                ended.err.contains("belongs to user 12345"),
+                words != ["rescue"],
+                "{words:?}: {ended:?}"
+            );
         }
     }
 }

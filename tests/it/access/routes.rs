@@ -39,7 +39,11 @@ impl Row {
 
     /// A request to it names nothing that is there.
     fn path(&self) -> String {
-        let parts = self.route.path.split('/').map(|part| if part.starts_with('{') { "none" } else { part });
+        let parts = self
+            .route
+            .path
+            .split('/')
+            .map(|part| if part.starts_with('{') { "none" } else { part });
         parts.collect::<Vec<_>>().join("/")
     }
 
@@ -107,7 +111,12 @@ impl Keys {
     async fn make(node: &Node) -> Self {
         let expired = token(node, "expired", Scope::Admin, Some(1)).await;
         let rights = Rights::new(vec![Scope::Data], ["other"].into_iter()).unwrap();
-        let limited = node.access.add_token(&Caller::local(), "limited", rights, None).await.unwrap().1;
+        let limited = node
+            .access
+            .add_token(&Caller::local(), "limited", rights, None)
+            .await
+            .unwrap()
+            .1;
         let mut tokens = Vec::new();
         let mut sessions = Vec::new();
         for scope in Scope::ALL {
@@ -118,9 +127,15 @@ impl Keys {
             sessions.push((scope, cookie(node, &user(node, &name, scope).await)));
         }
         let left = user(node, "left", Scope::Admin).await;
-        let leaving = node.access.caller_of_session(left.secret.reveal(), None).unwrap();
+        let leaving = node
+            .access
+            .caller_of_session(left.secret.reveal(), None)
+            .unwrap();
         node.access.sign_out(&leaving).await.unwrap();
-        eventually("the token expires", async || node.access.caller_of(&expired, None).is_err().then_some(())).await;
+        eventually("the token expires", async || {
+            node.access.caller_of(&expired, None).is_err().then_some(())
+        })
+        .await;
         Self {
             expired: bearer(&expired),
             signed_out: cookie(node, &left),
@@ -134,7 +149,11 @@ impl Keys {
 }
 
 fn of(all: &[(Scope, String)], scope: Scope) -> String {
-    all.iter().find(|(known, _)| *known == scope).unwrap().1.clone()
+    all.iter()
+        .find(|(known, _)| *known == scope)
+        .unwrap()
+        .1
+        .clone()
 }
 
 fn same_origin() -> String {
@@ -157,16 +176,23 @@ impl House {
         if !headers.iter().any(|line| line.starts_with("connection:")) {
             head += "connection: close\r\n";
         }
-        headers.iter().for_each(|line| head += &format!("{line}\r\n"));
+        headers
+            .iter()
+            .for_each(|line| head += &format!("{line}\r\n"));
         head += &format!("content-length: {}\r\n\r\n{body}", body.len());
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut answer = Vec::new();
         let mut piece = [0; 4096];
         // An event stream has no end: of a success the head is enough.
-        let done = |answer: &[u8]| answer.starts_with(b"HTTP/1.1 2") && answer.windows(4).any(|end| end == b"\r\n\r\n");
+        let done = |answer: &[u8]| {
+            answer.starts_with(b"HTTP/1.1 2") && answer.windows(4).any(|end| end == b"\r\n\r\n")
+        };
         while !done(&answer) {
             let read = tokio::time::timeout(Duration::from_secs(30), stream.read(&mut piece)).await;
-            match read.unwrap_or_else(|_| panic!("{method} {path}: no answer")).unwrap() {
+            match read
+                .unwrap_or_else(|_| panic!("{method} {path}: no answer"))
+                .unwrap()
+            {
                 0 => break,
                 len => answer.extend_from_slice(&piece[..len]),
             }
@@ -174,32 +200,65 @@ impl House {
         let text = String::from_utf8_lossy(&answer).into_owned();
         let mut first = text.lines().next().unwrap_or_default().split(' ');
         let version = first.next().unwrap_or_default().to_owned();
-        let status =
-            first.next().and_then(|status| status.parse().ok()).unwrap_or_else(|| panic!("{method} {path}: {text}"));
-        Got { version, status, text: text.to_lowercase() }
+        let status = first
+            .next()
+            .and_then(|status| status.parse().ok())
+            .unwrap_or_else(|| panic!("{method} {path}: {text}"));
+        Got {
+            version,
+            status,
+            text: text.to_lowercase(),
+        }
     }
 
     /// The row that a raw path and method belong to, or whether the path is at least known.
     fn row_of(&self, method: &str, path: &str) -> Result<Row, bool> {
         let on_path: Vec<&Row> = self.rows.iter().filter(|row| row.matches(path)).collect();
-        let row = on_path.iter().find(|row| row.route.method == method).map(|row| **row);
+        let row = on_path
+            .iter()
+            .find(|row| row.route.method == method)
+            .map(|row| **row);
         row.ok_or(!on_path.is_empty())
     }
 
     fn check(&mut self, case: &'static str, row: Row, got: &Got, expected: u16) {
         *self.tried.entry(case).or_default() += 1;
         let named = format!("{} {} with {case}", row.route.method, row.route.path);
-        let to_sign_in = row.for_browsers && got.status == 303 && got.text.contains("\r\nlocation: /sign-in");
-        assert!(got.status == expected || (expected == 401 && to_sign_in), "{named}: {}, not {expected}", got.status);
-        assert!(got.text.contains("\r\nx-content-type-options: nosniff"), "{named}: {}", got.text);
-        assert!(got.status < 400 || got.text.contains("\r\ncache-control: no-store"), "{named}: {}", got.text);
+        let to_sign_in =
+            row.for_browsers && got.status == 303 && got.text.contains("\r\nlocation: /sign-in");
+        assert!(
+            got.status == expected || (expected == 401 && to_sign_in),
+            "{named}: {}, not {expected}",
+            got.status
+        );
+        assert!(
+            got.text.contains("\r\nx-content-type-options: nosniff"),
+            "{named}: {}",
+            got.text
+        );
+        assert!(
+            got.status < 400 || got.text.contains("\r\ncache-control: no-store"),
+            "{named}: {}",
+            got.text
+        );
         if expected == 401 && !row.for_browsers {
-            assert!(got.text.contains("\r\nwww-authenticate: bearer"), "{named}: {}", got.text);
+            assert!(
+                got.text.contains("\r\nwww-authenticate: bearer"),
+                "{named}: {}",
+                got.text
+            );
         }
     }
 
     /// What a stranger gets at a raw path: 404 or 405, the row's 401, or for what is open a refusal of the change.
-    async fn stranger(&mut self, case: &'static str, row: Row, method: &str, path: &str, headers: &[String]) {
+    async fn stranger(
+        &mut self,
+        case: &'static str,
+        row: Row,
+        method: &str,
+        path: &str,
+        headers: &[String],
+    ) {
         let expected = match self.row_of(method, path) {
             Err(true) => 405,
             Err(false) => 404,
@@ -217,46 +276,67 @@ impl House {
     async fn strangers(&mut self, row: Row) {
         let path = row.path();
         let method = row.route.method;
-        self.stranger("no credentials", row, method, &path, &[]).await;
+        self.stranger("no credentials", row, method, &path, &[])
+            .await;
         let unknown = bearer("rf_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA");
         let nobodies = [
             ("an unknown token", unknown.clone()),
             ("an expired token", self.keys.expired.clone()),
-            ("a password for a token", line("authorization", "Basic YW5uOnRhbGwgc2hpcHMgYXQgZGF3bg==")),
+            (
+                "a password for a token",
+                line("authorization", "Basic YW5uOnRhbGwgc2hpcHMgYXQgZGF3bg=="),
+            ),
             ("a signed-out session", self.keys.signed_out.clone()),
         ];
         for (case, header) in &nobodies {
-            self.stranger(case, row, method, &path, std::slice::from_ref(header)).await;
+            self.stranger(case, row, method, &path, std::slice::from_ref(header))
+                .await;
         }
         if !row.is_open() {
             // A bad token is not made good by a session beside it.
             let both = [unknown, self.keys.admin_session.clone(), same_origin()];
-            self.stranger("a bad token beside a session", row, method, &path, &both).await;
+            self.stranger("a bad token beside a session", row, method, &path, &both)
+                .await;
         }
         let h2c = [
             line("connection", "Upgrade, HTTP2-Settings, close"),
             line("upgrade", "h2c"),
             line("http2-settings", "AAMAAABkAAQAoAAAAAIAAAAA"),
         ];
-        self.stranger("an h2c upgrade", row, method, &path, &h2c).await;
+        self.stranger("an h2c upgrade", row, method, &path, &h2c)
+            .await;
     }
 
     /// Somebody, who may not do this.
     async fn others(&mut self, row: Row) {
         let path = row.path();
         let method = row.route.method;
-        for scope in Scope::ALL.into_iter().filter(|scope| !opens(row.route.need).contains(scope)) {
+        for scope in Scope::ALL
+            .into_iter()
+            .filter(|scope| !opens(row.route.need).contains(scope))
+        {
             if !scope.is_for_pages() {
-                let got = self.ask(method, &path, &[of(&self.keys.tokens, scope)], "").await;
+                let got = self
+                    .ask(method, &path, &[of(&self.keys.tokens, scope)], "")
+                    .await;
                 self.check("a token of another scope", row, &got, 403);
             }
-            let got = self.ask(method, &path, &[of(&self.keys.sessions, scope), same_origin()], "").await;
+            let got = self
+                .ask(
+                    method,
+                    &path,
+                    &[of(&self.keys.sessions, scope), same_origin()],
+                    "",
+                )
+                .await;
             self.check("another user's session", row, &got, 403);
         }
         // Nothing in the path is in its part of the data.
         let says = matches!(row.route.touches, Touches::Nothing | Touches::Each);
         if !row.is_open() && !says {
-            let got = self.ask(method, &path, std::slice::from_ref(&self.keys.limited), "").await;
+            let got = self
+                .ask(method, &path, std::slice::from_ref(&self.keys.limited), "")
+                .await;
             self.check("a token that is limited to other data", row, &got, 403);
         }
     }
@@ -269,17 +349,27 @@ impl House {
         let text = vec![line("content-type", "text/plain"), same_origin()];
         let forgeries = [
             ("a cookie from nowhere", vec![], ""),
-            ("a cookie from a foreign origin", origin("https://evil.example"), ""),
+            (
+                "a cookie from a foreign origin",
+                origin("https://evil.example"),
+                "",
+            ),
             ("a cookie from no origin at all", origin("null"), ""),
             ("a cookie over another scheme", origin(&other_scheme), ""),
             ("a cookie from another site", site("cross-site"), ""),
             ("a cookie from another port", site("same-site"), ""),
             ("a cookie with plain text", text, "name=x"),
-            ("a cookie with an untyped body", vec![same_origin()], "name=x"),
+            (
+                "a cookie with an untyped body",
+                vec![same_origin()],
+                "name=x",
+            ),
         ];
         for (case, more, body) in forgeries {
             let headers = [vec![self.keys.admin_session.clone()], more].concat();
-            let got = self.ask(row.route.method, &row.path(), &headers, body).await;
+            let got = self
+                .ask(row.route.method, &row.path(), &headers, body)
+                .await;
             self.check(case, row, &got, 403);
         }
     }
@@ -289,12 +379,20 @@ impl House {
         let path = row.path();
         let method = row.route.method;
         let admin = self.keys.admin_token.clone();
-        for header in ["x-http-method-override", "x-http-method", "x-method-override"] {
-            let got = self.ask("LINK", &path, &[admin.clone(), line(header, method)], "").await;
+        for header in [
+            "x-http-method-override",
+            "x-http-method",
+            "x-method-override",
+        ] {
+            let got = self
+                .ask("LINK", &path, &[admin.clone(), line(header, method)], "")
+                .await;
             self.check("a method override in a header", row, &got, 405);
         }
         let admin = std::slice::from_ref(&admin);
-        let got = self.ask("LINK", &format!("{path}?_method={method}"), admin, "").await;
+        let got = self
+            .ask("LINK", &format!("{path}?_method={method}"), admin, "")
+            .await;
         self.check("a method override in the query", row, &got, 405);
         for unknown in ["BREW", "TRACE", "OPTIONS", "get"] {
             let got = self.ask(unknown, &path, admin, "").await;
@@ -311,9 +409,15 @@ impl House {
         let crooked = [
             ("a trailing slash", format!("{path}/")),
             ("two slashes", format!("{root}/{rest}")),
-            ("an escaped slash", format!("{root}{}", rest.replacen('/', "%2f", 1))),
+            (
+                "an escaped slash",
+                format!("{root}{}", rest.replacen('/', "%2f", 1)),
+            ),
             ("an escaped slash in front", format!("{root}%2f{rest}")),
-            ("an escaped letter", format!("{root}%76{}", rest.get(1..).unwrap_or_default())),
+            (
+                "an escaped letter",
+                format!("{root}%76{}", rest.get(1..).unwrap_or_default()),
+            ),
             ("upper case", path.to_uppercase()),
             ("dots", format!("{root}x/..{path}")),
         ];
@@ -328,12 +432,34 @@ impl House {
 
     /// Whoever may gets in.
     async fn welcome(&mut self, row: Row) {
-        for scope in opens(row.route.need).into_iter().filter(|scope| !scope.is_for_pages()) {
-            let got = self.ask(row.route.method, &row.path(), &[of(&self.keys.tokens, scope)], "").await;
-            let named = format!("{} {} with {}: {}", row.route.method, row.path(), scope.name(), got.text);
-            assert!(!got.text.contains("no_such_path") && got.status != 405, "{named}");
+        for scope in opens(row.route.need)
+            .into_iter()
+            .filter(|scope| !scope.is_for_pages())
+        {
+            let got = self
+                .ask(
+                    row.route.method,
+                    &row.path(),
+                    &[of(&self.keys.tokens, scope)],
+                    "",
+                )
+                .await;
+            let named = format!(
+                "{} {} with {}: {}",
+                row.route.method,
+                row.path(),
+                scope.name(),
+                got.text
+            );
+            assert!(
+                !got.text.contains("no_such_path") && got.status != 405,
+                "{named}"
+            );
             // What is open to all is not opened by a token, but asks a change for its origin.
-            assert!((row.is_open() && row.is_change()) || ![401, 403].contains(&got.status), "{named}");
+            assert!(
+                (row.is_open() && row.is_change()) || ![401, 403].contains(&got.status),
+                "{named}"
+            );
             *self.tried.entry("enough").or_default() += 1;
         }
     }
@@ -348,27 +474,51 @@ fn bearer(token: &str) -> String {
 }
 
 fn cookie(node: &Node, session: &Session) -> String {
-    line("cookie", &format!("ringfort-{}={}", node.cluster.who.cluster, session.secret.reveal()))
+    line(
+        "cookie",
+        &format!(
+            "ringfort-{}={}",
+            node.cluster.who.cluster,
+            session.secret.reveal()
+        ),
+    )
 }
 
 async fn token(node: &Node, name: &str, scope: Scope, ttl_ms: Option<u64>) -> String {
-    let made = node.access.add_token(&Caller::local(), name, vec![scope].into(), ttl_ms).await.unwrap();
+    let made = node
+        .access
+        .add_token(&Caller::local(), name, vec![scope].into(), ttl_ms)
+        .await
+        .unwrap();
     made.1.reveal().clone()
 }
 
 async fn user(node: &Node, name: &str, scope: Scope) -> Session {
     let password = || Redacted::new("tall ships at dawn".to_owned());
-    node.access.put_user(&Caller::local(), name, password(), vec![scope]).await.unwrap();
+    node.access
+        .put_user(&Caller::local(), name, password(), vec![scope])
+        .await
+        .unwrap();
     node.access.sign_in(name, password(), None).await.unwrap()
 }
 
 /// Serves these faces in this process until the sender says stop.
-async fn serve(node: &Node, faces: Vec<RouteSet>) -> (SocketAddr, watch::Sender<bool>, JoinHandle<()>) {
-    let loopback = Listen { address: "127.0.0.1:0".parse().unwrap(), tls: false };
+async fn serve(
+    node: &Node,
+    faces: Vec<RouteSet>,
+) -> (SocketAddr, watch::Sender<bool>, JoinHandle<()>) {
+    let loopback = Listen {
+        address: "127.0.0.1:0".parse().unwrap(),
+        tls: false,
+    };
     let listeners = server::bind(&[loopback], None, None).await.unwrap();
     let address = listeners.addresses()[0].address;
     let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(listeners.serve(served::assemble(node.clone(), faces), Some(node.clone()), stopped));
+    let serving = tokio::spawn(listeners.serve(
+        served::assemble(node.clone(), faces),
+        Some(node.clone()),
+        stopped,
+    ));
     (address, stop, serving)
 }
 
@@ -380,12 +530,23 @@ async fn nothing_gets_through_any_route_that_must_not() {
     let faces = daemon::route_sets();
     let of_face = |face: &RouteSet| {
         let for_browsers = face.under != "/v1/";
-        face.rows.iter().map(move |route| Row { route, for_browsers }).collect::<Vec<_>>()
+        face.rows
+            .iter()
+            .map(move |route| Row {
+                route,
+                for_browsers,
+            })
+            .collect::<Vec<_>>()
     };
     let rows: Vec<Row> = faces.iter().flat_map(of_face).collect();
     let (address, stop, serving) = serve(&node, faces).await;
     let keys = Keys::make(&node).await;
-    let mut house = House { keys, address, rows: rows.clone(), tried: BTreeMap::new() };
+    let mut house = House {
+        keys,
+        address,
+        rows: rows.clone(),
+        tried: BTreeMap::new(),
+    };
     let before = node.control.state();
     for row in &rows {
         house.strangers(*row).await;
@@ -402,11 +563,17 @@ async fn nothing_gets_through_any_route_that_must_not() {
         house.welcome(*row).await;
     }
     let all: usize = house.tried.values().sum();
-    eprintln!("{} rows, {all} requests answered as the table says: {:?}", rows.len(), house.tried);
+    eprintln!(
+        "{} rows, {all} requests answered as the table says: {:?}",
+        rows.len(),
+        house.tried
+    );
     assert!(all > rows.len() * 20);
     stop.send(true).unwrap();
     serving.await.unwrap();
-    tokio::task::spawn_blocking(move || opened.node.close()).await.unwrap();
+    tokio::task::spawn_blocking(move || opened.node.close())
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -415,20 +582,39 @@ async fn what_is_not_in_the_table_is_not_served() {
     let rows = vec![Route::get("/listed", Need::Nothing, "Listed", "in")].leak();
     let dir = tempfile::tempdir().unwrap();
     let opened = node::open_in_process(dir.path()).await;
-    let layers =
-        |_: &Node, router: axum::Router<Node>| router.route("/listed", post("in")).route("/forgotten", get("in"));
-    let face = RouteSet { rows, layers, refuse: route::refuse_as_json, under: "/" };
+    let layers = |_: &Node, router: axum::Router<Node>| {
+        router
+            .route("/listed", post("in"))
+            .route("/forgotten", get("in"))
+    };
+    let face = RouteSet {
+        rows,
+        layers,
+        refuse: route::refuse_as_json,
+        under: "/",
+    };
     let (address, stop, serving) = serve(&opened.node, vec![face]).await;
     let keys = Keys::make(&opened.node).await;
     let admin = [keys.admin_token.clone()];
-    let house = House { keys, address, rows: vec![], tried: BTreeMap::new() };
+    let house = House {
+        keys,
+        address,
+        rows: vec![],
+        tried: BTreeMap::new(),
+    };
     assert_eq!(house.ask("GET", "/listed", &[], "").await.status, 200);
     for (method, path) in [("POST", "/listed"), ("GET", "/forgotten")] {
-        assert_eq!(house.ask(method, path, &admin, "").await.status, 405, "{method} {path}");
+        assert_eq!(
+            house.ask(method, path, &admin, "").await.status,
+            405,
+            "{method} {path}"
+        );
     }
     stop.send(true).unwrap();
     serving.await.unwrap();
-    tokio::task::spawn_blocking(move || opened.node.close()).await.unwrap();
+    tokio::task::spawn_blocking(move || opened.node.close())
+        .await
+        .unwrap();
 }
 
 /// What a button does, and the row by which a token does the same.
@@ -470,17 +656,49 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/data/{bucket}/key", "PUT", "/v1/kv/{bucket}/{*key}"),
     ("/data/{bucket}/keep", "PUT", "/v1/kv/{bucket}/{*key}"),
     ("/data/{bucket}/fields", "PATCH", "/v1/kv/{bucket}/{*key}"),
-    ("/data/{bucket}/indexes", "PUT", "/v1/buckets/{name}/indexes/{index}"),
-    ("/data/{bucket}/indexes/remove", "DELETE", "/v1/buckets/{name}/indexes/{index}"),
+    (
+        "/data/{bucket}/indexes",
+        "PUT",
+        "/v1/buckets/{name}/indexes/{index}",
+    ),
+    (
+        "/data/{bucket}/indexes/remove",
+        "DELETE",
+        "/v1/buckets/{name}/indexes/{index}",
+    ),
     ("/data/{bucket}/delete", "DELETE", "/v1/kv/{bucket}/{*key}"),
-    ("/data/{bucket}/delete-keys", "DELETE", "/v1/kv/{bucket}/{*key}"),
-    ("/data/{bucket}/restore", "POST", "/v1/register/{bucket}/{id}/restore"),
-    ("/data/{bucket}/free", "POST", "/v1/register/{bucket}/{id}/free"),
-    ("/data/{bucket}/discard", "DELETE", "/v1/register/{bucket}/{id}/refused/{kept}"),
+    (
+        "/data/{bucket}/delete-keys",
+        "DELETE",
+        "/v1/kv/{bucket}/{*key}",
+    ),
+    (
+        "/data/{bucket}/restore",
+        "POST",
+        "/v1/register/{bucket}/{id}/restore",
+    ),
+    (
+        "/data/{bucket}/free",
+        "POST",
+        "/v1/register/{bucket}/{id}/free",
+    ),
+    (
+        "/data/{bucket}/discard",
+        "DELETE",
+        "/v1/register/{bucket}/{id}/refused/{kept}",
+    ),
     ("/data/{bucket}/upload", "PUT", "/v1/files/{bucket}/{*key}"),
-    ("/data/{bucket}/delete-file", "DELETE", "/v1/files/{bucket}/{*key}"),
+    (
+        "/data/{bucket}/delete-file",
+        "DELETE",
+        "/v1/files/{bucket}/{*key}",
+    ),
     ("/data/{bucket}/put-job", "POST", "/v1/queue/{queue}"),
-    ("/data/{bucket}/jobs", "POST", "/v1/queue/{queue}/dead/retry"),
+    (
+        "/data/{bucket}/jobs",
+        "POST",
+        "/v1/queue/{queue}/dead/retry",
+    ),
     ("/application", "PUT", "/v1/app"),
     ("/application/plan", "POST", "/v1/app/plan"),
     ("/application/objects", "POST", "/v1/app/call"),
@@ -490,11 +708,23 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/settings/users/{name}/password", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/scopes", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/link", "POST", "/v1/sign-in-links"),
-    ("/settings/users/{name}/remove", "DELETE", "/v1/users/{name}"),
+    (
+        "/settings/users/{name}/remove",
+        "DELETE",
+        "/v1/users/{name}",
+    ),
     ("/settings/tokens", "POST", "/v1/tokens"),
     ("/settings/tokens/{id}/remove", "DELETE", "/v1/tokens/{id}"),
-    ("/settings/invites/{id}/remove", "DELETE", "/v1/invites/{id}"),
-    ("/settings/configuration/reload", "POST", "/v1/config/reload"),
+    (
+        "/settings/invites/{id}/remove",
+        "DELETE",
+        "/v1/invites/{id}",
+    ),
+    (
+        "/settings/configuration/reload",
+        "POST",
+        "/v1/config/reload",
+    ),
     ("/settings/backups/restore", "POST", "/v1/restore"),
     ("/settings/backups/promote", "POST", "/v1/promote"),
     ("/settings/updates", "POST", "/v1/update"),
@@ -511,7 +741,11 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/sources/{name}/{action}", "POST", "/v1/sources/{name}/run"),
     ("/support", "POST", "/v1/debug/bundle"),
     ("/support/check-ins", "POST", "/v1/hub/check-in"),
-    ("/support/check-ins/offer", "POST", "/v1/hub/offers/{kind}/check"),
+    (
+        "/support/check-ins/offer",
+        "POST",
+        "/v1/hub/offers/{kind}/check",
+    ),
     ("/support/decide", "POST", "/v1/hub/requests/{request}/send"),
     ("/support/send", "POST", "/v1/debug/bundles/{id}/send"),
 ];
@@ -519,8 +753,14 @@ const PAIRS: &[(&str, &str, &str)] = &[
 /// What is about one person's browser and nothing else, so that a token has no use for it: who sits in front of it, the
 /// password that whoever sits there knows, and how the page looks. The first user of all is made with the code that the
 /// owner reads; whoever has the control socket needs none and makes users by `PUT /v1/users/{name}`.
-const OF_A_BROWSER: &[&str] =
-    &["/sign-in", "/sign-in/link/{code}", "/sign-out", "/claim", "/settings/password", "/theme"];
+const OF_A_BROWSER: &[&str] = &[
+    "/sign-in",
+    "/sign-in/link/{code}",
+    "/sign-out",
+    "/claim",
+    "/settings/password",
+    "/theme",
+];
 
 #[test]
 fn whatever_a_button_changes_a_token_can_change_too() {
@@ -530,21 +770,41 @@ fn whatever_a_button_changes_a_token_can_change_too() {
     for button in &buttons {
         if OF_A_BROWSER.contains(&button.path) {
             // Nothing that somebody had to be let in for hides here.
-            std::assert_matches!(button.need, Need::Nothing | Need::SignedIn, "{} needs a pair", button.path);
+            std::assert_matches!(
+                button.need,
+                Need::Nothing | Need::SignedIn,
+                "{} needs a pair",
+                button.path
+            );
             continue;
         }
         let pair = PAIRS.iter().find(|(page, ..)| *page == button.path);
-        let (_, method, path) = pair.unwrap_or_else(|| panic!("no row of the API is named for {}", button.path));
-        let row = api.iter().find(|row| row.method == *method && row.path == *path);
+        let (_, method, path) =
+            pair.unwrap_or_else(|| panic!("no row of the API is named for {}", button.path));
+        let row = api
+            .iter()
+            .find(|row| row.method == *method && row.path == *path);
         let row = row.unwrap_or_else(|| panic!("{}: there is no {method} {path}", button.path));
         for scope in opens(button.need) {
-            assert!(opens(row.need).contains(&scope), "{} opens {}, not {method} {path}", scope.name(), button.path);
+            assert!(
+                opens(row.need).contains(&scope),
+                "{} opens {}, not {method} {path}",
+                scope.name(),
+                button.path
+            );
         }
     }
     // Neither list keeps what is gone.
     let named = PAIRS.iter().map(|(page, ..)| page).chain(OF_A_BROWSER);
     for named in named {
-        assert!(buttons.iter().any(|button| button.path == *named), "{named} is no button");
+        assert!(
+            buttons.iter().any(|button| button.path == *named),
+            "{named} is no button"
+        );
     }
-    assert_eq!(buttons.len(), PAIRS.len() + OF_A_BROWSER.len(), "a button is named twice");
+    assert_eq!(
+        buttons.len(),
+        PAIRS.len() + OF_A_BROWSER.len(),
+        "a button is named twice"
+    );
 }

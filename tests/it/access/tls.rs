@@ -23,22 +23,34 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::support::{
-    self, Ask, BINARY, Ended, Node, assert_speed, call, client, command, ended, eventually, process, ringfort_in,
-    timing,
+    self, Ask, BINARY, Ended, Node, assert_speed, call, client, command, ended, eventually,
+    process, ringfort_in, timing,
 };
 
 /// A network of its own with one address more, and then the program behind it.
-const IN_A_NETWORK: [&str; 5] =
-    ["unshare", "-n", "sh", "-c", "ip link set lo up && ip address add 10.9.8.7/32 dev lo && exec \"$0\" \"$@\""];
+const IN_A_NETWORK: [&str; 5] = [
+    "unshare",
+    "-n",
+    "sh",
+    "-c",
+    "ip link set lo up && ip address add 10.9.8.7/32 dev lo && exec \"$0\" \"$@\"",
+];
 const URL: &str = "https://10.9.8.7:7480";
 
 /// A program in the network of that node.
 fn beside(node: &Node, dir: &Path, program: &str, words: &[&str]) -> Ended {
     let mut nsenter = Command::new("nsenter");
-    for name in std::env::vars().map(|(name, _)| name).filter(|name| name.starts_with("RINGFORT_")) {
+    for name in std::env::vars()
+        .map(|(name, _)| name)
+        .filter(|name| name.starts_with("RINGFORT_"))
+    {
         nsenter.env_remove(name);
     }
-    nsenter.args(["-n", "-t", &node.pid().to_string(), program]).args(words).current_dir(dir).stdin(Stdio::null());
+    nsenter
+        .args(["-n", "-t", &node.pid().to_string(), program])
+        .args(words)
+        .current_dir(dir)
+        .stdin(Stdio::null());
     ended(nsenter)
 }
 
@@ -48,20 +60,35 @@ fn good(ended: Ended) -> Ended {
 }
 
 fn fails(ended: &Ended, code: i32, says: &str) {
-    assert!(ended.code == code && ended.err.contains(says), "{code}, {says}: {ended:?}");
+    assert!(
+        ended.code == code && ended.err.contains(says),
+        "{code}, {says}: {ended:?}"
+    );
 }
 
 /// What the owner's commands print for people elsewhere leads to the node, and a machine that it invites is reached in the
 /// same way.
 fn prints_addresses_that_can_be_opened(owner: impl Fn(&[&str]) -> Ended) {
-    assert!(owner(&["claim-code"]).err.contains(&format!("open {URL}/ ")));
+    assert!(
+        owner(&["claim-code"])
+            .err
+            .contains(&format!("open {URL}/ "))
+    );
     owner(&["user", "add", "ann", "--no-password"]);
-    assert!(owner(&["user", "link", "ann"]).out.starts_with(&format!("{URL}/sign-in/link/")));
+    assert!(
+        owner(&["user", "link", "ann"])
+            .out
+            .starts_with(&format!("{URL}/sign-in/link/"))
+    );
     let invite = owner(&["invite"]);
-    assert!(invite.out.starts_with("./ringfort install --join ") && invite.err.contains("TCP 7480"), "{invite:?}");
+    assert!(
+        invite.out.starts_with("./ringfort install --join ") && invite.err.contains("TCP 7480"),
+        "{invite:?}"
+    );
     let members = owner(&["members"]);
     assert!(
-        !members.err.contains("cannot reach") && !owner(&["status"]).out.contains("this machine only"),
+        !members.err.contains("cannot reach")
+            && !owner(&["status"]).out.contains("this machine only"),
         "{members:?}"
     );
 }
@@ -72,11 +99,16 @@ struct Authority(CertifiedIssuer<'static, KeyPair>);
 impl Authority {
     fn new(name: &str) -> Self {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
         params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         Self(
-            CertifiedIssuer::self_signed(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
-                .unwrap(),
+            CertifiedIssuer::self_signed(
+                params,
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            )
+            .unwrap(),
         )
     }
 
@@ -88,13 +120,18 @@ impl Authority {
     fn issue(&self) -> (String, String) {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
-        (params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem())
+        (
+            params.signed_by(&key, &self.0).unwrap().pem(),
+            key.serialize_pem(),
+        )
     }
 }
 
 fn roots(pem: &str) -> RootCertStore {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()).unwrap();
+    roots
+        .add(CertificateDer::from_pem_slice(pem.as_bytes()).unwrap())
+        .unwrap();
     roots
 }
 
@@ -112,13 +149,19 @@ async fn shake(
         .with_no_client_auth();
     config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
     let stream = TcpStream::connect(url.strip_prefix("https://").unwrap()).await?;
-    TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("127.0.0.1").unwrap(), stream).await
+    TlsConnector::from(Arc::new(config))
+        .connect(ServerName::try_from("127.0.0.1").unwrap(), stream)
+        .await
 }
 
 /// The certificate that is shown there.
 async fn shown(url: &str, authority: &str) -> CertificateDer<'static> {
-    let stream = shake(url, roots(authority), &TLS13, &["http/1.1"]).await.unwrap();
-    stream.get_ref().1.peer_certificates().unwrap()[0].clone().into_owned()
+    let stream = shake(url, roots(authority), &TLS13, &["http/1.1"])
+        .await
+        .unwrap();
+    stream.get_ref().1.peer_certificates().unwrap()[0]
+        .clone()
+        .into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,7 +173,11 @@ async fn who_shows_the_right_authority_beside_a_certificate_of_another_is_refuse
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
     let fingerprint = ringfort::runtime::certificate::fingerprint(&der(&right.pem()));
     for (pair, code, says) in [
-        (&other.issue(), 77, "does not come from the authority with that fingerprint"),
+        (
+            &other.issue(),
+            77,
+            "does not come from the authority with that fingerprint",
+        ),
         // The same server with a certificate of its authority's is trusted, and then has no /v1/ca.
         (&good_pair, 69, "broke the connection"),
     ] {
@@ -145,12 +192,27 @@ async fn who_shows_the_right_authority_beside_a_certificate_of_another_is_refuse
         let url = format!("https://{}", listener.local_addr().unwrap());
         let shaken = tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
-            tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(stream).await.is_ok()
+            tokio_rustls::TlsAcceptor::from(Arc::new(config))
+                .accept(stream)
+                .await
+                .is_ok()
         });
         let here = dir.path().to_owned();
         let words = [url, fingerprint.clone()];
         let refused = tokio::task::spawn_blocking(move || {
-            ringfort_in(&here, &["ca", "fetch", "--url", &words[0], "--fingerprint", &words[1], "-o", "ca.pem"])
+            ringfort_in(
+                &here,
+                &[
+                    "ca",
+                    "fetch",
+                    "--url",
+                    &words[0],
+                    "--fingerprint",
+                    &words[1],
+                    "-o",
+                    "ca.pem",
+                ],
+            )
         });
         fails(&refused.await.unwrap(), code, says);
         assert_eq!(shaken.await.unwrap(), code == 69);
@@ -163,7 +225,9 @@ struct Kept(http1::SendRequest<Empty<Bytes>>);
 
 impl Kept {
     async fn open(url: &str, authority: &str) -> Self {
-        let stream = shake(url, roots(authority), &TLS13, &["http/1.1"]).await.unwrap();
+        let stream = shake(url, roots(authority), &TLS13, &["http/1.1"])
+            .await
+            .unwrap();
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
         tokio::spawn(connection);
         Self(sender)
@@ -171,12 +235,22 @@ impl Kept {
 
     async fn answers(&mut self) -> bool {
         // Here the certificate says who we are, not the host's name.
-        let request = Request::get("/healthz").header("host", "proxy.example").body(Empty::new()).unwrap();
+        let request = Request::get("/healthz")
+            .header("host", "proxy.example")
+            .body(Empty::new())
+            .unwrap();
         if self.0.ready().await.is_err() {
             return false;
         }
-        let Ok(answer) = self.0.send_request(request).await else { return false };
-        answer.status() == 200 && answer.into_body().collect().await.is_ok_and(|body| body.to_bytes() == "ok\n")
+        let Ok(answer) = self.0.send_request(request).await else {
+            return false;
+        };
+        answer.status() == 200
+            && answer
+                .into_body()
+                .collect()
+                .await
+                .is_ok_and(|body| body.to_bytes() == "ok\n")
     }
 }
 
@@ -187,18 +261,38 @@ async fn the_cheaper_aes_is_chosen_unless_a_client_prefers_chacha_or_lacks_it() 
         TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
     };
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start_saying(&dir.path().join("data"), &[], &["--listen", "https://127.0.0.1:0"]).await;
+    let node = Node::start_saying(
+        &dir.path().join("data"),
+        &[],
+        &["--listen", "https://127.0.0.1:0"],
+    )
+    .await;
     let url = node.url().await;
     let ca = std::fs::read_to_string(node.data.join("identity/ca.pem")).unwrap();
-    for (cipher_suites, chosen) in
-        [(vec![AES_256, CHACHA, AES_128], AES_128), (vec![CHACHA, AES_128], CHACHA), (vec![AES_256], AES_256)]
-    {
-        let provider =
-            rustls::crypto::CryptoProvider { cipher_suites, ..Arc::unwrap_or_clone(ringfort_net::tls::provider()) };
-        let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&[&TLS13]).unwrap();
-        let connector = TlsConnector::from(Arc::new(config.with_root_certificates(roots(&ca)).with_no_client_auth()));
-        let stream = TcpStream::connect(url.strip_prefix("https://").unwrap()).await.unwrap();
-        let stream = connector.connect(ServerName::try_from("127.0.0.1").unwrap(), stream).await.unwrap();
+    for (cipher_suites, chosen) in [
+        (vec![AES_256, CHACHA, AES_128], AES_128),
+        (vec![CHACHA, AES_128], CHACHA),
+        (vec![AES_256], AES_256),
+    ] {
+        let provider = rustls::crypto::CryptoProvider {
+            cipher_suites,
+            ..Arc::unwrap_or_clone(ringfort_net::tls::provider())
+        };
+        let config = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_protocol_versions(&[&TLS13])
+            .unwrap();
+        let connector = TlsConnector::from(Arc::new(
+            config
+                .with_root_certificates(roots(&ca))
+                .with_no_client_auth(),
+        ));
+        let stream = TcpStream::connect(url.strip_prefix("https://").unwrap())
+            .await
+            .unwrap();
+        let stream = connector
+            .connect(ServerName::try_from("127.0.0.1").unwrap(), stream)
+            .await
+            .unwrap();
         assert_eq!(stream.get_ref().1.negotiated_cipher_suite(), Some(chosen));
     }
 }
@@ -206,19 +300,34 @@ async fn the_cheaper_aes_is_chosen_unless_a_client_prefers_chacha_or_lacks_it() 
 #[tokio::test]
 async fn both_versions_and_both_protocols_are_spoken_and_nothing_older() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start_saying(&dir.path().join("data"), &[], &["--listen", "https://127.0.0.1:0"]).await;
+    let node = Node::start_saying(
+        &dir.path().join("data"),
+        &[],
+        &["--listen", "https://127.0.0.1:0"],
+    )
+    .await;
     let url = node.url().await;
     let ca = std::fs::read_to_string(node.data.join("identity/ca.pem")).unwrap();
-    for (version, says) in [(&TLS12, ProtocolVersion::TLSv1_2), (&TLS13, ProtocolVersion::TLSv1_3)] {
+    for (version, says) in [
+        (&TLS12, ProtocolVersion::TLSv1_2),
+        (&TLS13, ProtocolVersion::TLSv1_3),
+    ] {
         for alpn in [&["h2", "http/1.1"][..], &["http/1.1"], &[]] {
             let stream = shake(&url, roots(&ca), version, alpn).await.unwrap();
             let connection = stream.get_ref().1;
             assert_eq!(connection.protocol_version(), Some(says));
-            assert_eq!(connection.alpn_protocol(), alpn.first().map(|name| name.as_bytes()));
+            assert_eq!(
+                connection.alpn_protocol(),
+                alpn.first().map(|name| name.as_bytes())
+            );
         }
         assert!(shake(&url, roots(&ca), version, &["spdy/1"]).await.is_err());
     }
-    assert!(shake(&url, roots(&Authority::new("Other").pem()), &TLS13, &[]).await.is_err());
+    assert!(
+        shake(&url, roots(&Authority::new("Other").pem()), &TLS13, &[])
+            .await
+            .is_err()
+    );
     // A later start shows the same certificate: who has accepted it in a browser is not asked again.
     let before = shown(&url, &ca).await;
     let data = node.data.clone();
@@ -231,8 +340,12 @@ async fn both_versions_and_both_protocols_are_spoken_and_nothing_older() {
 
 /// Stops the node, and asserts that it does not wait for an unfinished handshake to time out.
 async fn stop_during_a_handshake(node: &mut Node, url: &str) {
-    let mut silent = TcpStream::connect(url.strip_prefix("https://").unwrap()).await.unwrap();
-    let mut in_flight = tokio::net::UnixStream::connect(node.data.join("ctl.sock")).await.unwrap();
+    let mut silent = TcpStream::connect(url.strip_prefix("https://").unwrap())
+        .await
+        .unwrap();
+    let mut in_flight = tokio::net::UnixStream::connect(node.data.join("ctl.sock"))
+        .await
+        .unwrap();
     let head = "PUT /v1/buckets/b HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n";
     in_flight.write_all(head.as_bytes()).await.unwrap();
     let mut status = [0; 12];
@@ -250,13 +363,21 @@ async fn stop_during_a_handshake(node: &mut Node, url: &str) {
     drop(in_flight);
     assert!(node.wait().success());
     node.assert_drained();
-    assert_speed(began.elapsed().as_secs() < 8, format!("the stop took {:?}", began.elapsed()));
+    assert_speed(
+        began.elapsed().as_secs() < 8,
+        format!("the stop took {:?}", began.elapsed()),
+    );
 }
 
 #[tokio::test]
 async fn who_does_not_shake_hands_is_closed_in_time_and_holds_up_nobody() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start_saying(&dir.path().join("data"), &[], &["--listen", "https://127.0.0.1:0"]).await;
+    let node = Node::start_saying(
+        &dir.path().join("data"),
+        &[],
+        &["--listen", "https://127.0.0.1:0"],
+    )
+    .await;
     let url = node.url().await;
     let ca = std::fs::read_to_string(node.data.join("identity/ca.pem")).unwrap();
     let address = url.strip_prefix("https://").unwrap();
@@ -268,25 +389,41 @@ async fn who_does_not_shake_hands_is_closed_in_time_and_holds_up_nobody() {
     }
     let started = std::time::Instant::now();
     assert!(Kept::open(&url, &ca).await.answers().await);
-    assert_speed(started.elapsed().as_secs() < 5, format!("{:?}", started.elapsed()));
+    assert_speed(
+        started.elapsed().as_secs() < 5,
+        format!("{:?}", started.elapsed()),
+    );
     let oldest = silent[0].try_read(&mut [0]).map_err(|error| error.kind());
-    assert_eq!(oldest, Err(std::io::ErrorKind::WouldBlock), "the request waited for a handshake to time out");
+    assert_eq!(
+        oldest,
+        Err(std::io::ErrorKind::WouldBlock),
+        "the request waited for a handshake to time out"
+    );
 
     // What is no TLS at all is told so, or closed, at once.
-    for (sent, told) in
-        [(&b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"[..], true), (b"\x16\x03\x01\xff\xff garbage", false), (b"\0\0", true)]
-    {
+    for (sent, told) in [
+        (&b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"[..], true),
+        (b"\x16\x03\x01\xff\xff garbage", false),
+        (b"\0\0", true),
+    ] {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(sent).await.unwrap();
         stream.shutdown().await.unwrap();
         let mut answer = Vec::new();
         let _closed = stream.read_to_end(&mut answer).await;
-        assert_eq!(String::from_utf8_lossy(&answer).contains("speaks HTTPS"), told, "{answer:?}");
+        assert_eq!(
+            String::from_utf8_lossy(&answer).contains("speaks HTTPS"),
+            told,
+            "{answer:?}"
+        );
     }
     for mut stream in silent {
         let mut rest = Vec::new();
         let closed = tokio::time::timeout(support::TIMEOUT, stream.read_to_end(&mut rest)).await;
-        assert!(closed.is_ok(), "a connection without a handshake stays open");
+        assert!(
+            closed.is_ok(),
+            "a connection without a handshake stays open"
+        );
     }
 }
 
@@ -305,10 +442,20 @@ impl Customer {
         std::fs::write(dir.path().join("r.toml"), Self::config(dir.path(), "")).unwrap();
         write_pair(dir.path(), &authority.issue());
         let config = dir.path().join("r.toml");
-        let words = ["--listen", "https://127.0.0.1:0", "--config", config.to_str().unwrap()];
+        let words = [
+            "--listen",
+            "https://127.0.0.1:0",
+            "--config",
+            config.to_str().unwrap(),
+        ];
         let node = Node::start_saying(&dir.path().join("data"), &[], &words).await;
         let url = node.url().await;
-        Self { node, authority, dir, url }
+        Self {
+            node,
+            authority,
+            dir,
+            url,
+        }
     }
 
     fn config(dir: &Path, more: &str) -> String {
@@ -382,7 +529,10 @@ async fn a_new_certificate_is_shown_at_once_and_no_request_fails() {
     write_pair(customer.dir.path(), &next);
     let supervisor = rustix::process::Pid::from_raw(customer.node.pid()).unwrap();
     rustix::process::kill_process(supervisor, rustix::process::Signal::HUP).unwrap();
-    timing::until("the new certificate is shown", async || customer.shown().await == der(&next)).await;
+    timing::until("the new certificate is shown", async || {
+        customer.shown().await == der(&next)
+    })
+    .await;
     assert!(kept.answers().await);
     let worker = customer.node.status().await["worker_pid"].as_i64().unwrap();
     stop.store(true, Ordering::Relaxed);
@@ -395,7 +545,10 @@ async fn a_new_certificate_is_shown_at_once_and_no_request_fails() {
 
     // Nothing new is nothing changed.
     let told = good(customer.reload());
-    assert!(told.err.contains("no value changed") && !told.err.contains("certificate"), "{told:?}");
+    assert!(
+        told.err.contains("no value changed") && !told.err.contains("certificate"),
+        "{told:?}"
+    );
 }
 
 #[tokio::test]
@@ -405,22 +558,60 @@ async fn a_reload_changes_what_can_change_and_says_what_needs_a_restart() {
     let more = "disk_reserve = \"300MiB\"\nlog = \"ringfort=trace\"\nname = \"other\"\nnames = \"a.example\"\n";
     std::fs::write(&path, Customer::config(customer.dir.path(), more)).unwrap();
     let told = good(customer.reload());
-    assert!(told.err.contains("changed: names, disk_reserve, log"), "{told:?}");
+    assert!(
+        told.err.contains("changed: names, disk_reserve, log"),
+        "{told:?}"
+    );
     assert!(told.err.contains("needs a restart: name"), "{told:?}");
-    assert_eq!(customer.node.status().await["disk"]["reserve"], 300 * 1024 * 1024);
+    assert_eq!(
+        customer.node.status().await["disk"]["reserve"],
+        300 * 1024 * 1024
+    );
     timing::until("the log says more", async || {
-        Kept::open(&customer.url, &customer.authority.pem()).await.answers().await;
-        customer.node.log().contains(" TRACE ringfort::runtime::worker")
+        Kept::open(&customer.url, &customer.authority.pem())
+            .await
+            .answers()
+            .await;
+        customer
+            .node
+            .log()
+            .contains(" TRACE ringfort::runtime::worker")
     })
     .await;
-    let view = customer.node.owner().ask(hyper::Method::GET, "/v1/config").await.map_err(|f| f.message).unwrap();
-    let row = |key: &str| view["config"].as_array().unwrap().iter().find(|row| row["key"] == key).unwrap().clone();
+    let view = customer
+        .node
+        .owner()
+        .ask(hyper::Method::GET, "/v1/config")
+        .await
+        .map_err(|f| f.message)
+        .unwrap();
+    let row = |key: &str| {
+        view["config"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|row| row["key"] == key)
+            .unwrap()
+            .clone()
+    };
     assert_eq!(row("disk_reserve")["value"], "300MiB");
-    assert_eq!(row("disk_reserve")["source"], format!("{}:3", path.display()));
-    assert_eq!((&row("name")["value"], &row("name")["pending"]), (&json!(""), &json!("other")));
-    assert_eq!((&row("listen")["source"], &row("listen")["live"]), (&json!("--listen"), &json!(false)));
     assert_eq!(
-        (&view["certificate"]["origin"], &view["certificate"]["names"]),
+        row("disk_reserve")["source"],
+        format!("{}:3", path.display())
+    );
+    assert_eq!(
+        (&row("name")["value"], &row("name")["pending"]),
+        (&json!(""), &json!("other"))
+    );
+    assert_eq!(
+        (&row("listen")["source"], &row("listen")["live"]),
+        (&json!("--listen"), &json!(false))
+    );
+    assert_eq!(
+        (
+            &view["certificate"]["origin"],
+            &view["certificate"]["names"]
+        ),
         (&json!("file"), &json!(["127.0.0.1"]))
     );
 
@@ -429,10 +620,27 @@ async fn a_reload_changes_what_can_change_and_says_what_needs_a_restart() {
     good(customer.reload());
     let ca = std::fs::read_to_string(customer.node.data.join("identity/ca.pem")).unwrap();
     assert!(Kept::open(&customer.url, &ca).await.answers().await);
-    let view = customer.node.owner().ask(hyper::Method::GET, "/v1/config").await.map_err(|f| f.message).unwrap();
+    let view = customer
+        .node
+        .owner()
+        .ask(hyper::Method::GET, "/v1/config")
+        .await
+        .map_err(|f| f.message)
+        .unwrap();
     assert_eq!(view["certificate"]["origin"], "own");
-    assert!(view["certificate"]["names"].as_array().unwrap().contains(&json!("a.example")), "{view}");
-    assert!(view["authority"]["fingerprint"].as_str().unwrap().starts_with("sha256:"));
+    assert!(
+        view["certificate"]["names"]
+            .as_array()
+            .unwrap()
+            .contains(&json!("a.example")),
+        "{view}"
+    );
+    assert!(
+        view["authority"]["fingerprint"]
+            .as_str()
+            .unwrap()
+            .starts_with("sha256:")
+    );
 }
 
 #[tokio::test]
@@ -442,35 +650,68 @@ async fn a_bad_configuration_or_certificate_is_refused_and_what_ran_runs_on() {
     let before = customer.shown().await;
     let still = async || {
         assert_eq!(customer.shown().await, before);
-        assert!(Kept::open(&customer.url, &customer.authority.pem()).await.answers().await);
+        assert!(
+            Kept::open(&customer.url, &customer.authority.pem())
+                .await
+                .answers()
+                .await
+        );
     };
-    std::fs::write(here.join("r.toml"), Customer::config(here, "disk_reserv = \"1GiB\"\n")).unwrap();
+    std::fs::write(
+        here.join("r.toml"),
+        Customer::config(here, "disk_reserv = \"1GiB\"\n"),
+    )
+    .unwrap();
     let refused = customer.reload();
-    fails(&refused, 65, "r.toml:3:1: `disk_reserv` is not a key; did you mean `disk_reserve`?");
-    assert!(refused.err.contains("the old one stays in use"), "{refused:?}");
+    fails(
+        &refused,
+        65,
+        "r.toml:3:1: `disk_reserv` is not a key; did you mean `disk_reserve`?",
+    );
+    assert!(
+        refused.err.contains("the old one stays in use"),
+        "{refused:?}"
+    );
     still().await;
     // By a signal it is said in the log.
     let supervisor = rustix::process::Pid::from_raw(customer.node.pid()).unwrap();
     rustix::process::kill_process(supervisor, rustix::process::Signal::HUP).unwrap();
-    timing::until("the log says why", async || customer.node.log().matches("r.toml:3:1").count() == 2).await;
+    timing::until("the log says why", async || {
+        customer.node.log().matches("r.toml:3:1").count() == 2
+    })
+    .await;
     std::fs::write(here.join("r.toml"), Customer::config(here, "")).unwrap();
     // Swapped for those of another pair, one by one.
     let (certificate, key) = customer.authority.issue();
     std::fs::write(here.join("cert.pem"), certificate).unwrap();
-    fails(&customer.reload(), 65, "key.pem is not the key of that certificate");
+    fails(
+        &customer.reload(),
+        65,
+        "key.pem is not the key of that certificate",
+    );
     still().await;
     std::fs::write(here.join("cert.pem"), "no certificate").unwrap();
-    fails(&customer.reload(), 65, "cert.pem holds no certificate in PEM form");
+    fails(
+        &customer.reload(),
+        65,
+        "cert.pem holds no certificate in PEM form",
+    );
     std::fs::remove_file(here.join("cert.pem")).unwrap();
     fails(&customer.reload(), 65, "cert.pem");
     still().await;
-    assert_eq!(ringfort_in(here, &["config", "check", "--config", "r.toml"]).code, 78);
+    assert_eq!(
+        ringfort_in(here, &["config", "check", "--config", "r.toml"]).code,
+        78
+    );
     // With its key it is taken.
     let next = customer.authority.issue();
     write_pair(here, &next);
     good(customer.reload());
     assert_eq!(customer.shown().await, der(&next));
-    assert_eq!(ringfort_in(here, &["config", "check", "--config", "r.toml"]).code, 0);
+    assert_eq!(
+        ringfort_in(here, &["config", "check", "--config", "r.toml"]).code,
+        0
+    );
     drop(key);
 }
 
@@ -479,22 +720,44 @@ async fn a_certificate_that_cannot_be_read_for_a_while_is_an_alarm_for_that_whil
     use std::os::unix::fs::PermissionsExt as _;
 
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start_saying(&dir.path().join("data"), &[], &["--listen", "https://127.0.0.1:0"]).await;
+    let node = Node::start_saying(
+        &dir.path().join("data"),
+        &[],
+        &["--listen", "https://127.0.0.1:0"],
+    )
+    .await;
     let alarm = async || {
-        let status = node.owner().ask(hyper::Method::GET, "/v1/status").await.ok()?;
-        Some(status["alarms"].as_array()?.iter().find(|alarm| alarm["code"] == "config_refused").cloned())
+        let status = node
+            .owner()
+            .ask(hyper::Method::GET, "/v1/status")
+            .await
+            .ok()?;
+        Some(
+            status["alarms"]
+                .as_array()?
+                .iter()
+                .find(|alarm| alarm["code"] == "config_refused")
+                .cloned(),
+        )
     };
     assert_eq!(alarm().await, Some(None));
     let pem = node.data.join("identity/server.pem");
-    let mode = |mode| std::fs::set_permissions(&pem, std::fs::Permissions::from_mode(mode)).unwrap();
+    let mode =
+        |mode| std::fs::set_permissions(&pem, std::fs::Permissions::from_mode(mode)).unwrap();
     // Others could read the key: it is not used.
     mode(0o644);
     let told = eventually("it is told", async || alarm().await?).await;
     let cause = told["cause"].as_str().unwrap();
-    assert!(cause.contains("the server certificate is not renewed") && cause.contains("server.pem"), "{told:#}");
+    assert!(
+        cause.contains("the server certificate is not renewed") && cause.contains("server.pem"),
+        "{told:#}"
+    );
     mode(0o600);
-    eventually("it is over, though nothing else is shown than before", async || alarm().await?.is_none().then_some(()))
-        .await;
+    eventually(
+        "it is over, though nothing else is shown than before",
+        async || alarm().await?.is_none().then_some(()),
+    )
+    .await;
 }
 
 mod root {
@@ -502,20 +765,49 @@ mod root {
 
     fn curl_puts_and_gets(here: &Path, curl: impl Fn(&[&str]) -> Ended) {
         let get = format!("{URL}/v1/kv/b/by-curl");
-        let token = format!("Authorization: Bearer {}", std::fs::read_to_string(here.join("token")).unwrap());
-        let put = ["--cacert", "ca.pem", "-H", &token, "-X", "PUT", "-d", "by curl", &get];
+        let token = format!(
+            "Authorization: Bearer {}",
+            std::fs::read_to_string(here.join("token")).unwrap()
+        );
+        let put = [
+            "--cacert", "ca.pem", "-H", &token, "-X", "PUT", "-d", "by curl", &get,
+        ];
         assert!(good(curl(&put)).out.contains("\"synced\":true"));
         let secure = good(curl(&["--cacert", "ca.pem", "-H", &token, "-i", &get]));
         assert!(
-            secure.out.contains("by curl") && secure.out.contains("strict-transport-security: max-age="),
+            secure.out.contains("by curl")
+                && secure.out.contains("strict-transport-security: max-age="),
             "{secure:?}"
         );
         let version = "%{http_version}";
-        assert_eq!(good(curl(&["--cacert", "ca.pem", "-H", &token, "-o", "/dev/null", "-w", version, &get])).out, "2");
-        assert_eq!(curl(&["--cacert", "other.pem", "-H", &token, &get]).code, 60);
-        assert_eq!(curl(&["--cacert", "ca.pem", "--tls-max", "1.1", &get]).code, 35);
+        assert_eq!(
+            good(curl(&[
+                "--cacert",
+                "ca.pem",
+                "-H",
+                &token,
+                "-o",
+                "/dev/null",
+                "-w",
+                version,
+                &get
+            ]))
+            .out,
+            "2"
+        );
+        assert_eq!(
+            curl(&["--cacert", "other.pem", "-H", &token, &get]).code,
+            60
+        );
+        assert_eq!(
+            curl(&["--cacert", "ca.pem", "--tls-max", "1.1", &get]).code,
+            35
+        );
         let plain = good(curl(&["-i", "http://10.9.8.7:7480/healthz"]));
-        assert!(plain.out.starts_with("HTTP/1.1 400") && plain.out.contains("speaks HTTPS"), "{plain:?}");
+        assert!(
+            plain.out.starts_with("HTTP/1.1 400") && plain.out.contains("speaks HTTPS"),
+            "{plain:?}"
+        );
     }
 
     /// Needs root: it makes network and mount namespaces.
@@ -523,7 +815,12 @@ mod root {
     async fn a_stranger_pins_the_authority_by_its_fingerprint_and_then_puts_and_gets() {
         let dir = tempfile::tempdir().unwrap();
         let here = dir.path();
-        let everywhere = ["--listen", "https://0.0.0.0:7480", "--peer-listen", "0.0.0.0:7400"];
+        let everywhere = [
+            "--listen",
+            "https://0.0.0.0:7480",
+            "--peer-listen",
+            "0.0.0.0:7400",
+        ];
         let node = Node::start_saying(&here.join("data"), &IN_A_NETWORK, &everywhere).await;
         assert_eq!(node.url().await, URL, "an address that can be opened");
         std::fs::write(here.join("token"), node.token("t", &["data"]).await).unwrap();
@@ -546,48 +843,153 @@ mod root {
         prints_addresses_that_can_be_opened(owner);
 
         // Without it, or with another one, nobody is trusted, and nothing is written.
-        fails(&cli(&["kv", "ls", "b", "--url", URL, "--token-file", "token"]), 64, "ringfort ca fetch");
+        fails(
+            &cli(&["kv", "ls", "b", "--url", URL, "--token-file", "token"]),
+            64,
+            "ringfort ca fetch",
+        );
         let last = if fingerprint.ends_with('0') { '1' } else { '0' };
         let wrong = format!("{}{last}", &fingerprint[..fingerprint.len() - 1]);
-        let refused = cli(&["ca", "fetch", "--url", URL, "--fingerprint", &wrong, "-o", "ca.pem"]);
-        fails(&refused, 77, "does not come from the authority with that fingerprint");
+        let refused = cli(&[
+            "ca",
+            "fetch",
+            "--url",
+            URL,
+            "--fingerprint",
+            &wrong,
+            "-o",
+            "ca.pem",
+        ]);
+        fails(
+            &refused,
+            77,
+            "does not come from the authority with that fingerprint",
+        );
         assert!(!here.join("ca.pem").exists());
-        fails(&cli(&["ca", "--url", URL, "fetch", "--fingerprint", "12"]), 64, "is not a fingerprint");
-        fails(&cli(&["ca", "fetch", "--fingerprint", &fingerprint]), 64, "--url");
+        fails(
+            &cli(&["ca", "--url", URL, "fetch", "--fingerprint", "12"]),
+            64,
+            "is not a fingerprint",
+        );
+        fails(
+            &cli(&["ca", "fetch", "--fingerprint", &fingerprint]),
+            64,
+            "--url",
+        );
 
-        good(cli(&["ca", "fetch", "--url", URL, "--fingerprint", &fingerprint, "-o", "ca.pem"]));
+        good(cli(&[
+            "ca",
+            "fetch",
+            "--url",
+            URL,
+            "--fingerprint",
+            &fingerprint,
+            "-o",
+            "ca.pem",
+        ]));
         let pem = std::fs::read_to_string(here.join("ca.pem")).unwrap();
-        assert_eq!(pem, std::fs::read_to_string(node.data.join("identity/ca.pem")).unwrap());
+        assert_eq!(
+            pem,
+            std::fs::read_to_string(node.data.join("identity/ca.pem")).unwrap()
+        );
         let pinned = ["--url", URL, "--token-file", "token", "--ca", "ca.pem"];
         good(cli(&[&["bucket", "create", "b"][..], &pinned].concat()));
-        good(cli(&[&["kv", "put", "b", "k", "over TLS"][..], &pinned].concat()));
-        assert_eq!(good(cli(&[&["kv", "get", "b", "k"][..], &pinned].concat())).out, "over TLS");
-        assert_eq!(good(cli(&[&["ca", "show"][..], &pinned].concat())).out.trim(), pem.trim());
+        good(cli(
+            &[&["kv", "put", "b", "k", "over TLS"][..], &pinned].concat()
+        ));
+        assert_eq!(
+            good(cli(&[&["kv", "get", "b", "k"][..], &pinned].concat())).out,
+            "over TLS"
+        );
+        assert_eq!(
+            good(cli(&[&["ca", "show"][..], &pinned].concat()))
+                .out
+                .trim(),
+            pem.trim()
+        );
 
         // Another authority, another name, and no TLS at all.
         std::fs::write(here.join("other.pem"), Authority::new("Other").pem()).unwrap();
-        let other = ["--url", URL, "--token-file", "token", "--ca", "other.pem", "kv", "get", "b", "k"];
-        fails(&cli(&other), 77, "does not come from the authority in other.pem");
-        let named =
-            ["--url", "https://127.0.0.3:7480", "--token-file", "token", "--ca", "ca.pem", "kv", "get", "b", "k"];
+        let other = [
+            "--url",
+            URL,
+            "--token-file",
+            "token",
+            "--ca",
+            "other.pem",
+            "kv",
+            "get",
+            "b",
+            "k",
+        ];
+        fails(
+            &cli(&other),
+            77,
+            "does not come from the authority in other.pem",
+        );
+        let named = [
+            "--url",
+            "https://127.0.0.3:7480",
+            "--token-file",
+            "token",
+            "--ca",
+            "ca.pem",
+            "kv",
+            "get",
+            "b",
+            "k",
+        ];
         let refused = cli(&named);
         fails(&refused, 77, "is not made out for `127.0.0.3`");
-        assert!(refused.err.contains("10.9.8.7") && refused.err.contains("`names`"), "{refused:?}");
-        let plain = ["--url", "http://10.9.8.7:7480", "--token-file", "token", "kv", "get", "b", "k"];
+        assert!(
+            refused.err.contains("10.9.8.7") && refused.err.contains("`names`"),
+            "{refused:?}"
+        );
+        let plain = [
+            "--url",
+            "http://10.9.8.7:7480",
+            "--token-file",
+            "token",
+            "kv",
+            "get",
+            "b",
+            "k",
+        ];
         fails(&cli(&plain), 64, "write https:// in front");
 
         // A name that is in the hosts file alone is looked up without any DNS server.
         std::fs::write(here.join("hosts"), "10.9.8.7 box7\n").unwrap();
         let alone = "mount --bind hosts /etc/hosts && mount --bind /dev/null /etc/resolv.conf && exec \"$0\" \"$@\"";
-        let named = ["--url", "https://box7:7480", "--token-file", "token", "--ca", "ca.pem", "kv", "get", "b", "k"];
-        let refused = beside(&node, here, "unshare", &[&["-m", "sh", "-c", alone, BINARY][..], &named].concat());
+        let named = [
+            "--url",
+            "https://box7:7480",
+            "--token-file",
+            "token",
+            "--ca",
+            "ca.pem",
+            "kv",
+            "get",
+            "b",
+            "k",
+        ];
+        let refused = beside(
+            &node,
+            here,
+            "unshare",
+            &[&["-m", "sh", "-c", alone, BINARY][..], &named].concat(),
+        );
         fails(&refused, 77, "is not made out for `box7`");
 
         let curl = |words: &[&str]| beside(&node, here, "curl", &[&["-sS"], words].concat());
         curl_puts_and_gets(here, curl);
 
         // An address that comes later is in the certificate soon, without a restart.
-        good(beside(&node, here, "ip", &["address", "add", "10.9.8.6/32", "dev", "lo"]));
+        good(beside(
+            &node,
+            here,
+            "ip",
+            &["address", "add", "10.9.8.6/32", "dev", "lo"],
+        ));
         timing::until("the new address is in the certificate", async || {
             curl(&["--cacert", "ca.pem", "https://10.9.8.6:7480/healthz"]).code == 0
         })
@@ -595,7 +997,8 @@ mod root {
         // Other nodes are told of it too.
         eventually("the cluster knows the new address", async || {
             let members = node.owner().ask(Method::GET, "/v1/members").await.ok()?;
-            (members["members"][0]["addresses"] == json!(["10.9.8.6:7400", "10.9.8.7:7400"])).then_some(())
+            (members["members"][0]["addresses"] == json!(["10.9.8.6:7400", "10.9.8.7:7400"]))
+                .then_some(())
         })
         .await;
     }
@@ -607,8 +1010,21 @@ async fn a_forwarded_request_is_never_local() {
     let node = Node::start(&dir.path().join("data")).await;
     let stranger = client(&node.url().await, None);
 
-    assert_eq!(call(&stranger, "GET", "/metrics", &[], "").await.status, 200);
-    for header in [("x-forwarded-for", "127.0.0.1"), ("forwarded", "for=192.0.2.7"), ("via", "1.1 proxy")] {
-        assert_eq!(call(&stranger, "GET", "/metrics", &[header], "").await.status, 401, "{header:?}");
+    assert_eq!(
+        call(&stranger, "GET", "/metrics", &[], "").await.status,
+        200
+    );
+    for header in [
+        ("x-forwarded-for", "127.0.0.1"),
+        ("forwarded", "for=192.0.2.7"),
+        ("via", "1.1 proxy"),
+    ] {
+        assert_eq!(
+            call(&stranger, "GET", "/metrics", &[header], "")
+                .await
+                .status,
+            401,
+            "{header:?}"
+        );
     }
 }

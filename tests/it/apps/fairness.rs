@@ -47,8 +47,15 @@ async fn call_beside(long: &'static str) {
     let measure = async {
         let mut before = 0;
         while before < 4 {
-            let done = call(&other, "POST", "/app/", &[], "small").await.json().as_u64().unwrap();
-            assert!(done - before <= 2, "{long}: it waited for the calls {before} to {done}");
+            let done = call(&other, "POST", "/app/", &[], "small")
+                .await
+                .json()
+                .as_u64()
+                .unwrap();
+            assert!(
+                done - before <= 2,
+                "{long}: it waited for the calls {before} to {done}"
+            );
             before = done;
         }
     };
@@ -79,7 +86,18 @@ async fn rewritten_rows_count_for_the_volume_and_are_closed_to_device_tokens() {
     let (vendor, node, owner) = start_app(&setup(), WRITING).await;
     let url = node.url().await;
     for _ in 0..4 {
-        assert_eq!(call(&owner, "POST", "/v1/queue/commands?group=large", &[], "x".repeat(15_000)).await.status, 200);
+        assert_eq!(
+            call(
+                &owner,
+                "POST",
+                "/v1/queue/commands?group=large",
+                &[],
+                "x".repeat(15_000)
+            )
+            .await
+            .status,
+            200
+        );
     }
 
     for what in ["report", "order", "enqueue"] {
@@ -92,7 +110,9 @@ async fn rewritten_rows_count_for_the_volume_and_are_closed_to_device_tokens() {
     }
 
     shell(&node, "ringfort index rm meters alarms", 0);
-    let shared = node.client("devices", &["device:read", "device:write"]).await;
+    let shared = node
+        .client("devices", &["device:read", "device:write"])
+        .await;
     for (method, path, status) in [
         ("PUT", "/v1/kv/meters/report", 403),
         ("DELETE", "/v1/kv/meters/report", 403),
@@ -102,15 +122,31 @@ async fn rewritten_rows_count_for_the_volume_and_are_closed_to_device_tokens() {
         ("GET", "/v1/kv/commands?values=true", 403),
         ("PUT", "/v1/kv/readings/k", 200),
     ] {
-        assert_eq!(call(&shared, method, path, &[], "").await.status, status, "{method} {path}");
+        assert_eq!(
+            call(&shared, method, path, &[], "").await.status,
+            status,
+            "{method} {path}"
+        );
     }
-    let batch = json!({ "ops": [{ "op": "delete", "bucket": "meters", "key": "report" }] }).to_string();
-    assert!(call(&shared, "POST", "/v1/batch", &[], batch).await.text().contains("holds the app's objects"));
+    let batch =
+        json!({ "ops": [{ "op": "delete", "bucket": "meters", "key": "report" }] }).to_string();
+    assert!(
+        call(&shared, "POST", "/v1/batch", &[], batch)
+            .await
+            .text()
+            .contains("holds the app's objects")
+    );
 
-    let rights = json!({ "name": "display", "scopes": ["device:read"], "only": ["meters"] }).to_string();
+    let rights =
+        json!({ "name": "display", "scopes": ["device:read"], "only": ["meters"] }).to_string();
     let token = call(&owner, "POST", "/v1/tokens", &[], rights).await.json();
     let display = crate::support::client(&url, token["token"].as_str());
-    assert_eq!(call(&display, "GET", "/v1/kv/meters/report", &[], "").await.status, 200);
+    assert_eq!(
+        call(&display, "GET", "/v1/kv/meters/report", &[], "")
+            .await
+            .status,
+        200
+    );
 }
 
 #[tokio::test]
@@ -132,17 +168,31 @@ async fn the_writes_of_a_job_count_for_its_device_and_the_job_still_runs() {
         else await ctx.put("readings", "small", "");
         return new Response();
       } };"#;
-    let (vendor, node, owner) = start_app(&format!("{}\nqueues.work.to = 'app:work'", setup()), code).await;
+    let (vendor, node, owner) =
+        start_app(&format!("{}\nqueues.work.to = 'app:work'", setup()), code).await;
     let url = node.url().await;
 
     for what in ["direct", "indirect"] {
         let device = vendor.device(&url, what);
         assert_eq!(call(&device, "POST", "/app/", &[], what).await.status, 200);
-        until("the job", async || call(&owner, "GET", &format!("/v1/kv/readings/{what}"), &[], "").await.status == 200)
-            .await;
-        until("the charge", async || call(&device, "POST", "/app/", &[], "").await.status == 429).await;
+        until("the job", async || {
+            call(&owner, "GET", &format!("/v1/kv/readings/{what}"), &[], "")
+                .await
+                .status
+                == 200
+        })
+        .await;
+        until("the charge", async || {
+            call(&device, "POST", "/app/", &[], "").await.status == 429
+        })
+        .await;
     }
-    assert_eq!(call(&vendor.device(&url, "other"), "POST", "/app/", &[], "").await.status, 200);
+    assert_eq!(
+        call(&vendor.device(&url, "other"), "POST", "/app/", &[], "")
+            .await
+            .status,
+        200
+    );
 }
 
 #[tokio::test]
@@ -159,18 +209,44 @@ async fn jobs_that_a_device_has_stocked_up_wait_once_it_is_deep_in_debt() {
         for (let n = 0; n < (what === "large" ? 40 : 1); n++) await ctx.enqueue("work", what, { delay: "3s" });
         return new Response();
       } };"#;
-    let (vendor, node, owner) = start_app(&format!("{SETUP}queues.work.to = 'app:work'"), code).await;
+    let (vendor, node, owner) =
+        start_app(&format!("{SETUP}queues.work.to = 'app:work'"), code).await;
     let url = node.url().await;
-    let exists = async |key| call(&owner, "GET", &format!("/v1/kv/readings/{key}"), &[], "").await.status == 200;
+    let exists = async |key| {
+        call(&owner, "GET", &format!("/v1/kv/readings/{key}"), &[], "")
+            .await
+            .status
+            == 200
+    };
 
     // Reads cost no volume, although a batch is a POST.
     let reader = vendor.device(&url, "reader");
-    assert_eq!(call(&reader, "POST", "/app/", &[], "reads").await.status, 200);
+    assert_eq!(
+        call(&reader, "POST", "/app/", &[], "reads").await.status,
+        200
+    );
     until("the job that reads", async || exists("reads").await).await;
 
-    assert_eq!(call(&vendor.device(&url, "greedy"), "POST", "/app/", &[], "large").await.status, 200);
-    assert_eq!(call(&reader, "POST", "/app/", &[], "later").await.status, 200);
-    until("the later job of another device", async || exists("later").await).await;
+    assert_eq!(
+        call(
+            &vendor.device(&url, "greedy"),
+            "POST",
+            "/app/",
+            &[],
+            "large"
+        )
+        .await
+        .status,
+        200
+    );
+    assert_eq!(
+        call(&reader, "POST", "/app/", &[], "later").await.status,
+        200
+    );
+    until("the later job of another device", async || {
+        exists("later").await
+    })
+    .await;
 
     // The later job has run, so the first delay of all others is over.
     until("the held jobs", async || {
@@ -178,7 +254,10 @@ async fn jobs_that_a_device_has_stocked_up_wait_once_it_is_deep_in_debt() {
         queue["ready"] == 0 && queue["running"] == 0 && queue["delayed"].as_u64() >= Some(10)
     })
     .await;
-    assert_eq!(call(&reader, "POST", "/app/", &[], "last").await.status, 200);
+    assert_eq!(
+        call(&reader, "POST", "/app/", &[], "last").await.status,
+        200
+    );
 }
 
 #[tokio::test]
@@ -192,7 +271,11 @@ async fn remembered_once_keys_do_not_count_for_the_volume() {
 
     let device = vendor.device(&node.url().await, "a");
     for round in 0..25 {
-        assert_eq!(call(&device, "POST", "/app/", &[], "").await.status, 200, "{round}");
+        assert_eq!(
+            call(&device, "POST", "/app/", &[], "").await.status,
+            200,
+            "{round}"
+        );
     }
 }
 
@@ -209,8 +292,16 @@ async fn only_a_fleet_token_works_as_a_basic_password() {
         call(&anybody, "GET", "/app", &[("authorization", &login)], "").await
     };
 
-    assert_eq!(sign_in(vendor.factory.token("meters", "m-1", None).unwrap()).await.text(), "m-1/app");
-    assert_eq!(sign_in(node.token("all", &["admin"]).await).await.status, 401);
+    assert_eq!(
+        sign_in(vendor.factory.token("meters", "m-1", None).unwrap())
+            .await
+            .text(),
+        "m-1/app"
+    );
+    assert_eq!(
+        sign_in(node.token("all", &["admin"]).await).await.status,
+        401
+    );
 }
 
 #[tokio::test]
@@ -221,30 +312,55 @@ async fn each_faulty_object_brings_a_mail_and_only_its_recipients_get_the_id() {
     vendor.be_trusted_by(&node.owner()).await;
     vendor.write("app.js", WRITING);
     apply(&node.owner(), vendor.pack_setup("1", &setup())).await;
-    set(&node.owner(), "mail_alarms", "leak=plumber@site.example, frost=heating@site.example").await;
+    set(
+        &node.owner(),
+        "mail_alarms",
+        "leak=plumber@site.example, frost=heating@site.example",
+    )
+    .await;
 
     let mails = |to: &str, text: &str| {
         site.mails("")
             .iter()
-            .filter(|mail| mail["to"] == format!("{to}@site.example") && mail.to_string().contains(text))
+            .filter(|mail| {
+                mail["to"] == format!("{to}@site.example") && mail.to_string().contains(text)
+            })
             .count()
     };
     for (count, id) in [(1, "cellar-1"), (2, "cellar-2")] {
         shell(&node, &format!("ringfort app call Meter {id} fail"), 0);
-        until(id, async || mails("plumber", id) == 1 && mails("admin", "A pipe leaks") >= count).await;
+        until(id, async || {
+            mails("plumber", id) == 1 && mails("admin", "A pipe leaks") >= count
+        })
+        .await;
     }
-    assert_eq!([mails("plumber", "cellar-1"), mails("admin", "cellar"), mails("heating", "")], [1, 0, 0]);
+    assert_eq!(
+        [
+            mails("plumber", "cellar-1"),
+            mails("admin", "cellar"),
+            mails("heating", "")
+        ],
+        [1, 0, 0]
+    );
 
     set(&node.owner(), "mail_alarms", "laek=plumber@site.example").await;
     let tested = call(&node.owner(), "POST", "/v1/settings/mail/test", &[], "").await;
-    assert!(tested.text().contains("`laek`, which is no alarm"), "{tested:?}");
+    assert!(
+        tested.text().contains("`laek`, which is no alarm"),
+        "{tested:?}"
+    );
 }
 
 #[tokio::test]
 async fn an_id_that_waits_for_its_digest_survives_a_crash() {
     let site = Site::start(&["relay", "tls", "10000000"]).await;
     let start = async || {
-        site.mailing_node("smtps", "admin@site.example", &[("RINGFORT_MAIL_ALARMS", "*=desk@site.example")]).await
+        site.mailing_node(
+            "smtps",
+            "admin@site.example",
+            &[("RINGFORT_MAIL_ALARMS", "*=desk@site.example")],
+        )
+        .await
     };
     let mut node = start().await;
     let vendor = Vendor::new();
@@ -255,7 +371,11 @@ async fn an_id_that_waits_for_its_digest_survives_a_crash() {
     let ledger = || std::fs::read_to_string(&path).unwrap_or_default();
     let postpone_digests = |until_ms: u64| {
         let mut stored: serde_json::Value = ledger().parse().unwrap();
-        stored["digests"].as_object_mut().unwrap().values_mut().for_each(|time| *time = until_ms.into());
+        stored["digests"]
+            .as_object_mut()
+            .unwrap()
+            .values_mut()
+            .for_each(|time| *time = until_ms.into());
         std::fs::write(&path, stored.to_string()).unwrap();
     };
 
@@ -272,5 +392,10 @@ async fn an_id_that_waits_for_its_digest_survives_a_crash() {
     postpone_digests(0);
 
     let _node = start().await;
-    until("the mail", async || site.mails("").iter().any(|mail| mail.to_string().contains("cellar-2"))).await;
+    until("the mail", async || {
+        site.mails("")
+            .iter()
+            .any(|mail| mail.to_string().contains("cellar-2"))
+    })
+    .await;
 }

@@ -20,11 +20,25 @@ const CODE: &str = "const large = (to) => ({ to, padding: 'x'.repeat(60000) });
 
 async fn order(client: &Client, job: serde_json::Value) {
     let headers = [("content-type", "application/json")];
-    assert_eq!(call(client, "POST", "/v1/queue/orders?tries=1", &headers, job.to_string()).await.status, 200);
+    assert_eq!(
+        call(
+            client,
+            "POST",
+            "/v1/queue/orders?tries=1",
+            &headers,
+            job.to_string()
+        )
+        .await
+        .status,
+        200
+    );
 }
 
 async fn until_orders_wait(client: &Client, count: u64) {
-    timing::until("waiting orders", async || get(client, "queue/orders").await["delayed"] == count).await;
+    timing::until("waiting orders", async || {
+        get(client, "queue/orders").await["delayed"] == count
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -35,7 +49,11 @@ async fn two_full_groups_that_put_into_each_other_drain() {
     }
     until_orders_wait(&owner, 2).await;
 
-    apply(&owner, vendor.pack_setup("2", &format!("{SETUP}queues.q.to = 'app:book'"))).await;
+    apply(
+        &owner,
+        vendor.pack_setup("2", &format!("{SETUP}queues.q.to = 'app:book'")),
+    )
+    .await;
     until_drained(&owner).await;
     assert_eq!(get(&owner, "queue/orders").await["dead"], 0);
 }
@@ -44,12 +62,29 @@ async fn two_full_groups_that_put_into_each_other_drain() {
 async fn a_job_that_puts_more_than_a_group_holds_waits_for_room_or_fails() {
     let (_vendor, _node, owner) = start_app(&format!("{SETUP}queues.q = {{}}"), CODE).await;
     order(&owner, json!({ "group": "moving", "count": 8 })).await;
-    let length = async || get(&owner, "queue/q/jobs?group=moving").await["jobs"].as_array().unwrap().len();
+    let length = async || {
+        get(&owner, "queue/q/jobs?group=moving").await["jobs"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
     timing::until("the reserve", async || length().await == 5).await;
-    ask(&owner, "POST", "queue/q/cancel", json!({ "group": "moving" })).await;
+    ask(
+        &owner,
+        "POST",
+        "queue/q/cancel",
+        json!({ "group": "moving" }),
+    )
+    .await;
 
     order(&owner, json!({ "group": "stalled", "count": 8 })).await;
-    until(&owner, "/v1/queue/orders/dead", "than its reserve holds", true).await;
+    until(
+        &owner,
+        "/v1/queue/orders/dead",
+        "than its reserve holds",
+        true,
+    )
+    .await;
     assert_eq!(length().await, 3);
 }
 
@@ -60,5 +95,8 @@ async fn a_job_that_no_put_waits_for_adds_nothing_to_a_backlog() {
         order(&owner, json!({ "object": "a" })).await;
     }
     until_orders_wait(&owner, 1).await;
-    assert_eq!(get(&owner, "kv/a/a").await["out"].as_array().unwrap().len(), 1);
+    assert_eq!(
+        get(&owner, "kv/a/a").await["out"].as_array().unwrap().len(),
+        1
+    );
 }

@@ -17,9 +17,17 @@ async fn server() -> String {
     let router = axum::Router::new()
         .route(
             "/api/orders",
-            any(async |body: String| (StatusCode::UNPROCESSABLE_ENTITY, format!("no article {body}"))),
+            any(async |body: String| {
+                (
+                    StatusCode::UNPROCESSABLE_ENTITY,
+                    format!("no article {body}"),
+                )
+            }),
         )
-        .route("/api/moved", any(async || (StatusCode::FOUND, [("location", "/api/prices")])))
+        .route(
+            "/api/moved",
+            any(async || (StatusCode::FOUND, [("location", "/api/prices")])),
+        )
         .route("/api/huge", any(async || vec![0_u8; 3 << 20]))
         .fallback(async |uri: Uri, headers: HeaderMap| axum::Json([format!("{uri} {headers:?}")]));
     tokio::spawn(axum::serve(listener, router).into_future());
@@ -33,12 +41,26 @@ async fn the_examples_of_the_manual_run() {
     let owner = node.owner();
     set(&owner, "app_unsigned", "true").await;
     run_manual(
-        &include_str!("../../../docs/guides/app-jobs.md").replace("http://127.0.0.1:8000", &server().await),
+        &include_str!("../../../docs/guides/app-jobs.md")
+            .replace("http://127.0.0.1:8000", &server().await),
         &node,
     )
     .await;
-    until(&owner, "/v1/kv/prices?values=true", "Bearer a-secret-of-the-erp", true).await;
-    call(&owner, "PUT", "/v1/kv/orders/1", &[("content-type", "application/json")], "77").await;
+    until(
+        &owner,
+        "/v1/kv/prices?values=true",
+        "Bearer a-secret-of-the-erp",
+        true,
+    )
+    .await;
+    call(
+        &owner,
+        "PUT",
+        "/v1/kv/orders/1",
+        &[("content-type", "application/json")],
+        "77",
+    )
+    .await;
     until(&owner, "/v1/sinks/erp/parked", "no article 77", true).await;
 }
 
@@ -51,7 +73,10 @@ async fn a_task_is_tried_again_with_a_higher_fence_and_stops_at_its_limit() {
     let before = pids().await;
     call(&owner, "POST", "/v1/tasks/endless/run", &[], "").await;
     until(&owner, "/v1/app/logs", "the endless task ended", true).await;
-    eventually("the end of its process", async || (pids().await != before).then_some(())).await;
+    eventually("the end of its process", async || {
+        (pids().await != before).then_some(())
+    })
+    .await;
     call(&owner, "POST", "/v1/tasks/long/run", &[], "").await;
     until(&owner, "/v1/tasks/long", "all done", true).await;
     let run = get(&owner, "/v1/kv/readings/run").await.json();
@@ -60,14 +85,32 @@ async fn a_task_is_tried_again_with_a_higher_fence_and_stops_at_its_limit() {
 
 #[tokio::test]
 async fn a_consumer_parks_refusals_keeps_what_fails_and_pauses_with_its_version() {
-    let (vendor, _node, owner) = start("sinks.sum = { buckets = ['out'], to = 'app:consume' }").await;
-    for (key, value) in ["1", "\"bad\"", "2", "\"poison\"", "3"].into_iter().enumerate() {
-        call(&owner, "PUT", &format!("/v1/kv/out/{key}"), &[("content-type", "application/json")], value).await;
+    let (vendor, _node, owner) =
+        start("sinks.sum = { buckets = ['out'], to = 'app:consume' }").await;
+    for (key, value) in ["1", "\"bad\"", "2", "\"poison\"", "3"]
+        .into_iter()
+        .enumerate()
+    {
+        call(
+            &owner,
+            "PUT",
+            &format!("/v1/kv/out/{key}"),
+            &[("content-type", "application/json")],
+            value,
+        )
+        .await;
     }
-    eventually("the good ones", async || (run(&owner, "sum", "read", ()).await == 3).then_some(())).await;
+    eventually("the good ones", async || {
+        (run(&owner, "sum", "read", ()).await == 3).then_some(())
+    })
+    .await;
     until(&owner, "/v1/sinks/sum/parked", "no good", true).await;
     until(&owner, "/v1/sinks/sum", "the app failed", true).await;
-    assert!(apply(&owner, pack(&vendor, "")).await["changes"].to_string().contains("pauses `sink:sum`"));
+    assert!(
+        apply(&owner, pack(&vendor, "")).await["changes"]
+            .to_string()
+            .contains("pauses `sink:sum`")
+    );
     assert_eq!(get(&owner, "/v1/sinks/sum").await.json()["state"], "paused");
     call(&owner, "POST", "/v1/app/rollback", &[], "").await;
     assert_ne!(get(&owner, "/v1/sinks/sum").await.json()["state"], "paused");
@@ -79,13 +122,28 @@ async fn the_app_reaches_only_the_address_that_an_admin_gave_a_declared_server()
     let origin = server().await;
     let fetch = async |server: &str, path: &str| ctx(&owner, json!(["fetch", server, path])).await;
     let point = async |name: &str, address: serde_json::Value| {
-        call(&owner, "PUT", &format!("/v1/app/servers/{name}"), &[], address.to_string()).await.status
+        call(
+            &owner,
+            "PUT",
+            &format!("/v1/app/servers/{name}"),
+            &[],
+            address.to_string(),
+        )
+        .await
+        .status
     };
     assert_eq!(fetch("erp", "/a").await["code"], "server_unavailable");
-    assert_eq!(point("erp", json!({ "url": "https://erp.example" })).await, 422);
+    assert_eq!(
+        point("erp", json!({ "url": "https://erp.example" })).await,
+        422
+    );
     for name in ["erp", "other"] {
         assert_eq!(
-            point(name, json!({ "url": format!("{origin}/api/"), "header": "X-Key", "secret": "hush-hush" })).await,
+            point(
+                name,
+                json!({ "url": format!("{origin}/api/"), "header": "X-Key", "secret": "hush-hush" })
+            )
+            .await,
             204
         );
     }
@@ -97,11 +155,20 @@ async fn the_app_reaches_only_the_address_that_an_admin_gave_a_declared_server()
     assert_eq!(fetch("erp", "/huge").await["code"], "server_unfinished");
     for path in ["/v1/app", "/v1/audit"] {
         let shown = get(&owner, path).await;
-        assert!(shown.text().contains(&origin) && !shown.text().contains("hush"), "{path}");
+        assert!(
+            shown.text().contains(&origin) && !shown.text().contains("hush"),
+            "{path}"
+        );
     }
     for (base, has_secret) in [("/api/", true), ("/new/", false)] {
-        assert_eq!(point("erp", json!({ "url": format!("{origin}{base}") })).await, 204);
+        assert_eq!(
+            point("erp", json!({ "url": format!("{origin}{base}") })).await,
+            204
+        );
         let seen = fetch("erp", "/a?b=..").await.to_string();
-        assert!(seen.contains(&format!("{base}a?b=..")) && seen.contains("hush-hush") == has_secret, "{seen}");
+        assert!(
+            seen.contains(&format!("{base}a?b=..")) && seen.contains("hush-hush") == has_secret,
+            "{seen}"
+        );
     }
 }

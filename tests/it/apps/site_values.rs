@@ -83,7 +83,10 @@ async fn a_sites_change_stays_when_the_vendor_changes_its_neighbour_or_the_app_i
             ("sources/s", r#""skip_footer":2"#),
         ] {
             let found = get(&owner, path).await.to_string();
-            assert!(found.contains(kept), "version {version} lacks {kept}: {found}");
+            assert!(
+                found.contains(kept),
+                "version {version} lacks {kept}: {found}"
+            );
         }
     }
 }
@@ -92,8 +95,26 @@ async fn a_sites_change_stays_when_the_vendor_changes_its_neighbour_or_the_app_i
 async fn an_update_brings_no_key_back_that_an_admin_has_replaced() {
     let setup = "fleets.meters.keys = ['factory.pem']";
     let (vendor, node, owner) = start_app(setup, CODE).await;
-    assert_eq!(vendor.run(&["fleet", "keygen", "--private", "own.key", "--public", "own.pem"]).code, 0);
-    change(&node, &[&format!("fleet set meters --key {}", vendor.path("own.pem").display())]);
+    assert_eq!(
+        vendor
+            .run(&[
+                "fleet",
+                "keygen",
+                "--private",
+                "own.key",
+                "--public",
+                "own.pem"
+            ])
+            .code,
+        0
+    );
+    change(
+        &node,
+        &[&format!(
+            "fleet set meters --key {}",
+            vendor.path("own.pem").display()
+        )],
+    );
     let keys = get(&owner, "fleets/meters").await["keys"].take();
     assert_eq!(keys.as_array().unwrap().len(), 1);
 

@@ -32,10 +32,18 @@ fn the_tests_of_a_new_app_and_of_the_manual_pass_and_each_kind_of_failure_is_rep
         };"#,
     );
     let out = run(&["--filter", "bad"], 65);
-    for text in
-        ["actual:   500", "bad.test.js:2:", "property 'id' of null", "forgotten", "during t.until", "in the mock"]
-    {
-        assert!(out.contains(text) && !out.contains("ok      "), "{text}: {out}");
+    for text in [
+        "actual:   500",
+        "bad.test.js:2:",
+        "property 'id' of null",
+        "forgotten",
+        "during t.until",
+        "in the mock",
+    ] {
+        assert!(
+            out.contains(text) && !out.contains("ok      "),
+            "{text}: {out}"
+        );
     }
 }
 

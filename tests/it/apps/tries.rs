@@ -53,8 +53,15 @@ async fn a_stop_of_the_node_and_the_end_of_a_shared_process_cost_no_try() {
     let node = Node::start(&vendor.path("data")).await;
     let owner = node.owner();
     until(&owner, "/v1/app/logs", "began", true).await;
-    for pid in get(&owner, "app").await["machines"][0]["pids"].as_array().unwrap() {
-        kill_process(Pid::from_raw(pid.as_i64().unwrap().try_into().unwrap()).unwrap(), Signal::ABORT).unwrap();
+    for pid in get(&owner, "app").await["machines"][0]["pids"]
+        .as_array()
+        .unwrap()
+    {
+        kill_process(
+            Pid::from_raw(pid.as_i64().unwrap().try_into().unwrap()).unwrap(),
+            Signal::ABORT,
+        )
+        .unwrap();
     }
 
     ask(&owner, "PUT", "kv/marks/go", json!(1)).await;
@@ -77,7 +84,8 @@ async fn a_job_that_exhausts_the_memory_dies_alone() {
 
 #[tokio::test]
 async fn the_lock_of_a_cancelled_job_blocks_no_later_one() {
-    let (_vendor, _node, owner) = start_app(&format!("{SETUP}\nqueues.q.timeout = '2s'"), CODE).await;
+    let (_vendor, _node, owner) =
+        start_app(&format!("{SETUP}\nqueues.q.timeout = '2s'"), CODE).await;
     ask(&owner, "PUT", "kv/marks/go", json!(1)).await;
     put(&owner, "group=g&tries=1", "hang").await;
     put(&owner, "group=g&tries=1", "later").await;
@@ -91,7 +99,10 @@ async fn the_export_for_dead_jobs_puts_one_again_under_its_own_key() {
         export default { fetch: async (_, ctx) => Response.json(await put(ctx)) };";
     let (_vendor, _node, owner) = start_app("queues.q.dead = 'app:again'", code).await;
     for is_duplicate in [false, true] {
-        assert_eq!(call(&owner, "POST", "/app/", &[], "").await.json()["duplicate"], is_duplicate);
+        assert_eq!(
+            call(&owner, "POST", "/app/", &[], "").await.json()["duplicate"],
+            is_duplicate
+        );
     }
 
     for _ in 0..3 {
@@ -108,11 +119,20 @@ async fn kills_from_outside_cost_no_try_and_roll_no_version_back() {
 
     for runs in 1..=6 {
         let pids = eventually("the next run", async || {
-            let has_begun = get(&owner, "app/logs").await.to_string().matches("began").count() >= runs;
+            let has_begun = get(&owner, "app/logs")
+                .await
+                .to_string()
+                .matches("began")
+                .count()
+                >= runs;
             has_begun.then_some(get(&owner, "app").await["machines"][0]["pids"].clone())
         });
         for pid in pids.await.as_array().unwrap() {
-            kill_process(Pid::from_raw(pid.as_i64().unwrap().try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
+            kill_process(
+                Pid::from_raw(pid.as_i64().unwrap().try_into().unwrap()).unwrap(),
+                Signal::KILL,
+            )
+            .unwrap();
         }
     }
 
@@ -124,8 +144,11 @@ async fn kills_from_outside_cost_no_try_and_roll_no_version_back() {
 #[tokio::test]
 async fn a_timeout_behind_the_lock_of_another_job_costs_no_try() {
     let setup = format!("{SETUP}\nqueues.q.timeout = '3s'\nqueues.long.to = 'app:work'");
-    let (_vendor, _node, owner) =
-        start_app(&setup, &CODE.replace("await lock", "console.log(value); await lock")).await;
+    let (_vendor, _node, owner) = start_app(
+        &setup,
+        &CODE.replace("await lock", "console.log(value); await lock"),
+    )
+    .await;
     ask(&owner, "PUT", "kv/marks/go", json!(1)).await;
     call(&owner, "POST", "/v1/queue/long", &[], "hang").await;
     until(&owner, "/v1/app/logs", "hang", true).await;
@@ -153,7 +176,8 @@ async fn a_refusal_in_a_shared_promise_costs_no_job_a_try() {
 async fn a_job_ends_whether_its_method_hangs_or_gets_hundreds_of_calls() {
     let code = "export const A = { hang: () => new Promise(() => {}), look() {} };
         export const work = ({ value }, ctx) => Promise.all(Array.from({ length: value === 'look' ? 500 : 1 }, () => ctx.call('A', value, value)));";
-    let (_vendor, _node, owner) = start_app(&format!("{SETUP}\nobjects.A.bucket = 'a'"), code).await;
+    let (_vendor, _node, owner) =
+        start_app(&format!("{SETUP}\nobjects.A.bucket = 'a'"), code).await;
     put(&owner, "tries=1", "look").await;
     until_drained(&owner).await;
 
@@ -166,12 +190,20 @@ async fn a_rollback_of_a_method_that_a_running_job_needs_costs_no_try() {
     let setup = format!("{SETUP}\nobjects.A.bucket = 'a'");
     let (vendor, _node, owner) = start_app(&setup, &format!("{CODE} export const A = {{}};")).await;
     let calling = CODE.replace("ctx.put('marks', value, 1)", "ctx.call('A', 'a', 'added')");
-    vendor.write("app.js", format!("{calling} export const A = {{ added() {{}} }};"));
+    vendor.write(
+        "app.js",
+        format!("{calling} export const A = {{ added() {{}} }};"),
+    );
     apply(&owner, vendor.pack_setup("2", &setup)).await;
     put(&owner, "tries=1", "job").await;
     until(&owner, "/v1/app/logs", "began", true).await;
 
-    assert_eq!(ask(&owner, "POST", "app/rollback", json!(null)).await.status, 200);
+    assert_eq!(
+        ask(&owner, "POST", "app/rollback", json!(null))
+            .await
+            .status,
+        200
+    );
     ask(&owner, "PUT", "kv/marks/go", json!(1)).await;
     until_drained(&owner).await;
 }
@@ -185,7 +217,11 @@ async fn a_job_that_waits_for_a_removed_bucket_repeats_no_call_that_its_object_h
           for (let i = 0; i < 20; i++) await ctx.call('A', 'a', 'chatter', null, { once: String(Math.random()) });
           await ctx.put('marks', 'seen', [count, duplicate]);
         }";
-    let (vendor, _node, owner) = start_app(&format!("{SETUP}\nobjects.A.bucket = 'a'\nqueues.out = {{}}"), code).await;
+    let (vendor, _node, owner) = start_app(
+        &format!("{SETUP}\nobjects.A.bucket = 'a'\nqueues.out = {{}}"),
+        code,
+    )
+    .await;
     lose_bucket(&vendor, &owner, "marks").await;
     put(&owner, "group=g&tries=1", "job").await;
     until(&owner, "/v1/queue/q/jobs?group=g", "no_such_bucket", true).await;
@@ -195,12 +231,16 @@ async fn a_job_that_waits_for_a_removed_bucket_repeats_no_call_that_its_object_h
     ask(&owner, "PUT", "buckets/marks", json!({})).await;
     until_drained(&owner).await;
     assert_eq!(get(&owner, "kv/marks/seen").await, json!([1, true]));
-    assert_eq!(get(&owner, "queue/out/jobs?group=g").await["jobs"], json!([]));
+    assert_eq!(
+        get(&owner, "queue/out/jobs?group=g").await["jobs"],
+        json!([])
+    );
 }
 
 #[tokio::test]
 async fn a_frozen_node_costs_no_try() {
-    let (_vendor, node, owner) = start_app(&format!("{SETUP}\nqueues.q.timeout = '4s'"), CODE).await;
+    let (_vendor, node, owner) =
+        start_app(&format!("{SETUP}\nqueues.q.timeout = '4s'"), CODE).await;
     put(&owner, "tries=1", "job").await;
     until(&owner, "/v1/app/logs", "began", true).await;
 
@@ -215,16 +255,41 @@ async fn a_frozen_node_costs_no_try() {
 
 #[tokio::test]
 async fn timeouts_in_one_queue_restart_no_job_of_another() {
-    let setup = format!("{SETUP}\nqueues.q.at_once = 5\nqueues.short = {{ to = 'app:hang', timeout = '1s' }}");
-    let (_vendor, _node, owner) =
-        start_app(&setup, &format!("{CODE} export const hang = () => new Promise(() => {{}});")).await;
+    let setup = format!(
+        "{SETUP}\nqueues.q.at_once = 5\nqueues.short = {{ to = 'app:hang', timeout = '1s' }}"
+    );
+    let (_vendor, _node, owner) = start_app(
+        &setup,
+        &format!("{CODE} export const hang = () => new Promise(() => {{}});"),
+    )
+    .await;
     for round in 1..=5 {
         put(&owner, "tries=1", "long").await;
-        call(&owner, "POST", "/v1/queue/short?tries=1", &[], format!("round {round}")).await;
-        until(&owner, "/v1/queue/short/dead", &format!("round {round}"), true).await;
+        call(
+            &owner,
+            "POST",
+            "/v1/queue/short?tries=1",
+            &[],
+            format!("round {round}"),
+        )
+        .await;
+        until(
+            &owner,
+            "/v1/queue/short/dead",
+            &format!("round {round}"),
+            true,
+        )
+        .await;
     }
 
     ask(&owner, "PUT", "kv/marks/go", json!(1)).await;
     until_drained(&owner).await;
-    assert_eq!(get(&owner, "app/logs").await.to_string().matches("began").count(), 5);
+    assert_eq!(
+        get(&owner, "app/logs")
+            .await
+            .to_string()
+            .matches("began")
+            .count(),
+        5
+    );
 }

@@ -9,7 +9,9 @@ use crate::support::console::Browser;
 
 /// The text of the element that holds the reason.
 fn refusal(page: &str) -> &str {
-    let (_, rest) = page.split_once("<div id=\"refusal\"").unwrap_or_else(|| panic!("no refusal in {page}"));
+    let (_, rest) = page
+        .split_once("<div id=\"refusal\"")
+        .unwrap_or_else(|| panic!("no refusal in {page}"));
     rest.split("</div>").next().unwrap()
 }
 
@@ -17,21 +19,40 @@ fn refusal(page: &str) -> &str {
 async fn the_app_page_gives_the_reason_and_the_running_version_stays() {
     let (_vendor, node, device) = probe().await;
     let admin = Browser::signed_in(&node, "ann", &["admin"]).await;
-    let revision = get(&node.owner(), "app").await["revision"].as_u64().unwrap();
+    let revision = get(&node.owner(), "app").await["revision"]
+        .as_u64()
+        .unwrap();
     let package = Vendor::new().pack("2", PROBE);
 
     let refused = admin.upload("/application/plan", &package).await;
     let page = refused.text();
     assert_eq!(refused.status, 422, "{page}");
-    assert!(refusal(page).contains("does not trust") && refusal(page).contains("update_keys"), "{page}");
-    assert!(page.contains("action=\"/application/plan\"") && !page.contains("id=\"apply\""), "{page}");
+    assert!(
+        refusal(page).contains("does not trust") && refusal(page).contains("update_keys"),
+        "{page}"
+    );
+    assert!(
+        page.contains("action=\"/application/plan\"") && !page.contains("id=\"apply\""),
+        "{page}"
+    );
 
     // The machine has not kept it for the form that confirms a plan.
     let sha256 = codec::hex(&checksum::sha256(&[&package]));
-    let fields = [("do", "apply"), ("sha256", &sha256), ("revision", &revision.to_string())];
+    let fields = [
+        ("do", "apply"),
+        ("sha256", &sha256),
+        ("revision", &revision.to_string()),
+    ];
     let applied = admin.post("/application", &fields).await;
-    assert!(refusal(applied.text()).contains("still has that package"), "{}", applied.text());
+    assert!(
+        refusal(applied.text()).contains("still has that package"),
+        "{}",
+        applied.text()
+    );
 
     assert_eq!(get(&node.owner(), "app").await["revision"], revision);
-    assert_eq!(call(&device, "GET", "/app/version", &[], "").await.json(), "1");
+    assert_eq!(
+        call(&device, "GET", "/app/version", &[], "").await.json(),
+        "1"
+    );
 }

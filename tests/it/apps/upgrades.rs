@@ -15,7 +15,10 @@ use crate::support::{Node, call, eventually};
 
 async fn until_all_run(devices: &[Client], version: &str) {
     for device in devices {
-        eventually(version, async || (get(device, "/app/version").await.json() == version).then_some(())).await;
+        eventually(version, async || {
+            (get(device, "/app/version").await.json() == version).then_some(())
+        })
+        .await;
     }
 }
 
@@ -24,12 +27,22 @@ async fn repeated_deployments_fail_no_request_and_a_throwing_version_goes_by_its
     let (vendor, cluster, devices) = start_cluster().await;
     let deployments = if is_timed() { 20 } else { 6 };
     let last_good = deployments.to_string();
-    let packages: Vec<_> = (1..=deployments).map(|version| vendor.pack(&version.to_string(), PROBE)).collect();
+    let packages: Vec<_> = (1..=deployments)
+        .map(|version| vendor.pack(&version.to_string(), PROBE))
+        .collect();
     let is_over = Cell::new(false);
     let calls = Cell::new(0);
     let load = join_all((0..18).map(async |lane| {
         while !is_over.get() {
-            let reply = get(&devices[lane % 3], if lane < 3 { "/app/version" } else { "/app/slow" }).await;
+            let reply = get(
+                &devices[lane % 3],
+                if lane < 3 {
+                    "/app/version"
+                } else {
+                    "/app/slow"
+                },
+            )
+            .await;
             assert_eq!(reply.status, 200, "{}", reply.text());
             calls.update(|calls| calls + 1);
             throttle().await;
@@ -45,21 +58,49 @@ async fn repeated_deployments_fail_no_request_and_a_throwing_version_goes_by_its
         }
         is_over.set(true);
     });
-    assert_within(3, slowest, &format!("the slowest deployment, beside {} calls,", calls.get()));
+    assert_within(
+        3,
+        slowest,
+        &format!("the slowest deployment, beside {} calls,", calls.get()),
+    );
 
     let admin = cluster.client(0);
     let began = Instant::now();
-    apply(&admin, vendor.pack("bad", "export default { fetch() { throw new Error('no tariff') } }")).await;
-    join_all(devices.chunks(1).map(|device| until_all_run(device, &last_good))).await;
+    apply(
+        &admin,
+        vendor.pack(
+            "bad",
+            "export default { fetch() { throw new Error('no tariff') } }",
+        ),
+    )
+    .await;
+    join_all(
+        devices
+            .chunks(1)
+            .map(|device| until_all_run(device, &last_good)),
+    )
+    .await;
     assert_within(15, began.elapsed(), "the rollback");
     let says_why = |text: &str| {
         text.contains(&format!("rolls the app back from bad to {last_good}"))
             && text.contains("most often it threw Error: no tariff")
     };
-    eventually("the timeline", async || says_why(get(&admin, "/v1/timeline").await.text()).then_some(())).await;
-    assert_eq!(get(&admin, "/v1/app").await.json()["versions"][0]["version"], last_good);
-    eventually("the alarm", async || get(&admin, "/v1/alarms").await.text().contains("was rolled back").then_some(()))
-        .await;
+    eventually("the timeline", async || {
+        says_why(get(&admin, "/v1/timeline").await.text()).then_some(())
+    })
+    .await;
+    assert_eq!(
+        get(&admin, "/v1/app").await.json()["versions"][0]["version"],
+        last_good
+    );
+    eventually("the alarm", async || {
+        get(&admin, "/v1/alarms")
+            .await
+            .text()
+            .contains("was rolled back")
+            .then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,22 +132,40 @@ async fn no_automatic_rollback_leads_to_a_package_without_code() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_deployment_is_finished_elsewhere_and_late_machines_follow() {
     let (vendor, mut cluster, mut devices) = start_cluster().await;
-    let package =
-        vendor.pack_setup("1", &(100..200).fold(SETUP.to_owned(), |all, it| format!("{all}buckets.b{it} = {{}}\n")));
+    let package = vendor.pack_setup(
+        "1",
+        &(100..200).fold(SETUP.to_owned(), |all, it| {
+            format!("{all}buckets.b{it} = {{}}\n")
+        }),
+    );
     let admin = cluster.client(0);
     let dying = cluster.client(2);
-    let interrupted = dying.send(hyper::Method::PUT, "/v1/app", &[], ringfort_net::client::full_body(package.clone()));
+    let interrupted = dying.send(
+        hyper::Method::PUT,
+        "/v1/app",
+        &[],
+        ringfort_net::client::full_body(package.clone()),
+    );
     let _no_answer = tokio::join!(interrupted, async {
-        poll_fast("its first step", async || (get(&admin, "/v1/buckets/b100").await.status == 200).then_some(())).await;
+        poll_fast("its first step", async || {
+            (get(&admin, "/v1/buckets/b100").await.status == 200).then_some(())
+        })
+        .await;
         cluster.signal(2, Signal::KILL);
     });
     eventually("the rest", async || {
-        (call(&admin, "PUT", "/v1/app", &[], package.clone()).await.status == 200).then_some(())
+        (call(&admin, "PUT", "/v1/app", &[], package.clone())
+            .await
+            .status
+            == 200)
+            .then_some(())
     })
     .await;
     assert_eq!(get(&admin, "/v1/buckets/b199").await.status, 200);
     assert!(
-        apply(&admin, vendor.pack("2", PROBE)).await["notes"].to_string().contains("n3 does not run this version yet")
+        apply(&admin, vendor.pack("2", PROBE)).await["notes"]
+            .to_string()
+            .contains("n3 does not run this version yet")
     );
     cluster.start_again(2);
     cluster.ready(2).await;
@@ -131,9 +190,12 @@ async fn alarms_hold_for_the_cluster_and_a_machine_without_a_quorum_runs_its_cac
     let (_vendor, mut cluster, devices) = start_cluster().await;
     let admin = cluster.client(2);
     let until_alarms = async |wanted: [bool; 2]| {
-        let raised = |text: &str| ["Close the valve.", "It freezes."].map(|words| text.contains(words));
-        eventually("the alarms", async || (raised(get(&admin, "/v1/alarms").await.text()) == wanted).then_some(()))
-            .await;
+        let raised =
+            |text: &str| ["Close the valve.", "It freezes."].map(|words| text.contains(words));
+        eventually("the alarms", async || {
+            (raised(get(&admin, "/v1/alarms").await.text()) == wanted).then_some(())
+        })
+        .await;
     };
     ctx(&devices[0], json!(["alarm", "leak", true])).await;
     ctx(&devices[0], json!(["alarm", "frost", true])).await;
@@ -142,7 +204,16 @@ async fn alarms_hold_for_the_cluster_and_a_machine_without_a_quorum_runs_its_cac
     until_alarms([false, true]).await;
     (0..3).for_each(|node| cluster.signal(node, Signal::KILL));
     cluster.start_again(2);
-    eventually("it answers", async || devices[2].get::<String>("/app/version").await.ok()).await;
-    assert_eq!(get(&devices[2], "/app/slow").await.problem(), (504, "app_unfinished".to_owned()));
-    assert_eq!(get(&devices[2], "/app/stubborn").await.problem(), (504, "app_unfinished".to_owned()));
+    eventually("it answers", async || {
+        devices[2].get::<String>("/app/version").await.ok()
+    })
+    .await;
+    assert_eq!(
+        get(&devices[2], "/app/slow").await.problem(),
+        (504, "app_unfinished".to_owned())
+    );
+    assert_eq!(
+        get(&devices[2], "/app/stubborn").await.problem(),
+        (504, "app_unfinished".to_owned())
+    );
 }

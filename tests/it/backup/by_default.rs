@@ -29,9 +29,15 @@ impl Site {
     async fn start(dir: &Path, data: &Path, environment: &[(&str, &str)]) -> Self {
         let drill = dir.join("drill");
         // A drill needs the peer listener.
-        let drilled = [("RINGFORT_TEST_CUT_FILE", drill.to_str().unwrap()), ("RINGFORT_PEER_LISTEN", "127.0.0.1:0")];
+        let drilled = [
+            ("RINGFORT_TEST_CUT_FILE", drill.to_str().unwrap()),
+            ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
+        ];
         let environment = [environment, &drilled].concat();
-        Self { node: Node::start_with(data, &[], &environment).await, drill }
+        Self {
+            node: Node::start_with(data, &[], &environment).await,
+            drill,
+        }
     }
 
     fn set_age(&self, seconds: u64) {
@@ -41,17 +47,31 @@ impl Site {
     }
 
     async fn add_file(&self, mib: usize) {
-        assert_eq!(ask(&self.node.owner(), "PUT", "/v1/buckets/firmware", r#"{"kind":"file"}"#).await.status, 201);
+        assert_eq!(
+            ask(
+                &self.node.owner(),
+                "PUT",
+                "/v1/buckets/firmware",
+                r#"{"kind":"file"}"#
+            )
+            .await
+            .status,
+            201
+        );
         files::put(&self.node.owner(), FILE, &files::noise(mib * MIB)).await;
         until_state(&self.node.owner(), "pending").await;
     }
 
     /// Lets time pass until `age_s`, and returns the name of the backup that is then made.
     async fn back_up_at(&self, age_s: u64) -> String {
-        let newest = async || backups(&self.node.owner()).await["machines"][0]["backups"][0]["name"].clone();
+        let newest =
+            async || backups(&self.node.owner()).await["machines"][0]["backups"][0]["name"].clone();
         let before = newest().await;
         self.set_age(age_s);
-        let name = eventually("a backup", async || Some(newest().await).filter(|name| *name != before)).await;
+        let name = eventually("a backup", async || {
+            Some(newest().await).filter(|name| *name != before)
+        })
+        .await;
         until_state(&self.node.owner(), "recent").await;
         name.as_str().unwrap().to_owned()
     }
@@ -59,7 +79,9 @@ impl Site {
     /// The names of the files in the default directory, the oldest first.
     fn files(&self) -> Vec<String> {
         let entries = self.node.data.join("default-backups").read_dir().unwrap();
-        let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        let mut names: Vec<_> = entries
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
         names.sort();
         names
     }
@@ -70,7 +92,10 @@ async fn backups(client: &Client) -> Value {
 }
 
 async fn until_state(client: &Client, state: &str) {
-    until(state, async || backups(client).await["coverage"]["state"] == state).await;
+    until(state, async || {
+        backups(client).await["coverage"]["state"] == state
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -81,20 +106,48 @@ async fn the_first_data_gets_a_backup_that_stays_until_another_place_has_replace
     until_state(&owner, "empty").await;
     fill(&owner).await;
     until_state(&owner, "pending").await;
-    assert!(!site.node.data.join("default-backups").exists() && !has_alarm(&site.node, "backup_missing").await);
+    assert!(
+        !site.node.data.join("default-backups").exists()
+            && !has_alarm(&site.node, "backup_missing").await
+    );
 
     let name = site.back_up_at(600).await;
     assert!(metric(&owner, "ringfort_backup_timestamp_seconds").await > 0);
     assert!(metric(&owner, "ringfort_default_backup_bytes").await > 0);
     let listed = shell(&site.node, "ringfort backups 2>&1", 0);
-    assert!([&name, "the newest automatic backup began", "default backups take"].iter().all(|it| listed.contains(it)));
-    assert!(files::get(&owner, "/settings/backups").await.text().contains("The newest automatic backup began"));
+    assert!(
+        [
+            &name,
+            "the newest automatic backup began",
+            "default backups take"
+        ]
+        .iter()
+        .all(|it| listed.contains(it))
+    );
+    assert!(
+        files::get(&owner, "/settings/backups")
+            .await
+            .text()
+            .contains("The newest automatic backup began")
+    );
 
     set(&owner, "backup_dir", "backups").await;
-    let listed = async || backups(&owner).await["machines"][0]["backups"].as_array().unwrap().len();
+    let listed = async || {
+        backups(&owner).await["machines"][0]["backups"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
     until("a backup in each place", async || listed().await == 2).await;
-    let file = ask(&owner, "GET", &format!("/v1/backups/{name}"), "").await.body;
-    assert_eq!(ask(&owner, "POST", "/v1/restore?bucket=l&as=again", file).await.status, 200);
+    let file = ask(&owner, "GET", &format!("/v1/backups/{name}"), "")
+        .await
+        .body;
+    assert_eq!(
+        ask(&owner, "POST", "/v1/restore?bucket=l&as=again", file)
+            .await
+            .status,
+        200
+    );
     assert_eq!(values(&owner, "again").await, values(&owner, "l").await);
 
     site.back_up_at(8 * DAY_S).await;
@@ -121,7 +174,11 @@ async fn backups_are_pruned_to_their_share_and_alarms_say_when_none_fits() {
     site.set_age(12 * DAY_S);
     objects::until(&owner, "/v1/status", "`backup_space` (3", true).await;
     until_alarm(&owner, "backup_missing", true).await;
-    assert_eq!(site.files(), names[2..], "the last backup is not given up for one that may fail");
+    assert_eq!(
+        site.files(),
+        names[2..],
+        "the last backup is not given up for one that may fail"
+    );
 
     set(&owner, "backup_dir", "off").await;
     until_state(&owner, "off").await;
@@ -137,7 +194,12 @@ async fn another_machine_makes_the_first_backup_while_the_first_machine_is_down(
     dev.env("RINGFORT_BACKUP_SPACE", "20%");
     let cluster = Cluster::start_in(tempfile::tempdir().unwrap(), dev, &["--nodes", "3"]).await;
     cluster.bucket("t", json!({})).await;
-    assert_eq!(ask(&cluster.client(0), "PUT", "/v1/kv/t/k?w=3", "1").await.status, 200);
+    assert_eq!(
+        ask(&cluster.client(0), "PUT", "/v1/kv/t/k?w=3", "1")
+            .await
+            .status,
+        200
+    );
     until_state(&cluster.client(1), "pending").await;
     kill(&cluster, 0).await;
 
@@ -151,7 +213,10 @@ async fn another_machine_makes_the_first_backup_while_the_first_machine_is_down(
 async fn dev_makes_no_backups() {
     let cluster = Cluster::start(1).await;
     let listed = backups(&cluster.client(0)).await;
-    assert_eq!((&listed["coverage"]["state"], &listed["machines"][0]["dir"]), (&json!("off"), &Value::Null));
+    assert_eq!(
+        (&listed["coverage"]["state"], &listed["machines"][0]["dir"]),
+        (&json!("off"), &Value::Null)
+    );
 }
 
 mod root {
@@ -172,12 +237,24 @@ mod root {
 
         // The reserve is 32 MiB, and backups leave at least 64 MiB more.
         disk.fill(70 << 20);
-        until("only the newest backup", async || site.files() == [newest.clone()]).await;
+        until("only the newest backup", async || {
+            site.files() == [newest.clone()]
+        })
+        .await;
 
         disk.make_room();
         disk.fill(28 << 20);
         until("no backup", async || site.files().is_empty()).await;
-        until("a write", async || ask(&owner, "PUT", "/v1/files/firmware/small", "1").await.status < 300).await;
-        until("no alarm", async || !has_alarm(&site.node, "disk_full").await).await;
+        until("a write", async || {
+            ask(&owner, "PUT", "/v1/files/firmware/small", "1")
+                .await
+                .status
+                < 300
+        })
+        .await;
+        until("no alarm", async || {
+            !has_alarm(&site.node, "disk_full").await
+        })
+        .await;
     }
 }

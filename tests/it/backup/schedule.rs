@@ -34,20 +34,36 @@ async fn a_scheduled_backup_prunes_only_older_files_of_its_own_and_no_good_one_f
         place(&format!("{name}-b"), now_ms - 3 * DAY_MS, &own),
         place(&name, now_ms + 365 * DAY_MS, &own),
     ];
-    let environment = [("RINGFORT_BACKUP_DIR", kept.to_str().unwrap()), ("RINGFORT_BACKUP_KEEP", "1")];
+    let environment = [
+        ("RINGFORT_BACKUP_DIR", kept.to_str().unwrap()),
+        ("RINGFORT_BACKUP_KEEP", "1"),
+    ];
     for (round, is_empty) in [(1, false), (2, true)] {
         let older = place(&name, now_ms - 2 * DAY_MS, &own);
         node.stop();
         node = Node::start_with(&data, &[], &environment).await;
-        eventually("a backup", async || (node.log().matches("a backup was made").count() == round).then_some(())).await;
+        eventually("a backup", async || {
+            (node.log().matches("a backup was made").count() == round).then_some(())
+        })
+        .await;
         assert!(stay.iter().all(|path| path.exists()));
         assert_eq!(older.exists(), is_empty);
 
         let owner = node.owner();
         let listed = ask(&owner, "GET", "/v1/backups", "").await.json();
         let new = listed["backups"][1]["name"].as_str().unwrap();
-        assert_eq!(ask(&owner, "GET", &format!("/v1/backups/{new}"), "").await.status, 200);
-        assert!(ask(&owner, "GET", "/v1/audit", "").await.text().contains(&format!("downloads the backup `{new}`")));
+        assert_eq!(
+            ask(&owner, "GET", &format!("/v1/backups/{new}"), "")
+                .await
+                .status,
+            200
+        );
+        assert!(
+            ask(&owner, "GET", "/v1/audit", "")
+                .await
+                .text()
+                .contains(&format!("downloads the backup `{new}`"))
+        );
         std::fs::remove_file(kept.join(new)).unwrap();
         for bucket in ["s", "l"] {
             ask(&owner, "DELETE", &format!("/v1/buckets/{bucket}"), "").await;
@@ -69,7 +85,12 @@ mod root {
         let node = Node::start_with(&disk.data(), &[], &[RESERVE]).await;
         let owner = node.owner();
         fill(&owner).await;
-        assert_eq!(ask(&owner, "PUT", "/v1/buckets/firmware", r#"{"kind":"file"}"#).await.status, 201);
+        assert_eq!(
+            ask(&owner, "PUT", "/v1/buckets/firmware", r#"{"kind":"file"}"#)
+                .await
+                .status,
+            201
+        );
         files::put(&owner, FILE, &files::noise(20 * MIB)).await;
 
         // The reserve, the journal and a compaction need 116 MiB.
@@ -80,16 +101,35 @@ mod root {
 
         set(&owner, "backup_without", "firmware").await;
         let listed = async || ask(&owner, "GET", "/v1/backups", "").await.json();
-        let name =
-            eventually("a backup", async || Some(listed().await["backups"][0]["name"].as_str()?.to_owned())).await;
-        let file = ask(&owner, "GET", &format!("/v1/backups/{name}"), "").await.body;
-        assert!(ask(&owner, "GET", "/v1/backup", "").await.body.len() > 20 * MIB, "a backup by hand has everything");
+        let name = eventually("a backup", async || {
+            Some(listed().await["backups"][0]["name"].as_str()?.to_owned())
+        })
+        .await;
+        let file = ask(&owner, "GET", &format!("/v1/backups/{name}"), "")
+            .await
+            .body;
+        assert!(
+            ask(&owner, "GET", "/v1/backup", "").await.body.len() > 20 * MIB,
+            "a backup by hand has everything"
+        );
 
         let new = Node::start(&dir.path().join("new")).await;
-        let refused = ask(&new.owner(), "POST", "/v1/restore?bucket=firmware", file.clone()).await;
-        assert!(refused.status == 422 && refused.text().contains("were left out"), "{refused:?}");
+        let refused = ask(
+            &new.owner(),
+            "POST",
+            "/v1/restore?bucket=firmware",
+            file.clone(),
+        )
+        .await;
+        assert!(
+            refused.status == 422 && refused.text().contains("were left out"),
+            "{refused:?}"
+        );
         let report = ask(&new.owner(), "POST", "/v1/restore", file).await;
-        assert!(report.text().contains("no values of bucket `firmware`"), "{report:?}");
+        assert!(
+            report.text().contains("no values of bucket `firmware`"),
+            "{report:?}"
+        );
         assert_eq!(values(&new.owner(), "l").await, values(&owner, "l").await);
     }
 }
@@ -99,8 +139,15 @@ async fn a_backup_retries_its_page_until_the_only_owner_is_back() {
     let mut cluster = Cluster::start(3).await;
     let admin = cluster.client(0);
     cluster.bucket("t", json!({ "n": 1 })).await;
-    let rows: String = (0..100).map(|at| format!("{{\"key\":\"{at}\",\"value\":1}}\n")).collect();
-    assert_eq!(ask(&admin, "POST", "/v1/buckets/t/import?format=ndjson", rows).await.status, 200);
+    let rows: String = (0..100)
+        .map(|at| format!("{{\"key\":\"{at}\",\"value\":1}}\n"))
+        .collect();
+    assert_eq!(
+        ask(&admin, "POST", "/v1/buckets/t/import?format=ndjson", rows)
+            .await
+            .status,
+        200
+    );
 
     kill(&cluster, 2).await;
     let backup = send(&admin, Method::GET, "/v1/backup", &[], "").await;
@@ -109,5 +156,10 @@ async fn a_backup_retries_its_page_until_the_only_owner_is_back() {
 
     let file = rest_of(backup).await.expect("a whole backup");
     cluster.ready(2).await;
-    assert_eq!(ask(&admin, "POST", "/v1/restore?bucket=t&as=again", file).await.json()["stored"], 100);
+    assert_eq!(
+        ask(&admin, "POST", "/v1/restore?bucket=t&as=again", file)
+            .await
+            .json()["stored"],
+        100
+    );
 }

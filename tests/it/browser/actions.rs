@@ -6,7 +6,9 @@ use crate::support::browser::inspect::{SIZES, THEMES};
 
 /// How light the page is, once colours have faded over.
 fn lightness(is: &str) -> String {
-    format!("return Number(getComputedStyle(document.body).backgroundColor.match(/[0-9]+/)[0]) {is}")
+    format!(
+        "return Number(getComputedStyle(document.body).backgroundColor.match(/[0-9]+/)[0]) {is}"
+    )
 }
 
 /// Whether a choice of theme has been sent and answered.
@@ -41,11 +43,18 @@ async fn a_bucket_and_its_values_live_and_die_by_clicks() {
 
     // The wizard says what the answers mean before it makes anything.
     browser.fill("#name", "meters").await;
-    browser.click("label:text(Yes, devices send it again)").await;
+    browser
+        .click("label:text(Yes, devices send it again)")
+        .await;
     browser.click("button:text(Show what that means)").await;
     browser.shows("on the disk of one of 3 machines").await;
     browser.click("button:text(Make this bucket)").await;
-    browser.until("the bucket's page", "return location.pathname === '/data/meters'").await;
+    browser
+        .until(
+            "the bucket's page",
+            "return location.pathname === '/data/meters'",
+        )
+        .await;
 
     // A value goes in, is shown, is changed, and is what a program reads.
     browser.click("a:text(New key)").await;
@@ -66,11 +75,21 @@ async fn a_bucket_and_its_values_live_and_die_by_clicks() {
     house.go("/data/meters").await;
     browser.shows("other-1").await;
     browser.fill("#prefix", "dev").await;
-    browser.until("only what begins so", "return !document.body.innerText.includes('other-1')").await;
+    browser
+        .until(
+            "only what begins so",
+            "return !document.body.innerText.includes('other-1')",
+        )
+        .await;
     browser.click("#keys a:text(device-1)").await;
     browser.click("summary:text(Delete this key)").await;
     browser.click("button.danger:text(Delete it)").await;
-    browser.until("the way back", "return !document.body.innerText.includes('volt')").await;
+    browser
+        .until(
+            "the way back",
+            "return !document.body.innerText.includes('volt')",
+        )
+        .await;
     house.go("/data/meters").await;
     browser.shows("other-1").await;
     assert!(!browser.text().await.contains("device-1"));
@@ -79,19 +98,36 @@ async fn a_bucket_and_its_values_live_and_die_by_clicks() {
     house.go("/data/meters/about").await;
     browser.open_form("remove").await;
     browser.fill("#remove-name", "metres").await;
-    browser.click("button.danger:text(Remove this bucket)").await;
+    browser
+        .click("button.danger:text(Remove this bucket)")
+        .await;
     browser.shows("to confirm; nothing was changed").await;
     let complaints = browser.complaints().await;
-    assert!(complaints.iter().all(|line| line.contains("status of 422")), "{complaints:#?}");
+    assert!(
+        complaints.iter().all(|line| line.contains("status of 422")),
+        "{complaints:#?}"
+    );
     browser.fill("#remove-name", "meters").await;
-    browser.click("button.danger:text(Remove this bucket)").await;
-    browser.shows("The bucket meters and all its data are removed").await;
+    browser
+        .click("button.danger:text(Remove this bucket)")
+        .await;
+    browser
+        .shows("The bucket meters and all its data are removed")
+        .await;
     quiet(browser).await;
 
     let posts = browser.posts().await;
-    for expected in ["/data/new", "/data/meters/new", "/data/meters/key", "/data/meters/delete", "/data/meters/remove"]
-    {
-        assert!(posts.iter().any(|post| post == expected), "{expected} in {posts:?}");
+    for expected in [
+        "/data/new",
+        "/data/meters/new",
+        "/data/meters/key",
+        "/data/meters/delete",
+        "/data/meters/remove",
+    ] {
+        assert!(
+            posts.iter().any(|post| post == expected),
+            "{expected} in {posts:?}"
+        );
     }
 }
 
@@ -102,20 +138,33 @@ async fn several_values_are_kept_or_merged_by_clicks() {
     house.bucket("shared", "siblings").await;
     for key in ["kept", "merged"] {
         for writer in ["first", "second"] {
-            house.put(&format!("shared/{key}"), "text/plain", format!("by the {writer}")).await;
+            house
+                .put(
+                    &format!("shared/{key}"),
+                    "text/plain",
+                    format!("by the {writer}"),
+                )
+                .await;
         }
     }
     house.go("/data/shared/key?k=kept").await;
     browser.shows("2 values, written at the same time").await;
     browser.click("summary:text(Keep this)").await;
     browser.click("button:text(Keep only this value)").await;
-    browser.until("one value", "return !document.body.innerText.includes('2 values')").await;
+    browser
+        .until(
+            "one value",
+            "return !document.body.innerText.includes('2 values')",
+        )
+        .await;
     assert!(["by the first", "by the second"].contains(&house.value("shared/kept").await.as_str()));
 
     house.go("/data/shared/key?k=merged").await;
     browser.click("a:text(Merge by hand from this)").await;
     browser.fill("#value", "by both").await;
-    browser.click("button:text(Save, replacing all of them)").await;
+    browser
+        .click("button:text(Save, replacing all of them)")
+        .await;
     browser.shows("by both").await;
     assert_eq!(house.value("shared/merged").await, "by both");
     quiet(browser).await;
@@ -136,7 +185,15 @@ async fn a_file_is_imported_by_clicks() {
     std::fs::remove_file(&file).unwrap();
     assert_eq!(house.value("things/b").await, r#"{"id":"b","name":"Bert"}"#);
     quiet(browser).await;
-    assert_eq!(browser.posts().await.iter().filter(|post| *post == "/data/things/import").count(), 1);
+    assert_eq!(
+        browser
+            .posts()
+            .await
+            .iter()
+            .filter(|post| *post == "/data/things/import")
+            .count(),
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -146,22 +203,51 @@ async fn keys_go_where_they_are_said_to_go() {
     house.bucket("things", "lww").await;
     house.go("/").await;
     browser.keys("?").await;
-    browser.until("the list of keys", "return document.getElementById('shortcuts').open").await;
+    browser
+        .until(
+            "the list of keys",
+            "return document.getElementById('shortcuts').open",
+        )
+        .await;
     browser.shows("Keyboard shortcuts").await;
     browser.keys("\u{e00c}").await;
-    browser.until("it closed", "return !document.getElementById('shortcuts').open").await;
+    browser
+        .until(
+            "it closed",
+            "return !document.getElementById('shortcuts').open",
+        )
+        .await;
     browser.keys("gd").await;
-    browser.until("the data page", "return location.pathname === '/data'").await;
+    browser
+        .until("the data page", "return location.pathname === '/data'")
+        .await;
     browser.click("a:text(things)").await;
-    browser.until("the keys' page", "return location.pathname === '/data/things'").await;
+    browser
+        .until(
+            "the keys' page",
+            "return location.pathname === '/data/things'",
+        )
+        .await;
     browser.keys("/").await;
-    browser.until("the search has the focus", "return document.activeElement.id === 'prefix'").await;
+    browser
+        .until(
+            "the search has the focus",
+            "return document.activeElement.id === 'prefix'",
+        )
+        .await;
     // While somebody types, keys are letters.
     browser.keys("gd?").await;
-    assert_eq!(browser.run("return document.activeElement.value", &[]).await, "gd?");
+    assert_eq!(
+        browser
+            .run("return document.activeElement.value", &[])
+            .await,
+        "gd?"
+    );
     browser.run("document.activeElement.blur()", &[]).await;
     browser.keys("go").await;
-    browser.until("the overview", "return location.pathname === '/'").await;
+    browser
+        .until("the overview", "return location.pathname === '/'")
+        .await;
     quiet(browser).await;
 }
 
@@ -179,12 +265,26 @@ async fn a_theme_is_chosen_shown_and_kept() {
     // The choice is a cookie of the server's: it holds for the next page, against what the system prefers.
     house.go("/data").await;
     browser.until("dark", &lightness("< 128")).await;
-    assert_eq!(browser.run("return document.documentElement.dataset.theme", &[]).await, "dark");
+    assert_eq!(
+        browser
+            .run("return document.documentElement.dataset.theme", &[])
+            .await,
+        "dark"
+    );
     browser.keys("t").await;
-    browser.until("auto", "return document.documentElement.dataset.theme === 'auto'").await;
-    browser.until("light, as the system prefers", &lightness("> 128")).await;
+    browser
+        .until(
+            "auto",
+            "return document.documentElement.dataset.theme === 'auto'",
+        )
+        .await;
+    browser
+        .until("light, as the system prefers", &lightness("> 128"))
+        .await;
     browser.prefers("dark").await;
-    browser.until("dark, as the system prefers", &lightness("< 128")).await;
+    browser
+        .until("dark, as the system prefers", &lightness("< 128"))
+        .await;
     browser.until("the choice was sent", SENT).await;
     quiet(browser).await;
     assert!(browser.posts().await.iter().any(|post| post == "/theme"));
@@ -195,39 +295,79 @@ async fn live_figures_pause_go_stale_and_come_back() {
     let mut house = house().await;
     house.go("/").await;
     house.browser.prefers("light").await;
-    house.browser.until("live", "return document.getElementById('live-state').innerText.startsWith('Live')").await;
+    house
+        .browser
+        .until(
+            "live",
+            "return document.getElementById('live-state').innerText.startsWith('Live')",
+        )
+        .await;
     let green = house.browser.run(GROUND, &[]).await;
     house.browser.click("#pause").await;
-    house.browser.until("paused", "return document.getElementById('live-state').innerText.startsWith('Paused')").await;
+    house
+        .browser
+        .until(
+            "paused",
+            "return document.getElementById('live-state').innerText.startsWith('Paused')",
+        )
+        .await;
     assert_eq!(
-        house.browser.run("return document.getElementById('pause').getAttribute('aria-pressed')", &[]).await,
+        house
+            .browser
+            .run(
+                "return document.getElementById('pause').getAttribute('aria-pressed')",
+                &[]
+            )
+            .await,
         "true"
     );
     house.browser.keys("p").await;
     house
         .browser
-        .until("live again", "return document.getElementById('live-state').innerText.startsWith('Live')")
+        .until(
+            "live again",
+            "return document.getElementById('live-state').innerText.startsWith('Live')",
+        )
         .await;
     quiet(&house.browser).await;
     house.stop();
-    house.browser.until("stale", "return document.getElementById('live-state').innerText.startsWith('Stale')").await;
+    house
+        .browser
+        .until(
+            "stale",
+            "return document.getElementById('live-state').innerText.startsWith('Stale')",
+        )
+        .await;
     // The verdict is no longer today's, and says so; and nothing touches the button.
-    house.browser.shows("This page has not been updated since").await;
+    house
+        .browser
+        .shows("This page has not been updated since")
+        .await;
     for theme in THEMES {
         house.browser.prefers(theme).await;
         for (width, height) in SIZES {
             house.browser.size(width, height).await;
             let gap = house.browser.run(GAP, &[]).await.as_f64().unwrap();
             assert!(gap >= 4.0, "{gap} px before the button at {width} px");
-            assert_ne!(house.browser.run(GROUND, &[]).await, green, "{theme} at {width} px");
-            house.browser.shot(&format!("overview-stale-{theme}-{width}")).await;
+            assert_ne!(
+                house.browser.run(GROUND, &[]).await,
+                green,
+                "{theme} at {width} px"
+            );
+            house
+                .browser
+                .shot(&format!("overview-stale-{theme}-{width}"))
+                .await;
         }
     }
     house.browser.prefers("light").await;
     house.start().await;
     house
         .browser
-        .until("live once more", "return document.getElementById('live-state').innerText.startsWith('Live')")
+        .until(
+            "live once more",
+            "return document.getElementById('live-state').innerText.startsWith('Live')",
+        )
         .await;
     house.browser.shows("has crashed within the last day").await;
     assert!(!house.browser.has("#outdated").await);
@@ -256,7 +396,12 @@ async fn everything_works_without_script() {
     browser.shows("No key begins with").await;
     browser.click("#menu summary").await;
     browser.click("#theme button:text(Dark)").await;
-    browser.until("dark", "return document.documentElement.dataset.theme === 'dark'").await;
+    browser
+        .until(
+            "dark",
+            "return document.documentElement.dataset.theme === 'dark'",
+        )
+        .await;
     // Nothing is offered that only script could do.
     assert!(!browser.has("[data-copies], [data-opens], #live").await);
     browser.shot("without-script").await;
@@ -271,13 +416,24 @@ async fn the_ring_lists_buckets_and_shows_only_the_fields_that_apply() {
     browser.script(false).await;
 
     house.go("/ring?bucket=second&key=k").await;
-    assert_eq!(browser.run("return document.querySelector('select#bucket').value", &[]).await, "second");
+    assert_eq!(
+        browser
+            .run("return document.querySelector('select#bucket').value", &[])
+            .await,
+        "second"
+    );
 
-    for (event, expected) in
-        [("lost", [true, false, false]), ("added", [false, true, true]), ("share", [true, false, true])]
-    {
+    for (event, expected) in [
+        ("lost", [true, false, false]),
+        ("added", [false, true, true]),
+        ("share", [true, false, true]),
+    ] {
         house.go(&format!("/ring?if={event}")).await;
-        let shown = [browser.has("#machine").await, browser.has("#zone").await, browser.has("#share").await];
+        let shown = [
+            browser.has("#machine").await,
+            browser.has("#zone").await,
+            browser.has("#share").await,
+        ];
         assert_eq!(shown, expected, "{event}");
     }
 }

@@ -46,7 +46,10 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
     browser.click("#rolling-back summary").await;
     browser.click("#rollback").await;
     browser.shows("The app is rolled back.").await;
-    assert_eq!(call(&owner, "GET", "/app/version", &[], "").await.json(), "1.0.0");
+    assert_eq!(
+        call(&owner, "GET", "/app/version", &[], "").await.json(),
+        "1.0.0"
+    );
     apply(&owner, objects::pack(&vendor, "")).await;
     use_objects_and_servers(&house, &mut inspector).await;
     browser.click("#removal summary").await;
@@ -59,7 +62,12 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
 async fn use_objects_and_servers(house: &House, inspector: &mut Inspector) {
     let browser = &house.browser;
     let alarm = r#"{"class":"Counter","id":"<a> &b","method":"alarm","argument":true}"#;
-    assert_eq!(call(&house.node.owner(), "POST", "/v1/app/call", &[], alarm).await.status, 200);
+    assert_eq!(
+        call(&house.node.owner(), "POST", "/v1/app/call", &[], alarm)
+            .await
+            .status,
+        200
+    );
     house.go("/application/objects").await;
     browser.shows("<a> &b").await;
     browser.click("a.keyname").await;
@@ -75,7 +83,9 @@ async fn use_objects_and_servers(house: &House, inspector: &mut Inspector) {
     browser.size(1440, 900).await;
     house.go("/application").await;
     browser.click("#server-erp-edit summary").await;
-    browser.fill("#server-erp-url", "http://127.0.0.1:9/api").await;
+    browser
+        .fill("#server-erp-url", "http://127.0.0.1:9/api")
+        .await;
     browser.fill("#server-erp-secret", "hush").await;
     browser.click("#server-erp-save").await;
     browser.shows("http://127.0.0.1:9/…, with a secret").await;

@@ -96,9 +96,16 @@ async fn a_removed_member_gets_nothing_more(chat: &Chat) {
         for (const type of ['reset', 'change', 'beat']) kept.addEventListener(type, (it) => heard.push(type + it.data));";
     let Chat { owner, other, .. } = chat;
     other.run(LISTEN, &[]).await;
-    other.until("the second stream", "return heard.length").await;
+    other
+        .until("the second stream", "return heard.length")
+        .await;
     send(owner, "for both").await;
-    other.until("a message in that stream", "return heard.join().includes('for both')").await;
+    other
+        .until(
+            "a message in that stream",
+            "return heard.join().includes('for both')",
+        )
+        .await;
 
     owner.click("[aria-label='Remove driver']").await;
     other.shows("You were removed").await;
@@ -106,8 +113,19 @@ async fn a_removed_member_gets_nothing_more(chat: &Chat) {
     until_text(owner, MESSAGES, "confidential").await;
 
     let count = other.run("return heard.length", &[]).await;
-    other.until("a later beat", &format!("return heard.slice({count}).some((it) => it.startsWith('beat'))")).await;
-    assert!(!other.run("return heard + document.body.innerText", &[]).await.to_string().contains("confidential"));
+    other
+        .until(
+            "a later beat",
+            &format!("return heard.slice({count}).some((it) => it.startsWith('beat'))"),
+        )
+        .await;
+    assert!(
+        !other
+            .run("return heard + document.body.innerText", &[])
+            .await
+            .to_string()
+            .contains("confidential")
+    );
     assert_eq!(download(other).await, 403);
 }
 
@@ -130,21 +148,35 @@ async fn both_send_through_an_upgrade_a_rollback_and_a_kill(chat: &Chat) -> Vec<
     let both_send_to = async |version: &str| {
         for (browser, name) in senders {
             let count = browser.run("return chat.sent.length", &[]).await;
-            let script = format!("return chat.sent.length > {count} + 6 && chat.version?.includes('{version}')");
-            browser.until(&format!("messages of the {name} to version {version}"), &script).await;
+            let script = format!(
+                "return chat.sent.length > {count} + 6 && chat.version?.includes('{version}')"
+            );
+            browser
+                .until(
+                    &format!("messages of the {name} to version {version}"),
+                    &script,
+                )
+                .await;
         }
     };
 
     let earlier = texts(&chat.other, MESSAGES).await.len();
     for (browser, name) in senders {
-        browser.run("chat.sent = []; chat.start(arguments[0])", &[name.into()]).await;
+        browser
+            .run("chat.sent = []; chat.start(arguments[0])", &[name.into()])
+            .await;
     }
     both_send_to("1.0.0").await;
 
     apply(&admin, pack_version("2.0.0")).await;
     both_send_to("2.0.0").await;
 
-    assert_eq!(call(&admin, "POST", "/v1/app/rollback", &[], "").await.status, 200);
+    assert_eq!(
+        call(&admin, "POST", "/v1/app/rollback", &[], "")
+            .await
+            .status,
+        200
+    );
     both_send_to("1.0.0").await;
 
     kill(&chat.cluster, chat.widget_machine().await).await;
@@ -164,14 +196,19 @@ async fn both_send_through_an_upgrade_a_rollback_and_a_kill(chat: &Chat) -> Vec<
     let shown = texts(&chat.owner, MESSAGES).await;
     assert_eq!(texts(&chat.other, MESSAGES).await, shown);
     for (browser, name) in senders {
-        let own = Vec::from_iter(shown[earlier..].iter().filter(|text| text.starts_with(name)));
+        let own = Vec::from_iter(
+            shown[earlier..]
+                .iter()
+                .filter(|text| text.starts_with(name)),
+        );
         assert_eq!(json!(own), browser.run("return chat.sent", &[]).await);
     }
     shown
 }
 
 async fn a_new_page_has_the_same_history(chat: &Chat, shown: &[String]) {
-    const LOAD_ALL: &str = "const button = document.getElementById('earlier'); return button.hidden || button.click()";
+    const LOAD_ALL: &str =
+        "const button = document.getElementById('earlier'); return button.hidden || button.click()";
     chat.owner.go(&chat.room_url()).await;
     until_text(&chat.owner, MESSAGES, shown.last().unwrap()).await;
 
@@ -195,8 +232,7 @@ async fn an_update_keeps_the_focus_and_the_selection(chat: &Chat) {
     const MARK: &str = "document.querySelector('#members button').focus();
         const online = document.getElementById('online').firstChild;
         getSelection().setBaseAndExtent(online, 8, online, 18)";
-    const INVITE: &str =
-        "fetch('/app/rooms/depot/guests', { method: 'POST', body: JSON.stringify({ name: 'customer' }) })";
+    const INVITE: &str = "fetch('/app/rooms/depot/guests', { method: 'POST', body: JSON.stringify({ name: 'customer' }) })";
     let Chat { owner, other, .. } = chat;
     until_text(owner, "#members", "driver").await;
     until_text(owner, "#online", "dispatcher").await;
@@ -204,25 +240,39 @@ async fn an_update_keeps_the_focus_and_the_selection(chat: &Chat) {
 
     other.run(INVITE, &[]).await;
     until_text(owner, "#members", "customer").await;
-    let marked = owner.run("return [document.activeElement.ariaLabel, String(getSelection())]", &[]).await;
+    let marked = owner
+        .run(
+            "return [document.activeElement.ariaLabel, String(getSelection())]",
+            &[],
+        )
+        .await;
     assert_eq!(marked, json!(["Remove driver", "dispatcher"]));
 }
 
 async fn a_phone_shows_the_message_field_and_each_error(chat: &Chat) {
     let owner = &chat.owner;
     owner.size(360, 560).await;
-    owner.until("the message field", "scrollTo(0, 0); return chat.isInView('#text')").await;
+    owner
+        .until(
+            "the message field",
+            "scrollTo(0, 0); return chat.isInView('#text')",
+        )
+        .await;
 
     owner.fill("#user-name", "nobody\n").await;
     owner.shows("No user of this name").await;
-    owner.until("the error", "return chat.isInView('#add [role=alert]')").await;
+    owner
+        .until("the error", "return chat.isInView('#add [role=alert]')")
+        .await;
     assert_eq!(value(owner, "#user-name").await, "nobody");
     owner.size(1440, 900).await;
 }
 
 async fn limits_are_shown_and_cut_nothing(chat: &Chat) {
     let owner = &chat.owner;
-    owner.shows("Up to 2,000 characters, or a file of 1 MiB").await;
+    owner
+        .shows("Up to 2,000 characters, or a file of 1 MiB")
+        .await;
     owner.shows("Up to 64 of").await;
 
     let long = "x".repeat(2001);
@@ -259,7 +309,12 @@ async fn an_attachment_blocks_nothing(chat: &Chat) {
 async fn a_hidden_tab_closes_its_stream(chat: &Chat) {
     let Chat { owner, other, .. } = chat;
     other.run("chat.setHidden(true)", &[]).await;
-    other.until("a closed stream", "return chat.stream.readyState === EventSource.CLOSED").await;
+    other
+        .until(
+            "a closed stream",
+            "return chat.stream.readyState === EventSource.CLOSED",
+        )
+        .await;
 
     send(other, "from a hidden tab").await;
     until_text(owner, MESSAGES, "from a hidden tab").await;
@@ -275,19 +330,30 @@ async fn the_page_says_since_when_its_machine_is_frozen(chat: &Chat) {
     until_text(owner, "#rooms-status", "Not updated since").await;
 
     chat.cluster.signal(0, Signal::CONT);
-    owner.until("a live page", "return !document.body.innerText.includes('Not updated')").await;
+    owner
+        .until(
+            "a live page",
+            "return !document.body.innerText.includes('Not updated')",
+        )
+        .await;
 }
 
 async fn unsent_text_outlasts_the_session(chat: &Chat) {
     let owner = &chat.owner;
     owner.run("chat.blocked = '/depot/'", &[]).await;
     send(owner, "while offline").await;
-    owner.upload("#file", &chat.cluster.dir.path().join("wrong.txt")).await;
+    owner
+        .upload("#file", &chat.cluster.dir.path().join("wrong.txt"))
+        .await;
     until_text(owner, "#outbox", "wrong.txt").await;
     owner.fill("#text", "half a thought").await;
 
-    owner.run("fetch('/_ringfort/sign-out', { method: 'POST' })", &[]).await;
-    owner.until("the sign-in", "return location.pathname === '/sign-in'").await;
+    owner
+        .run("fetch('/_ringfort/sign-out', { method: 'POST' })", &[])
+        .await;
+    owner
+        .until("the sign-in", "return location.pathname === '/sign-in'")
+        .await;
     chat.sign_in(owner, "dispatcher").await;
     owner.go(&chat.room_url()).await;
 
@@ -299,7 +365,12 @@ async fn unsent_text_outlasts_the_session(chat: &Chat) {
 async fn a_tab_never_posts_as_another_user(chat: &Chat) {
     let Chat { owner, other, .. } = chat;
     // As after the driver's sign-in in a second tab of the owner's browser.
-    owner.cdp("Network.setCookies", other.cdp("Network.getCookies", json!({})).await).await;
+    owner
+        .cdp(
+            "Network.setCookies",
+            other.cdp("Network.getCookies", json!({})).await,
+        )
+        .await;
     send(owner, "under which name").await;
     until_text(owner, "#status", "Another user has signed in").await;
 
@@ -313,11 +384,26 @@ async fn a_tab_never_posts_as_another_user(chat: &Chat) {
 impl Chat {
     async fn start(nodes: &str) -> Self {
         let arguments = ["--nodes", nodes, "--app", &format!("{EXAMPLES}/chat")];
-        let cluster = Cluster::start_in(tempfile::tempdir().unwrap(), Command::new(BINARY), &arguments).await;
+        let cluster = Cluster::start_in(
+            tempfile::tempdir().unwrap(),
+            Command::new(BINARY),
+            &arguments,
+        )
+        .await;
         let machines = serde_json::from_value(cluster.document["web_endpoints"].clone()).unwrap();
-        let chat = Self { owner: Browser::start().await, other: Browser::start().await, cluster, machines };
+        let chat = Self {
+            owner: Browser::start().await,
+            other: Browser::start().await,
+            cluster,
+            machines,
+        };
         for browser in [&chat.owner, &chat.other] {
-            browser.cdp("Page.addScriptToEvaluateOnNewDocument", json!({ "source": include_str!("js/chat.js") })).await;
+            browser
+                .cdp(
+                    "Page.addScriptToEvaluateOnNewDocument",
+                    json!({ "source": include_str!("js/chat.js") }),
+                )
+                .await;
         }
 
         chat.sign_in(&chat.owner, "dispatcher").await;
@@ -332,11 +418,32 @@ impl Chat {
 
     async fn sign_in(&self, browser: &Browser, name: &str) {
         let admin = self.cluster.owner(0);
-        let created = call(&admin, "PUT", &format!("/v1/users/{name}"), &[], r#"{"scopes":["app"]}"#).await;
+        let created = call(
+            &admin,
+            "PUT",
+            &format!("/v1/users/{name}"),
+            &[],
+            r#"{"scopes":["app"]}"#,
+        )
+        .await;
         assert!(created.status < 300, "{created:?}");
 
-        let link = call(&admin, "POST", "/v1/sign-in-links", &[], json!({ "user": name }).to_string()).await.json();
-        browser.go(&format!("{}{}?next=/sign-in/app", self.cluster.urls()[0], link["path"].as_str().unwrap())).await;
+        let link = call(
+            &admin,
+            "POST",
+            "/v1/sign-in-links",
+            &[],
+            json!({ "user": name }).to_string(),
+        )
+        .await
+        .json();
+        browser
+            .go(&format!(
+                "{}{}?next=/sign-in/app",
+                self.cluster.urls()[0],
+                link["path"].as_str().unwrap()
+            ))
+            .await;
         until_text(browser, "#user", name).await;
     }
 
@@ -346,7 +453,10 @@ impl Chat {
         until_text(&self.owner, "#snippet", "data-pass").await;
         let attribute = |machines: &[String]| format!("data-machines=\"{}\"", machines.join(" "));
         let snippet = texts(&self.owner, "#snippet").await.concat();
-        let snippet = snippet.replace(&attribute(&self.machines[..1]), &attribute(&self.machines[1..]));
+        let snippet = snippet.replace(
+            &attribute(&self.machines[..1]),
+            &attribute(&self.machines[1..]),
+        );
         let page = Html(format!("<!doctype html><title>Shop</title>{snippet}"));
 
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -360,18 +470,30 @@ impl Chat {
     }
 
     async fn widget_machine(&self) -> usize {
-        const ORIGIN: &str = "return chat.stream.readyState === EventSource.OPEN && new URL(chat.stream.url).origin";
+        const ORIGIN: &str =
+            "return chat.stream.readyState === EventSource.OPEN && new URL(chat.stream.url).origin";
         let origin = self.other.until("the widget's stream", ORIGIN).await;
-        self.machines.iter().position(|machine| origin == *machine).unwrap()
+        self.machines
+            .iter()
+            .position(|machine| origin == *machine)
+            .unwrap()
     }
 }
 
 fn pack_version(version: &str) -> Vec<u8> {
     let vendor = Vendor::new();
-    let copied = Command::new("cp").args(["-R", &format!("{EXAMPLES}/chat/.")]).arg(vendor.dir.path()).status();
+    let copied = Command::new("cp")
+        .args(["-R", &format!("{EXAMPLES}/chat/.")])
+        .arg(vendor.dir.path())
+        .status();
     assert!(copied.unwrap().success());
 
-    vendor.write("app.toml", std::fs::read_to_string(vendor.path("app.toml")).unwrap().replace("1.0.0", version));
+    vendor.write(
+        "app.toml",
+        std::fs::read_to_string(vendor.path("app.toml"))
+            .unwrap()
+            .replace("1.0.0", version),
+    );
     vendor.pack_with(&["--unsigned"])
 }
 
@@ -380,15 +502,28 @@ async fn send(browser: &Browser, text: &str) {
 }
 
 async fn texts(browser: &Browser, css: &str) -> Vec<String> {
-    serde_json::from_value(browser.run("return chat.texts(arguments[0])", &[css.into()]).await).unwrap()
+    serde_json::from_value(
+        browser
+            .run("return chat.texts(arguments[0])", &[css.into()])
+            .await,
+    )
+    .unwrap()
 }
 
 async fn value(browser: &Browser, css: &str) -> Value {
-    browser.run("return document.querySelector(arguments[0]).value", &[css.into()]).await
+    browser
+        .run(
+            "return document.querySelector(arguments[0]).value",
+            &[css.into()],
+        )
+        .await
 }
 
 async fn until_text(browser: &Browser, css: &str, text: &str) {
-    let script = format!("return chat.texts('{css}').some((it) => it.includes({}))", json!(text));
+    let script = format!(
+        "return chat.texts('{css}').some((it) => it.includes({}))",
+        json!(text)
+    );
     browser.until(&format!("{text:?} in {css}"), &script).await;
 }
 

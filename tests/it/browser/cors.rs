@@ -49,13 +49,22 @@ async fn only_a_named_origin_uses_the_data_routes_and_only_with_a_token() {
     let browser = Browser::start().await;
     browser.go(&origin).await;
     let blocked = json!([vec![0; 9], [0, 0]]);
-    assert_eq!(browser.run(PAGE, &arguments).await, blocked, "off by default");
+    assert_eq!(
+        browser.run(PAGE, &arguments).await,
+        blocked,
+        "off by default"
+    );
 
     let allowed = json!([[200, 200, 304, 200, 200, 200, 200, 404, 401], [0, 0]]);
     for (named, expected) in [("http://127.0.0.1", blocked), (origin.as_str(), allowed)] {
         let text = format!("cors_origins = ['https://panel.example', '{named}']");
         std::fs::write(node.data.join("ringfort.toml"), text).unwrap();
-        assert_eq!(call(&node.owner(), "POST", "/v1/config/reload", &[], "").await.status, 200);
+        assert_eq!(
+            call(&node.owner(), "POST", "/v1/config/reload", &[], "")
+                .await
+                .status,
+            200
+        );
         assert_eq!(browser.run(PAGE, &arguments).await, expected, "{named}");
     }
 }

@@ -28,9 +28,17 @@ async fn a_column_is_searched_and_indexed_and_a_record_is_edited_by_field() {
     browser.size(1440, 900).await;
     browser.click("main tbody a").await;
     browser.fill("#prefix", "Frankfurt").await;
-    browser.until("the hits of the index", "return document.querySelectorAll('main tbody tr').length < 9").await;
+    browser
+        .until(
+            "the hits of the index",
+            "return document.querySelectorAll('main tbody tr').length < 9",
+        )
+        .await;
     let text = browser.text().await;
-    assert!(text.contains("Found by the index") && text.contains("EDDF"), "{text}");
+    assert!(
+        text.contains("Found by the index") && text.contains("EDDF"),
+        "{text}"
+    );
 
     house.go("/data/visitors/key?k=ann").await;
     browser.click("main a:text(Edit)").await;
@@ -47,10 +55,11 @@ async fn a_column_is_searched_and_indexed_and_a_record_is_edited_by_field() {
         browser.click(&format!("{form} button[value={what}]")).await;
         browser.until("the new page", &format!("return document.querySelector(\"{form} [name=value]\")?.value === document.querySelector(\"{form} [name=value]\")?.defaultValue")).await;
     }
-    let expected =
-        json!({ "address": { "city": "Köln" }, "balance": 17, "name": "<b>Ann</b>", "tags": ["new"], "visits": 12 });
+    let expected = json!({ "address": { "city": "Köln" }, "balance": 17, "name": "<b>Ann</b>", "tags": ["new"], "visits": 12 });
     assert_eq!(get(&owner, "kv/visitors/ann").await, expected);
-    browser.click("form:has([value='/tags']) button[value=ask]").await;
+    browser
+        .click("form:has([value='/tags']) button[value=ask]")
+        .await;
     browser.shows("Remove the field tags?").await;
     assert_eq!(get(&owner, "kv/visitors/ann").await, expected);
     browser.click("#confirm").await;

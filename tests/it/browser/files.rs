@@ -22,7 +22,10 @@ async fn a_file_is_uploaded_listed_downloaded_and_deleted() {
     std::fs::write(&image, "x".repeat(3_000_000)).unwrap();
     browser.open_form("upload").await;
     browser.fill("#key", "1/").await;
-    for (digest, said) in [("0".repeat(64), "not the digest that it named"), (String::new(), "The file is stored.")] {
+    for (digest, said) in [
+        ("0".repeat(64), "not the digest that it named"),
+        (String::new(), "The file is stored."),
+    ] {
         browser.fill("#sha256", &digest).await;
         browser.upload("#file", &image).await;
         browser.click("#send").await;
@@ -33,12 +36,22 @@ async fn a_file_is_uploaded_listed_downloaded_and_deleted() {
         }
     }
     for key in ["%3Cscript%3E", "%FF%FE", &"k".repeat(1000)] {
-        assert_eq!(call(&owner, "PUT", &format!("/v1/files/firmware/{key}"), &[], "x").await.status, 200);
+        assert_eq!(
+            call(
+                &owner,
+                "PUT",
+                &format!("/v1/files/firmware/{key}"),
+                &[],
+                "x"
+            )
+            .await
+            .status,
+            200
+        );
     }
     house.go("/data/firmware").await;
     browser.shows("1/zähler 1.img").await;
-    let download =
-        "return fetch(document.querySelector('a[download]').href).then((it) => it.text()).then((it) => it.length)";
+    let download = "return fetch(document.querySelector('a[download]').href).then((it) => it.text()).then((it) => it.length)";
     assert_eq!(browser.run(download, &[]).await, 3_000_000);
     inspector.state(browser, "files").await;
 
@@ -47,6 +60,13 @@ async fn a_file_is_uploaded_listed_downloaded_and_deleted() {
     browser.click("tbody button").await;
     browser.shows("The file is deleted.").await;
     assert!(!browser.text().await.contains("zähler"));
-    assert_eq!(call(&owner, "GET", "/v1/audit", &[], "").await.text().matches("by hand").count(), 5);
+    assert_eq!(
+        call(&owner, "GET", "/v1/audit", &[], "")
+            .await
+            .text()
+            .matches("by hand")
+            .count(),
+        5
+    );
     inspector.done("files");
 }

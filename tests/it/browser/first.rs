@@ -25,18 +25,31 @@ impl Drop for Dev {
 async fn from_the_first_command_to_ones_own_value_takes_few_clicks() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("ringfort-dev");
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
+    let port = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
+        .to_string();
     let import = format!("airports={}:icao", airports().display());
     let mut command = Command::new(BINARY);
-    command.args(["dev", "--port", &port, "--import", &import, "--data"]).arg(&data).current_dir(dir.path());
+    command
+        .args(["dev", "--port", &port, "--import", &import, "--data"])
+        .arg(&data)
+        .current_dir(dir.path());
     let log = dir.path().join("dev.log");
     let _dev = Dev(spawn_logged(command, &log));
-    let text = eventually("dev.json", async || std::fs::read_to_string(data.join("dev.json")).ok()).await;
+    let text = eventually("dev.json", async || {
+        std::fs::read_to_string(data.join("dev.json")).ok()
+    })
+    .await;
     let about: Value = serde_json::from_str(&text).unwrap();
     let console = about["console"].as_str().unwrap();
     // Whoever follows the README reads this address on the terminal.
     eventually("the console's address on the terminal", async || {
-        std::fs::read_to_string(&log).is_ok_and(|said| said.contains(console)).then_some(())
+        std::fs::read_to_string(&log)
+            .is_ok_and(|said| said.contains(console))
+            .then_some(())
     })
     .await;
 
@@ -53,9 +66,16 @@ async fn from_the_first_command_to_ones_own_value_takes_few_clicks() {
     browser.fill("#value", "my own value").await;
     browser.click("button:text(Save)").await;
     browser
-        .until("the value read back", "return document.querySelector('.preview')?.textContent === 'my own value'")
+        .until(
+            "the value read back",
+            "return document.querySelector('.preview')?.textContent === 'my own value'",
+        )
         .await;
-    assert!(browser.clicks() <= CLICKS_MAX, "{} clicks", browser.clicks());
+    assert!(
+        browser.clicks() <= CLICKS_MAX,
+        "{} clicks",
+        browser.clicks()
+    );
     println!("{} clicks", browser.clicks());
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 }

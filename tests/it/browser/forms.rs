@@ -18,11 +18,21 @@ async fn a_refused_import_keeps_its_key_column_and_unfolds_the_field_at_fault() 
     browser.fill("#key-field", "Name").await;
     browser.upload("#file", file.path()).await;
     browser.click("main button.primary").await;
-    browser.until("the refusal", "return document.querySelector('#refusal')?.checkVisibility()").await;
+    browser
+        .until(
+            "the refusal",
+            "return document.querySelector('#refusal')?.checkVisibility()",
+        )
+        .await;
     assert!(!browser.text().await.contains("--encoding"));
 
     assert!(browser.has("#encoding[aria-invalid]").await);
-    browser.run("document.querySelector('#encoding').value = 'windows-1252'", &[]).await;
+    browser
+        .run(
+            "document.querySelector('#encoding').value = 'windows-1252'",
+            &[],
+        )
+        .await;
     browser.upload("#file", file.path()).await;
     browser.click("main button.primary").await;
     browser
@@ -49,14 +59,28 @@ async fn a_new_bucket_is_the_one_in_the_form_and_not_the_one_that_was_explained(
     browser.fill("#name", "second").await;
     browser.click("input[value=others]").await;
     browser.fill("#ttl", "").await;
-    assert!(!browser.text().await.contains("bucket create first"), "the explanation is outdated");
+    assert!(
+        !browser.text().await.contains("bucket create first"),
+        "the explanation is outdated"
+    );
     browser.click("main button.primary").await;
-    browser.until("the bucket", "return location.pathname === '/data/second'").await;
+    browser
+        .until("the bucket", "return location.pathname === '/data/second'")
+        .await;
 
     let owner = house.node.owner();
     let bucket = get(&owner, "buckets/second").await;
-    assert_eq!((&bucket["kind"], &bucket["ttl"]), (&json!("siblings"), &json!(null)), "{bucket}");
-    assert_eq!(ask(&owner, "GET", "buckets/first", json!(null)).await.status, 404);
+    assert_eq!(
+        (&bucket["kind"], &bucket["ttl"]),
+        (&json!("siblings"), &json!(null)),
+        "{bucket}"
+    );
+    assert_eq!(
+        ask(&owner, "GET", "buckets/first", json!(null))
+            .await
+            .status,
+        404
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,8 +91,11 @@ async fn input_outlasts_the_end_of_its_session_and_a_password_does_not() {
 
     house.go("/settings/users").await;
     browser.click("details.action > summary").await;
-    for (field, text) in [("name", "night shift"), ("password", "tall ships at dusk"), ("again", "tall ships at dusk")]
-    {
+    for (field, text) in [
+        ("name", "night shift"),
+        ("password", "tall ships at dusk"),
+        ("again", "tall ships at dusk"),
+    ] {
         browser.fill(&format!("[name={field}]"), text).await;
     }
     browser.cdp("Network.clearBrowserCookies", json!({})).await;

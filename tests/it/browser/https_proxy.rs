@@ -43,7 +43,8 @@ async fn start_proxy(dir: &Path, node: &Node) -> (Proxy, String) {
     let port = free_ports(2);
     let [console, pages] = [port, port + 1].map(|port| format!("https://{HOST}:{port}"));
     set(node, "web_port", "any").await;
-    let servers = tls_server(port, &node.url().await) + &tls_server(port + 1, &pages_url(&node.owner()).await);
+    let servers = tls_server(port, &node.url().await)
+        + &tls_server(port + 1, &pages_url(&node.owner()).await);
 
     set(node, "web_console_url", console.as_str()).await;
     set(node, "web_url", pages.as_str()).await;
@@ -78,7 +79,9 @@ async fn single_sign_on_leads_back_to_the_page_at_the_proxys_address() {
     let dir = tempfile::tempdir().unwrap();
     let (proxy, pages) = start_proxy(dir.path(), &node).await;
     let mut provider = start_provider(&node, &proxy.url).await;
-    provider.prepare(&json!({ "person": { "sub": "7", "preferred_username": "clerk", "groups": ["depot"] } }));
+    provider.prepare(
+        &json!({ "person": { "sub": "7", "preferred_username": "clerk", "groups": ["depot"] } }),
+    );
 
     let browser = Browser::start_trusting(&dir.path().join("server.pem")).await;
     let deep_link = format!("{pages}{DEEP_LINK}");
@@ -90,17 +93,38 @@ async fn single_sign_on_leads_back_to_the_page_at_the_proxys_address() {
 
     // The node itself sees only plain HTTP.
     let cookies = browser.cdp("Network.getCookies", json!({})).await["cookies"].take();
-    let [session] = cookies.as_array().unwrap().as_slice() else { panic!("{cookies}") };
-    assert!(session["secure"] == true && session["name"].as_str().unwrap().starts_with("__Host-"), "{session}");
+    let [session] = cookies.as_array().unwrap().as_slice() else {
+        panic!("{cookies}")
+    };
+    assert!(
+        session["secure"] == true && session["name"].as_str().unwrap().starts_with("__Host-"),
+        "{session}"
+    );
 
     // A POST must also pass the check of its origin.
     for method in ["GET", "POST"] {
-        let seen = browser.run(FETCH, &[method.into(), "/app/who".into()]).await;
+        let seen = browser
+            .run(FETCH, &[method.into(), "/app/who".into()])
+            .await;
         assert_eq!(seen["url"], format!("{pages}/app/who"), "{method}: {seen}");
-        assert_eq!(json!([seen["user"]["name"], seen["user"]["groups"]]), json!(["clerk", ["depot"]]));
+        assert_eq!(
+            json!([seen["user"]["name"], seen["user"]["groups"]]),
+            json!(["clerk", ["depot"]])
+        );
     }
 
-    browser.run("return fetch('/_ringfort/sign-out', { method: 'POST' }).then(() => null)", &[]).await;
-    assert_eq!(browser.run(FETCH, &["GET".into(), "/app/who".into()]).await, 401);
-    assert_eq!(browser.cdp("Network.getCookies", json!({})).await["cookies"], json!([]));
+    browser
+        .run(
+            "return fetch('/_ringfort/sign-out', { method: 'POST' }).then(() => null)",
+            &[],
+        )
+        .await;
+    assert_eq!(
+        browser.run(FETCH, &["GET".into(), "/app/who".into()]).await,
+        401
+    );
+    assert_eq!(
+        browser.cdp("Network.getCookies", json!({})).await["cookies"],
+        json!([])
+    );
 }

@@ -24,7 +24,8 @@ const SELECT_SOUTH: &str = "\
     getSelection().selectAllChildren(link);";
 
 /// The cells of the first site in the list.
-const FIRST_ROW: &str = "return [...document.querySelector('#sites tbody tr').cells].map((cell) => cell.textContent)";
+const FIRST_ROW: &str =
+    "return [...document.querySelector('#sites tbody tr').cells].map((cell) => cell.textContent)";
 
 const IS_IN_VIEW: &str = "\
     const box = document.querySelector(arguments[0])?.getBoundingClientRect();\
@@ -51,8 +52,22 @@ async fn check_in(hub: &Hub, name: &str, health: &str, crashes: Value) {
         "format": 1, "at": "2027-01-04T00:00:00Z", "releases": ["0.5.0"], "health": health, "crashes": crashes,
         "app": { "name": "metering", "version": "1.1.0" },
     });
-    let site = client(&format!("http://127.0.0.1:{}", hub.port), Some(&hub.token(name)));
-    assert_eq!(call(&site, "POST", &format!("/app/check-in?site={name}"), &[], summary.to_string()).await.status, 200);
+    let site = client(
+        &format!("http://127.0.0.1:{}", hub.port),
+        Some(&hub.token(name)),
+    );
+    assert_eq!(
+        call(
+            &site,
+            "POST",
+            &format!("/app/check-in?site={name}"),
+            &[],
+            summary.to_string()
+        )
+        .await
+        .status,
+        200
+    );
 }
 
 async fn is_in_view(browser: &Browser, css: &str) -> bool {
@@ -67,7 +82,8 @@ async fn an_admin_sends_a_requested_bundle_and_installs_an_offer() {
     apply(&owner, hub.package("1.0.0", "", WORKING)).await;
     set(&owner, "support_key", &hub.support_key()).await;
     hub.enrol(&owner, "north").await;
-    hub.offer_app("1.1.0", hub.package("1.1.0", "", WORKING)).await;
+    hub.offer_app("1.1.0", hub.package("1.1.0", "", WORKING))
+        .await;
     hub.request_bundle("north", MARKUP).await;
 
     house.sign_in().await;
@@ -85,7 +101,13 @@ async fn an_admin_sends_a_requested_bundle_and_installs_an_offer() {
     hub.until_request_is("north", "sent").await;
     assert_eq!(hub.open_newest_bundle("north").await["site"], "north");
 
-    inspector.page(browser, "check-ins-with-offer", &house.at("/support/check-ins")).await;
+    inspector
+        .page(
+            browser,
+            "check-ins-with-offer",
+            &house.at("/support/check-ins"),
+        )
+        .await;
     browser.shows("<b>Faster</b>").await;
     browser.click("#check-app").await;
     browser.shows("Replaces version 1.0.0 by 1.1.0").await;
@@ -98,16 +120,36 @@ async fn an_admin_sends_a_requested_bundle_and_installs_an_offer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_texts_of_a_site_stay_text_on_every_page_of_the_hub() {
     let hub = Hub::start().await;
-    hub.offer_app("1.1.0", hub.package("1.1.0", "", WORKING)).await;
+    hub.offer_app("1.1.0", hub.package("1.1.0", "", WORKING))
+        .await;
     let crash = json!({ "fingerprint": "00112233aabbccdd", "kind": MARKUP, "version": MARKUP, "frames": [MARKUP] });
     let summary = json!({
         "format": 1, "at": "2027-01-04T00:00:00Z", "cluster": MARKUP, "health": MARKUP, "target": MARKUP, "releases": [MARKUP],
         "app": { "name": "metering", "version": MARKUP }, "alarms": [{ "code": MARKUP }], "crashes": [crash],
         "rolled_back": [{ "kind": "app", "version": "1.1.0" }, { "kind": MARKUP, "version": MARKUP }],
     });
-    let site = client(&format!("http://127.0.0.1:{}", hub.port), Some(&hub.token("north")));
-    assert_eq!(call(&site, "POST", "/app/check-in?site=north", &[], summary.to_string()).await.status, 200);
-    eventually("the crash", async || hub.get("/app/sites/north").await["crashes"][0].as_object().map(drop)).await;
+    let site = client(
+        &format!("http://127.0.0.1:{}", hub.port),
+        Some(&hub.token("north")),
+    );
+    assert_eq!(
+        call(
+            &site,
+            "POST",
+            "/app/check-in?site=north",
+            &[],
+            summary.to_string()
+        )
+        .await
+        .status,
+        200
+    );
+    eventually("the crash", async || {
+        hub.get("/app/sites/north").await["crashes"][0]
+            .as_object()
+            .map(drop)
+    })
+    .await;
 
     let (browser, pages) = hub.browser().await;
     let mut inspector = Inspector::new();
@@ -127,10 +169,13 @@ async fn the_texts_of_a_site_stay_text_on_every_page_of_the_hub() {
     browser.click("button:text(Release to all)").await;
     browser.shows("Released to all sites").await;
 
-    hub.vendor.write("summary.json", format!("\u{feff}{summary:#}"));
+    hub.vendor
+        .write("summary.json", format!("\u{feff}{summary:#}"));
     browser.go(&pages).await;
     browser.shows("Import a summary").await;
-    browser.upload("input[name=file]", &hub.vendor.path("summary.json")).await;
+    browser
+        .upload("input[name=file]", &hub.vendor.path("summary.json"))
+        .await;
     browser.fill("input[name=site]", "island").await;
     browser.click("form:has(input[name=file]) button").await;
     browser.shows("unverified").await;
@@ -149,7 +194,12 @@ async fn a_refresh_keeps_focus_selection_and_typed_text() {
     check_in(&hub, "north", "degraded", json!([])).await;
     browser.shows("degraded").await;
     assert_eq!(browser.run(IN_USE, &[]).await, json!(["search", "th", ""]));
-    assert_eq!(browser.run("return document.querySelector('[name=site]').value", &[]).await, "island");
+    assert_eq!(
+        browser
+            .run("return document.querySelector('[name=site]').value", &[])
+            .await,
+        "island"
+    );
     assert!(!browser.has("a[href$=east]").await);
 
     // The row with the focus moves to the top.
@@ -157,14 +207,20 @@ async fn a_refresh_keeps_focus_selection_and_typed_text() {
     check_in(&hub, "south", "failing", json!([])).await;
     browser.shows("failing").await;
     assert_eq!(browser.run(FIRST_ROW, &[]).await[0], "south");
-    assert_eq!(browser.run(IN_USE, &[]).await, json!(["south", null, "south"]));
+    assert_eq!(
+        browser.run(IN_USE, &[]).await,
+        json!(["south", null, "south"])
+    );
 
     // While another request is open, the page has no empty form for a new one.
     browser.go(&format!("{pages}/sites/north")).await;
     browser.fill("input[name=reason]", "Ticket 8").await;
     hub.request_bundle("north", "Ticket 7").await;
     browser.shows("Withdraw the request").await;
-    assert_eq!(browser.run(IN_USE, &[]).await, json!(["reason", "Ticket 8", ""]));
+    assert_eq!(
+        browser.run(IN_USE, &[]).await,
+        json!(["reason", "Ticket 8", ""])
+    );
 
     browser.click("button:text(Request a bundle)").await;
     browser.shows("Another request is open").await;
@@ -185,8 +241,16 @@ async fn a_page_of_a_frozen_hub_says_since_when_it_is_not_updated() {
     assert!(is_in_view(&browser, "#problem").await);
 
     kill_process_group(group, Signal::CONT).unwrap();
-    browser.until("the end of the warning", "return document.getElementById('problem').hidden").await;
-    assert_eq!(browser.run(IN_USE, &[]).await, json!(["reason", "Ticket 7", ""]));
+    browser
+        .until(
+            "the end of the warning",
+            "return document.getElementById('problem').hidden",
+        )
+        .await;
+    assert_eq!(
+        browser.run(IN_USE, &[]).await,
+        json!(["reason", "Ticket 7", ""])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,25 +264,53 @@ async fn a_form_on_a_phone_shows_its_refusal_at_the_field_and_is_sent_once() {
     browser.fill("input[name=reason]", " ").await;
     browser.click("button:text(Request a bundle)").await;
     browser.shows("Give the customer a reason").await;
-    assert!(is_in_view(&browser, "label:has([name=reason][aria-invalid]) + [role=alert]").await);
+    assert!(
+        is_in_view(
+            &browser,
+            "label:has([name=reason][aria-invalid]) + [role=alert]"
+        )
+        .await
+    );
     assert_eq!(browser.run(IN_USE, &[]).await, json!(["reason", " ", ""]));
 
-    browser.fill("input[name=reason]", &format!("https://tickets.example/{}", "7".repeat(200))).await;
+    browser
+        .fill(
+            "input[name=reason]",
+            &format!("https://tickets.example/{}", "7".repeat(200)),
+        )
+        .await;
     let _earlier = browser.posts().await;
     browser.run(SUBMIT_TWICE, &[]).await;
     browser.shows("requests a bundle: https").await;
     assert_eq!(browser.posts().await, ["/app/sites/north/request"]);
-    assert_eq!(browser.run(SECOND_CLICK, &["Withdraw the request".into()]).await, false);
+    assert_eq!(
+        browser
+            .run(SECOND_CLICK, &["Withdraw the request".into()])
+            .await,
+        false
+    );
     assert_eq!(browser.run(SCROLLS_SIDEWAYS, &[]).await, false);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_pages_show_crashes_requests_and_a_site_that_was_passed_over() {
     let hub = Hub::start().await;
-    hub.offer_app("1.1.0", hub.package("1.1.0", "", WORKING)).await;
-    check_in(&hub, "north", "ok", json!([{ "fingerprint": "00112233aabbccdd" }])).await;
+    hub.offer_app("1.1.0", hub.package("1.1.0", "", WORKING))
+        .await;
+    check_in(
+        &hub,
+        "north",
+        "ok",
+        json!([{ "fingerprint": "00112233aabbccdd" }]),
+    )
+    .await;
     hub.request_bundle("north", "Ticket 7").await;
-    eventually("the crash", async || hub.get("/app/crashes").await["rows"][0].as_array().map(drop)).await;
+    eventually("the crash", async || {
+        hub.get("/app/crashes").await["rows"][0]
+            .as_array()
+            .map(drop)
+    })
+    .await;
 
     let (browser, pages) = hub.browser().await;
     let row = browser.run(FIRST_ROW, &[]).await;

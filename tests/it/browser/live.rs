@@ -16,23 +16,58 @@ async fn an_update_keeps_focus_selection_and_input_and_its_absence_is_shown() {
     house.go("/data/q?show=waiting").await;
     browser.open_form("put").await;
     browser.fill("#value", "half a thought").await;
-    browser.run("document.querySelector('#value').setSelectionRange(5, 6)", &[]).await;
+    browser
+        .run(
+            "document.querySelector('#value').setSelectionRange(5, 6)",
+            &[],
+        )
+        .await;
     put(&owner, "tries=50&backoff=1h", "1").await;
-    assert_eq!(report(&owner, "fail", &take(&owner, "").await, json!({ "error": "jammed" })).await, 204);
+    assert_eq!(
+        report(
+            &owner,
+            "fail",
+            &take(&owner, "").await,
+            json!({ "error": "jammed" })
+        )
+        .await,
+        204
+    );
     browser.shows("jammed").await;
     let input = "const it = document.activeElement; return [it.id, it.value, it.selectionStart, it.selectionEnd]";
-    assert_eq!(browser.run(input, &[]).await, json!(["value", "half a thought", 5, 6]));
+    assert_eq!(
+        browser.run(input, &[]).await,
+        json!(["value", "half a thought", 5, 6])
+    );
 
-    browser.run("document.querySelector('[name=retry_now]').focus()", &[]).await;
+    browser
+        .run("document.querySelector('[name=retry_now]').focus()", &[])
+        .await;
     put(&owner, "group=door", "2").await;
     browser.shows("door").await;
-    assert_eq!(browser.run("return document.activeElement.name", &[]).await, "retry_now");
+    assert_eq!(
+        browser.run("return document.activeElement.name", &[]).await,
+        "retry_now"
+    );
     browser.click("[name=retry_now]").await;
-    browser.until("two ready jobs", "return document.getElementById('ready').textContent === '2'").await;
+    browser
+        .until(
+            "two ready jobs",
+            "return document.getElementById('ready').textContent === '2'",
+        )
+        .await;
 
-    browser.until("a live page", "return document.documentElement.dataset.live === 'live'").await;
+    browser
+        .until(
+            "a live page",
+            "return document.documentElement.dataset.live === 'live'",
+        )
+        .await;
     house.stop();
-    house.browser.shows("This page has not been updated since").await;
+    house
+        .browser
+        .shows("This page has not been updated since")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,7 +77,16 @@ async fn a_laptop_has_room_for_the_header_with_an_alarm_and_for_lines_of_the_log
     let owner = house.node.owner();
     house.bucket("q", "queue").await;
     put(&owner, "tries=1", "1").await;
-    assert_eq!(report(&owner, "fail", &take(&owner, "").await, json!({ "error": "jammed" })).await, 204);
+    assert_eq!(
+        report(
+            &owner,
+            "fail",
+            &take(&owner, "").await,
+            json!({ "error": "jammed" })
+        )
+        .await,
+        204
+    );
     house.sign_in().await;
 
     browser.size(1280, 800).await;
@@ -53,5 +97,8 @@ async fn a_laptop_has_room_for_the_header_with_an_alarm_and_for_lines_of_the_log
         browser.run(script, &[css.into()]).await.as_f64().unwrap()
     };
     assert!(top("#frame .alarm").await < 30.0, "the header has wrapped");
-    assert!(top("td[data-label=When]").await < 720.0, "no line is on the first screen");
+    assert!(
+        top("td[data-label=When]").await < 720.0,
+        "no line is on the first screen"
+    );
 }

@@ -11,15 +11,24 @@ use crate::support::{fleets, maps};
 /// Rows that are not asked for by the list of pages, and why.
 const NO_PAGES: [(&str, &str); 17] = [
     ("/sign-in/app", "leads on to the app at once"),
-    ("/data/{bucket}/import/{id}", "an import; looked at where one is made"),
+    (
+        "/data/{bucket}/import/{id}",
+        "an import; looked at where one is made",
+    ),
     ("/data/{bucket}/import/{id}/errors.csv", "rows as a file"),
     ("/static/{version}/{*file}", "style, script and icons"),
     ("/live", "a stream of events"),
     ("/data/{bucket}/changes", "a stream of events"),
     ("/claim", "looked at below, while a node belongs to nobody"),
-    ("/sign-in/link/{code}", "leads to the overview; looked at below where it does not"),
+    (
+        "/sign-in/link/{code}",
+        "leads to the overview; looked at below where it does not",
+    ),
     ("/sign-in/oidc", "leads to the provider"),
-    ("/sign-in/oidc/callback", "leads to the wanted page; looked at in `sign_on` where it does not"),
+    (
+        "/sign-in/oidc/callback",
+        "leads to the wanted page; looked at in `sign_on` where it does not",
+    ),
     ("/settings/about/sbom", "the bill of materials as a file"),
     ("/settings/about/notices", "the licence notices as a file"),
     ("/data/{bucket}/raw", "the bytes of a value"),
@@ -45,13 +54,22 @@ const PAGES: &[(&str, &str)] = &[
     ("ring-where", "/ring?bucket=airports&key=EDDF"),
     ("data", "/data"),
     ("bucket-new", "/data/new"),
-    ("bucket-new-judged", "/data/new?name=meters&loss=yes&stale=yes&writers=nobody&ttl=30d"),
-    ("bucket-new-strong", "/data/new?name=accounts&writers=strong"),
+    (
+        "bucket-new-judged",
+        "/data/new?name=meters&loss=yes&stale=yes&writers=nobody&ttl=30d",
+    ),
+    (
+        "bucket-new-strong",
+        "/data/new?name=accounts&writers=strong",
+    ),
     ("keys", "/data/airports"),
     ("keys-prefix", "/data/airports?prefix=EDD"),
     ("keys-none-found", "/data/airports?prefix=nothing-begins-so"),
     ("keys-empty", "/data/void"),
-    ("keys-filtered", "/data/airports?column=/city&prefix=frankfurt"),
+    (
+        "keys-filtered",
+        "/data/airports?column=/city&prefix=frankfurt",
+    ),
     ("indexes", "/data/void/indexes"),
     ("record", "/data/visitors/fields?k=ann"),
     ("keys-hard", "/data/types"),
@@ -73,7 +91,10 @@ const PAGES: &[(&str, &str)] = &[
     ("key-merge", "/data/shared/key?k=argued&edit=1"),
     ("key-absent", "/data/shared/key?k=never-written"),
     ("presence", "/presence"),
-    ("presence-none-found", "/presence?bucket=airports&prefix=nobody"),
+    (
+        "presence-none-found",
+        "/presence?bucket=airports&prefix=nobody",
+    ),
     ("queues", "/queues"),
     ("documents", "/documents"),
     ("document", "/documents/tariff?v=3"),
@@ -140,14 +161,23 @@ const OUTSIDE: &[(&str, &str)] = &[
 ];
 
 /// Opens all forms, because axe-core skips what is hidden. Returns their number.
-const OPEN_FORMS: &str = "return [...document.querySelectorAll('details.action')].map((it) => it.open = true).length";
+const OPEN_FORMS: &str =
+    "return [...document.querySelectorAll('details.action')].map((it) => it.open = true).length";
 
 /// Pages that are refusals.
 const REFUSALS: &[(&str, &str, u16)] = &[
     ("no-such-page", "/no-such-page", 404),
     ("no-such-bucket", "/data/no-such-bucket", 404),
-    ("ring-where-wrong", "/ring?bucket=no-such-bucket&key=EDDF", 422),
-    ("bucket-new-wrong", "/data/new?name=Not+A+Name&loss=no&stale=no&writers=others&ttl=soon", 422),
+    (
+        "ring-where-wrong",
+        "/ring?bucket=no-such-bucket&key=EDDF",
+        422,
+    ),
+    (
+        "bucket-new-wrong",
+        "/data/new?name=Not+A+Name&loss=no&stale=no&writers=others&ttl=soon",
+        422,
+    ),
     ("logs-wrong", "/logs?regex=(", 400),
 ];
 
@@ -156,23 +186,44 @@ fn serves(row: &str, path: &str) -> bool {
     let path = path.split('?').next().unwrap();
     let row: Vec<&str> = row.split('/').collect();
     let path: Vec<&str> = path.split('/').collect();
-    let takes_rest = row.last().is_some_and(|last| last.starts_with("{*")) && row.len() < path.len();
+    let takes_rest =
+        row.last().is_some_and(|last| last.starts_with("{*")) && row.len() < path.len();
     (takes_rest || row.len() == path.len())
-        && row.iter().zip(&path).all(|(row, path)| row.starts_with('{') || row == path)
+        && row
+            .iter()
+            .zip(&path)
+            .all(|(row, path)| row.starts_with('{') || row == path)
 }
 
 #[test]
 fn no_page_is_forgotten() {
     let face = console::route_set();
-    let rows: Vec<&str> = face.rows.iter().filter(|row| row.method == "GET").map(|row| row.path).collect();
+    let rows: Vec<&str> = face
+        .rows
+        .iter()
+        .filter(|row| row.method == "GET")
+        .map(|row| row.path)
+        .collect();
     // What is served under a fixed path is not the page of a bucket of that name.
     let row_of = |path: &str| {
         let exact = rows.iter().find(|row| path.split('?').next() == Some(row));
-        exact.or_else(|| rows.iter().find(|row| serves(row, path))).copied()
+        exact
+            .or_else(|| rows.iter().find(|row| serves(row, path)))
+            .copied()
     };
-    let looked_at: Vec<&str> = PAGES.iter().chain(OUTSIDE).filter_map(|(_, path)| row_of(path)).collect();
-    for row in rows.iter().filter(|row| NO_PAGES.iter().all(|(path, _)| path != *row)) {
-        assert!(looked_at.contains(row), "{row} is a page that no browser test looks at");
+    let looked_at: Vec<&str> = PAGES
+        .iter()
+        .chain(OUTSIDE)
+        .filter_map(|(_, path)| row_of(path))
+        .collect();
+    for row in rows
+        .iter()
+        .filter(|row| NO_PAGES.iter().all(|(path, _)| path != *row))
+    {
+        assert!(
+            looked_at.contains(row),
+            "{row} is a page that no browser test looks at"
+        );
     }
 }
 
@@ -180,26 +231,44 @@ fn no_page_is_forgotten() {
 async fn every_page_is_quiet_closed_narrow_light_and_accessible() {
     let house = House::empty().await;
     let mut inspector = Inspector::new();
-    inspector.page(&house.browser, "claim", &house.at("/claim")).await;
+    inspector
+        .page(&house.browser, "claim", &house.at("/claim"))
+        .await;
     house.make_keeper().await;
     for (name, path) in OUTSIDE {
         inspector.page(&house.browser, name, &house.at(path)).await;
     }
-    inspector.refusal(&house.browser, "link-used-up", &house.at("/sign-in/link/AAAA-AAAA"), 404).await;
+    inspector
+        .refusal(
+            &house.browser,
+            "link-used-up",
+            &house.at("/sign-in/link/AAAA-AAAA"),
+            404,
+        )
+        .await;
     house.furnish().await;
     let sink = json!({ "buckets": ["void"], "to": "pull" });
-    assert_eq!(ask(&house.node.owner(), "PUT", "sinks/erp", sink).await.status, 201);
+    assert_eq!(
+        ask(&house.node.owner(), "PUT", "sinks/erp", sink)
+            .await
+            .status,
+        201
+    );
     fleets::furnish(&house.node.owner()).await;
     maps::furnish(&house.node.owner()).await;
     house.sign_in().await;
     for (name, path) in PAGES {
         inspector.page(&house.browser, name, &house.at(path)).await;
         if house.browser.run(OPEN_FORMS, &[]).await != 0 {
-            inspector.state(&house.browser, &format!("{name}-forms")).await;
+            inspector
+                .state(&house.browser, &format!("{name}-forms"))
+                .await;
         }
     }
     for (name, path, status) in REFUSALS {
-        inspector.refusal(&house.browser, name, &house.at(path), *status).await;
+        inspector
+            .refusal(&house.browser, name, &house.at(path), *status)
+            .await;
     }
     inspector.done("pages");
 }

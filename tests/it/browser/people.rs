@@ -21,14 +21,22 @@ async fn sign_in(browser: &Browser, name: &str, password: &str) {
 async fn sign_out(browser: &Browser) {
     browser.click("#menu summary").await;
     browser.click("#menu button:text(Sign out)").await;
-    browser.until("outside", "return location.pathname === '/sign-in'").await;
+    browser
+        .until("outside", "return location.pathname === '/sign-in'")
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_run_asks_for_the_claim_code_and_closes_behind_the_first_user() {
     let house = House::empty().await;
     let browser = &house.browser;
-    let code = house.node.owner().ask(Method::GET, "/v1/claim-code").await.map_err(|failure| failure.message).unwrap();
+    let code = house
+        .node
+        .owner()
+        .ask(Method::GET, "/v1/claim-code")
+        .await
+        .map_err(|failure| failure.message)
+        .unwrap();
     browser.size(1440, 900).await;
     house.go("/").await;
     browser.shows("has no users yet").await;
@@ -37,8 +45,15 @@ async fn the_first_run_asks_for_the_claim_code_and_closes_behind_the_first_user(
     browser.fill("#name", "ann").await;
     browser.fill("#password", PASSWORD).await;
     browser.fill("#again", PASSWORD).await;
-    browser.click("button:text(Make this user and sign in)").await;
-    browser.until("a refusal", "return !!document.querySelector('.notice.bad')").await;
+    browser
+        .click("button:text(Make this user and sign in)")
+        .await;
+    browser
+        .until(
+            "a refusal",
+            "return !!document.querySelector('.notice.bad')",
+        )
+        .await;
     let mut inspector = Inspector::new();
     inspector.shown_refusal(browser, "claim-wrong-code").await;
     inspector.done("claim");
@@ -47,18 +62,39 @@ async fn the_first_run_asks_for_the_claim_code_and_closes_behind_the_first_user(
     browser.fill("#code", code["code"].as_str().unwrap()).await;
     browser.fill("#password", PASSWORD).await;
     browser.fill("#again", PASSWORD).await;
-    browser.click("button:text(Make this user and sign in)").await;
-    browser.until("the overview", "return location.pathname === '/'").await;
+    browser
+        .click("button:text(Make this user and sign in)")
+        .await;
+    browser
+        .until("the overview", "return location.pathname === '/'")
+        .await;
     browser.shows("All is well").await;
-    let users = house.node.owner().ask(Method::GET, "/v1/users").await.map_err(|failure| failure.message).unwrap();
-    assert_eq!((users["users"].as_array().unwrap().len(), &users["users"][0]["name"]), (1, &Value::from("ann")));
+    let users = house
+        .node
+        .owner()
+        .ask(Method::GET, "/v1/users")
+        .await
+        .map_err(|failure| failure.message)
+        .unwrap();
+    assert_eq!(
+        (
+            users["users"].as_array().unwrap().len(),
+            &users["users"][0]["name"]
+        ),
+        (1, &Value::from("ann"))
+    );
 
     sign_out(browser).await;
     house.go("/claim").await;
-    browser.until("no second claim", "return location.pathname === '/sign-in'").await;
+    browser
+        .until("no second claim", "return location.pathname === '/sign-in'")
+        .await;
     quiet(browser).await;
     let posts = browser.posts().await;
-    assert!(posts.iter().any(|post| post == "/claim") && posts.iter().any(|post| post == "/sign-out"), "{posts:?}");
+    assert!(
+        posts.iter().any(|post| post == "/claim") && posts.iter().any(|post| post == "/sign-out"),
+        "{posts:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,13 +107,23 @@ async fn a_password_lets_in_to_where_somebody_wanted_to_go_and_a_wrong_one_does_
     house.go("/data/things?prefix=a").await;
     browser.shows("Sign in to").await;
     sign_in(browser, KEEPER, "not the password").await;
-    browser.until("a refusal", "return !!document.querySelector('.notice.bad')").await;
+    browser
+        .until(
+            "a refusal",
+            "return !!document.querySelector('.notice.bad')",
+        )
+        .await;
     let mut inspector = Inspector::new();
     inspector.shown_refusal(browser, "sign-in-wrong").await;
     inspector.done("sign-in");
     browser.size(1440, 900).await;
     sign_in(browser, KEEPER, PASSWORD).await;
-    browser.until("where it began", "return location.pathname + location.search === '/data/things?prefix=a'").await;
+    browser
+        .until(
+            "where it began",
+            "return location.pathname + location.search === '/data/things?prefix=a'",
+        )
+        .await;
     sign_out(browser).await;
     house.go("/data").await;
     browser.shows("Sign in to").await;
@@ -99,25 +145,47 @@ async fn an_admin_adds_changes_and_removes_people() {
     browser.fill("#password", PASSWORD).await;
     browser.fill("#again", PASSWORD).await;
     browser.click("button:text(Add user)").await;
-    browser.until("the user's page", "return location.pathname === '/settings/users/bob'").await;
+    browser
+        .until(
+            "the user's page",
+            "return location.pathname === '/settings/users/bob'",
+        )
+        .await;
 
     browser.open_form("rights").await;
     browser.click("label:text(support)").await;
     browser.click("button:text(Save)").await;
-    browser.until("it is said", "return location.search.includes('done=scopes')").await;
+    browser
+        .until(
+            "it is said",
+            "return location.search.includes('done=scopes')",
+        )
+        .await;
     browser.open_form("new-password").await;
     browser.fill("#password", "another fine morning").await;
     browser.fill("#again", "another fine morning").await;
     browser.click("button:text(Change password)").await;
-    browser.until("it is said", "return location.search.includes('done=password')").await;
+    browser
+        .until(
+            "it is said",
+            "return location.search.includes('done=password')",
+        )
+        .await;
     browser.click("button:text(Make a link)").await;
-    let link = browser.until("the link", "return document.getElementById('link')?.textContent").await;
+    let link = browser
+        .until(
+            "the link",
+            "return document.getElementById('link')?.textContent",
+        )
+        .await;
     sign_out(browser).await;
 
     // The link lets in once, as that user, who may not see what admins see.
     let link = link.as_str().unwrap();
     browser.go(link).await;
-    browser.until("the overview", "return location.pathname === '/'").await;
+    browser
+        .until("the overview", "return location.pathname === '/'")
+        .await;
     assert!(browser.text().await.contains("bob"));
     house.go("/settings/users").await;
     assert!(!browser.has("#password").await, "{}", browser.text().await);
@@ -133,10 +201,22 @@ async fn an_admin_adds_changes_and_removes_people() {
     browser.click("summary:text(Remove)").await;
     browser.click("button.danger:text(Remove user)").await;
     browser.shows("The user is removed").await;
-    let users = house.node.owner().ask(Method::GET, "/v1/users").await.map_err(|failure| failure.message).unwrap();
+    let users = house
+        .node
+        .owner()
+        .ask(Method::GET, "/v1/users")
+        .await
+        .map_err(|failure| failure.message)
+        .unwrap();
     assert_eq!(users["users"].as_array().unwrap().len(), 1, "{users}");
     let posts = browser.posts().await;
-    for expected in ["", "/bob/scopes", "/bob/password", "/bob/link", "/bob/remove"] {
+    for expected in [
+        "",
+        "/bob/scopes",
+        "/bob/password",
+        "/bob/link",
+        "/bob/remove",
+    ] {
         let expected = format!("/settings/users{expected}");
         assert!(posts.contains(&expected), "{expected} in {posts:?}");
     }
@@ -154,26 +234,47 @@ async fn a_token_is_shown_once_works_and_is_removed() {
     browser.fill("#name", "meters").await;
     browser.click("label:text(data)").await;
     browser.click("button:text(Make token)").await;
-    let secret = browser.until("the secret", "return document.getElementById('secret')?.textContent").await;
+    let secret = browser
+        .until(
+            "the secret",
+            "return document.getElementById('secret')?.textContent",
+        )
+        .await;
     let secret = secret.as_str().unwrap().to_owned();
     let mut inspector = Inspector::new();
     inspector.state(browser, "token-made").await;
     inspector.done("token-made");
     let works = client(&house.url, Some(&secret));
-    assert_eq!(call(&works, "GET", "/v1/buckets", &[], "").await.status, 200);
+    assert_eq!(
+        call(&works, "GET", "/v1/buckets", &[], "").await.status,
+        200
+    );
     house.go("/settings/tokens").await;
-    let source = browser.run("return document.documentElement.outerHTML", &[]).await;
+    let source = browser
+        .run("return document.documentElement.outerHTML", &[])
+        .await;
     assert!(!source.as_str().unwrap().contains(&secret), "shown once");
 
     browser.size(1440, 900).await;
     browser.click("main a:text(Remove meters)").await;
     browser.click("button.danger:text(Remove token)").await;
     browser.shows("The token is removed").await;
-    assert_eq!(call(&works, "GET", "/v1/buckets", &[], "").await.status, 401);
+    assert_eq!(
+        call(&works, "GET", "/v1/buckets", &[], "").await.status,
+        401
+    );
     quiet(browser).await;
     let posts = browser.posts().await;
-    assert!(posts.iter().any(|post| post == "/settings/tokens"), "{posts:?}");
-    assert!(posts.iter().any(|post| post.starts_with("/settings/tokens/") && post.ends_with("/remove")), "{posts:?}");
+    assert!(
+        posts.iter().any(|post| post == "/settings/tokens"),
+        "{posts:?}"
+    );
+    assert!(
+        posts
+            .iter()
+            .any(|post| post.starts_with("/settings/tokens/") && post.ends_with("/remove")),
+        "{posts:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,7 +284,11 @@ async fn everyone_changes_their_own_password() {
     let mut inspector = Inspector::new();
     // Whoever may see nothing of the node gets here too, by the menu.
     let document = serde_json::json!({ "password": PASSWORD, "scopes": ["device:read"] });
-    let made = house.node.owner().tell(Method::PUT, "/v1/users/kim", &document).await;
+    let made = house
+        .node
+        .owner()
+        .tell(Method::PUT, "/v1/users/kim", &document)
+        .await;
     made.map_err(|failure| failure.message).unwrap();
     browser.size(1440, 900).await;
     house.go("/sign-in").await;
@@ -215,7 +320,10 @@ async fn everyone_changes_their_own_password() {
     sign_in(browser, "kim", "another fine morning").await;
     browser.shows("You are not allowed to do this").await;
     let posts = browser.posts().await;
-    assert!(posts.iter().any(|post| post == "/settings/password"), "{posts:?}");
+    assert!(
+        posts.iter().any(|post| post == "/settings/password"),
+        "{posts:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

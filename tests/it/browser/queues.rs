@@ -26,17 +26,31 @@ async fn a_job_is_put_dies_with_its_error_and_is_retried() {
         browser.click("#send").await;
         browser.shows(said).await;
     }
-    assert!(browser.complaints().await.iter().all(|it| it.contains("422")));
+    assert!(
+        browser
+            .complaints()
+            .await
+            .iter()
+            .all(|it| it.contains("422"))
+    );
     browser.shows("Became ready").await;
     let failure = json!({ "error": format!("<i>jammed</i> {}", "x".repeat(200)), "retry": false });
-    assert_eq!(report(&owner, "fail", &take(&owner, "").await, failure).await, 204);
+    assert_eq!(
+        report(&owner, "fail", &take(&owner, "").await, failure).await,
+        204
+    );
     house.go("/data/q").await;
     browser.shows("<i>jammed</i>").await;
     inspector.state(browser, "queue").await;
 
     browser.size(1440, 900).await;
     browser.click("tbody button:text(Retry)").await;
-    browser.until("a ready job", "return document.getElementById('ready').textContent === '1'").await;
+    browser
+        .until(
+            "a ready job",
+            "return document.getElementById('ready').textContent === '1'",
+        )
+        .await;
     house.go("/data/q?group=t%C3%BCr+7").await;
     browser.shows("<b>open</b>").await;
     browser.click("tbody summary").await;

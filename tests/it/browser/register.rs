@@ -36,7 +36,16 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     browser.click(restore).await;
     browser.shows("The state is restored").await;
     assert!(
-        call(&owner, "GET", "/v1/register/devices/site-7%2Fmeter-1/state", &[], "").await.text().contains("late-state")
+        call(
+            &owner,
+            "GET",
+            "/v1/register/devices/site-7%2Fmeter-1/state",
+            &[],
+            ""
+        )
+        .await
+        .text()
+        .contains("late-state")
     );
     browser.click(".value summary").await;
     browser.click("button[form=discard]").await;
@@ -46,12 +55,22 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     house.go("/data/devices").await;
     browser.fill("#prefix", "dev-").await;
     browser.click("form.find button").await;
-    browser.until("one id", "return document.querySelectorAll('main tbody tr').length === 1").await;
+    browser
+        .until(
+            "one id",
+            "return document.querySelectorAll('main tbody tr').length === 1",
+        )
+        .await;
     browser.click("main a:text(dev-4711)").await;
     browser.open_form("freeing").await;
     browser.click("#free").await;
     browser.shows("The id is free.").await;
-    assert!(call(&owner, "GET", "/v1/register/devices/dev-4711", &[], "").await.json()["holder"].is_null());
+    assert!(
+        call(&owner, "GET", "/v1/register/devices/dev-4711", &[], "")
+            .await
+            .json()["holder"]
+            .is_null()
+    );
 
     inspector.done("register");
 }

@@ -10,27 +10,39 @@ use crate::support::rescue::{PASSWORD, Patient};
 const NO_PAGES: [&str; 2] = ["/static/{version}/{*file}", "/logs/{file}"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_button_brings_the_node_back() {
+async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_button_brings_the_node_back()
+ {
     let mut patient = Patient::start().await;
     patient.user("ann", "admin").await;
     patient.loops().await;
     let browser = Browser::start().await;
     let mut inspector = Inspector::new();
     let at = |path: &str| format!("{}{path}", patient.url);
-    inspector.page(&browser, "rescue-sign-in", &at("/sign-in")).await;
+    inspector
+        .page(&browser, "rescue-sign-in", &at("/sign-in"))
+        .await;
     browser.size(1440, 900).await;
     browser.go(&at("/crashes")).await;
     browser.fill("#name", "ann").await;
     browser.fill("#password", "not it at all").await;
     browser.click("button:text(Sign in)").await;
     browser.shows("is not right").await;
-    inspector.shown_refusal(&browser, "rescue-sign-in-wrong").await;
+    inspector
+        .shown_refusal(&browser, "rescue-sign-in-wrong")
+        .await;
     browser.size(1440, 900).await;
     browser.fill("#password", PASSWORD).await;
     browser.click("button:text(Sign in)").await;
-    browser.until("where it began", "return location.pathname === '/crashes'").await;
+    browser
+        .until("where it began", "return location.pathname === '/crashes'")
+        .await;
 
-    let report = browser.run("return document.querySelector('main th a').getAttribute('href')", &[]).await;
+    let report = browser
+        .run(
+            "return document.querySelector('main th a').getAttribute('href')",
+            &[],
+        )
+        .await;
     let report = report.as_str().unwrap();
     let pages = [
         ("rescue", "/"),
@@ -42,7 +54,10 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
         ("rescue-disk", "/disk"),
         ("rescue-manual", "/manual/operation/alarms"),
     ];
-    let rows = rescue::route_set().rows.iter().filter(|row| row.method == "GET" && !NO_PAGES.contains(&row.path));
+    let rows = rescue::route_set()
+        .rows
+        .iter()
+        .filter(|row| row.method == "GET" && !NO_PAGES.contains(&row.path));
     for row in rows.map(|row| row.path.replace("{id}", "").replace("{*page}", "")) {
         let looked_at = pages.iter().any(|(_, path)| path.starts_with(&*row)) || row == "/sign-in";
         assert!(looked_at, "{row} is a page that nobody looks at");
@@ -50,13 +65,22 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
     for (name, path) in pages {
         inspector.page(&browser, name, &at(path)).await;
     }
-    inspector.refusal(&browser, "rescue-elsewhere", &at("/members"), 503).await;
+    inspector
+        .refusal(&browser, "rescue-elsewhere", &at("/members"), 503)
+        .await;
 
     browser.size(1440, 900).await;
     browser.go(&at("/disk")).await;
-    browser.click("button:text(Read and check everything)").await;
+    browser
+        .click("button:text(Read and check everything)")
+        .await;
     // A reload before the response would cancel the form's request.
-    browser.until("the check", "return /were read in|It is being read/.test(document.body.innerText)").await;
+    browser
+        .until(
+            "the check",
+            "return /were read in|It is being read/.test(document.body.innerText)",
+        )
+        .await;
     while !browser.text().await.contains("were read in") {
         browser.go(&at("/disk")).await;
     }
@@ -64,7 +88,12 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
     browser.size(1440, 900).await;
     browser.click("#menu summary").await;
     browser.click("#theme button:text(Dark)").await;
-    browser.until("the theme", "return document.documentElement.dataset.theme === 'dark'").await;
+    browser
+        .until(
+            "the theme",
+            "return document.documentElement.dataset.theme === 'dark'",
+        )
+        .await;
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 
     patient.heals();
@@ -76,6 +105,9 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
     browser.script(true).await;
     browser.go(&at("/")).await;
     browser.shows("Sign in to").await;
-    assert!(!browser.text().await.contains("RESCUE"), "the console of a machine that runs");
+    assert!(
+        !browser.text().await.contains("RESCUE"),
+        "the console of a machine that runs"
+    );
     inspector.done("rescue");
 }

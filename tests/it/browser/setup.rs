@@ -79,7 +79,12 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
     let mut nodes = cluster(dir.path(), 3).await;
     settled(&nodes).await;
     let workers = async || {
-        futures_util::future::join_all(nodes.iter().map(async |node| node.status().await["worker_pid"].take())).await
+        futures_util::future::join_all(
+            nodes
+                .iter()
+                .map(async |node| node.status().await["worker_pid"].take()),
+        )
+        .await
     };
     let before = workers().await;
     let browser = Browser::start().await;
@@ -92,7 +97,9 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
     browser.click("nav a:text(Settings)").await;
     browser.click("a[href='/settings/vendor#support']").await;
     browser.open_form("edit-support").await;
-    browser.fill("#support_mail", "support@vendor.example").await;
+    browser
+        .fill("#support_mail", "support@vendor.example")
+        .await;
     passes_on(&browser, "support", 3).await;
     browser.click("nav a:text(Diagnostics)").await;
     browser.click("nav a:text(Support)").await;
@@ -100,29 +107,58 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
     browser.shows("It goes to support@vendor.example").await;
     look(&mut inspector, &browser, "setup-support").await;
     browser.click("button:text(Send it to your vendor)").await;
-    assert_eq!(eventually("the bundle", async || site.mails("bundle").pop()).await["to"], "support@vendor.example");
+    assert_eq!(
+        eventually("the bundle", async || site.mails("bundle").pop()).await["to"],
+        "support@vendor.example"
+    );
     assert_eq!(workers().await, before);
 
     browser.click("nav a:text(Machines)").await;
     browser.open_form("inviting").await;
     browser.click("button:text(Make the commands)").await;
-    let line = browser.until("the command", "return document.getElementById('line-1')?.textContent").await;
-    let token = line.as_str().unwrap().split(' ').skip_while(|word| *word != "--join").nth(1).unwrap();
-    nodes.push(start(dir.path(), "n4", Some(token)).await);
-    eventually("n4 is up", async || (get(&nodes[1], "/v1/members").await["members"][3]["state"] == "up").then_some(()))
+    let line = browser
+        .until(
+            "the command",
+            "return document.getElementById('line-1')?.textContent",
+        )
         .await;
+    let token = line
+        .as_str()
+        .unwrap()
+        .split(' ')
+        .skip_while(|word| *word != "--join")
+        .nth(1)
+        .unwrap();
+    nodes.push(start(dir.path(), "n4", Some(token)).await);
+    eventually("n4 is up", async || {
+        (get(&nodes[1], "/v1/members").await["members"][3]["state"] == "up").then_some(())
+    })
+    .await;
     for group in ["mail", "backups"] {
         browser.click("nav a:text(Settings)").await;
-        browser.click(&format!("a.tile[href='/settings/{group}']")).await;
+        browser
+            .click(&format!("a.tile[href='/settings/{group}']"))
+            .await;
         passes_on(&browser, group, 4).await;
     }
-    assert_eq!(get(&nodes[3], "/v1/tasks/nightly").await["definition"]["zone"], "Europe/Stockholm");
-    assert_eq!(get(&nodes[3], "/v1/debug/bundles").await["sends_to"]["to"], "support@vendor.example");
+    assert_eq!(
+        get(&nodes[3], "/v1/tasks/nightly").await["definition"]["zone"],
+        "Europe/Stockholm"
+    );
+    assert_eq!(
+        get(&nodes[3], "/v1/debug/bundles").await["sends_to"]["to"],
+        "support@vendor.example"
+    );
 
-    browser.go(&format!("{}/tasks/nightly", nodes[1].url().await)).await;
+    browser
+        .go(&format!("{}/tasks/nightly", nodes[1].url().await))
+        .await;
     browser.click("#removal summary").await;
     browser.click("#remove").await;
     browser.shows("The task is removed.").await;
-    assert_eq!(get(&nodes[1], "/v1/tasks").await["tasks"], Value::Array(Vec::new()));
+    assert_eq!(
+        get(&nodes[1], "/v1/tasks").await["tasks"],
+        Value::Array(Vec::new())
+    );
     inspector.done("setup");
 }

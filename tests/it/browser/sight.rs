@@ -22,7 +22,10 @@ async fn a_page_that_is_wrong_in_every_way_is_found_wrong_in_every_way() {
             let service = service_fn(async |_request| {
                 let answer = Response::builder()
                     .header("content-type", "text/html")
-                    .header("content-security-policy", "default-src 'none'; style-src 'unsafe-inline'");
+                    .header(
+                        "content-security-policy",
+                        "default-src 'none'; style-src 'unsafe-inline'",
+                    );
                 Ok::<_, Infallible>(answer.body(Full::new(Bytes::from(bad_page().0))).unwrap())
             });
             tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
@@ -41,8 +44,15 @@ async fn a_page_that_is_wrong_in_every_way_is_found_wrong_in_every_way() {
             &["bad-light-1440", "bad-dark-390"]
         };
         for view in views {
-            let found = inspector.wrong().iter().any(|line| line.starts_with(view) && line.contains(expected));
-            assert!(found, "{view}: {expected} was not noticed in {:#?}", inspector.wrong());
+            let found = inspector
+                .wrong()
+                .iter()
+                .any(|line| line.starts_with(view) && line.contains(expected));
+            assert!(
+                found,
+                "{view}: {expected} was not noticed in {:#?}",
+                inspector.wrong()
+            );
         }
     }
 }

@@ -18,7 +18,13 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     house.sign_in().await;
     house.bucket("orders", "lww").await;
     for key in ["4711", "4712", "%3Cscript%3E"] {
-        house.put(&format!("orders/{key}"), "application/json", r#"{"item":7}"#).await;
+        house
+            .put(
+                &format!("orders/{key}"),
+                "application/json",
+                r#"{"item":7}"#,
+            )
+            .await;
     }
     receiver.answer_by(|events| {
         let refused = events
@@ -35,14 +41,22 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     }
     browser.click("[name=buckets][value=orders]").await;
     browser.click("#save").await;
-    let secret = browser.until("the secret", "return document.getElementById('new-secret')?.textContent").await;
+    let secret = browser
+        .until(
+            "the secret",
+            "return document.getElementById('new-secret')?.textContent",
+        )
+        .await;
     assert!(secret.as_str().unwrap().starts_with("whsec_"));
     // The page of a secret is not live, because an update would remove it.
     browser.run("location.reload()", &[]).await;
     browser.shows("2 events").await;
     browser.click("main a:text(2 events)").await;
     browser.shows("<b>no such item</b>").await;
-    assert!(!browser.text().await.contains(secret.as_str().unwrap()), "shown once");
+    assert!(
+        !browser.text().await.contains(secret.as_str().unwrap()),
+        "shown once"
+    );
     inspector.state(browser, "sink-parked").await;
     browser.size(1440, 900).await;
     receiver.answer_with(200);
@@ -71,9 +85,13 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     browser.shows("503").await;
 
     browser.click("#removal summary").await;
-    browser.click("label:text(Accept the loss of waiting and parked changes)").await;
-    browser.click("#remove").await;
-    eventually("no sink", async || (get(&owner, "sinks").await["sinks"] == Value::Array(Vec::new())).then_some(()))
+    browser
+        .click("label:text(Accept the loss of waiting and parked changes)")
         .await;
+    browser.click("#remove").await;
+    eventually("no sink", async || {
+        (get(&owner, "sinks").await["sinks"] == Value::Array(Vec::new())).then_some(())
+    })
+    .await;
     inspector.done("sink-parked");
 }

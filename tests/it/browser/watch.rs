@@ -19,17 +19,41 @@ async fn the_chat_room_of_the_manual_works_directly_and_through_nginx() {
     let owner = node.owner();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let origin = format!("http://{}", listener.local_addr().unwrap());
-    tokio::spawn(axum::serve(listener, Router::new().fallback(async || Html(example("html")))).into_future());
-    std::fs::write(node.data.join("ringfort.toml"), format!("cors_origins = ['{origin}']")).unwrap();
-    assert_eq!(call(&owner, "POST", "/v1/config/reload", &[], "").await.status, 200);
+    tokio::spawn(
+        axum::serve(
+            listener,
+            Router::new().fallback(async || Html(example("html"))),
+        )
+        .into_future(),
+    );
+    std::fs::write(
+        node.data.join("ringfort.toml"),
+        format!("cors_origins = ['{origin}']"),
+    )
+    .unwrap();
+    assert_eq!(
+        call(&owner, "POST", "/v1/config/reload", &[], "")
+            .await
+            .status,
+        200
+    );
     let say = async |text: String| {
-        call(&owner, "POST", "/v1/kv/chat?prefix=room-7/", &[("content-type", "text/plain")], text).await
+        call(
+            &owner,
+            "POST",
+            "/v1/kv/chat?prefix=room-7/",
+            &[("content-type", "text/plain")],
+            text,
+        )
+        .await
     };
     say("said <b>before</b>".to_owned()).await;
     let proxy = Proxy::start(dir.path(), &url).await;
     let browser = Browser::start().await;
     for url in [&url, &proxy.url] {
-        browser.go(&format!("{origin}/chat.html?url={url}#{token}")).await;
+        browser
+            .go(&format!("{origin}/chat.html?url={url}#{token}"))
+            .await;
         browser.shows("said <b>before</b>").await;
         say(format!("to {url}")).await;
         browser.shows(&format!("to {url}")).await;

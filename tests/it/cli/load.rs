@@ -28,7 +28,9 @@ async fn load(dir: &Path, url: &str, token: Option<&Path>, words: &[&str]) -> En
     all.extend(token.iter().flat_map(|token| ["--token-file", token]));
     all.extend(words);
     let command = command(dir, &all);
-    tokio::task::spawn_blocking(move || ended(command)).await.unwrap()
+    tokio::task::spawn_blocking(move || ended(command))
+        .await
+        .unwrap()
 }
 
 async fn node_and_token(dir: &tempfile::TempDir) -> (Node, String, std::path::PathBuf) {
@@ -41,8 +43,15 @@ async fn node_and_token(dir: &tempfile::TempDir) -> (Node, String, std::path::Pa
 
 /// Everything due has one fate, and the histogram holds every answer.
 fn adds_up(report: &Value) {
-    let number = |value: &Value, name: &str| value[name].as_u64().unwrap_or_else(|| panic!("no {name} in {value}"));
-    let fates: u64 = ["answered", "failed", "missed", "unanswered"].iter().map(|fate| number(report, fate)).sum();
+    let number = |value: &Value, name: &str| {
+        value[name]
+            .as_u64()
+            .unwrap_or_else(|| panic!("no {name} in {value}"))
+    };
+    let fates: u64 = ["answered", "failed", "missed", "unanswered"]
+        .iter()
+        .map(|fate| number(report, fate))
+        .sum();
     assert_eq!(number(report, "due"), fates, "{report}");
     for side in ["reads", "writes"] {
         let steps = report[side]["histogram_us"].as_array().unwrap();
@@ -60,51 +69,131 @@ fn adds_up(report: &Value) {
 async fn what_is_asked_for_reaches_the_node_and_adds_up() {
     let dir = tempfile::tempdir().unwrap();
     let (node, url, token) = node_and_token(&dir).await;
-    let words = ["--rate", "400", "--seconds", "2", "--devices", "1000", "--size", "200", "--mix", "80", "--fill"];
-    let run = load(dir.path(), &url, Some(&token), &[&words[..], &["--json"]].concat()).await;
+    let words = [
+        "--rate",
+        "400",
+        "--seconds",
+        "2",
+        "--devices",
+        "1000",
+        "--size",
+        "200",
+        "--mix",
+        "80",
+        "--fill",
+    ];
+    let run = load(
+        dir.path(),
+        &url,
+        Some(&token),
+        &[&words[..], &["--json"]].concat(),
+    )
+    .await;
     nothing_failed(&run);
     let report = run.json();
     adds_up(&report);
     let due = report["due"].as_u64().unwrap();
-    assert!((640..=960).contains(&due), "400/s for 2 s, within nearly six standard deviations: {due}");
-    assert_eq!((&report["open_loop"], &report["interrupted"]), (&json!(true), &json!(false)));
+    assert!(
+        (640..=960).contains(&due),
+        "400/s for 2 s, within nearly six standard deviations: {due}"
+    );
+    assert_eq!(
+        (&report["open_loop"], &report["interrupted"]),
+        (&json!(true), &json!(false))
+    );
     assert_eq!(report["reads"]["absent"], 0, "all devices were filled");
     let writes = report["writes"]["answered"].as_u64().unwrap();
     assert_eq!(report["writes"]["bytes"], writes * 200);
     assert!(report["reads"]["latency_us"]["p50"].as_u64().unwrap() > 0);
-    assert!(run.err.contains("bucket load is new, of kind lww"), "{}", run.err);
+    assert!(
+        run.err.contains("bucket load is new, of kind lww"),
+        "{}",
+        run.err
+    );
     assert!(run.err.contains("ringfort bucket rm load"), "{}", run.err);
 
     // The node counts what it served, and has a value for every device.
     let owner = node.owner();
-    let page = owner.ask(hyper::Method::GET, "/v1/kv/load?limit=1000").await.map_err(|f| f.message).unwrap();
+    let page = owner
+        .ask(hyper::Method::GET, "/v1/kv/load?limit=1000")
+        .await
+        .map_err(|f| f.message)
+        .unwrap();
     assert_eq!(page["keys"].as_array().unwrap().len(), 1000);
     assert_eq!(page["next"], Value::Null);
-    let sizes: Vec<u64> = page["keys"].as_array().unwrap().iter().map(|row| row["size"].as_u64().unwrap()).collect();
+    let sizes: Vec<u64> = page["keys"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|row| row["size"].as_u64().unwrap())
+        .collect();
     let written = sizes.iter().filter(|size| **size == 200).count() as u64;
     assert!(written > 0 && written <= writes, "{written} of {writes}");
-    assert_eq!(sizes.iter().filter(|size| **size == 202).count() as u64, 1000 - written, "filled as JSON texts");
+    assert_eq!(
+        sizes.iter().filter(|size| **size == 202).count() as u64,
+        1000 - written,
+        "filled as JSON texts"
+    );
 
     // The same seed asks for the same again; now for people.
     let seed = report["asked"]["seed"].to_string();
-    let again = load(dir.path(), &url, Some(&token), &[&words[..10], &["--seed", &seed]].concat()).await;
-    assert!([0, 3, 4].contains(&again.code) && again.out.contains(", 0 failed,"), "{again:?}");
+    let again = load(
+        dir.path(),
+        &url,
+        Some(&token),
+        &[&words[..10], &["--seed", &seed]].concat(),
+    )
+    .await;
+    assert!(
+        [0, 3, 4].contains(&again.code) && again.out.contains(", 0 failed,"),
+        "{again:?}"
+    );
     assert_speed(again.code == 0, &again.out);
-    let head: Vec<&str> = again.out.lines().next().unwrap().split_whitespace().collect();
-    assert_eq!(head, ["ANSWERED", "P50", "P90", "P99", "P99.9", "MAX", "FAILED"]);
-    assert!(again.out.contains(&format!("{due} requests were due")), "{}", again.out);
-    assert!(again.err.contains("bucket load is there already"), "{}", again.err);
+    let head: Vec<&str> = again
+        .out
+        .lines()
+        .next()
+        .unwrap()
+        .split_whitespace()
+        .collect();
+    assert_eq!(
+        head,
+        ["ANSWERED", "P50", "P90", "P99", "P99.9", "MAX", "FAILED"]
+    );
+    assert!(
+        again.out.contains(&format!("{due} requests were due")),
+        "{}",
+        again.out
+    );
+    assert!(
+        again.err.contains("bucket load is there already"),
+        "{}",
+        again.err
+    );
 }
 
 #[tokio::test]
 async fn it_refuses_before_it_sends_anything() {
     let dir = tempfile::tempdir().unwrap();
     let (node, url, token) = node_and_token(&dir).await;
-    for wrong in [["--mix", "101"], ["--connections", "0"], ["--size", "0"], ["--devices", "0"], ["--seconds", "0"]] {
-        assert_eq!(load(dir.path(), &url, Some(&token), &wrong).await.code, 64, "{wrong:?}");
+    for wrong in [
+        ["--mix", "101"],
+        ["--connections", "0"],
+        ["--size", "0"],
+        ["--devices", "0"],
+        ["--seconds", "0"],
+    ] {
+        assert_eq!(
+            load(dir.path(), &url, Some(&token), &wrong).await.code,
+            64,
+            "{wrong:?}"
+        );
     }
     let crowded = support::cli::run(&node, &["load", "--waiting", "2"]);
-    assert!(crowded.code == 64 && crowded.err.contains("use --url"), "{crowded:?}");
+    assert!(
+        crowded.code == 64 && crowded.err.contains("use --url"),
+        "{crowded:?}"
+    );
     let nobody = load(dir.path(), "http://127.0.0.1:9", None, &[]).await;
     assert_eq!(nobody.code, 69, "{nobody:?}");
     let stranger = load(dir.path(), &url, None, &[]).await;
@@ -112,22 +201,54 @@ async fn it_refuses_before_it_sends_anything() {
 
     let owner = node.owner();
     owner
-        .tell(hyper::Method::PUT, "/v1/buckets/kept", &json!({ "kind": "siblings" }))
+        .tell(
+            hyper::Method::PUT,
+            "/v1/buckets/kept",
+            &json!({ "kind": "siblings" }),
+        )
         .await
         .map_err(|f| f.message)
         .unwrap();
     let siblings = load(dir.path(), &url, Some(&token), &["--bucket", "kept"]).await;
     assert_eq!(siblings.code, 64, "{siblings:?}");
-    assert!(siblings.err.contains("nothing was changed"), "{}", siblings.err);
+    assert!(
+        siblings.err.contains("nothing was changed"),
+        "{}",
+        siblings.err
+    );
 
     let device = dir.path().join("device");
-    std::fs::write(&device, node.token("device", &["device:read", "device:write"]).await).unwrap();
+    std::fs::write(
+        &device,
+        node.token("device", &["device:read", "device:write"]).await,
+    )
+    .unwrap();
     let short = ["--seconds", "1", "--rate", "50"];
     let missing = load(dir.path(), &url, Some(&device), &short).await;
     assert_eq!(missing.code, 66, "{missing:?}");
-    assert!(missing.err.contains("ringfort bucket create load --kind lww"), "{}", missing.err);
-    owner.tell(hyper::Method::PUT, "/v1/buckets/load", &json!({"kind": "lww"})).await.map_err(|f| f.message).unwrap();
-    let present = load(dir.path(), &url, Some(&device), &[&short[..], &["--json"]].concat()).await;
+    assert!(
+        missing
+            .err
+            .contains("ringfort bucket create load --kind lww"),
+        "{}",
+        missing.err
+    );
+    owner
+        .tell(
+            hyper::Method::PUT,
+            "/v1/buckets/load",
+            &json!({"kind": "lww"}),
+        )
+        .await
+        .map_err(|f| f.message)
+        .unwrap();
+    let present = load(
+        dir.path(),
+        &url,
+        Some(&device),
+        &[&short[..], &["--json"]].concat(),
+    )
+    .await;
     nothing_failed(&present);
 }
 
@@ -174,7 +295,10 @@ async fn an_interrupt_prints_what_was_measured_so_far() {
     assert_speed(!is_behind, &report);
     adds_up(&report);
     assert_eq!(report["interrupted"], true);
-    assert!(report["writes"]["answered"].as_u64().unwrap() > 50, "{report}");
+    assert!(
+        report["writes"]["answered"].as_u64().unwrap() > 50,
+        "{report}"
+    );
     assert!(report["elapsed_s"].as_f64().unwrap() < 590.0, "{report}");
 }
 
@@ -185,7 +309,13 @@ struct Running {
 }
 
 fn started(dir: &Path, url: &str, token: &Path, words: &[&str]) -> Running {
-    let mut all = vec!["load", "--url", url, "--token-file", token.to_str().unwrap()];
+    let mut all = vec![
+        "load",
+        "--url",
+        url,
+        "--token-file",
+        token.to_str().unwrap(),
+    ];
     all.extend(words);
     let mut child = command(dir, &all).spawn().unwrap();
     let stderr = BufReader::new(child.stderr.take().unwrap());
@@ -198,7 +328,10 @@ impl Running {
         let mut line = String::new();
         while !line.contains("requests/s for") {
             line.clear();
-            assert!(self.stderr.read_line(&mut line).unwrap() > 0, "it ended early");
+            assert!(
+                self.stderr.read_line(&mut line).unwrap() > 0,
+                "it ended early"
+            );
         }
     }
 
@@ -209,7 +342,11 @@ impl Running {
     fn ended(self) -> Ended {
         let output = self.child.wait_with_output().unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        Ended { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: String::new() }
+        Ended {
+            code: output.status.code().unwrap_or(-1),
+            out: text(output.stdout),
+            err: String::new(),
+        }
     }
 }
 
@@ -246,12 +383,21 @@ impl Staller {
                 let moments = moments.clone();
                 let (kept_waiting, served) = counts.clone();
                 let service = service_fn(move |request: Request<Incoming>| {
-                    answer(request, moments.clone(), kept_waiting.clone(), served.clone())
+                    answer(
+                        request,
+                        moments.clone(),
+                        kept_waiting.clone(),
+                        served.clone(),
+                    )
                 });
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
         });
-        Self { url, kept_waiting, served }
+        Self {
+            url,
+            kept_waiting,
+            served,
+        }
     }
 }
 
@@ -282,28 +428,67 @@ async fn answer(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stall_is_seen_by_everyone_who_was_due_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
-    let common = ["--seconds", "5", "--connections", "4", "--mix", "100", "--json"];
-    let percentile = |run: &Ended, name: &str| run.json()["reads"]["latency_us"][name].as_u64().unwrap();
+    let common = [
+        "--seconds",
+        "5",
+        "--connections",
+        "4",
+        "--mix",
+        "100",
+        "--json",
+    ];
+    let percentile =
+        |run: &Ended, name: &str| run.json()["reads"]["latency_us"][name].as_u64().unwrap();
 
     // A closed loop: four requests wait, and thousands before and after them hide that.
     let staller = Staller::start().await;
-    let closed = load(dir.path(), &staller.url, None, &[&common[..], &["--rate", "0"]].concat()).await;
+    let closed = load(
+        dir.path(),
+        &staller.url,
+        None,
+        &[&common[..], &["--rate", "0"]].concat(),
+    )
+    .await;
     assert_eq!(closed.code, 0, "{}", closed.err);
     assert_eq!(closed.json()["open_loop"], false);
     assert_eq!(staller.kept_waiting.load(Ordering::Relaxed), 4);
-    assert_speed(staller.served.load(Ordering::Relaxed) > 400, "four are less than one in a hundred");
-    assert!(percentile(&closed, "max") > 900_000, "{}", percentile(&closed, "max"));
-    assert_speed(percentile(&closed, "p99") < 500_000, percentile(&closed, "p99"));
+    assert_speed(
+        staller.served.load(Ordering::Relaxed) > 400,
+        "four are less than one in a hundred",
+    );
+    assert!(
+        percentile(&closed, "max") > 900_000,
+        "{}",
+        percentile(&closed, "max")
+    );
+    assert_speed(
+        percentile(&closed, "p99") < 500_000,
+        percentile(&closed, "p99"),
+    );
 
     // The open loop: of 2,500 due requests, the 500 due while the server stood still waited for it, half a second on
     // average, though again only four were ever inside.
     let staller = Staller::start().await;
-    let open = load(dir.path(), &staller.url, None, &[&common[..], &["--rate", "500"]].concat()).await;
+    let open = load(
+        dir.path(),
+        &staller.url,
+        None,
+        &[&common[..], &["--rate", "500"]].concat(),
+    )
+    .await;
     nothing_failed(&open);
     adds_up(&open.json());
     assert_eq!(staller.kept_waiting.load(Ordering::Relaxed), 4);
-    assert!(percentile(&open, "p99") > 800_000, "{}", percentile(&open, "p99"));
-    assert!(percentile(&open, "p90") > 300_000, "{}", percentile(&open, "p90"));
+    assert!(
+        percentile(&open, "p99") > 800_000,
+        "{}",
+        percentile(&open, "p99")
+    );
+    assert!(
+        percentile(&open, "p90") > 300_000,
+        "{}",
+        percentile(&open, "p90")
+    );
 }
 
 /// More is due than four connections can ask of a server that stands still until after the end.
@@ -311,12 +496,25 @@ async fn a_stall_is_seen_by_everyone_who_was_due_meanwhile() {
 async fn what_could_not_even_be_sent_is_counted_as_missed() {
     let dir = tempfile::tempdir().unwrap();
     let staller = Staller::start().await;
-    let words = ["--seconds", "2", "--connections", "4", "--mix", "100", "--rate", "500", "--json"];
+    let words = [
+        "--seconds",
+        "2",
+        "--connections",
+        "4",
+        "--mix",
+        "100",
+        "--rate",
+        "500",
+        "--json",
+    ];
     let run = load(dir.path(), &staller.url, None, &words).await;
     assert_eq!(run.code, 3, "{run:?}");
     let report = run.json();
     adds_up(&report);
     let missed = report["missed"].as_u64().unwrap();
     assert!(missed > 0 && report["failed"] == 0, "{report}");
-    assert_speed((300..700).contains(&missed), format!("500 fell due in the last second: {report}"));
+    assert_speed(
+        (300..700).contains(&missed),
+        format!("500 fell due in the last second: {report}"),
+    );
 }

@@ -17,7 +17,12 @@ fn json_of(shop: &Shop, line: &str) -> Value {
 fn assert_set(shop: &Shop, noun: &str, options: &str, changes: Value) {
     let definition = || {
         let shown = json_of(shop, &format!("{noun} show x"));
-        shown.get("definition").unwrap_or(&shown).as_object().unwrap().clone()
+        shown
+            .get("definition")
+            .unwrap_or(&shown)
+            .as_object()
+            .unwrap()
+            .clone()
     };
     let mut expected = definition();
     expected.extend(changes.as_object().unwrap().clone());
@@ -35,7 +40,11 @@ fn silent_server() -> (TcpListener, String) {
 }
 
 fn write_secret(shop: &Shop) {
-    ringfort::base::user_file::write_new_secret(&shop.dir.path().join("secret"), b"tall ships at dawn").unwrap();
+    ringfort::base::user_file::write_new_secret(
+        &shop.dir.path().join("secret"),
+        b"tall ships at dawn",
+    )
+    .unwrap();
 }
 
 #[tokio::test]
@@ -47,21 +56,42 @@ async fn fleet_set_changes_only_the_given_options() {
     assert!(shop.run("fleet show x", 0).out.contains("7/s"));
 
     assert_set(&shop, "fleet", "--rate 9", json!({ "rate": 9 }));
-    assert_set(&shop, "fleet", "--volume none --no-read", json!({ "volume": 0, "read": [] }));
-    assert_set(&shop, "fleet", "--read orders/{id} --no-write", json!({ "read": ["orders/{id}"], "write": [] }));
+    assert_set(
+        &shop,
+        "fleet",
+        "--volume none --no-read",
+        json!({ "volume": 0, "read": [] }),
+    );
+    assert_set(
+        &shop,
+        "fleet",
+        "--read orders/{id} --no-write",
+        json!({ "read": ["orders/{id}"], "write": [] }),
+    );
 
     shop.run("fleet keygen --private new.key --public new.pem", 0);
     let key = std::fs::read_to_string(shop.dir.path().join("new.pem")).unwrap();
-    assert_eq!(json_of(&shop, "fleet set x --key new.pem")["keys"], json!([key]));
+    assert_eq!(
+        json_of(&shop, "fleet set x --key new.pem")["keys"],
+        json!([key])
+    );
 }
 
 #[tokio::test]
 async fn task_set_changes_only_the_given_options() {
     let shop = Shop::start().await;
     let call = format!("{}?key=1", shop.receiver.url);
-    shop.run(&format!("task create x --every 1d --call {call} --late 2h --overlap wait --limit 5m"), 0);
+    shop.run(
+        &format!("task create x --every 1d --call {call} --late 2h --overlap wait --limit 5m"),
+        0,
+    );
     shop.run("task pause x", 0);
-    assert_set(&shop, "task", "--tries 5", json!({ "tries": 5, "call": call }));
+    assert_set(
+        &shop,
+        "task",
+        "--tries 5",
+        json!({ "tries": 5, "call": call }),
+    );
 
     let set_cron = |cron: &str| {
         let mut command = shop.command("task set x --json --cron");
@@ -69,9 +99,19 @@ async fn task_set_changes_only_the_given_options() {
         ended(command).json()
     };
     assert_eq!(set_cron("0 2 * * *")["definition"]["cron"], "0 2 * * *");
-    assert_set(&shop, "task", "--zone Europe/Oslo", json!({ "zone": "Europe/Oslo" }));
+    assert_set(
+        &shop,
+        "task",
+        "--zone Europe/Oslo",
+        json!({ "zone": "Europe/Oslo" }),
+    );
     assert_eq!(set_cron("0 3 * * *")["definition"]["zone"], "Europe/Oslo");
-    assert_set(&shop, "task", "--every 2h", json!({ "every": "2h", "cron": null, "zone": null }));
+    assert_set(
+        &shop,
+        "task",
+        "--every 2h",
+        json!({ "every": "2h", "cron": null, "zone": null }),
+    );
 
     assert_set(&shop, "task", "--no-call", json!({ "call": null }));
     assert_eq!(json_of(&shop, "task show x")["paused"], true);
@@ -83,14 +123,33 @@ async fn sink_set_changes_only_the_given_options() {
     write_secret(&shop);
     shop.run("bucket create returns", 0);
     let to = format!("{}?key=1", shop.receiver.url);
-    shop.run(&format!("sink create x --bucket orders --to {to} --single --keep 0 --authorization-file secret"), 0);
+    shop.run(
+        &format!(
+            "sink create x --bucket orders --to {to} --single --keep 0 --authorization-file secret"
+        ),
+        0,
+    );
 
-    assert_set(&shop, "sink", "--behind 1h", json!({ "behind": "1h", "to": to }));
+    assert_set(
+        &shop,
+        "sink",
+        "--behind 1h",
+        json!({ "behind": "1h", "to": to }),
+    );
     assert_set(&shop, "sink", "--no-single", json!({ "single": false }));
-    assert_set(&shop, "sink", "--bucket orders --bucket returns", json!({ "buckets": ["orders", "returns"] }));
+    assert_set(
+        &shop,
+        "sink",
+        "--bucket orders --bucket returns",
+        json!({ "buckets": ["orders", "returns"] }),
+    );
     assert_eq!(json_of(&shop, "sink show x")["has_authorization"], true);
 
-    assert!(shop.run("sink set x --to pull", 0).err.contains("the Authorization value was removed"));
+    assert!(
+        shop.run("sink set x --to pull", 0)
+            .err
+            .contains("the Authorization value was removed")
+    );
 }
 
 #[tokio::test]
@@ -101,18 +160,38 @@ async fn source_set_changes_only_the_given_options() {
     let create = format!("source create x --from {from} --bucket rows --every 1h --max-removed 30");
     shop.run(&create, 64);
     let layout = "--key id --format csv --separator tab --skip-lines 2 --encoding windows-1252";
-    shop.run(&format!("{create} --mirror {layout} --secret-file secret"), 0);
+    shop.run(
+        &format!("{create} --mirror {layout} --secret-file secret"),
+        0,
+    );
 
-    assert_set(&shop, "source", "--every 2h", json!({ "every": "2h", "from": from }));
-    assert_set(&shop, "source", "--max-removed 50", json!({ "max_removed": 50 }));
+    assert_set(
+        &shop,
+        "source",
+        "--every 2h",
+        json!({ "every": "2h", "from": from }),
+    );
+    assert_set(
+        &shop,
+        "source",
+        "--max-removed 50",
+        json!({ "max_removed": 50 }),
+    );
     assert_set(&shop, "source", "--no-mirror", json!({ "mode": "add" }));
     assert_eq!(json_of(&shop, "source show x")["has_secret"], true);
 
     let refused = ended(shop.command("task set x --tries 5"));
-    assert!(refused.code != 0 && refused.err.contains("use `ringfort source`"), "{refused:?}");
+    assert!(
+        refused.code != 0 && refused.err.contains("use `ringfort source`"),
+        "{refused:?}"
+    );
 
     let (_other_server, other) = silent_server();
-    assert!(shop.run(&format!("source set x --from {other}"), 0).err.contains("the secret was removed"));
+    assert!(
+        shop.run(&format!("source set x --from {other}"), 0)
+            .err
+            .contains("the secret was removed")
+    );
 }
 
 #[tokio::test]
@@ -123,7 +202,12 @@ async fn user_set_changes_only_the_given_options() {
     shop.run("user create x --no-password", 64);
     shop.run("user set x", 64);
 
-    assert_set(&shop, "user", "--password-file secret", json!({ "password": true, "scopes": ["support"] }));
+    assert_set(
+        &shop,
+        "user",
+        "--password-file secret",
+        json!({ "password": true, "scopes": ["support"] }),
+    );
     assert_set(&shop, "user", "--scope data", json!({ "scopes": ["data"] }));
 }
 
@@ -175,7 +259,11 @@ async fn queue_verbs_leave_other_buckets_alone() {
     shop.run("queue show jobs", 66);
 
     let before = json_of(&shop, "bucket show orders");
-    for line in ["queue create orders", "queue set orders --n 1", "queue rm orders"] {
+    for line in [
+        "queue create orders",
+        "queue set orders --n 1",
+        "queue rm orders",
+    ] {
         shop.run(line, 65);
     }
     assert_eq!(json_of(&shop, "bucket show orders"), before);
@@ -187,7 +275,11 @@ async fn show_finds_exactly_the_named_entry() {
 
     let token = json_of(&shop, "token create sensors --scope data");
     assert_eq!(json_of(&shop, "token show sensors")["id"], token["id"]);
-    assert!(shop.run(&format!("token show {}", token["id"]), 0).out.contains("sensors"));
+    assert!(
+        shop.run(&format!("token show {}", token["id"]), 0)
+            .out
+            .contains("sensors")
+    );
 
     shop.run("index create orders item", 0);
     assert_eq!(json_of(&shop, "index show orders item")["state"], "ready");
@@ -198,12 +290,21 @@ async fn show_finds_exactly_the_named_entry() {
     assert_eq!(json_of(&shop, "file show firmware v10")["size"], 5);
 
     let member = &json_of(&shop, "nodes")["members"][0];
-    assert_eq!(json_of(&shop, &format!("node show {}", member["id"]))["name"], member["name"]);
+    assert_eq!(
+        json_of(&shop, &format!("node show {}", member["id"]))["name"],
+        member["name"]
+    );
 
     assert_eq!(shop.run("app show", 0).out, shop.run("app status", 0).out);
     shop.run("app show Door", 64);
 
-    for line in ["token show sensor", "index show orders it", "file show firmware v1", "node show 99", "node rm 99"] {
+    for line in [
+        "token show sensor",
+        "index show orders it",
+        "file show firmware v1",
+        "node show 99",
+        "node rm 99",
+    ] {
         shop.run(line, 66);
     }
 }
@@ -215,12 +316,19 @@ async fn invites_and_backups_have_regular_verbs() {
     assert_eq!(json_of(&shop, "invites")["invites"], json!([]));
 
     let invite = json_of(&shop, "invite create --ttl 1h");
-    assert_eq!(json_of(&shop, &format!("invite show {}", invite["id"]))["expires"], invite["expires_at"]);
+    assert_eq!(
+        json_of(&shop, &format!("invite show {}", invite["id"]))["expires"],
+        invite["expires_at"]
+    );
     shop.run("invite show 999", 66);
 
     shop.run("backups ls", 0);
     shop.run("backups create saved", 0);
-    assert!(shop.run("backup ls", 0).err.contains("`ringfort backups ls`"));
+    assert!(
+        shop.run("backup ls", 0)
+            .err
+            .contains("`ringfort backups ls`")
+    );
     assert!(shop.dir.path().join("saved").is_file() && shop.dir.path().join("ls").is_file());
 }
 
@@ -229,17 +337,39 @@ async fn alarms_are_listed_and_shown() {
     let shop = Shop::start().await;
     shop.run("alarms show sink_behind", 66);
 
-    shop.run("sink create archive --bucket orders --to pull --behind 1s", 0);
+    shop.run(
+        "sink create archive --bucket orders --to pull --behind 1s",
+        0,
+    );
     shop.run("kv put orders 1 waiting", 0);
     eventually("the sink's alarm", async || shop.alarm("sink_behind").await).await;
 
     let table = shop.run("alarms", 0).out;
-    let row = table.lines().find(|row| row.contains("sink_behind")).unwrap();
-    assert!(table.starts_with("SEVERITY") && row.starts_with("warning") && row.contains("archive"), "{table}");
+    let row = table
+        .lines()
+        .find(|row| row.contains("sink_behind"))
+        .unwrap();
+    assert!(
+        table.starts_with("SEVERITY") && row.starts_with("warning") && row.contains("archive"),
+        "{table}"
+    );
 
     let all = json_of(&shop, "alarms");
-    assert!(all["alarms"].as_array().unwrap().iter().any(|it| it["alarm"]["code"] == "sink_behind"), "{all}");
-    assert_eq!(json_of(&shop, "alarms show sink_behind")["alarms"].as_array().unwrap().len(), 1);
+    assert!(
+        all["alarms"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|it| it["alarm"]["code"] == "sink_behind"),
+        "{all}"
+    );
+    assert_eq!(
+        json_of(&shop, "alarms show sink_behind")["alarms"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
     for line in ["alarms show sink_behind", "alarms --verbose"] {
         assert!(shop.run(line, 0).out.contains("\nto do"), "{line}");
     }

@@ -26,14 +26,33 @@ async fn mbed_tls_connects_by_address_and_gets_records_of_the_configured_size() 
     node.get_ready().await;
     let token = prepare(&node, "b").await;
     let url = node.url().await;
-    assert_eq!(call(&node.owner(), "PUT", "/v1/kv/b/k", &[], vec![b'x'; VALUE_BYTES]).await.status, 200);
+    assert_eq!(
+        call(
+            &node.owner(),
+            "PUT",
+            "/v1/kv/b/k",
+            &[],
+            vec![b'x'; VALUE_BYTES]
+        )
+        .await
+        .status,
+        200
+    );
     let read = || {
         let mut command = Command::new(&device);
-        command.arg(data.join("identity/ca.pem")).args(["127.0.0.1", url.rsplit(':').next().unwrap()]);
-        command.arg(format!("GET /v1/kv/b/k HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n"));
+        command
+            .arg(data.join("identity/ca.pem"))
+            .args(["127.0.0.1", url.rsplit(':').next().unwrap()]);
+        command.arg(format!(
+            "GET /v1/kv/b/k HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n"
+        ));
         let ended = ended(command);
         assert_eq!(ended.code, 0, "{}", ended.err);
-        let records: Vec<usize> = ended.out.lines().map(|line| line.parse().unwrap()).collect();
+        let records: Vec<usize> = ended
+            .out
+            .lines()
+            .map(|line| line.parse().unwrap())
+            .collect();
         assert!(records.iter().sum::<usize>() > VALUE_BYTES, "{records:?}");
         assert_eq!(records.iter().max(), Some(&2048));
     };
@@ -42,6 +61,11 @@ async fn mbed_tls_connects_by_address_and_gets_records_of_the_configured_size() 
 
     // The limit outlives a new certificate.
     std::fs::write(data.join("ringfort.toml"), "names = 'store.example'").unwrap();
-    assert_eq!(call(&node.owner(), "POST", "/v1/config/reload", &[], "").await.json()["certificate_changed"], true);
+    assert_eq!(
+        call(&node.owner(), "POST", "/v1/config/reload", &[], "")
+            .await
+            .json()["certificate_changed"],
+        true
+    );
     read();
 }

@@ -11,7 +11,10 @@ async fn tour(interpreter: &str, program: &str) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("node")).await;
     let mut command = Command::new(interpreter);
-    command.arg(client_program(program)).arg(node.url().await).arg(prepare(&node, "tour").await);
+    command
+        .arg(client_program(program))
+        .arg(node.url().await)
+        .arg(prepare(&node, "tour").await);
     let ended = ended(command);
     assert_eq!((ended.code, ended.out.trim()), (0, "done"), "{}", ended.err);
 }

@@ -18,13 +18,24 @@ async fn start(dir: &Path, name: &str, peers: &str, more: &[&str]) -> Node {
 }
 
 fn spawn(dir: &Path, name: &str, peers: &str, more: &[&str]) -> Node {
-    let words = ["--name", name, "--listen", "http://127.0.0.1:0", "--peer-listen", peers];
+    let words = [
+        "--name",
+        name,
+        "--listen",
+        "http://127.0.0.1:0",
+        "--peer-listen",
+        peers,
+    ];
     Node::spawn_saying(&dir.join(name), &[], &[], &[&words[..], more].concat())
 }
 
 /// All at once, for none of them serves before it has met another.
 fn spawn_all(dir: &Path, places: &[String; 3]) -> Vec<Node> {
-    ["n1", "n2", "n3"].iter().zip(places).map(|(name, place)| spawn(dir, name, place, &[])).collect()
+    ["n1", "n2", "n3"]
+        .iter()
+        .zip(places)
+        .map(|(name, place)| spawn(dir, name, place, &[]))
+        .collect()
 }
 
 fn stop_all(nodes: Vec<Node>) {
@@ -61,7 +72,9 @@ async fn invite(node: &Node) -> String {
 }
 
 async fn members(node: &Node) -> Vec<Value> {
-    let members = call(&node.owner(), "GET", "/v1/members", &[], "").await.json();
+    let members = call(&node.owner(), "GET", "/v1/members", &[], "")
+        .await
+        .json();
     members["members"].as_array().unwrap().clone()
 }
 
@@ -70,7 +83,9 @@ async fn all_see(nodes: &[Node], count: usize) {
     for node in nodes {
         eventually("all are up and reached", async || {
             let seen = members(node).await;
-            let good = seen.iter().all(|member| member["state"] == "up" && member["link"] == "good");
+            let good = seen
+                .iter()
+                .all(|member| member["state"] == "up" && member["link"] == "good");
             (seen.len() == count && good).then_some(())
         })
         .await;
@@ -96,8 +111,18 @@ async fn nodes_that_come_back_at_other_addresses_find_each_other() {
         (at_rest && ring["nodes"].as_array().unwrap().len() == 3).then_some(())
     })
     .await;
-    assert_eq!(call(&nodes[0].owner(), "PUT", "/v1/buckets/b", &[], "{\"n\":3}").await.status, 201);
-    assert_eq!(call(&nodes[0].owner(), "PUT", "/v1/kv/b/k", &[], "value").await.status, 200);
+    assert_eq!(
+        call(&nodes[0].owner(), "PUT", "/v1/buckets/b", &[], "{\"n\":3}")
+            .await
+            .status,
+        201
+    );
+    assert_eq!(
+        call(&nodes[0].owner(), "PUT", "/v1/kv/b/k", &[], "value")
+            .await
+            .status,
+        200
+    );
     let before: Vec<String> = members(&nodes[0]).await.iter().map(address).collect();
     stop_all(nodes);
     // The one that stayed is called by the others.
@@ -117,11 +142,19 @@ async fn nodes_that_come_back_at_other_addresses_find_each_other() {
     let mut nodes = spawn_all(dir.path(), &new);
     let wish = json!({ "addresses": new[1..] });
     let found = eventually("two are found", async || {
-        let found = nodes[0].owner().tell(Method::POST, "/v1/members/find", &wish).await.ok()?["addresses"].clone();
+        let found = nodes[0]
+            .owner()
+            .tell(Method::POST, "/v1/members/find", &wish)
+            .await
+            .ok()?["addresses"]
+            .clone();
         (found[0]["node"] == 2 && found[1]["node"] == 3).then_some(found)
     })
     .await;
-    assert_eq!((&found[0]["name"], &found[1]["address"]), (&json!("n2"), &json!(new[2])));
+    assert_eq!(
+        (&found[0]["name"], &found[1]["address"]),
+        (&json!("n2"), &json!(new[2]))
+    );
     are_whole(&mut nodes, &new).await;
 }
 
@@ -130,7 +163,11 @@ async fn a_copy_of_a_node_that_is_to_join_its_cluster_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
     let place = free_place();
     start(dir.path(), "n1", &place, &[]).await.stop();
-    let copied = Command::new("cp").arg("-r").args([dir.path().join("n1"), dir.path().join("copy")]).status().unwrap();
+    let copied = Command::new("cp")
+        .arg("-r")
+        .args([dir.path().join("n1"), dir.path().join("copy")])
+        .status()
+        .unwrap();
     assert!(copied.success());
     let refused = |token: &str, says: &str| {
         let mut copy = spawn(dir.path(), "copy", "127.0.0.1:0", &["--join", token]);
@@ -142,7 +179,9 @@ async fn a_copy_of_a_node_that_is_to_join_its_cluster_does_not_start() {
     refused(&token, &format!("machine 1 runs at {place} already"));
     let mut second = start(dir.path(), "n2", "127.0.0.1:0", &["--join", &token]).await;
     let both = eventually("the second one is named in an invite", async || {
-        let made = call(&first.owner(), "POST", "/v1/invites", &[], "{}").await.json();
+        let made = call(&first.owner(), "POST", "/v1/invites", &[], "{}")
+            .await
+            .json();
         (made["seeds"].as_array()?.len() == 2).then(|| made["token"].as_str().unwrap().to_owned())
     })
     .await;
@@ -165,7 +204,9 @@ async fn translator(to: &str) -> (String, Arc<AtomicUsize>) {
     let passed = Arc::clone(&count);
     tokio::spawn(async move {
         while let Ok((mut from, _)) = listener.accept().await {
-            let Ok(mut onward) = TcpStream::connect(&to).await else { continue };
+            let Ok(mut onward) = TcpStream::connect(&to).await else {
+                continue;
+            };
             passed.fetch_add(1, Ordering::Relaxed);
             tokio::spawn(async move {
                 let _ended = tokio::io::copy_bidirectional(&mut from, &mut onward).await;
@@ -183,13 +224,22 @@ async fn a_node_behind_a_translator_is_reached_where_it_says() {
     let first = start(dir.path(), "n1", &port, &["--advertise", &outside]).await;
     let token = invite(&first).await;
     // A name without a port is one with the port where it listens.
-    let second = start(dir.path(), "n2", "0.0.0.0:0", &["--join", &token, "--advertise", "127.0.0.2"]).await;
+    let second = start(
+        dir.path(),
+        "n2",
+        "0.0.0.0:0",
+        &["--join", &token, "--advertise", "127.0.0.2"],
+    )
+    .await;
     let nodes = [first, second];
     all_see(&nodes, 2).await;
     let seen = members(&nodes[1]).await;
     assert_eq!(address(&seen[0]), outside);
     assert!(address(&seen[1]).starts_with("127.0.0.2:"), "{seen:?}");
-    assert!(passed.load(Ordering::Relaxed) >= 5, "one to join, then a lane each: {passed:?}");
+    assert!(
+        passed.load(Ordering::Relaxed) >= 5,
+        "one to join, then a lane each: {passed:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,9 +250,16 @@ async fn a_joining_node_that_cannot_be_reached_stops_when_it_is_told_to() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let unreachable = silent.local_addr().unwrap().to_string();
 
-    let mut second = spawn(dir.path(), "n2", &free_place(), &["--join", &token, "--advertise", &unreachable]);
-    eventually("it waits for the cluster's state", async || second.log().contains("did not come yet").then_some(()))
-        .await;
+    let mut second = spawn(
+        dir.path(),
+        "n2",
+        &free_place(),
+        &["--join", &token, "--advertise", &unreachable],
+    );
+    eventually("it waits for the cluster's state", async || {
+        second.log().contains("did not come yet").then_some(())
+    })
+    .await;
     assert!(second.stop().success(), "{}", second.log());
 
     drop(silent);

@@ -12,7 +12,9 @@ use ringfort::net::tls::PeerIdentity;
 use ringfort::net::wire::Lane;
 use ringfort::proto::kv::key::{IndexKey, Key};
 use ringfort::proto::kv::object::{Action, Basis, Condition};
-use ringfort::proto::message::{Forwarded, Request, RequestFrame, Response, ResponseFrame, Why, WireKey};
+use ringfort::proto::message::{
+    Forwarded, Request, RequestFrame, Response, ResponseFrame, Why, WireKey,
+};
 use ringfort::store::identity;
 use serde_json::{Value, json};
 
@@ -21,8 +23,18 @@ use crate::support::peers::RecordingInbox;
 use crate::support::{Ask, Node, call, client, eventually};
 
 fn words<'w>(name: &'w str, join: Option<&'w str>) -> Vec<&'w str> {
-    let words = ["--name", name, "--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
-    words.into_iter().chain(join.iter().flat_map(|token| ["--join", *token])).collect()
+    let words = [
+        "--name",
+        name,
+        "--listen",
+        "http://127.0.0.1:0",
+        "--peer-listen",
+        "127.0.0.1:0",
+    ];
+    words
+        .into_iter()
+        .chain(join.iter().flat_map(|token| ["--join", *token]))
+        .collect()
 }
 
 async fn cluster(dir: &Path, count: usize) -> Vec<Node> {
@@ -69,7 +81,11 @@ async fn a_node_that_only_forwards_refuses_as_an_owner_does() {
     let ask = async |node: usize, token: Option<&str>, method: &str, path: &str| {
         let reply = call(&client(&urls[node], token), method, path, &[], "value").await;
         let code = (reply.status >= 400).then(|| reply.problem().1);
-        (reply.status, code, reply.header("www-authenticate").map(str::to_owned))
+        (
+            reply.status,
+            code,
+            reply.header("www-authenticate").map(str::to_owned),
+        )
     };
     eventually("the other node knows the tokens", async || {
         let read = ask(1, Some(&reads), "GET", "/v1/kv/b/k").await.0 == 200;
@@ -77,18 +93,36 @@ async fn a_node_that_only_forwards_refuses_as_an_owner_does() {
     })
     .await;
     let unknown = format!("{}x", &reads[..reads.len() - 1]);
-    for token in [None, Some("nonsense"), Some(unknown.as_str()), Some(reads.as_str()), Some(writes.as_str())] {
-        for path in ["/v1/kv/b/k", "/v1/kv/b/nothing", "/v1/kv/none/k", "/v1/where/b/k", "/v1/buckets/b", "/v1/members"]
-        {
+    for token in [
+        None,
+        Some("nonsense"),
+        Some(unknown.as_str()),
+        Some(reads.as_str()),
+        Some(writes.as_str()),
+    ] {
+        for path in [
+            "/v1/kv/b/k",
+            "/v1/kv/b/nothing",
+            "/v1/kv/none/k",
+            "/v1/where/b/k",
+            "/v1/buckets/b",
+            "/v1/members",
+        ] {
             for method in ["GET", "PUT", "DELETE", "POST"] {
                 let [owner, forwards] = [0, 1].map(|node| ask(node, token, method, path));
                 let owner = owner.await;
                 let forwards = forwards.await;
                 // What is allowed may have other effects the second time; a refusal is the same.
                 let is_refused = matches!(owner.0, 401 | 403) || matches!(forwards.0, 401 | 403);
-                assert!(!is_refused || owner == forwards, "{method} {path} {token:?}: {owner:?} {forwards:?}");
+                assert!(
+                    !is_refused || owner == forwards,
+                    "{method} {path} {token:?}: {owner:?} {forwards:?}"
+                );
                 let is_known = token == Some(reads.as_str()) || token == Some(writes.as_str());
-                assert!(is_known || matches!(owner.0, 401 | 405), "{method} {path}: {owner:?}");
+                assert!(
+                    is_known || matches!(owner.0, 401 | 405),
+                    "{method} {path}: {owner:?}"
+                );
             }
         }
     }
@@ -96,7 +130,8 @@ async fn a_node_that_only_forwards_refuses_as_an_owner_does() {
     let removed = call(&nodes[0].owner(), "DELETE", "/v1/tokens/reads", &[], "").await;
     assert!(removed.status < 300, "{removed:?}");
     eventually("the removal is known", async || {
-        (ask(1, Some(&reads), "GET", "/v1/kv/b/k").await == ask(0, Some(&reads), "GET", "/v1/kv/b/k").await
+        (ask(1, Some(&reads), "GET", "/v1/kv/b/k").await
+            == ask(0, Some(&reads), "GET", "/v1/kv/b/k").await
             && ask(1, Some(&reads), "GET", "/v1/kv/b/k").await.0 == 401)
             .then_some(())
     })
@@ -118,24 +153,46 @@ impl Evil {
         let authority = files.authority;
         let certificate = files.certificate;
         let key = files.key;
-        let proof = PeerIdentity { cluster: who.cluster, node: who.node, authority, certificate, key };
+        let proof = PeerIdentity {
+            cluster: who.cluster,
+            node: who.node,
+            authority,
+            certificate,
+            key,
+        };
         let heard = Arc::new(RecordingInbox::default());
         let inbox = Arc::clone(&heard) as Arc<dyn Inbox>;
         // The kernel may still be taking the port from who was killed.
-        let settings = eventually("its port is free", async || Settings::bind(address.parse().unwrap()).ok()).await;
+        let settings = eventually("its port is free", async || {
+            Settings::bind(address.parse().unwrap()).ok()
+        })
+        .await;
         let peers = Peers::start(settings, &proof, inbox).unwrap();
-        for member in get(&nodes[0], "/v1/members").await["members"].as_array().unwrap() {
+        for member in get(&nodes[0], "/v1/members").await["members"]
+            .as_array()
+            .unwrap()
+        {
             let address = member["addresses"][0].as_str().unwrap().to_owned();
             peers.know(NodeId(member["id"].as_u64().unwrap()), vec![address]);
         }
         Self { peers, heard }
     }
 
-    async fn ask(&self, to: u64, epoch: u64, key: &IndexKey, job: u64) -> Result<Response, CallError> {
+    async fn ask(
+        &self,
+        to: u64,
+        epoch: u64,
+        key: &IndexKey,
+        job: u64,
+    ) -> Result<Response, CallError> {
         let forwarded = Forwarded {
             job,
             key: WireKey::from(key),
-            action: Action::Put { content_type: String::new(), body: Blob("evil".into()), ttl_ms: None },
+            action: Action::Put {
+                content_type: String::new(),
+                body: Blob("evil".into()),
+                ttl_ms: None,
+            },
             basis: Basis::Current,
             condition: Condition::None,
             op: OpId(u128::from(job)),
@@ -143,9 +200,20 @@ impl Evil {
             w: None,
         };
         let request = Request::Forward(Box::new(forwarded));
-        let question = RequestFrame { epoch, view: 0, steady_ms: 0, left_ms: 5_000, floor: 0, stamp: 0, request };
+        let question = RequestFrame {
+            epoch,
+            view: 0,
+            steady_ms: 0,
+            left_ms: 5_000,
+            floor: 0,
+            stamp: 0,
+            request,
+        };
         let body = question.encode();
-        let answer = self.peers.call(NodeId(to), Lane::Requests, &body, Duration::from_secs(10)).await?;
+        let answer = self
+            .peers
+            .call(NodeId(to), Lane::Requests, &body, Duration::from_secs(10))
+            .await?;
         Ok(ResponseFrame::decode(&answer).unwrap().response)
     }
 }
@@ -168,7 +236,14 @@ async fn speaks_ill(evil: &Evil, nodes: &[Node]) {
             bytes
         })
         .collect();
-    let bad = [real.clone(), foreign, cut, Vec::new(), vec![0xff; 64], vec![1; 65 * 1024]];
+    let bad = [
+        real.clone(),
+        foreign,
+        cut,
+        Vec::new(),
+        vec![0xff; 64],
+        vec![1; 65 * 1024],
+    ];
     for to in [1, 2] {
         for bytes in bad.iter().chain(&spoilt) {
             // Said again and again, and in any order.
@@ -179,14 +254,31 @@ async fn speaks_ill(evil: &Evil, nodes: &[Node]) {
     }
     // It was heard: what is said behind it is answered.
     for to in [1, 2] {
-        let answer = evil.peers.call(NodeId(to), Lane::Gossip, b"are you there", Duration::from_secs(10)).await;
+        let answer = evil
+            .peers
+            .call(
+                NodeId(to),
+                Lane::Gossip,
+                b"are you there",
+                Duration::from_secs(10),
+            )
+            .await;
         assert!(answer.is_ok(), "{answer:?}");
     }
     for node in nodes {
         let members = get(node, "/v1/members").await;
         let state = |at: usize| members["members"][at]["state"].as_str().unwrap().to_owned();
-        assert_eq!((state(0), state(1)), ("up".to_owned(), "up".to_owned()), "{members}");
-        assert_eq!(call(&node.owner(), "PUT", "/v1/kv/b/after", &[], "value").await.status, 200);
+        assert_eq!(
+            (state(0), state(1)),
+            ("up".to_owned(), "up".to_owned()),
+            "{members}"
+        );
+        assert_eq!(
+            call(&node.owner(), "PUT", "/v1/kv/b/after", &[], "value")
+                .await
+                .status,
+            200
+        );
     }
 }
 
@@ -203,7 +295,11 @@ async fn is_put_out(evil: &Evil, nodes: &[Node], late: &IndexKey) {
     eventually("it is not spoken with", async || {
         let links = evil.peers.links();
         let refused = |at: usize| {
-            let why = links[at].lanes[2].why.clone().map(|why| why.text).unwrap_or_default();
+            let why = links[at].lanes[2]
+                .why
+                .clone()
+                .map(|why| why.text)
+                .unwrap_or_default();
             why.contains("no member of this cluster any more")
         };
         (refused(0) && refused(1)).then_some(())
@@ -214,11 +310,18 @@ async fn is_put_out(evil: &Evil, nodes: &[Node], late: &IndexKey) {
         let told = evil.ask(to, epoch(&ring, late), late, 9).await;
         std::assert_matches!(told, Err(CallError::NotSent(_)), "{told:?}");
     }
-    assert_eq!(call(&nodes[0].owner(), "GET", "/v1/kv/b/late", &[], "").await.status, 404);
+    assert_eq!(
+        call(&nodes[0].owner(), "GET", "/v1/kv/b/late", &[], "")
+            .await
+            .status,
+        404
+    );
 }
 
 fn epoch(ring: &Value, key: &IndexKey) -> u64 {
-    ring["partitions"][usize::from(key.partition().0)]["epoch"].as_u64().unwrap()
+    ring["partitions"][usize::from(key.partition().0)]["epoch"]
+        .as_u64()
+        .unwrap()
 }
 
 /// Bad inputs 32 and 34.
@@ -228,7 +331,10 @@ async fn gossip_that_is_no_gossip_and_requests_of_old_layouts_change_nothing() {
     let mut nodes = cluster(dir.path(), 3).await;
     call(&nodes[0].owner(), "PUT", "/v1/buckets/b", &[], "{\"n\":3}").await;
     let members = get(&nodes[0], "/v1/members").await;
-    let address = members["members"][2]["addresses"][0].as_str().unwrap().to_owned();
+    let address = members["members"][2]["addresses"][0]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let mut third = nodes.pop().unwrap();
     third.kill();
     let evil = Evil::in_place_of(&third.data, &nodes, &address).await;
@@ -239,12 +345,25 @@ async fn gossip_that_is_no_gossip_and_requests_of_old_layouts_change_nothing() {
     let ring = get(&nodes[0], "/v1/ring").await;
     let old = index_key("old");
     let fresh = index_key("fresh");
-    let told = eventually("the node is called", async || evil.ask(1, epoch(&ring, &old) - 1, &old, 1).await.ok()).await;
+    let told = eventually("the node is called", async || {
+        evil.ask(1, epoch(&ring, &old) - 1, &old, 1).await.ok()
+    })
+    .await;
     assert_eq!(told, Response::Refused(Why::Stale));
-    assert_eq!(evil.ask(1, 0, &old, 2).await, Ok(Response::Refused(Why::Stale)));
-    assert_eq!(evil.ask(1, epoch(&ring, &fresh), &fresh, 3).await, Ok(Response::Received));
+    assert_eq!(
+        evil.ask(1, 0, &old, 2).await,
+        Ok(Response::Refused(Why::Stale))
+    );
+    assert_eq!(
+        evil.ask(1, epoch(&ring, &fresh), &fresh, 3).await,
+        Ok(Response::Received)
+    );
     eventually("it is stored", async || {
-        (call(&nodes[0].owner(), "GET", "/v1/kv/b/fresh", &[], "").await.status == 200).then_some(())
+        (call(&nodes[0].owner(), "GET", "/v1/kv/b/fresh", &[], "")
+            .await
+            .status
+            == 200)
+            .then_some(())
     })
     .await;
     for node in &nodes {
@@ -260,7 +379,12 @@ async fn gossip_that_is_no_gossip_and_requests_of_old_layouts_change_nothing() {
 }
 
 fn copy(from: &Path, to: &Path) {
-    let done = std::process::Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap();
+    let done = std::process::Command::new("cp")
+        .arg("-a")
+        .arg(from)
+        .arg(to)
+        .status()
+        .unwrap();
     assert!(done.success());
 }
 
@@ -279,9 +403,15 @@ async fn third_is_up(asked: &[&Node], fits: impl Fn(&Value) -> bool) {
 
 /// The text of the alarm that there are two of the third one.
 async fn twin_told(node: &Node) -> Option<String> {
-    let status = node.owner().ask(hyper::Method::GET, "/v1/status").await.ok()?;
+    let status = node
+        .owner()
+        .ask(hyper::Method::GET, "/v1/status")
+        .await
+        .ok()?;
     let alarms = status["alarms"].as_array()?.clone();
-    let text = alarms.iter().find(|alarm| alarm["code"] == "twin")?["text"].as_str()?.to_owned();
+    let text = alarms.iter().find(|alarm| alarm["code"] == "twin")?["text"]
+        .as_str()?
+        .to_owned();
     assert!(text.contains("machine `n3`"), "{text}");
     Some(text)
 }
@@ -295,19 +425,37 @@ async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     let before = get(&nodes[0], "/v1/members").await["members"][2]["addresses"].clone();
     let mut third = nodes.pop().unwrap();
     let home = format!("127.0.0.1:{}", free_ports(1));
-    let at_home = ["--name", "n3", "--listen", "http://127.0.0.1:0", "--peer-listen", &home];
+    let at_home = [
+        "--name",
+        "n3",
+        "--listen",
+        "http://127.0.0.1:0",
+        "--peer-listen",
+        &home,
+    ];
     third.stop();
     let mut third = Node::start_saying(&third.data, &[], &at_home).await;
-    third_is_up(&[&nodes[0], &nodes[1], &third], |addresses| *addresses != before).await;
+    third_is_up(&[&nodes[0], &nodes[1], &third], |addresses| {
+        *addresses != before
+    })
+    .await;
     third.stop();
     copy(&third.data, &dir.path().join("copy"));
     let mut third = Node::start_saying(&third.data, &[], &at_home).await;
-    third_is_up(&[&nodes[0], &nodes[1], &third], |addresses| *addresses == json!([home])).await;
+    third_is_up(&[&nodes[0], &nodes[1], &third], |addresses| {
+        *addresses == json!([home])
+    })
+    .await;
     eventually("all three hold a write", async || {
         let put = call(&nodes[0].owner(), "PUT", "/v1/kv/b/all", &[], "value").await;
         assert_eq!(put.status, 200, "{put:?}");
         let held = get(&nodes[0], "/v1/where/b/all").await;
-        held["owners"].as_array().unwrap().iter().all(|owner| owner["holds"]["values"].is_u64()).then_some(())
+        held["owners"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|owner| owner["holds"]["values"].is_u64())
+            .then_some(())
     })
     .await;
 
@@ -329,16 +477,35 @@ async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     let put = call(&fenced.owner(), "PUT", "/v1/kv/b/fenced", &[], "value").await;
     std::assert_matches!(put.status, 503 | 504, "{put:?}");
     for node in &nodes {
-        assert_eq!(call(&node.owner(), "PUT", "/v1/kv/b/on", &[], "value").await.status, 200);
-        assert_eq!(call(&node.owner(), "GET", "/v1/kv/b/fenced", &[], "").await.status, 404);
+        assert_eq!(
+            call(&node.owner(), "PUT", "/v1/kv/b/on", &[], "value")
+                .await
+                .status,
+            200
+        );
+        assert_eq!(
+            call(&node.owner(), "GET", "/v1/kv/b/fenced", &[], "")
+                .await
+                .status,
+            404
+        );
     }
-    assert_eq!(json!(3), get(&nodes[0], "/v1/status").await["ring"]["nodes"].as_array().unwrap().len());
+    assert_eq!(
+        json!(3),
+        get(&nodes[0], "/v1/status").await["ring"]["nodes"]
+            .as_array()
+            .unwrap()
+            .len()
+    );
 
     // Which machines those are is said by who refuses one, and by who is refused.
-    let away = eventually("the one that was started later says where it is", async || {
-        let addresses = get(&nodes[0], "/v1/members").await["members"][2]["addresses"].clone();
-        (addresses != json!([home])).then(|| addresses[0].as_str().unwrap().to_owned())
-    })
+    let away = eventually(
+        "the one that was started later says where it is",
+        async || {
+            let addresses = get(&nodes[0], "/v1/members").await["members"][2]["addresses"].clone();
+            (addresses != json!([home])).then(|| addresses[0].as_str().unwrap().to_owned())
+        },
+    )
     .await;
     for node in [&nodes[0], &nodes[1], &third] {
         eventually("both addresses are named", async || {
@@ -352,10 +519,16 @@ async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     copied.kill();
     third.stop();
     let third = Node::start_saying(&third.data, &[], &at_home).await;
-    third_is_up(&[&nodes[0], &nodes[1], &third], |addresses| *addresses == json!([home])).await;
+    third_is_up(&[&nodes[0], &nodes[1], &third], |addresses| {
+        *addresses == json!([home])
+    })
+    .await;
     for node in [&nodes[0], &nodes[1], &third] {
         // Gossip shows a machine as up before its connections for requests are back.
         let put = async || call(&node.owner(), "PUT", "/v1/kv/b/after", &[], "value").await;
-        eventually("a write through each", async || (put().await.status == 200).then_some(())).await;
+        eventually("a write through each", async || {
+            (put().await.status == 200).then_some(())
+        })
+        .await;
     }
 }

@@ -67,11 +67,20 @@ async fn start_balancer(cluster: &Cluster) -> Proxy {
             }}
         }}"
     );
-    Proxy::start_with(cluster.dir.path(), &format!("http://127.0.0.1:{port}"), &directives).await
+    Proxy::start_with(
+        cluster.dir.path(),
+        &format!("http://127.0.0.1:{port}"),
+        &directives,
+    )
+    .await
 }
 
 fn machine_of(reply: &Reply) -> usize {
-    reply.header("machine").unwrap_or_else(|| panic!("no machine was ready: {reply:?}")).parse().unwrap()
+    reply
+        .header("machine")
+        .unwrap_or_else(|| panic!("no machine was ready: {reply:?}"))
+        .parse()
+        .unwrap()
 }
 
 /// Clients that know only the balancer, and never repeat a request.
@@ -87,7 +96,10 @@ impl Load {
         for number in (0..u32::MAX).take_while(|_| !self.is_over.get()) {
             let path = format!("/v1/kv/{bucket}/k{number}");
             self.request("PUT", &path, number.to_string()).await;
-            assert_eq!(self.request("GET", &path, String::new()).await.text(), number.to_string());
+            assert_eq!(
+                self.request("GET", &path, String::new()).await.text(),
+                number.to_string()
+            );
             throttle().await;
         }
     }
@@ -102,11 +114,17 @@ impl Load {
     /// Waits for a run of new responses that come from exactly these machines.
     async fn until_served_by(&self, wanted: &[usize]) {
         let begin = self.machines.borrow().len();
-        eventually(&format!("responses of the machines {wanted:?}"), async || {
-            let machines = self.machines.borrow();
-            let latest = machines[begin..].last_chunk::<SAMPLE>()?;
-            BTreeSet::from_iter(latest).into_iter().eq(wanted).then_some(())
-        })
+        eventually(
+            &format!("responses of the machines {wanted:?}"),
+            async || {
+                let machines = self.machines.borrow();
+                let latest = machines[begin..].last_chunk::<SAMPLE>()?;
+                BTreeSet::from_iter(latest)
+                    .into_iter()
+                    .eq(wanted)
+                    .then_some(())
+            },
+        )
         .await;
     }
 }
@@ -123,7 +141,10 @@ async fn no_request_fails_while_a_machine_is_drained_and_restarted() {
     for machine in 0..3 {
         let client = cluster.client(machine);
         let is_settled = async || {
-            let has_buckets = ask(&client, "GET", "buckets/strong", Value::Null).await.status == 200;
+            let has_buckets = ask(&client, "GET", "buckets/strong", Value::Null)
+                .await
+                .status
+                == 200;
             (has_buckets && get(&client, "status").await["survives"]["machines"] == 1).then_some(())
         };
         eventually("a settled cluster", is_settled).await;
@@ -131,11 +152,20 @@ async fn no_request_fails_while_a_machine_is_drained_and_restarted() {
 
     let balancer = start_balancer(&cluster).await;
     let client = client(&balancer.url, Some(cluster.token()));
-    let load = Load { client, machines: RefCell::default(), is_over: Cell::new(false) };
+    let load = Load {
+        client,
+        machines: RefCell::default(),
+        is_over: Cell::new(false),
+    };
 
     let maintenance = async {
         load.until_served_by(&[0, 1, 2]).await;
-        assert_eq!(ask(&admin, "POST", "members/2/drain", json!({ "for": "1h" })).await.status, 200);
+        assert_eq!(
+            ask(&admin, "POST", "members/2/drain", json!({ "for": "1h" }))
+                .await
+                .status,
+            200
+        );
         load.until_served_by(&[0, 2]).await;
 
         stopped(&cluster, 1).await;
@@ -144,17 +174,33 @@ async fn no_request_fails_while_a_machine_is_drained_and_restarted() {
         // The drain outlasts the restart.
         cluster.start_again(1);
         eventually("the machine is back", async || {
-            let ready = cluster.client(1).send(hyper::Method::GET, "/readyz", &[], full_body("")).await.ok()?;
-            Reply::read(ready).await.text().contains("is drained").then_some(())
+            let ready = cluster
+                .client(1)
+                .send(hyper::Method::GET, "/readyz", &[], full_body(""))
+                .await
+                .ok()?;
+            Reply::read(ready)
+                .await
+                .text()
+                .contains("is drained")
+                .then_some(())
         })
         .await;
         load.until_served_by(&[0, 2]).await;
 
-        assert_eq!(ask(&admin, "POST", "members/2/undrain", Value::Null).await.status, 200);
+        assert_eq!(
+            ask(&admin, "POST", "members/2/undrain", Value::Null)
+                .await
+                .status,
+            200
+        );
         load.until_served_by(&[0, 1, 2]).await;
         load.is_over.set(true);
     };
-    tokio::join!(Box::pin(maintenance), join_all(buckets.map(|bucket| load.write_and_read(bucket))));
+    tokio::join!(
+        Box::pin(maintenance),
+        join_all(buckets.map(|bucket| load.write_and_read(bucket)))
+    );
 }
 
 /// Signs a new admin in at one machine. The next request may reach another, which has yet to learn of the session.
@@ -162,12 +208,20 @@ async fn sign_in(cluster: &Cluster, url: &str) -> Browser {
     let owner = cluster.owner(0);
     let user = json!({ "scopes": ["admin"], "password": PASSWORD });
     assert_eq!(ask(&owner, "PUT", "users/ann", user).await.status, 201);
-    let link = ask(&owner, "POST", "sign-in-links", json!({ "user": "ann" })).await.json();
+    let link = ask(&owner, "POST", "sign-in-links", json!({ "user": "ann" }))
+        .await
+        .json();
 
-    let mut browser = Browser { client: client(&cluster.urls()[0], None), cookie: String::new() };
+    let mut browser = Browser {
+        client: client(&cluster.urls()[0], None),
+        cookie: String::new(),
+    };
     let signed_in = browser.get(link["path"].as_str().unwrap()).await;
     browser.keep_cookie(&signed_in);
-    Browser { client: client(url, None), ..browser }
+    Browser {
+        client: client(url, None),
+        ..browser
+    }
 }
 
 /// Returns the page at which the redirects end, and the location of each.
@@ -176,7 +230,14 @@ async fn follow(browser: &Browser, mut reply: Reply) -> (Reply, Vec<String>) {
     while reply.status == 303 {
         assert!(locations.len() < REDIRECTS_MAX, "{locations:?}");
         let location = reply.header("location").unwrap().to_owned();
-        reply = call(&browser.client, "GET", &location, &[HTML, ("cookie", &browser.cookie)], "").await;
+        reply = call(
+            &browser.client,
+            "GET",
+            &location,
+            &[HTML, ("cookie", &browser.cookie)],
+            "",
+        )
+        .await;
         locations.push(location);
     }
     assert_eq!(reply.status, 200, "{locations:?}: {}", reply.text());
@@ -191,7 +252,14 @@ async fn a_new_tokens_secret_is_shown_once_although_the_redirect_reaches_other_m
 
     // `Browser::post` would hide the redirects.
     let headers = [HTML, FORM, SAME_ORIGIN, ("cookie", &browser.cookie)];
-    let posted = call(&browser.client, "POST", "/settings/tokens", &headers, "name=meters&scope=data").await;
+    let posted = call(
+        &browser.client,
+        "POST",
+        "/settings/tokens",
+        &headers,
+        "name=meters&scope=data",
+    )
+    .await;
     let accepted_by = machine_of(&posted);
     let (result, locations) = follow(&browser, posted).await;
     assert_ne!(machine_of(&result), accepted_by, "{locations:?}");
@@ -199,12 +267,25 @@ async fn a_new_tokens_secret_is_shown_once_although_the_redirect_reaches_other_m
     let (_, rest) = result.text().split_once("id=\"secret\">").unwrap();
     let secret = rest.split('<').next().unwrap();
     let device = client(&cluster.urls()[accepted_by], Some(secret));
-    assert_eq!(call(&device, "GET", "/v1/buckets", &[], "").await.status, 200);
+    assert_eq!(
+        call(&device, "GET", "/v1/buckets", &[], "").await.status,
+        200
+    );
 
-    let reload =
-        call(&browser.client, "GET", locations.last().unwrap(), &[HTML, ("cookie", &browser.cookie)], "").await;
+    let reload = call(
+        &browser.client,
+        "GET",
+        locations.last().unwrap(),
+        &[HTML, ("cookie", &browser.cookie)],
+        "",
+    )
+    .await;
     let (list, _) = follow(&browser, reload).await;
-    assert!(list.text().contains("All tokens") && !list.text().contains(secret), "{}", list.text());
+    assert!(
+        list.text().contains("All tokens") && !list.text().contains(secret),
+        "{}",
+        list.text()
+    );
 }
 
 #[tokio::test]
@@ -212,12 +293,21 @@ async fn a_package_that_one_machine_has_planned_is_applied_at_another() {
     let (vendor, cluster, devices) = start_cluster().await;
     let urls = cluster.urls();
     let mut browser = sign_in(&cluster, &urls[1]).await;
-    let plan = browser.upload("/application/plan", &vendor.pack("2", PROBE)).await;
+    let plan = browser
+        .upload("/application/plan", &vendor.pack("2", PROBE))
+        .await;
     let plan = follow_result(&browser.client, &[HTML, ("cookie", &browser.cookie)], plan).await;
-    let form = submissions("/application", plan.text()).into_iter().find(|it| it.pairs().contains(&("do", "apply")));
+    let form = submissions("/application", plan.text())
+        .into_iter()
+        .find(|it| it.pairs().contains(&("do", "apply")));
 
     browser.client = client(&urls[2], None);
     let applied = browser.submit(&form.unwrap()).await;
     assert_eq!(applied.status, 303, "{}", applied.text());
-    assert_eq!(call(&devices[0], "GET", "/app/version", &[], "").await.json(), "2");
+    assert_eq!(
+        call(&devices[0], "GET", "/app/version", &[], "")
+            .await
+            .json(),
+        "2"
+    );
 }

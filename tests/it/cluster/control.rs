@@ -50,7 +50,10 @@ impl Cluster {
 
     /// How a node stands in the control group.
     async fn control(&self, node: usize) -> Value {
-        call(&self.owner(node), "GET", "/v1/status", &[], "").await.json()["control"].clone()
+        call(&self.owner(node), "GET", "/v1/status", &[], "")
+            .await
+            .json()["control"]
+            .clone()
     }
 
     /// Waits until these name the same leader in the same term, with the same state.
@@ -63,7 +66,9 @@ impl Cluster {
                 control["contact_ms"].take();
                 (!control["leader"].is_null()).then(|| told.push(control))?;
             }
-            told.windows(2).all(|pair| pair[0] == pair[1]).then(|| told.remove(0))
+            told.windows(2)
+                .all(|pair| pair[0] == pair[1])
+                .then(|| told.remove(0))
         })
         .await
     }
@@ -71,9 +76,14 @@ impl Cluster {
     async fn all_up(&self, nodes: &[usize]) {
         for node in nodes {
             eventually("all nodes up", async || {
-                let reply = call(&self.owner(*node), "GET", "/v1/members", &[], "").await.json();
+                let reply = call(&self.owner(*node), "GET", "/v1/members", &[], "")
+                    .await
+                    .json();
                 let members = reply["members"].as_array()?.clone();
-                members.iter().all(|member| member["state"] == "up").then_some(())
+                members
+                    .iter()
+                    .all(|member| member["state"] == "up")
+                    .then_some(())
             })
             .await;
         }
@@ -85,7 +95,8 @@ fn is_full_refusal(reply: &Reply, code: &str, took: Duration) {
     assert_eq!(reply.problem(), (503, code.to_owned()), "{reply:?}");
     assert_speed(took <= REFUSED_WITHIN + BUSY, format!("{took:?}"));
     let detail = reply.json()["detail"].as_str().unwrap().to_owned();
-    let said = ["settings", "nothing was changed", "ringfort members"].map(|part| detail.contains(part));
+    let said =
+        ["settings", "nothing was changed", "ringfort members"].map(|part| detail.contains(part));
     assert_eq!(said, [true; 3], "{detail}");
 }
 
@@ -126,11 +137,25 @@ async fn without_the_control_lane_values_go_on_and_changes_are_refused_with_the_
     cluster.bucket("d", json!({ "kind": "lww" })).await;
     let device = cluster.document["device_token"].as_str().unwrap();
     let token = json!({ "name": "support", "scopes": ["support"] });
-    let made = call(&cluster.client(0), "POST", "/v1/tokens", &[], token.to_string()).await;
+    let made = call(
+        &cluster.client(0),
+        "POST",
+        "/v1/tokens",
+        &[],
+        token.to_string(),
+    )
+    .await;
     let support = made.json()["token"].as_str().unwrap().to_owned();
     for node in all {
         eventually("the token on each node", async || {
-            let reply = call(&client(&cluster.urls()[node], Some(&support)), "GET", "/v1/status", &[], "").await;
+            let reply = call(
+                &client(&cluster.urls()[node], Some(&support)),
+                "GET",
+                "/v1/status",
+                &[],
+                "",
+            )
+            .await;
             (reply.status == 200).then(|| assert_eq!(reply.header("ringfort-control-age-ms"), None))
         })
         .await;
@@ -160,23 +185,34 @@ async fn without_the_control_lane_values_go_on_and_changes_are_refused_with_the_
             assert_eq!(reply.status, 200, "{path}: {reply:?}");
             assert!(reply.header("ringfort-control-age-ms").is_some());
         }
-        assert_eq!(call(&cluster.owner(node), "GET", "/v1/tokens", &[], "").await.status, 200);
+        assert_eq!(
+            call(&cluster.owner(node), "GET", "/v1/tokens", &[], "")
+                .await
+                .status,
+            200
+        );
     }
     println!("control lanes cut: the longest refusal took {longest:?}");
     cluster.cut("");
     cluster.takes_changes(&all, "healed").await;
     let history = cluster.has_one_history(&all).await;
     let took_effect = |entry: &Value| entry["what"].as_str().unwrap().contains("new");
-    assert!(!history.iter().any(took_effect), "what was refused took effect: {history:?}");
+    assert!(
+        !history.iter().any(took_effect),
+        "what was refused took effect: {history:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn control_lanes_that_were_cut_for_several_elections_come_back_with_one_leader_and_one_history() {
+async fn control_lanes_that_were_cut_for_several_elections_come_back_with_one_leader_and_one_history()
+ {
     let cluster = Cluster::start(3).await;
     let all = [0, 1, 2];
     cluster.bucket("t", json!({ "n": 3 })).await;
     for round in 0..cluster::rounds() {
-        cluster.takes_changes(&all, &format!("before-{round}")).await;
+        cluster
+            .takes_changes(&all, &format!("before-{round}"))
+            .await;
         let before = cluster.has_one_history(&all).await;
         let term = cluster.control(0).await["term"].as_u64().unwrap();
         cluster.cut("control");
@@ -198,7 +234,10 @@ async fn control_lanes_that_were_cut_for_several_elections_come_back_with_one_le
         assert!(terms <= 5, "{terms} terms later");
         cluster.takes_changes(&all, &format!("after-{round}")).await;
         let after = cluster.has_one_history(&all).await;
-        assert!(after.starts_with(&before) && after.len() >= before.len() + 3, "{before:?} {after:?}");
+        assert!(
+            after.starts_with(&before) && after.len() >= before.len() + 3,
+            "{before:?} {after:?}"
+        );
     }
 }
 
@@ -210,21 +249,42 @@ async fn without_gossip_nobody_is_removed_and_values_and_changes_go_on() {
     cluster.cut("gossip");
     for node in all {
         eventually("nodes that are not heard", async || {
-            let reply = call(&cluster.owner(node), "GET", "/v1/members", &[], "").await.json();
+            let reply = call(&cluster.owner(node), "GET", "/v1/members", &[], "")
+                .await
+                .json();
             let members = reply["members"].as_array().unwrap().clone();
             assert_eq!(members.len(), 3, "{reply}");
-            (members.iter().filter(|member| member["state"] == "down").count() == 2).then_some(())
+            (members
+                .iter()
+                .filter(|member| member["state"] == "down")
+                .count()
+                == 2)
+                .then_some(())
         })
         .await;
     }
     cluster.data_goes_on(&all, "deaf").await;
     cluster.takes_changes(&all, "deaf").await;
     for node in all {
-        let members = call(&cluster.owner(node), "GET", "/v1/members", &[], "").await.json();
-        let parts: Vec<_> = members["members"].as_array().unwrap().iter().map(|it| it["part"].clone()).collect();
+        let members = call(&cluster.owner(node), "GET", "/v1/members", &[], "")
+            .await
+            .json();
+        let parts: Vec<_> = members["members"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| it["part"].clone())
+            .collect();
         assert_eq!(parts, ["member", "member", "member"]);
-        let ring = call(&cluster.owner(node), "GET", "/v1/status", &[], "").await.json()["ring"].clone();
-        assert_eq!((&ring["moving"], ring["nodes"].as_array().unwrap().len()), (&json!(0), 3), "{ring}");
+        let ring = call(&cluster.owner(node), "GET", "/v1/status", &[], "")
+            .await
+            .json()["ring"]
+            .clone();
+        assert_eq!(
+            (&ring["moving"], ring["nodes"].as_array().unwrap().len()),
+            (&json!(0), 3),
+            "{ring}"
+        );
     }
     cluster.cut("");
     cluster.all_up(&all).await;
@@ -251,7 +311,10 @@ async fn nodes_that_are_all_killed_at_once_come_back_with_all_that_was_acked() {
         for node in all {
             cluster.ready(node).await;
         }
-        for (writer, reader) in all.into_iter().flat_map(|writer| all.map(|reader| (writer, reader))) {
+        for (writer, reader) in all
+            .into_iter()
+            .flat_map(|writer| all.map(|reader| (writer, reader)))
+        {
             let path = format!("/v1/kv/t/{key}-{writer}");
             let read = eventually("a read", async || {
                 let read = call(&cluster.client(reader), "GET", &path, &[], "").await;
@@ -259,7 +322,11 @@ async fn nodes_that_are_all_killed_at_once_come_back_with_all_that_was_acked() {
                 (read.status != 503).then_some(read)
             })
             .await;
-            assert_eq!((read.status, read.text()), (200, key.as_str()), "{writer} {reader}");
+            assert_eq!(
+                (read.status, read.text()),
+                (200, key.as_str()),
+                "{writer} {reader}"
+            );
         }
         cluster.takes_changes(&all, &format!("after-{round}")).await;
         cluster.all_up(&all).await;
@@ -271,7 +338,12 @@ async fn nodes_that_are_all_killed_at_once_come_back_with_all_that_was_acked() {
 }
 
 /// Makes one change after the other through one node; returns those that were acked, and counts them.
-async fn change_on(admin: Client, number: usize, stop: Arc<AtomicBool>, done: Arc<AtomicU64>) -> Vec<u64> {
+async fn change_on(
+    admin: Client,
+    number: usize,
+    stop: Arc<AtomicBool>,
+    done: Arc<AtomicU64>,
+) -> Vec<u64> {
     let mut acked = Vec::new();
     for ttl in 1..=86_000 {
         if stop.load(Ordering::Relaxed) {
@@ -282,7 +354,10 @@ async fn change_on(admin: Client, number: usize, stop: Arc<AtomicBool>, done: Ar
         // A node that was killed or stands still does not answer; the change may take effect.
         let asked = admin.send(Method::PUT, &path, &[], full_body(definition));
         let answer = tokio::time::timeout(TIMEOUT_OF_A_WRITER, asked).await;
-        let status = answer.ok().and_then(Result::ok).map(|answer| answer.head.status.as_u16());
+        let status = answer
+            .ok()
+            .and_then(Result::ok)
+            .map(|answer| answer.head.status.as_u16());
         if status.is_some_and(|status| [200, 201].contains(&status)) {
             acked.push(ttl);
             done.fetch_add(1, Ordering::Relaxed);
@@ -299,28 +374,43 @@ const TIMEOUT_OF_A_WRITER: Duration = Duration::from_secs(3);
 /// The times to live that the history tells of one bucket, in its order.
 fn told_of(history: &[Value], number: usize) -> Vec<u64> {
     let name = format!(" bucket `w{number}`");
-    let of = history.iter().filter_map(|entry| entry["what"].as_str()).filter(|what| what.contains(&name));
+    let of = history
+        .iter()
+        .filter_map(|entry| entry["what"].as_str())
+        .filter(|what| what.contains(&name));
     // The first entry ends with "deleted after 1s", and the later ones with "ttl from 1s to 2s".
     let ttl = |what: &str| units::parse_duration_ms(what.rsplit(' ').next()?).ok();
-    of.map(|what| ttl(what).unwrap_or_else(|| panic!("{what}")) / 1000).collect()
+    of.map(|what| ttl(what).unwrap_or_else(|| panic!("{what}")) / 1000)
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voters_that_are_frozen_killed_and_cut_off_under_changes_end_with_one_history_of_all_that_was_acked() {
+async fn voters_that_are_frozen_killed_and_cut_off_under_changes_end_with_one_history_of_all_that_was_acked()
+ {
     let mut cluster = Cluster::start(3).await;
     let all = [0, 1, 2];
     let (stop, done) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
-    let writer =
-        |node: usize| tokio::spawn(change_on(cluster.client(node), node, Arc::clone(&stop), Arc::clone(&done)));
+    let writer = |node: usize| {
+        tokio::spawn(change_on(
+            cluster.client(node),
+            node,
+            Arc::clone(&stop),
+            Arc::clone(&done),
+        ))
+    };
     let writers: Vec<_> = all.into_iter().map(writer).collect();
     let more = async |count: u64| {
         let begun = done.load(Ordering::Relaxed);
-        eventually("changes", async || (done.load(Ordering::Relaxed) >= begun + count).then_some(())).await;
+        eventually("changes", async || {
+            (done.load(Ordering::Relaxed) >= begun + count).then_some(())
+        })
+        .await;
     };
     let mut longest = Duration::ZERO;
     for round in 0..cluster::rounds() {
-        let leads =
-            async |node: usize| Some(usize::try_from(cluster.control(node).await["leader"].as_u64()?).unwrap() - 1);
+        let leads = async |node: usize| {
+            Some(usize::try_from(cluster.control(node).await["leader"].as_u64()?).unwrap() - 1)
+        };
         // The leader each time, which costs most; in later rounds others too.
         let victim = eventually("a leader", async || leads(round % 3).await).await;
         more(10).await;
@@ -345,7 +435,10 @@ async fn voters_that_are_frozen_killed_and_cut_off_under_changes_end_with_one_hi
         for node in all {
             // One that was just started may have had none yet.
             eventually("no contact", async || {
-                cluster.control(node).await["contact_ms"].as_u64().is_none_or(|age_ms| age_ms > 2000).then_some(())
+                cluster.control(node).await["contact_ms"]
+                    .as_u64()
+                    .is_none_or(|age_ms| age_ms > 2000)
+                    .then_some(())
             })
             .await;
         }
@@ -359,16 +452,27 @@ async fn voters_that_are_frozen_killed_and_cut_off_under_changes_end_with_one_hi
     }
     cluster.one_leader(&all).await;
     let history = cluster.has_one_history(&all).await;
-    println!("{} changes acked, {} entries, ten more took {longest:?} at most", acked.concat().len(), history.len());
+    println!(
+        "{} changes acked, {} entries, ten more took {longest:?} at most",
+        acked.concat().len(),
+        history.len()
+    );
     for (number, acked) in acked.iter().enumerate() {
         let told = told_of(&history, number);
         assert!(
             acked.iter().all(|ttl| told.contains(ttl)),
             "of w{number} {acked:?} were acked, and there are {told:?}"
         );
-        assert_eq!(told.iter().collect::<BTreeSet<_>>().len(), told.len(), "something took effect twice: {told:?}");
+        assert_eq!(
+            told.iter().collect::<BTreeSet<_>>().len(),
+            told.len(),
+            "something took effect twice: {told:?}"
+        );
         // What was acked before another began is before it.
-        let places: Vec<_> = acked.iter().map(|ttl| told.iter().position(|it| it == ttl)).collect();
+        let places: Vec<_> = acked
+            .iter()
+            .map(|ttl| told.iter().position(|it| it == ttl))
+            .collect();
         assert!(places.is_sorted(), "{told:?}");
     }
 }
@@ -383,19 +487,28 @@ async fn the_only_voter_that_left_hands_over_the_control_plane_however_late() {
     let log = cluster.dir.path().join("log");
     eventually("the drill has begun", async || {
         let said = std::fs::read_to_string(&log).unwrap();
-        (said.matches("a drill turned the looks at who should vote off").count() == 2).then_some(())
+        (said
+            .matches("a drill turned the looks at who should vote off")
+            .count()
+            == 2)
+            .then_some(())
     })
     .await;
     let told = call(&cluster.owner(1), "POST", "/v1/members/1/leave", &[], "").await;
     assert_eq!(told.status, 200, "{told:?}");
     eventually("it is out, and the other one knows", async || {
-        let reply = call(&cluster.owner(1), "GET", "/v1/members", &[], "").await.json();
+        let reply = call(&cluster.owner(1), "GET", "/v1/members", &[], "")
+            .await
+            .json();
         (reply["members"].as_array()?.len() == 1).then_some(())
     })
     .await;
     assert_ne!(cluster.control(1).await["leader"], 2);
     cluster.cut("");
-    eventually("the other one leads", async || (cluster.control(1).await["leader"] == 2).then_some(())).await;
+    eventually("the other one leads", async || {
+        (cluster.control(1).await["leader"] == 2).then_some(())
+    })
+    .await;
     cluster.takes_changes(&[1], "after").await;
 }
 
@@ -407,7 +520,10 @@ async fn an_owner_that_lacks_only_a_step_of_the_authority_still_stores_writes() 
     let owner = cluster.owner(0);
     let put = async || call(&owner, "PUT", "/v1/kv/all/k", &[], "").await.status;
     let status = async || call(&owner, "GET", "/v1/ca/status", &[], "").await.json();
-    eventually("the pins", async || (status().await["unpinned"] == json!([])).then_some(())).await;
+    eventually("the pins", async || {
+        (status().await["unpinned"] == json!([])).then_some(())
+    })
+    .await;
     eventually("three copies", async || (put().await == 200).then_some(())).await;
     // The nodes of a new cluster still report on its layout, and the third must miss only the step.
     eventually("a quiet control log", async || {
@@ -417,7 +533,12 @@ async fn an_owner_that_lacks_only_a_step_of_the_authority_still_stores_writes() 
     })
     .await;
     cluster.cut("control@3");
-    eventually("the cut", async || cluster.control(2).await["contact_ms"].as_u64().filter(|ms| *ms > 2000)).await;
+    eventually("the cut", async || {
+        cluster.control(2).await["contact_ms"]
+            .as_u64()
+            .filter(|ms| *ms > 2000)
+    })
+    .await;
     let prepare = async || call(&owner, "POST", "/v1/ca/prepare", &[], "").await.status;
     eventually("the step", async || (prepare().await == 200).then_some(())).await;
     assert_ne!(status().await["waiting_for"], json!([]));

@@ -9,7 +9,9 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::copies::{cluster, equal, is_ready, neighbours, put, restart, stop, total, write};
+use crate::support::copies::{
+    cluster, equal, is_ready, neighbours, put, restart, stop, total, write,
+};
 use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
 use crate::support::register::{self, Gate};
@@ -29,7 +31,13 @@ async fn damage_a_table(cluster: &mut Cluster) {
     damage::outgrow_the_first_segment(&cluster.client(0)).await;
     stop(cluster, 0).await;
     restart(cluster, &[0]).await;
-    until("a list", async || call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await.status == 200).await;
+    until("a list", async || {
+        call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "")
+            .await
+            .status
+            == 200
+    })
+    .await;
 
     flip_a_bit(cluster, 0, DAMAGED_KEY);
 }
@@ -38,33 +46,53 @@ async fn damage_a_table(cluster: &mut Cluster) {
 fn flip_a_bit(cluster: &Cluster, node: usize, key: usize) {
     let value = format!("{key}.").repeat(8);
     let find = |table: PathBuf| {
-        let at = std::fs::read(&table).unwrap().windows(value.len()).position(|window| window == value.as_bytes())?;
+        let at = std::fs::read(&table)
+            .unwrap()
+            .windows(value.len())
+            .position(|window| window == value.as_bytes())?;
         Some((table, at))
     };
-    let (table, at) = damage::tables(&cluster.data(node)).into_iter().find_map(find).unwrap();
+    let (table, at) = damage::tables(&cluster.data(node))
+        .into_iter()
+        .find_map(find)
+        .unwrap();
     flip_at(&table, at);
 }
 
 fn flip_at(path: &Path, at: usize) {
     let byte = std::fs::read(path).unwrap()[at];
-    std::fs::File::options().write(true).open(path).unwrap().write_all_at(&[byte ^ 1], at as u64).unwrap();
+    std::fs::File::options()
+        .write(true)
+        .open(path)
+        .unwrap()
+        .write_all_at(&[byte ^ 1], at as u64)
+        .unwrap();
 }
 
 async fn until_salvaged(cluster: &Cluster, node: usize) {
     let client = cluster.client(node);
-    until("a salvage", async || metric(&client, "ringfort_salvaged_tables_total").await > 0).await;
+    until("a salvage", async || {
+        metric(&client, "ringfort_salvaged_tables_total").await > 0
+    })
+    .await;
 }
 
 /// Waits until a node has lost no key, and all copies are equal.
 async fn until_refilled(cluster: &Cluster, node: usize) {
     let client = cluster.client(node);
-    until("a refill", async || metric(&client, "ringfort_unreadable_partitions").await == 0).await;
+    until("a refill", async || {
+        metric(&client, "ringfort_unreadable_partitions").await == 0
+    })
+    .await;
     equal(cluster).await;
     until_alarm(&client, "scrub_failed", false).await;
 }
 
 async fn worker_pid(cluster: &Cluster, node: usize) -> Value {
-    call(&cluster.client(node), "GET", "/v1/status", &[], "").await.json()["worker_pid"].take()
+    call(&cluster.client(node), "GET", "/v1/status", &[], "")
+        .await
+        .json()["worker_pid"]
+        .take()
 }
 
 async fn damaged_lone_node() -> Cluster {
@@ -81,16 +109,47 @@ async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
     until_alarm(&cluster.client(0), "scrub_failed", true).await;
     until_advised(&cluster, 0, "--bucket NAME --replace").await;
 
-    let status_of = async |key| call(&cluster.client(0), "GET", &format!("/v1/kv/t/k{key}"), &[], "").await.status;
+    let status_of = async |key| {
+        call(
+            &cluster.client(0),
+            "GET",
+            &format!("/v1/kv/t/k{key}"),
+            &[],
+            "",
+        )
+        .await
+        .status
+    };
     let mut refused = Vec::new();
     for key in 0..300 {
         refused.extend((status_of(key).await != 200).then_some(key));
     }
-    assert!(refused.contains(&DAMAGED_KEY) && refused.len() <= 3, "only the keys of one block: {refused:?}");
+    assert!(
+        refused.contains(&DAMAGED_KEY) && refused.len() <= 3,
+        "only the keys of one block: {refused:?}"
+    );
 
     let index = json!({ "field": "/n", "type": "number" }).to_string();
-    assert!(call(&cluster.client(0), "PUT", "/v1/buckets/t/indexes/n", &[], index).await.status < 300);
-    let query = call(&cluster.client(0), "GET", "/v1/kv/t?index=n&equals=1", &[], "").await;
+    assert!(
+        call(
+            &cluster.client(0),
+            "PUT",
+            "/v1/buckets/t/indexes/n",
+            &[],
+            index
+        )
+        .await
+        .status
+            < 300
+    );
+    let query = call(
+        &cluster.client(0),
+        "GET",
+        "/v1/kv/t?index=n&equals=1",
+        &[],
+        "",
+    )
+    .await;
     assert_eq!(query.problem(), (500, "corrupt".into()));
 
     stop(&cluster, 0).await;
@@ -106,7 +165,13 @@ async fn a_salvage_includes_a_damaged_table_of_other_partitions() {
     let client = cluster.client(0);
     let mut keys = Vec::new();
     for key in ["t/a", "t/b"] {
-        keys.push((call(&client, "GET", &format!("/v1/where/{key}"), &[], "").await.json()["partition"].as_u64(), key));
+        keys.push((
+            call(&client, "GET", &format!("/v1/where/{key}"), &[], "")
+                .await
+                .json()["partition"]
+                .as_u64(),
+            key,
+        ));
     }
     keys.sort();
 
@@ -116,12 +181,23 @@ async fn a_salvage_includes_a_damaged_table_of_other_partitions() {
         stop(&cluster, 0).await;
         restart(&mut cluster, &[0]).await;
     }
-    damage::tables(&cluster.data(0)).iter().for_each(|table| damage::cut(table, 10));
+    damage::tables(&cluster.data(0))
+        .iter()
+        .for_each(|table| damage::cut(table, 10));
 
     let path = format!("/v1/kv/{}", keys[0].1);
-    assert_eq!(call(&client, "GET", &path, &[], "").await.problem(), (500, "corrupt".into()));
-    until("the value from the journal", async || call(&client, "GET", &path, &[], "").await.status == 200).await;
-    until("both tables", async || metric(&client, "ringfort_salvaged_tables_total").await == 2).await;
+    assert_eq!(
+        call(&client, "GET", &path, &[], "").await.problem(),
+        (500, "corrupt".into())
+    );
+    until("the value from the journal", async || {
+        call(&client, "GET", &path, &[], "").await.status == 200
+    })
+    .await;
+    until("both tables", async || {
+        metric(&client, "ringfort_salvaged_tables_total").await == 2
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,22 +218,43 @@ async fn two_members_replace_their_damaged_tables_without_a_restart() {
     }
 
     assert_eq!(total(&cluster, "ringfort_stored_keys").await, 900);
-    assert_eq!([worker_pid(&cluster, 0).await, worker_pid(&cluster, 1).await], workers);
+    assert_eq!(
+        [worker_pid(&cluster, 0).await, worker_pid(&cluster, 1).await],
+        workers
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_with_gaps_in_one_partition_refill_each_other_and_their_sink_goes_on() {
     const KEYS: usize = 1500;
     let mut cluster = cluster().await;
-    cluster.bucket("orders", json!({ "partition_by": "prefix" })).await;
+    cluster
+        .bucket("orders", json!({ "partition_by": "prefix" }))
+        .await;
     let client = cluster.client(0);
     sinks::create(&client, "archive", "pull", json!({})).await;
 
     let value = |key: usize| format!("{key}.").repeat(8);
     let rows: String = (0..KEYS)
-        .map(|key| format!("{}\n", json!({ "key": format!("device/{key:04}"), "value": value(key) })))
+        .map(|key| {
+            format!(
+                "{}\n",
+                json!({ "key": format!("device/{key:04}"), "value": value(key) })
+            )
+        })
         .collect();
-    assert_eq!(call(&client, "POST", "/v1/buckets/orders/import?format=ndjson", &[], rows).await.status, 200);
+    assert_eq!(
+        call(
+            &client,
+            "POST",
+            "/v1/buckets/orders/import?format=ndjson",
+            &[],
+            rows
+        )
+        .await
+        .status,
+        200
+    );
     damage::outgrow_the_first_segment(&client).await;
     equal(&cluster).await;
 
@@ -167,7 +264,10 @@ async fn members_with_gaps_in_one_partition_refill_each_other_and_their_sink_goe
         for table in damage::tables(&cluster.data(node)) {
             let bytes = std::fs::read(&table).unwrap();
             let wanted = value(key).into_bytes();
-            let hits = bytes.windows(wanted.len()).enumerate().filter(|(_, window)| *window == wanted);
+            let hits = bytes
+                .windows(wanted.len())
+                .enumerate()
+                .filter(|(_, window)| *window == wanted);
             hits.for_each(|(at, _)| flip_at(&table, at));
         }
     }
@@ -183,7 +283,13 @@ async fn members_with_gaps_in_one_partition_refill_each_other_and_their_sink_goe
     let mut delivered = BTreeSet::new();
     while delivered.len() < KEYS {
         let batch = sinks::next(&client, "archive", "").await;
-        delivered.extend(batch["events"].as_array().unwrap().iter().map(|event| event["subject"].to_string()));
+        delivered.extend(
+            batch["events"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|event| event["subject"].to_string()),
+        );
         sinks::post(&client, "archive/done", json!({ "batch": batch["batch"] })).await;
     }
 }
@@ -196,7 +302,10 @@ async fn a_member_replaces_a_damaged_chunk_by_itself_and_frees_deleted_ones() {
     cluster.bucket("firmware", json!({ "kind": "file" })).await;
     let image = files::noise(files::MIB / 2);
     files::put(&client, files::FILE, &image).await;
-    until("the chunks in their file", async || chunk_bytes().await >= 1 << 19).await;
+    until("the chunks in their file", async || {
+        chunk_bytes().await >= 1 << 19
+    })
+    .await;
     let later = "/v1/files/firmware/later.img";
     files::put(&client, later, &files::noise(3 * files::MIB)).await;
     until("the later chunks", async || chunk_bytes().await >= 7 << 19).await;
@@ -204,9 +313,22 @@ async fn a_member_replaces_a_damaged_chunk_by_itself_and_frees_deleted_ones() {
     restart(&mut cluster, &[0]).await;
 
     // The journal no longer has the chunks of the first file.
-    let chunks = cluster.data(0).join("index/chunks").read_dir().unwrap().map(|file| file.unwrap().path());
-    flip_at(&chunks.max_by_key(|file| file.metadata().unwrap().len()).unwrap(), 1000);
-    assert!(files::get(&client, files::FILE).await.body == image, "the other owners have it");
+    let chunks = cluster
+        .data(0)
+        .join("index/chunks")
+        .read_dir()
+        .unwrap()
+        .map(|file| file.unwrap().path());
+    flip_at(
+        &chunks
+            .max_by_key(|file| file.metadata().unwrap().len())
+            .unwrap(),
+        1000,
+    );
+    assert!(
+        files::get(&client, files::FILE).await.body == image,
+        "the other owners have it"
+    );
     cluster.cut("clock=86500");
     until_alarm(&client, "scrub_failed", true).await;
     until_refilled(&cluster, 0).await;
@@ -227,15 +349,41 @@ async fn a_damaged_member_serves_its_other_keys_while_a_peer_is_down() {
 
     // The failed read starts the salvage before the daily scrub.
     let path = format!("/v1/kv/t/k{DAMAGED_KEY}");
-    assert_ne!(call(&cluster.client(1), "GET", &path, &[], "").await.status, 200);
+    assert_ne!(
+        call(&cluster.client(1), "GET", &path, &[], "").await.status,
+        200
+    );
     until_salvaged(&cluster, 0).await;
     put(&cluster, "t/new", 1).await;
     for key in ["k7", "k290", "new"] {
-        assert_eq!(call(&cluster.client(1), "GET", &format!("/v1/kv/t/{key}"), &[], "").await.status, 200, "{key}");
+        assert_eq!(
+            call(
+                &cluster.client(1),
+                "GET",
+                &format!("/v1/kv/t/{key}"),
+                &[],
+                ""
+            )
+            .await
+            .status,
+            200,
+            "{key}"
+        );
     }
 
     restart(&mut cluster, &[2]).await;
-    assert_eq!(call(&cluster.client(0), "PUT", &path, &[], "another owner takes it").await.status, 200);
+    assert_eq!(
+        call(
+            &cluster.client(0),
+            "PUT",
+            &path,
+            &[],
+            "another owner takes it"
+        )
+        .await
+        .status,
+        200
+    );
     until_refilled(&cluster, 0).await;
     assert_eq!(total(&cluster, "ringfort_stored_keys").await, 903);
 }
@@ -248,10 +396,26 @@ async fn the_first_write_that_meets_damage_goes_to_another_owner() {
     restart(&mut cluster, &[0]).await;
 
     let client = cluster.client(0);
-    assert_eq!(call(&client, "PUT", &format!("/v1/kv/t/k{DAMAGED_KEY}"), &[], "new").await.status, 200);
+    assert_eq!(
+        call(
+            &client,
+            "PUT",
+            &format!("/v1/kv/t/k{DAMAGED_KEY}"),
+            &[],
+            "new"
+        )
+        .await
+        .status,
+        200
+    );
 
-    let spare = async || call(&client, "GET", "/v1/status", &[], "").await.json()["survives"]["machines"] == 1;
-    until("no spare machine during the refill", async || !spare().await).await;
+    let spare = async || {
+        call(&client, "GET", "/v1/status", &[], "").await.json()["survives"]["machines"] == 1
+    };
+    until("no spare machine during the refill", async || {
+        !spare().await
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -263,19 +427,38 @@ async fn a_member_that_lost_its_newest_table_brings_no_older_value_back() {
     restart(&mut cluster, &[0]).await;
 
     put(&cluster, "t/k1", 1).await;
-    assert!(call(&cluster.client(0), "DELETE", "/v1/kv/t/k2", &[], "").await.status < 300);
+    assert!(
+        call(&cluster.client(0), "DELETE", "/v1/kv/t/k2", &[], "")
+            .await
+            .status
+            < 300
+    );
     damage::outgrow_the_first_segment(&cluster.client(0)).await;
     stop(&cluster, 0).await;
-    for table in damage::tables(&cluster.data(0)).iter().filter(|table| !older.contains(table)) {
+    for table in damage::tables(&cluster.data(0))
+        .iter()
+        .filter(|table| !older.contains(table))
+    {
         std::fs::remove_file(table).unwrap();
     }
 
     restart(&mut cluster, &[0]).await;
     until_alarm(&cluster.client(0), "scrub_failed", true).await;
     until_refilled(&cluster, 0).await;
-    let local =
-        async |key| call(&cluster.client(0), "GET", &format!("/v1/kv/t/{key}?consistency=local"), &[], "").await;
-    assert_eq!((local("k1").await.text(), local("k2").await.status), ("v", 404));
+    let local = async |key| {
+        call(
+            &cluster.client(0),
+            "GET",
+            &format!("/v1/kv/t/{key}?consistency=local"),
+            &[],
+            "",
+        )
+        .await
+    };
+    assert_eq!(
+        (local("k1").await.text(), local("k2").await.status),
+        ("v", 404)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -293,7 +476,10 @@ async fn a_member_recovers_what_the_doctor_has_dropped_before_it_serves() {
 
     restart(&mut cluster, &[1]).await;
     cluster.ready(0).await;
-    until("all keys", async || metric(&cluster.client(0), "ringfort_stored_keys").await == 300).await;
+    until("all keys", async || {
+        metric(&cluster.client(0), "ringfort_stored_keys").await == 300
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -308,8 +494,14 @@ async fn two_members_that_have_accepted_a_loss_do_not_wait_for_each_other() {
     }
 
     restart(&mut cluster, &[0, 1]).await;
-    until("all keys", async || total(&cluster, "ringfort_stored_keys").await == 900).await;
-    assert!(!cluster.data(0).join("journal/loss-accepted").exists(), "a later loss needs a new decision");
+    until("all keys", async || {
+        total(&cluster, "ringfort_stored_keys").await == 900
+    })
+    .await;
+    assert!(
+        !cluster.data(0).join("journal/loss-accepted").exists(),
+        "a later loss needs a new decision"
+    );
 }
 
 /// Stops all nodes. Returns the path of an acked key that the third node lacks, in a partition that has had a purge.
@@ -317,8 +509,14 @@ async fn stop_with_a_key_on_two_nodes(cluster: &Cluster) -> String {
     let key = format!("t/{}", neighbours(1).next().unwrap());
     let path = format!("/v1/kv/{key}");
     put(cluster, &key, 1).await;
-    assert!(call(&cluster.client(0), "DELETE", &path, &[], "").await.status < 300);
-    let is_purged = async || (total(cluster, "ringfort_purged_graves_total").await >= 3).then_some(());
+    assert!(
+        call(&cluster.client(0), "DELETE", &path, &[], "")
+            .await
+            .status
+            < 300
+    );
+    let is_purged =
+        async || (total(cluster, "ringfort_purged_graves_total").await >= 3).then_some(());
     eventually_within(3 * TIMEOUT, "a purge", is_purged).await;
 
     stop(cluster, 2).await;
@@ -331,15 +529,25 @@ async fn stop_with_a_key_on_two_nodes(cluster: &Cluster) -> String {
 /// Waits until a node's own alarm contains this text.
 async fn until_advised(cluster: &Cluster, node: usize, advice: &str) {
     eventually(advice, async || {
-        let status = cluster.client(node).ask(Method::GET, "/v1/status").await.ok()?;
+        let status = cluster
+            .client(node)
+            .ask(Method::GET, "/v1/status")
+            .await
+            .ok()?;
         let is_own = |alarm: &&Value| alarm["node"] == node + 1;
-        status["alarms"].as_array()?.iter().filter(is_own).find_map(|alarm| alarm["text"].as_str()?.find(advice))
+        status["alarms"]
+            .as_array()?
+            .iter()
+            .filter(is_own)
+            .find_map(|alarm| alarm["text"].as_str()?.find(advice))
     })
     .await;
 }
 
 async fn read(cluster: &Cluster, path: &str) -> String {
-    let get = async || Some(call(&cluster.client(2), "GET", path, &[], "").await).filter(|it| it.status < 500);
+    let get = async || {
+        Some(call(&cluster.client(2), "GET", path, &[], "").await).filter(|it| it.status < 500)
+    };
     eventually("a read", get).await.text().to_owned()
 }
 
@@ -347,7 +555,10 @@ async fn read(cluster: &Cluster, path: &str) -> String {
 async fn a_refill_keeps_its_copy_while_a_source_is_down_and_ends_when_that_is_given_up() {
     let mut cluster = cluster().await;
     register::create(&cluster.client(0)).await;
-    let held = Gate::begin(&cluster.client(0), "first", 3600).await.hold("a").await;
+    let held = Gate::begin(&cluster.client(0), "first", 3600)
+        .await
+        .hold("a")
+        .await;
     let path = stop_with_a_key_on_two_nodes(&cluster).await;
 
     damage::damage("the marks gone", &cluster.data(0), cluster.dir.path());
@@ -363,7 +574,10 @@ async fn a_refill_keeps_its_copy_while_a_source_is_down_and_ends_when_that_is_gi
         support::ended(remove)
     };
     until_alarm(&cluster.client(0), "of 256 parts are back", true).await;
-    eventually("a refusal", async || remove(&[]).err.find("it would be lost")).await;
+    eventually("a refusal", async || {
+        remove(&[]).err.find("it would be lost")
+    })
+    .await;
     until("the removal", async || remove(&["--accept-loss"]).code == 0).await;
     cluster.ready(0).await;
     assert_eq!(read(&cluster, &path).await, "vv");
@@ -375,7 +589,10 @@ async fn a_refill_keeps_its_copy_while_a_source_is_down_and_ends_when_that_is_gi
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refill_holds_every_key_while_it_replaces_outdated_ones() {
     let mut cluster = cluster().await;
-    let keys: Vec<_> = neighbours(1).take(40).map(|key| format!("t/{key}")).collect();
+    let keys: Vec<_> = neighbours(1)
+        .take(40)
+        .map(|key| format!("t/{key}"))
+        .collect();
     for key in &keys {
         put(&cluster, key, 1).await;
     }
@@ -393,11 +610,18 @@ async fn a_refill_holds_every_key_while_it_replaces_outdated_ones() {
     cluster.start_again(1);
     until_alarm(&cluster.client(0), "recovering", true).await;
     let client = cluster.client(1);
-    until("a count", async || metric(&client, "ringfort_stored_keys").await == 40).await;
+    until("a count", async || {
+        metric(&client, "ringfort_stored_keys").await == 40
+    })
+    .await;
 
     cluster.start_again(2);
     poll_fast("the refill", async || {
-        assert_eq!(metric(&client, "ringfort_stored_keys").await, 40, "a source could be lost now");
+        assert_eq!(
+            metric(&client, "ringfort_stored_keys").await,
+            40,
+            "a source could be lost now"
+        );
         is_ready(&cluster, 1).await.then_some(())
     })
     .await;
@@ -425,7 +649,8 @@ async fn two_recovering_members_ask_for_a_decision_and_then_merge_what_both_have
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_voters_that_have_lost_their_journals_stay_members_after_the_control_group_is_recovered() {
+async fn two_voters_that_have_lost_their_journals_stay_members_after_the_control_group_is_recovered()
+ {
     let mut cluster = cluster().await;
     write(&cluster, &[0], 0..100, 10).await;
     equal(&cluster).await;
@@ -440,8 +665,18 @@ async fn two_voters_that_have_lost_their_journals_stay_members_after_the_control
 
     stop(&cluster, 2).await;
     let data = cluster.data(2);
-    let args = ["recover", "control", "--accept-loss", "--json", "--data", data.to_str().unwrap()];
-    assert_eq!(support::ringfort_in(cluster.dir.path(), &args).json()["lost"], json!([]));
+    let args = [
+        "recover",
+        "control",
+        "--accept-loss",
+        "--json",
+        "--data",
+        data.to_str().unwrap(),
+    ];
+    assert_eq!(
+        support::ringfort_in(cluster.dir.path(), &args).json()["lost"],
+        json!([])
+    );
     cluster.start_again(2);
 
     until_advised(&cluster, 0, "doctor --accept-loss").await;
@@ -451,7 +686,10 @@ async fn two_voters_that_have_lost_their_journals_stay_members_after_the_control
     equal(&cluster).await;
     assert_eq!(total(&cluster, "ringfort_stored_keys").await, 300);
 
-    let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.json().to_string();
+    let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "")
+        .await
+        .json()
+        .to_string();
     assert!(audit.contains("recovers from incomplete copies"), "{audit}");
 }
 
@@ -465,10 +703,17 @@ mod long {
         write(&cluster, &[0], 0..100, 10).await;
         std::fs::remove_file(cluster.data(0).join("journal/superblock")).unwrap();
 
-        let audit =
-            async || call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.text().find("recover its missing");
+        let audit = async || {
+            call(&cluster.client(1), "GET", "/v1/audit", &[], "")
+                .await
+                .text()
+                .find("recover its missing")
+        };
         eventually_within(2 * TIMEOUT, "a restart", audit).await;
-        until("a new journal", async || cluster.data(0).join("journal.lost-1").exists()).await;
+        until("a new journal", async || {
+            cluster.data(0).join("journal.lost-1").exists()
+        })
+        .await;
         cluster.ready(0).await;
         equal(&cluster).await;
         assert_eq!(total(&cluster, "ringfort_stored_keys").await, 300);

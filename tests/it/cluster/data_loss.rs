@@ -37,7 +37,11 @@ struct Writer {
 impl Writer {
     fn begin(cluster: &Cluster, name: &str, acked: &Acked) -> Self {
         let stop = Arc::<AtomicBool>::default();
-        let clients: Vec<Client> = cluster.urls().iter().map(|url| client(url, Some(cluster.token()))).collect();
+        let clients: Vec<Client> = cluster
+            .urls()
+            .iter()
+            .map(|url| client(url, Some(cluster.token())))
+            .collect();
         let acked = Arc::clone(acked);
         let ended = Arc::clone(&stop);
         let name = name.to_owned();
@@ -50,8 +54,14 @@ impl Writer {
                 let value = format!("value {number} of {name}");
                 let at = &clients[number % clients.len()];
                 let path = format!("/v1/kv/t/{key}");
-                let sent =
-                    at.send(hyper::Method::PUT, &path, &[], ringfort::net::client::full_body(value.clone())).await;
+                let sent = at
+                    .send(
+                        hyper::Method::PUT,
+                        &path,
+                        &[],
+                        ringfort::net::client::full_body(value.clone()),
+                    )
+                    .await;
                 if sent.is_ok_and(|answer| answer.head.status == 200) {
                     acked.lock().unwrap().insert(key, value);
                 }
@@ -63,7 +73,10 @@ impl Writer {
 
     async fn after(&self, acked: &Acked, more: usize) {
         let before = acked.lock().unwrap().len();
-        eventually("acked writes", async || (acked.lock().unwrap().len() >= before + more).then_some(())).await;
+        eventually("acked writes", async || {
+            (acked.lock().unwrap().len() >= before + more).then_some(())
+        })
+        .await;
     }
 
     async fn end(self) {
@@ -73,7 +86,15 @@ impl Writer {
 }
 
 async fn get(client: &Client, path: &str) -> Option<Value> {
-    let answer = client.send(hyper::Method::GET, path, &[], ringfort::net::client::full_body("")).await.ok()?;
+    let answer = client
+        .send(
+            hyper::Method::GET,
+            path,
+            &[],
+            ringfort::net::client::full_body(""),
+        )
+        .await
+        .ok()?;
     let reply = support::Reply::read(answer).await;
     (reply.status == 200).then(|| reply.json())
 }
@@ -88,12 +109,19 @@ async fn says_that_it_lost_something(cluster: &Cluster) -> String {
         let members = get(&other, "/v1/members").await?;
         seen |= members["members"][VICTIM]["serving"] == "recovering";
         if let Some(status) = get(&victim, "/v1/status").await {
-            let alarm =
-                status["alarms"].as_array().unwrap().iter().find(|alarm| alarm["code"] == "recovering").cloned();
+            let alarm = status["alarms"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|alarm| alarm["code"] == "recovering")
+                .cloned();
             if let Some(alarm) = alarm {
                 why = Some(alarm["text"].as_str().unwrap().to_owned());
                 let ready = call(&victim, "GET", "/readyz", &[], "").await;
-                assert!(ready.status == 503 || get(&victim, "/v1/status").await?["serving"] == "yes", "{ready:?}");
+                assert!(
+                    ready.status == 503 || get(&victim, "/v1/status").await?["serving"] == "yes",
+                    "{ready:?}"
+                );
             }
         }
         why.clone().filter(|_| seen)
@@ -118,7 +146,12 @@ async fn all_is_there(cluster: &Cluster, acked: &Acked) {
                     while read.status == 503 && Instant::now() < deadline {
                         read = call(&client, "GET", &path, &[], "").await;
                     }
-                    assert_eq!((read.status, read.text()), (200, value.as_str()), "{key}{query} on node {}", node + 1);
+                    assert_eq!(
+                        (read.status, read.text()),
+                        (200, value.as_str()),
+                        "{key}{query} on node {}",
+                        node + 1
+                    );
                 }
             }));
         }
@@ -139,8 +172,16 @@ async fn all_is_there(cluster: &Cluster, acked: &Acked) {
         let path = format!("/v1/where/t/{key}");
         eventually("all owners hold the same", async || {
             let found = get(&cluster.client(0), &path).await?;
-            let holds: Vec<_> = found["owners"].as_array()?.iter().map(|owner| owner["holds"].clone()).collect();
-            (holds.len() == 3 && holds.iter().all(|held| *held == holds[0] && !held.is_null())).then_some(())
+            let holds: Vec<_> = found["owners"]
+                .as_array()?
+                .iter()
+                .map(|owner| owner["holds"].clone())
+                .collect();
+            (holds.len() == 3
+                && holds
+                    .iter()
+                    .all(|held| *held == holds[0] && !held.is_null()))
+            .then_some(())
         })
         .await;
     }
@@ -169,10 +210,19 @@ async fn whatever_one_node_lost_is_noticed_said_and_brought_back_while_devices_w
         ("segments gone", "it is missing"),
         ("a flipped bit", "the journal is corrupt in "),
         ("the index gone", "the index is damaged"),
-        ("the journal gone", "the marks of its part in the ring are gone; the journal is corrupt in superblock"),
-        ("the marks gone", "the marks of its part in the ring are gone"),
+        (
+            "the journal gone",
+            "the marks of its part in the ring are gone; the journal is corrupt in superblock",
+        ),
+        (
+            "the marks gone",
+            "the marks of its part in the ring are gone",
+        ),
         // And of what it had been given back.
-        ("put back from a copy", "is another one than that of which others know"),
+        (
+            "put back from a copy",
+            "is another one than that of which others know",
+        ),
     ];
     for (how, expected) in lost {
         writer.after(&acked, writes()).await;
@@ -198,7 +248,14 @@ async fn has_noted(cluster: &Cluster, node: usize, acked: &Acked) {
         tries += 1;
         let key = format!("noted-{node}-{tries}");
         let value = format!("by {node}");
-        let put = call(&client, "PUT", &format!("/v1/kv/t/{key}?w=3"), &[], value.clone()).await;
+        let put = call(
+            &client,
+            "PUT",
+            &format!("/v1/kv/t/{key}?w=3"),
+            &[],
+            value.clone(),
+        )
+        .await;
         (put.status == 200).then_some(())?;
         acked.lock().unwrap().insert(key, value);
         let heard = *heard.get_or_insert_with(SystemTime::now);
@@ -231,7 +288,14 @@ async fn of_three_nodes_that_start_together_the_one_that_went_back_is_noticed() 
         let status = get(&cluster.client(node), "/v1/status").await.unwrap();
         assert_eq!(status["serving"], "yes", "{status}");
         // What the one that did says of itself is shown here too.
-        let own = status["alarms"].as_array().unwrap().iter().filter(|alarm| alarm["node"] != VICTIM + 1);
-        assert!(own.clone().all(|alarm| alarm["code"] != "recovering"), "{status}");
+        let own = status["alarms"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|alarm| alarm["node"] != VICTIM + 1);
+        assert!(
+            own.clone().all(|alarm| alarm["code"] != "recovering"),
+            "{status}"
+        );
     }
 }

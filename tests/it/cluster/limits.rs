@@ -22,11 +22,14 @@ const SLACK: Duration = Duration::from_secs(5);
 async fn at_rest(cluster: &Cluster, count: usize) {
     for node in 0..count {
         let client = cluster.client(node);
-        eventually(&format!("{count} owners on node {}", node + 1), async || {
-            let ring = call(&client, "GET", "/v1/status", &[], "").await.json()["ring"].clone();
-            let at_rest = ring["moving"] == 0 && ring["behind"] == 0 && ring["to_merge"] == 0;
-            (at_rest && ring["nodes"].as_array()?.len() == count).then_some(())
-        })
+        eventually(
+            &format!("{count} owners on node {}", node + 1),
+            async || {
+                let ring = call(&client, "GET", "/v1/status", &[], "").await.json()["ring"].clone();
+                let at_rest = ring["moving"] == 0 && ring["behind"] == 0 && ring["to_merge"] == 0;
+                (at_rest && ring["nodes"].as_array()?.len() == count).then_some(())
+            },
+        )
         .await;
     }
 }
@@ -37,7 +40,11 @@ async fn bucket(cluster: &Cluster, name: &str, definition: Value) {
     for node in 0..cluster.urls().len() {
         let client = cluster.client(node);
         eventually("the bucket is known", async || {
-            (call(&client, "GET", &format!("/v1/buckets/{name}"), &[], "").await.status == 200).then_some(())
+            (call(&client, "GET", &format!("/v1/buckets/{name}"), &[], "")
+                .await
+                .status
+                == 200)
+                .then_some(())
         })
         .await;
     }
@@ -49,11 +56,24 @@ async fn ask_each(cluster: &Cluster, nodes: &[usize], when: &str) -> Vec<(String
         let client = cluster.client(node);
         let key = format!("{when}-{node}");
         let began = Instant::now();
-        let put = call(&client, "PUT", &format!("/v1/kv/nine/{key}"), &[], key.clone()).await;
-        assert_speed(began.elapsed() < OPERATION_BUDGET + SLACK, format!("put {key}: {:?}", began.elapsed()));
+        let put = call(
+            &client,
+            "PUT",
+            &format!("/v1/kv/nine/{key}"),
+            &[],
+            key.clone(),
+        )
+        .await;
+        assert_speed(
+            began.elapsed() < OPERATION_BUDGET + SLACK,
+            format!("put {key}: {:?}", began.elapsed()),
+        );
         let began = Instant::now();
         let got = call(&client, "GET", "/v1/kv/nine/before-0", &[], "").await;
-        assert_speed(began.elapsed() < OPERATION_BUDGET + SLACK, format!("get {key}: {:?}", began.elapsed()));
+        assert_speed(
+            began.elapsed() < OPERATION_BUDGET + SLACK,
+            format!("get {key}: {:?}", began.elapsed()),
+        );
         (key, put, got)
     };
     futures_util::future::join_all(nodes.iter().map(|node| ask(*node))).await
@@ -67,19 +87,33 @@ async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() 
     let served = |answers: Vec<(String, Reply, Reply)>| -> Vec<String> {
         let is_served = |(key, put, got): (String, Reply, Reply)| {
             assert_eq!(put.status, 200, "{key}: {put:?}");
-            assert!(put.json()["acked_by"].as_array().unwrap().len() >= 5, "{put:?}");
-            assert_eq!((got.status, got.text()), (200, "before-0"), "{key}: {got:?}");
+            assert!(
+                put.json()["acked_by"].as_array().unwrap().len() >= 5,
+                "{put:?}"
+            );
+            assert_eq!(
+                (got.status, got.text()),
+                (200, "before-0"),
+                "{key}: {got:?}"
+            );
             key
         };
         answers.into_iter().map(is_served).collect()
     };
     // What all of them read has to be written first.
     let mut acked = served(ask_each(&cluster, &[0], "before").await);
-    acked.extend(served(ask_each(&cluster, &[1, 2, 3, 4, 5, 6, 7, 8], "before").await));
+    acked.extend(served(
+        ask_each(&cluster, &[1, 2, 3, 4, 5, 6, 7, 8], "before").await,
+    ));
 
     // Two are dead, two only do not move.
     let left = [0, 2, 4, 6, 8];
-    for (node, signal) in [(1, Signal::KILL), (3, Signal::STOP), (5, Signal::KILL), (7, Signal::STOP)] {
+    for (node, signal) in [
+        (1, Signal::KILL),
+        (3, Signal::STOP),
+        (5, Signal::KILL),
+        (7, Signal::STOP),
+    ] {
         cluster.signal(node, signal);
     }
     acked.extend(served(ask_each(&cluster, &left, "without-four").await));
@@ -92,18 +126,40 @@ async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() 
         match put.problem() {
             // The node that was asked holds it, and perhaps others.
             (504, code) => {
-                assert_eq!((code.as_str(), &said["outcome"]), ("outcome_unknown", &json!("unknown")), "{key}");
-                assert!(said["detail"].as_str().unwrap().contains("too few owners"), "{said}");
+                assert_eq!(
+                    (code.as_str(), &said["outcome"]),
+                    ("outcome_unknown", &json!("unknown")),
+                    "{key}"
+                );
+                assert!(
+                    said["detail"].as_str().unwrap().contains("too few owners"),
+                    "{said}"
+                );
             }
-            (503, code) => assert_eq!((code.as_str(), &said["outcome"]), ("no_quorum", &json!("failed")), "{key}"),
+            (503, code) => assert_eq!(
+                (code.as_str(), &said["outcome"]),
+                ("no_quorum", &json!("failed")),
+                "{key}"
+            ),
             other => panic!("{key}: {other:?}"),
         }
-        assert_eq!(got.problem(), (503, "no_quorum".to_owned()), "{key}: {got:?}");
+        assert_eq!(
+            got.problem(),
+            (503, "no_quorum".to_owned()),
+            "{key}: {got:?}"
+        );
         let detail = got.json()["detail"].as_str().unwrap().to_owned();
         assert!(detail.contains("of the 5 owners"), "{detail}");
         assert_eq!(got.header("retry-after"), Some("1"));
         // One copy is enough where nobody asks for more.
-        let one = call(&cluster.client(0), "GET", "/v1/kv/nine/before-0?consistency=local", &[], "").await;
+        let one = call(
+            &cluster.client(0),
+            "GET",
+            "/v1/kv/nine/before-0?consistency=local",
+            &[],
+            "",
+        )
+        .await;
         assert_eq!((one.status, one.text()), (200, "before-0"));
     }
 
@@ -114,13 +170,25 @@ async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() 
     for node in left {
         let client = cluster.client(node);
         eventually("it serves again", async || {
-            let put = call(&client, "PUT", &format!("/v1/kv/nine/back-{node}"), &[], "back").await;
+            let put = call(
+                &client,
+                "PUT",
+                &format!("/v1/kv/nine/back-{node}"),
+                &[],
+                "back",
+            )
+            .await;
             (put.status == 200).then_some(())
         })
         .await;
         for key in &acked {
             let got = call(&client, "GET", &format!("/v1/kv/nine/{key}"), &[], "").await;
-            assert_eq!((got.status, got.text()), (200, key.as_str()), "on node {}", node + 1);
+            assert_eq!(
+                (got.status, got.text()),
+                (200, key.as_str()),
+                "on node {}",
+                node + 1
+            );
         }
     }
 }
@@ -128,8 +196,18 @@ async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() 
 /// What a node says of each other.
 async fn states(client: &Client) -> Vec<(u64, String)> {
     let members = call(client, "GET", "/v1/members", &[], "").await.json();
-    let one = |member: &Value| (member["id"].as_u64().unwrap(), member["state"].as_str().unwrap().to_owned());
-    members["members"].as_array().unwrap().iter().map(one).collect()
+    let one = |member: &Value| {
+        (
+            member["id"].as_u64().unwrap(),
+            member["state"].as_str().unwrap().to_owned(),
+        )
+    };
+    members["members"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(one)
+        .collect()
 }
 
 async fn all_are_up(cluster: &Cluster) {
@@ -137,7 +215,8 @@ async fn all_are_up(cluster: &Cluster) {
         let client = cluster.client(node);
         eventually("all are up", async || {
             let seen = states(&client).await;
-            (seen.len() == cluster.urls().len() && seen.iter().all(|(_, state)| state == "up")).then_some(())
+            (seen.len() == cluster.urls().len() && seen.iter().all(|(_, state)| state == "up"))
+                .then_some(())
         })
         .await;
     }
@@ -154,13 +233,18 @@ async fn a_death_is_soon_known_to_all() {
         for time in 0..times {
             all_are_up(&cluster).await;
             let victim = time % usize::from(*size);
-            let id = cluster.document["nodes"][victim]["id"].as_u64().unwrap_or(victim as u64 + 1);
+            let id = cluster.document["nodes"][victim]["id"]
+                .as_u64()
+                .unwrap_or(victim as u64 + 1);
             cluster.signal(victim, Signal::KILL);
             let killed = Instant::now();
             let knows = async |node: usize| {
                 let client = cluster.client(node);
                 eventually("the death is known", async || {
-                    states(&client).await.contains(&(id, "down".to_owned())).then_some(())
+                    states(&client)
+                        .await
+                        .contains(&(id, "down".to_owned()))
+                        .then_some(())
                 })
                 .await;
                 killed.elapsed()
@@ -173,8 +257,14 @@ async fn a_death_is_soon_known_to_all() {
         took.sort_unstable();
         let middle = took[took.len() / 2];
         let last = took[took.len() - 1];
-        println!("{size} nodes, {} observations: p50 {middle:?}, last {last:?}", took.len());
-        assert_speed(last <= Duration::from_secs(if rounds() > 1 { 6 } else { 10 }), format!("{took:?}"));
+        println!(
+            "{size} nodes, {} observations: p50 {middle:?}, last {last:?}",
+            took.len()
+        );
+        assert_speed(
+            last <= Duration::from_secs(if rounds() > 1 { 6 } else { 10 }),
+            format!("{took:?}"),
+        );
     }
 }
 
@@ -189,14 +279,23 @@ fn twentieth() -> Group {
 /// How often they wanted more.
 fn held_back(group: &Group) -> u64 {
     let told = group.read("cpu.stat");
-    told.lines().find_map(|line| line.strip_prefix("nr_throttled ")).unwrap().trim().parse().unwrap()
+    told.lines()
+        .find_map(|line| line.strip_prefix("nr_throttled "))
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap()
 }
 
 /// Puts all processes of a node under a limit.
 async fn limited(cluster: &Cluster, node: usize, group: &Group) {
-    let status = call(&cluster.client(node), "GET", "/v1/status", &[], "").await.json();
+    let status = call(&cluster.client(node), "GET", "/v1/status", &[], "")
+        .await
+        .json();
     let worker = Pid::from_raw(status["worker_pid"].as_i64().unwrap() as i32).unwrap();
-    [cluster.pid(node), worker].into_iter().for_each(|process| group.take(process));
+    [cluster.pid(node), worker]
+        .into_iter()
+        .for_each(|process| group.take(process));
 }
 
 /// Does something again and again until so much time is over.
@@ -219,21 +318,33 @@ async fn requests_above_the_limit_wait_in_line_before_they_are_refused() {
     let url = &cluster.urls()[0];
     while wires.len() < REQUESTS_MAX + 200 {
         // One by one takes so long on a busy machine that the node closes the first for their silence.
-        wires.extend(futures_util::future::join_all((0..50).map(|_| Wire::open(url, cluster.token()))).await);
+        wires.extend(
+            futures_util::future::join_all((0..50).map(|_| Wire::open(url, cluster.token()))).await,
+        );
     }
     // Each request keeps its slot while it waits for the frozen owners.
     (1..3).for_each(|node| cluster.signal(node, Signal::STOP));
     let ask = async |(number, mut wire): (usize, Wire)| {
         let key = number.to_string();
         let began = Instant::now();
-        let answer = if number % 4 == 0 { wire.put("b", &key).await } else { wire.get("b", &key).await };
+        let answer = if number % 4 == 0 {
+            wire.put("b", &key).await
+        } else {
+            wire.get("b", &key).await
+        };
         (wire::code(&answer.unwrap().1), began.elapsed())
     };
     let answers = futures_util::future::join_all(wires.into_iter().enumerate().map(ask)).await;
     (1..3).for_each(|node| cluster.signal(node, Signal::CONT));
     for (code, took) in answers {
-        assert!(["busy", "no_quorum", "outcome_unknown"].contains(&code.as_str()), "{code}");
-        assert!(code != "busy" || took >= REQUEST_WAIT_MAX, "refused after {took:?}");
+        assert!(
+            ["busy", "no_quorum", "outcome_unknown"].contains(&code.as_str()),
+            "{code}"
+        );
+        assert!(
+            code != "busy" || took >= REQUEST_WAIT_MAX,
+            "refused after {took:?}"
+        );
     }
 }
 
@@ -243,8 +354,12 @@ mod root {
     /// Needs root: it makes a cgroup.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_slow_node_is_not_taken_for_a_dead_one() {
-        let minutes: Option<u64> = std::env::var("RINGFORT_SLOW_MINUTES").ok().and_then(|minutes| minutes.parse().ok());
-        let span = minutes.map_or(Duration::from_secs(8), |minutes| Duration::from_secs(60 * minutes));
+        let minutes: Option<u64> = std::env::var("RINGFORT_SLOW_MINUTES")
+            .ok()
+            .and_then(|minutes| minutes.parse().ok());
+        let span = minutes.map_or(Duration::from_secs(8), |minutes| {
+            Duration::from_secs(60 * minutes)
+        });
         let cap = twentieth();
         let cluster = Cluster::start(3).await;
         at_rest(&cluster, 3).await;
@@ -258,7 +373,8 @@ mod root {
         let clients = [cluster.client(0), cluster.client(1)];
         let not_dead = |seen: &[(u64, String)]| {
             assert!(
-                seen.iter().all(|(_, state)| state == "up" || state == "suspect"),
+                seen.iter()
+                    .all(|(_, state)| state == "up" || state == "suspect"),
                 "{seen:?} at {:?}",
                 began.elapsed()
             );
@@ -275,13 +391,19 @@ mod root {
             before = suspects;
             if told.elapsed() > Duration::from_secs(60) {
                 told = Instant::now();
-                println!("{:?}: {looks} looks, suspected {suspected} times", began.elapsed());
+                println!(
+                    "{:?}: {looks} looks, suspected {suspected} times",
+                    began.elapsed()
+                );
             }
         })
         .await;
         // And it takes nobody else for dead.
         not_dead(&states(&cluster.client(2)).await);
-        println!("{looks} looks in {span:?}: suspected {suspected} times; held back {} times", held_back(&cap));
+        println!(
+            "{looks} looks in {span:?}: suspected {suspected} times; held back {} times",
+            held_back(&cap)
+        );
     }
 
     /// Needs root: it makes a cgroup.
@@ -298,24 +420,41 @@ mod root {
             tokio::spawn(async move {
                 for value in 0..=u64::MAX {
                     let path = format!("/v1/kv/b/{device}");
-                    let _late_or_refused =
-                        client.send(hyper::Method::PUT, &path, &[], full_body(value.to_string())).await;
+                    let _late_or_refused = client
+                        .send(hyper::Method::PUT, &path, &[], full_body(value.to_string()))
+                        .await;
                 }
             })
         });
         let devices: Vec<_> = devices.collect();
         let told = eventually("another node is told", async || {
-            let all = cluster.client(0).ask(hyper::Method::GET, "/v1/alarms").await.ok()?;
+            let all = cluster
+                .client(0)
+                .ask(hyper::Method::GET, "/v1/alarms")
+                .await
+                .ok()?;
             let all = all["alarms"].as_array()?.clone();
             // The alarm has other words while only gossip tells of it, or while the load of the host is the larger cause.
-            let names_limit = |it: &Value| it["alarm"]["cause"].to_string().contains("may use only");
-            all.into_iter().find(|it| it["alarm"]["code"] == "starved" && it["alarm"]["node"] == 3 && names_limit(it))
+            let names_limit =
+                |it: &Value| it["alarm"]["cause"].to_string().contains("may use only");
+            all.into_iter().find(|it| {
+                it["alarm"]["code"] == "starved" && it["alarm"]["node"] == 3 && names_limit(it)
+            })
         })
         .await;
         devices.iter().for_each(tokio::task::JoinHandle::abort);
         let cause = told["alarm"]["cause"].as_str().unwrap();
-        assert!(cause.contains("may use only 5 % of one processor, and needed more for"), "{told}");
-        assert!(told["alarm"]["to_do"].as_str().unwrap().contains("CPUQuota="), "{told}");
+        assert!(
+            cause.contains("may use only 5 % of one processor, and needed more for"),
+            "{told}"
+        );
+        assert!(
+            told["alarm"]["to_do"]
+                .as_str()
+                .unwrap()
+                .contains("CPUQuota="),
+            "{told}"
+        );
         println!("{cause} Held back {} times", held_back(&cap));
     }
 }

@@ -25,43 +25,103 @@ mod root {
     fn on(net: &Machines, number: usize, dir: &Path, script: &str) -> Command {
         let mut command = Command::new("ip");
         command
-            .args(["netns", "exec", &net.space(number), "unshare", "--pid", "--kill-child", "sh", "-ec", script])
+            .args([
+                "netns",
+                "exec",
+                &net.space(number),
+                "unshare",
+                "--pid",
+                "--kill-child",
+                "sh",
+                "-ec",
+                script,
+            ])
             .current_dir(dir);
         command
     }
 
     async fn start(net: &Machines, dir: &Path, number: usize, join: &[&str]) -> Node {
         let name = format!("n{number}");
-        let words =
-            [&["--name", &name, "--listen", "https://0.0.0.0:7480", "--peer-listen", "0.0.0.0:7400"], join].concat();
-        Node::start_saying(&dir.join(&name), &["ip", "netns", "exec", &net.space(number)], &words).await
+        let words = [
+            &[
+                "--name",
+                &name,
+                "--listen",
+                "https://0.0.0.0:7480",
+                "--peer-listen",
+                "0.0.0.0:7400",
+            ],
+            join,
+        ]
+        .concat();
+        Node::start_saying(
+            &dir.join(&name),
+            &["ip", "netns", "exec", &net.space(number)],
+            &words,
+        )
+        .await
     }
 
     #[tokio::test]
     async fn one_url_is_served_through_the_death_of_its_holder() {
         let (net, dir) = (Machines::apart(CLIENT), tempfile::tempdir().unwrap());
         let dir = dir.path();
-        let succeeds = |number, script: &str| on(&net, number, dir, script).output().unwrap().status.success();
+        let succeeds = |number, script: &str| {
+            on(&net, number, dir, script)
+                .output()
+                .unwrap()
+                .status
+                .success()
+        };
         let daemon = |number, script: &str| {
-            Daemon(spawn_logged(on(&net, number, dir, script), &dir.join(format!("daemon{number}.log"))))
+            Daemon(spawn_logged(
+                on(&net, number, dir, script),
+                &dir.join(format!("daemon{number}.log")),
+            ))
         };
 
         let mut nodes = Vec::new();
         for number in 1..=3 {
-            assert!(succeeds(number, "ip link add docker0 up type bridge; ip address add 10.17.0.1/16 dev docker0"));
-            let token = if let Some(first) = nodes.first() { Some(invite(first).await) } else { None };
-            nodes.push(start(&net, dir, number, &token.as_ref().map_or(vec![], |token| vec!["--join", token])).await);
+            assert!(succeeds(
+                number,
+                "ip link add docker0 up type bridge; ip address add 10.17.0.1/16 dev docker0"
+            ));
+            let token = if let Some(first) = nodes.first() {
+                Some(invite(first).await)
+            } else {
+                None
+            };
+            nodes.push(
+                start(
+                    &net,
+                    dir,
+                    number,
+                    &token.as_ref().map_or(vec![], |token| vec!["--join", token]),
+                )
+                .await,
+            );
         }
         let is_whole = async |node: &Node| node.status().await["survives"]["machines"] == 1;
-        shell(&nodes[0], &(recipe("sh") + "ringfort bucket create b; ringfort ca > ca.pem"), 0);
+        shell(
+            &nodes[0],
+            &(recipe("sh") + "ringfort bucket create b; ringfort ca > ca.pem"),
+            0,
+        );
         let token = nodes[0].token("device", &["data"]).await;
 
         fs::write(dir.join("keepalived.conf"), recipe("keepalived")).unwrap();
         fs::write(dir.join("dnsmasq.conf"), recipe("dnsmasq")).unwrap();
         fs::write(dir.join("resolv.conf"), "nameserver 127.0.0.1\n").unwrap();
-        let _keepalived = [1, 2, 3]
-            .map(|number| daemon(number, "mount -t tmpfs none /run; keepalived -nlGP -f $PWD/keepalived.conf; exit"));
-        let _dns = daemon(CLIENT, "dnsmasq --no-daemon --no-resolv --conf-file=dnsmasq.conf");
+        let _keepalived = [1, 2, 3].map(|number| {
+            daemon(
+                number,
+                "mount -t tmpfs none /run; keepalived -nlGP -f $PWD/keepalived.conf; exit",
+            )
+        });
+        let _dns = daemon(
+            CLIENT,
+            "dnsmasq --no-daemon --no-resolv --conf-file=dnsmasq.conf",
+        );
 
         let mut acknowledged = 0;
         let mut put = |host: &str| {
@@ -91,9 +151,14 @@ mod root {
             })
             .await;
             for path in ["/v1/nodes", "/v1/members"] {
-                let listed = get(&nodes[holder - 1].owner(), path).await.text().to_owned();
+                let listed = get(&nodes[holder - 1].owner(), path)
+                    .await
+                    .text()
+                    .to_owned();
                 assert!(
-                    listed.contains(&net.address(holder)) && !listed.contains(FLOATING) && !listed.contains("10.17."),
+                    listed.contains(&net.address(holder))
+                        && !listed.contains(FLOATING)
+                        && !listed.contains("10.17."),
                     "{listed}"
                 );
             }
@@ -102,8 +167,14 @@ mod root {
             assert!(!loses_power || succeeds(holder, "ip link set eth0 down"));
             nodes[holder - 1].kill();
             eventually("a write after the kill", async || put(FLOATING)).await;
-            println!("served again after {:?}; whole machine lost: {loses_power}", killed.elapsed());
-            assert_speed(killed.elapsed() < Duration::from_secs(5), "the address moves in 5 s");
+            println!(
+                "served again after {:?}; whole machine lost: {loses_power}",
+                killed.elapsed()
+            );
+            assert_speed(
+                killed.elapsed() < Duration::from_secs(5),
+                "the address moves in 5 s",
+            );
 
             eventually("a write by name", async || put("ringfort.site.example")).await;
             survivor = holder % 3;
@@ -113,7 +184,13 @@ mod root {
         }
 
         for key in 0..acknowledged {
-            assert_eq!(get(&nodes[survivor].owner(), &format!("/v1/kv/b/{key}")).await.status, 200, "{key}");
+            assert_eq!(
+                get(&nodes[survivor].owner(), &format!("/v1/kv/b/{key}"))
+                    .await
+                    .status,
+                200,
+                "{key}"
+            );
         }
     }
 }

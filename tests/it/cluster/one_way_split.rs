@@ -14,7 +14,9 @@ use crate::support::{Node, Reply, assert_speed, call, eventually};
 const SLACK: Duration = Duration::from_secs(5);
 
 async fn get(node: &Node, path: &str) -> Value {
-    get_if(node, path).await.unwrap_or_else(|| panic!("{path} is refused"))
+    get_if(node, path)
+        .await
+        .unwrap_or_else(|| panic!("{path} is refused"))
 }
 
 async fn get_if(node: &Node, path: &str) -> Option<Value> {
@@ -28,26 +30,42 @@ async fn agreed(nodes: &[Node], owners: usize) -> Value {
         let mut seen = Vec::new();
         for node in nodes {
             let ring = get(node, "/v1/ring").await;
-            if ring["at_rest"] != true || ring["phases"]["settled"] != 256 || !is_synced(&ring, owners) {
+            if ring["at_rest"] != true
+                || ring["phases"]["settled"] != 256
+                || !is_synced(&ring, owners)
+            {
                 return None;
             }
             seen.push(json!([ring["version"], ring["partitions"]]));
         }
-        seen.iter().all(|one| *one == seen[0]).then(|| seen[0].clone())
+        seen.iter()
+            .all(|one| *one == seen[0])
+            .then(|| seen[0].clone())
     })
     .await
 }
 
 fn is_synced(ring: &Value, owners: usize) -> bool {
     let counts = |one: &Value, what: &str| one["now"][what].as_array().unwrap().len() == owners;
-    ring["partitions"].as_array().unwrap().iter().all(|one| counts(one, "owners") && counts(one, "synced"))
+    ring["partitions"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .all(|one| counts(one, "owners") && counts(one, "synced"))
 }
 
 async fn within_budget(node: &Node, method: &str, path: &str, body: &'static str) -> Reply {
     let began = Instant::now();
     let reply = call(&node.owner(), method, path, &[], body).await;
-    assert_speed(began.elapsed() < OPERATION_BUDGET + SLACK, format!("{method} {path}: {:?}", began.elapsed()));
-    eprintln!("cut off: {method} {path}: {} after {:?}", reply.status, began.elapsed());
+    assert_speed(
+        began.elapsed() < OPERATION_BUDGET + SLACK,
+        format!("{method} {path}: {:?}", began.elapsed()),
+    );
+    eprintln!(
+        "cut off: {method} {path}: {} after {:?}",
+        reply.status,
+        began.elapsed()
+    );
     reply
 }
 
@@ -57,11 +75,24 @@ async fn says_what_it_can(node: &Node, round: usize) {
     assert_eq!((one.status, one.text()), (200, "before"), "{one:?}");
     let read = within_budget(node, "GET", "/v1/kv/b/before", "").await;
     assert_eq!(read.problem(), (503, "no_quorum".to_owned()), "{read:?}");
-    assert!(read.json()["detail"].as_str().unwrap().contains("1 of the "), "{read:?}");
+    assert!(
+        read.json()["detail"]
+            .as_str()
+            .unwrap()
+            .contains("1 of the "),
+        "{read:?}"
+    );
     let put = within_budget(node, "PUT", &format!("/v1/kv/b/perhaps-{round}"), "alone").await;
-    assert_eq!((put.problem(), &put.json()["outcome"]), ((504, "outcome_unknown".to_owned()), &json!("unknown")));
+    assert_eq!(
+        (put.problem(), &put.json()["outcome"]),
+        ((504, "outcome_unknown".to_owned()), &json!("unknown"))
+    );
     let change = within_budget(node, "PUT", &format!("/v1/buckets/alone-{round}"), "{}").await;
-    assert_eq!(change.problem(), (503, "no_control".to_owned()), "{change:?}");
+    assert_eq!(
+        change.problem(),
+        (503, "no_control".to_owned()),
+        "{change:?}"
+    );
     let plan = within_budget(node, "POST", "/v1/plan", "{}").await;
     assert!(plan.status >= 500, "{plan:?}");
 }
@@ -74,14 +105,28 @@ async fn go_on(others: &[&Node], round: usize) -> Vec<String> {
         eventually("the others serve", async || {
             // One whose outcome was unknown may be stored; under this name it is the same write again.
             let name = [("idempotency-key", key.as_str())];
-            let put = call(&other.owner(), "PUT", &format!("/v1/kv/b/{key}"), &name, key.clone()).await;
+            let put = call(
+                &other.owner(),
+                "PUT",
+                &format!("/v1/kv/b/{key}"),
+                &name,
+                key.clone(),
+            )
+            .await;
             (put.status == 200).then_some(())
         })
         .await;
         acked.push(key);
     }
     eventually("the others take changes", async || {
-        let made = call(&others[0].owner(), "PUT", &format!("/v1/buckets/agreed-{round}"), &[], "{}").await;
+        let made = call(
+            &others[0].owner(),
+            "PUT",
+            &format!("/v1/buckets/agreed-{round}"),
+            &[],
+            "{}",
+        )
+        .await;
         matches!(made.status, 200 | 201).then_some(())
     })
     .await;
@@ -111,7 +156,10 @@ async fn are_whole(nodes: &[Node], acked: &[String], round: usize) {
         }
         // It was not acked, so it may not be there; but once it was read it is.
         let read = read(&format!("perhaps-{round}")).await;
-        assert!(read.status == 404 && !was_read || (read.status, read.text()) == (200, "alone"), "{read:?}");
+        assert!(
+            read.status == 404 && !was_read || (read.status, read.text()) == (200, "alone"),
+            "{read:?}"
+        );
         was_read = read.status == 200;
     }
 }
@@ -130,7 +178,18 @@ mod root {
             nodes.push(start(&net, dir.path(), number, Some(&token)).await);
         }
         let mut layout = agreed(&nodes, 3).await;
-        assert_eq!(call(&nodes[0].owner(), "PUT", "/v1/buckets/b", &[], "{\"n\":4,\"r\":3,\"w\":3}").await.status, 201);
+        assert_eq!(
+            call(
+                &nodes[0].owner(),
+                "PUT",
+                "/v1/buckets/b",
+                &[],
+                "{\"n\":4,\"r\":3,\"w\":3}"
+            )
+            .await
+            .status,
+            201
+        );
         eventually("each knows the bucket", async || {
             for node in &nodes {
                 get_if(node, "/v1/buckets/b").await?;
@@ -139,22 +198,38 @@ mod root {
         })
         .await;
         let before = eventually("all three take a write", async || {
-            let put = call(&nodes[0].owner(), "PUT", "/v1/kv/b/before?w=3", &[], "before").await;
+            let put = call(
+                &nodes[0].owner(),
+                "PUT",
+                "/v1/kv/b/before?w=3",
+                &[],
+                "before",
+            )
+            .await;
             (put.status == 200).then_some("before".to_owned())
         })
         .await;
         let mut acked = vec![before];
         for round in 0..2 * rounds() {
             // The first is the one that began the cluster.
-            let cut = if round % 2 == 0 { round / 2 % 3 } else { 2 - round / 2 % 3 };
+            let cut = if round % 2 == 0 {
+                round / 2 % 3
+            } else {
+                2 - round / 2 % 3
+            };
             if round % 2 == 0 {
                 net.silence(cut + 1)
             } else {
                 net.deafen(cut + 1)
             }
-            let others: Vec<&Node> =
-                nodes.iter().enumerate().filter(|(at, _)| *at != cut).map(|(_, node)| node).collect();
-            let ((), went_on) = tokio::join!(says_what_it_can(&nodes[cut], round), go_on(&others, round));
+            let others: Vec<&Node> = nodes
+                .iter()
+                .enumerate()
+                .filter(|(at, _)| *at != cut)
+                .map(|(_, node)| node)
+                .collect();
+            let ((), went_on) =
+                tokio::join!(says_what_it_can(&nodes[cut], round), go_on(&others, round));
             acked.extend(went_on);
             // Who owns what changes without it.
             let newcomer = if round == 0 {
@@ -162,11 +237,16 @@ mod root {
                 let newcomer = start(&net, dir.path(), 4, Some(&token)).await;
                 eventually("the others have a new layout", async || {
                     let ring = get(others[0], "/v1/ring").await;
-                    (ring["version"].as_u64() > layout[0].as_u64() && ring["nodes"].as_array()?.len() == 4)
+                    (ring["version"].as_u64() > layout[0].as_u64()
+                        && ring["nodes"].as_array()?.len() == 4)
                         .then_some(())
                 })
                 .await;
-                assert_eq!(get(&nodes[cut], "/v1/ring").await["version"], layout[0], "it cannot have heard of it");
+                assert_eq!(
+                    get(&nodes[cut], "/v1/ring").await["version"],
+                    layout[0],
+                    "it cannot have heard of it"
+                );
                 Some(newcomer)
             } else {
                 None

@@ -27,18 +27,29 @@ async fn find_forms(fixture: &Fixture) -> Vec<Found> {
     let mut seen = BTreeSet::new();
     let mut all = Vec::new();
     for (url, forms) in crawl(&fixture.admin, "").await {
-        for form in forms.into_iter().filter(|form| !form.action.replace("%2D", "-").contains(ADMIN)) {
+        for form in forms
+            .into_iter()
+            .filter(|form| !form.action.replace("%2D", "-").contains(ADMIN))
+        {
             let route = route_of("POST", &form.action).unwrap();
             let kind = FORMS[classify(route, &form.label).unwrap()].0;
             let names: Vec<_> = form.fields.iter().map(|(name, _)| name.clone()).collect();
             if seen.insert((route, form.label.clone(), names)) {
-                all.push(Found { url: url.clone(), form, kind, route });
+                all.push(Found {
+                    url: url.clone(),
+                    form,
+                    kind,
+                    route,
+                });
             }
         }
     }
 
     all.sort_by_key(|found| {
-        [Kind::Edit, Kind::Create, Kind::Action].iter().position(|it| *it == found.kind).unwrap_or(3)
+        [Kind::Edit, Kind::Create, Kind::Action]
+            .iter()
+            .position(|it| *it == found.kind)
+            .unwrap_or(3)
     });
     all
 }
@@ -54,19 +65,28 @@ fn outdated(mut form: Submission) -> Submission {
 fn faults_of_refusal(url: &str, sent: &Submission, reply: &Reply) -> Option<String> {
     let html = reply.text();
     let mut returned = submissions(url, html);
-    returned.retain(|form| (&form.action, &form.label) == (&sent.action, &sent.label) && !form.is_folded);
+    returned.retain(|form| {
+        (&form.action, &form.label) == (&sent.action, &sent.label) && !form.is_folded
+    });
 
     let fault = if reply.status < 400 || !html.contains("id=\"refusal\"") {
         format!("got {} without a reason on its page", reply.status)
     } else if html.contains(SECRET) {
         "shows its secret".to_owned()
-    } else if returned.iter().all(|form| form.visible_values() != sent.visible_values()) {
+    } else if returned
+        .iter()
+        .all(|form| form.visible_values() != sent.visible_values())
+    {
         let values: Vec<_> = returned.iter().map(Submission::visible_values).collect();
         format!("sent {:?} and got back {values:?}", sent.visible_values())
     } else {
         return None;
     };
-    Some(format!("{:?} on {url} {fault}: {:?}", sent.label, between(html, "notice bad", "</p>")))
+    Some(format!(
+        "{:?} on {url} {fault}: {:?}",
+        sent.label,
+        between(html, "notice bad", "</p>")
+    ))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,18 +94,32 @@ async fn a_refusal_keeps_all_fields_but_secrets() {
     let fixture = Fixture::start().await;
     let mut forms = find_forms(&fixture).await;
     forms.retain(|found| {
-        !found.form.visible_values().is_empty() || !found.form.clone().with_all_changed("").visible_values().is_empty()
+        !found.form.visible_values().is_empty()
+            || !found
+                .form
+                .clone()
+                .with_all_changed("")
+                .visible_values()
+                .is_empty()
     });
     let mut faults = Vec::new();
 
     for Found { url, form, .. } in &forms {
         let sent = outdated(form.clone().with_all_changed(SECRET));
-        faults.extend(faults_of_refusal(url, &sent, &fixture.admin.submit(&sent).await));
+        faults.extend(faults_of_refusal(
+            url,
+            &sent,
+            &fixture.admin.submit(&sent).await,
+        ));
     }
 
     // The same for the handlers' own refusals. A few forms take any text, and those that destroy something are spared.
     let mut refused = BTreeSet::new();
-    for Found { url, form, route, .. } in forms.iter().filter(|found| [Kind::Edit, Kind::Create].contains(&found.kind))
+    for Found {
+        url, form, route, ..
+    } in forms
+        .iter()
+        .filter(|found| [Kind::Edit, Kind::Create].contains(&found.kind))
     {
         let sent = form.clone().with_all_changed(SECRET);
         let reply = fixture.admin.submit(&sent).await;
@@ -96,7 +130,11 @@ async fn a_refusal_keeps_all_fields_but_secrets() {
     }
 
     assert!(faults.is_empty(), "{}", faults.join("\n"));
-    assert!(forms.len() >= 50 && refused.len() >= 20, "{} forms, refused: {refused:?}", forms.len());
+    assert!(
+        forms.len() >= 50 && refused.len() >= 20,
+        "{} forms, refused: {refused:?}",
+        forms.len()
+    );
 }
 
 /// Input that a form needs to succeed, by its route.
@@ -110,14 +148,30 @@ const VALID_INPUT: &[(&str, &[(&str, &str)])] = &[
     ("/documents", &[("name", "fresh"), ("text", "1")]),
     ("/settings/tokens", &[("name", "fresh"), ("scope", "data")]),
     ("/settings/users", &[("name", "fresh"), ("scope", "data")]),
-    ("/sinks", &[("name", "fresh"), ("buckets", "sent"), ("to", "http://127.0.0.1:9/")]),
-    ("/site/invite", &[("buckets", "sent"), ("addresses", "https://127.0.0.1:9")]),
+    (
+        "/sinks",
+        &[
+            ("name", "fresh"),
+            ("buckets", "sent"),
+            ("to", "http://127.0.0.1:9/"),
+        ],
+    ),
+    (
+        "/site/invite",
+        &[("buckets", "sent"), ("addresses", "https://127.0.0.1:9")],
+    ),
     ("/tasks", &[("name", "fresh"), ("every", "400d")]),
 ];
 
 /// These end the session or the node, or wait for the fixture's silent server.
 fn is_skipped(found: &Found) -> bool {
-    ["/sign-out", "/members/{id}/restart", "/support/check-ins", "/settings/updates/order"].contains(&found.route)
+    [
+        "/sign-out",
+        "/members/{id}/restart",
+        "/support/check-ins",
+        "/settings/updates/order",
+    ]
+    .contains(&found.route)
         || found.route == "/settings/shared/{group}"
             && found.kind == Kind::Action
             && !found.form.action.ends_with("/cors")
@@ -129,61 +183,140 @@ async fn a_reload_after_a_success_changes_nothing() {
     let mut results = BTreeSet::new();
     let mut successes = 0;
 
-    for Found { url, mut form, route, .. } in find_forms(&fixture).await.into_iter().filter(|found| !is_skipped(found))
+    for Found {
+        url,
+        mut form,
+        route,
+        ..
+    } in find_forms(&fixture)
+        .await
+        .into_iter()
+        .filter(|found| !is_skipped(found))
     {
-        for (name, value) in VALID_INPUT.iter().filter(|(its, _)| *its == route).flat_map(|(_, fields)| *fields) {
+        for (name, value) in VALID_INPUT
+            .iter()
+            .filter(|(its, _)| *its == route)
+            .flat_map(|(_, fields)| *fields)
+        {
             form.fields.retain(|(known, _)| known != name);
             form.fields.push(((*name).to_owned(), (*value).to_owned()));
         }
 
         // A browser repeats the request of the page that it shows, so that must never be the `POST`.
         let reply = fixture.admin.submit(&form).await;
-        assert!(reply.status == 303 || reply.status >= 400, "{:?} on {url} got {}", form.label, reply.status);
-        let Some(location) = reply.header("location").map(|it| it.split('#').next().unwrap()) else { continue };
+        assert!(
+            reply.status == 303 || reply.status >= 400,
+            "{:?} on {url} got {}",
+            form.label,
+            reply.status
+        );
+        let Some(location) = reply
+            .header("location")
+            .map(|it| it.split('#').next().unwrap())
+        else {
+            continue;
+        };
         successes += 1;
 
         let before = fixture.audit().await;
-        assert_eq!(fixture.admin.get(location).await.status, 200, "{:?} on {url} leads to {location}", form.label);
+        assert_eq!(
+            fixture.admin.get(location).await.status,
+            200,
+            "{:?} on {url} leads to {location}",
+            form.label
+        );
         let reloaded = fixture.admin.get(location).await;
         assert_eq!(fixture.audit().await, before, "{:?} on {url}", form.label);
 
         if location.contains("result=") {
-            assert_eq!(reloaded.status, 303, "the result of {:?} on {url} is shown twice", form.label);
+            assert_eq!(
+                reloaded.status, 303,
+                "the result of {:?} on {url} is shown twice",
+                form.label
+            );
             results.insert(route);
         }
     }
 
     assert!(successes >= 60, "{successes}");
-    for route in
-        ["/application/objects", "/members/invite", "/settings/tokens", "/sinks", "/settings/users/{name}/link"]
-    {
+    for route in [
+        "/application/objects",
+        "/members/invite",
+        "/settings/tokens",
+        "/sinks",
+        "/settings/users/{name}/link",
+    ] {
         assert!(results.contains(route), "{route} is not among {results:?}");
     }
 }
 
 /// For each kind of edit: its page and button, a field with somebody else's value, and one with the user's.
 const EDITS: &[(&str, &str, [Field; 2])] = &[
-    ("/application", "Save", [("header", "X-Theirs"), ("header", "X-Mine")]),
+    (
+        "/application",
+        "Save",
+        [("header", "X-Theirs"), ("header", "X-Mine")],
+    ),
     ("/data/odd/about", "Save", [("ttl", "3d"), ("r", "2")]),
-    ("/data/visitors/fields?k=ann", "Save", [("value", "theirs"), ("value", "mine")]),
-    ("/data/plain/key?k=crlf&edit=0", "Save", [("value", "theirs"), ("value", "mine")]),
-    ("/documents/flat", "Save version", [("text", "1"), ("text", "2")]),
+    (
+        "/data/visitors/fields?k=ann",
+        "Save",
+        [("value", "theirs"), ("value", "mine")],
+    ),
+    (
+        "/data/plain/key?k=crlf&edit=0",
+        "Save",
+        [("value", "theirs"), ("value", "mine")],
+    ),
+    (
+        "/documents/flat",
+        "Save version",
+        [("text", "1"), ("text", "2")],
+    ),
     ("/fleets/odd", "Save", [("rate", "8"), ("volume", "1GiB")]),
-    ("/routes?rule=%2Fz%2F%2A", "Save rule", [("to", "bucket:plain/b"), ("path", "/y/*")]),
-    ("/routes", "Save version", [("text", r#"{"rules":[{"path":"/a","to":"bucket:odd"}]}"#), ("from", "2099-02-01")]),
-    ("/settings/backups", "Save", [("backup_keep", "3"), ("backup_every", "2d")]),
-    ("/settings/users/bob", "Save", [("groups", "theirs"), ("groups", "mine")]),
+    (
+        "/routes?rule=%2Fz%2F%2A",
+        "Save rule",
+        [("to", "bucket:plain/b"), ("path", "/y/*")],
+    ),
+    (
+        "/routes",
+        "Save version",
+        [
+            ("text", r#"{"rules":[{"path":"/a","to":"bucket:odd"}]}"#),
+            ("from", "2099-02-01"),
+        ],
+    ),
+    (
+        "/settings/backups",
+        "Save",
+        [("backup_keep", "3"), ("backup_every", "2d")],
+    ),
+    (
+        "/settings/users/bob",
+        "Save",
+        [("groups", "theirs"), ("groups", "mine")],
+    ),
     ("/sinks/erp", "Save", [("keep", "2d"), ("behind", "9m")]),
-    ("/sources/feed", "Save", [("max_removed", "9"), ("skip_lines", "2")]),
-    ("/tasks/cron", "Save", [("call", "http://127.0.0.1:9/theirs"), ("cron", "0 4 1 1 *")]),
+    (
+        "/sources/feed",
+        "Save",
+        [("max_removed", "9"), ("skip_lines", "2")],
+    ),
+    (
+        "/tasks/cron",
+        "Save",
+        [("call", "http://127.0.0.1:9/theirs"), ("cron", "0 4 1 1 *")],
+    ),
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_edit_over_a_newer_change_is_refused_once() {
     let fixture = Fixture::start().await;
     // The form of a secret shows nothing that could be out of date.
-    let mut untested: BTreeSet<_> =
-        (0..FORMS.len()).filter(|row| FORMS[*row].0 == Kind::Edit && FORMS[*row].1 != "/application/secret").collect();
+    let mut untested: BTreeSet<_> = (0..FORMS.len())
+        .filter(|row| FORMS[*row].0 == Kind::Edit && FORMS[*row].1 != "/application/secret")
+        .collect();
     // A staged table would refuse every change of a single rule.
     crate::support::call(&fixture.owner, "DELETE", "/v1/routes/versions/2", &[], "").await;
 
@@ -193,24 +326,48 @@ async fn an_edit_over_a_newer_change_is_refused_once() {
             opened = opened.with("secret", "a b");
         }
         untested.remove(&classify(route_of("POST", &opened.action).unwrap(), label).unwrap());
-        let saved = fixture.admin.submit(&opened.clone().with(theirs.0, theirs.1)).await;
-        assert_eq!(saved.status, 303, "{url}: {:?}", between(saved.text(), "notice bad", "</p>"));
+        let saved = fixture
+            .admin
+            .submit(&opened.clone().with(theirs.0, theirs.1))
+            .await;
+        assert_eq!(
+            saved.status,
+            303,
+            "{url}: {:?}",
+            between(saved.text(), "notice bad", "</p>")
+        );
 
         let before = fixture.snapshot().await;
         let refused = fixture.admin.submit(&opened.with(mine.0, mine.1)).await;
-        assert!([409, 412].contains(&refused.status), "{url}: {}", refused.status);
+        assert!(
+            [409, 412].contains(&refused.status),
+            "{url}: {}",
+            refused.status
+        );
         assert_eq!(fixture.snapshot().await, before, "{url}");
 
         let mut again = button(url, refused.text(), label);
         assert!(again.pairs().contains(mine), "{url}: {again:?}");
         if theirs.0 != mine.0 && *label != "Save version" {
-            assert!(again.pairs().contains(theirs), "{url} lacks the other change: {again:?}");
+            assert!(
+                again.pairs().contains(theirs),
+                "{url} lacks the other change: {again:?}"
+            );
         }
         if *url == "/application" {
             again = again.with("secret", "a b");
         }
         let saved = fixture.admin.submit(&again).await;
-        assert_eq!(saved.status, 303, "{url}: {:?}", between(saved.text(), "notice bad", "</p>"));
+        assert_eq!(
+            saved.status,
+            303,
+            "{url}: {:?}",
+            between(saved.text(), "notice bad", "</p>")
+        );
     }
-    assert!(untested.is_empty(), "{:?}", untested.iter().map(|row| FORMS[*row]).collect::<Vec<_>>());
+    assert!(
+        untested.is_empty(),
+        "{:?}",
+        untested.iter().map(|row| FORMS[*row]).collect::<Vec<_>>()
+    );
 }

@@ -40,10 +40,15 @@ async fn start_with_log(dir: &Path, lines: impl IntoIterator<Item = Record>) -> 
 
     let log = data.join("blackbox/log");
     std::fs::remove_dir_all(&log).unwrap();
-    let bounds = Bounds { segment_bytes: 8 << 20, total_bytes: 64 << 20 };
+    let bounds = Bounds {
+        segment_bytes: 8 << 20,
+        total_bytes: 64 << 20,
+    };
     let mut writer = Writer::open(&log, bounds, logs::read_mark).unwrap();
     for line in lines.into_iter().map(|line| line.encode()) {
-        writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+        writer
+            .append(&logs::read_mark(&line).unwrap(), &line)
+            .unwrap();
     }
     drop(writer);
 
@@ -58,8 +63,17 @@ fn rows(html: &str) -> Vec<&str> {
 
 /// The target of the link that contains `text`.
 fn link(html: &str, text: &str) -> String {
-    let (before, _) = html.split_once(text).unwrap_or_else(|| panic!("no {text} in {html}"));
-    before.rsplit("href=\"").next().unwrap().split('"').next().unwrap().replace("&#38;", "&")
+    let (before, _) = html
+        .split_once(text)
+        .unwrap_or_else(|| panic!("no {text} in {html}"));
+    before
+        .rsplit("href=\"")
+        .next()
+        .unwrap()
+        .split('"')
+        .next()
+        .unwrap()
+        .replace("&#38;", "&")
 }
 
 #[tokio::test]
@@ -68,45 +82,83 @@ async fn repeats_are_folded_and_a_bar_links_to_its_lines() {
     let at_ms = start_ms();
     let lines = [
         line(at_ms, Level::Error, "refused", ("request_id", "a")),
-        line(at_ms + 1, Level::Info, "ends at 2031-01-02T03:04:05.000Z.", ("until", "2032-01-02T03:04:05.000Z")),
+        line(
+            at_ms + 1,
+            Level::Info,
+            "ends at 2031-01-02T03:04:05.000Z.",
+            ("until", "2032-01-02T03:04:05.000Z"),
+        ),
         line(at_ms + 2, Level::Error, "refused", ("request_id", "b")),
         line(at_ms + 3, Level::Error, "refused", ("bucket", "other")),
-        line(at_ms + HOUR_MS, Level::Error, "refused", ("request_id", "c")),
+        line(
+            at_ms + HOUR_MS,
+            Level::Error,
+            "refused",
+            ("request_id", "c"),
+        ),
     ];
     let (_node, ann) = start_with_log(dir.path(), lines).await;
 
     let html = ann.page("/logs?target=planted").await;
-    let folded: Vec<bool> = rows(&html).iter().map(|row| row.contains("2 times since")).collect();
+    let folded: Vec<bool> = rows(&html)
+        .iter()
+        .map(|row| row.contains("2 times since"))
+        .collect();
     assert_eq!(folded, [false, false, true, false], "{html}");
-    assert!(html.contains("5 lines from") && !html.contains("not counted"), "{html}");
-    assert!(html.contains("ends at <time datetime=\"2031-") && html.contains("until=<time datetime=\"2032-"), "{html}");
+    assert!(
+        html.contains("5 lines from") && !html.contains("not counted"),
+        "{html}"
+    );
+    assert!(
+        html.contains("ends at <time datetime=\"2031-")
+            && html.contains("until=<time datetime=\"2032-"),
+        "{html}"
+    );
 
     let (visible, more) = html.split_once("<details id=\"filters\"").unwrap();
-    for (part, name) in [(visible, "level"), (visible, "node"), (more, "since"), (more, "until")] {
+    for (part, name) in [
+        (visible, "level"),
+        (visible, "node"),
+        (more, "since"),
+        (more, "until"),
+    ] {
         assert!(part.contains(&format!("name=\"{name}\"")), "{name}");
     }
 
     let bar = link(&html, "<title>3 error, 1 info</title>");
     assert!(bar.contains("target=planted"), "{bar}");
     assert_eq!(rows(&ann.page(&bar).await).len(), 3);
-    assert_eq!(rows(&ann.page(&format!("{bar}&repeats=list")).await).len(), 4);
+    assert_eq!(
+        rows(&ann.page(&format!("{bar}&repeats=list")).await).len(),
+        4
+    );
     assert_eq!(ann.get("/logs?repeats=x").await.status, 400);
 }
 
 #[tokio::test]
 async fn a_search_finds_the_text_of_a_row_and_a_cut_download_says_so() {
     let dir = tempfile::tempdir().unwrap();
-    let crash = line(start_ms(), Level::Error, "Lefèvre's worker ended by SIGSEGV", ("machine", "n3"));
-    let noise = (1..=1200).map(|number| line(start_ms() + number, Level::Info, "noise", ("n", "1")));
+    let crash = line(
+        start_ms(),
+        Level::Error,
+        "Lefèvre's worker ended by SIGSEGV",
+        ("machine", "n3"),
+    );
+    let noise =
+        (1..=1200).map(|number| line(start_ms() + number, Level::Info, "noise", ("n", "1")));
     let (_node, browser) = start_with_log(dir.path(), [crash].into_iter().chain(noise)).await;
 
     for text in ["sigsegv", "machine%3Dn3", "ended+", "LEFEVRE"] {
-        let page = browser.page(&format!("/logs?target=planted&text={text}")).await;
+        let page = browser
+            .page(&format!("/logs?target=planted&text={text}"))
+            .await;
         assert_eq!(rows(&page).len(), 1, "{text}: {page}");
     }
 
     let name = async |query| {
-        let download = browser.get(&format!("/logs/lines.ndjson?limit=1000&{query}")).await;
+        let download = browser
+            .get(&format!("/logs/lines.ndjson?limit=1000&{query}"))
+            .await;
         download.header("content-disposition").unwrap().to_owned()
     };
     assert!(name("text=noise").await.contains("only-newest-1000"));
@@ -117,16 +169,33 @@ async fn a_search_finds_the_text_of_a_row_and_a_cut_download_says_so() {
 async fn a_long_log_is_counted_in_part_and_paged_without_a_gap() {
     let dir = tempfile::tempdir().unwrap();
     let at_ms = start_ms();
-    let lines = (0..1200).map(|n| line(at_ms + n * 1000, Level::Info, "step", ("pair", &(n / 2).to_string())));
+    let lines = (0..1200).map(|n| {
+        line(
+            at_ms + n * 1000,
+            Level::Info,
+            "step",
+            ("pair", &(n / 2).to_string()),
+        )
+    });
     let (_node, ann) = start_with_log(dir.path(), lines).await;
 
     let html = ann.page("/logs?target=planted&since=24h").await;
-    let counted_from = format!("000 lines from <time datetime=\"{}\"", time::rfc3339(at_ms + 200_000));
+    let counted_from = format!(
+        "000 lines from <time datetime=\"{}\"",
+        time::rfc3339(at_ms + 200_000)
+    );
     assert!(html.contains(&counted_from), "{html}");
-    assert!(ann.page(&link(&html, "Earlier lines are not counted")).await.contains("200 lines from"));
+    assert!(
+        ann.page(&link(&html, "Earlier lines are not counted"))
+            .await
+            .contains("200 lines from")
+    );
 
     let earlier = ann.page(&link(&html, "Earlier lines</a>")).await;
-    for (row, pair) in [(rows(&html)[99], "pair=500<"), (rows(&earlier)[0], "pair=499<")] {
+    for (row, pair) in [
+        (rows(&html)[99], "pair=500<"),
+        (rows(&earlier)[0], "pair=499<"),
+    ] {
         assert!(row.contains(pair) && row.contains("2 times"), "{row}");
     }
 }
@@ -135,24 +204,48 @@ async fn a_long_log_is_counted_in_part_and_paged_without_a_gap() {
 async fn a_failure_that_three_machines_log_is_shown_once() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client(0);
-    let page = async |path| call(&client, "GET", path, &[("accept", "text/html")], "").await.text().to_owned();
+    let page = async |path| {
+        call(&client, "GET", path, &[("accept", "text/html")], "")
+            .await
+            .text()
+            .to_owned()
+    };
 
     cluster.cut("panic-task@2");
     eventually("each machine has logged the report", async || {
-        let found = call(&client, "GET", "/v1/logs?text=crash%20report%20is%20kept", &[], "").await.json();
+        let found = call(
+            &client,
+            "GET",
+            "/v1/logs?text=crash%20report%20is%20kept",
+            &[],
+            "",
+        )
+        .await
+        .json();
         (found["lines"].as_array()?.len() == 3).then_some(())
     })
     .await;
 
     let html = page("/logs?text=crash%20report%20is%20kept").await;
-    let [row] = rows(&html)[..] else { panic!("{html}") };
+    let [row] = rows(&html)[..] else {
+        panic!("{html}")
+    };
     assert!(
-        row.contains("<bdi>panic: a drill") && row.contains("/logs?node=2") && !row.contains("tag repeats"),
+        row.contains("<bdi>panic: a drill")
+            && row.contains("/logs?node=2")
+            && !row.contains("tag repeats"),
         "{row}"
     );
 
     let crashes = page("/crashes").await;
-    assert!(crashes.contains(&link(row, "Crash report</a>")), "{crashes}");
+    assert!(
+        crashes.contains(&link(row, "Crash report</a>")),
+        "{crashes}"
+    );
     let (_, groups) = crashes.split_once("id=\"cause-").unwrap();
-    assert_eq!(groups.matches("a drill made this task panic").count(), 1, "{groups}");
+    assert_eq!(
+        groups.matches("a drill made this task panic").count(),
+        1,
+        "{groups}"
+    );
 }

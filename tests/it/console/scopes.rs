@@ -15,12 +15,17 @@ const ALIKE_LINKS_MAX: usize = 2;
 
 /// The path of a URL, and the names of its parameters.
 fn shape(url: &str) -> String {
-    url.split(['?', '&']).map(|part| part.split('=').next().unwrap()).collect::<Vec<_>>().join(" ")
+    url.split(['?', '&'])
+        .map(|part| part.split('=').next().unwrap())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Returns the dead ends, and how many pages were visited.
 async fn visit_all(browser: &Browser) -> (BTreeSet<String>, usize) {
-    let mut queue = ["/", "/settings/password"].map(|url| (url.to_owned(), None)).to_vec();
+    let mut queue = ["/", "/settings/password"]
+        .map(|url| (url.to_owned(), None))
+        .to_vec();
     let mut visited = BTreeSet::new();
     let mut shapes = BTreeMap::<String, usize>::new();
     let mut dead_ends = BTreeSet::new();
@@ -41,15 +46,29 @@ async fn visit_all(browser: &Browser) -> (BTreeSet<String>, usize) {
             dead_ends.insert(format!("the link to {url} on {from} got {}", reply.status));
         }
         let is_page = route_of("GET", &url).is_some()
-            && reply.header("content-type").is_some_and(|it| it.starts_with("text/html"));
+            && reply
+                .header("content-type")
+                .is_some_and(|it| it.starts_with("text/html"));
         let html = if is_page { reply.text() } else { "" };
-        queue.extend(links(html).into_iter().map(|link| (link, Some(url.clone()))));
+        queue.extend(
+            links(html)
+                .into_iter()
+                .map(|link| (link, Some(url.clone()))),
+        );
 
         // The theme needs no right.
-        let forms = submissions(&url, html).into_iter().filter(|form| form.action != "/theme");
+        let forms = submissions(&url, html)
+            .into_iter()
+            .filter(|form| form.action != "/theme");
         for form in forms.filter(|form| visited.insert(format!("POST {}", form.action))) {
             // No page has such a form, so the request passes the check of rights and then changes nothing.
-            let status = browser.post(&form.action, &[("_page", &url), ("_shown", "0"), ("unknown", "")]).await.status;
+            let status = browser
+                .post(
+                    &form.action,
+                    &[("_page", &url), ("_shown", "0"), ("unknown", "")],
+                )
+                .await
+                .status;
             if status != 412 {
                 dead_ends.insert(format!("{:?} on {url} got {status}", form.label));
             }
@@ -65,10 +84,23 @@ async fn no_link_or_button_ends_in_403_or_404() {
 
     let mut dead_ends = Vec::new();
     for scope in FOR_PEOPLE {
-        let browser = Browser::signed_in(&fixture.node, &scope.name().replace(':', "-"), &[scope.name()]).await;
+        let browser = Browser::signed_in(
+            &fixture.node,
+            &scope.name().replace(':', "-"),
+            &[scope.name()],
+        )
+        .await;
         let (found, visited) = visit_all(&browser).await;
-        assert!(visited > 30 || scope.is_for_pages(), "{}: {visited}", scope.name());
-        dead_ends.extend(found.into_iter().map(|dead_end| format!("{}: {dead_end}", scope.name())));
+        assert!(
+            visited > 30 || scope.is_for_pages(),
+            "{}: {visited}",
+            scope.name()
+        );
+        dead_ends.extend(
+            found
+                .into_iter()
+                .map(|dead_end| format!("{}: {dead_end}", scope.name())),
+        );
     }
     assert!(dead_ends.is_empty(), "{}", dead_ends.join("\n"));
 }

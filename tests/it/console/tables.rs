@@ -15,8 +15,17 @@ use crate::support::{Reply, call, client, eventually};
 
 /// The texts of a page, with a bar between them.
 fn texts(html: &str) -> String {
-    let parts = between(html, "<main", "</main>").unwrap().split('<').filter_map(|tag| tag.split_once('>'));
-    unescape(&parts.map(|(_, text)| text.trim()).filter(|text| !text.is_empty()).collect::<Vec<_>>().join("|"))
+    let parts = between(html, "<main", "</main>")
+        .unwrap()
+        .split('<')
+        .filter_map(|tag| tag.split_once('>'));
+    unescape(
+        &parts
+            .map(|(_, text)| text.trim())
+            .filter(|text| !text.is_empty())
+            .collect::<Vec<_>>()
+            .join("|"),
+    )
 }
 
 #[track_caller]
@@ -29,14 +38,38 @@ fn shows(html: &str, parts: &[&str]) {
 
 /// Sends the hidden and the checked fields of the form that deletes keys.
 async fn submit(client: &Client, bucket: &str, html: &str) -> Reply {
-    let inputs =
-        between(html, &format!("action=\"/data/{bucket}/delete-keys"), "</form>").unwrap().split("<input").skip(1);
+    let inputs = between(
+        html,
+        &format!("action=\"/data/{bucket}/delete-keys"),
+        "</form>",
+    )
+    .unwrap()
+    .split("<input")
+    .skip(1);
     let tags = inputs.map(|input| input.split('>').next().unwrap());
     let sent = tags.filter(|tag| tag.contains("type=\"hidden\"") || tag.ends_with(" checked"));
-    let pair = |tag| [attribute(tag, "name").unwrap(), escape(attribute(tag, "value").unwrap().as_bytes())].join("=");
+    let pair = |tag| {
+        [
+            attribute(tag, "name").unwrap(),
+            escape(attribute(tag, "value").unwrap().as_bytes()),
+        ]
+        .join("=")
+    };
     let form = [("content-type", "application/x-www-form-urlencoded")];
     let body = sent.map(pair).collect::<Vec<_>>().join("&");
-    follow_result(client, &[], call(client, "POST", &format!("/data/{bucket}/delete-keys"), &form, body).await).await
+    follow_result(
+        client,
+        &[],
+        call(
+            client,
+            "POST",
+            &format!("/data/{bucket}/delete-keys"),
+            &form,
+            body,
+        )
+        .await,
+    )
+    .await
 }
 
 async fn write(client: &Client, path: &str, body: &str) {
@@ -49,7 +82,11 @@ async fn all_pages(client: &Client, first: &str) -> Vec<String> {
     let mut keys = Vec::new();
     while let Some(path) = next {
         let html = page(client, &path).await;
-        keys.extend(keys_of(&html).into_iter().map(|key| String::from_utf8(key).unwrap()));
+        keys.extend(
+            keys_of(&html)
+                .into_iter()
+                .map(|key| String::from_utf8(key).unwrap()),
+        );
         next = turn(&html, "next");
     }
     keys
@@ -60,17 +97,47 @@ async fn any_json_has_columns_and_a_search_counts_sorts_and_takes_several_condit
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;
     let deep = format!("{}1{}", "{\"d\":".repeat(5000), "}".repeat(5000));
-    let values =
-        [r#"{"z":1.50,"at":{"city":"<b>Köln"},"tags":[1,2]}"#, r#"{"<b>":null}"#, "[3]", "42", "on", "\0", &deep];
+    let values = [
+        r#"{"z":1.50,"at":{"city":"<b>Köln"},"tags":[1,2]}"#,
+        r#"{"<b>":null}"#,
+        "[3]",
+        "42",
+        "on",
+        "\0",
+        &deep,
+    ];
     for (key, value) in (b'a'..).zip(values) {
-        put(&client, "s", &[key], "application/octet-stream", value.as_bytes()).await;
+        put(
+            &client,
+            "s",
+            &[key],
+            "application/octet-stream",
+            value.as_bytes(),
+        )
+        .await;
     }
     put(&client, "s", b"e", "text/plain", b"on").await;
     let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     packed.write_all(br#"{"z":77}"#).unwrap();
-    call(&client, "PUT", "/v1/kv/s/z", &[("content-encoding", "gzip")], packed.finish().unwrap()).await;
+    call(
+        &client,
+        "PUT",
+        "/v1/kv/s/z",
+        &[("content-encoding", "gzip")],
+        packed.finish().unwrap(),
+    )
+    .await;
     let html = page(&client, "/data/s").await;
-    shows(&html, &["|8 keys|", "|Value|z|at/city|tags|<b>|d/d/d|Size|", "|1.50|<b>Köln|[1,2]|", "|[3]|", "|42|"]);
+    shows(
+        &html,
+        &[
+            "|8 keys|",
+            "|Value|z|at/city|tags|<b>|d/d/d|Size|",
+            "|1.50|<b>Köln|[1,2]|",
+            "|[3]|",
+            "|42|",
+        ],
+    );
     shows(&html, &["|on|", "|binary|", "|77|"]);
     assert!(!html.contains("<b>"));
 
@@ -84,16 +151,46 @@ async fn any_json_has_columns_and_a_search_counts_sorts_and_takes_several_condit
         write(&client, "kv/l/k007", r#"{"n":7,"odd":true}"#).await;
         Some(all_pages(&client, "/data/l?order=newest").await).filter(|keys| keys[0] == "k007")
     });
-    assert_eq!(newest.await[1..], (0..130).rev().filter(|number| *number != 7).map(key).collect::<Vec<_>>());
-    shows(&page(&client, "/data/l").await, &["|130 keys|, 100 on this page|"]);
-    ask(&client, "PUT", "buckets/l/indexes/n", json!({ "field": "/n", "type": "number" })).await;
+    assert_eq!(
+        newest.await[1..],
+        (0..130)
+            .rev()
+            .filter(|number| *number != 7)
+            .map(key)
+            .collect::<Vec<_>>()
+    );
+    shows(
+        &page(&client, "/data/l").await,
+        &["|130 keys|, 100 on this page|"],
+    );
+    ask(
+        &client,
+        "PUT",
+        "buckets/l/indexes/n",
+        json!({ "field": "/n", "type": "number" }),
+    )
+    .await;
     let range = "/data/l?column=/n&prefix=10..125";
-    let by_index = async || Some(page(&client, range).await).filter(|html| html.contains("Found by the index"));
-    shows(&eventually("the index", by_index).await, &["|115 keys found|"]);
+    let by_index = async || {
+        Some(page(&client, range).await).filter(|html| html.contains("Found by the index"))
+    };
+    shows(
+        &eventually("the index", by_index).await,
+        &["|115 keys found|"],
+    );
     let more = "&column2=/odd&test2=is+not&text2=false&column3=/n&test3=is+at+least&text3=99";
-    assert_eq!(all_pages(&client, &format!("{range}{more}")).await, (99..125).step_by(2).map(key).collect::<Vec<_>>());
-    assert_eq!(all_pages(&client, &format!("{range}{more}&order=newest")).await[..2], ["k123", "k121"]);
-    assert_eq!(all_pages(&client, &format!("/data/l?prefix=k0{more}")).await, ["k099"]);
+    assert_eq!(
+        all_pages(&client, &format!("{range}{more}")).await,
+        (99..125).step_by(2).map(key).collect::<Vec<_>>()
+    );
+    assert_eq!(
+        all_pages(&client, &format!("{range}{more}&order=newest")).await[..2],
+        ["k123", "k121"]
+    );
+    assert_eq!(
+        all_pages(&client, &format!("/data/l?prefix=k0{more}")).await,
+        ["k099"]
+    );
 }
 
 #[tokio::test]
@@ -104,10 +201,21 @@ async fn selected_keys_are_deleted_after_a_question_unless_they_changed_or_mirro
     for key in HOSTILE {
         put(&person, "s", key, "text/plain", b"1").await;
     }
-    shows(submit(&person, "s", &page(&person, "/data/s").await).await.text(), &["No key is selected"]);
+    shows(
+        submit(&person, "s", &page(&person, "/data/s").await)
+            .await
+            .text(),
+        &["No key is selected"],
+    );
     let question = submit(&person, "s", &page(&person, "/data/s?select=all").await).await;
     shows(question.text(), &["Delete 22 keys from s?"]);
-    let limited = ask(&owner, "POST", "tokens", json!({ "name": "part", "scopes": ["data"], "only": ["s/a"] })).await;
+    let limited = ask(
+        &owner,
+        "POST",
+        "tokens",
+        json!({ "name": "part", "scopes": ["data"], "only": ["s/a"] }),
+    )
+    .await;
     let limited = client(&node.url().await, limited.json()["token"].as_str());
     for other in [limited, node.client("reader", &["data:read"]).await] {
         assert_eq!(submit(&other, "s", question.text()).await.status, 403);
@@ -116,17 +224,43 @@ async fn selected_keys_are_deleted_after_a_question_unless_they_changed_or_mirro
     put(&person, "s", b"EDDF", "text/plain", b"2").await;
     let report = submit(&person, "s", question.text()).await;
     assert_eq!(report.status, 412);
-    shows(report.text(), &["Deleted 21 of 22 keys", "|EDDF|Not deleted|Somebody changed it"]);
+    shows(
+        report.text(),
+        &[
+            "Deleted 21 of 22 keys",
+            "|EDDF|Not deleted|Somebody changed it",
+        ],
+    );
     assert_eq!(keys_of(&page(&person, "/data/s").await), [b"EDDF"]);
-    assert_eq!(page(&owner, "/v1/audit").await.matches("in bucket `s` by hand").count(), 21);
+    assert_eq!(
+        page(&owner, "/v1/audit")
+            .await
+            .matches("in bucket `s` by hand")
+            .count(),
+        21
+    );
     let again = submit(&person, "s", report.text()).await;
     shows(again.text(), &["latest of 2 values"]);
-    shows(&landed(&person, submit(&person, "s", again.text()).await).await, &["1 key is deleted", "No keys"]);
+    shows(
+        &landed(&person, submit(&person, "s", again.text()).await).await,
+        &["1 key is deleted", "No keys"],
+    );
 
     for bucket in ["strong", "map", "lww"] {
-        ask(&owner, "PUT", &format!("buckets/{bucket}"), json!({ "kind": bucket })).await;
+        ask(
+            &owner,
+            "PUT",
+            &format!("buckets/{bucket}"),
+            json!({ "kind": bucket }),
+        )
+        .await;
         write(&person, &format!("kv/{bucket}/k"), r#"{"volts":230}"#).await;
-        let question = submit(&person, bucket, &page(&person, &format!("/data/{bucket}?select=all")).await).await;
+        let question = submit(
+            &person,
+            bucket,
+            &page(&person, &format!("/data/{bucket}?select=all")).await,
+        )
+        .await;
         shows(question.text(), &["|volts|", "|230|"]);
         assert_eq!(submit(&person, bucket, question.text()).await.status, 303);
         assert_eq!(stored(&person, bucket, b"k").await.status, 404);
@@ -134,16 +268,30 @@ async fn selected_keys_are_deleted_after_a_question_unless_they_changed_or_mirro
 
     write(&person, "kv/l/k", "1").await;
     let question = submit(&person, "l", &page(&person, "/data/l?select=all").await).await;
-    let mirror =
-        json!({ "from": format!("{}/none.csv", node.url().await), "bucket": "l", "every": "1d", "mode": "mirror" });
+    let mirror = json!({ "from": format!("{}/none.csv", node.url().await), "bucket": "l", "every": "1d", "mode": "mirror" });
     let made = ask(&owner, "PUT", "sources/feed", mirror).await;
     assert_eq!(made.status, 201, "{made:?}");
-    ask(&owner, "PUT", "sinks/erp", json!({ "buckets": ["l"], "to": "pull" })).await;
-    shows(&page(&person, "/data").await, &["|l|lww|", "|mirror of source feed|to sink erp|"]);
+    ask(
+        &owner,
+        "PUT",
+        "sinks/erp",
+        json!({ "buckets": ["l"], "to": "pull" }),
+    )
+    .await;
+    shows(
+        &page(&person, "/data").await,
+        &["|l|lww|", "|mirror of source feed|to sink erp|"],
+    );
     for path in ["/data/l", "/data/l/key?k=k&edit=0", "/data/l/about"] {
         let html = page(&person, path).await;
         shows(&html, &["This bucket mirrors"]);
-        for offer in ["New key", ">Edit<", "Delete this key", "Select all", "/import\""] {
+        for offer in [
+            "New key",
+            ">Edit<",
+            "Delete this key",
+            "Select all",
+            "/import\"",
+        ] {
             assert!(!html.contains(offer), "{offer} in {path}");
         }
     }
@@ -163,21 +311,47 @@ async fn a_fleet_lists_present_and_departed_devices_and_each_shows_its_values_an
         write(&person, &format!("presence/s/{id}"), "").await;
     }
     for number in 10..35 {
-        write(&person, &format!("kv/l/m1/{number}"), &json!({ "kwh": 1000 + number }).to_string()).await;
+        write(
+            &person,
+            &format!("kv/l/m1/{number}"),
+            &json!({ "kwh": 1000 + number }).to_string(),
+        )
+        .await;
     }
     ask(&person, "POST", "queue/jobs?group=m1", json!("reboot")).await;
-    ask(&person, "POST", "queue/jobs?group=m10", json!("not its own")).await;
+    ask(
+        &person,
+        "POST",
+        "queue/jobs?group=m10",
+        json!("not its own"),
+    )
+    .await;
     call(&person, "DELETE", "/v1/presence/s/at/m10", &[], "").await;
-    let listed = async || Some(page(&owner, "/fleets/meters").await).filter(|html| html.contains("1 departed"));
+    let listed = async || {
+        Some(page(&owner, "/fleets/meters").await).filter(|html| html.contains("1 departed"))
+    };
     shows(
         &eventually("the departure", listed).await,
-        &["|2 known|1 online|", "|m1|Online|in the last 90s|m10|Departed|left|"],
+        &[
+            "|2 known|1 online|",
+            "|m1|Online|in the last 90s|m10|Departed|left|",
+        ],
     );
-    shows(&page(&owner, "/fleets/meters/device?id=m10").await, &["|State|Departed|Since|20"]);
+    shows(
+        &page(&owner, "/fleets/meters/device?id=m10").await,
+        &["|State|Departed|Since|20"],
+    );
     let device = page(&owner, "/fleets/meters/device?id=m1").await;
     shows(
         &device,
-        &["|State|Online|", "|10 of 25 keys|", "|kwh|Size|m1/34|", "|1034|", "reboot", "Cannot read|gone/m1/"],
+        &[
+            "|State|Online|",
+            "|10 of 25 keys|",
+            "|kwh|Size|m1/34|",
+            "|1034|",
+            "reboot",
+            "Cannot read|gone/m1/",
+        ],
     );
     assert!(!device.contains("not its own") && !device.contains("Departed"));
     shows(&page(&person, "/queues").await, &["|jobs|"]);
@@ -185,7 +359,13 @@ async fn a_fleet_lists_present_and_departed_devices_and_each_shows_its_values_an
     let departed = page(&owner, "/presence?only=departed").await;
     shows(&departed, &["|3 online|1 departed|", "|at/m10|meters|20"]);
     assert!(departed.contains("/fleets/meters/device?id=m10"));
-    assert!(!page(&person, "/presence").await.contains("meters"), "fleets are for admins");
+    assert!(
+        !page(&person, "/presence").await.contains("meters"),
+        "fleets are for admins"
+    );
     write(&person, "presence/s/at/m10", "").await;
-    shows(&page(&person, "/presence").await, &["|4 online|0 departed|"]);
+    shows(
+        &page(&person, "/presence").await,
+        &["|4 online|0 departed|"],
+    );
 }

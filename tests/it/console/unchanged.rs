@@ -13,7 +13,10 @@ use crate::support::form_kinds::{FORM_PAGES, FORMS, Kind, classify};
 /// Covers the forms that show only in states which the crawl does not reach.
 #[test]
 fn every_post_route_is_classified() {
-    let routes = console::route_set().rows.iter().filter(|row| row.method == "POST");
+    let routes = console::route_set()
+        .rows
+        .iter()
+        .filter(|row| row.method == "POST");
     let routes: BTreeSet<_> = routes.map(|row| row.path).collect();
     let classified: BTreeSet<_> = FORMS.iter().map(|(_, route, _)| *route).collect();
 
@@ -25,20 +28,33 @@ fn every_post_route_is_classified() {
 async fn saving_any_edit_form_unchanged_changes_nothing() {
     let fixture = Fixture::start().await;
     let mut before = fixture.snapshot().await;
-    let mut unsaved: BTreeSet<_> = (0..FORMS.len()).filter(|row| FORMS[*row].0 == Kind::Edit).collect();
+    let mut unsaved: BTreeSet<_> = (0..FORMS.len())
+        .filter(|row| FORMS[*row].0 == Kind::Edit)
+        .collect();
     let mut failures = BTreeSet::new();
 
     for prefix in ["", "/store"] {
         let pages = crawl(&fixture.admin, prefix).await;
-        for (url, form) in pages.iter().flat_map(|(url, forms)| forms.iter().map(move |form| (url, form))) {
+        for (url, form) in pages
+            .iter()
+            .flat_map(|(url, forms)| forms.iter().map(move |form| (url, form)))
+        {
             let name = format!("{:?} on {prefix}{url}", form.label);
-            let Some(row) = route_of("POST", &form.action).and_then(|route| classify(route, &form.label)) else {
-                failures.insert(format!("{name} posts to {} and has no row in FORMS", form.action));
+            let Some(row) =
+                route_of("POST", &form.action).and_then(|route| classify(route, &form.label))
+            else {
+                failures.insert(format!(
+                    "{name} posts to {} and has no row in FORMS",
+                    form.action
+                ));
                 continue;
             };
 
             let kind = FORMS[row].0;
-            if kind != Kind::Action && !form.is_folded && !FORM_PAGES.iter().any(|page| url.contains(page)) {
+            if kind != Kind::Action
+                && !form.is_folded
+                && !FORM_PAGES.iter().any(|page| url.contains(page))
+            {
                 failures.insert(format!("{name} does not open from a button"));
             }
             if kind != Kind::Edit {
@@ -57,14 +73,25 @@ async fn saving_any_edit_form_unchanged_changes_nothing() {
 
             let after = fixture.snapshot().await;
             for (path, now) in after.iter().filter(|(path, now)| before[*path] != **now) {
-                failures.insert(format!("{name} changed {path} from {} to {now}", before[path]));
+                failures.insert(format!(
+                    "{name} changed {path} from {} to {now}",
+                    before[path]
+                ));
             }
             before = after;
         }
     }
 
-    failures.extend(unsaved.into_iter().map(|row| format!("the crawl did not meet {:?}", FORMS[row])));
-    assert!(failures.is_empty(), "{}", Vec::from_iter(failures).join("\n"));
+    failures.extend(
+        unsaved
+            .into_iter()
+            .map(|row| format!("the crawl did not meet {:?}", FORMS[row])),
+    );
+    assert!(
+        failures.is_empty(),
+        "{}",
+        Vec::from_iter(failures).join("\n")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -73,7 +100,11 @@ async fn editing_one_field_keeps_the_others() {
     let Fixture { admin, owner, .. } = &fixture;
     let edit = async |url, field, value| {
         let form = button(url, &admin.page(url).await, "Save").with(field, value);
-        assert_eq!(admin.post(&form.action, &form.pairs()).await.status, 303, "{url}");
+        assert_eq!(
+            admin.post(&form.action, &form.pairs()).await.status,
+            303,
+            "{url}"
+        );
     };
     let before = fixture.snapshot().await;
 
@@ -96,8 +127,15 @@ async fn editing_one_field_keeps_the_others() {
     // The form shows the 14.3 days that are left as 15d.
     let expiry_ms = async || {
         let html = admin.page("/data/plain/key?k=crlf").await;
-        let time = between(between(&html, "<dt>Deleted", "</dd>").unwrap(), "datetime=\"", "\"").unwrap();
-        ringfort::proto::typed_time::Period::parse(time).unwrap().first_ms
+        let time = between(
+            between(&html, "<dt>Deleted", "</dd>").unwrap(),
+            "datetime=\"",
+            "\"",
+        )
+        .unwrap();
+        ringfort::proto::typed_time::Period::parse(time)
+            .unwrap()
+            .first_ms
     };
     let old_expiry_ms = expiry_ms().await;
     edit("/data/plain/key?k=crlf&edit=0", "value", "new").await;

@@ -14,21 +14,43 @@ use crate::support::{Node, call, client, eventually, faults};
 #[tokio::test]
 async fn a_crash_is_in_the_verdict_and_leads_to_its_report_and_its_logs() {
     let cluster = Cluster::start(3).await;
-    let browser = Browser { client: client(&cluster.urls()[0], Some(cluster.token())), cookie: String::new() };
+    let browser = Browser {
+        client: client(&cluster.urls()[0], Some(cluster.token())),
+        cookie: String::new(),
+    };
     kill_process(faults::worker(&cluster).await, Signal::SEGV).unwrap();
     eventually("the restart", async || {
-        let verdict = cluster.owner(0).get::<serde_json::Value>("/v1/verdict").await.ok()?;
-        verdict["text"].as_str()?.contains("has crashed").then_some(())
+        let verdict = cluster
+            .owner(0)
+            .get::<serde_json::Value>("/v1/verdict")
+            .await
+            .ok()?;
+        verdict["text"]
+            .as_str()?
+            .contains("has crashed")
+            .then_some(())
     })
     .await;
 
     let overview = browser.page("/").await;
     assert!(!overview.contains("All is well"), "{overview}");
-    assert_eq!(metric(&cluster.client(0), r#"ringfort_verdict{state="notice"}"#).await, 1);
+    assert_eq!(
+        metric(&cluster.client(0), r#"ringfort_verdict{state="notice"}"#).await,
+        1
+    );
 
-    let report = links(&overview).into_iter().find(|link| link.starts_with("/crashes/")).unwrap();
-    let logs = links(&browser.page(&report).await).into_iter().find(|link| link.starts_with("/logs?")).unwrap();
-    eventually("the supervisor's line", async || browser.page(&logs).await.contains("SIGSEGV").then_some(())).await;
+    let report = links(&overview)
+        .into_iter()
+        .find(|link| link.starts_with("/crashes/"))
+        .unwrap();
+    let logs = links(&browser.page(&report).await)
+        .into_iter()
+        .find(|link| link.starts_with("/logs?"))
+        .unwrap();
+    eventually("the supervisor's line", async || {
+        browser.page(&logs).await.contains("SIGSEGV").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -36,11 +58,19 @@ async fn the_timeline_gives_a_kill_the_time_of_its_report() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let mut node = Node::start(&data).await;
-    let has_entry =
-        async |node: &Node, text: &str| get(&node.owner(), "timeline").await.to_string().contains(text).then_some(());
+    let has_entry = async |node: &Node, text: &str| {
+        get(&node.owner(), "timeline")
+            .await
+            .to_string()
+            .contains(text)
+            .then_some(())
+    };
     eventually("the start", async || has_entry(&node, "started").await).await;
     // The next start finds the kill by this file, which the supervisor writes at its first tick.
-    eventually("the run marker", async || data.join("blackbox/running.json").exists().then_some(())).await;
+    eventually("the run marker", async || {
+        data.join("blackbox/running.json").exists().then_some(())
+    })
+    .await;
     node.kill();
 
     let node = Node::start(&data).await;
@@ -59,18 +89,46 @@ async fn a_site_fails_when_the_only_machine_without_a_drain_goes_down() {
     }
     assert_ne!(get(&owner, "verdict").await["state"], "failing");
 
-    assert!(call(&owner, "GET", "/members/3", &[], "").await.text().contains("a load balancer has no target"));
-    let last = ask(&owner, "POST", "members/3/drain", json!({})).await.json();
-    assert!(last["warnings"].to_string().contains("a load balancer has no target"), "{last}");
-    assert_eq!(ask(&owner, "POST", "members/3/undrain", json!({})).await.status, 200);
+    assert!(
+        call(&owner, "GET", "/members/3", &[], "")
+            .await
+            .text()
+            .contains("a load balancer has no target")
+    );
+    let last = ask(&owner, "POST", "members/3/drain", json!({}))
+        .await
+        .json();
+    assert!(
+        last["warnings"]
+            .to_string()
+            .contains("a load balancer has no target"),
+        "{last}"
+    );
+    assert_eq!(
+        ask(&owner, "POST", "members/3/undrain", json!({}))
+            .await
+            .status,
+        200
+    );
 
     kill(&cluster, 2).await;
     let verdict = eventually("the verdict", async || {
         Some(get(&owner, "verdict").await).filter(|verdict| verdict["state"] == "failing")
     })
     .await;
-    assert!(verdict["text"].as_str().unwrap().starts_with("Requests through a load balancer fail"), "{verdict}");
-    assert!(call(&owner, "GET", "/members", &[], "").await.text().contains("All drained"));
+    assert!(
+        verdict["text"]
+            .as_str()
+            .unwrap()
+            .starts_with("Requests through a load balancer fail"),
+        "{verdict}"
+    );
+    assert!(
+        call(&owner, "GET", "/members", &[], "")
+            .await
+            .text()
+            .contains("All drained")
+    );
 }
 
 #[tokio::test]
@@ -79,11 +137,31 @@ async fn the_timeline_finds_an_entry_below_the_newest_page() {
     let node = Node::start(&dir.path().join("data")).await;
     let owner = node.owner();
     let browser = Browser::signed_in(&node, "ann", &["support"]).await;
-    for name in ["needle".to_owned()].into_iter().chain((0..230).map(|number| format!("hay-{number}"))) {
-        assert_eq!(ask(&owner, "PUT", &format!("buckets/{name}"), json!({})).await.status, 201);
+    for name in ["needle".to_owned()]
+        .into_iter()
+        .chain((0..230).map(|number| format!("hay-{number}")))
+    {
+        assert_eq!(
+            ask(&owner, "PUT", &format!("buckets/{name}"), json!({}))
+                .await
+                .status,
+            201
+        );
     }
-    eventually("the last entry", async || browser.page("/timeline").await.contains("hay-229").then_some(())).await;
+    eventually("the last entry", async || {
+        browser
+            .page("/timeline")
+            .await
+            .contains("hay-229")
+            .then_some(())
+    })
+    .await;
 
     assert!(!browser.page("/timeline").await.contains("needle"));
-    assert!(browser.page("/timeline?text=NEEDLE").await.contains("needle"));
+    assert!(
+        browser
+            .page("/timeline?text=NEEDLE")
+            .await
+            .contains("needle")
+    );
 }

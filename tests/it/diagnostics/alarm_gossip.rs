@@ -17,14 +17,26 @@ const NUMBER: u64 = 2;
 
 /// An alarm in `/v1/status` of a node: what it shows without asking anybody.
 async fn shown(cluster: &Cluster, node: usize, code: &str) -> Option<Value> {
-    let status = call(&cluster.client(node), "GET", "/v1/status", &[], "").await.json();
-    status["alarms"].as_array()?.iter().find(|alarm| alarm["code"] == code).cloned()
+    let status = call(&cluster.client(node), "GET", "/v1/status", &[], "")
+        .await
+        .json();
+    status["alarms"]
+        .as_array()?
+        .iter()
+        .find(|alarm| alarm["code"] == code)
+        .cloned()
 }
 
 /// An alarm as `/v1/alarms` of a node tells it for all.
 async fn told(cluster: &Cluster, node: usize, code: &str) -> Option<Value> {
-    let all = call(&cluster.client(node), "GET", "/v1/alarms", &[], "").await.json();
-    all["alarms"].as_array()?.iter().find(|told| told["alarm"]["code"] == code).cloned()
+    let all = call(&cluster.client(node), "GET", "/v1/alarms", &[], "")
+        .await
+        .json();
+    all["alarms"]
+        .as_array()?
+        .iter()
+        .find(|told| told["alarm"]["code"] == code)
+        .cloned()
 }
 
 fn configure(cluster: &Cluster, node: usize, change: impl Fn(String) -> String) {
@@ -38,20 +50,63 @@ async fn what_was_configured_and_not_taken_is_told_on_the_other_machines_until_i
     let cluster = Cluster::start(3).await;
     configure(&cluster, VICTIM, |text| format!("no_such_key = 1\n{text}"));
     kill_process(cluster.pid(VICTIM), Signal::HUP).unwrap();
-    let alarm = eventually("another one shows it", async || shown(&cluster, 0, "config_refused").await).await;
-    assert_eq!((&alarm["said_by"], &alarm["node"]), (&json!(NUMBER), &json!(NUMBER)), "{alarm:#}");
-    assert_eq!(alarm["cause"], "Machine `n2` did not accept its last configuration, as it says itself.");
-    let all = eventually("and has it in full", async || told(&cluster, 0, "config_refused").await).await;
+    let alarm = eventually("another one shows it", async || {
+        shown(&cluster, 0, "config_refused").await
+    })
+    .await;
+    assert_eq!(
+        (&alarm["said_by"], &alarm["node"]),
+        (&json!(NUMBER), &json!(NUMBER)),
+        "{alarm:#}"
+    );
+    assert_eq!(
+        alarm["cause"],
+        "Machine `n2` did not accept its last configuration, as it says itself."
+    );
+    let all = eventually("and has it in full", async || {
+        told(&cluster, 0, "config_refused").await
+    })
+    .await;
     assert_eq!(all["told_by"], json!([NUMBER]));
     let cause = all["alarm"]["cause"].as_str().unwrap();
-    assert!(cause.contains("ringfort.toml:1:1: `no_such_key` is not a key"), "{all:#}");
-    let mut status = command(cluster.dir.path(), &["status", "-v", "--url", &cluster.urls()[0]]);
+    assert!(
+        cause.contains("ringfort.toml:1:1: `no_such_key` is not a key"),
+        "{all:#}"
+    );
+    let mut status = command(
+        cluster.dir.path(),
+        &["status", "-v", "--url", &cluster.urls()[0]],
+    );
     status.env("RINGFORT_TOKEN", cluster.token());
     let status = ended(status);
-    assert_eq!(status.out.matches("The new configuration").count(), 1, "once, in full: {}", status.out);
-    assert!(status.out.contains("WARNING: n2 did not accept its last configuration, for "), "{}", status.out);
-    let frame = call(&cluster.client(0), "GET", "/", &[("accept", "text/html")], "").await;
-    assert!(frame.text().contains("n2 did not accept its last configuration"), "{}", frame.text());
+    assert_eq!(
+        status.out.matches("The new configuration").count(),
+        1,
+        "once, in full: {}",
+        status.out
+    );
+    assert!(
+        status
+            .out
+            .contains("WARNING: n2 did not accept its last configuration, for "),
+        "{}",
+        status.out
+    );
+    let frame = call(
+        &cluster.client(0),
+        "GET",
+        "/",
+        &[("accept", "text/html")],
+        "",
+    )
+    .await;
+    assert!(
+        frame
+            .text()
+            .contains("n2 did not accept its last configuration"),
+        "{}",
+        frame.text()
+    );
     // Whoever cannot be asked has said it before: the lane of questions is cut, gossip goes on.
     cluster.cut("bulk@2");
     let heard = eventually("what it said is told for it", async || {
@@ -61,9 +116,17 @@ async fn what_was_configured_and_not_taken_is_told_on_the_other_machines_until_i
     .await;
     assert_eq!(heard["told_by"], json!([NUMBER]), "{heard:#}");
     cluster.cut("");
-    configure(&cluster, VICTIM, |text| text.replace("no_such_key = 1\n", ""));
+    configure(&cluster, VICTIM, |text| {
+        text.replace("no_such_key = 1\n", "")
+    });
     kill_process(cluster.pid(VICTIM), Signal::HUP).unwrap();
-    eventually("it is over", async || shown(&cluster, 0, "config_refused").await.is_none().then_some(())).await;
+    eventually("it is over", async || {
+        shown(&cluster, 0, "config_refused")
+            .await
+            .is_none()
+            .then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,9 +137,15 @@ async fn what_every_machine_says_of_itself_is_told_as_something_that_they_share(
         configure(&cluster, node, |text| format!("no_such_key = 1\n{text}"));
         kill_process(cluster.pid(node), Signal::HUP).unwrap();
         if node == 1 {
-            eventually("the second says it", async || told(&cluster, 1, "config_refused").await).await;
+            eventually("the second says it", async || {
+                told(&cluster, 1, "config_refused").await
+            })
+            .await;
             let status = call(&cluster.client(0), "GET", "/v1/alarms", &[], "").await;
-            assert!(!status.text().contains(alike), "the third is well: {status:?}");
+            assert!(
+                !status.text().contains(alike),
+                "the third is well: {status:?}"
+            );
         }
     }
     for path in ["/v1/status", "/v1/alarms"] {
@@ -103,10 +172,16 @@ async fn a_control_socket_that_cannot_be_made_is_told_on_the_other_machines() {
     // Something of somebody else's is in its place.
     std::fs::create_dir(cluster.data(VICTIM).join("ctl.sock")).unwrap();
     cluster.start_again(VICTIM);
-    let all = eventually("another one tells it", async || told(&cluster, 0, "config_refused").await).await;
+    let all = eventually("another one tells it", async || {
+        told(&cluster, 0, "config_refused").await
+    })
+    .await;
     let cause = all["alarm"]["cause"].as_str().unwrap();
     assert_eq!(all["told_by"], json!([NUMBER]));
-    assert!(cause.contains("no local control socket") && cause.contains("ctl.sock: "), "{all:#}");
+    assert!(
+        cause.contains("no local control socket") && cause.contains("ctl.sock: "),
+        "{all:#}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,9 +189,18 @@ async fn devices_that_are_refused_time_and_again_are_an_alarm_with_the_reason_an
     let cluster = Cluster::start(3).await;
     cluster.bucket("meters", json!({ "kind": "lww" })).await;
     let client = cluster.client(VICTIM);
-    let put = async || call(&client, "PUT", "/v1/kv/meters/k", &[], "1").await.status;
+    let put = async || {
+        call(&client, "PUT", "/v1/kv/meters/k", &[], "1")
+            .await
+            .status
+    };
     assert_eq!(put().await, 200);
-    assert_eq!(call(&cluster.client(0), "DELETE", "/v1/buckets/meters", &[], "").await.status, 204);
+    assert_eq!(
+        call(&cluster.client(0), "DELETE", "/v1/buckets/meters", &[], "")
+            .await
+            .status,
+        204
+    );
     let alarm = poll_fast("it is told", async || {
         for _ in 0..5 {
             put().await;
@@ -126,14 +210,24 @@ async fn devices_that_are_refused_time_and_again_are_an_alarm_with_the_reason_an
     .await;
     let cause = alarm["alarm"]["cause"].as_str().unwrap();
     assert!(
-        cause.starts_with("Machine `n2`: In the last minute ") && cause.contains("with `no_such_bucket`"),
+        cause.starts_with("Machine `n2`: In the last minute ")
+            && cause.contains("with `no_such_bucket`"),
         "{cause}"
     );
-    assert!(cause.contains("meters") && cause.contains("most of these from 127.0.0.1"), "{cause}");
+    assert!(
+        cause.contains("meters") && cause.contains("most of these from 127.0.0.1"),
+        "{cause}"
+    );
     let cause = eventually("the list has it with the order", async || {
         let all = entries(&cluster.client(0), "since=1h").await?;
-        let raised = all.iter().find(|entry| entry["code"] == "requests_refused")?.clone();
-        Some((chain(&all, &raised), raised["cause_text"].as_str()?.to_owned()))
+        let raised = all
+            .iter()
+            .find(|entry| entry["code"] == "requests_refused")?
+            .clone();
+        Some((
+            chain(&all, &raised),
+            raised["cause_text"].as_str()?.to_owned(),
+        ))
     })
     .await;
     assert_eq!(cause.0, ["requests_refused", "ordered"]);
@@ -146,28 +240,53 @@ async fn of_one_that_fell_silent_it_is_told_that_its_machine_answers_and_where_i
     cluster.signal(VICTIM, Signal::KILL);
     let alarm = poll_fast("it is told what the last try says", async || {
         let alarm = told(&cluster, 0, "member_vanished").await?["alarm"].clone();
-        alarm["cause"].as_str()?.contains("refuses connections").then_some(alarm)
+        alarm["cause"]
+            .as_str()?
+            .contains("refuses connections")
+            .then_some(alarm)
     })
     .await;
     let cause = alarm["cause"].as_str().unwrap();
-    assert!(cause.contains("Its machine is up, and refuses connections to Ringfort's port"), "{cause}");
-    assert!(alarm["to_do"].as_str().unwrap().contains("systemctl restart ringfort"), "{alarm:#}");
+    assert!(
+        cause.contains("Its machine is up, and refuses connections to Ringfort's port"),
+        "{cause}"
+    );
+    assert!(
+        alarm["to_do"]
+            .as_str()
+            .unwrap()
+            .contains("systemctl restart ringfort"),
+        "{alarm:#}"
+    );
     // It comes back at another address.
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
     let line = format!("peer_listen = \"127.0.0.1:{port}\"");
     configure(&cluster, VICTIM, |text| {
-        let is_it = |old: &str| if old.starts_with("peer_listen") { line.clone() } else { old.to_owned() };
+        let is_it = |old: &str| {
+            if old.starts_with("peer_listen") {
+                line.clone()
+            } else {
+                old.to_owned()
+            }
+        };
         text.lines().map(is_it).collect::<Vec<_>>().join("\n")
     });
     cluster.start_again(VICTIM);
     let moved = eventually("the list says where it went", async || {
         let all = entries(&cluster.client(0), "since=1h").await?;
-        all.into_iter().find(|entry| entry["kind"] == "member_moved" && entry["node"] == NUMBER)
+        all.into_iter()
+            .find(|entry| entry["kind"] == "member_moved" && entry["node"] == NUMBER)
     })
     .await;
     let text = moved["text"].as_str().unwrap();
     assert!(
-        text.starts_with(&format!("machine `n2` has another address: 127.0.0.1:{port}, before 127.0.0.1:")),
+        text.starts_with(&format!(
+            "machine `n2` has another address: 127.0.0.1:{port}, before 127.0.0.1:"
+        )),
         "{text}"
     );
 }
@@ -184,13 +303,23 @@ async fn who_begins_anew_in_an_empty_directory_is_told_as_a_stranger_at_its_own_
     std::fs::copy(aside.join("ringfort.toml"), data.join("ringfort.toml")).unwrap();
     cluster.start_again(VICTIM);
     let alarm = eventually("another one tells that a stranger is there", async || {
-        let all = call(&cluster.client(0), "GET", "/v1/alarms", &[], "").await.json();
+        let all = call(&cluster.client(0), "GET", "/v1/alarms", &[], "")
+            .await
+            .json();
         let mut all = all["alarms"].as_array()?.clone().into_iter();
         all.find(|told| {
-            told["alarm"]["cause"].as_str().is_some_and(|cause| cause.contains("Another node answers at its"))
+            told["alarm"]["cause"]
+                .as_str()
+                .is_some_and(|cause| cause.contains("Another node answers at its"))
         })
     })
     .await;
     assert_eq!(alarm["alarm"]["node"], NUMBER, "{alarm:#}");
-    assert!(alarm["alarm"]["to_do"].as_str().unwrap().contains("Perhaps its disk is not mounted"), "{alarm:#}");
+    assert!(
+        alarm["alarm"]["to_do"]
+            .as_str()
+            .unwrap()
+            .contains("Perhaps its disk is not mounted"),
+        "{alarm:#}"
+    );
 }

@@ -28,7 +28,12 @@ async fn three(net: &Machines, dir: &Path) -> Vec<Node> {
 #[tokio::test]
 async fn a_chart_has_a_line_in_the_first_minute() {
     let dir = tempfile::tempdir().unwrap();
-    says(&Node::start(&dir.path().join("data")).await, "charts", &["free disk", "L600.0"]).await;
+    says(
+        &Node::start(&dir.path().join("data")).await,
+        "charts",
+        &["free disk", "L600.0"],
+    )
+    .await;
 }
 
 mod root {
@@ -40,17 +45,54 @@ mod root {
         let dir = tempfile::tempdir().unwrap();
         let net = Machines::apart(3);
         // A short queue of connections is full in seconds.
-        let shorten = ["netns", "exec", &net.space(2), "sh", "-c", "echo 24 > /proc/sys/net/core/somaxconn"];
-        assert!(std::process::Command::new("ip").args(shorten).status().unwrap().success());
+        let shorten = [
+            "netns",
+            "exec",
+            &net.space(2),
+            "sh",
+            "-c",
+            "echo 24 > /proc/sys/net/core/somaxconn",
+        ];
+        assert!(
+            std::process::Command::new("ip")
+                .args(shorten)
+                .status()
+                .unwrap()
+                .success()
+        );
         let mut nodes = three(&net, dir.path()).await;
         kill_process_group(Pid::from_raw(nodes[1].pid()).unwrap(), Signal::STOP).unwrap();
-        says(&nodes[0], "problems", &["Ringfort on n2 is frozen", "is likely full"]).await;
+        says(
+            &nodes[0],
+            "problems",
+            &["Ringfort on n2 is frozen", "is likely full"],
+        )
+        .await;
         nodes[1].kill();
-        says(&nodes[0], "problems", &["Ringfort on n2 is gone while its machine is up"]).await;
+        says(
+            &nodes[0],
+            "problems",
+            &["Ringfort on n2 is gone while its machine is up"],
+        )
+        .await;
         net.silence(2);
-        let made = says(&nodes[0], "problems", &["The machine n2 is cut off from the network, or is off"]).await;
-        let log = made["files"].as_array().unwrap().iter().find(|file| file["path"] == "data/log.json").unwrap();
-        assert!(log["source"] == "all machines" && log["missing"].as_str().unwrap().starts_with("machine 2"), "{log}");
+        let made = says(
+            &nodes[0],
+            "problems",
+            &["The machine n2 is cut off from the network, or is off"],
+        )
+        .await;
+        let log = made["files"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|file| file["path"] == "data/log.json")
+            .unwrap();
+        assert!(
+            log["source"] == "all machines"
+                && log["missing"].as_str().unwrap().starts_with("machine 2"),
+            "{log}"
+        );
     }
 
     /// Needs root: it makes network namespaces.
@@ -60,7 +102,12 @@ mod root {
         let net = Machines::apart(3);
         let nodes = three(&net, dir.path()).await;
         net.deafen(2);
-        says(&nodes[0], "problems", &["The network to n2 works in one direction only"]).await;
+        says(
+            &nodes[0],
+            "problems",
+            &["The network to n2 works in one direction only"],
+        )
+        .await;
     }
 
     /// Needs root: it makes network namespaces.
@@ -70,7 +117,12 @@ mod root {
         let net = Machines::apart(3);
         let nodes = three(&net, dir.path()).await;
         net.lose(3, 0.2);
-        says(&nodes[0], "problems", &["The network connection of n3 loses or delays packets"]).await;
+        says(
+            &nodes[0],
+            "problems",
+            &["The network connection of n3 loses or delays packets"],
+        )
+        .await;
     }
 
     /// Needs root: it makes network namespaces.
@@ -91,7 +143,9 @@ mod root {
         let group = Group::of("cpu");
         let dir = tempfile::tempdir().unwrap();
         let node = Node::start(&dir.path().join("data")).await;
-        group.take(Pid::from_raw(node.status().await["worker_pid"].as_i64().unwrap() as i32).unwrap());
+        group.take(
+            Pid::from_raw(node.status().await["worker_pid"].as_i64().unwrap() as i32).unwrap(),
+        );
         group.allow(&["cpu.max", "cpu.cfs_quota_us"], "40000");
         says(&node, "problems", &["may use only 40 % of one processor"]).await;
     }

@@ -31,13 +31,28 @@ const NUMBER: u64 = 2;
 
 /// Reports of the victim that lie in a data directory, by name, with when each came there.
 fn reports(data: &Path) -> Vec<(String, Value, Duration)> {
-    let Ok(files) = std::fs::read_dir(data.join("crashes")) else { return Vec::new() };
-    let files = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "json"));
+    let Ok(files) = std::fs::read_dir(data.join("crashes")) else {
+        return Vec::new();
+    };
+    let files = files
+        .map(|file| file.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|end| end == "json"));
     let mut reports: Vec<_> = files
         .filter_map(|path| {
             let report: Value = serde_json::from_slice(&std::fs::read(&path).ok()?).unwrap();
-            let came = std::fs::metadata(&path).ok()?.modified().unwrap().duration_since(UNIX_EPOCH).unwrap();
-            (report["node"] == NUMBER).then(|| (path.file_stem().unwrap().to_str().unwrap().to_owned(), report, came))
+            let came = std::fs::metadata(&path)
+                .ok()?
+                .modified()
+                .unwrap()
+                .duration_since(UNIX_EPOCH)
+                .unwrap();
+            (report["node"] == NUMBER).then(|| {
+                (
+                    path.file_stem().unwrap().to_str().unwrap().to_owned(),
+                    report,
+                    came,
+                )
+            })
         })
         .collect();
     reports.sort_by(|one, other| one.0.cmp(&other.0));
@@ -80,7 +95,10 @@ impl Others {
 
     async fn end(self) {
         self.stop.store(true, Ordering::Relaxed);
-        eprintln!("others wrote {} times, and every time it was ok", self.writing.await.unwrap());
+        eprintln!(
+            "others wrote {} times, and every time it was ok",
+            self.writing.await.unwrap()
+        );
     }
 }
 
@@ -93,11 +111,21 @@ struct Way {
 }
 
 const fn way(name: &'static str, kind: &'static str, reason: &'static str, fatal: bool) -> Way {
-    Way { name, kind, reason, fatal }
+    Way {
+        name,
+        kind,
+        reason,
+        fatal,
+    }
 }
 
 const WAYS: [Way; 10] = [
-    way("panic-request", "panic", "a drill made this request panic", false),
+    way(
+        "panic-request",
+        "panic",
+        "a drill made this request panic",
+        false,
+    ),
     way("panic-task", "panic", "a drill made this task panic", false),
     way("abort", "signal", "SIGABRT", true),
     way("segv", "signal", "SIGSEGV", true),
@@ -114,8 +142,15 @@ async fn ready(cluster: &Cluster, before: Option<Pid>) -> Pid {
     let client = cluster.client(VICTIM);
     eventually("the victim is tried again", async || {
         rescue::wake(&cluster.data(VICTIM)).await;
-        let answer =
-            client.send(hyper::Method::GET, "/readyz", &[], ringfort::net::client::full_body("")).await.ok()?;
+        let answer = client
+            .send(
+                hyper::Method::GET,
+                "/readyz",
+                &[],
+                ringfort::net::client::full_body(""),
+            )
+            .await
+            .ok()?;
         (answer.head.status == 200).then_some(())
     })
     .await;
@@ -136,8 +171,14 @@ async fn fail(cluster: &Cluster, way: &Way, worker: Pid, memory: &Memory) -> Opt
             let strace = fail_syncs(worker);
             let client = cluster.client(VICTIM);
             eventually("a write meets the fault", async || {
-                let put =
-                    client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::net::client::full_body("x")).await;
+                let put = client
+                    .send(
+                        hyper::Method::PUT,
+                        "/v1/kv/t/fault",
+                        &[],
+                        ringfort::net::client::full_body("x"),
+                    )
+                    .await;
                 // A sync in the background may end the worker between two writes.
                 (put.is_err() || rustix::process::test_kill_process(worker).is_err()).then_some(())
             })
@@ -159,7 +200,11 @@ async fn fail(cluster: &Cluster, way: &Way, worker: Pid, memory: &Memory) -> Opt
             (reply.status == 500).then(|| assert_eq!(reply.problem().1, "panicked"))
         })
         .await;
-        assert_eq!(call(&client, "GET", "/healthz", &[], "").await.status, 200, "the same connection goes on");
+        assert_eq!(
+            call(&client, "GET", "/healthz", &[], "").await.status,
+            200,
+            "the same connection goes on"
+        );
         let metrics = call(&client, "GET", "/metrics", &[], "").await;
         let counted = "ringfort_requests_total{operation=\"get\",class=\"5xx\"} ";
         let is_counted = |line: &str| line.starts_with(counted) && !line.ends_with(" 0");
@@ -169,8 +214,10 @@ async fn fail(cluster: &Cluster, way: &Way, worker: Pid, memory: &Memory) -> Opt
 }
 
 fn is_alive(process: Pid) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero())).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z') && !rest.starts_with('X'))
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()))
+        .unwrap_or_default();
+    stat.rsplit_once(") ")
+        .is_some_and(|(_, rest)| !rest.starts_with('Z') && !rest.starts_with('X'))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -181,39 +228,79 @@ async fn a_stopped_worker_is_left_alone_and_a_killed_group_is_told_of_at_the_nex
     let worker = node.status().await["worker_pid"].as_i64().unwrap();
     let pid = Pid::from_raw(i32::try_from(worker).unwrap()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
-    assert_eq!(node.wait_until(Instant::now() + Duration::from_secs(10)), None);
+    assert_eq!(
+        node.wait_until(Instant::now() + Duration::from_secs(10)),
+        None
+    );
     kill_process(pid, Signal::CONT).unwrap();
-    eventually("it serves again", async || node.is_ready().await.then_some(())).await;
+    eventually("it serves again", async || {
+        node.is_ready().await.then_some(())
+    })
+    .await;
     assert_eq!(node.status().await["worker_pid"], worker);
     node.kill();
     let mut node = Node::start(&data).await;
     let report = eventually("a report about the run before", async || {
-        let files = std::fs::read_dir(data.join("crashes")).unwrap().map(|file| file.unwrap().path());
-        let path = files.into_iter().find(|path| path.extension().is_some_and(|end| end == "json"))?;
+        let files = std::fs::read_dir(data.join("crashes"))
+            .unwrap()
+            .map(|file| file.unwrap().path());
+        let path = files
+            .into_iter()
+            .find(|path| path.extension().is_some_and(|end| end == "json"))?;
         Some(serde_json::from_slice::<Value>(&std::fs::read(path).unwrap()).unwrap())
     })
     .await;
-    assert!(report["kind"] == "power" && report["reason"].as_str().unwrap().contains("killed at once"), "{report:#}");
-    eventually("what the supervisor says of it is in the node's log, once", async || {
-        let page = call(&node.owner(), "GET", "/v1/logs?level=warn&text=ended%20as%20a%20whole", &[], "").await.json();
-        (page["lines"].as_array()?.len() == 1).then_some(())
-    })
+    assert!(
+        report["kind"] == "power"
+            && report["reason"]
+                .as_str()
+                .unwrap()
+                .contains("killed at once"),
+        "{report:#}"
+    );
+    eventually(
+        "what the supervisor says of it is in the node's log, once",
+        async || {
+            let page = call(
+                &node.owner(),
+                "GET",
+                "/v1/logs?level=warn&text=ended%20as%20a%20whole",
+                &[],
+                "",
+            )
+            .await
+            .json();
+            (page["lines"].as_array()?.len() == 1).then_some(())
+        },
+    )
     .await;
     assert!(node.stop().success());
     let mut node = Node::start(&data).await;
-    eventually("the run is marked", async || data.join("blackbox/running.json").exists().then_some(())).await;
+    eventually("the run is marked", async || {
+        data.join("blackbox/running.json").exists().then_some(())
+    })
+    .await;
     assert!(node.stop().success());
-    let files = std::fs::read_dir(data.join("crashes")).unwrap().map(|file| file.unwrap().path());
-    assert_eq!(files.filter(|path| path.extension().is_some_and(|end| end == "json")).count(), 1);
+    let files = std::fs::read_dir(data.join("crashes"))
+        .unwrap()
+        .map(|file| file.unwrap().path());
+    assert_eq!(
+        files
+            .filter(|path| path.extension().is_some_and(|end| end == "json"))
+            .count(),
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_read_on_the_others() {
+async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_read_on_the_others()
+{
     let cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "n": 3 })).await;
     let worker = worker_of(&cluster, VICTIM).await;
     eventually("whom a crash sender calls is noted", async || {
-        let list = std::fs::read_to_string(cluster.data(VICTIM).join("blackbox/peers.json")).ok()?;
+        let list =
+            std::fs::read_to_string(cluster.data(VICTIM).join("blackbox/peers.json")).ok()?;
         (list.matches("\"node\"").count() == 2).then_some(())
     })
     .await;
@@ -227,7 +314,11 @@ async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_r
         (all["crashes"][0]["kept_on"].as_array()?.len() == 3).then_some(all)
     })
     .await;
-    assert_eq!((all["crashes"].as_array().unwrap().len(), &all["unheard"]), (1, &json!([])), "{all:#}");
+    assert_eq!(
+        (all["crashes"].as_array().unwrap().len(), &all["unheard"]),
+        (1, &json!([])),
+        "{all:#}"
+    );
     let id = all["crashes"][0]["id"].as_str().unwrap().to_owned();
     let killed = Instant::now();
     cluster.signal(VICTIM, Signal::KILL);
@@ -243,26 +334,56 @@ async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_r
     .await;
     println!("after {:?}: {reason}", killed.elapsed());
     assert!(
-        reason.starts_with("vanished without a word") && reason.contains("the last news of it came at"),
+        reason.starts_with("vanished without a word")
+            && reason.contains("the last news of it came at"),
         "{reason}"
     );
-    assert_speed(killed.elapsed() < Duration::from_secs(6), format!("{:?}", killed.elapsed()));
+    assert_speed(
+        killed.elapsed() < Duration::from_secs(6),
+        format!("{:?}", killed.elapsed()),
+    );
     let all = crashes().await;
     assert_eq!(all["crashes"][0]["kept_on"], json!([1, 3]), "{all:#}");
     assert_eq!(all["unheard"][0]["node"], NUMBER, "{all:#}");
     for node in [0, 2] {
-        let report = call(&cluster.client(node), "GET", &format!("/v1/crashes/{id}"), &[], "").await.json();
-        assert!(report["kind"] == "signal" && report["node"] == NUMBER, "{report:#}");
+        let report = call(
+            &cluster.client(node),
+            "GET",
+            &format!("/v1/crashes/{id}"),
+            &[],
+            "",
+        )
+        .await
+        .json();
+        assert!(
+            report["kind"] == "signal" && report["node"] == NUMBER,
+            "{report:#}"
+        );
     }
-    let missing = call(&client, "GET", "/v1/crashes/0000000000000-2-00000000", &[], "").await;
+    let missing = call(
+        &client,
+        "GET",
+        "/v1/crashes/0000000000000-2-00000000",
+        &[],
+        "",
+    )
+    .await;
     assert_eq!(missing.problem(), (404, "not_found".to_owned()));
-    let shown = command(cluster.dir.path(), &["crashes", "show", &id, "--url", &cluster.urls()[0]]);
+    let shown = command(
+        cluster.dir.path(),
+        &["crashes", "show", &id, "--url", &cluster.urls()[0]],
+    );
     let shown = ended_with_token(shown, cluster.token());
     assert!(
-        shown.code == 0 && shown.out.contains("SIGSEGV") && shown.out.contains("Last lines of its log"),
+        shown.code == 0
+            && shown.out.contains("SIGSEGV")
+            && shown.out.contains("Last lines of its log"),
         "{shown:?}"
     );
-    let listed = command(cluster.dir.path(), &["crashes", "--url", &cluster.urls()[2]]);
+    let listed = command(
+        cluster.dir.path(),
+        &["crashes", "--url", &cluster.urls()[2]],
+    );
     let listed = ended_with_token(listed, cluster.token());
     assert!(listed.code == 0 && listed.out.contains(&id), "{listed:?}");
 }
@@ -286,9 +407,30 @@ fn plant(data: &Path) -> [String; 3] {
         id.as_str().to_owned()
     };
     [
-        plant("2026-11-01T10:00:00.000Z", 8, Kind::Panic, "panic: out of ideas", "old", "store::journal"),
-        plant("2026-11-02T23:59:00.000Z", 8, Kind::Watchdog, "the runtime did not turn", "old", "net::peer"),
-        plant("2026-11-03T10:00:00.000Z", 1, Kind::Panic, "panic: <b>bold</b>", "n1", "node::repair"),
+        plant(
+            "2026-11-01T10:00:00.000Z",
+            8,
+            Kind::Panic,
+            "panic: out of ideas",
+            "old",
+            "store::journal",
+        ),
+        plant(
+            "2026-11-02T23:59:00.000Z",
+            8,
+            Kind::Watchdog,
+            "the runtime did not turn",
+            "old",
+            "net::peer",
+        ),
+        plant(
+            "2026-11-03T10:00:00.000Z",
+            1,
+            Kind::Panic,
+            "panic: <b>bold</b>",
+            "n1",
+            "node::repair",
+        ),
     ]
 }
 
@@ -299,11 +441,23 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
     let [journal, peer, repair] = plant(&data);
     let node = Node::start(&data).await;
     let found = async |query: &str| -> Vec<String> {
-        let reply = call(&node.owner(), "GET", &format!("/v1/crashes?{query}"), &[], "").await;
+        let reply = call(
+            &node.owner(),
+            "GET",
+            &format!("/v1/crashes?{query}"),
+            &[],
+            "",
+        )
+        .await;
         assert_eq!(reply.status, 200, "{query}: {reply:?}");
         let all = reply.json();
         assert_eq!(all["unheard"], json!([]), "{all:#}");
-        all["crashes"].as_array().unwrap().iter().map(|crash| crash["id"].as_str().unwrap().to_owned()).collect()
+        all["crashes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|crash| crash["id"].as_str().unwrap().to_owned())
+            .collect()
     };
     let all = [&repair, &peer, &journal];
     for (query, wanted) in [
@@ -321,7 +475,10 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
         ("text=the%20node::repair%20took", &[&repair]),
         ("regex=%5Ewatchdog%24", &[&peer]),
         ("regex=::work%24", &all[..]),
-        ("regex=(journal%7Crepair)%20took%20%5Cd%7B4%7D&kind=panic&node=8", &[&journal]),
+        (
+            "regex=(journal%7Crepair)%20took%20%5Cd%7B4%7D&kind=panic&node=8",
+            &[&journal],
+        ),
         ("regex=(a*)*(a*)*b%24", &[]),
         ("text=nothing%20says%20so", &[]),
     ] {
@@ -338,28 +495,80 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
     ] {
         let reply = call(&node.owner(), "GET", &format!("/v1/crashes?{bad}"), &[], "").await;
         assert_eq!(reply.status, 400, "{bad}");
-        assert!(reply.json()["detail"].as_str().unwrap().contains(&format!("`{says}`")), "{reply:?}");
+        assert!(
+            reply.json()["detail"]
+                .as_str()
+                .unwrap()
+                .contains(&format!("`{says}`")),
+            "{reply:?}"
+        );
     }
 
     let url = node.url().await;
     let token = node.token("sam", &["support"]).await;
     let run = |words: &[&str]| {
-        ended_with_token(command(dir.path(), &[&["crashes"], words, &["--url", &url][..]].concat()), &token)
+        ended_with_token(
+            command(
+                dir.path(),
+                &[&["crashes"], words, &["--url", &url][..]].concat(),
+            ),
+            &token,
+        )
     };
-    let listed = run(&["list", "--grep", "journal took", "--kind", "panic", "--node", "old", "--since", "2026-11-01"]);
-    assert!(listed.code == 0 && listed.out.contains(&journal) && !listed.out.contains(&repair), "{listed:?}");
-    let listed = run(&["list", "--text", "net::PEER", "--until", "2026-11-02", "--json"]);
-    assert_eq!((listed.code, &listed.json()["crashes"][0]["id"]), (0, &json!(peer)), "{listed:?}");
-    assert!(run(&["list", "--grep", "("]).err.contains("`regex` is not an expression"));
+    let listed = run(&[
+        "list",
+        "--grep",
+        "journal took",
+        "--kind",
+        "panic",
+        "--node",
+        "old",
+        "--since",
+        "2026-11-01",
+    ]);
+    assert!(
+        listed.code == 0 && listed.out.contains(&journal) && !listed.out.contains(&repair),
+        "{listed:?}"
+    );
+    let listed = run(&[
+        "list",
+        "--text",
+        "net::PEER",
+        "--until",
+        "2026-11-02",
+        "--json",
+    ]);
+    assert_eq!(
+        (listed.code, &listed.json()["crashes"][0]["id"]),
+        (0, &json!(peer)),
+        "{listed:?}"
+    );
+    assert!(
+        run(&["list", "--grep", "("])
+            .err
+            .contains("`regex` is not an expression")
+    );
 
     let sam = Browser::signed_in(&node, "ann", &["support"]).await;
-    let page = sam.page("/crashes?regex=(journal%7Crepair)%20took&kind=panic").await;
-    assert!(page.contains(&journal) && page.contains(&repair) && !page.contains(&peer), "{page}");
-    assert!(page.contains("value=\"(journal|repair) took\"") && !page.contains("<b>bold"), "{page}");
-    assert!(page.contains("data-stream=\"/live?page=%2Fcrashes"), "{page}");
+    let page = sam
+        .page("/crashes?regex=(journal%7Crepair)%20took&kind=panic")
+        .await;
+    assert!(
+        page.contains(&journal) && page.contains(&repair) && !page.contains(&peer),
+        "{page}"
+    );
+    assert!(
+        page.contains("value=\"(journal|repair) took\"") && !page.contains("<b>bold"),
+        "{page}"
+    );
+    assert!(
+        page.contains("data-stream=\"/live?page=%2Fcrashes"),
+        "{page}"
+    );
     let page = sam.page("/crashes?regex=(").await;
     assert!(
-        page.contains("<code>regex</code> is not an expression") && !page.contains("data-follows-stream"),
+        page.contains("<code>regex</code> is not an expression")
+            && !page.contains("data-follows-stream"),
         "{page}"
     );
     assert_eq!(sam.get("/crashes?q=1").await.status, 400);
@@ -369,21 +578,30 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
 async fn a_crash_appears_on_the_open_page_that_it_fits() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("drill");
-    let environment =
-        [(ringfort::runtime::drill::CUT_FILE, file.to_str().unwrap()), ("RINGFORT_PEER_LISTEN", "127.0.0.1:0")];
+    let environment = [
+        (ringfort::runtime::drill::CUT_FILE, file.to_str().unwrap()),
+        ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
+    ];
     let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;
     let ann = Browser::signed_in(&node, "ann", &["support"]).await;
-    let mut fits = ann.stream(&live("/crashes?kind=panic&regex=made%20this%20task")).await;
+    let mut fits = ann
+        .stream(&live("/crashes?kind=panic&regex=made%20this%20task"))
+        .await;
     let mut other = ann.stream(&live("/crashes?kind=oom")).await;
     let mut text = String::new();
     until_it_says(&mut fits, &mut text, "event: beat").await;
-    assert!(text.contains("event: main") && text.contains("No crash report matches"), "{text}");
+    assert!(
+        text.contains("event: main") && text.contains("No crash report matches"),
+        "{text}"
+    );
     std::fs::write(&file, "panic-task").unwrap();
     text.clear();
     until_it_says(&mut fits, &mut text, "a drill made this task panic").await;
     assert!(text.contains("event: main"), "{text}");
     let reported = eventually("the report", async || {
-        let all = call(&node.owner(), "GET", "/v1/crashes", &[], "").await.json();
+        let all = call(&node.owner(), "GET", "/v1/crashes", &[], "")
+            .await
+            .json();
         all["crashes"][0]["id"].as_str().map(str::to_owned)
     })
     .await;
@@ -403,7 +621,8 @@ mod root {
         let cluster = Cluster::start(3).await;
         cluster.bucket("t", json!({ "kind": "lww" })).await;
         eventually("whom a crash sender calls is noted", async || {
-            let list = std::fs::read_to_string(cluster.data(VICTIM).join("blackbox/peers.json")).ok()?;
+            let list =
+                std::fs::read_to_string(cluster.data(VICTIM).join("blackbox/peers.json")).ok()?;
             (list.matches("\"node\"").count() == 2).then_some(())
         })
         .await;
@@ -412,13 +631,21 @@ mod root {
         for way in &WAYS {
             let worker = worker_of(&cluster, VICTIM).await;
             for key in ["one", "two", "three"] {
-                let put = call(&cluster.client(VICTIM), "PUT", &format!("/v1/kv/t/{key}"), &[], "a value").await;
+                let put = call(
+                    &cluster.client(VICTIM),
+                    "PUT",
+                    &format!("/v1/kv/t/{key}"),
+                    &[],
+                    "a value",
+                )
+                .await;
                 assert_eq!(put.status, 200, "{put:?}");
             }
             let strace = fail(&cluster, way, worker, &memory).await;
             let (id, report, came) = eventually(way.name, async || {
                 let all = [0, 2].map(|node| reports(&cluster.data(node)));
-                let [here, there] = all.map(|all| all.into_iter().find(|(id, ..)| !known.contains(id)));
+                let [here, there] =
+                    all.map(|all| all.into_iter().find(|(id, ..)| !known.contains(id)));
                 // Both others get it; the later one counts.
                 let one = here?;
                 let other = there?;
@@ -427,13 +654,19 @@ mod root {
             .await;
             let seen = Duration::from_millis(report["at_ms"].as_u64().unwrap());
             let took = came.saturating_sub(seen);
-            eprintln!("{}: {} ({}) on both others after {took:?}", way.name, report["reason"], report["kind"]);
+            eprintln!(
+                "{}: {} ({}) on both others after {took:?}",
+                way.name, report["reason"], report["kind"]
+            );
             assert_eq!(
                 (report["kind"].as_str(), report["fatal"].as_bool()),
                 (Some(way.kind), Some(way.fatal)),
                 "{report:#}"
             );
-            assert!(report["reason"].as_str().unwrap().contains(way.reason), "{report:#}");
+            assert!(
+                report["reason"].as_str().unwrap().contains(way.reason),
+                "{report:#}"
+            );
             assert_speed(took < ELSEWHERE, format!("{}: {took:?}", way.name));
             assert_eq!(report["name"], "n2");
             assert!(report["log"].as_array().unwrap().len() > 3, "{report:#}");
@@ -447,9 +680,15 @@ mod root {
         others.end().await;
         let panicked = reports(&cluster.data(0)).swap_remove(0).1;
         let names = panicked["backtrace"].to_string();
-        assert!(names.contains("ringfort::") && panicked["task"] == "request", "{panicked:#}");
-        let stuck =
-            reports(&cluster.data(0)).into_iter().find(|(_, report, _)| report["kind"] == "watchdog").unwrap().1;
+        assert!(
+            names.contains("ringfort::") && panicked["task"] == "request",
+            "{panicked:#}"
+        );
+        let stuck = reports(&cluster.data(0))
+            .into_iter()
+            .find(|(_, report, _)| report["kind"] == "watchdog")
+            .unwrap()
+            .1;
         assert!(stuck["threads"].to_string().contains("futex"), "{stuck:#}");
         // A stop in order is no crash.
         let count = |node: usize| reports(&cluster.data(node)).len();

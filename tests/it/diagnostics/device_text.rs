@@ -14,14 +14,25 @@ use crate::support::timeline::append;
 use crate::support::{BINARY, Node, call, command, ended, eventually};
 
 async fn bundle_text(node: &Node, wish: Value) -> String {
-    unpacked(node, wish).await.1.iter().map(|(_, bytes)| String::from_utf8_lossy(bytes)).collect()
+    unpacked(node, wish)
+        .await
+        .1
+        .iter()
+        .map(|(_, bytes)| String::from_utf8_lossy(bytes))
+        .collect()
 }
 
 async fn assert_nowhere(node: &Node, secret: &str) {
     for path in ["/v1/status", "/v1/alarms", "/v1/timeline", "/v1/logs"] {
-        assert!(!get(node, path).await.to_string().contains(secret), "{secret} is in {path}");
+        assert!(
+            !get(node, path).await.to_string().contains(secret),
+            "{secret} is in {path}"
+        );
     }
-    assert!(!bundle_text(node, json!({})).await.contains(secret), "{secret} is in the bundle");
+    assert!(
+        !bundle_text(node, json!({})).await.contains(secret),
+        "{secret} is in the bundle"
+    );
 }
 
 #[tokio::test]
@@ -33,7 +44,11 @@ async fn the_alarm_about_refused_requests_quotes_none() {
         let device = node.client("meter", &["device:read", "device:write"]).await;
         eventually("the alarm names the problem", async || {
             let (_, code) = call(&device, method, path, &[], body).await.problem();
-            get(&node, "/v1/timeline").await.to_string().contains(&format!("with `{code}`")).then_some(())
+            get(&node, "/v1/timeline")
+                .await
+                .to_string()
+                .contains(&format!("with `{code}`"))
+                .then_some(())
         })
         .await;
         assert_nowhere(&node, "s3cret").await;
@@ -56,13 +71,25 @@ async fn what_an_older_release_quoted_is_not_shown_and_a_token_stops_no_bundle()
          `no_such_bucket` (\"there is no bucket `\") s3cret\ns3cret {token}`\"), most of these from 127.0.0.1."
     );
     append(&node.data, "timeline", 0, &alarm, 1);
-    append(&node.data, "log", 0, &format!("pasted {token} by mistake"), 1);
+    append(
+        &node.data,
+        "log",
+        0,
+        &format!("pasted {token} by mistake"),
+        1,
+    );
     Crashes::of(&node.data)
-        .keep(&Report { events: alarm.lines().map(str::to_owned).collect(), ..crash(WallTime::now().as_millis()) })
+        .keep(&Report {
+            events: alarm.lines().map(str::to_owned).collect(),
+            ..crash(WallTime::now().as_millis())
+        })
         .unwrap();
     let node = Node::start(&node.data).await;
     let text = bundle_text(&node, json!({})).await;
-    assert!(text.contains("34 with `no_such_bucket`.") && text.contains("pasted [masked token] by mistake"));
+    assert!(
+        text.contains("34 with `no_such_bucket`.")
+            && text.contains("pasted [masked token] by mistake")
+    );
     assert!(!text.contains(&token));
     assert_nowhere(&node, "s3cret").await;
 }
@@ -74,7 +101,12 @@ async fn hidden_names_include_key_prefixes_and_what_was_removed() {
     let owner = node.owner();
     call(&owner, "PUT", "/v1/buckets/kilns", &[], "{}").await;
     let token = json!({ "name": "meter", "scopes": ["device:read"], "only": ["kilns/hamburg/", "kilns/a`bremen"] });
-    assert_eq!(call(&owner, "POST", "/v1/tokens", &[], token.to_string()).await.status, 201);
+    assert_eq!(
+        call(&owner, "POST", "/v1/tokens", &[], token.to_string())
+            .await
+            .status,
+        201
+    );
     for path in ["/v1/tokens/meter", "/v1/buckets/kilns"] {
         assert_eq!(call(&owner, "DELETE", path, &[], "").await.status, 204);
     }
@@ -82,7 +114,10 @@ async fn hidden_names_include_key_prefixes_and_what_was_removed() {
         let text = bundle_text(&node, wish).await;
         ["hamburg", "bremen", "kilns"].map(|name| text.contains(name))
     };
-    eventually("the names in the log", async || (found(json!({})).await == [true; 3]).then_some(())).await;
+    eventually("the names in the log", async || {
+        (found(json!({})).await == [true; 3]).then_some(())
+    })
+    .await;
     assert_eq!(found(json!({ "hide_names": true })).await, [false; 3]);
 }
 
@@ -92,11 +127,37 @@ async fn only_the_maker_and_admins_learn_what_pseudonyms_stand_for() {
     let node = Node::start(&dir.path().join("data")).await;
     let maker = node.client("maker", &["support"]).await;
     let vendor = node.client("vendor", &["support"]).await;
-    call(&maker, "POST", "/v1/debug/bundle", &[], r#"{"hide_names":true}"#).await;
-    for (client, may) in [(maker, true), (node.client("chief", &["admin"]).await, true), (vendor, false)] {
-        let listed = call(&client, "GET", "/v1/debug/bundles", &[], "").await.json();
-        assert_eq!(!listed["bundles"][0]["names"].as_object().unwrap().is_empty(), may, "{listed}");
-        assert_eq!(call(&client, "GET", "/support", &[], "").await.text().contains("pseudonyms stand for"), may);
+    call(
+        &maker,
+        "POST",
+        "/v1/debug/bundle",
+        &[],
+        r#"{"hide_names":true}"#,
+    )
+    .await;
+    for (client, may) in [
+        (maker, true),
+        (node.client("chief", &["admin"]).await, true),
+        (vendor, false),
+    ] {
+        let listed = call(&client, "GET", "/v1/debug/bundles", &[], "")
+            .await
+            .json();
+        assert_eq!(
+            !listed["bundles"][0]["names"]
+                .as_object()
+                .unwrap()
+                .is_empty(),
+            may,
+            "{listed}"
+        );
+        assert_eq!(
+            call(&client, "GET", "/support", &[], "")
+                .await
+                .text()
+                .contains("pseudonyms stand for"),
+            may
+        );
     }
 }
 
@@ -108,14 +169,31 @@ async fn reading_one_file_of_a_bundle_is_in_its_history() {
     let id = made["id"].as_str().unwrap();
     for (file, status) in [("report.html", 200), ("nothing", 404)] {
         let path = format!("/v1/debug/bundles/{id}?file={file}");
-        assert_eq!(call(&node.owner(), "GET", &path, &[], "").await.status, status);
+        assert_eq!(
+            call(&node.owner(), "GET", &path, &[], "").await.status,
+            status
+        );
     }
     let listed = get(&node, "/v1/debug/bundles").await;
-    assert_eq!(listed["history"][0]["what"], format!("reads diagnostics bundle {id}, file report.html"));
+    assert_eq!(
+        listed["history"][0]["what"],
+        format!("reads diagnostics bundle {id}, file report.html")
+    );
     for _ in 0..100 {
-        call(&node.owner(), "GET", &format!("/v1/debug/bundles/{id}?file=manifest.json"), &[], "").await;
+        call(
+            &node.owner(),
+            "GET",
+            &format!("/v1/debug/bundles/{id}?file=manifest.json"),
+            &[],
+            "",
+        )
+        .await;
     }
-    assert!(get(&node, "/v1/debug/bundles").await["history"].to_string().contains("downloads diagnostics bundle"));
+    assert!(
+        get(&node, "/v1/debug/bundles").await["history"]
+            .to_string()
+            .contains("downloads diagnostics bundle")
+    );
 }
 
 #[tokio::test]
@@ -132,16 +210,26 @@ async fn keys_and_values_cannot_control_a_terminal_and_stay_exact_for_programs()
     let piped = |words: &[&str]| run(command(dir.path(), words));
     piped(&["bucket", "create", "b"]);
     piped(&["kv", "put", "b", TEXT, TEXT, "--content-type", "text/plain"]);
-    assert_eq!(piped(&["kv", "ls", "b"]).out, format!("{}\n", TEXT.escape_default()));
+    assert_eq!(
+        piped(&["kv", "ls", "b"]).out,
+        format!("{}\n", TEXT.escape_default())
+    );
     assert_eq!(piped(&["kv", "ls", "b", "--json"]).json()["key"], TEXT);
     assert_eq!(piped(&["kv", "get", "b", TEXT]).out, TEXT);
-    for words in [&["kv", "ls", "b", "--json"][..], &["kv", "get", "b", TEXT], &["export", "b"]] {
+    for words in [
+        &["kv", "ls", "b", "--json"][..],
+        &["kv", "get", "b", TEXT],
+        &["export", "b"],
+    ] {
         let mut terminal = Command::new("python3");
         terminal
             .args(["-c", "import pty, sys; pty.spawn(sys.argv[1:])", BINARY])
             .args(words)
             .env_remove("RINGFORT_URL");
         let shown = run(terminal).out;
-        assert!(shown.contains("a\\u001b[2J") && !shown.contains(['\u{1b}', '\u{9b}', '\u{202e}']), "{shown:?}");
+        assert!(
+            shown.contains("a\\u001b[2J") && !shown.contains(['\u{1b}', '\u{9b}', '\u{202e}']),
+            "{shown:?}"
+        );
     }
 }

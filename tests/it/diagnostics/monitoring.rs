@@ -6,10 +6,19 @@ use crate::support::{Node, call};
 async fn every_metric_of_the_docs_is_served() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("node")).await;
-    let metrics = call(&node.client("prometheus", &["support"]).await, "GET", "/metrics", &[], "").await;
+    let metrics = call(
+        &node.client("prometheus", &["support"]).await,
+        "GET",
+        "/metrics",
+        &[],
+        "",
+    )
+    .await;
     let words = |text: &str| -> Vec<String> {
         let all = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        all.filter(|word| word.starts_with("ringfort_")).map(str::to_owned).collect()
+        all.filter(|word| word.starts_with("ringfort_"))
+            .map(str::to_owned)
+            .collect()
     };
     let served = words(metrics.text());
     let named = words(include_str!("../../../docs/operation/monitoring.md"));

@@ -19,19 +19,37 @@ const LIMIT: &str = "16384";
 
 fn run(data: &Path, words: &[&str]) -> Ended {
     let mut command = Command::new(BINARY);
-    command.args(["run", "--data"]).arg(data).args(words).env_remove("RINGFORT_URL");
+    command
+        .args(["run", "--data"])
+        .arg(data)
+        .args(words)
+        .env_remove("RINGFORT_URL");
     ended(command)
 }
 
 fn run_limited(data: &Path) -> Ended {
     let mut command = Command::new("prlimit");
-    command.arg(format!("--fsize={LIMIT}")).arg(BINARY).args(["run", "--data"]).arg(data);
+    command
+        .arg(format!("--fsize={LIMIT}"))
+        .arg(BINARY)
+        .args(["run", "--data"])
+        .arg(data);
     ended(command)
 }
 
 fn limit(process: i32) {
-    let words = ["--pid".to_owned(), process.to_string(), format!("--fsize={LIMIT}")];
-    assert!(Command::new("prlimit").args(words).status().unwrap().success());
+    let words = [
+        "--pid".to_owned(),
+        process.to_string(),
+        format!("--fsize={LIMIT}"),
+    ];
+    assert!(
+        Command::new("prlimit")
+            .args(words)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// A cluster of which one node has stopped in order, and each knows whom to tell.
@@ -44,12 +62,22 @@ async fn one_stopped() -> Cluster {
 
 /// What the other nodes keep of the ends of one.
 fn told(cluster: &Cluster, number: u64) -> [Vec<String>; 2] {
-    [0, 2].map(|other| reports(&cluster.data(other), number).iter().map(reason).collect())
+    [0, 2].map(|other| {
+        reports(&cluster.data(other), number)
+            .iter()
+            .map(reason)
+            .collect()
+    })
 }
 
 async fn why_down(cluster: &Cluster) -> String {
-    let members = call(&cluster.client(0), "GET", "/v1/members", &[], "").await.json();
-    members["members"][VICTIM]["reason"].as_str().unwrap().to_owned()
+    let members = call(&cluster.client(0), "GET", "/v1/members", &[], "")
+        .await
+        .json();
+    members["members"][VICTIM]["reason"]
+        .as_str()
+        .unwrap()
+        .to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -57,16 +85,33 @@ async fn a_start_under_a_limit_of_file_sizes_is_refused_in_words_here_and_on_the
     let dir = tempfile::tempdir().unwrap();
     let fresh = run_limited(&dir.path().join("none"));
     assert_eq!(fresh.code, 77, "{fresh:?}");
-    for part in ["files larger than 16384 bytes", "nothing was changed", "LimitFSIZE=infinity"] {
+    for part in [
+        "files larger than 16384 bytes",
+        "nothing was changed",
+        "LimitFSIZE=infinity",
+    ] {
         assert!(fresh.err.contains(part), "{part}: {fresh:?}");
     }
     assert!(!dir.path().join("none").exists());
     let mut cluster = one_stopped().await;
     let refused = run_limited(&cluster.data(VICTIM));
-    assert_eq!((refused.code, refused.err.matches("nothing was changed").count()), (77, 1), "{refused:?}");
+    assert_eq!(
+        (
+            refused.code,
+            refused.err.matches("nothing was changed").count()
+        ),
+        (77, 1),
+        "{refused:?}"
+    );
     for told in told(&cluster, NUMBER) {
-        assert!(told.len() == 1 && told[0].contains("exit status 77"), "{told:?}");
-        assert!(told[0].contains("files larger than 16384 bytes"), "{told:?}");
+        assert!(
+            told.len() == 1 && told[0].contains("exit status 77"),
+            "{told:?}"
+        );
+        assert!(
+            told[0].contains("files larger than 16384 bytes"),
+            "{told:?}"
+        );
     }
     cluster.start_again(VICTIM);
     cluster.ready(VICTIM).await;
@@ -88,13 +133,26 @@ async fn a_limit_of_file_sizes_that_comes_while_a_node_runs_is_the_reason_that_o
         let path = format!("/v1/kv/t/k{count}");
         count += 1;
         let value = ringfort::net::client::full_body("x".repeat(30_000));
-        let _fails = client.send(hyper::Method::PUT, &path, &[("content-type", "text/plain")], value).await;
+        let _fails = client
+            .send(
+                hyper::Method::PUT,
+                &path,
+                &[("content-type", "text/plain")],
+                value,
+            )
+            .await;
         // Of `dev`, which collects it.
         (ended(supervisor) || !told(&cluster, NUMBER)[0].is_empty()).then_some(())
     })
     .await;
-    let first = eventually("the others are told", async || told(&cluster, NUMBER).concat().into_iter().next()).await;
-    assert!(first.contains("files larger than 16384 bytes (LimitFSIZE, ulimit -f)"), "{first}");
+    let first = eventually("the others are told", async || {
+        told(&cluster, NUMBER).concat().into_iter().next()
+    })
+    .await;
+    assert!(
+        first.contains("files larger than 16384 bytes (LimitFSIZE, ulimit -f)"),
+        "{first}"
+    );
     assert!(!first.contains("SIGXFSZ"), "{first}");
 }
 
@@ -103,31 +161,58 @@ async fn a_wrong_configuration_is_told_on_the_other_nodes_once() {
     let mut cluster = one_stopped().await;
     let data = cluster.data(VICTIM);
     let bad = cluster.dir.path().join("bad.toml");
-    std::fs::write(&bad, format!("disk_reserv = \"1GiB\"\ndata = {:?}\n", data.display().to_string())).unwrap();
+    std::fs::write(
+        &bad,
+        format!(
+            "disk_reserv = \"1GiB\"\ndata = {:?}\n",
+            data.display().to_string()
+        ),
+    )
+    .unwrap();
     let bad = bad.display().to_string();
     for _ in 0..3 {
         let mut command = Command::new(BINARY);
         command.args(["run", "--config", &bad]);
         let refused = ended(command);
         assert_eq!(refused.code, 78, "{refused:?}");
-        let said = refused.err.lines().filter(|line| line.contains("disk_reserv` is not a key"));
-        assert!(said.count() == 1 && refused.err.contains("nothing was started"), "{refused:?}");
+        let said = refused
+            .err
+            .lines()
+            .filter(|line| line.contains("disk_reserv` is not a key"));
+        assert!(
+            said.count() == 1 && refused.err.contains("nothing was started"),
+            "{refused:?}"
+        );
     }
     for told in told(&cluster, NUMBER) {
-        assert!(told.len() == 1 && told[0].contains("exit status 78"), "{told:?}");
-        assert!(told[0].contains("bad.toml:1:1: `disk_reserv` is not a key"), "{told:?}");
+        assert!(
+            told.len() == 1 && told[0].contains("exit status 78"),
+            "{told:?}"
+        );
+        assert!(
+            told[0].contains("bad.toml:1:1: `disk_reserv` is not a key"),
+            "{told:?}"
+        );
     }
     let why = why_down(&cluster).await;
     assert!(why.contains("disk_reserv"), "{why}");
     // Another reason is told at once.
     let other = run(&data, &["--weight", "4000000000"]);
     assert_eq!(other.code, 78, "{other:?}");
-    assert!(told(&cluster, NUMBER).iter().all(|told| told.len() == 2), "{:?}", told(&cluster, NUMBER));
+    assert!(
+        told(&cluster, NUMBER).iter().all(|told| told.len() == 2),
+        "{:?}",
+        told(&cluster, NUMBER)
+    );
     cluster.start_again(VICTIM);
     cluster.ready(VICTIM).await;
     // Somebody who starts another one beside it by mistake says nothing of the one that runs.
     assert_eq!(run(&data, &["--weight", "4000000001"]).code, 78);
-    assert!(told(&cluster, NUMBER).iter().all(|told| told.len() == 2), "{:?}", told(&cluster, NUMBER));
+    assert!(
+        told(&cluster, NUMBER).iter().all(|told| told.len() == 2),
+        "{:?}",
+        told(&cluster, NUMBER)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,7 +232,11 @@ async fn a_start_without_an_identity_is_not_told_as_that_of_another_node() {
         "version": 1, "id": old, "node": 0, "name": "", "at": "", "at_ms": 1, "release": "", "build": "",
         "kind": "exit", "reason": "x", "fatal": true, "fingerprint": ""
     });
-    std::fs::write(data.join("crashes").join(format!("{old}.json")), report.to_string()).unwrap();
+    std::fs::write(
+        data.join("crashes").join(format!("{old}.json")),
+        report.to_string(),
+    )
+    .unwrap();
     std::fs::write(data.join("crashes").join(format!("{old}.todo")), "").unwrap();
     if identity.exists() {
         std::fs::remove_dir_all(&identity).unwrap();
@@ -168,14 +257,24 @@ struct Protected(std::path::PathBuf);
 
 impl Protected {
     fn new(data: &Path) -> Self {
-        assert!(Command::new("chattr").args(["-R", "+i"]).arg(data).status().unwrap().success());
+        assert!(
+            Command::new("chattr")
+                .args(["-R", "+i"])
+                .arg(data)
+                .status()
+                .unwrap()
+                .success()
+        );
         Self(data.to_owned())
     }
 }
 
 impl Drop for Protected {
     fn drop(&mut self) {
-        let _free = Command::new("chattr").args(["-R", "-i"]).arg(&self.0).status();
+        let _free = Command::new("chattr")
+            .args(["-R", "-i"])
+            .arg(&self.0)
+            .status();
     }
 }
 
@@ -194,7 +293,9 @@ mod root {
         assert_eq!(refused.code, 77, "{refused:?}");
         for told in told(&cluster, NUMBER) {
             assert!(
-                told.len() == 1 && told[0].contains("Operation not permitted") && told[0].contains("chattr -R -i"),
+                told.len() == 1
+                    && told[0].contains("Operation not permitted")
+                    && told[0].contains("chattr -R -i"),
                 "{told:?}"
             );
         }

@@ -31,15 +31,24 @@ async fn lines_from_the_future_are_shown_only_on_request_and_stop_no_follower() 
     let node = after_a_wrong_start(&dir.path().join("data"), YEAR_MS).await;
     for path in ["/v1/logs?since=1h", "/v1/timeline?since=1h"] {
         let shown = get(&node, path).await.to_string();
-        assert!(shown.contains("well dated") && !shown.contains("misdated"), "{path}");
-        let all = get(&node, &format!("{path}&until={}", time::rfc3339(clock_ms(2 * YEAR_MS)))).await;
+        assert!(
+            shown.contains("well dated") && !shown.contains("misdated"),
+            "{path}"
+        );
+        let all = get(
+            &node,
+            &format!("{path}&until={}", time::rfc3339(clock_ms(2 * YEAR_MS))),
+        )
+        .await;
         assert!(all.to_string().contains("misdated"), "{path}");
     }
     let owner = node.owner();
     let mut stream = send(&owner, hyper::Method::GET, "/v1/logs?follow=true", &[], "").await;
     call(&node.owner(), "PUT", "/v1/buckets/afterwards", &[], "{}").await;
     eventually("the new line", async || {
-        String::from_utf8_lossy(&stream.piece().await.unwrap().unwrap()).contains("afterwards").then_some(())
+        String::from_utf8_lossy(&stream.piece().await.unwrap().unwrap())
+            .contains("afterwards")
+            .then_some(())
     })
     .await;
 }
@@ -55,7 +64,10 @@ async fn pages_of_the_log_skip_nothing_before_lines_from_the_past() {
         shown += &page.to_string();
         before = page["next"].as_str().map(str::to_owned);
     }
-    assert_eq!(["well dated", "misdated"].map(|text| shown.matches(text).count()), [30, 50]);
+    assert_eq!(
+        ["well dated", "misdated"].map(|text| shown.matches(text).count()),
+        [30, 50]
+    );
 }
 
 #[tokio::test]
@@ -65,17 +77,30 @@ async fn crash_reports_from_the_future_push_out_no_real_ones() {
     let crashes = Crashes::of(&node.data);
     let now_ms = clock_ms(0);
     let ahead_ms = clock_ms(YEAR_MS);
-    for at_ms in (ahead_ms..).take(CRASHES_PER_NODE_MAX).chain([now_ms - 1, now_ms]) {
+    for at_ms in (ahead_ms..)
+        .take(CRASHES_PER_NODE_MAX)
+        .chain([now_ms - 1, now_ms])
+    {
         crashes.keep(&crash(at_ms)).unwrap();
     }
     let listed = get(&node, "/v1/crashes").await;
-    assert_eq!([0, 1].map(|at| listed["crashes"][at]["at"].clone()), [now_ms, now_ms - 1].map(time::rfc3339));
+    assert_eq!(
+        [0, 1].map(|at| listed["crashes"][at]["at"].clone()),
+        [now_ms, now_ms - 1].map(time::rfc3339)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_black_box_follows_a_clock_that_is_put_right_with_or_without_a_restart() {
     let mut cluster = Cluster::start(3).await;
-    let steps = [(YEAR_MS, false), (0, true), (YEAR_MS, false), (0, false), (-5 * YEAR_MS, false), (0, false)];
+    let steps = [
+        (YEAR_MS, false),
+        (0, true),
+        (YEAR_MS, false),
+        (0, false),
+        (-5 * YEAR_MS, false),
+        (0, false),
+    ];
     for (off_ms, restarts) in steps {
         if restarts {
             cluster.signal(1, Signal::KILL);
@@ -86,15 +111,23 @@ async fn the_black_box_follows_a_clock_that_is_put_right_with_or_without_a_resta
             cluster.ready(1).await;
         }
         let is_up_to_date = |book: &str| {
-            let last = reader(cluster.data(0).join("blackbox/peers/2").join(book)).tail(1).unwrap().pop();
-            last.is_some_and(|line| Stamp(line.mark.stamp).ms().abs_diff(clock_ms(off_ms)) < 3_600_000)
+            let last = reader(cluster.data(0).join("blackbox/peers/2").join(book))
+                .tail(1)
+                .unwrap()
+                .pop();
+            last.is_some_and(|line| {
+                Stamp(line.mark.stamp).ms().abs_diff(clock_ms(off_ms)) < 3_600_000
+            })
         };
-        eventually(&format!("lines of a clock that is off by {off_ms} ms"), async || {
-            // Each change of a bucket adds a line to both books of every node.
-            call(&cluster.client(0), "PUT", "/v1/buckets/b", &[], "{}").await;
-            call(&cluster.client(0), "DELETE", "/v1/buckets/b", &[], "").await;
-            (is_up_to_date("log") && is_up_to_date("timeline")).then_some(())
-        })
+        eventually(
+            &format!("lines of a clock that is off by {off_ms} ms"),
+            async || {
+                // Each change of a bucket adds a line to both books of every node.
+                call(&cluster.client(0), "PUT", "/v1/buckets/b", &[], "{}").await;
+                call(&cluster.client(0), "DELETE", "/v1/buckets/b", &[], "").await;
+                (is_up_to_date("log") && is_up_to_date("timeline")).then_some(())
+            },
+        )
         .await;
     }
 }

@@ -48,7 +48,9 @@ async fn each_restored_file_is_one_whole_version_however_often_it_was_replaced()
     replace_often().await;
     backup.extend(rest_of(answer).await.unwrap());
     let mut text = String::new();
-    GzDecoder::new(&backup[..]).read_to_string(&mut text).unwrap();
+    GzDecoder::new(&backup[..])
+        .read_to_string(&mut text)
+        .unwrap();
     assert_eq!(text.matches("{\"abandoned\"").count(), 2);
 
     let other = Node::start(&dir.path().join("other")).await;
@@ -57,8 +59,22 @@ async fn each_restored_file_is_one_whole_version_however_often_it_was_replaced()
     assert!(get(&other.owner(), FILE).await.body == second);
     assert!(get(&other.owner(), steady).await.body == steady_bytes);
     let unchanged = "/v1/files/firmware?after=b";
-    assert_eq!(get(&other.owner(), unchanged).await.json(), get(&owner, unchanged).await.json());
-    assert_eq!(call(&owner, "POST", "/v1/restore?bucket=firmware&as=old", &[], backup).await.status, 200);
+    assert_eq!(
+        get(&other.owner(), unchanged).await.json(),
+        get(&owner, unchanged).await.json()
+    );
+    assert_eq!(
+        call(
+            &owner,
+            "POST",
+            "/v1/restore?bucket=firmware&as=old",
+            &[],
+            backup
+        )
+        .await
+        .status,
+        200
+    );
     assert!(get(&owner, "/v1/files/old/a.img").await.body == second);
 }
 
@@ -68,9 +84,21 @@ async fn a_backup_of_format_three_with_files_is_restored_for_ever() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
     let owner = node.owner();
-    let backup = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-3-files.gz")).unwrap();
-    assert_eq!(call(&owner, "POST", "/v1/restore", &[], backup).await.json()["stored"], 2);
+    let backup = std::fs::read(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/tests/fixtures/backup-3-files.gz"
+    ))
+    .unwrap();
+    assert_eq!(
+        call(&owner, "POST", "/v1/restore", &[], backup)
+            .await
+            .json()["stored"],
+        2
+    );
     let file = get(&owner, FILE).await;
-    assert!(file.text() == "ringfort\n".repeat(10_000) && file.header("content-type") == Some("text/plain"));
+    assert!(
+        file.text() == "ringfort\n".repeat(10_000)
+            && file.header("content-type") == Some("text/plain")
+    );
     assert_eq!(get(&owner, "/v1/files/firmware/%FF").await.text(), "");
 }

@@ -23,26 +23,43 @@ fn upload(change: fn(&File) -> io::Result<()>) -> (Ended, bool) {
     let server = std::thread::spawn(move || {
         let (stream, _) = listener.accept().unwrap();
         let mut request = BufReader::new(&stream);
-        request.by_ref().lines().find(|line| line.as_ref().unwrap().is_empty());
+        request
+            .by_ref()
+            .lines()
+            .find(|line| line.as_ref().unwrap().is_empty());
         request.fill_buf().unwrap();
         change(&file).unwrap();
 
-        let is_whole = io::copy(&mut request.take(FILE_BYTES), &mut io::sink()).unwrap() == FILE_BYTES;
+        let is_whole =
+            io::copy(&mut request.take(FILE_BYTES), &mut io::sink()).unwrap() == FILE_BYTES;
         if is_whole {
-            (&stream).write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}").unwrap();
+            (&stream)
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}")
+                .unwrap();
         }
         is_whole
     });
 
-    let ended = ringfort_in(dir.path(), &["--url", &url, "--json", "file", "put", "firmware", "key", "image"]);
+    let ended = ringfort_in(
+        dir.path(),
+        &[
+            "--url", &url, "--json", "file", "put", "firmware", "key", "image",
+        ],
+    );
     (ended, server.join().unwrap())
 }
 
 #[test]
 fn an_overwritten_or_truncated_file_is_not_stored() {
-    for (ended, is_whole) in [upload(|file| file.write_all_at(b"new", 0)), upload(|file| file.set_len(1))] {
+    for (ended, is_whole) in [
+        upload(|file| file.write_all_at(b"new", 0)),
+        upload(|file| file.set_len(1)),
+    ] {
         assert_eq!((ended.code, is_whole), (65, false), "{ended:?}");
-        assert!(format!("{ended:?}").contains("changed during the upload"), "{ended:?}");
+        assert!(
+            format!("{ended:?}").contains("changed during the upload"),
+            "{ended:?}"
+        );
     }
 }
 

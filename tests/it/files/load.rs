@@ -28,9 +28,15 @@ struct Memory {
 
 impl Memory {
     async fn of(client: &Client) -> Self {
-        let pid = get(client, "/v1/status").await.json()["worker_pid"].as_u64().unwrap();
+        let pid = get(client, "/v1/status").await.json()["worker_pid"]
+            .as_u64()
+            .unwrap();
         let before_mib = Self::read(pid).unwrap();
-        Self { pid, before_mib, peak_mib: before_mib }
+        Self {
+            pid,
+            before_mib,
+            peak_mib: before_mib,
+        }
     }
 
     /// A node that starts scans its data, which fills its block cache whether or not anybody downloads.
@@ -46,7 +52,16 @@ impl Memory {
     /// `None` once the process is dead.
     fn read(pid: u64) -> Option<u64> {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        Some(status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse::<u64>().ok()? / 1024)
+        Some(
+            status
+                .split_once("RssAnon:")?
+                .1
+                .split_whitespace()
+                .next()?
+                .parse::<u64>()
+                .ok()?
+                / 1024,
+        )
     }
 
     fn growth_mib(&mut self) -> u64 {
@@ -57,9 +72,19 @@ impl Memory {
 
 fn shell(cluster: &Cluster, dir: &Path, script: &str) -> Command {
     let mut command = Command::new("bash");
-    command.args(["-ec", script]).current_dir(dir).env("no_proxy", "127.0.0.1").env("BINARY", BINARY);
-    command.env("RINGFORT_TOKEN", cluster.token()).env("RINGFORT_URL", &cluster.urls()[0]);
-    command.envs(["A", "B", "C"].into_iter().zip(cluster.urls().into_iter().map(|url| url + FILE)));
+    command
+        .args(["-ec", script])
+        .current_dir(dir)
+        .env("no_proxy", "127.0.0.1")
+        .env("BINARY", BINARY);
+    command
+        .env("RINGFORT_TOKEN", cluster.token())
+        .env("RINGFORT_URL", &cluster.urls()[0]);
+    command.envs(
+        ["A", "B", "C"]
+            .into_iter()
+            .zip(cluster.urls().into_iter().map(|url| url + FILE)),
+    );
     command.env("AUTH", format!("Authorization: Bearer {}", cluster.token()));
     command
 }
@@ -70,15 +95,25 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     let mut cluster = Cluster::start(3).await;
     let dir = cluster.dir.path().to_owned();
     cluster.bucket("firmware", json!({ "kind": "file" })).await;
-    let upload = format!("head -c {mib}M /dev/urandom > image; $BINARY file put firmware a.img image");
+    let upload =
+        format!("head -c {mib}M /dev/urandom > image; $BINARY file put firmware a.img image");
     assert!(shell(&cluster, &dir, &upload).status().unwrap().success());
     // Otherwise a node would still copy or replay the upload while its memory is measured.
     for node in 0..3 {
-        files::until_chunks(&cluster.client(node), &ringfort_base::units::size(mib * MIB as u64)).await;
+        files::until_chunks(
+            &cluster.client(node),
+            &ringfort_base::units::size(mib * MIB as u64),
+        )
+        .await;
     }
     for node in 0..3 {
-        let is_in_tables = async || metric(&cluster.client(node), "ringfort_index_bytes").await >= mib * MIB as u64;
-        eventually("the index has the file", async || is_in_tables().await.then_some(())).await;
+        let is_in_tables = async || {
+            metric(&cluster.client(node), "ringfort_index_bytes").await >= mib * MIB as u64
+        };
+        eventually("the index has the file", async || {
+            is_in_tables().await.then_some(())
+        })
+        .await;
     }
     // New processes have no cached downloads, and no memory left from the upload to use again.
     for node in 0..3 {
@@ -86,7 +121,8 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
         cluster.start_again(node);
         cluster.ready(node).await;
     }
-    let mut memory = join_all((0..3).map(async |node| Memory::after_start(&cluster.client(node)).await)).await;
+    let mut memory =
+        join_all((0..3).map(async |node| Memory::after_start(&cluster.client(node)).await)).await;
     // `held` passes 1 MiB on, and the rest after the kill.
     let script = format!(
         r#"held() {{ head -c 1M; until [ -e killed ]; do sleep 0.1; done; cat; }}
@@ -101,7 +137,8 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     let first = cluster.client(0);
     poll_fast("all three download", async || {
         memory[0].growth_mib();
-        let is_under_way = metric(&first, "ringfort_file_read_bytes_total").await >= mib * MIB as u64 / 8;
+        let is_under_way =
+            metric(&first, "ringfort_file_read_bytes_total").await >= mib * MIB as u64 / 8;
         (is_under_way && metric(&first, "ringfort_file_downloads_open").await >= 3).then_some(())
     })
     .await;
@@ -115,14 +152,22 @@ async fn curl_aria2_and_the_command_get_the_whole_file_although_their_machine_is
     cluster.start_again(0);
     cluster.ready(0).await;
     // It is compared with what it had before the downloads.
-    memory.push(Memory { pid: Memory::of(&first).await.pid, ..memory[0] });
+    memory.push(Memory {
+        pid: Memory::of(&first).await.pid,
+        ..memory[0]
+    });
     while downloads.try_wait().unwrap().is_none() {
         memory.iter_mut().for_each(|node| _ = node.growth_mib());
         sleep(Duration::from_millis(10)).await;
     }
     assert!(downloads.wait().unwrap().success());
-    let growth: Vec<_> = memory.iter_mut().map(|node| (node.before_mib, node.growth_mib())).collect();
-    println!("{mib} MiB; MiB before and growth of the three nodes and the restarted one: {growth:?}");
+    let growth: Vec<_> = memory
+        .iter_mut()
+        .map(|node| (node.before_mib, node.growth_mib()))
+        .collect();
+    println!(
+        "{mib} MiB; MiB before and growth of the three nodes and the restarted one: {growth:?}"
+    );
     assert!(growth.iter().all(|(_, mib)| *mib <= 64), "{growth:?}");
 }
 
@@ -134,7 +179,12 @@ async fn curl_gets_the_refusal_of_a_large_upload_over_http2() {
         curl -sS --http2-prior-knowledge -H "$AUTH" -F image=@image "$A" | grep -q no_such_method
         curl -sS --http2-prior-knowledge -H "$AUTH" -T image "$RINGFORT_URL/v1/documents/tariff" | grep -q too_large
         curl -sS --http2-prior-knowledge -T image "$A" | grep -q unauthorized"#;
-    assert!(shell(&cluster, cluster.dir.path(), script).status().unwrap().success());
+    assert!(
+        shell(&cluster, cluster.dir.path(), script)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Reads the head of a download through a small window, as on a bad line.
@@ -142,7 +192,8 @@ async fn begin_slowly(address: &str, token: &str) -> BufReader<TcpStream> {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(16 * 1024).unwrap();
     let mut stream = BufReader::new(socket.connect(address.parse().unwrap()).await.unwrap());
-    let request = format!("GET {FILE} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {token}\r\n\r\n");
+    let request =
+        format!("GET {FILE} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {token}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut head = String::new();
     while stream.read_line(&mut head).await.unwrap() > 2 {}
@@ -158,10 +209,13 @@ async fn five_hundred_slow_devices_all_finish_while_key_requests_go_on() {
     put(&owner, FILE, &bytes).await;
     call(&owner, "PUT", "/v1/buckets/values", &[], "{}").await;
     let url = node.url().await;
-    let token = node.token("devices", &["device:read", "device:write"]).await;
+    let token = node
+        .token("devices", &["device:read", "device:write"])
+        .await;
     let device = support::client(&url, Some(&token));
     let mut memory = Memory::of(&owner).await;
-    let streams = join_all((0..500).map(|_| begin_slowly(url.trim_start_matches("http://"), &token))).await;
+    let streams =
+        join_all((0..500).map(|_| begin_slowly(url.trim_start_matches("http://"), &token))).await;
     assert_eq!(metric(&owner, "ringfort_file_downloads_open").await, 500);
     let downloads = tokio::spawn(join_all(streams.into_iter().map(|mut stream| {
         let bytes = bytes.clone();
@@ -177,7 +231,12 @@ async fn five_hundred_slow_devices_all_finish_while_key_requests_go_on() {
     let mut times = Vec::new();
     while !downloads.is_finished() {
         let began = Instant::now();
-        assert_eq!(call(&device, "PUT", "/v1/kv/values/a", &[], "1").await.status, 200);
+        assert_eq!(
+            call(&device, "PUT", "/v1/kv/values/a", &[], "1")
+                .await
+                .status,
+            200
+        );
         assert_eq!(get(&device, "/v1/kv/values/a").await.status, 200);
         times.push(began.elapsed());
         memory.growth_mib();

@@ -111,7 +111,9 @@ mod long {
     async fn all_bad_inputs_together_leave_memory_as_it_was() {
         let bench = Bench::start().await;
         // What a node takes for itself when it is first used is not growth.
-        WellBehaved::during(&bench, tokio::time::sleep(Duration::from_secs(2))).await.check("before");
+        WellBehaved::during(&bench, tokio::time::sleep(Duration::from_secs(2)))
+            .await
+            .check("before");
         let before = bench.resident_at_rest(12 * MIB).await;
         framing::ambiguous_framing(&bench).await;
         http2::malformed(&bench).await;
@@ -127,9 +129,19 @@ mod long {
         http2::floods(&bench).await;
         slow::stalled_exports(&bench).await;
         slow::slow_clients(&bench).await;
-        until("the slow ones are gone", async || slow::connections(&bench).await < 50).await;
+        until("the slow ones are gone", async || {
+            slow::connections(&bench).await < 50
+        })
+        .await;
         let after = bench.resident_at_rest(before + 24 * MIB).await;
-        eprintln!("resident: {} MiB before, {} MiB after", before / MIB, after / MIB);
-        assert!(after < before + 32 * MIB, "{before} bytes before, {after} after");
+        eprintln!(
+            "resident: {} MiB before, {} MiB after",
+            before / MIB,
+            after / MIB
+        );
+        assert!(
+            after < before + 32 * MIB,
+            "{before} bytes before, {after} after"
+        );
     }
 }

@@ -23,39 +23,80 @@ async fn app_version(site: &Node) -> Value {
 
 /// Waits until the site's only offer has this problem, and checks that the console names it.
 async fn until_problem(site: &Node, console: &Browser, problem: &str) {
-    until_view(site, problem, |view| view["offers"][0]["problem"].to_string().contains(problem)).await;
+    until_view(site, problem, |view| {
+        view["offers"][0]["problem"].to_string().contains(problem)
+    })
+    .await;
     assert!(console.page("/support/check-ins").await.contains(problem));
 }
 
 async fn offer_release(hub: &Hub, version: &str, file: Vec<u8>) {
-    hub.offer(json!({ "release": version }), &format!("ringfort-{version}-{TARGET}.tar.gz"), file).await;
+    hub.offer(
+        json!({ "release": version }),
+        &format!("ringfort-{version}-{TARGET}.tar.gz"),
+        file,
+    )
+    .await;
 }
 
 async fn updatable_site(hub: &Hub, name: &str) -> Node {
     let keys = trusted(hub.vendor.dir.path().join("hub").as_path());
-    let environment = [("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()), ("RINGFORT_TEST_PROBATION", "3")];
+    let environment = [
+        ("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()),
+        ("RINGFORT_TEST_PROBATION", "3"),
+    ];
     Node::start_with(&hub.vendor.path(name), &[], &environment).await
 }
 
 #[tokio::test]
 async fn an_offer_brings_a_banner_and_one_mail_and_installs_only_for_an_admin() {
-    let (hub, relay) = (Hub::start().await, mail::Site::start(&["relay", "starttls", "10000000"]).await);
+    let (hub, relay) = (
+        Hub::start().await,
+        mail::Site::start(&["relay", "starttls", "10000000"]).await,
+    );
     let site = relay.mailing_node("smtp", "admin@site.example", &[]).await;
     hub.vendor.be_trusted_by(&site.owner()).await;
     hub.enrol(&site.owner(), "north").await;
 
-    hub.offer_app("1.1.0", hub.package("1.1.0", "buckets.readings = {}", WORKING)).await;
+    hub.offer_app(
+        "1.1.0",
+        hub.package("1.1.0", "buckets.readings = {}", WORKING),
+    )
+    .await;
     hub.until_round_trip("north").await;
     let console = Browser::signed_in(&site, "admin", &["admin"]).await;
-    assert!(console.page("/").await.contains("offers version 1.1.0 of the app"));
+    assert!(
+        console
+            .page("/")
+            .await
+            .contains("offers version 1.1.0 of the app")
+    );
     assert_eq!(app_version(&site).await, Value::Null);
 
     let operator = site.client("operator", &["operate"]).await;
-    assert_eq!(ask(&operator, "POST", "hub/offers/app/install", json!({})).await.status, 403);
-    assert_eq!(ask(&site.owner(), "POST", "hub/offers/app/install", json!({ "version": "1.0.9" })).await.status, 409);
+    assert_eq!(
+        ask(&operator, "POST", "hub/offers/app/install", json!({}))
+            .await
+            .status,
+        403
+    );
+    assert_eq!(
+        ask(
+            &site.owner(),
+            "POST",
+            "hub/offers/app/install",
+            json!({ "version": "1.0.9" })
+        )
+        .await
+        .status,
+        409
+    );
 
     let installed = cli::run(&site, &["hub", "install", "app"]);
-    assert!(installed.out.contains("read and write bucket `readings`"), "{installed:?}");
+    assert!(
+        installed.out.contains("read and write bucket `readings`"),
+        "{installed:?}"
+    );
     assert_eq!(app_version(&site).await, "1.1.0");
     assert!(!console.page("/").await.contains("offers version"));
 
@@ -77,25 +118,59 @@ async fn the_window_installs_no_unsigned_older_or_wider_package() {
     stranger.write("app.js", WORKING);
     for (version, package, problem, admin_gets) in [
         ("1.1.0", unsigned, "no trusted key has signed", 422),
-        ("1.2.0", hub.package("0.9.0", "", WORKING), "has version 0.9.0, but it was offered as 1.2.0", 422),
-        ("1.3.0", stranger.pack_setup("1.3.0", ""), "no trusted key has signed", 422),
-        ("1.4.0", hub.package("1.4.0", "buckets.readings = {}", WORKING), "new rights", 200),
-        ("1.5.0", hub.package("1.5.0", "tasks.nightly = { every = \"1d\" }", WORKING), "set-up", 200),
+        (
+            "1.2.0",
+            hub.package("0.9.0", "", WORKING),
+            "has version 0.9.0, but it was offered as 1.2.0",
+            422,
+        ),
+        (
+            "1.3.0",
+            stranger.pack_setup("1.3.0", ""),
+            "no trusted key has signed",
+            422,
+        ),
+        (
+            "1.4.0",
+            hub.package("1.4.0", "buckets.readings = {}", WORKING),
+            "new rights",
+            200,
+        ),
+        (
+            "1.5.0",
+            hub.package("1.5.0", "tasks.nightly = { every = \"1d\" }", WORKING),
+            "set-up",
+            200,
+        ),
     ] {
         hub.offer_app(version, package).await;
-        until_view(&site, version, |view| view["offers"][0]["version"] == version).await;
+        until_view(&site, version, |view| {
+            view["offers"][0]["version"] == version
+        })
+        .await;
         until_problem(&site, &console, problem).await;
-        assert_eq!(ask(&site.owner(), "POST", "hub/offers/app/check", json!({})).await.status, admin_gets);
+        assert_eq!(
+            ask(&site.owner(), "POST", "hub/offers/app/check", json!({}))
+                .await
+                .status,
+            admin_gets
+        );
         assert_eq!(app_version(&site).await, "1.0.0");
     }
 
-    hub.offer_app("1.6.0", hub.package("1.6.0", "", WORKING)).await;
-    eventually("the upgrade", async || (app_version(&site).await == "1.6.0").then_some(())).await;
+    hub.offer_app("1.6.0", hub.package("1.6.0", "", WORKING))
+        .await;
+    eventually("the upgrade", async || {
+        (app_version(&site).await == "1.6.0").then_some(())
+    })
+    .await;
     assert!(audit(&site).await.contains("update window"));
 
     let mut backup = String::new();
     let compressed = call(&site.owner(), "GET", "/v1/backup", &[], "").await.body;
-    flate2::read::MultiGzDecoder::new(&*compressed).read_to_string(&mut backup).unwrap();
+    flate2::read::MultiGzDecoder::new(&*compressed)
+        .read_to_string(&mut backup)
+        .unwrap();
     assert!(backup.contains("\"check_in_every\"") && !backup.contains("\"update_window\""));
 }
 
@@ -112,26 +187,47 @@ async fn one_of_five_sites_tries_a_failing_package_and_the_others_never_get_it()
     }
     join_all(names.map(|name| hub.until_round_trip(name))).await;
 
-    hub.offer_app("1.1.0", hub.package("1.1.0", "", FAILING)).await;
+    hub.offer_app("1.1.0", hub.package("1.1.0", "", FAILING))
+        .await;
     let rollout = eventually("the hub holds the offer", async || {
         for _ in 0..5 {
-            join_all(callers.iter().map(|caller| call(caller, "GET", "/app/", &[], ""))).await;
+            join_all(
+                callers
+                    .iter()
+                    .map(|caller| call(caller, "GET", "/app/", &[], "")),
+            )
+            .await;
         }
-        Some(hub.get("/app/offers").await["offers"][0]["rollout"].take()).filter(|it| it["status"] == "held")
+        Some(hub.get("/app/offers").await["offers"][0]["rollout"].take())
+            .filter(|it| it["status"] == "held")
     })
     .await;
     join_all(names.map(|name| hub.until_round_trip(name))).await;
 
     assert_eq!(rollout["rollbacks"].as_array().unwrap().len(), 1);
     for (name, site) in names.iter().zip(&sites) {
-        let deployments = audit(site).await.matches("deploys app `metering` 1.1.0").count();
-        assert_eq!(deployments, usize::from(rollout["rollbacks"][0] == *name), "{name}");
+        let deployments = audit(site)
+            .await
+            .matches("deploys app `metering` 1.1.0")
+            .count();
         assert_eq!(
-            (app_version(site).await, get(&site.owner(), "hub").await["offers"].take()),
+            deployments,
+            usize::from(rollout["rollbacks"][0] == *name),
+            "{name}"
+        );
+        assert_eq!(
+            (
+                app_version(site).await,
+                get(&site.owner(), "hub").await["offers"].take()
+            ),
             (json!("1.0.0"), json!([]))
         );
     }
-    assert!(get(&hub.node.owner(), "status").await["alarms"].to_string().contains("rolled an offer back"));
+    assert!(
+        get(&hub.node.owner(), "status").await["alarms"]
+            .to_string()
+            .contains("rolled an offer back")
+    );
 }
 
 #[tokio::test]
@@ -143,12 +239,25 @@ async fn a_file_that_replaces_a_refused_one_is_tried_at_one_site() {
     }
     let round_trips = || join_all(["a", "b"].map(|name| hub.until_round_trip(name)));
 
-    hub.offer_app("1.1.0", hub.package("0.9.0", "", WORKING)).await;
-    let skips = async || hub.get("/app/offers").await["offers"][0]["rollout"]["skippedBy"].as_array().unwrap().len();
+    hub.offer_app("1.1.0", hub.package("0.9.0", "", WORKING))
+        .await;
+    let skips = async || {
+        hub.get("/app/offers").await["offers"][0]["rollout"]["skippedBy"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
     eventually("both refusals", async || (skips().await == 2).then_some(())).await;
 
-    hub.offer_app("1.1.0", hub.package("1.1.0", "", WORKING)).await;
-    let upgraded = async || join_all(sites.iter().map(app_version)).await.iter().filter(|it| *it == "1.1.0").count();
+    hub.offer_app("1.1.0", hub.package("1.1.0", "", WORKING))
+        .await;
+    let upgraded = async || {
+        join_all(sites.iter().map(app_version))
+            .await
+            .iter()
+            .filter(|it| *it == "1.1.0")
+            .count()
+    };
     eventually("the trial", async || (upgraded().await > 0).then_some(())).await;
     round_trips().await;
     assert_eq!(upgraded().await, 1);
@@ -164,14 +273,27 @@ async fn a_release_installs_in_the_window_and_a_failing_one_is_held() {
     let console = Browser::signed_in(&site, "admin", &["admin"]).await;
 
     offer_release(&hub, "8.0.0", release(dir, "0.4.0", "")).await;
-    until_problem(&site, &console, "is release 0.4.0, but it was offered as 8.0.0").await;
+    until_problem(
+        &site,
+        &console,
+        "is release 0.4.0, but it was offered as 8.0.0",
+    )
+    .await;
     let _signed = release(dir, "8.1.0", "");
-    offer_release(&hub, "8.1.0", std::fs::read(dir.join("packed.tar.gz")).unwrap()).await;
+    offer_release(
+        &hub,
+        "8.1.0",
+        std::fs::read(dir.join("packed.tar.gz")).unwrap(),
+    )
+    .await;
     until_problem(&site, &console, "it is not signed").await;
     assert_eq!(get(&site.owner(), "update").await["update"], Value::Null);
 
     offer_release(&hub, "9.0.0", release(dir, "9.0.0", "")).await;
-    assert_eq!(ends(&site, &["complete", "stopped"]).await["release"], "9.0.0");
+    assert_eq!(
+        ends(&site, &["complete", "stopped"]).await["release"],
+        "9.0.0"
+    );
 
     offer_release(&hub, "9.1.0", release(dir, "9.1.0", "exit 3")).await;
     assert_eq!(ends(&site, &["stopped"]).await["release"], "9.0.0");
@@ -189,18 +311,46 @@ async fn a_checked_offer_does_not_install_once_the_hub_holds_it() {
     let console = Browser::signed_in(&site, "admin", &["admin"]).await;
     let set_status = async |offer: &str, status: &str| {
         let body = json!({ "status": status }).to_string();
-        assert_eq!(call(&hub.staff, "PUT", &format!("/app/offers/{offer}/status"), &[], body).await.status, 204);
+        assert_eq!(
+            call(
+                &hub.staff,
+                "PUT",
+                &format!("/app/offers/{offer}/status"),
+                &[],
+                body
+            )
+            .await
+            .status,
+            204
+        );
     };
 
     let package = hub.package("1.1.0", "", WORKING);
     let sha256 = codec::hex(&checksum::sha256(&[&package]));
     hub.offer_app("1.1.0", package).await;
-    let plan = console.post("/support/check-ins/offer", &[("kind", "app"), ("version", "1.1.0")]).await;
+    let plan = console
+        .post(
+            "/support/check-ins/offer",
+            &[("kind", "app"), ("version", "1.1.0")],
+        )
+        .await;
     let offer = format!("1.1.0 {sha256}");
-    assert!(plan.text().contains(&format!(r#"name="offer" value="{offer}""#)), "{plan:?}");
+    assert!(
+        plan.text()
+            .contains(&format!(r#"name="offer" value="{offer}""#)),
+        "{plan:?}"
+    );
 
-    let apply = [("do", "apply"), ("sha256", &sha256), ("revision", "0"), ("offer", &offer)];
-    for (status, response, version) in [("held", 409, Value::Null), ("released", 200, json!("1.1.0"))] {
+    let apply = [
+        ("do", "apply"),
+        ("sha256", &sha256),
+        ("revision", "0"),
+        ("offer", &offer),
+    ];
+    for (status, response, version) in [
+        ("held", 409, Value::Null),
+        ("released", 200, json!("1.1.0")),
+    ] {
         set_status("app%20metering%201.1.0", status).await;
         assert_eq!(console.post("/application", &apply).await.status, response);
         assert_eq!(app_version(&site).await, version);
@@ -210,14 +360,38 @@ async fn a_checked_offer_does_not_install_once_the_hub_holds_it() {
     hub.enrol(&site.owner(), "south").await;
     let console = Browser::signed_in(&site, "admin", &["admin"]).await;
     offer_release(&hub, "9.0.0", release(hub.vendor.dir.path(), "9.0.0", "")).await;
-    assert_eq!(ask(&site.owner(), "POST", "hub/offers/release/check", json!({})).await.status, 200);
+    assert_eq!(
+        ask(&site.owner(), "POST", "hub/offers/release/check", json!({}))
+            .await
+            .status,
+        200
+    );
     set_status("release%209.0.0", "held").await;
-    assert_eq!(ask(&site.owner(), "POST", "update/resume", json!({})).await.status, 409);
-    assert_eq!(console.post("/settings/updates/order", &[("order", "resume")]).await.status, 409);
+    assert_eq!(
+        ask(&site.owner(), "POST", "update/resume", json!({}))
+            .await
+            .status,
+        409
+    );
+    assert_eq!(
+        console
+            .post("/settings/updates/order", &[("order", "resume")])
+            .await
+            .status,
+        409
+    );
 
     set_status("release%209.0.0", "released").await;
-    assert_eq!(ask(&site.owner(), "POST", "update/resume", json!({})).await.status, 200);
-    assert_eq!(ends(&site, &["complete", "stopped"]).await["release"], "9.0.0");
+    assert_eq!(
+        ask(&site.owner(), "POST", "update/resume", json!({}))
+            .await
+            .status,
+        200
+    );
+    assert_eq!(
+        ends(&site, &["complete", "stopped"]).await["release"],
+        "9.0.0"
+    );
 }
 
 #[tokio::test]
@@ -226,32 +400,81 @@ async fn without_a_hub_the_list_of_releases_brings_the_offer() {
     let site = updatable_site(&hub, "north").await;
 
     // The hub's bucket serves as any web server.
-    assert_eq!(cli::run(&hub.node, &["fleet", "set", "sites", "--read", "offers"]).code, 0);
-    let list =
-        json!({ "schema": 1, "releases": [{ "version": "9.0.0", "assets": [{ "name": TARGET, "url": "file" }] }] });
-    for (key, file) in
-        [("list.json", list.to_string().into_bytes()), ("file", release(hub.vendor.dir.path(), "9.0.0", ""))]
-    {
-        assert_eq!(call(&hub.staff, "PUT", &format!("/v1/files/offers/{key}"), &[], file).await.status, 200);
+    assert_eq!(
+        cli::run(&hub.node, &["fleet", "set", "sites", "--read", "offers"]).code,
+        0
+    );
+    let list = json!({ "schema": 1, "releases": [{ "version": "9.0.0", "assets": [{ "name": TARGET, "url": "file" }] }] });
+    for (key, file) in [
+        ("list.json", list.to_string().into_bytes()),
+        ("file", release(hub.vendor.dir.path(), "9.0.0", "")),
+    ] {
+        assert_eq!(
+            call(
+                &hub.staff,
+                "PUT",
+                &format!("/v1/files/offers/{key}"),
+                &[],
+                file
+            )
+            .await
+            .status,
+            200
+        );
     }
     set(&site.owner(), "check_in_every", "5s").await;
-    set(&site.owner(), "update_url", &format!("{}/v1/files/offers/list.json", hub.url_for("north"))).await;
+    set(
+        &site.owner(),
+        "update_url",
+        &format!("{}/v1/files/offers/list.json", hub.url_for("north")),
+    )
+    .await;
 
-    until_view(&site, "the offer", |view| view["offers"][0]["version"] == "9.0.0").await;
+    until_view(&site, "the offer", |view| {
+        view["offers"][0]["version"] == "9.0.0"
+    })
+    .await;
 
     // The site has no relay. The list's success must not hide that, nor the mail's failure the offer.
     set(&site.owner(), "hub_url", "mailto:sites@vendor.example").await;
-    assert_eq!(ask(&site.owner(), "POST", "hub/check-in", json!({})).await.status, 422);
-    let view = until_view(&site, "both results", |view| view["offers"][0]["version"] == "9.0.0").await;
-    assert!(view["last_check_in"]["failure"].to_string().contains("`mail_server` is not set"), "{view}");
+    assert_eq!(
+        ask(&site.owner(), "POST", "hub/check-in", json!({}))
+            .await
+            .status,
+        422
+    );
+    let view = until_view(&site, "both results", |view| {
+        view["offers"][0]["version"] == "9.0.0"
+    })
+    .await;
+    assert!(
+        view["last_check_in"]["failure"]
+            .to_string()
+            .contains("`mail_server` is not set"),
+        "{view}"
+    );
 
     let console = Browser::signed_in(&site, "admin", &["admin"]).await;
     assert!(console.page("/").await.contains("offers release 9.0.0"));
-    let checked = console.post("/support/check-ins/offer", &[("kind", "release"), ("version", "9.0.0")]).await;
-    assert_eq!(checked.header("location"), Some("/settings/updates"), "{checked:?}");
+    let checked = console
+        .post(
+            "/support/check-ins/offer",
+            &[("kind", "release"), ("version", "9.0.0")],
+        )
+        .await;
+    assert_eq!(
+        checked.header("location"),
+        Some("/settings/updates"),
+        "{checked:?}"
+    );
     assert!(get(&site.owner(), "hub").await["last_check_in"]["failure"].is_string());
 
-    console.post("/settings/updates/order", &[("order", "resume")]).await;
-    assert_eq!(ends(&site, &["complete", "stopped"]).await["release"], "9.0.0");
+    console
+        .post("/settings/updates/order", &[("order", "resume")])
+        .await;
+    assert_eq!(
+        ends(&site, &["complete", "stopped"]).await["release"],
+        "9.0.0"
+    );
     assert_eq!(hub.get("/app/sites").await["rows"], json!([]));
 }

@@ -13,7 +13,12 @@ use crate::support::indexes::{create, import_airports, keys_of, ready};
 use crate::support::machines::invite;
 use crate::support::{Node, ended, eventually};
 
-const INDEXES: [(&str, &str); 4] = [("country", "text"), ("name", "text"), ("elevation", "number"), ("lat", "number")];
+const INDEXES: [(&str, &str); 4] = [
+    ("country", "text"),
+    ("name", "text"),
+    ("elevation", "number"),
+    ("lat", "number"),
+];
 /// Of one query.
 const KEYS_MAX: usize = 120;
 
@@ -33,7 +38,10 @@ impl Dice {
 
     fn change(&mut self, rows: &[Row]) -> (String, Value) {
         let key = self.field(rows, "icao").to_owned() + ["", "", "", "-new"][self.below(4)];
-        let mut row: Value = INDEXES.iter().map(|(name, _)| (*name, self.field(rows, name))).collect();
+        let mut row: Value = INDEXES
+            .iter()
+            .map(|(name, _)| (*name, self.field(rows, name)))
+            .collect();
         match self.below(8) {
             0 | 1 => row = Value::Null,
             2 => row["elevation"] = json!(self.below(3000) as f64 / 2.0 - 100.0),
@@ -44,7 +52,10 @@ impl Dice {
     }
 
     fn query(&mut self, rows: &[Row]) -> BTreeMap<&'static str, String> {
-        let (name, of_type) = INDEXES.get(self.below(5)).copied().unwrap_or(("icao", "key"));
+        let (name, of_type) = INDEXES
+            .get(self.below(5))
+            .copied()
+            .unwrap_or(("icao", "key"));
         let mut query = BTreeMap::from_iter((name != "icao").then(|| ("index", name.to_owned())));
         let words: &[&str] = match (self.below(5), of_type) {
             (0, "text" | "number") => &["equals"],
@@ -54,11 +65,17 @@ impl Dice {
             _ => &["from", "before"],
         };
         for word in words {
-            let length = if *word == "starts" || of_type == "key" { 1 + self.below(4) } else { usize::MAX };
+            let length = if *word == "starts" || of_type == "key" {
+                1 + self.below(4)
+            } else {
+                usize::MAX
+            };
             query.insert(word, self.field(rows, name).chars().take(length).collect());
         }
         query.extend((self.below(3) == 0).then(|| ("reverse", "true".to_owned())));
-        query.extend((self.below(5) == 0).then(|| ("prefix", self.field(rows, "icao")[..1].to_owned())));
+        query.extend(
+            (self.below(5) == 0).then(|| ("prefix", self.field(rows, "icao")[..1].to_owned())),
+        );
         query
     }
 }
@@ -69,8 +86,10 @@ async fn apply(client: &Client, dice: &mut Dice, rows: &[Row], changes: &mut Vec
     let write = async |(key, row): (&String, &Value)| {
         let method = if row.is_null() { "DELETE" } else { "PUT" };
         let path = format!("kv/airports/{}", escape(key.as_bytes()));
-        eventually("a change", async || (ask(client, method, &path, row.clone()).await.status == 200).then_some(()))
-            .await;
+        eventually("a change", async || {
+            (ask(client, method, &path, row.clone()).await.status == 200).then_some(())
+        })
+        .await;
     };
     stream::iter(&some).for_each_concurrent(16, write).await;
     changes.extend(some);
@@ -78,11 +97,25 @@ async fn apply(client: &Client, dice: &mut Dice, rows: &[Row], changes: &mut Vec
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_queries_give_what_sqlite_gives() {
-    let (every, count) = if std::env::var_os("RINGFORT_TIMED").is_some() { (1, 1000) } else { (8, 150) };
+    let (every, count) = if std::env::var_os("RINGFORT_TIMED").is_some() {
+        (1, 1000)
+    } else {
+        (8, 150)
+    };
     let dir = tempfile::tempdir().unwrap();
     let start = async |name: &str, more: &[&str]| {
-        let words =
-            [&["--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--name", name], more].concat();
+        let words = [
+            &[
+                "--listen",
+                "http://127.0.0.1:0",
+                "--peer-listen",
+                "127.0.0.1:0",
+                "--name",
+                name,
+            ],
+            more,
+        ]
+        .concat();
         Node::start_saying(&dir.path().join(name), &[], &words).await
     };
     let mut nodes = vec![start("n1", &[]).await];
@@ -95,10 +128,18 @@ async fn random_queries_give_what_sqlite_gives() {
         line % every == 0
     })
     .await;
-    let rows: Vec<Row> = csv::Reader::from_reader(csv.as_bytes()).deserialize().map(Result::unwrap).collect();
+    let rows: Vec<Row> = csv::Reader::from_reader(csv.as_bytes())
+        .deserialize()
+        .map(Result::unwrap)
+        .collect();
     let at_rest = async |machines: usize| {
-        let is_so = |ring: Value| ring["at_rest"] == true && ring["nodes"].as_array().unwrap().len() == machines;
-        eventually("the ring", async || is_so(get(&first, "ring").await).then_some(())).await;
+        let is_so = |ring: Value| {
+            ring["at_rest"] == true && ring["nodes"].as_array().unwrap().len() == machines
+        };
+        eventually("the ring", async || {
+            is_so(get(&first, "ring").await).then_some(())
+        })
+        .await;
     };
     for (name, of_type) in &INDEXES[..2] {
         create(&first, "airports", name, of_type).await;
@@ -120,10 +161,18 @@ async fn random_queries_give_what_sqlite_gives() {
 
     let queries: Vec<_> = (0..count).map(|_| dice.query(&rows)).collect();
     let job = dir.path().join("job.json");
-    std::fs::write(&job, json!({ "csv": csv, "changes": changes, "queries": queries, "most": KEYS_MAX }).to_string())
-        .unwrap();
+    std::fs::write(
+        &job,
+        json!({ "csv": csv, "changes": changes, "queries": queries, "most": KEYS_MAX }).to_string(),
+    )
+    .unwrap();
     let mut oracle = Command::new("python3");
-    oracle.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/indexes/oracle.py")).arg(job);
+    oracle
+        .arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/it/indexes/oracle.py"
+        ))
+        .arg(job);
     let expected: Vec<Vec<String>> = serde_json::from_value(ended(oracle).json()).unwrap();
     for (number, (query, expected)) in queries.iter().zip(&expected).enumerate() {
         // The first half meets partitions on their way, and the second half lacks a machine.
@@ -133,10 +182,16 @@ async fn random_queries_give_what_sqlite_gives() {
         }
         let words: String = query
             .iter()
-            .flat_map(|(name, value)| ["&".to_owned(), format!("{name}="), escape(value.as_bytes())])
+            .flat_map(|(name, value)| {
+                ["&".to_owned(), format!("{name}="), escape(value.as_bytes())]
+            })
             .collect();
         let path = format!("airports?limit={}{words}", [1000, 100, 17][dice.below(3)]);
-        assert_eq!(&keys_of(&nodes[number % nodes.len()].owner(), &path, KEYS_MAX).await, expected, "{query:?}");
+        assert_eq!(
+            &keys_of(&nodes[number % nodes.len()].owner(), &path, KEYS_MAX).await,
+            expected,
+            "{query:?}"
+        );
     }
     let hits: usize = expected.iter().map(Vec::len).sum();
     eprintln!(

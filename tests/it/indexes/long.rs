@@ -13,7 +13,11 @@ use crate::support::indexes::{create, ready};
 use crate::support::{BINARY, assert_speed, call};
 
 async fn cluster() -> Cluster {
-    Cluster::start_of(&std::env::var("RINGFORT_BINARY").unwrap_or(BINARY.to_owned()), 3).await
+    Cluster::start_of(
+        &std::env::var("RINGFORT_BINARY").unwrap_or(BINARY.to_owned()),
+        3,
+    )
+    .await
 }
 
 fn median(mut all: Vec<f64>) -> f64 {
@@ -28,13 +32,32 @@ fn reading(number: u64, group: u64) -> String {
 }
 
 async fn fill(client: &Client, bucket: &str, keys: u64) {
-    let line = |number| format!("{{\"key\":\"k{number}\",\"value\":{}}}\n", reading(number, number % (keys / 100)));
+    let line = |number| {
+        format!(
+            "{{\"key\":\"k{number}\",\"value\":{}}}\n",
+            reading(number, number % (keys / 100))
+        )
+    };
     let path = format!("/v1/buckets/{bucket}/import?format=ndjson");
-    assert_eq!(call(client, "POST", &path, &[], (0..keys).map(line).collect::<String>()).await.json()["stored"], keys);
+    assert_eq!(
+        call(
+            client,
+            "POST",
+            &path,
+            &[],
+            (0..keys).map(line).collect::<String>()
+        )
+        .await
+        .json()["stored"],
+        keys
+    );
     let began = Instant::now();
     create(client, bucket, "group", "text").await;
     ready(client, bucket).await;
-    eprintln!("an index of {keys} keys is built in {:.1?}", began.elapsed());
+    eprintln!(
+        "an index of {keys} keys is built in {:.1?}",
+        began.elapsed()
+    );
 }
 
 /// Two clusters, so that the small one does not pay for the large one's tables. Each page has other keys.
@@ -48,7 +71,10 @@ async fn timed_a_page_among_a_million_keys_takes_as_long_as_among_a_tenth() {
     }
     tokio::time::sleep(Duration::from_secs(20)).await;
     for (page, at) in (0..500).flat_map(|page| [(page, 0), (page, 1)]) {
-        let path = format!("/v1/kv/readings?index=group&equals=g{}&values=true&limit=100", page * 7 % 1000);
+        let path = format!(
+            "/v1/kv/readings?index=group&equals=g{}&values=true&limit=100",
+            page * 7 % 1000
+        );
         let began = Instant::now();
         let reply = call(&clusters[at].client(page % 3), "GET", &path, &[], "").await;
         times[at].push(began.elapsed().as_secs_f64() * 1000.0);
@@ -72,9 +98,17 @@ async fn rate(cluster: &Cluster, bucket: &str, round: u64) -> f64 {
         let mut connection = client.open().await.unwrap();
         while began.elapsed() < time {
             let number = (round << 40) + count * 64 + lane;
-            let path = format!("/v1/kv/{bucket}/k{}", xxhash_rust::xxh3::xxh3_64(&(!number).to_le_bytes()) % 100_000);
+            let path = format!(
+                "/v1/kv/{bucket}/k{}",
+                xxhash_rust::xxh3::xxh3_64(&(!number).to_le_bytes()) % 100_000
+            );
             connection
-                .send(Method::PUT, &path, &[], full_body(reading(number, number % 997)))
+                .send(
+                    Method::PUT,
+                    &path,
+                    &[],
+                    full_body(reading(number, number % 997)),
+                )
                 .await
                 .unwrap()
                 .bytes()

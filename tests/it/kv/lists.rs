@@ -10,9 +10,18 @@ use crate::support::{Node, call, eventually};
 
 async fn node(dir: &tempfile::TempDir) -> (Node, Client) {
     let node = Node::start(&dir.path().join("data")).await;
-    let made = call(&node.owner(), "PUT", "/v1/buckets/b", &[], r#"{"kind":"lww"}"#).await;
+    let made = call(
+        &node.owner(),
+        "PUT",
+        "/v1/buckets/b",
+        &[],
+        r#"{"kind":"lww"}"#,
+    )
+    .await;
     assert_eq!(made.status, 201);
-    let client = node.client("device", &["device:read", "device:write"]).await;
+    let client = node
+        .client("device", &["device:read", "device:write"])
+        .await;
     (node, client)
 }
 
@@ -32,7 +41,10 @@ fn keys(page: &Value) -> Vec<Vec<u8>> {
 }
 
 fn texts(page: &Value) -> Vec<String> {
-    keys(page).into_iter().map(|key| String::from_utf8(key).unwrap()).collect()
+    keys(page)
+        .into_iter()
+        .map(|key| String::from_utf8(key).unwrap())
+        .collect()
 }
 
 /// Follows `next` and `next_b64` to the end.
@@ -40,7 +52,11 @@ async fn all_pages(client: &Client, prefix: &[u8], limit: usize) -> Vec<Vec<u8>>
     let mut found = Vec::new();
     let mut after = String::new();
     loop {
-        let page = list(client, &format!("?prefix={}&limit={limit}{after}", escape(prefix))).await;
+        let page = list(
+            client,
+            &format!("?prefix={}&limit={limit}{after}", escape(prefix)),
+        )
+        .await;
         let here = keys(&page);
         assert!(here.len() <= limit);
         found.extend(here.iter().cloned());
@@ -53,7 +69,10 @@ async fn all_pages(client: &Client, prefix: &[u8], limit: usize) -> Vec<Vec<u8>>
         assert_eq!(Some(&next), here.last(), "next is the last key of the page");
         after = match String::from_utf8(next) {
             Ok(next) => format!("&after={}", escape(next.as_bytes())),
-            Err(bytes) => format!("&after_b64={}", escape(codec::base64(bytes.as_bytes()).as_bytes())),
+            Err(bytes) => format!(
+                "&after_b64={}",
+                escape(codec::base64(bytes.as_bytes()).as_bytes())
+            ),
         };
     }
 }
@@ -62,8 +81,18 @@ async fn put_all(client: &Client, keys: &[Vec<u8>]) {
     for some in keys.chunks(1000) {
         let op = |key: &Vec<u8>| json!({ "op": "put", "bucket": "b", "key_b64": codec::base64(key), "value": 1 });
         let ops: Vec<Value> = some.iter().map(op).collect();
-        let reply = call(client, "POST", "/v1/batch", &[], json!({ "ops": ops }).to_string()).await;
-        let results = reply.json()["results"].as_array().cloned().unwrap_or_default();
+        let reply = call(
+            client,
+            "POST",
+            "/v1/batch",
+            &[],
+            json!({ "ops": ops }).to_string(),
+        )
+        .await;
+        let results = reply.json()["results"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
         assert_eq!(results.len(), some.len(), "{}", reply.text());
         assert!(results.iter().all(|one| one["status"] == 200));
     }
@@ -90,11 +119,30 @@ async fn pages_put_together_are_the_sorted_set_whatever_their_size() {
     assert_eq!(wanted.len(), 2500);
     put_all(&client, &wanted).await;
     for limit in [1000, 999, 137] {
-        assert!(all_pages(&client, b"", limit).await == wanted, "pages of {limit}");
+        assert!(
+            all_pages(&client, b"", limit).await == wanted,
+            "pages of {limit}"
+        );
     }
-    for prefix in [b"device/".as_slice(), b"a", b"aaaaaaaaaa", b"\xff\xfe", b"\xff", b"\0", b"1 + &", b"zzz"] {
-        let under: Vec<Vec<u8>> = wanted.iter().filter(|key| key.starts_with(prefix)).cloned().collect();
-        assert!(all_pages(&client, prefix, 93).await == under, "under {prefix:?}");
+    for prefix in [
+        b"device/".as_slice(),
+        b"a",
+        b"aaaaaaaaaa",
+        b"\xff\xfe",
+        b"\xff",
+        b"\0",
+        b"1 + &",
+        b"zzz",
+    ] {
+        let under: Vec<Vec<u8>> = wanted
+            .iter()
+            .filter(|key| key.starts_with(prefix))
+            .cloned()
+            .collect();
+        assert!(
+            all_pages(&client, prefix, 93).await == under,
+            "under {prefix:?}"
+        );
     }
     // Without a limit a page has 1,000 keys.
     assert_eq!(keys(&list(&client, "").await).len(), 1000);
@@ -109,20 +157,36 @@ async fn a_list_shows_what_is_there_now_and_nothing_else() {
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;
     let put = async |key: &str, body: &str| {
-        let stored = call(&client, "PUT", &format!("/v1/kv/b/{key}"), &[], body.to_owned()).await;
+        let stored = call(
+            &client,
+            "PUT",
+            &format!("/v1/kv/b/{key}"),
+            &[],
+            body.to_owned(),
+        )
+        .await;
         assert_eq!(stored.status, 200, "{stored:?}");
         stored.json()["at"].as_str().unwrap().to_owned()
     };
     for round in 0..50 {
         put(&format!("r{round:02}"), "x").await;
-        assert_eq!(keys(&list(&client, "?prefix=r").await).len(), round + 1, "complete right after the write");
+        assert_eq!(
+            keys(&list(&client, "?prefix=r").await).len(),
+            round + 1,
+            "complete right after the write"
+        );
     }
     let at = put("b", "12345").await;
     put("a", "").await;
     put("c%2Fd", "x").await;
     put("%C3%A9", "x").await;
     put("brief?ttl=200ms", "x").await;
-    assert_eq!(call(&client, "DELETE", "/v1/kv/b/r07", &[], "").await.status, 200);
+    assert_eq!(
+        call(&client, "DELETE", "/v1/kv/b/r07", &[], "")
+            .await
+            .status,
+        200
+    );
     eventually("the brief value is over", async || {
         (!texts(&list(&client, "?prefix=b").await).contains(&"brief".to_owned())).then_some(())
     })
@@ -130,13 +194,25 @@ async fn a_list_shows_what_is_there_now_and_nothing_else() {
     let page = list(&client, "?limit=3").await;
     assert_eq!(page["keys"][0]["size"], 0);
     assert_eq!(page["keys"][1], json!({ "key": "b", "size": 5, "at": at }));
-    assert_eq!((texts(&page), &page["next"]), (vec!["a".into(), "b".into(), "c/d".into()], &json!("c/d")));
+    assert_eq!(
+        (texts(&page), &page["next"]),
+        (vec!["a".into(), "b".into(), "c/d".into()], &json!("c/d"))
+    );
     assert_eq!(texts(&list(&client, "?after=b&limit=1").await), ["c/d"]);
     assert_eq!(texts(&list(&client, "?after=&limit=1").await), ["a"]);
     assert_eq!(texts(&list(&client, "?after=aa&limit=1").await), ["b"]);
-    assert_eq!(texts(&list(&client, "?prefix=r&after=r06&limit=2").await), ["r08", "r09"]);
-    assert_eq!(texts(&list(&client, "?prefix=r&after=a&limit=1").await), ["r00"]);
-    assert_eq!(texts(&list(&client, "?prefix=r&after=s").await), Vec::<String>::new());
+    assert_eq!(
+        texts(&list(&client, "?prefix=r&after=r06&limit=2").await),
+        ["r08", "r09"]
+    );
+    assert_eq!(
+        texts(&list(&client, "?prefix=r&after=a&limit=1").await),
+        ["r00"]
+    );
+    assert_eq!(
+        texts(&list(&client, "?prefix=r&after=s").await),
+        Vec::<String>::new()
+    );
     assert_eq!(texts(&list(&client, "?prefix=%C3").await), ["é"]);
     assert_eq!(texts(&list(&client, "?after_b64=eg%3D%3D").await), ["é"]);
 
@@ -165,6 +241,12 @@ async fn a_list_that_is_asked_for_wrongly_is_refused() {
         assert_eq!(refused.problem(), (400, code.to_owned()), "{query}");
     }
     let writer = node.client("writer", &["device:write"]).await;
-    assert_eq!(call(&writer, "GET", "/v1/kv/b", &[], "").await.problem().0, 403);
-    assert_eq!(call(&client, "GET", "/v1/kv/b/", &[], "").await.problem().0, 400);
+    assert_eq!(
+        call(&writer, "GET", "/v1/kv/b", &[], "").await.problem().0,
+        403
+    );
+    assert_eq!(
+        call(&client, "GET", "/v1/kv/b/", &[], "").await.problem().0,
+        400
+    );
 }

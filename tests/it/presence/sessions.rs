@@ -21,7 +21,14 @@ use crate::support::{Node, Reply, TIMEOUT, assert_speed, call, eventually};
 const ONLINE: &str = "/v1/presence/online";
 
 async fn ask(client: &Client, method: &str, rest: &str, body: &str) -> Reply {
-    call(client, method, &format!("{ONLINE}{rest}"), &[], body.to_owned()).await
+    call(
+        client,
+        method,
+        &format!("{ONLINE}{rest}"),
+        &[],
+        body.to_owned(),
+    )
+    .await
 }
 
 async fn get(client: &Client, rest: &str) -> Value {
@@ -43,9 +50,21 @@ struct Watcher {
 
 impl Watcher {
     async fn open(client: &Client, query: &str) -> Self {
-        let answer = client.send(Method::GET, &format!("/v1/changes/online{query}"), &[], full_body("")).await.unwrap();
+        let answer = client
+            .send(
+                Method::GET,
+                &format!("/v1/changes/online{query}"),
+                &[],
+                full_body(""),
+            )
+            .await
+            .unwrap();
         assert_eq!(answer.head.status, 200);
-        let mut watcher = Self { answer, lines: Default::default(), rest: String::new() };
+        let mut watcher = Self {
+            answer,
+            lines: Default::default(),
+            rest: String::new(),
+        };
         assert_eq!(watcher.next().await, json!({}));
         watcher
     }
@@ -54,13 +73,17 @@ impl Watcher {
     async fn next(&mut self) -> Value {
         loop {
             while let Some(line) = self.lines.pop_front() {
-                if let Some(data) = line.strip_prefix("data: ").filter(|data| !data.starts_with("{\"at\"")) {
+                if let Some(data) = line
+                    .strip_prefix("data: ")
+                    .filter(|data| !data.starts_with("{\"at\""))
+                {
                     return serde_json::from_str(data).unwrap();
                 }
             }
             self.rest += std::str::from_utf8(&self.answer.piece().await.unwrap().unwrap()).unwrap();
             let whole = self.rest.rfind('\n').map_or(0, |end| end + 1);
-            self.lines.extend(self.rest.drain(..whole).as_str().lines().map(str::to_owned));
+            self.lines
+                .extend(self.rest.drain(..whole).as_str().lines().map(str::to_owned));
         }
     }
 
@@ -90,13 +113,23 @@ fn falls_silent(device: usize) -> bool {
 }
 
 impl Fleet {
-    async fn send(&self, connection: &mut Option<Connection>, node: usize, device: usize) -> Option<()> {
+    async fn send(
+        &self,
+        connection: &mut Option<Connection>,
+        node: usize,
+        device: usize,
+    ) -> Option<()> {
         let mut open = match connection.take() {
             Some(open) => open,
             None => self.clients[node].open().await.ok()?,
         };
         let path = format!("{ONLINE}/{device}?ttl={}s", self.ttl.as_secs());
-        open.send(Method::PUT, &path, &[], full_body("")).await.ok()?.bytes().await.ok()?;
+        open.send(Method::PUT, &path, &[], full_body(""))
+            .await
+            .ok()?
+            .bytes()
+            .await
+            .ok()?;
         *connection = Some(open);
         Some(())
     }
@@ -108,14 +141,25 @@ impl Fleet {
         let mut connection = None;
         let began = Instant::now();
         let period = self.ttl / 3;
-        let arrival = |device| (began + period.mul_f64(device as f64 / self.devices as f64), device);
+        let arrival = |device| {
+            (
+                began + period.mul_f64(device as f64 / self.devices as f64),
+                device,
+            )
+        };
         let mut arrivals: VecDeque<_> = (lane..self.devices).step_by(lanes).map(arrival).collect();
         let mut renewals: VecDeque<(Instant, usize)> = VecDeque::new();
         loop {
-            let arrives = arrivals
-                .front()
-                .is_some_and(|(at, _)| renewals.front().is_none_or(|(due, _)| *due > Instant::now().max(*at)));
-            let Some((at, device)) = (if arrives { arrivals.pop_front() } else { renewals.pop_front() }) else {
+            let arrives = arrivals.front().is_some_and(|(at, _)| {
+                renewals
+                    .front()
+                    .is_none_or(|(due, _)| *due > Instant::now().max(*at))
+            });
+            let Some((at, device)) = (if arrives {
+                arrivals.pop_front()
+            } else {
+                renewals.pop_front()
+            }) else {
                 return;
             };
             if at > Instant::now() {
@@ -136,7 +180,9 @@ impl Fleet {
     async fn until(&self, what: &str, holds: impl Fn(&Value) -> bool) {
         let deadline = Instant::now() + TIMEOUT + 2 * self.ttl;
         for client in &self.clients[..2] {
-            while let Some(count) = Some(get(client, "?count=true").await).filter(|count| !holds(count)) {
+            while let Some(count) =
+                Some(get(client, "?count=true").await).filter(|count| !holds(count))
+            {
                 assert!(Instant::now() < deadline, "waited in vain: {what}: {count}");
                 tokio::time::sleep(self.ttl / 50).await;
             }
@@ -158,13 +204,21 @@ impl Fleet {
 /// `RINGFORT_DEVICES=100000` gives the full size, which needs an optimised build.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
-    let asked = std::env::var("RINGFORT_DEVICES").ok().map(|devices| devices.parse().unwrap());
+    let asked = std::env::var("RINGFORT_DEVICES")
+        .ok()
+        .map(|devices| devices.parse().unwrap());
     let devices: usize = asked.unwrap_or(300);
     let cluster = Cluster::start(3).await;
     cluster.bucket("online", json!({})).await;
     let clients = [0, 1, 2].map(|node| cluster.client(node));
     let ttl = Duration::from_secs(10 + devices as u64 / 1250);
-    let fleet = Fleet { clients, devices, ttl, is_killed: Cell::new(false), renewed: RefCell::default() };
+    let fleet = Fleet {
+        clients,
+        devices,
+        ttl,
+        is_killed: Cell::new(false),
+        renewed: RefCell::default(),
+    };
     let mut watcher = Watcher::open(&fleet.clients[0], "").await;
     let departed = RefCell::new(BTreeMap::new());
     let resets = Cell::new(0);
@@ -175,34 +229,58 @@ async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
             if event["deleted"] == true {
                 let device: usize = event["key"].as_str().unwrap().parse().unwrap();
                 let silence = fleet.renewed.borrow()[&device].elapsed();
-                assert!(fleet.is_killed.get() && falls_silent(device), "{device} departed {silence:?} after a renewal");
-                departed.borrow_mut().entry(device).or_insert_with(Instant::now);
+                assert!(
+                    fleet.is_killed.get() && falls_silent(device),
+                    "{device} departed {silence:?} after a renewal"
+                );
+                departed
+                    .borrow_mut()
+                    .entry(device)
+                    .or_insert_with(Instant::now);
             }
         }
     };
     let silent = devices.div_ceil(10);
     let began = Instant::now();
     let direct = async {
-        fleet.until("all are present", |count| count["count"] == devices).await;
-        eprintln!("{devices} devices with a TTL of {ttl:?} were present after {:?}", began.elapsed());
+        fleet
+            .until("all are present", |count| count["count"] == devices)
+            .await;
+        eprintln!(
+            "{devices} devices with a TTL of {ttl:?} were present after {:?}",
+            began.elapsed()
+        );
         let killed_ms = WallTime::now().as_millis();
         cluster.signal(2, Signal::KILL);
         fleet.is_killed.set(true);
-        let is_left = |count: &Value| count["machines"].as_array().unwrap().iter().all(|at| at["name"] != "n3");
+        let is_left = |count: &Value| {
+            count["machines"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .all(|at| at["name"] != "n3")
+        };
         fleet
-            .until("only those that renew are left", |count| count["count"] == devices - silent && is_left(count))
+            .until("only those that renew are left", |count| {
+                count["count"] == devices - silent && is_left(count)
+            })
             .await;
         let listed = fleet.listed().await;
         assert_eq!(listed.len(), devices - silent);
         for one in listed {
-            let has_stayed = time::parse_rfc3339(one["since"].as_str().unwrap()).unwrap() <= killed_ms;
+            let has_stayed =
+                time::parse_rfc3339(one["since"].as_str().unwrap()).unwrap() <= killed_ms;
             assert!(
-                has_stayed && one["state"] == "present" && !falls_silent(one["id"].as_str().unwrap().parse().unwrap()),
+                has_stayed
+                    && one["state"] == "present"
+                    && !falls_silent(one["id"].as_str().unwrap().parse().unwrap()),
                 "{one}"
             );
         }
-        eventually("all departures", async || (departed.borrow().len() == silent || resets.get() > 0).then_some(()))
-            .await;
+        eventually("all departures", async || {
+            (departed.borrow().len() == silent || resets.get() > 0).then_some(())
+        })
+        .await;
     };
     let lanes = (devices / 50).clamp(7, 191) | 1;
     tokio::select! {
@@ -212,7 +290,10 @@ async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
     }
     let departed = departed.into_inner();
     let renewed = fleet.renewed.into_inner();
-    let silences: Vec<Duration> = departed.iter().map(|(device, at)| *at - renewed[device]).collect();
+    let silences: Vec<Duration> = departed
+        .iter()
+        .map(|(device, at)| *at - renewed[device])
+        .collect();
     let least = *silences.iter().min().unwrap();
     let most = *silences.iter().max().unwrap();
     eprintln!(
@@ -232,13 +313,23 @@ async fn a_watcher_hears_of_each_id_once_and_a_renewal_touches_no_disk() {
     let mut watcher = Watcher::open(&nodes[1], "?values=true").await;
     assert!(renew(&nodes[0], "/a?ttl=1h", "{\"v\":1}").await);
     assert_eq!(watcher.expect("a", false).await["value"], json!({ "v": 1 }));
-    let records = async || join_all(nodes.iter().map(|node| metric(node, "ringfort_journal_records_total"))).await;
+    let records = async || {
+        join_all(
+            nodes
+                .iter()
+                .map(|node| metric(node, "ringfort_journal_records_total")),
+        )
+        .await
+    };
     let renew_often = async || {
         for _ in 0..200 {
             assert!(!renew(&nodes[0], "/a?ttl=1h", "{\"v\":1}").await);
         }
     };
-    eventually("the row in each journal", async || (!records().await.contains(&0)).then_some(())).await;
+    eventually("the row in each journal", async || {
+        (!records().await.contains(&0)).then_some(())
+    })
+    .await;
     // Each node reads all rows once at the first arrival, and that read may repair a copy. So one round warms up.
     for node in &nodes {
         assert_eq!(get(node, "/a").await["machines"], json!(["n1"]));
@@ -250,7 +341,10 @@ async fn a_watcher_hears_of_each_id_once_and_a_renewal_touches_no_disk() {
 
     // Its row at another node comes and goes without an event.
     assert!(renew(&nodes[2], "/a?ttl=1s", "{\"v\":1}").await);
-    eventually("one row", async || (get(&nodes[1], "/a").await["machines"] == json!(["n1"])).then_some(())).await;
+    eventually("one row", async || {
+        (get(&nodes[1], "/a").await["machines"] == json!(["n1"])).then_some(())
+    })
+    .await;
     assert!(renew(&nodes[2], "/a?ttl=1h", "moved").await);
     assert_eq!(watcher.expect("a", false).await["text"], "moved");
     assert_eq!(ask(&nodes[0], "DELETE", "/a", "").await.status, 204);
@@ -264,7 +358,10 @@ async fn a_watcher_hears_of_each_id_once_and_a_renewal_touches_no_disk() {
         cluster.cut("control@3 gossip@3 requests@3 bulk@3");
         watcher.expect("a", true).await;
         cluster.cut("");
-        eventually("it is back", async || (get(&nodes[0], "/a").await["state"] == "present").then_some(())).await;
+        eventually("it is back", async || {
+            (get(&nodes[0], "/a").await["state"] == "present").then_some(())
+        })
+        .await;
     };
     let device = async {
         loop {
@@ -283,7 +380,13 @@ async fn a_lone_node_keeps_limits_tokens_and_ids_over_a_restart_but_not_in_backu
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(&dir.path().join("d")).await;
     let out = run_manual(include_str!("../../../docs/guides/presence.md"), &node).await;
-    for expected in ["\"value\":{\"firmware\":\"2.1\"}", "\"count\":1", "site-7/gate", "open", "\n1 online"] {
+    for expected in [
+        "\"value\":{\"firmware\":\"2.1\"}",
+        "\"count\":1",
+        "site-7/gate",
+        "open",
+        "\n1 online",
+    ] {
         assert!(out.contains(expected), "{expected} in {out}");
     }
     let device = limited(&node, &["online/site-7/"]).await;
@@ -302,30 +405,63 @@ async fn a_lone_node_keeps_limits_tokens_and_ids_over_a_restart_but_not_in_backu
         ("PUT", "/site-7/%FF", "", 400),
         ("PUT", &long_id, "", 400),
     ] {
-        assert_eq!(ask(&device, method, rest, body).await.status, status, "{method} {rest}");
+        assert_eq!(
+            ask(&device, method, rest, body).await.status,
+            status,
+            "{method} {rest}"
+        );
     }
     let page = get(&node.owner(), "?limit=1").await;
-    assert_eq!((&page["count"], &page["next"]), (&json!(2), &json!("site-7/b")));
-    assert_eq!(get(&node.owner(), "?after=site-7/b").await["ids"][0]["id"], "site-7/meter-1");
-    assert_eq!(call(&node.owner(), "GET", "/v1/kv/online", &[], "").await.json()["keys"], json!([]));
+    assert_eq!(
+        (&page["count"], &page["next"]),
+        (&json!(2), &json!("site-7/b"))
+    );
+    assert_eq!(
+        get(&node.owner(), "?after=site-7/b").await["ids"][0]["id"],
+        "site-7/meter-1"
+    );
+    assert_eq!(
+        call(&node.owner(), "GET", "/v1/kv/online", &[], "")
+            .await
+            .json()["keys"],
+        json!([])
+    );
 
     renew(&device, "/site-7/short?ttl=2s", "").await;
     node.kill();
     let node = Node::start(&dir.path().join("d")).await;
     let owner = node.owner();
     assert!(!renew(&owner, "/site-7/b", "").await);
-    eventually("the silent one goes", async || (get(&owner, "?count").await["count"] == 2).then_some(())).await;
+    eventually("the silent one goes", async || {
+        (get(&owner, "?count").await["count"] == 2).then_some(())
+    })
+    .await;
 
     let backup = call(&owner, "GET", "/v1/backup", &[], "").await;
     let new = Node::start(&dir.path().join("new")).await;
-    let restored = call(&new.owner(), "POST", "/v1/restore", &[], backup.body).await.json();
-    assert_eq!((&restored["buckets"], &restored["stored"]), (&json!(["online"]), &json!(0)));
+    let restored = call(&new.owner(), "POST", "/v1/restore", &[], backup.body)
+        .await
+        .json();
+    assert_eq!(
+        (&restored["buckets"], &restored["stored"]),
+        (&json!(["online"]), &json!(0))
+    );
     assert_eq!(get(&new.owner(), "").await["count"], 0);
-    assert_eq!(metric(&new.owner(), "ringfort_watched_buckets").await, 0, "a question starts nothing");
+    assert_eq!(
+        metric(&new.owner(), "ringfort_watched_buckets").await,
+        0,
+        "a question starts nothing"
+    );
 
     call(&owner, "DELETE", "/v1/buckets/online", &[], "").await;
-    assert_eq!(ask(&owner, "PUT", "/a", "").await.problem(), (404, "no_such_bucket".to_owned()));
+    assert_eq!(
+        ask(&owner, "PUT", "/a", "").await.problem(),
+        (404, "no_such_bucket".to_owned())
+    );
     call(&owner, "PUT", "/v1/buckets/online", &[], "{}").await;
     assert!(renew(&owner, "/site-7/b", "").await);
-    eventually("only the new one", async || (metric(&owner, "ringfort_presence_ids").await == 1).then_some(())).await;
+    eventually("only the new one", async || {
+        (metric(&owner, "ringfort_presence_ids").await == 1).then_some(())
+    })
+    .await;
 }

@@ -32,10 +32,21 @@ impl Holder {
     fn start(cluster: &Cluster, node: usize, ids: usize) -> Self {
         let name = format!("gate-{node}");
         let mut command = Command::new("python3");
-        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/register/holder.py"));
-        command.args([&cluster.urls()[node], cluster.token(), &name, &ids.to_string()]);
+        command.arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/it/register/holder.py"
+        ));
+        command.args([
+            &cluster.urls()[node],
+            cluster.token(),
+            &name,
+            &ids.to_string(),
+        ]);
         let log = cluster.dir.path().join(name);
-        Self { child: spawn_logged(command, &log), log }
+        Self {
+            child: spawn_logged(command, &log),
+            log,
+        }
     }
 
     fn signal(&self, signal: Signal) {
@@ -44,8 +55,12 @@ impl Holder {
 
     fn lines(&self) -> Vec<Value> {
         let log = fs::read_to_string(&self.log).unwrap();
-        let whole = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-        whole.map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}"))).collect()
+        let whole = log
+            .split_inclusive('\n')
+            .filter(|line| line.ends_with('\n'));
+        whole
+            .map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}")))
+            .collect()
     }
 }
 
@@ -59,12 +74,19 @@ impl Drop for Holder {
 async fn until_all(holders: &[Holder], ids: usize, status: u16) {
     let began = Instant::now();
     loop {
-        let lines = holders.iter().flat_map(Holder::lines).filter(|line| line["status"] == status);
+        let lines = holders
+            .iter()
+            .flat_map(Holder::lines)
+            .filter(|line| line["status"] == status);
         let done: BTreeSet<_> = lines.map(|line| line["id"].as_u64()).collect();
         if done.len() == ids {
             return;
         }
-        assert!(began.elapsed() < TIMEOUT, "only {} of {ids} ids got a {status}", done.len());
+        assert!(
+            began.elapsed() < TIMEOUT,
+            "only {} of {ids} ids got a {status}",
+            done.len()
+        );
         sleep(Duration::from_millis(500)).await;
     }
 }
@@ -75,7 +97,10 @@ async fn judge(cluster: &Cluster, lines: &[Value]) -> String {
     let number = |line: &Value, field: &str| line[field].as_u64().unwrap();
     let mut takes = BTreeMap::new();
     for take in lines.iter().filter(|line| line["op"] == "take") {
-        let again = takes.insert((number(take, "id"), number(take, "fence")), number(take, "count"));
+        let again = takes.insert(
+            (number(take, "id"), number(take, "fence")),
+            number(take, "count"),
+        );
         assert_eq!(again, None, "a fence was given twice: {take}");
     }
     let mut accepted = 0;
@@ -86,17 +111,32 @@ async fn judge(cluster: &Cluster, lines: &[Value]) -> String {
         let [id, fence, count] = ["id", "fence", "count"].map(|field| number(save, field));
         if save["status"] == 200 {
             accepted += 1;
-            too_late += usize::from(takes.range((id, fence + 1)..(id + 1, 0)).any(|(_, seen)| *seen < count));
-            latest.entry(id).and_modify(|most: &mut u64| *most = count.max(*most)).or_insert(count);
+            too_late += usize::from(
+                takes
+                    .range((id, fence + 1)..(id + 1, 0))
+                    .any(|(_, seen)| *seen < count),
+            );
+            latest
+                .entry(id)
+                .and_modify(|most: &mut u64| *most = count.max(*most))
+                .or_insert(count);
         } else {
             assert_eq!(save["status"], 409, "{save}");
-            let kept = ask(&client, "GET", &format!("/{id}/refused/{}", save["kept"].as_str().unwrap())).await;
+            let kept = ask(
+                &client,
+                "GET",
+                &format!("/{id}/refused/{}", save["kept"].as_str().unwrap()),
+            )
+            .await;
             assert_eq!(save["body"], kept.text());
             refused += 1;
         }
     }
     for (id, count) in latest {
-        assert!(number(&get(&client, &format!("/{id}/state")).await, "count") >= count, "id {id} lost a save");
+        assert!(
+            number(&get(&client, &format!("/{id}/state")).await, "count") >= count,
+            "id {id} lost a save"
+        );
     }
     let told = format!(
         "{} takes, {accepted} saves accepted, {too_late} of them under an old fence, {refused} refused and kept",
@@ -125,7 +165,11 @@ async fn holder_is_away(what: &str, fault: fn(&Cluster, &Holder, bool)) {
     until_all(&holder, ids, 409).await;
     let all: Vec<Holder> = holder.into_iter().chain(rivals).collect();
     all.iter().for_each(|it| it.signal(Signal::KILL));
-    let told = judge(&cluster, &all.iter().flat_map(Holder::lines).collect::<Vec<_>>()).await;
+    let told = judge(
+        &cluster,
+        &all.iter().flat_map(Holder::lines).collect::<Vec<_>>(),
+    )
+    .await;
     eprintln!(
         "a holder of {ids} ids with a patience of 3 s, {what} for {away:?}: rivals saved all ids within {moved:.1?}; {told}"
     );
@@ -133,13 +177,20 @@ async fn holder_is_away(what: &str, fault: fn(&Cluster, &Holder, bool)) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_holder_saves_nothing_under_an_old_fence() {
-    holder_is_away("frozen", |_, holder, begins| holder.signal(if begins { Signal::STOP } else { Signal::CONT })).await;
+    holder_is_away("frozen", |_, holder, begins| {
+        holder.signal(if begins { Signal::STOP } else { Signal::CONT })
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_that_is_cut_off_saves_nothing_under_an_old_fence() {
     holder_is_away("cut off", |cluster, _, begins| {
-        cluster.cut(if begins { "control@3 gossip@3 requests@3 bulk@3" } else { "" })
+        cluster.cut(if begins {
+            "control@3 gossip@3 requests@3 bulk@3"
+        } else {
+            ""
+        })
     })
     .await;
 }
@@ -179,13 +230,18 @@ fn drive(cluster: &Cluster, request: &(dyn Fn(usize) -> Option<String> + Sync)) 
         let mut line = String::new();
         let mut times = Vec::new();
         for start in (first..).step_by(CONNECTIONS).map_while(request) {
-            let head = format!("{start} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n\r\n");
+            let head = format!(
+                "{start} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n\r\n"
+            );
             let sent = Instant::now();
             loop {
                 stream.get_mut().write_all(head.as_bytes()).unwrap();
                 match status_of(&mut stream, &mut line) {
                     200 => break,
-                    status => assert!(status > 500 && sent.elapsed() < TIMEOUT, "{start}: {status}"),
+                    status => assert!(
+                        status > 500 && sent.elapsed() < TIMEOUT,
+                        "{start}: {status}"
+                    ),
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -194,8 +250,13 @@ fn drive(cluster: &Cluster, request: &(dyn Fn(usize) -> Option<String> + Sync)) 
         times
     };
     let mut times: Vec<Duration> = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..CONNECTIONS).map(|first| scope.spawn(move || connection(first))).collect();
-        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+        let threads: Vec<_> = (0..CONNECTIONS)
+            .map(|first| scope.spawn(move || connection(first)))
+            .collect();
+        threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap())
+            .collect()
     });
     let rate = times.len() as f64 / began.elapsed().as_secs_f64();
     times.sort_unstable();
@@ -209,7 +270,13 @@ async fn memory_mib(cluster: &Cluster) -> Vec<[u64; 2]> {
         let pid = api::get(&cluster.client(node), "status").await["worker_pid"].clone();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let kib = |name| {
-            status.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB")?.parse::<u64>().ok())
+            status.lines().find_map(|line| {
+                line.strip_prefix(name)?
+                    .trim()
+                    .strip_suffix(" kB")?
+                    .parse::<u64>()
+                    .ok()
+            })
         };
         all.push(["VmRSS:", "VmHWM:"].map(|name| kib(name).unwrap() / 1024));
     }
@@ -223,7 +290,14 @@ async fn fill_plain(cluster: &Cluster, ids: usize) {
     for first in (0..ids).step_by(50_000) {
         let line = |id| format!("{{\"key\":\"dev-{id}\",\"value\":{}}}\n", row.text());
         let lines: String = (first..ids.min(first + 50_000)).map(line).collect();
-        let report = call(&cluster.client(0), "POST", "/v1/buckets/plain/import?format=ndjson", &[], lines).await;
+        let report = call(
+            &cluster.client(0),
+            "POST",
+            "/v1/buckets/plain/import?format=ndjson",
+            &[],
+            lines,
+        )
+        .await;
         assert_eq!(report.status, 200, "{report:?}");
     }
 }
@@ -236,15 +310,26 @@ async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
     create(&cluster.client(0)).await;
     let mut lives = Vec::new();
     for node in 0..3 {
-        lives.push(Gate::begin(&cluster.client(node), &format!("gate-{node}"), 3600).await.life);
+        lives.push(
+            Gate::begin(&cluster.client(node), &format!("gate-{node}"), 3600)
+                .await
+                .life,
+        );
     }
-    let (takes, _) = drive(&cluster, &|id| (id < ids).then(|| format!("POST {DEVICES}/dev-{id}?as={}", lives[id % 3])));
-    assert_eq!(get(&cluster.client(0), &format!("/dev-{}", ids - 1)).await["holder"]["life"], lives[(ids - 1) % 3]);
+    let (takes, _) = drive(&cluster, &|id| {
+        (id < ids).then(|| format!("POST {DEVICES}/dev-{id}?as={}", lives[id % 3]))
+    });
+    assert_eq!(
+        get(&cluster.client(0), &format!("/dev-{}", ids - 1)).await["holder"]["life"],
+        lives[(ids - 1) % 3]
+    );
     // Each round reads other keys, scattered over all of them.
     let read = |base: &str, number: usize| {
         let began = Instant::now();
         let key = |at: usize| (at + number * 123_457) * 618_041 % ids;
-        drive(&cluster, &|at| (began.elapsed() < round).then(|| format!("GET {base}/dev-{}", key(at))))
+        drive(&cluster, &|at| {
+            (began.elapsed() < round).then(|| format!("GET {base}/dev-{}", key(at)))
+        })
     };
     sleep(4 * round).await;
     read(DEVICES, 0);
@@ -275,6 +360,9 @@ async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
         "a look-up costs {by_rate:.2} GETs by rate and {by_time:.2} by median time, at {CONNECTIONS} connections"
     );
     eprintln!("{told}");
-    assert_speed(memory.iter().all(|[resident, _]| *resident <= 200), format!("{memory:?} MiB"));
+    assert_speed(
+        memory.iter().all(|[resident, _]| *resident <= 200),
+        format!("{memory:?} MiB"),
+    );
     assert_speed(by_rate <= 1.5 && by_time <= 1.5, told);
 }

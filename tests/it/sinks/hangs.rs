@@ -14,7 +14,13 @@ mod long {
     async fn a_delivery_times_out_is_reported_and_is_repeated_when_the_receiver_answers_again() {
         let shop = Shop::start().await;
         let line = Line::to(&[shop.receiver.url.replace("/in", "")]).await;
-        create(&shop.client, "erp", &format!("{}/in", line.urls[0]), json!({ "behind": "1s" })).await;
+        create(
+            &shop.client,
+            "erp",
+            &format!("{}/in", line.urls[0]),
+            json!({ "behind": "1s" }),
+        )
+        .await;
         put(&shop.client, "before", json!(1)).await;
         shop.receiver.has(1).await;
         settled(&shop.client, "erp").await;
@@ -23,20 +29,39 @@ mod long {
         put(&shop.client, "stuck", json!(2)).await;
         until_alarm(&shop.client, "sink_behind", true).await;
         put(&shop.client, "meanwhile", json!(3)).await;
-        let sink = until(&shop.client, "erp", "the timeout", |sink| sink["state"] == "failing").await;
-        assert!(sink["last_error"].as_str().unwrap().contains("did not answer in 30 s"), "{sink}");
+        let sink = until(&shop.client, "erp", "the timeout", |sink| {
+            sink["state"] == "failing"
+        })
+        .await;
+        assert!(
+            sink["last_error"]
+                .as_str()
+                .unwrap()
+                .contains("did not answer in 30 s"),
+            "{sink}"
+        );
         assert_eq!(shop.receiver.events().len(), 1);
 
         // A repeat may hang already, and has twice the timeout.
         line.resume();
         let all = async || Some(shop.receiver.events()).filter(|events| events.len() == 3);
         let events = eventually_within(2 * TIMEOUT, "all events", all).await;
-        assert_eq!(json!(table(&events)), json!({ "before": 1, "stuck": 2, "meanwhile": 3 }));
+        assert_eq!(
+            json!(table(&events)),
+            json!({ "before": 1, "stuck": 2, "meanwhile": 3 })
+        );
 
         settled(&shop.client, "erp").await;
-        until(&shop.client, "erp", "the end of the error", |sink| sink["last_error"].is_null()).await;
+        until(&shop.client, "erp", "the end of the error", |sink| {
+            sink["last_error"].is_null()
+        })
+        .await;
         until_alarm(&shop.client, "sink_behind", false).await;
-        let [changes, delivered, waiting, parked, dropped, _sum] = totals(&shop.client, "erp").await;
-        assert_eq!([changes, delivered, waiting, parked, dropped], [3, 3, 0, 0, 0]);
+        let [changes, delivered, waiting, parked, dropped, _sum] =
+            totals(&shop.client, "erp").await;
+        assert_eq!(
+            [changes, delivered, waiting, parked, dropped],
+            [3, 3, 0, 0, 0]
+        );
     }
 }

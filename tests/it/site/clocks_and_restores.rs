@@ -9,11 +9,18 @@ use crate::support::site::{arrives, create, invite, link, write};
 use crate::support::{Node, call};
 use ringfort::cli::client::Client;
 
-const LISTEN: [&str; 4] = ["--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
+const LISTEN: [&str; 4] = [
+    "--listen",
+    "http://127.0.0.1:0",
+    "--peer-listen",
+    "127.0.0.1:0",
+];
 
 async fn link_out(office: &Node, plant: &Client, merge: bool) -> u16 {
     let terms = json!({ "buckets": ["out"], "addresses": [office.url().await], "ttl": "3d" });
-    link(plant, &invite(&office.owner(), terms).await, merge).await.status
+    link(plant, &invite(&office.owner(), terms).await, merge)
+        .await
+        .status
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -29,7 +36,12 @@ async fn a_site_whose_clock_is_ahead_stamps_linked_buckets_by_the_other_sites_ti
     until(&plant.owner(), "/v1/alarms", "site_clock_skew", true).await;
 
     let stamp = async |site: &Node, key: &str| {
-        ask(&site.owner(), "PUT", &format!("kv/out/{key}"), json!(1)).await.json()["at"].as_str().unwrap().to_owned()
+        ask(&site.owner(), "PUT", &format!("kv/out/{key}"), json!(1))
+            .await
+            .json()["at"]
+            .as_str()
+            .unwrap()
+            .to_owned()
     };
     let earlier = stamp(&plant, "earlier").await;
     // The link measures the offset to 100 ms and half a round trip.
@@ -50,17 +62,31 @@ async fn restored_objects_start_beside_a_second_site_only_if_an_admin_accepts_it
     write(&office.owner(), "out", "a/2", json!("newer")).await;
     let restored = async |name: &str, query: &str| {
         let site = vendor.site(name).await;
-        let reply = call(&site.owner(), "POST", &format!("/v1/restore?promote=true{query}"), &[], backup.clone()).await;
+        let reply = call(
+            &site.owner(),
+            "POST",
+            &format!("/v1/restore?promote=true{query}"),
+            &[],
+            backup.clone(),
+        )
+        .await;
         assert_eq!(reply.status, 200, "{reply:?}");
         site
     };
-    assert_eq!(link_out(&office, &restored("running", "").await.owner(), false).await, 409);
+    assert_eq!(
+        link_out(&office, &restored("running", "").await.owner(), false).await,
+        409
+    );
 
     let held = restored("held", "&hold_app=true").await;
     assert_eq!(link_out(&office, &held.owner(), false).await, 201);
     arrives(&held.owner(), "out/a/2", &json!("newer")).await;
     for (path, status) in [("app/start", 409), ("app/start?accept_overwrite=true", 200)] {
-        assert_eq!(ask(&held.owner(), "POST", path, Value::Null).await.status, status, "{path}");
+        assert_eq!(
+            ask(&held.owner(), "POST", path, Value::Null).await.status,
+            status,
+            "{path}"
+        );
     }
 }
 
@@ -76,9 +102,20 @@ async fn objects_that_are_restored_alone_need_the_same_acceptance() {
     assert_eq!(run(&owner, "a", "add", ()).await, 1);
 
     let backup = call(&owner, "GET", "/v1/backup", &[], "").await.body;
-    let restored = call(&owner, "POST", "/v1/restore?bucket=counters&replace=true&hold_app=true", &[], backup).await;
+    let restored = call(
+        &owner,
+        "POST",
+        "/v1/restore?bucket=counters&replace=true&hold_app=true",
+        &[],
+        backup,
+    )
+    .await;
     assert_eq!(restored.status, 200, "{restored:?}");
     for (path, status) in [("app/start", 409), ("app/start?accept_overwrite=true", 200)] {
-        assert_eq!(ask(&owner, "POST", path, Value::Null).await.status, status, "{path}");
+        assert_eq!(
+            ask(&owner, "POST", path, Value::Null).await.status,
+            status,
+            "{path}"
+        );
     }
 }

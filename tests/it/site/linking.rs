@@ -23,7 +23,10 @@ async fn an_invite_ends_with_the_token_that_made_it() {
 
     let maker = nodes[0].client("maker", &["operate", "data"]).await;
     let line = invite(&maker, json!({ "buckets": ["a"] })).await;
-    assert_eq!(support::cli::run(&nodes[0], &["token", "rm", "maker"]).code, 0);
+    assert_eq!(
+        support::cli::run(&nodes[0], &["token", "rm", "maker"]).code,
+        0
+    );
     assert!(get(&office, "site").await["invite"].is_null());
     let namesake = nodes[0].client("maker", &["operate", "data"]).await;
     assert_refused(&link(&plant, &line, false).await, 502, "expired");
@@ -41,22 +44,58 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
         (json!({ "buckets": [] }), "buckets"),
         (json!({ "buckets": ["~site"] }), "no bucket name"),
         (json!({ "buckets": ["a"], "ttl": "8d" }), "ttl"),
-        (json!({ "buckets": ["a"], "addresses": ["http://office.example:7480"] }), "https://"),
+        (
+            json!({ "buckets": ["a"], "addresses": ["http://office.example:7480"] }),
+            "https://",
+        ),
     ] {
-        assert_refused(&ask(&office, "POST", "site/invite", document).await, 422, why);
+        assert_refused(
+            &ask(&office, "POST", "site/invite", document).await,
+            422,
+            why,
+        );
     }
     let operator = nodes[0].client("operator", &["operate"]).await;
-    assert_refused(&ask(&operator, "POST", "site/invite", json!({ "buckets": ["a"] })).await, 403, "data");
-    let far = invite(&office, json!({ "buckets": ["a"], "addresses": ["https://office.example:7480"] })).await;
-    assert_refused(&link(&plant, &far, false).await, 502, "may_call = [\\\"office.example:7480\\\"]");
+    assert_refused(
+        &ask(
+            &operator,
+            "POST",
+            "site/invite",
+            json!({ "buckets": ["a"] }),
+        )
+        .await,
+        403,
+        "data",
+    );
+    let far = invite(
+        &office,
+        json!({ "buckets": ["a"], "addresses": ["https://office.example:7480"] }),
+    )
+    .await;
+    assert_refused(
+        &link(&plant, &far, false).await,
+        502,
+        "may_call = [\\\"office.example:7480\\\"]",
+    );
     let brief = invite(&office, json!({ "buckets": ["a"], "ttl": "1s" })).await;
-    eventually("the end of the invite", async || get(&office, "site").await["invite"].is_null().then_some(())).await;
+    eventually("the end of the invite", async || {
+        get(&office, "site").await["invite"].is_null().then_some(())
+    })
+    .await;
     assert_refused(&link(&plant, &brief, false).await, 502, "expired");
 
     let line = invite(&office, json!({ "buckets": ["a"] })).await;
     assert_refused(&link(&office, &line, false).await, 422, "other cluster");
-    assert_refused(&link(&plant, &line[..line.len() - 5], false).await, 422, "cut off");
-    assert_refused(&link(&plant, &line.replace("both", "receive"), false).await, 422, "another direction");
+    assert_refused(
+        &link(&plant, &line[..line.len() - 5], false).await,
+        422,
+        "cut off",
+    );
+    assert_refused(
+        &link(&plant, &line.replace("both", "receive"), false).await,
+        422,
+        "another direction",
+    );
     assert_refused(&link(&plant, &line, false).await, 404, "neither site");
     for (site, kind) in [(&office, "lww"), (&plant, "lww"), (&third, "siblings")] {
         create(site, "a", kind).await;
@@ -71,16 +110,56 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
         assert_eq!(link(&plant, &line, true).await.status, 201);
     }
     assert_refused(&link(&third, &line, true).await, 502, "used");
-    assert_refused(&link(&third, &invite(&office, json!({ "buckets": [] })).await, true).await, 502, "two sites");
-    assert_refused(&link(&plant, &invite(&third, json!({ "buckets": ["a"] })).await, true).await, 409, "two sites");
-    assert_refused(&ask(&plant, "DELETE", "buckets/a", Value::Null).await, 409, "site rm");
-    assert!(get(&office, "audit").await.to_string().contains("links site"));
+    assert_refused(
+        &link(
+            &third,
+            &invite(&office, json!({ "buckets": [] })).await,
+            true,
+        )
+        .await,
+        502,
+        "two sites",
+    );
+    assert_refused(
+        &link(
+            &plant,
+            &invite(&third, json!({ "buckets": ["a"] })).await,
+            true,
+        )
+        .await,
+        409,
+        "two sites",
+    );
+    assert_refused(
+        &ask(&plant, "DELETE", "buckets/a", Value::Null).await,
+        409,
+        "site rm",
+    );
+    assert!(
+        get(&office, "audit")
+            .await
+            .to_string()
+            .contains("links site")
+    );
 
-    assert_refused(&ask(&operator, "DELETE", "site", Value::Null).await, 403, "data");
-    assert_eq!(ask(&office, "DELETE", "site?accept_loss=true", Value::Null).await.status, 204);
+    assert_refused(
+        &ask(&operator, "DELETE", "site", Value::Null).await,
+        403,
+        "data",
+    );
+    assert_eq!(
+        ask(&office, "DELETE", "site?accept_loss=true", Value::Null)
+            .await
+            .status,
+        204
+    );
     reaches(&plant, "failing").await;
     write(&plant, "a", "waits", json!(1)).await;
-    assert_refused(&ask(&plant, "DELETE", "site", Value::Null).await, 409, "--accept-loss");
+    assert_refused(
+        &ask(&plant, "DELETE", "site", Value::Null).await,
+        409,
+        "--accept-loss",
+    );
 }
 
 #[tokio::test]
@@ -89,15 +168,30 @@ async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() 
     let nodes = start_nodes(&dir, ["office", "plant"]).await;
     let [office, plant] = nodes.each_ref().map(Node::owner);
     create(&office, "orders", "lww").await;
-    assert_eq!(ask(&office, "PUT", "sinks/erp", json!({ "buckets": ["orders"], "to": "pull" })).await.status, 201);
+    assert_eq!(
+        ask(
+            &office,
+            "PUT",
+            "sinks/erp",
+            json!({ "buckets": ["orders"], "to": "pull" })
+        )
+        .await
+        .status,
+        201
+    );
     // The first address takes connections and drops them, as a forwarded port of a dead machine does.
     let url = nodes[0].url().await;
     let dead = Line::to(std::slice::from_ref(&url)).await;
     dead.set(State::Cut);
-    let line =
-        invite(&office, json!({ "buckets": ["orders"], "direction": "receive", "addresses": [dead.urls[0], url] }))
-            .await;
-    assert_eq!(link(&plant, &line, false).await.json()["link"]["direction"], "send");
+    let line = invite(
+        &office,
+        json!({ "buckets": ["orders"], "direction": "receive", "addresses": [dead.urls[0], url] }),
+    )
+    .await;
+    assert_eq!(
+        link(&plant, &line, false).await.json()["link"]["direction"],
+        "send"
+    );
     write(&office, "orders", "local", json!(0)).await;
     write(&plant, "orders", "brief?ttl=1d", json!(1)).await;
     // Small entries whose keys are large by the time they are read do not fit one parcel.
@@ -109,26 +203,69 @@ async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() 
     reaches(&plant, "idle").await;
     for (site, how) in [(&office, "only here"), (&plant, "only there")] {
         let compared = ask(site, "POST", "site/compare", Value::Null).await.json();
-        assert_eq!(compared["buckets"][0]["examples"], json!([{ "key": "local", "how": how }]), "{compared}");
+        assert_eq!(
+            compared["buckets"][0]["examples"],
+            json!([{ "key": "local", "how": how }]),
+            "{compared}"
+        );
     }
-    let exported = async |site| ask(site, "GET", "buckets/orders/export?prefix=brief", Value::Null).await.body;
+    let exported = async |site| {
+        ask(
+            site,
+            "GET",
+            "buckets/orders/export?prefix=brief",
+            Value::Null,
+        )
+        .await
+        .body
+    };
     assert_eq!(exported(&office).await, exported(&plant).await);
     assert_eq!(metric(&office, "ringfort_site_keys_sent_total").await, 0);
     let waiting = get(&office, "sinks/erp").await["waiting"].as_u64().unwrap();
     assert!(waiting >= 5, "{waiting}");
-    assert_eq!(ask(&plant, "POST", "site/copy", Value::Null).await.status, 200);
+    assert_eq!(
+        ask(&plant, "POST", "site/copy", Value::Null).await.status,
+        200
+    );
     reaches(&plant, "idle").await;
-    assert_eq!(get(&office, "sinks/erp").await["waiting"], waiting, "a copy of what is there makes no event");
-    assert_refused(&ask(&office, "POST", "site/copy", Value::Null).await, 409, "only receives");
+    assert_eq!(
+        get(&office, "sinks/erp").await["waiting"],
+        waiting,
+        "a copy of what is there makes no event"
+    );
+    assert_refused(
+        &ask(&office, "POST", "site/copy", Value::Null).await,
+        409,
+        "only receives",
+    );
 
     let backup = ask(&plant, "GET", "backup", Value::Null).await;
     let [restored] = start_nodes(&dir, ["restored"]).await;
-    assert_eq!(call(&restored.owner(), "POST", "/v1/restore", &[], backup.body).await.status, 200);
-    assert_eq!(ask(&restored.owner(), "GET", "kv/orders/brief", Value::Null).await.status, 200);
+    assert_eq!(
+        call(&restored.owner(), "POST", "/v1/restore", &[], backup.body)
+            .await
+            .status,
+        200
+    );
+    assert_eq!(
+        ask(&restored.owner(), "GET", "kv/orders/brief", Value::Null)
+            .await
+            .status,
+        200
+    );
     assert_eq!(get(&restored.owner(), "site").await["link"], Value::Null);
-    assert_eq!(ask(&restored.owner(), "DELETE", "buckets/orders", Value::Null).await.status, 204, "it has no log");
+    assert_eq!(
+        ask(&restored.owner(), "DELETE", "buckets/orders", Value::Null)
+            .await
+            .status,
+        204,
+        "it has no log"
+    );
     let (_, files) = bundle::unpacked(&nodes[1], json!({})).await;
-    let (_, site) = files.iter().find(|(name, _)| name.ends_with("site.json")).unwrap();
+    let (_, site) = files
+        .iter()
+        .find(|(name, _)| name.ends_with("site.json"))
+        .unwrap();
     assert!(String::from_utf8_lossy(site).contains("\"outgoing\""));
 }
 
@@ -139,15 +276,47 @@ async fn the_console_links_compares_and_unlinks() {
     create(&nodes[0].owner(), "orders", "lww").await;
     let office = Browser::signed_in(&nodes[0], "operator", &["operate", "data"]).await;
     let plant = Browser::signed_in(&nodes[1], "operator", &["operate", "data"]).await;
-    let made = office.post("/site/invite", &[("buckets", "orders"), ("direction", "send")]).await;
-    let line = made.text().split("<code id=\"secret\">").nth(1).unwrap().split('<').next().unwrap();
-    assert_refused(&plant.post("/site/link", &[("line", "ringfort")]).await, 422, "whole line");
-    assert_eq!(plant.post("/site/link", &[("line", line)]).await.status, 303);
-    assert!(plant.page("/site").await.contains("only receives") && office.page("/site").await.contains("Outgoing"));
-    assert!(office.post("/site/compare", &[]).await.text().contains("The sites are equal"));
+    let made = office
+        .post(
+            "/site/invite",
+            &[("buckets", "orders"), ("direction", "send")],
+        )
+        .await;
+    let line = made
+        .text()
+        .split("<code id=\"secret\">")
+        .nth(1)
+        .unwrap()
+        .split('<')
+        .next()
+        .unwrap();
+    assert_refused(
+        &plant.post("/site/link", &[("line", "ringfort")]).await,
+        422,
+        "whole line",
+    );
+    assert_eq!(
+        plant.post("/site/link", &[("line", line)]).await.status,
+        303
+    );
+    assert!(
+        plant.page("/site").await.contains("only receives")
+            && office.page("/site").await.contains("Outgoing")
+    );
+    assert!(
+        office
+            .post("/site/compare", &[])
+            .await
+            .text()
+            .contains("The sites are equal")
+    );
     assert_eq!(office.post("/site/copy", &[]).await.status, 303);
     assert!(
-        !Browser::signed_in(&nodes[0], "reader", &["support"]).await.page("/site").await.contains("action=\"/site")
+        !Browser::signed_in(&nodes[0], "reader", &["support"])
+            .await
+            .page("/site")
+            .await
+            .contains("action=\"/site")
     );
     assert_eq!(plant.post("/site/remove", &[]).await.status, 303);
     assert!(plant.page("/site").await.contains("No second site"));
@@ -161,11 +330,19 @@ async fn the_examples_of_the_manual_run() {
     for (name, node) in ["office", "plant"].iter().zip(&nodes) {
         let url = node.url().await;
         let token = node.token("manual", &["operate", "data"]).await;
-        script += &format!("{name}() {{ RINGFORT_URL={url} RINGFORT_TOKEN={token} {} \"$@\"; }}\n", support::BINARY);
+        script += &format!(
+            "{name}() {{ RINGFORT_URL={url} RINGFORT_TOKEN={token} {} \"$@\"; }}\n",
+            support::BINARY
+        );
     }
-    script.extend(code_blocks(include_str!("../../../docs/guides/sites.md"), "sh"));
+    script.extend(code_blocks(
+        include_str!("../../../docs/guides/sites.md"),
+        "sh",
+    ));
     let mut shell = Command::new("timeout");
-    shell.args(["60", "bash", "-euo", "pipefail", "-c", &script]).current_dir(dir.path());
+    shell
+        .args(["60", "bash", "-euo", "pipefail", "-c", &script])
+        .current_dir(dir.path());
     let ran = support::ended(shell);
     assert_eq!(ran.code, 0, "{ran:?}");
     for expected in [
@@ -176,5 +353,10 @@ async fn the_examples_of_the_manual_run() {
     ] {
         assert!(ran.out.contains(expected), "{expected} in {ran:?}");
     }
-    assert_eq!(ask(&nodes[1].owner(), "GET", "kv/orders/4711", Value::Null).await.status, 200);
+    assert_eq!(
+        ask(&nodes[1].owner(), "GET", "kv/orders/4711", Value::Null)
+            .await
+            .status,
+        200
+    );
 }

@@ -22,17 +22,36 @@ mod long {
 
         nginx.serve("prices.csv", "id,price\nbolt,old\n");
         let from = format!("{}/prices.csv", line.urls[0]);
-        let definition = json!({ "from": from, "bucket": "prices", "every": RARELY, "mode": "mirror" });
-        assert_eq!(ask(&owner, "PUT", "sources/prices", definition).await.status, 201);
+        let definition =
+            json!({ "from": from, "bucket": "prices", "every": RARELY, "mode": "mirror" });
+        assert_eq!(
+            ask(&owner, "PUT", "sources/prices", definition)
+                .await
+                .status,
+            201
+        );
         settled(&owner, "prices", 1).await;
 
         line.hang();
         nginx.serve("prices.csv", "id,price\nbolt,newer\n");
-        assert_eq!(ask(&owner, "POST", "sources/prices/run", Value::Null).await.status, 200);
+        assert_eq!(
+            ask(&owner, "POST", "sources/prices/run", Value::Null)
+                .await
+                .status,
+            200
+        );
         let source = async || get(&owner, "sources/prices").await;
-        let failed_try = async || Some(source().await["runs"][0].take()).filter(|run| run["failure"].is_string());
+        let failed_try = async || {
+            Some(source().await["runs"][0].take()).filter(|run| run["failure"].is_string())
+        };
         let run = eventually_within(2 * TIMEOUT, "the timeout", failed_try).await;
-        assert!(run["detail"].as_str().unwrap().contains("the server sent nothing for 60 s"), "{run}");
+        assert!(
+            run["detail"]
+                .as_str()
+                .unwrap()
+                .contains("the server sent nothing for 60 s"),
+            "{run}"
+        );
 
         // A timeout is a miss, and only the third in a row needs an operator.
         assert_eq!(source().await["failure"], Value::Null);
@@ -43,10 +62,14 @@ mod long {
 
         // Nobody orders another run. The next try may hang already, and then the one after it succeeds.
         line.resume();
-        let is_imported = async || (get(&owner, "kv/prices/bolt").await["price"] == "newer").then_some(());
+        let is_imported =
+            async || (get(&owner, "kv/prices/bolt").await["price"] == "newer").then_some(());
         eventually_within(3 * TIMEOUT, "the new row", is_imported).await;
         let recovered = settled(&owner, "prices", 1).await;
-        assert!(recovered["failure"].is_null() && recovered["runs"][0]["outcome"] == "ok", "{recovered}");
+        assert!(
+            recovered["failure"].is_null() && recovered["runs"][0]["outcome"] == "ok",
+            "{recovered}"
+        );
         until_alarm(&owner, "source_failed", false).await;
     }
 }

@@ -43,14 +43,30 @@ fn body(n: usize, version: usize) -> Vec<u8> {
 async fn aged_node(data: &Path) {
     let mut node = Node::start(data).await;
     let wish = serde_json::json!({ "kind": "lww" });
-    node.owner().tell(Method::PUT, "/v1/buckets/k", &wish).await.map_err(|failure| failure.message).unwrap();
+    node.owner()
+        .tell(Method::PUT, "/v1/buckets/k", &wish)
+        .await
+        .map_err(|failure| failure.message)
+        .unwrap();
     for version in 1..=3 {
         let wish = serde_json::json!({ "name": format!("t{version}"), "scopes": ["data"] });
-        let made = node.owner().tell(Method::POST, "/v1/tokens", &wish).await.map_err(|f| f.message).unwrap();
+        let made = node
+            .owner()
+            .tell(Method::POST, "/v1/tokens", &wish)
+            .await
+            .map_err(|f| f.message)
+            .unwrap();
         let token = made["token"].as_str().unwrap();
         let mut wire = Wire::open(&node.url().await, token).await;
         for n in (0..KEYS).filter(|n| versions(*n) >= version) {
-            let (status, _) = wire.ask(Method::PUT, &format!("/v1/kv/k/{}", key(n)), body(n, version)).await.unwrap();
+            let (status, _) = wire
+                .ask(
+                    Method::PUT,
+                    &format!("/v1/kv/k/{}", key(n)),
+                    body(n, version),
+                )
+                .await
+                .unwrap();
             assert_eq!(status, 200);
         }
         if version < 3 {
@@ -64,7 +80,12 @@ async fn aged_node(data: &Path) {
 fn copy(from: &Path, to: &Path) {
     let _gone = std::fs::remove_dir_all(to);
     // Segments are mostly zeros.
-    let copied = Command::new("cp").args(["-r", "--sparse=always"]).arg(from).arg(to).status().unwrap();
+    let copied = Command::new("cp")
+        .args(["-r", "--sparse=always"])
+        .arg(from)
+        .arg(to)
+        .status()
+        .unwrap();
     assert!(copied.success());
 }
 
@@ -101,22 +122,41 @@ struct Outcomes {
 /// Opens the store in this process and reads everything. `Err` is a refusal.
 async fn read_store(data: &Path) -> Result<(bool, usize), String> {
     let data = data.to_owned();
-    tokio::task::spawn_blocking(move || read_store_blocking(&data)).await.unwrap()
+    tokio::task::spawn_blocking(move || read_store_blocking(&data))
+        .await
+        .unwrap()
 }
 
 fn read_store_blocking(data: &Path) -> Result<(bool, usize), String> {
     let who = identity::read(&data.join("identity")).unwrap().unwrap();
-    let owner = Owner { cluster: who.cluster, node: who.node, newborn: false };
-    let opened = open::open_dir(&data.join("journal"), &data.join("index"), owner, Box::new(|error| panic!("{error}")));
+    let owner = Owner {
+        cluster: who.cluster,
+        node: who.node,
+        newborn: false,
+    };
+    let opened = open::open_dir(
+        &data.join("journal"),
+        &data.join("index"),
+        owner,
+        Box::new(|error| panic!("{error}")),
+    );
     let (store, report) = opened.map_err(|error| error.to_string())?;
     let mut corrupt = 0;
     for n in 0..KEYS {
         match store.read(&place(&key(n))) {
             Ok(Some(object)) => {
-                let live: Vec<_> = object.live(0).filter_map(|sibling| sibling.live(0)).collect();
+                let live: Vec<_> = object
+                    .live(0)
+                    .filter_map(|sibling| sibling.live(0))
+                    .collect();
                 assert_eq!(live.len(), 1, "{}", key(n));
                 let right = live[0].1.0 == body(n, versions(n));
-                assert!(right, "{} has {}", key(n), String::from_utf8_lossy(&live[0].1.0));
+                assert!(
+                    right,
+                    "{} has {}",
+                    key(n),
+                    String::from_utf8_lossy(&live[0].1.0)
+                );
             }
             Ok(None) => panic!("{} is silently absent; {report:?}", key(n)),
             Err(StoreError::Corrupt { .. } | StoreError::Index(_)) => corrupt += 1,
@@ -126,14 +166,25 @@ fn read_store_blocking(data: &Path) -> Result<(bool, usize), String> {
     let mut listed = 0;
     let mut whole = true;
     for partition in PartitionId::all() {
-        let visited = store.scan(partition, BUCKET, std::ops::Bound::Unbounded, &mut |_, _| {
-            listed += 1;
-            std::ops::ControlFlow::Continue(())
-        });
+        let visited = store.scan(
+            partition,
+            BUCKET,
+            std::ops::Bound::Unbounded,
+            &mut |_, _| {
+                listed += 1;
+                std::ops::ControlFlow::Continue(())
+            },
+        );
         whole &= visited.is_ok();
     }
-    assert!(!whole || listed == KEYS, "a list is silently short: {listed}");
-    assert!(whole || corrupt > 0 || !report.mended.is_empty(), "only the list is damaged");
+    assert!(
+        !whole || listed == KEYS,
+        "a list is silently short: {listed}"
+    );
+    assert!(
+        whole || corrupt > 0 || !report.mended.is_empty(),
+        "only the list is damaged"
+    );
     store.close();
     Ok((!report.mended.is_empty(), corrupt))
 }
@@ -186,8 +237,17 @@ fn refuses_with(data: &Path, environment: &[(&str, &str)], named: &str) {
     let ended = node.wait_until(began + TIMEOUT);
 
     timing::assert_within(20, began.elapsed(), "the refusal");
-    assert_eq!(ended.and_then(|status| status.code()), Some(65), "{}", node.log());
-    assert!(node.log().contains(named), "{named} is not in:\n{}", node.log());
+    assert_eq!(
+        ended.and_then(|status| status.code()),
+        Some(65),
+        "{}",
+        node.log()
+    );
+    assert!(
+        node.log().contains(named),
+        "{named} is not in:\n{}",
+        node.log()
+    );
 }
 
 /// A node with keys of [`wire::value_of`], and its token.
@@ -211,19 +271,51 @@ async fn a_flip_in_the_journal_is_refused_and_named_and_costs_only_what_it_hit()
     let segment = data.join("journal/000000000001.seg");
     let bytes = std::fs::read(&segment).unwrap();
     let start_of_value = format!("{}|", key(150));
-    let hit = bytes.windows(10).position(|window| window == start_of_value.as_bytes()).unwrap();
+    let hit = bytes
+        .windows(10)
+        .position(|window| window == start_of_value.as_bytes())
+        .unwrap();
     flip(&segment, hit as u64 * 8);
     refuses(&data, "000000000001.seg");
     let marks = std::fs::read(data.join("journal/marks")).unwrap();
     let given_up = accept_loss(&data, "000000000001.seg");
-    assert!(given_up.contains(&format!("lost: the last write of key `{}` in bucket `k`", key(150))), "{given_up}");
-    assert_eq!(std::fs::read(data.join("journal/marks")).unwrap(), marks, "they are not lost with it");
+    assert!(
+        given_up.contains(&format!(
+            "lost: the last write of key `{}` in bucket `k`",
+            key(150)
+        )),
+        "{given_up}"
+    );
+    assert_eq!(
+        std::fs::read(data.join("journal/marks")).unwrap(),
+        marks,
+        "they are not lost with it"
+    );
     node = Node::start(&data).await;
-    let audit = node.owner().ask(Method::GET, "/v1/audit").await.map_err(|failure| failure.message).unwrap();
-    let last = audit["entries"].as_array().unwrap().last().unwrap()["what"].as_str().unwrap().to_owned();
-    assert!(last.starts_with("accepts the loss of damaged data"), "{last}");
+    let audit = node
+        .owner()
+        .ask(Method::GET, "/v1/audit")
+        .await
+        .map_err(|failure| failure.message)
+        .unwrap();
+    let last = audit["entries"].as_array().unwrap().last().unwrap()["what"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    assert!(
+        last.starts_with("accepts the loss of damaged data"),
+        "{last}"
+    );
     let readings = wire::read_all(&node, &token, "k", &keys).await;
-    assert_eq!(readings, Readings { right: keys.len() - 1, absent: 1, ..Readings::default() }, "{given_up}");
+    assert_eq!(
+        readings,
+        Readings {
+            right: keys.len() - 1,
+            absent: 1,
+            ..Readings::default()
+        },
+        "{given_up}"
+    );
     let mut wire = Wire::open(&node.url().await, &token).await;
     assert_eq!(wire.put("k", &key(150)).await.unwrap().0, 200);
 }
@@ -242,7 +334,14 @@ async fn damaged_marks_are_refused_and_set_aside_and_cost_no_key() {
     assert!(given_up.contains("marks.lost-1"), "{given_up}");
     node = Node::start(&data).await;
     let readings = wire::read_all(&node, &token, "k", &keys).await;
-    assert_eq!(readings, Readings { right: keys.len(), ..Readings::default() }, "{given_up}");
+    assert_eq!(
+        readings,
+        Readings {
+            right: keys.len(),
+            ..Readings::default()
+        },
+        "{given_up}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -257,7 +356,13 @@ async fn a_superblock_damaged_in_both_copies_is_refused_and_no_key_is_lost_with_
     accept_loss(&data, "superblock");
     node = Node::start(&data).await;
     let readings = wire::read_all(&node, &token, "k", &keys).await;
-    assert_eq!(readings, Readings { right: keys.len(), ..Readings::default() });
+    assert_eq!(
+        readings,
+        Readings {
+            right: keys.len(),
+            ..Readings::default()
+        }
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -288,7 +393,9 @@ async fn a_journal_that_is_missing_or_another_nodes_is_refused() {
         std::fs::write(damaged.join("identity").join(file), "damaged").unwrap();
         refuses_with(&damaged, &[("RINGFORT_PEER_LISTEN", "127.0.0.1:0")], file);
         let examined = crate::support::damage::doctor(&damaged, &[], "");
-        assert!(!examined.status.success() && crate::support::damage::text(&examined).contains(file));
+        assert!(
+            !examined.status.success() && crate::support::damage::text(&examined).contains(file)
+        );
     }
 }
 
@@ -300,8 +407,13 @@ async fn a_missing_index_is_refused_where_the_journal_no_longer_has_what_it_held
     let (mut node, token, keys) = small_node(&data, 50).await;
     outgrow_the_first_segment(&node.owner()).await;
     node.stop();
-    for missing in ["index", "index/db", "index/db/keyspaces/0", "index/db/keyspaces/1", "index/db/keyspaces/1/current"]
-    {
+    for missing in [
+        "index",
+        "index/db",
+        "index/db/keyspaces/0",
+        "index/db/keyspaces/1",
+        "index/db/keyspaces/1/current",
+    ] {
         copy(&data, &damaged);
         let path = damaged.join(missing);
         if path.is_dir() {
@@ -312,15 +424,25 @@ async fn a_missing_index_is_refused_where_the_journal_no_longer_has_what_it_held
         if missing.ends_with("/0") || missing.ends_with("/current") {
             // The tables are there, and enough for a repair.
             node = Node::start(&damaged).await;
-            assert_eq!(wire::read_all(&node, &token, "k", &keys).await.right, keys.len());
+            assert_eq!(
+                wire::read_all(&node, &token, "k", &keys).await.right,
+                keys.len()
+            );
             node.stop();
             continue;
         }
         refuses(&damaged, "keyspaces/1");
         let given_up = accept_loss(&damaged, "cannot be read");
         // The Merkle trees, if they are left, tell how many keys there were.
-        let count = if missing.ends_with("/1") { "up to 50" } else { "an unknown number of" };
-        assert!(given_up.contains(&format!("{count} keys of bucket `k`")), "{missing}: {given_up}");
+        let count = if missing.ends_with("/1") {
+            "up to 50"
+        } else {
+            "an unknown number of"
+        };
+        assert!(
+            given_up.contains(&format!("{count} keys of bucket `k`")),
+            "{missing}: {given_up}"
+        );
         node = Node::start(&damaged).await;
         let readings = wire::read_all(&node, &token, "k", &keys).await;
         assert_eq!(readings.absent, keys.len(), "{missing}");
@@ -336,32 +458,77 @@ async fn a_repair_of_the_journal_strands_no_job_and_a_repeated_one_reports_the_s
     let data = dir.path().join("node");
     let (mut node, _, _) = small_node(&data, 0).await;
     let owner = node.owner();
-    assert!(call(&owner, "PUT", "/v1/buckets/jobs", &[], r#"{"kind":"queue"}"#).await.status < 300);
-    assert_eq!(call(&owner, "POST", "/v1/queue/jobs/take", &[], "").await.status, 200);
+    assert!(
+        call(
+            &owner,
+            "PUT",
+            "/v1/buckets/jobs",
+            &[],
+            r#"{"kind":"queue"}"#
+        )
+        .await
+        .status
+            < 300
+    );
+    assert_eq!(
+        call(&owner, "POST", "/v1/queue/jobs/take", &[], "")
+            .await
+            .status,
+        200
+    );
     node.stop();
 
     node = Node::start(&data).await;
-    assert_eq!(call(&owner, "PUT", "/v1/kv/k/unrelated", &[], "to be damaged").await.status, 200);
+    assert_eq!(
+        call(&owner, "PUT", "/v1/kv/k/unrelated", &[], "to be damaged")
+            .await
+            .status,
+        200
+    );
     for job in 0..10 {
-        assert!(call(&owner, "POST", "/v1/queue/jobs", &[], format!("job {job}")).await.status < 300);
+        assert!(
+            call(&owner, "POST", "/v1/queue/jobs", &[], format!("job {job}"))
+                .await
+                .status
+                < 300
+        );
     }
     node.kill();
     let segment = data.join("journal/000000000001.seg");
-    let hit = std::fs::read(&segment).unwrap().windows(13).position(|window| window == b"to be damaged").unwrap();
+    let hit = std::fs::read(&segment)
+        .unwrap()
+        .windows(13)
+        .position(|window| window == b"to be damaged")
+        .unwrap();
     flip(&segment, hit as u64 * 8);
 
     // As if the first repair had been killed before its last step.
-    let lost = || serde_json::from_slice::<Value>(&doctor(&data, &["--accept-loss", "--json"], "accept loss\n").stdout);
+    let lost = || {
+        serde_json::from_slice::<Value>(
+            &doctor(&data, &["--accept-loss", "--json"], "accept loss\n").stdout,
+        )
+    };
     let first = lost().unwrap()["lost"].take();
     std::fs::rename(data.join("repair.lost-1"), data.join("repair.json")).unwrap();
     assert_eq!(lost().unwrap()["lost"], first);
-    assert_eq!(first[0], json!({ "kind": "key", "bucket": "k", "part_of": null, "key": "unrelated" }));
+    assert_eq!(
+        first[0],
+        json!({ "kind": "key", "bucket": "k", "part_of": null, "key": "unrelated" })
+    );
 
     Node::start(&data).await.stop();
     let _node = Node::start(&data).await;
     let mut taken = 0;
     timing::until("all jobs", async || {
-        let jobs = call(&owner, "POST", "/v1/queue/jobs/take?limit=64&lease=1h", &[], "").await.json();
+        let jobs = call(
+            &owner,
+            "POST",
+            "/v1/queue/jobs/take?limit=64&lease=1h",
+            &[],
+            "",
+        )
+        .await
+        .json();
         taken += jobs["jobs"].as_array().map_or(0, Vec::len);
         taken == 10
     })
@@ -375,23 +542,59 @@ async fn jobs_that_a_salvage_takes_from_the_journal_are_handed_out() {
     let data = dir.path().join("node");
     let (mut node, _, _) = small_node(&data, 0).await;
     let owner = node.owner();
-    assert!(call(&owner, "PUT", "/v1/buckets/jobs", &[], r#"{"kind":"queue"}"#).await.status < 300);
+    assert!(
+        call(
+            &owner,
+            "PUT",
+            "/v1/buckets/jobs",
+            &[],
+            r#"{"kind":"queue"}"#
+        )
+        .await
+        .status
+            < 300
+    );
     for job in 0..JOBS {
-        assert!(call(&owner, "POST", "/v1/queue/jobs", &[], format!("job {job:04}")).await.status < 300);
+        assert!(
+            call(
+                &owner,
+                "POST",
+                "/v1/queue/jobs",
+                &[],
+                format!("job {job:04}")
+            )
+            .await
+            .status
+                < 300
+        );
     }
     node.stop();
 
     let find = |table: PathBuf| {
-        let hit = std::fs::read(&table).unwrap().windows(8).position(|window| window == b"job 0100")?;
+        let hit = std::fs::read(&table)
+            .unwrap()
+            .windows(8)
+            .position(|window| window == b"job 0100")?;
         Some((table, hit))
     };
-    let (table, hit) = crate::support::damage::tables(&data).into_iter().find_map(find).unwrap();
+    let (table, hit) = crate::support::damage::tables(&data)
+        .into_iter()
+        .find_map(find)
+        .unwrap();
     flip(&table, hit as u64 * 8);
 
     let _node = Node::start(&data).await;
     let mut taken = 0;
     timing::until("all jobs", async || {
-        let jobs = call(&owner, "POST", "/v1/queue/jobs/take?limit=64&lease=1h", &[], "").await.json();
+        let jobs = call(
+            &owner,
+            "POST",
+            "/v1/queue/jobs/take?limit=64&lease=1h",
+            &[],
+            "",
+        )
+        .await
+        .json();
         taken += jobs["jobs"].as_array().map_or(0, Vec::len);
         taken == JOBS
     })
@@ -409,11 +612,18 @@ async fn a_lost_identity_is_refused_and_costs_no_key() {
     std::fs::rename(&identity, &kept).unwrap();
     let mut born_again = Node::spawn(&data, &[], &[]);
     assert_eq!(born_again.wait().code(), Some(65), "{}", born_again.log());
-    assert!(born_again.log().contains("does not say who this node is"), "{}", born_again.log());
+    assert!(
+        born_again.log().contains("does not say who this node is"),
+        "{}",
+        born_again.log()
+    );
     std::fs::remove_dir_all(&identity).unwrap();
     std::fs::rename(&kept, &identity).unwrap();
     node = Node::start(&data).await;
-    assert_eq!(wire::read_all(&node, &token, "k", &keys).await.right, keys.len());
+    assert_eq!(
+        wire::read_all(&node, &token, "k", &keys).await.right,
+        keys.len()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -434,7 +644,10 @@ async fn a_rebuild_that_an_older_release_left_between_its_renames_goes_on() {
         leave(old);
         std::fs::create_dir(data.join("index/db.rebuild")).unwrap();
         node = Node::start(&data).await;
-        assert_eq!(wire::read_all(&node, &token, "k", &keys).await.right, keys.len());
+        assert_eq!(
+            wire::read_all(&node, &token, "k", &keys).await.right,
+            keys.len()
+        );
         node.stop();
     }
 }
@@ -453,25 +666,49 @@ async fn a_damaged_object_answers_corrupt_until_its_loss_is_accepted() {
         let mut object = index.get(index_key.as_bytes()).unwrap().unwrap();
         let middle = object.len() / 2;
         object[middle] ^= 4;
-        index.apply(&[Change { key: index_key.as_bytes(), object: Some(&object) }]).unwrap();
-        index.settle(Instant::now() + Duration::from_secs(20)).unwrap();
+        index
+            .apply(&[Change {
+                key: index_key.as_bytes(),
+                object: Some(&object),
+            }])
+            .unwrap();
+        index
+            .settle(Instant::now() + Duration::from_secs(20))
+            .unwrap();
     }
     node = Node::start(&data).await;
     let mut wire = Wire::open(&node.url().await, &token).await;
     for method in [Method::GET, Method::PUT] {
-        let (status, body) = wire.ask(method.clone(), &format!("/v1/kv/k/{bad}"), "new").await.unwrap();
-        assert_eq!((status, wire::code(&body).as_str()), (500, "corrupt"), "{method}");
+        let (status, body) = wire
+            .ask(method.clone(), &format!("/v1/kv/k/{bad}"), "new")
+            .await
+            .unwrap();
+        assert_eq!(
+            (status, wire::code(&body).as_str()),
+            (500, "corrupt"),
+            "{method}"
+        );
     }
     let (status, body) = wire.ask(Method::GET, "/v1/kv/k", "").await.unwrap();
     assert_eq!((status, wire::code(&body).as_str()), (500, "corrupt"));
     let export = wire.ask(Method::GET, "/v1/buckets/k/export", "").await;
-    assert!(export.as_ref().is_none_or(|(status, _)| *status == 500), "the export is silently short: {export:?}");
+    assert!(
+        export.as_ref().is_none_or(|(status, _)| *status == 500),
+        "the export is silently short: {export:?}"
+    );
     let named = format!("k/{bad}");
     let running = doctor(&data, &[], "");
     assert_eq!(running.status.code(), Some(3));
     assert!(text(&running).contains(&named), "{}", text(&running));
     let readings = wire::read_all(&node, &token, "k", &keys).await;
-    assert_eq!(readings, Readings { right: keys.len() - 1, refused: 1, ..Readings::default() });
+    assert_eq!(
+        readings,
+        Readings {
+            right: keys.len() - 1,
+            refused: 1,
+            ..Readings::default()
+        }
+    );
     node.stop();
     let given_up = accept_loss(&data, &named);
     assert!(given_up.contains(&bad), "{given_up}");
@@ -479,5 +716,8 @@ async fn a_damaged_object_answers_corrupt_until_its_loss_is_accepted() {
     let mut wire = Wire::open(&node.url().await, &token).await;
     assert_eq!(wire.get("k", &bad).await.unwrap().0, 404);
     assert_eq!(wire.put("k", &bad).await.unwrap().0, 200);
-    assert_eq!(wire::read_all(&node, &token, "k", &keys).await.right, keys.len());
+    assert_eq!(
+        wire::read_all(&node, &token, "k", &keys).await.right,
+        keys.len()
+    );
 }

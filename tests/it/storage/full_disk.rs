@@ -13,7 +13,11 @@ use crate::support::wire::{self, Readings, Wire};
 use crate::support::{Ask, BINARY, Node, call, copies, damage, eventually, timing};
 
 /// Writers that go on whatever they are told, until asked to stop; they return what was acked.
-async fn write_on(node: &Node, token: &str, stop: &Arc<AtomicBool>) -> Vec<tokio::task::JoinHandle<Vec<String>>> {
+async fn write_on(
+    node: &Node,
+    token: &str,
+    stop: &Arc<AtomicBool>,
+) -> Vec<tokio::task::JoinHandle<Vec<String>>> {
     const WRITERS: usize = 16;
     let url = node.url().await;
     let mut writers = Vec::new();
@@ -70,7 +74,13 @@ async fn roomless() -> Roomless {
     damage::cut(&table, table.metadata().unwrap().len() - 1);
     disk.fill(0);
     node = Node::spawn(&data, &[], &[RESERVE]);
-    Roomless { node, disk, dir, token, keys }
+    Roomless {
+        node,
+        disk,
+        dir,
+        token,
+        keys,
+    }
 }
 
 /// With some bytes left, more than the reserve, the index fails and the node starts anew while there is next to no room.
@@ -106,20 +116,31 @@ async fn fill_up_and_make_room(leave: u64) {
     }
     disk.make_room();
     // A worker whose index found no room takes writes until its next look at the disk, and then starts anew.
-    timing::until("writes are taken again, by a worker that stays", async || {
-        let Some(mut wire) = Wire::reach(&node, &token).await else { return false };
-        let is_taken = matches!(wire.put("k", "after").await, Some((200, _)));
-        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
-        is_taken && matches!(wire.put("k", "after").await, Some((200, _)))
-    })
+    timing::until(
+        "writes are taken again, by a worker that stays",
+        async || {
+            let Some(mut wire) = Wire::reach(&node, &token).await else {
+                return false;
+            };
+            let is_taken = matches!(wire.put("k", "after").await, Some((200, _)));
+            tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+            is_taken && matches!(wire.put("k", "after").await, Some((200, _)))
+        },
+    )
     .await;
     acked.push("after".to_owned());
-    let all_there = Readings { right: acked.len(), ..Readings::default() };
+    let all_there = Readings {
+        right: acked.len(),
+        ..Readings::default()
+    };
     assert_eq!(wire::read_all(&node, &token, "k", &acked).await, all_there);
     node.kill();
     node = Node::start_with(&data, &[], &[reserve]).await;
     assert_eq!(wire::read_all(&node, &token, "k", &acked).await, all_there);
-    eprintln!("{} acked before and during the full disk, all there", acked.len());
+    eprintln!(
+        "{} acked before and during the full disk, all there",
+        acked.len()
+    );
 }
 
 /// More than any disk has free: a node that is told to keep it refuses every new value.
@@ -139,20 +160,54 @@ async fn a_retry_of_what_is_stored_is_answered_on_a_full_disk_and_an_import_says
     let node = Node::start_with(&data, &[], &[NEVER_FREE]).await;
     let owner = node.owner();
     let again = call(&owner, "PUT", "/v1/kv/b/a", &named, "x").await;
-    assert_eq!((again.status, again.json()), (200, first.json()), "the answer of the first time");
+    assert_eq!(
+        (again.status, again.json()),
+        (200, first.json()),
+        "the answer of the first time"
+    );
     let refused = call(&owner, "PUT", "/v1/kv/b/a", &[], "y").await;
-    assert_eq!((refused.problem(), &refused.json()["outcome"]), ((507, "disk_full".into()), &"failed".into()));
-    let deleted =
-        call(&owner, "DELETE", "/v1/kv/b/a", &[("ringfort-context", first.json()["context"].as_str().unwrap())], "")
-            .await;
+    assert_eq!(
+        (refused.problem(), &refused.json()["outcome"]),
+        ((507, "disk_full".into()), &"failed".into())
+    );
+    let deleted = call(
+        &owner,
+        "DELETE",
+        "/v1/kv/b/a",
+        &[(
+            "ringfort-context",
+            first.json()["context"].as_str().unwrap(),
+        )],
+        "",
+    )
+    .await;
     assert_eq!(deleted.status, 200, "deletions go on");
-    let import = call(&owner, "POST", "/v1/buckets/b/import?format=csv", &[], "k,v\n1,2\n").await;
+    let import = call(
+        &owner,
+        "POST",
+        "/v1/buckets/b/import?format=csv",
+        &[],
+        "k,v\n1,2\n",
+    )
+    .await;
     assert_eq!(import.problem(), (507, "disk_full".into()));
-    assert!(import.text().contains("nothing was stored"), "{}", import.text());
+    assert!(
+        import.text().contains("nothing was stored"),
+        "{}",
+        import.text()
+    );
 }
 
 /// As a copy-on-write file system without a block left: whoever writes into a segment or superblock finds no room.
-const NO_BLOCKS: [&str; 7] = ["-f", "-o", "/dev/null", "-e", "trace=pwrite64", "-e", "inject=pwrite64:error=ENOSPC"];
+const NO_BLOCKS: [&str; 7] = [
+    "-f",
+    "-o",
+    "/dev/null",
+    "-e",
+    "trace=pwrite64",
+    "-e",
+    "inject=pwrite64:error=ENOSPC",
+];
 
 mod root {
     use super::*;
@@ -173,11 +228,18 @@ mod root {
             acked.push(key);
         }
         disk.fill(16 * 1024 * 1024);
-        timing::until("the alarm is raised", async || has_alarm(&node, "disk_full").await).await;
+        timing::until("the alarm is raised", async || {
+            has_alarm(&node, "disk_full").await
+        })
+        .await;
         let (status, body) = wire.put("k", "refused").await.unwrap();
         let document: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(
-            (status, document["code"].as_str(), document["outcome"].as_str()),
+            (
+                status,
+                document["code"].as_str(),
+                document["outcome"].as_str()
+            ),
             (507, Some("disk_full"), Some("failed"))
         );
         assert_eq!(wire.get("k", "refused").await.unwrap().0, 404);
@@ -188,17 +250,33 @@ mod root {
             .current_dir(dir.path())
             .output()
             .unwrap();
-        assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
-        let all_there = Readings { right: acked.len(), ..Readings::default() };
+        assert!(
+            removed.status.success(),
+            "{}",
+            String::from_utf8_lossy(&removed.stderr)
+        );
+        let all_there = Readings {
+            right: acked.len(),
+            ..Readings::default()
+        };
         assert_eq!(wire::read_all(&node, &token, "k", &acked).await, all_there);
         disk.make_room();
-        timing::until("writes are taken again", async || wire.put("k", "after").await.unwrap().0 == 200).await;
+        timing::until("writes are taken again", async || {
+            wire.put("k", "after").await.unwrap().0 == 200
+        })
+        .await;
         assert!(!has_alarm(&node, "disk_full").await);
         assert!(node.stop().success());
         node = Node::start_with(&data, &[], &[RESERVE]).await;
         assert_eq!(wire::read_all(&node, &token, "k", &acked).await, all_there);
         let gone = wire::read_all(&node, &token, "k", &[gone, "refused".to_owned()]).await;
-        assert_eq!(gone, Readings { absent: 2, ..Readings::default() });
+        assert_eq!(
+            gone,
+            Readings {
+                absent: 2,
+                ..Readings::default()
+            }
+        );
     }
 
     /// Needs root: it mounts a file system.
@@ -211,27 +289,63 @@ mod root {
     /// Needs root: it mounts a file system.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_node_that_finds_no_room_at_its_start_tries_again_until_there_is_some() {
-        let Roomless { dir: _dir, disk, node, token, keys } = roomless().await;
-        timing::until("a start fails", async || node.log().contains("status=exit status: 75")).await;
+        let Roomless {
+            dir: _dir,
+            disk,
+            node,
+            token,
+            keys,
+        } = roomless().await;
+        timing::until("a start fails", async || {
+            node.log().contains("status=exit status: 75")
+        })
+        .await;
         disk.make_room();
         timing::until("the node is ready", async || node.is_ready().await).await;
-        assert!(node.log().contains("were replaced by what is readable"), "{}", node.log());
-        let all_there = Readings { right: keys.len(), ..Readings::default() };
+        assert!(
+            node.log().contains("were replaced by what is readable"),
+            "{}",
+            node.log()
+        );
+        let all_there = Readings {
+            right: keys.len(),
+            ..Readings::default()
+        };
         assert_eq!(wire::read_all(&node, &token, "k", &keys).await, all_there);
     }
 
     /// Needs root: it mounts a file system.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_machine_that_is_in_rescue_for_want_of_room_says_so_and_comes_back_when_there_is_some() {
-        let Roomless { dir: _dir, disk, node, token, keys } = roomless().await;
+    async fn a_machine_that_is_in_rescue_for_want_of_room_says_so_and_comes_back_when_there_is_some()
+     {
+        let Roomless {
+            dir: _dir,
+            disk,
+            node,
+            token,
+            keys,
+        } = roomless().await;
         let mut told = Value::Null;
         timing::until("the rescue console", async || {
-            told = node.owner().ask(hyper::Method::GET, "/v1/rescue").await.unwrap_or_default();
+            told = node
+                .owner()
+                .ask(hyper::Method::GET, "/v1/rescue")
+                .await
+                .unwrap_or_default();
             told["state"] == "rescue"
         })
         .await;
-        assert!(told["means"].as_str().unwrap().contains("disk is full"), "{told:#}");
-        assert!(told["steps"][0]["words"].as_str().unwrap().contains("Make room"), "{told:#}");
+        assert!(
+            told["means"].as_str().unwrap().contains("disk is full"),
+            "{told:#}"
+        );
+        assert!(
+            told["steps"][0]["words"]
+                .as_str()
+                .unwrap()
+                .contains("Make room"),
+            "{told:#}"
+        );
         assert_eq!(
             (&told["checks"][0]["name"], &told["checks"][0]["verdict"]),
             (&json!("room"), &json!("fail")),
@@ -240,8 +354,14 @@ mod root {
         let began = std::time::Instant::now();
         disk.make_room();
         timing::until("the node is ready", async || node.is_ready().await).await;
-        eprintln!("ready {:.1} s after there was room", began.elapsed().as_secs_f64());
-        let all_there = Readings { right: keys.len(), ..Readings::default() };
+        eprintln!(
+            "ready {:.1} s after there was room",
+            began.elapsed().as_secs_f64()
+        );
+        let all_there = Readings {
+            right: keys.len(),
+            ..Readings::default()
+        };
         assert_eq!(wire::read_all(&node, &token, "k", &keys).await, all_there);
     }
 
@@ -261,44 +381,85 @@ mod root {
         disk.fill(0);
 
         cluster.start_again(2);
-        let is_read = async || call(&cluster.client(0), "GET", "/v1/kv/t/k?r=3", &[], "").await.status == 200;
+        let is_read = async || {
+            call(&cluster.client(0), "GET", "/v1/kv/t/k?r=3", &[], "")
+                .await
+                .status
+                == 200
+        };
         timing::until("a read that needs this member", is_read).await;
     }
 
     /// Needs root: it attaches strace to a running process.
     #[tokio::test]
-    async fn a_copy_on_write_disk_without_a_block_refuses_writes_and_is_read_from_also_after_a_start() {
+    async fn a_copy_on_write_disk_without_a_block_refuses_writes_and_is_read_from_also_after_a_start()
+     {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("node");
         let mut node = Node::start(&data).await;
-        let put = async |node: &Node, key: &str| call(&node.owner(), "PUT", &format!("/v1/kv/b/{key}"), &[], "x").await;
+        let put = async |node: &Node, key: &str| {
+            call(&node.owner(), "PUT", &format!("/v1/kv/b/{key}"), &[], "x").await
+        };
         call(&node.owner(), "PUT", "/v1/buckets/b", &[], "{}").await;
         assert_eq!(put(&node, "a").await.status, 200);
         let worker = node.status().await["worker_pid"].to_string();
-        let mut strace = Command::new("strace").args(NO_BLOCKS).args(["-p", &worker]).spawn().unwrap();
+        let mut strace = Command::new("strace")
+            .args(NO_BLOCKS)
+            .args(["-p", &worker])
+            .spawn()
+            .unwrap();
         let refused = poll_fast("a write finds no room", async || {
             let answer = put(&node, "refused").await;
             (answer.status != 200).then_some(answer)
         })
         .await;
-        assert_eq!((refused.problem(), &refused.json()["outcome"]), ((507, "disk_full".into()), &"failed".into()));
-        assert_eq!(call(&node.owner(), "GET", "/v1/kv/b/a", &[], "").await.text(), "x");
-        kill_process(Pid::from_raw(i32::try_from(strace.id()).unwrap()).unwrap(), Signal::TERM).unwrap();
+        assert_eq!(
+            (refused.problem(), &refused.json()["outcome"]),
+            ((507, "disk_full".into()), &"failed".into())
+        );
+        assert_eq!(
+            call(&node.owner(), "GET", "/v1/kv/b/a", &[], "")
+                .await
+                .text(),
+            "x"
+        );
+        kill_process(
+            Pid::from_raw(i32::try_from(strace.id()).unwrap()).unwrap(),
+            Signal::TERM,
+        )
+        .unwrap();
         strace.wait().unwrap();
-        eventually("writes are taken again", async || (put(&node, "b").await.status == 200).then_some(())).await;
-        assert_eq!(node.status().await["worker_pid"].to_string(), worker, "{}", node.log());
+        eventually("writes are taken again", async || {
+            (put(&node, "b").await.status == 200).then_some(())
+        })
+        .await;
+        assert_eq!(
+            node.status().await["worker_pid"].to_string(),
+            worker,
+            "{}",
+            node.log()
+        );
         node.kill();
 
         let in_front: Vec<&str> = ["strace"].into_iter().chain(NO_BLOCKS).collect();
         node = Node::start_with(&data, &in_front, &[]).await;
-        assert_eq!(call(&node.owner(), "GET", "/v1/kv/b/b", &[], "").await.text(), "x");
-        assert_eq!(put(&node, "refused").await.problem(), (507, "disk_full".into()));
+        assert_eq!(
+            call(&node.owner(), "GET", "/v1/kv/b/b", &[], "")
+                .await
+                .text(),
+            "x"
+        );
+        assert_eq!(
+            put(&node, "refused").await.problem(),
+            (507, "disk_full".into())
+        );
         assert!(!node.log().contains("exit status"), "{}", node.log());
     }
 
     /// Needs root: it mounts a file system.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn without_room_for_more_files_writes_are_refused_as_without_bytes_and_the_node_goes_on() {
+    async fn without_room_for_more_files_writes_are_refused_as_without_bytes_and_the_node_goes_on()
+    {
         let dir = tempfile::tempdir().unwrap();
         let disk = SmallDisk::with_files(dir.path(), 512, 4000);
         let data = disk.data();
@@ -315,15 +476,31 @@ mod root {
         timing::until("the alarm says that no file is left", async || {
             disk.fill_with_files();
             let status = node.status().await;
-            let found = status["alarms"].as_array().unwrap().iter().find(|alarm| alarm["code"] == "disk_full").cloned();
-            cause = found.iter().map(|alarm| alarm["cause"].as_str().unwrap()).collect();
+            let found = status["alarms"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|alarm| alarm["code"] == "disk_full")
+                .cloned();
+            cause = found
+                .iter()
+                .map(|alarm| alarm["cause"].as_str().unwrap())
+                .collect();
             cause.contains("no room for more files (inodes): 0 are left")
         })
         .await;
         assert!(cause.contains("small files"), "{cause}");
         let gone = keys.pop().unwrap();
-        let removed = Command::new(BINARY).args(["kv", "rm", "k", &gone]).env("RINGFORT_DATA", &data).output().unwrap();
-        assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
+        let removed = Command::new(BINARY)
+            .args(["kv", "rm", "k", &gone])
+            .env("RINGFORT_DATA", &data)
+            .output()
+            .unwrap();
+        assert!(
+            removed.status.success(),
+            "{}",
+            String::from_utf8_lossy(&removed.stderr)
+        );
         // Long enough for all that a node does by itself, above all that its index is proven, which hangs for want of a file.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(15);
         timing::until("it has lasted", async || {
@@ -331,17 +508,34 @@ mod root {
             disk.fill_with_files();
             let (status, body) = wire.put("k", "refused").await.unwrap();
             let document: Value = serde_json::from_slice(&body).unwrap();
-            assert_eq!((status, document["code"].as_str()), (507, Some("disk_full")), "{document}");
+            assert_eq!(
+                (status, document["code"].as_str()),
+                (507, Some("disk_full")),
+                "{document}"
+            );
             let detail = document["detail"].as_str().unwrap();
-            assert!(detail.contains("files (inodes)") && !detail.contains("MiB"), "{document}");
+            assert!(
+                detail.contains("files (inodes)") && !detail.contains("MiB"),
+                "{document}"
+            );
             std::time::Instant::now() >= deadline
         })
         .await;
-        let all_there = Readings { right: keys.len(), ..Readings::default() };
+        let all_there = Readings {
+            right: keys.len(),
+            ..Readings::default()
+        };
         assert_eq!(wire::read_all(&node, &token, "k", &keys).await, all_there);
-        assert!(!has_alarm(&node, "index_slow").await && !has_alarm(&node, "index_failed").await, "{}", node.log());
+        assert!(
+            !has_alarm(&node, "index_slow").await && !has_alarm(&node, "index_failed").await,
+            "{}",
+            node.log()
+        );
         disk.remove_files();
-        timing::until("writes are taken again", async || wire.put("k", "after").await.unwrap().0 == 200).await;
+        timing::until("writes are taken again", async || {
+            wire.put("k", "after").await.unwrap().0 == 200
+        })
+        .await;
         assert!(!has_alarm(&node, "disk_full").await);
         assert_eq!(node.status().await["worker_pid"], worker, "{}", node.log());
     }

@@ -49,7 +49,9 @@ async fn start_writers(
                 match wire.put("k", &key).await {
                     Some((200, _)) => told.acked.lock().unwrap().push(key),
                     Some((503, body)) if wire::code(&body) == "stopping" => return,
-                    Some((status, body)) => panic!("{key}: {status} {}", String::from_utf8_lossy(&body)),
+                    Some((status, body)) => {
+                        panic!("{key}: {status} {}", String::from_utf8_lossy(&body))
+                    }
                     None => return told.unanswered.lock().unwrap().push(key),
                 }
             }
@@ -62,10 +64,21 @@ async fn start_writers(
 async fn check(node: &Node, token: &str, told: &Outcomes) {
     let acked = told.acked.lock().unwrap().clone();
     let readings = wire::read_all(node, token, "k", &acked).await;
-    assert_eq!(readings, Readings { right: acked.len(), ..Readings::default() }, "of acked keys");
+    assert_eq!(
+        readings,
+        Readings {
+            right: acked.len(),
+            ..Readings::default()
+        },
+        "of acked keys"
+    );
     let unanswered = told.unanswered.lock().unwrap().clone();
     let readings = wire::read_all(node, token, "k", &unanswered).await;
-    assert_eq!((readings.wrong, readings.refused), (0, 0), "of keys never answered: {readings:?}");
+    assert_eq!(
+        (readings.wrong, readings.refused),
+        (0, 0),
+        "of keys never answered: {readings:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,7 +141,10 @@ async fn a_second_kill_during_the_start_loses_nothing_either() {
     }
     assert!(killed_before_ready > 0, "no kill ever met a start");
     check(&node, &token, &told).await;
-    eprintln!("{rounds} starts killed, {killed_before_ready} of them before they were ready; {} acked", told.acks());
+    eprintln!(
+        "{rounds} starts killed, {killed_before_ready} of them before they were ready; {} acked",
+        told.acks()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -153,13 +169,21 @@ async fn a_first_start_that_is_killed_goes_on_at_the_next_one() {
 /// Runs the command line against a node's control socket.
 fn command(data: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(BINARY);
-    command.args(words).current_dir(data).env("RINGFORT_DATA", data).stdin(Stdio::null());
+    command
+        .args(words)
+        .current_dir(data)
+        .env("RINGFORT_DATA", data)
+        .stdin(Stdio::null());
     command
 }
 
 fn succeed(mut command: Command) -> Vec<u8> {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     output.stdout
 }
 
@@ -180,19 +204,40 @@ async fn an_import_killed_in_the_middle_is_whole_after_resume() {
     })
     .await;
     node.kill();
-    assert!(!import.wait().unwrap().success(), "the import should have been broken off");
+    assert!(
+        !import.wait().unwrap().success(),
+        "the import should have been broken off"
+    );
     node = Node::start(&data).await;
     let token = wire::prepare(&node, "other").await;
     let mut wire = Wire::open(&node.url().await, &token).await;
     let before = wire::list_all(&mut wire, "airports").await.len();
-    assert!((4000..AIRPORTS).contains(&before), "{before} rows survived the kill");
-    succeed(command(&data, &["import", "airports", &csv, "--key", "icao", "--resume"]));
+    assert!(
+        (4000..AIRPORTS).contains(&before),
+        "{before} rows survived the kill"
+    );
+    succeed(command(
+        &data,
+        &["import", "airports", &csv, "--key", "icao", "--resume"],
+    ));
     assert_eq!(wire::list_all(&mut wire, "airports").await.len(), AIRPORTS);
     let _clean_node = Node::start(&clean).await;
-    succeed(command(&clean, &["import", "airports", &csv, "--key", "icao"]));
+    succeed(command(
+        &clean,
+        &["import", "airports", &csv, "--key", "icao"],
+    ));
     let resumed = succeed(command(&data, &["export", "airports"]));
-    assert_eq!(resumed.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count(), AIRPORTS);
-    assert!(resumed == succeed(command(&clean, &["export", "airports"])), "the exports differ");
+    assert_eq!(
+        resumed
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty())
+            .count(),
+        AIRPORTS
+    );
+    assert!(
+        resumed == succeed(command(&clean, &["export", "airports"])),
+        "the exports differ"
+    );
     eprintln!("{before} rows before the resume, {AIRPORTS} after it");
 }
 
@@ -243,7 +288,9 @@ async fn a_stop_finishes_what_is_in_flight_and_leaves_nothing_to_replay() {
     let writers = start_writers(&node, &token, "a", &told).await;
     timing::until("enough writes are acked", async || told.acks() >= 200).await;
     let url = node.url().await;
-    let mut half = TcpStream::connect(url.strip_prefix("http://").unwrap()).await.unwrap();
+    let mut half = TcpStream::connect(url.strip_prefix("http://").unwrap())
+        .await
+        .unwrap();
     // It says so when it has taken the request: it asks for the body.
     let head = format!(
         "PUT /v1/kv/k/half HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\ncontent-length: 8\r\n\
@@ -252,12 +299,19 @@ async fn a_stop_finishes_what_is_in_flight_and_leaves_nothing_to_replay() {
     half.write_all(head.as_bytes()).await.unwrap();
     let mut go_on = [0; "HTTP/1.1 100 Continue\r\n\r\n".len()];
     half.read_exact(&mut go_on).await.unwrap();
-    assert!(go_on.starts_with(b"HTTP/1.1 100 "), "{}", go_on.escape_ascii());
+    assert!(
+        go_on.starts_with(b"HTTP/1.1 100 "),
+        "{}",
+        go_on.escape_ascii()
+    );
     half.write_all(b"half").await.unwrap();
     let asked = Instant::now();
     let pid = rustix::process::Pid::from_raw(node.pid()).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    timing::until("the stop is under way", async || node.log().contains("requests in flight are finished")).await;
+    timing::until("the stop is under way", async || {
+        node.log().contains("requests in flight are finished")
+    })
+    .await;
     half.write_all(b"half").await.unwrap();
     let mut answer = String::new();
     half.read_to_string(&mut answer).await.unwrap();
@@ -265,19 +319,32 @@ async fn a_stop_finishes_what_is_in_flight_and_leaves_nothing_to_replay() {
     let ended = node.wait();
     assert!(ended.success(), "{ended}: {}", node.log());
     node.assert_drained();
-    assert_speed(asked.elapsed() < Duration::from_secs(8), format!("it took {:?}", asked.elapsed()));
+    assert_speed(
+        asked.elapsed() < Duration::from_secs(8),
+        format!("it took {:?}", asked.elapsed()),
+    );
     for writer in writers {
         writer.await.unwrap();
     }
     let before = node.log().len();
     node = Node::start(&dir.path().join("node")).await;
     let log = node.log().split_off(before);
-    assert!(log.contains("journal replayed journal=\"store\" groups=0 "), "{log}");
+    assert!(
+        log.contains("journal replayed journal=\"store\" groups=0 "),
+        "{log}"
+    );
     check(&node, &token, &told).await;
     // A request that meets the closing of an idle connection is never read. One that was taken has its answer.
     let unanswered = told.unanswered.lock().unwrap().clone();
     let readings = wire::read_all(&node, &token, "k", &unanswered).await;
-    assert_eq!(readings, Readings { absent: unanswered.len(), ..Readings::default() }, "cut off after it was taken");
+    assert_eq!(
+        readings,
+        Readings {
+            absent: unanswered.len(),
+            ..Readings::default()
+        },
+        "cut off after it was taken"
+    );
     let mut wire = Wire::open(&node.url().await, &token).await;
     assert_eq!(wire.get("k", "half").await.unwrap().1, "halfhalf");
 }
@@ -297,7 +364,16 @@ mod root {
         let ended = node.wait_until(began + TIMEOUT);
 
         timing::assert_within(20, began.elapsed(), "the refusal");
-        assert_eq!(ended.and_then(|status| status.code()), Some(77), "{}", node.log());
-        assert!(node.log().contains("belongs to user 12345"), "{}", node.log());
+        assert_eq!(
+            ended.and_then(|status| status.code()),
+            Some(77),
+            "{}",
+            node.log()
+        );
+        assert!(
+            node.log().contains("belongs to user 12345"),
+            "{}",
+            node.log()
+        );
     }
 }

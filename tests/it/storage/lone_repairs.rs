@@ -30,15 +30,27 @@ async fn apply_app(cluster: &Cluster) {
 
 async fn arm(owner: &Client, id: &str, note: &str) {
     let document = json!({ "class": "Door", "id": id, "method": "arm", "argument": note });
-    until("a call", async || ask(owner, "POST", "app/call", document.clone()).await.status == 200).await;
+    until("a call", async || {
+        ask(owner, "POST", "app/call", document.clone())
+            .await
+            .status
+            == 200
+    })
+    .await;
 }
 
 fn position_of(text: &str, file: &Path) -> Option<usize> {
-    fs::read(file).ok()?.windows(text.len()).position(|window| window == text.as_bytes())
+    fs::read(file)
+        .ok()?
+        .windows(text.len())
+        .position(|window| window == text.as_bytes())
 }
 
 fn flip_bit_in(text: &str, files: &[PathBuf]) {
-    let (file, at) = files.iter().find_map(|file| Some((file, position_of(text, file)?))).expect(text);
+    let (file, at) = files
+        .iter()
+        .find_map(|file| Some((file, position_of(text, file)?)))
+        .expect(text);
     let mut bytes = fs::read(file).unwrap();
     bytes[at] ^= 1;
     fs::write(file, bytes).unwrap();
@@ -61,37 +73,84 @@ async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
     let mut cluster = Cluster::start(1).await;
     let owner = cluster.owner(0);
     let buckets = [
-        ("destroyed", json!({ "partition_by": "prefix" }), "PUT", "kv/NAME/a/k"),
+        (
+            "destroyed",
+            json!({ "partition_by": "prefix" }),
+            "PUT",
+            "kv/NAME/a/k",
+        ),
         ("scans", json!({ "kind": "file" }), "PUT", "files/NAME/k"),
         ("accounts", json!({ "kind": "strong" }), "PUT", "kv/NAME/k"),
         ("baskets", json!({ "kind": "siblings" }), "PUT", "kv/NAME/k"),
-        ("wallets", json!({ "kind": "map", "fields": { "cents": "strong" } }), "PUT", "kv/NAME/k"),
-        ("orders", json!({ "kind": "queue" }), "POST", "queue/NAME?group=k"),
+        (
+            "wallets",
+            json!({ "kind": "map", "fields": { "cents": "strong" } }),
+            "PUT",
+            "kv/NAME/k",
+        ),
+        (
+            "orders",
+            json!({ "kind": "queue" }),
+            "POST",
+            "queue/NAME?group=k",
+        ),
     ];
     let value_of = |name: &str| json!({ "cents": 5, "of": name });
     for (name, definition, method, path) in &buckets {
         cluster.bucket(name, definition.clone()).await;
         let response = match *name {
-            "wallets" => ask(&owner, "PATCH", "kv/wallets/k", json!({ "cents": { "set": 5 } })).await,
+            "wallets" => {
+                ask(
+                    &owner,
+                    "PATCH",
+                    "kv/wallets/k",
+                    json!({ "cents": { "set": 5 } }),
+                )
+                .await
+            }
             _ => ask(&owner, method, &path.replace("NAME", name), value_of(name)).await,
         };
         assert!(response.status < 300, "{response:?}");
     }
-    ask(&owner, "PATCH", "kv/wallets/k", json!({ "of": { "set": "wallets" } })).await;
+    ask(
+        &owner,
+        "PATCH",
+        "kv/wallets/k",
+        json!({ "of": { "set": "wallets" } }),
+    )
+    .await;
 
     // The values so far then outgrow the journal's first segment, and are only in tables.
     for _ in 0..3 {
-        assert_eq!(call(&owner, "PUT", "/v1/kv/accounts/large", &[], vec![b'p'; 600_000]).await.status, 200);
+        assert_eq!(
+            call(
+                &owner,
+                "PUT",
+                "/v1/kv/accounts/large",
+                &[],
+                vec![b'p'; 600_000]
+            )
+            .await
+            .status,
+            200
+        );
     }
     let (held, _) = register::furnish(&owner, "gate").await;
-    let state = call(&owner, "GET", "/v1/register/devices/gate/state", &[], "").await.body;
+    let state = call(&owner, "GET", "/v1/register/devices/gate/state", &[], "")
+        .await
+        .body;
     apply_app(&cluster).await;
     arm(&owner, "front", "kept").await;
 
     let report = lose_control_entry(&mut cluster, "destroyed").await;
     until_alarm(&owner, "restore_unfinished", true).await;
     let listed = get(&owner, "buckets").await["buckets"].take();
-    let mut recovered: Vec<_> = listed.as_array().unwrap().iter().filter_map(|it| it["name"].as_str()).collect();
+    let mut recovered: Vec<_> = listed
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(|it| it["name"].as_str())
+        .collect();
     recovered.retain(|name| name.starts_with("ringfort.recovered."));
     recovered.sort_by_key(|name| (name.len(), *name));
 
@@ -107,12 +166,24 @@ async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
         move_back(source, name).await;
         let path = path.replace("NAME?", "NAME/jobs?").replace("NAME", name);
         let read = call(&owner, "GET", &format!("/v1/{path}"), &[], "").await;
-        assert!(read.text().contains(&value_of(name).to_string()), "{read:?}");
+        assert!(
+            read.text().contains(&value_of(name).to_string()),
+            "{read:?}"
+        );
     }
 
     for source in &recovered[buckets.len()..] {
         let has = async |key| {
-            call(&owner, "GET", &format!("/v1/kv/{source}?prefix={key}"), &[], "").await.text().contains(key)
+            call(
+                &owner,
+                "GET",
+                &format!("/v1/kv/{source}?prefix={key}"),
+                &[],
+                "",
+            )
+            .await
+            .text()
+            .contains(key)
         };
         if has("gate").await {
             move_back(source, "devices").await;
@@ -120,18 +191,35 @@ async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
             move_back(source, "doors").await;
         }
     }
-    assert_eq!(call(&owner, "GET", "/v1/register/devices/gate/state", &[], "").await.body, state);
-    assert_eq!(held.send(&owner, "1").await.status, 409, "its fence is over");
+    assert_eq!(
+        call(&owner, "GET", "/v1/register/devices/gate/state", &[], "")
+            .await
+            .body,
+        state
+    );
+    assert_eq!(
+        held.send(&owner, "1").await.status,
+        409,
+        "its fence is over"
+    );
     assert_eq!(get(&owner, "kv/doors/front").await["state"]["note"], "kept");
 
     for source in recovered {
-        assert!(ask(&owner, "DELETE", &format!("buckets/{source}"), Value::Null).await.status < 300);
+        assert!(
+            ask(&owner, "DELETE", &format!("buckets/{source}"), Value::Null)
+                .await
+                .status
+                < 300
+        );
     }
     until_alarm(&owner, "restore_unfinished", false).await;
     apply_app(&cluster).await;
     assert!(ask(&owner, "POST", "app/start", Value::Null).await.status < 300);
     cluster.cut(&format!("age={}", 2 * DAY_S));
-    until("the timer", async || get(&owner, "kv/doors/front").await["state"]["rings"] == 1).await;
+    until("the timer", async || {
+        get(&owner, "kv/doors/front").await["state"]["rings"] == 1
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -152,15 +240,28 @@ async fn control_files_that_are_put_back_give_no_bucket_the_values_of_another() 
     }
 
     cluster.start_again(0);
-    until("the refused start", async || data.join("control/OUTDATED").exists()).await;
-    until("the exit", async || damage::text(&damage::doctor(&data, &[], "")).contains("older than the stored data"))
-        .await;
+    until("the refused start", async || {
+        data.join("control/OUTDATED").exists()
+    })
+    .await;
+    until("the exit", async || {
+        damage::text(&damage::doctor(&data, &[], "")).contains("older than the stored data")
+    })
+    .await;
     let report = damage::accept_loss(&data, "control");
     restart(&mut cluster, &[0]).await;
 
     cluster.bucket("notices", json!({})).await;
-    assert_eq!(call(&owner, "GET", "/v1/kv/notices/k", &[], "").await.status, 404);
-    let recovered = report.split('`').find(|text| text.starts_with("ringfort.recovered.")).unwrap();
+    assert_eq!(
+        call(&owner, "GET", "/v1/kv/notices/k", &[], "")
+            .await
+            .status,
+        404
+    );
+    let recovered = report
+        .split('`')
+        .find(|text| text.starts_with("ringfort.recovered."))
+        .unwrap();
     assert_eq!(get(&owner, &format!("kv/{recovered}/k")).await, "secret");
 }
 
@@ -168,21 +269,42 @@ async fn control_files_that_are_put_back_give_no_bucket_the_values_of_another() 
 async fn a_restored_copy_stays_one_without_the_entry_that_marks_it() {
     let site = Cluster::start(1).await;
     site.bucket("orders", json!({})).await;
-    let backup = call(&site.owner(0), "GET", "/v1/backup", &[], "").await.body;
+    let backup = call(&site.owner(0), "GET", "/v1/backup", &[], "")
+        .await
+        .body;
     let site_id = get(&site.owner(0), "status").await["cluster"].take();
 
     let mut copy = Cluster::start(1).await;
-    assert_eq!(call(&copy.owner(0), "POST", "/v1/restore", &[], backup).await.status, 200);
+    assert_eq!(
+        call(&copy.owner(0), "POST", "/v1/restore", &[], backup)
+            .await
+            .status,
+        200
+    );
     lose_control_entry(&mut copy, site_id.as_str().unwrap()).await;
-    assert_eq!(call(&copy.owner(0), "POST", "/v1/promote", &[], "").await.json()["was_copy"], true);
+    assert_eq!(
+        call(&copy.owner(0), "POST", "/v1/promote", &[], "")
+            .await
+            .json()["was_copy"],
+        true
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_control_directory_is_noticed_and_its_copy_has_the_last_setting() {
     let mut cluster = Cluster::start(1).await;
     let (owner, data) = (cluster.owner(0), cluster.data(0));
-    ask(&owner, "PUT", "settings/cors_origins", json!({ "value": ["https://kept.example"] })).await;
-    until("the copy", async || position_of("kept.example", &data.join("control.copy")).is_some()).await;
+    ask(
+        &owner,
+        "PUT",
+        "settings/cors_origins",
+        json!({ "value": ["https://kept.example"] }),
+    )
+    .await;
+    until("the copy", async || {
+        position_of("kept.example", &data.join("control.copy")).is_some()
+    })
+    .await;
 
     fs::remove_dir_all(data.join("control")).unwrap();
     until_alarm(&owner, "files_gone", true).await;
@@ -190,7 +312,12 @@ async fn a_deleted_control_directory_is_noticed_and_its_copy_has_the_last_settin
     stop(&cluster, 0).await;
     damage::accept_loss(&data, "control");
     restart(&mut cluster, &[0]).await;
-    assert!(get(&owner, "config").await.to_string().contains("kept.example"));
+    assert!(
+        get(&owner, "config")
+            .await
+            .to_string()
+            .contains("kept.example")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,37 +329,81 @@ async fn timers_presence_and_backups_go_on_beside_lost_keys() {
     let mut cluster = Cluster::start(1).await;
     let (owner, data) = (cluster.owner(0), cluster.data(0));
     for version in ["an old tariff", "a new tariff"] {
-        assert!(ask(&owner, "PUT", "documents/tariff", json!(version)).await.status < 300);
+        assert!(
+            ask(&owner, "PUT", "documents/tariff", json!(version))
+                .await
+                .status
+                < 300
+        );
     }
     cluster.cut(&format!("age={DAY_S}"));
-    until("the archive", async || position_of("an old tariff", &data.join("journal/000000000001.seg")).is_some()).await;
+    until("the archive", async || {
+        position_of("an old tariff", &data.join("journal/000000000001.seg")).is_some()
+    })
+    .await;
 
     apply_app(&cluster).await;
     cluster.bucket("orders", json!({})).await;
     ask(&owner, "PUT", "kv/orders/k", json!("a lost order")).await;
     for number in 0..OBJECTS {
-        arm(&owner, &format!("d{number}"), if number == 0 { "a lost door" } else { "" }).await;
+        arm(
+            &owner,
+            &format!("d{number}"),
+            if number == 0 { "a lost door" } else { "" },
+        )
+        .await;
     }
     for number in 0..DEVICES {
-        let (value, ttl) = if number == 0 { ("a lost device", "10m") } else { ("", "8s") };
-        assert!(ask(&owner, "PUT", &format!("presence/orders/d{number}?ttl={ttl}"), json!(value)).await.status < 300);
+        let (value, ttl) = if number == 0 {
+            ("a lost device", "10m")
+        } else {
+            ("", "8s")
+        };
+        assert!(
+            ask(
+                &owner,
+                "PUT",
+                &format!("presence/orders/d{number}?ttl={ttl}"),
+                json!(value)
+            )
+            .await
+            .status
+                < 300
+        );
     }
     damage::outgrow_the_first_segment(&owner).await;
     damage::outgrow_the_first_segment(&owner).await;
 
     stop(&cluster, 0).await;
-    for text in ["an old tariff", "a lost order", "a lost door", "a lost device"] {
+    for text in [
+        "an old tariff",
+        "a lost order",
+        "a lost door",
+        "a lost device",
+    ] {
         flip_bit_in(text, &damage::tables(&data));
     }
     restart(&mut cluster, &[0]).await;
     until_alarm(&owner, "scrub_failed", true).await;
 
-    ask(&owner, "PUT", "sinks/archive", json!({ "buckets": ["orders"], "to": "pull" })).await;
-    sinks::until(&owner, "archive", "its error", |sink| sink["last_error"].is_string()).await;
+    ask(
+        &owner,
+        "PUT",
+        "sinks/archive",
+        json!({ "buckets": ["orders"], "to": "pull" }),
+    )
+    .await;
+    sinks::until(&owner, "archive", "its error", |sink| {
+        sink["last_error"].is_string()
+    })
+    .await;
 
     for number in 0..DEVICES {
         let path = format!("/v1/presence/orders/d{number}");
-        until("a departure", async || call(&owner, "GET", &path, &[], "").await.status != 200).await;
+        until("a departure", async || {
+            call(&owner, "GET", &path, &[], "").await.status != 200
+        })
+        .await;
     }
 
     cluster.cut(&format!("age={}", 3 * DAY_S));
@@ -249,14 +420,32 @@ async fn timers_presence_and_backups_go_on_beside_lost_keys() {
     damage::accept_loss(&data, "objects");
     restart(&mut cluster, &[0]).await;
     let backup = eventually("a backup", async || {
-        Some(call(&owner, "GET", "/v1/backup", &[], "").await).filter(|response| response.status == 200)
+        Some(call(&owner, "GET", "/v1/backup", &[], "").await)
+            .filter(|response| response.status == 200)
     });
     let backup = backup.await.body;
 
     let spare = Node::start(&cluster.dir.path().join("spare")).await;
-    let restored = call(&spare.owner(), "POST", "/v1/restore?without_app=true", &[], backup).await;
+    let restored = call(
+        &spare.owner(),
+        "POST",
+        "/v1/restore?without_app=true",
+        &[],
+        backup,
+    )
+    .await;
     assert_eq!(restored.status, 200, "{restored:?}");
-    assert_eq!(get(&spare.owner(), "documents/tariff").await, "a new tariff");
-    let old = call(&spare.owner(), "GET", "/v1/documents/tariff/versions/1", &[], "").await;
+    assert_eq!(
+        get(&spare.owner(), "documents/tariff").await,
+        "a new tariff"
+    );
+    let old = call(
+        &spare.owner(),
+        "GET",
+        "/v1/documents/tariff/versions/1",
+        &[],
+        "",
+    )
+    .await;
     assert_eq!(old.problem(), (500, "corrupt".to_owned()));
 }

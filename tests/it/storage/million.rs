@@ -35,7 +35,10 @@ async fn resident_mib(node: &Node) -> u64 {
     let worker = node.status().await["worker_pid"].as_i64().unwrap();
     let kib = |pid: i64| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .unwrap();
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
     };
     (kib(worker) + kib(node.pid().into())) / 1024
@@ -47,7 +50,14 @@ async fn page_times(client: &Client, keys: u64) -> Vec<Duration> {
     for n in 0..PAGES {
         let after = keys / PAGES * n;
         let began = Instant::now();
-        let page = call(client, "GET", &format!("/v1/kv/k?limit=1000&after={}", key(after)), &[], "").await;
+        let page = call(
+            client,
+            "GET",
+            &format!("/v1/kv/k?limit=1000&after={}", key(after)),
+            &[],
+            "",
+        )
+        .await;
         times.push(began.elapsed());
         assert_eq!(page.status, 200);
         let page = page.json();
@@ -92,8 +102,19 @@ async fn a_million_small_keys_fit_in_memory_and_pages_and_starts_stay_quick() {
     fs::write(&token, node.token("importer", &["data"]).await).unwrap();
     write_rows(&rows, keys);
     let url = node.url().await;
-    let words = ["import", "k", rows.to_str().unwrap(), "--key", "id", "--url", &url];
-    let imported = ringfort_in(dir.path(), &[&words[..], &["--token-file", token.to_str().unwrap()]].concat());
+    let words = [
+        "import",
+        "k",
+        rows.to_str().unwrap(),
+        "--key",
+        "id",
+        "--url",
+        &url,
+    ];
+    let imported = ringfort_in(
+        dir.path(),
+        &[&words[..], &["--token-file", token.to_str().unwrap()]].concat(),
+    );
     assert_eq!(imported.code, 0, "{imported:?}");
     let busy = resident_mib(&node).await;
     node.stop();
@@ -119,5 +140,8 @@ async fn a_million_small_keys_fit_in_memory_and_pages_and_starts_stay_quick() {
     assert_speed(start <= START_MAX, format!("a start: {start:?}"));
     let counts = if keys >= 1_000_000 { median } else { times[0] };
     assert_speed(counts <= PAGE_MAX, format!("a page of a list: {counts:?}"));
-    assert_speed(keys < 1_000_000 || slow <= CONSOLE_MAX, format!("a page of the console: {slow:?}"));
+    assert_speed(
+        keys < 1_000_000 || slow <= CONSOLE_MAX,
+        format!("a page of the console: {slow:?}"),
+    );
 }

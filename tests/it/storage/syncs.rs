@@ -24,16 +24,26 @@ fn calls(trace: &str) -> Vec<Call> {
     let mut open: Vec<(String, Call)> = Vec::new();
     let mut calls = Vec::new();
     for (at, line) in trace.lines().enumerate() {
-        let Some((thread, rest)) = line.split_once(' ') else { continue };
+        let Some((thread, rest)) = line.split_once(' ') else {
+            continue;
+        };
         let rest = rest.trim_start();
         if let Some(resumed) = rest.strip_prefix("<... ") {
-            let Some(index) = open.iter().position(|(known, _)| known == thread) else { continue };
+            let Some(index) = open.iter().position(|(known, _)| known == thread) else {
+                continue;
+            };
             let (_, mut call) = open.swap_remove(index);
-            call.text.push_str(resumed.split_once(" resumed>").map_or("", |(_, text)| text));
+            call.text
+                .push_str(resumed.split_once(" resumed>").map_or("", |(_, text)| text));
             call.ended = at;
             calls.push(call);
         } else if let Some((name, text)) = rest.split_once('(') {
-            let call = Call { name: name.to_owned(), text: text.to_owned(), began: at, ended: at };
+            let call = Call {
+                name: name.to_owned(),
+                text: text.to_owned(),
+                began: at,
+                ended: at,
+            };
             if rest.ends_with("<unfinished ...>") {
                 open.push((thread.to_owned(), call));
             } else {
@@ -50,20 +60,38 @@ async fn every_answer_to_a_write_follows_the_fdatasync_that_covers_it() {
     const WRITES: usize = 200;
     let dir = tempfile::tempdir().unwrap();
     let trace = dir.path().join("trace");
-    let strace =
-        ["strace", "-f", "-yy", "-s", "4096", "-e", "trace=fdatasync,fsync,pwrite64,writev,write,sendto", "-o"];
-    let in_front: Vec<&str> = strace.iter().copied().chain([trace.to_str().unwrap()]).collect();
+    let strace = [
+        "strace",
+        "-f",
+        "-yy",
+        "-s",
+        "4096",
+        "-e",
+        "trace=fdatasync,fsync,pwrite64,writev,write,sendto",
+        "-o",
+    ];
+    let in_front: Vec<&str> = strace
+        .iter()
+        .copied()
+        .chain([trace.to_str().unwrap()])
+        .collect();
     let mut node = Node::start_with(&dir.path().join("node"), &in_front, &[]).await;
     let token = wire::prepare(&node, "k").await;
     let mut wire = Wire::open(&node.url().await, &token).await;
     for n in 0..WRITES {
-        let (status, _) = wire.ask(Method::PUT, &format!("/v1/kv/k/{n}"), marker(n)).await.unwrap();
+        let (status, _) = wire
+            .ask(Method::PUT, &format!("/v1/kv/k/{n}"), marker(n))
+            .await
+            .unwrap();
         assert_eq!(status, 200);
     }
     drop(wire);
     // The client has the last answer before strace has written that call down; killing at once would lose it.
-    let ended =
-        |call: &Call| call.text.contains("<TCP:[") && call.text.contains("HTTP/1.1 200") && call.text.contains(" = ");
+    let ended = |call: &Call| {
+        call.text.contains("<TCP:[")
+            && call.text.contains("HTTP/1.1 200")
+            && call.text.contains(" = ")
+    };
     let traced = || calls(&std::fs::read_to_string(&trace).unwrap());
     timing::until("strace has written all answers", async || {
         traced().iter().filter(|call| ended(call)).count() >= WRITES
@@ -72,13 +100,17 @@ async fn every_answer_to_a_write_follows_the_fdatasync_that_covers_it() {
     node.kill();
     let calls = traced();
     let in_journal = |call: &Call| {
-        call.text.split_once('>').is_some_and(|(file, _)| file.contains("/journal/") && file.ends_with(".seg"))
+        call.text
+            .split_once('>')
+            .is_some_and(|(file, _)| file.contains("/journal/") && file.ends_with(".seg"))
     };
     // Everything else asks through the control socket, so TCP carries the answers to these writes only, one by one.
     let answers: Vec<&Call> = calls.iter().filter(|call| ended(call)).collect();
     assert_eq!(answers.len(), WRITES);
     for (n, answer) in answers.iter().enumerate() {
-        let holds = |call: &&Call| call.name == "pwrite64" && in_journal(call) && call.text.contains(&marker(n));
+        let holds = |call: &&Call| {
+            call.name == "pwrite64" && in_journal(call) && call.text.contains(&marker(n))
+        };
         let written: Vec<&Call> = calls.iter().filter(holds).collect();
         assert_eq!(written.len(), 1, "write {n} is in the journal once");
         let covers = |call: &&Call| {
@@ -88,7 +120,10 @@ async fn every_answer_to_a_write_follows_the_fdatasync_that_covers_it() {
                 && written[0].ended < call.began
                 && call.ended < answer.began
         };
-        assert!(calls.iter().any(|call| covers(&call)), "write {n} was answered before it was synced: {answer:?}");
+        assert!(
+            calls.iter().any(|call| covers(&call)),
+            "write {n} was answered before it was synced: {answer:?}"
+        );
     }
     eprintln!("{WRITES} answers, each behind its fdatasync");
 }
@@ -103,9 +138,18 @@ fn an_answer_before_its_sync_would_be_noticed() {
                  2 fdatasync(7</d/journal/1.seg>) = 0\n\
                  1 <... pwrite64 resumed>, 1, 64) = 1\n";
     let calls = calls(trace);
-    assert_eq!((calls[0].name.as_str(), calls[0].began, calls[0].ended), ("pwrite64", 0, 2));
-    assert_eq!(calls[0].text, "7</d/journal/1.seg>, \"a\" <unfinished ...>, 1, 64) = 1");
-    assert!(calls[1].began < calls[0].ended, "this sync does not cover that write");
+    assert_eq!(
+        (calls[0].name.as_str(), calls[0].began, calls[0].ended),
+        ("pwrite64", 0, 2)
+    );
+    assert_eq!(
+        calls[0].text,
+        "7</d/journal/1.seg>, \"a\" <unfinished ...>, 1, 64) = 1"
+    );
+    assert!(
+        calls[1].began < calls[0].ended,
+        "this sync does not cover that write"
+    );
 }
 
 const WRITERS: usize = 64;
@@ -115,7 +159,10 @@ const WRITES: usize = 10;
 async fn acked_by_many(node: &Node, url: &str, token: &str) -> (u64, u64) {
     let counts = async || {
         let journal = node.status().await["journal"].clone();
-        (journal["records"].as_u64().unwrap(), journal["groups"].as_u64().unwrap())
+        (
+            journal["records"].as_u64().unwrap(),
+            journal["groups"].as_u64().unwrap(),
+        )
     };
     let before = counts().await;
     let mut writers = Vec::new();
@@ -123,7 +170,10 @@ async fn acked_by_many(node: &Node, url: &str, token: &str) -> (u64, u64) {
         let mut wire = Wire::open(url, token).await;
         writers.push(tokio::spawn(async move {
             for n in 0..WRITES {
-                assert_eq!(wire.put("k", &format!("{writer}-{n}")).await.unwrap().0, 200);
+                assert_eq!(
+                    wire.put("k", &format!("{writer}-{n}")).await.unwrap().0,
+                    200
+                );
             }
         }));
     }
@@ -138,8 +188,17 @@ async fn acked_by_many(node: &Node, url: &str, token: &str) -> (u64, u64) {
 async fn one_sync_serves_at_least_twenty_of_64_writers() {
     let dir = tempfile::tempdir().unwrap();
     // Each sync takes 0.3 s, so that all writers get a turn meanwhile even on a busy machine.
-    let slow = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=300000"];
-    let in_front = [&["strace", "-f", "--seccomp-bpf", "-o", "/dev/null"][..], &slow].concat();
+    let slow = [
+        "-e",
+        "trace=fdatasync",
+        "-e",
+        "inject=fdatasync:delay_enter=300000",
+    ];
+    let in_front = [
+        &["strace", "-f", "--seccomp-bpf", "-o", "/dev/null"][..],
+        &slow,
+    ]
+    .concat();
     let node = Node::start_with(&dir.path().join("node"), &in_front, &[]).await;
     let token = wire::prepare(&node, "k").await;
     let url = node.url().await;
@@ -198,17 +257,35 @@ async fn fail_once(data: &Path, failing: u32) -> (usize, usize) {
     node.stop();
     // Counted per thread, so the journal's own comes first; only its segments are asked for.
     let inject = format!("inject=fdatasync:error=EIO:when={failing}");
-    let in_front = ["strace", "-f", "-o", "/dev/null", "-e", "trace=fdatasync", "-e", &inject];
+    let in_front = [
+        "strace",
+        "-f",
+        "-o",
+        "/dev/null",
+        "-e",
+        "trace=fdatasync",
+        "-e",
+        &inject,
+    ];
     node = Node::start_with(data, &in_front, &[]).await;
     let told = write_until_refused(&node, &token).await;
     assert!(!told.acked.is_empty() && !told.unknown.is_empty());
-    timing::until("the supervisor says how the worker ended", async || node.log().contains("exit status: 74")).await;
+    timing::until("the supervisor says how the worker ended", async || {
+        node.log().contains("exit status: 74")
+    })
+    .await;
     // The new worker is under the same fault, but nobody writes any more.
     timing::until("a new worker is ready", async || node.is_ready().await).await;
     node.kill();
     node = Node::start(data).await;
     let readings = wire::read_all(&node, &token, "k", &told.acked).await;
-    assert_eq!(readings, Readings { right: told.acked.len(), ..Readings::default() });
+    assert_eq!(
+        readings,
+        Readings {
+            right: told.acked.len(),
+            ..Readings::default()
+        }
+    );
     let unknown = wire::read_all(&node, &token, "k", &told.unknown).await;
     assert_eq!((unknown.wrong, unknown.refused), (0, 0));
     (told.acked.len(), told.unknown.len())

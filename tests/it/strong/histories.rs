@@ -54,9 +54,18 @@ fn spawn(dir: &tempfile::TempDir, first_port: u16, at: usize, more: &[&str]) -> 
     let port = first_port + 2 * at as u16;
     let url = format!("http://127.0.0.1:{port}");
     let peers = format!("127.0.0.1:{}", port + 1);
-    let words = [&["--name", &name, "--listen", &url, "--peer-listen", &peers], more].concat();
+    let words = [
+        &["--name", &name, "--listen", &url, "--peer-listen", &peers],
+        more,
+    ]
+    .concat();
     let cuts = dir.path().join("cuts");
-    Node::spawn_saying(&dir.path().join(&name), &[], &[("RINGFORT_TEST_CUT_FILE", cuts.to_str().unwrap())], &words)
+    Node::spawn_saying(
+        &dir.path().join(&name),
+        &[],
+        &[("RINGFORT_TEST_CUT_FILE", cuts.to_str().unwrap())],
+        &words,
+    )
 }
 
 /// Each version migrates the objects of the one before.
@@ -67,7 +76,11 @@ async fn deploy(vendor: &Vendor, node: &Node, format: u32) {
         &format!("buckets.out = {{}}\nobjects.Cell = {{ bucket = 'h', format = {format} }}"),
     );
     eventually("the deployment", async || {
-        (call(&node.owner(), "PUT", "/v1/app", &[], package.clone()).await.status == 200).then_some(())
+        (call(&node.owner(), "PUT", "/v1/app", &[], package.clone())
+            .await
+            .status
+            == 200)
+            .then_some(())
     })
     .await;
 }
@@ -105,7 +118,12 @@ impl Trial {
 
     /// Returns while data is still moving.
     async fn grow(&mut self) {
-        let mut node = spawn(&self.dir, self.first_port, self.nodes.len(), &["--join", &invite(&self.nodes[0]).await]);
+        let mut node = spawn(
+            &self.dir,
+            self.first_port,
+            self.nodes.len(),
+            &["--join", &invite(&self.nodes[0]).await],
+        );
         node.get_ready().await;
         let device = client(&node.url().await, Some(&self.token));
         self.recorder.recording.nodes.lock().push(device);
@@ -119,7 +137,8 @@ impl Trial {
                 let ring = &status["ring"];
                 let serves = status["serving"] == "yes";
                 let is_whole = ring["moving"] == 0 && ring["behind"] == 0;
-                (serves && is_whole && ring["nodes"].as_array()?.len() == self.nodes.len()).then_some(())
+                (serves && is_whole && ring["nodes"].as_array()?.len() == self.nodes.len())
+                    .then_some(())
             })
             .await;
         }
@@ -142,7 +161,10 @@ impl Trial {
         sleep(after).await;
         for at in victims {
             let data = self.nodes[*at].data.clone();
-            eventually("the end of the node", async || DataDir::open(&data).is_ok().then_some(())).await;
+            eventually("the end of the node", async || {
+                DataDir::open(&data).is_ok().then_some(())
+            })
+            .await;
             for part in ["journal", "index"].into_iter().filter(|_| wipes) {
                 fs::remove_dir_all(data.join(part)).unwrap();
             }
@@ -164,7 +186,10 @@ impl Trial {
         *self.faults.entry(fault).or_default() += 1;
         match fault {
             Fault::Kill => self.restart(&[victim], span, false).await,
-            Fault::KillAll => self.restart(&Vec::from_iter(0..count), Duration::ZERO, false).await,
+            Fault::KillAll => {
+                self.restart(&Vec::from_iter(0..count), Duration::ZERO, false)
+                    .await
+            }
             Fault::Freeze => {
                 let group = Pid::from_raw(self.nodes[victim].pid()).unwrap();
                 kill_process_group(group, Signal::STOP).unwrap();
@@ -173,7 +198,9 @@ impl Trial {
             }
             Fault::Split => {
                 let apart = (victim..victim + (count - 1) / 2).map(|at| at % count + 1);
-                let lanes = apart.map(|node| format!("requests@{node} bulk@{node} control@{node} gossip@{node} "));
+                let lanes = apart.map(|node| {
+                    format!("requests@{node} bulk@{node} control@{node} gossip@{node} ")
+                });
                 self.cut_for(&lanes.collect::<String>(), span).await;
             }
             Fault::Loss => self.cut_for("loss=10", span).await,
@@ -185,11 +212,18 @@ impl Trial {
             Fault::OtherCopies => {
                 let wish = json!({ "n": if self.faults[&fault] % 2 == 1 { 5 } else { 3 } });
                 let owner = self.nodes[victim].owner();
-                eventually("another n", async || owner.tell(Method::PUT, "/v1/buckets/h", &wish).await.ok()).await;
+                eventually("another n", async || {
+                    owner.tell(Method::PUT, "/v1/buckets/h", &wish).await.ok()
+                })
+                .await;
             }
             Fault::WrongClock => {
                 let seconds = [5, 3600, 86_400][self.random.below(3) as usize];
-                self.clocks = format!("clock={seconds}@{} clock=-{seconds}@{}", victim + 1, (victim + 1) % count + 1);
+                self.clocks = format!(
+                    "clock={seconds}@{} clock=-{seconds}@{}",
+                    victim + 1,
+                    (victim + 1) % count + 1
+                );
                 self.cut("");
             }
         }
@@ -212,13 +246,28 @@ impl Trial {
         drop(self.nodes);
         let began = Instant::now();
         let logs = recording.logs();
-        let unknown: usize =
-            logs.iter().map(|log| log.lock().entries.iter().filter(|it| it.is_unknown()).count()).sum();
-        eprintln!("requests by result: {:#?}\nfaults: {:?}", recording.counts.lock(), self.faults);
+        let unknown: usize = logs
+            .iter()
+            .map(|log| {
+                log.lock()
+                    .entries
+                    .iter()
+                    .filter(|it| it.is_unknown())
+                    .count()
+            })
+            .sum();
+        eprintln!(
+            "requests by result: {:#?}\nfaults: {:?}",
+            recording.counts.lock(),
+            self.faults
+        );
         if let Some((path, mut entries)) = violation(&recording) {
             entries.sort_by_key(|entry| entry.began);
             let lines: String = entries.iter().map(|entry| format!("{entry:?}\n")).collect();
-            panic!("{path} is not linearizable; the nodes' data is in {}:\n{lines}", self.dir.keep().display());
+            panic!(
+                "{path} is not linearizable; the nodes' data is in {}:\n{lines}",
+                self.dir.keep().display()
+            );
         }
         let completed = recording.completed();
         let keys = logs.len();
@@ -226,7 +275,13 @@ impl Trial {
             "linearizable: {completed} completed and {unknown} unknown operations on {keys} keys, checked in {:.1?}",
             began.elapsed()
         );
-        for result in ["GET 200", "GET 404 no_such_key", "PUT 200", "PUT 412 condition_failed", "DELETE 200"] {
+        for result in [
+            "GET 200",
+            "GET 404 no_such_key",
+            "PUT 200",
+            "PUT 412 condition_failed",
+            "DELETE 200",
+        ] {
             assert!(recording.counts.lock().contains_key(result), "no {result}");
         }
     }
@@ -267,14 +322,23 @@ async fn the_checker_rejects_a_history_of_a_siblings_bucket() {
         cluster.bucket("h", json!({ "kind": "siblings" })).await;
         for node in 0..3 {
             let list = async || call(&cluster.client(node), "GET", "/v1/kv/h", &[], "").await;
-            eventually("the new bucket", async || (list().await.json()["keys"] == json!([])).then_some(())).await;
+            eventually("the new bucket", async || {
+                (list().await.json()["keys"] == json!([])).then_some(())
+            })
+            .await;
         }
-        let recorder = Recorder::begin("/v1/kv/h", (0..3).map(|node| cluster.client(node)).collect());
+        let recorder = Recorder::begin(
+            "/v1/kv/h",
+            (0..3).map(|node| cluster.client(node)).collect(),
+        );
         recorder.after(300).await;
         violation(&*recorder.end().await)
     })
     .await;
-    eprintln!("rejected in round {round}: the {} operations of {path}", entries.len());
+    eprintln!(
+        "rejected in round {round}: the {} operations of {path}",
+        entries.len()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -287,8 +351,13 @@ async fn calls_of_objects_under_faults_and_upgrades_are_linearizable() {
     // The check has one short round.
     for (format, span_ms) in (2..).zip([700, 7000, 300, 3000].into_iter().cycle()) {
         deploy(&vendor, &trial.nodes[format as usize % 3], format).await;
-        let more = [Fault::WrongClock, Fault::Loss, Fault::KillAll].into_iter().filter(|_| format > 2);
-        for fault in [Fault::Kill, Fault::Split, Fault::Freeze].into_iter().chain(more) {
+        let more = [Fault::WrongClock, Fault::Loss, Fault::KillAll]
+            .into_iter()
+            .filter(|_| format > 2);
+        for fault in [Fault::Kill, Fault::Split, Fault::Freeze]
+            .into_iter()
+            .chain(more)
+        {
             trial.suffer(fault, Duration::from_millis(span_ms)).await;
         }
         if trial.recorder.recording.completed() >= setting("RINGFORT_OPERATIONS", 0) {
@@ -322,7 +391,8 @@ mod long {
                     break;
                 }
                 // The longer ones last until the others take the victim for dead.
-                let span = Duration::from_millis([300, 1000, 3000, 7000][trial.random.below(4) as usize]);
+                let span =
+                    Duration::from_millis([300, 1000, 3000, 7000][trial.random.below(4) as usize]);
                 trial.suffer(fault, span).await;
             }
         }

@@ -7,10 +7,16 @@ use crate::support::{Reply, call, eventually};
 
 /// Repeats a request while the cluster has no leader.
 pub async fn ask(client: &Client, method: &str, path: &str, document: Value) -> Reply {
-    let body = if document.is_null() { String::new() } else { document.to_string() };
+    let body = if document.is_null() {
+        String::new()
+    } else {
+        document.to_string()
+    };
     let path = format!("/v1/{path}");
-    eventually(&path, async || Some(call(client, method, &path, &[], body.clone()).await).filter(|it| it.status != 503))
-        .await
+    eventually(&path, async || {
+        Some(call(client, method, &path, &[], body.clone()).await).filter(|it| it.status != 503)
+    })
+    .await
 }
 
 pub async fn get(client: &Client, path: &str) -> Value {
@@ -21,7 +27,10 @@ pub async fn get(client: &Client, path: &str) -> Value {
 pub async fn three_vote(client: &Client) {
     eventually("three voters that are up", async || {
         let members = get(client, "members").await;
-        let voters = members["members"].as_array()?.iter().filter(|it| it["voter"] == true && it["state"] == "up");
+        let voters = members["members"]
+            .as_array()?
+            .iter()
+            .filter(|it| it["voter"] == true && it["state"] == "up");
         (voters.count() == 3).then_some(())
     })
     .await;

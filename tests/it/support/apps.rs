@@ -31,8 +31,16 @@ pub struct Vendor {
 
 impl Vendor {
     pub fn new() -> Self {
-        let vendor = Self { dir: tempfile::tempdir().unwrap(), factory: fleets::factory() };
-        assert_eq!(vendor.run(&["app", "keygen", "vendor.key", "vendor.pub"]).code, 0);
+        let vendor = Self {
+            dir: tempfile::tempdir().unwrap(),
+            factory: fleets::factory(),
+        };
+        assert_eq!(
+            vendor
+                .run(&["app", "keygen", "vendor.key", "vendor.pub"])
+                .code,
+            0
+        );
         vendor.write("factory.pem", keys::write_public(&vendor.factory.public));
         vendor.write("tariff.json", r#"{"cents":30}"#);
         vendor
@@ -57,7 +65,10 @@ impl Vendor {
     }
 
     pub fn pack_setup(&self, version: &str, setup: &str) -> Vec<u8> {
-        self.write("app.toml", format!("name = \"metering\"\nversion = \"{version}\"\n{setup}"));
+        self.write(
+            "app.toml",
+            format!("name = \"metering\"\nversion = \"{version}\"\n{setup}"),
+        );
         self.pack_with(&["--key", "vendor.key"])
     }
 
@@ -68,11 +79,19 @@ impl Vendor {
     }
 
     pub async fn be_trusted_by(&self, owner: &Client) {
-        set(owner, "update_keys", self.path("vendor.pub").to_str().unwrap()).await;
+        set(
+            owner,
+            "update_keys",
+            self.path("vendor.pub").to_str().unwrap(),
+        )
+        .await;
     }
 
     pub async fn apply_unsigned(&self, cluster: &Cluster) {
-        let owner = Client::new(Target::Socket(ringfort_config::control_socket_of(&cluster.data(0))), None);
+        let owner = Client::new(
+            Target::Socket(ringfort_config::control_socket_of(&cluster.data(0))),
+            None,
+        );
         set(&owner, "app_unsigned", "true").await;
         apply(&owner, self.pack_with(&["--unsigned"])).await;
     }
@@ -90,7 +109,14 @@ impl Vendor {
 }
 
 pub async fn set(owner: &Client, key: &str, value: &str) {
-    let reply = call(owner, "PUT", &format!("/v1/settings/{key}"), &[], json!({ "value": value }).to_string()).await;
+    let reply = call(
+        owner,
+        "PUT",
+        &format!("/v1/settings/{key}"),
+        &[],
+        json!({ "value": value }).to_string(),
+    )
+    .await;
     assert_eq!(reply.status, 200, "{reply:?}");
 }
 
@@ -117,24 +143,49 @@ pub async fn lose_bucket(vendor: &Vendor, owner: &Client, bucket: &str) {
     apply(owner, vendor.pack_setup("without", "")).await;
     vendor.write("app.js", code);
 
-    assert_eq!(call(owner, "DELETE", &format!("/v1/buckets/{bucket}"), &[], "").await.status, 204);
-    assert_eq!(call(owner, "POST", "/v1/app/rollback", &[], "").await.status, 200);
+    assert_eq!(
+        call(owner, "DELETE", &format!("/v1/buckets/{bucket}"), &[], "")
+            .await
+            .status,
+        204
+    );
+    assert_eq!(
+        call(owner, "POST", "/v1/app/rollback", &[], "")
+            .await
+            .status,
+        200
+    );
 }
 
 /// Raises the reserve of a node above any disk, or resets it.
 pub async fn set_disk_full(owner: &Client, data: &Path, is_full: bool) {
     const RESERVE: &str = "disk_reserve = \"900000GiB\"\n";
     let file = data.join("ringfort.toml");
-    let others = fs::read_to_string(&file).unwrap_or_default().replace(RESERVE, "");
+    let others = fs::read_to_string(&file)
+        .unwrap_or_default()
+        .replace(RESERVE, "");
     fs::write(file, if is_full { others + RESERVE } else { others }).unwrap();
 
-    assert_eq!(call(owner, "POST", "/v1/config/reload", &[], "").await.status, 200);
+    assert_eq!(
+        call(owner, "POST", "/v1/config/reload", &[], "")
+            .await
+            .status,
+        200
+    );
     until_alarm(owner, r#""code":"disk_full""#, is_full).await;
 }
 
 /// Lets the probe call a method of `ctx`.
 pub async fn ctx(device: &Client, call_and_arguments: Value) -> Value {
-    call(device, "POST", "/app/ctx", &[], call_and_arguments.to_string()).await.json()
+    call(
+        device,
+        "POST",
+        "/app/ctx",
+        &[],
+        call_and_arguments.to_string(),
+    )
+    .await
+    .json()
 }
 
 pub async fn probe() -> (Vendor, Node, Client) {
@@ -146,8 +197,16 @@ pub async fn probe() -> (Vendor, Node, Client) {
 }
 
 pub async fn reports(client: &Client, count: usize) -> Vec<Value> {
-    let all = async || get(client, "/v1/crashes").await.json()["crashes"].as_array().unwrap().clone();
-    let found = eventually("the reports", async || Some(all().await).filter(|all| all.len() >= count)).await;
+    let all = async || {
+        get(client, "/v1/crashes").await.json()["crashes"]
+            .as_array()
+            .unwrap()
+            .clone()
+    };
+    let found = eventually("the reports", async || {
+        Some(all().await).filter(|all| all.len() >= count)
+    })
+    .await;
     assert_eq!(found.len(), count, "{found:#?}");
     found
 }
@@ -156,9 +215,16 @@ pub async fn start_cluster() -> (Vendor, Cluster, Vec<Client>) {
     let vendor = Vendor::new();
     let cluster = Cluster::start(3).await;
     vendor
-        .be_trusted_by(&Client::new(Target::Socket(ringfort_config::control_socket_of(&cluster.data(0))), None))
+        .be_trusted_by(&Client::new(
+            Target::Socket(ringfort_config::control_socket_of(&cluster.data(0))),
+            None,
+        ))
         .await;
     apply(&cluster.client(0), vendor.pack("0", PROBE)).await;
-    let devices = cluster.urls().iter().map(|url| vendor.device(url, "m-1")).collect();
+    let devices = cluster
+        .urls()
+        .iter()
+        .map(|url| vendor.device(url, "m-1"))
+        .collect();
     (vendor, cluster, devices)
 }

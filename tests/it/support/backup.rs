@@ -15,21 +15,64 @@ pub async fn fill(owner: &Client) {
         ("/v1/buckets/s", json!({ "kind": "siblings", "ttl": "30d" })),
         ("/v1/buckets/l", json!({ "n": 1 })),
         ("/v1/buckets/empty", json!({})),
-        ("/v1/users/ann", json!({ "password": "correct horse battery", "scopes": ["data:read"] })),
+        (
+            "/v1/users/ann",
+            json!({ "password": "correct horse battery", "scopes": ["data:read"] }),
+        ),
     ] {
-        assert_eq!(ask(owner, "PUT", path, body.to_string()).await.status, 201, "{path}");
+        assert_eq!(
+            ask(owner, "PUT", path, body.to_string()).await.status,
+            201,
+            "{path}"
+        );
     }
     for value in ["1", "2"] {
-        assert_eq!(call(owner, "PUT", "/v1/kv/s/both", &[("ringfort-context", "none")], value).await.status, 200);
+        assert_eq!(
+            call(
+                owner,
+                "PUT",
+                "/v1/kv/s/both",
+                &[("ringfort-context", "none")],
+                value
+            )
+            .await
+            .status,
+            200
+        );
     }
-    assert_eq!(call(owner, "PUT", "/v1/kv/l/%FF", &[("content-encoding", "br")], vec![0, 255]).await.status, 200);
-    assert_eq!(ask(owner, "POST", "/v1/buckets/l/import?format=csv", "id,x\n1,one\n2,two\n").await.status, 200);
+    assert_eq!(
+        call(
+            owner,
+            "PUT",
+            "/v1/kv/l/%FF",
+            &[("content-encoding", "br")],
+            vec![0, 255]
+        )
+        .await
+        .status,
+        200
+    );
+    assert_eq!(
+        ask(
+            owner,
+            "POST",
+            "/v1/buckets/l/import?format=csv",
+            "id,x\n1,one\n2,two\n"
+        )
+        .await
+        .status,
+        200
+    );
 }
 
 /// The values of a bucket, without when they end.
 pub async fn values(owner: &Client, bucket: &str) -> Vec<Value> {
     let export = ask(owner, "GET", &format!("/v1/buckets/{bucket}/export"), "").await;
-    let mut lines: Vec<Value> = export.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let mut lines: Vec<Value> = export
+        .text()
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     for line in &mut lines {
         let values = line["siblings"].as_array_mut().into_iter().flatten();
         values.for_each(|value| drop(value.as_object_mut().unwrap().remove("expires")));

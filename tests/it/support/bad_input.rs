@@ -29,7 +29,10 @@ pub struct Bench {
 impl Bench {
     pub async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let names = [("RINGFORT_NAME", "n1"), ("RINGFORT_NAMES", "10.0.0.5,store.example")];
+        let names = [
+            ("RINGFORT_NAME", "n1"),
+            ("RINGFORT_NAMES", "10.0.0.5,store.example"),
+        ];
         let node = Node::start_with(&dir.path().join("data"), &[], &names).await;
         for (bucket, kind) in [("s", "siblings"), ("l", "lww"), ("good", "lww")] {
             let path = format!("/v1/buckets/{bucket}");
@@ -41,17 +44,34 @@ impl Bench {
         let token = node.token("bench", &["admin", "data"]).await;
         let client = client(&url, Some(&token));
         for path in ["/v1/kv/s/k", "/v1/kv/l/k", "/v1/kv/s/two", "/v1/kv/s/two"] {
-            assert_eq!(call(&client, "PUT", path, &[], path.to_owned()).await.status, 200);
+            assert_eq!(
+                call(&client, "PUT", path, &[], path.to_owned())
+                    .await
+                    .status,
+                200
+            );
         }
         let address = url.strip_prefix("http://").unwrap().to_owned();
-        Self { node, address, token, client, _dir: dir }
+        Self {
+            node,
+            address,
+            token,
+            client,
+            _dir: dir,
+        }
     }
 
     /// Everything that a request could have changed. Bucket `good` belongs to the well-behaved.
     async fn state(&self) -> BTreeMap<String, String> {
         let owner = self.node.owner();
         let mut state = BTreeMap::new();
-        for path in ["/v1/buckets", "/v1/tokens", "/v1/users", "/v1/buckets/s/export", "/v1/buckets/l/export"] {
+        for path in [
+            "/v1/buckets",
+            "/v1/tokens",
+            "/v1/users",
+            "/v1/buckets/s/export",
+            "/v1/buckets/l/export",
+        ] {
             let reply = call(&owner, "GET", path, &[], "").await;
             assert_eq!(reply.status, 200, "{reply:?}");
             state.insert(path.to_owned(), reply.text().to_owned());
@@ -65,8 +85,16 @@ impl Bench {
         let worker = self.worker().await;
         attack(self).await;
         assert_eq!(self.state().await, before, "{what}");
-        assert_eq!(self.worker().await, worker, "{what}: the process is the same");
-        assert!(!self.node.log().contains("panicked"), "{what}:\n{}", self.node.log());
+        assert_eq!(
+            self.worker().await,
+            worker,
+            "{what}: the process is the same"
+        );
+        assert!(
+            !self.node.log().contains("panicked"),
+            "{what}:\n{}",
+            self.node.log()
+        );
     }
 
     pub async fn worker(&self) -> u64 {
@@ -84,14 +112,25 @@ impl Bench {
     }
 
     async fn memory(&self, field: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.worker().await)).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.worker().await)).unwrap();
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(field))
+            .unwrap();
         line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
     }
 
     /// Resident bytes once the node has been idle and has given back what it does not need.
     pub async fn resident_at_rest(&self, at_most: u64) -> u64 {
-        let stored = call(&self.client, "PUT", "/v1/kv/good/rest", &[], "so that there is something to flush").await;
+        let stored = call(
+            &self.client,
+            "PUT",
+            "/v1/kv/good/rest",
+            &[],
+            "so that there is something to flush",
+        )
+        .await;
         assert_eq!(stored.status, 200);
         let mut least = u64::MAX;
         let deadline = Instant::now() + support::TIMEOUT;
@@ -121,7 +160,10 @@ impl Bench {
             _reset = reading => true,
             () = tokio::time::sleep(Duration::from_secs(30)) => false,
         };
-        Answered { closed, text: String::from_utf8_lossy(&text).into_owned() }
+        Answered {
+            closed,
+            text: String::from_utf8_lossy(&text).into_owned(),
+        }
     }
 }
 
@@ -135,7 +177,10 @@ pub struct Answered {
 impl Answered {
     /// The statuses of all answers.
     pub fn statuses(&self) -> Vec<u16> {
-        let lines = self.text.match_indices("HTTP/1.1 ").map(|(at, _)| &self.text[at + 9..at + 12]);
+        let lines = self
+            .text
+            .match_indices("HTTP/1.1 ")
+            .map(|(at, _)| &self.text[at + 9..at + 12]);
         lines.map(|status| status.parse().unwrap()).collect()
     }
 }
@@ -150,7 +195,10 @@ impl WellBehaved {
     /// Stores and reads a small value again and again, on connections that are new now and then, until told to stop.
     pub async fn during(bench: &Bench, attack: impl Future<Output = ()>) -> Self {
         let url = format!("http://{}", bench.address);
-        let mut seen = Self { micros: Vec::new(), refused: 0 };
+        let mut seen = Self {
+            micros: Vec::new(),
+            refused: 0,
+        };
         let mut attack = std::pin::pin!(attack);
         let mut wire = Wire::open(&url, &bench.token).await;
         for round in 0_u64.. {
@@ -161,7 +209,9 @@ impl WellBehaved {
                 }
                 let key = format!("k{}", round % 100);
                 let (stored, _) = wire.put("good", &key).await?;
-                let (read, _) = wire.ask(Method::GET, &format!("/v1/kv/good/{key}"), "").await?;
+                let (read, _) = wire
+                    .ask(Method::GET, &format!("/v1/kv/good/{key}"), "")
+                    .await?;
                 Some((stored, read))
             };
             tokio::select! {
@@ -185,12 +235,17 @@ impl WellBehaved {
 
     /// All of them were served, and none waited for long. A put and a get each; a write is on disk when it is answered.
     pub fn check(&self, what: &str) {
-        let at =
-            |share: usize| self.micros[(self.micros.len() * share / 1000).min(self.micros.len() - 1)] as f64 / 1000.0;
+        let at = |share: usize| {
+            self.micros[(self.micros.len() * share / 1000).min(self.micros.len() - 1)] as f64
+                / 1000.0
+        };
         let median = at(500);
         let p99 = at(990);
         let most = at(1000);
-        eprintln!("{what}: {} rounds, p50 {median:.1} ms, p99 {p99:.1} ms, max {most:.1} ms", self.micros.len());
+        eprintln!(
+            "{what}: {} rounds, p50 {median:.1} ms, p99 {p99:.1} ms, max {most:.1} ms",
+            self.micros.len()
+        );
         assert!(!self.micros.is_empty(), "{what}: nobody was served");
         assert_eq!(self.refused, 0, "{what}: of {}", self.micros.len());
         assert_speed(p99 < 3000.0, format!("{what}: p99 {p99} ms"));

@@ -17,20 +17,35 @@ pub struct Group(PathBuf);
 impl Group {
     pub fn of(controller: &str) -> Self {
         static COUNT: AtomicU64 = AtomicU64::new(0);
-        let name = format!("ringfort-test-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let name = format!(
+            "ringfort-test-{}-{}",
+            std::process::id(),
+            COUNT.fetch_add(1, Ordering::Relaxed)
+        );
         let old = Path::new(GROUPS).join(controller);
         let is_old = old.join("cgroup.procs").exists();
         if !is_old {
-            std::fs::write(Path::new(GROUPS).join("cgroup.subtree_control"), format!("+{controller}")).unwrap();
+            std::fs::write(
+                Path::new(GROUPS).join("cgroup.subtree_control"),
+                format!("+{controller}"),
+            )
+            .unwrap();
         }
-        let group = if is_old { old.join(name) } else { Path::new(GROUPS).join(name) };
+        let group = if is_old {
+            old.join(name)
+        } else {
+            Path::new(GROUPS).join(name)
+        };
         std::fs::create_dir(&group).unwrap();
         Self(group)
     }
 
     /// Writes what is allowed under the first of these names that is there: kernels differ in them.
     pub fn allow(&self, names: &[&str], what: &str) {
-        let path = names.iter().map(|name| self.0.join(name)).find(|path| path.exists());
+        let path = names
+            .iter()
+            .map(|name| self.0.join(name))
+            .find(|path| path.exists());
         std::fs::write(path.unwrap(), what).unwrap();
     }
 
@@ -40,12 +55,19 @@ impl Group {
 
     /// A shell script that runs its arguments in this group.
     pub fn launcher(&self) -> String {
-        format!(r#"echo $$ >{}/cgroup.procs && exec "$0" "$@""#, self.0.display())
+        format!(
+            r#"echo $$ >{}/cgroup.procs && exec "$0" "$@""#,
+            self.0.display()
+        )
     }
 
     /// A process with all of its threads.
     pub fn take(&self, process: Pid) {
-        std::fs::write(self.0.join("cgroup.procs"), process.as_raw_nonzero().to_string()).unwrap();
+        std::fs::write(
+            self.0.join("cgroup.procs"),
+            process.as_raw_nonzero().to_string(),
+        )
+        .unwrap();
     }
 }
 
@@ -69,6 +91,7 @@ impl Memory {
 
     pub fn take(&self, process: Pid, bytes: u64) {
         self.0.take(process);
-        self.0.allow(&["memory.limit_in_bytes", "memory.max"], &bytes.to_string());
+        self.0
+            .allow(&["memory.limit_in_bytes", "memory.max"], &bytes.to_string());
     }
 }

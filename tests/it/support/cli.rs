@@ -27,11 +27,19 @@ impl Ended {
 /// The command line, in a directory and with nothing of ours in its environment.
 pub fn command(dir: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(BINARY);
-    for name in std::env::vars().map(|(name, _)| name).filter(|name| name.starts_with("RINGFORT_")) {
+    for name in std::env::vars()
+        .map(|(name, _)| name)
+        .filter(|name| name.starts_with("RINGFORT_"))
+    {
         command.env_remove(name);
     }
     command.env("RINGFORT_PEER_LISTEN", "none");
-    command.args(words).current_dir(dir).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(words)
+        .current_dir(dir)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command
 }
 
@@ -47,7 +55,12 @@ pub fn ended(mut command: Command) -> Ended {
 
 /// Runs the command line and returns its output.
 pub fn ringfort(words: &[&str]) -> std::process::Output {
-    Command::new(BINARY).args(words).env_remove("RINGFORT_URL").stdin(Stdio::null()).output().unwrap()
+    Command::new(BINARY)
+        .args(words)
+        .env_remove("RINGFORT_URL")
+        .stdin(Stdio::null())
+        .output()
+        .unwrap()
 }
 
 /// Runs the command line in a directory and returns how it ended.
@@ -58,7 +71,11 @@ pub fn ringfort_in(dir: &Path, words: &[&str]) -> Ended {
 /// Python with the packages of `tests/python-tools`.
 pub fn python() -> Command {
     let mut tools = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/python-tools"));
-    let path = tools.arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python")).output().unwrap().stdout;
+    let path = tools
+        .arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python"))
+        .output()
+        .unwrap()
+        .stdout;
     Command::new(String::from_utf8(path).unwrap().trim())
 }
 
@@ -73,8 +90,18 @@ pub fn run(node: &Node, words: &[&str]) -> Ended {
 #[track_caller]
 pub fn nothing_failed(run: &Ended) {
     let report = run.json();
-    assert!(report["failed"] == 0 && report["answered"].as_u64().unwrap() > 0, "{run:?}");
+    assert!(
+        report["failed"] == 0 && report["answered"].as_u64().unwrap() > 0,
+        "{run:?}"
+    );
     let kept_up = report["missed"] == 0;
-    assert!(if kept_up { run.code == 0 } else { [3, 4].contains(&run.code) }, "{run:?}");
+    assert!(
+        if kept_up {
+            run.code == 0
+        } else {
+            [3, 4].contains(&run.code)
+        },
+        "{run:?}"
+    );
     assert_speed(kept_up, &report);
 }

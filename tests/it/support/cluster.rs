@@ -33,11 +33,21 @@ pub fn free_ports(count: u16) -> u16 {
     const BLOCK: u16 = 32;
     assert!(count < BLOCK);
     // A socket on the last port of a block marks it as taken, also while the test has no server on the others.
-    let reserve = |base: &u16| TcpListener::bind(("127.0.0.1", base + BLOCK - 1)).map(std::mem::forget).is_ok();
-    let fits = |base: &u16| (*base..base + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
+    let reserve = |base: &u16| {
+        TcpListener::bind(("127.0.0.1", base + BLOCK - 1))
+            .map(std::mem::forget)
+            .is_ok()
+    };
+    let fits = |base: &u16| {
+        (*base..base + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
+    };
     // Below those that the system gives to clients: theirs stay taken for a while.
     let first = 10_000 + u16::try_from(std::process::id() % 625).unwrap() * BLOCK;
-    (first..32_000).step_by(BLOCK.into()).filter(reserve).find(fits).unwrap()
+    (first..32_000)
+        .step_by(BLOCK.into())
+        .filter(reserve)
+        .find(fits)
+        .unwrap()
 }
 
 impl Cluster {
@@ -50,32 +60,68 @@ impl Cluster {
     }
 
     async fn start_by(command: Command, nodes: u16) -> Self {
-        Self::start_in(tempfile::tempdir().unwrap(), command, &["--nodes", &nodes.to_string()]).await
+        Self::start_in(
+            tempfile::tempdir().unwrap(),
+            command,
+            &["--nodes", &nodes.to_string()],
+        )
+        .await
     }
 
     /// Runs `dev` in `dir` with these arguments.
-    pub async fn start_in(dir: tempfile::TempDir, mut command: Command, arguments: &[&str]) -> Self {
+    pub async fn start_in(
+        dir: tempfile::TempDir,
+        mut command: Command,
+        arguments: &[&str],
+    ) -> Self {
         // Cuts nothing as long as it is not there.
         let cuts = dir.path().join("cuts");
         // What the nodes print is looked for in its log.
-        command.args(["dev", "-v"]).args(arguments).args(["--port", &free_ports(18).to_string(), "--data"]);
-        command.arg(dir.path().join("d")).current_dir(dir.path()).env(CUT_FILE, cuts);
+        command.args(["dev", "-v"]).args(arguments).args([
+            "--port",
+            &free_ports(18).to_string(),
+            "--data",
+        ]);
+        command
+            .arg(dir.path().join("d"))
+            .current_dir(dir.path())
+            .env(CUT_FILE, cuts);
         let mut dev = spawn_logged(command, &dir.path().join("log"));
         let file = dir.path().join("d/dev.json");
         let log = dir.path().join("log");
         // An unoptimised binary on a busy machine needs minutes to import the airports.
-        let timeout = if arguments.contains(&"--import") { 10 * TIMEOUT } else { TIMEOUT };
+        let timeout = if arguments.contains(&"--import") {
+            10 * TIMEOUT
+        } else {
+            TIMEOUT
+        };
         let document = eventually_within(timeout, "dev.json", async || {
             let ended = dev.try_wait().unwrap();
-            assert!(ended.is_none(), "{ended:?}: {}", std::fs::read_to_string(&log).unwrap_or_default());
-            std::fs::read(&file).ok().map(|text| serde_json::from_slice::<Value>(&text).unwrap())
+            assert!(
+                ended.is_none(),
+                "{ended:?}: {}",
+                std::fs::read_to_string(&log).unwrap_or_default()
+            );
+            std::fs::read(&file)
+                .ok()
+                .map(|text| serde_json::from_slice::<Value>(&text).unwrap())
         })
         .await;
-        Self { dir, dev, document, again: Vec::new() }
+        Self {
+            dir,
+            dev,
+            document,
+            again: Vec::new(),
+        }
     }
 
     pub fn urls(&self) -> Vec<String> {
-        self.document["endpoints"].as_array().unwrap().iter().map(|url| url.as_str().unwrap().to_owned()).collect()
+        self.document["endpoints"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|url| url.as_str().unwrap().to_owned())
+            .collect()
     }
 
     /// Cuts these lanes between all nodes; none: heals them.
@@ -119,7 +165,9 @@ impl Cluster {
     pub fn start_again(&mut self, node: usize) {
         let mut command = Command::new(support::BINARY);
         command.args(["run", "--data"]);
-        command.arg(self.data(node)).env(CUT_FILE, self.dir.path().join("cuts"));
+        command
+            .arg(self.data(node))
+            .env(CUT_FILE, self.dir.path().join("cuts"));
         let child = spawn_logged(command, &self.dir.path().join("log"));
         self.document["nodes"][node]["pid"] = json!(child.id());
         self.again.push(child);
@@ -135,13 +183,23 @@ impl Cluster {
         let client = self.client(node);
         let began = Instant::now();
         loop {
-            let problem = match client.send(Method::GET, "/readyz", &[], full_body("")).await {
+            let problem = match client
+                .send(Method::GET, "/readyz", &[], full_body(""))
+                .await
+            {
                 Ok(answer) if answer.head.status == 200 => return,
-                Ok(answer) => format!("{:?}", answer.json().await.map_err(|failure| failure.message)),
+                Ok(answer) => format!(
+                    "{:?}",
+                    answer.json().await.map_err(|failure| failure.message)
+                ),
                 Err(failure) => failure.message,
             };
 
-            assert!(began.elapsed() < TIMEOUT, "node {} is not ready: {problem}", node + 1);
+            assert!(
+                began.elapsed() < TIMEOUT,
+                "node {} is not ready: {problem}",
+                node + 1
+            );
             tokio::time::sleep(backoff(began.elapsed())).await;
         }
     }
@@ -155,9 +213,20 @@ impl Cluster {
     async fn audit(&self, node: usize) -> Option<Vec<Value>> {
         let mut entries: Vec<Value> = Vec::new();
         loop {
-            let after = entries.last().map_or(0, |entry| entry["seq"].as_u64().unwrap());
-            let page = call(&self.owner(node), "GET", &format!("/v1/audit?after={after}"), &[], "").await;
-            let more = (page.status == 200).then(|| page.json())?["entries"].as_array()?.clone();
+            let after = entries
+                .last()
+                .map_or(0, |entry| entry["seq"].as_u64().unwrap());
+            let page = call(
+                &self.owner(node),
+                "GET",
+                &format!("/v1/audit?after={after}"),
+                &[],
+                "",
+            )
+            .await;
+            let more = (page.status == 200).then(|| page.json())?["entries"]
+                .as_array()?
+                .clone();
             if more.is_empty() {
                 return Some(entries);
             }
@@ -172,7 +241,9 @@ impl Cluster {
             for node in nodes {
                 told.push(self.audit(*node).await?);
             }
-            told.windows(2).all(|pair| pair[0] == pair[1]).then(|| told.remove(0))
+            told.windows(2)
+                .all(|pair| pair[0] == pair[1])
+                .then(|| told.remove(0))
         })
         .await
     }
@@ -184,7 +255,10 @@ impl Drop for Cluster {
             // A stopped one would not hear it.
             let _gone = kill_process_group(self.pid(node), Signal::KILL);
         }
-        let _gone = kill_process(Pid::from_raw(i32::try_from(self.dev.id()).unwrap()).unwrap(), Signal::TERM);
+        let _gone = kill_process(
+            Pid::from_raw(i32::try_from(self.dev.id()).unwrap()).unwrap(),
+            Signal::TERM,
+        );
         let _reaped = self.dev.wait();
         for child in &mut self.again {
             let _reaped = child.wait();
@@ -194,35 +268,53 @@ impl Drop for Cluster {
 
 /// Rounds of each fault; the bench behind a flag of `tests/run` has more.
 pub fn rounds() -> usize {
-    std::env::var("RINGFORT_FAULT_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
+    std::env::var("RINGFORT_FAULT_ROUNDS")
+        .ok()
+        .and_then(|rounds| rounds.parse().ok())
+        .unwrap_or(1)
 }
 
 /// Ends a node and waits until its directory is free.
 pub async fn kill(cluster: &Cluster, node: usize) {
     cluster.signal(node, Signal::KILL);
     let data = cluster.data(node);
-    eventually("the end of the node", async || DataDir::open(&data).is_ok().then_some(())).await;
+    eventually("the end of the node", async || {
+        DataDir::open(&data).is_ok().then_some(())
+    })
+    .await;
 }
 
 /// Where a node listens to others, as another one has noted it for its crash senders, once all have.
 pub async fn peer_address(cluster: &Cluster, of: u64) -> String {
     for node in 0..3 {
         eventually("whom a crash sender calls is noted", async || {
-            let list = std::fs::read_to_string(cluster.data(node).join("blackbox/peers.json")).ok()?;
+            let list =
+                std::fs::read_to_string(cluster.data(node).join("blackbox/peers.json")).ok()?;
             (list.matches("\"node\"").count() == 2).then_some(())
         })
         .await;
     }
     let list = std::fs::read(cluster.data(0).join("blackbox/peers.json")).unwrap();
     let list: Value = serde_json::from_slice(&list).unwrap();
-    let peer = list["peers"].as_array().unwrap().iter().find(|peer| peer["node"] == of).unwrap();
+    let peer = list["peers"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|peer| peer["node"] == of)
+        .unwrap();
     peer["addresses"][0].as_str().unwrap().to_owned()
 }
 
 /// A node's end in order, and that it is over.
 pub async fn stopped(cluster: &Cluster, node: usize) {
-    eventually("its run is marked", async || cluster.data(node).join("blackbox/running.json").exists().then_some(()))
-        .await;
+    eventually("its run is marked", async || {
+        cluster
+            .data(node)
+            .join("blackbox/running.json")
+            .exists()
+            .then_some(())
+    })
+    .await;
     kill_process(cluster.pid(node), Signal::TERM).unwrap();
     eventually("it has stopped", async || {
         let is_marked = cluster.data(node).join("blackbox/running.json").exists();

@@ -22,16 +22,28 @@ pub struct Browser {
 
 impl Browser {
     pub async fn new(node: &Node) -> Self {
-        Self { client: support::client(&node.url().await, None), cookie: String::new() }
+        Self {
+            client: support::client(&node.url().await, None),
+            cookie: String::new(),
+        }
     }
 
     /// Signed in by a one-time link as a new user of these scopes.
     pub async fn signed_in(node: &Node, name: &str, scopes: &[&str]) -> Self {
         let user = json!({ "scopes": scopes, "password": PASSWORD });
         let path = format!("/v1/users/{name}");
-        node.owner().tell(Method::PUT, &path, &user).await.map_err(|f| f.message).unwrap();
+        node.owner()
+            .tell(Method::PUT, &path, &user)
+            .await
+            .map_err(|f| f.message)
+            .unwrap();
         let wish = json!({ "user": name });
-        let link = node.owner().tell(Method::POST, "/v1/sign-in-links", &wish).await.map_err(|f| f.message).unwrap();
+        let link = node
+            .owner()
+            .tell(Method::POST, "/v1/sign-in-links", &wish)
+            .await
+            .map_err(|f| f.message)
+            .unwrap();
         let mut browser = Self::new(node).await;
         let reply = browser.get(link["path"].as_str().unwrap()).await;
         assert_eq!((reply.status, reply.header("location")), (303, Some("/")));
@@ -40,12 +52,21 @@ impl Browser {
     }
 
     pub fn keep_cookie(&mut self, reply: &Reply) {
-        let cookie = reply.header("set-cookie").unwrap_or_else(|| panic!("no cookie in {reply:?}"));
+        let cookie = reply
+            .header("set-cookie")
+            .unwrap_or_else(|| panic!("no cookie in {reply:?}"));
         self.cookie = cookie.split(';').next().unwrap().to_owned();
     }
 
     pub async fn get(&self, path: &str) -> Reply {
-        call(&self.client, "GET", path, &[HTML, ("cookie", &self.cookie)], "").await
+        call(
+            &self.client,
+            "GET",
+            path,
+            &[HTML, ("cookie", &self.cookie)],
+            "",
+        )
+        .await
     }
 
     /// A page that is there.
@@ -62,8 +83,10 @@ impl Browser {
     }
 
     async fn post_only(&self, path: &str, fields: &[(&str, &str)]) -> Reply {
-        let fields: Vec<String> =
-            fields.iter().map(|(k, v)| format!("{k}={}", utf8_percent_encode(v, NON_ALPHANUMERIC))).collect();
+        let fields: Vec<String> = fields
+            .iter()
+            .map(|(k, v)| format!("{k}={}", utf8_percent_encode(v, NON_ALPHANUMERIC)))
+            .collect();
         let headers = [HTML, FORM, SAME_ORIGIN, ("cookie", &self.cookie)];
         call(&self.client, "POST", path, &headers, fields.join("&")).await
     }
@@ -75,13 +98,26 @@ impl Browser {
         }
 
         let part = |name: &str, more: &str, value: &str| {
-            format!("--Xx\r\nContent-Disposition: form-data; name=\"{name}\"{more}\r\n\r\n{value}\r\n")
+            format!(
+                "--Xx\r\nContent-Disposition: form-data; name=\"{name}\"{more}\r\n\r\n{value}\r\n"
+            )
         };
-        let fields: String = form.fields.iter().map(|(name, value)| part(name, "", value)).collect();
-        let body = fields + &part("file", "; filename=\"rows.csv\"", "id,name\n1,one\n") + "--Xx--\r\n";
+        let fields: String = form
+            .fields
+            .iter()
+            .map(|(name, value)| part(name, "", value))
+            .collect();
+        let body =
+            fields + &part("file", "; filename=\"rows.csv\"", "id,name\n1,one\n") + "--Xx--\r\n";
         let content_type = ("content-type", "multipart/form-data; boundary=Xx");
-        call(&self.client, "POST", &form.action, &[HTML, content_type, SAME_ORIGIN, ("cookie", &self.cookie)], body)
-            .await
+        call(
+            &self.client,
+            "POST",
+            &form.action,
+            &[HTML, content_type, SAME_ORIGIN, ("cookie", &self.cookie)],
+            body,
+        )
+        .await
     }
 
     /// Sends a form that has only a file, and follows no redirect.
@@ -89,7 +125,14 @@ impl Browser {
         let head = "--boundary\r\nContent-Disposition: form-data; name=\"file\"; filename=\"upload\"\r\n\r\n";
         let body = [head.as_bytes(), file, b"\r\n--boundary--\r\n"].concat();
         let multipart = ("content-type", "multipart/form-data; boundary=boundary");
-        call(&self.client, "POST", path, &[HTML, SAME_ORIGIN, multipart, ("cookie", &self.cookie)], body).await
+        call(
+            &self.client,
+            "POST",
+            path,
+            &[HTML, SAME_ORIGIN, multipart, ("cookie", &self.cookie)],
+            body,
+        )
+        .await
     }
 
     pub async fn stream(&self, path: &str) -> Answer {
@@ -100,7 +143,10 @@ impl Browser {
 
 /// Fetches the page of a form's result if the reply redirects to one, and otherwise returns the reply.
 pub async fn follow_result(client: &Client, headers: &[(&str, &str)], reply: Reply) -> Reply {
-    match reply.header("location").filter(|location| location.contains("result=")) {
+    match reply
+        .header("location")
+        .filter(|location| location.contains("result="))
+    {
         Some(location) => call(client, "GET", location, headers, "").await,
         None => reply,
     }
@@ -115,7 +161,10 @@ pub fn live(page: &str) -> String {
 pub async fn until_it_says(stream: &mut Answer, text: &mut String, wanted: &str) {
     let began = std::time::Instant::now();
     while !text.contains(wanted) {
-        assert!(began.elapsed() < 3 * support::TIMEOUT, "timed out waiting for {wanted}: {text}");
+        assert!(
+            began.elapsed() < 3 * support::TIMEOUT,
+            "timed out waiting for {wanted}: {text}"
+        );
         let piece = stream.piece().await.map_err(|f| f.message).unwrap();
         let piece = piece.unwrap_or_else(|| panic!("the stream ended before {wanted}: {text}"));
         // A piece may end within a letter.

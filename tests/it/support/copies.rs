@@ -19,7 +19,9 @@ const WRITERS: usize = 16;
 
 pub async fn cluster() -> Cluster {
     let cluster = Cluster::start(3).await;
-    cluster.bucket("t", json!({ "kind": "siblings", "n": 3, "r": 2, "w": 2 })).await;
+    cluster
+        .bucket("t", json!({ "kind": "siblings", "n": 3, "r": 2, "w": 2 }))
+        .await;
     cluster
 }
 
@@ -36,7 +38,9 @@ pub async fn write(cluster: &Cluster, nodes: &[usize], keys: std::ops::Range<usi
                 let name = format!("once-{key}");
                 let named = [("idempotency-key", name.as_str())];
                 for client in clients.iter().cycle().take(60) {
-                    let put = client.send(Method::PUT, &path, &named, full_body(body.clone())).await;
+                    let put = client
+                        .send(Method::PUT, &path, &named, full_body(body.clone()))
+                        .await;
                     if put.is_ok_and(|answer| answer.head.status == 200) {
                         break;
                     }
@@ -50,7 +54,10 @@ pub async fn write(cluster: &Cluster, nodes: &[usize], keys: std::ops::Range<usi
 }
 
 pub async fn convergence(cluster: &Cluster, node: usize) -> Option<Value> {
-    let answer = cluster.client(node).ask(Method::GET, "/v1/convergence").await;
+    let answer = cluster
+        .client(node)
+        .ask(Method::GET, "/v1/convergence")
+        .await;
     answer.ok()
 }
 
@@ -62,17 +69,27 @@ pub async fn equal(cluster: &Cluster) -> Duration {
         for node in 0..3 {
             let report = convergence(cluster, node).await?;
             let partitions = report["partitions"].as_array()?;
-            let same = |other: &Value| other["same_s"].as_u64().is_some_and(|s| s <= began.elapsed().as_secs());
+            let same = |other: &Value| {
+                other["same_s"]
+                    .as_u64()
+                    .is_some_and(|s| s <= began.elapsed().as_secs())
+            };
             let compared = |partition: &Value| {
                 let others = partition["others"].as_array().unwrap();
                 others.len() == 2 && others.iter().all(same)
             };
-            if report["differing"] != 0 || report["unsettled"] != 0 || !partitions.iter().all(compared) {
+            if report["differing"] != 0
+                || report["unsettled"] != 0
+                || !partitions.iter().all(compared)
+            {
                 return None;
             }
             digests.push(report["digest"].as_str()?.to_owned());
         }
-        digests.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
+        digests
+            .windows(2)
+            .all(|pair| pair[0] == pair[1])
+            .then_some(())
     })
     .await;
     began.elapsed()
@@ -97,16 +114,27 @@ pub fn neighbours(bucket: u32) -> impl Iterator<Item = String> {
 
 pub async fn put(cluster: &Cluster, path: &str, bytes: usize) {
     let path = format!("/v1/kv/{path}");
-    until("a write", async || call(&cluster.client(0), "PUT", &path, &[], "v".repeat(bytes)).await.status == 200).await;
+    until("a write", async || {
+        call(&cluster.client(0), "PUT", &path, &[], "v".repeat(bytes))
+            .await
+            .status
+            == 200
+    })
+    .await;
 }
 
 pub async fn total(cluster: &Cluster, name: &str) -> u64 {
-    let clients: Vec<_> = (0..cluster.urls().len()).map(|node| cluster.client(node)).collect();
+    let clients: Vec<_> = (0..cluster.urls().len())
+        .map(|node| cluster.client(node))
+        .collect();
     metric_sum(&clients, name).await
 }
 
 pub async fn is_ready(cluster: &Cluster, node: usize) -> bool {
-    let response = cluster.client(node).send(Method::GET, "/readyz", &[], full_body("")).await;
+    let response = cluster
+        .client(node)
+        .send(Method::GET, "/readyz", &[], full_body(""))
+        .await;
     response.is_ok_and(|response| response.head.status == 200)
 }
 

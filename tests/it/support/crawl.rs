@@ -16,14 +16,26 @@ pub fn route_of(method: &str, url: &str) -> Option<&'static str> {
     let segments: Vec<_> = url.split(['?', '#']).next().unwrap().split('/').collect();
     let fits = |route: &&str| {
         route.split('/').count() == segments.len()
-            && route.split('/').zip(&segments).all(|(part, segment)| part.starts_with('{') || part == *segment)
+            && route
+                .split('/')
+                .zip(&segments)
+                .all(|(part, segment)| part.starts_with('{') || part == *segment)
     };
-    let routes = console::route_set().rows.iter().filter(|row| row.method == method).map(|row| row.path);
-    routes.filter(fits).min_by_key(|route| route.matches('{').count())
+    let routes = console::route_set()
+        .rows
+        .iter()
+        .filter(|row| row.method == method)
+        .map(|row| row.path);
+    routes
+        .filter(fits)
+        .min_by_key(|route| route.matches('{').count())
 }
 
 fn is_followed(url: &str) -> bool {
-    let mut parameters = url.split(['?', '&']).skip(1).map(|pair| pair.split('=').next().unwrap());
+    let mut parameters = url
+        .split(['?', '&'])
+        .skip(1)
+        .map(|pair| pair.split('=').next().unwrap());
     route_of("GET", url).is_some()
         && !url.starts_with("/manual")
         // The audit records it.
@@ -33,7 +45,11 @@ fn is_followed(url: &str) -> bool {
 
 /// The forms of each page that links lead to. With a prefix, the pages are read as through a proxy.
 pub async fn crawl(browser: &Browser, prefix: &str) -> BTreeMap<String, Vec<Submission>> {
-    let headers = [HTML, ("cookie", &browser.cookie), ("x-forwarded-prefix", prefix)];
+    let headers = [
+        HTML,
+        ("cookie", &browser.cookie),
+        ("x-forwarded-prefix", prefix),
+    ];
     let mut pages = BTreeMap::new();
     let mut queue = vec!["/".to_owned()];
 
@@ -44,9 +60,13 @@ pub async fn crawl(browser: &Browser, prefix: &str) -> BTreeMap<String, Vec<Subm
 
         let reply = call(&browser.client, "GET", &url, &headers, "").await;
         assert!(reply.status < 500, "{url}: {reply:?}");
-        let is_page = reply.header("content-type").is_some_and(|it| it.starts_with("text/html"));
+        let is_page = reply
+            .header("content-type")
+            .is_some_and(|it| it.starts_with("text/html"));
         let html = if is_page { reply.text() } else { "" };
-        let targets = links(html).into_iter().chain(reply.header("location").map(str::to_owned));
+        let targets = links(html)
+            .into_iter()
+            .chain(reply.header("location").map(str::to_owned));
         queue.extend(targets.filter_map(|target| target.strip_prefix(prefix).map(str::to_owned)));
 
         let mut forms = submissions(&format!("{prefix}{url}"), html);
@@ -59,5 +79,8 @@ pub async fn crawl(browser: &Browser, prefix: &str) -> BTreeMap<String, Vec<Subm
 }
 
 pub fn button(url: &str, html: &str, label: &str) -> Submission {
-    submissions(url, html).into_iter().find(|form| form.label == label).unwrap_or_else(|| panic!("{url}: no {label}"))
+    submissions(url, html)
+        .into_iter()
+        .find(|form| form.label == label)
+        .unwrap_or_else(|| panic!("{url}: no {label}"))
 }

@@ -12,12 +12,23 @@ use crate::support::timing::until;
 use crate::support::{BINARY, call};
 
 pub fn copy(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([from, to])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 fn segments(data: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir(data.join("journal")).unwrap().map(|file| file.unwrap().path());
-    let mut segments: Vec<_> = files.filter(|path| path.extension().is_some_and(|end| end == "seg")).collect();
+    let files = fs::read_dir(data.join("journal"))
+        .unwrap()
+        .map(|file| file.unwrap().path());
+    let mut segments: Vec<_> = files
+        .filter(|path| path.extension().is_some_and(|end| end == "seg"))
+        .collect();
     segments.sort();
     segments
 }
@@ -31,25 +42,60 @@ pub fn tables(data: &Path) -> Vec<PathBuf> {
 }
 
 pub fn cut(path: &Path, len: u64) {
-    fs::File::options().write(true).open(path).unwrap().set_len(len).unwrap();
+    fs::File::options()
+        .write(true)
+        .open(path)
+        .unwrap()
+        .set_len(len)
+        .unwrap();
 }
 
 /// Writes more than the journal's first segment holds. After the next checkpoint, earlier writes are only in the index.
 pub async fn outgrow_the_first_segment(client: &Client) {
-    until("a bucket", async || call(client, "PUT", "/v1/buckets/padding", &[], "{}").await.status < 300).await;
+    until("a bucket", async || {
+        call(client, "PUT", "/v1/buckets/padding", &[], "{}")
+            .await
+            .status
+            < 300
+    })
+    .await;
     for bytes in [600_000, 600_000, 1] {
-        let put = async || call(client, "PUT", "/v1/kv/padding/k", &[], "p".repeat(bytes)).await.status == 200;
+        let put = async || {
+            call(client, "PUT", "/v1/kv/padding/k", &[], "p".repeat(bytes))
+                .await
+                .status
+                == 200
+        };
         until("a write", put).await;
     }
-    assert!(call(client, "DELETE", "/v1/buckets/padding", &[], "").await.status < 300);
+    assert!(
+        call(client, "DELETE", "/v1/buckets/padding", &[], "")
+            .await
+            .status
+            < 300
+    );
 }
 
 /// In the middle of what was written last.
 fn flip_a_bit(data: &Path) {
-    let used = |path: &PathBuf| fs::read(path).unwrap().iter().rposition(|byte| *byte != 0).unwrap_or(0);
-    let last = segments(data).into_iter().rev().find(|path| used(path) > 4096).unwrap();
+    let used = |path: &PathBuf| {
+        fs::read(path)
+            .unwrap()
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .unwrap_or(0)
+    };
+    let last = segments(data)
+        .into_iter()
+        .rev()
+        .find(|path| used(path) > 4096)
+        .unwrap();
     let at = used(&last) as u64 * 9 / 10;
-    let file = fs::File::options().read(true).write(true).open(last).unwrap();
+    let file = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(last)
+        .unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[byte[0] ^ 4], at).unwrap();
@@ -62,7 +108,9 @@ pub fn damage(how: &str, data: &Path, kept: &Path) {
             fs::remove_dir_all(data).unwrap();
             copy(kept, data);
         }
-        "segments gone" => segments(data).iter().for_each(|path| fs::remove_file(path).unwrap()),
+        "segments gone" => segments(data)
+            .iter()
+            .for_each(|path| fs::remove_file(path).unwrap()),
         "a flipped bit" => flip_a_bit(data),
         "the index gone" => fs::remove_dir_all(data.join("index")).unwrap(),
         "the journal gone" => fs::remove_dir_all(data.join("journal")).unwrap(),
@@ -88,16 +136,29 @@ pub fn doctor(data: &Path, words: &[&str], typed: &str) -> Output {
 }
 
 pub fn text(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
 /// The doctor names the damage, does nothing without the typed words, and goes on with them.
 pub fn accept_loss(data: &Path, named: &str) -> String {
     let examined = doctor(data, &[], "");
     assert_eq!(examined.status.code(), Some(3), "{}", text(&examined));
-    assert!(text(&examined).contains(named), "{named} is not in:\n{}", text(&examined));
+    assert!(
+        text(&examined).contains(named),
+        "{named} is not in:\n{}",
+        text(&examined)
+    );
     let unconfirmed = doctor(data, &["--accept-loss"], "yes\n");
-    assert_eq!(unconfirmed.status.code(), Some(77), "{}", text(&unconfirmed));
+    assert_eq!(
+        unconfirmed.status.code(),
+        Some(77),
+        "{}",
+        text(&unconfirmed)
+    );
     let accepted = doctor(data, &["--accept-loss"], "accept loss\n");
     assert_eq!(accepted.status.code(), Some(0), "{}", text(&accepted));
     text(&accepted)

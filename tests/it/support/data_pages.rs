@@ -36,7 +36,12 @@ pub async fn node(dir: &tempfile::TempDir) -> (Node, Client) {
     for (name, kind) in [("s", "siblings"), ("l", "lww")] {
         let path = format!("/v1/buckets/{name}");
         let document = json!({ "kind": kind }).to_string();
-        assert_eq!(call(&node.owner(), "PUT", &path, &[], document).await.status, 201);
+        assert_eq!(
+            call(&node.owner(), "PUT", &path, &[], document)
+                .await
+                .status,
+            201
+        );
     }
     let client = node.client("person", &["data"]).await;
     (node, client)
@@ -61,9 +66,14 @@ pub async fn landed(client: &Client, reply: Reply) -> String {
 
 pub fn unescape(html: &str) -> String {
     let mut text = html.to_owned();
-    for (entity, letter) in
-        [("&#60;", "<"), ("&#62;", ">"), ("&#34;", "\""), ("&#39;", "'"), ("&#x27;", "'"), ("&#38;", "&")]
-    {
+    for (entity, letter) in [
+        ("&#60;", "<"),
+        ("&#62;", ">"),
+        ("&#34;", "\""),
+        ("&#39;", "'"),
+        ("&#x27;", "'"),
+        ("&#38;", "&"),
+    ] {
         text = text.replace(entity, letter);
     }
     text
@@ -86,7 +96,14 @@ pub fn value_path(bucket: &str, key: &[u8]) -> String {
 /// Stores a value as a writer that has read nothing.
 pub async fn put(client: &Client, bucket: &str, key: &[u8], content_type: &str, body: &[u8]) {
     let headers = [("content-type", content_type), ("ringfort-context", "none")];
-    let stored = call(client, "PUT", &value_path(bucket, key), &headers, body.to_vec()).await;
+    let stored = call(
+        client,
+        "PUT",
+        &value_path(bucket, key),
+        &headers,
+        body.to_vec(),
+    )
+    .await;
     assert_eq!(stored.status, 200, "{stored:?}");
 }
 

@@ -22,7 +22,11 @@ impl SmallDisk {
     fn mounted(parent: &Path, size: &str) -> Self {
         let at = parent.join("disk");
         std::fs::create_dir(&at).unwrap();
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", size, "tmpfs"]).arg(&at).status().unwrap();
+        let mounted = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", size, "tmpfs"])
+            .arg(&at)
+            .status()
+            .unwrap();
         assert!(mounted.success(), "mounting needs root");
         Self(at)
     }
@@ -47,10 +51,16 @@ impl SmallDisk {
 
     /// Takes space until only so many bytes are left.
     pub fn fill(&self, leave: u64) {
-        let mut file = std::fs::File::options().create(true).append(true).open(self.ballast()).unwrap();
+        let mut file = std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.ballast())
+            .unwrap();
         let piece = vec![1; 64 * 1024];
         loop {
-            let over = usize::try_from(self.free().saturating_sub(leave)).unwrap().min(piece.len());
+            let over = usize::try_from(self.free().saturating_sub(leave))
+                .unwrap()
+                .min(piece.len());
             if over == 0 || file.write_all(&piece[..over]).is_err() {
                 return;
             }
@@ -87,5 +97,9 @@ impl Drop for SmallDisk {
 pub const RESERVE: (&str, &str) = ("RINGFORT_DISK_RESERVE", "32MiB");
 
 pub async fn has_alarm(node: &Node, code: &str) -> bool {
-    node.status().await["alarms"].as_array().unwrap().iter().any(|alarm| alarm["code"] == code)
+    node.status().await["alarms"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .any(|alarm| alarm["code"] == code)
 }

@@ -12,18 +12,31 @@ pub const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples")
 /// A program in `dir` that finds this binary, and a Python with this client.
 pub fn program(dir: &Path, name: &str, words: &[&str]) -> Command {
     let python = python();
-    let bins = [Path::new(python.get_program()), Path::new(BINARY)].map(|path| path.parent().unwrap().display());
+    let bins = [Path::new(python.get_program()), Path::new(BINARY)]
+        .map(|path| path.parent().unwrap().display());
     let mut command = Command::new(name);
-    command.args(words).current_dir(dir).env("PYTHONDONTWRITEBYTECODE", "1");
-    command.env("PATH", format!("{}:{}:{}", bins[0], bins[1], std::env::var("PATH").unwrap()));
-    command.env("PYTHONPATH", format!("{EXAMPLES}:{EXAMPLES}/../../clients/python/src"));
+    command
+        .args(words)
+        .current_dir(dir)
+        .env("PYTHONDONTWRITEBYTECODE", "1");
+    command.env(
+        "PATH",
+        format!("{}:{}:{}", bins[0], bins[1], std::env::var("PATH").unwrap()),
+    );
+    command.env(
+        "PYTHONPATH",
+        format!("{EXAMPLES}:{EXAMPLES}/../../clients/python/src"),
+    );
     command
 }
 
 /// A script that stops at its first failure, and talks to no cluster of the caller.
 pub fn shell(dir: &Path, script: &str) -> Command {
     let mut command = program(dir, "bash", &["-ec", script]);
-    command.env_remove("RINGFORT_URL").env_remove("RINGFORT_TOKEN").env_remove("RINGFORT_DATA");
+    command
+        .env_remove("RINGFORT_URL")
+        .env_remove("RINGFORT_TOKEN")
+        .env_remove("RINGFORT_DATA");
     command
 }
 
@@ -36,7 +49,11 @@ pub fn output_of(command: Command) -> String {
 /// Runs a statement in one of the example's SQLite files. Gives the first number of the result, or 0.
 pub fn sql(dir: &Path, file: &str, statement: &str) -> u64 {
     let code = "import sqlite3, sys\nwith sqlite3.connect(sys.argv[1]) as db: print(*db.execute(sys.argv[2]).fetchone() or [0])";
-    ended(program(dir, "python3", &["-c", code, file, statement])).out.trim().parse().unwrap_or(0)
+    ended(program(dir, "python3", &["-c", code, file, statement]))
+        .out
+        .trim()
+        .parse()
+        .unwrap_or(0)
 }
 
 pub fn pid(child: &Child) -> Pid {

@@ -15,21 +15,54 @@ use crate::support::{Ask, eventually};
 /// Every fdatasync of a running process fails from now on.
 pub fn fail_syncs(worker: Pid) -> Child {
     let pid = worker.as_raw_nonzero().to_string();
-    let words = ["-f", "-p", &pid, "-o", "/dev/null", "-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO"];
-    Command::new("strace").args(words).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    let words = [
+        "-f",
+        "-p",
+        &pid,
+        "-o",
+        "/dev/null",
+        "-e",
+        "trace=fdatasync",
+        "-e",
+        "inject=fdatasync:error=EIO",
+    ];
+    Command::new("strace")
+        .args(words)
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap()
 }
 
 /// Every positioned read of a request fails until the returned process ends. The store's own threads are spared, because
 /// a failed compaction restarts the node.
 pub fn fail_reads(worker: Pid) -> Child {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", worker.as_raw_nonzero())).unwrap().map(Result::unwrap);
+    let threads = std::fs::read_dir(format!("/proc/{}/task", worker.as_raw_nonzero()))
+        .unwrap()
+        .map(Result::unwrap);
     let ids: Vec<_> = threads
-        .filter(|thread| std::fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"worker\n"))
+        .filter(|thread| {
+            std::fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"worker\n")
+        })
         .map(|thread| thread.file_name().into_string().unwrap())
         .collect();
 
-    let args = ["-p", &ids.join(","), "-o", "/dev/null", "-e", "trace=pread64", "-e", "inject=pread64:error=EIO"];
-    Command::new("strace").args(args).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    let args = [
+        "-p",
+        &ids.join(","),
+        "-o",
+        "/dev/null",
+        "-e",
+        "trace=pread64",
+        "-e",
+        "inject=pread64:error=EIO",
+    ];
+    Command::new("strace")
+        .args(args)
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap()
 }
 
 /// The machine that something happens to, and its number.
@@ -48,24 +81,48 @@ pub async fn worker(cluster: &Cluster) -> Pid {
 pub fn delay_syncs(worker: Pid) -> Child {
     let pid = worker.as_raw_nonzero().to_string();
     let inject = "inject=fdatasync:delay_exit=900000";
-    let words = ["-f", "-p", &pid, "-o", "/dev/null", "-e", "trace=fdatasync", "-e", inject];
-    Command::new("strace").args(words).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    let words = [
+        "-f",
+        "-p",
+        &pid,
+        "-o",
+        "/dev/null",
+        "-e",
+        "trace=fdatasync",
+        "-e",
+        inject,
+    ];
+    Command::new("strace")
+        .args(words)
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap()
 }
 
 /// Waits until strace has attached to every thread.
 pub async fn await_strace(worker: Pid) {
     let is_traced = |thread: std::io::Result<std::fs::DirEntry>| {
-        let status = std::fs::read_to_string(thread.unwrap().path().join("status")).unwrap_or_default();
+        let status =
+            std::fs::read_to_string(thread.unwrap().path().join("status")).unwrap_or_default();
         !status.contains("TracerPid:\t0")
     };
 
     let threads = format!("/proc/{}/task", worker.as_raw_nonzero());
-    eventually("strace", async || std::fs::read_dir(&threads).unwrap().all(is_traced).then_some(())).await;
+    eventually("strace", async || {
+        std::fs::read_dir(&threads)
+            .unwrap()
+            .all(is_traced)
+            .then_some(())
+    })
+    .await;
 }
 
 /// The cuts that leave a node alone.
 pub fn apart(node: usize) -> String {
-    ["requests", "bulk", "control", "gossip"].map(|lane| format!("{lane}@{} ", node + 1)).concat()
+    ["requests", "bulk", "control", "gossip"]
+        .map(|lane| format!("{lane}@{} ", node + 1))
+        .concat()
 }
 
 /// Kills and cuts off one node after the other. The clock of the second is an hour ahead or behind.
@@ -103,24 +160,50 @@ pub struct Roamer<'r> {
 
 impl<'r> Roamer<'r> {
     pub fn new(nodes: &'r [Client], at: u64) -> Self {
-        Self { nodes, at: at as usize, sent: 0, connection: None }
+        Self {
+            nodes,
+            at: at as usize,
+            sent: 0,
+            connection: None,
+        }
     }
 
     /// No answer counts as a 504.
-    pub async fn send(&mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &Value) -> (u16, Value) {
+    pub async fn send(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &Value,
+    ) -> (u16, Value) {
         self.sent += 1;
         let exchange = async {
-            let mut connection = match self.connection.take().filter(|_| !self.sent.is_multiple_of(50)) {
+            let mut connection = match self
+                .connection
+                .take()
+                .filter(|_| !self.sent.is_multiple_of(50))
+            {
                 Some(connection) => connection,
                 None => {
                     self.at += 1;
                     self.nodes[self.at % self.nodes.len()].open().await.ok()?
                 }
             };
-            let answer =
-                connection.send(method.parse().unwrap(), path, headers, full_body(body.to_string())).await.ok()?;
+            let answer = connection
+                .send(
+                    method.parse().unwrap(),
+                    path,
+                    headers,
+                    full_body(body.to_string()),
+                )
+                .await
+                .ok()?;
             let status = answer.head.status.as_u16();
-            let document = answer.json().await.ok().or((status >= 400).then_some(Value::Null))?;
+            let document = answer
+                .json()
+                .await
+                .ok()
+                .or((status >= 400).then_some(Value::Null))?;
             self.connection = (status < 500).then_some(connection);
             Some((status, document))
         };
@@ -132,7 +215,13 @@ impl<'r> Roamer<'r> {
         answer
     }
 
-    pub async fn insist(&mut self, method: &str, path: &str, headers: &[(&str, &str)], body: &Value) -> (u16, Value) {
+    pub async fn insist(
+        &mut self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &Value,
+    ) -> (u16, Value) {
         loop {
             if let answer @ (..500, _) = self.send(method, path, headers, body).await {
                 return answer;

@@ -31,7 +31,18 @@ pub fn sha256(bytes: &[u8]) -> String {
 pub async fn start() -> (tempfile::TempDir, Node) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
-    assert_eq!(call(&node.owner(), "PUT", "/v1/buckets/firmware", &[], r#"{"kind":"file"}"#).await.status, 201);
+    assert_eq!(
+        call(
+            &node.owner(),
+            "PUT",
+            "/v1/buckets/firmware",
+            &[],
+            r#"{"kind":"file"}"#
+        )
+        .await
+        .status,
+        201
+    );
     (dir, node)
 }
 
@@ -42,14 +53,21 @@ pub async fn get(client: &Client, path: &str) -> Reply {
 /// Returns the ETag.
 pub async fn put(client: &Client, path: &str, bytes: &Bytes) -> String {
     let reply = call(client, "PUT", path, &[], bytes.clone()).await;
-    assert_eq!(reply.header("etag"), Some(&*format!("\"{}\"", sha256(bytes))), "{reply:?}");
+    assert_eq!(
+        reply.header("etag"),
+        Some(&*format!("\"{}\"", sha256(bytes))),
+        "{reply:?}"
+    );
     reply.header("etag").unwrap().to_owned()
 }
 
 pub async fn until_metric(client: &Client, name: &str, value: u64) {
     eventually(&format!("{name} {value}"), async || {
         let found = metric(client, name).await;
-        assert!(found <= value || !name.ends_with("_total"), "{name} is {found}, and so past {value}");
+        assert!(
+            found <= value || !name.ends_with("_total"),
+            "{name} is {found}, and so past {value}"
+        );
         (found == value).then_some(())
     })
     .await;
@@ -71,15 +89,20 @@ pub struct OpenUpload {
 }
 
 impl OpenUpload {
-    pub async fn begin(client: &Client, path: &str, headers: &'static [(&str, &str)], first: Bytes) -> Self {
+    pub async fn begin(
+        client: &Client,
+        path: &str,
+        headers: &'static [(&str, &str)],
+        first: Bytes,
+    ) -> Self {
         let (body, mut pieces) = mpsc::channel(1);
-        let sent = StreamBody::new(stream::poll_fn(move |context| pieces.poll_recv(context))).boxed();
+        let sent =
+            StreamBody::new(stream::poll_fn(move |context| pieces.poll_recv(context))).boxed();
         let client = client.clone();
         let path = path.to_owned();
-        let answer =
-            tokio::spawn(
-                async move { Some(Reply::read(client.send(Method::PUT, &path, headers, sent).await.ok()?).await) },
-            );
+        let answer = tokio::spawn(async move {
+            Some(Reply::read(client.send(Method::PUT, &path, headers, sent).await.ok()?).await)
+        });
         body.send(Ok(Frame::data(first))).await.unwrap();
         Self { body, answer }
     }
@@ -90,12 +113,22 @@ impl OpenUpload {
     }
 
     pub async fn break_off(self) {
-        self.body.send(Err(io::ErrorKind::BrokenPipe.into())).await.unwrap();
+        self.body
+            .send(Err(io::ErrorKind::BrokenPipe.into()))
+            .await
+            .unwrap();
         assert!(self.answer.await.unwrap().is_none());
     }
 }
 
 /// Waits until the live chunks have this size. Only the console shows it.
 pub async fn until_chunks(client: &Client, size: &str) {
-    eventually(size, async || get(client, "/data").await.text().contains(&format!(">{size}<")).then_some(())).await;
+    eventually(size, async || {
+        get(client, "/data")
+            .await
+            .text()
+            .contains(&format!(">{size}<"))
+            .then_some(())
+    })
+    .await;
 }

@@ -8,5 +8,7 @@ pub fn airports() -> PathBuf {
 }
 
 pub fn client_program(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/clients").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/it/clients")
+        .join(name)
 }

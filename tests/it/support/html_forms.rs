@@ -26,12 +26,19 @@ pub enum Input {
 
 impl Submission {
     pub fn pairs(&self) -> Vec<(&str, &str)> {
-        self.fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+        self.fields
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()))
+            .collect()
     }
 
     /// Types into a field.
     pub fn with(mut self, name: &str, value: &str) -> Self {
-        self.fields.iter_mut().find(|(field, _)| field == name).unwrap().1 = value.to_owned();
+        self.fields
+            .iter_mut()
+            .find(|(field, _)| field == name)
+            .unwrap()
+            .1 = value.to_owned();
         self
     }
 
@@ -43,7 +50,8 @@ impl Submission {
                     Input::Text(its) if its == name => *value = format!("? <\"ä&{position}"),
                     Input::Secret(its) if its == name => secret.clone_into(value),
                     Input::Choice(its, last) if its == name => value.clone_from(last),
-                    Input::Text(_) | Input::Secret(_) | Input::Choice(..) | Input::CheckBox(..) => {}
+                    Input::Text(_) | Input::Secret(_) | Input::Choice(..) | Input::CheckBox(..) => {
+                    }
                 }
             }
         }
@@ -68,7 +76,12 @@ impl Submission {
                 |it| matches!(it, Input::Text(its) | Input::Choice(its, _) | Input::CheckBox(its, _) if its == name),
             )
         };
-        let mut values: Vec<_> = self.fields.iter().filter(|(name, _)| is_visible(name)).cloned().collect();
+        let mut values: Vec<_> = self
+            .fields
+            .iter()
+            .filter(|(name, _)| is_visible(name))
+            .cloned()
+            .collect();
         values.sort();
         values
     }
@@ -87,14 +100,24 @@ impl Tag<'_> {
     }
 
     fn has(&self, flag: &str) -> bool {
-        self.source.split('"').step_by(2).flat_map(str::split_whitespace).any(|word| word == flag)
+        self.source
+            .split('"')
+            .step_by(2)
+            .flat_map(str::split_whitespace)
+            .any(|word| word == flag)
     }
 }
 
 /// Templates escape angle brackets in all text and attributes, so splitting at them is enough.
 fn tags(html: &str) -> Vec<Tag<'_>> {
     let pieces = html.split('<').filter_map(|piece| piece.split_once('>'));
-    pieces.map(|(source, text)| Tag { name: source.split_whitespace().next().unwrap(), source, text }).collect()
+    pieces
+        .map(|(source, text)| Tag {
+            name: source.split_whitespace().next().unwrap(),
+            source,
+            text,
+        })
+        .collect()
 }
 
 /// The element that begins at `start`, without its end tag.
@@ -105,8 +128,13 @@ fn element<'t, 'h>(tags: &'t [Tag<'h>], start: usize) -> &'t [Tag<'h>] {
 
 /// The targets of all links, without fragments.
 pub fn links(html: &str) -> Vec<String> {
-    let targets = tags(html).into_iter().filter(|tag| tag.name == "a").filter_map(|tag| tag.get("href"));
-    targets.map(|target| target.split('#').next().unwrap().to_owned()).collect()
+    let targets = tags(html)
+        .into_iter()
+        .filter(|tag| tag.name == "a")
+        .filter_map(|tag| tag.get("href"));
+    targets
+        .map(|target| target.split('#').next().unwrap().to_owned())
+        .collect()
 }
 
 /// All ways to submit a POST form of the page at `url`.
@@ -128,17 +156,35 @@ pub fn submissions(url: &str, html: &str) -> Vec<Submission> {
             continue;
         }
 
-        let named_form = tag.get("form").and_then(|id| tags.iter().position(|it| it.get("id").as_ref() == Some(&id)));
-        let Some(form) = named_form.or(enclosing_form).map(|start| element(&tags, start)) else { continue };
+        let named_form = tag.get("form").and_then(|id| {
+            tags.iter()
+                .position(|it| it.get("id").as_ref() == Some(&id))
+        });
+        let Some(form) = named_form
+            .or(enclosing_form)
+            .map(|start| element(&tags, start))
+        else {
+            continue;
+        };
         if tag.get("formmethod").or(form[0].get("method")).as_deref() != Some("post") {
             continue;
         }
 
         let fields = (0..form.len()).filter_map(|at| field(form, at));
         found.push(Submission {
-            action: tag.get("formaction").or(form[0].get("action")).unwrap_or_else(|| url.to_owned()),
-            label: element(&tags, at).iter().map(|it| it.text).collect::<String>().trim().to_owned(),
-            fields: fields.chain(tag.get("name").zip(tag.get("value"))).collect(),
+            action: tag
+                .get("formaction")
+                .or(form[0].get("action"))
+                .unwrap_or_else(|| url.to_owned()),
+            label: element(&tags, at)
+                .iter()
+                .map(|it| it.text)
+                .collect::<String>()
+                .trim()
+                .to_owned(),
+            fields: fields
+                .chain(tag.get("name").zip(tag.get("value")))
+                .collect(),
             is_folded: open_details.contains(&false),
             is_upload: form[0].get("enctype").is_some(),
             inputs: (0..form.len()).filter_map(|at| input(form, at)).collect(),
@@ -149,7 +195,9 @@ pub fn submissions(url: &str, html: &str) -> Vec<Submission> {
 
 fn input(form: &[Tag<'_>], at: usize) -> Option<Input> {
     let tag = &form[at];
-    let name = tag.get("name").filter(|_| !tag.has("disabled") && !tag.has("hidden"))?;
+    let name = tag
+        .get("name")
+        .filter(|_| !tag.has("disabled") && !tag.has("hidden"))?;
 
     Some(match (tag.name, tag.get("type").as_deref()) {
         ("input", Some("hidden" | "file")) => return None,
@@ -158,13 +206,19 @@ fn input(form: &[Tag<'_>], at: usize) -> Option<Input> {
         ("input", Some("checkbox")) => Input::CheckBox(name, tag.get("value")?),
         ("input", Some("radio")) => Input::Choice(name, tag.get("value")?),
         ("input" | "textarea", _) => Input::Text(name),
-        ("select", _) => Input::Choice(name, option_value(element(form, at).iter().rfind(|it| it.name == "option")?)),
+        ("select", _) => Input::Choice(
+            name,
+            option_value(element(form, at).iter().rfind(|it| it.name == "option")?),
+        ),
         _ => return None,
     })
 }
 
 fn option_value(option: &Tag<'_>) -> String {
-    option.get("value").map_or_else(|| unescape(option.text.trim()), |value| value.replace("&#9;", "\t"))
+    option.get("value").map_or_else(
+        || unescape(option.text.trim()),
+        |value| value.replace("&#9;", "\t"),
+    )
 }
 
 fn field(form: &[Tag<'_>], at: usize) -> Option<(String, String)> {
@@ -175,13 +229,24 @@ fn field(form: &[Tag<'_>], at: usize) -> Option<(String, String)> {
         ("input", Some("checkbox" | "radio")) => tag.get("value").filter(|_| tag.has("checked"))?,
         ("input", Some("file")) => return None,
         ("input", Some("hidden")) => tag.get("value").unwrap_or_default(),
-        ("input", _) => tag.get("value").unwrap_or_default().replace(['\r', '\n'], ""),
+        ("input", _) => tag
+            .get("value")
+            .unwrap_or_default()
+            .replace(['\r', '\n'], ""),
         ("textarea", _) => unescape(tag.text.strip_prefix('\n').unwrap_or(tag.text)),
         ("select", _) => {
             let mut options = element(form, at).iter().filter(|it| it.name == "option");
-            option_value(options.clone().find(|it| it.has("selected")).or(options.next())?)
+            option_value(
+                options
+                    .clone()
+                    .find(|it| it.has("selected"))
+                    .or(options.next())?,
+            )
         }
         _ => return None,
     };
-    Some((name, value.replace("\r\n", "\n").replace(['\r', '\n'], "\r\n")))
+    Some((
+        name,
+        value.replace("\r\n", "\n").replace(['\r', '\n'], "\r\n"),
+    ))
 }

@@ -17,12 +17,18 @@ pub async fn send(
     headers: &[(&str, &str)],
     body: impl Into<hyper::body::Bytes>,
 ) -> Answer {
-    client.send(method, path, headers, full_body(body)).await.map_err(|failure| failure.message).unwrap()
+    client
+        .send(method, path, headers, full_body(body))
+        .await
+        .map_err(|failure| failure.message)
+        .unwrap()
 }
 
 /// A client of any node over TCP.
 pub fn client(url: &str, token: Option<&str>) -> Client {
-    let target = Target::parse(url).map_err(|failure| failure.message).unwrap();
+    let target = Target::parse(url)
+        .map_err(|failure| failure.message)
+        .unwrap();
     Client::new(target, token.map(|token| Redacted::new(token.to_owned())))
 }
 
@@ -35,18 +41,36 @@ pub struct Reply {
 
 impl std::fmt::Debug for Reply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let begin = self.body.get(..self.body.len().min(500)).unwrap_or_default();
-        write!(f, "{} {:?} {}", self.status, self.headers, String::from_utf8_lossy(begin))
+        let begin = self
+            .body
+            .get(..self.body.len().min(500))
+            .unwrap_or_default();
+        write!(
+            f,
+            "{} {:?} {}",
+            self.status,
+            self.headers,
+            String::from_utf8_lossy(begin)
+        )
     }
 }
 
 impl Reply {
     pub async fn read(mut answer: Answer) -> Self {
         let mut body = Vec::new();
-        while let Some(piece) = answer.piece().await.map_err(|failure| failure.message).unwrap() {
+        while let Some(piece) = answer
+            .piece()
+            .await
+            .map_err(|failure| failure.message)
+            .unwrap()
+        {
             body.extend_from_slice(&piece);
         }
-        Self { status: answer.head.status.as_u16(), headers: answer.head.headers.clone(), body }
+        Self {
+            status: answer.head.status.as_u16(),
+            headers: answer.head.headers.clone(),
+            body,
+        }
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {
@@ -55,7 +79,8 @@ impl Reply {
 
     /// `Ringfort-Context`.
     pub fn context(&self) -> &str {
-        self.header("ringfort-context").unwrap_or_else(|| panic!("no context in {self:?}"))
+        self.header("ringfort-context")
+            .unwrap_or_else(|| panic!("no context in {self:?}"))
     }
 
     pub fn text(&self) -> &str {
@@ -69,9 +94,18 @@ impl Reply {
     /// Status and stable code of a refusal, which must be a whole problem document.
     pub fn problem(&self) -> (u16, String) {
         let document = self.json();
-        assert_eq!(self.header("content-type"), Some("application/problem+json"), "{document}");
+        assert_eq!(
+            self.header("content-type"),
+            Some("application/problem+json"),
+            "{document}"
+        );
         for member in ["type", "title", "code", "detail", "request_id"] {
-            assert!(document[member].as_str().is_some_and(|text| !text.is_empty()), "no {member} in {document}");
+            assert!(
+                document[member]
+                    .as_str()
+                    .is_some_and(|text| !text.is_empty()),
+                "no {member} in {document}"
+            );
         }
         assert_eq!(document["status"], self.status);
         (self.status, document["code"].as_str().unwrap().to_owned())
@@ -99,12 +133,28 @@ pub trait Ask {
 
 impl Ask for Client {
     async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
-        checked(&method, path, self.send(method.clone(), path, &[], full_body("")).await?).await
+        checked(
+            &method,
+            path,
+            self.send(method.clone(), path, &[], full_body("")).await?,
+        )
+        .await
     }
 
     async fn tell(&self, method: Method, path: &str, document: &Value) -> Result<Value, Failure> {
         let headers = [("content-type", "application/json")];
-        checked(&method, path, self.send(method.clone(), path, &headers, full_body(document.to_string())).await?).await
+        checked(
+            &method,
+            path,
+            self.send(
+                method.clone(),
+                path,
+                &headers,
+                full_body(document.to_string()),
+            )
+            .await?,
+        )
+        .await
     }
 }
 
@@ -115,7 +165,11 @@ async fn checked(method: &Method, path: &str, answer: Answer) -> Result<Value, F
         body: answer.bytes().await?,
     };
     openapi::check(method.as_str(), path, &reply);
-    Ok(if reply.body.is_empty() { Value::Null } else { reply.json() })
+    Ok(if reply.body.is_empty() {
+        Value::Null
+    } else {
+        reply.json()
+    })
 }
 
 pub async fn get(client: &Client, path: &str) -> Reply {
@@ -124,5 +178,8 @@ pub async fn get(client: &Client, path: &str) -> Reply {
 
 #[track_caller]
 pub fn assert_refused(reply: &Reply, status: u16, why: &str) {
-    assert!(reply.status == status && reply.text().contains(why), "{why}: {reply:?}");
+    assert!(
+        reply.status == status && reply.text().contains(why),
+        "{why}: {reply:?}"
+    );
 }

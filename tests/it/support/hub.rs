@@ -32,16 +32,29 @@ impl Hub {
         let vendor = Vendor::new();
         assert_eq!(vendor.run(&["app", "new", "hub", "--from", "hub"]).code, 0);
         fs::copy(vendor.path("factory.pem"), vendor.path("hub/sites.pem")).unwrap();
-        vendor
-            .write("hub/app.toml", fs::read_to_string(vendor.path("hub/app.toml")).unwrap().replace("# keys", "keys"));
+        vendor.write(
+            "hub/app.toml",
+            fs::read_to_string(vendor.path("hub/app.toml"))
+                .unwrap()
+                .replace("# keys", "keys"),
+        );
 
         let port = free_ports(1);
         let listen = format!("http://127.0.0.1:{port},https://127.0.0.2:{port}");
         let node = Node::start_saying(&vendor.path("hub-data"), &[], &["--listen", &listen]).await;
         vendor.be_trusted_by(&node.owner()).await;
-        apply(&node.owner(), vendor.pack_with(&["hub", "--key", "vendor.key"])).await;
+        apply(
+            &node.owner(),
+            vendor.pack_with(&["hub", "--key", "vendor.key"]),
+        )
+        .await;
 
-        Self { staff: node.client("staff", &["data"]).await, node, vendor, port }
+        Self {
+            staff: node.client("staff", &["data"]).await,
+            node,
+            vendor,
+            port,
+        }
     }
 
     pub fn token(&self, site: &str) -> String {
@@ -91,52 +104,105 @@ impl Hub {
     pub async fn until_round_trip(&self, site: &str) {
         for _ in 0..2 {
             let before = self.until_site(site, |_| true).await["site"]["contact"].take();
-            self.until_site(site, |page| page["site"]["contact"] != before).await;
+            self.until_site(site, |page| page["site"]["contact"] != before)
+                .await;
         }
     }
 
     pub async fn request_bundle(&self, site: &str, reason: &str) {
         let body = json!({ "reason": reason }).to_string();
-        assert_eq!(call(&self.staff, "POST", &format!("/app/sites/{site}/request"), &[], body).await.status, 204);
+        assert_eq!(
+            call(
+                &self.staff,
+                "POST",
+                &format!("/app/sites/{site}/request"),
+                &[],
+                body
+            )
+            .await
+            .status,
+            204
+        );
     }
 
     pub async fn until_request_is(&self, site: &str, status: &str) -> Value {
-        self.until_site(site, |page| page["site"]["request"]["status"] == status).await
+        self.until_site(site, |page| page["site"]["request"]["status"] == status)
+            .await
     }
 
     /// Makes this file the only offer of the channel `stable`.
     pub async fn offer(&self, entry: Value, key: &str, file: Vec<u8>) {
-        assert_eq!(call(&self.staff, "PUT", &format!("/v1/files/offers/{key}"), &[], file).await.status, 200);
+        assert_eq!(
+            call(
+                &self.staff,
+                "PUT",
+                &format!("/v1/files/offers/{key}"),
+                &[],
+                file
+            )
+            .await
+            .status,
+            200
+        );
 
         let channels = json!({ "stable": [entry] }).to_string();
-        let reply =
-            call(&self.staff, "PUT", "/v1/documents/channels", &[("content-type", "application/json")], channels).await;
+        let reply = call(
+            &self.staff,
+            "PUT",
+            "/v1/documents/channels",
+            &[("content-type", "application/json")],
+            channels,
+        )
+        .await;
         assert!(reply.status < 300, "{reply:?}");
     }
 
     pub async fn offer_app(&self, version: &str, package: Vec<u8>) {
         let entry = json!({ "app": "metering", "version": version, "notes": "<b>Faster</b>" });
-        self.offer(entry, &format!("app-metering-{version}.tar.gz"), package).await;
+        self.offer(entry, &format!("app-metering-{version}.tar.gz"), package)
+            .await;
     }
 
     /// Writes the vendor's `support.key`, and returns its public key.
     pub fn support_key(&self) -> String {
-        let key = std::process::Command::new("age-keygen").output().unwrap().stdout;
+        let key = std::process::Command::new("age-keygen")
+            .output()
+            .unwrap()
+            .stdout;
         self.vendor.write("support.key", &key);
-        String::from_utf8(key).unwrap().split_whitespace().find(|word| word.starts_with("age1")).unwrap().to_owned()
+        String::from_utf8(key)
+            .unwrap()
+            .split_whitespace()
+            .find(|word| word.starts_with("age1"))
+            .unwrap()
+            .to_owned()
     }
 
     /// Opens a site's newest bundle with the vendor's key, and returns its summary.
     pub async fn open_newest_bundle(&self, site: &str) -> Value {
         let page = self.get(&format!("/app/sites/{site}")).await;
-        let name = page["bundles"].as_array().unwrap().last().unwrap()["name"].as_str().unwrap();
-        let bundle = call(&self.staff, "GET", &format!("/app/sites/{site}/bundle?name={name}"), &[], "").await;
+        let name = page["bundles"].as_array().unwrap().last().unwrap()["name"]
+            .as_str()
+            .unwrap();
+        let bundle = call(
+            &self.staff,
+            "GET",
+            &format!("/app/sites/{site}/bundle?name={name}"),
+            &[],
+            "",
+        )
+        .await;
         assert!(bundle.body.starts_with(b"age-encryption.org"), "{name}");
         self.vendor.write(name, bundle.body);
 
-        let opened = self.vendor.run(&["bundle", "open", "--key", "support.key", name]);
+        let opened = self
+            .vendor
+            .run(&["bundle", "open", "--key", "support.key", name]);
         assert_eq!(opened.code, 0, "{opened:?}");
-        let summary = self.vendor.path(opened.out.trim()).with_file_name("summary.json");
+        let summary = self
+            .vendor
+            .path(opened.out.trim())
+            .with_file_name("summary.json");
         serde_json::from_slice(&fs::read(summary).unwrap()).unwrap()
     }
 
@@ -147,9 +213,16 @@ impl Hub {
 
         let browser = Browser::start().await;
         sign_in(&browser, &self.node).await;
-        browser.go(&format!("http://127.0.0.1:{}/sign-in/app", self.port)).await;
+        browser
+            .go(&format!("http://127.0.0.1:{}/sign-in/app", self.port))
+            .await;
         browser.shows("Import a summary").await;
-        let url = browser.run("return location.origin", &[]).await.as_str().unwrap().to_owned();
+        let url = browser
+            .run("return location.origin", &[])
+            .await
+            .as_str()
+            .unwrap()
+            .to_owned();
         (browser, url)
     }
 
@@ -160,8 +233,10 @@ impl Hub {
 
 /// Waits until `GET /v1/hub` of a site satisfies the condition. The timeout allows for a check-in that times out.
 pub async fn until_view(site: &Node, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
-    eventually_within(Duration::from_secs(120), what, async || Some(get(&site.owner(), "hub").await).filter(&holds))
-        .await
+    eventually_within(Duration::from_secs(120), what, async || {
+        Some(get(&site.owner(), "hub").await).filter(&holds)
+    })
+    .await
 }
 
 /// The texts of a site's audit.

@@ -15,7 +15,14 @@ pub async fn import_airports(client: &Client, mut keep: impl FnMut(&str) -> bool
         .filter(|(at, line)| *at == 0 || keep(line))
         .map(|(_, line)| line)
         .collect();
-    let imported = call(client, "POST", "/v1/buckets/airports/import?format=csv&key=icao", &[], some.clone()).await;
+    let imported = call(
+        client,
+        "POST",
+        "/v1/buckets/airports/import?format=csv&key=icao",
+        &[],
+        some.clone(),
+    )
+    .await;
     assert_eq!(imported.status, 200, "{imported:?}");
     some
 }
@@ -32,9 +39,17 @@ pub async fn create(client: &Client, bucket: &str, field: &str, of_type: &str) {
 }
 
 pub async fn ready(client: &Client, bucket: &str) {
-    let is_ready = |all: Value| all["indexes"].as_array().unwrap().iter().all(|index| index["state"] == "ready");
-    eventually("the indexes", async || is_ready(get(client, &format!("buckets/{bucket}/indexes")).await).then_some(()))
-        .await;
+    let is_ready = |all: Value| {
+        all["indexes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|index| index["state"] == "ready")
+    };
+    eventually("the indexes", async || {
+        is_ready(get(client, &format!("buckets/{bucket}/indexes")).await).then_some(())
+    })
+    .await;
 }
 
 /// The first keys of all pages.
@@ -43,8 +58,16 @@ pub async fn keys_of(client: &Client, query: &str, most: usize) -> Vec<String> {
     let mut after = String::new();
     while keys.len() < most {
         let page = get(client, &format!("kv/{query}{after}")).await;
-        keys.extend(page["keys"].as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap().to_owned()));
-        let Some(next) = page["next"].as_str() else { break };
+        keys.extend(
+            page["keys"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|row| row["key"].as_str().unwrap().to_owned()),
+        );
+        let Some(next) = page["next"].as_str() else {
+            break;
+        };
         after = format!("&after={}", escape(next.as_bytes()));
     }
     keys.truncate(most);

@@ -45,7 +45,11 @@ impl Line {
                 }
             });
         }
-        Self { state, one_way, urls }
+        Self {
+            state,
+            one_way,
+            urls,
+        }
     }
 
     /// Changes the delay of open and future connections.
@@ -74,11 +78,17 @@ async fn carry(
     mut state: watch::Receiver<State>,
     one_way: watch::Receiver<Duration>,
 ) {
-    let Ok(far) = TcpStream::connect(address).await else { return };
+    let Ok(far) = TcpStream::connect(address).await else {
+        return;
+    };
     let _both = (near.set_nodelay(true), far.set_nodelay(true));
     let (near_in, near_out) = near.into_split();
     let (far_in, far_out) = far.into_split();
-    let bytes_max = if *state.borrow() == State::Narrow { NARROW_BYTES } else { u64::MAX };
+    let bytes_max = if *state.borrow() == State::Narrow {
+        NARROW_BYTES
+    } else {
+        u64::MAX
+    };
     tokio::select! {
         biased;
         _ = state.wait_for(|state| *state == State::Cut) => {}
@@ -87,7 +97,11 @@ async fn carry(
     }
 }
 
-async fn delay(mut from: Take<OwnedReadHalf>, mut to: OwnedWriteHalf, one_way: &watch::Receiver<Duration>) {
+async fn delay(
+    mut from: Take<OwnedReadHalf>,
+    mut to: OwnedWriteHalf,
+    one_way: &watch::Receiver<Duration>,
+) {
     let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
     let read = async move {
         let mut piece = vec![0; 64 * 1024];

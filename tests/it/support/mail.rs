@@ -39,7 +39,11 @@ impl Site {
         let log = dir.path().join("server.log");
         let mut server = spawn_logged(python, &log);
         let ports = eventually("its ports", async || {
-            assert!(server.try_wait().unwrap().is_none(), "{}", fs::read_to_string(&log).unwrap());
+            assert!(
+                server.try_wait().unwrap().is_none(),
+                "{}",
+                fs::read_to_string(&log).unwrap()
+            );
             serde_json::from_slice(&fs::read(dir.path().join("ports")).ok()?).ok()
         })
         .await;
@@ -57,12 +61,20 @@ impl Site {
             ("mail_to", "operator@site.example".to_owned()),
             ("mail_user", "ringfort".to_owned()),
             ("mail_password", PASSWORD.to_owned()),
-            ("mail_ca", fs::read_to_string(self.path("cert.pem")).unwrap()),
+            (
+                "mail_ca",
+                fs::read_to_string(self.path("cert.pem")).unwrap(),
+            ),
         ]
     }
 
     pub async fn node(&self, environment: &[(&str, &str)]) -> Node {
-        Node::start_with(&self.path("data"), &["env", "RINGFORT_NAME=kiln-seven"], environment).await
+        Node::start_with(
+            &self.path("data"),
+            &["env", "RINGFORT_NAME=kiln-seven"],
+            environment,
+        )
+        .await
     }
 
     pub async fn mailing_node(&self, scheme: &str, to: &str, more: &[(&str, &str)]) -> Node {
@@ -82,12 +94,24 @@ impl Site {
     /// Gives the node a log with these lines.
     pub async fn log(&self, messages: impl Iterator<Item = String>) {
         self.node(&[]).await.stop();
-        let bounds = Bounds { segment_bytes: 8 << 20, total_bytes: 192 << 20 };
+        let bounds = Bounds {
+            segment_bytes: 8 << 20,
+            total_bytes: 192 << 20,
+        };
         let mut book = Writer::open(&self.path("data/blackbox/log"), bounds, read_mark).unwrap();
         let last = Record::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
-        let mut record = Record { level: Level::Info, stamp: Stamp::of_ms(WallTime::now().as_millis() + 1), ..last };
+        let mut record = Record {
+            level: Level::Info,
+            stamp: Stamp::of_ms(WallTime::now().as_millis() + 1),
+            ..last
+        };
         for message in messages {
-            record = Record { stamp: record.stamp.next(0), n: record.n + 1, message, ..record };
+            record = Record {
+                stamp: record.stamp.next(0),
+                n: record.n + 1,
+                message,
+                ..record
+            };
             let line = record.encode();
             book.append(&read_mark(&line).unwrap(), &line).unwrap();
         }
@@ -115,18 +139,33 @@ impl Site {
     }
 
     pub fn mails(&self, subject: &str) -> Vec<Value> {
-        self.events("mail").into_iter().filter(|mail| mail["subject"].as_str().unwrap().contains(subject)).collect()
+        self.events("mail")
+            .into_iter()
+            .filter(|mail| mail["subject"].as_str().unwrap().contains(subject))
+            .collect()
     }
 
     pub fn waiting(&self) -> usize {
-        let files = fs::read_dir(self.path("data/bundles/mail")).unwrap().flatten();
-        files.filter(|file| file.path().extension().is_some_and(|ending| ending == "mail")).count()
+        let files = fs::read_dir(self.path("data/bundles/mail"))
+            .unwrap()
+            .flatten();
+        files
+            .filter(|file| {
+                file.path()
+                    .extension()
+                    .is_some_and(|ending| ending == "mail")
+            })
+            .count()
     }
 
     pub async fn all_sent(&self, within_s: u64) {
         let deadline = Instant::now() + Duration::from_secs(within_s);
         while self.waiting() > 0 {
-            assert!(Instant::now() < deadline, "mails wait: {}", fs::read_to_string(self.path("data.log")).unwrap());
+            assert!(
+                Instant::now() < deadline,
+                "mails wait: {}",
+                fs::read_to_string(self.path("data.log")).unwrap()
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -134,7 +173,9 @@ impl Site {
     /// Opens all that a person got.
     pub fn open(&self, person: &str, more: &[&str]) -> Ended {
         let files = fs::read_dir(self.path(person)).unwrap();
-        let files: Vec<String> = files.map(|file| file.unwrap().path().display().to_string()).collect();
+        let files: Vec<String> = files
+            .map(|file| file.unwrap().path().display().to_string())
+            .collect();
         let files: Vec<&str> = files.iter().map(String::as_str).collect();
         self.run(&[&["bundle", "open", "-o", "opened"], more, &files].concat())
     }

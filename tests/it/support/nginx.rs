@@ -18,8 +18,9 @@ impl Nginx {
     pub async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = free_ports(1);
-        let temp =
-            ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path temp;")).concat();
+        let temp = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+            .map(|kind| format!("{kind}_temp_path temp;"))
+            .concat();
         let config = format!(
             r#"daemon off; master_process off; pid pid; error_log stderr; events {{}}
             http {{ {temp} access_log access.log; server {{ listen 127.0.0.1:{port}; root www;
@@ -32,10 +33,25 @@ impl Nginx {
         std::fs::create_dir_all(dir.path().join("www/private")).unwrap();
         std::fs::write(dir.path().join("nginx.conf"), config).unwrap();
         // Debian keeps it off the PATH of a user.
-        let mut command = Command::new(if Path::new("/usr/sbin/nginx").exists() { "/usr/sbin/nginx" } else { "nginx" });
-        command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir.path());
-        let nginx = Self { child: spawn_logged(command, &dir.path().join("log")), dir, port };
-        eventually("nginx", async || tokio::net::TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+        let mut command = Command::new(if Path::new("/usr/sbin/nginx").exists() {
+            "/usr/sbin/nginx"
+        } else {
+            "nginx"
+        });
+        command
+            .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+            .arg(dir.path());
+        let nginx = Self {
+            child: spawn_logged(command, &dir.path().join("log")),
+            dir,
+            port,
+        };
+        eventually("nginx", async || {
+            tokio::net::TcpStream::connect(("127.0.0.1", port))
+                .await
+                .ok()
+        })
+        .await;
         nginx
     }
 

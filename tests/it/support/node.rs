@@ -21,8 +21,17 @@ pub const GRACE_EXPIRED: &str = "some requests did not finish in time";
 /// Starts a process in a group of its own, with everything it prints at the end of a file.
 pub fn spawn_logged(mut command: Command, log: &Path) -> Child {
     use std::os::unix::process::CommandExt;
-    let log = std::fs::File::options().create(true).append(true).open(log).unwrap();
-    let started = command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn();
+    let log = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(log)
+        .unwrap();
+    let started = command
+        .process_group(0)
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
+        .spawn();
     started.unwrap()
 }
 
@@ -59,7 +68,11 @@ impl Node {
             if let Some(status) = self.child.try_wait().unwrap() {
                 panic!("the node ended with {status}:\n{}", self.log());
             }
-            assert!(Instant::now() < deadline, "the node is not ready:\n{}", self.log());
+            assert!(
+                Instant::now() < deadline,
+                "the node is not ready:\n{}",
+                self.log()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -70,18 +83,40 @@ impl Node {
     }
 
     /// The same on a port of the test's choice, for a node that must come back where it was.
-    pub fn spawn_at(data: &Path, in_front: &[&str], environment: &[(&str, &str)], port: u16) -> Self {
-        Self::spawn_saying(data, in_front, environment, &["--listen", &format!("http://127.0.0.1:{port}")])
+    pub fn spawn_at(
+        data: &Path,
+        in_front: &[&str],
+        environment: &[(&str, &str)],
+        port: u16,
+    ) -> Self {
+        Self::spawn_saying(
+            data,
+            in_front,
+            environment,
+            &["--listen", &format!("http://127.0.0.1:{port}")],
+        )
     }
 
-    pub fn spawn_saying(data: &Path, in_front: &[&str], environment: &[(&str, &str)], words: &[&str]) -> Self {
+    pub fn spawn_saying(
+        data: &Path,
+        in_front: &[&str],
+        environment: &[(&str, &str)],
+        words: &[&str],
+    ) -> Self {
         std::fs::create_dir_all(data).unwrap();
         let words: Vec<&str> = [in_front, &[BINARY, "run"], words, &["--data"]].concat();
         let mut command = Command::new(words[0]);
         // A node that is to meet others says where.
-        command.args(&words[1..]).arg(data).env("RINGFORT_PEER_LISTEN", "none").envs(environment.iter().copied());
+        command
+            .args(&words[1..])
+            .arg(data)
+            .env("RINGFORT_PEER_LISTEN", "none")
+            .envs(environment.iter().copied());
         let child = spawn_logged(command, &data.with_extension("log"));
-        Self { data: data.to_owned(), child }
+        Self {
+            data: data.to_owned(),
+            child,
+        }
     }
 
     /// Everything it logged, over restarts too.
@@ -95,23 +130,38 @@ impl Node {
     }
 
     pub async fn is_ready(&self) -> bool {
-        let asked = self.owner().send(Method::GET, "/readyz", &[], full_body("")).await;
+        let asked = self
+            .owner()
+            .send(Method::GET, "/readyz", &[], full_body(""))
+            .await;
         asked.is_ok_and(|answer| answer.head.status == StatusCode::OK)
     }
 
     pub async fn status(&self) -> Value {
-        self.owner().ask(Method::GET, "/v1/status").await.map_err(|failure| failure.message).unwrap()
+        self.owner()
+            .ask(Method::GET, "/v1/status")
+            .await
+            .map_err(|failure| failure.message)
+            .unwrap()
     }
 
     /// Its address, such as `http://127.0.0.1:41234`.
     pub async fn url(&self) -> String {
-        self.status().await["addresses"][0].as_str().unwrap().to_owned()
+        self.status().await["addresses"][0]
+            .as_str()
+            .unwrap()
+            .to_owned()
     }
 
     /// A new token of these scopes; its name must be new to the node.
     pub async fn token(&self, name: &str, scopes: &[&str]) -> String {
         let document = json!({ "name": name, "scopes": scopes });
-        let made = self.owner().tell(Method::POST, "/v1/tokens", &document).await.map_err(|f| f.message).unwrap();
+        let made = self
+            .owner()
+            .tell(Method::POST, "/v1/tokens", &document)
+            .await
+            .map_err(|f| f.message)
+            .unwrap();
         made["token"].as_str().unwrap().to_owned()
     }
 
@@ -151,7 +201,10 @@ impl Node {
     #[track_caller]
     pub fn assert_drained(&self) {
         let log = self.log();
-        assert!(!log.contains(GRACE_EXPIRED), "a connection held up the shutdown:\n{log}");
+        assert!(
+            !log.contains(GRACE_EXPIRED),
+            "a connection held up the shutdown:\n{log}"
+        );
     }
 
     /// Waits for its end until then; `None` where it still runs.
@@ -160,7 +213,11 @@ impl Node {
         let process = rustix::process::pidfd_open(pid, PidfdFlags::empty()).unwrap();
         let left = deadline.saturating_duration_since(Instant::now());
         // Readable as soon as the process has ended.
-        poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&left.try_into().unwrap())).unwrap();
+        poll(
+            &mut [PollFd::new(&process, PollFlags::IN)],
+            Some(&left.try_into().unwrap()),
+        )
+        .unwrap();
         self.child.try_wait().unwrap()
     }
 
@@ -189,7 +246,9 @@ pub async fn open_in_process(dir: &Path) -> OpenNode {
         config: Default::default(),
         join: None,
     };
-    open::open(options, || Box::new(|error| panic!("{error}"))).await.unwrap()
+    open::open(options, || Box::new(|error| panic!("{error}")))
+        .await
+        .unwrap()
 }
 
 pub async fn start_nodes<const N: usize>(dir: &tempfile::TempDir, names: [&str; N]) -> [Node; N] {

@@ -24,7 +24,11 @@ pub async fn start(more: &str) -> (Vendor, Node, Client) {
 }
 
 pub async fn run(client: &Client, id: &str, method: &str, argument: impl Into<Value>) -> Value {
-    ctx(client, json!(["call", "Counter", id, method, argument.into()])).await
+    ctx(
+        client,
+        json!(["call", "Counter", id, method, argument.into()]),
+    )
+    .await
 }
 
 /// Deploys the app, with one object `a`.
@@ -37,7 +41,8 @@ pub async fn furnish(owner: &Client) {
 
 pub async fn until(client: &Client, path: &str, text: &str, is_there: bool) {
     eventually(text, async || {
-        Some(get(client, path).await).filter(|it| it.status == 200 && it.text().contains(text) == is_there)
+        Some(get(client, path).await)
+            .filter(|it| it.status == 200 && it.text().contains(text) == is_there)
     })
     .await;
 }

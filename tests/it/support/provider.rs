@@ -20,17 +20,39 @@ impl Provider {
     /// It sends browsers back only to the consoles at these URLs.
     pub fn spawn(consoles: &[String]) -> Self {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/browser/provider");
-        let install = ["package.json", "-c", "[ -d node_modules ] || npm ci --silent"];
-        assert!(Command::new("flock").args(install).current_dir(dir).status().unwrap().success());
+        let install = [
+            "package.json",
+            "-c",
+            "[ -d node_modules ] || npm ci --silent",
+        ];
+        assert!(
+            Command::new("flock")
+                .args(install)
+                .current_dir(dir)
+                .status()
+                .unwrap()
+                .success()
+        );
 
         let mut command = Command::new("node");
-        command.args(["provider.js", SECRET]).args(consoles.iter().map(|url| format!("{url}/sign-in/oidc/callback")));
-        command.current_dir(dir).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.args(["provider.js", SECRET]).args(
+            consoles
+                .iter()
+                .map(|url| format!("{url}/sign-in/oidc/callback")),
+        );
+        command
+            .current_dir(dir)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = Daemon(command.spawn().unwrap());
 
         let mut output = BufReader::new(process.0.stdout.take().unwrap()).lines();
         let issuer = output.next().unwrap().unwrap();
-        Self { process, output, issuer }
+        Self {
+            process,
+            output,
+            issuer,
+        }
     }
 
     /// Sets the plan for the next sign-ins.

@@ -41,7 +41,8 @@ impl Receiver {
                 let state = Arc::clone(&shared);
                 let service = service_fn(move |request| answer(Arc::clone(&state), request));
                 tokio::spawn(
-                    hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service),
+                    hyper::server::conn::http1::Builder::new()
+                        .serve_connection(TokioIo::new(stream), service),
                 );
             }
         });
@@ -70,7 +71,10 @@ impl Receiver {
     }
 
     pub async fn has(&self, count: usize) -> Vec<Value> {
-        eventually("events at the receiver", async || Some(self.events()).filter(|it| it.len() >= count)).await
+        eventually("events at the receiver", async || {
+            Some(self.events()).filter(|it| it.len() >= count)
+        })
+        .await
     }
 
     /// As after a restore of an old backup.
@@ -79,22 +83,46 @@ impl Receiver {
     }
 }
 
-async fn answer(state: Arc<Mutex<State>>, request: Request<Incoming>) -> hyper::Result<Response<Full<Bytes>>> {
+async fn answer(
+    state: Arc<Mutex<State>>,
+    request: Request<Incoming>,
+) -> hyper::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
-    let document: Value = serde_json::from_slice(if head.method == "HEAD" { b"[]" } else { &body }).unwrap();
-    let events = document.as_array().cloned().unwrap_or_else(|| vec![document]);
+    let document: Value =
+        serde_json::from_slice(if head.method == "HEAD" { b"[]" } else { &body }).unwrap();
+    let events = document
+        .as_array()
+        .cloned()
+        .unwrap_or_else(|| vec![document]);
     let mut state = state.lock();
-    let (status, answer) = state.rule.as_ref().map_or((200, Value::Null), |rule| rule(&events));
-    let is_refused =
-        |event: &Value| answer["refused"].as_array().is_some_and(|all| all.iter().any(|it| it["id"] == event["id"]));
-    for event in events.into_iter().filter(|event| status < 300 && !is_refused(event)) {
-        state.taken.insert(event["id"].as_str().unwrap().to_owned(), event);
+    let (status, answer) = state
+        .rule
+        .as_ref()
+        .map_or((200, Value::Null), |rule| rule(&events));
+    let is_refused = |event: &Value| {
+        answer["refused"]
+            .as_array()
+            .is_some_and(|all| all.iter().any(|it| it["id"] == event["id"]))
+    };
+    for event in events
+        .into_iter()
+        .filter(|event| status < 300 && !is_refused(event))
+    {
+        state
+            .taken
+            .insert(event["id"].as_str().unwrap().to_owned(), event);
     }
     state.requests.push((head.headers, body));
-    let json = if answer.is_null() { String::new() } else { answer.to_string() };
+    let json = if answer.is_null() {
+        String::new()
+    } else {
+        answer.to_string()
+    };
     let text = answer.as_str().map_or(json, str::to_owned);
-    let mut response = Response::builder().status(status).header("content-type", "application/json");
+    let mut response = Response::builder()
+        .status(status)
+        .header("content-type", "application/json");
     if let Some(seconds) = state.retry_after_s.filter(|_| status >= 300) {
         response = response.header("retry-after", seconds);
     }
@@ -105,7 +133,14 @@ async fn answer(state: Arc<Mutex<State>>, request: Request<Incoming>) -> hyper::
 pub fn table(events: &[Value]) -> BTreeMap<String, Value> {
     let mut events: Vec<&Value> = events.iter().collect();
     events.sort_by_key(|event| event["version"].as_str().unwrap());
-    let last: BTreeMap<&str, &Value> = events.into_iter().map(|it| (it["subject"].as_str().unwrap(), it)).collect();
-    let present = last.into_iter().filter(|(_, event)| event["type"] == "ringfort.put");
-    present.map(|(key, event)| (key.to_owned(), event["data"].clone())).collect()
+    let last: BTreeMap<&str, &Value> = events
+        .into_iter()
+        .map(|it| (it["subject"].as_str().unwrap(), it))
+        .collect();
+    let present = last
+        .into_iter()
+        .filter(|(_, event)| event["type"] == "ringfort.put");
+    present
+        .map(|(key, event)| (key.to_owned(), event["data"].clone()))
+        .collect()
 }

@@ -26,7 +26,8 @@ impl Proxy {
     /// With `proxy_pass` and its defaults.
     pub async fn start(dir: &Path, to: &str) -> Self {
         let port = free_ports(1);
-        let server = format!("server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {to}; }} }}");
+        let server =
+            format!("server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {to}; }} }}");
         Self::start_with(dir, &format!("http://127.0.0.1:{port}"), &server).await
     }
 
@@ -41,16 +42,25 @@ impl Proxy {
         std::fs::write(dir.join("nginx.conf"), config).unwrap();
 
         let mut command = Command::new("/usr/sbin/nginx");
-        command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir);
+        command
+            .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+            .arg(dir);
         let log = dir.join("nginx.log");
         let mut nginx = Daemon(spawn_logged(command, &log));
 
         let port: u16 = url.rsplit(':').next().unwrap().parse().unwrap();
         eventually("nginx", async || {
-            assert!(nginx.0.try_wait().unwrap().is_none(), "{}", std::fs::read_to_string(&log).unwrap());
+            assert!(
+                nginx.0.try_wait().unwrap().is_none(),
+                "{}",
+                std::fs::read_to_string(&log).unwrap()
+            );
             std::net::TcpStream::connect(("127.0.0.1", port)).ok()
         })
         .await;
-        Self { url: url.to_owned(), _nginx: nginx }
+        Self {
+            url: url.to_owned(),
+            _nginx: nginx,
+        }
     }
 }

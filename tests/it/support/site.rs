@@ -30,12 +30,27 @@ pub async fn link(site: &Client, line: &str, merge: bool) -> Reply {
 }
 
 pub async fn create(site: &Client, bucket: &str, kind: &str) {
-    assert_eq!(ask(site, "PUT", &format!("buckets/{bucket}"), json!({ "kind": kind })).await.status, 201);
+    assert_eq!(
+        ask(
+            site,
+            "PUT",
+            &format!("buckets/{bucket}"),
+            json!({ "kind": kind })
+        )
+        .await
+        .status,
+        201
+    );
 }
 
 /// The office invites, and the plant calls.
 pub async fn link_buckets(office: &Client, plant: &Client, buckets: &[&str], merge: bool) -> Reply {
-    link(plant, &invite(office, json!({ "buckets": buckets })).await, merge).await
+    link(
+        plant,
+        &invite(office, json!({ "buckets": buckets })).await,
+        merge,
+    )
+    .await
 }
 
 pub async fn arrives(site: &Client, key: &str, value: &Value) {
@@ -51,11 +66,18 @@ pub async fn arrives(site: &Client, key: &str, value: &Value) {
 pub async fn write(site: &Client, bucket: &str, key: &str, value: Value) {
     let method = if value.is_null() { "DELETE" } else { "PUT" };
     let path = format!("kv/{bucket}/{key}");
-    eventually(&path, async || (ask(site, method, &path, value.clone()).await.status < 300).then_some(())).await;
+    eventually(&path, async || {
+        (ask(site, method, &path, value.clone()).await.status < 300).then_some(())
+    })
+    .await;
 }
 
 pub async fn has_alarm(site: &Client, code: &str) -> bool {
-    get(site, "status").await["alarms"].as_array().unwrap().iter().any(|alarm| alarm["code"] == code)
+    get(site, "status").await["alarms"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .any(|alarm| alarm["code"] == code)
 }
 
 /// Waits for a state of the link, for as long as its backlog keeps changing.
@@ -87,33 +109,96 @@ pub async fn a_late_parcel_is_read_again() {
         write(&office, bucket, "k", json!(1)).await;
     }
     let line = invite(&office, json!({ "buckets": ["orders"] })).await;
-    let first = Code::parse(invite::split_line(&line).unwrap().2).unwrap().dial.secret;
+    let first = Code::parse(invite::split_line(&line).unwrap().2)
+        .unwrap()
+        .dial
+        .secret;
     let say = async |secret: &str, cluster, body: Call| {
-        let frame = Frame { cluster: ringfort::base::id::ClusterId(cluster), level: Default::default(), body };
-        call(&support::client(&url, Some(secret)), "POST", exchange::PATH, &[], frame.encode()).await
+        let frame = Frame {
+            cluster: ringfort::base::id::ClusterId(cluster),
+            level: Default::default(),
+            body,
+        };
+        call(
+            &support::client(&url, Some(secret)),
+            "POST",
+            exchange::PATH,
+            &[],
+            frame.encode(),
+        )
+        .await
     };
-    let reply = async |body| Frame::<exchange::Reply>::decode(&say("lasting", 2, body).await.body).unwrap().body;
+    let reply = async |body| {
+        Frame::<exchange::Reply>::decode(&say("lasting", 2, body).await.body)
+            .unwrap()
+            .body
+    };
     let read = |bucket: &str| {
         let key = ringfort::base::codec::Blob("k".into());
-        Call::Read(vec![Wanted { bucket: bucket.to_owned(), key, dots: Vec::new() }])
+        Call::Read(vec![Wanted {
+            bucket: bucket.to_owned(),
+            key,
+            dots: Vec::new(),
+        }])
     };
     assert_eq!(say(first.reveal(), 2, read("orders")).await.status, 403);
-    let accept = Call::Accept { hash: invite::hash("lasting"), theirs: Default::default(), is_new: true };
+    let accept = Call::Accept {
+        hash: invite::hash("lasting"),
+        theirs: Default::default(),
+        is_new: true,
+    };
     assert_eq!(say(first.reveal(), 2, accept).await.status, 200);
     assert_eq!(say(first.reveal(), 2, Call::Offer).await.status, 401);
     assert_eq!(say("lasting", 3, read("orders")).await.status, 409);
     assert_eq!(say("lasting", 2, read("private")).await.status, 403);
-    assert_eq!(call(&support::client(&url, Some("lasting")), "GET", "/v1/kv/orders/k", &[], "").await.status, 401);
-    assert_eq!(call(&support::client(&url, Some("lasting")), "POST", exchange::PATH, &[], "x").await.status, 422);
-    reply(Call::Beat(exchange::Report { skew_ms: 60_000, ..Default::default() })).await;
-    eventually("the alarm", async || has_alarm(&office, "site_clock_skew").await.then_some(())).await;
+    assert_eq!(
+        call(
+            &support::client(&url, Some("lasting")),
+            "GET",
+            "/v1/kv/orders/k",
+            &[],
+            ""
+        )
+        .await
+        .status,
+        401
+    );
+    assert_eq!(
+        call(
+            &support::client(&url, Some("lasting")),
+            "POST",
+            exchange::PATH,
+            &[],
+            "x"
+        )
+        .await
+        .status,
+        422
+    );
+    reply(Call::Beat(exchange::Report {
+        skew_ms: 60_000,
+        ..Default::default()
+    }))
+    .await;
+    eventually("the alarm", async || {
+        has_alarm(&office, "site_clock_skew").await.then_some(())
+    })
+    .await;
 
-    let exchange::Reply::Delivered { floors, .. } = reply(Call::Deliver(None)).await else { panic!() };
-    let exchange::Reply::Parcel { parcel, .. } = reply(read("orders")).await else { panic!() };
+    let exchange::Reply::Delivered { floors, .. } = reply(Call::Deliver(None)).await else {
+        panic!()
+    };
+    let exchange::Reply::Parcel { parcel, .. } = reply(read("orders")).await else {
+        panic!()
+    };
     write(&office, "orders", "k", Value::Null).await;
     let mut done = None;
     eventually("the purge", async || {
-        let exchange::Reply::Parcel { batch, .. } = reply(Call::Fetch { done: done.take(), lease_ms: 60_000 }).await
+        let exchange::Reply::Parcel { batch, .. } = reply(Call::Fetch {
+            done: done.take(),
+            lease_ms: 60_000,
+        })
+        .await
         else {
             panic!()
         };
@@ -121,6 +206,16 @@ pub async fn a_late_parcel_is_read_again() {
         (metric(&office, "ringfort_purged_graves_total").await == 1).then_some(())
     })
     .await;
-    let exchange::Reply::Delivered { again, .. } = reply(Call::Deliver(Some((floors, parcel)))).await else { panic!() };
-    assert_eq!((again.len(), ask(&office, "GET", "kv/orders/k", Value::Null).await.status), (1, 404));
+    let exchange::Reply::Delivered { again, .. } =
+        reply(Call::Deliver(Some((floors, parcel)))).await
+    else {
+        panic!()
+    };
+    assert_eq!(
+        (
+            again.len(),
+            ask(&office, "GET", "kv/orders/k", Value::Null).await.status
+        ),
+        (1, 404)
+    );
 }

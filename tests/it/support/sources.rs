@@ -11,8 +11,9 @@ use crate::support::eventually;
 pub async fn settled(client: &Client, name: &str, runs: usize) -> Value {
     eventually("the end of a run", async || {
         let source = get(client, &format!("sources/{name}")).await;
-        (source["runs"].as_array()?.len() >= runs && ["idle", "paused"].contains(&source["state"].as_str()?))
-            .then_some(source)
+        (source["runs"].as_array()?.len() >= runs
+            && ["idle", "paused"].contains(&source["state"].as_str()?))
+        .then_some(source)
     })
     .await
 }

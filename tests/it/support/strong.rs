@@ -9,6 +9,12 @@ pub mod checker;
 pub mod recorder;
 
 pub async fn create(client: &Client, bucket: &str) {
-    let made = ask(client, "PUT", &format!("buckets/{bucket}"), json!({ "kind": "strong" })).await;
+    let made = ask(
+        client,
+        "PUT",
+        &format!("buckets/{bucket}"),
+        json!({ "kind": "strong" }),
+    )
+    .await;
     assert_eq!(made.status, 201, "{made:?}");
 }

@@ -21,12 +21,25 @@ pub fn bound(promised: Duration) -> Duration {
 }
 
 pub async fn order(client: &Client, name: &str, action: &str) {
-    let ordered = ask(client, "POST", &format!("tasks/{name}/{action}"), Value::Null).await;
+    let ordered = ask(
+        client,
+        "POST",
+        &format!("tasks/{name}/{action}"),
+        Value::Null,
+    )
+    .await;
     assert_eq!(ordered.status, 200, "{ordered:?}");
 }
 
 /// The ledger, the latest row first, once it has so many rows.
 pub async fn rows(client: &Client, name: &str, count: usize) -> Vec<Value> {
-    let read = async || get(client, &format!("tasks/{name}/runs")).await["runs"].as_array().cloned();
-    eventually("rows of the ledger", async || read().await.filter(|rows| rows.len() >= count)).await
+    let read = async || {
+        get(client, &format!("tasks/{name}/runs")).await["runs"]
+            .as_array()
+            .cloned()
+    };
+    eventually("rows of the ledger", async || {
+        read().await.filter(|rows| rows.len() >= count)
+    })
+    .await
 }

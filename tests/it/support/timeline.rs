@@ -37,12 +37,23 @@ pub fn clock_ms(off_ms: i64) -> u64 {
 
 /// Adds lines to a book of a stopped node, as a run whose clock was off by so much leaves them.
 pub fn append(data: &Path, book: &str, off_ms: i64, message: &str, count: usize) {
-    let bounds = Bounds { segment_bytes: 8 << 20, total_bytes: 192 << 20 };
+    let bounds = Bounds {
+        segment_bytes: 8 << 20,
+        total_bytes: 192 << 20,
+    };
     let mut book = Writer::open(&data.join("blackbox").join(book), bounds, read_mark).unwrap();
     let last = Record::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
-    let mut record = Record { stamp: Stamp::of_ms(clock_ms(off_ms) + 1), message: message.to_owned(), ..last };
+    let mut record = Record {
+        stamp: Stamp::of_ms(clock_ms(off_ms) + 1),
+        message: message.to_owned(),
+        ..last
+    };
     for _ in 0..count {
-        record = Record { stamp: record.stamp.next(0), n: record.n + 1, ..record };
+        record = Record {
+            stamp: record.stamp.next(0),
+            n: record.n + 1,
+            ..record
+        };
         let line = record.encode();
         book.append(&read_mark(&line).unwrap(), &line).unwrap();
     }

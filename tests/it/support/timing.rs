@@ -27,7 +27,11 @@ pub async fn eventually<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) ->
 }
 
 /// Like [`eventually`], with another timeout.
-pub async fn eventually_within<T>(timeout: Duration, what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
+pub async fn eventually_within<T>(
+    timeout: Duration,
+    what: &str,
+    probe: impl AsyncFnMut() -> Option<T>,
+) -> T {
     poll(timeout, what, backoff, probe).await
 }
 
@@ -58,7 +62,11 @@ async fn poll<T>(
 /// Most waits are for a node's timer, and polling those at full rate starves the other tests. Timed runs do not back
 /// off, because they measure the wait.
 pub fn backoff(waited: Duration) -> Duration {
-    if is_timed() { POLL_MIN } else { (waited / 10).clamp(POLL_MIN, POLL_MAX) }
+    if is_timed() {
+        POLL_MIN
+    } else {
+        (waited / 10).clamp(POLL_MIN, POLL_MAX)
+    }
 }
 
 /// Limits a loop of background load to 50 rounds a second in the check. Timed runs apply the full load.
@@ -72,7 +80,10 @@ pub async fn throttle() {
 pub async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
     let deadline = std::time::Instant::now() + TIMEOUT;
     while !so().await {
-        assert!(std::time::Instant::now() < deadline, "it does not come true that {what}");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "it does not come true that {what}"
+        );
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
 }

@@ -13,12 +13,20 @@ pub async fn start(dir: &tempfile::TempDir) -> Node {
 
 /// Sends rows to `/v1/buckets/{bucket}/import`.
 pub async fn import(client: &Client, bucket: &str, query: &str, rows: impl Into<Vec<u8>>) -> Reply {
-    call(client, "POST", &format!("/v1/buckets/{bucket}/import?{query}"), &[], rows.into()).await
+    call(
+        client,
+        "POST",
+        &format!("/v1/buckets/{bucket}/import?{query}"),
+        &[],
+        rows.into(),
+    )
+    .await
 }
 
 /// Rows read, stored, there already, rejected.
 pub fn counts(report: &Value) -> [u64; 4] {
-    ["rows", "stored", "unchanged", "rejected"].map(|name| report[name].as_u64().unwrap_or_else(|| panic!("{report}")))
+    ["rows", "stored", "unchanged", "rejected"]
+        .map(|name| report[name].as_u64().unwrap_or_else(|| panic!("{report}")))
 }
 
 /// `fails TEXT COMMAND…` expects a failure with that text. `holds BUCKET` compares a bucket with `in.csv`.
@@ -40,8 +48,12 @@ pub async fn succeeds(script: &str) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
     let mut shell = Command::new("bash");
-    shell.args(["-c", &format!("{PRELUDE}{script}"), support::BINARY]).current_dir(dir.path());
-    shell.env("RINGFORT_DATA", &node.data).env("URL", node.url().await);
+    shell
+        .args(["-c", &format!("{PRELUDE}{script}"), support::BINARY])
+        .current_dir(dir.path());
+    shell
+        .env("RINGFORT_DATA", &node.data)
+        .env("URL", node.url().await);
     shell.env("FIXTURES", support::airports().parent().unwrap());
     let ended = support::ended(shell);
     assert_eq!(ended.code, 0, "{}{}", ended.err, ended.out);

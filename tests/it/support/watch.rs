@@ -33,7 +33,9 @@ pub async fn change(stream: &mut EventStream) -> Value {
 
 /// A stream behind its first reset.
 pub async fn watch(client: &Client, what: &str) -> EventStream {
-    let mut stream = EventStream::open(client, &format!("/v1/changes/{what}"), "").await.unwrap();
+    let mut stream = EventStream::open(client, &format!("/v1/changes/{what}"), "")
+        .await
+        .unwrap();
     assert_eq!(next(&mut stream).await.name, "reset");
     stream
 }

@@ -68,7 +68,12 @@ impl WebSite {
         let vendor = Vendor::new();
         vendor.write("app.js", CODE);
         let node = vendor.site("data").await;
-        let mut site = Self { owner: node.owner(), node, vendor, url: String::new() };
+        let mut site = Self {
+            owner: node.owner(),
+            node,
+            vendor,
+            url: String::new(),
+        };
 
         site.deploy("1").await;
         set(&site.owner, "web_port", "any").await;
@@ -86,28 +91,50 @@ impl WebSite {
         if dist.exists() {
             fs::remove_dir_all(&dist).unwrap();
         }
-        ["assets", "help"].iter().for_each(|name| fs::create_dir_all(dist.join(name)).unwrap());
+        ["assets", "help"]
+            .iter()
+            .for_each(|name| fs::create_dir_all(dist.join(name)).unwrap());
 
-        self.vendor.write("dist/index.html", format!("private index {version}"));
+        self.vendor
+            .write("dist/index.html", format!("private index {version}"));
         self.vendor.write("dist/help/index.html", "private help");
         self.vendor.write("dist/über uns.html", "private about");
         self.vendor.write("dist/.env", "private key");
-        self.vendor.write(&format!("dist/assets/{version}.js"), script(version));
-        self.vendor.write(&format!("dist/assets/{version}.pdf"), "prices");
-        apply(&self.owner, self.vendor.pack_setup(version, &format!("{SETUP}web.public = {public}"))).await;
+        self.vendor
+            .write(&format!("dist/assets/{version}.js"), script(version));
+        self.vendor
+            .write(&format!("dist/assets/{version}.pdf"), "prices");
+        apply(
+            &self.owner,
+            self.vendor
+                .pack_setup(version, &format!("{SETUP}web.public = {public}")),
+        )
+        .await;
     }
 
     pub fn visitor(&self) -> Browser {
-        Browser { client: client(&self.url, None), cookie: String::new() }
+        Browser {
+            client: client(&self.url, None),
+            cookie: String::new(),
+        }
     }
 
     /// Signs a new user in at the console, and takes the cookie to the pages.
     pub async fn user(&self, name: &str, scope: &str) -> Browser {
-        Browser { client: client(&self.url, None), ..Browser::signed_in(&self.node, name, &[scope]).await }
+        Browser {
+            client: client(&self.url, None),
+            ..Browser::signed_in(&self.node, name, &[scope]).await
+        }
     }
 
     pub async fn set_groups(&self, user: &str, groups: &[&str]) {
-        let reply = api::ask(&self.owner, "PUT", &format!("users/{user}"), json!({ "groups": groups })).await;
+        let reply = api::ask(
+            &self.owner,
+            "PUT",
+            &format!("users/{user}"),
+            json!({ "groups": groups }),
+        )
+        .await;
         assert!(reply.status < 300, "{reply:?}");
     }
 }
@@ -118,11 +145,22 @@ pub fn script(version: &str) -> String {
 
 /// Waits until the web port is open.
 pub async fn pages_url(owner: &Client) -> String {
-    let url = async || api::get(owner, "app").await["pages"]["url"].as_str().map(str::to_owned);
+    let url = async || {
+        api::get(owner, "app").await["pages"]["url"]
+            .as_str()
+            .map(str::to_owned)
+    };
     eventually("the web port", url).await
 }
 
 /// A request by a script of the page.
 pub async fn fetch(browser: &Browser, method: &str, path: &str) -> Reply {
-    call(&browser.client, method, path, &[SAME_ORIGIN, ("cookie", &browser.cookie)], "").await
+    call(
+        &browser.client,
+        method,
+        path,
+        &[SAME_ORIGIN, ("cookie", &browser.cookie)],
+        "",
+    )
+    .await
 }

@@ -26,11 +26,16 @@ impl Wire {
 
     /// The same for a node that may be gone.
     pub async fn try_open(url: &str, token: &str) -> Option<Self> {
-        let stream = TcpStream::connect(url.strip_prefix("http://").unwrap()).await.ok()?;
+        let stream = TcpStream::connect(url.strip_prefix("http://").unwrap())
+            .await
+            .ok()?;
         stream.set_nodelay(true).unwrap();
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         tokio::spawn(connection);
-        Some(Self { sender, authorization: format!("Bearer {token}") })
+        Some(Self {
+            sender,
+            authorization: format!("Bearer {token}"),
+        })
     }
 
     /// To whichever worker of a node is up now, on a port of its own; `None` where there is none.
@@ -40,7 +45,12 @@ impl Wire {
     }
 
     /// Sends a request; `None` where the connection broke before the whole answer was there.
-    pub async fn ask(&mut self, method: Method, path: &str, body: impl Into<Bytes>) -> Option<(u16, Bytes)> {
+    pub async fn ask(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Option<(u16, Bytes)> {
         let request = Request::builder()
             .method(method)
             .uri(path)
@@ -56,11 +66,17 @@ impl Wire {
 
     /// Stores [`value_of`] the key.
     pub async fn put(&mut self, bucket: &str, key: &str) -> Option<(u16, Bytes)> {
-        self.ask(Method::PUT, &format!("/v1/kv/{bucket}/{key}"), value_of(key)).await
+        self.ask(
+            Method::PUT,
+            &format!("/v1/kv/{bucket}/{key}"),
+            value_of(key),
+        )
+        .await
     }
 
     pub async fn get(&mut self, bucket: &str, key: &str) -> Option<(u16, Bytes)> {
-        self.ask(Method::GET, &format!("/v1/kv/{bucket}/{key}"), "").await
+        self.ask(Method::GET, &format!("/v1/kv/{bucket}/{key}"), "")
+            .await
     }
 }
 
@@ -73,17 +89,26 @@ pub fn code(body: &[u8]) -> String {
 /// Makes a bucket and a token that may do everything, which outlives restarts.
 pub async fn prepare(node: &Node, bucket: &str) -> String {
     let path = format!("/v1/buckets/{bucket}");
-    node.owner().tell(Method::PUT, &path, &json!({})).await.map_err(|failure| failure.message).unwrap();
+    node.owner()
+        .tell(Method::PUT, &path, &json!({}))
+        .await
+        .map_err(|failure| failure.message)
+        .unwrap();
     let wish = json!({ "name": format!("test-{bucket}"), "scopes": ["admin", "data"] });
-    let made = node.owner().tell(Method::POST, "/v1/tokens", &wish).await.map_err(|failure| failure.message).unwrap();
+    let made = node
+        .owner()
+        .tell(Method::POST, "/v1/tokens", &wish)
+        .await
+        .map_err(|failure| failure.message)
+        .unwrap();
     made["token"].as_str().unwrap().to_owned()
 }
 
 /// The only value that a key may ever have: begins with the key, ends with bytes drawn from it, of varying length.
 fn value_of(key: &str) -> Vec<u8> {
-    let seed = key
-        .bytes()
-        .fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+    let seed = key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+    });
     let mut random = Random(seed | 1);
     let mut value = format!("{key}|").into_bytes();
     for _ in 0..(4 + random.below(60)) {
@@ -130,7 +155,11 @@ pub async fn read_all(node: &Node, token: &str, bucket: &str, keys: &[String]) -
         readers.push(tokio::spawn(async move {
             let mut readings = Readings::default();
             for key in keys.iter().skip(reader).step_by(CONNECTIONS) {
-                match wire.get(&bucket, key).await.expect("a healthy node answers reads") {
+                match wire
+                    .get(&bucket, key)
+                    .await
+                    .expect("a healthy node answers reads")
+                {
                     (200, body) if body == value_of(key) => readings.right += 1,
                     (200 | 300, body) => {
                         eprintln!("{key} has {}", String::from_utf8_lossy(&body));
@@ -166,7 +195,13 @@ pub async fn list_all(wire: &mut Wire, bucket: &str) -> Vec<String> {
         let (status, body) = wire.ask(Method::GET, &path, "").await.unwrap();
         assert_eq!(status, 200, "{}", String::from_utf8_lossy(&body));
         let page: Value = serde_json::from_slice(&body).unwrap();
-        keys.extend(page["keys"].as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap().to_owned()));
+        keys.extend(
+            page["keys"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|row| row["key"].as_str().unwrap().to_owned()),
+        );
         match page["next"].as_str() {
             Some(next) => after = format!("&after={next}"),
             None => return keys,

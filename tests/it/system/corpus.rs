@@ -9,8 +9,10 @@ fn every_seed_of_every_fuzzer_holds() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus");
     let mut bytes_in_all = 0;
     for (name, target) in fuzz::TARGETS {
-        let mut seeds: Vec<_> =
-            std::fs::read_dir(corpus.join(name)).unwrap().map(|seed| seed.unwrap().path()).collect();
+        let mut seeds: Vec<_> = std::fs::read_dir(corpus.join(name))
+            .unwrap()
+            .map(|seed| seed.unwrap().path())
+            .collect();
         seeds.sort();
         assert!(seeds.len() >= 3, "{name} has {} seeds", seeds.len());
         for seed in seeds {
@@ -20,14 +22,20 @@ fn every_seed_of_every_fuzzer_holds() {
             assert!(held.is_ok(), "{} does not hold", seed.display());
         }
     }
-    assert!(bytes_in_all < 1024 * 1024, "{bytes_in_all} bytes of seeds: minimize them");
+    assert!(
+        bytes_in_all < 1024 * 1024,
+        "{bytes_in_all} bytes of seeds: minimize them"
+    );
 }
 
 #[test]
 fn every_fuzzer_has_a_program() {
     let manifest = include_str!("../../fuzz/Cargo.toml");
     for (name, _) in fuzz::TARGETS {
-        assert!(manifest.contains(&format!("name = \"{name}\"")), "{name} is not in tests/fuzz/Cargo.toml");
+        assert!(
+            manifest.contains(&format!("name = \"{name}\"")),
+            "{name} is not in tests/fuzz/Cargo.toml"
+        );
     }
     assert_eq!(manifest.matches("[[bin]]").count(), fuzz::TARGETS.len());
 }

@@ -20,9 +20,14 @@ const SCENARIO: &str = "RINGFORT_SCENARIO";
 #[test]
 #[ignore = "the program whose instructions are counted; it asserts nothing"]
 fn a_scenario_runs_where_it_is_asked_for() {
-    let Ok(asked) = std::env::var(SCENARIO) else { return };
+    let Ok(asked) = std::env::var(SCENARIO) else {
+        return;
+    };
     let (name, times) = asked.split_once('=').unwrap();
-    let (_, scenario) = scenarios::SCENARIOS.into_iter().find(|(known, _)| *known == name).unwrap();
+    let (_, scenario) = scenarios::SCENARIOS
+        .into_iter()
+        .find(|(known, _)| *known == name)
+        .unwrap();
     scenario(times.parse().unwrap());
 }
 
@@ -43,7 +48,11 @@ fn counted(name: &str, times: u64) -> u64 {
         .unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     let line = said.lines().find_map(|line| line.split_once("Collected :"));
-    line.unwrap_or_else(|| panic!("{said}")).1.trim().parse().unwrap()
+    line.unwrap_or_else(|| panic!("{said}"))
+        .1
+        .trim()
+        .parse()
+        .unwrap()
 }
 
 mod long {
@@ -58,8 +67,10 @@ mod long {
         for (name, _) in scenarios::SCENARIOS {
             let each = (counted(name, TIMES) - counted(name, 0)) / TIMES;
             now += &format!("{name} {each}\n");
-            let before =
-                known.lines().find_map(|line| line.strip_prefix(name)).and_then(|rest| rest.trim().parse::<f64>().ok());
+            let before = known
+                .lines()
+                .find_map(|line| line.strip_prefix(name))
+                .and_then(|rest| rest.trim().parse::<f64>().ok());
             let change = before.map_or(100.0, |before| (each as f64 / before - 1.0) * 100.0);
             if change.abs() > TOLERANCE {
                 differ.push(format!("{name}: {each}, {change:+.1} %"));
@@ -68,7 +79,10 @@ mod long {
         if std::env::var_os("RINGFORT_COUNT_ANEW").is_some() {
             std::fs::write(&file, now).unwrap();
         } else {
-            assert!(differ.is_empty(), "instructions for each piece of work differ: {differ:?}; all: {now}");
+            assert!(
+                differ.is_empty(),
+                "instructions for each piece of work differ: {differ:?}; all: {now}"
+            );
         }
     }
 }

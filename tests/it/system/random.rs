@@ -7,11 +7,19 @@ use crate::support::{BINARY, ended};
 
 fn run_short(mode: &[&str]) {
     let mut command = Command::new("python3");
-    command.args(["-B", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/random")]);
+    command.args([
+        "-B",
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/random"),
+    ]);
     command.args(mode).args(["--binary", BINARY, "--short"]);
 
     let run = ended(command);
-    assert!(run.code == 0 && run.out.contains("end all checks"), "{}\n{}", run.out, run.err);
+    assert!(
+        run.code == 0 && run.out.contains("end all checks"),
+        "{}\n{}",
+        run.out,
+        run.err
+    );
 }
 
 #[test]

@@ -14,8 +14,7 @@ use crate::support::{self, Node, assert_speed, eventually};
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The worst kind of command: it ignores SIGTERM, and a child does its work.
-const STUBBORN: &str =
-    r#"trap '' TERM; while echo "$RINGFORT_FENCE $0 $$ $EPOCHREALTIME" >> acts; do sleep 0.05; done & wait"#;
+const STUBBORN: &str = r#"trap '' TERM; while echo "$RINGFORT_FENCE $0 $$ $EPOCHREALTIME" >> acts; do sleep 0.05; done & wait"#;
 
 struct Alone(Child);
 
@@ -23,7 +22,17 @@ impl Alone {
     fn spawn(data: &Path, machine: usize, script: &str) -> Self {
         let dir = data.parent().unwrap();
         let patience = format!("{}s", TIMEOUT.as_secs());
-        let words = ["alone", "importer", "--patience", &patience, "--", "bash", "-c", script, &machine.to_string()];
+        let words = [
+            "alone",
+            "importer",
+            "--patience",
+            &patience,
+            "--",
+            "bash",
+            "-c",
+            script,
+            &machine.to_string(),
+        ];
         let mut command = support::command(dir, &words);
         command.env("RINGFORT_DATA", data).env("LC_ALL", "C");
         Self(support::spawn_logged(command, &dir.join("alone.log")))
@@ -66,22 +75,30 @@ fn acts(dir: &Path) -> Vec<Act> {
 /// The first act with a higher fence, once its command has acted for a while.
 async fn successor(dir: &Path, fence: u64) -> Act {
     eventually("a command with a higher fence", async || {
-        let later: Vec<Act> = acts(dir).into_iter().filter(|act| act.fence > fence).collect();
+        let later: Vec<Act> = acts(dir)
+            .into_iter()
+            .filter(|act| act.fence > fence)
+            .collect();
         (later.len() > 20).then(|| later[0])
     })
     .await
 }
 
 async fn printed(dir: &Path, text: &str) {
-    eventually(text, async || std::fs::read_to_string(dir.join("alone.log")).ok()?.contains(text).then_some(())).await;
+    eventually(text, async || {
+        std::fs::read_to_string(dir.join("alone.log"))
+            .ok()?
+            .contains(text)
+            .then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn it_waits_for_its_node_and_passes_on_output_signals_and_the_exit_status() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("d");
-    let script =
-        "trap 'echo reloads >&2' HUP; trap 'exit 7' TERM; echo has $RINGFORT_FENCE; while :; do sleep 0.1; done";
+    let script = "trap 'echo reloads >&2' HUP; trap 'exit 7' TERM; echo has $RINGFORT_FENCE; while :; do sleep 0.1; done";
     let mut alone = Alone::spawn(&data, 0, script);
     printed(dir.path(), "waiting: no running Ringfort").await;
     let node = Node::start(&data).await;
@@ -106,16 +123,24 @@ async fn it_waits_for_its_node_and_passes_on_output_signals_and_the_exit_status(
 
     let url = node.url().await;
     let token = node.token("app", &["data"]).await;
-    for (words, code, out) in
-        [(&["echo", "--json"][..], 0, "--json\n"), (&["sh", "-c", "kill -9 $$"], 137, ""), (&["/none"], 127, "")]
-    {
-        let mut command = support::command(dir.path(), &[&["alone", "short", "--"], words].concat());
-        command.env("RINGFORT_URL", &url).env("RINGFORT_TOKEN", &token);
+    for (words, code, out) in [
+        (&["echo", "--json"][..], 0, "--json\n"),
+        (&["sh", "-c", "kill -9 $$"], 137, ""),
+        (&["/none"], 127, ""),
+    ] {
+        let mut command =
+            support::command(dir.path(), &[&["alone", "short", "--"], words].concat());
+        command
+            .env("RINGFORT_URL", &url)
+            .env("RINGFORT_TOKEN", &token);
         let ended = support::ended(command);
         assert_eq!((ended.code, ended.out.as_str()), (code, out), "{ended:?}");
     }
     let ledger = rows(&node.owner(), "short", 3).await;
-    assert_eq!(ledger.iter().map(|row| &row["outcome"]).collect::<Vec<_>>(), ["failed", "failed", "ok"]);
+    assert_eq!(
+        ledger.iter().map(|row| &row["outcome"]).collect::<Vec<_>>(),
+        ["failed", "failed", "ok"]
+    );
 }
 
 #[tokio::test]
@@ -143,7 +168,9 @@ const SCATTERED: &str = r#"
 
 fn pids(file: &Path) -> Vec<Pid> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
-    text.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)).collect()
+    text.lines()
+        .filter_map(|line| Pid::from_raw(line.parse().ok()?))
+        .collect()
 }
 
 async fn all_descendants_end_after(cause: &str) {
@@ -151,9 +178,15 @@ async fn all_descendants_end_after(cause: &str) {
     let dir = temporary.path();
     let node = Node::start(&dir.join("d")).await;
     let alone = Alone::spawn(&node.data, 0, SCATTERED);
-    let jobs = eventually("three jobs", async || Some(pids(&dir.join("jobs"))).filter(|jobs| jobs.len() == 3)).await;
+    let jobs = eventually("three jobs", async || {
+        Some(pids(&dir.join("jobs"))).filter(|jobs| jobs.len() == 3)
+    })
+    .await;
     let guard = getpgid(Some(pids(&dir.join("command"))[0])).unwrap();
-    let have_ended = || jobs.iter().all(|job| std::fs::read_link(format!("/proc/{job}/exe")).is_err());
+    let have_ended = || {
+        jobs.iter()
+            .all(|job| std::fs::read_link(format!("/proc/{job}/exe")).is_err())
+    };
     match cause {
         "pause" => order(&node.owner(), "importer", "pause").await,
         "exit" => std::fs::write(dir.join("end"), "").unwrap(),
@@ -165,16 +198,29 @@ async fn all_descendants_end_after(cause: &str) {
         eventually(cause, async || have_ended().then_some(())).await;
     } else if cause == "pause" {
         eventually(cause, async || have_ended().then_some(())).await;
-        assert!(jobs.iter().all(|job| pids(&dir.join("warned")).contains(job)), "SIGTERM comes first");
+        assert!(
+            jobs.iter()
+                .all(|job| pids(&dir.join("warned")).contains(job)),
+            "SIGTERM comes first"
+        );
     } else {
         rows(&node.owner(), "importer", 1).await;
-        assert!(have_ended(), "{cause}: the turn was given back while a job ran");
+        assert!(
+            have_ended(),
+            "{cause}: the turn was given back while a job ran"
+        );
     }
 }
 
 #[tokio::test]
 async fn descendants_in_other_groups_and_sessions_end_with_the_turn() {
-    let causes = ["pause", "exit", "guard killed", "alone killed", "alone stopped"];
+    let causes = [
+        "pause",
+        "exit",
+        "guard killed",
+        "alone killed",
+        "alone stopped",
+    ];
     futures_util::future::join_all(causes.map(all_descendants_end_after)).await;
 }
 
@@ -185,7 +231,10 @@ async fn input_reaches_the_command_and_an_inherited_child_survives_it() {
     // `tac` is a child of `alone`, and prints only after `alone` has ended.
     let script = r#"exec > >(tac); exec "$0" alone job -- cat <<< $'1\n2'"#;
     let mut shell = std::process::Command::new("bash");
-    shell.args(["-c", script, support::BINARY]).env("RINGFORT_DATA", &node.data).current_dir(dir.path());
+    shell
+        .args(["-c", script, support::BINARY])
+        .env("RINGFORT_DATA", &node.data)
+        .current_dir(dir.path());
     assert_eq!(support::ended(shell).out, "2\n1\n");
 }
 
@@ -203,20 +252,23 @@ mod root {
             let token = invite(&nodes[0]).await;
             nodes.push(start(&net, dir, number, Some(&token)).await);
         }
-        let mut all = [0, 1, 2].map(|machine| Alone::spawn(&nodes[machine].data, machine, STUBBORN));
+        let mut all =
+            [0, 1, 2].map(|machine| Alone::spawn(&nodes[machine].data, machine, STUBBORN));
         for fault in ["killed", "cut off", "frozen"].repeat(rounds().div_ceil(5) as usize) {
             for node in &nodes {
                 three_vote(&node.owner()).await;
             }
             std::fs::write(dir.join("acts"), "").unwrap();
             let old = successor(dir, 0).await;
-            let leader = get(&nodes[old.machine].owner(), "status").await["control"]["leader"].clone();
+            let leader =
+                get(&nodes[old.machine].owner(), "status").await["control"]["leader"].clone();
             let groups = [
                 Pid::from_raw(nodes[old.machine].pid()).unwrap(),
                 Pid::from_child(&all[old.machine].0),
                 getpgid(Some(old.pid)).unwrap(),
             ];
-            let signal_machine = |signal| groups.map(|group| kill_process_group(group, signal).is_ok());
+            let signal_machine =
+                |signal| groups.map(|group| kill_process_group(group, signal).is_ok());
             match fault {
                 "killed" => assert!(signal_machine(Signal::KILL)[0]),
                 "frozen" => assert_eq!(signal_machine(Signal::STOP), [true; 3]),
@@ -234,16 +286,28 @@ mod root {
                 }
                 signal_machine(Signal::CONT);
             }
-            assert!(seen.is_sorted_by_key(|act| act.fence) && new.machine != old.machine, "{fault}: {seen:?}");
+            assert!(
+                seen.is_sorted_by_key(|act| act.fence) && new.machine != old.machine,
+                "{fault}: {seen:?}"
+            );
             let gap = new.at - seen.iter().rfind(|act| act.fence == old.fence).unwrap().at;
-            eventually("the old command ends", async || std::fs::read_link(format!("/proc/{}/exe", old.pid)).err())
-                .await;
-            let late = acts(dir).iter().skip(seen.len()).filter(|act| act.fence == old.fence).count();
+            eventually("the old command ends", async || {
+                std::fs::read_link(format!("/proc/{}/exe", old.pid)).err()
+            })
+            .await;
+            let late = acts(dir)
+                .iter()
+                .skip(seen.len())
+                .filter(|act| act.fence == old.fence)
+                .count();
             println!(
                 "node {} {fault}, leader {leader}: no command for {gap:.2?}; {late} acts with the old fence afterwards",
                 old.machine + 1
             );
-            assert_speed(gap <= bound(TIMEOUT + Duration::from_secs(2)), format!("{fault}: {gap:?}"));
+            assert_speed(
+                gap <= bound(TIMEOUT + Duration::from_secs(2)),
+                format!("{fault}: {gap:?}"),
+            );
             net.heal();
             if fault == "killed" {
                 nodes[old.machine] = start(&net, dir, old.machine + 1, None).await;

@@ -36,7 +36,10 @@ impl Program {
 
     async fn called(&self) -> Call {
         loop {
-            let (stream, _) = tokio::time::timeout(TIMEOUT, self.0.accept()).await.expect("a call").unwrap();
+            let (stream, _) = tokio::time::timeout(TIMEOUT, self.0.accept())
+                .await
+                .expect("a call")
+                .unwrap();
             let mut head = String::new();
             let mut stream = BufReader::new(stream);
             while stream.read_line(&mut head).await.unwrap_or(0) > 2 {}
@@ -50,7 +53,10 @@ impl Program {
 
 impl Call {
     fn header(&self, name: &str) -> &str {
-        self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).unwrap()
+        self.head
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+            .unwrap()
     }
 
     fn fence(&self) -> u64 {
@@ -58,8 +64,10 @@ impl Call {
     }
 
     async fn answer(&mut self, status: u16, text: &str) {
-        let answer =
-            format!("HTTP/1.1 {status} X\r\nlocation: /elsewhere\r\ncontent-length: {}\r\n\r\n{text}", text.len());
+        let answer = format!(
+            "HTTP/1.1 {status} X\r\nlocation: /elsewhere\r\ncontent-length: {}\r\n\r\n{text}",
+            text.len()
+        );
         let _gone = self.stream.write_all(answer.as_bytes()).await;
     }
 }
@@ -75,23 +83,39 @@ fn brief(row: &Value) -> Value {
 
 #[test]
 fn a_year_of_cron_in_twenty_zones_equals_an_independent_computation() {
-    let computed = Command::new("python3").args(["-c", include_str!("cron.py")]).output().unwrap();
-    assert!(computed.status.success(), "{}", String::from_utf8_lossy(&computed.stderr));
+    let computed = Command::new("python3")
+        .args(["-c", include_str!("cron.py")])
+        .output()
+        .unwrap();
+    assert!(
+        computed.status.success(),
+        "{}",
+        String::from_utf8_lossy(&computed.stderr)
+    );
     let cases: Vec<(String, String, Vec<u64>)> = serde_json::from_slice(&computed.stdout).unwrap();
-    let [from_ms, to_ms] = ["2024-01-01T00:00:00Z", "2025-01-01T00:00:00Z"].map(|at| time::parse_rfc3339(at).unwrap());
+    let [from_ms, to_ms] =
+        ["2024-01-01T00:00:00Z", "2025-01-01T00:00:00Z"].map(|at| time::parse_rfc3339(at).unwrap());
     assert_eq!(cases.len(), 20 * 15);
     for (zone, cron, ticks) in &cases {
         let schedule = Schedule::cron(cron, zone).unwrap();
         let mut last_ms = from_ms;
         for tick_ms in ticks {
             for after_ms in [last_ms, last_ms.midpoint(*tick_ms) + 1] {
-                assert_eq!(schedule.next(after_ms), Some(*tick_ms), "{schedule} after {}", time::rfc3339(after_ms));
+                assert_eq!(
+                    schedule.next(after_ms),
+                    Some(*tick_ms),
+                    "{schedule} after {}",
+                    time::rfc3339(after_ms)
+                );
             }
             last_ms = *tick_ms;
         }
         assert!(schedule.next(last_ms) >= Some(to_ms), "{schedule}");
     }
-    println!("{} ticks are equal", cases.iter().map(|(.., ticks)| ticks.len()).sum::<usize>());
+    println!(
+        "{} ticks are equal",
+        cases.iter().map(|(.., ticks)| ticks.len()).sum::<usize>()
+    );
 }
 
 #[tokio::test]
@@ -100,7 +124,12 @@ async fn a_program_that_fails_hangs_or_answers_late_gets_each_fence_once() {
     let mut node = Node::start(&dir.path().join("d")).await;
     let program = Program::listen().await;
     let client = node.owner();
-    define(&client, "job", json!({ "every": RARELY, "call": program.url(), "tries": 2, "limit": "8s" })).await;
+    define(
+        &client,
+        "job",
+        json!({ "every": RARELY, "call": program.url(), "tries": 2, "limit": "8s" }),
+    )
+    .await;
 
     order(&client, "job", "run").await;
     program.called().await.answer(307, "").await;
@@ -113,27 +142,55 @@ async fn a_program_that_fails_hangs_or_answers_late_gets_each_fence_once() {
     order(&client, "job", "run").await;
     let mut hangs = program.called().await;
     let mut next = program.called().await;
-    assert_eq!((hangs.fence(), next.fence(), next.header("Ringfort-Try")), (3, 4, "2"));
-    assert_eq!(next.header("Idempotency-Key"), format!("job/{}", hangs.header("Ringfort-Tick")));
+    assert_eq!(
+        (hangs.fence(), next.fence(), next.header("Ringfort-Try")),
+        (3, 4, "2")
+    );
+    assert_eq!(
+        next.header("Idempotency-Key"),
+        format!("job/{}", hangs.header("Ringfort-Tick"))
+    );
     hangs.answer(200, "too late").await;
     next.answer(202, "").await;
     let done = async |fence| {
-        ask(&client, "POST", "tasks/job/done", json!({ "fence": fence, "outcome": "ok", "note": "later" })).await
+        ask(
+            &client,
+            "POST",
+            "tasks/job/done",
+            json!({ "fence": fence, "outcome": "ok", "note": "later" }),
+        )
+        .await
     };
     let fenced = done(3).await;
-    assert_eq!((fenced.problem(), &fenced.json()["fence"]), ((409, "fenced".to_owned()), &json!(4)));
+    assert_eq!(
+        (fenced.problem(), &fenced.json()["fence"]),
+        ((409, "fenced".to_owned()), &json!(4))
+    );
     assert_eq!((done(4).await.status, done(4).await.status), (204, 204));
-    assert_eq!(brief(&rows(&client, "job", 2).await[0]), json!(["ok", 2, 4, "later"]));
+    assert_eq!(
+        brief(&rows(&client, "job", 2).await[0]),
+        json!(["ok", 2, 4, "later"])
+    );
 
     order(&client, "job", "run").await;
     let mut called = program.called().await;
     // An orderly stop waits for the call.
-    rustix::process::kill_process(rustix::process::Pid::from_raw(node.pid()).unwrap(), Signal::TERM).unwrap();
-    assert_eq!(node.wait_until(Instant::now() + Duration::from_secs(1)), None);
+    rustix::process::kill_process(
+        rustix::process::Pid::from_raw(node.pid()).unwrap(),
+        Signal::TERM,
+    )
+    .unwrap();
+    assert_eq!(
+        node.wait_until(Instant::now() + Duration::from_secs(1)),
+        None
+    );
     called.answer(200, &"€".repeat(9000)).await;
     node.wait();
     let node = Node::start(&node.data).await;
-    assert_eq!(brief(&rows(&client, "job", 3).await[0]), json!(["ok", 1, 5, "€".repeat(341)]));
+    assert_eq!(
+        brief(&rows(&client, "job", 3).await[0]),
+        json!(["ok", 1, 5, "€".repeat(341)])
+    );
     let support = node.client("support", &["support"]).await;
     assert!(!format!("{}{}", get(&support, "tasks").await, node.log()).contains("hidden"));
 }
@@ -143,13 +200,26 @@ async fn the_next_try_waits_for_retry_after() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
     let program = Program::listen().await;
-    define(&node.owner(), "job", json!({ "every": RARELY, "call": program.url(), "tries": 2 })).await;
+    define(
+        &node.owner(),
+        "job",
+        json!({ "every": RARELY, "call": program.url(), "tries": 2 }),
+    )
+    .await;
     order(&node.owner(), "job", "run").await;
     let mut first = program.called().await;
     let began = Instant::now();
-    first.stream.write_all(b"HTTP/1.1 503 X\r\nretry-after: 6\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+    first
+        .stream
+        .write_all(b"HTTP/1.1 503 X\r\nretry-after: 6\r\ncontent-length: 0\r\n\r\n")
+        .await
+        .unwrap();
     assert_eq!(program.called().await.header("Ringfort-Try"), "2");
-    assert!(began.elapsed() >= Duration::from_secs(6), "{:?}", began.elapsed());
+    assert!(
+        began.elapsed() >= Duration::from_secs(6),
+        "{:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -160,17 +230,30 @@ async fn a_refused_connection_costs_no_try_and_the_next_machine_calls() {
     closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let url = format!("http://{}/job?key=hidden", closed.local_addr().unwrap());
     for (name, late) in [("patient", "1h"), ("brief", "4s")] {
-        define(&client, name, json!({ "every": RARELY, "call": url, "tries": 1, "late": late })).await;
+        define(
+            &client,
+            name,
+            json!({ "every": RARELY, "call": url, "tries": 1, "late": late }),
+        )
+        .await;
         order(&client, name, "run").await;
     }
     let missed = &rows(&client, "brief", 1).await[0];
     assert!(
-        missed["outcome"] == "missed" && missed["note"].as_str().unwrap().contains("Connection refused"),
+        missed["outcome"] == "missed"
+            && missed["note"]
+                .as_str()
+                .unwrap()
+                .contains("Connection refused"),
         "{missed}"
     );
     let mut called = Program(closed.listen(8).unwrap()).called().await;
     // One node alone has tried three times after four seconds.
-    assert!(called.fence() > 4 && called.header("Ringfort-Try") == "1", "{}", called.head);
+    assert!(
+        called.fence() > 4 && called.header("Ringfort-Try") == "1",
+        "{}",
+        called.head
+    );
     called.answer(200, "").await;
     assert_eq!(rows(&client, "patient", 1).await[0]["outcome"], "ok");
 }
@@ -179,16 +262,24 @@ async fn a_refused_connection_costs_no_try_and_the_next_machine_calls() {
 async fn the_run_of_a_killed_node_goes_on_elsewhere_with_the_next_fence() {
     let mut cluster = Cluster::start(3).await;
     let program = Program::listen().await;
-    define(&cluster.client(0), "job", json!({ "every": RARELY, "call": program.url() })).await;
+    define(
+        &cluster.client(0),
+        "job",
+        json!({ "every": RARELY, "call": program.url() }),
+    )
+    .await;
     let mut gaps = Vec::new();
     for round in 1..=rounds() as usize {
         let client = cluster.client(round % 3);
         three_vote(&client).await;
         order(&client, "job", "run").await;
         let first = program.called().await;
-        let by =
-            eventually("its runner", async || get(&client, "tasks/job").await["run"]["by"].as_str().map(str::to_owned))
-                .await;
+        let by = eventually("its runner", async || {
+            get(&client, "tasks/job").await["run"]["by"]
+                .as_str()
+                .map(str::to_owned)
+        })
+        .await;
         let runner = by[1..].parse::<usize>().unwrap() - 1;
         cluster.signal(runner, Signal::KILL);
         let killed = Instant::now();
@@ -200,14 +291,24 @@ async fn the_run_of_a_killed_node_goes_on_elsewhere_with_the_next_fence() {
         );
         second.answer(200, "").await;
         let ledger = rows(&cluster.client((runner + 1) % 3), "job", round).await;
-        assert_eq!((ledger.len(), brief(&ledger[0])), (round, json!(["ok", 2, second.fence(), ""])));
-        assert!(ledger[0]["taken_over_from"] == by && ledger[0]["by"] != by, "{}", ledger[0]);
+        assert_eq!(
+            (ledger.len(), brief(&ledger[0])),
+            (round, json!(["ok", 2, second.fence(), ""]))
+        );
+        assert!(
+            ledger[0]["taken_over_from"] == by && ledger[0]["by"] != by,
+            "{}",
+            ledger[0]
+        );
         cluster.start_again(runner);
         cluster.ready(runner).await;
     }
     gaps.sort();
     println!("the next try began after {gaps:.2?}");
-    assert_speed(gaps.iter().all(|gap| *gap <= bound(Duration::from_secs(7))), format!("{gaps:?}"));
+    assert_speed(
+        gaps.iter().all(|gap| *gap <= bound(Duration::from_secs(7))),
+        format!("{gaps:?}"),
+    );
 }
 
 #[tokio::test]
@@ -219,14 +320,29 @@ async fn a_busy_leader_with_a_wrong_clock_goes_by_the_clocks_of_the_others() {
     cluster.cut("clock=86400@1");
     while began.elapsed() < Duration::from_secs(10) {
         let asked_ms = WallTime::now().as_millis();
-        let lease =
-            ask(&client, "POST", "tasks/now/take?as=1.10000.worker&wait=9s&create=always", Value::Null).await.json();
+        let lease = ask(
+            &client,
+            "POST",
+            "tasks/now/take?as=1.10000.worker&wait=9s&create=always",
+            Value::Null,
+        )
+        .await
+        .json();
         let tick_ms = time::parse_rfc3339(lease["tick"].as_str().unwrap()).unwrap();
         errors_ms.push(tick_ms.abs_diff(tick_ms.clamp(asked_ms, WallTime::now().as_millis())));
-        ask(&client, "POST", "tasks/now/done", json!({ "fence": lease["fence"], "outcome": "ok" })).await;
+        ask(
+            &client,
+            "POST",
+            "tasks/now/done",
+            json!({ "fence": lease["fence"], "outcome": "ok" }),
+        )
+        .await;
     }
     errors_ms.sort_unstable();
-    assert!(errors_ms[errors_ms.len() * 9 / 10] < 1500 && errors_ms.last() < Some(&60_000), "{errors_ms:?}");
+    assert!(
+        errors_ms[errors_ms.len() * 9 / 10] < 1500 && errors_ms.last() < Some(&60_000),
+        "{errors_ms:?}"
+    );
 }
 
 #[tokio::test]
@@ -236,12 +352,23 @@ async fn tasks_go_on_and_their_latest_run_comes_first_after_the_clock_was_two_da
     let tomorrow = (WallTime::now() + Duration::from_secs(86400)).rfc3339();
     let run_until = async |name: &str, is_ahead: bool| {
         eventually("a run by the present clock", async || {
-            let taken =
-                ask(&client, "POST", &format!("tasks/{name}/take?as=1.60000.worker&wait=1s"), Value::Null).await;
+            let taken = ask(
+                &client,
+                "POST",
+                &format!("tasks/{name}/take?as=1.60000.worker&wait=1s"),
+                Value::Null,
+            )
+            .await;
             let lease = (taken.status == 200).then(|| taken.json())?;
-            ask(&client, "POST", &format!("tasks/{name}/done"), json!({ "fence": lease["fence"], "outcome": "ok" }))
-                .await;
-            ((lease["tick"].as_str()? > tomorrow.as_str()) == is_ahead).then(|| lease["fence"].as_u64())?
+            ask(
+                &client,
+                "POST",
+                &format!("tasks/{name}/done"),
+                json!({ "fence": lease["fence"], "outcome": "ok" }),
+            )
+            .await;
+            ((lease["tick"].as_str()? > tomorrow.as_str()) == is_ahead)
+                .then(|| lease["fence"].as_u64())?
         })
         .await
     };
@@ -260,7 +387,11 @@ async fn tasks_go_on_and_their_latest_run_comes_first_after_the_clock_was_two_da
             fences.extend(page["runs"][0]["fence"].as_u64());
             before = page["next"].as_str().map(|next| format!("&before={next}"));
         }
-        assert_eq!((fences[0], fences.len() as u64), (latest, latest), "{name}: {fences:?}");
+        assert_eq!(
+            (fences[0], fences.len() as u64),
+            (latest, latest),
+            "{name}: {fences:?}"
+        );
     }
 }
 
@@ -271,7 +402,12 @@ async fn nodes_without_a_majority_run_only_the_tasks_for_each_machine() {
     let one = Program::listen().await;
     let client = cluster.client(0);
     three_vote(&client).await;
-    define(&client, "each", json!({ "every": "10s", "call": each.url(), "on": "each" })).await;
+    define(
+        &client,
+        "each",
+        json!({ "every": "10s", "call": each.url(), "on": "each" }),
+    )
+    .await;
     let mut keys = std::collections::BTreeSet::new();
     let mut three_calls = async || {
         for _ in 0..3 {
@@ -284,30 +420,67 @@ async fn nodes_without_a_majority_run_only_the_tasks_for_each_machine() {
     define(&client, "one", json!({ "every": "10s", "call": one.url() })).await;
     cluster.cut("control gossip requests bulk");
     three_calls().await;
-    assert!(tokio::time::timeout(Duration::from_secs(1), one.called()).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(1), one.called())
+            .await
+            .is_err()
+    );
     cluster.cut("");
     one.called().await.answer(200, "").await;
-    assert!(rows(&client, "each", 6).await.iter().filter(|row| row["outcome"] == "ok").count() == 6);
+    assert!(
+        rows(&client, "each", 6)
+            .await
+            .iter()
+            .filter(|row| row["outcome"] == "ok")
+            .count()
+            == 6
+    );
 }
 
 #[tokio::test]
-async fn the_ledger_outlives_a_crash_in_a_bucket_that_no_request_reaches_and_a_backup_has_the_task() {
+async fn the_ledger_outlives_a_crash_in_a_bucket_that_no_request_reaches_and_a_backup_has_the_task()
+{
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(&dir.path().join("d")).await;
     let client = node.owner();
-    let life = ask(&client, "PUT", "programs/worker", json!({})).await.json()["life"].as_str().unwrap().to_owned();
-    assert_eq!(ask(&client, "PUT", "programs/worker", json!({})).await.problem(), (409, "name_taken".to_owned()));
+    let life = ask(&client, "PUT", "programs/worker", json!({}))
+        .await
+        .json()["life"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    assert_eq!(
+        ask(&client, "PUT", "programs/worker", json!({}))
+            .await
+            .problem(),
+        (409, "name_taken".to_owned())
+    );
     let run = async |client: &Client, name: &str| {
         order(client, name, "run").await;
-        let fence =
-            ask(client, "POST", &format!("tasks/{name}/take?as={life}&wait=9s"), Value::Null).await.json()["fence"]
-                .clone();
+        let fence = ask(
+            client,
+            "POST",
+            &format!("tasks/{name}/take?as={life}&wait=9s"),
+            Value::Null,
+        )
+        .await
+        .json()["fence"]
+            .clone();
         assert_eq!(
-            ask(client, "PUT", "programs/worker", json!({ "life": life })).await.json()["fences"],
+            ask(client, "PUT", "programs/worker", json!({ "life": life }))
+                .await
+                .json()["fences"],
             json!({ name: fence })
         );
         assert_eq!(
-            ask(client, "POST", &format!("tasks/{name}/done"), json!({ "fence": fence, "outcome": "ok" })).await.status,
+            ask(
+                client,
+                "POST",
+                &format!("tasks/{name}/done"),
+                json!({ "fence": fence, "outcome": "ok" })
+            )
+            .await
+            .status,
             204
         );
         fence.as_u64().unwrap()
@@ -327,20 +500,44 @@ async fn the_ledger_outlives_a_crash_in_a_bucket_that_no_request_reaches_and_a_b
         let mut before = Some(String::new());
         while let Some(query) = before {
             let page = get(&client, &format!("tasks/{name}/runs?limit=7{query}")).await;
-            fences.extend(page["runs"].as_array().unwrap().iter().map(|row| row["fence"].as_u64().unwrap()));
+            fences.extend(
+                page["runs"]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .map(|row| row["fence"].as_u64().unwrap()),
+            );
             before = page["next"].as_str().map(|next| format!("&before={next}"));
         }
         assert_eq!(fences, (1..=46).rev().collect::<Vec<_>>(), "{name}");
     }
     assert_eq!(get(&client, "buckets").await, json!({ "buckets": [] }));
-    for (method, path) in
-        [("GET", "kv/~runs"), ("PUT", "kv/~runs/a"), ("DELETE", "buckets/~runs"), ("GET", "buckets/~runs/export")]
-    {
-        assert_eq!(ask(&client, method, path, Value::Null).await.status, 404, "{method} {path}");
+    for (method, path) in [
+        ("GET", "kv/~runs"),
+        ("PUT", "kv/~runs/a"),
+        ("DELETE", "buckets/~runs"),
+        ("GET", "buckets/~runs/export"),
+    ] {
+        assert_eq!(
+            ask(&client, method, path, Value::Null).await.status,
+            404,
+            "{method} {path}"
+        );
     }
     let backup = ask(&client, "GET", "backup", Value::Null).await.body;
     let other = Node::start(&dir.path().join("e")).await;
-    assert_eq!(call(&other.owner(), "POST", "/v1/restore?promote=true", &[], backup).await.status, 200);
+    assert_eq!(
+        call(
+            &other.owner(),
+            "POST",
+            "/v1/restore?promote=true",
+            &[],
+            backup
+        )
+        .await
+        .status,
+        200
+    );
     assert!(run(&other.owner(), "one").await > 1 << 32);
 }
 
@@ -358,21 +555,64 @@ async fn a_wrong_definition_is_refused_with_its_cause_and_an_unused_node_keeps_n
         (&["--every", "10"], "has no unit"),
         (&["--cron", "0 0 2 * * *"], "minute, hour, day"),
         (&["--cron", "0 0 30 2 *"], "never due"),
-        (&["--cron", "0 2 * * *", "--zone", "Stockholm"], "no time zone"),
+        (
+            &["--cron", "0 2 * * *", "--zone", "Stockholm"],
+            "no time zone",
+        ),
         (&["--every", "1h", "--tries", "0"], "tries: 0"),
-        (&["--every", "1h", "--call", "https://erp.example/in"], "may_call = [\"erp.example:443\"]"),
+        (
+            &["--every", "1h", "--call", "https://erp.example/in"],
+            "may_call = [\"erp.example:443\"]",
+        ),
     ] {
         let ended = ringfort(&[&["task", "create", "job"], words].concat());
         assert!(ended.code == 65 && ended.err.contains(cause), "{ended:?}");
     }
-    assert_eq!(ringfort(&["programs", "--json"]).json(), json!({ "programs": [] }));
+    assert_eq!(
+        ringfort(&["programs", "--json"]).json(),
+        json!({ "programs": [] })
+    );
     let shared = get(&node.owner(), "shared").await;
-    let piece = shared["pieces"].as_array().unwrap().iter().find(|piece| piece["name"] == "tasks").unwrap();
-    assert!(piece["bytes"] == 0 && !node.data.join("tasks").exists(), "{piece}");
-    assert_eq!(ringfort(&["task", "create", "job", "--cron", " 0\t2 * * * ", "--zone", "europe/stockholm"]).code, 0);
-    assert!(ringfort(&["task", "ls"]).out.contains("0 2 * * * in Europe/Stockholm"));
-    assert!(ringfort(&["alone", "job", "--", "true"]).err.contains("use another name"));
-    assert_eq!([ringfort(&["task", "rm", "job"]).code, ringfort(&["task", "show", "job"]).code], [0, 66]);
+    let piece = shared["pieces"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|piece| piece["name"] == "tasks")
+        .unwrap();
+    assert!(
+        piece["bytes"] == 0 && !node.data.join("tasks").exists(),
+        "{piece}"
+    );
+    assert_eq!(
+        ringfort(&[
+            "task",
+            "create",
+            "job",
+            "--cron",
+            " 0\t2 * * * ",
+            "--zone",
+            "europe/stockholm"
+        ])
+        .code,
+        0
+    );
+    assert!(
+        ringfort(&["task", "ls"])
+            .out
+            .contains("0 2 * * * in Europe/Stockholm")
+    );
+    assert!(
+        ringfort(&["alone", "job", "--", "true"])
+            .err
+            .contains("use another name")
+    );
+    assert_eq!(
+        [
+            ringfort(&["task", "rm", "job"]).code,
+            ringfort(&["task", "show", "job"]).code
+        ],
+        [0, 66]
+    );
 }
 
 #[tokio::test]
@@ -388,5 +628,8 @@ async fn the_worker_of_the_manual_takes_a_run() {
         .env("RINGFORT_TOKEN", node.token("w", &["data"]).await);
     let _worker = python.kill_on_drop(true).spawn().unwrap();
     order(&node.owner(), "report", "run").await;
-    assert_eq!(brief(&rows(&node.owner(), "report", 1).await[0]), json!(["ok", 1, 1, "3,211 rows"]));
+    assert_eq!(
+        brief(&rows(&node.owner(), "report", 1).await[0]),
+        json!(["ok", 1, 1, "3,211 rows"])
+    );
 }

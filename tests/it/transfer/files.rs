@@ -73,17 +73,43 @@ async fn the_api_and_the_console_take_a_workbook_with_its_options() {
     let node = start(&dir).await;
     let data = node.client("data", &["data"]).await;
     let file = std::fs::read(airports().with_file_name("stations.xlsx")).unwrap();
-    let report = call(&data, "POST", "/v1/buckets/a/import", &[("content-type", XLSX)], file.clone()).await.json();
+    let report = call(
+        &data,
+        "POST",
+        "/v1/buckets/a/import",
+        &[("content-type", XLSX)],
+        file.clone(),
+    )
+    .await
+    .json();
     assert_eq!(counts(&report), [3, 3, 0, 0]);
     let expected = json!({
         "id": "S-1", "name": "Köln, \"Dom\"", "zip": "01067", "level": "0.3", "built": "2026-12-20",
         "seen": "2026-12-20 14:05:00", "opens": "08:30:00", "uptime": "36:00:00", "active": "TRUE", "note": "two\nlines",
     });
     assert_eq!(get(&data, "/v1/kv/a/S-1").await.json(), expected);
-    let again = import(&data, "a", "format=xlsx&sheet=Stations&skip_lines=2&key=id", file.clone()).await.json();
-    assert_eq!((counts(&again), &again["notes"]), ([3, 0, 3, 0], &json!([])));
-    assert_eq!(import(&data, "a", "format=csv&skip_lines=-1", "").await.problem(), (400, "bad_parameter".to_owned()));
-    assert_eq!(get(&data, "/v1/buckets/a/export?format=xlsx").await.status, 400);
+    let again = import(
+        &data,
+        "a",
+        "format=xlsx&sheet=Stations&skip_lines=2&key=id",
+        file.clone(),
+    )
+    .await
+    .json();
+    assert_eq!(
+        (counts(&again), &again["notes"]),
+        ([3, 0, 3, 0], &json!([]))
+    );
+    assert_eq!(
+        import(&data, "a", "format=csv&skip_lines=-1", "")
+            .await
+            .problem(),
+        (400, "bad_parameter".to_owned())
+    );
+    assert_eq!(
+        get(&data, "/v1/buckets/a/export?format=xlsx").await.status,
+        400
+    );
 
     let upload = async |sheet: &str, lines: &str| {
         let part = "--Xx\r\nContent-Disposition: form-data; name=";
@@ -91,13 +117,26 @@ async fn the_api_and_the_console_take_a_workbook_with_its_options() {
             "{part}\"sheet\"\r\n\r\n{sheet}\r\n{part}\"skip_lines\"\r\n\r\n{lines}\r\n{part}\"file\"; filename=\"s.xlsx\"\r\n\r\n"
         );
         let form = [("content-type", "multipart/form-data; boundary=Xx")];
-        call(&data, "POST", "/data/a/import", &form, [head.as_bytes(), &file, b"\r\n--Xx--\r\n"].concat()).await
+        call(
+            &data,
+            "POST",
+            "/data/a/import",
+            &form,
+            [head.as_bytes(), &file, b"\r\n--Xx--\r\n"].concat(),
+        )
+        .await
     };
-    for (sheet, lines, said) in
-        [("Nope", "", "the workbook has"), ("", "two", "must be a whole number"), ("", "99", "Line 100")]
-    {
+    for (sheet, lines, said) in [
+        ("Nope", "", "the workbook has"),
+        ("", "two", "must be a whole number"),
+        ("", "99", "Line 100"),
+    ] {
         let refused = upload(sheet, lines).await;
-        assert!(refused.status == 422 && refused.text().contains(said), "{said}: {}", refused.text());
+        assert!(
+            refused.status == 422 && refused.text().contains(said),
+            "{said}: {}",
+            refused.text()
+        );
     }
     assert_eq!(upload("Parts", "0").await.status, 303);
     let stored = async || (get(&data, "/v1/kv/a/A-1").await.status == 200).then_some(());

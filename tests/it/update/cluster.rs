@@ -24,7 +24,14 @@ async fn a_rolling_update_fails_no_write_and_new_formats_wait_for_its_finish() {
     level_waits_for_finish(&site).await;
     let mut older = site.spawn(3, &["--join".to_owned(), site.invite().await]);
     assert_eq!(older.wait().code(), Some(77));
-    assert!(older.log().contains(&format!("this cluster needs release {}", required_release())), "{}", older.log());
+    assert!(
+        older.log().contains(&format!(
+            "this cluster needs release {}",
+            required_release()
+        )),
+        "{}",
+        older.log()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -54,7 +61,10 @@ async fn a_rollback_does_not_wait_for_a_machine_that_is_down() {
     })
     .await;
     let ended = run(&site.nodes[0], &["update", "rollback"]);
-    assert!(ended.code == 0 && ended.err.contains("waiting for machine n2"), "{ended:?}");
+    assert!(
+        ended.code == 0 && ended.err.contains("waiting for machine n2"),
+        "{ended:?}"
+    );
     site.until_they_run(&[0, 2], OWN).await;
     site.nodes[1] = site.spawn(1, &[]);
     assert_eq!(ends(&site.nodes[1], &["finished"]).await["release"], OWN);
@@ -68,18 +78,37 @@ async fn a_deployment_warns_during_an_upgrade_by_hand() {
     site.in_front.clear();
     site.nodes[0] = site.spawn(0, &[]);
     site.nodes[0].get_ready().await;
-    eventually("a leader", async || (site.order("cancel").await.status == 409).then_some(())).await;
+    eventually("a leader", async || {
+        (site.order("cancel").await.status == 409).then_some(())
+    })
+    .await;
 
     let vendor = Vendor::new();
     vendor.pack("1", "export default { fetch: () => new Response() }");
     let plan = apply(&site.nodes[0].owner(), vendor.pack_with(&["--unsigned"])).await;
-    assert!(plan["notes"].to_string().contains("machine n2 still runs release 0.5.9"), "{plan}");
+    assert!(
+        plan["notes"]
+            .to_string()
+            .contains("machine n2 still runs release 0.5.9"),
+        "{plan}"
+    );
 }
 
 /// Has a machine check a build of release 9.0.0 whose program has this comment.
 async fn check_build(site: &Site, at: usize, comment: &str) -> Vec<u8> {
     let file = release(site.dir.path(), "9.0.0", &format!("# {comment}"));
-    assert!(call(&site.nodes[at].owner(), "POST", "/v1/update?wait=true", &[], file.clone()).await.status < 300);
+    assert!(
+        call(
+            &site.nodes[at].owner(),
+            "POST",
+            "/v1/update?wait=true",
+            &[],
+            file.clone()
+        )
+        .await
+        .status
+            < 300
+    );
     file
 }
 
@@ -103,12 +132,23 @@ async fn an_update_stops_if_no_machine_has_its_file_and_goes_on_after_an_upload(
 
     assert_eq!(site.order("resume").await.status, 200);
     let view = ends(&site.nodes[0], &["stopped"]).await;
-    assert!(view.to_string().contains("no machine has its file"), "{view}");
+    assert!(
+        view.to_string().contains("no machine has its file"),
+        "{view}"
+    );
 
-    assert_eq!(call(&site.nodes[0].owner(), "POST", "/v1/update", &[], file).await.status, 202);
+    assert_eq!(
+        call(&site.nodes[0].owner(), "POST", "/v1/update", &[], file)
+            .await
+            .status,
+        202
+    );
     // Another machine may have failed before the upload, and report that after the first order.
     eventually("the update goes on", async || {
-        let _refused_or_restarting = site.nodes[0].owner().ask(Method::POST, "/v1/update/resume").await;
+        let _refused_or_restarting = site.nodes[0]
+            .owner()
+            .ask(Method::POST, "/v1/update/resume")
+            .await;
         (site.ask(0, "/v1/update").await?["release"] == "9.0.0").then_some(())
     })
     .await;

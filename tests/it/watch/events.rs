@@ -24,42 +24,95 @@ async fn every_way_to_change_a_key_is_announced() {
     let mut stream = watch(&admin, "b?prefix=a/&values=true").await;
     done(&admin, "PUT", "/v1/kv/b/other", 1).await;
     for (content_type, body, member, expected) in [
-        ("application/json", &b"{\n\"n\": 1}"[..], "value", json!({ "n": 1 })),
-        ("text/plain", b"one\n\nevent: reset", "text", json!("one\n\nevent: reset")),
+        (
+            "application/json",
+            &b"{\n\"n\": 1}"[..],
+            "value",
+            json!({ "n": 1 }),
+        ),
+        (
+            "text/plain",
+            b"one\n\nevent: reset",
+            "text",
+            json!("one\n\nevent: reset"),
+        ),
         ("image/png", b"\xff\x00", "value_b64", json!("/wA=")),
         ("text/plain", &vec![b'x'; 70_000], "text", Value::Null),
     ] {
         assert_eq!(
-            call(&admin, "PUT", "/v1/kv/b/a/1", &[("content-type", content_type)], body.to_vec()).await.status,
+            call(
+                &admin,
+                "PUT",
+                "/v1/kv/b/a/1",
+                &[("content-type", content_type)],
+                body.to_vec()
+            )
+            .await
+            .status,
             200
         );
         let event = change(&mut stream).await;
-        assert_eq!((&event["key"], &event[member], &event["deleted"]), (&json!("a/1"), &expected, &json!(false)));
-        assert_eq!(event["etag"].as_str(), call(&admin, "GET", "/v1/kv/b/a/1", &[], "").await.header("etag"));
+        assert_eq!(
+            (&event["key"], &event[member], &event["deleted"]),
+            (&json!("a/1"), &expected, &json!(false))
+        );
+        assert_eq!(
+            event["etag"].as_str(),
+            call(&admin, "GET", "/v1/kv/b/a/1", &[], "")
+                .await
+                .header("etag")
+        );
     }
     let backup = call(&admin, "GET", "/v1/backup", &[], "").await.body;
     done(&admin, "DELETE", "/v1/kv/b/a/1", "").await;
-    assert_eq!(change(&mut stream).await, json!({ "key": "a/1", "etag": null, "deleted": true, "size": 0 }));
-    done(&admin, "POST", "/v1/batch", json!({ "ops": [{ "op": "put", "bucket": "b", "key": "a/2", "value": 2 }] }))
-        .await;
+    assert_eq!(
+        change(&mut stream).await,
+        json!({ "key": "a/1", "etag": null, "deleted": true, "size": 0 })
+    );
+    done(
+        &admin,
+        "POST",
+        "/v1/batch",
+        json!({ "ops": [{ "op": "put", "bucket": "b", "key": "a/2", "value": 2 }] }),
+    )
+    .await;
     assert_eq!(change(&mut stream).await["value"], 2);
 
     // What happens between two connections is not lost.
     let last_id = stream.last_id.clone();
     drop(stream);
-    done(&admin, "POST", "/v1/buckets/b/import?key=id&format=csv", "id,name\na/3,three\n").await;
-    let mut stream = EventStream::open(&admin, "/v1/changes/b?prefix=a/&values=true", &last_id).await.unwrap();
+    done(
+        &admin,
+        "POST",
+        "/v1/buckets/b/import?key=id&format=csv",
+        "id,name\na/3,three\n",
+    )
+    .await;
+    let mut stream = EventStream::open(&admin, "/v1/changes/b?prefix=a/&values=true", &last_id)
+        .await
+        .unwrap();
     assert_eq!(change(&mut stream).await["value"]["name"], "three");
 
     done(&admin, "DELETE", "/v1/buckets/b", "").await;
     assert_eq!(next(&mut stream).await.name, "reset");
-    assert_eq!(call(&admin, "POST", "/v1/restore?bucket=b", &[], backup).await.status, 200);
+    assert_eq!(
+        call(&admin, "POST", "/v1/restore?bucket=b", &[], backup)
+            .await
+            .status,
+        200
+    );
     assert_eq!(next(&mut stream).await.name, "reset");
     done(&admin, "PUT", "/v1/kv/b/a/4", 4).await;
     while next(&mut stream).await.data["key"] != "a/4" {}
 
     for (path, status) in [("none", 404), ("b?values=1", 400), ("b?prefx=a", 400)] {
-        assert_eq!(call(&admin, "GET", &format!("/v1/changes/{path}"), &[], "").await.status, status, "{path}");
+        assert_eq!(
+            call(&admin, "GET", &format!("/v1/changes/{path}"), &[], "")
+                .await
+                .status,
+            status,
+            "{path}"
+        );
     }
 }
 
@@ -68,7 +121,13 @@ async fn a_slow_reader_gets_a_reset() {
     let (_dir, _node, admin) = lone_node().await;
     let mut slow = watch(&admin, "b?values=true").await;
     for number in 0..600 {
-        done(&admin, "PUT", &format!("/v1/kv/b/{number}"), "x".repeat(64 * 1024)).await;
+        done(
+            &admin,
+            "PUT",
+            &format!("/v1/kv/b/{number}"),
+            "x".repeat(64 * 1024),
+        )
+        .await;
     }
     while next(&mut slow).await.name != "reset" {}
     done(&admin, "PUT", "/v1/kv/b/last", 1).await;
@@ -80,34 +139,65 @@ async fn a_stream_stays_in_its_token_s_part_and_ends_with_it_or_with_a_drain() {
     let cluster = Cluster::start(3).await;
     cluster.bucket("b", json!({ "kind": "lww" })).await;
     let admin = cluster.client(0);
-    let wish = json!({ "name": "meter", "scopes": ["device:read", "device:write"], "only": ["b/m7/"] });
-    let meter = client(&cluster.urls()[0], done(&admin, "POST", "/v1/tokens", wish).await["token"].as_str());
-    for (method, path) in
-        [("GET", "changes/b"), ("GET", "changes/b?prefix=m7"), ("GET", "kv/b/m8?wait=1s"), ("POST", "kv/b?prefix=m")]
-    {
-        assert_eq!(call(&meter, method, &format!("/v1/{path}"), &[], "").await.status, 403, "{path}");
+    let wish =
+        json!({ "name": "meter", "scopes": ["device:read", "device:write"], "only": ["b/m7/"] });
+    let meter = client(
+        &cluster.urls()[0],
+        done(&admin, "POST", "/v1/tokens", wish).await["token"].as_str(),
+    );
+    for (method, path) in [
+        ("GET", "changes/b"),
+        ("GET", "changes/b?prefix=m7"),
+        ("GET", "kv/b/m8?wait=1s"),
+        ("POST", "kv/b?prefix=m"),
+    ] {
+        assert_eq!(
+            call(&meter, method, &format!("/v1/{path}"), &[], "")
+                .await
+                .status,
+            403,
+            "{path}"
+        );
     }
     let mut own = watch(&meter, "b?prefix=m7/").await;
     done(&admin, "PUT", "/v1/kv/b/m8/a", 1).await;
     let appended = done(&meter, "POST", "/v1/kv/b?prefix=m7/", 1).await;
     assert_eq!(change(&mut own).await["key"], appended["key"]);
     let once_it_waits = async |method, path| {
-        poll_fast("it waits", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
+        poll_fast("it waits", async || {
+            (metric(&admin, "ringfort_long_polls").await == 1).then_some(())
+        })
+        .await;
         done(&admin, method, path, "{}").await
     };
     let (waited, _) = tokio::join!(
         call(&meter, "GET", "/v1/kv/b/m7/x?wait=4m", &[], ""),
         once_it_waits("DELETE", "/v1/tokens/meter")
     );
-    assert_eq!((waited.status, next(&mut own).await.data), (403, json!({ "reason": "access" })));
+    assert_eq!(
+        (waited.status, next(&mut own).await.data),
+        (403, json!({ "reason": "access" }))
+    );
     assert!(own.next().await.unwrap().is_none());
 
     let mut drained = watch(&admin, "b").await;
-    let (waited, _) =
-        tokio::join!(call(&admin, "GET", "/v1/kv/b/x?wait=4m", &[], ""), once_it_waits("POST", "/v1/members/1/drain"));
-    assert!(waited.status == 404 && waited.header("ringfort-nodes").is_some(), "{waited:?}");
+    let (waited, _) = tokio::join!(
+        call(&admin, "GET", "/v1/kv/b/x?wait=4m", &[], ""),
+        once_it_waits("POST", "/v1/members/1/drain")
+    );
+    assert!(
+        waited.status == 404 && waited.header("ringfort-nodes").is_some(),
+        "{waited:?}"
+    );
     let end = next(&mut drained).await.data;
-    assert!(end["reason"] == "moved" && end["nodes"].as_array().unwrap().contains(&json!(cluster.urls()[1])), "{end}");
+    assert!(
+        end["reason"] == "moved"
+            && end["nodes"]
+                .as_array()
+                .unwrap()
+                .contains(&json!(cluster.urls()[1])),
+        "{end}"
+    );
 }
 
 /// The size of each key's value. Each write of a key has another size.
@@ -117,14 +207,19 @@ async fn list(client: &Client) -> Option<Sizes> {
     let mut all = Sizes::new();
     let mut after = String::new();
     loop {
-        let page = client.ask(Method::GET, &format!("/v1/kv/b?after={after}")).await.ok()?;
-        all.extend(
-            page["keys"]
-                .as_array()?
-                .iter()
-                .map(|one| (one["key"].as_str().unwrap().to_owned(), one["size"].as_u64().unwrap())),
-        );
-        let Some(next) = page["next"].as_str() else { return Some(all) };
+        let page = client
+            .ask(Method::GET, &format!("/v1/kv/b?after={after}"))
+            .await
+            .ok()?;
+        all.extend(page["keys"].as_array()?.iter().map(|one| {
+            (
+                one["key"].as_str().unwrap().to_owned(),
+                one["size"].as_u64().unwrap(),
+            )
+        }));
+        let Some(next) = page["next"].as_str() else {
+            return Some(all);
+        };
         next.clone_into(&mut after);
     }
 }
@@ -138,7 +233,9 @@ struct Mirror {
 
 impl Mirror {
     async fn follow(self: Arc<Self>, client: Client) {
-        let mut stream = EventStream::open(&client, "/v1/changes/b", "").await.unwrap();
+        let mut stream = EventStream::open(&client, "/v1/changes/b", "")
+            .await
+            .unwrap();
         loop {
             match stream.next().await {
                 Ok(Some(event)) if event.name == "reset" => {
@@ -168,16 +265,26 @@ impl Mirror {
 
 /// 250 changes: a hundred new keys are written twice, and half of them deleted. So no later write hides a lost event.
 async fn change_keys(client: &Client, group: usize) {
-    for (op, keys, value) in [("put", 100, Some(1)), ("put", 100, Some(22)), ("delete", 50, None)] {
+    for (op, keys, value) in [
+        ("put", 100, Some(1)),
+        ("put", 100, Some(22)),
+        ("delete", 50, None),
+    ] {
         let one = |key| {
             let mut one = json!({ "op": op, "bucket": "b", "key": format!("{group}-{key}") });
-            value.into_iter().for_each(|value| one["value"] = json!(value));
+            value
+                .into_iter()
+                .for_each(|value| one["value"] = json!(value));
             one
         };
         let batch = json!({ "ops": (0..keys).map(one).collect::<Vec<_>>() });
         eventually("a stored batch", async || {
             let answer = client.tell(Method::POST, "/v1/batch", &batch).await.ok()?;
-            answer["results"].as_array()?.iter().all(|result| result["status"] == 200).then_some(())
+            answer["results"]
+                .as_array()?
+                .iter()
+                .all(|result| result["status"] == 200)
+                .then_some(())
         })
         .await;
     }
@@ -186,12 +293,18 @@ async fn change_keys(client: &Client, group: usize) {
 /// `RINGFORT_CHANGES` sets how many changes there are without faults, and again with faults.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_copy_of_a_watcher_on_each_node_ends_equal_to_the_bucket() {
-    let groups = std::env::var("RINGFORT_CHANGES").map_or(4000, |changes| changes.parse::<usize>().unwrap()) / 250;
+    let groups = std::env::var("RINGFORT_CHANGES")
+        .map_or(4000, |changes| changes.parse::<usize>().unwrap())
+        / 250;
     let mut cluster = Cluster::start(3).await;
     cluster.bucket("b", json!({ "kind": "lww" })).await;
     let clients = [0, 1, 2].map(|node| cluster.client(node));
     let mirrors = [(); 3].map(|()| Arc::<Mirror>::default());
-    let resets = || mirrors.each_ref().map(|mirror| mirror.resets.load(Ordering::SeqCst));
+    let resets = || {
+        mirrors
+            .each_ref()
+            .map(|mirror| mirror.resets.load(Ordering::SeqCst))
+    };
     for (node, mirror) in mirrors.iter().enumerate() {
         tokio::spawn(Arc::clone(mirror).follow(cluster.client(node)));
     }
@@ -206,8 +319,13 @@ async fn the_copy_of_a_watcher_on_each_node_ends_equal_to_the_bucket() {
     let all_equal = async |keys: usize| {
         let bucket = eventually("a list", async || list(&clients[0]).await).await;
         assert_eq!(bucket.len(), keys);
-        eventually("equal copies", async || mirrors.iter().all(|mirror| *mirror.sizes.lock() == bucket).then_some(()))
-            .await;
+        eventually("equal copies", async || {
+            mirrors
+                .iter()
+                .all(|mirror| *mirror.sizes.lock() == bucket)
+                .then_some(())
+        })
+        .await;
     };
     write(groups, &[0, 1, 2]).await;
     all_equal(groups * 50).await;
@@ -229,7 +347,11 @@ async fn the_copy_of_a_watcher_on_each_node_ends_equal_to_the_bucket() {
     cluster.signal(2, Signal::CONT);
     write(groups / 4, &[0, 1, 2]).await;
     all_equal(groups * 100).await;
-    eprintln!("{} changes without faults and as many with faults; resets: {:?}", groups * 250, resets());
+    eprintln!(
+        "{} changes without faults and as many with faults; resets: {:?}",
+        groups * 250,
+        resets()
+    );
 
     // When the last watcher has gone, the polls between the nodes end.
     cluster.bucket("brief", json!({ "kind": "lww" })).await;

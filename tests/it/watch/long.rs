@@ -24,7 +24,12 @@ const WRITERS: u32 = 50;
 type Heard = Arc<Mutex<BTreeMap<u32, Instant>>>;
 
 /// Writes 1,000 keys a second, prints the delays, and returns the 99th percentile of those after the acknowledgement.
-async fn measure(name: &str, client: &Client, request: fn(u32) -> (Method, String, String), heard: &Heard) -> Duration {
+async fn measure(
+    name: &str,
+    client: &Client,
+    request: fn(u32) -> (Method, String, String),
+    heard: &Heard,
+) -> Duration {
     let began = Instant::now();
     let writer = async |first: u32| {
         let mut connection = client.open().await.unwrap();
@@ -34,7 +39,14 @@ async fn measure(name: &str, client: &Client, request: fn(u32) -> (Method, Strin
             let (method, path, body) = request(number);
             let sent = Instant::now();
             assert_eq!(
-                Reply::read(connection.send(method, &path, &[], full_body(body)).await.unwrap()).await.status,
+                Reply::read(
+                    connection
+                        .send(method, &path, &[], full_body(body))
+                        .await
+                        .unwrap()
+                )
+                .await
+                .status,
                 200
             );
             times.push((number, sent, Instant::now()));
@@ -43,10 +55,15 @@ async fn measure(name: &str, client: &Client, request: fn(u32) -> (Method, Strin
     };
     let times = join_all((0..WRITERS).map(writer)).await.concat();
     let rate = f64::from(WRITES) / began.elapsed().as_secs_f64();
-    eventually("all events", async || (heard.lock().len() == times.len()).then_some(())).await;
+    eventually("all events", async || {
+        (heard.lock().len() == times.len()).then_some(())
+    })
+    .await;
     let delays = |since: fn(&(u32, Instant, Instant)) -> Instant| {
-        let mut all: Vec<_> =
-            times.iter().map(|one| heard.lock()[&one.0].saturating_duration_since(since(one))).collect();
+        let mut all: Vec<_> = times
+            .iter()
+            .map(|one| heard.lock()[&one.0].saturating_duration_since(since(one)))
+            .collect();
         all.sort();
         [all[all.len() / 2], all[all.len() * 99 / 100]]
     };
@@ -62,7 +79,9 @@ struct Etcd(Vec<Child>);
 
 impl Drop for Etcd {
     fn drop(&mut self) {
-        self.0.iter_mut().for_each(|member| drop(member.kill().and_then(|()| member.wait())));
+        self.0
+            .iter_mut()
+            .for_each(|member| drop(member.kill().and_then(|()| member.wait())));
     }
 }
 
@@ -71,16 +90,35 @@ async fn measure_etcd(program: &str) {
     let dir = tempfile::tempdir().unwrap();
     let port = free_ports(6);
     let url = |offset: u16| format!("http://127.0.0.1:{}", port + offset);
-    let all = [0, 1, 2].map(|member| format!("e{member}={}", url(3 + member))).join(",");
+    let all = [0, 1, 2]
+        .map(|member| format!("e{member}={}", url(3 + member)))
+        .join(",");
     let start = |member| {
         let mut command = Command::new(program);
         let clients = url(member);
         let peers = url(3 + member);
         command
-            .args(["--name", &format!("e{member}"), "--initial-cluster", &all, "--log-level", "error"])
+            .args([
+                "--name",
+                &format!("e{member}"),
+                "--initial-cluster",
+                &all,
+                "--log-level",
+                "error",
+            ])
             .current_dir(dir.path());
-        command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
-        command.args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers]);
+        command.args([
+            "--listen-client-urls",
+            &clients,
+            "--advertise-client-urls",
+            &clients,
+        ]);
+        command.args([
+            "--listen-peer-urls",
+            &peers,
+            "--initial-advertise-peer-urls",
+            &peers,
+        ]);
         spawn_logged(command, &dir.path().join("log"))
     };
     let _members = Etcd((0..3).map(start).collect());
@@ -88,11 +126,21 @@ async fn measure_etcd(program: &str) {
     let watcher = client(&url(1), None);
     let heard = Heard::default();
     eventually("etcd", async || {
-        watcher.tell(Method::POST, "/v3/kv/put", &json!({ "key": base64(b"ready") })).await.ok()
+        watcher
+            .tell(
+                Method::POST,
+                "/v3/kv/put",
+                &json!({ "key": base64(b"ready") }),
+            )
+            .await
+            .ok()
     })
     .await;
     let wish = json!({ "create_request": { "key": base64(b"0"), "range_end": base64(b":") } });
-    let mut stream = watcher.send(Method::POST, "/v3/watch", &[], full_body(wish.to_string())).await.unwrap();
+    let mut stream = watcher
+        .send(Method::POST, "/v3/watch", &[], full_body(wish.to_string()))
+        .await
+        .unwrap();
     let mut unread = stream.piece().await.unwrap().unwrap().to_vec();
     let noted = heard.clone();
     tokio::spawn(async move {
@@ -102,7 +150,10 @@ async fn measure_etcd(program: &str) {
                 let line: Value = serde_json::from_slice(unread.drain(..=end).as_slice()).unwrap();
                 for event in line["result"]["events"].as_array().into_iter().flatten() {
                     let key = from_base64(event["kv"]["key"].as_str().unwrap()).unwrap();
-                    noted.lock().insert(String::from_utf8(key).unwrap().parse().unwrap(), Instant::now());
+                    noted.lock().insert(
+                        String::from_utf8(key).unwrap().parse().unwrap(),
+                        Instant::now(),
+                    );
                 }
             }
         }
@@ -111,7 +162,8 @@ async fn measure_etcd(program: &str) {
         (
             Method::POST,
             "/v3/kv/put".to_owned(),
-            json!({ "key": base64(number.to_string().as_bytes()), "value": base64(&[b'x'; 100]) }).to_string(),
+            json!({ "key": base64(number.to_string().as_bytes()), "value": base64(&[b'x'; 100]) })
+                .to_string(),
         )
     };
     measure("etcd", &writer, put, &heard).await;
@@ -130,7 +182,10 @@ async fn timed_an_event_follows_its_write_within_100_ms() {
     tokio::spawn(async move {
         while let Ok(Some(event)) = stream.next().await {
             if let Some(key) = event.data["key"].as_str() {
-                noted.lock().entry(key.parse().unwrap()).or_insert_with(Instant::now);
+                noted
+                    .lock()
+                    .entry(key.parse().unwrap())
+                    .or_insert_with(Instant::now);
             }
         }
     });

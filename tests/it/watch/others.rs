@@ -49,14 +49,24 @@ print(f"the slowest of five changes took {max(waits) * 1000:.0f} ms")
 async fn the_caching_program_follows_directly_and_through_nginx() {
     let (dir, node, _) = lone_node().await;
     let mut tools = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/python-tools"));
-    let python = tools.arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python")).output().unwrap();
+    let python = tools
+        .arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python"))
+        .output()
+        .unwrap();
     assert!(python.status.success(), "{python:?}");
     let url = node.url().await;
-    let token = node.token("service", &["device:read", "device:write"]).await;
+    let token = node
+        .token("service", &["device:read", "device:write"])
+        .await;
     let proxy = Proxy::start(dir.path(), &url).await;
     for url in [&url, &proxy.url] {
         let mut command = Command::new(String::from_utf8_lossy(&python.stdout).trim());
-        command.args(["-c", &format!("{}{USE_THE_CACHE}", example("python")), url, &token]);
+        command.args([
+            "-c",
+            &format!("{}{USE_THE_CACHE}", example("python")),
+            url,
+            &token,
+        ]);
         let ran = ended(command);
         assert_eq!(ran.code, 0, "{ran:?}");
         eprint!("{url}: {}", ran.out);

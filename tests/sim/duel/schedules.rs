@@ -10,10 +10,23 @@ use ringfort_proto::mutant::Mutant;
 /// ballot is not among those that refill it. A slow clock then proposes a lower ballot.
 pub fn refill_behind_a_promise(mutant: Option<Mutant>) -> Result<usize, String> {
     Mutant::switch(mutant);
-    let owners = [0, 0, 50_000, 0, 0].map(|clock_ms| Owner { clock_ms, ..Owner::default() });
-    let mut duel = Duel::new(Rng::new(0), owners.into(), Weather { think: 2, sync: 2, ..Weather::default() });
+    let owners = [0, 0, 50_000, 0, 0].map(|clock_ms| Owner {
+        clock_ms,
+        ..Owner::default()
+    });
+    let mut duel = Duel::new(
+        Rng::new(0),
+        owners.into(),
+        Weather {
+            think: 2,
+            sync: 2,
+            ..Weather::default()
+        },
+    );
     duel.write(2, Some(OpId(0)), true);
-    duel.play([0, 1, 2], |to, message| to == 2 || !matches!(message, Message::Accept(..)));
+    duel.play([0, 1, 2], |to, message| {
+        to == 2 || !matches!(message, Message::Accept(..))
+    });
     duel.crash(2);
     duel.refill(0, &[1, 3, 4]);
     duel.write(3, Some(OpId(1)), true);
@@ -48,7 +61,10 @@ pub fn write_after_a_move(mutant: Option<Mutant>) -> Result<usize, String> {
     })
 }
 
-fn write_to_a_purged_key(mutant: Option<Mutant>, after_purge: fn(&mut Owner)) -> Result<usize, String> {
+fn write_to_a_purged_key(
+    mutant: Option<Mutant>,
+    after_purge: fn(&mut Owner),
+) -> Result<usize, String> {
     let mut duel = Duel::calm(mutant);
     duel.write(0, Some(OpId(0)), true);
     duel.settle();
@@ -58,7 +74,10 @@ fn write_to_a_purged_key(mutant: Option<Mutant>, after_purge: fn(&mut Owner)) ->
     duel.settle();
     duel.purge(1);
     duel.settle();
-    assert!(duel.owners.iter().all(|owner| owner.durable.is_none()), "the key is purged");
+    assert!(
+        duel.owners.iter().all(|owner| owner.durable.is_none()),
+        "the key is purged"
+    );
     duel.owners.iter_mut().for_each(after_purge);
 
     duel.last_seen = first_version;
@@ -71,7 +90,15 @@ impl Duel {
     fn calm(mutant: Option<Mutant>) -> Self {
         Mutant::switch(mutant);
         let owners = (0..3).map(|_| Owner::default()).collect();
-        Self::new(Rng::new(0), owners, Weather { think: 2, sync: 2, ..Weather::default() })
+        Self::new(
+            Rng::new(0),
+            owners,
+            Weather {
+                think: 2,
+                sync: 2,
+                ..Weather::default()
+            },
+        )
     }
 
     fn settle(&mut self) {

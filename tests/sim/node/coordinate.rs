@@ -24,7 +24,9 @@ use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::map::KeyedAdds;
 use ringfort_proto::kv::object::apply::Outcome;
-use ringfort_proto::kv::object::{Action, Basis, Condition, NewVersion, Object, SeenOp, Stamp, Update, apply};
+use ringfort_proto::kv::object::{
+    Action, Basis, Condition, NewVersion, Object, SeenOp, Stamp, Update, apply,
+};
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
 use ringfort_proto::kv::quorum::{Quorum, read, write};
@@ -35,7 +37,10 @@ pub(super) const BUDGET: Us = 2_000_000;
 
 /// A rule of the layout for a core.
 pub(super) fn rule(rule: layout::Quorum<'_>) -> Quorum {
-    Quorum { owners: rule.owners.into_owned(), need: rule.need }
+    Quorum {
+        owners: rule.owners.into_owned(),
+        need: rule.need,
+    }
 }
 
 fn can_do_without_a_read(bucket: &Bucket) -> bool {
@@ -51,7 +56,13 @@ fn with_entry(entry: Option<Logged>, merge: Ask) -> Ask {
 
 impl Node {
     /// A device, or a node that may not mint, wants something written.
-    pub(super) fn write(&mut self, io: &mut Io, reply: ReplyTo, wanted: Wanted, budget: Option<Us>) {
+    pub(super) fn write(
+        &mut self,
+        io: &mut Io,
+        reply: ReplyTo,
+        wanted: Wanted,
+        budget: Option<Us>,
+    ) {
         let view = self.view(io);
         let bucket = &view.buckets[io.bucket_of[usize::from(wanted.key)]];
         let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.key)]);
@@ -61,15 +72,32 @@ impl Node {
             // Without the confirmation, a slow write is forwarded to a second owner.
             (ReplyTo::Node { .. }, true) if io.next_late_copy.is_some() => {}
             (ReplyTo::Node { node, job }, true) => self.tell(io, *node, *job, Tell::Received),
-            (ReplyTo::Node { node, job }, false) => return self.tell(io, *node, *job, Tell::Refused(Why::NotOwner)),
+            (ReplyTo::Node { node, job }, false) => {
+                return self.tell(io, *node, *job, Tell::Refused(Why::NotOwner));
+            }
             (_, true) => {}
             (_, false) => {
                 let owners = self.nearest(io, assignment.write_owners(bucket.numbers).collect());
                 let core = Forward::new(owners, io.now_ms(), deadline / 1000);
-                let core = if bucket.kind == Kind::Map { core.once() } else { core };
+                let core = if bucket.kind == Kind::Map {
+                    core.once()
+                } else {
+                    core
+                };
                 let epoch = assignment.epoch;
-                let work = Work::Forward { core, wanted: Box::new(wanted), deadline };
-                let job = self.new_job(io, Job { reply, epoch, ..Job::new(work) });
+                let work = Work::Forward {
+                    core,
+                    wanted: Box::new(wanted),
+                    deadline,
+                };
+                let job = self.new_job(
+                    io,
+                    Job {
+                        reply,
+                        epoch,
+                        ..Job::new(work)
+                    },
+                );
                 return self.drive(io, job);
             }
         }
@@ -86,9 +114,21 @@ impl Node {
             // The device has seen what has not come here, or replaces what the cluster has, or may repeat what was done elsewhere.
             let key = wanted.key;
             let floor = self.floor(io.partition_of[usize::from(key)]);
-            let read = ReadFirst { began_ms: self.stamp_ms(io) };
-            let reply = ReplyTo::Write { wanted: Box::new(wanted), floor, deadline, read, reply: Box::new(reply) };
-            let until = if can_do_without_a_read(bucket) { deadline.min(io.queue.now() + 500_000) } else { deadline };
+            let read = ReadFirst {
+                began_ms: self.stamp_ms(io),
+            };
+            let reply = ReplyTo::Write {
+                wanted: Box::new(wanted),
+                floor,
+                deadline,
+                read,
+                reply: Box::new(reply),
+            };
+            let until = if can_do_without_a_read(bucket) {
+                deadline.min(io.queue.now() + 500_000)
+            } else {
+                deadline
+            };
             return self.begin_read(io, reply, key, false, until);
         }
         self.mint(io, reply, &wanted, (deadline, None), &view);
@@ -108,20 +148,35 @@ impl Node {
         let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.key)]);
         let found = match found {
             Ok(found) if assignment.is_owner(self.id, bucket.numbers) => found,
-            Err(_) if assignment.is_owner(self.id, bucket.numbers) && can_do_without_a_read(bucket) => {
-                io.reference.records.may_repeat.extend(wanted.keyed.then_some(wanted.op));
+            Err(_)
+                if assignment.is_owner(self.id, bucket.numbers)
+                    && can_do_without_a_read(bucket) =>
+            {
+                io.reference
+                    .records
+                    .may_repeat
+                    .extend(wanted.keyed.then_some(wanted.op));
                 None
             }
             Ok(_) => return self.reply(io, &reply, Ended::Failed("no owner any more".to_owned())),
             Err(why) => return self.reply(io, &reply, Ended::Failed(why)),
         };
         let numbers = bucket.numbers.now;
-        let fixed = read.stamp(bucket.kind, numbers.r + numbers.w <= numbers.n, found.as_deref());
+        let fixed = read.stamp(
+            bucket.kind,
+            numbers.r + numbers.w <= numbers.n,
+            found.as_deref(),
+        );
         if let Some(object) = found
             && !self.merge_here(io, wanted.key, &object, (bucket.kind, floor))
         {
             // It was purged meanwhile, perhaps: once more.
-            return self.write(io, reply, wanted.clone(), Some(deadline.saturating_sub(io.queue.now())));
+            return self.write(
+                io,
+                reply,
+                wanted.clone(),
+                Some(deadline.saturating_sub(io.queue.now())),
+            );
         }
         self.mint(io, reply, wanted, (deadline, fixed), &view);
     }
@@ -133,11 +188,22 @@ impl Node {
         } else if kind == Kind::Map {
             Action::Patch(Edit::of(wanted.op).patch())
         } else {
-            Action::Put { content_type: String::new(), body: body_of(wanted.op), ttl_ms: None }
+            Action::Put {
+                content_type: String::new(),
+                body: body_of(wanted.op),
+                ttl_ms: None,
+            }
         };
-        let kept = if wanted.keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };
-        let kept =
-            if io.tombstones { tombstones::MEMORY_MS } else { u64::try_from(kept.as_millis()).unwrap_or(u64::MAX) };
+        let kept = if wanted.keyed {
+            KEYED_OP_TTL
+        } else {
+            OPERATION_BUDGET
+        };
+        let kept = if io.tombstones {
+            tombstones::MEMORY_MS
+        } else {
+            u64::try_from(kept.as_millis()).unwrap_or(u64::MAX)
+        };
         let mut update = Update {
             kind,
             action,
@@ -190,7 +256,10 @@ impl Node {
         let floor = self.floor(io.partition_of[usize::from(key)]);
         let old = self.disk.newest.objects[usize::from(key)].clone();
         let update = self.update_of(io, wanted, &reply, view);
-        let mint = NewVersion { fixed, ..self.next_mint(io, key) };
+        let mint = NewVersion {
+            fixed,
+            ..self.next_mint(io, key)
+        };
         let is_forwarded = matches!(reply, ReplyTo::Node { .. });
         if update.kind == Kind::Lww && (wanted.keyed || is_forwarded) {
             self.strand_the_copy(io, wanted.keyed);
@@ -200,9 +269,16 @@ impl Node {
                 if let (Basis::Current, Some(old)) = (&update.basis, &old) {
                     io.reference.replaces(usize::from(key), &old.context);
                 }
-                let dot = Dot { actor: mint.actor, counter: mint.counter };
+                let dot = Dot {
+                    actor: mint.actor,
+                    counter: mint.counter,
+                };
                 if update.kind == Kind::Map {
-                    let edit = if wanted.delete { Edit::Delete } else { Edit::of(wanted.op) };
+                    let edit = if wanted.delete {
+                        Edit::Delete
+                    } else {
+                        Edit::of(wanted.op)
+                    };
                     let seen = old.map(|old| old.context.clone());
                     let checked = io.reference.records.applied(
                         usize::from(key),
@@ -216,14 +292,20 @@ impl Node {
             }
             Outcome::Duplicate { .. } => {
                 let Some(old) = old else { return };
-                let Some(seen) = old.ops.iter().find(|seen| seen.id == wanted.op).cloned() else { return };
+                let Some(seen) = old.ops.iter().find(|seen| seen.id == wanted.op).cloned() else {
+                    return;
+                };
                 (old, seen.dot, seen.stamp, false)
             }
             Outcome::Refused(refusal) => {
                 return self.reply(io, &reply, Ended::Failed(refusal.to_string()));
             }
         };
-        let record = if fresh { Record::Object(key, Arc::clone(&object)) } else { Record::Barrier };
+        let record = if fresh {
+            Record::Object(key, Arc::clone(&object))
+        } else {
+            Record::Barrier
+        };
         let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
         let assignment = Self::assignment(view, io.partition_of[usize::from(key)]);
         let wins = (update.kind == Kind::Lww && fixed.is_none()).then_some((stamp, dot));
@@ -234,29 +316,63 @@ impl Node {
         }
         let core = Box::new(core);
         let entry = self.log_change(io, key, wanted.op, dot);
-        let work =
-            Work::Write { core, key, wanted: Box::new(wanted.clone()), dot, is_repeat: !fresh, entry, own_syncs: 1 };
-        let id = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
+        let work = Work::Write {
+            core,
+            key,
+            wanted: Box::new(wanted.clone()),
+            dot,
+            is_repeat: !fresh,
+            entry,
+            own_syncs: 1,
+        };
+        let id = self.new_job(
+            io,
+            Job {
+                reply,
+                epoch: assignment.epoch,
+                floor,
+                ..Job::new(work)
+            },
+        );
         self.submit(io, record, Some(Then::OwnHeld { job: id, round: 0 }));
         self.drive(io, id);
     }
 
     fn count(&mut self, io: &mut Io, wanted: &Wanted, mint: NewVersion) {
         let bucket = io.bucket_of[usize::from(wanted.key)];
-        if self.clock_ms != 0 && io.log.last().buckets[bucket].kind == Kind::Lww && io.faults.has(Fault::Clock) {
+        if self.clock_ms != 0
+            && io.log.last().buckets[bucket].kind == Kind::Lww
+            && io.faults.has(Fault::Clock)
+        {
             io.faults.hit(Fault::Clock);
         }
         let partition = io.partition_of[usize::from(wanted.key)];
         self.minted.insert(partition, mint.counter);
-        let dot = Dot { actor: mint.actor, counter: mint.counter };
-        io.trace(|| format!("n{} mints {} for {:?} of k{}", self.id, words::dot(dot), wanted.op, wanted.key));
-        let checked = io.reference.minted(io.queue.now(), usize::from(wanted.key), wanted.op, dot);
+        let dot = Dot {
+            actor: mint.actor,
+            counter: mint.counter,
+        };
+        io.trace(|| {
+            format!(
+                "n{} mints {} for {:?} of k{}",
+                self.id,
+                words::dot(dot),
+                wanted.op,
+                wanted.key
+            )
+        });
+        let checked = io
+            .reference
+            .minted(io.queue.now(), usize::from(wanted.key), wanted.op, dot);
         io.check(checked);
     }
 
     /// The own copy of a write is durable.
     pub(super) fn own_held(&mut self, io: &mut Io, job: u64, round: u32) {
-        if let Some(Work::Write { own_syncs, entry, .. }) = self.jobs.get_mut(&job).map(|job| &mut job.work) {
+        if let Some(Work::Write {
+            own_syncs, entry, ..
+        }) = self.jobs.get_mut(&job).map(|job| &mut job.work)
+        {
             *own_syncs -= 1;
             if *own_syncs > 0 && entry.is_some() {
                 return;
@@ -287,11 +403,29 @@ impl Node {
             None
         };
         read.owners.sort_by_key(|owner| Some(*owner) != included);
-        let core = Read::new(bucket.kind, read, settle, io.fanout, io.now_ms(), deadline / 1000);
+        let core = Read::new(
+            bucket.kind,
+            read,
+            settle,
+            io.fanout,
+            io.now_ms(),
+            deadline / 1000,
+        );
         let core = included.into_iter().fold(core, Read::including);
-        let work = Work::Read { core: Box::new(core), key };
+        let work = Work::Read {
+            core: Box::new(core),
+            key,
+        };
         let floor = self.floor(io.partition_of[usize::from(key)]);
-        let job = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
+        let job = self.new_job(
+            io,
+            Job {
+                reply,
+                epoch: assignment.epoch,
+                floor,
+                ..Job::new(work)
+            },
+        );
         self.drive(io, job);
     }
 
@@ -306,7 +440,10 @@ impl Node {
     /// An answer of an owner.
     pub(super) fn told(&mut self, io: &mut Io, from: NodeId, job: u64, floor: u64, tell: Tell) {
         match self.jobs.get(&job).map(|job| &job.work) {
-            Some(Work::Question { partition, question }) => {
+            Some(Work::Question {
+                partition,
+                question,
+            }) => {
                 let partition = *partition;
                 let question = *question;
                 self.jobs.remove(&job);
@@ -327,23 +464,37 @@ impl Node {
                     self.raise_floor(io.partition_of[usize::from(key)], floor);
                 }
             }
-            Some(Work::Roots { .. } | Work::Compare { .. } | Work::Mend { .. } | Work::Purge { .. }) => {
-                match self.jobs.remove(&job).map(|job| job.work) {
-                    Some(Work::Roots { other, partitions }) => self.told_roots(io, other, partitions, tell),
-                    Some(Work::Compare { other, partition, question }) => {
-                        self.told_comparison(io, other, partition, question, (floor, tell));
-                    }
-                    Some(Work::Mend { other, partition, question }) => {
-                        self.mended(io, other, partition, question, (floor, &tell));
-                    }
-                    Some(Work::Purge { partition }) => self.told_of_tombstones(io, from, partition, (floor, &tell)),
-                    _ => {}
+            Some(
+                Work::Roots { .. } | Work::Compare { .. } | Work::Mend { .. } | Work::Purge { .. },
+            ) => match self.jobs.remove(&job).map(|job| job.work) {
+                Some(Work::Roots { other, partitions }) => {
+                    self.told_roots(io, other, partitions, tell)
                 }
-            }
+                Some(Work::Compare {
+                    other,
+                    partition,
+                    question,
+                }) => {
+                    self.told_comparison(io, other, partition, question, (floor, tell));
+                }
+                Some(Work::Mend {
+                    other,
+                    partition,
+                    question,
+                }) => {
+                    self.mended(io, other, partition, question, (floor, &tell));
+                }
+                Some(Work::Purge { partition }) => {
+                    self.told_of_tombstones(io, from, partition, (floor, &tell))
+                }
+                _ => {}
+            },
             Some(Work::Propose { .. } | Work::FastRead { .. } | Work::HandOver { .. }) => {
                 self.told_strong(io, job, Some((from, floor, tell)))
             }
-            Some(_) if matches!(tell, Tell::Refused(Why::BelowFloor)) => self.send_again(io, job, from, floor),
+            Some(_) if matches!(tell, Tell::Refused(Why::BelowFloor)) => {
+                self.send_again(io, job, from, floor)
+            }
             Some(_) => self.feed(io, job, from, &tell),
             None => {}
         }
@@ -357,21 +508,34 @@ impl Node {
     /// Hands an answer to the core of a job.
     fn feed(&mut self, io: &mut Io, id: u64, from: NodeId, tell: &Tell) {
         let now_ms = io.now_ms();
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
         match &mut job.work {
             Work::Write { core, .. } | Work::Own { core, .. } => match tell {
-                Tell::Held(top, round) => core.handle(from, write::Input::Held { round: *round, top: *top }, now_ms),
+                Tell::Held(top, round) => core.handle(
+                    from,
+                    write::Input::Held {
+                        round: *round,
+                        top: *top,
+                    },
+                    now_ms,
+                ),
                 Tell::Refused(Why::Stale) => core.handle(from, write::Input::Stale, now_ms),
                 Tell::Refused(_) => core.handle(from, write::Input::Refused, now_ms),
                 _ => {}
             },
             Work::Read { core, .. } => match tell {
-                Tell::Held(_, round) => core.handle(from, read::Input::Held { round: *round }, now_ms),
+                Tell::Held(_, round) => {
+                    core.handle(from, read::Input::Held { round: *round }, now_ms)
+                }
                 Tell::Digest(digest) => {
                     let context = digest.as_ref().map(|(context, _)| context.clone());
                     core.handle(from, read::Input::Digest(context), now_ms);
                 }
-                Tell::Object(object) => core.handle(from, read::Input::Object(object.clone()), now_ms),
+                Tell::Object(object) => {
+                    core.handle(from, read::Input::Object(object.clone()), now_ms)
+                }
                 Tell::Refused(Why::Stale) => core.handle(from, read::Input::Stale, now_ms),
                 Tell::Refused(_) => core.handle(from, read::Input::Refused, now_ms),
                 _ => {}
@@ -382,7 +546,9 @@ impl Node {
                 Tell::Ended(Ended::Failed(_)) => core.handle(from, forward::Input::Failed, now_ms),
                 Tell::Ended(ended) => {
                     let ended = ended.clone();
-                    let Some(job) = self.jobs.remove(&id) else { return };
+                    let Some(job) = self.jobs.remove(&id) else {
+                        return;
+                    };
                     return self.reply(io, &job.reply, ended);
                 }
                 _ => {}
@@ -395,7 +561,9 @@ impl Node {
     /// A job's time may be over.
     pub fn timer(&mut self, io: &mut Io, id: u64) {
         let now_ms = io.now_ms();
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
         job.timer_at = Us::MAX;
         match &mut job.work {
             Work::Write { core, .. } | Work::Own { core, .. } => core.handle_timeout(now_ms),
@@ -412,7 +580,9 @@ impl Node {
     /// Does what the core of a job wants done.
     pub(super) fn drive(&mut self, io: &mut Io, id: u64) {
         loop {
-            let Some(job) = self.jobs.get_mut(&id) else { return };
+            let Some(job) = self.jobs.get_mut(&id) else {
+                return;
+            };
             let more = match &mut job.work {
                 Work::Write { core, key, .. } => {
                     let effect = core.poll_effect();
@@ -424,14 +594,21 @@ impl Node {
                     let key = *key;
                     effect.map(|effect| self.do_read(io, id, key, effect))
                 }
-                Work::Own { core, key, purpose, epoch } => {
+                Work::Own {
+                    core,
+                    key,
+                    purpose,
+                    epoch,
+                } => {
                     let effect = core.poll_effect();
                     let key = *key;
                     let purpose = purpose.clone();
                     let epoch = *epoch;
                     effect.map(|effect| self.do_own(io, (id, epoch), key, purpose, effect))
                 }
-                Work::Forward { core, .. } => core.poll_effect().map(|effect| self.do_forward(io, id, effect)),
+                Work::Forward { core, .. } => core
+                    .poll_effect()
+                    .map(|effect| self.do_forward(io, id, effect)),
                 _ => None,
             };
             if more.is_none() {
@@ -445,7 +622,11 @@ impl Node {
         };
         if done {
             // A device gives up by itself. The watch relies on the product's reads, which always end.
-            let dropped = self.jobs.remove(&id).filter(|job| job.begins_again).map(|job| job.reply);
+            let dropped = self
+                .jobs
+                .remove(&id)
+                .filter(|job| job.begins_again)
+                .map(|job| job.reply);
             if let Some(reply @ (ReplyTo::Tracker { .. } | ReplyTo::Program { .. })) = dropped {
                 self.found(io, &reply, Err("the layout is too old".to_owned()));
             }
@@ -455,19 +636,29 @@ impl Node {
     }
 
     fn do_write(&mut self, io: &mut Io, id: u64, key: KeyId, effect: write::Effect) {
-        let Some(job) = self.jobs.get(&id) else { return };
+        let Some(job) = self.jobs.get(&id) else {
+            return;
+        };
         let epoch = job.epoch;
         let floor = job.floor;
         let reply = job.reply.clone();
-        let Work::Write { entry, wanted, dot, .. } = &job.work else { return };
+        let Work::Write {
+            entry, wanted, dot, ..
+        } = &job.work
+        else {
+            return;
+        };
         match effect {
             write::Effect::Send { to, object, round } => {
                 let ask = with_entry(entry.clone(), Ask::Merge(key, object, round));
                 self.ask_at(io, to, id, (epoch, floor), ask);
             }
-            write::Effect::Hint { to } => {
-                self.hints.extend(entry.iter().map(|(entry, _)| (to, *entry)).chain([(to, key)]))
-            }
+            write::Effect::Hint { to } => self.hints.extend(
+                entry
+                    .iter()
+                    .map(|(entry, _)| (to, *entry))
+                    .chain([(to, key)]),
+            ),
             write::Effect::Remint { above } => self.remint(io, id, key, above),
             // When this node's view has come as far as the owner's, all writes of older epochs begin again.
             write::Effect::Refresh if self.view >= job.ahead => self.refresh_write(io, id, key),
@@ -487,12 +678,18 @@ impl Node {
 
     /// What a device may say it has seen, after its write: what it had seen before and its own write.
     fn context_for_writer(&self, id: u64) -> Context {
-        let Some(Work::Write { core, wanted, dot, .. }) = self.jobs.get(&id).map(|job| &job.work) else {
+        let Some(Work::Write {
+            core, wanted, dot, ..
+        }) = self.jobs.get(&id).map(|job| &job.work)
+        else {
             return Context::new();
         };
         let mut context = wanted.basis.clone().unwrap_or_default();
         match core.object().ops.iter().find(|seen| seen.id == wanted.op) {
-            Some(SeenOp { answer: Some(answer), .. }) => context.merge(answer),
+            Some(SeenOp {
+                answer: Some(answer),
+                ..
+            }) => context.merge(answer),
             Some(seen) => context.add(seen.dot),
             None => context.add(*dot),
         }
@@ -500,13 +697,23 @@ impl Node {
     }
 
     fn remint(&mut self, io: &mut Io, id: u64, key: KeyId, above: Stamp) {
-        let Some(Work::Write { wanted, dot, is_repeat, .. }) = self.jobs.get(&id).map(|job| &job.work) else { return };
+        let Some(Work::Write {
+            wanted,
+            dot,
+            is_repeat,
+            ..
+        }) = self.jobs.get(&id).map(|job| &job.work)
+        else {
+            return;
+        };
         let wanted = wanted.clone();
         let dot = *dot;
         let is_repeat = *is_repeat;
         let mint = self.next_mint(io, key);
         let floor = self.floor(io.partition_of[usize::from(key)]);
-        let old = self.disk.newest.objects[usize::from(key)].clone().unwrap_or_default();
+        let old = self.disk.newest.objects[usize::from(key)]
+            .clone()
+            .unwrap_or_default();
         let update = self.update_of(io, &wanted, &self.jobs[&id].reply, &self.view(io));
         let view = self.view(io);
         let number = usize::from(key);
@@ -514,32 +721,50 @@ impl Node {
             .is_owner(self.id, view.buckets[io.bucket_of[number]].numbers);
         io.outlived_ownership += u64::from(!owns);
         if !owns || is_repeat && !apply::may_remint_repeat(&old, &update, dot) {
-            if let Some(Work::Write { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
+            if let Some(Work::Write { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work)
+            {
                 core.handle(self.id, write::Input::Refused, io.now_ms());
             }
             return;
         }
         let (object, _, stamp) = apply::remint(&old, &update, above, mint);
         self.count(io, &wanted, mint);
-        let dot = Dot { actor: mint.actor, counter: mint.counter };
+        let dot = Dot {
+            actor: mint.actor,
+            counter: mint.counter,
+        };
         let object = Arc::new(object);
         let mut round = 0;
         let logged = self.log_change(io, key, wanted.op, dot);
         if let Some(job) = self.jobs.get_mut(&id)
-            && let Work::Write { core, dot: minted, entry, own_syncs, .. } = &mut job.work
+            && let Work::Write {
+                core,
+                dot: minted,
+                entry,
+                own_syncs,
+                ..
+            } = &mut job.work
         {
             (*entry, *own_syncs) = (logged, *own_syncs + 1);
             core.resend(Arc::clone(&object), (stamp, dot), io.now_ms());
             (round, *minted, job.floor) = (core.round(), dot, floor);
         }
-        self.submit(io, Record::Object(key, object), Some(Then::OwnHeld { job: id, round }));
+        self.submit(
+            io,
+            Record::Object(key, object),
+            Some(Then::OwnHeld { job: id, round }),
+        );
     }
 
     /// Writes under way that speak of an older epoch than this node knows now begin again.
     pub(super) fn refresh_writes(&mut self, io: &mut Io) {
         let view = self.view(io);
-        let is_current = |key: KeyId, epoch| Self::assignment(&view, io.partition_of[usize::from(key)]).epoch == epoch;
-        self.jobs.retain(|_, job| !matches!(job.work, Work::Own { key, epoch, .. } if !is_current(key, epoch)));
+        let is_current = |key: KeyId, epoch| {
+            Self::assignment(&view, io.partition_of[usize::from(key)]).epoch == epoch
+        };
+        self.jobs.retain(
+            |_, job| !matches!(job.work, Work::Own { key, epoch, .. } if !is_current(key, epoch)),
+        );
         let stale = self.jobs.iter().filter_map(|(id, job)| match &job.work {
             Work::Write { key, .. } => {
                 let assignment = Self::assignment(&view, io.partition_of[usize::from(*key)]);
@@ -565,21 +790,42 @@ impl Node {
             job.epoch = assignment.epoch;
             // New owners know no floor of before: they get what was read in their epoch.
             if let (Work::Write { core, .. }, Some(object)) = (&mut job.work, again) {
-                core.restart(assignment.writes(bucket.numbers).map(rule).collect(), object, now_ms);
+                core.restart(
+                    assignment.writes(bucket.numbers).map(rule).collect(),
+                    object,
+                    now_ms,
+                );
             }
         }
     }
 
     /// A write that begins again after a sink was made may end after that sink's copy, so it needs an entry that names the sink.
     fn log_for_new_sinks(&mut self, io: &mut Io, id: u64) {
-        let Some(Work::Write { key, wanted, dot, entry, .. }) = self.jobs.get(&id).map(|job| &job.work) else {
+        let Some(Work::Write {
+            key,
+            wanted,
+            dot,
+            entry,
+            ..
+        }) = self.jobs.get(&id).map(|job| &job.work)
+        else {
             return;
         };
-        if entry.as_ref().map(|(entry, _)| io.changes.entries[entry].addressees) == self.view(io).sinks.addressees() {
+        if entry
+            .as_ref()
+            .map(|(entry, _)| io.changes.entries[entry].addressees)
+            == self.view(io).sinks.addressees()
+        {
             return;
         }
         let logged = self.log_change(io, *key, wanted.op, *dot);
-        let Some(Work::Write { core, entry, own_syncs, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) else {
+        let Some(Work::Write {
+            core,
+            entry,
+            own_syncs,
+            ..
+        }) = self.jobs.get_mut(&id).map(|job| &mut job.work)
+        else {
             return;
         };
         (*entry, *own_syncs) = (logged, *own_syncs + 1);
@@ -593,14 +839,18 @@ impl Node {
         let floor = self.floor(io.partition_of[usize::from(key)]);
         let job = self.jobs.get_mut(&id)?;
         job.floor = floor;
-        let Work::Write { dot, .. } = &job.work else { return None };
+        let Work::Write { dot, .. } = &job.work else {
+            return None;
+        };
         let newest = self.disk.newest.objects[usize::from(key)].clone();
         newest.filter(|object| object.context.covers(*dot))
     }
 
     /// An owner's floor is higher than that at which what was sent was read.
     fn send_again(&mut self, io: &mut Io, id: u64, to: NodeId, floor: u64) {
-        let Some(job) = self.jobs.get(&id) else { return };
+        let Some(job) = self.jobs.get(&id) else {
+            return;
+        };
         let (epoch, key) = match &job.work {
             Work::Write { key, .. } => (job.epoch, *key),
             // Read once more, by the same rules.
@@ -617,7 +867,9 @@ impl Node {
         let Some((object, job)) = again.zip(self.jobs.get(&id)) else {
             return self.feed(io, id, to, &Tell::Refused(Why::NotYet));
         };
-        let Work::Write { core, entry, .. } = &job.work else { return };
+        let Work::Write { core, entry, .. } = &job.work else {
+            return;
+        };
         let ask = with_entry(entry.clone(), Ask::Merge(key, object, core.round()));
         let floor = job.floor;
         self.ask_at(io, to, id, (epoch, floor), ask);
@@ -632,14 +884,20 @@ impl Node {
 
     /// Reads that wait for the view that this node has now begin again.
     pub(super) fn refresh_reads(&mut self, io: &mut Io) {
-        let ready = self.jobs.iter().filter(|(_, job)| job.begins_again && self.view >= job.ahead).map(|(id, _)| *id);
+        let ready = self
+            .jobs
+            .iter()
+            .filter(|(_, job)| job.begins_again && self.view >= job.ahead)
+            .map(|(id, _)| *id);
         for id in ready.collect::<Vec<_>>() {
             self.read_again(io, id);
         }
     }
 
     fn read_again(&mut self, io: &mut Io, id: u64) {
-        let Some(job) = self.jobs.remove(&id) else { return };
+        let Some(job) = self.jobs.remove(&id) else {
+            return;
+        };
         let deadline = job.timeout().map_or(0, |ms| ms.saturating_mul(1000));
         if let Work::Read { key, .. } = job.work {
             self.begin_read(io, job.reply, key, false, deadline);
@@ -647,7 +905,9 @@ impl Node {
     }
 
     fn do_read(&mut self, io: &mut Io, id: u64, key: KeyId, effect: read::Effect) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
         let epoch = job.epoch;
         let floor = job.floor;
         let reply = job.reply.clone();
@@ -665,8 +925,15 @@ impl Node {
     }
 
     fn do_forward(&mut self, io: &mut Io, id: u64, effect: forward::Effect) {
-        let Some(job) = self.jobs.get(&id) else { return };
-        let Work::Forward { wanted, deadline, .. } = &job.work else { return };
+        let Some(job) = self.jobs.get(&id) else {
+            return;
+        };
+        let Work::Forward {
+            wanted, deadline, ..
+        } = &job.work
+        else {
+            return;
+        };
         let left = deadline.saturating_sub(io.queue.now());
         match effect {
             forward::Effect::Ask(to) => {
@@ -675,9 +942,15 @@ impl Node {
                 self.ask(io, to, id, epoch, Ask::Forward(wanted, left));
             }
             forward::Effect::GiveUp { perhaps_done } => {
-                let Some(job) = self.jobs.remove(&id) else { return };
+                let Some(job) = self.jobs.remove(&id) else {
+                    return;
+                };
                 let why = "no owner answered".to_owned();
-                let ended = if perhaps_done { Ended::Unknown(why) } else { Ended::Failed(why) };
+                let ended = if perhaps_done {
+                    Ended::Unknown(why)
+                } else {
+                    Ended::Failed(why)
+                };
                 self.reply(io, &job.reply, ended);
             }
         }
@@ -686,7 +959,9 @@ impl Node {
     fn reply(&mut self, io: &mut Io, reply: &ReplyTo, ended: Ended) {
         match reply {
             ReplyTo::Node { node, job } => self.tell(io, *node, *job, Tell::Ended(ended)),
-            ReplyTo::Client { client, turn } => self.answer_client(io, *client, Word::Became { turn: *turn, ended }),
+            ReplyTo::Client { client, turn } => {
+                self.answer_client(io, *client, Word::Became { turn: *turn, ended })
+            }
             ReplyTo::Write { .. }
             | ReplyTo::Tracker { .. }
             | ReplyTo::Program { .. }
@@ -697,15 +972,29 @@ impl Node {
 
     fn found(&mut self, io: &mut Io, reply: &ReplyTo, found: Result<Option<Arc<Object>>, String>) {
         match reply {
-            ReplyTo::Client { client, turn } => self.answer_client(io, *client, Word::Found { turn: *turn, found }),
-            ReplyTo::Write { wanted, floor, deadline, read, reply } => {
-                self.write_on(io, wanted, (*floor, *deadline, *read), ReplyTo::clone(reply), found);
+            ReplyTo::Client { client, turn } => {
+                self.answer_client(io, *client, Word::Found { turn: *turn, found })
+            }
+            ReplyTo::Write {
+                wanted,
+                floor,
+                deadline,
+                read,
+                reply,
+            } => {
+                self.write_on(
+                    io,
+                    wanted,
+                    (*floor, *deadline, *read),
+                    ReplyTo::clone(reply),
+                    found,
+                );
             }
             ReplyTo::Tracker { key: index_key, .. } => self.tracker_found(io, *index_key, found),
             ReplyTo::Program { key: index_key } => self.program_found(io, *index_key, found),
-            ReplyTo::Copy { sink, key } => {
-                found.into_iter().for_each(|found| self.copy(io, *sink, *key, found.as_deref()))
-            }
+            ReplyTo::Copy { sink, key } => found
+                .into_iter()
+                .for_each(|found| self.copy(io, *sink, *key, found.as_deref())),
             ReplyTo::Node { .. } | ReplyTo::Nobody => {}
         }
     }

@@ -33,7 +33,13 @@ impl Node {
     pub(super) fn pull_slots(&mut self, io: &mut Io, view: &View) {
         let numbers = view.numbers();
         for (partition, assignment) in view.layout.assignments() {
-            let done = self.marks.newest.synced.get(&partition).copied().unwrap_or(0);
+            let done = self
+                .marks
+                .newest
+                .synced
+                .get(&partition)
+                .copied()
+                .unwrap_or(0);
             let wanted = if self.refills {
                 Vec::from_iter(self.refill_of(assignment, view))
             } else {
@@ -43,7 +49,11 @@ impl Node {
                 self.pulls.remove(&partition);
                 continue;
             };
-            if self.pulls.get(&partition).is_some_and(|pulling| pulling.sources == sources) {
+            if self
+                .pulls
+                .get(&partition)
+                .is_some_and(|pulling| pulling.sources == sources)
+            {
                 self.pull_on(io, partition, Pull::handle_timeout);
                 continue;
             }
@@ -67,18 +77,37 @@ impl Node {
     }
 
     /// Tells a pull something, and does what it wants done.
-    fn pull_on(&mut self, io: &mut Io, partition: PartitionId, tell: impl FnOnce(&mut Pull<KeyId>, u64)) {
+    fn pull_on(
+        &mut self,
+        io: &mut Io,
+        partition: PartitionId,
+        tell: impl FnOnce(&mut Pull<KeyId>, u64),
+    ) {
         let now_ms = io.now_ms();
-        let Some(pulling) = self.pulls.get_mut(&partition) else { return };
+        let Some(pulling) = self.pulls.get_mut(&partition) else {
+            return;
+        };
         tell(&mut pulling.pull, now_ms);
         while let Some(pulling) = self.pulls.get_mut(&partition)
             && let Some(effect) = pulling.pull.poll_effect()
         {
             let epoch = pulling.sources.epoch;
             let (from, question, ask) = match effect {
-                Effect::AskObjects { from, question, after } => (from, question, Ask::PageOfObjects(partition, after)),
-                Effect::AskDigests { from, question, after } => (from, question, Ask::PageOfDigests(partition, after)),
-                Effect::AskThese { from, question, keys } => (from, question, Ask::These(partition, keys)),
+                Effect::AskObjects {
+                    from,
+                    question,
+                    after,
+                } => (from, question, Ask::PageOfObjects(partition, after)),
+                Effect::AskDigests {
+                    from,
+                    question,
+                    after,
+                } => (from, question, Ask::PageOfDigests(partition, after)),
+                Effect::AskThese {
+                    from,
+                    question,
+                    keys,
+                } => (from, question, Ask::These(partition, keys)),
                 Effect::Merged { .. } => {
                     if !self.see_whether_enough(io, partition)
                         && let Some(pulling) = self.pulls.get_mut(&partition)
@@ -88,19 +117,32 @@ impl Node {
                     continue;
                 }
             };
-            let job = self.new_job(io, Job::new(Work::Question { partition, question }));
+            let job = self.new_job(
+                io,
+                Job::new(Work::Question {
+                    partition,
+                    question,
+                }),
+            );
             self.ask(io, from, job, epoch, ask);
         }
     }
 
     fn see_whether_enough(&mut self, io: &mut Io, partition: PartitionId) -> bool {
-        let Some(pulling) = self.pulls.get(&partition) else { return false };
+        let Some(pulling) = self.pulls.get(&partition) else {
+            return false;
+        };
         if !pulling.sources.enough(pulling.pull.merged()) {
             return false;
         }
         let since = pulling.sources.since;
         self.pulls.remove(&partition);
-        io.trace(|| format!("n{} has merged {partition:?} for the list of version {since}", self.id));
+        io.trace(|| {
+            format!(
+                "n{} has merged {partition:?} for the list of version {since}",
+                self.id
+            )
+        });
         let highest = self.highest.get(&partition).copied().flatten();
         self.note(io, Note::Purged(partition, highest));
         self.note(io, Note::Synced(partition, since));
@@ -120,31 +162,60 @@ impl Node {
             Tell::Objects(objects, more) => {
                 let count = objects.len();
                 let last = objects.last().map(|(key, _)| *key);
-                self.pull_on(io, partition, |pull, now_ms| pull.objects(question, count, last, more, now_ms));
+                self.pull_on(io, partition, |pull, now_ms| {
+                    pull.objects(question, count, last, more, now_ms)
+                });
                 let view = self.view(io);
                 for (key, object) in objects {
                     let kind = view.buckets[io.bucket_of[usize::from(key)]].kind;
                     let object = if Mutant::RefillWithoutPromise.is_on() {
                         let cell = Cell::of(Some(&object));
-                        Arc::new(Cell { promised: cell.accepted, ..cell }.into_object())
+                        Arc::new(
+                            Cell {
+                                promised: cell.accepted,
+                                ..cell
+                            }
+                            .into_object(),
+                        )
                     } else {
                         object
                     };
-                    if !self.merge_for(io, key, &object, (kind, floor), Then::Pulled { partition, question }) {
-                        return self.pull_on(io, partition, |pull, now_ms| pull.refused(question, now_ms));
+                    if !self.merge_for(
+                        io,
+                        key,
+                        &object,
+                        (kind, floor),
+                        Then::Pulled {
+                            partition,
+                            question,
+                        },
+                    ) {
+                        return self
+                            .pull_on(io, partition, |pull, now_ms| pull.refused(question, now_ms));
                     }
                 }
             }
             Tell::Digests(digests, more) => {
                 let last = digests.last().map(|(key, _)| *key);
-                let mine = |key: KeyId| self.disk.newest.objects[usize::from(key)].as_deref().map(Object::fingerprint);
+                let mine = |key: KeyId| {
+                    self.disk.newest.objects[usize::from(key)]
+                        .as_deref()
+                        .map(Object::fingerprint)
+                };
                 let differs = |(key, theirs): &(KeyId, u64)| mine(*key) != Some(*theirs);
-                let (differing, same): (Vec<_>, Vec<_>) = digests.iter().partition(|digest| differs(digest));
+                let (differing, same): (Vec<_>, Vec<_>) =
+                    digests.iter().partition(|digest| differs(digest));
                 let differing = differing.into_iter().map(|(key, _)| key).collect();
                 // What is the same here may be on its way to the disk still; the partition counts as merged only behind it.
                 let waits = same.iter().any(|(key, _)| !self.disk.is_durable(*key));
                 if waits && !Mutant::SyncedBeforeItIsDurable.is_on() {
-                    let then = Then::Compared { partition, question, differing, last, more };
+                    let then = Then::Compared {
+                        partition,
+                        question,
+                        differing,
+                        last,
+                        more,
+                    };
                     return self.submit(io, Record::Barrier, Some(then));
                 }
                 self.compared(io, partition, question, differing, last, more);
@@ -163,7 +234,9 @@ impl Node {
         last: Option<KeyId>,
         more: bool,
     ) {
-        self.pull_on(io, partition, |pull, now_ms| pull.digests(question, differing, last, more, now_ms));
+        self.pull_on(io, partition, |pull, now_ms| {
+            pull.digests(question, differing, last, more, now_ms)
+        });
     }
 
     /// An object of a partition is stored.
@@ -182,7 +255,11 @@ impl Node {
             }
             if view.layout.may_forget(self.id, partition, bucket.numbers) {
                 io.trace(|| format!("n{} forgets k{number}", self.id));
-                self.submit(io, Record::Forgotten(KeyId::try_from(number).unwrap_or_default()), None);
+                self.submit(
+                    io,
+                    Record::Forgotten(KeyId::try_from(number).unwrap_or_default()),
+                    None,
+                );
                 forgot = true;
             }
         }
@@ -196,7 +273,9 @@ impl Node {
         let assignment = Self::assignment(view, io.partition_of[usize::from(key)]);
         let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
         let object = self.disk.durable.objects[usize::from(key)].clone();
-        let owns = [to, self.id].iter().all(|node| assignment.is_owner(*node, bucket.numbers));
+        let owns = [to, self.id]
+            .iter()
+            .all(|node| assignment.is_owner(*node, bucket.numbers));
         let Some(object) = object.filter(|_| owns) else {
             self.hints.remove(&(to, key));
             return;

@@ -45,7 +45,10 @@ pub enum ReplyTo {
         reply: Box<ReplyTo>,
     },
     /// The tracker of a watched bucket, which needs the reporter's copy included.
-    Tracker { key: KeyId, reporter: Option<NodeId> },
+    Tracker {
+        key: KeyId,
+        reporter: Option<NodeId>,
+    },
     /// The first copy of a key for a new sink.
     Copy { sink: SinkId, key: KeyId },
     /// The caching program.
@@ -121,15 +124,34 @@ pub enum Work {
         question: u64,
     },
     /// The change log writes an object of its own.
-    Own { core: Box<Write>, key: KeyId, purpose: Purpose, epoch: u64 },
+    Own {
+        core: Box<Write>,
+        key: KeyId,
+        purpose: Purpose,
+        epoch: u64,
+    },
     /// The proposer of a strong key.
-    Propose { core: Box<Proposer<ReplyTo>>, key: KeyId },
+    Propose {
+        core: Box<Proposer<ReplyTo>>,
+        key: KeyId,
+    },
     /// The read of a strong key in one round.
-    FastRead { core: FastRead, key: KeyId, deadline_ms: u64 },
+    FastRead {
+        core: FastRead,
+        key: KeyId,
+        deadline_ms: u64,
+    },
     /// A request that another node proposes.
-    HandOver { key: KeyId, request: Request, deadline_ms: u64 },
+    HandOver {
+        key: KeyId,
+        request: Request,
+        deadline_ms: u64,
+    },
     /// A poll of an owner's feed.
-    Poll { bucket: usize, after: Option<Cursor> },
+    Poll {
+        bucket: usize,
+        after: Option<Cursor>,
+    },
     /// A question about tombstones.
     Purge {
         /// Of which partition.

@@ -14,7 +14,11 @@ impl Node {
             return;
         }
 
-        let lasts = if is_keyed { io.rng.within(2_000_000, 5_000_000) } else { io.rng.within(500_000, 1_500_000) };
+        let lasts = if is_keyed {
+            io.rng.within(2_000_000, 5_000_000)
+        } else {
+            io.rng.within(500_000, 1_500_000)
+        };
         if is_keyed {
             for other in (0..io.lives.len()).filter(|other| *other != self.host) {
                 io.net.cut(self.host, other, Fault::Split);

@@ -55,7 +55,11 @@ impl Node {
     /// A new version of a place of the log, which replaces all that this node holds there.
     fn version_of(&mut self, io: &Io, key: KeyId, body: Blob) -> Arc<Object> {
         let mint = self.next_mint(io, key);
-        let action = Action::Put { content_type: String::new(), body, ttl_ms: None };
+        let action = Action::Put {
+            content_type: String::new(),
+            body,
+            ttl_ms: None,
+        };
         let update = Update {
             kind: Kind::Siblings,
             action,
@@ -65,73 +69,123 @@ impl Node {
             keyed: false,
             op_until_ms: None,
         };
-        self.minted.insert(io.partition_of[usize::from(key)], mint.counter);
-        match apply::apply(self.disk.newest.objects[usize::from(key)].as_deref(), &update, mint) {
+        self.minted
+            .insert(io.partition_of[usize::from(key)], mint.counter);
+        match apply::apply(
+            self.disk.newest.objects[usize::from(key)].as_deref(),
+            &update,
+            mint,
+        ) {
             Outcome::Applied { object, .. } => Arc::new(object),
             other => unreachable!("{other:?}"),
         }
     }
 
-    pub(super) fn new_entry(&mut self, io: &mut Io, key: KeyId, addressees: Addressees, about: About) -> Logged {
+    pub(super) fn new_entry(
+        &mut self,
+        io: &mut Io,
+        key: KeyId,
+        addressees: Addressees,
+        about: About,
+    ) -> Logged {
         let bucket = io.bucket_of[usize::from(key)];
         let partition = io.partition_of[usize::from(key)];
-        let counter = self.sender.numbers.entry((self.actor, bucket, partition, addressees)).or_default();
+        let counter = self
+            .sender
+            .numbers
+            .entry((self.actor, bucket, partition, addressees))
+            .or_default();
         *counter += 1;
         let number = addressees.number(self.actor, *counter);
-        let id = EntryId { segment: Segment::at(BucketId(bucket as u32), partition, self.wall_ms(io)), number };
+        let id = EntryId {
+            segment: Segment::at(BucketId(bucket as u32), partition, self.wall_ms(io)),
+            number,
+        };
         if !io.changes.progress.contains_key(&id.segment) {
             let index_key = io.new_place(key);
             io.changes.progress.insert(id.segment, index_key);
         }
         let index_key = io.new_place(key);
         io.trace(|| format!("n{} logs k{index_key} for k{key}: {addressees:?}", self.id));
-        io.changes.entries.insert(index_key, Entry { id, addressees, key, about });
+        io.changes.entries.insert(
+            index_key,
+            Entry {
+                id,
+                addressees,
+                key,
+                about,
+            },
+        );
         (index_key, self.version_of(io, index_key, Blob::default()))
     }
 
     /// Journals the entry of a version, if its bucket has a sink. The version's own record must follow at once.
-    pub(super) fn log_change(&mut self, io: &mut Io, key: KeyId, op: OpId, dot: Dot) -> Option<Logged> {
+    pub(super) fn log_change(
+        &mut self,
+        io: &mut Io,
+        key: KeyId,
+        op: OpId,
+        dot: Dot,
+    ) -> Option<Logged> {
         let addressees = self.view(io).sinks.addressees()?;
         let (index_key, object) = self.new_entry(io, key, addressees, About::Change(op, dot));
-        self.disk.submit(Record::Object(index_key, Arc::clone(&object)));
+        self.disk
+            .submit(Record::Object(index_key, Arc::clone(&object)));
         Some((index_key, object))
     }
 
     fn stored_progress(&self, io: &Io, segment: Segment) -> Progress {
-        progress_in(self.disk.durable.objects[usize::from(io.changes.progress[&segment])].as_deref())
+        progress_in(
+            self.disk.durable.objects[usize::from(io.changes.progress[&segment])].as_deref(),
+        )
     }
 
     /// Whether this node is the first owner that it believes alive. Two may believe so.
     pub(super) fn sends(&self, io: &Io, view: &View, key: KeyId) -> bool {
         let numbers = view.buckets[io.bucket_of[usize::from(key)]].numbers;
-        let owners = Self::assignment(view, io.partition_of[usize::from(key)]).reads(numbers).owners;
-        owners.iter().find(|owner| io.lives[host_of(**owner)].1 && io.net.is_up(host_of(**owner), self.host))
+        let owners = Self::assignment(view, io.partition_of[usize::from(key)])
+            .reads(numbers)
+            .owners;
+        owners
+            .iter()
+            .find(|owner| io.lives[host_of(**owner)].1 && io.net.is_up(host_of(**owner), self.host))
             == Some(&self.id)
     }
 
     pub(super) fn tick_log(&mut self, io: &mut Io, view: &View) {
-        let is_held =
-            |key: &&KeyId| self.disk.durable.objects[usize::from(**key)].is_some() && self.disk.is_durable(**key);
+        let is_held = |key: &&KeyId| {
+            self.disk.durable.objects[usize::from(**key)].is_some() && self.disk.is_durable(**key)
+        };
         let held: Vec<KeyId> = io.changes.entries.keys().filter(is_held).copied().collect();
         let mut stored = BTreeMap::new();
         let mut mine = Vec::new();
         for key in held {
             let id = io.changes.entries[&key].id;
-            let progress: &Progress = stored.entry(id.segment).or_insert_with(|| self.stored_progress(io, id.segment));
+            let progress: &Progress = stored
+                .entry(id.segment)
+                .or_insert_with(|| self.stored_progress(io, id.segment));
             if progress.done().contains(id.number) {
                 self.submit(io, Record::Forgotten(key), None);
             } else if self.sends(io, view, key) {
                 mine.push(key);
             }
         }
-        let segments: BTreeSet<Segment> = mine.iter().map(|key| io.changes.entries[key].id.segment).collect();
+        let segments: BTreeSet<Segment> = mine
+            .iter()
+            .map(|key| io.changes.entries[key].id.segment)
+            .collect();
         let mut ledger = std::mem::take(&mut self.sender.ledger);
         ledger.retain(|segment, is_unsaved| {
-            segments.contains(&segment) || is_unsaved && self.sends(io, view, io.changes.progress[&segment])
+            segments.contains(&segment)
+                || is_unsaved && self.sends(io, view, io.changes.progress[&segment])
         });
-        segments.iter().for_each(|segment| ledger.learn(*segment, &stored[segment]));
+        segments
+            .iter()
+            .for_each(|segment| ledger.learn(*segment, &stored[segment]));
         self.sender.ledger = ledger;
-        view.sinks.iter().for_each(|sink| self.deliver(io, sink, &mine));
+        view.sinks
+            .iter()
+            .for_each(|sink| self.deliver(io, sink, &mine));
         if io.queue.now() >= self.sender.next_save {
             self.sender.next_save = io.queue.now() + SAVE_EVERY;
             self.save_and_copy(io, view, &mine);
@@ -139,7 +193,9 @@ impl Node {
     }
 
     fn deliver(&mut self, io: &mut Io, sink: SinkId, mine: &[KeyId]) {
-        let Sender { ledger, deliveries, .. } = &mut self.sender;
+        let Sender {
+            ledger, deliveries, ..
+        } = &mut self.sender;
         let (delivery, on_its_way) = deliveries.entry(sink).or_default();
         let now_ms = io.now_ms();
         for _ in 0..POSTS_IN_A_TICK {
@@ -151,11 +207,17 @@ impl Node {
             }
             let waits = |key: &KeyId| {
                 let EntryId { segment, number } = io.changes.entries[key].id;
-                !ledger.waiting(sink, segment, &Tally::from_iter([number])).is_empty()
+                !ledger
+                    .waiting(sink, segment, &Tally::from_iter([number]))
+                    .is_empty()
             };
-            let Some(batch) =
-                delivery.next(now_ms, || mine.iter().copied().filter(waits).take(BATCH_ENTRIES).collect())
-            else {
+            let Some(batch) = delivery.next(now_ms, || {
+                mine.iter()
+                    .copied()
+                    .filter(waits)
+                    .take(BATCH_ENTRIES)
+                    .collect()
+            }) else {
                 return;
             };
             *on_its_way = Some(io.changes.post(&mut io.rng, io.queue.now(), sink, batch));
@@ -167,13 +229,23 @@ impl Node {
 
     fn save_and_copy(&mut self, io: &mut Io, view: &View, mine: &[KeyId]) {
         for entry in mine.iter().map(|index_key| &io.changes.entries[index_key]) {
-            self.sender.ledger.retire(entry.id.segment, &Tally::from_iter([entry.id.number]), &view.sinks);
+            self.sender.ledger.retire(
+                entry.id.segment,
+                &Tally::from_iter([entry.id.number]),
+                &view.sinks,
+            );
         }
-        let unsaved: Vec<_> =
-            self.sender.ledger.unsaved().map(|(segment, progress)| (segment, progress.clone())).collect();
+        let unsaved: Vec<_> = self
+            .sender
+            .ledger
+            .unsaved()
+            .map(|(segment, progress)| (segment, progress.clone()))
+            .collect();
         for (segment, mut progress) in unsaved {
             let index_key = io.changes.progress[&segment];
-            progress.merge(&progress_in(self.disk.newest.objects[usize::from(index_key)].as_deref()));
+            progress.merge(&progress_in(
+                self.disk.newest.objects[usize::from(index_key)].as_deref(),
+            ));
             let object = self.version_of(io, index_key, progress.encode());
             self.write_own(io, (index_key, object), Purpose::Save(segment, progress));
         }
@@ -189,7 +261,11 @@ impl Node {
     /// A quorum read of a key for a new sink has ended.
     pub(super) fn copy(&mut self, io: &mut Io, sink: SinkId, key: KeyId, found: Option<&Object>) {
         if self.sends(io, &self.view(io), key) {
-            let about = About::Copy(found.map(|object| object.context.clone()).unwrap_or_default());
+            let about = About::Copy(
+                found
+                    .map(|object| object.context.clone())
+                    .unwrap_or_default(),
+            );
             let entry = self.new_entry(io, key, Addressees::Only(sink), about);
             self.write_own(io, entry, Purpose::Copy(sink, key));
         }
@@ -199,11 +275,33 @@ impl Node {
         let view = self.view(io);
         let now = io.queue.now();
         let assignment = Self::assignment(&view, io.partition_of[usize::from(key)]);
-        let rules = assignment.writes(view.buckets[io.bucket_of[usize::from(key)]].numbers).map(rule).collect();
-        let core = Box::new(Write::new(self.id, rules, Arc::clone(&object), None, io.now_ms(), (now + BUDGET) / 1000));
-        let job = self.new_job(io, Job::new(Work::Own { core, key, purpose, epoch: assignment.epoch }));
+        let rules = assignment
+            .writes(view.buckets[io.bucket_of[usize::from(key)]].numbers)
+            .map(rule)
+            .collect();
+        let core = Box::new(Write::new(
+            self.id,
+            rules,
+            Arc::clone(&object),
+            None,
+            io.now_ms(),
+            (now + BUDGET) / 1000,
+        ));
+        let job = self.new_job(
+            io,
+            Job::new(Work::Own {
+                core,
+                key,
+                purpose,
+                epoch: assignment.epoch,
+            }),
+        );
         io.changes.busy_until = io.changes.busy_until.max(now);
-        self.submit(io, Record::Object(key, object), Some(Then::OwnHeld { job, round: 0 }));
+        self.submit(
+            io,
+            Record::Object(key, object),
+            Some(Then::OwnHeld { job, round: 0 }),
+        );
         self.drive(io, job);
     }
 
@@ -227,9 +325,9 @@ impl Node {
             (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Trim(key, trim)) => {
                 self.strong_request(io, ReplyTo::Nobody, key, Operation::Trim(trim))
             }
-            (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Copy(sink, key)) => {
-                io.queue.after(1000, Event::Change(Change::Copied(sink, key)))
-            }
+            (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Copy(sink, key)) => io
+                .queue
+                .after(1000, Event::Change(Change::Copied(sink, key))),
             _ => {}
         }
     }

@@ -15,10 +15,18 @@ use ringfort_proto::mutant::Mutant;
 
 impl Node {
     /// What follows the end of a request that this node has begun.
-    pub(super) fn after_strong(&mut self, io: &mut Io, reply: &ReplyTo, key: KeyId, outcome: &Outcome) {
+    pub(super) fn after_strong(
+        &mut self,
+        io: &mut Io,
+        reply: &ReplyTo,
+        key: KeyId,
+        outcome: &Outcome,
+    ) {
         match (reply, outcome) {
             // A request whose client has left ends before this.
-            (ReplyTo::Client { .. }, Outcome::Written { dot, stamp }) if io.changes.leftover_ms > 0 => {
+            (ReplyTo::Client { .. }, Outcome::Written { dot, stamp })
+                if io.changes.leftover_ms > 0 =>
+            {
                 io.changes.acked_versions.push((key, *stamp, *dot));
                 if io.rng.chance(900_000) {
                     self.log_version(io, key, *dot);
@@ -26,24 +34,50 @@ impl Node {
             }
             (ReplyTo::Nobody, Outcome::Outbox(versions)) => {
                 io.changes.leftovers += versions.len() as u64;
-                versions.iter().for_each(|version| self.log_version(io, key, version.dot));
+                versions
+                    .iter()
+                    .for_each(|version| self.log_version(io, key, version.dot));
             }
             (ReplyTo::Copy { sink, .. }, Outcome::Found(value)) => {
                 let about = About::CopyOfVersion(value.as_ref().map(|it| (it.stamp, it.dot)));
-                self.log_alone(io, key, Addressees::Only(*sink), about, Purpose::Copy(*sink, key));
+                self.log_alone(
+                    io,
+                    key,
+                    Addressees::Only(*sink),
+                    about,
+                    Purpose::Copy(*sink, key),
+                );
             }
             _ => {}
         }
     }
 
     fn log_version(&mut self, io: &mut Io, key: KeyId, dot: Dot) {
-        let Some(sink) = self.view(io).sinks.last() else { return };
-        let trim = Trim { logged: vec![dot], sink: Some(sink) };
-        self.log_alone(io, key, Addressees::UpTo(sink), About::Version(dot), Purpose::Trim(key, trim));
+        let Some(sink) = self.view(io).sinks.last() else {
+            return;
+        };
+        let trim = Trim {
+            logged: vec![dot],
+            sink: Some(sink),
+        };
+        self.log_alone(
+            io,
+            key,
+            Addressees::UpTo(sink),
+            About::Version(dot),
+            Purpose::Trim(key, trim),
+        );
     }
 
     /// The product forwards the entry of a node that is no owner. Here the owners finish for it.
-    fn log_alone(&mut self, io: &mut Io, key: KeyId, to: Addressees, about: About, purpose: Purpose) {
+    fn log_alone(
+        &mut self,
+        io: &mut Io,
+        key: KeyId,
+        to: Addressees,
+        about: About,
+        purpose: Purpose,
+    ) {
         if self.owns_strong(io, &self.view(io), key) && !self.refills {
             let entry = self.new_entry(io, key, to, about);
             self.write_own(io, entry, purpose);
@@ -58,17 +92,29 @@ impl Node {
     /// Finishes for others where the oldest version of an outbox stays the same.
     pub(super) fn tick_outboxes(&mut self, io: &mut Io, view: &View) {
         for key in 0..io.changes.strong_keys {
-            let outbox = Cell::of(self.disk.durable.objects[usize::from(key)].as_deref()).state.outbox.0;
-            let Some(oldest) = outbox.first().filter(|_| self.owns_strong(io, view, key)) else { continue };
+            let outbox = Cell::of(self.disk.durable.objects[usize::from(key)].as_deref())
+                .state
+                .outbox
+                .0;
+            let Some(oldest) = outbox.first().filter(|_| self.owns_strong(io, view, key)) else {
+                continue;
+            };
             io.changes.busy_until = io.changes.busy_until.max(io.queue.now());
-            let until_ms = io.now_ms() + io.changes.leftover_ms * if self.sends(io, view, key) { 1 } else { 2 };
-            let seen = self.proposers.oldest_versions.entry(key).or_insert((oldest.dot, until_ms));
+            let until_ms = io.now_ms()
+                + io.changes.leftover_ms * if self.sends(io, view, key) { 1 } else { 2 };
+            let seen = self
+                .proposers
+                .oldest_versions
+                .entry(key)
+                .or_insert((oldest.dot, until_ms));
             let is_left = seen.0 == oldest.dot && seen.1 <= io.now_ms();
             if is_left || seen.0 != oldest.dot {
                 *seen = (oldest.dot, until_ms);
             }
             if is_left && Mutant::LogWhatIsOnlyAccepted.is_on() {
-                outbox.iter().for_each(|version| self.log_version(io, key, version.dot));
+                outbox
+                    .iter()
+                    .for_each(|version| self.log_version(io, key, version.dot));
             } else if is_left {
                 self.strong_request(io, ReplyTo::Nobody, key, Operation::Trim(Trim::default()));
             }

@@ -12,7 +12,10 @@ use ringfort_proto::cluster::ring::sources::Sources;
 impl Node {
     pub fn lose_disk(&mut self, io: &mut Io) {
         self.crash(io);
-        (self.disk, self.marks) = (Disk::new(self.disk.durable.objects.len()), MarksFile::default());
+        (self.disk, self.marks) = (
+            Disk::new(self.disk.durable.objects.len()),
+            MarksFile::default(),
+        );
         // It goes on only with a control state that it has fetched since.
         (self.refills, self.view) = (true, io.log.len() - 1);
     }
@@ -30,8 +33,9 @@ impl Node {
         }
         self.pull_slots(io, view);
         let lacks = |(partition, assignment)| {
-            self.refill_of(assignment, view)
-                .is_some_and(|sources| self.marks.durable.synced.get(&partition) < Some(&sources.since))
+            self.refill_of(assignment, view).is_some_and(|sources| {
+                self.marks.durable.synced.get(&partition) < Some(&sources.since)
+            })
         };
         self.refills = view.layout.assignments().any(lacks);
     }

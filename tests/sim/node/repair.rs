@@ -62,29 +62,47 @@ impl Node {
     /// Looks after comparisons.
     pub(super) fn repair(&mut self, io: &mut Io, view: &View) {
         let now_ms = io.now_ms();
-        let due = self.repairs.comparing.iter().filter(|(_, comparing)| comparing.core.poll_timeout() <= now_ms);
+        let due = self
+            .repairs
+            .comparing
+            .iter()
+            .filter(|(_, comparing)| comparing.core.poll_timeout() <= now_ms);
         for (other, partition) in due.map(|(pair, _)| *pair).collect::<Vec<_>>() {
-            self.compare_on(io, other, partition, |core, now_ms| core.handle_timeout(now_ms));
+            self.compare_on(io, other, partition, |core, now_ms| {
+                core.handle_timeout(now_ms)
+            });
         }
         if io.queue.now() < self.repairs.next_roots {
             return;
         }
         self.repairs.next_roots = io.queue.now() + ROOTS_EVERY;
         let me = self.id;
-        for other in (0..io.lives.len()).map(node_of).filter(|other| *other != me) {
+        for other in (0..io.lives.len())
+            .map(node_of)
+            .filter(|other| *other != me)
+        {
             let asked = |number: &usize| {
-                exchange::asks(me, other, io.partition_of[*number]) && self.shares(io, view, other, *number)
+                exchange::asks(me, other, io.partition_of[*number])
+                    && self.shares(io, view, other, *number)
             };
             let mut partitions: Vec<_> = (0..io.partition_of.len())
                 .filter(asked)
-                .map(|number| (io.partition_of[number], Self::assignment(view, io.partition_of[number]).epoch))
+                .map(|number| {
+                    (
+                        io.partition_of[number],
+                        Self::assignment(view, io.partition_of[number]).epoch,
+                    )
+                })
                 .collect();
             if partitions.is_empty() {
                 continue;
             }
             partitions.sort_unstable();
             partitions.dedup();
-            let mut roots = Job::new(Work::Roots { other, partitions: partitions.clone() });
+            let mut roots = Job::new(Work::Roots {
+                other,
+                partitions: partitions.clone(),
+            });
             roots.given_up_at = io.queue.now() + BUDGET;
             let job = self.new_job(io, roots);
             self.ask(io, other, job, 0, Ask::Roots(partitions));
@@ -101,7 +119,8 @@ impl Node {
     fn shared(&self, io: &Io, other: NodeId, partition: PartitionId) -> Vec<(KeyId, u64)> {
         let view = io.log.view(self.view);
         let held = |number: usize| {
-            let counts = io.partition_of[number] == partition && self.shares(io, view, other, number);
+            let counts =
+                io.partition_of[number] == partition && self.shares(io, view, other, number);
             let print = self.disk.durable.print(number).filter(|_| counts)?;
             Some((KeyId::try_from(number).unwrap_or(KeyId::MAX), print))
         };
@@ -110,7 +129,9 @@ impl Node {
 
     fn tree(&self, io: &Io, other: NodeId, partition: PartitionId) -> Tree {
         let mut tree = Tree::default();
-        self.shared(io, other, partition).iter().for_each(|(key, print)| tree.add(&bytes(*key), *print));
+        self.shared(io, other, partition)
+            .iter()
+            .for_each(|(key, print)| tree.add(&bytes(*key), *print));
         tree
     }
 
@@ -132,7 +153,10 @@ impl Node {
         if Self::assignment(view, partition).epoch != epoch || !self.may_give(io, partition) {
             return None;
         }
-        let mut root = Root { sum: 0, settled: true };
+        let mut root = Root {
+            sum: 0,
+            settled: true,
+        };
         for (number, of) in io.partition_of.iter().enumerate() {
             let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             if *of != partition {
@@ -152,9 +176,14 @@ impl Node {
     pub(super) fn answer_comparison(&mut self, io: &mut Io, from: NodeId, job: u64, ask: Ask) {
         let tell = match ask {
             Ask::Roots(partitions) => Tell::Roots(
-                partitions.iter().map(|(partition, epoch)| self.root(io, from, *partition, *epoch)).collect(),
+                partitions
+                    .iter()
+                    .map(|(partition, epoch)| self.root(io, from, *partition, *epoch))
+                    .collect(),
             ),
-            Ask::Leaves(partition) if self.may_give(io, partition) => Tell::Leaves(self.tree(io, from, partition)),
+            Ask::Leaves(partition) if self.may_give(io, partition) => {
+                Tell::Leaves(self.tree(io, from, partition))
+            }
             Ask::PageOfLeaves(partition, leaves, after) if self.may_give(io, partition) => {
                 let mut page = self.in_leaves(io, from, partition, leaves, after);
                 let more = page.len() > PAGE;
@@ -171,21 +200,41 @@ impl Node {
     }
 
     fn newest_print(&self, key: KeyId) -> Option<u64> {
-        self.disk.newest.objects[usize::from(key)].as_deref().map(Object::fingerprint)
+        self.disk.newest.objects[usize::from(key)]
+            .as_deref()
+            .map(Object::fingerprint)
     }
 
     /// What another owner holds of partitions.
-    pub(super) fn told_roots(&mut self, io: &mut Io, other: NodeId, partitions: Vec<(PartitionId, u64)>, tell: Tell) {
+    pub(super) fn told_roots(
+        &mut self,
+        io: &mut Io,
+        other: NodeId,
+        partitions: Vec<(PartitionId, u64)>,
+        tell: Tell,
+    ) {
         let Tell::Roots(roots) = tell else { return };
         let now_ms = io.now_ms();
         for ((partition, epoch), theirs) in partitions.into_iter().zip(roots) {
-            let Some((mine, theirs)) = self.root(io, other, partition, epoch).zip(theirs) else { continue };
-            let Some(mode) = self.repairs.ledger.roots(self.id, other, partition, (mine, theirs), now_ms) else {
+            let Some((mine, theirs)) = self.root(io, other, partition, epoch).zip(theirs) else {
+                continue;
+            };
+            let Some(mode) =
+                self.repairs
+                    .ledger
+                    .roots(self.id, other, partition, (mine, theirs), now_ms)
+            else {
                 continue;
             };
             io.compared_at = io.queue.now();
             let core = Compare::begin(mode, now_ms);
-            let comparing = Comparing { core, epoch, asked: Asked::Nothing, waits: 0, done: 0 };
+            let comparing = Comparing {
+                core,
+                epoch,
+                asked: Asked::Nothing,
+                waits: 0,
+                done: 0,
+            };
             self.repairs.comparing.insert((other, partition), comparing);
             self.compare_on(io, other, partition, |_, _| {});
         }
@@ -201,10 +250,15 @@ impl Node {
     ) {
         let pair = (other, partition);
         let now_ms = io.now_ms();
-        let Some(comparing) = self.repairs.comparing.get_mut(&pair) else { return };
+        let Some(comparing) = self.repairs.comparing.get_mut(&pair) else {
+            return;
+        };
         tell(&mut comparing.core, now_ms);
-        while let Some(effect) =
-            self.repairs.comparing.get_mut(&pair).and_then(|comparing| comparing.core.poll_effect())
+        while let Some(effect) = self
+            .repairs
+            .comparing
+            .get_mut(&pair)
+            .and_then(|comparing| comparing.core.poll_effect())
         {
             self.perform(io, other, partition, effect);
         }
@@ -214,27 +268,61 @@ impl Node {
             let outcome = comparing.core.outcome();
             let pages = comparing.core.pages();
             self.repairs.comparing.remove(&pair);
-            self.repairs.ledger.ended(other, partition, outcome, pages, now_ms);
-            io.trace(|| format!("n{} has compared {partition:?} with n{other}: {outcome:?}", self.id));
+            self.repairs
+                .ledger
+                .ended(other, partition, outcome, pages, now_ms);
+            io.trace(|| {
+                format!(
+                    "n{} has compared {partition:?} with n{other}: {outcome:?}",
+                    self.id
+                )
+            });
         }
     }
 
-    fn perform(&mut self, io: &mut Io, other: NodeId, partition: PartitionId, effect: Effect<KeyId>) {
+    fn perform(
+        &mut self,
+        io: &mut Io,
+        other: NodeId,
+        partition: PartitionId,
+        effect: Effect<KeyId>,
+    ) {
         let (question, asked, ask) = match effect {
             Effect::AskLeaves { question } => (question, Asked::Leaves, Ask::Leaves(partition)),
-            Effect::AskDigests { question, scope: Scope { leaves, .. }, after } => {
-                (question, Asked::Digests(leaves, after), Ask::PageOfLeaves(partition, leaves, after))
+            Effect::AskDigests {
+                question,
+                scope: Scope { leaves, .. },
+                after,
+            } => (
+                question,
+                Asked::Digests(leaves, after),
+                Ask::PageOfLeaves(partition, leaves, after),
+            ),
+            Effect::LookAgain { question, keys } => (
+                question,
+                Asked::Again(keys.clone()),
+                Ask::DigestsOf(partition, keys),
+            ),
+            Effect::Bring { question, keys } => {
+                (question, Asked::Objects, Ask::These(partition, keys))
             }
-            Effect::LookAgain { question, keys } => {
-                (question, Asked::Again(keys.clone()), Ask::DigestsOf(partition, keys))
+            Effect::Send { question, keys } => {
+                return self.send_differing(io, other, partition, question, keys);
             }
-            Effect::Bring { question, keys } => (question, Asked::Objects, Ask::These(partition, keys)),
-            Effect::Send { question, keys } => return self.send_differing(io, other, partition, question, keys),
         };
-        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else { return };
+        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else {
+            return;
+        };
         comparing.asked = asked;
         let epoch = comparing.epoch;
-        let job = self.compare_job(io, Work::Compare { other, partition, question });
+        let job = self.compare_job(
+            io,
+            Work::Compare {
+                other,
+                partition,
+                question,
+            },
+        );
         self.ask(io, other, job, epoch, ask);
     }
 
@@ -253,11 +341,18 @@ impl Node {
         question: u64,
         (floor, tell): (u64, Tell),
     ) {
-        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else { return };
-        match (std::mem::replace(&mut comparing.asked, Asked::Nothing), tell) {
+        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else {
+            return;
+        };
+        match (
+            std::mem::replace(&mut comparing.asked, Asked::Nothing),
+            tell,
+        ) {
             (Asked::Leaves, Tell::Leaves(theirs)) => {
                 let differing = self.tree(io, other, partition).difference(&theirs);
-                self.compare_on(io, other, partition, |core, now_ms| core.leaves(question, differing, now_ms));
+                self.compare_on(io, other, partition, |core, now_ms| {
+                    core.leaves(question, differing, now_ms)
+                });
             }
             (Asked::Digests(leaves, after), Tell::Digests(theirs, more)) => {
                 let last = theirs.last().map(|(key, _)| *key).filter(|_| more);
@@ -269,23 +364,34 @@ impl Node {
             }
             (Asked::Again(keys), Tell::Digests(theirs, _)) => {
                 let theirs: BTreeMap<KeyId, u64> = theirs.into_iter().collect();
-                let pair = |key: &KeyId| Pair { mine: self.newest_print(*key), theirs: theirs.get(key).copied() };
+                let pair = |key: &KeyId| Pair {
+                    mine: self.newest_print(*key),
+                    theirs: theirs.get(key).copied(),
+                };
                 let now: BTreeMap<KeyId, Pair> = keys.iter().map(|key| (*key, pair(key))).collect();
-                self.compare_on(io, other, partition, |core, now_ms| core.looked_again(question, &now, now_ms));
+                self.compare_on(io, other, partition, |core, now_ms| {
+                    core.looked_again(question, &now, now_ms)
+                });
             }
             (Asked::Objects, Tell::Objects(objects, _)) => {
                 comparing.waits = objects.len();
                 comparing.done = 0;
                 let view = self.view(io);
                 for (key, object) in objects {
-                    let then = Then::Repaired { other, partition, question };
+                    let then = Then::Repaired {
+                        other,
+                        partition,
+                        question,
+                    };
                     io.repaired += u64::from(self.newest_print(key) != Some(object.fingerprint()));
                     if Mutant::RepairOverwrites.is_on() {
                         self.submit(io, Record::Object(key, object), Some(then));
                     } else {
                         let kind = view.buckets[io.bucket_of[usize::from(key)]].kind;
                         if !self.merge_for(io, key, &object, (kind, floor), then) {
-                            return self.compare_on(io, other, partition, |core, _| core.refused(question));
+                            return self.compare_on(io, other, partition, |core, _| {
+                                core.refused(question)
+                            });
                         }
                     }
                 }
@@ -295,13 +401,23 @@ impl Node {
     }
 
     /// An object of the other owner is durable here.
-    pub(super) fn repaired(&mut self, io: &mut Io, other: NodeId, partition: PartitionId, question: u64) {
-        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else { return };
+    pub(super) fn repaired(
+        &mut self,
+        io: &mut Io,
+        other: NodeId,
+        partition: PartitionId,
+        question: u64,
+    ) {
+        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else {
+            return;
+        };
         comparing.waits = comparing.waits.saturating_sub(1);
         comparing.done += 1;
         if comparing.waits == 0 {
             let done = comparing.done;
-            self.compare_on(io, other, partition, |core, now_ms| core.brought(question, done, now_ms));
+            self.compare_on(io, other, partition, |core, now_ms| {
+                core.brought(question, done, now_ms)
+            });
         }
     }
 
@@ -316,9 +432,16 @@ impl Node {
         let here = |key: KeyId| self.disk.durable.objects[usize::from(key)].clone();
         let differing: Vec<_> = keys
             .into_iter()
-            .filter_map(|(key, theirs)| Some((key, here(key).filter(|mine| Some(mine.fingerprint()) != theirs)?)))
+            .filter_map(|(key, theirs)| {
+                Some((
+                    key,
+                    here(key).filter(|mine| Some(mine.fingerprint()) != theirs)?,
+                ))
+            })
             .collect();
-        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else { return };
+        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else {
+            return;
+        };
         (comparing.waits, comparing.done) = (differing.len(), 0);
         let epoch = comparing.epoch;
         if differing.is_empty() {
@@ -326,7 +449,14 @@ impl Node {
         }
         for (key, object) in differing {
             io.repaired += 1;
-            let job = self.compare_job(io, Work::Mend { other, partition, question });
+            let job = self.compare_job(
+                io,
+                Work::Mend {
+                    other,
+                    partition,
+                    question,
+                },
+            );
             self.ask(io, other, job, epoch, Ask::Merge(key, object, 0));
         }
     }
@@ -340,7 +470,9 @@ impl Node {
         question: u64,
         (floor, tell): (u64, &Tell),
     ) {
-        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else { return };
+        let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else {
+            return;
+        };
         if !matches!(tell, Tell::Held(..)) {
             self.raise_floor(partition, floor);
             return self.compare_on(io, other, partition, |core, _| core.refused(question));
@@ -349,7 +481,9 @@ impl Node {
         comparing.done += 1;
         if comparing.waits == 0 {
             let done = comparing.done;
-            self.compare_on(io, other, partition, |core, now_ms| core.sent(question, done, now_ms));
+            self.compare_on(io, other, partition, |core, now_ms| {
+                core.sent(question, done, now_ms)
+            });
         }
     }
 }

@@ -19,14 +19,31 @@ const PAGE: usize = 2;
 
 impl Node {
     /// Answers a question of another node, or of this one.
-    pub(super) fn answer(&mut self, io: &mut Io, from: NodeId, job: u64, (epoch, floor): (u64, u64), ask: Ask) {
+    pub(super) fn answer(
+        &mut self,
+        io: &mut Io,
+        from: NodeId,
+        job: u64,
+        (epoch, floor): (u64, u64),
+        ask: Ask,
+    ) {
         if self.refills {
             return self.tell(io, from, job, Tell::Refused(Why::NotYet));
         }
         if let Ask::Changes(bucket, after) = ask {
-            return self.polled(io, Poll { from, job, bucket, after });
+            return self.polled(
+                io,
+                Poll {
+                    from,
+                    job,
+                    bucket,
+                    after,
+                },
+            );
         }
-        let Some(partition) = partition_of(io, &ask) else { return self.answer_comparison(io, from, job, ask) };
+        let Some(partition) = partition_of(io, &ask) else {
+            return self.answer_comparison(io, from, job, ask);
+        };
         let view = self.view(io);
         let assignment = Self::assignment(&view, partition);
         match ask {
@@ -44,7 +61,13 @@ impl Node {
                 );
             }
             Ask::HandOver(index_key, request, left_ms) => {
-                return self.take_over(io, ReplyTo::Node { node: from, job }, index_key, *request, left_ms);
+                return self.take_over(
+                    io,
+                    ReplyTo::Node { node: from, job },
+                    index_key,
+                    *request,
+                    left_ms,
+                );
             }
             _ => {}
         }
@@ -54,7 +77,14 @@ impl Node {
         match ask {
             Ask::Merge(index_key, object, round) => {
                 let kind = view.buckets[io.bucket_of[usize::from(index_key)]].kind;
-                let then = Then::Held { epoch, to: from, job, key: index_key, round, top: None };
+                let then = Then::Held {
+                    epoch,
+                    to: from,
+                    job,
+                    key: index_key,
+                    round,
+                    top: None,
+                };
                 if !self.merge_for(io, index_key, &object, (kind, floor), then) {
                     let mine = self.floors_of(partition);
                     self.tell_at(io, from, job, mine, Tell::Refused(Why::BelowFloor));
@@ -66,7 +96,8 @@ impl Node {
                         .as_ref()
                         .is_some_and(|held| held.context.includes(&value.context))
                 };
-                let is_overtaken = matches!(&*merge, Ask::Merge(key, value, _) if holds(*key, value));
+                let is_overtaken =
+                    matches!(&*merge, Ask::Merge(key, value, _) if holds(*key, value));
                 if !(is_overtaken && Mutant::SkipTheEntryOfAnOvertakenWrite.is_on()) {
                     // The journal keeps its order, so the answer to the merge covers the entry.
                     self.merge_here(io, index_key, &entry, (Kind::Siblings, floor));
@@ -88,25 +119,37 @@ impl Node {
             Ask::Tombstones(partition, floor, tombstones) => {
                 self.tell_agreed(io, from, job, partition, floor, &tombstones)
             }
-            Ask::Purge(partition, floor, tombstones) => self.tell_removed(io, from, job, partition, floor, &tombstones),
+            Ask::Purge(partition, floor, tombstones) => {
+                self.tell_removed(io, from, job, partition, floor, &tombstones)
+            }
             Ask::PageOfObjects(partition, after) => {
                 self.raise_floor(partition, floor);
                 self.page(io, from, job, partition, after, true);
             }
-            Ask::PageOfDigests(partition, after) => self.page(io, from, job, partition, after, false),
+            Ask::PageOfDigests(partition, after) => {
+                self.page(io, from, job, partition, after, false)
+            }
             Ask::These(partition, keys) => {
                 self.raise_floor(partition, floor);
                 if !self.may_give(io, partition) {
                     return self.tell(io, from, job, Tell::Refused(Why::NotYet));
                 }
-                let object =
-                    |index_key: KeyId| Some((index_key, self.disk.durable.objects[usize::from(index_key)].clone()?));
+                let object = |index_key: KeyId| {
+                    Some((
+                        index_key,
+                        self.disk.durable.objects[usize::from(index_key)].clone()?,
+                    ))
+                };
                 let objects = keys.into_iter().filter_map(object).collect();
                 let mine = self.floors_of(partition);
                 self.tell_at(io, from, job, mine, Tell::Objects(objects, false));
             }
             Ask::Prepare(..) | Ask::Accept(..) | Ask::HandOver(..) => {}
-            Ask::Changes(..) | Ask::Roots(_) | Ask::Leaves(_) | Ask::PageOfLeaves(..) | Ask::DigestsOf(..) => {
+            Ask::Changes(..)
+            | Ask::Roots(_)
+            | Ask::Leaves(_)
+            | Ask::PageOfLeaves(..)
+            | Ask::DigestsOf(..) => {
                 self.answer_comparison(io, from, job, ask);
             }
         }
@@ -126,7 +169,10 @@ impl Node {
             return false;
         }
         let held = self.disk.newest.objects[usize::from(key)].as_ref();
-        let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
+        let merged = held.map_or_else(
+            || Object::clone(object),
+            |held| merge::merge(held, object, kind),
+        );
         if let Then::Held { top, .. } = &mut then {
             *top = merged.top().filter(|_| kind == Kind::Lww);
         }
@@ -134,14 +180,25 @@ impl Node {
         let view = self.view(io);
         let number = usize::from(key);
         let is_given_up = !matches!(then, Then::Held { .. })
-            && view.layout.may_forget(self.id, io.partition_of[number], view.buckets[io.bucket_of[number]].numbers);
+            && view.layout.may_forget(
+                self.id,
+                io.partition_of[number],
+                view.buckets[io.bucket_of[number]].numbers,
+            );
         let record = if is_given_up || held.is_some_and(|held| **held == merged) {
             Record::Barrier
         } else {
             Record::Object(key, Arc::new(merged))
         };
         if Mutant::SkipTheFsync.is_on()
-            && let Then::Held { epoch, to, job, key, round, top } = then
+            && let Then::Held {
+                epoch,
+                to,
+                job,
+                key,
+                round,
+                top,
+            } = then
         {
             self.submit(io, record, None);
             self.tell_held(io, epoch, to, job, key, Tell::Held(top, round));
@@ -153,7 +210,9 @@ impl Node {
 
     pub(super) fn is_below_floor(&self, io: &Io, key: KeyId, floor: u64) -> bool {
         let holds_key = self.disk.newest.objects[usize::from(key)].is_some();
-        self.floors.get(&io.partition_of[usize::from(key)]).is_some_and(|own| own.refuses(floor, holds_key))
+        self.floors
+            .get(&io.partition_of[usize::from(key)])
+            .is_some_and(|own| own.refuses(floor, holds_key))
     }
 
     /// Merges an object into what is here; nobody waits for it. False as with [`Node::merge_for`].
@@ -168,7 +227,10 @@ impl Node {
             return false;
         }
         let held = self.disk.newest.objects[usize::from(key)].as_ref();
-        let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
+        let merged = held.map_or_else(
+            || Object::clone(object),
+            |held| merge::merge(held, object, kind),
+        );
         if held.is_none_or(|held| **held != merged) {
             self.submit(io, Record::Object(key, Arc::new(merged)), None);
         }
@@ -176,9 +238,19 @@ impl Node {
     }
 
     /// What was asked to be merged is durable.
-    pub(super) fn tell_held(&mut self, io: &mut Io, epoch: u64, to: NodeId, job: u64, key: KeyId, held: Tell) {
+    pub(super) fn tell_held(
+        &mut self,
+        io: &mut Io,
+        epoch: u64,
+        to: NodeId,
+        job: u64,
+        key: KeyId,
+        held: Tell,
+    ) {
         // While it became durable this node may have given the partition's new owners all that it had.
-        if Self::assignment(io.log.view(self.view), io.partition_of[usize::from(key)]).is_too_late(epoch) {
+        if Self::assignment(io.log.view(self.view), io.partition_of[usize::from(key)])
+            .is_too_late(epoch)
+        {
             return self.tell(io, to, job, Tell::Refused(Why::Stale));
         }
         self.tell(io, to, job, held);
@@ -191,7 +263,15 @@ impl Node {
         assignment.may_give(self.id, self.marks.durable.adopted)
     }
 
-    fn page(&mut self, io: &mut Io, to: NodeId, job: u64, partition: PartitionId, after: Option<KeyId>, whole: bool) {
+    fn page(
+        &mut self,
+        io: &mut Io,
+        to: NodeId,
+        job: u64,
+        partition: PartitionId,
+        after: Option<KeyId>,
+        whole: bool,
+    ) {
         if !self.may_give(io, partition) {
             return self.tell(io, to, job, Tell::Refused(Why::NotYet));
         }
@@ -213,7 +293,13 @@ impl Node {
         let tell = if whole {
             Tell::Objects(found, more)
         } else {
-            Tell::Digests(found.iter().map(|(key, object)| (*key, object.fingerprint())).collect(), more)
+            Tell::Digests(
+                found
+                    .iter()
+                    .map(|(key, object)| (*key, object.fingerprint()))
+                    .collect(),
+                more,
+            )
         };
         let mine = self.floors_of(partition);
         self.tell_at(io, to, job, mine, tell);

@@ -45,27 +45,56 @@ impl Node {
         let assignment = Self::assignment(&view, io.partition_of[number]);
         let numbers = view.buckets[io.bucket_of[number]].numbers;
         (
-            Rules { writes: assignment.writes(numbers).map(rule).collect(), reads: rule(assignment.reads(numbers)) },
+            Rules {
+                writes: assignment.writes(numbers).map(rule).collect(),
+                reads: rule(assignment.reads(numbers)),
+            },
             assignment.epoch,
         )
     }
 
     /// A device's request.
-    pub(super) fn strong_request(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, operation: Operation) {
+    pub(super) fn strong_request(
+        &mut self,
+        io: &mut Io,
+        reply: ReplyTo,
+        key: KeyId,
+        operation: Operation,
+    ) {
         let deadline_ms = io.now_ms() + BUDGET / 1000;
         // A write from before a sink has no outbox entry, so a proposal must decide it before the sink's copy.
-        let must_settle = matches!(reply, ReplyTo::Copy { .. }) && !Mutant::CopyWithoutSettling.is_on();
+        let must_settle =
+            matches!(reply, ReplyTo::Copy { .. }) && !Mutant::CopyWithoutSettling.is_on();
         if operation != Operation::Read || must_settle {
             return self.route(io, reply, key, operation.into(), deadline_ms);
         }
         let (rules, epoch) = self.rules(io, key);
         let owners = rules.owners();
         let core = FastRead::new(rules, io.now_ms());
-        let job = self.new_job(io, Job { reply, ..Job::new(Work::FastRead { core, key, deadline_ms }) });
-        owners.into_iter().for_each(|owner| self.ask(io, owner, job, epoch, Ask::Object(key)));
+        let job = self.new_job(
+            io,
+            Job {
+                reply,
+                ..Job::new(Work::FastRead {
+                    core,
+                    key,
+                    deadline_ms,
+                })
+            },
+        );
+        owners
+            .into_iter()
+            .for_each(|owner| self.ask(io, owner, job, epoch, Ask::Object(key)));
     }
 
-    fn route(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, request: Request, deadline_ms: u64) {
+    fn route(
+        &mut self,
+        io: &mut Io,
+        reply: ReplyTo,
+        key: KeyId,
+        request: Request,
+        deadline_ms: u64,
+    ) {
         if self.proposers.contended_until_ms.get(&key) > Some(&io.now_ms()) {
             self.hand_over(io, reply, key, request, deadline_ms);
         } else {
@@ -83,7 +112,13 @@ impl Node {
     ) {
         let id = match self.proposers.jobs.get(&key) {
             Some(id) => *id,
-            None => self.new_job(io, Job::new(Work::Propose { core: Box::default(), key })),
+            None => self.new_job(
+                io,
+                Job::new(Work::Propose {
+                    core: Box::default(),
+                    key,
+                }),
+            ),
         };
         self.proposers.jobs.insert(key, id);
         if let Some(Work::Propose { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
@@ -92,29 +127,73 @@ impl Node {
         self.drive_proposer(io, id);
     }
 
-    fn hand_over(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, request: Request, deadline_ms: u64) {
+    fn hand_over(
+        &mut self,
+        io: &mut Io,
+        reply: ReplyTo,
+        key: KeyId,
+        request: Request,
+        deadline_ms: u64,
+    ) {
         let (rules, epoch) = self.rules(io, key);
-        let is_live = |owner: &NodeId| io.lives[host_of(*owner)].1 && io.net.is_up(host_of(*owner), self.host);
-        let Some(first) = rules.reads.owners.into_iter().find(is_live).filter(|first| *first != self.id) else {
+        let is_live = |owner: &NodeId| {
+            io.lives[host_of(*owner)].1 && io.net.is_up(host_of(*owner), self.host)
+        };
+        let Some(first) = rules
+            .reads
+            .owners
+            .into_iter()
+            .find(is_live)
+            .filter(|first| *first != self.id)
+        else {
             return self.propose(io, reply, key, (request, deadline_ms), true);
         };
         io.strong.handed_over += 1;
-        let ask = Ask::HandOver(key, Box::new(request.clone()), deadline_ms.saturating_sub(io.now_ms()));
-        let job = self.new_job(io, Job { reply, ..Job::new(Work::HandOver { key, request, deadline_ms }) });
+        let ask = Ask::HandOver(
+            key,
+            Box::new(request.clone()),
+            deadline_ms.saturating_sub(io.now_ms()),
+        );
+        let job = self.new_job(
+            io,
+            Job {
+                reply,
+                ..Job::new(Work::HandOver {
+                    key,
+                    request,
+                    deadline_ms,
+                })
+            },
+        );
         self.ask(io, first, job, epoch, ask);
     }
 
-    pub(super) fn take_over(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, request: Request, left_ms: u64) {
+    pub(super) fn take_over(
+        &mut self,
+        io: &mut Io,
+        reply: ReplyTo,
+        key: KeyId,
+        request: Request,
+        left_ms: u64,
+    ) {
         self.propose(io, reply, key, (request, io.now_ms() + left_ms), true);
     }
 
     fn start_of(&mut self, io: &Io, id: u64, key: KeyId) -> Start {
         let (rules, epoch) = self.rules(io, key);
         let (floor, purged) = self.floors_of(io.partition_of[usize::from(key)]);
-        self.jobs.entry(id).and_modify(|job| (job.epoch, job.floor) = (epoch, floor));
+        self.jobs
+            .entry(id)
+            .and_modify(|job| (job.epoch, job.floor) = (epoch, floor));
         self.proposers.dots += BATCH_MAX;
-        let promised = cell::ballots(self.disk.newest.objects[usize::from(key)].as_deref()).0.stamp;
-        let name_ms = if io.tombstones { super::tombstones::MEMORY_MS } else { KEYED_OP_TTL.as_millis() as u64 };
+        let promised = cell::ballots(self.disk.newest.objects[usize::from(key)].as_deref())
+            .0
+            .stamp;
+        let name_ms = if io.tombstones {
+            super::tombstones::MEMORY_MS
+        } else {
+            KEYED_OP_TTL.as_millis() as u64
+        };
 
         let held = if rules.owners().contains(&self.id) {
             self.disk.newest.objects[usize::from(key)].as_ref()
@@ -123,26 +202,47 @@ impl Node {
         };
         let promise = self.proposers.promises.remove(&key);
         Start {
-            chosen: promise.and_then(|promise| promise.redeem(held.map(Arc::as_ref), self.actor, (epoch, floor))),
+            chosen: promise.and_then(|promise| {
+                promise.redeem(held.map(Arc::as_ref), self.actor, (epoch, floor))
+            }),
             rules,
-            dot: Dot { actor: self.actor, counter: self.proposers.dots },
+            dot: Dot {
+                actor: self.actor,
+                counter: self.proposers.dots,
+            },
             wall_ms: self.wall_ms(io),
             above: purged.max(Some(promised)),
-            keeping: Keeping { memory: self.memory(io), proposal_ms: io.strong.proposal_ms, name_ms },
-            around: Surroundings { sink: self.view(io).sinks.last(), time: ClusterTime::agreed(self.wall_ms(io)) },
+            keeping: Keeping {
+                memory: self.memory(io),
+                proposal_ms: io.strong.proposal_ms,
+                name_ms,
+            },
+            around: Surroundings {
+                sink: self.view(io).sinks.last(),
+                time: ClusterTime::agreed(self.wall_ms(io)),
+            },
         }
     }
 
     fn drive_proposer(&mut self, io: &mut Io, id: u64) {
-        while let Some(Job { work: Work::Propose { core, key }, epoch, floor, .. }) = self.jobs.get_mut(&id) {
+        while let Some(Job {
+            work: Work::Propose { core, key },
+            epoch,
+            floor,
+            ..
+        }) = self.jobs.get_mut(&id)
+        {
             let key = *key;
             let basis = (*epoch, *floor);
             match core.poll_effect() {
                 Some(Effect::Start) => {
                     let start = self.start_of(io, id, key);
                     io.strong.lineage.begin(start.dot, start.around.sink);
-                    if let Some(Work::Propose { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
-                        let (dot, parent) = (start.dot, start.chosen.as_ref().map(|cell| cell.accepted));
+                    if let Some(Work::Propose { core, .. }) =
+                        self.jobs.get_mut(&id).map(|job| &mut job.work)
+                    {
+                        let (dot, parent) =
+                            (start.dot, start.chosen.as_ref().map(|cell| cell.accepted));
                         core.start(start, io.now_ms());
                         if let Some(parent) = parent.filter(|_| core.proposed().next().is_some()) {
                             io.strong.lineage.promised(dot, parent);
@@ -150,26 +250,58 @@ impl Node {
                     }
                 }
                 Some(Effect::Prepare { to, ballot }) => {
-                    to.into_iter().for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Prepare(key, ballot)));
+                    to.into_iter().for_each(|owner| {
+                        self.ask_at(io, owner, id, basis, Ask::Prepare(key, ballot))
+                    });
                 }
                 Some(Effect::Accept { to, proposal, .. }) => {
-                    let checked = io.strong.lineage.send(&Cell::of(Some(&proposal)), core.proposed());
+                    let checked = io
+                        .strong
+                        .lineage
+                        .send(&Cell::of(Some(&proposal)), core.proposed());
                     io.check(checked);
                     self.proposers.sent.insert(key, Arc::clone(&proposal));
                     io.strong.writers.extend(
-                        cell::value(&proposal).and_then(|it| Some((it.dot, crate::world::strong::value_of(it)?))),
+                        cell::value(&proposal)
+                            .and_then(|it| Some((it.dot, crate::world::strong::value_of(it)?))),
                     );
-                    io.trace(|| format!("n{} proposes for k{key} {}", self.id, crate::words::object(Some(&proposal))));
-                    to.into_iter()
-                        .for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Accept(key, Arc::clone(&proposal))));
+                    io.trace(|| {
+                        format!(
+                            "n{} proposes for k{key} {}",
+                            self.id,
+                            crate::words::object(Some(&proposal))
+                        )
+                    });
+                    to.into_iter().for_each(|owner| {
+                        self.ask_at(
+                            io,
+                            owner,
+                            id,
+                            basis,
+                            Ask::Accept(key, Arc::clone(&proposal)),
+                        )
+                    });
                 }
-                Some(Effect::HandOver { ticket, request, deadline_ms }) => {
-                    self.proposers.contended_until_ms.insert(key, io.now_ms() + CONTENDED_MS);
+                Some(Effect::HandOver {
+                    ticket,
+                    request,
+                    deadline_ms,
+                }) => {
+                    self.proposers
+                        .contended_until_ms
+                        .insert(key, io.now_ms() + CONTENDED_MS);
                     self.hand_over(io, ticket, key, request, deadline_ms);
                 }
                 Some(Effect::Chosen(ballot)) => {
                     io.strong.lineage.choose(ballot.dot);
-                    self.proposers.promises.insert(key, Promise { ballot, epoch: basis.0, floor: basis.1 });
+                    self.proposers.promises.insert(
+                        key,
+                        Promise {
+                            ballot,
+                            epoch: basis.0,
+                            floor: basis.1,
+                        },
+                    );
                 }
                 Some(Effect::End(ticket, end)) => self.end_request(io, &ticket, key, end),
                 None if core.poll_timeout().is_some() => return self.set_timer(io, id),
@@ -187,31 +319,54 @@ impl Node {
         }
         match reply {
             ReplyTo::Node { node, job } => self.tell(io, *node, *job, Tell::Decided(Box::new(end))),
-            ReplyTo::Client { client, turn } => {
-                self.answer_client(io, *client, Word::Decided { turn: *turn, end: Box::new(end) })
-            }
+            ReplyTo::Client { client, turn } => self.answer_client(
+                io,
+                *client,
+                Word::Decided {
+                    turn: *turn,
+                    end: Box::new(end),
+                },
+            ),
             _ => {}
         }
     }
 
     /// An answer for a job of this file; none: its time may be over.
-    pub(super) fn told_strong(&mut self, io: &mut Io, id: u64, answer: Option<(NodeId, u64, Tell)>) {
+    pub(super) fn told_strong(
+        &mut self,
+        io: &mut Io,
+        id: u64,
+        answer: Option<(NodeId, u64, Tell)>,
+    ) {
         let now_ms = io.now_ms();
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.jobs.get_mut(&id) else {
+            return;
+        };
         let reply = job.reply.clone();
         match (&mut job.work, answer) {
             (Work::Propose { core, .. }, None) => core.handle_timeout(now_ms),
             (Work::Propose { core, key }, Some((from, floor, tell))) => {
                 // An owner that does not serve names no ballot. The patience of the round covers that.
-                let Tell::Vote(ballot, input) = tell else { return };
+                let Tell::Vote(ballot, input) = tell else {
+                    return;
+                };
                 if let Input::Promised(held) = &input {
-                    io.strong.lineage.promised(ballot.dot, cell::ballots(Some(held)).1);
+                    io.strong
+                        .lineage
+                        .promised(ballot.dot, cell::ballots(Some(held)).1);
                 }
                 core.handle(from, ballot, input, now_ms);
                 let partition = io.partition_of[usize::from(*key)];
                 self.raise_floor(partition, floor);
             }
-            (Work::FastRead { core, key, deadline_ms }, answer) => {
+            (
+                Work::FastRead {
+                    core,
+                    key,
+                    deadline_ms,
+                },
+                answer,
+            ) => {
                 let key = *key;
                 let deadline_ms = *deadline_ms;
                 let verdict = match answer {
@@ -219,13 +374,17 @@ impl Node {
                     Some((from, ..)) => core.fails(from, now_ms),
                     None => (core.until_ms() <= now_ms).then_some(Verdict::Doubt),
                 };
-                let Some(verdict) = verdict else { return self.set_timer(io, id) };
+                let Some(verdict) = verdict else {
+                    return self.set_timer(io, id);
+                };
                 self.jobs.remove(&id);
                 let Verdict::Chosen(object) = verdict else {
                     return self.route(io, reply, key, Operation::Read.into(), deadline_ms);
                 };
                 io.strong.short_reads += 1;
-                io.strong.lineage.choose(cell::ballots(object.as_deref()).1.dot);
+                io.strong
+                    .lineage
+                    .choose(cell::ballots(object.as_deref()).1.dot);
                 return self.end_request(
                     io,
                     &reply,
@@ -233,7 +392,14 @@ impl Node {
                     End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)),
                 );
             }
-            (Work::HandOver { key, request, deadline_ms }, answer) => {
+            (
+                Work::HandOver {
+                    key,
+                    request,
+                    deadline_ms,
+                },
+                answer,
+            ) => {
                 let key = *key;
                 let again = (request.clone(), *deadline_ms);
                 self.jobs.remove(&id);
@@ -261,7 +427,13 @@ impl Node {
         let partition = io.partition_of[usize::from(key)];
         let (own_floor, purged) = self.floors_of(partition);
         if self.rules(io, key).1 > epoch || self.is_below_floor(io, key, floor) {
-            return self.tell_at(io, to, job, (own_floor, purged), Tell::Vote(ballot, Input::Outdated));
+            return self.tell_at(
+                io,
+                to,
+                job,
+                (own_floor, purged),
+                Tell::Vote(ballot, Input::Outdated),
+            );
         }
         let held = self.disk.newest.objects[usize::from(key)].as_deref();
         let decided: Result<(Arc<Object>, Input), Stamp> = match proposal {
@@ -276,9 +448,18 @@ impl Node {
                 self.submit(io, Record::Object(key, object), None);
                 self.tell(io, to, job, Tell::Vote(ballot, input));
             }
-            Ok((object, input)) => {
-                self.submit(io, Record::Object(key, object), Some(Then::Voted { epoch, to, job, key, ballot, input }))
-            }
+            Ok((object, input)) => self.submit(
+                io,
+                Record::Object(key, object),
+                Some(Then::Voted {
+                    epoch,
+                    to,
+                    job,
+                    key,
+                    ballot,
+                    input,
+                }),
+            ),
         }
     }
 
@@ -292,7 +473,13 @@ impl Node {
         ballot: Ballot,
         input: Input,
     ) {
-        let is_late = Self::assignment(&self.view(io), io.partition_of[usize::from(key)]).is_too_late(epoch);
-        self.tell(io, to, job, Tell::Vote(ballot, if is_late { Input::Outdated } else { input }));
+        let is_late =
+            Self::assignment(&self.view(io), io.partition_of[usize::from(key)]).is_too_late(epoch);
+        self.tell(
+            io,
+            to,
+            job,
+            Tell::Vote(ballot, if is_late { Input::Outdated } else { input }),
+        );
     }
 }

@@ -49,7 +49,10 @@ impl Node {
 
     /// The floor, and the highest stamp of what was purged.
     pub(super) fn floors_of(&self, partition: PartitionId) -> (u64, Option<Stamp>) {
-        (self.floor(partition), self.highest.get(&partition).copied().flatten())
+        (
+            self.floor(partition),
+            self.highest.get(&partition).copied().flatten(),
+        )
     }
 
     /// What is minted where nothing is goes above this from now on.
@@ -65,7 +68,10 @@ impl Node {
     /// Whether this node holds a tombstone that it could do without for a while; for the end of a run.
     pub fn could_purge(&self, io: &Io, number: usize) -> bool {
         let memory = self.memory(io);
-        let then = Memory { now_ms: memory.now_ms.saturating_sub(MEMORY_MS), ..memory };
+        let then = Memory {
+            now_ms: memory.now_ms.saturating_sub(MEMORY_MS),
+            ..memory
+        };
         let object = self.disk.durable.objects[number].as_ref();
         object.is_some_and(|object| purge::may_go(object, then, Time::right(self.wall_ms(io))))
     }
@@ -77,7 +83,11 @@ impl Node {
 
     fn may_purge(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = Self::assignment(view, partition);
-        let synced = assignment.now.owners.iter().all(|owner| assignment.now.is_synced(*owner));
+        let synced = assignment
+            .now
+            .owners
+            .iter()
+            .all(|owner| assignment.now.is_synced(*owner));
         assignment.next.is_none() && synced && self.marks.durable.adopted >= assignment.epoch
     }
 
@@ -87,7 +97,11 @@ impl Node {
             return;
         }
         let now_ms = io.now_ms();
-        let due = self.purges.running.iter().filter(|(_, purge)| purge.poll_timeout() <= now_ms);
+        let due = self
+            .purges
+            .running
+            .iter()
+            .filter(|(_, purge)| purge.poll_timeout() <= now_ms);
         for partition in due.map(|(partition, _)| *partition).collect::<Vec<_>>() {
             self.purge_on(io, partition, |core, now_ms| core.handle_timeout(now_ms));
         }
@@ -99,7 +113,10 @@ impl Node {
             if self.purges.running.contains_key(&partition) || !self.may_purge(view, partition) {
                 continue;
             }
-            let others = (0..io.lives.len()).map(node_of).filter(|node| *node != self.id).collect();
+            let others = (0..io.lives.len())
+                .map(node_of)
+                .filter(|node| *node != self.id)
+                .collect();
             let core = Purge::begin(others, self.floor(partition) + 1, tombstones, now_ms);
             self.purges.running.insert(partition, core);
             self.purge_on(io, partition, |_, _| {});
@@ -107,10 +124,16 @@ impl Node {
     }
 
     /// Tombstones that may go, of partitions of which this node is the first owner.
-    fn tombstones_by_partition(&self, io: &Io, view: &View) -> BTreeMap<PartitionId, Vec<(KeyId, u64)>> {
+    fn tombstones_by_partition(
+        &self,
+        io: &Io,
+        view: &View,
+    ) -> BTreeMap<PartitionId, Vec<(KeyId, u64)>> {
         let mut tombstones: BTreeMap<PartitionId, Vec<(KeyId, u64)>> = BTreeMap::new();
         for (number, partition) in io.partition_of.iter().enumerate() {
-            let Some(object) = &self.disk.durable.objects[number] else { continue };
+            let Some(object) = &self.disk.durable.objects[number] else {
+                continue;
+            };
             let numbers = view.buckets[io.bucket_of[number]].numbers;
             let assignment = Self::assignment(view, *partition);
             if assignment.now.owners.first() == Some(&self.id)
@@ -118,20 +141,44 @@ impl Node {
                 && self.is_tombstone(io, object)
             {
                 let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
-                tombstones.entry(*partition).or_default().push((key, object.fingerprint()));
+                tombstones
+                    .entry(*partition)
+                    .or_default()
+                    .push((key, object.fingerprint()));
             }
         }
         tombstones
     }
 
-    fn purge_on(&mut self, io: &mut Io, partition: PartitionId, tell: impl FnOnce(&mut Purge<KeyId>, u64)) {
+    fn purge_on(
+        &mut self,
+        io: &mut Io,
+        partition: PartitionId,
+        tell: impl FnOnce(&mut Purge<KeyId>, u64),
+    ) {
         let now_ms = io.now_ms();
-        let Some(core) = self.purges.running.get_mut(&partition) else { return };
+        let Some(core) = self.purges.running.get_mut(&partition) else {
+            return;
+        };
         tell(core, now_ms);
-        while let Some(effect) = self.purges.running.get_mut(&partition).and_then(Purge::poll_effect) {
+        while let Some(effect) = self
+            .purges
+            .running
+            .get_mut(&partition)
+            .and_then(Purge::poll_effect)
+        {
             match effect {
-                Effect::Ask { to, floor, tombstones } => {
-                    self.ask_about_tombstones(io, to, partition, Ask::Tombstones(partition, floor, tombstones));
+                Effect::Ask {
+                    to,
+                    floor,
+                    tombstones,
+                } => {
+                    self.ask_about_tombstones(
+                        io,
+                        to,
+                        partition,
+                        Ask::Tombstones(partition, floor, tombstones),
+                    );
                 }
                 Effect::Raise { floor } => {
                     if !self.agree(io, partition, floor, None)
@@ -141,12 +188,26 @@ impl Node {
                     }
                 }
                 Effect::Remove { tombstones } => drop(self.remove(io, &tombstones, None)),
-                Effect::Tell { to, floor, tombstones } => {
-                    self.ask_about_tombstones(io, to, partition, Ask::Purge(partition, floor, tombstones));
+                Effect::Tell {
+                    to,
+                    floor,
+                    tombstones,
+                } => {
+                    self.ask_about_tombstones(
+                        io,
+                        to,
+                        partition,
+                        Ask::Purge(partition, floor, tombstones),
+                    );
                 }
             }
         }
-        if self.purges.running.get(&partition).is_some_and(Purge::has_ended) {
+        if self
+            .purges
+            .running
+            .get(&partition)
+            .is_some_and(Purge::has_ended)
+        {
             self.purges.running.remove(&partition);
         }
     }
@@ -179,13 +240,26 @@ impl Node {
     }
 
     /// Raises a floor, where it is lower; goes on when that is durable.
-    fn agree(&mut self, io: &mut Io, partition: PartitionId, floor: u64, reply: Option<Agreed>) -> bool {
+    fn agree(
+        &mut self,
+        io: &mut Io,
+        partition: PartitionId,
+        floor: u64,
+        reply: Option<Agreed>,
+    ) -> bool {
         if !self.floors.entry(partition).or_default().agree(floor) {
             return false;
         }
-        for number in (0..io.partition_of.len()).filter(|number| io.partition_of[*number] == partition) {
-            let tombstone = self.disk.newest.objects[number].as_ref().filter(|object| self.is_tombstone(io, object));
-            self.raise_highest(partition, tombstone.and_then(|object| object.highest_stamp()));
+        for number in
+            (0..io.partition_of.len()).filter(|number| io.partition_of[*number] == partition)
+        {
+            let tombstone = self.disk.newest.objects[number]
+                .as_ref()
+                .filter(|object| self.is_tombstone(io, object));
+            self.raise_highest(
+                partition,
+                tombstone.and_then(|object| object.highest_stamp()),
+            );
         }
         self.purges.raising.push((partition, floor, reply));
         let (_, highest) = self.floors_of(partition);
@@ -199,9 +273,16 @@ impl Node {
         let is_noted = |(partition, floor, _): &mut (PartitionId, u64, _)| {
             durable.get(partition).is_some_and(|noted| *noted >= *floor)
         };
-        for (partition, floor, reply) in self.purges.raising.extract_if(.., is_noted).collect::<Vec<_>>() {
+        for (partition, floor, reply) in self
+            .purges
+            .raising
+            .extract_if(.., is_noted)
+            .collect::<Vec<_>>()
+        {
             match reply {
-                Some((to, job, agreed)) => self.tell_at(io, to, job, (floor, None), Tell::Agreed(agreed)),
+                Some((to, job, agreed)) => {
+                    self.tell_at(io, to, job, (floor, None), Tell::Agreed(agreed))
+                }
                 None => self.purge_on(io, partition, |core, now_ms| core.raised(now_ms)),
             }
         }
@@ -226,7 +307,9 @@ impl Node {
             let owned = Self::assignment(&view, partition).is_owner(self.id, numbers);
             match &self.disk.newest.objects[usize::from(*key)] {
                 Some(object) if owned => {
-                    object.fingerprint() == *print && self.disk.is_durable(*key) && self.is_tombstone(io, object)
+                    object.fingerprint() == *print
+                        && self.disk.is_durable(*key)
+                        && self.is_tombstone(io, object)
                 }
                 Some(_) => false,
                 None => !owned,
@@ -258,7 +341,12 @@ impl Node {
     }
 
     /// Removes what is unchanged; how many that is.
-    fn remove(&mut self, io: &mut Io, tombstones: &[(KeyId, u64)], to: Option<(NodeId, u64)>) -> usize {
+    fn remove(
+        &mut self,
+        io: &mut Io,
+        tombstones: &[(KeyId, u64)],
+        to: Option<(NodeId, u64)>,
+    ) -> usize {
         let mut count = 0;
         for (key, print) in tombstones {
             let held = self.disk.newest.objects[usize::from(*key)].clone();
@@ -266,7 +354,10 @@ impl Node {
                 let checked = io.reference.purged(usize::from(*key), &tombstone);
                 io.check(checked);
                 io.trace(|| format!("n{} lets the tombstone of k{key} go", self.id));
-                self.floors.entry(io.partition_of[usize::from(*key)]).or_default().enforce();
+                self.floors
+                    .entry(io.partition_of[usize::from(*key)])
+                    .or_default()
+                    .enforce();
                 count += 1;
                 io.purged += 1;
                 io.purged_at.insert(usize::from(*key), io.queue.now());
@@ -282,7 +373,9 @@ impl Node {
     /// A removal is durable.
     pub(super) fn purged(&mut self, io: &mut Io, to: Option<(NodeId, u64)>) {
         let Some(to) = to else { return };
-        let Some(left) = self.purges.removing.get_mut(&to) else { return };
+        let Some(left) = self.purges.removing.get_mut(&to) else {
+            return;
+        };
         *left -= 1;
         if *left == 0 {
             self.purges.removing.remove(&to);

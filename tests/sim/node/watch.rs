@@ -75,7 +75,11 @@ fn index_key_of(key: &[u8]) -> KeyId {
 }
 
 fn places(io: &Io, bucket: usize) -> Vec<KeyId> {
-    (0..).zip(&io.bucket_of).filter(|(_, of)| **of == bucket).map(|(key, _)| key).collect()
+    (0..)
+        .zip(&io.bucket_of)
+        .filter(|(_, of)| **of == bucket)
+        .map(|(key, _)| key)
+        .collect()
 }
 
 impl Node {
@@ -85,9 +89,17 @@ impl Node {
             let mut audience = Audience::default();
             audience.join(b"");
             let tracker = Tracker::new(self.id, &view.layout, bucket.numbers, io.now_ms());
-            Watched { tracker, polls: BTreeMap::new(), audience, seen: None }
+            Watched {
+                tracker,
+                polls: BTreeMap::new(),
+                audience,
+                seen: None,
+            }
         });
-        self.watch = Watch { buckets: watched.collect(), ..Watch::default() };
+        self.watch = Watch {
+            buckets: watched.collect(),
+            ..Watch::default()
+        };
     }
 
     /// These keys have become durable.
@@ -111,12 +123,21 @@ impl Node {
     }
 
     fn answer_poll(&mut self, io: &mut Io, poll: Poll, until: Us) {
-        let feed = self.watch.feeds.entry(poll.bucket).or_insert_with(|| Feed::new(io.queue.now()));
+        let feed = self
+            .watch
+            .feeds
+            .entry(poll.bucket)
+            .or_insert_with(|| Feed::new(io.queue.now()));
         let (keys, next, has_gap) = feed.poll(poll.from, poll.after, io.now_ms());
         if keys.is_empty() && !has_gap && io.queue.now() < until {
             return self.watch.waiting.push((poll, until));
         }
-        let mut page = Page { changes: Vec::new(), next, has_gap, layout: self.view(io).layout.version };
+        let mut page = Page {
+            changes: Vec::new(),
+            next,
+            has_gap,
+            layout: self.view(io).layout.version,
+        };
         for key in keys {
             let held = self.disk.durable.objects[usize::from(index_key_of(&key.0))].as_ref();
             io.purged_before_poll += u64::from(held.is_none());
@@ -135,7 +156,9 @@ impl Node {
     ) {
         let Tell::Changes(page) = tell else { return };
         let partition = |key: &[u8]| Some(io.partition_of[usize::from(index_key_of(key))]);
-        self.watch.buckets[bucket].tracker.report(from, after, *page, partition, io.now_ms());
+        self.watch.buckets[bucket]
+            .tracker
+            .report(from, after, *page, partition, io.now_ms());
         self.drive_watch(io, bucket);
     }
 
@@ -147,19 +170,32 @@ impl Node {
     }
 
     pub(super) fn tick_watch(&mut self, io: &mut Io) {
-        self.watch.feeds.retain(|_, feed| feed.is_polled(io.now_ms()));
+        self.watch
+            .feeds
+            .retain(|_, feed| feed.is_polled(io.now_ms()));
         self.answer_waiting_polls(io);
         for bucket in 0..self.watch.buckets.len() {
             self.watch.buckets[bucket].tracker.tick(io.now_ms());
             self.drive_watch(io, bucket);
-            places(io, bucket).into_iter().for_each(|key| self.fill(io, key));
+            places(io, bucket)
+                .into_iter()
+                .for_each(|key| self.fill(io, key));
         }
     }
 
     fn drive_watch(&mut self, io: &mut Io, bucket: usize) {
         let watched = &self.watch.buckets[bucket];
-        let is_open = |owner: &NodeId| watched.polls.get(owner).is_some_and(|job| self.jobs.contains_key(job));
-        let idle: Vec<_> = watched.tracker.owners().filter(|(owner, _)| !is_open(owner)).collect();
+        let is_open = |owner: &NodeId| {
+            watched
+                .polls
+                .get(owner)
+                .is_some_and(|job| self.jobs.contains_key(job))
+        };
+        let idle: Vec<_> = watched
+            .tracker
+            .owners()
+            .filter(|(owner, _)| !is_open(owner))
+            .collect();
         for (owner, after) in idle {
             let mut job = Job::new(Work::Poll { bucket, after });
             job.given_up_at = io.queue.now() + POLL_WAIT_MS * 1000 + BUDGET;
@@ -172,34 +208,64 @@ impl Node {
                 Effect::Reset => self.watch.buckets[bucket].audience.reset(|()| ()),
                 Effect::Read { key, reporter } => {
                     let index_key = index_key_of(&key.0);
-                    self.read(io, ReplyTo::Tracker { key: index_key, reporter }, index_key, false);
+                    self.read(
+                        io,
+                        ReplyTo::Tracker {
+                            key: index_key,
+                            reporter,
+                        },
+                        index_key,
+                        false,
+                    );
                 }
             }
         }
         self.run_program(io, bucket);
     }
 
-    pub(super) fn tracker_found(&mut self, io: &mut Io, index_key: KeyId, found: Result<Found, String>) {
+    pub(super) fn tracker_found(
+        &mut self,
+        io: &mut Io,
+        index_key: KeyId,
+        found: Result<Found, String>,
+    ) {
         let bucket = io.bucket_of[usize::from(index_key)];
         let key = key_of(index_key);
-        let context = found.ok().map(|found| found.map(|object| object.context.clone()).unwrap_or_default());
+        let context = found.ok().map(|found| {
+            found
+                .map(|object| object.context.clone())
+                .unwrap_or_default()
+        });
         let watched = &mut self.watch.buckets[bucket];
-        if watched.tracker.read_ended(&key, context.as_ref(), io.now_ms()) {
-            watched.audience.publish(&key.0, (index_key, context.unwrap_or_default()), 1, io.now_ms(), |()| ());
+        if watched
+            .tracker
+            .read_ended(&key, context.as_ref(), io.now_ms())
+        {
+            watched.audience.publish(
+                &key.0,
+                (index_key, context.unwrap_or_default()),
+                1,
+                io.now_ms(),
+                |()| (),
+            );
         }
         self.drive_watch(io, bucket);
     }
 
     fn run_program(&mut self, io: &mut Io, bucket: usize) {
         loop {
-            let Watch { buckets, program, .. } = &mut self.watch;
+            let Watch {
+                buckets, program, ..
+            } = &mut self.watch;
             let watched = &mut buckets[bucket];
             match watched.audience.next(b"", watched.seen) {
                 None => return,
                 Some(Next::Reset(number)) => {
                     io.trace(|| format!("n{} resets bucket {bucket}", self.id));
                     watched.seen = Some(number);
-                    places(io, bucket).into_iter().for_each(|key| program.drop_key(key));
+                    places(io, bucket)
+                        .into_iter()
+                        .for_each(|key| program.drop_key(key));
                 }
                 Some(Next::Event(number, (key, context))) => {
                     io.trace(|| format!("n{} announces k{key} {context:?}", self.id));
@@ -216,8 +282,10 @@ impl Node {
     fn fill(&mut self, io: &mut Io, key: KeyId) {
         let program = &mut self.watch.program;
         if !program.cache.contains_key(&key) && !program.reading.contains_key(&key) {
-            let began =
-                (program.drops.get(&key).copied().unwrap_or(0), program.announced.remove(&key).unwrap_or_default());
+            let began = (
+                program.drops.get(&key).copied().unwrap_or(0),
+                program.announced.remove(&key).unwrap_or_default(),
+            );
             program.reading.insert(key, began);
             self.read(io, ReplyTo::Program { key }, key, false);
         }
@@ -225,11 +293,19 @@ impl Node {
 
     pub(super) fn program_found(&mut self, io: &mut Io, key: KeyId, found: Result<Found, String>) {
         let program = &mut self.watch.program;
-        let (Some((drops, announced)), Ok(found)) = (program.reading.remove(&key), found) else { return };
-        let context = found.as_ref().map(|object| object.context.clone()).unwrap_or_default();
+        let (Some((drops, announced)), Ok(found)) = (program.reading.remove(&key), found) else {
+            return;
+        };
+        let context = found
+            .as_ref()
+            .map(|object| object.context.clone())
+            .unwrap_or_default();
         // A purge forgets the context of a deleted key.
         if !context.includes(&announced) && !io.purged_at.contains_key(&usize::from(key)) {
-            let text = format!("n{} announced k{key} {announced:?}, and a read after it gave {context:?}", self.id);
+            let text = format!(
+                "n{} announced k{key} {announced:?}, and a read after it gave {context:?}",
+                self.id
+            );
             io.check(Err(Violation(Promise::Announced, text)));
         }
         if program.drops.get(&key).copied().unwrap_or(0) == drops {

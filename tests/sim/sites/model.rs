@@ -24,7 +24,14 @@ impl History {
     pub fn record(&mut self, change: Change, known: &mut Known) -> usize {
         let number = self.0.len();
         let replaces = matches!(change, Change::Put | Change::Delete);
-        self.0.push((change, if replaces { known.clone() } else { Known::new() }));
+        self.0.push((
+            change,
+            if replaces {
+                known.clone()
+            } else {
+                Known::new()
+            },
+        ));
         known.insert(number);
         number
     }
@@ -52,9 +59,14 @@ impl History {
                 .into_iter()
                 .collect();
         }
-        let numbers_of =
-            |wanted| standing.iter().filter(move |(_, change)| *change == wanted).map(|(number, _)| *number);
-        let sum = numbers_of(Change::Put).max().unwrap_or(0) + numbers_of(Change::Add).sum::<usize>();
+        let numbers_of = |wanted| {
+            standing
+                .iter()
+                .filter(move |(_, change)| *change == wanted)
+                .map(|(number, _)| *number)
+        };
+        let sum =
+            numbers_of(Change::Put).max().unwrap_or(0) + numbers_of(Change::Add).sum::<usize>();
         vec![format!("{{\"n\":{sum}}}")]
     }
 }

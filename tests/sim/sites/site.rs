@@ -18,12 +18,17 @@ use ringfort_proto::kv::map::KeyedAdds;
 use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::apply::{self, Outcome};
 use ringfort_proto::kv::object::merge::merge;
-use ringfort_proto::kv::object::{Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update};
+use ringfort_proto::kv::object::{
+    Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update,
+};
 use ringfort_proto::site::exchange::{self, Floors, Parcel, Wanted};
 use ringfort_proto::site::first_link::Contents;
 use ringfort_proto::site::{Direction, Link, Role, SiteCommand, Terms};
 
-const MEMORY: Memory = Memory { now_ms: 0, just_begun: false };
+const MEMORY: Memory = Memory {
+    now_ms: 0,
+    just_begun: false,
+};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
@@ -53,7 +58,11 @@ pub struct Site {
 }
 
 pub fn kind_of(bucket: &str) -> Kind {
-    BUCKETS.iter().find(|(name, _)| *name == bucket).expect("a bucket of the world").1
+    BUCKETS
+        .iter()
+        .find(|(name, _)| *name == bucket)
+        .expect("a bucket of the world")
+        .1
 }
 
 pub fn is_named(wanted: &Wanted, (bucket, key): Name) -> bool {
@@ -67,20 +76,34 @@ fn blob(text: &str) -> Blob {
 fn create(bucket: &str) -> Command {
     Command::PutBucket {
         name: bucket.to_owned(),
-        definition: Definition { kind: kind_of(bucket), ..Definition::default() },
+        definition: Definition {
+            kind: kind_of(bucket),
+            ..Definition::default()
+        },
     }
 }
 
 impl Site {
     pub fn new(cluster: u128, rng: &mut Rng) -> Self {
         let mut state = State::default();
-        let birth = ClusterIdentity { cluster: ClusterId(cluster), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
+        let birth = ClusterIdentity {
+            cluster: ClusterId(cluster),
+            node: NodeId(1),
+            at_ms: 0,
+            context_secret: [0; 32],
+        };
         let level = Command::RaiseLevel(Level::NEWEST.format().expect("a level above the base"));
-        for command in [Command::Begin(birth), level].into_iter().chain(BUCKETS.map(|(bucket, _)| create(bucket))) {
+        for command in [Command::Begin(birth), level]
+            .into_iter()
+            .chain(BUCKETS.map(|(bucket, _)| create(bucket)))
+        {
             state.apply(command).expect("a new site");
         }
         let machines = [1, 2].map(|node| Machine {
-            actor: Actor { node: NodeId(node), incarnation: Incarnation(rng.next()) },
+            actor: Actor {
+                node: NodeId(node),
+                incarnation: Incarnation(rng.next()),
+            },
             counters: BTreeMap::new(),
             objects: BTreeMap::new(),
         });
@@ -102,22 +125,37 @@ impl Site {
     }
 
     fn index_key(&self, (bucket, key): Name) -> IndexKey {
-        IndexKey::new(self.state.buckets[bucket].id, &Key::new(key.into()).expect("a short key"))
+        IndexKey::new(
+            self.state.buckets[bucket].id,
+            &Key::new(key.into()).expect("a short key"),
+        )
     }
 
     /// What a quorum read gives.
     fn read(&self, name: Name) -> Option<Object> {
         let key = self.index_key(name);
-        let copies = self.machines.iter().filter_map(|machine| machine.objects.get(&key).cloned());
+        let copies = self
+            .machines
+            .iter()
+            .filter_map(|machine| machine.objects.get(&key).cloned());
         copies.reduce(|one, other| merge(&one, &other, kind_of(name.0)))
     }
 
     /// The sorted values and the ETag on each machine.
     pub fn copies(&self, name: Name, now_ms: u64) -> [(Vec<String>, String); 2] {
         self.machines.each_ref().map(|machine| {
-            let object = machine.objects.get(&self.index_key(name)).cloned().unwrap_or_default();
-            let bodies = object.siblings.iter().filter_map(|sibling| sibling.live(now_ms));
-            let mut values: Vec<_> = bodies.map(|(_, body)| String::from_utf8_lossy(&body.0).into_owned()).collect();
+            let object = machine
+                .objects
+                .get(&self.index_key(name))
+                .cloned()
+                .unwrap_or_default();
+            let bodies = object
+                .siblings
+                .iter()
+                .filter_map(|sibling| sibling.live(now_ms));
+            let mut values: Vec<_> = bodies
+                .map(|(_, body)| String::from_utf8_lossy(&body.0).into_owned())
+                .collect();
             values.sort();
             (values, object.etag(now_ms))
         })
@@ -131,23 +169,44 @@ impl Site {
 
     pub fn write(&mut self, name: Name, change: Change, value: usize, now_ms: u64, rng: &mut Rng) {
         let kind = kind_of(name.0);
-        let put = |text: String| Action::Put { content_type: String::new(), body: blob(&text), ttl_ms: None };
+        let put = |text: String| Action::Put {
+            content_type: String::new(),
+            body: blob(&text),
+            ttl_ms: None,
+        };
         let action = match change {
             Change::Put if kind == Kind::Map => put(format!("{{\"n\":{value}}}")),
             Change::Put | Change::PutBeside => put(value.to_string()),
             Change::Add => Action::Patch(
-                Patch::of_operations(format!("{{\"n\":{{\"add\":{value}}}}}").as_bytes()).expect("an add"),
+                Patch::of_operations(format!("{{\"n\":{{\"add\":{value}}}}}").as_bytes())
+                    .expect("an add"),
             ),
             Change::Delete => Action::Delete,
         };
-        let basis = if change == Change::PutBeside { Basis::Read(Some(Context::new())) } else { Basis::Current };
+        let basis = if change == Change::PutBeside {
+            Basis::Read(Some(Context::new()))
+        } else {
+            Basis::Current
+        };
         let op = OpId(value as u128);
-        let update = Update { kind, action, basis, condition: Condition::None, op, keyed: false, op_until_ms: None };
+        let update = Update {
+            kind,
+            action,
+            basis,
+            condition: Condition::None,
+            op,
+            keyed: false,
+            op_until_ms: None,
+        };
         let key = self.index_key(name);
         let old = self.read(name);
         let above = self.purged.get(&key.partition()).copied();
         let coordinator = &mut self.machines[rng.below(2) as usize];
-        let counter = *coordinator.counters.entry(key.partition()).and_modify(|it| *it += 1).or_insert(1);
+        let counter = *coordinator
+            .counters
+            .entry(key.partition())
+            .and_modify(|it| *it += 1)
+            .or_insert(1);
         let actor = coordinator.actor.in_bucket(key.bucket());
         let version = NewVersion {
             actor,
@@ -171,7 +230,10 @@ impl Site {
     fn store(&mut self, name: Name, object: &Object) {
         let key = self.index_key(name);
         for machine in &mut self.machines {
-            let held = machine.objects.entry(key.clone()).or_insert_with(|| object.clone());
+            let held = machine
+                .objects
+                .entry(key.clone())
+                .or_insert_with(|| object.clone());
             *held = merge(held, object, kind_of(name.0));
         }
     }
@@ -179,14 +241,20 @@ impl Site {
     fn add_entry(&mut self, name: Name) {
         if self.state.site_link().is_some() {
             self.entries += 1;
-            self.log.push(Entry { number: self.entries, name });
+            self.log.push(Entry {
+                number: self.entries,
+                name,
+            });
         }
     }
 
     /// Logs all keys, deleted ones too, if the link is new.
     pub fn copy(&mut self) {
         if std::mem::take(&mut self.is_copying) {
-            for name in BUCKETS.iter().flat_map(|(bucket, _)| KEYS.map(|key| (*bucket, key))) {
+            for name in BUCKETS
+                .iter()
+                .flat_map(|(bucket, _)| KEYS.map(|key| (*bucket, key)))
+            {
                 if self.read(name).is_some() {
                     self.add_entry(name);
                 }
@@ -196,9 +264,16 @@ impl Site {
 
     pub fn pack(&self, entries: &[Entry]) -> Parcel {
         let names: BTreeSet<Name> = entries.iter().map(|entry| entry.name).collect();
-        let wanted = |name: Name| Wanted { bucket: name.0.to_owned(), key: blob(name.1), dots: Vec::new() };
+        let wanted = |name: Name| Wanted {
+            bucket: name.0.to_owned(),
+            key: blob(name.1),
+            dots: Vec::new(),
+        };
         Parcel {
-            objects: names.into_iter().filter_map(|name| Some((wanted(name), self.read(name)?))).collect(),
+            objects: names
+                .into_iter()
+                .filter_map(|name| Some((wanted(name), self.read(name)?)))
+                .collect(),
             steady_ms: 0,
         }
     }
@@ -211,7 +286,9 @@ impl Site {
     pub fn merge(&mut self, name: Name, object: &Object, floors: &Floors) -> bool {
         let partition = self.index_key(name).partition();
         let is_held = self.read(name).is_some();
-        let is_fresh = floors.of(partition, 0).is_some_and(|floor| !self.floor(partition).refuses(floor, is_held));
+        let is_fresh = floors
+            .of(partition, 0)
+            .is_some_and(|floor| !self.floor(partition).refuses(floor, is_held));
         if is_fresh {
             self.store(name, object);
             self.forgotten.remove(&name);
@@ -227,13 +304,22 @@ impl Site {
             let is_kept = is_linked && exchange::tombstone_kept_ms(object, now_ms) > 0;
             purge::may_go(object, MEMORY, Time::right(now_ms)) && !is_unsent && !is_kept
         };
-        let Some((stamp, _)) = self.read(name).filter(may_go).and_then(|tombstone| tombstone.top()) else {
+        let Some((stamp, _)) = self
+            .read(name)
+            .filter(may_go)
+            .and_then(|tombstone| tombstone.top())
+        else {
             return false;
         };
         let floor = self.floors.entry(key.partition()).or_default();
         floor.raise(floor.get() + 1);
-        self.purged.entry(key.partition()).and_modify(|highest| *highest = stamp.max(*highest)).or_insert(stamp);
-        self.machines.iter_mut().for_each(|machine| drop(machine.objects.remove(&key)));
+        self.purged
+            .entry(key.partition())
+            .and_modify(|highest| *highest = stamp.max(*highest))
+            .or_insert(stamp);
+        self.machines
+            .iter_mut()
+            .for_each(|machine| drop(machine.objects.remove(&key)));
         self.forgotten.extend((!is_linked).then_some(name));
         true
     }
@@ -257,7 +343,13 @@ impl Site {
 
     /// False if the link refuses it.
     pub fn recreate(&mut self, bucket: &'static str) -> bool {
-        if self.state.apply(Command::RemoveBucket { name: bucket.to_owned() }).is_err() {
+        if self
+            .state
+            .apply(Command::RemoveBucket {
+                name: bucket.to_owned(),
+            })
+            .is_err()
+        {
             return false;
         }
         self.state.apply(create(bucket)).expect("a new bucket");
@@ -277,16 +369,32 @@ impl Site {
             }
         }
         let buckets = BUCKETS.map(|(bucket, _)| bucket.to_owned()).into();
-        let terms = Terms { buckets, direction: Direction::Both, behind_ms: 1000 };
-        let link = Box::new(Link { other, terms, role: Role::Answers([0; 32]), since_ms: now_ms });
-        let command = SiteCommand::Link { link, theirs: BTreeMap::new(), invite: None, is_new_there: true };
+        let terms = Terms {
+            buckets,
+            direction: Direction::Both,
+            behind_ms: 1000,
+        };
+        let link = Box::new(Link {
+            other,
+            terms,
+            role: Role::Answers([0; 32]),
+            since_ms: now_ms,
+        });
+        let command = SiteCommand::Link {
+            link,
+            theirs: BTreeMap::new(),
+            invite: None,
+            is_new_there: true,
+        };
         self.state.apply(Command::Site(command)).expect("a link");
         self.is_copying = true;
     }
 
     /// Waiting changes are given up.
     pub fn unlink(&mut self) {
-        self.state.apply(Command::Site(SiteCommand::Remove)).expect("a link to remove");
+        self.state
+            .apply(Command::Site(SiteCommand::Remove))
+            .expect("a link to remove");
         self.log.clear();
         self.is_copying = false;
     }

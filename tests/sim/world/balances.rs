@@ -50,12 +50,27 @@ impl World {
             _ if self.clients[client].doing.is_some() => return false,
             Some(key @ FIRST..) if self.calm && now > ROUGH + LAST_READS => (key, None),
             _ if self.calm && now > ROUGH + LAST_READS || rng.chance(700_000) => return false,
-            _ => (FIRST + rng.below(2) as usize, rng.chance(700_000).then(|| rng.below(100) as i64 - 60)),
+            _ => (
+                FIRST + rng.below(2) as usize,
+                rng.chance(700_000).then(|| rng.below(100) as i64 - 60),
+            ),
         };
         let op = OpId(self.next_op);
         self.next_op += 1;
-        self.balances.payments.extend(amount.map(|amount| (op, (key, amount, None))));
-        self.send_request(client, Request { key, op, amount, began: now, tries: 0, is_doubtful: false });
+        self.balances
+            .payments
+            .extend(amount.map(|amount| (op, (key, amount, None))));
+        self.send_request(
+            client,
+            Request {
+                key,
+                op,
+                amount,
+                began: now,
+                tries: 0,
+                is_doubtful: false,
+            },
+        );
         true
     }
 
@@ -63,9 +78,16 @@ impl World {
         // Where tombstones go, names are forgotten within a second.
         let name = (!self.io.tombstones).then_some(request.op);
         let operation = request.amount.map_or(Operation::Read, |amount| {
-            let patch =
-                Patch::of_operations(json!({ "balance": { "add": amount, "least": 0 } }).to_string().as_bytes());
-            Operation::Write { action: Action::Patch(patch.expect("a patch")), condition: Condition::None, name }
+            let patch = Patch::of_operations(
+                json!({ "balance": { "add": amount, "least": 0 } })
+                    .to_string()
+                    .as_bytes(),
+            );
+            Operation::Write {
+                action: Action::Patch(patch.expect("a patch")),
+                condition: Condition::None,
+                name,
+            }
         });
         self.send_strong(client, request.key, operation);
         request.tries += 1;
@@ -73,20 +95,31 @@ impl World {
     }
 
     pub(super) fn balance_end(&mut self, client: usize, end: End) {
-        let Some(mut request) = self.balances.under_way.remove(&client) else { return };
+        let Some(mut request) = self.balances.under_way.remove(&client) else {
+            return;
+        };
         let now = self.io.queue.now();
         request.is_doubtful |= end == End::Unknown;
         match end {
             End::Done(Outcome::Found(found)) => {
-                let shown: Option<Value> = found.and_then(|value| serde_json::from_slice(&value.live(0)?.1.0).ok());
-                self.io.check(self.balances.check(&request, shown.map_or(Some(0), |shown| shown["balance"].as_i64())));
+                let shown: Option<Value> =
+                    found.and_then(|value| serde_json::from_slice(&value.live(0)?.1.0).ok());
+                self.io.check(self.balances.check(
+                    &request,
+                    shown.map_or(Some(0), |shown| shown["balance"].as_i64()),
+                ));
                 self.last_reads[request.key] |= self.calm && now > ROUGH + LAST_READS;
             }
             End::Done(Outcome::Written { .. }) => {
-                self.balances.payments.entry(request.op).and_modify(|(.., acked)| *acked = Some(now));
+                self.balances
+                    .payments
+                    .entry(request.op)
+                    .and_modify(|(.., acked)| *acked = Some(now));
                 self.acked += 1;
             }
-            End::Failed | End::Unknown if request.tries < TRIES && !(request.is_doubtful && self.io.tombstones) => {
+            End::Failed | End::Unknown
+                if request.tries < TRIES && !(request.is_doubtful && self.io.tombstones) =>
+            {
                 return self.send_request(client, request);
             }
             _ if request.is_doubtful => {}
@@ -115,7 +148,10 @@ impl Balances {
         }
         Err(Violation(
             Promise::Bounded,
-            format!("k{} has {shown:?}, and its payments give {least} to {most}", read.key),
+            format!(
+                "k{} has {shown:?}, and its payments give {least} to {most}",
+                read.key
+            ),
         ))
     }
 }

@@ -11,13 +11,18 @@ use ringfort_proto::kv::object::{Object, merge};
 pub(super) const FRESH_AFTER: Us = 10_000_000;
 
 fn values(object: Option<&Object>) -> Vec<Dot> {
-    object.into_iter().flat_map(|object| object.live(0)).map(|sibling| sibling.dot).collect()
+    object
+        .into_iter()
+        .flat_map(|object| object.live(0))
+        .map(|sibling| sibling.dot)
+        .collect()
 }
 
 impl World {
     /// Each key gets its last write while things still go wrong, or a later write would hide a lost event.
     pub(super) fn is_left_alone(&self, key: usize) -> bool {
-        (self.io.is_watched || self.has_sinks) && self.io.queue.now() > ROUGH - (key % KEYS) as Us * 2_000_000
+        (self.io.is_watched || self.has_sinks)
+            && self.io.queue.now() > ROUGH - (key % KEYS) as Us * 2_000_000
     }
 
     /// Compares each entry with what the owners of its key hold together.
@@ -27,13 +32,19 @@ impl World {
             for (key, cached) in &node.watch.program.cache {
                 let number = usize::from(*key);
                 let bucket = &view.buckets[self.io.bucket_of[number]];
-                let owners = view.layout.assignment(self.io.partition_of[number]).reads(bucket.numbers).owners;
+                let owners = view
+                    .layout
+                    .assignment(self.io.partition_of[number])
+                    .reads(bucket.numbers)
+                    .owners;
                 let held = self
                     .nodes
                     .iter()
                     .filter(|owner| owners.contains(&owner.id))
                     .filter_map(|owner| owner.disk.durable.objects[number].as_deref());
-                let truth = held.cloned().reduce(|all, one| merge::merge(&all, &one, bucket.kind));
+                let truth = held
+                    .cloned()
+                    .reduce(|all, one| merge::merge(&all, &one, bucket.kind));
                 self.io.cached += 1;
                 if values(cached.as_deref()) != values(truth.as_ref()) {
                     let cached = words::object(cached.as_deref());

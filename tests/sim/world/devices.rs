@@ -75,7 +75,13 @@ impl World {
             Intent::Read => doing.began = Some(self.io.reference.read_begins(now, doing.key)),
             Intent::Put | Intent::Delete => {
                 let basis = doing.basis.clone().unwrap_or_default();
-                self.io.reference.write_begins(now, doing.key, op, &basis, matches!(doing.intent, Intent::Delete));
+                self.io.reference.write_begins(
+                    now,
+                    doing.key,
+                    op,
+                    &basis,
+                    matches!(doing.intent, Intent::Delete),
+                );
             }
         }
         self.clients[client].doing = Some(doing);
@@ -104,45 +110,93 @@ impl World {
         let device = &mut self.clients[client];
         device.turn += 1;
         let turn = device.turn;
-        let Some(doing) = &mut device.doing else { return };
+        let Some(doing) = &mut device.doing else {
+            return;
+        };
         doing.tries += 1;
         let key = KeyId::try_from(doing.key).unwrap_or_default();
         let word = match doing.intent {
-            Intent::Read => Word::Read { client, turn, key, all: false },
+            Intent::Read => Word::Read {
+                client,
+                turn,
+                key,
+                all: false,
+            },
             Intent::Put | Intent::Delete => {
                 let delete = matches!(doing.intent, Intent::Delete);
-                let wanted = Wanted { key, op: doing.op, keyed: doing.keyed, basis: doing.basis.clone(), delete };
-                Word::Write { client, turn, wanted: Box::new(wanted) }
+                let wanted = Wanted {
+                    key,
+                    op: doing.op,
+                    keyed: doing.keyed,
+                    basis: doing.basis.clone(),
+                    delete,
+                };
+                Word::Write {
+                    client,
+                    turn,
+                    wanted: Box::new(wanted),
+                }
             }
         };
-        let text = format!("c{client} asks n{}: {:?} k{} {:?}", host + 1, doing.intent, doing.key, doing.op);
+        let text = format!(
+            "c{client} asks n{}: {:?} k{} {:?}",
+            host + 1,
+            doing.intent,
+            doing.key,
+            doing.op
+        );
         self.io.trace(|| text);
         let here = self.nodes.len() + client;
         if self.io.lives[host].1 {
             let life = self.io.lives[host].0;
             let delay = self.io.rng.within(50, 500);
-            self.io.queue.after(delay, Event::Word { to: host, life, word });
+            self.io.queue.after(
+                delay,
+                Event::Word {
+                    to: host,
+                    life,
+                    word,
+                },
+            );
             self.io.queue.after(TIMEOUT, Event::Client { client, turn });
         } else {
             // The machine refuses the connection.
             let ended = Ended::Failed("not there".to_owned());
-            self.io.queue.after(500, Event::Word { to: here, life: 0, word: Word::Became { turn, ended } });
+            self.io.queue.after(
+                500,
+                Event::Word {
+                    to: here,
+                    life: 0,
+                    word: Word::Became { turn, ended },
+                },
+            );
         }
     }
 
     /// An answer did not come, or was no good.
     fn try_again(&mut self, client: usize, why: &str) {
         self.io.trace(|| format!("c{client}: {why}"));
-        let Some(doing) = &self.clients[client].doing else { return };
+        let Some(doing) = &self.clients[client].doing else {
+            return;
+        };
         if self.io.faults.enabled().is_empty() && self.io.queue.now() > FORMED {
-            let text = format!("{:?} of k{} was not answered with `ok`: {why}", doing.op, doing.key);
+            let text = format!(
+                "{:?} of k{} was not answered with `ok`: {why}",
+                doing.op, doing.key
+            );
             return self.io.check(Err(Violation(Promise::Answered, text)));
         }
         // What may have been done is asked for again only under its name.
-        if doing.tries >= TRIES || doing.perhaps_done && !doing.keyed && !matches!(doing.intent, Intent::Read) {
+        if doing.tries >= TRIES
+            || doing.perhaps_done && !doing.keyed && !matches!(doing.intent, Intent::Read)
+        {
             return self.done(client);
         }
-        self.io.reference.records.may_repeat.extend(doing.perhaps_done.then_some(doing.op));
+        self.io
+            .reference
+            .records
+            .may_repeat
+            .extend(doing.perhaps_done.then_some(doing.op));
         self.ask(client);
     }
 
@@ -156,11 +210,22 @@ impl World {
             basis: doing.basis.clone(),
             delete: matches!(doing.intent, Intent::Delete),
         };
-        let word = Word::Write { client, turn: 0, wanted: Box::new(wanted) };
+        let word = Word::Write {
+            client,
+            turn: 0,
+            wanted: Box::new(wanted),
+        };
         let life = self.io.lives[host].0;
         let delay = self.io.rng.within(1_000, 10_000_000);
         if self.io.queue.now() + delay < crate::world::ROUGH {
-            self.io.queue.after(delay, Event::Word { to: host, life, word });
+            self.io.queue.after(
+                delay,
+                Event::Word {
+                    to: host,
+                    life,
+                    word,
+                },
+            );
         }
     }
 
@@ -190,31 +255,61 @@ impl World {
                 false => {}
             };
         }
-        let Some(doing) = device.doing.clone().filter(|_| Some(device.turn) == turn) else { return };
+        let Some(doing) = device.doing.clone().filter(|_| Some(device.turn) == turn) else {
+            return;
+        };
         match word {
-            Word::Found { found: Ok(found), .. } => {
+            Word::Found {
+                found: Ok(found), ..
+            } => {
                 let Some(began) = &doing.began else { return };
-                let checked = self.io.reference.read_ends(now, doing.key, began, found.as_deref());
-                self.io.trace(|| format!("c{client} found k{} {}", doing.key, words::object(found.as_deref())));
+                let checked = self
+                    .io
+                    .reference
+                    .read_ends(now, doing.key, began, found.as_deref());
+                self.io.trace(|| {
+                    format!(
+                        "c{client} found k{} {}",
+                        doing.key,
+                        words::object(found.as_deref())
+                    )
+                });
                 self.io.check(checked);
-                if found.as_ref().is_some_and(|object| object.live(0).next().is_none())
-                    && self.io.purged_at.get(&doing.key).is_some_and(|at| now < at + REMOVAL_TIME)
+                if found
+                    .as_ref()
+                    .is_some_and(|object| object.live(0).next().is_none())
+                    && self
+                        .io
+                        .purged_at
+                        .get(&doing.key)
+                        .is_some_and(|at| now < at + REMOVAL_TIME)
                 {
                     self.io.read_while_purged += u64::from(now > self.disturbed_at);
                     self.disturbed_at = self.disturbed_at.max(now);
                 }
-                self.files.note_answer(client, found.as_ref().is_some_and(|object| object.live(0).next().is_some()));
+                self.files.note_answer(
+                    client,
+                    found
+                        .as_ref()
+                        .is_some_and(|object| object.live(0).next().is_some()),
+                );
                 self.clients[client].seen[doing.key] = found.map(|object| object.context.clone());
                 if self.calm && now > crate::world::ROUGH + LAST_READS {
                     self.last_reads[doing.key] = true;
                 }
                 self.done(client);
             }
-            Word::Found { found: Err(why), .. } => self.try_again(client, &why),
-            Word::Became { ended: Ended::Ok(context), .. } => {
+            Word::Found {
+                found: Err(why), ..
+            } => self.try_again(client, &why),
+            Word::Became {
+                ended: Ended::Ok(context),
+                ..
+            } => {
                 let checked = self.io.reference.write_acked(now, doing.key, doing.op);
                 self.io.check(checked);
-                self.io.trace(|| format!("c{client}: {:?} is done", doing.op));
+                self.io
+                    .trace(|| format!("c{client}: {:?} is done", doing.op));
                 self.acked += 1;
                 self.files.note_answer(client, true);
                 self.clients[client].seen[doing.key] = Some(context);
@@ -223,7 +318,10 @@ impl World {
                 }
                 self.done(client);
             }
-            Word::Became { ended: Ended::Failed(why), .. } => {
+            Word::Became {
+                ended: Ended::Failed(why),
+                ..
+            } => {
                 // Often a device takes the first no for an answer.
                 let last = doing.tries >= TRIES || self.io.rng.chance(333_333);
                 if last && !doing.perhaps_done && why != "not there" {
@@ -233,7 +331,10 @@ impl World {
                 }
                 self.try_again(client, &why);
             }
-            Word::Became { ended: Ended::Unknown(why), .. } => {
+            Word::Became {
+                ended: Ended::Unknown(why),
+                ..
+            } => {
                 if let Some(doing) = &mut self.clients[client].doing {
                     doing.perhaps_done = true;
                 }

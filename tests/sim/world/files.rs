@@ -10,7 +10,9 @@ use crate::io::host_of;
 use crate::queue::Us;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::OpId;
-use ringfort_proto::files::{CHUNK_BYTES, Chunk, Edit, Extent, Precondition, Row, UploadId, Version};
+use ringfort_proto::files::{
+    CHUNK_BYTES, Chunk, Edit, Extent, Precondition, Row, UploadId, Version,
+};
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, etag};
@@ -86,12 +88,17 @@ pub struct Files {
 
 impl Files {
     pub fn note_answer(&mut self, client: usize, has_chunk: bool) {
-        self.actors.entry(client).and_modify(|actor| actor.has_chunk = Some(has_chunk));
+        self.actors
+            .entry(client)
+            .and_modify(|actor| actor.has_chunk = Some(has_chunk));
     }
 }
 
 fn extent(upload: UploadId) -> Extent {
-    Extent { upload, chunks: CHUNKS as u32 }
+    Extent {
+        upload,
+        chunks: CHUNKS as u32,
+    }
 }
 
 fn key_of(chunk: Chunk) -> usize {
@@ -100,12 +107,19 @@ fn key_of(chunk: Chunk) -> usize {
 
 /// The files take the upload ids in turns.
 fn chunks_of(file: usize) -> impl Iterator<Item = Chunk> {
-    (file..UPLOADS).step_by(FILES).flat_map(|id| extent(UploadId(id as u128)).iter_chunks())
+    (file..UPLOADS)
+        .step_by(FILES)
+        .flat_map(|id| extent(UploadId(id as u128)).iter_chunks())
 }
 
 fn row_of(value: Option<&Sibling>) -> Row {
-    let decode = |(_, body): (_, &Blob)| Row::decode(&body.0).unwrap_or_else(|error| unreachable!("a row: {error}"));
-    value.and_then(|value| value.live(0)).map(decode).unwrap_or_default()
+    let decode = |(_, body): (_, &Blob)| {
+        Row::decode(&body.0).unwrap_or_else(|error| unreachable!("a row: {error}"))
+    };
+    value
+        .and_then(|value| value.live(0))
+        .map(decode)
+        .unwrap_or_default()
 }
 
 fn value_of(object: Option<&Object>) -> Option<&Sibling> {
@@ -115,9 +129,14 @@ fn value_of(object: Option<&Object>) -> Option<&Sibling> {
 impl World {
     pub(super) fn file_turn(&mut self, client: usize) {
         let mut actor = self.files.actors.remove(&client).unwrap_or_default();
-        match (actor.sent.take().map(|(step, _)| step), actor.has_chunk.take()) {
+        match (
+            actor.sent.take().map(|(step, _)| step),
+            actor.has_chunk.take(),
+        ) {
             (Some(Step::Read(_)), Some(true)) => self.files.counts.chunks_read += 1,
-            (Some(Step::Read(chunk)), Some(false)) => actor.steps = [Step::Missed(chunk.upload)].into(),
+            (Some(Step::Read(chunk)), Some(false)) => {
+                actor.steps = [Step::Missed(chunk.upload)].into()
+            }
             (Some(step), None) => self.step_failed(&mut actor, step),
             _ => {}
         }
@@ -135,7 +154,8 @@ impl World {
     fn next_job(&mut self) -> Actor {
         let mut file = self.io.rng.below(FILES as u64) as usize;
         // The uploads are spread over all faults.
-        let may_upload = !self.calm && (self.files.uploads as u64) < UPLOADS as u64 * self.io.queue.now() / ROUGH;
+        let may_upload = !self.calm
+            && (self.files.uploads as u64) < UPLOADS as u64 * self.io.queue.now() / ROUGH;
         let steps = match self.io.rng.below(20) {
             _ if self.calm && self.check_files().is_ok() => Vec::new(),
             0..8 if may_upload => {
@@ -143,10 +163,24 @@ impl World {
                 file = self.files.uploads % FILES;
                 self.files.uploads += 1;
                 let size = (CHUNKS * CHUNK_BYTES) as u64;
-                let version = Version { upload, size, sha256: [0; 32], content_type: String::new(), at_ms: 0 };
-                let mut steps = vec![Step::Edit(Edit::Begin(extent(upload), Precondition::default()))];
+                let version = Version {
+                    upload,
+                    size,
+                    sha256: [0; 32],
+                    content_type: String::new(),
+                    at_ms: 0,
+                };
+                let mut steps = vec![Step::Edit(Edit::Begin(
+                    extent(upload),
+                    Precondition::default(),
+                ))];
                 steps.extend(extent(upload).iter_chunks().map(Step::Write));
-                steps.extend(self.io.rng.chance(200_000).then_some(Step::Edit(Edit::Renew(upload))));
+                steps.extend(
+                    self.io
+                        .rng
+                        .chance(200_000)
+                        .then_some(Step::Edit(Edit::Renew(upload))),
+                );
                 steps.push(Step::Edit(Edit::Commit(version, Precondition::default())));
                 steps
             }
@@ -157,12 +191,17 @@ impl World {
             13.. => vec![Step::List(None)],
             _ => vec![Step::Download],
         };
-        Actor { file, steps: steps.into(), ..Actor::default() }
+        Actor {
+            file,
+            steps: steps.into(),
+            ..Actor::default()
+        }
     }
 
     fn send_step(&mut self, client: usize, actor: &mut Actor, step: Step) {
         let now = self.io.queue.now();
-        self.io.trace(|| format!("c{client}, file {}: {step:?}", actor.file));
+        self.io
+            .trace(|| format!("c{client}, file {}: {step:?}", actor.file));
         self.disturbed_at = self.disturbed_at.max(now.min(3 * ROUGH));
         match &step {
             Step::Edit(_) | Step::Download | Step::Missed(_) | Step::Judge(_) => {
@@ -177,7 +216,8 @@ impl World {
             }
             Step::List(row) => {
                 let disk = &self.io.rng.pick(&self.nodes).disk.durable;
-                let is_here = |chunk: &Chunk| value_of(disk.objects[key_of(*chunk)].as_deref()).is_some();
+                let is_here =
+                    |chunk: &Chunk| value_of(disk.objects[key_of(*chunk)].as_deref()).is_some();
                 let listed = chunks_of(actor.file).filter(is_here).collect();
                 match row {
                     Some(row) => self.delete_orphans(actor, listed, row),
@@ -196,32 +236,61 @@ impl World {
         self.next_op += 1;
         let began = matches!(intent, Intent::Read).then(|| self.io.reference.read_begins(now, key));
         if began.is_none() {
-            self.io.reference.write_begins(now, key, op, &Context::new(), matches!(intent, Intent::Delete));
+            self.io.reference.write_begins(
+                now,
+                key,
+                op,
+                &Context::new(),
+                matches!(intent, Intent::Delete),
+            );
         }
-        let doing = Doing { key, intent, op, basis: None, began, tries: 0, keyed: false, perhaps_done: false };
+        let doing = Doing {
+            key,
+            intent,
+            op,
+            basis: None,
+            began,
+            tries: 0,
+            keyed: false,
+            perhaps_done: false,
+        };
         self.clients[client].doing = Some(doing);
         self.ask(client);
     }
 
     fn delete_orphans(&mut self, actor: &mut Actor, mut listed: Vec<Chunk>, row: &Row) {
         listed.retain(|chunk| !row.refers_to(chunk.upload));
-        self.files.counts.orphans +=
-            listed.iter().filter(|it| !self.files.deleted.contains_key(&it.upload)).count() as u64;
+        self.files.counts.orphans += listed
+            .iter()
+            .filter(|it| !self.files.deleted.contains_key(&it.upload))
+            .count() as u64;
         actor.steps.extend(listed.into_iter().map(Step::Delete));
     }
 
     /// A request failed, or its outcome is unknown.
     fn step_failed(&mut self, actor: &mut Actor, step: Step) {
         let abort = |upload| [Step::Edit(Edit::Abort(upload))];
-        let abort_and_delete = |upload| extent(upload).iter_chunks().map(Step::Delete).chain(abort(upload)).collect();
-        self.files.counts.unknown_commits += u64::from(matches!(step, Step::Swap(Edit::Commit(..), ..)));
+        let abort_and_delete = |upload| {
+            extent(upload)
+                .iter_chunks()
+                .map(Step::Delete)
+                .chain(abort(upload))
+                .collect()
+        };
+        self.files.counts.unknown_commits +=
+            u64::from(matches!(step, Step::Swap(Edit::Commit(..), ..)));
         match step {
             Step::Write(_) if self.io.rng.chance(500_000) => actor.steps.push_front(step),
             Step::Write(Chunk { upload, .. }) => actor.steps = abort_and_delete(upload),
-            Step::Swap(Edit::Commit(version, _), ..) if Mutant::DeleteAfterAnUnknownCommit.is_on() => {
+            Step::Swap(Edit::Commit(version, _), ..)
+                if Mutant::DeleteAfterAnUnknownCommit.is_on() =>
+            {
                 actor.steps = abort_and_delete(version.upload);
             }
-            Step::Swap(Edit::Begin(Extent { upload, .. }, _) | Edit::Commit(Version { upload, .. }, _), ..) => {
+            Step::Swap(
+                Edit::Begin(Extent { upload, .. }, _) | Edit::Commit(Version { upload, .. }, _),
+                ..,
+            ) => {
                 actor.steps = abort(upload).into();
             }
             Step::Edit(Edit::Commit(..)) => actor.steps.push_front(step),
@@ -234,10 +303,17 @@ impl World {
     pub(super) fn file_end(&mut self, client: usize, end: End) {
         let mut actor = self.files.actors.remove(&client).unwrap_or_default();
         match (actor.sent.take(), end) {
-            (Some((step, sent)), End::Done(Outcome::Found(value))) => self.row_read(&mut actor, step, sent, value),
+            (Some((step, sent)), End::Done(Outcome::Found(value))) => {
+                self.row_read(&mut actor, step, sent, value)
+            }
             (Some((Step::Swap(edit, _, dropped), _)), End::Done(Outcome::Written { .. })) => {
                 self.files.counts.commits += u64::from(matches!(edit, Edit::Commit(..)));
-                actor.steps.extend(dropped.into_iter().flat_map(Extent::iter_chunks).map(Step::Delete));
+                actor.steps.extend(
+                    dropped
+                        .into_iter()
+                        .flat_map(Extent::iter_chunks)
+                        .map(Step::Delete),
+                );
             }
             (Some((Step::Swap(edit, ..), _)), End::Done(Outcome::Refused(..)) | End::Failed) => {
                 actor.steps.push_front(Step::Edit(edit));
@@ -252,28 +328,50 @@ impl World {
     fn row_read(&mut self, actor: &mut Actor, step: Step, sent: Us, value: Option<Sibling>) {
         let row = row_of(value.as_ref());
         let current = row.current.as_ref().map(|version| version.upload);
-        let is_deleted = current.and_then(|upload| self.files.deleted.get(&upload)).is_some_and(|at| *at < sent);
+        let is_deleted = current
+            .and_then(|upload| self.files.deleted.get(&upload))
+            .is_some_and(|at| *at < sent);
         if is_deleted || matches!(step, Step::Missed(upload) if row.refers_to(upload)) {
-            return self.io.check(Err(Violation(Promise::Whole, format!("{row:?} has lost a chunk"))));
+            return self.io.check(Err(Violation(
+                Promise::Whole,
+                format!("{row:?} has lost a chunk"),
+            )));
         }
         match step {
-            Step::Download => {
-                actor.steps.extend(current.into_iter().flat_map(|it| extent(it).iter_chunks()).map(Step::Read))
-            }
+            Step::Download => actor.steps.extend(
+                current
+                    .into_iter()
+                    .flat_map(|it| extent(it).iter_chunks())
+                    .map(Step::Read),
+            ),
             Step::Judge(Some(listed)) => self.delete_orphans(actor, listed, &row),
             Step::Judge(None) => actor.steps.push_front(Step::List(Some(row))),
             Step::Edit(edit) => match row.with_edit(&edit, self.row_time_ms()) {
                 Ok(new) if new == row => {}
                 Ok(new) => {
-                    let put =
-                        |it: Vec<u8>| Action::Put { content_type: String::new(), body: Blob(it.into()), ttl_ms: None };
+                    let put = |it: Vec<u8>| Action::Put {
+                        content_type: String::new(),
+                        body: Blob(it.into()),
+                        ttl_ms: None,
+                    };
                     let action = new.encode().map_or(Action::Delete, put);
-                    let condition = value.map_or(Condition::Absent, |value| Condition::Matches(vec![etag(value.dot)]));
-                    let operation = Operation::Write { action, condition, name: None };
-                    actor.steps.push_front(Step::Swap(edit, operation, row.uploads_dropped_by(&new)));
+                    let condition = value.map_or(Condition::Absent, |value| {
+                        Condition::Matches(vec![etag(value.dot)])
+                    });
+                    let operation = Operation::Write {
+                        action,
+                        condition,
+                        name: None,
+                    };
+                    actor.steps.push_front(Step::Swap(
+                        edit,
+                        operation,
+                        row.uploads_dropped_by(&new),
+                    ));
                 }
                 Err(_refusal) => {
-                    self.files.counts.refused_commits += u64::from(matches!(edit, Edit::Commit(..)));
+                    self.files.counts.refused_commits +=
+                        u64::from(matches!(edit, Edit::Commit(..)));
                     actor.steps.clear();
                 }
             },
@@ -283,15 +381,21 @@ impl World {
 
     /// The clock of any node.
     fn row_time_ms(&mut self) -> u64 {
-        (self.io.now_ms() * CLOCK_SPEED).saturating_add_signed(self.io.rng.pick(&self.nodes).clock_ms)
+        (self.io.now_ms() * CLOCK_SPEED)
+            .saturating_add_signed(self.io.rng.pick(&self.nodes).clock_ms)
     }
 
     /// What the owners of a key hold.
     fn copies(&self, key: usize) -> impl Iterator<Item = Option<&Sibling>> {
         let view = self.io.log.last();
         let numbers = view.buckets[self.io.bucket_of[key]].numbers;
-        let owners = view.layout.assignment(self.io.partition_of[key]).write_owners(numbers);
-        owners.map(move |owner| value_of(self.nodes[host_of(owner)].disk.durable.objects[key].as_deref()))
+        let owners = view
+            .layout
+            .assignment(self.io.partition_of[key])
+            .write_owners(numbers);
+        owners.map(move |owner| {
+            value_of(self.nodes[host_of(owner)].disk.durable.objects[key].as_deref())
+        })
     }
 
     /// In the end the owners hold the chunks of the current versions, and no others.
@@ -299,9 +403,19 @@ impl World {
         for file in 0..FILES {
             for row in self.copies(file).map(row_of) {
                 for chunk in chunks_of(file) {
-                    let is_current = row.current.as_ref().is_some_and(|version| version.upload == chunk.upload);
-                    if self.copies(key_of(chunk)).any(|copy| copy.is_some() != is_current) {
-                        let (promise, is) = if is_current { (Promise::Whole, "lost") } else { (Promise::Well, "left") };
+                    let is_current = row
+                        .current
+                        .as_ref()
+                        .is_some_and(|version| version.upload == chunk.upload);
+                    if self
+                        .copies(key_of(chunk))
+                        .any(|copy| copy.is_some() != is_current)
+                    {
+                        let (promise, is) = if is_current {
+                            (Promise::Whole, "lost")
+                        } else {
+                            (Promise::Well, "left")
+                        };
                         return Err(Violation(promise, format!("{chunk:?} of {row:?} is {is}")));
                     }
                 }

@@ -23,13 +23,18 @@ impl World {
         let fault = self.next_fault();
         let host = self.io.rng.below(self.nodes.len() as u64) as usize;
         let other = self.io.rng.below(self.nodes.len() as u64) as usize;
-        self.io.trace(|| format!("nemesis: {fault:?} at n{}", node_of(host)));
+        self.io
+            .trace(|| format!("nemesis: {fault:?} at n{}", node_of(host)));
         match fault {
             Fault::Loss | Fault::Twice | Fault::Late => {}
             Fault::SlowDisk => self.slow_disks(100_000),
             Fault::OneWay => {
                 // Never from itself.
-                let other = if other == host { (host + 1) % self.nodes.len() } else { other };
+                let other = if other == host {
+                    (host + 1) % self.nodes.len()
+                } else {
+                    other
+                };
                 self.io.net.cut(host, other, fault);
                 self.mend_later();
             }
@@ -66,8 +71,11 @@ impl World {
     /// Any of this run's, and every second time one that has not hit yet.
     fn next_fault(&mut self) -> Fault {
         let missed = self.io.faults.missed(self.io.net.counts);
-        let from =
-            if missed.is_empty() || self.io.rng.chance(500_000) { self.io.faults.enabled() } else { missed.as_slice() };
+        let from = if missed.is_empty() || self.io.rng.chance(500_000) {
+            self.io.faults.enabled()
+        } else {
+            missed.as_slice()
+        };
         *self.io.rng.pick(from)
     }
 
@@ -78,8 +86,14 @@ impl World {
 
     /// A group is cut off; one node may still reach both sides.
     fn split(&mut self, host: Host) {
-        let bridge = self.io.rng.chance(500_000).then(|| (host + 1) % self.nodes.len());
-        let side: Vec<bool> = (0..self.nodes.len()).map(|_| self.io.rng.chance(500_000)).collect();
+        let bridge = self
+            .io
+            .rng
+            .chance(500_000)
+            .then(|| (host + 1) % self.nodes.len());
+        let side: Vec<bool> = (0..self.nodes.len())
+            .map(|_| self.io.rng.chance(500_000))
+            .collect();
         for from in 0..self.nodes.len() {
             for to in 0..self.nodes.len() {
                 if side[from] != side[to] && Some(from) != bridge && Some(to) != bridge {
@@ -154,9 +168,21 @@ impl World {
             return;
         }
         let bucket = self.io.rng.below(self.io.log.last().buckets.len() as u64) as usize;
-        let choices = [(1, 1, 1), (3, 2, 2), (3, 3, 1), (5, 3, 3), (5, 4, 2), (2, 2, 1), (4, 3, 2)];
+        let choices = [
+            (1, 1, 1),
+            (3, 2, 2),
+            (3, 3, 1),
+            (5, 3, 3),
+            (5, 4, 2),
+            (2, 2, 1),
+            (4, 3, 2),
+        ];
         let (n, r, w) = *self.io.rng.pick(&choices);
-        let (r, w) = if self.io.log.last().buckets[bucket].kind.is_strong() { (n / 2 + 1, n / 2 + 1) } else { (r, w) };
+        let (r, w) = if self.io.log.last().buckets[bucket].kind.is_strong() {
+            (n / 2 + 1, n / 2 + 1)
+        } else {
+            (r, w)
+        };
         if self.io.log.last().buckets[bucket].kind == Kind::Lww && 2 * w <= n {
             // Two writes may have no owner in common: then the clocks alone decide, and nothing is promised.
             return;

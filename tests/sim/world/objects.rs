@@ -88,16 +88,21 @@ pub struct Objects {
 }
 
 fn state_of(row: &Row) -> Option<State> {
-    row.state.as_ref().map(|it| serde_json::from_str(it.get()).unwrap_or_else(|error| unreachable!("{error}")))
+    row.state
+        .as_ref()
+        .map(|it| serde_json::from_str(it.get()).unwrap_or_else(|error| unreachable!("{error}")))
 }
 
 fn row_of(cell: Option<&Object>) -> Row {
     let body = cell.and_then(|cell| cell.live(0).next()?.live(0));
-    body.map(|(_, body)| Row::decode(&body.0).unwrap_or_else(|| unreachable!("no row"))).unwrap_or_default()
+    body.map(|(_, body)| Row::decode(&body.0).unwrap_or_else(|| unreachable!("no row")))
+        .unwrap_or_default()
 }
 
 fn number_of(put: &Put) -> u128 {
-    put.text().parse().unwrap_or_else(|error| unreachable!("{error}"))
+    put.text()
+        .parse()
+        .unwrap_or_else(|error| unreachable!("{error}"))
 }
 
 impl Actor {
@@ -130,7 +135,12 @@ impl World {
             return;
         }
 
-        let Some(mut actor) = self.objects.actors.remove(&client).or_else(|| self.next_actor()) else {
+        let Some(mut actor) = self
+            .objects
+            .actors
+            .remove(&client)
+            .or_else(|| self.next_actor())
+        else {
             return self.done(client);
         };
         self.disturbed_at = self.disturbed_at.max(self.io.queue.now().min(4 * ROUGH));
@@ -142,21 +152,37 @@ impl World {
                 self.hear_answer(&mut actor, answer);
             }
             let now_ms = self.object_time_ms();
-            self.io.trace(|| format!("c{client}, object {}, {:?}: {:?}", actor.key, actor.trigger, actor.next));
+            self.io.trace(|| {
+                format!(
+                    "c{client}, object {}, {:?}: {:?}",
+                    actor.key, actor.trigger, actor.next
+                )
+            });
             let is_first = !std::mem::replace(&mut actor.has_started, true);
             match actor.next.take() {
                 // Any node's copy must be safe, however stale or uncommitted it is.
                 Some(Step::Read) if is_first && self.io.rng.chance(700_000) => {
-                    let cell = self.io.rng.pick(&self.nodes).disk.newest.objects[actor.key].as_deref();
+                    let cell =
+                        self.io.rng.pick(&self.nodes).disk.newest.objects[actor.key].as_deref();
                     let value = cell.and_then(|cell| cell.live(0).next());
                     let found = value.and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
                     actor.next = Some(actor.turn.start_from_local_row(found, now_ms));
                 }
                 None | Some(Step::End) => return self.give_up(client, actor),
-                Some(Step::Read | Step::Confirm) => break self.send_strong(client, actor.key, Operation::Read),
+                Some(Step::Read | Step::Confirm) => {
+                    break self.send_strong(client, actor.key, Operation::Read);
+                }
                 Some(Step::Write(action, condition)) => {
                     actor.is_doubtful = true;
-                    break self.send_strong(client, actor.key, Operation::Write { action, condition, name: None });
+                    break self.send_strong(
+                        client,
+                        actor.key,
+                        Operation::Write {
+                            action,
+                            condition,
+                            name: None,
+                        },
+                    );
                 }
                 Some(Step::ReadArchive) => {
                     let archive = self.objects.archives.get(&actor.key).cloned();
@@ -167,12 +193,20 @@ impl World {
                     actor.next = etag.map(|etag| actor.turn.on_archive_written(etag, now_ms));
                 }
                 Some(Step::Deliver) => {
-                    let Some(outcome) = self.deliver(client, &mut actor) else { break };
-                    actor.turn.remove_delivered(&(0..std::mem::take(&mut actor.arrived)).collect());
+                    let Some(outcome) = self.deliver(client, &mut actor) else {
+                        break;
+                    };
+                    actor
+                        .turn
+                        .remove_delivered(&(0..std::mem::take(&mut actor.arrived)).collect());
                     actor.next = Some(actor.turn.on_delivered(outcome, now_ms));
                 }
                 Some(Step::Run { wake_at }) => {
-                    actor.next = Some(actor.turn.on_method_result(self.method(&actor, wake_at, now_ms), now_ms))
+                    actor.next = Some(
+                        actor
+                            .turn
+                            .on_method_result(self.method(&actor, wake_at, now_ms), now_ms),
+                    )
                 }
             }
         }
@@ -180,8 +214,17 @@ impl World {
     }
 
     /// Returns the new ETag, unless the condition fails.
-    fn write_archive(&mut self, key: usize, action: Action, condition: &Condition) -> Option<String> {
-        let expected = if let Condition::Matches(etags) = condition { etags.first() } else { None };
+    fn write_archive(
+        &mut self,
+        key: usize,
+        action: Action,
+        condition: &Condition,
+    ) -> Option<String> {
+        let expected = if let Condition::Matches(etags) = condition {
+            etags.first()
+        } else {
+            None
+        };
         if expected != self.objects.archives.get(&key).map(|(_, etag)| etag) {
             return None;
         }
@@ -189,7 +232,9 @@ impl World {
         self.next_op += 1;
         self.objects.archives.remove(&key);
         if let Action::Put { body, .. } = action {
-            self.objects.archives.insert(key, (body, self.next_op.to_string()));
+            self.objects
+                .archives
+                .insert(key, (body, self.next_op.to_string()));
         }
         Some(self.next_op.to_string())
     }
@@ -200,7 +245,8 @@ impl World {
 
     /// Clocks differ by up to four seconds.
     fn object_time_ms(&mut self) -> u64 {
-        (self.io.now_ms() * CLOCK_SPEED).saturating_add_signed(self.io.rng.pick(&self.nodes).clock_ms % 2000)
+        (self.io.now_ms() * CLOCK_SPEED)
+            .saturating_add_signed(self.io.rng.pick(&self.nodes).clock_ms % 2000)
     }
 
     fn next_actor(&mut self) -> Option<Actor> {
@@ -226,9 +272,21 @@ impl World {
             1..3 => None,
             _ => Some(Some(OpId(self.next_op))),
         };
-        let trigger =
-            Trigger::Call { method: String::new(), argument: None, once: is_once.then(|| self.next_op.to_string()) };
-        Actor::new(key, trigger, Some(history::Step { began: self.io.queue.now(), ended: None, expects: None, writes }))
+        let trigger = Trigger::Call {
+            method: String::new(),
+            argument: None,
+            once: is_once.then(|| self.next_op.to_string()),
+        };
+        Actor::new(
+            key,
+            trigger,
+            Some(history::Step {
+                began: self.io.queue.now(),
+                ended: None,
+                expects: None,
+                writes,
+            }),
+        )
     }
 
     /// One node searches its own disk.
@@ -240,10 +298,15 @@ impl World {
         let view = self.io.log.last();
         let mut taken = Vec::new();
         for key in 0..OBJECTS {
-            let owners = view.layout.assignment(self.io.partition_of[key]).write_owners(view.buckets[0].numbers);
-            let due =
-                row_of(self.nodes[host].disk.durable.objects[key].as_deref()).due.filter(|due| times.contains(due));
-            if let Some((due, place)) = due.zip(owners.map(host_of).position(|owner| owner == host)) {
+            let owners = view
+                .layout
+                .assignment(self.io.partition_of[key])
+                .write_owners(view.buckets[0].numbers);
+            let due = row_of(self.nodes[host].disk.durable.objects[key].as_deref())
+                .due
+                .filter(|due| times.contains(due));
+            if let Some((due, place)) = due.zip(owners.map(host_of).position(|owner| owner == host))
+            {
                 cursor.rewind_to(due);
                 taken.extend(due::should_handle(due, now_ms, place == 0).then_some(key));
             }
@@ -251,27 +314,47 @@ impl World {
         (!taken.is_empty() && self.io.rng.chance(500_000)).then(|| *self.io.rng.pick(&taken))
     }
 
-    fn method(&mut self, actor: &Actor, wake_at: Option<u64>, now_ms: u64) -> Result<Change, String> {
+    fn method(
+        &mut self,
+        actor: &Actor,
+        wake_at: Option<u64>,
+        now_ms: u64,
+    ) -> Result<Change, String> {
         if self.goes_wrong(100_000) {
             return Err(String::new());
         }
         self.objects.counts.with_backlog += u64::from(!actor.turn.row().out.is_empty());
         let old = state_of(actor.turn.row());
         let result = serde_json::value::to_raw_value(&old.map(|it| it.0)).unwrap_or_default();
-        let mut change = Change { wake_at, result, seed: Some(Tag(self.io.rng.below(u64::MAX))), ..Change::default() };
+        let mut change = Change {
+            wake_at,
+            result,
+            seed: Some(Tag(self.io.rng.below(u64::MAX))),
+            ..Change::default()
+        };
         let value = match actor.call.map(|call| call.writes) {
-            Some(None) => return Ok(Change { state: actor.turn.row().state.clone(), ..change }),
+            Some(None) => {
+                return Ok(Change {
+                    state: actor.turn.row().state.clone(),
+                    ..change
+                });
+            }
             Some(Some(new)) => new.map(|op| op.0),
             None => {
                 self.objects.counts.wakes += 1;
                 if old.and_then(|it| it.2).is_none_or(|at| at > now_ms + 4000) {
-                    self.io.check(Err(Violation(Promise::Woken, format!("{old:?} is woken at {now_ms}"))));
+                    self.io.check(Err(Violation(
+                        Promise::Woken,
+                        format!("{old:?} is woken at {now_ms}"),
+                    )));
                 }
                 old.map(|it| it.0)
             }
         };
         self.next_op += 1;
-        let put = value.filter(|_| self.io.rng.chance(400_000)).map(|_| self.next_op);
+        let put = value
+            .filter(|_| self.io.rng.chance(400_000))
+            .map(|_| self.next_op);
         change.out.extend(put.map(|it| Put {
             bucket: String::new(),
             key: it.to_string(),
@@ -283,16 +366,22 @@ impl World {
             change.wake_at = Some((now_ms + self.io.rng.below(8000)).saturating_sub(2000));
         }
         let new: Option<State> = value.map(|value| (value, put.unwrap_or(0), change.wake_at));
-        Ok(Change { state: new.and_then(|new| serde_json::value::to_raw_value(&new).ok()), ..change })
+        Ok(Change {
+            state: new.and_then(|new| serde_json::value::to_raw_value(&new).ok()),
+            ..change
+        })
     }
 
     /// `None` while a job is on its way to the queue.
     fn deliver(&mut self, client: usize, actor: &mut Actor) -> Option<Result<(), String>> {
         while let Some(put) = actor.turn.row().out.get(actor.arrived) {
-            if self.goes_wrong(150_000) || (put.job.is_some() && !self.objects.jobs.has_room_for(number_of(put))) {
+            if self.goes_wrong(150_000)
+                || (put.job.is_some() && !self.objects.jobs.has_room_for(number_of(put)))
+            {
                 return Some(Err(String::new()));
             }
-            self.objects.counts.late_puts += u64::from(actor.trigger == Trigger::Timer && !actor.is_doubtful);
+            self.objects.counts.late_puts +=
+                u64::from(actor.trigger == Trigger::Timer && !actor.is_doubtful);
             if put.job.is_some() {
                 self.send_job(client, actor.key, put);
                 return None;
@@ -311,11 +400,19 @@ impl World {
         if let Some(job) = actor.job.take() {
             self.objects.jobs.end(&job, answer.is_ok());
         }
-        let Some(call) = actor.call.take() else { return };
+        let Some(call) = actor.call.take() else {
+            return;
+        };
         let steps = self.io.strong.steps.entry(actor.key).or_default();
-        let Ok(found) = answer else { return steps.extend(actor.was_doubtful.then_some(call)) };
+        let Ok(found) = answer else {
+            return steps.extend(actor.was_doubtful.then_some(call));
+        };
         let expects = Some(found.get().parse().ok().map(OpId));
-        steps.push(history::Step { ended: Some(self.io.queue.now()), expects, ..call });
+        steps.push(history::Step {
+            ended: Some(self.io.queue.now()),
+            expects,
+            ..call
+        });
         self.objects.counts.calls += 1;
         self.io.reference.checked += 1;
     }
@@ -325,30 +422,49 @@ impl World {
         if actor.may_repeat() {
             self.objects.counts.repeats += u64::from(was_doubtful);
             let again = Actor::new(actor.key, actor.trigger, actor.call);
-            self.objects.actors.insert(client, Actor { was_doubtful, ..again });
+            self.objects.actors.insert(
+                client,
+                Actor {
+                    was_doubtful,
+                    ..again
+                },
+            );
         } else {
-            self.io.strong.steps.entry(actor.key).or_default().extend(actor.call.filter(|_| was_doubtful));
+            self.io
+                .strong
+                .steps
+                .entry(actor.key)
+                .or_default()
+                .extend(actor.call.filter(|_| was_doubtful));
         }
         self.done(client);
     }
 
     pub(super) fn object_end(&mut self, client: usize, end: End) {
-        let Some(mut actor) = self.objects.actors.remove(&client) else { return self.worker_end(client, end) };
+        let Some(mut actor) = self.objects.actors.remove(&client) else {
+            return self.worker_end(client, end);
+        };
         let now_ms = self.object_time_ms();
         let is_chosen = matches!(end, End::Done(Outcome::Found(_) | Outcome::Written { .. }));
         actor.is_doubtful &= is_chosen || end == End::Unknown || actor.has_written;
         actor.has_written |= matches!(end, End::Done(Outcome::Written { .. }));
         actor.next = match end {
             End::Done(Outcome::Found(value)) => {
-                let found = value.as_ref().and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
+                let found = value
+                    .as_ref()
+                    .and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
                 Some(actor.turn.on_read(found, now_ms))
             }
-            End::Done(Outcome::Written { dot, .. }) => Some(actor.turn.on_written(etag(dot), now_ms)),
+            End::Done(Outcome::Written { dot, .. }) => {
+                Some(actor.turn.on_written(etag(dot), now_ms))
+            }
             End::Done(Outcome::Refused(..)) => {
                 self.objects.counts.conflicts += 1;
                 Some(actor.turn.on_conflict())
             }
-            End::Done(Outcome::Stepped { reply, .. }) if matches!(*reply, Reply::Put(_) | Reply::Duplicate(_)) => {
+            End::Done(Outcome::Stepped { reply, .. })
+                if matches!(*reply, Reply::Put(_) | Reply::Duplicate(_)) =>
+            {
                 let put = number_of(&actor.turn.row().out[actor.arrived]);
                 self.objects.delivered.insert(put);
                 self.objects.jobs.note_acked(put);
@@ -361,7 +477,10 @@ impl World {
         if let Some((_, put, expected)) = state_of(row).filter(|_| is_chosen) {
             self.objects.committed.extend((put > 0).then_some(put));
             if expected.is_some() && (row.wake_at != expected || row.due.is_none()) {
-                self.io.check(Err(Violation(Promise::Woken, format!("{row:?} has lost its timer"))));
+                self.io.check(Err(Violation(
+                    Promise::Woken,
+                    format!("{row:?} has lost its timer"),
+                )));
             }
         }
         self.objects.actors.insert(client, actor);
@@ -370,15 +489,26 @@ impl World {
 
     /// In the end each timer has fired, and exactly the committed puts are delivered.
     pub(super) fn check_objects(&self) -> Result<(), Violation> {
-        let Objects { committed, delivered, .. } = &self.objects;
+        let Objects {
+            committed,
+            delivered,
+            ..
+        } = &self.objects;
         if let Some(put) = committed.symmetric_difference(delivered).next() {
-            return Err(Violation(Promise::Delivered, format!("put {put} is committed or delivered, but not both")));
+            return Err(Violation(
+                Promise::Delivered,
+                format!("put {put} is committed or delivered, but not both"),
+            ));
         }
         self.objects.jobs.check()?;
 
         let view = self.io.log.last();
         for key in 0..OBJECTS {
-            for owner in view.layout.assignment(self.io.partition_of[key]).write_owners(view.buckets[0].numbers) {
+            for owner in view
+                .layout
+                .assignment(self.io.partition_of[key])
+                .write_owners(view.buckets[0].numbers)
+            {
                 let row = row_of(self.nodes[host_of(owner)].disk.durable.objects[key].as_deref());
                 if !row.out.is_empty() || state_of(&row).is_some_and(|it| it.2.is_some()) {
                     return Err(Violation(Promise::Woken, format!("{row:?} still waits")));

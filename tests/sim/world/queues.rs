@@ -17,7 +17,9 @@ use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::row::{self, Body, Head, Row};
-use ringfort_proto::queue::step::{JobCommand, LeaseTerms, LeasedJob, NewJob, Reply, Report, Step, TargetJobs};
+use ringfort_proto::queue::step::{
+    JobCommand, LeaseTerms, LeasedJob, NewJob, Reply, Report, Step, TargetJobs,
+};
 use ringfort_proto::queue::window::{LOOK_AHEAD_MS, OfferContext, Window};
 
 const GROUPS: usize = 4;
@@ -75,12 +77,17 @@ fn body_of(cell: Option<&Object>) -> Option<&[u8]> {
 impl World {
     fn row_at(&self, host: usize, key: usize) -> Row {
         let body = body_of(self.nodes[host].disk.durable.objects[key].as_deref());
-        body.map(|it| Row::decode(it).unwrap_or_else(|| unreachable!("no row"))).unwrap_or_default()
+        body.map(|it| Row::decode(it).unwrap_or_else(|| unreachable!("no row")))
+            .unwrap_or_default()
     }
 
     fn hosts_of(&self, key: usize) -> Vec<usize> {
         let view = self.io.log.last();
-        view.layout.assignment(self.io.partition_of[key]).write_owners(view.buckets[0].numbers).map(host_of).collect()
+        view.layout
+            .assignment(self.io.partition_of[key])
+            .write_owners(view.buckets[0].numbers)
+            .map(host_of)
+            .collect()
     }
 
     pub(super) fn queue_turn(&mut self, client: usize) {
@@ -102,11 +109,16 @@ impl World {
         self.disturbed_at = self.disturbed_at.max(self.io.queue.now().min(6 * ROUGH));
         if Mutant::TakeFromTheOwnCopy.is_on() && matches!(request.step, Step::Take { .. }) {
             let host = self.io.rng.below(self.nodes.len() as u64) as usize;
-            if let Reply::Taken(taken) = self.row_at(host, request.key).apply(&request.step, Tag(0)) {
+            if let Reply::Taken(taken) = self.row_at(host, request.key).apply(&request.step, Tag(0))
+            {
                 self.hear_taken(&request, taken);
             }
         }
-        self.send_strong(client, request.key, Operation::Queue(Box::new(request.step.clone())));
+        self.send_strong(
+            client,
+            request.key,
+            Operation::Queue(Box::new(request.step.clone())),
+        );
         self.queues.open.insert(client, request);
     }
 
@@ -114,23 +126,44 @@ impl World {
         let now = self.io.queue.now();
         let place = self.queues.held.iter().position(|(at, ..)| *at <= now)?;
         let (_, key, taken) = self.queues.held.remove(place);
-        let LeasedJob { job, take, nth_try, .. } = taken;
+        let LeasedJob {
+            job, take, nth_try, ..
+        } = taken;
         let report = match self.io.rng.below(10) {
             _ if self.calm => Report::Done,
             0 => return None,
-            1..3 if nth_try < 5 => Report::Fail { error: String::new(), delay_ms: None, retry: true },
+            1..3 if nth_try < 5 => Report::Fail {
+                error: String::new(),
+                delay_ms: None,
+                retry: true,
+            },
             3 => Report::Extend { lease_ms: None },
             4 if key >= MORTAL => Report::Release,
             _ => Report::Done,
         };
-        self.queues.worked.extend((report == Report::Done).then_some(job));
+        self.queues
+            .worked
+            .extend((report == Report::Done).then_some(job));
         // Some workers use a receipt again after they have ended their job.
         if matches!(report, Report::Extend { .. }) || !self.calm && self.io.rng.chance(100_000) {
-            self.queues.held.push((now + self.io.rng.below(400_000), key, taken));
+            self.queues
+                .held
+                .push((now + self.io.rng.below(400_000), key, taken));
         }
         if matches!(report, Report::Done | Report::Fail { .. }) && self.io.rng.chance(400_000) {
-            let next = LeaseTerms { lease_ms: self.io.rng.within(300, 1200), uses_a_try: true };
-            return Some((key, Step::ReportAndTake { job, take, report, next }));
+            let next = LeaseTerms {
+                lease_ms: self.io.rng.within(300, 1200),
+                uses_a_try: true,
+            };
+            return Some((
+                key,
+                Step::ReportAndTake {
+                    job,
+                    take,
+                    report,
+                    next,
+                },
+            ));
         }
         Some((key, Step::Report { job, take, report }))
     }
@@ -138,7 +171,9 @@ impl World {
     fn next_step(&mut self) -> Option<(usize, Step)> {
         let rng = &mut self.io.rng;
         let key = rng.below(GROUPS as u64) as usize;
-        let take = Step::Take { lease_ms: rng.within(300, 1200) };
+        let take = Step::Take {
+            lease_ms: rng.within(300, 1200),
+        };
         let is_mortal = key >= MORTAL;
         self.next_op += 1;
         let step = match rng.below(40) {
@@ -148,13 +183,22 @@ impl World {
                 body: Body::Text(self.next_op.to_string()),
                 since_ms: None,
                 delay_ms: *rng.pick(&[0, 0, 0, 700]),
-                ttl_ms: rng.pick(&[None, Some(900), Some(4000)]).filter(|_| is_mortal),
-                tries: if is_mortal { rng.within(1, 3) as u32 } else { 1000 },
+                ttl_ms: rng
+                    .pick(&[None, Some(900), Some(4000)])
+                    .filter(|_| is_mortal),
+                tries: if is_mortal {
+                    rng.within(1, 3) as u32
+                } else {
+                    1000
+                },
                 backoff_ms: 50,
                 // A world that purges remembers a name for less time than a device needs to repeat it.
                 name: (!self.io.tombstones).then_some(OpId(self.next_op)),
             }),
-            10 => Step::Order(*rng.pick(&[JobCommand::Retry, JobCommand::Drop]), TargetJobs::All),
+            10 => Step::Order(
+                *rng.pick(&[JobCommand::Retry, JobCommand::Drop]),
+                TargetJobs::All,
+            ),
             11..18 => take,
             _ => return self.find_ready(take),
         };
@@ -165,38 +209,63 @@ impl World {
     fn find_ready(&mut self, take: Step) -> Option<(usize, Step)> {
         let host = self.io.rng.below(self.nodes.len() as u64) as usize;
         let now_ms = self.nodes[host].wall_ms(&self.io);
-        let mut moment = OfferContext { now_ms, steady_ms: 0, leads: Partitions::default() };
+        let mut moment = OfferContext {
+            now_ms,
+            steady_ms: 0,
+            leads: Partitions::default(),
+        };
         let mut window = Window::default();
         window.extend_to((now_ms + LOOK_AHEAD_MS, Blob::default()));
         for key in 0..GROUPS {
-            let Some(place) = self.hosts_of(key).iter().position(|owner| *owner == host) else { continue };
-            let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref()).and_then(Head::decode);
+            let Some(place) = self.hosts_of(key).iter().position(|owner| *owner == host) else {
+                continue;
+            };
+            let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref())
+                .and_then(Head::decode);
             if place == 0 && head.is_some_and(|head| row::is_in_the_future(head.at, now_ms)) {
                 return Some((key, Step::Advance));
             }
             if place == 0 {
                 moment.leads.insert(self.io.partition_of[key]);
             }
-            window.update_row(Blob(vec![key as u8].into()), self.io.partition_of[key], head.map(|head| (head, 0)));
+            window.update_row(
+                Blob(vec![key as u8].into()),
+                self.io.partition_of[key],
+                head.map(|head| (head, 0)),
+            );
         }
         let mut offer = window.offer(&moment, 1);
-        let late =
-            offer.others.pop().filter(|(_, ready)| due::should_handle(*ready, now_ms, false)).map(|(key, _)| key);
+        let late = offer
+            .others
+            .pop()
+            .filter(|(_, ready)| due::should_handle(*ready, now_ms, false))
+            .map(|(key, _)| key);
         self.queues.counts.taken_over += u64::from(late.is_some());
         Some((offer.own.pop().or(late)?.0[0].into(), take))
     }
 
     pub(super) fn queue_end(&mut self, client: usize, end: End) {
-        let Some(request) = self.queues.open.remove(&client) else { return };
+        let Some(request) = self.queues.open.remove(&client) else {
+            return;
+        };
         let now = self.io.queue.now();
-        self.io.trace(|| format!("c{client} hears of k{}: {end:?}", request.key));
+        self.io
+            .trace(|| format!("c{client} hears of k{}: {end:?}", request.key));
         let End::Done(Outcome::Stepped { reply, .. }) = end else {
             let repeats = matches!(request.step, Step::Put(NewJob { name: Some(_), .. }));
-            return if repeats { self.send_to_queue(client, request) } else { self.done(client) };
+            return if repeats {
+                self.send_to_queue(client, request)
+            } else {
+                self.done(client)
+            };
         };
         let queues = &mut self.queues;
         queues.counts.duplicates += u64::from(matches!(*reply, Reply::Duplicate(_)));
-        if let Step::ReportAndTake { job, report: Report::Done, .. } = &request.step
+        if let Step::ReportAndTake {
+            job,
+            report: Report::Done,
+            ..
+        } = &request.step
             && *reply != Reply::Stale
         {
             queues.done.entry(*job).or_insert(now);
@@ -206,12 +275,21 @@ impl World {
                 queues.counts.puts += 1;
                 queues.acked.insert(id, (request.key, request.began, now));
             }
-            (Reply::Noted | Reply::Nothing, Step::Report { job, report: Report::Done, .. }) => {
+            (
+                Reply::Noted | Reply::Nothing,
+                Step::Report {
+                    job,
+                    report: Report::Done,
+                    ..
+                },
+            ) => {
                 queues.done.entry(*job).or_insert(now);
             }
             (Reply::Stale, _) => queues.counts.stale_receipts += 1,
             (Reply::Ordered { jobs, .. }, _) => queues.counts.dead += jobs as u64,
-            (Reply::Taken(taken), _) if !Mutant::TakeFromTheOwnCopy.is_on() => self.hear_taken(&request, taken),
+            (Reply::Taken(taken), _) if !Mutant::TakeFromTheOwnCopy.is_on() => {
+                self.hear_taken(&request, taken)
+            }
             _ => {}
         }
         self.io.reference.checked += 1;
@@ -219,33 +297,73 @@ impl World {
     }
 
     fn hear_taken(&mut self, request: &Request, taken: LeasedJob) {
-        let Queues { held, acked, id_of_body, tries, worked, done, counts, .. } = &mut self.queues;
+        let Queues {
+            held,
+            acked,
+            id_of_body,
+            tries,
+            worked,
+            done,
+            counts,
+            ..
+        } = &mut self.queues;
         let put_began = acked.get(&taken.job).map_or(0, |(_, began, _)| *began);
-        let mut ahead = acked.iter().filter(|(_, (key, _, ended))| *key == request.key && *ended < put_began);
+        let mut ahead = acked
+            .iter()
+            .filter(|(_, (key, _, ended))| *key == request.key && *ended < put_began);
         let body = taken.body.clone().into_bytes().unwrap_or_default();
         let flaws = [
-            (done.get(&taken.job).is_some_and(|at| *at < request.began), "is back after it was done"),
-            (*id_of_body.entry(body).or_insert(taken.job) != taken.job, "was put twice"),
-            (request.key < MORTAL && !tries.insert((taken.job, taken.nth_try)), "has two receipts for one try"),
-            (request.key < MORTAL && ahead.any(|(id, _)| !worked.contains(id)), "has overtaken another job"),
+            (
+                done.get(&taken.job).is_some_and(|at| *at < request.began),
+                "is back after it was done",
+            ),
+            (
+                *id_of_body.entry(body).or_insert(taken.job) != taken.job,
+                "was put twice",
+            ),
+            (
+                request.key < MORTAL && !tries.insert((taken.job, taken.nth_try)),
+                "has two receipts for one try",
+            ),
+            (
+                request.key < MORTAL && ahead.any(|(id, _)| !worked.contains(id)),
+                "has overtaken another job",
+            ),
         ];
         if let Some((_, flaw)) = flaws.iter().find(|(is_so, _)| *is_so) {
-            self.io.check(Err(Violation(Promise::Queued, format!("{taken:?} {flaw}"))));
+            self.io
+                .check(Err(Violation(Promise::Queued, format!("{taken:?} {flaw}"))));
         }
         counts.further_tries += u64::from(taken.nth_try > 1);
-        let work: Us = if self.calm { 0 } else { *self.io.rng.pick(&[0, 0, 0, 50_000, 1_500_000]) };
+        let work: Us = if self.calm {
+            0
+        } else {
+            *self.io.rng.pick(&[0, 0, 0, 50_000, 1_500_000])
+        };
         held.push((self.io.queue.now() + work, request.key, taken));
     }
 
     /// In the end every job is done or dead.
     pub(super) fn check_queues(&self) -> Result<(), Violation> {
-        for (key, host) in (0..GROUPS).flat_map(|key| self.hosts_of(key).into_iter().map(move |host| (key, host))) {
-            let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref()).and_then(Head::decode);
+        for (key, host) in
+            (0..GROUPS).flat_map(|key| self.hosts_of(key).into_iter().map(move |host| (key, host)))
+        {
+            let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref())
+                .and_then(Head::decode);
             if head.is_some_and(|head| head.ready.is_some()) {
-                return Err(Violation(Promise::Well, format!("group {key} still has jobs: {head:?}")));
+                return Err(Violation(
+                    Promise::Well,
+                    format!("group {key} still has jobs: {head:?}"),
+                ));
             }
         }
-        let lost = self.queues.acked.iter().find(|(id, (key, ..))| *key < MORTAL && !self.queues.worked.contains(id));
-        lost.map_or(Ok(()), |lost| Err(Violation(Promise::Queued, format!("{lost:?} has vanished"))))
+        let lost = self
+            .queues
+            .acked
+            .iter()
+            .find(|(id, (key, ..))| *key < MORTAL && !self.queues.worked.contains(id));
+        lost.map_or(Ok(()), |lost| {
+            Err(Violation(Promise::Queued, format!("{lost:?} has vanished")))
+        })
     }
 }

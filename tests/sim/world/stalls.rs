@@ -19,8 +19,17 @@ impl Stall {
     /// Runs a world in which nothing else goes wrong.
     pub fn run(self, plan: Plan) -> Report {
         Mutant::switch(plan.mutant);
-        let plan = Plan { faults: Some(vec![Fault::Layout]), ..plan };
-        super::run_world(World { stall: Some(self), ..World::new(&plan) }, &plan)
+        let plan = Plan {
+            faults: Some(vec![Fault::Layout]),
+            ..plan
+        };
+        super::run_world(
+            World {
+                stall: Some(self),
+                ..World::new(&plan)
+            },
+            &plan,
+        )
     }
 }
 
@@ -38,10 +47,14 @@ impl World {
             Stall::OldOwners => {
                 let until = now + self.io.rng.within(800_000, 1_900_000);
                 self.io.old_view_until[0] = now + 8_000_000;
-                self.nodes[1..3].iter_mut().for_each(|node| node.stuck_until = until);
+                self.nodes[1..3]
+                    .iter_mut()
+                    .for_each(|node| node.stuck_until = until);
             }
             Stall::NewOwners => {
-                self.nodes[3..].iter_mut().for_each(|node| node.stuck_until = now + 8_000_000);
+                self.nodes[3..]
+                    .iter_mut()
+                    .for_each(|node| node.stuck_until = now + 8_000_000);
                 self.io.queue.after(1_500_000, plan([0, 4, 5]));
             }
         }

@@ -31,7 +31,9 @@ pub struct Wish {
 }
 
 pub fn value_of(sibling: &Sibling) -> Value {
-    let Content::Value { body, .. } = &sibling.content else { return None };
+    let Content::Value { body, .. } = &sibling.content else {
+        return None;
+    };
     Some(OpId(u128::from_le_bytes(body.0[..].try_into().ok()?)))
 }
 
@@ -46,7 +48,9 @@ impl World {
         }
         // A slow clock makes ballots that are lower than earlier ones.
         let skew_ms = *rng.pick(&[1, if self.has_queues { 1000 } else { 20_000 }, 600_000]);
-        self.nodes.iter_mut().for_each(|node| node.clock_ms = rng.below(skew_ms) as i64);
+        self.nodes
+            .iter_mut()
+            .for_each(|node| node.clock_ms = rng.below(skew_ms) as i64);
     }
 
     fn wish(&mut self) -> Option<Wish> {
@@ -58,21 +62,38 @@ impl World {
         let is_crowded = self.is_crowded();
         let rng = &mut self.io.rng;
         // One key with three owners and one with five.
-        let turn = if self.io.tombstones { (now / TURN % 3) as usize } else { 0 };
+        let turn = if self.io.tombstones {
+            (now / TURN % 3) as usize
+        } else {
+            0
+        };
         let key = match is_last {
             true => self.last_reads.iter().position(|read| !*read)?,
             false => *rng.pick(&[turn, keys - 1 - turn]),
         };
         let seen: Option<(OpId, Dot)> = self.last_seen.get(&key).copied().flatten();
         let if_unchanged = (
-            seen.map_or(Condition::Absent, |(_, dot)| Condition::Matches(vec![etag(dot)])),
+            seen.map_or(Condition::Absent, |(_, dot)| {
+                Condition::Matches(vec![etag(dot)])
+            }),
             Some(seen.map(|(op, _)| op)),
         );
         let deletes = self.io.tombstones && now % TURN > TURN - 400_000;
         let ((condition, expects), writes) = match rng.below(20) {
             kind if kind < 8 || is_last => {
-                let step = Step { began: now, ended: None, expects: None, writes: None };
-                return Some(Wish { key, operation: Operation::Read, step, tries: 0, is_doubtful: false });
+                let step = Step {
+                    began: now,
+                    ended: None,
+                    expects: None,
+                    writes: None,
+                };
+                return Some(Wish {
+                    key,
+                    operation: Operation::Read,
+                    step,
+                    tries: 0,
+                    is_doubtful: false,
+                });
             }
             _ if deletes => ((Condition::None, None), None),
             8..16 => (if_unchanged, Some(op)),
@@ -86,19 +107,38 @@ impl World {
         });
         // A name is remembered for longer than tombstones are kept here, and a crowd has more than a key remembers.
         let name = (rng.chance(300_000) && !self.io.tombstones && !is_crowded).then_some(op);
-        let step = Step { began: now, ended: None, expects, writes: Some(writes) };
-        Some(Wish { key, operation: Operation::Write { action, condition, name }, step, tries: 0, is_doubtful: false })
+        let step = Step {
+            began: now,
+            ended: None,
+            expects,
+            writes: Some(writes),
+        };
+        Some(Wish {
+            key,
+            operation: Operation::Write {
+                action,
+                condition,
+                name,
+            },
+            step,
+            tries: 0,
+            is_doubtful: false,
+        })
     }
 
     pub(super) fn strong_turn(&mut self, client: usize) {
         match self.wishes.get(&client) {
             Some(_) => self.strong_end(client, End::Unknown),
-            None => self.wish().into_iter().for_each(|wish| self.send_wish(client, wish)),
+            None => self
+                .wish()
+                .into_iter()
+                .for_each(|wish| self.send_wish(client, wish)),
         }
     }
 
     fn send_wish(&mut self, client: usize, mut wish: Wish) {
-        self.io.trace(|| format!("c{client} wishes for k{}: {:?}", wish.key, wish.step));
+        self.io
+            .trace(|| format!("c{client} wishes for k{}: {:?}", wish.key, wish.step));
         self.send_strong(client, wish.key, wish.operation.clone());
         wish.tries += 1;
         self.wishes.insert(client, wish);
@@ -106,27 +146,49 @@ impl World {
 
     /// Sends an operation to any node that runs.
     pub(super) fn send_strong(&mut self, client: usize, key: usize, operation: Operation) {
-        let hosts: Vec<usize> = (0..self.nodes.len()).filter(|host| self.io.lives[*host].1).collect();
+        let hosts: Vec<usize> = (0..self.nodes.len())
+            .filter(|host| self.io.lives[*host].1)
+            .collect();
         self.clients[client].turn += 1;
         let turn = self.clients[client].turn;
         let key = key as KeyId;
         if !hosts.is_empty() {
             let host = *self.io.rng.pick(&hosts);
-            self.io.trace(|| format!("c{client} asks n{} about k{key}", host + 1));
-            let word = Word::Strong { client, turn, key, operation };
+            self.io
+                .trace(|| format!("c{client} asks n{} about k{key}", host + 1));
+            let word = Word::Strong {
+                client,
+                turn,
+                key,
+                operation,
+            };
             let delay = self.io.rng.within(50, 500);
-            self.io.queue.after(delay, Event::Word { to: host, life: self.io.lives[host].0, word });
+            self.io.queue.after(
+                delay,
+                Event::Word {
+                    to: host,
+                    life: self.io.lives[host].0,
+                    word,
+                },
+            );
         }
         self.io.queue.after(TIMEOUT, Event::Client { client, turn });
     }
 
     pub(super) fn strong_end(&mut self, client: usize, end: End) {
-        let Some(mut wish) = self.wishes.remove(&client) else { return };
+        let Some(mut wish) = self.wishes.remove(&client) else {
+            return;
+        };
         let now = self.io.queue.now();
         let key = wish.key;
-        self.io.trace(|| format!("c{client} hears of k{key}: {end:?}"));
-        let ended = Step { ended: Some(now), ..wish.step };
-        let may_repeat = !matches!(wish.operation, Operation::Write { name: None, .. }) || end == End::Failed;
+        self.io
+            .trace(|| format!("c{client} hears of k{key}: {end:?}"));
+        let ended = Step {
+            ended: Some(now),
+            ..wish.step
+        };
+        let may_repeat =
+            !matches!(wish.operation, Operation::Write { name: None, .. }) || end == End::Failed;
         wish.is_doubtful |= end == End::Unknown;
         let mut steps = Vec::new();
         match end {
@@ -135,32 +197,48 @@ impl World {
 
                 self.last_seen.insert(key, seen);
                 self.last_reads[key] |= self.calm && now > ROUGH + LAST_READS;
-                steps.push(Step { expects: Some(seen.map(|(op, _)| op)), ..ended });
+                steps.push(Step {
+                    expects: Some(seen.map(|(op, _)| op)),
+                    ..ended
+                });
             }
             End::Done(Outcome::Written { dot, .. }) => {
-                self.io.strong.writers.extend(ended.writes.flatten().map(|op| (dot, op)));
-                self.last_seen.insert(key, ended.writes.flatten().map(|op| (op, dot)));
+                self.io
+                    .strong
+                    .writers
+                    .extend(ended.writes.flatten().map(|op| (dot, op)));
+                self.last_seen
+                    .insert(key, ended.writes.flatten().map(|op| (op, dot)));
                 (self.acked, wish.is_doubtful) = (self.acked + 1, false);
                 steps.push(ended);
             }
             End::Done(Outcome::Refused(_, found)) => {
                 // The writer of a version that lasted only within one proposal may be unknown. That refusal shows nothing.
-                let expects = found.map_or(Some(None), |dot| self.io.strong.writers.get(&dot).copied().map(Some));
+                let expects = found.map_or(Some(None), |dot| {
+                    self.io.strong.writers.get(&dot).copied().map(Some)
+                });
                 if expects.is_some() && expects == ended.expects {
                     return self.io.check(Err(Violation(
                         Promise::Linearizable,
                         format!("{ended:?} of k{key} was refused, and its condition held"),
                     )));
                 }
-                steps.push(Step { expects, writes: None, ..ended });
+                steps.push(Step {
+                    expects,
+                    writes: None,
+                    ..ended
+                });
             }
             End::Done(other) => assert_eq!(other, Outcome::OutboxFull),
             End::Failed | End::Unknown if self.is_crowded() && wish.step.began > FORMED => {
-                return self
-                    .io
-                    .check(Err(Violation(Promise::Answered, format!("{:?} of k{key} got {end:?}", wish.step))));
+                return self.io.check(Err(Violation(
+                    Promise::Answered,
+                    format!("{:?} of k{key} got {end:?}", wish.step),
+                )));
             }
-            End::Failed | End::Unknown if may_repeat && wish.tries < TRIES => return self.send_wish(client, wish),
+            End::Failed | End::Unknown if may_repeat && wish.tries < TRIES => {
+                return self.send_wish(client, wish);
+            }
             End::Failed | End::Unknown => {}
         }
         steps.extend(wish.is_doubtful.then_some(wish.step));
@@ -171,8 +249,12 @@ impl World {
 
     pub(super) fn check_histories(&mut self) -> Result<(), Violation> {
         let mut histories = std::mem::take(&mut self.io.strong.steps);
-        self.wishes.values().for_each(|wish| histories.entry(wish.key).or_default().push(wish.step));
-        let flaw = histories.iter().find_map(|(key, steps)| Some(format!("k{key}: {}", find_flaw(steps)?)));
+        self.wishes
+            .values()
+            .for_each(|wish| histories.entry(wish.key).or_default().push(wish.step));
+        let flaw = histories
+            .iter()
+            .find_map(|(key, steps)| Some(format!("k{key}: {}", find_flaw(steps)?)));
         flaw.map_or(Ok(()), |flaw| Err(Violation(Promise::Linearizable, flaw)))
     }
 }

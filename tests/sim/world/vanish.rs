@@ -12,7 +12,8 @@ impl World {
     /// Of what vanished, something is not back yet.
     pub(super) fn is_anything_gone(&mut self) -> bool {
         let nodes = &self.nodes;
-        self.gone.retain(|(host, number)| nodes[*host].disk.durable.objects[*number].is_none());
+        self.gone
+            .retain(|(host, number)| nodes[*host].disk.durable.objects[*number].is_none());
         !self.gone.is_empty()
     }
 
@@ -23,13 +24,18 @@ impl World {
         let numbers = view.buckets[self.io.bucket_of[number]].numbers;
         let assignment = view.layout.assignment(self.io.partition_of[number]);
         let owners: Vec<_> = assignment.write_owners(numbers).collect();
-        let print =
-            |host: Host| self.nodes[host].disk.durable.objects[number].as_ref().map(|object| object.fingerprint());
+        let print = |host: Host| {
+            self.nodes[host].disk.durable.objects[number]
+                .as_ref()
+                .map(|object| object.fingerprint())
+        };
         let mine = print(host);
         mine.is_some()
             && owners.len() > 1
             && owners.contains(&id)
-            && owners.iter().all(|owner| assignment.now.is_synced(*owner) && print(host_of(*owner)) == mine)
+            && owners
+                .iter()
+                .all(|owner| assignment.now.is_synced(*owner) && print(host_of(*owner)) == mine)
     }
 
     /// A process dies; of one partition, or one of its keys, its disk has nothing any more.
@@ -37,7 +43,9 @@ impl World {
         if !self.io.lives[host].1 || !self.io.log.last().layout.is_at_rest() {
             return;
         }
-        let spare: Vec<usize> = (0..self.io.partition_of.len()).filter(|number| self.is_spare(host, *number)).collect();
+        let spare: Vec<usize> = (0..self.io.partition_of.len())
+            .filter(|number| self.is_spare(host, *number))
+            .collect();
         if spare.is_empty() {
             return;
         }
@@ -49,7 +57,8 @@ impl World {
             if self.io.partition_of[number] != partition {
                 continue;
             }
-            self.io.trace(|| format!("k{number} vanishes from n{}", node_of(host)));
+            self.io
+                .trace(|| format!("k{number} vanishes from n{}", node_of(host)));
             self.nodes[host].disk.lose(number);
             self.gone.insert((host, number));
         }

@@ -25,7 +25,10 @@ const FILE: &str = "identity/uploaded.pem";
 /// The uploaded certificate of a data directory. Blocks.
 pub fn files(data: &Path) -> Option<Files> {
     let path = data.join(FILE);
-    path.exists().then(|| Files { certificate: path.clone(), key: path })
+    path.exists().then(|| Files {
+        certificate: path.clone(),
+        key: path,
+    })
 }
 
 pub(super) fn is_it(files: &Files) -> bool {
@@ -51,28 +54,58 @@ impl Uploads {
 
     /// Serves this certificate to new connections. `key` may be empty if `certificate` includes the key. The two must
     /// match and be valid now.
-    pub async fn put(&self, caller: &Caller, certificate: &[u8], key: &[u8]) -> Result<CertificateView, NodeError> {
-        match self.configuration.now().certificate.as_ref().map(|shown| shown.origin.as_str()) {
-            None => return Err(Reason::Conflict.because("this machine does not listen for HTTPS").into()),
+    pub async fn put(
+        &self,
+        caller: &Caller,
+        certificate: &[u8],
+        key: &[u8],
+    ) -> Result<CertificateView, NodeError> {
+        match self
+            .configuration
+            .now()
+            .certificate
+            .as_ref()
+            .map(|shown| shown.origin.as_str())
+        {
+            None => {
+                return Err(Reason::Conflict
+                    .because("this machine does not listen for HTTPS")
+                    .into());
+            }
             Some(super::FILE) => {
-                return Err(Reason::Conflict.because("`tls_cert` in this machine's file wins over an upload").into());
+                return Err(Reason::Conflict
+                    .because("`tls_cert` in this machine's file wins over an upload")
+                    .into());
             }
             Some(_) => {}
         }
         let (pem, view) = checked(certificate, key).map_err(|why| Reason::Invalid.because(why))?;
-        let what = format!("uploads a certificate to {}: {}", self.cluster.who.name, view.fingerprint);
-        self.change(caller, what, move |path| data_dir::write_whole(path, pem.as_bytes())).await?;
+        let what = format!(
+            "uploads a certificate to {}: {}",
+            self.cluster.who.name, view.fingerprint
+        );
+        self.change(caller, what, move |path| {
+            data_dir::write_whole(path, pem.as_bytes())
+        })
+        .await?;
         Ok(view)
     }
 
     /// Goes back to the certificate from the cluster's authority.
     pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {
         if !self.path.exists() {
-            return Err(Reason::NotFound.because("no certificate was uploaded to this machine").into());
+            return Err(Reason::NotFound
+                .because("no certificate was uploaded to this machine")
+                .into());
         }
-        self.change(caller, format!("takes the uploaded certificate off {}", self.cluster.who.name), |path| {
-            fs::remove_file(path)
-        })
+        self.change(
+            caller,
+            format!(
+                "takes the uploaded certificate off {}",
+                self.cluster.who.name
+            ),
+            |path| fs::remove_file(path),
+        )
         .await
     }
 
@@ -83,17 +116,33 @@ impl Uploads {
         change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), NodeError> {
         // The audit comes first: without it nothing changes.
-        self.control.submit_with_record(caller, AuditAction::ChangeCertificate, what, Command::NoteAccess).await?;
+        self.control
+            .submit_with_record(
+                caller,
+                AuditAction::ChangeCertificate,
+                what,
+                Command::NoteAccess,
+            )
+            .await?;
         let path = self.path.clone();
         let doing = "storing the certificate";
-        worker::block(doing, move || change(&path).map_err(|source| NodeError::Io { doing, source })).await?;
-        self.configuration.reload(Reload::Certificate).await.map(drop)
+        worker::block(doing, move || {
+            change(&path).map_err(|source| NodeError::Io { doing, source })
+        })
+        .await?;
+        self.configuration
+            .reload(Reload::Certificate)
+            .await
+            .map(drop)
     }
 }
 
 fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), String> {
     // Every DER file begins with a SEQUENCE.
-    if [certificate, key].iter().any(|file| file.first() == Some(&0x30)) {
+    if [certificate, key]
+        .iter()
+        .any(|file| file.first() == Some(&0x30))
+    {
         return Err(
             "this is a binary file, such as .pfx, .p12 or .der, and PEM text is needed; convert it with `openssl \
                     pkcs12 -in FILE -noenc` or `openssl x509 -inform der -in FILE`"
@@ -102,7 +151,10 @@ fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), 
     }
     // PEM is ASCII. This drops byte order marks and the zeros of UTF-16.
     let ascii = |file: &[u8]| {
-        file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect::<String>()
+        file.iter()
+            .filter(|byte| (1..0x80).contains(*byte))
+            .map(|byte| char::from(*byte))
+            .collect::<String>()
     };
     let pem = format!("{}\n{}\n", ascii(certificate).trim(), ascii(key).trim());
     if pem.len() > ringfort_base::limits::PEM_BYTES_MAX {
@@ -112,7 +164,11 @@ fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), 
         InvalidFile::Certificate(why) => format!("the certificate file {why}"),
         InvalidFile::Key(why) => format!("the key file {why}"),
     })?;
-    let CertificateView { not_before_ms, not_after_ms, .. } = shown.view;
+    let CertificateView {
+        not_before_ms,
+        not_after_ms,
+        ..
+    } = shown.view;
     if !(not_before_ms..=not_after_ms).contains(&WallTime::now().as_millis()) {
         return Err(format!(
             "the certificate is valid only from {} to {}",

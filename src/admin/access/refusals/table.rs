@@ -39,10 +39,20 @@ impl PresentedCredential {
     pub fn from_request(caller: Option<&Caller>, bearer: impl FnOnce() -> Option<String>) -> Self {
         match caller {
             Some(caller) if caller.via == Via::Token => Self::Token(Arc::clone(&caller.name)),
-            Some(caller) => Self::Nothing { is_authenticated: caller.via != Via::Anonymous },
-            None => bearer().map_or(Self::Nothing { is_authenticated: false }, |it| {
-                Self::Invalid(checksum::sha256(&[it.as_bytes()]), jwt::issuer(&it).map(Box::from))
-            }),
+            Some(caller) => Self::Nothing {
+                is_authenticated: caller.via != Via::Anonymous,
+            },
+            None => bearer().map_or(
+                Self::Nothing {
+                    is_authenticated: false,
+                },
+                |it| {
+                    Self::Invalid(
+                        checksum::sha256(&[it.as_bytes()]),
+                        jwt::issuer(&it).map(Box::from),
+                    )
+                },
+            ),
         }
     }
 }
@@ -98,7 +108,8 @@ impl RefusalView {
 
     fn merge(&mut self, other: Self) {
         if other.last > self.last {
-            (self.last, self.from, self.route, self.reason) = (other.last, other.from, other.route, other.reason);
+            (self.last, self.from, self.route, self.reason) =
+                (other.last, other.from, other.route, other.reason);
         }
         self.first = other.first.min(self.first.clone());
         self.count += other.count;
@@ -131,15 +142,24 @@ fn is_cluster_failure(code: &str) -> bool {
 
 impl Refusals {
     /// The state of a request's token, and its name if the cluster knows one.
-    pub fn identify_token(&self, credential: &PresentedCredential) -> (TokenState, Option<Arc<str>>) {
+    pub fn identify_token(
+        &self,
+        credential: &PresentedCredential,
+    ) -> (TokenState, Option<Arc<str>>) {
         match credential {
             PresentedCredential::Nothing { .. } => (TokenState::None, None),
             PresentedCredential::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
-            PresentedCredential::Invalid(hash, fleet) => self.identify_invalid(hash, fleet.as_deref()),
+            PresentedCredential::Invalid(hash, fleet) => {
+                self.identify_invalid(hash, fleet.as_deref())
+            }
         }
     }
 
-    fn identify_invalid(&self, hash: &[u8; 32], fleet: Option<&str>) -> (TokenState, Option<Arc<str>>) {
+    fn identify_invalid(
+        &self,
+        hash: &[u8; 32],
+        fleet: Option<&str>,
+    ) -> (TokenState, Option<Arc<str>>) {
         let state = self.control.state();
         match (state.token_with_hash(hash), state.removed_token(hash)) {
             (Some((_, token)), _) => (TokenState::Expired, Some(token.name.as_str().into())),
@@ -150,7 +170,10 @@ impl Refusals {
                 Some((name, Some(Lapse::Changed))) => (TokenState::Removed, Some(name)),
                 Some((_, Some(Lapse::TooEarly | Lapse::OtherSite))) | None => {
                     let known = fleet.filter(|name| state.sections.fleets.contains_key(*name));
-                    (TokenState::Unknown, known.map(|name| format!("{NAME_PREFIX}{name}").into()))
+                    (
+                        TokenState::Unknown,
+                        known.map(|name| format!("{NAME_PREFIX}{name}").into()),
+                    )
                 }
             },
         }
@@ -169,25 +192,41 @@ impl Refusals {
         // Only the table gets this reason. In the response it would reveal which fleets exist.
         if matches!(credential, PresentedCredential::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet))
         {
-            last.reason = Some("the token's `iss` names a fleet that this cluster does not have".into());
+            last.reason =
+                Some("the token's `iss` names a fleet that this cluster does not have".into());
         }
 
         // An unauthenticated caller must not get arbitrary text into a report.
         let is_authenticated = matches!(
             credential,
-            PresentedCredential::Token(_) | PresentedCredential::Nothing { is_authenticated: true }
+            PresentedCredential::Token(_)
+                | PresentedCredential::Nothing {
+                    is_authenticated: true
+                }
         );
         let bucket = bucket.filter(|name| {
-            key::check_bucket_name(name).is_ok() && (is_authenticated || state.buckets.contains_key(*name))
+            key::check_bucket_name(name).is_ok()
+                && (is_authenticated || state.buckets.contains_key(*name))
         });
-        self.record_in_group(&Group { code, token_state, token, bucket: bucket.map(str::to_owned) }, last);
+        self.record_in_group(
+            &Group {
+                code,
+                token_state,
+                token,
+                bucket: bucket.map(str::to_owned),
+            },
+            last,
+        );
     }
 
     pub(super) fn record_in_group(&self, group: &Group, last: Last) {
         self.table.lock().count(
             group,
             last,
-            Moment { steady_ms: SteadyTime::now().as_millis(), wall_ms: WallTime::now().as_millis() },
+            Moment {
+                steady_ms: SteadyTime::now().as_millis(),
+                wall_ms: WallTime::now().as_millis(),
+            },
         );
     }
 
@@ -197,7 +236,8 @@ impl Refusals {
         let steady_ms = SteadyTime::now().as_millis();
         let view = |(group, row): (&Group, &Row)| {
             // Cluster failures have their own alarms, and refusing a blocked device is what the admin intended.
-            let is_exempt_from_alarm = is_cluster_failure(group.code) || group.code == "device_blocked";
+            let is_exempt_from_alarm =
+                is_cluster_failure(group.code) || group.code == "device_blocked";
             let keeps_failing = row.keeps_failing(group, steady_ms) && !is_exempt_from_alarm;
             wanted(keeps_failing).then(|| RefusalView {
                 code: group.code.to_owned(),
@@ -208,7 +248,10 @@ impl Refusals {
                 first: time::rfc3339(row.first_ms),
                 last: time::rfc3339(row.last_ms),
                 from: row.last.from,
-                route: row.last.route.map(|(method, path)| format!("{method} {path}")),
+                route: row
+                    .last
+                    .route
+                    .map(|(method, path)| format!("{method} {path}")),
                 reason: row.last.reason.as_ref().map(message::without_outcome),
                 keeps_failing,
                 machines: vec![self.cluster.who.name.clone()],
@@ -230,12 +273,21 @@ impl Refusals {
 
     /// Collects the refusal tables of all nodes, and merges the rows of equal groups.
     pub async fn view(&self) -> RefusalsView {
-        let (tables, unanswered) =
-            self.cluster.ask_all(Question::Refusals, ASK_WITHIN, async { self.local_refusal_rows() }).await;
+        let (tables, unanswered) = self
+            .cluster
+            .ask_all(Question::Refusals, ASK_WITHIN, async {
+                self.local_refusal_rows()
+            })
+            .await;
 
         let mut groups = BTreeMap::<_, RefusalView>::new();
         for row in tables.into_iter().flatten() {
-            let key = (row.code.clone(), row.token_state, row.token.clone(), row.bucket.clone());
+            let key = (
+                row.code.clone(),
+                row.token_state,
+                row.token.clone(),
+                row.bucket.clone(),
+            );
             match groups.get_mut(&key) {
                 Some(known) => known.merge(row),
                 None => drop(groups.insert(key, row)),
@@ -243,24 +295,53 @@ impl Refusals {
         }
 
         let mut refused = Vec::from_iter(groups.into_values());
-        sort::by(&mut refused, |one, other| (other.keeps_failing, &other.last).cmp(&(one.keeps_failing, &one.last)));
+        sort::by(&mut refused, |one, other| {
+            (other.keeps_failing, &other.last).cmp(&(one.keeps_failing, &one.last))
+        });
         refused.truncate(GROUPS_MAX);
-        RefusalsView { refused, unanswered }
+        RefusalsView {
+            refused,
+            unanswered,
+        }
     }
 
     /// Renders the table for `/metrics`. The names of tokens and buckets have no character that a label must escape.
     pub fn render_prometheus(&self) -> String {
         const NAME: &str = "ringfort_refused_total";
-        let mut text = format!("# HELP {NAME} Refused requests, by code, token and bucket.\n# TYPE {NAME} counter\n");
+        let mut text = format!(
+            "# HELP {NAME} Refused requests, by code, token and bucket.\n# TYPE {NAME} counter\n"
+        );
         let mut line = |code: &str, token: &str, state: &str, bucket: &str, count: u64| {
-            let labels = format!("code=\"{code}\",token=\"{token}\",token_state=\"{state}\",bucket=\"{bucket}\"");
+            let labels = format!(
+                "code=\"{code}\",token=\"{token}\",token_state=\"{state}\",bucket=\"{bucket}\""
+            );
             let _infallible = writeln!(text, "{NAME}{{{labels}}} {count}");
         };
 
-        for RefusalView { code, token, token_state, bucket, count, .. } in self.local_refusal_rows() {
-            line(&code, &token.unwrap_or_default(), token_state.name(), &bucket.unwrap_or_default(), count);
+        for RefusalView {
+            code,
+            token,
+            token_state,
+            bucket,
+            count,
+            ..
+        } in self.local_refusal_rows()
+        {
+            line(
+                &code,
+                &token.unwrap_or_default(),
+                token_state.name(),
+                &bucket.unwrap_or_default(),
+                count,
+            );
         }
-        line("other", "", TokenState::None.name(), "", self.table.lock().dropped);
+        line(
+            "other",
+            "",
+            TokenState::None.name(),
+            "",
+            self.table.lock().dropped,
+        );
         text
     }
 }

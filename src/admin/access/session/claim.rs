@@ -23,10 +23,22 @@ pub struct Claim {
 
 impl Claim {
     fn new(random: &[u8; 32]) -> Self {
-        let symbol = |byte: &u8| char::from(ALPHABET.get(usize::from(byte % 32)).copied().unwrap_or_default());
+        let symbol = |byte: &u8| {
+            char::from(
+                ALPHABET
+                    .get(usize::from(byte % 32))
+                    .copied()
+                    .unwrap_or_default(),
+            )
+        };
         let symbols: Vec<char> = random.iter().take(SYMBOLS).map(symbol).collect();
-        let groups: Vec<String> = symbols.chunks(GROUP).map(|group| group.iter().collect()).collect();
-        Self { code: Redacted::new(groups.join("-")) }
+        let groups: Vec<String> = symbols
+            .chunks(GROUP)
+            .map(|group| group.iter().collect())
+            .collect();
+        Self {
+            code: Redacted::new(groups.join("-")),
+        }
     }
 
     fn fits(&self, given: &str) -> bool {
@@ -61,8 +73,16 @@ impl Access {
     pub fn announce_claim(&self) {
         match self.claim_code() {
             Ok(Some(code)) => {
-                let page = self.addresses.first_to_open().map(|address| format!("{address}/")).unwrap_or_default();
-                tracing::info!(code = code.reveal(), page, "no user is here yet: open the page and enter the code");
+                let page = self
+                    .addresses
+                    .first_to_open()
+                    .map(|address| format!("{address}/"))
+                    .unwrap_or_default();
+                tracing::info!(
+                    code = code.reveal(),
+                    page,
+                    "no user is here yet: open the page and enter the code"
+                );
             }
             Ok(None) => {}
             Err(error) => tracing::warn!(%error, "no claim code could be made"),
@@ -90,12 +110,26 @@ mod tests {
         let claim = Claim::new(&random);
         let code = claim.code.reveal();
         let groups: Vec<&str> = code.split('-').collect();
-        assert!(groups.len() == 4 && groups.iter().all(|group| group.len() == 4), "{code}");
+        assert!(
+            groups.len() == 4 && groups.iter().all(|group| group.len() == 4),
+            "{code}"
+        );
         assert!(!code.contains(['I', 'O', '0', '1']));
-        for given in [code.clone(), code.to_lowercase(), code.replace('-', ""), code.replace('-', " ")] {
+        for given in [
+            code.clone(),
+            code.to_lowercase(),
+            code.replace('-', ""),
+            code.replace('-', " "),
+        ] {
             assert!(claim.fits(&given), "{given}");
         }
-        for given in ["", "-", "AAAA-AAAA-AAAA-AAAA", &code[1..], &format!("{code}A")] {
+        for given in [
+            "",
+            "-",
+            "AAAA-AAAA-AAAA-AAAA",
+            &code[1..],
+            &format!("{code}A"),
+        ] {
             assert!(!claim.fits(given), "{given}");
         }
     }
@@ -104,7 +138,9 @@ mod tests {
     fn every_symbol_is_as_likely() {
         let mut seen = std::collections::BTreeMap::new();
         for byte in 0..=255 {
-            *seen.entry(Claim::new(&[byte; 32]).code.reveal().clone()).or_insert(0) += 1;
+            *seen
+                .entry(Claim::new(&[byte; 32]).code.reveal().clone())
+                .or_insert(0) += 1;
         }
         assert!(seen.len() == 32 && seen.values().all(|count| *count == 8));
     }

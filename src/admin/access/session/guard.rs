@@ -57,25 +57,52 @@ impl Guard {
     /// `secret` keys the hashes, so that an attacker cannot target a record.
     pub fn new(secret: &[u8; 32]) -> Self {
         let throttle = Throttle::new(SIGN_IN_RECORDS_MAX, time::millis(SIGN_IN_FORGET));
-        Self { secret: HmacKey::new(secret), throttle, untold: BTreeMap::new(), others: 0, told_ms: 0 }
+        Self {
+            secret: HmacKey::new(secret),
+            throttle,
+            untold: BTreeMap::new(),
+            others: 0,
+            told_ms: 0,
+        }
     }
 
     /// Allows an attempt, unless the address or the account from that address has to wait.
-    pub fn begin(&mut self, account: &str, from: Option<IpAddr>, now_ms: u64) -> Result<Attempt, SignInError> {
+    pub fn begin(
+        &mut self,
+        account: &str,
+        from: Option<IpAddr>,
+        now_ms: u64,
+    ) -> Result<Attempt, SignInError> {
         let address = network(from);
         let attempt = Attempt {
-            account: self.secret.mac_16(&[b"account", &address, account.as_bytes()]),
+            account: self
+                .secret
+                .mac_16(&[b"account", &address, account.as_bytes()]),
             address: self.secret.mac_16(&[b"address", &address]),
         };
         let first_ms = time::millis(SIGN_IN_WAIT_FIRST);
-        let rule = |free, max| Rule { free, first_ms, max_ms: time::millis(max) };
+        let rule = |free, max| Rule {
+            free,
+            first_ms,
+            max_ms: time::millis(max),
+        };
         let keys = [
-            (attempt.account, rule(SIGN_IN_FREE_PER_ACCOUNT, SIGN_IN_WAIT_PER_ACCOUNT_MAX)),
-            (attempt.address, rule(SIGN_IN_FREE_PER_ADDRESS, SIGN_IN_WAIT_PER_ADDRESS_MAX)),
+            (
+                attempt.account,
+                rule(SIGN_IN_FREE_PER_ACCOUNT, SIGN_IN_WAIT_PER_ACCOUNT_MAX),
+            ),
+            (
+                attempt.address,
+                rule(SIGN_IN_FREE_PER_ADDRESS, SIGN_IN_WAIT_PER_ADDRESS_MAX),
+            ),
         ];
         let begun = self.throttle.begin(&keys, now_ms);
         let seconds = |ms: u64| u32::try_from(ms.div_ceil(1000)).unwrap_or(u32::MAX);
-        begun.map(|()| attempt).map_err(|wait| SignInError::TooMany { retry_after_s: seconds(wait.ms) })
+        begun
+            .map(|()| attempt)
+            .map_err(|wait| SignInError::TooMany {
+                retry_after_s: seconds(wait.ms),
+            })
     }
 
     pub fn succeeded(&mut self, attempt: &Attempt) {
@@ -103,13 +130,19 @@ impl Guard {
     /// The audit entries that are due, at most once per [`AUDIT_FAILURES_EVERY`].
     fn tell(&mut self, now_ms: u64) -> Vec<(Option<Failed>, u64)> {
         let nothing = self.untold.is_empty() && self.others == 0;
-        let told_lately = self.told_ms != 0 && now_ms < self.told_ms + time::millis(AUDIT_FAILURES_EVERY);
+        let told_lately =
+            self.told_ms != 0 && now_ms < self.told_ms + time::millis(AUDIT_FAILURES_EVERY);
         if nothing || told_lately {
             return Vec::new();
         }
         self.told_ms = now_ms.max(1);
-        let apart = self.untold.iter().map(|(failed, count)| (Some(failed.clone()), *count));
-        apart.chain((self.others > 0).then_some((None, self.others))).collect()
+        let apart = self
+            .untold
+            .iter()
+            .map(|(failed, count)| (Some(failed.clone()), *count));
+        apart
+            .chain((self.others > 0).then_some((None, self.others)))
+            .collect()
     }
 
     /// Subtracts failures that the audit log has recorded.
@@ -131,7 +164,10 @@ impl Guard {
 fn in_words(failed: Option<&Failed>, count: u64) -> (Option<IpAddr>, String) {
     match failed {
         Some((how, from)) => (*from, format!("{count} failed to sign in {how}")),
-        None => (None, format!("{count} failed to sign in as others or from other addresses")),
+        None => (
+            None,
+            format!("{count} failed to sign in as others or from other addresses"),
+        ),
     }
 }
 
@@ -150,7 +186,11 @@ fn network(from: Option<IpAddr>) -> [u8; 17] {
 }
 
 impl Access {
-    pub(super) fn attempt(&self, account: &str, from: Option<IpAddr>) -> Result<Attempt, SignInError> {
+    pub(super) fn attempt(
+        &self,
+        account: &str,
+        from: Option<IpAddr>,
+    ) -> Result<Attempt, SignInError> {
         self.guard.lock().begin(account, from, self.steady_ms())
     }
 
@@ -173,9 +213,15 @@ impl Access {
         let lines = self.guard.lock().tell(self.steady_ms());
         for (failed, count) in lines {
             let (from, what) = in_words(failed.as_ref(), count);
-            match self.control.record_audit(&Caller::anonymous(from), AuditAction::Session, what).await {
+            match self
+                .control
+                .record_audit(&Caller::anonymous(from), AuditAction::Session, what)
+                .await
+            {
                 Ok(()) => self.guard.lock().told(failed.as_ref(), count),
-                Err(error) => tracing::warn!(%error, "the audit could not be told of failed sign-ins"),
+                Err(error) => {
+                    tracing::warn!(%error, "the audit could not be told of failed sign-ins")
+                }
             }
         }
     }
@@ -186,7 +232,10 @@ impl Access {
 
     /// Writes pending failures to the audit log until the node stops.
     pub async fn run(self: Arc<Self>) {
-        while tokio::time::timeout(AUDIT_CHECK_EVERY, self.stopping.begun()).await.is_err() {
+        while tokio::time::timeout(AUDIT_CHECK_EVERY, self.stopping.begun())
+            .await
+            .is_err()
+        {
             self.audit_failures().await;
         }
     }
@@ -224,10 +273,14 @@ mod tests {
     #[test]
     fn one_address_does_not_hold_up_another_and_one_account_not_the_others() {
         let mut guard = Guard::new(&[7; 32]);
-        let taken = (0..1000).filter(|_| guard.begin("admin", ip("10.0.0.1"), 0).is_ok()).count();
+        let taken = (0..1000)
+            .filter(|_| guard.begin("admin", ip("10.0.0.1"), 0).is_ok())
+            .count();
         assert_eq!(taken, 6);
         assert!(guard.begin("admin", ip("10.0.0.2"), 0).is_ok());
-        let others = (0..1000).filter(|i| guard.begin(&format!("user {i}"), ip("10.0.0.1"), 0).is_ok()).count();
+        let others = (0..1000)
+            .filter(|i| guard.begin(&format!("user {i}"), ip("10.0.0.1"), 0).is_ok())
+            .count();
         assert_eq!(others, 21 - 6);
         assert!(guard.begin("someone", ip("10.0.0.1"), 0).is_err());
         assert!(guard.begin("someone", ip("10.0.0.2"), 0).is_ok());
@@ -242,7 +295,10 @@ mod tests {
         }
         let lines = told(&mut guard, 5);
         assert_eq!(lines.len(), 9);
-        let counted: u64 = lines.iter().filter_map(|line| line.split(' ').next()?.parse::<u64>().ok()).sum();
+        let counted: u64 = lines
+            .iter()
+            .filter_map(|line| line.split(' ').next()?.parse::<u64>().ok())
+            .sum();
         assert_eq!(counted, 1000);
         guard.count(("as `ann`".to_owned(), ip("10.0.0.1")));
         assert!(guard.tell(59_000).is_empty());

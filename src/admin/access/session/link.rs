@@ -38,9 +38,13 @@ impl Link {
     fn is_valid(&self, state: &State) -> bool {
         let user = state.users.get(&self.user);
         self.until > time::mono()
-            && user.is_some_and(|user| user.made_ms == self.user_made_ms && user.password_hash == self.password_hash)
+            && user.is_some_and(|user| {
+                user.made_ms == self.user_made_ms && user.password_hash == self.password_hash
+            })
             && user.is_some_and(|user| basis_of_rights(state, user) == self.basis_of_rights)
-            && self.maker.still_authorizes(state, WallTime::now().as_millis())
+            && self
+                .maker
+                .still_authorizes(state, WallTime::now().as_millis())
     }
 }
 
@@ -58,10 +62,18 @@ pub struct SignInLink {
 
 impl Access {
     /// Creates a one-time link for a user. Fails with [`Refused::Full`] if too many are unused.
-    pub async fn make_link(&self, caller: &Caller, user: &str, ttl: Duration) -> Result<SignInLink, NodeError> {
+    pub async fn make_link(
+        &self,
+        caller: &Caller,
+        user: &str,
+        ttl: Duration,
+    ) -> Result<SignInLink, NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
-        let known = state.users.get(user).ok_or_else(|| NodeError::NotFound { what: "user", name: user.to_owned() })?;
+        let known = state.users.get(user).ok_or_else(|| NodeError::NotFound {
+            what: "user",
+            name: user.to_owned(),
+        })?;
         let link = Link {
             user: user.to_owned(),
             password_hash: known.password_hash.clone(),
@@ -75,17 +87,28 @@ impl Access {
         {
             let mut links = self.links.lock();
             if links.0.len() >= SIGN_IN_LINKS_MAX {
-                let full = Refused::Full { what: "sign-in links waiting to be used", max: SIGN_IN_LINKS_MAX };
+                let full = Refused::Full {
+                    what: "sign-in links waiting to be used",
+                    max: SIGN_IN_LINKS_MAX,
+                };
                 return Err(NodeError::Control(full));
             }
             links.0.insert(checksum::sha256(&[code.as_bytes()]), link);
         }
         let what = format!("makes a one-time sign-in link for user `{user}`");
         self.control
-            .submit_with_record(caller, AuditAction::Grant.on(ResourceKind::User, user), what, Command::NoteAccess)
+            .submit_with_record(
+                caller,
+                AuditAction::Grant.on(ResourceKind::User, user),
+                what,
+                Command::NoteAccess,
+            )
             .await?;
         let expires = WallTime::now() + ttl;
-        Ok(SignInLink { code: Redacted::new(code), expires })
+        Ok(SignInLink {
+            code: Redacted::new(code),
+            expires,
+        })
     }
 
     pub(crate) fn drop_invalid_links(&self) {

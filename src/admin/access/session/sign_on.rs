@@ -57,7 +57,11 @@ pub struct Flow {
 impl Flow {
     /// `base` is where the browser finds the console.
     pub fn new(base: &str, next: &str) -> Result<Self, NodeError> {
-        Ok(Self { secret: random_secret()?, callback: format!("{base}{CALLBACK}"), next: next.to_owned() })
+        Ok(Self {
+            secret: random_secret()?,
+            callback: format!("{base}{CALLBACK}"),
+            next: next.to_owned(),
+        })
     }
 
     pub fn to_cookie(&self) -> String {
@@ -76,7 +80,8 @@ impl Flow {
 
     /// State, nonce and PKCE verifier. Whoever sees the first two cannot make the cookie from them (Core, 15.5.2).
     fn proofs(&self) -> [String; 3] {
-        ["state", "nonce", "verifier"].map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
+        ["state", "nonce", "verifier"]
+            .map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
     }
 }
 
@@ -125,13 +130,25 @@ impl SignOn {
 
     /// The provider's addresses, as far as they are known.
     pub fn urls(&self) -> Vec<String> {
-        let Some(options) = self.configuration.now().sign_on.clone() else { return Vec::new() };
-        let named = self.described.lock().as_ref().and_then(|(_, provider)| Some(provider.as_ref().ok()?.urls()));
-        named.into_iter().flatten().chain([options.issuer]).collect()
+        let Some(options) = self.configuration.now().sign_on.clone() else {
+            return Vec::new();
+        };
+        let named = self
+            .described
+            .lock()
+            .as_ref()
+            .and_then(|(_, provider)| Some(provider.as_ref().ok()?.urls()));
+        named
+            .into_iter()
+            .flatten()
+            .chain([options.issuer])
+            .collect()
     }
 
     async fn discover(&self) -> Result<Arc<Provider>, String> {
-        let provider = Box::pin(Provider::discover(self.configuration.now())).await.map(Arc::new);
+        let provider = Box::pin(Provider::discover(self.configuration.now()))
+            .await
+            .map(Arc::new);
         *self.described.lock() = Some((time::mono(), provider.clone()));
         provider
     }
@@ -140,9 +157,20 @@ impl SignOn {
     pub async fn begin(&self, flow: &Flow) -> Result<String, SignInError> {
         self.control.check_membership()?;
         let _place = self.places.try_acquire().map_err(|_full| NodeError::Busy)?;
-        let kept = self.described.lock().clone().filter(|(at, _)| at.elapsed() < DESCRIPTION_KEPT);
-        let provider = if let Some((_, provider)) = kept { provider } else { self.discover().await };
-        provider.map_err(Failure::Provider).and_then(|it| it.sign_in_url(flow)).map_err(|failure| self.note(failure))
+        let kept = self
+            .described
+            .lock()
+            .clone()
+            .filter(|(at, _)| at.elapsed() < DESCRIPTION_KEPT);
+        let provider = if let Some((_, provider)) = kept {
+            provider
+        } else {
+            self.discover().await
+        };
+        provider
+            .map_err(Failure::Provider)
+            .and_then(|it| it.sign_in_url(flow))
+            .map_err(|failure| self.note(failure))
     }
 
     /// `flow` is `None` if the browser has no cookie of one.
@@ -155,7 +183,8 @@ impl SignOn {
         self.control.check_membership()?;
         let _place = self.places.try_acquire().map_err(|_full| NodeError::Busy)?;
         // Any web page can cause this, so it must not count against the address.
-        let wrong = "the state is wrong: this browser did not begin the sign-in, or it took too long";
+        let wrong =
+            "the state is wrong: this browser did not begin the sign-in, or it took too long";
         let flow = flow.filter(|flow| Some(flow.state()) == returned.state);
         let flow = flow.ok_or_else(|| SignInError::Refused(wrong.to_owned()))?;
         let attempt = self.access.attempt(THROTTLED_AS, from)?;
@@ -184,7 +213,10 @@ impl SignOn {
         match failure {
             Failure::Refused(why) => {
                 // The rest may quote a claim.
-                tracing::warn!(why = why.split(['`', ';']).next(), "a single sign-on is refused");
+                tracing::warn!(
+                    why = why.split(['`', ';']).next(),
+                    "a single sign-on is refused"
+                );
                 SignInError::Refused(why)
             }
             Failure::Provider(why) | Failure::UnauthorizedClient(why) => {
@@ -203,23 +235,44 @@ impl SignOn {
         }
     }
 
-    async fn identify(&self, flow: &Flow, returned: Returned) -> Result<(SignOnOptions, Person), Failure> {
+    async fn identify(
+        &self,
+        flow: &Flow,
+        returned: Returned,
+    ) -> Result<(SignOnOptions, Person), Failure> {
         let refused = |why: &str| Failure::Refused(why.to_owned());
         let Some(code) = returned.code else {
-            let description = returned.error_description.map(|text| format!(": {text:.300}")).unwrap_or_default();
-            let error = one_line(&format!("`{:.60}`{description}", returned.error.unwrap_or_default()));
-            tracing::info!(error = private(&error), "the provider has refused a sign-in");
-            return Err(refused(&format!("the provider has refused it; it answers {error}")));
+            let description = returned
+                .error_description
+                .map(|text| format!(": {text:.300}"))
+                .unwrap_or_default();
+            let error = one_line(&format!(
+                "`{:.60}`{description}",
+                returned.error.unwrap_or_default()
+            ));
+            tracing::info!(
+                error = private(&error),
+                "the provider has refused a sign-in"
+            );
+            return Err(refused(&format!(
+                "the provider has refused it; it answers {error}"
+            )));
         };
         // Each sign-in reads the keys, so a new one works at once and a withdrawn one does not.
         let provider = self.discover().await.map_err(Failure::Provider)?;
         // RFC 9207.
-        if returned.issuer.is_some_and(|issuer| issuer != provider.options.issuer) {
+        if returned
+            .issuer
+            .is_some_and(|issuer| issuer != provider.options.issuer)
+        {
             return Err(refused("the answer is from another issuer"));
         }
 
         *self.last_callback.lock() = Some(flow.callback.clone());
-        Ok((provider.options.clone(), provider.identify(flow, &code).await?))
+        Ok((
+            provider.options.clone(),
+            provider.identify(flow, &code).await?,
+        ))
     }
 
     async fn sign_in(
@@ -228,11 +281,16 @@ impl SignOn {
         person: &Person,
         from: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
-        self.control.group.catch_up().await.map_err(NodeError::from)?;
+        self.control
+            .group
+            .catch_up()
+            .await
+            .map_err(NodeError::from)?;
         let state = self.control.state();
         let mark = sign_on::mark(&options.issuer, &person.subject);
         let name = sign_on::user_name(&state, &mark, &person.name);
-        let name = name.ok_or_else(|| SignInError::Refused("another user has your name".to_owned()))?;
+        let name =
+            name.ok_or_else(|| SignInError::Refused("another user has your name".to_owned()))?;
         let caller = signing_in(&name, from);
 
         let groups = match &person.groups {
@@ -240,16 +298,21 @@ impl SignOn {
             // Keycloak leaves out an empty list. The user stays, because `oidc_claim` may be wrong.
             Err(why) => {
                 self.end_sessions(&caller, &name).await?;
-                return Err(self.note(Failure::Refused(format!("{why}; Ringfort reads the claim `{}`", options.claim))));
+                return Err(self.note(Failure::Refused(format!(
+                    "{why}; Ringfort reads the claim `{}`",
+                    options.claim
+                ))));
             }
         };
 
         let scopes = sign_on::scopes(&options.grants, groups);
         if scopes.is_empty() {
-            let what =
-                format!("is in no group of `oidc_scopes` any more, which removes user `{name}` and its sessions");
+            let what = format!(
+                "is in no group of `oidc_scopes` any more, which removes user `{name}` and its sessions"
+            );
             if state.users.contains_key(&name) {
-                self.change_user(&caller, what, Command::RemoveUser { name }).await?;
+                self.change_user(&caller, what, Command::RemoveUser { name })
+                    .await?;
             }
             let groups = format!("{:?}", Vec::from_iter(groups));
             let why = format!(
@@ -257,19 +320,44 @@ impl SignOn {
             );
             return Err(self.note(Failure::Refused(why)));
         }
-        if state.users.get(&name).is_none_or(|known| known.scopes != scopes) {
-            let user = User { password_hash: mark.clone(), scopes, made_ms: WallTime::now().as_millis() };
-            let command = Command::PutUser { name: name.clone(), user };
-            self.change_user(&caller, command.in_words(), command).await?;
+        if state
+            .users
+            .get(&name)
+            .is_none_or(|known| known.scopes != scopes)
+        {
+            let user = User {
+                password_hash: mark.clone(),
+                scopes,
+                made_ms: WallTime::now().as_millis(),
+            };
+            let command = Command::PutUser {
+                name: name.clone(),
+                user,
+            };
+            self.change_user(&caller, command.in_words(), command)
+                .await?;
             self.access.close_claim();
         }
 
-        self.access.set_groups(&caller, &name, sign_on::groups_for_app(&options.grants, groups)).await?;
-        self.access.begin_session(&name, from, "signs in with single sign-on", Some(mark)).await
+        self.access
+            .set_groups(
+                &caller,
+                &name,
+                sign_on::groups_for_app(&options.grants, groups),
+            )
+            .await?;
+        self.access
+            .begin_session(&name, from, "signs in with single sign-on", Some(mark))
+            .await
     }
 
     /// The last admin keeps the user and its scopes, but loses its sessions.
-    async fn change_user(&self, caller: &Caller, what: String, command: Command) -> Result<(), SignInError> {
+    async fn change_user(
+        &self,
+        caller: &Caller,
+        what: String,
+        command: Command,
+    ) -> Result<(), SignInError> {
         let changed = self.control.submit_with_text(caller, what, command).await;
         let Err(NodeError::Control(Refused::LastAdmin(name))) = changed else {
             self.access.end_revoked(caller).await;
@@ -277,13 +365,22 @@ impl SignOn {
         };
         self.end_sessions(caller, &name).await?;
         Err(SignInError::Refused(
-            "your groups no longer make you an admin, and the cluster needs another one first".to_owned(),
+            "your groups no longer make you an admin, and the cluster needs another one first"
+                .to_owned(),
         ))
     }
 
     async fn end_sessions(&self, caller: &Caller, user: &str) -> Result<(), NodeError> {
-        for (key, _) in self.control.state().sessions.iter().filter(|(_, session)| session.user == user) {
-            self.control.submit(caller, Command::RemoveSession { key: *key }).await?;
+        for (key, _) in self
+            .control
+            .state()
+            .sessions
+            .iter()
+            .filter(|(_, session)| session.user == user)
+        {
+            self.control
+                .submit(caller, Command::RemoveSession { key: *key })
+                .await?;
         }
         Ok(())
     }
@@ -300,14 +397,16 @@ impl SignOn {
             }
             let provider = self.discover().await?;
             let warning = match &provider.options.claim {
-                claim if sign_on::is_editable(claim) => format!(". Make sure that people cannot edit their `{claim}`"),
+                claim if sign_on::is_editable(claim) => {
+                    format!(". Make sure that people cannot edit their `{claim}`")
+                }
                 _ => String::new(),
             };
 
             match provider.redeem(&flow, "ringfort-test").await {
-                Err(Failure::Refused(_)) => {
-                    Ok(format!("it reads the provider's keys, and the provider does not refuse the client{warning}"))
-                }
+                Err(Failure::Refused(_)) => Ok(format!(
+                    "it reads the provider's keys, and the provider does not refuse the client{warning}"
+                )),
                 Err(Failure::UnauthorizedClient(why)) if last_callback.is_none() => {
                     is_conclusive = false;
                     Err(format!(
@@ -319,7 +418,11 @@ impl SignOn {
             }
         };
         let tested = Box::pin(tested).await;
-        self.note_provider(if is_conclusive { tested.clone().err() } else { None });
+        self.note_provider(if is_conclusive {
+            tested.clone().err()
+        } else {
+            None
+        });
         tested
     }
 
@@ -342,7 +445,13 @@ impl SignOn {
             }
             let [working, failing] = CHECK_EVERY;
             let began = time::mono();
-            while timeout(if is_set_up { failing } else { Duration::MAX }, settings.changed()).await.is_err() {
+            while timeout(
+                if is_set_up { failing } else { Duration::MAX },
+                settings.changed(),
+            )
+            .await
+            .is_err()
+            {
                 if began.elapsed() >= working || self.failure.lock().is_some() {
                     break;
                 }
@@ -354,17 +463,35 @@ impl SignOn {
 impl Subsystem for SignOn {
     fn gauges(&self) -> Vec<Gauge> {
         [
-            ("ringfort_sign_ons_total", "Single sign-ons at this machine.", &self.accepted),
-            ("ringfort_sign_ons_failed_total", "Returns from the provider that began no session.", &self.failed),
+            (
+                "ringfort_sign_ons_total",
+                "Single sign-ons at this machine.",
+                &self.accepted,
+            ),
+            (
+                "ringfort_sign_ons_failed_total",
+                "Returns from the provider that began no session.",
+                &self.failed,
+            ),
         ]
-        .map(|(name, help, value)| Gauge { name, help, value: value.load(Ordering::Relaxed) })
+        .map(|(name, help, value)| Gauge {
+            name,
+            help,
+            value: value.load(Ordering::Relaxed),
+        })
         .into()
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let to_do = "Correct that, and run `ringfort config test oidc`. Local users and one-time links still work.";
-        let finding =
-            |why| Finding::new(Code::SignOnFailing, me, format!("The provider of single sign-on fails: {why}."), to_do);
+        let finding = |why| {
+            Finding::new(
+                Code::SignOnFailing,
+                me,
+                format!("The provider of single sign-on fails: {why}."),
+                to_do,
+            )
+        };
         self.failure.lock().iter().map(finding).collect()
     }
 }

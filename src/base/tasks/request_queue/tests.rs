@@ -35,7 +35,9 @@ async fn tasks_get_past_one_that_blocks() {
     let queue = RequestQueue::new();
     let (release, released) = std::sync::mpsc::sync_channel(1);
     let (tell, mut told) = oneshot::channel();
-    queue.spawn(Caught::new(async move { tell.send(released.recv_timeout(TIMEOUT)).unwrap() }));
+    queue.spawn(Caught::new(async move {
+        tell.send(released.recv_timeout(TIMEOUT)).unwrap()
+    }));
     queue.spawn(Caught::new(async move { release.send(()).unwrap() }));
     while told.is_empty() {
         std::thread::park_timeout(Duration::from_millis(5));
@@ -55,7 +57,10 @@ async fn short_polls_that_fill_one_thread_are_spread_over_all() {
         queue.spawn(Caught::new(async move {
             let (at_work, were_all_used, _alive) = shared;
             while !were_all_used.load(Ordering::SeqCst) {
-                were_all_used.fetch_or(at_work.fetch_add(1, Ordering::SeqCst) == 3, Ordering::SeqCst);
+                were_all_used.fetch_or(
+                    at_work.fetch_add(1, Ordering::SeqCst) == 3,
+                    Ordering::SeqCst,
+                );
                 std::thread::park_timeout(Duration::from_micros(300));
                 at_work.fetch_sub(1, Ordering::SeqCst);
                 yield_now().await;

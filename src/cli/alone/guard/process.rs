@@ -21,7 +21,9 @@ use ringfort_diagnostics::supervisor;
 
 /// Does the work of a copy and returns its exit status; none in the process that the user started.
 pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result<Option<u8>> {
-    let Ok(role) = std::env::var(ROLE) else { return Ok(None) };
+    let Ok(role) = std::env::var(ROLE) else {
+        return Ok(None);
+    };
     if role == GUARD {
         let guarded = guard(&arguments.name).await;
         if let Err(error) = descendants::kill_all().await {
@@ -31,11 +33,17 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
         return guarded.map(|()| Some(0));
     }
     let has_parent = supervisor::die_with(role.parse().map_err(io::Error::other)?)?;
-    let Some((program, rest)) = arguments.command.split_first().filter(|_| has_parent) else { return Ok(Some(0)) };
+    let Some((program, rest)) = arguments.command.split_first().filter(|_| has_parent) else {
+        return Ok(Some(0));
+    };
     let error = Command::new(program).args(rest).env_remove(ROLE).exec();
     output::error(format_args!("{}: {error}", program.display()));
     // The statuses that a shell uses.
-    Ok(Some(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }))
+    Ok(Some(if error.kind() == io::ErrorKind::NotFound {
+        127
+    } else {
+        126
+    }))
 }
 
 /// Starts the command when `alone` says so. Returns when the lease is over or `alone` is gone.
@@ -46,18 +54,31 @@ async fn guard(name: &str) -> io::Result<()> {
     let input = receive_input()?;
     let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?.into())?;
     channel.send(&Event::Ready).await?;
-    if let Some(Order::Start { command, fence, until_ms }) = channel.receive().await
+    if let Some(Order::Start {
+        command,
+        fence,
+        until_ms,
+    }) = channel.receive().await
         && let until = BootTime::from_millis(until_ms)
         && BootTime::now() < until
     {
         let role = std::process::id().to_string();
-        let child = copy(name, &role)?.args(command).env("RINGFORT_FENCE", fence.to_string()).stdin(input).spawn()?;
+        let child = copy(name, &role)?
+            .args(command)
+            .env("RINGFORT_FENCE", fence.to_string())
+            .stdin(input)
+            .spawn()?;
         watch(channel, child_ended, Pid::from_child(&child), until).await;
     }
     Ok(())
 }
 
-async fn watch(mut channel: Channel, mut child_ended: unix::Signal, command: Pid, mut until: BootTime) {
+async fn watch(
+    mut channel: Channel,
+    mut child_ended: unix::Signal,
+    command: Pid,
+    mut until: BootTime,
+) {
     let mut command = Some(command);
     while BootTime::now() < until {
         tokio::select! {
@@ -89,7 +110,9 @@ fn reap(command: &mut Option<Pid>) -> Vec<Event> {
     let has_children = descendants::reap(|pid, status| {
         has_reaped = true;
         if command.take_if(|command| *command == pid).is_some() {
-            events.push(Event::CommandEnded { wait_status: status.as_raw() });
+            events.push(Event::CommandEnded {
+                wait_status: status.as_raw(),
+            });
         }
     });
     events.extend((has_reaped && !has_children).then_some(Event::AllEnded));
@@ -100,10 +123,17 @@ fn reap(command: &mut Option<Pid>) -> Vec<Event> {
 fn receive_input() -> io::Result<Stdio> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    rustix::net::recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    rustix::net::recvmsg(
+        io::stdin(),
+        &mut [IoSliceMut::new(&mut [0])],
+        &mut control,
+        RecvFlags::CMSG_CLOEXEC,
+    )?;
     let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = control.drain().next() else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
     // The kernel stops a background group that reads from the terminal.
-    Ok(descriptors.find(|input| !input.is_terminal()).map_or_else(Stdio::null, Stdio::from))
+    Ok(descriptors
+        .find(|input| !input.is_terminal())
+        .map_or_else(Stdio::null, Stdio::from))
 }

@@ -23,8 +23,15 @@ struct Walk {
 pub(super) fn read(app_dir: &Path, web_dir: &str) -> Result<Entries, String> {
     let dir = app_dir.join(web_dir).canonicalize();
     let dir = dir.map_err(|error| format!("{web_dir}: {error}; build the pages first"))?;
-    if app_dir.canonicalize().map_err(|error| error.to_string())?.starts_with(&dir) {
-        return Err("this would serve the app's code and keys; give the pages a directory of their own".to_owned());
+    if app_dir
+        .canonicalize()
+        .map_err(|error| error.to_string())?
+        .starts_with(&dir)
+    {
+        return Err(
+            "this would serve the app's code and keys; give the pages a directory of their own"
+                .to_owned(),
+        );
     }
 
     let mut walk = Walk::default();
@@ -38,14 +45,18 @@ pub(super) fn read(app_dir: &Path, web_dir: &str) -> Result<Entries, String> {
 impl Walk {
     fn add_directory(&mut self, dir: &Path, url_path: &str) -> Result<(), String> {
         if url_path.matches('/').count() > DEPTH_MAX {
-            return Err(format!("{} is nested more than {DEPTH_MAX} deep", dir.display()));
+            return Err(format!(
+                "{} is nested more than {DEPTH_MAX} deep",
+                dir.display()
+            ));
         }
 
         let failed = |error| format!("{}: {error}", dir.display());
         for entry in fs::read_dir(dir).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
             let name = path.file_name().and_then(|name| name.to_str());
-            let name = name.ok_or_else(|| format!("the name of {} is not UTF-8", path.display()))?;
+            let name =
+                name.ok_or_else(|| format!("the name of {} is not UTF-8", path.display()))?;
 
             // Files such as .env and .git must not reach a browser.
             if !name.starts_with('.') || name == ".well-known" {
@@ -66,21 +77,31 @@ impl Walk {
             return Err(format!("{} is not a regular file", path.display()));
         }
         if is_handler_path(url_path) || url_path.starts_with(RESERVED_PREFIX) {
-            return Err(format!("{url_path} cannot be served, because /app/ and {RESERVED_PREFIX} are taken; move it"));
+            return Err(format!(
+                "{url_path} cannot be served, because /app/ and {RESERVED_PREFIX} are taken; move it"
+            ));
         }
 
         self.bytes += metadata.len();
         if self.bytes > UNPACKED_BYTES_MAX as u64 {
-            return Err(format!("{TOO_LARGE_MESSAGE}; {} exceeds that", path.display()));
+            return Err(format!(
+                "{TOO_LARGE_MESSAGE}; {} exceeds that",
+                path.display()
+            ));
         }
 
         let content = fs::read(path).map_err(failed)?;
-        let is_key_store =
-            path.extension().is_some_and(|it| KEY_STORES.iter().any(|kind| it.eq_ignore_ascii_case(kind)));
+        let is_key_store = path
+            .extension()
+            .is_some_and(|it| KEY_STORES.iter().any(|kind| it.eq_ignore_ascii_case(kind)));
         if is_key_store || is_private_key(&content) {
-            return Err(format!("{} has a private key, which browsers could download; move it", path.display()));
+            return Err(format!(
+                "{} has a private key, which browsers could download; move it",
+                path.display()
+            ));
         }
-        self.entries.insert(format!("{WEB_DIRECTORY}{url_path}"), content);
+        self.entries
+            .insert(format!("{WEB_DIRECTORY}{url_path}"), content);
         Ok(())
     }
 }
@@ -91,8 +112,12 @@ const KEY_STORES: [&str; 4] = ["p12", "pfx", "jks", "p8"];
 /// Whether a file is a private key in DER: a sequence that spans the file, and begins with the version 0 or 1.
 fn is_der_key(content: &[u8]) -> bool {
     let (length, body) = match content {
-        [0x30, 0x82, high, low, body @ ..] => (usize::from(u16::from_be_bytes([*high, *low])), body),
-        [0x30, 0x81, length, body @ ..] | [0x30, length @ ..=0x7f, body @ ..] => (usize::from(*length), body),
+        [0x30, 0x82, high, low, body @ ..] => {
+            (usize::from(u16::from_be_bytes([*high, *low])), body)
+        }
+        [0x30, 0x81, length, body @ ..] | [0x30, length @ ..=0x7f, body @ ..] => {
+            (usize::from(*length), body)
+        }
         _ => return false,
     };
     length == body.len() && matches!(body, [0x02, 0x01, 0 | 1, ..])
@@ -101,7 +126,8 @@ fn is_der_key(content: &[u8]) -> bool {
 fn has_private_jwk(json: &serde_json::Value) -> bool {
     match json {
         serde_json::Value::Object(members) => {
-            (members.contains_key("kty") && members.contains_key("d")) || members.values().any(has_private_jwk)
+            (members.contains_key("kty") && members.contains_key("d"))
+                || members.values().any(has_private_jwk)
         }
         serde_json::Value::Array(items) => items.iter().any(has_private_jwk),
         serde_json::Value::Null
@@ -114,8 +140,13 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
 /// Recognises the keys of `app keygen`, DER and JWK, and those in PEM, PGP, age and PuTTY anywhere in a file. A library that parses
 /// keys has their markers too, so a marker counts only with a key behind it.
 fn is_private_key(content: &[u8]) -> bool {
-    const MARKERS: [&str; 5] =
-        ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----", "AGE-SECRET-KEY-1", "AGE-SECRET-KEY-PQ-1", "Private-Lines:"];
+    const MARKERS: [&str; 5] = [
+        "PRIVATE KEY-----",
+        "PRIVATE KEY BLOCK-----",
+        "AGE-SECRET-KEY-1",
+        "AGE-SECRET-KEY-PQ-1",
+        "Private-Lines:",
+    ];
     /// Between a marker and its key there may be line ends, also escaped ones, or the headers of PEM and PGP.
     const HEADER_CHARS_MAX: usize = 200;
     const KEY_CHARS_MIN: usize = 40;
@@ -132,37 +163,59 @@ fn is_private_key(content: &[u8]) -> bool {
     let text = String::from_utf8_lossy(content).replace('\0', "");
     let begins_key = |(at, marker): (usize, &str)| {
         let (before, rest) = text.split_at(at);
-        let is_end = before.rsplit("-----").next().is_some_and(|label| label.starts_with("END "));
+        let is_end = before
+            .rsplit("-----")
+            .next()
+            .is_some_and(|label| label.starts_with("END "));
         !is_end && rest.strip_prefix(marker).is_some_and(has_key)
     };
     let first_line = text.lines().next().unwrap_or_default().trim();
     first_line.ends_with("PRIVATE KEY-----")
         || is_der_key(content)
         || (text.contains("\"kty\"")
-            && serde_json::from_str(text.trim_start_matches('\u{feff}')).is_ok_and(|json| has_private_jwk(&json)))
-        || MARKERS.iter().any(|marker| text.match_indices(marker).any(begins_key))
-        || content.try_into().is_ok_and(|pair| SigningKey::from_keypair_bytes(pair).is_ok())
+            && serde_json::from_str(text.trim_start_matches('\u{feff}'))
+                .is_ok_and(|json| has_private_jwk(&json)))
+        || MARKERS
+            .iter()
+            .any(|marker| text.match_indices(marker).any(begins_key))
+        || content
+            .try_into()
+            .is_ok_and(|pair| SigningKey::from_keypair_bytes(pair).is_ok())
 }
 
 /// Finds mistakes that would otherwise show only in a browser.
 pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
-    let files = || entries.iter().filter_map(|(path, content)| Some((path.strip_prefix(WEB_DIRECTORY)?, content)));
+    let files = || {
+        entries
+            .iter()
+            .filter_map(|(path, content)| Some((path.strip_prefix(WEB_DIRECTORY)?, content)))
+    };
 
     let is_closed_directory = |entry: &&String| {
         let prefix = format!("{entry}/");
         !web.is_public(&prefix) && files().any(|(path, _)| path.starts_with(&prefix))
     };
     let directories = web.public.iter().filter(is_closed_directory);
-    let directories =
-        directories.map(|entry| format!("public: \"{entry}\" does not open that directory; write \"{entry}/\""));
-
-    let blocked = BLOCKED_BY_DEFAULT.iter().filter(|_| web.content_security_policy.is_none()).filter_map(|blocked| {
-        let (path, _) = files().find(|(path, content)| (blocked.is_in)(path, &String::from_utf8_lossy(content)))?;
-        Some(format!("browsers block {} {path}; {}", blocked.what, blocked.remedy))
+    let directories = directories.map(|entry| {
+        format!("public: \"{entry}\" does not open that directory; write \"{entry}/\"")
     });
 
-    let is_closed_manifest = |tag: &str| tag.contains("manifest") && !tag.contains("use-credentials");
-    let has_public_manifest = files().any(|(path, _)| path.contains("manifest") && web.is_public(path));
+    let blocked = BLOCKED_BY_DEFAULT
+        .iter()
+        .filter(|_| web.content_security_policy.is_none())
+        .filter_map(|blocked| {
+            let (path, _) = files()
+                .find(|(path, content)| (blocked.is_in)(path, &String::from_utf8_lossy(content)))?;
+            Some(format!(
+                "browsers block {} {path}; {}",
+                blocked.what, blocked.remedy
+            ))
+        });
+
+    let is_closed_manifest =
+        |tag: &str| tag.contains("manifest") && !tag.contains("use-credentials");
+    let has_public_manifest =
+        files().any(|(path, _)| path.contains("manifest") && web.is_public(path));
     let manifest = files()
         .filter(|(path, _)| path.ends_with(".html") && !has_public_manifest)
         .find(|(_, html)| tags(&String::from_utf8_lossy(html), "link").any(is_closed_manifest))
@@ -173,10 +226,19 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
             )
         });
 
-    let large = files().filter(|(_, content)| content.len() > LARGE_FILE_BYTES).map(|(path, content)| {
-        format!("{path} has {}; large media belong into a file bucket", units::size(content.len() as u64))
-    });
-    directories.chain(blocked).chain(manifest).chain(large).collect()
+    let large = files()
+        .filter(|(_, content)| content.len() > LARGE_FILE_BYTES)
+        .map(|(path, content)| {
+            format!(
+                "{path} has {}; large media belong into a file bucket",
+                units::size(content.len() as u64)
+            )
+        });
+    directories
+        .chain(blocked)
+        .chain(manifest)
+        .chain(large)
+        .collect()
 }
 
 /// Something that works under a development server, and not under the default `Content-Security-Policy`.
@@ -191,7 +253,8 @@ struct Blocked {
 const BLOCKED_BY_DEFAULT: [Blocked; 5] = [
     Blocked {
         is_in: |path, html| {
-            path.ends_with(".html") && tags(html, "script").any(|tag| !tag.contains("src=") && !tag.contains("json"))
+            path.ends_with(".html")
+                && tags(html, "script").any(|tag| !tag.contains("src=") && !tag.contains("json"))
         },
         what: "the inline script of",
         remedy: "move it into a file, or set `content_security_policy`",
@@ -213,8 +276,13 @@ const BLOCKED_BY_DEFAULT: [Blocked; 5] = [
     },
     Blocked {
         is_in: |path, code| {
-            let mut calls = code.split("fetch(").skip(1).map(|rest| rest.trim_start_matches(['"', '\'', '`']));
-            is_script(path) && calls.any(|url| url.starts_with("data:") || url.starts_with("URL.createObjectURL("))
+            let mut calls = code
+                .split("fetch(")
+                .skip(1)
+                .map(|rest| rest.trim_start_matches(['"', '\'', '`']));
+            is_script(path)
+                && calls
+                    .any(|url| url.starts_with("data:") || url.starts_with("URL.createObjectURL("))
         },
         what: "the fetch of a blob: or data: URL in",
         remedy: "set `content_security_policy` with these schemes in connect-src",
@@ -227,12 +295,18 @@ fn is_script(path: &str) -> bool {
 
 /// The attributes of each start tag whose name begins with `name`.
 fn tags<'h>(html: &'h str, name: &str) -> impl Iterator<Item = &'h str> {
-    html.split('<').skip(1).filter_map(move |rest| rest.split_once('>')?.0.strip_prefix(name))
+    html.split('<')
+        .skip(1)
+        .filter_map(move |rest| rest.split_once('>')?.0.strip_prefix(name))
 }
 
 fn has_event_handler(tag: &str) -> bool {
-    let mut names = tag.split_ascii_whitespace().filter_map(|attribute| attribute.split_once('='));
-    names.any(|(name, _)| name.starts_with("on") && name.bytes().all(|byte| byte.is_ascii_alphabetic()))
+    let mut names = tag
+        .split_ascii_whitespace()
+        .filter_map(|attribute| attribute.split_once('='));
+    names.any(|(name, _)| {
+        name.starts_with("on") && name.bytes().all(|byte| byte.is_ascii_alphabetic())
+    })
 }
 
 #[cfg(test)]
@@ -243,7 +317,10 @@ mod tests {
     fn a_private_key_is_found_anywhere_in_a_file_and_a_parser_of_keys_is_not() {
         let body = "A1b2".repeat(16);
         for text in [
-            format!("# created: today\n# public key: age1q\nAGE-SECRET-KEY-1{}\n", body.to_uppercase()),
+            format!(
+                "# created: today\n# public key: age1q\nAGE-SECRET-KEY-1{}\n",
+                body.to_uppercase()
+            ),
             format!("Bag Attributes\r\n-----BEGIN EC PRIVATE KEY-----\r\n{body}\r\n"),
             format!(r#"{{"private_key": "-----BEGIN PRIVATE KEY-----\n{body}\n"}}"#),
             format!("-----BEGIN PGP PRIVATE KEY BLOCK-----\nComment: office\n\n{body}\n"),
@@ -251,11 +328,19 @@ mod tests {
             format!("PuTTY-User-Key-File-3: ssh-ed25519\nPrivate-Lines: 1\n{body}\n"),
         ] {
             let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            assert!(is_private_key(text.as_bytes()) && is_private_key(&utf16), "{text}");
+            assert!(
+                is_private_key(text.as_bytes()) && is_private_key(&utf16),
+                "{text}"
+            );
         }
 
-        let ed25519 =
-            [&[0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20], &[7; 32][..]].concat();
+        let ed25519 = [
+            &[
+                0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
+            ],
+            &[7; 32][..],
+        ]
+        .concat();
         assert!(is_private_key(&ed25519));
 
         for text in [

@@ -49,8 +49,13 @@ fn mock_server_failure(error: std::io::Error) -> Failure {
 
 impl Mocks {
     pub(super) async fn bind() -> Result<Self, Failure> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(mock_server_failure)?;
-        let url = format!("http://{}", listener.local_addr().map_err(mock_server_failure)?);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .map_err(mock_server_failure)?;
+        let url = format!(
+            "http://{}",
+            listener.local_addr().map_err(mock_server_failure)?
+        );
         let (arrived, unread) = mpsc::channel(1);
         Ok(Self {
             url,
@@ -63,8 +68,11 @@ impl Mocks {
     }
 
     pub(super) async fn serve(&self) -> Failure {
-        let service =
-            service_fn(|request| async { self.relay_to_test(request).await.ok_or("the mock closes the connection") });
+        let service = service_fn(|request| async {
+            self.relay_to_test(request)
+                .await
+                .ok_or("the mock closes the connection")
+        });
         let mut connections = FuturesUnordered::new();
 
         loop {
@@ -95,21 +103,31 @@ impl Mocks {
         let (head, body) = request.into_parts();
         let target = head.uri.path_and_query()?.as_str().strip_prefix('/')?;
         let (server, path) = target.split_at(target.find(['/', '?']).unwrap_or(target.len()));
-        let headers = Vec::from_iter(head.headers.iter().map(|(name, value)| (name.as_str(), value.to_str().ok())));
+        let headers = Vec::from_iter(
+            head.headers
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.to_str().ok())),
+        );
         let body = codec::base64(&body.collect().await.ok()?.to_bytes());
 
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
         let (reply, replied) = oneshot::channel();
         self.pending.lock().insert(id, reply);
         let method = head.method.as_str();
-        let request =
-            json!({ "id": id, "server": server, "method": method, "path": path, "headers": headers, "body": body });
+        let request = json!({ "id": id, "server": server, "method": method, "path": path, "headers": headers, "body": body });
         self.arrived.send(request).await.ok()?;
 
-        let MockResponse { status, headers, body, .. } = replied.await.ok()?;
+        let MockResponse {
+            status,
+            headers,
+            body,
+            ..
+        } = replied.await.ok()?;
         let head = headers
             .into_iter()
-            .fold(Response::builder().status(status), |head, (name, value)| head.header(name, value.as_bytes()));
+            .fold(Response::builder().status(status), |head, (name, value)| {
+                head.header(name, value.as_bytes())
+            });
         head.body(codec::from_base64(&body)?.into()).ok()
     }
 }

@@ -57,28 +57,52 @@ impl TestEnvironment {
         let mocks = Mocks::bind().await?;
         for server in app.manifest.server_names() {
             let address = json!({ "url": format!("{}/{server}", mocks.url) });
-            node.owner.tell(Method::PUT, &format!("/v1/app/servers/{server}"), &address).await?;
+            node.owner
+                .tell(Method::PUT, &format!("/v1/app/servers/{server}"), &address)
+                .await?;
         }
 
         // Let the app's tasks start however late they are. Otherwise the time of day would decide whether a clock jump
         // runs a nightly task or skips it.
         let Tasks { tasks } = node.owner.get("/v1/tasks").await?;
-        for TaskView { name, mut definition, .. } in tasks {
+        for TaskView {
+            name,
+            mut definition,
+            ..
+        } in tasks
+        {
             if definition.call.as_deref().and_then(export_of).is_some() {
                 definition.late = Some(TASK_LATENESS_MAX.to_owned());
-                node.owner.tell(Method::PUT, &format!("/v1/tasks/{name}"), &json!(definition)).await?;
+                node.owner
+                    .tell(
+                        Method::PUT,
+                        &format!("/v1/tasks/{name}"),
+                        &json!(definition),
+                    )
+                    .await?;
             }
         }
-        Ok(Self { node, mocks, app, ahead_seconds: AtomicU64::new(0), sessions: Default::default() })
+        Ok(Self {
+            node,
+            mocks,
+            app,
+            ahead_seconds: AtomicU64::new(0),
+            sessions: Default::default(),
+        })
     }
 
     pub(super) fn api(self: Arc<Self>) -> Api {
         Arc::new(move |request| {
             let site = Arc::clone(&self);
             Box::pin(async move {
-                site.handle(&request).await.unwrap_or_else(|Failure { message, .. }| {
-                    json_response(StatusCode::BAD_GATEWAY, &json!({ "code": "test_failed", "detail": message }))
-                })
+                site.handle(&request)
+                    .await
+                    .unwrap_or_else(|Failure { message, .. }| {
+                        json_response(
+                            StatusCode::BAD_GATEWAY,
+                            &json!({ "code": "test_failed", "detail": message }),
+                        )
+                    })
             })
         })
     }
@@ -92,29 +116,46 @@ impl TestEnvironment {
         let decode = |part| percent_decode_str(part).decode_utf8_lossy();
         let join = |path: &[&str]| format!("/{}", path.join("/"));
         let document = match command.split('/').collect::<Vec<_>>().as_slice() {
-            ["owner", path @ ..] => return forward(&self.node.owner, &join(path), request, &[]).await,
+            ["owner", path @ ..] => {
+                return forward(&self.node.owner, &join(path), request, &[]).await;
+            }
             ["device", fleet, ..] if !self.app.manifest.fleets.contains_key(*fleet) => {
                 return Err(invalid(format!("app.toml declares no fleet `{fleet}`")));
             }
             ["device", fleet, id, claims, path @ ..] => {
-                let device =
-                    self.node.device(fleet, &decode(id), &serde_json::from_str(&decode(claims)).map_err(invalid)?)?;
+                let device = self.node.device(
+                    fleet,
+                    &decode(id),
+                    &serde_json::from_str(&decode(claims)).map_err(invalid)?,
+                )?;
                 return forward(&device, &join(path), request, &[]).await;
             }
             ["user" | "visitor", ..] if self.app.manifest.web.is_none() => {
-                return Err(invalid("app.toml has no [web], so the app has no users or visitors"));
+                return Err(invalid(
+                    "app.toml has no [web], so the app has no users or visitors",
+                ));
             }
             ["user", name, rights, path @ ..] => {
-                let cookie =
-                    self.cookie(&decode(name), serde_json::from_str(&decode(rights)).map_err(invalid)?).await?;
+                let cookie = self
+                    .cookie(
+                        &decode(name),
+                        serde_json::from_str(&decode(rights)).map_err(invalid)?,
+                    )
+                    .await?;
                 let headers = [("cookie", &*cookie), ("sec-fetch-site", "same-origin")];
                 return forward(&self.node.browser().await?, &join(path), request, &headers).await;
             }
-            ["visitor", path @ ..] => return forward(&self.node.browser().await?, &join(path), request, &[]).await,
-            ["advance"] => self.advance_clock(serde_json::from_slice(request.body()).map_err(invalid)?).await?.into(),
+            ["visitor", path @ ..] => {
+                return forward(&self.node.browser().await?, &join(path), request, &[]).await;
+            }
+            ["advance"] => self
+                .advance_clock(serde_json::from_slice(request.body()).map_err(invalid)?)
+                .await?
+                .into(),
             ["request"] => self.mocks.next_request().await,
             ["response"] => {
-                self.mocks.respond(serde_json::from_slice(request.body()).map_err(invalid)?);
+                self.mocks
+                    .respond(serde_json::from_slice(request.body()).map_err(invalid)?);
                 Value::Null
             }
             _ => return Err(invalid("there is no such path")),
@@ -136,9 +177,16 @@ impl TestEnvironment {
     /// Moves the node's clock forward, and waits until all due timers have run. Returns the clock's total offset in
     /// milliseconds.
     async fn advance_clock(&self, seconds: u64) -> Result<u64, Failure> {
-        let add = |ahead: u64| ahead.checked_add(seconds).filter(|sum| *sum <= CLOCK_OFFSET_SECONDS_MAX);
-        let before = self.ahead_seconds.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        let ahead = before.map_err(|_too_far| invalid("a test can advance by 3660d in all"))? + seconds;
+        let add = |ahead: u64| {
+            ahead
+                .checked_add(seconds)
+                .filter(|sum| *sum <= CLOCK_OFFSET_SECONDS_MAX)
+        };
+        let before = self
+            .ahead_seconds
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let ahead =
+            before.map_err(|_too_far| invalid("a test can advance by 3660d in all"))? + seconds;
 
         let now_ms = WallTime::now().as_millis() + ahead * 1000;
         self.node.set_clock_ahead(ahead)?;
@@ -150,7 +198,11 @@ impl TestEnvironment {
         self.sessions.lock().await.clear();
 
         for bucket in self.app.manifest.object_buckets() {
-            let path = format!("/v1/kv/{bucket}?index={}&before={}&limit=1", due::FIELD, now_ms + 1);
+            let path = format!(
+                "/v1/kv/{bucket}?index={}&before={}&limit=1",
+                due::FIELD,
+                now_ms + 1
+            );
             loop {
                 match self.node.owner.get::<ListPage>(&path).await {
                     Ok(page) if page.keys.is_empty() && page.next.is_none() => break,
@@ -163,9 +215,17 @@ impl TestEnvironment {
     }
 
     async fn node_unix_seconds(&self) -> Result<u64, Failure> {
-        let response = self.node.owner.send(Method::GET, "/readyz", &[], full_body("")).await?;
-        let date = httpdate::parse_http_date(response.header("date").unwrap_or_default()).map_err(invalid)?;
-        Ok(date.duration_since(std::time::UNIX_EPOCH).map_err(invalid)?.as_secs())
+        let response = self
+            .node
+            .owner
+            .send(Method::GET, "/readyz", &[], full_body(""))
+            .await?;
+        let date = httpdate::parse_http_date(response.header("date").unwrap_or_default())
+            .map_err(invalid)?;
+        Ok(date
+            .duration_since(std::time::UNIX_EPOCH)
+            .map_err(invalid)?
+            .as_secs())
     }
 }
 
@@ -175,10 +235,22 @@ async fn forward(
     request: &Request<Bytes>,
     more_headers: &[(&str, &str)],
 ) -> Result<Response<Bytes>, Failure> {
-    let headers = request.headers().iter().map(|(name, value)| value.to_str().map(|value| (name.as_str(), value)));
-    let headers: Vec<_> =
-        headers.chain(more_headers.iter().copied().map(Ok)).collect::<Result<_, _>>().map_err(invalid)?;
-    let mut response = client.send(request.method().clone(), path, &headers, full_body(request.body().clone())).await?;
+    let headers = request
+        .headers()
+        .iter()
+        .map(|(name, value)| value.to_str().map(|value| (name.as_str(), value)));
+    let headers: Vec<_> = headers
+        .chain(more_headers.iter().copied().map(Ok))
+        .collect::<Result<_, _>>()
+        .map_err(invalid)?;
+    let mut response = client
+        .send(
+            request.method().clone(),
+            path,
+            &headers,
+            full_body(request.body().clone()),
+        )
+        .await?;
 
     let mut body = Vec::new();
     while let Some(chunk) = response.piece().await? {

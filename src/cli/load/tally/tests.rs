@@ -40,8 +40,18 @@ fn the_histogram_adds_up_to_what_was_answered() {
     assert_eq!(document["writes"]["errors"]["503"], 3);
     assert_eq!(document["reads"]["bytes"], 5000);
     let counts = document["reads"]["histogram_us"].as_array().unwrap();
-    assert_eq!(counts.iter().map(|pair| pair[1].as_u64().unwrap()).sum::<u64>(), 500);
-    assert!(counts.iter().all(|pair| (100..=600).contains(&pair[0].as_u64().unwrap())));
+    assert_eq!(
+        counts
+            .iter()
+            .map(|pair| pair[1].as_u64().unwrap())
+            .sum::<u64>(),
+        500
+    );
+    assert!(
+        counts
+            .iter()
+            .all(|pair| (100..=600).contains(&pair[0].as_u64().unwrap()))
+    );
     let p50 = document["reads"]["latency_us"]["p50"].as_u64().unwrap();
     assert!((348..=350).contains(&p50), "{p50}");
     // Later than the histogram reaches counts as its end, not as nothing.

@@ -42,15 +42,35 @@ fn the_worst_is_said_first() {
     assert_eq!(three(|_| ()), said("ok", "All copies are equal."));
     assert_eq!(sentence(&[row(1, "a")]).0, "ok");
     let looking = three(|rows| rows[1].data = None);
-    assert_eq!(looking, said("info", "Machine b is still comparing its data."));
+    assert_eq!(
+        looking,
+        said("info", "Machine b is still comparing its data.")
+    );
     let damaged = three(|rows| (rows[1].data, rows[1].scrub_failed) = (None, true));
-    assert_eq!(damaged, said("warn", "Machine b has found damaged data on the disk."));
+    assert_eq!(
+        damaged,
+        said("warn", "Machine b has found damaged data on the disk.")
+    );
     let cut_off = three(|rows| rows[2].uncompared_s = Some(300));
-    assert_eq!(cut_off, said("warn", "Machine c cannot be compared with this one, so the copies may differ."));
-    let behind = |rows: &mut [NodeConvergence]| (rows[1].verdict, rows[1].behind) = (Verdict::Behind, 3);
-    assert_eq!(three(behind), said("warn", "Machine b does not have the last 3 changes of settings yet."));
+    assert_eq!(
+        cut_off,
+        said(
+            "warn",
+            "Machine c cannot be compared with this one, so the copies may differ."
+        )
+    );
+    let behind =
+        |rows: &mut [NodeConvergence]| (rows[1].verdict, rows[1].behind) = (Verdict::Behind, 3);
+    assert_eq!(
+        three(behind),
+        said(
+            "warn",
+            "Machine b does not have the last 3 changes of settings yet."
+        )
+    );
     let differ = |row: &mut NodeConvergence, pairs| {
-        (row.verdict, row.differs_in, row.differing) = (Verdict::Differs, vec![Part::Data], Some(pairs));
+        (row.verdict, row.differs_in, row.differing) =
+            (Verdict::Differs, vec![Part::Data], Some(pairs));
         (row.oldest_s, row.heals_s) = (Some(14), Some(9));
     };
     let data = three(|rows| {
@@ -58,27 +78,46 @@ fn the_worst_is_said_first() {
         differ(&mut rows[0], 1);
         differ(&mut rows[2], 2);
     });
-    assert_eq!(data, said("warn", "2 pairs of copies differ for 14 s. They will be equal in about 9 s."));
+    assert_eq!(
+        data,
+        said(
+            "warn",
+            "2 pairs of copies differ for 14 s. They will be equal in about 9 s."
+        )
+    );
     let away = three(|rows| {
         differ(&mut rows[0], 1);
         rows[0].heals_s = None;
     });
     assert_eq!(
         away,
-        said("warn", "1 pair of copies differs for 14 s. They will be equal when all machines with their data are up.")
+        said(
+            "warn",
+            "1 pair of copies differs for 14 s. They will be equal when all machines with their data are up."
+        )
     );
     let silent = three(|rows| {
         differ(&mut rows[0], 1);
         (rows[1].verdict, rows[2].verdict) = (Verdict::Silent, Verdict::Silent);
     });
-    assert_eq!(silent, said("warn", "Machines b and c do not answer: their copies are not compared."));
+    assert_eq!(
+        silent,
+        said(
+            "warn",
+            "Machines b and c do not answer: their copies are not compared."
+        )
+    );
     let split = three(|rows| {
         rows[0].verdict = Verdict::Silent;
-        (rows[1].verdict, rows[1].differs_in) = (Verdict::Differs, vec![Part::Control, Part::Layout]);
+        (rows[1].verdict, rows[1].differs_in) =
+            (Verdict::Differs, vec![Part::Control, Part::Layout]);
     });
     assert_eq!(
         split,
-        said("bad", "Machine b has different settings from the rest. This is an error in Ringfort: report it.")
+        said(
+            "bad",
+            "Machine b has different settings from the rest. This is an error in Ringfort: report it."
+        )
     );
 }
 
@@ -89,7 +128,10 @@ fn a_word_is_explained() {
     (one.verdict, one.behind) = (Verdict::Behind, 1);
     assert_eq!(why(&one), "by 1 change of settings");
     (one.verdict, one.differs_in) = (Verdict::Differs, vec![Part::Members]);
-    assert_eq!((light(&one).kind, why(&one)), ("warn", "in which machines are up".to_owned()));
+    assert_eq!(
+        (light(&one).kind, why(&one)),
+        ("warn", "in which machines are up".to_owned())
+    );
     one.differs_in = vec![Part::Control];
     assert_eq!(light(&one).kind, "bad");
     (one.verdict, one.said_s) = (Verdict::Silent, None);

@@ -40,8 +40,18 @@ async fn write(net: Arc<Net>, writer: u64, stop: Arc<AtomicBool>) -> Outcomes {
 /// Some more commands are committed, by whoever can.
 async fn goes_on(cluster: &Cluster, from: &[u64]) {
     let groups: Vec<_> = from.iter().map(|node| cluster.node(*node)).collect();
-    let before = groups.iter().map(|group| group.watch().borrow().next).max().unwrap();
-    eventually("more commands", || groups.iter().all(|it| it.watch().borrow().next > before + 5).then_some(())).await;
+    let before = groups
+        .iter()
+        .map(|group| group.watch().borrow().next)
+        .max()
+        .unwrap();
+    eventually("more commands", || {
+        groups
+            .iter()
+            .all(|it| it.watch().borrow().next > before + 5)
+            .then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -49,7 +59,12 @@ async fn there_is_one_history_through_splits_kills_frozen_leaders_and_one_way_la
     let mut cluster = Cluster::of(3).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..3)
-        .map(|writer| spawn("control command", write(Arc::clone(&cluster.net), writer, Arc::clone(&stop))))
+        .map(|writer| {
+            spawn(
+                "control command",
+                write(Arc::clone(&cluster.net), writer, Arc::clone(&stop)),
+            )
+        })
         .collect();
     goes_on(&cluster, &[1, 2, 3]).await;
     let mut hit = 0;
@@ -63,7 +78,12 @@ async fn there_is_one_history_through_splits_kills_frozen_leaders_and_one_way_la
             _ => cluster.kill(leader).await,
         }
         goes_on(&cluster, &others).await;
-        hit += u32::from(cluster.node(others[0]).leader().is_some_and(|now| now.0 != leader));
+        hit += u32::from(
+            cluster
+                .node(others[0])
+                .leader()
+                .is_some_and(|now| now.0 != leader),
+        );
         cluster.heal();
         if fault == 3 {
             cluster.start(leader, Birth::Known).await;
@@ -86,7 +106,9 @@ async fn there_is_one_history_through_splits_kills_frozen_leaders_and_one_way_la
                 acked += 1;
             }
             Err(ProposeError::Unknown) => {}
-            outcome if is_refusal(outcome) => assert!(!there, "{name} was refused and is there: {outcome:?}"),
+            outcome if is_refusal(outcome) => {
+                assert!(!there, "{name} was refused and is there: {outcome:?}")
+            }
             outcome => panic!("{name}: {outcome:?}"),
         }
     }
@@ -110,7 +132,10 @@ async fn a_voter_that_was_cut_off_or_hears_nothing_does_not_depose_the_leader() 
         } else {
             cluster.isolate(quiet);
         }
-        eventually("it hears no leader", || (!cut_off.0.hears_leader()).then_some(())).await;
+        eventually("it hears no leader", || {
+            (!cut_off.0.hears_leader()).then_some(())
+        })
+        .await;
         // Long enough for several attempts.
         let until = time::mono() + 4 * CONTROL_LEASE;
         eventually("time to try", || (time::mono() > until).then_some(())).await;
@@ -118,7 +143,10 @@ async fn a_voter_that_was_cut_off_or_hears_nothing_does_not_depose_the_leader() 
         let name = format!("meanwhile-{one_way}");
         led.propose(put(name.clone())).await.unwrap();
         cluster.heal();
-        eventually("it is back", || cut_off.state().buckets.contains_key(&name).then_some(())).await;
+        eventually("it is back", || {
+            cut_off.state().buckets.contains_key(&name).then_some(())
+        })
+        .await;
         assert!(still(), "the leader was deposed: {:?}", led.status());
     }
     cluster.close();
@@ -129,21 +157,43 @@ async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_and_says_why()
     let cluster = Cluster::of(3).await;
     cluster.leader().await;
     (1..=3).for_each(|node| cluster.isolate(node));
-    let leader = cluster.all().into_iter().find(|group| group.0.leads().is_some()).unwrap();
+    let leader = cluster
+        .all()
+        .into_iter()
+        .find(|group| group.0.leads().is_some())
+        .unwrap();
     // `timeout` polls the proposal before its own timer, so a stalled machine cannot fail this.
-    let outcome = tokio::time::timeout(Duration::from_secs(2), leader.propose(put("cut"))).await.unwrap();
+    let outcome = tokio::time::timeout(Duration::from_secs(2), leader.propose(put("cut")))
+        .await
+        .unwrap();
     assert!(is_refusal(&outcome), "{outcome:?}");
 
     // When their lease is over, all of them know.
     for group in cluster.all() {
-        eventually("no contact", || group.contact().is_none_or(|age| age > Duration::from_secs(2)).then_some(())).await;
+        eventually("no contact", || {
+            group
+                .contact()
+                .is_none_or(|age| age > Duration::from_secs(2))
+                .then_some(())
+        })
+        .await;
         assert_eq!(group.leader(), None);
-        let outcome = tokio::time::timeout(Duration::from_secs(2), group.propose(put("late"))).await.unwrap();
-        let Err(ProposeError::Unavailable { reason }) = &outcome else { panic!("{outcome:?}") };
-        assert!(reason.contains("leader") || reason.contains("majority"), "{reason}");
+        let outcome = tokio::time::timeout(Duration::from_secs(2), group.propose(put("late")))
+            .await
+            .unwrap();
+        let Err(ProposeError::Unavailable { reason }) = &outcome else {
+            panic!("{outcome:?}")
+        };
+        assert!(
+            reason.contains("leader") || reason.contains("majority"),
+            "{reason}"
+        );
     }
     cluster.heal();
-    assert_eq!(cluster.node(2).propose(put("healed")).await, Ok(Applied::Made));
+    assert_eq!(
+        cluster.node(2).propose(put("healed")).await,
+        Ok(Applied::Made)
+    );
     cluster.close();
 }
 
@@ -159,14 +209,28 @@ async fn a_leader_with_a_slow_disk_is_heard_for_two_seconds_and_says_then_that_i
     let follower = cluster.node(if leader == 1 { 2 } else { 1 });
     let ballot = led.0.leads().unwrap();
     cluster.isolate(follower.0.me.0);
-    eventually("it hears nobody", || (!follower.0.hears_leader()).then_some(())).await;
-    let word = |ballot| RequestFrame { generation: 0, ask: Request::StillLeads(ballot) }.seal();
-    follower.handle(led.0.me, word(Ballot { term: 0, ..ballot })).await;
+    eventually("it hears nobody", || {
+        (!follower.0.hears_leader()).then_some(())
+    })
+    .await;
+    let word = |ballot| {
+        RequestFrame {
+            generation: 0,
+            ask: Request::StillLeads(ballot),
+        }
+        .seal()
+    };
+    follower
+        .handle(led.0.me, word(Ballot { term: 0, ..ballot }))
+        .await;
     assert!(!follower.0.hears_leader(), "of an earlier term");
     follower.handle(led.0.me, word(ballot)).await;
     assert!(follower.0.hears_leader());
     // What lasts for two seconds did not begin before the clock did.
-    eventually("time to stall", || (Uptime::now().as_millis() > 2001).then_some(())).await;
+    eventually("time to stall", || {
+        (Uptime::now().as_millis() > 2001).then_some(())
+    })
+    .await;
     led.0.log.pretend_stalled(2001);
     assert!(!led.0.hears_leader());
     cluster.close();
@@ -177,7 +241,14 @@ async fn a_group_that_ends_by_itself_ends_the_process() {
     let dir = tempfile::tempdir().unwrap();
     let (told, hear) = tokio::sync::oneshot::channel();
     let on_poison = Box::new(move |error: &JournalError| told.send(error.to_string()).unwrap());
-    let opened = Group::open(dir.path(), NodeId(1), Birth::Found(birth(1)), Arc::new(Nobody), on_poison).await;
+    let opened = Group::open(
+        dir.path(),
+        NodeId(1),
+        Birth::Found(birth(1)),
+        Arc::new(Nobody),
+        on_poison,
+    )
+    .await;
     let group = opened.unwrap().0;
     group.0.raft.shutdown().await.unwrap();
     assert!(hear.await.unwrap().contains("the control group ended"));

@@ -17,7 +17,11 @@ async fn start_and_create(cluster: &mut Cluster, nodes: &[u64], bucket: &str) {
     for node in nodes {
         cluster.start(*node, Birth::Known).await;
     }
-    cluster.node(cluster.leader().await).propose(put(bucket)).await.unwrap();
+    cluster
+        .node(cluster.leader().await)
+        .propose(put(bucket))
+        .await
+        .unwrap();
     cluster.agree().await;
 }
 
@@ -37,7 +41,9 @@ async fn forked() -> Cluster {
         cluster.kill(node).await;
     }
     for dir in [1, 2].map(|node| cluster.dir(node)) {
-        fs::remove_dir_all(&dir).and_then(|()| fs::rename(dir.with_extension("old"), &dir)).unwrap();
+        fs::remove_dir_all(&dir)
+            .and_then(|()| fs::rename(dir.with_extension("old"), &dir))
+            .unwrap();
     }
     start_and_create(&mut cluster, &[1, 2], "notices").await;
     cluster.node(1).propose(put("later")).await.unwrap();
@@ -53,20 +59,44 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
     let disputed = cluster.node(1).state().buckets["notices"].id.0;
     let (_, divergence) = eventually("a divergence", || third.divergences().pop_first()).await;
     assert_eq!(divergence.first_disputed_bucket, Some(disputed));
-    assert_eq!((names(&third.state()), names(&cluster.node(1).state()).len()), (vec!["first", "salaries"], 3));
+    assert_eq!(
+        (names(&third.state()), names(&cluster.node(1).state()).len()),
+        (vec!["first", "salaries"], 3)
+    );
     drop(third);
 
     cluster.kill(3).await;
-    assert_eq!(names(&recover::examine(&cluster.dir(3)).unwrap().0), ["first", "salaries"], "its log took entries");
-    recover::recover(&cluster.dir(3), &cluster.dir(3).with_extension("lost"), NodeId(3), recovery(1, &[])).unwrap();
+    assert_eq!(
+        names(&recover::examine(&cluster.dir(3)).unwrap().0),
+        ["first", "salaries"],
+        "its log took entries"
+    );
+    recover::recover(
+        &cluster.dir(3),
+        &cluster.dir(3).with_extension("lost"),
+        NodeId(3),
+        recovery(1, &[]),
+    )
+    .unwrap();
     cluster.start(3, Birth::Known).await;
     let (candidates, live) = super::candidates(&[1, 2, 3]);
     for node in [1, 2] {
         cluster.node(3).reconcile(&candidates, &live).await.unwrap();
         let group = cluster.node(node);
-        tokio::time::timeout(super::TIMEOUT, group.must_restart()).await.unwrap();
-        assert_eq!(Fork::read(&cluster.dir(node)).unwrap(), Some(Fork { generation: 1, first_bucket: disputed }));
-        assert!(group.state().buckets.contains_key("notices"), "the new state shows before the data is dropped");
+        tokio::time::timeout(super::TIMEOUT, group.must_restart())
+            .await
+            .unwrap();
+        assert_eq!(
+            Fork::read(&cluster.dir(node)).unwrap(),
+            Some(Fork {
+                generation: 1,
+                first_bucket: disputed
+            })
+        );
+        assert!(
+            group.state().buckets.contains_key("notices"),
+            "the new state shows before the data is dropped"
+        );
 
         cluster.net.nodes.lock().remove(&node).unwrap().close();
         cluster.start(node, Birth::Known).await;
@@ -87,14 +117,32 @@ async fn a_node_with_a_history_takes_no_entries_from_a_leader_that_has_not_shown
     let group = cluster.node(1);
     group.propose(put("a")).await.unwrap();
     let send = async |ask| {
-        let response = group.handle(NodeId(2), RequestFrame { generation: 0, ask }.seal()).await;
+        let response = group
+            .handle(NodeId(2), RequestFrame { generation: 0, ask }.seal())
+            .await;
         ResponseFrame::unseal(&response).unwrap().answer
     };
 
-    let ballot = Ballot { term: 9, node: 2, committed: true };
-    let append = Request::Append { ballot, before: None, lines: Vec::new(), committed: None };
+    let ballot = Ballot {
+        term: 9,
+        node: 2,
+        committed: true,
+    };
+    let append = Request::Append {
+        ballot,
+        before: None,
+        lines: Vec::new(),
+        committed: None,
+    };
     assert_eq!(send(append.clone()).await, Response::NotIntroduced);
-    assert_eq!(send(Request::Introduce { ballot, lineage: Lineage::default() }).await, Response::Diverged);
+    assert_eq!(
+        send(Request::Introduce {
+            ballot,
+            lineage: Lineage::default()
+        })
+        .await,
+        Response::Diverged
+    );
     assert_eq!(send(append).await, Response::NotIntroduced);
     cluster.close();
 }
@@ -102,6 +150,14 @@ async fn a_node_with_a_history_takes_no_entries_from_a_leader_that_has_not_shown
 #[test]
 fn a_fork_is_stored_in_these_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    Fork { generation: 2, first_bucket: 300 }.write(&dir.path().join("control")).unwrap();
-    assert_eq!(codec::hex(&fs::read(dir.path().join("control.fork")).unwrap()), "0102ac02f3e212a5");
+    Fork {
+        generation: 2,
+        first_bucket: 300,
+    }
+    .write(&dir.path().join("control"))
+    .unwrap();
+    assert_eq!(
+        codec::hex(&fs::read(dir.path().join("control.fork")).unwrap()),
+        "0102ac02f3e212a5"
+    );
 }

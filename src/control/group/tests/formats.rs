@@ -8,7 +8,9 @@ use crate::group::tests::{begin, birth};
 use crate::group::{Birth, Group};
 use crate::lane::Nobody;
 use crate::log::record::{Base, Record};
-use crate::message::{CONTROL_WORD_BYTES_MAX, Proposed, Request, RequestFrame, Response, ResponseFrame};
+use crate::message::{
+    CONTROL_WORD_BYTES_MAX, Proposed, Request, RequestFrame, Response, ResponseFrame,
+};
 use crate::snapshot;
 use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
 use ringfort_base::codec;
@@ -19,11 +21,22 @@ use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::{Applied, Command, Refused, Session, State, Token, User};
 
-const ID: Id = Id { term: 3, node: 2, index: 300 };
-const BALLOT: Ballot = Ballot { term: 3, node: 2, committed: true };
+const ID: Id = Id {
+    term: 3,
+    node: 2,
+    index: 300,
+};
+const BALLOT: Ballot = Ballot {
+    term: 3,
+    node: 2,
+    committed: true,
+};
 
 fn members() -> Members {
-    Members { voters: vec![[1, 2, 3].into(), [1, 2, 4].into()], learners: [3, 5].into() }
+    Members {
+        voters: vec![[1, 2, 3].into(), [1, 2, 4].into()],
+        learners: [3, 5].into(),
+    }
 }
 
 /// One record of each kind.
@@ -35,7 +48,11 @@ fn records() -> Vec<Record> {
         line(Content::Members(members())),
         Record::Ballot(BALLOT),
         Record::Truncate { since: 9 },
-        Record::Base(Base { purged: ID, ballot: Some(BALLOT), committed: None }),
+        Record::Base(Base {
+            purged: ID,
+            ballot: Some(BALLOT),
+            committed: None,
+        }),
         Record::Committed(ID),
     ]
 }
@@ -52,23 +69,41 @@ const RECORDS: [&str; 7] = [
 
 #[test]
 fn a_record_is_stored_in_these_bytes() {
-    let stored: Vec<String> = records().iter().map(|record| codec::hex(&record.seal())).collect();
+    let stored: Vec<String> = records()
+        .iter()
+        .map(|record| codec::hex(&record.seal()))
+        .collect();
     assert_eq!(stored, RECORDS);
     for record in records() {
         assert_eq!(Record::unseal(&record.seal()), Ok(record));
     }
 }
 
-const TOKEN: &str =
-    "03000302ac020104017407070707070707070707070707070707070707070707070707070707070707070200010100387a386c";
+const TOKEN: &str = "03000302ac020104017407070707070707070707070707070707070707070707070707070707070707070200010100387a386c";
 const LIMITED_TOKEN: &str = "03000302ac0201040174070707070707070707070707070707070707070707070707070707070707070703000607016202632f0100d0ab2e27";
 
 #[test]
 fn a_token_is_stored_in_these_bytes_and_one_of_before_there_were_limits_is_read() {
-    let limited = Rights::new(vec![Scope::DeviceRead, Scope::DataRead], ["b/c/"].into_iter()).unwrap();
-    for (rights, golden) in [(vec![Scope::DeviceRead, Scope::DeviceWrite].into(), TOKEN), (limited, LIMITED_TOKEN)] {
-        let token = Token { name: "t".into(), hash: [7; 32], rights, made_ms: 1, expires_ms: None };
-        let line = Line { id: ID, content: Content::Command(Box::new(Command::AddToken(token))) };
+    let limited = Rights::new(
+        vec![Scope::DeviceRead, Scope::DataRead],
+        ["b/c/"].into_iter(),
+    )
+    .unwrap();
+    for (rights, golden) in [
+        (vec![Scope::DeviceRead, Scope::DeviceWrite].into(), TOKEN),
+        (limited, LIMITED_TOKEN),
+    ] {
+        let token = Token {
+            name: "t".into(),
+            hash: [7; 32],
+            rights,
+            made_ms: 1,
+            expires_ms: None,
+        };
+        let line = Line {
+            id: ID,
+            content: Content::Command(Box::new(Command::AddToken(token))),
+        };
         let record = Record::Line(line);
         assert_eq!(codec::hex(&record.seal()), golden);
         assert_eq!(Record::unseal(&record.seal()), Ok(record));
@@ -78,11 +113,37 @@ fn a_token_is_stored_in_these_bytes_and_one_of_before_there_were_limits_is_read(
 /// A state with something of what snapshots were made for.
 fn state() -> State {
     let mut state = State::default();
-    let by = Attribution { name: "ann".into(), via: Via::Session, from: None, at_ms: 5 };
-    let user = User { password_hash: "x".into(), scopes: vec![Scope::Admin], made_ms: 1 };
-    let session = Session { user: "ann".into(), made_ms: 1, expires_ms: 2 };
-    for command in [Command::PutUser { name: "ann".into(), user }, Command::AddSession { key: [4; 32], session }] {
-        let order = Command::Ordered { by: by.clone(), what: command.in_words(), command: Box::new(command) };
+    let by = Attribution {
+        name: "ann".into(),
+        via: Via::Session,
+        from: None,
+        at_ms: 5,
+    };
+    let user = User {
+        password_hash: "x".into(),
+        scopes: vec![Scope::Admin],
+        made_ms: 1,
+    };
+    let session = Session {
+        user: "ann".into(),
+        made_ms: 1,
+        expires_ms: 2,
+    };
+    for command in [
+        Command::PutUser {
+            name: "ann".into(),
+            user,
+        },
+        Command::AddSession {
+            key: [4; 32],
+            session,
+        },
+    ] {
+        let order = Command::Ordered {
+            by: by.clone(),
+            what: command.in_words(),
+            command: Box::new(command),
+        };
         state.apply(order).unwrap();
     }
     state
@@ -90,16 +151,32 @@ fn state() -> State {
 
 #[test]
 fn a_snapshot_of_today_is_read_and_one_of_another_release_or_with_a_flipped_bit_is_refused() {
-    let membership = MembershipEntry { id: Some(ID), members: members() };
+    let membership = MembershipEntry {
+        id: Some(ID),
+        members: members(),
+    };
     let bytes = snapshot::encode(Some(ID), &membership, &state());
     let read = snapshot::decode(&bytes).unwrap();
-    assert_eq!((read.last, &read.membership, &read.state), (Some(ID), &membership, &state()));
+    assert_eq!(
+        (read.last, &read.membership, &read.state),
+        (Some(ID), &membership, &state())
+    );
     assert_eq!(read.state.access_audit.head().seq, 1);
-    let tomorrow = codec::seal(snapshot::VERSION + 1, b"control snapshot", &(Some(ID), membership, state()));
-    std::assert_matches!(snapshot::decode(&tomorrow).err(), Some(DecodeError::Version { .. }));
+    let tomorrow = codec::seal(
+        snapshot::VERSION + 1,
+        b"control snapshot",
+        &(Some(ID), membership, state()),
+    );
+    std::assert_matches!(
+        snapshot::decode(&tomorrow).err(),
+        Some(DecodeError::Version { .. })
+    );
     let mut flipped = bytes;
     flipped[20] ^= 1;
-    assert_eq!(snapshot::decode(&flipped).err(), Some(DecodeError::Checksum));
+    assert_eq!(
+        snapshot::decode(&flipped).err(),
+        Some(DecodeError::Checksum)
+    );
 }
 
 const QUESTION: &str = "020203020507d15942ef";
@@ -109,43 +186,107 @@ const REPLY: &str = "020204010005746f6b656e01377588c1ab";
 fn a_question_and_its_answer_are_sent_in_these_bytes() {
     let ask = Request::Propose(Blob(Command::RemoveToken { id: 7 }.to_bytes().into()));
     let question = RequestFrame { generation: 2, ask };
-    let refused = Refused::NotFound { what: "token", name: "7".into() };
-    let reply = ResponseFrame { generation: 2, answer: Response::Proposed(Proposed::Refused(refused)) };
-    assert_eq!((codec::hex(&question.seal()).as_str(), codec::hex(&reply.seal()).as_str()), (QUESTION, REPLY));
+    let refused = Refused::NotFound {
+        what: "token",
+        name: "7".into(),
+    };
+    let reply = ResponseFrame {
+        generation: 2,
+        answer: Response::Proposed(Proposed::Refused(refused)),
+    };
+    assert_eq!(
+        (
+            codec::hex(&question.seal()).as_str(),
+            codec::hex(&reply.seal()).as_str()
+        ),
+        (QUESTION, REPLY)
+    );
     assert_eq!(RequestFrame::unseal(&question.seal()), Some(question));
-    assert_eq!(ResponseFrame::unseal(&reply.seal()), Some(reply), "also the words of a refusal are the same");
+    assert_eq!(
+        ResponseFrame::unseal(&reply.seal()),
+        Some(reply),
+        "also the words of a refusal are the same"
+    );
 }
 
 #[tokio::test]
 async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let on_poison = Box::new(|error: &_| panic!("{error}"));
-    let opened = Group::open(dir.path(), NodeId(1), Birth::Found(birth(1)), Arc::new(Nobody), on_poison).await;
+    let opened = Group::open(
+        dir.path(),
+        NodeId(1),
+        Birth::Found(birth(1)),
+        Arc::new(Nobody),
+        on_poison,
+    )
+    .await;
     let group = opened.unwrap().0;
     group.propose(begin()).await.unwrap();
     let before = (group.status().term, group.status().last);
-    let says = async |body: Vec<u8>| ResponseFrame::unseal(&group.handle(NodeId(2), body).await).unwrap().answer;
+    let says = async |body: Vec<u8>| {
+        ResponseFrame::unseal(&group.handle(NodeId(2), body).await)
+            .unwrap()
+            .answer
+    };
     let unable = |answer: &Response| matches!(answer, Response::Unable(_));
     assert!(unable(&says(Vec::new()).await) && unable(&says(vec![7; 100]).await));
     assert!(unable(&says(vec![0; CONTROL_WORD_BYTES_MAX + 1]).await));
     let ask = async |ask: Request| says(RequestFrame { generation: 0, ask }.seal()).await;
     // Nobody stands or leads for node 1 but itself.
-    let own = Ballot { term: 9, node: 1, committed: true };
-    assert!(unable(&ask(Request::Vote { ballot: own, last: Some(ID) }).await));
+    let own = Ballot {
+        term: 9,
+        node: 1,
+        committed: true,
+    };
+    assert!(unable(
+        &ask(Request::Vote {
+            ballot: own,
+            last: Some(ID)
+        })
+        .await
+    ));
     assert!(unable(&ask(Request::StillLeads(own)).await));
-    let ballot = Ballot { term: 9, node: 2, committed: true };
-    let line = |index, members| Line { id: Id { index, ..ID }, content: Content::Members(members) };
-    let append = |lines| Request::Append { ballot, before: None, lines, committed: None };
+    let ballot = Ballot {
+        term: 9,
+        node: 2,
+        committed: true,
+    };
+    let line = |index, members| Line {
+        id: Id { index, ..ID },
+        content: Content::Members(members),
+    };
+    let append = |lines| Request::Append {
+        ballot,
+        before: None,
+        lines,
+        committed: None,
+    };
     for lines in [
         vec![line(0, Members::default())],
-        vec![line(0, Members { voters: vec![[1].into(), [].into()], learners: [].into() })],
-        vec![line(0, Members { voters: vec![(0..1000).collect()], learners: [].into() })],
+        vec![line(
+            0,
+            Members {
+                voters: vec![[1].into(), [].into()],
+                learners: [].into(),
+            },
+        )],
+        vec![line(
+            0,
+            Members {
+                voters: vec![(0..1000).collect()],
+                learners: [].into(),
+            },
+        )],
         vec![line(5, Members::sole(2))],
         vec![line(0, Members::sole(2)), line(2, Members::sole(2))],
     ] {
         assert!(unable(&ask(append(lines)).await));
     }
-    let membership = MembershipEntry { id: Some(ID), members: Members::sole(2) };
+    let membership = MembershipEntry {
+        id: Some(ID),
+        members: Members::sole(2),
+    };
     let piece = |last, offset| Request::Piece {
         ballot,
         last,
@@ -155,20 +296,46 @@ async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
         done: true,
     };
     assert!(unable(&ask(piece(None, 0)).await));
-    assert!(unable(&ask(piece(Some(ID), CONTROL_STATE_BYTES_MAX as u64)).await));
+    assert!(unable(
+        &ask(piece(Some(ID), CONTROL_STATE_BYTES_MAX as u64)).await
+    ));
     assert!(unable(&ask(piece(Some(ID), u64::MAX)).await));
     assert_eq!((group.status().term, group.status().last), before);
     let proposed = ask(Request::Propose(Blob(Command::Note.to_bytes().into()))).await;
-    std::assert_matches!(proposed, Response::Proposed(Proposed::Done { applied: Applied::Noted, .. }), "{proposed:?}");
+    std::assert_matches!(
+        proposed,
+        Response::Proposed(Proposed::Done {
+            applied: Applied::Noted,
+            ..
+        }),
+        "{proposed:?}"
+    );
     group.close();
 }
 
 #[test]
 fn a_command_keeps_the_number_that_it_is_stored_under() {
-    let session = || Session { user: "ann".into(), made_ms: 1, expires_ms: 2 };
+    let session = || Session {
+        user: "ann".into(),
+        made_ms: 1,
+        expires_ms: 2,
+    };
     let commands = [
-        (14, Command::SetPassword { name: "ann".into(), password_hash: "x".into() }),
-        (15, Command::SignIn { key: [4; 32], session: session(), password_hash: "x".into() }),
+        (
+            14,
+            Command::SetPassword {
+                name: "ann".into(),
+                password_hash: "x".into(),
+            },
+        ),
+        (
+            15,
+            Command::SignIn {
+                key: [4; 32],
+                session: session(),
+                password_hash: "x".into(),
+            },
+        ),
         (
             16,
             Command::ChangePassword {
@@ -183,6 +350,9 @@ fn a_command_keeps_the_number_that_it_is_stored_under() {
     for (number, command) in commands {
         let sealed = codec::seal(1, b"control command", &command);
         assert_eq!(sealed[1], number, "{command:?}");
-        assert_eq!(codec::unseal::<Command>(1, b"control command", &sealed), Ok(command));
+        assert_eq!(
+            codec::unseal::<Command>(1, b"control command", &sealed),
+            Ok(command)
+        );
     }
 }

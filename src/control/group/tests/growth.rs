@@ -16,30 +16,60 @@ use ringfort_proto::control::members::{Announcement, Change};
 use ringfort_proto::control::{Applied, Command, Refused};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_and_after_a_restart_of_all() {
+async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_and_after_a_restart_of_all()
+ {
     let mut cluster = Cluster::of_one().await;
     cluster.node(1).propose(put("alone")).await.unwrap();
     cluster.restart(1).await;
     cluster.start(2, Birth::Join(birth(2))).await;
     cluster.set_members(&[1, 2]).await;
     let second = cluster.node(2);
-    eventually("its copy", || second.state().buckets.contains_key("alone").then_some(())).await;
-    assert_eq!((second.status().role, second.voters()), (Role::Learner, vec![NodeId(1)]));
+    eventually("its copy", || {
+        second.state().buckets.contains_key("alone").then_some(())
+    })
+    .await;
+    assert_eq!(
+        (second.status().role, second.voters()),
+        (Role::Learner, vec![NodeId(1)])
+    );
     assert_eq!(second.propose(put("by a learner")).await, Err(bad_name()));
     assert_eq!(second.propose(put("by-a-learner")).await, Ok(Applied::Made));
-    assert!(second.state().buckets.contains_key("by-a-learner"), "shown where it was given");
+    assert!(
+        second.state().buckets.contains_key("by-a-learner"),
+        "shown where it was given"
+    );
     cluster.start(3, Birth::Join(birth(3))).await;
     cluster.set_members(&[1, 2, 3]).await;
     for node in 1..=3 {
         let group = cluster.node(node);
-        assert_eq!(group.propose(put(format!("by-{node}"))).await, Ok(Applied::Made));
-        assert_eq!(group.propose(put(format!("by-{node}"))).await, Ok(Applied::Unchanged));
-        assert_eq!(names(&group.state()).len(), 2 + usize::try_from(node).unwrap());
-        let missing = Refused::NotFound { what: "bucket", name: "none".into() };
-        let removal = Command::RemoveBucket { name: "none".into() };
-        assert_eq!(group.propose(removal).await, Err(ProposeError::Refused(missing)));
+        assert_eq!(
+            group.propose(put(format!("by-{node}"))).await,
+            Ok(Applied::Made)
+        );
+        assert_eq!(
+            group.propose(put(format!("by-{node}"))).await,
+            Ok(Applied::Unchanged)
+        );
+        assert_eq!(
+            names(&group.state()).len(),
+            2 + usize::try_from(node).unwrap()
+        );
+        let missing = Refused::NotFound {
+            what: "bucket",
+            name: "none".into(),
+        };
+        let removal = Command::RemoveBucket {
+            name: "none".into(),
+        };
+        assert_eq!(
+            group.propose(removal).await,
+            Err(ProposeError::Refused(missing))
+        );
         group.catch_up().await.unwrap();
-        eventually("contact", || group.contact().filter(|age| *age < Duration::from_secs(2))).await;
+        eventually("contact", || {
+            group.contact().filter(|age| *age < Duration::from_secs(2))
+        })
+        .await;
     }
     let before = cluster.agree().await;
     for node in 1..=3 {
@@ -49,7 +79,10 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
         cluster.start(node, Birth::Known).await;
     }
     cluster.leader().await;
-    assert_eq!(cluster.node(2).propose(put("after")).await, Ok(Applied::Made));
+    assert_eq!(
+        cluster.node(2).propose(put("after")).await,
+        Ok(Applied::Made)
+    );
     let after = cluster.agree().await;
     assert_eq!(names(&after).len(), names(&before).len() + 1);
     cluster.close();
@@ -79,7 +112,11 @@ async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
     assert!(group.status().term > term && group.status().role == Role::Leader);
     // The time includes disk syncs, so only `tests/run --performance` bounds it.
     if std::env::var_os("RINGFORT_TIMED").is_some() {
-        assert!(began.elapsed() < 2 * CONTROL_LEASE, "it waited for somebody: {:?}", began.elapsed());
+        assert!(
+            began.elapsed() < 2 * CONTROL_LEASE,
+            "it waited for somebody: {:?}",
+            began.elapsed()
+        );
     }
     cluster.close();
 }
@@ -88,9 +125,17 @@ async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
 async fn fill(cluster: &Cluster, node: u64) {
     cluster.node(node).propose(put("a")).await.unwrap();
     for round in 0..20 {
-        let columns = (0..1500).map(|i| format!("column {round} {i:040}")).collect();
-        let command = Command::SetColumns { bucket: "a".into(), columns };
-        assert_eq!(cluster.node(node).propose(command).await, Ok(Applied::Changed));
+        let columns = (0..1500)
+            .map(|i| format!("column {round} {i:040}"))
+            .collect();
+        let command = Command::SetColumns {
+            bucket: "a".into(),
+            columns,
+        };
+        assert_eq!(
+            cluster.node(node).propose(command).await,
+            Ok(Applied::Changed)
+        );
     }
 }
 
@@ -99,7 +144,11 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
     let mut cluster = Cluster::of_one().await;
     fill(&cluster, 1).await;
     for round in 0..100 {
-        cluster.node(1).propose(put(format!("b{round}"))).await.unwrap();
+        cluster
+            .node(1)
+            .propose(put(format!("b{round}")))
+            .await
+            .unwrap();
     }
     fill(&cluster, 1).await;
     let first = cluster.node(1);
@@ -128,7 +177,11 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
     cluster.agree().await;
     // A learner knows more than the survivor.
     cluster.isolate(survivor);
-    cluster.node(4).propose(put("only-elsewhere")).await.unwrap();
+    cluster
+        .node(4)
+        .propose(put("only-elsewhere"))
+        .await
+        .unwrap();
     let knows_more = cluster.node(4).status().last;
     for node in 1..=3 {
         cluster.kill(node).await;
@@ -136,22 +189,37 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
     cluster.heal();
     let dir = cluster.dir(survivor);
     let known = recover::known(&dir).unwrap();
-    assert!(known.last < knows_more && known.state.generation == 0, "whoever asks can tell");
+    assert!(
+        known.last < knows_more && known.state.generation == 0,
+        "whoever asks can tell"
+    );
     assert_eq!(known.members.voters, [[1, 2, 3].into()]);
     assert!(known.committed <= known.last && known.committed.is_some());
     let aside = cluster.dirs[&survivor].path().join("aside");
-    assert!(recover::recover(&dir, &aside, NodeId(survivor), recovery(0, &[])).is_err(), "that generation has begun");
+    assert!(
+        recover::recover(&dir, &aside, NodeId(survivor), recovery(0, &[])).is_err(),
+        "that generation has begun"
+    );
     recover::recover(&dir, &aside, NodeId(survivor), recovery(7, &[])).unwrap();
     let group = cluster.start(survivor, Birth::Known).await;
-    assert_eq!((group.voters(), group.state().generation), (vec![NodeId(survivor)], 7));
+    assert_eq!(
+        (group.voters(), group.state().generation),
+        (vec![NodeId(survivor)], 7)
+    );
     assert_eq!(group.propose(put("after")).await, Ok(Applied::Made));
     let asked = group.status_of(NodeId(4), Duration::from_secs(5)).await;
     assert!(asked.is_err(), "what it says is of an old generation");
     // The learner is taken in again, and gives up what only it knew.
     cluster.set_members(&[survivor, 4]).await;
     let state = cluster.agree().await;
-    assert_eq!((names(&state), state.generation), (vec!["after", "kept"], 7));
-    let asked = group.status_of(NodeId(4), Duration::from_secs(5)).await.unwrap();
+    assert_eq!(
+        (names(&state), state.generation),
+        (vec!["after", "kept"], 7)
+    );
+    let asked = group
+        .status_of(NodeId(4), Duration::from_secs(5))
+        .await
+        .unwrap();
     assert_eq!((asked.generation, asked.role), (7, Role::Learner));
     // A lost voter that turns up is not heard, whatever it says.
     for ask in [
@@ -175,30 +243,64 @@ async fn a_node_speaks_for_itself_only() {
     let cluster = Cluster::of_one().await;
     let leader = cluster.node(1);
     let me = NodeId(1);
-    let by = Attribution { name: "ann".into(), via: Via::Token, from: None, at_ms: 1 };
-    let announcement = Announcement { addresses: vec!["a:1".into()], url: None, release: "9.9.9".into(), name: None };
-    let report = Command::Cluster(Change::Report { node: me, adopted: 1, synced: Vec::new() });
+    let by = Attribution {
+        name: "ann".into(),
+        via: Via::Token,
+        from: None,
+        at_ms: 1,
+    };
+    let announcement = Announcement {
+        addresses: vec!["a:1".into()],
+        url: None,
+        release: "9.9.9".into(),
+        name: None,
+    };
+    let report = Command::Cluster(Change::Report {
+        node: me,
+        adopted: 1,
+        synced: Vec::new(),
+    });
     let lost = Command::Cluster(Change::Lost { node: me });
-    let announce = Command::Cluster(Change::Announce { node: me, announcement });
+    let announce = Command::Cluster(Change::Announce {
+        node: me,
+        announcement,
+    });
     let ordered = |command: &Command| Command::Ordered {
         by: by.clone(),
         what: "does it".into(),
         command: Box::new(command.clone()),
     };
     let give = async |command: &Command, from: NodeId| {
-        let question = RequestFrame { generation: 0, ask: Request::Propose(Blob(command.to_bytes().into())) }.seal();
-        ResponseFrame::unseal(&leader.handle(from, question).await).unwrap().answer
+        let question = RequestFrame {
+            generation: 0,
+            ask: Request::Propose(Blob(command.to_bytes().into())),
+        }
+        .seal();
+        ResponseFrame::unseal(&leader.handle(from, question).await)
+            .unwrap()
+            .answer
     };
     let before = leader.state();
     for command in [&report, &ordered(&report), &lost, &announce] {
-        let refused = Response::Proposed(Proposed::Unavailable("a node speaks for itself only".into()));
+        let refused = Response::Proposed(Proposed::Unavailable(
+            "a node speaks for itself only".into(),
+        ));
         assert_eq!(give(command, NodeId(2)).await, refused, "{command:?}");
     }
     assert_eq!(leader.state(), before);
     // Of itself it may, an admin may through any node, and what is no word of a node may come from anywhere.
-    for (command, from) in [(&report, me), (&announce, me), (&ordered(&lost), NodeId(2)), (&put("b"), NodeId(2))] {
+    for (command, from) in [
+        (&report, me),
+        (&announce, me),
+        (&ordered(&lost), NodeId(2)),
+        (&put("b"), NodeId(2)),
+    ] {
         let answer = give(command, from).await;
-        std::assert_matches!(answer, Response::Proposed(Proposed::Done { .. }), "{command:?}: {answer:?}");
+        std::assert_matches!(
+            answer,
+            Response::Proposed(Proposed::Done { .. }),
+            "{command:?}: {answer:?}"
+        );
     }
     assert_eq!(leader.state().member(me).unwrap().release, "9.9.9");
     cluster.close();

@@ -15,7 +15,13 @@ const WITHIN: Duration = Duration::from_secs(2);
 
 async fn ask(group: &Group, from: u64, ask: Request) -> Response {
     let generation = group.state().generation;
-    ResponseFrame::unseal(&group.handle(NodeId(from), RequestFrame { generation, ask }.seal()).await).unwrap().answer
+    ResponseFrame::unseal(
+        &group
+            .handle(NodeId(from), RequestFrame { generation, ask }.seal())
+            .await,
+    )
+    .unwrap()
+    .answer
 }
 
 /// Who led as its journal was copied gives out no number twice, and votes when it has all that it may have acked.
@@ -39,21 +45,46 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     cluster.kill(victim).await;
     std::fs::remove_dir_all(cluster.dir(victim)).unwrap();
     std::fs::rename(&kept, cluster.dir(victim)).unwrap();
-    let group = cluster.start_with(victim, Birth::Known, VoteGuard::Broken).await;
+    let group = cluster
+        .start_with(victim, Birth::Known, VoteGuard::Broken)
+        .await;
     // It promises nothing and says so, and its own word of before that it leads counts no more.
     assert_eq!(group.leader(), None);
     let from = others[0];
     let term = cluster.node(from).status().term;
-    let ballot = Ballot { term: term + 5, node: from, committed: false };
-    let vote = || Request::Vote { ballot, last: cluster.node(from).0.last() };
+    let ballot = Ballot {
+        term: term + 5,
+        node: from,
+        committed: false,
+    };
+    let vote = || Request::Vote {
+        ballot,
+        last: cluster.node(from).0.last(),
+    };
     std::assert_matches!(ask(&group, from, vote()).await, Response::Unable(_));
     assert_eq!(
-        ask(&group, from, Request::HearLeader { last: cluster.node(from).0.last() }).await,
+        ask(
+            &group,
+            from,
+            Request::HearLeader {
+                last: cluster.node(from).0.last()
+            }
+        )
+        .await,
         Response::HearNone(false)
     );
     let append = |term| {
-        let ballot = Ballot { term, node: from, committed: true };
-        Request::Append { ballot, before: None, lines: Vec::new(), committed: None }
+        let ballot = Ballot {
+            term,
+            node: from,
+            committed: true,
+        };
+        Request::Append {
+            ballot,
+            before: None,
+            lines: Vec::new(),
+            committed: None,
+        }
     };
     std::assert_matches!(ask(&group, from, append(term)).await, Response::Unable(_));
     let floor = loop {
@@ -63,13 +94,23 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     };
     assert!(floor > term, "{floor} {term}");
     group.set_vote_guard(VoteGuard::CatchingUp { floor });
-    let higher = Response::Appended(Appended::Higher(Ballot { term: floor, node: victim, committed: false }));
+    let higher = Response::Appended(Appended::Higher(Ballot {
+        term: floor,
+        node: victim,
+        committed: false,
+    }));
     assert_eq!(ask(&group, from, append(floor - 1)).await, higher);
-    eventually("a voter that is caught up", || (group.vote_guard() == VoteGuard::Kept).then_some(())).await;
+    eventually("a voter that is caught up", || {
+        (group.vote_guard() == VoteGuard::Kept).then_some(())
+    })
+    .await;
     assert!(group.0.last().is_some_and(|last| last.term >= floor));
     let state = cluster.agree().await;
     let found = names(&state);
-    assert!(found.contains(&"before") && (0..20).all(|n| found.contains(&format!("b{n}").as_str())), "{found:?}");
+    assert!(
+        found.contains(&"before") && (0..20).all(|n| found.contains(&format!("b{n}").as_str())),
+        "{found:?}"
+    );
     cluster.close();
 }
 
@@ -81,7 +122,12 @@ async fn the_floor_is_known_when_all_other_voters_have_spoken() {
     let other = 3;
     assert!(asking.has_other_voters());
     let all = [2, 3].map(|node| cluster.node(node).status().term);
-    assert!(asking.floor(WITHIN).await.is_some_and(|floor| floor > all.into_iter().max().unwrap()));
+    assert!(
+        asking
+            .floor(WITHIN)
+            .await
+            .is_some_and(|floor| floor > all.into_iter().max().unwrap())
+    );
     cluster.cut(1, other);
     assert_eq!(asking.floor(Duration::from_millis(200)).await, None);
     cluster.heal();

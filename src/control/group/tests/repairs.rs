@@ -21,8 +21,16 @@ use ringfort_store::memory;
 async fn keeps_working(cluster: &mut Cluster, node: u64) {
     for run in 0..3 {
         let group = cluster.start(node, Birth::Known).await;
-        assert!((0..run).all(|earlier| group.state().buckets.contains_key(&format!("run-{earlier}"))));
-        assert_eq!(group.propose(put(format!("run-{run}"))).await, Ok(Applied::Made));
+        assert!((0..run).all(|earlier| {
+            group
+                .state()
+                .buckets
+                .contains_key(&format!("run-{earlier}"))
+        }));
+        assert_eq!(
+            group.propose(put(format!("run-{run}"))).await,
+            Ok(Applied::Made)
+        );
         drop(group);
         cluster.kill(node).await;
     }
@@ -44,28 +52,45 @@ async fn what_release_0_5_0_left_after_recover_control_or_the_doctor_opens() {
         let mut cluster = Cluster::default();
         cluster.dirs.insert(1, tempfile::tempdir().unwrap());
         fs::create_dir(cluster.dir(1)).unwrap();
-        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("group/tests/release-0.5.0").join(case);
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("group/tests/release-0.5.0")
+            .join(case);
         for file in fs::read_dir(fixture).unwrap().map(Result::unwrap) {
             let mut bytes = fs::read(file.path()).unwrap();
-            if file.path().extension().is_some_and(|extension| extension == "seg") {
+            if file
+                .path()
+                .extension()
+                .is_some_and(|extension| extension == "seg")
+            {
                 bytes.resize(log::SIZES.first_segment.try_into().unwrap(), 0);
             }
             fs::write(cluster.dir(1).join(file.file_name()), bytes).unwrap();
         }
 
         keeps_working(&mut cluster, 1).await;
-        assert!(names(&recover::examine(&cluster.dir(1)).unwrap().0).contains(&"readings"), "{case}");
+        assert!(
+            names(&recover::examine(&cluster.dir(1)).unwrap().0).contains(&"readings"),
+            "{case}"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_any_number_of_times() {
+async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_any_number_of_times()
+{
     let mut cluster = Cluster::of_one().await;
     cluster.start(2, Birth::Join(birth(2))).await;
     cluster.kill(2).await;
     let leader = cluster.node(1);
-    let first = Id { term: 0, node: 1, index: 0 };
-    let membership = MembershipEntry { id: Some(first), members: Members::sole(1) };
+    let first = Id {
+        term: 0,
+        node: 1,
+        index: 0,
+    };
+    let membership = MembershipEntry {
+        id: Some(first),
+        members: Members::sole(1),
+    };
     let bytes = snapshot::encode(leader.status().last, &membership, &leader.state());
     snapshot::write(&cluster.dir(2), &bytes).unwrap();
 
@@ -87,10 +112,23 @@ async fn restarts_do_not_put_off_the_snapshot() {
     let mut cluster = Cluster::of_one().await;
     cluster.node(1).propose(put("a")).await.unwrap();
     for round in 0..8 {
-        let columns = (0..1500).map(|i| format!("column {round} {i:040}")).collect();
-        cluster.restart(1).await.propose(Command::SetColumns { bucket: "a".into(), columns }).await.unwrap();
+        let columns = (0..1500)
+            .map(|i| format!("column {round} {i:040}"))
+            .collect();
+        cluster
+            .restart(1)
+            .await
+            .propose(Command::SetColumns {
+                bucket: "a".into(),
+                columns,
+            })
+            .await
+            .unwrap();
     }
-    eventually("a snapshot", || cluster.dir(1).join(snapshot::NAME).exists().then_some(())).await;
+    eventually("a snapshot", || {
+        cluster.dir(1).join(snapshot::NAME).exists().then_some(())
+    })
+    .await;
     cluster.close();
 }
 
@@ -98,7 +136,10 @@ const SEGMENT: &str = "000000000001.seg";
 
 fn flip(path: &Path, text: &[u8]) {
     let mut bytes = fs::read(path).unwrap();
-    let at = bytes.windows(text.len()).position(|window| window == text).unwrap();
+    let at = bytes
+        .windows(text.len())
+        .position(|window| window == text)
+        .unwrap();
     bytes[at] ^= 4;
     fs::write(path, bytes).unwrap();
 }
@@ -108,9 +149,19 @@ async fn stopped_with_four_buckets() -> (Cluster, Arc<State>) {
     let cluster = Cluster::of_one().await;
     let group = cluster.net.nodes.lock().remove(&1).unwrap();
     group.keep_copy(&cluster.dir(1), ClusterId(5));
-    let token = Token { name: "t".into(), hash: [2; 32], rights: Rights::default(), made_ms: 1, expires_ms: None };
+    let token = Token {
+        name: "t".into(),
+        hash: [2; 32],
+        rights: Rights::default(),
+        made_ms: 1,
+        expires_ms: None,
+    };
     let commands = [Command::AddToken(token), Command::RemoveToken { id: 1 }];
-    for command in ["first", "second", "third", "fourth"].map(put).into_iter().chain(commands) {
+    for command in ["first", "second", "third", "fourth"]
+        .map(put)
+        .into_iter()
+        .chain(commands)
+    {
         group.propose(command).await.unwrap();
     }
     group.close();
@@ -123,8 +174,14 @@ fn aside(cluster: &Cluster) -> PathBuf {
 
 fn repair(cluster: &Cluster) -> (Vec<String>, State) {
     let dir = cluster.dir(1);
-    assert!(salvage::heal_member(&dir, birth(1)).is_err(), "a single node waits for an operator");
-    let lost = recover::accept_loss(&dir, &aside(cluster), NodeId(1), birth(1), &|| Ok(Default::default())).unwrap();
+    assert!(
+        salvage::heal_member(&dir, birth(1)).is_err(),
+        "a single node waits for an operator"
+    );
+    let lost = recover::accept_loss(&dir, &aside(cluster), NodeId(1), birth(1), &|| {
+        Ok(Default::default())
+    })
+    .unwrap();
     (lost, recover::examine(&dir).unwrap().0)
 }
 
@@ -132,17 +189,36 @@ fn repair(cluster: &Cluster) -> (Vec<String>, State) {
 async fn a_single_node_keeps_its_buckets_and_their_ids_whatever_happens_to_the_directory() {
     let damages: [fn(&Path); 4] = [
         |dir| flip(&dir.join(SEGMENT), b"second"),
-        |dir| fs::File::options().write(true).open(dir.join(SEGMENT)).unwrap().set_len(700).unwrap(),
+        |dir| {
+            fs::File::options()
+                .write(true)
+                .open(dir.join(SEGMENT))
+                .unwrap()
+                .set_len(700)
+                .unwrap()
+        },
         |dir| fs::remove_file(dir.join("superblock")).unwrap(),
-        |dir| fs::remove_dir_all(dir).and_then(|()| fs::create_dir(dir)).unwrap(),
+        |dir| {
+            fs::remove_dir_all(dir)
+                .and_then(|()| fs::create_dir(dir))
+                .unwrap()
+        },
     ];
     for (number, damage) in damages.into_iter().enumerate() {
         let (mut cluster, before) = stopped_with_four_buckets().await;
         damage(&cluster.dir(1));
 
         let (lost, state) = repair(&cluster);
-        assert_eq!((&state.buckets, &state.tokens), (&before.buckets, &before.tokens), "{number}");
-        assert_eq!(lost.is_empty(), number == 0, "only an intact end shows that nothing followed: {lost:?}");
+        assert_eq!(
+            (&state.buckets, &state.tokens),
+            (&before.buckets, &before.tokens),
+            "{number}"
+        );
+        assert_eq!(
+            lost.is_empty(),
+            number == 0,
+            "only an intact end shows that nothing followed: {lost:?}"
+        );
         keeps_working(&mut cluster, 1).await;
     }
 }
@@ -153,9 +229,24 @@ async fn the_copy_follows_the_removal_of_a_bucket() {
     let group = cluster.node(1);
     group.keep_copy(&cluster.dir(1), ClusterId(5));
 
-    for (command, is_present) in [(put("a"), true), (Command::RemoveBucket { name: "a".to_owned() }, false)] {
+    for (command, is_present) in [
+        (put("a"), true),
+        (
+            Command::RemoveBucket {
+                name: "a".to_owned(),
+            },
+            false,
+        ),
+    ] {
         group.propose(command).await.unwrap();
-        let has_bucket = || Some(copy::read(&cluster.dir(1), ClusterId(5))?.state.buckets.contains_key("a"));
+        let has_bucket = || {
+            Some(
+                copy::read(&cluster.dir(1), ClusterId(5))?
+                    .state
+                    .buckets
+                    .contains_key("a"),
+            )
+        };
         eventually("the copy", || has_bucket().filter(|has| *has == is_present)).await;
     }
     cluster.close();
@@ -172,7 +263,11 @@ async fn without_the_copy_nothing_after_a_lost_entry_gets_the_id_of_another() {
     assert_eq!(state.buckets["first"], before.buckets["first"]);
     for name in ["third", "fourth"] {
         assert!(state.buckets[name].id.0 >= before.next_bucket);
-        assert!(lost.iter().any(|loss| loss.contains(&format!("id of bucket `{name}`"))), "{lost:?}");
+        assert!(
+            lost.iter()
+                .any(|loss| loss.contains(&format!("id of bucket `{name}`"))),
+            "{lost:?}"
+        );
     }
     assert!(lost[0].starts_with("entries 4 to 4 "), "{lost:?}");
     assert!(state.tokens.is_empty(), "a revoked token is back");
@@ -189,7 +284,9 @@ async fn an_older_directory_is_refused_and_does_not_replace_the_newer_state() {
     group.propose(put("fifth")).await.unwrap();
     group.close();
 
-    fs::remove_dir_all(&dir).and_then(|()| fs::rename(old, &dir)).unwrap();
+    fs::remove_dir_all(&dir)
+        .and_then(|()| fs::rename(old, &dir))
+        .unwrap();
     assert_eq!(repair(&cluster).1.buckets, group.state().buckets);
 }
 
@@ -202,9 +299,16 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
         let (lost, _) = repair(&cluster);
 
         fs::rename(&dir, dir.with_extension("fresh")).unwrap();
-        if has_moved_the_old_one { fs::create_dir(&dir) } else { fs::rename(aside(&cluster), &dir) }.unwrap();
-        let again =
-            recover::accept_loss(&dir, &aside(&cluster), NodeId(1), birth(1), &|| Ok(Default::default())).unwrap();
+        if has_moved_the_old_one {
+            fs::create_dir(&dir)
+        } else {
+            fs::rename(aside(&cluster), &dir)
+        }
+        .unwrap();
+        let again = recover::accept_loss(&dir, &aside(&cluster), NodeId(1), birth(1), &|| {
+            Ok(Default::default())
+        })
+        .unwrap();
         assert!(again[0].contains(&lost[0]), "{again:?}");
         assert_eq!(recover::examine(&dir).unwrap().0.buckets, before.buckets);
         keeps_working(&mut cluster, 1).await;
@@ -226,7 +330,10 @@ async fn a_damaged_member_gives_up_its_vote_and_gets_the_state_from_the_others()
     assert!(salvage::heal_member(&dir, birth(1)).unwrap().is_some());
     assert!(memory::read(&journal).unwrap().unwrap().pledge_broken);
     let group = cluster.start_with(1, Birth::Known, VoteGuard::Broken).await;
-    assert_eq!((names(&group.state()), group.voters().len()), (vec!["first"], 3));
+    assert_eq!(
+        (names(&group.state()), group.voters().len()),
+        (vec!["first"], 3)
+    );
 
     let floor = group.floor(Duration::from_secs(10)).await.unwrap();
     group.set_vote_guard(VoteGuard::CatchingUp { floor });

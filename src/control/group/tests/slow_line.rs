@@ -8,8 +8,13 @@ use ringfort_proto::control::{Applied, Command};
 
 /// Just below the size limit.
 fn largest(letter: char) -> Command {
-    let columns = (0..CONTROL_COMMAND_BYTES_MAX / 1024 - 1).map(|i| format!("{letter}{i:01021}")).collect();
-    Command::SetColumns { bucket: "a".into(), columns }
+    let columns = (0..CONTROL_COMMAND_BYTES_MAX / 1024 - 1)
+        .map(|i| format!("{letter}{i:01021}"))
+        .collect();
+    Command::SetColumns {
+        bucket: "a".into(),
+        columns,
+    }
 }
 
 async fn with_bucket(nodes: u64) -> Cluster {
@@ -40,10 +45,17 @@ async fn a_follower_behind_a_slow_line_commits_the_largest_command() {
     cluster.agree().await;
 
     cluster.slow_down(follower);
-    assert_eq!(cluster.node(follower).propose(largest('a')).await, Ok(Applied::Changed));
+    assert_eq!(
+        cluster.node(follower).propose(largest('a')).await,
+        Ok(Applied::Changed)
+    );
 
     // The other two commit this one long before it has arrived.
-    cluster.node(follower % 3 + 1).propose(largest('b')).await.unwrap();
+    cluster
+        .node(follower % 3 + 1)
+        .propose(largest('b'))
+        .await
+        .unwrap();
     cluster.node(follower).catch_up().await.unwrap();
     cluster.close();
 }
@@ -57,7 +69,11 @@ async fn a_leader_behind_a_slow_line_commits_the_largest_command_and_keeps_its_l
     cluster.slow_down(leader.0.me.0);
     assert_eq!(leader.propose(put("b")).await, Ok(Applied::Made));
     assert_eq!(leader.propose(largest('a')).await, Ok(Applied::Changed));
-    cluster.node(leader.0.me.0 % 3 + 1).catch_up().await.unwrap();
+    cluster
+        .node(leader.0.me.0 % 3 + 1)
+        .catch_up()
+        .await
+        .unwrap();
     cluster.agree().await;
     assert_eq!(leader.status().term, term);
     cluster.close();

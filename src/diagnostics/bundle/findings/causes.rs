@@ -51,11 +51,18 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
             cause.is_fault = true;
         }
 
-        let app_alarms = Vec::from_iter(now.extract_if(.., |alarm| cause.may_silence_objects(alarm)));
+        let app_alarms =
+            Vec::from_iter(now.extract_if(.., |alarm| cause.may_silence_objects(alarm)));
         cause.is_fault |= !app_alarms.is_empty();
-        cause.finding.beside.splice(..0, app_alarms.into_iter().map(|alarm| alarm.cause));
+        cause
+            .finding
+            .beside
+            .splice(..0, app_alarms.into_iter().map(|alarm| alarm.cause));
 
-        match leading.iter_mut().find(|alarm| cause.is_explained_by(alarm)) {
+        match leading
+            .iter_mut()
+            .find(|alarm| cause.is_explained_by(alarm))
+        {
             Some(alarm) => cause.attach_to(alarm),
             None if cause.is_fault => leading.push(cause.finding),
             None => trends.push(cause.finding),
@@ -75,23 +82,44 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
 /// Alarms outlast their cause, and a bundle is usually made afterwards. Finds each server whose errors have ended
 /// together with those of an export that calls it, and moves that export's alarms below it.
 fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
-    let errors = list(documents, "outcomes", "/errors").iter().filter_map(|it| parse_at::<RecentError>(it, ""));
+    let errors = list(documents, "outcomes", "/errors")
+        .iter()
+        .filter_map(|it| parse_at::<RecentError>(it, ""));
     let errors = Vec::from_iter(errors.filter(|it| it.count >= ERROR_COUNT_MIN));
 
     let mut found = Vec::new();
     for error in errors.iter().filter(|it| it.age_s > ENDED_TOGETHER_S) {
-        let [server @ Resource { kind: ResourceKind::Server, .. }, callers @ ..] = &*error.resources else { continue };
-        let effects = errors.iter().filter(|it| it.resources.first().is_some_and(|export| callers.contains(export)));
-        let effects = Vec::from_iter(effects.filter(|it| it.age_s.abs_diff(error.age_s) <= ENDED_TOGETHER_S));
+        let [
+            server @ Resource {
+                kind: ResourceKind::Server,
+                ..
+            },
+            callers @ ..,
+        ] = &*error.resources
+        else {
+            continue;
+        };
+        let effects = errors.iter().filter(|it| {
+            it.resources
+                .first()
+                .is_some_and(|export| callers.contains(export))
+        });
+        let effects =
+            Vec::from_iter(effects.filter(|it| it.age_s.abs_diff(error.age_s) <= ENDED_TOGETHER_S));
         let is_effect = |alarm: &mut Finding| {
-            let is_affected =
-                |it: &Resource| *it != Resource::APP && effects.iter().any(|error| error.resources.contains(it));
-            matches!(alarm.code, Some(Code::AppFailing | Code::JobsDead | Code::TaskFailing))
-                && alarm.resources.iter().any(is_affected)
+            let is_affected = |it: &Resource| {
+                *it != Resource::APP && effects.iter().any(|error| error.resources.contains(it))
+            };
+            matches!(
+                alarm.code,
+                Some(Code::AppFailing | Code::JobsDead | Code::TaskFailing)
+            ) && alarm.resources.iter().any(is_affected)
         };
 
         let alarms = Vec::from_iter(now.extract_if(.., is_effect));
-        let Some(since) = alarms.iter().map(|alarm| alarm.since.clone()).min() else { continue };
+        let Some(since) = alarms.iter().map(|alarm| alarm.since.clone()).min() else {
+            continue;
+        };
         found.push(Finding {
             cause: format!(
                 "Calls to {server} have failed {} times, most recently {} ago.",
@@ -99,8 +127,14 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
                 units::duration(error.age_s)
             ),
             since,
-            errors: [error].into_iter().chain(effects).map(|it| it.reason.clone()).collect(),
-            to_do: "The app's errors ended with those of that server. Ask its operator what happened.".to_owned(),
+            errors: [error]
+                .into_iter()
+                .chain(effects)
+                .map(|it| it.reason.clone())
+                .collect(),
+            to_do:
+                "The app's errors ended with those of that server. Ask its operator what happened."
+                    .to_owned(),
             follow: alarms.into_iter().flat_map(as_effects).collect(),
             ..Finding::default()
         });
@@ -112,7 +146,11 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
 fn as_effects(alarm: Finding) -> impl Iterator<Item = String> {
     // Dead and parked work needs an action even after its cause is fixed.
     let outlasts = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
-    let line = if outlasts { format!("{} {}", alarm.cause, alarm.to_do) } else { alarm.cause };
+    let line = if outlasts {
+        format!("{} {}", alarm.cause, alarm.to_do)
+    } else {
+        alarm.cause
+    };
     [line].into_iter().chain(alarm.follow)
 }
 
@@ -126,13 +164,17 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
 
         let resources = known_resources(error, "/resources");
         // Every finding about the app names it, so match the app only for an error of its process.
-        let is_shared =
-            |it: &Resource| resources.first() == Some(it) || (*it != Resource::APP && resources.contains(it));
-        let is_about_it =
-            |finding: &&mut Finding| finding.code != Some(Code::AppAlarm) && finding.resources.iter().any(is_shared);
+        let is_shared = |it: &Resource| {
+            resources.first() == Some(it) || (*it != Resource::APP && resources.contains(it))
+        };
+        let is_about_it = |finding: &&mut Finding| {
+            finding.code != Some(Code::AppAlarm) && finding.resources.iter().any(is_shared)
+        };
 
         // Any busy server drops a connection now and then.
-        let is_of_app = resources.first().is_some_and(|it| it.kind != ResourceKind::Server);
+        let is_of_app = resources
+            .first()
+            .is_some_and(|it| it.kind != ResourceKind::Server);
         let count = number(error, "/count").unwrap_or(0);
         if let Some(finding) = now.iter_mut().find(is_about_it) {
             // A lasting change already has the errors since its onset.
@@ -158,25 +200,41 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
 
 impl Cause {
     fn read(documents: &Documents, value: &Value) -> Self {
-        let texts = |at| items(value, at).iter().map(|it| text(it, "")).collect::<Vec<_>>();
+        let texts = |at| {
+            items(value, at)
+                .iter()
+                .map(|it| text(it, ""))
+                .collect::<Vec<_>>()
+        };
         let change = text(value, "/change");
 
         // Older bundles have no impact. One that only a newer release knows must not pass for harmless.
-        let impact = value.get("impact").map_or(Impact::Changed, |it| parse_at(it, "").unwrap_or(Impact::WorkFails));
+        let impact = value.get("impact").map_or(Impact::Changed, |it| {
+            parse_at(it, "").unwrap_or(Impact::WorkFails)
+        });
         let is_fault = impact != Impact::Changed;
         let needs_caveat = !is_fault && change != "floods";
 
         let mut evidence = Vec::from_iter(hot_key(documents, value));
         evidence.extend(missing_secret(documents, value));
-        evidence.extend(texts("/meanwhile").into_iter().map(|it| format!("Meanwhile: {it}")));
+        evidence.extend(
+            texts("/meanwhile")
+                .into_iter()
+                .map(|it| format!("Meanwhile: {it}")),
+        );
         let finding = Finding {
-            cause: format!("{} {}", text(value, "/text"), text(value, "/trigger")).trim_end().to_owned(),
+            cause: format!("{} {}", text(value, "/text"), text(value, "/trigger"))
+                .trim_end()
+                .to_owned(),
             code: None,
             is_critical: false,
             resources: known_resources(value, "/resources"),
             since: text(value, "/since"),
             linked: texts("/linked"),
-            errors: texts("/errors").into_iter().chain(sink_error(documents, value)).collect(),
+            errors: texts("/errors")
+                .into_iter()
+                .chain(sink_error(documents, value))
+                .collect(),
             evidence,
             unknown: documents
                 .get("outcomes")
@@ -191,43 +249,74 @@ impl Cause {
         let affected = known_resources(value, "/affected");
         let series: Series = parse_at(value, "").unwrap_or_default();
         let sources = sources_of_missing_keys(documents, &series);
-        Self { finding, series, change, impact, is_fault, affected, sources }
+        Self {
+            finding,
+            series,
+            change,
+            impact,
+            is_fault,
+            affected,
+            sources,
+        }
     }
 
     /// Whether the alarm lies deeper than this cause's lead, or says the same more exactly.
     fn is_explained_by(&self, alarm: &Finding) -> bool {
-        let Some(code) = alarm.code.filter(|_| self.series.kind != SERVER) else { return false };
+        let Some(code) = alarm.code.filter(|_| self.series.kind != SERVER) else {
+            return false;
+        };
         let result = self.series.result.as_str();
-        let names_component = self.series.component().is_some_and(|it| alarm.resources.contains(&it));
+        let names_component = self
+            .series
+            .component()
+            .is_some_and(|it| alarm.resources.contains(&it));
 
         if matches!(code, Code::AccessRefused | Code::RequestsRefused) {
             // The last resource is the caller.
-            let names_caller = self.finding.resources.last().is_some_and(|it| alarm.resources.contains(it));
-            let is_its_kind = (code == Code::AccessRefused) == ["unauthorized", "forbidden"].contains(&result);
-            return is_its_kind && self.series.is_refusal() && self.series.is_request() && names_caller;
+            let names_caller = self
+                .finding
+                .resources
+                .last()
+                .is_some_and(|it| alarm.resources.contains(it));
+            let is_its_kind =
+                (code == Code::AccessRefused) == ["unauthorized", "forbidden"].contains(&result);
+            return is_its_kind
+                && self.series.is_refusal()
+                && self.series.is_request()
+                && names_caller;
         }
         if matches!(code, Code::AppFailing | Code::AppBehind) {
             return result == "app_unavailable" && alarm.resources == [Resource::APP];
         }
-        if code == Code::SourceFailed && self.sources.iter().any(|it| alarm.resources.contains(it)) {
+        if code == Code::SourceFailed && self.sources.iter().any(|it| alarm.resources.contains(it))
+        {
             return self.finding.linked.is_empty() && alarm.since <= self.finding.since;
         }
-        if matches!(code, Code::SinkBehind | Code::SinkParked | Code::SiteFailing | Code::SourceFailed) {
+        if matches!(
+            code,
+            Code::SinkBehind | Code::SinkParked | Code::SiteFailing | Code::SourceFailed
+        ) {
             return names_component && matches!(self.series.kind.as_str(), "sink" | "source");
         }
         if code == Code::QueueUnattended {
             return names_component && (result == WAITING || result == "group_full");
         }
 
-        let slows =
-            matches!(code, Code::Starved | Code::MemoryShort | Code::SlowDisk | Code::IndexSlow | Code::LinkSlow);
-        let is_down = matches!(code, Code::MemberDown | Code::MemberVanished | Code::CrashLoop | Code::LinkBroken);
+        let slows = matches!(
+            code,
+            Code::Starved | Code::MemoryShort | Code::SlowDisk | Code::IndexSlow | Code::LinkSlow
+        );
+        let is_down = matches!(
+            code,
+            Code::MemberDown | Code::MemberVanished | Code::CrashLoop | Code::LinkBroken
+        );
         match result {
-            _ if self.change == SLOWED => slows && self.finding.linked.is_empty() && !self.is_much_older(alarm),
-            "busy" | "too_slow" => slows || code == Code::IndexBehind,
-            "no_quorum" | "no_contact" | "outcome_unknown" | "app_unavailable" | "object_unavailable" => {
-                is_down || code == Code::NoQuorum
+            _ if self.change == SLOWED => {
+                slows && self.finding.linked.is_empty() && !self.is_much_older(alarm)
             }
+            "busy" | "too_slow" => slows || code == Code::IndexBehind,
+            "no_quorum" | "no_contact" | "outcome_unknown" | "app_unavailable"
+            | "object_unavailable" => is_down || code == Code::NoQuorum,
             "disk_full" => matches!(code, Code::DiskFull | Code::DiskForecast),
             _ => result == code.name(),
         }
@@ -236,19 +325,30 @@ impl Cause {
     fn explains(&self, alarm: &Finding) -> bool {
         let Some(code) = alarm.code else { return false };
         let of_kind = |kind| alarm.resources.iter().filter(move |it| it.kind == kind);
-        let covers = |kind| of_kind(kind).next().is_some() && of_kind(kind).all(|it| self.affected.contains(it));
+        let covers = |kind| {
+            of_kind(kind).next().is_some() && of_kind(kind).all(|it| self.affected.contains(it))
+        };
 
         // These can stay raised for long, and a mere slowdown causes none of them.
-        let needs_failure = matches!(code, Code::JobsDead | Code::SinkParked | Code::RequestsRefused);
+        let needs_failure = matches!(
+            code,
+            Code::JobsDead | Code::SinkParked | Code::RequestsRefused
+        );
         if needs_failure && (self.impact == Impact::WorkSlow || self.is_much_older(alarm)) {
             return false;
         }
         if code == Code::RequestsRefused {
-            let is_of_app = alarm.resources.iter().all(|it| it.kind != ResourceKind::Bucket);
-            let is_deeper = [EXPORT, SERVER].contains(&self.series.kind.as_str()) || !self.finding.follow.is_empty();
+            let is_of_app = alarm
+                .resources
+                .iter()
+                .all(|it| it.kind != ResourceKind::Bucket);
+            let is_deeper = [EXPORT, SERVER].contains(&self.series.kind.as_str())
+                || !self.finding.follow.is_empty();
             return is_deeper
                 && (covers(ResourceKind::Bucket)
-                    || (is_of_app && self.impact == Impact::RequestsFail && self.affected.contains(&Resource::APP)));
+                    || (is_of_app
+                        && self.impact == Impact::RequestsFail
+                        && self.affected.contains(&Resource::APP)));
         }
 
         let kinds = [
@@ -261,7 +361,9 @@ impl Cause {
             (Code::SinkParked, ResourceKind::Sink),
         ];
         (self.is_fault || !self.finding.follow.is_empty())
-            && kinds.into_iter().any(|(it, kind)| it == code && covers(kind))
+            && kinds
+                .into_iter()
+                .any(|(it, kind)| it == code && covers(kind))
     }
 
     /// Whether the calls of devices began to fail shortly before their objects raised this alarm. The app's own advice
@@ -271,13 +373,18 @@ impl Cause {
         let is_shut_out = ["unauthorized", "device_blocked"].contains(&self.series.result.as_str())
             && (self.impact == Impact::RequestsFail || !self.finding.linked.is_empty())
             && CallerName(&self.series.token).resource().kind == ResourceKind::Fleet;
-        let fails_app_calls = self.impact == Impact::RequestsFail && self.affected.contains(&Resource::APP);
-        let is_of_objects =
-            alarm.code == Some(Code::AppAlarm) && alarm.resources.iter().any(|it| it.kind == ResourceKind::Class);
+        let fails_app_calls =
+            self.impact == Impact::RequestsFail && self.affected.contains(&Resource::APP);
+        let is_of_objects = alarm.code == Some(Code::AppAlarm)
+            && alarm
+                .resources
+                .iter()
+                .any(|it| it.kind == ResourceKind::Class);
 
         let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
-        let is_soon_after =
-            times.is_some_and(|(raised_ms, began_ms)| (began_ms..began_ms + SILENCE_MS_MAX).contains(&raised_ms));
+        let is_soon_after = times.is_some_and(|(raised_ms, began_ms)| {
+            (began_ms..began_ms + SILENCE_MS_MAX).contains(&raised_ms)
+        });
         (is_shut_out || fails_app_calls) && is_of_objects && is_soon_after
     }
 
@@ -292,11 +399,18 @@ impl Cause {
             if alarm.beside.is_empty() {
                 alarm.linked.clear();
             }
-            let new = Vec::from_iter(self.finding.linked.into_iter().filter(|line| !alarm.linked.contains(line)));
+            let new = Vec::from_iter(
+                self.finding
+                    .linked
+                    .into_iter()
+                    .filter(|line| !alarm.linked.contains(line)),
+            );
             alarm.linked.extend(new);
         }
 
-        alarm.beside.extend([self.finding.cause].into_iter().chain(self.finding.beside));
+        alarm
+            .beside
+            .extend([self.finding.cause].into_iter().chain(self.finding.beside));
         alarm.follow.extend(self.finding.follow);
         alarm.errors.extend(self.finding.errors);
     }
@@ -304,32 +418,55 @@ impl Cause {
 
 /// Skips the kinds of resources that only a newer release knows.
 fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
-    items(value, pointer).iter().filter_map(|it| parse_at(it, "")).collect()
+    items(value, pointer)
+        .iter()
+        .filter_map(|it| parse_at(it, ""))
+        .collect()
 }
 
 fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resource> {
-    let fills_bucket =
-        |it: &&Value| series.is_miss() && series.kind == "bucket" && text(it, "/bucket") == series.object;
-    let sources = list(documents, "sources", "/sources").iter().filter(fills_bucket);
-    sources.map(|it| ResourceKind::Source.named(&text(it, "/name"))).collect()
+    let fills_bucket = |it: &&Value| {
+        series.is_miss() && series.kind == "bucket" && text(it, "/bucket") == series.object
+    };
+    let sources = list(documents, "sources", "/sources")
+        .iter()
+        .filter(fills_bucket);
+    sources
+        .map(|it| ResourceKind::Source.named(&text(it, "/name")))
+        .collect()
 }
 
 fn missing_secret(documents: &Documents, change: &Value) -> Option<String> {
-    let is_refused = text(change, "/kind") == SERVER && ["401", "403"].contains(&text(change, "/detail").as_str());
-    let lacks_secret = |it: &Value| it.get("name") == change.get("object") && text(it, "/has_secret") == "false";
-    (is_refused && list(documents, "app", "/app/servers").iter().any(lacks_secret))
-        .then(|| "No secret is set for this server.".to_owned())
+    let is_refused = text(change, "/kind") == SERVER
+        && ["401", "403"].contains(&text(change, "/detail").as_str());
+    let lacks_secret =
+        |it: &Value| it.get("name") == change.get("object") && text(it, "/has_secret") == "false";
+    (is_refused
+        && list(documents, "app", "/app/servers")
+            .iter()
+            .any(lacks_secret))
+    .then(|| "No secret is set for this server.".to_owned())
 }
 
 /// Why the last request of the change's sink has failed.
 fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
-    let is_its_sink = |sink: &&Value| text(change, "/kind") == "sink" && sink.get("name") == change.get("object");
-    Some(list(documents, "sinks", "/sinks").iter().find(is_its_sink)?.get("failure")?.as_str()?.to_owned())
+    let is_its_sink =
+        |sink: &&Value| text(change, "/kind") == "sink" && sink.get("name") == change.get("object");
+    Some(
+        list(documents, "sinks", "/sinks")
+            .iter()
+            .find(is_its_sink)?
+            .get("failure")?
+            .as_str()?
+            .to_owned(),
+    )
 }
 
 /// Describes the key that gets most of the sampled requests to the change's bucket, if there is such a key.
 fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
-    let keys = list(documents, "requests", "/busiest").iter().filter(|it| it.get("bucket") == change.get("object"));
+    let keys = list(documents, "requests", "/busiest")
+        .iter()
+        .filter(|it| it.get("bucket") == change.get("object"));
     let requests = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
 
     // Requests are counted per key regardless of their result. The busiest key therefore explains conflicts or a rise

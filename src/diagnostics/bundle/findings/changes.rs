@@ -22,7 +22,11 @@ fn timeline_changes(documents: &Documents) -> Vec<Change> {
         let facts = parse_at(entry, "/facts")?;
         Change::new(text(entry, "/at"), text(entry, "/text"), facts)
     };
-    list(documents, "timeline", "/entries").iter().rev().filter_map(change).collect()
+    list(documents, "timeline", "/entries")
+        .iter()
+        .rev()
+        .filter_map(change)
+        .collect()
 }
 
 /// For an alarm about how the cluster is used, adds the changes that may explain it, and advice that support staff can
@@ -32,17 +36,33 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         return link_deployment(documents, finding);
     }
 
-    let is_usage_alarm = |code: &Code| code.is_shared() || matches!(code, Code::JobsDead | Code::QueueUnattended);
-    let Some(code) = Code::named(&text(alarm, "/code")).filter(is_usage_alarm) else { return };
+    let is_usage_alarm =
+        |code: &Code| code.is_shared() || matches!(code, Code::JobsDead | Code::QueueUnattended);
+    let Some(code) = Code::named(&text(alarm, "/code")).filter(is_usage_alarm) else {
+        return;
+    };
     let facts = alarm_facts(alarm);
     let remedy = Remedy::of(code, None, &facts);
-    finding.to_do = format!("{} In the site's console: {}.", remedy.to_do(&finding.to_do), remedy.place);
+    finding.to_do = format!(
+        "{} In the site's console: {}.",
+        remedy.to_do(&finding.to_do),
+        remedy.place
+    );
 
-    let Some(since_ms) = time::parse_rfc3339(&finding.since) else { return };
+    let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
+        return;
+    };
     let starts = facts.onsets_ms.iter().copied();
-    let began_ms =
-        starts.clone().min().unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))..=starts.fold(since_ms, u64::max) + 1000;
-    let onset = if code == Code::AppFailing && !facts.onsets_ms.is_empty() { Onset::Exact } else { Onset::Noticed };
+    let began_ms = starts
+        .clone()
+        .min()
+        .unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))
+        ..=starts.fold(since_ms, u64::max) + 1000;
+    let onset = if code == Code::AppFailing && !facts.onsets_ms.is_empty() {
+        Onset::Exact
+    } else {
+        Onset::Noticed
+    };
     let mut changes = timeline_changes(documents);
 
     // Only the alarm about a rollback is the whole cluster's. It names both versions, and the rollback is not its cause.
@@ -57,20 +77,32 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         && let Some(success_ms) = last_success_ms(documents, &facts.resources)
     {
         let worked_ms = success_ms.min(*began_ms.start());
-        changes.retain(|it| time::parse_rfc3339(&it.at).is_some_and(|at_ms| at_ms + ALARM_LAG_MS >= worked_ms));
+        changes.retain(|it| {
+            time::parse_rfc3339(&it.at).is_some_and(|at_ms| at_ms + ALARM_LAG_MS >= worked_ms)
+        });
     }
 
-    let Suspects { linked, shortly_before, .. } =
-        Suspects::of(&changes, &facts.resources, Some(code), (&began_ms, onset));
+    let Suspects {
+        linked,
+        shortly_before,
+        ..
+    } = Suspects::of(&changes, &facts.resources, Some(code), (&began_ms, onset));
     finding.linked = linked;
     finding.shortly_before = shortly_before;
 
     // The problem began before its alarm was raised.
-    if let Some(onset_ms) = facts.onsets_ms.iter().min().filter(|onset_ms| **onset_ms < since_ms) {
+    if let Some(onset_ms) = facts
+        .onsets_ms
+        .iter()
+        .min()
+        .filter(|onset_ms| **onset_ms < since_ms)
+    {
         finding.since = time::rfc3339(*onset_ms);
     }
     if code == Code::SinkParked {
-        finding.evidence.extend(rejected_deliveries(documents, &facts.resources));
+        finding
+            .evidence
+            .extend(rejected_deliveries(documents, &facts.resources));
     }
 }
 
@@ -86,22 +118,33 @@ fn last_success_ms(documents: &Documents, refused: &[Resource]) -> Option<u64> {
 
     let all = list(documents, "outcomes", "/series").iter();
     let alike = all.filter(|it| parse_at(it, "").is_some_and(|series: Series| is_alike(&series)));
-    alike.filter_map(|it| time::parse_rfc3339(&text(it, "/last"))).max()
+    alike
+        .filter_map(|it| time::parse_rfc3339(&text(it, "/last")))
+        .max()
 }
 
 /// Tells a rejection by the receiver from an operator's decision, which the alarm cannot.
 fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
     let is_rejection = |series: &&Value| {
         let sink = ResourceKind::Sink.named(&text(series, "/object"));
-        text(series, "/kind") == "sink" && text(series, "/result") == "rejected" && sinks.contains(&sink)
+        text(series, "/kind") == "sink"
+            && text(series, "/result") == "rejected"
+            && sinks.contains(&sink)
     };
-    let series = list(documents, "outcomes", "/series").iter().find(is_rejection)?;
-    Some(format!("The receiver has rejected changes, most recently at about {}.", text(series, "/last")))
+    let series = list(documents, "outcomes", "/series")
+        .iter()
+        .find(is_rejection)?;
+    Some(format!(
+        "The receiver has rejected changes, most recently at about {}.",
+        text(series, "/last")
+    ))
 }
 
 /// The app raises its own alarms, so one that comes right after a new version may be that version's fault.
 fn link_deployment(documents: &Documents, finding: &mut Finding) {
-    let Some(since_ms) = time::parse_rfc3339(&finding.since) else { return };
+    let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
+        return;
+    };
     // Before the first version, none has worked.
     if list(documents, "app", "/app/versions").len() < 2 {
         return;
@@ -111,10 +154,19 @@ fn link_deployment(documents: &Documents, finding: &mut Finding) {
     deployments.retain(|change| change.facts.action == Some(AuditAction::Deploy));
 
     let began_ms = since_ms.saturating_sub(ALARM_LAG_MS)..=since_ms;
-    finding.linked = Suspects::of(&deployments, &[Resource::APP], None, (&began_ms, Onset::Approximate)).linked;
+    finding.linked = Suspects::of(
+        &deployments,
+        &[Resource::APP],
+        None,
+        (&began_ms, Onset::Approximate),
+    )
+    .linked;
     if !finding.linked.is_empty() {
         finding.cause += " This follows a new version of the app.";
-        finding.to_do = format!("Check whether that version raises the alarm wrongly. If not: {}", finding.to_do);
+        finding.to_do = format!(
+            "Check whether that version raises the alarm wrongly. If not: {}",
+            finding.to_do
+        );
     }
 }
 
@@ -123,13 +175,19 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
     let mut seen = std::collections::BTreeSet::new();
     let mut changes = timeline_changes(documents);
     changes.retain(|change| {
-        change.facts.action == Some(AuditAction::ChangeColumns) && seen.insert(change.facts.resources.clone())
+        change.facts.action == Some(AuditAction::ChangeColumns)
+            && seen.insert(change.facts.resources.clone())
     });
 
     let changes = changes.into_iter().map(|change| Finding {
-        cause: format!("An import has changed the columns of its bucket. By {}.", change.text),
+        cause: format!(
+            "An import has changed the columns of its bucket. By {}.",
+            change.text
+        ),
         since: change.at,
-        to_do: "Ask whether the file's maker intended that, and whether devices and indexes expect it.".to_owned(),
+        to_do:
+            "Ask whether the file's maker intended that, and whether devices and indexes expect it."
+                .to_owned(),
         ..Finding::default()
     });
     changes.take(PAST_EVENTS_MAX).collect()
@@ -139,7 +197,12 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
 /// nothing fails.
 pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
     let sinks = list(documents, "sinks", "/sinks");
-    let is_carried = |bucket: &str| sinks.iter().flat_map(|sink| items(sink, "/bucket")).any(|it| it == bucket);
+    let is_carried = |bucket: &str| {
+        sinks
+            .iter()
+            .flat_map(|sink| items(sink, "/bucket"))
+            .any(|it| it == bucket)
+    };
     let is_written = |bucket: &str| {
         list(documents, "outcomes", "/series").iter().any(|it| {
             ["/activity", "/object", "/result"].map(|at| text(it, at)) == [WRITES, bucket, OK]
@@ -149,15 +212,27 @@ pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
 
     let mut seen = std::collections::BTreeSet::new();
     let mut found = Vec::new();
-    for change in timeline_changes(documents).into_iter().filter(|it| it.facts.action == Some(AuditAction::Change)) {
-        let [sink @ Resource { kind: ResourceKind::Sink, .. }, buckets @ ..] = &*change.facts.resources else {
+    for change in timeline_changes(documents)
+        .into_iter()
+        .filter(|it| it.facts.action == Some(AuditAction::Change))
+    {
+        let [
+            sink @ Resource {
+                kind: ResourceKind::Sink,
+                ..
+            },
+            buckets @ ..,
+        ] = &*change.facts.resources
+        else {
             continue;
         };
         if !sinks.iter().any(|it| text(it, "/name") == sink.name) {
             continue;
         }
 
-        let dropped = buckets.iter().filter(|it| !is_carried(&it.name) && is_written(&it.name));
+        let dropped = buckets
+            .iter()
+            .filter(|it| !is_carried(&it.name) && is_written(&it.name));
         found.extend(dropped.filter(|it| seen.insert(it.name.clone())).map(|bucket| Finding {
             cause: format!("Changes of {bucket} no longer reach {sink}, although the bucket is still written."),
             since: change.at.clone(),
@@ -181,10 +256,12 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
         )
     });
 
-    let paused =
-        [("Task", "tasks"), ("Source", "sources"), ("Sink", "sinks")].into_iter().flat_map(|(kind, document)| {
-            let paused =
-                list(documents, document, &format!("/{document}")).iter().filter(|it| text(it, "/state") == "paused");
+    let paused = [("Task", "tasks"), ("Source", "sources"), ("Sink", "sinks")]
+        .into_iter()
+        .flat_map(|(kind, document)| {
+            let paused = list(documents, document, &format!("/{document}"))
+                .iter()
+                .filter(|it| text(it, "/state") == "paused");
             paused.map(move |it| format!("{kind} `{}` is paused.", text(it, "/name")))
         });
     staged.chain(paused).collect()
@@ -192,14 +269,23 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
 
 /// The latest changes that can remove data or access.
 pub(super) fn removals(documents: &Documents) -> Vec<String> {
-    let removals = timeline_changes(documents).into_iter().filter(|change| change.effects.is_destructive);
-    removals.take(2 * PAST_EVENTS_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
+    let removals = timeline_changes(documents)
+        .into_iter()
+        .filter(|change| change.effects.is_destructive);
+    removals
+        .take(2 * PAST_EVENTS_MAX)
+        .map(|change| format!("{}: {}", change.at, change.text))
+        .collect()
 }
 
 /// The latest changes, except for [`removals`] and admitted nodes.
 pub(super) fn latest(documents: &Documents) -> Vec<String> {
-    let is_other =
-        |change: &Change| !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode);
+    let is_other = |change: &Change| {
+        !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode)
+    };
     let others = timeline_changes(documents).into_iter().filter(is_other);
-    others.take(PAST_EVENTS_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
+    others
+        .take(PAST_EVENTS_MAX)
+        .map(|change| format!("{}: {}", change.at, change.text))
+        .collect()
 }

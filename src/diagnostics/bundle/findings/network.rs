@@ -36,20 +36,24 @@ impl Link {
 }
 
 fn links(documents: &Documents) -> Vec<Link> {
-    let all_links = list(documents, "machines", "/machines").iter().flat_map(|machine| {
-        items(machine, "/peers").iter().filter_map(move |peer| {
-            Some(Link {
-                from: number(machine, "/node")?,
-                from_name: text(machine, "/name"),
-                to: PeerView::deserialize(peer).ok()?,
+    let all_links = list(documents, "machines", "/machines")
+        .iter()
+        .flat_map(|machine| {
+            items(machine, "/peers").iter().filter_map(move |peer| {
+                Some(Link {
+                    from: number(machine, "/node")?,
+                    from_name: text(machine, "/name"),
+                    to: PeerView::deserialize(peer).ok()?,
+                })
             })
-        })
-    });
+        });
     all_links.collect()
 }
 
 fn machine(documents: &Documents, node: u64) -> Option<&Value> {
-    list(documents, "machines", "/machines").iter().find(|machine| number(machine, "/node") == Some(node))
+    list(documents, "machines", "/machines")
+        .iter()
+        .find(|machine| number(machine, "/node") == Some(node))
 }
 
 /// Explains a `member_vanished` alarm. Returns `None` for other alarms, and if the other machines' observations
@@ -61,15 +65,30 @@ pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Fi
 
     let node = number(alarm, "/node")?;
     let links = links(documents);
-    let inbound: Vec<&Link> = links.iter().filter(|link| link.to.node == node && link.to.connect.is_some()).collect();
-    let has_no_response = |link: &Link| matches!(link.to.connect, Some(Connect::Timeout | Connect::Unreachable));
+    let inbound: Vec<&Link> = links
+        .iter()
+        .filter(|link| link.to.node == node && link.to.connect.is_some())
+        .collect();
+    let has_no_response = |link: &Link| {
+        matches!(
+            link.to.connect,
+            Some(Connect::Timeout | Connect::Unreachable)
+        )
+    };
     // Any response is more informative than none.
-    let most_informative = inbound.iter().find(|link| !has_no_response(link)).or(inbound.first())?;
-    if inbound.iter().any(|link| !has_no_response(link) && link.to.connect != most_informative.to.connect) {
+    let most_informative = inbound
+        .iter()
+        .find(|link| !has_no_response(link))
+        .or(inbound.first())?;
+    if inbound
+        .iter()
+        .any(|link| !has_no_response(link) && link.to.connect != most_informative.to.connect)
+    {
         return None;
     }
 
-    let mut finding = explain_connect_failure(most_informative.to.connect?, &most_informative.to.name)?;
+    let mut finding =
+        explain_connect_failure(most_informative.to.connect?, &most_informative.to.name)?;
     if links.iter().all(has_no_response) {
         finding.unknown += &format!(
             " {} reaches no machine at all, so it may be the one that is cut off.",
@@ -77,11 +96,20 @@ pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Fi
         );
     }
 
-    let describe_attempt =
-        |link: &&Link| Some(format!("{} tries to connect: {}", link.from_name, link.to.detail.as_ref()?));
-    finding.evidence.extend(inbound.iter().filter_map(describe_attempt));
+    let describe_attempt = |link: &&Link| {
+        Some(format!(
+            "{} tries to connect: {}",
+            link.from_name,
+            link.to.detail.as_ref()?
+        ))
+    };
+    finding
+        .evidence
+        .extend(inbound.iter().filter_map(describe_attempt));
     let last = machine(documents, node).and_then(|machine| items(machine, "/figures").last());
-    finding.evidence.extend(last.and_then(|last| describe_memory(last, "/memory_bytes", "/machine_free_bytes")));
+    finding.evidence.extend(
+        last.and_then(|last| describe_memory(last, "/memory_bytes", "/machine_free_bytes")),
+    );
     finding.follow.push(text(alarm, "/cause"));
     finding.since = text(alarm, "/since");
     if finding.to_do.is_empty() {
@@ -132,7 +160,13 @@ fn explain_connect_failure(connect: Connect, name: &str) -> Option<Finding> {
     let evidence = vec![evidence.to_owned()];
     let unknown = unknown.to_owned();
     let to_do = to_do.to_owned();
-    Some(Finding { cause, evidence, unknown, to_do, ..Finding::default() })
+    Some(Finding {
+        cause,
+        evidence,
+        unknown,
+        to_do,
+        ..Finding::default()
+    })
 }
 
 /// Links that lose or delay packets.
@@ -154,48 +188,92 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
     let mut links = links(documents);
     // Ignore links to a machine that is gone, because their ping statistics are stale.
     links.retain(|link| link.to.pings > 0 && (link.to.connect.is_none() || link.to.breaks > 1));
-    let bad: Vec<&Link> = links.iter().filter(|link| link.to.pings_late >= PINGS_LATE_MIN).collect();
+    let bad: Vec<&Link> = links
+        .iter()
+        .filter(|link| link.to.pings_late >= PINGS_LATE_MIN)
+        .collect();
     let first = bad.first()?;
     let pairs = bad.iter().map(|link| link.pair()).collect::<BTreeSet<_>>();
-    let endpoints = [(first.from, &first.from_name), (first.to.node, &first.to.name)];
-    let common = endpoints.into_iter().find(|(node, _)| pairs.len() > 1 && bad.iter().all(|link| link.touches(*node)));
+    let endpoints = [
+        (first.from, &first.from_name),
+        (first.to.node, &first.to.name),
+    ];
+    let common = endpoints
+        .into_iter()
+        .find(|(node, _)| pairs.len() > 1 && bad.iter().all(|link| link.touches(*node)));
 
     let members = list(documents, "members", "/members").iter();
-    let loads = members
-        .filter_map(|it| Some((text(it, "/name"), number(it, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?)));
-    let busy: Vec<String> = loads.map(|(name, load)| format!("{name} ({load} %)")).collect();
+    let loads = members.filter_map(|it| {
+        Some((
+            text(it, "/name"),
+            number(it, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?,
+        ))
+    });
+    let busy: Vec<String> = loads
+        .map(|(name, load)| format!("{name} ({load} %)"))
+        .collect();
     // If several machines are busy, a few late pings may all involve the same machine by chance.
-    let is_by_chance = busy.len() > 1 && bad.iter().all(|link| link.to.pings_late * 10 < link.to.pings);
+    let is_by_chance = busy.len() > 1
+        && bad
+            .iter()
+            .all(|link| link.to.pings_late * 10 < link.to.pings);
     let common = if is_by_chance { None } else { common };
 
     let mut finding = match common {
-        Some((node, name)) => blame_common_machine(documents, node, name, links.iter().any(|link| !link.touches(node))),
+        Some((node, name)) => blame_common_machine(
+            documents,
+            node,
+            name,
+            links.iter().any(|link| !link.touches(node)),
+        ),
         None => Finding {
             cause: match pairs.len() {
-                1 => format!("Packets between {} and {} are lost or late.", first.from_name, first.to.name),
+                1 => format!(
+                    "Packets between {} and {} are lost or late.",
+                    first.from_name, first.to.name
+                ),
                 _ if is_by_chance => "A few packets are lost or late.".to_owned(),
-                count => format!("Packets are lost or late on {count} links that have no machine in common."),
+                count => format!(
+                    "Packets are lost or late on {count} links that have no machine in common."
+                ),
             },
-            unknown: "Whether the network drops them, or the machines are too busy to answer.".to_owned(),
+            unknown: "Whether the network drops them, or the machines are too busy to answer."
+                .to_owned(),
             to_do: "Look at what these machines share: a switch, a line, a host.".to_owned(),
             ..Finding::default()
         },
     };
 
-    finding.evidence.extend(bad.iter().map(|Link { from_name, to, .. }| {
-        format!("{from_name} to {}: {} of the last {} pings were late.", to.name, to.pings_late, to.pings)
-    }));
+    finding
+        .evidence
+        .extend(bad.iter().map(|Link { from_name, to, .. }| {
+            format!(
+                "{from_name} to {}: {} of the last {} pings were late.",
+                to.name, to.pings_late, to.pings
+            )
+        }));
     if !busy.is_empty() && common.is_none() {
-        finding.cause += &format!(" The processors of {} are fully used, which delays their answers.", busy.join(", "));
+        finding.cause += &format!(
+            " The processors of {} are fully used, which delays their answers.",
+            busy.join(", ")
+        );
         "Whether the network drops packets as well.".clone_into(&mut finding.unknown);
         "Look first at what uses those processors.".clone_into(&mut finding.to_do);
     }
-    Some(LossyLinks { finding, endpoints: pairs.into_iter().flat_map(<[u64; 2]>::from).collect() })
+    Some(LossyLinks {
+        finding,
+        endpoints: pairs.into_iter().flat_map(<[u64; 2]>::from).collect(),
+    })
 }
 
 /// Explains why all bad links involve `node`. A process that is starved of CPU also responds late, so the delay of its
 /// own timers decides between overload and a bad network.
-fn blame_common_machine(documents: &Documents, node: u64, name: &str, has_other_links: bool) -> Finding {
+fn blame_common_machine(
+    documents: &Documents,
+    node: u64,
+    name: &str,
+    has_other_links: bool,
+) -> Finding {
     let mut finding = Finding {
         cause: format!("The network connection of {name} loses or delays packets."),
         evidence: vec![format!("Every bad link has {name} at one end.")],
@@ -205,16 +283,22 @@ fn blame_common_machine(documents: &Documents, node: u64, name: &str, has_other_
 
     match machine(documents, node).and_then(|machine| number(machine, "/process/late_percent")) {
         Some(late) if late >= LATE_PERCENT => {
-            finding.cause =
-                format!("{name} answers late: it waited for its processor for {late} % of the last seconds.");
-            finding.to_do = format!("Look at what else runs on {name}, and at the limits of its service.");
+            finding.cause = format!(
+                "{name} answers late: it waited for its processor for {late} % of the last seconds."
+            );
+            finding.to_do =
+                format!("Look at what else runs on {name}, and at the limits of its service.");
         }
-        Some(_) => finding.evidence.push("Its own timers run on time, so it is not overloaded now.".to_owned()),
+        Some(_) => finding
+            .evidence
+            .push("Its own timers run on time, so it is not overloaded now.".to_owned()),
         None => finding.unknown = format!("Whether {name} is overloaded instead: it did not say."),
     }
 
     if has_other_links {
-        finding.evidence.push("The links between the other machines are good.".to_owned());
+        finding
+            .evidence
+            .push("The links between the other machines are good.".to_owned());
     } else {
         finding.unknown += " How the links between the other machines are: none of them said.";
     }

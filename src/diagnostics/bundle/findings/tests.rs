@@ -7,19 +7,34 @@ use ringfort_proto::diagnostics::facts::AlarmFacts;
 use super::Findings;
 
 fn of_alarms(alarms: &[Value]) -> Findings {
-    let told: Vec<Value> = alarms.iter().map(|alarm| json!({ "alarm": alarm })).collect();
+    let told: Vec<Value> = alarms
+        .iter()
+        .map(|alarm| json!({ "alarm": alarm }))
+        .collect();
     Findings::of(&[("alarms", json!({ "alarms": told }))].into())
 }
 
 /// Three machines, with late pings on the links in `bad`.
 fn of_links(bad: &[(u64, u64)], late_percent: u64) -> Findings {
     let machine = |from: u64| {
-        let late = |to| if bad.contains(&(from, to)) || bad.contains(&(to, from)) { 20 } else { 4 };
+        let late = |to| {
+            if bad.contains(&(from, to)) || bad.contains(&(to, from)) {
+                20
+            } else {
+                4
+            }
+        };
         let peer = |to| json!({ "node": to, "name": format!("n{to}"), "pings": 120, "pings_late": late(to) });
         let peers: Vec<Value> = (1..=3).filter(|to| *to != from).map(peer).collect();
         json!({ "node": from, "name": format!("n{from}"), "peers": peers, "process": { "late_percent": late_percent } })
     };
-    Findings::of(&[("machines", json!({ "machines": [machine(1), machine(2), machine(3)] }))].into())
+    Findings::of(
+        &[(
+            "machines",
+            json!({ "machines": [machine(1), machine(2), machine(3)] }),
+        )]
+        .into(),
+    )
 }
 
 #[test]
@@ -38,11 +53,17 @@ fn an_alarm_stands_once_under_the_root_of_its_own_machine() {
 #[test]
 fn the_same_alarm_on_several_machines_is_one_finding_that_keeps_their_figures() {
     let full = |node, free| {
-        let facts = AlarmFacts { machine: Some(format!("n{node}")), ..AlarmFacts::from_cause("MiB") };
+        let facts = AlarmFacts {
+            machine: Some(format!("n{node}")),
+            ..AlarmFacts::from_cause("MiB")
+        };
         json!({ "code": "disk_full", "node": node, "cause": format!("Machine `n{node}`: {free} MiB"), "facts": facts })
     };
     let found = of_alarms(&[full(1, 9), full(2, 9), full(3, 7)]);
-    assert_eq!((found.now.len(), found.now[0].cause.as_str()), (1, "n1, n2, n3: 9 MiB"));
+    assert_eq!(
+        (found.now.len(), found.now[0].cause.as_str()),
+        (1, "n1, n2, n3: 9 MiB")
+    );
     assert_eq!(found.now[0].evidence, ["n3: 7 MiB"]);
 }
 
@@ -60,8 +81,12 @@ fn a_machine_is_blamed_only_where_all_bad_links_end_at_it() {
 fn what_raises_no_alarm_is_found_too() {
     let member = json!({ "name": "n2", "state": "up", "serving": "draining", "drain": { "reason": "a new disk" } });
     let crash = json!({ "at": "today", "name": "n3", "kind": "signal", "reason": "SIGSEGV" });
-    let mut entries = vec![json!({ "kind": "alarm_cleared", "code": "files_gone", "text": "it lost its files" })];
-    entries.extend(vec![json!({ "kind": "alarm_cleared", "code": "member_down", "text": "down" }); 20]);
+    let mut entries =
+        vec![json!({ "kind": "alarm_cleared", "code": "files_gone", "text": "it lost its files" })];
+    entries.extend(vec![
+        json!({ "kind": "alarm_cleared", "code": "member_down", "text": "down" });
+        20
+    ]);
     let found = Findings::of(
         &[
             ("members", json!({ "members": [member] })),
@@ -84,9 +109,18 @@ fn what_raises_no_alarm_is_found_too() {
 
 #[test]
 fn damage_is_found_in_the_lines_of_each_module_that_opens_files() {
-    for (target, count) in [("ringfort::node::open::damaged_files", 1), ("ringfort::features::sinks", 0)] {
+    for (target, count) in [
+        ("ringfort::node::open::damaged_files", 1),
+        ("ringfort::features::sinks", 0),
+    ] {
         let line = json!({ "name": "n1", "target": target, "fields": { "kept_as": "marks.damaged" }, "message": "damaged marks are set aside" });
-        assert_eq!(Findings::of(&[("log", json!({ "lines": [line] }))].into()).earlier.len(), count, "{target}");
+        assert_eq!(
+            Findings::of(&[("log", json!({ "lines": [line] }))].into())
+                .earlier
+                .len(),
+            count,
+            "{target}"
+        );
     }
 }
 
@@ -96,29 +130,48 @@ fn a_few_late_pings_among_busy_machines_blame_no_cable() {
         let peer = json!({ "node": 1, "name": "n1", "pings": 120, "pings_late": 5 });
         json!({ "node": from, "name": format!("n{from}"), "peers": [peer] })
     };
-    let members = ["n1", "n2", "n3"].map(|name| json!({ "name": name, "figures": { "load": 100 } }));
-    let documents =
-        [("machines", json!({ "machines": [machine(2), machine(3)] })), ("members", json!({ "members": members }))];
+    let members =
+        ["n1", "n2", "n3"].map(|name| json!({ "name": name, "figures": { "load": 100 } }));
+    let documents = [
+        ("machines", json!({ "machines": [machine(2), machine(3)] })),
+        ("members", json!({ "members": members })),
+    ];
     let found = Findings::of(&documents.into()).to_string();
-    assert!(found.contains("are fully used") && !found.contains("cable"), "{found}");
+    assert!(
+        found.contains("are fully used") && !found.contains("cable"),
+        "{found}"
+    );
 }
 
 #[test]
 fn a_hang_shows_our_frames_of_the_stuck_thread() {
-    let backtrace = ["0: syscall", "1: ringfort::store::flush", "thread pulse:", "0: ringfort::base::pulse"];
-    let crashes = json!({ "crashes": [{ "kind": "watchdog", "thread": "worker", "backtrace": backtrace }] });
+    let backtrace = [
+        "0: syscall",
+        "1: ringfort::store::flush",
+        "thread pulse:",
+        "0: ringfort::base::pulse",
+    ];
+    let crashes =
+        json!({ "crashes": [{ "kind": "watchdog", "thread": "worker", "backtrace": backtrace }] });
     let found = Findings::of(&[("crashes", crashes)].into());
-    assert_eq!(found.earlier[0].evidence, ["Stack: 1: ringfort::store::flush", "Thread: worker"]);
+    assert_eq!(
+        found.earlier[0].evidence,
+        ["Stack: 1: ringfort::store::flush", "Thread: worker"]
+    );
 }
 
 #[test]
 fn a_change_of_unknown_impact_is_a_problem_and_keeps_its_known_resources() {
     let of_change = |change| Findings::of(&[("outcomes", json!({ "changes": [change] }))].into());
-    let resources = json!([{ "kind": "later", "object": "a" }, { "kind": "bucket", "object": "b" }]);
+    let resources =
+        json!([{ "kind": "later", "object": "a" }, { "kind": "bucket", "object": "b" }]);
 
     let newer = of_change(json!({ "impact": "later", "resources": resources }));
     assert_eq!((newer.now.len(), newer.trends.len()), (1, 0));
-    assert_eq!(Vec::from_iter(newer.now[0].resources.iter().map(|it| &it.name)), ["b"]);
+    assert_eq!(
+        Vec::from_iter(newer.now[0].resources.iter().map(|it| &it.name)),
+        ["b"]
+    );
 
     let older = of_change(json!({ "change": "rose" }));
     assert_eq!((older.now.len(), older.trends.len()), (0, 1));
@@ -134,15 +187,27 @@ fn a_server_whose_errors_ended_with_those_of_its_caller_leads_the_remaining_alar
             { "resources": [export], "reason": "invoice threw", "count": 90, "age_s": export_s },
         ]);
         let alarm = json!({ "code": "app_failing", "cause": "The app fails.", "facts": { "resources": [export] } });
-        let documents =
-            [("alarms", json!({ "alarms": [{ "alarm": alarm }] })), ("outcomes", json!({ "errors": errors }))];
+        let documents = [
+            ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
+            ("outcomes", json!({ "errors": errors })),
+        ];
         Findings::of(&documents.into()).now
     };
 
     let ended = of_ages(240, 238);
-    assert!(ended.len() == 1 && ended[0].cause.starts_with("Calls to server `erp` have failed 90 times"), "{ended:?}");
+    assert!(
+        ended.len() == 1
+            && ended[0]
+                .cause
+                .starts_with("Calls to server `erp` have failed 90 times"),
+        "{ended:?}"
+    );
     assert_eq!(ended[0].follow, ["The app fails."]);
-    assert_eq!(of_ages(240, 1)[0].cause, "The app fails.", "it goes on failing without the server");
+    assert_eq!(
+        of_ages(240, 1)[0].cause,
+        "The app fails.",
+        "it goes on failing without the server"
+    );
 }
 
 #[test]
@@ -152,13 +217,25 @@ fn an_alarm_of_the_app_is_linked_only_to_an_upgrade_just_before_it() {
         let alarm = json!({ "code": "app_alarm", "since": "2027-01-03T08:05:45Z" });
         let documents = [
             ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
-            ("app", json!({ "app": { "versions": vec![json!({}); versions] } })),
-            ("timeline", json!({ "entries": [{ "at": at, "text": "deploys", "facts": facts }] })),
+            (
+                "app",
+                json!({ "app": { "versions": vec![json!({}); versions] } }),
+            ),
+            (
+                "timeline",
+                json!({ "entries": [{ "at": at, "text": "deploys", "facts": facts }] }),
+            ),
         ];
         Findings::of(&documents.into()).now[0].linked.len()
     };
     assert_eq!(linked(2, "2027-01-03T08:05:38Z"), 1);
-    assert_eq!((linked(1, "2027-01-03T08:05:38Z"), linked(2, "2027-01-03T08:00:00Z")), (0, 0));
+    assert_eq!(
+        (
+            linked(1, "2027-01-03T08:05:38Z"),
+            linked(2, "2027-01-03T08:00:00Z")
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -168,25 +245,39 @@ fn a_lost_quorum_comes_before_other_failures() {
         json!({ "alarm": { "code": "no_quorum", "cause": "no quorum", "follows_from": "member_vanished" } }),
     ];
     let changes = [json!({ "impact": "work_fails", "text": "A server fails." })];
-    let documents = [("alarms", json!({ "alarms": alarms })), ("outcomes", json!({ "changes": changes }))];
+    let documents = [
+        ("alarms", json!({ "alarms": alarms })),
+        ("outcomes", json!({ "changes": changes })),
+    ];
     assert_eq!(Findings::of(&documents.into()).now[0].cause, "2 vanished");
 }
 
 #[test]
 fn a_missing_secret_and_a_rejected_delivery_are_evidence() {
-    let refused = json!({ "impact": "work_fails", "kind": "server", "object": "erp", "detail": "401" });
-    let rejected = json!({ "kind": "sink", "object": "sales", "result": "rejected", "last": "noon" });
+    let refused =
+        json!({ "impact": "work_fails", "kind": "server", "object": "erp", "detail": "401" });
+    let rejected =
+        json!({ "kind": "sink", "object": "sales", "result": "rejected", "last": "noon" });
     let sink = json!({ "kind": "sink", "object": "sales" });
     let parked = json!({ "code": "sink_parked", "since": "2027-01-03T08:05:45Z", "facts": { "resources": [sink] } });
     let documents = [
-        ("outcomes", json!({ "changes": [refused], "series": [rejected] })),
-        ("app", json!({ "app": { "servers": [{ "name": "erp", "has_secret": false }] } })),
+        (
+            "outcomes",
+            json!({ "changes": [refused], "series": [rejected] }),
+        ),
+        (
+            "app",
+            json!({ "app": { "servers": [{ "name": "erp", "has_secret": false }] } }),
+        ),
         ("alarms", json!({ "alarms": [{ "alarm": parked }] })),
     ];
 
     let found = Findings::of(&documents.into()).now;
     assert_eq!(found[0].evidence, ["No secret is set for this server."]);
-    assert_eq!(found[1].evidence, ["The receiver has rejected changes, most recently at about noon."]);
+    assert_eq!(
+        found[1].evidence,
+        ["The receiver has rejected changes, most recently at about noon."]
+    );
 }
 
 #[test]
@@ -195,27 +286,39 @@ fn keys_that_go_missing_after_their_source_has_failed_are_part_of_its_finding() 
         let misses = json!({ "kind": "bucket", "object": bucket, "activity": "reads", "result": "no_such_key",
             "token": "t", "detail": "", "measure": "count", "change": "began", "text": "Reads miss.", "since": since });
         let facts = json!({ "resources": [{ "kind": "source", "object": "list" }] });
-        let alarm = json!({ "code": "source_failed", "since": "2027-01-03T08:00:00.000Z", "facts": facts });
+        let alarm =
+            json!({ "code": "source_failed", "since": "2027-01-03T08:00:00.000Z", "facts": facts });
         let documents = [
             ("outcomes", json!({ "changes": [misses] })),
-            ("sources", json!({ "sources": [{ "name": "list", "bucket": "cards" }] })),
+            (
+                "sources",
+                json!({ "sources": [{ "name": "list", "bucket": "cards" }] }),
+            ),
             ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
         ];
         Findings::of(&documents.into())
     };
 
     let after = of_misses("cards", "2027-01-03T08:00:30.000Z");
-    assert_eq!((after.now[0].beside.as_slice(), after.trends.len()), (&["Reads miss.".to_owned()][..], 0));
-    assert_eq!(of_misses("cards", "2027-01-03T07:00:00.000Z").trends.len(), 1);
-    assert_eq!(of_misses("other", "2027-01-03T08:00:30.000Z").trends.len(), 1);
+    assert_eq!(
+        (after.now[0].beside.as_slice(), after.trends.len()),
+        (&["Reads miss.".to_owned()][..], 0)
+    );
+    assert_eq!(
+        of_misses("cards", "2027-01-03T07:00:00.000Z").trends.len(),
+        1
+    );
+    assert_eq!(
+        of_misses("other", "2027-01-03T08:00:30.000Z").trends.len(),
+        1
+    );
 }
 
 #[test]
 fn a_refusal_is_not_blamed_on_a_change_after_which_its_caller_was_served() {
     let linked = |changed: &str, last_success: &str| {
         let fleet = json!([{ "kind": "fleet", "object": "tills" }]);
-        let alarm =
-            json!({ "code": "access_refused", "since": "2027-01-03T08:10:00Z", "facts": { "resources": fleet } });
+        let alarm = json!({ "code": "access_refused", "since": "2027-01-03T08:10:00Z", "facts": { "resources": fleet } });
         let facts = json!({ "action": "change_rights", "resources": fleet });
         let served = json!({
             "activity": "calls of the app", "kind": "", "object": "", "token": "fleet:tills", "result": "ok",
@@ -233,8 +336,16 @@ fn a_refusal_is_not_blamed_on_a_change_after_which_its_caller_was_served() {
     };
 
     assert_eq!(linked("08:00:00", "08:12:00"), 0);
-    assert_eq!(linked("08:09:40", "08:12:00"), 1, "other devices may go on working");
-    assert_eq!(linked("08:00:00", "07:59:00"), 1, "a rare caller notices it late");
+    assert_eq!(
+        linked("08:09:40", "08:12:00"),
+        1,
+        "other devices may go on working"
+    );
+    assert_eq!(
+        linked("08:00:00", "07:59:00"),
+        1,
+        "a rare caller notices it late"
+    );
 }
 
 #[test]
@@ -242,16 +353,29 @@ fn a_bucket_that_a_sink_has_lost_is_reported_while_it_is_written() {
     let causes = |carried: &[&str], writes: f64| {
         let resources = [("sink", "erp"), ("bucket", "a"), ("bucket", "b")];
         let resources = resources.map(|(kind, name)| json!({ "kind": kind, "object": name }));
-        let series = json!({ "activity": "writes", "object": "b", "result": "ok", "last_minute": writes });
+        let series =
+            json!({ "activity": "writes", "object": "b", "result": "ok", "last_minute": writes });
         let documents = [
-            ("sinks", json!({ "sinks": [{ "name": "erp", "bucket": carried }] })),
+            (
+                "sinks",
+                json!({ "sinks": [{ "name": "erp", "bucket": carried }] }),
+            ),
             ("outcomes", json!({ "series": [series] })),
-            ("timeline", json!({ "entries": [{ "facts": { "action": "change", "resources": resources } }] })),
+            (
+                "timeline",
+                json!({ "entries": [{ "facts": { "action": "change", "resources": resources } }] }),
+            ),
         ];
-        Vec::from_iter(Findings::of(&documents.into()).trends.into_iter().map(|it| it.cause))
+        Vec::from_iter(
+            Findings::of(&documents.into())
+                .trends
+                .into_iter()
+                .map(|it| it.cause),
+        )
     };
 
-    let expected = "Changes of bucket `b` no longer reach sink `erp`, although the bucket is still written.";
+    let expected =
+        "Changes of bucket `b` no longer reach sink `erp`, although the bucket is still written.";
     assert_eq!(causes(&["a"], 3.0), [expected]);
     assert!(causes(&["a", "b"], 3.0).is_empty() && causes(&["a"], 0.0).is_empty());
 }

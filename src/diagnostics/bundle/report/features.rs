@@ -36,8 +36,20 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
         "/buckets",
         "Bucket=/bucket|Kind=/kind|Copies=/copies|TTL=/ttl|Class=/class|Strong fields=/field",
     ),
-    ("indexes", "Indexes", "definitions", "/indexes", "Bucket=/bucket|Index=/object|Field=/field|Type=/kind"),
-    ("tokens", "Tokens", "definitions", "/tokens", "Token=/token|Scopes=/what|Only in=/patterns|Expires=/until"),
+    (
+        "indexes",
+        "Indexes",
+        "definitions",
+        "/indexes",
+        "Bucket=/bucket|Index=/object|Field=/field|Type=/kind",
+    ),
+    (
+        "tokens",
+        "Tokens",
+        "definitions",
+        "/tokens",
+        "Token=/token|Scopes=/what|Only in=/patterns|Expires=/until",
+    ),
     (
         "fleets",
         "Fleets",
@@ -46,9 +58,27 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
         "Fleet=/name|Keys=/keys|Reads=/read|Writes=/write|Requests a second=/limit|Bytes an hour=/volume|\
          Blocked=/blocked",
     ),
-    ("documents", "Documents in force", "documents", "/documents", VERSIONS),
-    ("staged", "Staged versions", "documents", "/staged", VERSIONS),
-    ("routes", "Routes", "documents", "/routes", "Paths=/patterns|Target=/to|Rules=/count"),
+    (
+        "documents",
+        "Documents in force",
+        "documents",
+        "/documents",
+        VERSIONS,
+    ),
+    (
+        "staged",
+        "Staged versions",
+        "documents",
+        "/staged",
+        VERSIONS,
+    ),
+    (
+        "routes",
+        "Routes",
+        "documents",
+        "/routes",
+        "Paths=/patterns|Target=/to|Rules=/count",
+    ),
     (
         "queues",
         "Queues",
@@ -71,7 +101,13 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
         "/sources",
         "Source=/name|Mode=/kind|Bucket=/bucket|Schedule=/schedule|State=/state|Failure=/failure",
     ),
-    ("schedules", "Tasks", "tasks", "/tasks", "Task=/name|Schedule=/schedule|State=/state|Next=/next"),
+    (
+        "schedules",
+        "Tasks",
+        "tasks",
+        "/tasks",
+        "Task=/name|Schedule=/schedule|State=/state|Next=/next",
+    ),
     (
         "app",
         "The app",
@@ -80,15 +116,32 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
         "Machine=/machine|Version=/version|Calls=/calls|Failures=/failures|Restarts=/restarts|\
          Timers=/timers/fired|Late=/timers/late|Problem=/problem",
     ),
-    ("versions", "Versions of the app", "app", "/app/versions", "Version=/version|Deployed=/at|SHA-256=/sha256"),
-    ("servers", "Servers of the app", "app", "/app/servers", "Server=/name|Address=/origin|Has a secret=/has_secret"),
+    (
+        "versions",
+        "Versions of the app",
+        "app",
+        "/app/versions",
+        "Version=/version|Deployed=/at|SHA-256=/sha256",
+    ),
+    (
+        "servers",
+        "Servers of the app",
+        "app",
+        "/app/servers",
+        "Server=/name|Address=/origin|Has a secret=/has_secret",
+    ),
 ];
 
-const VERSIONS: &str = "Document=/name|Version=/version|In force from=/from|Made=/at|By=/by|Content=/what";
+const VERSIONS: &str =
+    "Document=/name|Version=/version|In force from=/from|Made=/at|By=/by|Content=/what";
 
 /// Features that have no definition beyond their bucket: an id, a title, and words of their activities.
 const BY_OUTCOMES: [(&str, &str, &[&str]); 5] = [
-    ("presence", "Presence", &["devices", "presence", "sign-offs"]),
+    (
+        "presence",
+        "Presence",
+        &["devices", "presence", "sign-offs"],
+    ),
     ("watches", "Watches", &["watchers", "streams", "waits"]),
     ("registers", "Registers", &[" ids", "saves"]),
     ("cache", "Cache", &["cache"]),
@@ -98,14 +151,24 @@ const BY_OUTCOMES: [(&str, &str, &[&str]); 5] = [
 pub(super) fn tables(documents: &Documents) -> Vec<Table> {
     let has_app = !list(documents, "app", "/app/versions").is_empty();
     let mut tables = vec![resources(documents)];
-    for (id, title, document, at, columns) in SECTIONS.iter().filter(|it| it.2 != "app" || has_app) {
-        let columns: Vec<_> = columns.split('|').filter_map(|column| column.split_once('=')).collect();
+    for (id, title, document, at, columns) in SECTIONS.iter().filter(|it| it.2 != "app" || has_app)
+    {
+        let columns: Vec<_> = columns
+            .split('|')
+            .filter_map(|column| column.split_once('='))
+            .collect();
         tables.push(table(id, title, documents, document, at, &columns));
     }
     for (id, title, words) in BY_OUTCOMES {
-        let is_its = |row: &&Value| words.iter().any(|word| text(row, "/activity").contains(word));
+        let is_its = |row: &&Value| {
+            words
+                .iter()
+                .any(|word| text(row, "/activity").contains(word))
+        };
         let rows = list(documents, "outcomes", "/series").iter().filter(is_its);
-        let rows = rows.map(|row| cells(row, &["/object", "/text", "/last_minute", "/last_day"])).collect();
+        let rows = rows
+            .map(|row| cells(row, &["/object", "/text", "/last_minute", "/last_day"]))
+            .collect();
         tables.push(Table {
             id,
             title: title.to_owned(),
@@ -122,48 +185,99 @@ fn cells(row: &Value, pointers: &[&str]) -> Vec<String> {
 }
 
 fn source_runs(documents: &Documents) -> Table {
-    let rows = list(documents, "sources", "/sources").iter().flat_map(|source| {
-        let row = move |run| {
-            [cells(source, &["/name"]), cells(run, &["/at", "/verdict", "/what", "/columns", "/failure"])].concat()
-        };
-        items(source, "/runs").iter().map(row)
-    });
+    let rows = list(documents, "sources", "/sources")
+        .iter()
+        .flat_map(|source| {
+            let row = move |run| {
+                [
+                    cells(source, &["/name"]),
+                    cells(run, &["/at", "/verdict", "/what", "/columns", "/failure"]),
+                ]
+                .concat()
+            };
+            items(source, "/runs").iter().map(row)
+        });
     let head = vec!["Source", "Due", "Outcome", "Rows", "Columns", "Why"];
-    Table { id: "source-runs", title: "Latest runs of sources".to_owned(), head, rows: rows.collect() }
+    Table {
+        id: "source-runs",
+        title: "Latest runs of sources".to_owned(),
+        head,
+        rows: rows.collect(),
+    }
 }
 
 fn second_site(documents: &Documents) -> Table {
-    let link = documents.get("site").and_then(|site| site.get("link")).filter(|link| link.is_object());
-    let row =
-        link.map(|it| cells(it, &["/state", "/kind", "/count", "/heard", "/outgoing/waiting", "/incoming/waiting"]));
-    let head = vec!["State", "Direction", "Buckets", "Last contact", "To send", "To receive"];
-    Table { id: "site", title: "Second site".to_owned(), head, rows: Vec::from_iter(row) }
+    let link = documents
+        .get("site")
+        .and_then(|site| site.get("link"))
+        .filter(|link| link.is_object());
+    let row = link.map(|it| {
+        cells(
+            it,
+            &[
+                "/state",
+                "/kind",
+                "/count",
+                "/heard",
+                "/outgoing/waiting",
+                "/incoming/waiting",
+            ],
+        )
+    });
+    let head = vec![
+        "State",
+        "Direction",
+        "Buckets",
+        "Last contact",
+        "To send",
+        "To receive",
+    ];
+    Table {
+        id: "site",
+        title: "Second site".to_owned(),
+        head,
+        rows: Vec::from_iter(row),
+    }
 }
 
 fn resources(documents: &Documents) -> Table {
     let pools = list(documents, "requests", "/pools").iter();
-    let mut rows: Vec<_> = pools.map(|pool| cells(pool, &["/machine", "/what", "/used", "/limit"])).collect();
+    let mut rows: Vec<_> = pools
+        .map(|pool| cells(pool, &["/machine", "/what", "/used", "/limit"]))
+        .collect();
     for machine in list(documents, "machines", "/machines") {
         let name = text(machine, "/name");
-        let member = list(documents, "members", "/members").iter().find(|it| text(it, "/name") == name);
+        let member = list(documents, "members", "/members")
+            .iter()
+            .find(|it| text(it, "/name") == name);
         let count = |at| number(machine, at).map(|count| count.to_string());
-        let load = member.and_then(|it| number(it, "/figures/load")).map(|percent| format!("{percent} %"));
-        let quota = count("/process/cpu_limit_percent").map(|percent| format!("{percent} % of one processor"));
-        let free = mib(machine, "/process/machine_free").map(|free| format!("none; {free} are free"));
+        let load = member
+            .and_then(|it| number(it, "/figures/load"))
+            .map(|percent| format!("{percent} %"));
+        let quota = count("/process/cpu_limit_percent")
+            .map(|percent| format!("{percent} % of one processor"));
+        let free =
+            mib(machine, "/process/machine_free").map(|free| format!("none; {free} are free"));
         let used = number(machine, "/disk/total")
             .zip(number(machine, "/disk/free"))
             .map(|(all, free)| all.saturating_sub(free));
         let figures = [
             ("Processors", load, quota.or(Some("100 %".to_owned()))),
-            ("Memory", mib(machine, "/process/memory"), mib(machine, "/process/memory_limit").or(free)),
+            (
+                "Memory",
+                mib(machine, "/process/memory"),
+                mib(machine, "/process/memory_limit").or(free),
+            ),
             ("Disk", mib(&used.into(), ""), mib(machine, "/disk/total")),
-            ("Open files", count("/process/open_files"), count("/process/open_files_max")),
+            (
+                "Open files",
+                count("/process/open_files"),
+                count("/process/open_files_max"),
+            ),
         ];
-        rows.extend(
-            figures
-                .into_iter()
-                .filter_map(|(what, used, limit)| Some(vec![name.clone(), what.to_owned(), used?, limit?])),
-        );
+        rows.extend(figures.into_iter().filter_map(|(what, used, limit)| {
+            Some(vec![name.clone(), what.to_owned(), used?, limit?])
+        }));
     }
     rows.sort();
     Table {

@@ -1,6 +1,9 @@
 //! The worker's signal handlers. A signal may arrive inside the allocator or with any lock held, so they only make
 //! system calls. The kernel copies the stack, so a corrupt stack pointer cannot cause a second fault.
-#![expect(unsafe_code, reason = "signal handlers have no safe interface (ADR 49)")]
+#![expect(
+    unsafe_code,
+    reason = "signal handlers have no safe interface (ADR 49)"
+)]
 
 use std::ffi::{c_int, c_void};
 use std::fs::File;
@@ -9,9 +12,17 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{io, mem, ptr};
 
-use super::{Header, NAME_BYTES, NAME_OFFSET, PAGE_BYTES, Registers, SLOT_BYTES, STACK_BYTES, stack_start};
+use super::{
+    Header, NAME_BYTES, NAME_OFFSET, PAGE_BYTES, Registers, SLOT_BYTES, STACK_BYTES, stack_start,
+};
 
-pub(super) const FATAL_SIGNALS: [c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGABRT];
+pub(super) const FATAL_SIGNALS: [c_int; 5] = [
+    libc::SIGSEGV,
+    libc::SIGBUS,
+    libc::SIGILL,
+    libc::SIGFPE,
+    libc::SIGABRT,
+];
 
 /// Asks a thread for a snapshot. A process without the handler ignores it.
 const SNAPSHOT_SIGNAL: c_int = libc::SIGURG;
@@ -33,7 +44,11 @@ pub(super) fn install(buffer: File) -> io::Result<()> {
         // SAFETY: this only reads the current action into a valid struct.
         check(unsafe { libc::sigaction(signal, ptr::null(), previous) })?;
     }
-    STATE.get_or_init(|| State { buffer, next_slot: AtomicU32::new(0), previous });
+    STATE.get_or_init(|| State {
+        buffer,
+        next_slot: AtomicU32::new(0),
+        previous,
+    });
 
     // The standard library gives each thread an alternate stack. It has room for one signal, so block the others.
     action.sa_sigaction = handle_signal as *const () as usize;
@@ -55,7 +70,11 @@ pub(super) fn request_snapshot(pid: i32, thread_id: i32) {
 }
 
 fn check(result: c_int) -> io::Result<()> {
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
@@ -98,14 +117,25 @@ fn write_snapshot(state: &State, header: &Header) {
     let slot = u64::from(state.next_slot.fetch_add(1, Ordering::Relaxed)) * SLOT_BYTES;
     let write = |source: *const c_void, bytes: usize, offset: u64| {
         // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.
-        unsafe { libc::pwrite(state.buffer.as_raw_fd(), source, bytes, (slot + offset).cast_signed()) > 0 }
+        unsafe {
+            libc::pwrite(
+                state.buffer.as_raw_fd(),
+                source,
+                bytes,
+                (slot + offset).cast_signed(),
+            ) > 0
+        }
     };
 
     // After an overflow the first pages are unreadable. A later unreadable page is the end of the stack.
     let start = stack_start(header.registers.sp);
     let mut has_copied = false;
     for offset in (0..STACK_BYTES as u64).step_by(PAGE_BYTES) {
-        let is_copied = write(start.wrapping_add(offset) as *const c_void, PAGE_BYTES, PAGE_BYTES as u64 + offset);
+        let is_copied = write(
+            start.wrapping_add(offset) as *const c_void,
+            PAGE_BYTES,
+            PAGE_BYTES as u64 + offset,
+        );
         if has_copied && !is_copied {
             break;
         }
@@ -124,12 +154,27 @@ fn write_snapshot(state: &State, header: &Header) {
 
 #[cfg(target_arch = "x86_64")]
 fn registers(context: &libc::mcontext_t) -> Registers {
-    let read = |index: c_int| context.gregs.get(index.cast_unsigned() as usize).map_or(0, |it| it.cast_unsigned());
-    Registers { pc: read(libc::REG_RIP), sp: read(libc::REG_RSP), fp: read(libc::REG_RBP), lr: 0 }
+    let read = |index: c_int| {
+        context
+            .gregs
+            .get(index.cast_unsigned() as usize)
+            .map_or(0, |it| it.cast_unsigned())
+    };
+    Registers {
+        pc: read(libc::REG_RIP),
+        sp: read(libc::REG_RSP),
+        fp: read(libc::REG_RBP),
+        lr: 0,
+    }
 }
 
 #[cfg(target_arch = "aarch64")]
 fn registers(context: &libc::mcontext_t) -> Registers {
     let [.., fp, lr] = context.regs;
-    Registers { pc: context.pc, sp: context.sp, fp, lr }
+    Registers {
+        pc: context.pc,
+        sp: context.sp,
+        fp,
+        lr,
+    }
 }

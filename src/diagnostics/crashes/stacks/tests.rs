@@ -7,24 +7,38 @@ use std::sync::atomic::Ordering;
 
 use procfs::process::ProcState;
 
-use super::{Backtrace, RUNTIME_THREAD, STACK_BUFFER, StackBuffer, Thread, describe_hang, install_handlers};
+use super::{
+    Backtrace, RUNTIME_THREAD, STACK_BUFFER, StackBuffer, Thread, describe_hang, install_handlers,
+};
 use ringfort_base::memory;
 
 /// Runs the current test again in a child, which calls `fault`. Returns the signal that ended the child.
 fn crash_child(fault: fn()) -> (i32, Backtrace) {
     if std::env::var_os(STACK_BUFFER).is_some() {
         install_handlers().unwrap();
-        std::thread::Builder::new().name("victim".to_owned()).spawn(fault).unwrap().join().unwrap();
+        std::thread::Builder::new()
+            .name("victim".to_owned())
+            .spawn(fault)
+            .unwrap()
+            .join()
+            .unwrap();
         panic!("the child survived its fault");
     }
 
     let dir = tempfile::tempdir().unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", std::thread::current().name().unwrap()]).current_dir(&dir);
+    child
+        .args(["--exact", std::thread::current().name().unwrap()])
+        .current_dir(&dir);
     let buffer = StackBuffer::create().unwrap();
-    let output = buffer.hand_to(|descriptor| child.env(STACK_BUFFER, descriptor).output()).unwrap();
+    let output = buffer
+        .hand_to(|descriptor| child.env(STACK_BUFFER, descriptor).output())
+        .unwrap();
 
-    let signal = output.status.signal().unwrap_or_else(|| panic!("{output:?}"));
+    let signal = output
+        .status
+        .signal()
+        .unwrap_or_else(|| panic!("{output:?}"));
     (signal, buffer.after_signal(signal).unwrap())
 }
 
@@ -40,8 +54,18 @@ fn a_stack_overflow_names_the_recursion_and_still_aborts() {
     }
 
     let (signal, Backtrace { thread, lines, .. }) = crash_child(recurse);
-    assert_eq!((signal, thread.as_deref()), (libc::SIGABRT, Some("victim (stack overflow)")));
-    assert!(lines.iter().filter(|line| line.ends_with("::recurse")).count() > 40, "{lines:#?}");
+    assert_eq!(
+        (signal, thread.as_deref()),
+        (libc::SIGABRT, Some("victim (stack overflow)"))
+    );
+    assert!(
+        lines
+            .iter()
+            .filter(|line| line.ends_with("::recurse"))
+            .count()
+            > 40,
+        "{lines:#?}"
+    );
 }
 
 #[test]
@@ -57,15 +81,32 @@ fn a_bus_error_names_its_function() {
 
     let (signal, Backtrace { thread, lines, .. }) = crash_child(read_truncated_file);
     assert_eq!((signal, thread.as_deref()), (libc::SIGBUS, Some("victim")));
-    assert!(lines[..3].iter().any(|line| line.ends_with("::read_truncated_file")), "{lines:#?}");
+    assert!(
+        lines[..3]
+            .iter()
+            .any(|line| line.ends_with("::read_truncated_file")),
+        "{lines:#?}"
+    );
 }
 
 fn hang(threads: &[(&str, ProcState, &[&str])]) -> Backtrace {
     let threads = threads.iter().map(|&(name, state, functions)| {
-        (Thread { id: 1, name: name.to_owned(), state }, functions.iter().map(ToString::to_string).collect())
+        (
+            Thread {
+                id: 1,
+                name: name.to_owned(),
+                state,
+            },
+            functions.iter().map(ToString::to_string).collect(),
+        )
     });
     let threads: Vec<(Thread, Vec<String>)> = threads.collect();
-    describe_hang(threads.iter().map(|(thread, functions)| (thread, functions.as_slice())).collect())
+    describe_hang(
+        threads
+            .iter()
+            .map(|(thread, functions)| (thread, functions.as_slice()))
+            .collect(),
+    )
 }
 
 #[test]
@@ -92,9 +133,14 @@ fn a_spinning_thread_precedes_blocked_and_idle_ones() {
 
 #[test]
 fn an_idle_thread_does_not_stand_in_for_one_that_waits_for_a_disk() {
-    let backtrace =
-        hang(&[("log", ProcState::Sleeping, &["ringfort::wait"]), (RUNTIME_THREAD, ProcState::Waiting, &[])]);
+    let backtrace = hang(&[
+        ("log", ProcState::Sleeping, &["ringfort::wait"]),
+        (RUNTIME_THREAD, ProcState::Waiting, &[]),
+    ]);
 
     assert_eq!(backtrace.thread.as_deref(), Some(RUNTIME_THREAD));
-    assert!(backtrace.lines[0].starts_with("no stack: "), "{backtrace:#?}");
+    assert!(
+        backtrace.lines[0].starts_with("no stack: "),
+        "{backtrace:#?}"
+    );
 }

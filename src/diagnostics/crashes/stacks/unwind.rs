@@ -7,7 +7,9 @@ use std::ops::Range;
 
 use framehop::{CacheNative, ExplicitModuleSectionInfo, Module, UnwindRegsNative, UnwinderNative};
 use object::read::elf::ElfFile64;
-use object::{NativeEndian, Object, ObjectSection, ObjectSymbol, ReadCache, SymbolIndex, SymbolKind};
+use object::{
+    NativeEndian, Object, ObjectSection, ObjectSymbol, ReadCache, SymbolIndex, SymbolKind,
+};
 
 use super::{Registers, StackCopy};
 use ringfort_base::{module_name, program};
@@ -36,18 +38,30 @@ impl<'a> Unwinder<'a> {
             return Err(io::Error::other("the binary has no symbol table"));
         }
 
-        let addresses = |name| elf.section_by_name(name).map(|it| it.address()..it.address() + it.size());
-        let text = addresses(".text").ok_or_else(|| io::Error::other("the binary has no code section"))?;
+        let addresses = |name| {
+            elf.section_by_name(name)
+                .map(|it| it.address()..it.address() + it.size())
+        };
+        let text =
+            addresses(".text").ok_or_else(|| io::Error::other("the binary has no code section"))?;
 
         let mut blocks = vec![Vec::new(); block_of(text.end) + 1];
-        for symbol in elf.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text) {
+        for symbol in elf
+            .symbols()
+            .filter(|symbol| symbol.kind() == SymbolKind::Text)
+        {
             let start = symbol.address();
             if let Some(block) = blocks.get_mut(block_of(start)) {
                 block.push((start..start + symbol.size(), symbol.index()));
             }
         }
 
-        let bytes = |name| elf.section_by_name(name).map(|it| it.data()).transpose().map_err(io::Error::other);
+        let bytes = |name| {
+            elf.section_by_name(name)
+                .map(|it| it.data())
+                .transpose()
+                .map_err(io::Error::other)
+        };
         let sections = ExplicitModuleSectionInfo {
             text_svma: Some(text.clone()),
             eh_frame_svma: addresses(".eh_frame"),
@@ -61,7 +75,11 @@ impl<'a> Unwinder<'a> {
         let mut tables = UnwinderNative::new();
         tables.add_module(Module::new(String::new(), 0..text.end, 0, sections));
 
-        Ok(Self { elf, tables, blocks })
+        Ok(Self {
+            elf,
+            tables,
+            blocks,
+        })
     }
 
     /// The functions on a stack, innermost first.
@@ -69,25 +87,47 @@ impl<'a> Unwinder<'a> {
         let registers = copy.registers;
         let word_at = |address: u64| {
             let offset = usize::try_from(address.checked_sub(copy.start)?).ok()?;
-            copy.memory.get(offset..)?.first_chunk().copied().map(u64::from_ne_bytes)
+            copy.memory
+                .get(offset..)?
+                .first_chunk()
+                .copied()
+                .map(u64::from_ne_bytes)
         };
         let mut read = |address| word_at(address).ok_or(());
         let mut cache: CacheNative = CacheNative::new();
-        let mut frames = self.tables.iter_frames(registers.pc, native(registers), &mut cache, &mut read);
+        let mut frames =
+            self.tables
+                .iter_frames(registers.pc, native(registers), &mut cache, &mut read);
 
         // An error means that the snapshot ends here or is corrupt. The frames before it are still valid.
         let frames = std::iter::from_fn(|| frames.next().ok().flatten()).take(FRAMES_MAX);
         // Never print an unknown address: on a corrupt stack it may be customer data.
-        frames.map(|frame| self.name(frame.address_for_lookup()).unwrap_or_else(|| "<unknown>".to_owned())).collect()
+        frames
+            .map(|frame| {
+                self.name(frame.address_for_lookup())
+                    .unwrap_or_else(|| "<unknown>".to_owned())
+            })
+            .collect()
     }
 
     fn name(&self, address: u64) -> Option<String> {
         // A function that started earlier is in the nearest block that has any.
-        let candidates = self.blocks.get(..=block_of(address))?.iter().rev().filter(|block| !block.is_empty()).take(2);
-        let (_, index) = candidates.flatten().find(|(addresses, _)| addresses.contains(&address))?;
+        let candidates = self
+            .blocks
+            .get(..=block_of(address))?
+            .iter()
+            .rev()
+            .filter(|block| !block.is_empty())
+            .take(2);
+        let (_, index) = candidates
+            .flatten()
+            .find(|(addresses, _)| addresses.contains(&address))?;
 
         let mangled = self.elf.symbol_by_index(*index).ok()?.name().ok()?;
-        Some(module_name::for_users(&format!("{:#}", rustc_demangle::demangle(mangled))))
+        Some(module_name::for_users(&format!(
+            "{:#}",
+            rustc_demangle::demangle(mangled)
+        )))
     }
 }
 

@@ -18,7 +18,11 @@ pub(super) type Page = (String, Vec<(String, Contact)>);
 
 pub(super) fn write_page(file: &mut impl Write, page: &Page) -> io::Result<()> {
     let sealed = codec::seal(VERSION, CONTEXT, page);
-    file.write_all(&u32::try_from(sealed.len()).map_err(io::Error::other)?.to_le_bytes())?;
+    file.write_all(
+        &u32::try_from(sealed.len())
+            .map_err(io::Error::other)?
+            .to_le_bytes(),
+    )?;
     file.write_all(&sealed)
 }
 
@@ -32,7 +36,9 @@ pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<io::Result
     file.read_exact(&mut length)?;
     let mut sealed = vec![0; (u32::from_le_bytes(length) as usize).min(PAGE_BYTES_MAX)];
     file.read_exact(&mut sealed)?;
-    Ok(Some(codec::unseal(VERSION, CONTEXT, &sealed).map_err(io::Error::other)))
+    Ok(Some(
+        codec::unseal(VERSION, CONTEXT, &sealed).map_err(io::Error::other),
+    ))
 }
 
 #[cfg(test)]
@@ -42,13 +48,23 @@ mod tests {
 
     #[test]
     fn a_page_has_its_golden_bytes_and_a_truncated_one_is_an_error() {
-        let contact = Contact { at_s: 1_800_000_000, refusal: Some(Refusal::RateLimit), idle_days: 3 };
+        let contact = Contact {
+            at_s: 1_800_000_000,
+            refusal: Some(Refusal::RateLimit),
+            idle_days: 3,
+        };
         let page = ("meters".to_owned(), vec![("m-1".to_owned(), contact)]);
         let mut bytes = Vec::new();
         write_page(&mut bytes, &page).unwrap();
 
-        assert_eq!(codec::hex(&bytes), "1900000001066d657465727301036d2d3180a4a7da0601020313fe4356");
-        assert_eq!(read_page(&mut bytes.as_slice()).unwrap().unwrap().unwrap(), page);
+        assert_eq!(
+            codec::hex(&bytes),
+            "1900000001066d657465727301036d2d3180a4a7da0601020313fe4356"
+        );
+        assert_eq!(
+            read_page(&mut bytes.as_slice()).unwrap().unwrap().unwrap(),
+            page
+        );
         assert!(read_page(&mut &bytes[..bytes.len() - 1]).is_err());
 
         let mut damaged = bytes.repeat(2);

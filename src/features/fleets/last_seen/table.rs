@@ -35,7 +35,11 @@ pub struct Contact {
 impl Contact {
     /// The time of the request, or 0 if the device was shut out. Such a device is never active.
     pub fn admitted_at_s(self) -> u32 {
-        if matches!(self.refusal, Some(Refusal::Blocked | Refusal::Token)) { 0 } else { self.at_s }
+        if matches!(self.refusal, Some(Refusal::Blocked | Refusal::Token)) {
+            0
+        } else {
+            self.at_s
+        }
     }
 }
 
@@ -73,7 +77,11 @@ pub fn is_within(period_s: u32, at_s: u32, now_s: u32) -> bool {
 
 /// Orders the contacts that several nodes have of one device. The greatest is the last.
 pub fn recency(at_s: u32, now_s: u32) -> u32 {
-    if at_s > now_s.saturating_add(ACTIVE_S) { 0 } else { at_s }
+    if at_s > now_s.saturating_add(ACTIVE_S) {
+        0
+    } else {
+        at_s
+    }
 }
 
 fn hash(fleet: &str, id: &str) -> u64 {
@@ -107,16 +115,30 @@ impl Table {
     }
 
     /// A fleet's devices with an id greater than `after`, in order.
-    pub(super) fn after(&self, fleet: &str, after: &str) -> impl Iterator<Item = (&str, Contact)> + use<'_> {
+    pub(super) fn after(
+        &self,
+        fleet: &str,
+        after: &str,
+    ) -> impl Iterator<Item = (&str, Contact)> + use<'_> {
         let range = (Bound::Excluded(after), Bound::Unbounded);
-        let contacts = self.fleets.get(fleet).map(|table| table.contacts.range::<str, _>(range));
-        contacts.into_iter().flatten().map(|(id, contact)| (&**id, *contact))
+        let contacts = self
+            .fleets
+            .get(fleet)
+            .map(|table| table.contacts.range::<str, _>(range));
+        contacts
+            .into_iter()
+            .flatten()
+            .map(|(id, contact)| (&**id, *contact))
     }
 
     /// Adds a day to a device's idle time, and forgets the device at the limit.
     pub(super) fn age(&mut self, fleet: &str, id: &str) {
-        let Some(table) = self.fleets.get_mut(fleet) else { return };
-        let Some(contact) = table.contacts.get_mut(id) else { return };
+        let Some(table) = self.fleets.get_mut(fleet) else {
+            return;
+        };
+        let Some(contact) = table.contacts.get_mut(id) else {
+            return;
+        };
         contact.idle_days = contact.idle_days.saturating_add(1);
         if contact.idle_days > IDLE_DAYS_MAX {
             self.remove(fleet, id);
@@ -124,7 +146,9 @@ impl Table {
     }
 
     pub(super) fn remove(&mut self, fleet: &str, id: &str) {
-        let Some(table) = self.fleets.get_mut(fleet) else { return };
+        let Some(table) = self.fleets.get_mut(fleet) else {
+            return;
+        };
         table.contacts.remove(id);
         for sample in table.recent.values_mut().chain([&mut table.sample]) {
             sample.at_s_by_hash.remove(&hash(fleet, id));
@@ -137,12 +161,19 @@ impl Table {
     }
 
     pub(super) fn sample(&self, fleet: &str) -> Sample {
-        self.fleets.get(fleet).map(|table| table.sample.clone()).unwrap_or_default()
+        self.fleets
+            .get(fleet)
+            .map(|table| table.sample.clone())
+            .unwrap_or_default()
     }
 
     /// A sample of the devices that may be active.
     pub(super) fn recent_sample(&self, fleet: &str, now_s: u32) -> Sample {
-        let periods = self.fleets.get(fleet).into_iter().flat_map(|table| &table.recent);
+        let periods = self
+            .fleets
+            .get(fleet)
+            .into_iter()
+            .flat_map(|table| &table.recent);
         let recent = periods.filter(|(period, _)| period.abs_diff(now_s / ACTIVE_S) <= 1);
         Sample::union(recent.map(|(_, sample)| sample.clone()).collect(), now_s)
     }
@@ -154,15 +185,22 @@ impl FleetTable {
 
         let at_s = contact.admitted_at_s();
         if is_active(at_s, now_s) {
-            self.recent.retain(|period, _| period.abs_diff(now_s / ACTIVE_S) <= 1);
-            self.recent.entry(at_s / ACTIVE_S).or_default().insert(hash, at_s);
+            self.recent
+                .retain(|period, _| period.abs_diff(now_s / ACTIVE_S) <= 1);
+            self.recent
+                .entry(at_s / ACTIVE_S)
+                .or_default()
+                .insert(hash, at_s);
         }
     }
 }
 
 impl Default for Sample {
     fn default() -> Self {
-        Self { limit: u64::MAX, at_s_by_hash: BTreeMap::new() }
+        Self {
+            limit: u64::MAX,
+            at_s_by_hash: BTreeMap::new(),
+        }
     }
 }
 
@@ -180,8 +218,15 @@ impl Sample {
     }
 
     pub(super) fn union(samples: Vec<Self>, now_s: u32) -> Self {
-        let limit = samples.iter().map(|sample| sample.limit).min().unwrap_or(u64::MAX);
-        let mut union = Self { limit, ..Self::default() };
+        let limit = samples
+            .iter()
+            .map(|sample| sample.limit)
+            .min()
+            .unwrap_or(u64::MAX);
+        let mut union = Self {
+            limit,
+            ..Self::default()
+        };
         for (hash, at_s) in samples.into_iter().flat_map(|sample| sample.at_s_by_hash) {
             let known = union.at_s_by_hash.get(&hash).copied().unwrap_or(0);
             union.insert(hash, known.max(recency(at_s, now_s)));
@@ -195,7 +240,11 @@ impl Sample {
 
     /// The number of devices whose last contact matches.
     pub(super) fn count(&self, matches: impl Fn(u32) -> bool) -> u64 {
-        let sampled = self.at_s_by_hash.values().filter(|at_s| matches(**at_s)).count() as u128;
+        let sampled = self
+            .at_s_by_hash
+            .values()
+            .filter(|at_s| matches(**at_s))
+            .count() as u128;
         u64::try_from((sampled << 64) / (u128::from(self.limit) + 1)).unwrap_or(u64::MAX)
     }
 }
@@ -206,14 +255,34 @@ mod tests {
 
     fn table(ids: std::ops::Range<u32>, at_s: u32) -> Table {
         let mut table = Table::default();
-        ids.for_each(|id| table.insert("f", &id.to_string(), Contact { at_s, refusal: None, idle_days: 0 }, at_s));
+        ids.for_each(|id| {
+            table.insert(
+                "f",
+                &id.to_string(),
+                Contact {
+                    at_s,
+                    refusal: None,
+                    idle_days: 0,
+                },
+                at_s,
+            )
+        });
         table
     }
 
     fn counts(tables: &[Table]) -> (u64, u64) {
         let union = Sample::union(tables.iter().map(|table| table.sample("f")).collect(), 5000);
-        let recent = Sample::union(tables.iter().map(|table| table.recent_sample("f", 5000)).collect(), 5000);
-        (union.count(|_| true), recent.count(|at_s| is_active(at_s, 5000)))
+        let recent = Sample::union(
+            tables
+                .iter()
+                .map(|table| table.recent_sample("f", 5000))
+                .collect(),
+            5000,
+        );
+        (
+            union.count(|_| true),
+            recent.count(|at_s| is_active(at_s, 5000)),
+        )
     }
 
     #[test]
@@ -223,15 +292,24 @@ mod tests {
 
     #[test]
     fn a_device_that_uses_two_nodes_counts_once() {
-        assert_eq!(counts(&[table(0..600, 1), table(400..1000, 5000)]), (1000, 600));
+        assert_eq!(
+            counts(&[table(0..600, 1), table(400..1000, 5000)]),
+            (1000, 600)
+        );
 
         let (known, active) = counts(&[table(0..30_000, 1), table(20_000..50_000, 5000)]);
-        assert!(known.abs_diff(50_000) < 5000 && active.abs_diff(30_000) < 3000, "{known} {active}");
+        assert!(
+            known.abs_diff(50_000) < 5000 && active.abs_diff(30_000) < 3000,
+            "{known} {active}"
+        );
     }
 
     #[test]
     fn a_contact_from_a_clock_that_was_ahead_hides_no_later_one() {
-        assert_eq!(counts(&[table(0..2, 40_000_000), table(0..1, 5000)]), (2, 1));
+        assert_eq!(
+            counts(&[table(0..2, 40_000_000), table(0..1, 5000)]),
+            (2, 1)
+        );
     }
 
     #[test]

@@ -39,11 +39,20 @@ struct Message {
 }
 
 pub(super) fn join(kv: &Keys, run: Box<Run>) {
-    let Some(claim) = kv.0.read_batcher.push(Some(run)) else { return };
+    let Some(claim) = kv.0.read_batcher.push(Some(run)) else {
+        return;
+    };
     let kv = kv.clone();
     worker::spawn_for_request("read", async move {
         let (reads, turn) = claim.start().await;
-        Batch { kv, reads, waits: FuturesUnordered::new(), unsent: Vec::new() }.run(turn).await;
+        Batch {
+            kv,
+            reads,
+            waits: FuturesUnordered::new(),
+            unsent: Vec::new(),
+        }
+        .run(turn)
+        .await;
     });
 }
 
@@ -52,8 +61,15 @@ impl Batch {
         let mut timer = Timer::default();
         (0..self.reads.len()).for_each(|at| self.step(at, |_, _| {}));
         loop {
-            std::mem::take(&mut self.unsent).into_iter().for_each(|message| self.send(message));
-            let until_ms = self.reads.iter().flatten().filter_map(|run| run.core.poll_timeout()).min();
+            std::mem::take(&mut self.unsent)
+                .into_iter()
+                .for_each(|message| self.send(message));
+            let until_ms = self
+                .reads
+                .iter()
+                .flatten()
+                .filter_map(|run| run.core.poll_timeout())
+                .min();
             let Some(until_ms) = until_ms else { return };
             let answers = tokio::select! {
                 biased;
@@ -69,8 +85,9 @@ impl Batch {
                         self.step(at, |run, kv| run.handle(kv, answer, now));
                     }
                 }
-                None => (0..self.reads.len())
-                    .for_each(|at| self.step(at, |run, _| run.core.handle_timeout(now.as_millis()))),
+                None => (0..self.reads.len()).for_each(|at| {
+                    self.step(at, |run, _| run.core.handle_timeout(now.as_millis()))
+                }),
             }
         }
     }
@@ -78,7 +95,9 @@ impl Batch {
     /// Gives a read an event, and takes over what it then waits for.
     fn step(&mut self, at: usize, event: impl FnOnce(&mut Run, &Keys)) {
         let room = self.reads.len().min(MESSAGE_KEYS_MAX);
-        let Some(place) = self.reads.get_mut(at) else { return };
+        let Some(place) = self.reads.get_mut(at) else {
+            return;
+        };
         let Some(run) = place else { return };
         event(run, &self.kv);
         run.perform(&self.kv);
@@ -87,10 +106,16 @@ impl Batch {
             return;
         }
         for wait in run.waits.drain(..) {
-            self.waits.push(Box::pin(wait.map(move |answer| SmallVec::from([(at, answer)]))));
+            self.waits.push(Box::pin(
+                wait.map(move |answer| SmallVec::from([(at, answer)])),
+            ));
         }
         for to in std::mem::take(&mut run.wants_digests) {
-            let message = match self.unsent.iter_mut().rfind(|message| message.to == to && message.keys.len() < room) {
+            let message = match self
+                .unsent
+                .iter_mut()
+                .rfind(|message| message.to == to && message.keys.len() < room)
+            {
                 Some(message) => message,
                 None => self.unsent.push_mut(Message {
                     to,
@@ -105,15 +130,23 @@ impl Batch {
 
     fn send(&self, Message { to, keys, reads }: Message) {
         let cluster = &self.kv.0.cluster;
-        let body = cluster.frame(Request::Contexts(keys), ANSWER_BUDGET).encode();
+        let body = cluster
+            .frame(Request::Contexts(keys), ANSWER_BUDGET)
+            .encode();
         let answer = cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
-        self.waits.push(Box::pin(answer.map(move |answer| answers_of(to, &reads, answer.ok()))));
+        self.waits.push(Box::pin(
+            answer.map(move |answer| answers_of(to, &reads, answer.ok())),
+        ));
     }
 }
 
 fn answers_of(from: NodeId, reads: &[usize], answer: Option<ResponseFrame>) -> Answers {
     let (contexts, view) = match answer {
-        Some(ResponseFrame { response: Response::Contexts(all), view, .. }) if all.len() == reads.len() => (all, view),
+        Some(ResponseFrame {
+            response: Response::Contexts(all),
+            view,
+            ..
+        }) if all.len() == reads.len() => (all, view),
         Some(_) | None => (vec![Err(Why::NotYet); reads.len()], 0),
     };
     let answer = |context| match context {
@@ -123,7 +156,11 @@ fn answers_of(from: NodeId, reads: &[usize], answer: Option<ResponseFrame>) -> A
             OwnerAnswer::Owner(from, Input::Refused)
         }
     };
-    reads.iter().copied().zip(contexts.into_iter().map(answer)).collect()
+    reads
+        .iter()
+        .copied()
+        .zip(contexts.into_iter().map(answer))
+        .collect()
 }
 
 #[cfg(test)]
@@ -148,10 +185,20 @@ mod tests {
         let both = Response::Contexts(vec![Ok(None), Err(Why::Stale)]);
         assert_eq!(
             heard(Some(both)),
-            [(3, OwnerAnswer::Owner(from, Input::Digest(None))), (7, OwnerAnswer::Stale(from, 9))]
+            [
+                (3, OwnerAnswer::Owner(from, Input::Digest(None))),
+                (7, OwnerAnswer::Stale(from, 9))
+            ]
         );
-        for bad in [None, Some(Response::Contexts(vec![Ok(None)])), Some(Response::Received)] {
-            assert_eq!(heard(bad), [3, 7].map(|at| (at, OwnerAnswer::Owner(from, Input::Refused))));
+        for bad in [
+            None,
+            Some(Response::Contexts(vec![Ok(None)])),
+            Some(Response::Received),
+        ] {
+            assert_eq!(
+                heard(bad),
+                [3, 7].map(|at| (at, OwnerAnswer::Owner(from, Input::Refused)))
+            );
         }
     }
 }

@@ -21,9 +21,19 @@ async fn a_peer_that_starts_again_on_its_port_is_found_again() {
     two.asked(1).await;
     let address = two.peers.address();
     two.peers.close().await;
-    assert_eq!(pending.await, Err(CallError::Lost), "it was heard, nobody knows what was done");
-    eventually("its end is noticed", || one.link(&two, Lane::Requests) == Some(LaneState::Down)).await;
-    assert_eq!(one.peers.send(two.id, Lane::Requests, b"x"), Err(NotSent::Down));
+    assert_eq!(
+        pending.await,
+        Err(CallError::Lost),
+        "it was heard, nobody knows what was done"
+    );
+    eventually("its end is noticed", || {
+        one.link(&two, Lane::Requests) == Some(LaneState::Down)
+    })
+    .await;
+    assert_eq!(
+        one.peers.send(two.id, Lane::Requests, b"x"),
+        Err(NotSent::Down)
+    );
     let down = one.peers.call(two.id, Lane::Bulk, b"x", TIMEOUT).await;
     assert_eq!(down, Err(CallError::NotSent(NotSent::Down)));
     assert!(one.peers.links()[0].lanes[2].why.is_some());
@@ -39,11 +49,23 @@ async fn a_node_that_moved_is_found_at_its_new_address() {
     let authority = Authority::new();
     let one = Node::start(&authority.node(1));
     let two = Node::start(&authority.node(2));
-    let nowhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let nowhere = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
     two.know(&one);
-    assert!(one.peers.know(two.id, vec![nowhere.to_string(), "not an address".to_owned()]));
-    eventually("it is not there", || one.link(&two, Lane::Bulk) == Some(LaneState::Down)).await;
-    assert!(one.peers.know(two.id, vec![nowhere.to_string(), two.place()]));
+    assert!(one.peers.know(
+        two.id,
+        vec![nowhere.to_string(), "not an address".to_owned()]
+    ));
+    eventually("it is not there", || {
+        one.link(&two, Lane::Bulk) == Some(LaneState::Down)
+    })
+    .await;
+    assert!(
+        one.peers
+            .know(two.id, vec![nowhere.to_string(), two.place()])
+    );
     one.all_up(&two).await;
     assert_eq!(one.ask(&two, Lane::Bulk, b"ab").await, b"ba");
 }
@@ -54,7 +76,9 @@ async fn nodes_at_each_others_addresses_are_found_there() {
     let [one, two, three] = [1, 2, 3].map(|node| Node::start(&authority.node(node)));
     two.know(&one);
     three.know(&one);
-    assert!(one.peers.know(two.id, vec![three.place()]) && one.peers.know(three.id, vec![two.place()]));
+    assert!(
+        one.peers.know(two.id, vec![three.place()]) && one.peers.know(three.id, vec![two.place()])
+    );
     one.all_up(&two).await;
     one.all_up(&three).await;
     assert_eq!(one.peers.reaches_at(two.id), Some(two.peers.address()));
@@ -71,7 +95,10 @@ async fn a_node_is_found_at_an_address_that_this_one_had_and_where_somebody_says
     // `one` dials its own address for `two`, which must not count as a twin.
     assert!(one.peers.know(two.id, vec![one.place()]) && one.peers.know(three.id, Vec::new()));
     one.all_up(&two).await;
-    assert_eq!((one.count(Count::SameNode), one.inbox.twins.lock().len()), (0, 0));
+    assert_eq!(
+        (one.count(Count::SameNode), one.inbox.twins.lock().len()),
+        (0, 0)
+    );
     one.peers.find(three.id, three.place());
     one.all_up(&three).await;
 }
@@ -83,13 +110,25 @@ async fn a_forgotten_node_is_cut_off_and_refused() {
     one.asked(1).await;
     let asked = one.peers.call(two.id, Lane::Control, b"wait", TIMEOUT);
     one.peers.forget(two.id);
-    std::assert_matches!(asked.await, Err(CallError::Lost | CallError::NotSent(NotSent::Closed)));
-    assert_eq!(one.peers.send(two.id, Lane::Gossip, b""), Err(NotSent::Unknown));
+    std::assert_matches!(
+        asked.await,
+        Err(CallError::Lost | CallError::NotSent(NotSent::Closed))
+    );
+    assert_eq!(
+        one.peers.send(two.id, Lane::Gossip, b""),
+        Err(NotSent::Unknown)
+    );
     assert!(one.peers.links().is_empty() && one.peers.known().is_empty());
     assert_eq!(pending.await, Err(CallError::Lost));
-    eventually("it is refused", || one.count(Count::NotAdmitted) > 0 && two.count(Count::RefusedByPeer) > 0).await;
+    eventually("it is refused", || {
+        one.count(Count::NotAdmitted) > 0 && two.count(Count::RefusedByPeer) > 0
+    })
+    .await;
     eventually("it says why", || {
-        two.peers.links()[0].lanes[0].why.as_ref().is_some_and(|why| why.text.contains("not known as a member"))
+        two.peers.links()[0].lanes[0]
+            .why
+            .as_ref()
+            .is_some_and(|why| why.text.contains("not known as a member"))
     })
     .await;
     one.know(&two);
@@ -104,13 +143,22 @@ async fn a_cut_lane_is_silent_both_ways_and_others_are_not() {
     one.peers.cut(Some(Lane::Control), None, true);
     one.peers.send(two.id, Lane::Control, b"lost").unwrap();
     let short = Duration::from_millis(50);
-    assert_eq!(one.peers.call(two.id, Lane::Control, b"ab", short).await, Err(CallError::TimedOut));
-    assert_eq!(two.peers.call(one.id, Lane::Control, b"ab", short).await, Err(CallError::TimedOut));
+    assert_eq!(
+        one.peers.call(two.id, Lane::Control, b"ab", short).await,
+        Err(CallError::TimedOut)
+    );
+    assert_eq!(
+        two.peers.call(one.id, Lane::Control, b"ab", short).await,
+        Err(CallError::TimedOut)
+    );
     assert_eq!(one.ask(&two, Lane::Requests, b"ab").await, b"ba");
     assert_eq!(two.ask(&one, Lane::Gossip, b"ab").await, b"ba");
     // Both sides detect the cut by its silence.
     for (from, to) in [(&one, &two), (&two, &one)] {
-        eventually("silence is noticed", || from.link(to, Lane::Control) == Some(LaneState::Down)).await;
+        eventually("silence is noticed", || {
+            from.link(to, Lane::Control) == Some(LaneState::Down)
+        })
+        .await;
         assert!(from.count(Count::FellSilent) > 0);
         assert_eq!(from.link(to, Lane::Requests), Some(LaneState::Up));
     }
@@ -118,7 +166,10 @@ async fn a_cut_lane_is_silent_both_ways_and_others_are_not() {
     one.all_up(&two).await;
     two.all_up(&one).await;
     assert_eq!(one.ask(&two, Lane::Control, b"ab").await, b"ba");
-    assert!(two.inbox.messages.lock().is_empty(), "what was cut does not come later");
+    assert!(
+        two.inbox.messages.lock().is_empty(),
+        "what was cut does not come later"
+    );
 }
 
 #[tokio::test]
@@ -130,7 +181,8 @@ async fn a_node_known_while_all_is_cut_is_reached_after() {
     one.know(&two);
     two.know(&one);
     eventually("neither reaches the other", || {
-        one.link(&two, Lane::Gossip) == Some(LaneState::Down) && two.link(&one, Lane::Gossip) == Some(LaneState::Down)
+        one.link(&two, Lane::Gossip) == Some(LaneState::Down)
+            && two.link(&one, Lane::Gossip) == Some(LaneState::Down)
     })
     .await;
     one.peers.cut(None, Some(two.id), false);
@@ -143,10 +195,20 @@ async fn a_connection_lives_through_quiet() {
     let (one, two) = pair().await;
     let before = one.peers.links()[0].last_heard.unwrap();
     // Wait past the silence limit, so that only pings can have kept the connection open.
-    let enough = before + ringfort_base::limits::PEER_SILENCE_MAX + crate::peer::dial::PEER_PING_EVERY;
-    eventually("it is heard of", || one.peers.links()[0].last_heard.unwrap() > enough).await;
-    assert_eq!((one.count(Count::Connected), one.count(Count::FellSilent)), (4, 0));
-    assert_eq!((two.count(Count::Connected), two.count(Count::FellSilent)), (4, 0));
+    let enough =
+        before + ringfort_base::limits::PEER_SILENCE_MAX + crate::peer::dial::PEER_PING_EVERY;
+    eventually("it is heard of", || {
+        one.peers.links()[0].last_heard.unwrap() > enough
+    })
+    .await;
+    assert_eq!(
+        (one.count(Count::Connected), one.count(Count::FellSilent)),
+        (4, 0)
+    );
+    assert_eq!(
+        (two.count(Count::Connected), two.count(Count::FellSilent)),
+        (4, 0)
+    );
 }
 
 #[tokio::test]
@@ -161,9 +223,16 @@ async fn a_stop_answers_what_it_was_asked() {
         closing.await;
     });
     assert_eq!(answer.unwrap(), b"tiaw");
-    assert_eq!(two.peers.send(one.id, Lane::Gossip, b""), Err(NotSent::Closed));
+    assert_eq!(
+        two.peers.send(one.id, Lane::Gossip, b""),
+        Err(NotSent::Closed)
+    );
     assert!(!two.peers.know(ringfort_base::id::NodeId(5), Vec::new()));
-    assert!(tokio::net::TcpStream::connect(two.peers.address()).await.is_err());
+    assert!(
+        tokio::net::TcpStream::connect(two.peers.address())
+            .await
+            .is_err()
+    );
 }
 
 /// All peers choose the incarnation that started later, until it falls silent.
@@ -172,8 +241,17 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     let authority = Authority::new();
     let bind = || Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let remembered = Duration::from_secs(1);
-    let one = Node::start_with(&authority.node(1), Settings { twin_remembered: remembered, ..bind() });
-    let incarnation = |start, draw| Settings { incarnation: Some(Incarnation { start, draw }), ..bind() };
+    let one = Node::start_with(
+        &authority.node(1),
+        Settings {
+            twin_remembered: remembered,
+            ..bind()
+        },
+    );
+    let incarnation = |start, draw| Settings {
+        incarnation: Some(Incarnation { start, draw }),
+        ..bind()
+    };
     let two = Node::start_with(&authority.node(2), incarnation(7, 5));
     one.know(&two);
     two.know(&one);
@@ -190,11 +268,23 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     .await;
     let listens = Some(Met::At(two.peers.address()));
     let from = Met::From([127, 0, 0, 1].into());
-    let refused = DuplicateNode::Refused { node: two.id, there: from, other: listens };
-    assert!(one.inbox.twins.lock().iter().all(|twin| *twin == refused), "{:?}", one.inbox.twins);
+    let refused = DuplicateNode::Refused {
+        node: two.id,
+        there: from,
+        other: listens,
+    };
+    assert!(
+        one.inbox.twins.lock().iter().all(|twin| *twin == refused),
+        "{:?}",
+        one.inbox.twins
+    );
     let place = two.place();
     let fenced = |twin: &DuplicateNode| matches!(twin, DuplicateNode::Fenced { by, why } if *by == one.id && why.contains(&place));
-    assert!(earlier.inbox.twins.lock().iter().all(fenced), "{:?}", earlier.inbox.twins);
+    assert!(
+        earlier.inbox.twins.lock().iter().all(fenced),
+        "{:?}",
+        earlier.inbox.twins
+    );
     assert!(one.count(Count::EarlierIncarnation) > 0 && earlier.count(Count::RefusedByPeer) > 0);
     assert_eq!(two.ask(&one, Lane::Requests, b"ab").await, b"ba");
     assert_eq!(one.ask(&two, Lane::Requests, b"ab").await, b"ba");

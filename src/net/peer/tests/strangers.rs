@@ -63,14 +63,18 @@ impl ServerCertVerifier for Believes {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        crate::tls::provider().signature_verification_algorithms.supported_schemes()
+        crate::tls::provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
 fn client(identity: Option<&PeerIdentity>) -> ClientConfig {
     let builder = ClientConfig::builder_with_provider(crate::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap();
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(Believes));
+    let builder = builder
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Believes));
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => {
@@ -87,12 +91,16 @@ fn client(identity: Option<&PeerIdentity>) -> ClientConfig {
 async fn tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsStream<TcpStream>> {
     let tcp = TcpStream::connect(node.peers.address()).await.unwrap();
     let name = ServerName::try_from("some.where").unwrap();
-    TlsConnector::from(Arc::new(config)).connect(name, tcp).await
+    TlsConnector::from(Arc::new(config))
+        .connect(name, tcp)
+        .await
 }
 
 /// Sends `bytes` and returns all that the node sends until it closes the connection.
 async fn say(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<u8> {
-    let Ok(mut stream) = tls(node, client(identity)).await else { return Vec::new() };
+    let Ok(mut stream) = tls(node, client(identity)).await else {
+        return Vec::new();
+    };
     let _closed = stream.write_all(bytes).await;
     let _closed = stream.flush().await;
     heard(&mut stream).await
@@ -113,7 +121,10 @@ fn frames(mut bytes: &[u8]) -> Vec<Frame> {
 
 fn refusal(bytes: &[u8]) -> Refusal {
     let frames = frames(bytes);
-    assert_eq!(frames.iter().map(|frame| frame.kind).collect::<Vec<_>>(), [Kind::Refusal]);
+    assert_eq!(
+        frames.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
+        [Kind::Refusal]
+    );
     Refusal::decode(&frames[0].body).unwrap()
 }
 
@@ -122,7 +133,17 @@ fn hello(purpose: Purpose) -> Vec<u8> {
 }
 
 fn hello_of(versions: Versions, purpose: Purpose) -> Vec<u8> {
-    wire::encode(Kind::Hello, 0, &Hello { versions, purpose, incarnation: None }.encode()).unwrap()
+    wire::encode(
+        Kind::Hello,
+        0,
+        &Hello {
+            versions,
+            purpose,
+            incarnation: None,
+        }
+        .encode(),
+    )
+    .unwrap()
 }
 
 fn frame(kind: Kind, body: &[u8]) -> Vec<u8> {
@@ -131,10 +152,20 @@ fn frame(kind: Kind, body: &[u8]) -> Vec<u8> {
 
 /// Checks that the event was counted and did not disturb the peers.
 async fn unharmed(one: &Node, two: &Node, count: Count, times: u64) {
-    eventually(&format!("{times} × {count:?}"), || one.count(count) == times).await;
+    eventually(&format!("{times} × {count:?}"), || {
+        one.count(count) == times
+    })
+    .await;
     assert_eq!(two.ask(one, Lane::Requests, b"ab").await, b"ba");
-    assert_eq!(two.count(Count::Connected), 4, "no connection of a peer ended");
-    assert!(one.inbox.messages.lock().is_empty(), "nothing was handed on");
+    assert_eq!(
+        two.count(Count::Connected),
+        4,
+        "no connection of a peer ended"
+    );
+    assert!(
+        one.inbox.messages.lock().is_empty(),
+        "nothing was handed on"
+    );
 }
 
 /// Two nodes that know each other and a third certificate, of a member that only the first one knows.
@@ -154,7 +185,11 @@ async fn visited() -> (Node, Node, Authority, PeerIdentity) {
 #[tokio::test]
 async fn plain_bytes_end_in_the_handshake() {
     let (one, two) = pair().await;
-    for (times, bytes) in [(1, b"GET / HTTP/1.1\r\n\r\n".as_slice()), (2, &[0; 64]), (3, &hello(Purpose::Join))] {
+    for (times, bytes) in [
+        (1, b"GET / HTTP/1.1\r\n\r\n".as_slice()),
+        (2, &[0; 64]),
+        (3, &hello(Purpose::Join)),
+    ] {
         let mut tcp = TcpStream::connect(one.peers.address()).await.unwrap();
         tcp.write_all(bytes).await.unwrap();
         heard(&mut tcp).await;
@@ -179,8 +214,12 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
     let foreign = other_cluster.node(3);
     other_cluster.key = KeyPair::from_pem(&authority.key.serialize_pem()).unwrap();
     other_cluster.cluster.0 += 1;
-    let expired = authority.node_with(3, |params| params.not_after = rcgen::date_time_ymd(2020, 1, 1));
-    let to_come = authority.node_with(3, |params| params.not_before = rcgen::date_time_ymd(2200, 1, 1));
+    let expired = authority.node_with(3, |params| {
+        params.not_after = rcgen::date_time_ymd(2020, 1, 1)
+    });
+    let to_come = authority.node_with(3, |params| {
+        params.not_before = rcgen::date_time_ymd(2200, 1, 1)
+    });
     let server_use = authority.node_with(3, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
@@ -188,24 +227,46 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
         params.subject_alt_names = vec![rcgen::SanType::DnsName("n3.example".try_into().unwrap())];
     });
     let two_names = authority.node_with(3, |params| {
-        params.subject_alt_names.push(rcgen::SanType::DnsName("n3.example".try_into().unwrap()));
+        params
+            .subject_alt_names
+            .push(rcgen::SanType::DnsName("n3.example".try_into().unwrap()));
     });
     let itself = PeerIdentity {
         certificate: authority.pem(),
         key: Redacted::new(authority.key.serialize_pem()),
         ..third.clone()
     };
-    let all = [foreign, other_cluster.node(3), expired, to_come, server_use, device_names, two_names, itself];
+    let all = [
+        foreign,
+        other_cluster.node(3),
+        expired,
+        to_come,
+        server_use,
+        device_names,
+        two_names,
+        itself,
+    ];
     for (number, identity) in (1..).zip(&all) {
-        let words = [hello(Purpose::Lane(Lane::Requests)), frame(Kind::Question, b"ab")].concat();
+        let words = [
+            hello(Purpose::Lane(Lane::Requests)),
+            frame(Kind::Question, b"ab"),
+        ]
+        .concat();
         assert_eq!(say(&one, Some(identity), &words).await, b"", "{number}");
         unharmed(&one, &two, Count::BadCertificate, number).await;
     }
-    let words = [hello(Purpose::Lane(Lane::Requests)), frame(Kind::Question, b"ab")].concat();
+    let words = [
+        hello(Purpose::Lane(Lane::Requests)),
+        frame(Kind::Question, b"ab"),
+    ]
+    .concat();
     let mut stream = tls(&one, client(Some(&third))).await.unwrap();
     stream.write_all(&words).await.unwrap();
     let mut answer = [0; 32];
-    assert!(stream.read(&mut answer).await.unwrap() > 0, "the same words with a certificate that holds");
+    assert!(
+        stream.read(&mut answer).await.unwrap() > 0,
+        "the same words with a certificate that holds"
+    );
 }
 
 #[tokio::test]
@@ -213,9 +274,17 @@ async fn who_dials_a_node_takes_no_other_for_it() {
     let (one, two, authority, _third) = visited().await;
     // Node 1 listens where node 4 is dialled.
     assert!(two.peers.know(NodeId(4), vec![one.place()]));
-    eventually("the wrong node is noticed", || two.count(Count::WrongNode) > 0).await;
+    eventually("the wrong node is noticed", || {
+        two.count(Count::WrongNode) > 0
+    })
+    .await;
     assert_eq!(two.peers.links().len(), 2);
-    assert!(two.peers.links()[1].lanes.iter().all(|lane| lane.address.is_none()));
+    assert!(
+        two.peers.links()[1]
+            .lanes
+            .iter()
+            .all(|lane| lane.address.is_none())
+    );
     assert_eq!(one.count(Count::SameNode), 0);
     // A server certificate, as devices see it, in place of a peer's.
     let server = authority.node_with(5, |params| {
@@ -224,7 +293,10 @@ async fn who_dials_a_node_takes_no_other_for_it() {
     let device_port = Node::start(&server);
     assert!(two.peers.know(NodeId(5), vec![device_port.place()]));
     eventually("it is not taken", || {
-        two.peers.links()[2].lanes[0].why.as_ref().is_some_and(|why| why.text.contains("certificate"))
+        two.peers.links()[2].lanes[0]
+            .why
+            .as_ref()
+            .is_some_and(|why| why.text.contains("certificate"))
     })
     .await;
     two.peers.forget(NodeId(4));
@@ -235,7 +307,10 @@ async fn who_dials_a_node_takes_no_other_for_it() {
 #[test]
 fn a_node_does_not_start_with_a_certificate_of_another() {
     let authority = Authority::new();
-    let wrong = PeerIdentity { node: NodeId(2), ..authority.node(1) };
+    let wrong = PeerIdentity {
+        node: NodeId(2),
+        ..authority.node(1)
+    };
     assert!(PeerTls::new(&wrong).is_err());
 }
 
@@ -244,13 +319,26 @@ async fn without_a_certificate_there_is_nothing_but_to_join() {
     let (one, two, ..) = visited().await;
     for (times, lane) in (1..).zip(Lane::ALL) {
         let words = [hello(Purpose::Lane(lane)), frame(Kind::Question, b"ab")].concat();
-        assert_eq!(refusal(&say(&one, None, &words).await).reason, Reason::Purpose);
+        assert_eq!(
+            refusal(&say(&one, None, &words).await).reason,
+            Reason::Purpose
+        );
         unharmed(&one, &two, Count::NotAuthenticated, times).await;
     }
     // A guest sends something other than a request.
     for (times, kind) in (5..).zip([Kind::Message, Kind::Ping, Kind::Answer, Kind::Hello]) {
-        let said = frames(&say(&one, None, &[hello(Purpose::Join), frame(kind, b"ab")].concat()).await);
-        assert_eq!(said.iter().map(|frame| frame.kind).collect::<Vec<_>>(), [Kind::Hello]);
+        let said = frames(
+            &say(
+                &one,
+                None,
+                &[hello(Purpose::Join), frame(kind, b"ab")].concat(),
+            )
+            .await,
+        );
+        assert_eq!(
+            said.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
+            [Kind::Hello]
+        );
         unharmed(&one, &two, Count::NotAuthenticated, times).await;
     }
     assert_eq!(one.count(Count::GuestAnswered), 0);
@@ -259,10 +347,24 @@ async fn without_a_certificate_there_is_nothing_but_to_join() {
 #[tokio::test]
 async fn anything_before_the_first_words_ends_the_connection() {
     let (one, two, _, third) = visited().await;
-    let kinds = [Kind::Refusal, Kind::Message, Kind::Question, Kind::Answer, Kind::Unanswered, Kind::Ping, Kind::Pong];
+    let kinds = [
+        Kind::Refusal,
+        Kind::Message,
+        Kind::Question,
+        Kind::Answer,
+        Kind::Unanswered,
+        Kind::Ping,
+        Kind::Pong,
+    ];
     let who = [None, Some(&third)];
-    for (times, (kind, who)) in (1..).zip(kinds.iter().flat_map(|kind| who.map(|who| (*kind, who)))) {
-        let words = [frame(kind, b"ab"), hello(Purpose::Lane(Lane::Control)), frame(Kind::Question, b"ab")].concat();
+    for (times, (kind, who)) in (1..).zip(kinds.iter().flat_map(|kind| who.map(|who| (*kind, who))))
+    {
+        let words = [
+            frame(kind, b"ab"),
+            hello(Purpose::Lane(Lane::Control)),
+            frame(Kind::Question, b"ab"),
+        ]
+        .concat();
         assert_eq!(say(&one, who, &words).await, b"", "{kind:?}");
         unharmed(&one, &two, Count::BeforeHello, times).await;
     }
@@ -274,12 +376,17 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
     let good = frame(Kind::Message, b"body");
     let mut spoilt = good.clone();
     *spoilt.last_mut().unwrap() ^= 1;
-    let too_long = u32::try_from(GUEST_FRAME_BYTES_MAX + 1).unwrap().to_le_bytes();
+    let too_long = u32::try_from(GUEST_FRAME_BYTES_MAX + 1)
+        .unwrap()
+        .to_le_bytes();
     let after = hello(Purpose::Lane(Lane::Requests));
     let cases: [(Count, &[u8]); 6] = [
         (Count::FrameTooLong, &[0xff; 4]),
         (Count::FrameSpoilt, &[0; 4]),
-        (Count::FrameUnknown, &[9, 0, 0, 0, 1, 99, 0, 0, 0, 0, 0, 0, 0]),
+        (
+            Count::FrameUnknown,
+            &[9, 0, 0, 0, 1, 99, 0, 0, 0, 0, 0, 0, 0],
+        ),
         (Count::FrameSpoilt, &spoilt),
         (Count::FrameSpoilt, &[3, 0, 0, 0, 1, 3, 0]),
         (Count::FrameTooLong, &0x0020_0001_u32.to_le_bytes()),
@@ -317,8 +424,19 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
     say(&one, None, &[hello(Purpose::Join), part].concat()).await;
     unharmed(&one, &two, Count::FrameUnexpected, 3).await;
     // Valid frames of kinds that an incoming lane does not accept.
-    for (times, kind) in (4..).zip([Kind::Hello, Kind::Refusal, Kind::Answer, Kind::Unanswered, Kind::Pong]) {
-        say(&one, Some(&third), &[after.as_slice(), &frame(kind, b"ab")].concat()).await;
+    for (times, kind) in (4..).zip([
+        Kind::Hello,
+        Kind::Refusal,
+        Kind::Answer,
+        Kind::Unanswered,
+        Kind::Pong,
+    ]) {
+        say(
+            &one,
+            Some(&third),
+            &[after.as_slice(), &frame(kind, b"ab")].concat(),
+        )
+        .await;
         unharmed(&one, &two, Count::FrameUnexpected, times).await;
     }
 }
@@ -326,35 +444,86 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
 #[tokio::test]
 async fn other_versions_are_refused_with_the_versions_named() {
     let authority = Authority::new();
-    let versions = |lowest, highest| Versions { lowest, highest, features: 1, required: 0 };
+    let versions = |lowest, highest| Versions {
+        lowest,
+        highest,
+        features: 1,
+        required: 0,
+    };
     let bind = || Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let one = Node::start_with(&authority.node(1), Settings { versions: versions(4, 5), ..bind() });
-    let two = Node::start_with(&authority.node(2), Settings { versions: versions(5, 6), ..bind() });
+    let one = Node::start_with(
+        &authority.node(1),
+        Settings {
+            versions: versions(4, 5),
+            ..bind()
+        },
+    );
+    let two = Node::start_with(
+        &authority.node(2),
+        Settings {
+            versions: versions(5, 6),
+            ..bind()
+        },
+    );
     one.know(&two);
     two.know(&one);
     two.all_up(&one).await;
     let third = authority.node(3);
     assert!(one.peers.know(third.node, Vec::new()));
-    let unknown_feature = Versions { features: 3, required: 2, ..versions(4, 5) };
+    let unknown_feature = Versions {
+        features: 3,
+        required: 2,
+        ..versions(4, 5)
+    };
     let purposes = [Purpose::Lane(Lane::Gossip), Purpose::Join, Purpose::Other];
-    let others = [versions(2, 3), versions(6, 7), versions(0, 0), unknown_feature];
-    let cases = others.into_iter().flat_map(|other| purposes.map(|purpose| (other, purpose)));
+    let others = [
+        versions(2, 3),
+        versions(6, 7),
+        versions(0, 0),
+        unknown_feature,
+    ];
+    let cases = others
+        .into_iter()
+        .flat_map(|other| purposes.map(|purpose| (other, purpose)));
     for (times, (other, purpose)) in (1..).zip(cases) {
         let refusal = refusal(&say(&one, Some(&third), &hello_of(other, purpose)).await);
-        assert_eq!((refusal.reason, refusal.versions.lowest, refusal.versions.highest), (Reason::Versions, 4, 5));
-        assert!(refusal.text.contains("4 to 5") || other.required != 0, "{}", refusal.text);
+        assert_eq!(
+            (
+                refusal.reason,
+                refusal.versions.lowest,
+                refusal.versions.highest
+            ),
+            (Reason::Versions, 4, 5)
+        );
+        assert!(
+            refusal.text.contains("4 to 5") || other.required != 0,
+            "{}",
+            refusal.text
+        );
         unharmed(&one, &two, Count::VersionRefused, times).await;
     }
     // An unknown frame layout.
     let mut later = hello(Purpose::Join);
     later[4] = 9;
-    assert_eq!(refusal(&say(&one, Some(&third), &later).await).reason, Reason::Versions);
+    assert_eq!(
+        refusal(&say(&one, Some(&third), &later).await).reason,
+        Reason::Versions
+    );
     unharmed(&one, &two, Count::FrameUnknown, 1).await;
     // The refused node reports the reason.
-    let late = Node::start_with(&authority.node(3), Settings { versions: versions(7, 8), ..bind() });
+    let late = Node::start_with(
+        &authority.node(3),
+        Settings {
+            versions: versions(7, 8),
+            ..bind()
+        },
+    );
     late.know(&one);
     eventually("the reason is there", || {
-        late.peers.links()[0].lanes[0].why.as_ref().is_some_and(|why| why.text.contains("4 to 5"))
+        late.peers.links()[0].lanes[0]
+            .why
+            .as_ref()
+            .is_some_and(|why| why.text.contains("4 to 5"))
     })
     .await;
 }
@@ -363,33 +532,68 @@ async fn other_versions_are_refused_with_the_versions_named() {
 async fn a_twin_is_refused_counted_and_told_of() {
     let (one, two, authority, _) = visited().await;
     let twin = authority.node(1);
-    let words = [hello(Purpose::Lane(Lane::Gossip)), frame(Kind::Message, b"ab")].concat();
-    assert_eq!(refusal(&say(&one, Some(&twin), &words).await).reason, Reason::SameNode);
+    let words = [
+        hello(Purpose::Lane(Lane::Gossip)),
+        frame(Kind::Message, b"ab"),
+    ]
+    .concat();
+    assert_eq!(
+        refusal(&say(&one, Some(&twin), &words).await).reason,
+        Reason::SameNode
+    );
     unharmed(&one, &two, Count::SameNode, 1).await;
-    assert_eq!(*one.inbox.twins.lock(), [DuplicateNode::Called { from: [127, 0, 0, 1].into() }]);
+    assert_eq!(
+        *one.inbox.twins.lock(),
+        [DuplicateNode::Called {
+            from: [127, 0, 0, 1].into()
+        }]
+    );
 }
 
 #[tokio::test]
 async fn a_newer_connection_of_a_lane_ends_the_older() {
     let (one, two, _, third) = visited().await;
     let mut older = tls(&one, client(Some(&third))).await.unwrap();
-    older.write_all(&hello(Purpose::Lane(Lane::Bulk))).await.unwrap();
+    older
+        .write_all(&hello(Purpose::Lane(Lane::Bulk)))
+        .await
+        .unwrap();
     let inbound = |lane: usize| one.peers.links()[1].lanes[lane].inbound;
     eventually("the older is let in", || inbound(3)).await;
     let mut other_lane = tls(&one, client(Some(&third))).await.unwrap();
-    other_lane.write_all(&hello(Purpose::Lane(Lane::Control))).await.unwrap();
+    other_lane
+        .write_all(&hello(Purpose::Lane(Lane::Control)))
+        .await
+        .unwrap();
     eventually("the other lane is let in", || inbound(1)).await;
     let mut newer = tls(&one, client(Some(&third))).await.unwrap();
-    newer.write_all(&hello(Purpose::Lane(Lane::Bulk))).await.unwrap();
-    assert_eq!(frames(&heard(&mut older).await).len(), 1, "its Hello, and its end");
+    newer
+        .write_all(&hello(Purpose::Lane(Lane::Bulk)))
+        .await
+        .unwrap();
+    assert_eq!(
+        frames(&heard(&mut older).await).len(),
+        1,
+        "its Hello, and its end"
+    );
     for stream in [&mut newer, &mut other_lane] {
-        stream.write_all(&frame(Kind::Question, b"ab")).await.unwrap();
+        stream
+            .write_all(&frame(Kind::Question, b"ab"))
+            .await
+            .unwrap();
         let mut answer = Vec::new();
         let whole = hello(Purpose::Join).len() + frame(Kind::Answer, b"ba").len();
         while answer.len() < whole {
             assert!(stream.read_buf(&mut answer).await.unwrap() > 0);
         }
-        assert_eq!(frames(&answer)[1], Frame { kind: Kind::Answer, id: 1, body: b"ba".to_vec() });
+        assert_eq!(
+            frames(&answer)[1],
+            Frame {
+                kind: Kind::Answer,
+                id: 1,
+                body: b"ba".to_vec()
+            }
+        );
     }
     drop((newer, other_lane));
     eventually("both are gone", || !inbound(1) && !inbound(3)).await;
@@ -399,7 +603,11 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
 #[tokio::test]
 async fn a_member_that_is_not_known_here_is_refused() {
     let (one, two, authority, _) = visited().await;
-    let words = [hello(Purpose::Lane(Lane::Gossip)), frame(Kind::Message, b"ab")].concat();
+    let words = [
+        hello(Purpose::Lane(Lane::Gossip)),
+        frame(Kind::Message, b"ab"),
+    ]
+    .concat();
     let refused = refusal(&say(&one, Some(&authority.node(9)), &words).await);
     assert_eq!(refused.reason, Reason::NotAdmitted);
     unharmed(&one, &two, Count::NotAdmitted, 1).await;
@@ -409,15 +617,28 @@ async fn a_member_that_is_not_known_here_is_refused() {
 async fn a_member_of_which_nobody_heard_here_may_bring_the_news_of_itself_and_nothing_else() {
     let (one, two, authority, _) = visited().await;
     let node = Some(&authority.node(100));
-    let answers =
-        frames(&say(&one, node, &[hello(Purpose::Lane(Lane::Control)), frame(Kind::Question, b"ab")].concat()).await)
-            .into_iter()
-            .map(|frame| frame.body)
-            .collect::<Vec<_>>();
+    let answers = frames(
+        &say(
+            &one,
+            node,
+            &[
+                hello(Purpose::Lane(Lane::Control)),
+                frame(Kind::Question, b"ab"),
+            ]
+            .concat(),
+        )
+        .await,
+    )
+    .into_iter()
+    .map(|frame| frame.body)
+    .collect::<Vec<_>>();
     assert_eq!(answers.last().map(Vec::as_slice), Some(b"ba".as_slice()));
     for lane in [Lane::Gossip, Lane::Requests, Lane::Bulk] {
         let words = [hello(Purpose::Lane(lane)), frame(Kind::Question, b"ab")].concat();
-        assert_eq!(refusal(&say(&one, node, &words).await).reason, Reason::NotAdmitted);
+        assert_eq!(
+            refusal(&say(&one, node, &words).await).reason,
+            Reason::NotAdmitted
+        );
     }
     unharmed(&one, &two, Count::NotAdmitted, 3).await;
 }
@@ -426,18 +647,46 @@ async fn a_member_of_which_nobody_heard_here_may_bring_the_news_of_itself_and_no
 async fn a_guest_asks_one_question() {
     let (one, two, authority, _) = visited().await;
     let place = one.place();
-    assert_eq!(guest::ask(&place, authority.sha256(), b"n4", TIMEOUT).await.unwrap(), b"welcome n4");
-    assert_eq!(guest::identify(&place, authority.sha256(), TIMEOUT).await.unwrap(), one.id);
-    assert!(guest::identify(&place, Authority::new().sha256(), TIMEOUT).await.is_err());
+    assert_eq!(
+        guest::ask(&place, authority.sha256(), b"n4", TIMEOUT)
+            .await
+            .unwrap(),
+        b"welcome n4"
+    );
+    assert_eq!(
+        guest::identify(&place, authority.sha256(), TIMEOUT)
+            .await
+            .unwrap(),
+        one.id
+    );
+    assert!(
+        guest::identify(&place, Authority::new().sha256(), TIMEOUT)
+            .await
+            .is_err()
+    );
     // If the authority is not the invite's, the request is not sent.
     let strange = guest::ask(&place, Authority::new().sha256(), b"n4", TIMEOUT).await;
     std::assert_matches!(strange, Err(AskError::Unreachable { .. }), "{strange:?}");
-    let words = [hello(Purpose::Join), frame(Kind::Question, b"n5"), frame(Kind::Question, b"n6")].concat();
+    let words = [
+        hello(Purpose::Join),
+        frame(Kind::Question, b"n5"),
+        frame(Kind::Question, b"n6"),
+    ]
+    .concat();
     let said = frames(&say(&one, None, &words).await);
-    let bodies: Vec<&[u8]> = said[1..].iter().map(|frame| frame.body.as_slice()).collect();
+    let bodies: Vec<&[u8]> = said[1..]
+        .iter()
+        .map(|frame| frame.body.as_slice())
+        .collect();
     assert_eq!(bodies, [b"welcome n5"]);
     unharmed(&one, &two, Count::GuestAnswered, 2).await;
-    let long = guest::ask(&place, authority.sha256(), &vec![0; GUEST_FRAME_BYTES_MAX], TIMEOUT).await;
+    let long = guest::ask(
+        &place,
+        authority.sha256(),
+        &vec![0; GUEST_FRAME_BYTES_MAX],
+        TIMEOUT,
+    )
+    .await;
     std::assert_matches!(long, Err(AskError::Unreachable { .. }), "{long:?}");
     unharmed(&one, &two, Count::FrameTooLong, 1).await;
 }
@@ -478,9 +727,17 @@ async fn callers_that_say_nothing_make_room_and_end() {
     one.know(&two);
     two.know(&one);
     two.all_up(&one).await;
-    assert!(one.count(Count::CrowdedOut) >= 11, "{}", one.count(Count::CrowdedOut));
+    assert!(
+        one.count(Count::CrowdedOut) >= 11,
+        "{}",
+        one.count(Count::CrowdedOut)
+    );
     for tcp in silent.iter_mut().take(10) {
-        assert_eq!(tcp.read(&mut [0; 8]).await.unwrap_or(0), 0, "the oldest were closed");
+        assert_eq!(
+            tcp.read(&mut [0; 8]).await.unwrap_or(0),
+            0,
+            "the oldest were closed"
+        );
     }
     heard(&mut shaken).await;
     for tcp in &mut silent {

@@ -10,7 +10,10 @@ use ringfort_base::id::NodeId;
 /// What was done. Stored: variants are appended, never reordered, and a new one needs a new format level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "AuditAction", description = "What was done. Later releases may add values.")]
+#[schemars(
+    rename = "AuditAction",
+    description = "What was done. Later releases may add values."
+)]
 pub enum AuditAction {
     // Changes nothing that devices or operators notice, such as a node's progress report.
     #[default]
@@ -110,13 +113,19 @@ impl AuditAction {
     }
 
     pub fn on_node(self, node: NodeId) -> AuditRecord {
-        AuditRecord { node: Some(node), ..self.into() }
+        AuditRecord {
+            node: Some(node),
+            ..self.into()
+        }
     }
 }
 
 impl From<AuditAction> for AuditRecord {
     fn from(action: AuditAction) -> Self {
-        Self { action, ..Self::default() }
+        Self {
+            action,
+            ..Self::default()
+        }
     }
 }
 
@@ -130,6 +139,9 @@ impl AuditRecord {
 
     #[must_use]
     pub fn with_detail(self, detail: Detail) -> Self {
-        Self { detail: Some(detail), ..self }
+        Self {
+            detail: Some(detail),
+            ..self
+        }
     }
 }

@@ -6,13 +6,23 @@ use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution, AuditEntryView, Log, 
 use ringfort_base::codec;
 
 fn by(name: &str, at_ms: u64) -> Attribution {
-    Attribution { name: name.to_owned(), via: Via::Session, from: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)), at_ms }
+    Attribution {
+        name: name.to_owned(),
+        via: Via::Session,
+        from: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        at_ms,
+    }
 }
 
 fn log(entries: u64) -> Log {
     let mut log = Log::default();
     for at_ms in 1..=entries {
-        log.push(by("ann", at_ms), format!("makes bucket `b{at_ms}`"), None, Outcome::Made);
+        log.push(
+            by("ann", at_ms),
+            format!("makes bucket `b{at_ms}`"),
+            None,
+            Outcome::Made,
+        );
     }
     log
 }
@@ -23,8 +33,10 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
     assert_eq!(whole.verify(), Ok(()));
     let sealed = codec::seal(1, b"", &whole);
     assert_eq!(codec::unseal::<Log>(1, b"", &sealed), Ok(whole.clone()));
-    let shown: Vec<AuditEntryView> =
-        whole.entries_after(0).map(|(before, entry)| AuditEntryView::new(before, entry)).collect();
+    let shown: Vec<AuditEntryView> = whole
+        .entries_after(0)
+        .map(|(before, entry)| AuditEntryView::new(before, entry))
+        .collect();
     let broken_at = |shown: &[AuditEntryView]| {
         let mut before = (0, codec::hex(&[0; 32]));
         shown.iter().position(|one| {
@@ -61,7 +73,10 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
 fn the_last_entries_are_kept_and_their_chain_begins_where_the_dropped_ones_end() {
     let many = log(AUDIT_ENTRIES_MAX as u64 + 1000);
     let kept = many.entries().count();
-    assert!((AUDIT_ENTRIES_MAX..AUDIT_ENTRIES_MAX + 64).contains(&kept), "{kept}");
+    assert!(
+        (AUDIT_ENTRIES_MAX..AUDIT_ENTRIES_MAX + 64).contains(&kept),
+        "{kept}"
+    );
     assert_eq!(many.verify(), Ok(()));
     assert_eq!(many.anchor().seq + kept as u64, many.head().seq);
     assert_eq!(many.head().seq, AUDIT_ENTRIES_MAX as u64 + 1000);
@@ -78,7 +93,15 @@ fn the_last_entries_are_kept_and_their_chain_begins_where_the_dropped_ones_end()
 #[test]
 fn a_hash_is_made_as_the_head_of_the_file_says() {
     let mut log = Log::default();
-    log.push(by("ann", 1_795_188_990_123), "makes bucket `b`".to_owned(), None, Outcome::Made);
+    log.push(
+        by("ann", 1_795_188_990_123),
+        "makes bucket `b`".to_owned(),
+        None,
+        Outcome::Made,
+    );
     // From Python's hashlib over the layout in the file's head.
-    assert_eq!(codec::hex(&log.head().hash), "5b8bbef26573065a123cda279faa57b14f1df83c367fb6b2e8fe38e5f7fc8069");
+    assert_eq!(
+        codec::hex(&log.head().hash),
+        "5b8bbef26573065a123cda279faa57b14f1df83c367fb6b2e8fe38e5f7fc8069"
+    );
 }

@@ -23,7 +23,10 @@ fn what_is_tried_first_is_refused_however_it_is_dressed() {
         "kennwort",
     ] {
         let refused = check("ann", bad).expect_err(bad);
-        assert!(!refused.contains(bad) && refused.contains("tried first"), "{bad}: {refused}");
+        assert!(
+            !refused.contains(bad) && refused.contains("tried first"),
+            "{bad}: {refused}"
+        );
     }
 }
 
@@ -45,11 +48,22 @@ fn patterns_are_refused() {
 
 #[test]
 fn names_that_everyone_knows_are_no_password() {
-    for bad in ["ringfort", "Ringfort1", "ringfortringfort", "Annabel7", "annabel-ringfort", "ringfort2026"] {
+    for bad in [
+        "ringfort",
+        "Ringfort1",
+        "ringfortringfort",
+        "Annabel7",
+        "annabel-ringfort",
+        "ringfort2026",
+    ] {
         assert!(check("annabel", bad).is_err(), "{bad}");
     }
     assert_eq!(check("annabel", "annabel plays the tuba"), Ok(()));
-    assert_eq!(check("a", "a door of old oak"), Ok(()), "a short name is in every sentence");
+    assert_eq!(
+        check("a", "a door of old oak"),
+        Ok(()),
+        "a short name is in every sentence"
+    );
 }
 
 #[test]
@@ -60,14 +74,27 @@ fn lengths_are_counted_in_characters_and_bounded_in_bytes() {
     let long: String = (0..128).map(|i| format!("{:02x}", i * 37 % 251)).collect();
     assert_eq!((long.len(), check("ann", &long)), (256, Ok(())));
     assert!(check("ann", &(long + "x")).is_err());
-    for good in ["correct horse", "long enough", "tall ships at dawn", "vK9-pQ2-xR7", "Tr0ub4dor&3"] {
+    for good in [
+        "correct horse",
+        "long enough",
+        "tall ships at dawn",
+        "vK9-pQ2-xR7",
+        "Tr0ub4dor&3",
+    ] {
         assert_eq!(check("ann", good), Ok(()), "{good}");
     }
 }
 
 #[test]
 fn the_list_is_as_it_is_searched() {
-    let lines: Vec<&str> = COMMON.lines().filter(|line| !line.starts_with('#')).collect();
+    let lines: Vec<&str> = COMMON
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .collect();
     assert!(lines.len() > 500 && lines.is_sorted());
-    assert!(lines.iter().all(|line| !line.is_empty() && *line == line.to_lowercase()));
+    assert!(
+        lines
+            .iter()
+            .all(|line| !line.is_empty() && *line == line.to_lowercase())
+    );
 }

@@ -24,14 +24,22 @@ struct Register {
 
 impl Register {
     fn write(&mut self, action: Action, condition: &Condition) -> Option<String> {
-        let expected = if let Condition::Matches(etags) = condition { etags.first() } else { None };
+        let expected = if let Condition::Matches(etags) = condition {
+            etags.first()
+        } else {
+            None
+        };
         if expected != self.value.as_ref().map(|(_, etag)| etag) {
             return None;
         }
 
         self.versions += 1;
         let etag = self.versions.to_string();
-        self.value = if let Action::Put { body, .. } = action { Some((body, etag.clone())) } else { None };
+        self.value = if let Action::Put { body, .. } = action {
+            Some((body, etag.clone()))
+        } else {
+            None
+        };
         self.written_bytes += self.value.as_ref().map_or(0, |(body, _)| body.0.len());
         Some(etag)
     }
@@ -47,8 +55,15 @@ struct Counter {
 }
 
 fn call(once: u64, argument: &str) -> (Turn, Step) {
-    let trigger = Trigger::Call { method: "add".into(), argument: None, once: Some(once.to_string()) };
-    (Turn::new(trigger, 1).with_once_scope(Some(OnceScope::new(b"van-1", Some(argument)))), Step::Read)
+    let trigger = Trigger::Call {
+        method: "add".into(),
+        argument: None,
+        once: Some(once.to_string()),
+    };
+    (
+        Turn::new(trigger, 1).with_once_scope(Some(OnceScope::new(b"van-1", Some(argument)))),
+        Step::Read,
+    )
 }
 
 fn number(json: &Json) -> u64 {
@@ -59,15 +74,26 @@ impl Counter {
     fn step(&mut self, turn: &mut Turn, step: Step) -> Step {
         let now_ms = self.now_ms;
         match step {
-            Step::Read | Step::Confirm => {
-                turn.on_read(self.row.value.as_ref().map(|(body, etag)| (&body.0[..], etag.clone())), now_ms)
-            }
+            Step::Read | Step::Confirm => turn.on_read(
+                self.row
+                    .value
+                    .as_ref()
+                    .map(|(body, etag)| (&body.0[..], etag.clone())),
+                now_ms,
+            ),
             Step::ReadArchive => turn.on_archive_read(self.archive.value.clone(), now_ms),
             Step::Run { .. } => {
                 let count = turn.row().state.as_ref().map_or(0, number) + 1;
                 let result = serde_json::value::to_raw_value(&count).unwrap();
                 let state = (!self.is_removed).then(|| result.clone());
-                turn.on_method_result(Ok(Change { state, result, ..Change::default() }), now_ms)
+                turn.on_method_result(
+                    Ok(Change {
+                        state,
+                        result,
+                        ..Change::default()
+                    }),
+                    now_ms,
+                )
             }
             Step::Write(action, condition) => match self.row.write(action, &condition) {
                 Some(etag) => turn.on_written(etag, now_ms),
@@ -101,7 +127,10 @@ impl Counter {
     }
 
     fn after(calls: u64) -> Self {
-        let mut counter = Self { now_ms: 1 << 40, ..Self::default() };
+        let mut counter = Self {
+            now_ms: 1 << 40,
+            ..Self::default()
+        };
         assert!((1..=calls).all(|once| counter.add(once) == once));
         counter
     }
@@ -116,7 +145,10 @@ fn a_busy_object_remembers_700_keys_and_rewrites_few_of_them() {
     assert!(bytes_per_call < 2000, "{bytes_per_call}");
 
     assert!((1501..=2200).all(|once| counter.add(once) == once));
-    assert_eq!(counter.run(call(1501, "2")).unwrap_err(), Refusal::OnceReused);
+    assert_eq!(
+        counter.run(call(1501, "2")).unwrap_err(),
+        Refusal::OnceReused
+    );
     assert_eq!(counter.add(1), 2201);
 }
 
@@ -142,7 +174,9 @@ fn a_removed_object_leaves_no_archive() {
     assert_eq!(counter.add(30), 30);
 
     counter.now_ms += DAY_MS;
-    counter.run((Turn::new(Trigger::Timer, 1), Step::Read)).unwrap();
+    counter
+        .run((Turn::new(Trigger::Timer, 1), Step::Read))
+        .unwrap();
     assert!(counter.row.value.is_none() && counter.archive.value.is_none());
 }
 
@@ -165,7 +199,10 @@ fn a_row_outlives_its_archive() {
 fn an_archive_of_a_later_version_refuses_calls_with_a_key() {
     let mut counter = Counter::after(100);
     counter.archive.value.as_mut().unwrap().0 = Blob(codec::seal(VERSION + 1, &[], &0_u8).into());
-    assert_eq!(counter.run(call(101, "1")).unwrap_err(), Refusal::Unreadable);
+    assert_eq!(
+        counter.run(call(101, "1")).unwrap_err(),
+        Refusal::Unreadable
+    );
 }
 
 #[test]
@@ -185,13 +222,21 @@ fn rival_turns_that_stop_at_any_step_count_each_key_once() {
             let rival = draw(3);
             let (once, (mut turn, step)) = turns.remove(&rival).unwrap_or_else(|| {
                 newest += draw(2);
-                let once = if draw(3) == 0 { draw(newest + 1) } else { newest };
+                let once = if draw(3) == 0 {
+                    draw(newest + 1)
+                } else {
+                    newest
+                };
                 (once, call(once, "1"))
             });
             let step = counter.step(&mut turn, step);
             if let Some(result) = turn.take_response() {
                 let count = number(&result.unwrap());
-                assert_eq!(*results.entry(once).or_insert(count), count, "seed {seed}, key {once}");
+                assert_eq!(
+                    *results.entry(once).or_insert(count),
+                    count,
+                    "seed {seed}, key {once}"
+                );
             }
             if !matches!(step, Step::End) && draw(20) != 0 {
                 turns.insert(rival, (once, (turn, step)));
@@ -199,9 +244,18 @@ fn rival_turns_that_stop_at_any_step_count_each_key_once() {
         }
 
         assert!(counter.archive.versions > 2, "seed {seed}");
-        assert!(results.iter().all(|(once, count)| counter.add(*once) == *count), "seed {seed}");
+        assert!(
+            results
+                .iter()
+                .all(|(once, count)| counter.add(*once) == *count),
+            "seed {seed}"
+        );
         (0..=newest).for_each(|once| _ = counter.add(once));
-        assert_eq!(counter.row().state.as_ref().map(number), Some(newest + 1), "seed {seed}");
+        assert_eq!(
+            counter.row().state.as_ref().map(number),
+            Some(newest + 1),
+            "seed {seed}"
+        );
     }
 }
 
@@ -215,7 +269,10 @@ fn an_archive_has_the_owners_of_its_row_also_after_a_restore() {
         let moved = moved_archive_key(&saved, restored.bucket()).unwrap();
 
         assert_eq!(IndexKey::new(archives, &saved).partition(), row.partition());
-        assert_eq!(IndexKey::new(archives, &moved).partition(), restored.partition());
+        assert_eq!(
+            IndexKey::new(archives, &moved).partition(),
+            restored.partition()
+        );
         assert_eq!(Some(moved), archive_key(&restored));
     }
 }
@@ -223,8 +280,14 @@ fn an_archive_has_the_owners_of_its_row_also_after_a_restore() {
 #[test]
 fn the_stored_bytes_stay_as_they_are() {
     let counter = Counter::after(ROW_CALLS_MAX as u64);
-    let (row, archive) = (counter.row.value.unwrap().0, counter.archive.value.unwrap().0);
+    let (row, archive) = (
+        counter.row.value.unwrap().0,
+        counter.archive.value.unwrap().0,
+    );
 
-    assert_eq!(row.0, r#"{"format":1,"state":20,"archive":{"etag":"1","at":1099511627776}}"#);
+    assert_eq!(
+        row.0,
+        r#"{"format":1,"state":20,"archive":{"etag":"1","at":1099511627776}}"#
+    );
     assert_eq!(codec::hex(&archive.0), include_str!("golden_v1.hex").trim());
 }

@@ -6,7 +6,11 @@ use crate::kv::object::Action;
 use crate::queue::id::{JobId, RunningJob, Tag};
 
 fn call(once: Option<u64>) -> Trigger {
-    Trigger::Call { method: "m".into(), argument: None, once: once.map(|it| it.to_string()) }
+    Trigger::Call {
+        method: "m".into(),
+        argument: None,
+        once: once.map(|it| it.to_string()),
+    }
 }
 
 /// Returns whether the method ran, and the refusal.
@@ -17,7 +21,10 @@ fn turn(
     now_ms: u64,
 ) -> (bool, Option<Refusal>) {
     let mut turn = Turn::new(trigger, 1);
-    let mut step = turn.on_read(stored.as_deref().map(|bytes| (bytes, String::new())), now_ms);
+    let mut step = turn.on_read(
+        stored.as_deref().map(|bytes| (bytes, String::new())),
+        now_ms,
+    );
     if matches!(step, Step::ReadArchive) {
         step = turn.on_archive_read(None, now_ms);
     }
@@ -26,7 +33,11 @@ fn turn(
         step = turn.on_method_result(outcome, now_ms);
     }
     if let Step::Write(action, _) = step {
-        *stored = if let Action::Put { body, .. } = action { Some(body.0.to_vec()) } else { None };
+        *stored = if let Action::Put { body, .. } = action {
+            Some(body.0.to_vec())
+        } else {
+            None
+        };
         turn.on_written(String::new(), now_ms);
     }
     (runs, turn.take_response().unwrap().err())
@@ -42,9 +53,19 @@ fn the_stored_bytes_stay_as_they_are() {
 
 #[test]
 fn a_foreign_value_or_a_later_format_is_never_overwritten() {
-    for value in ["", "{}", "[null,[],1,1]", r#"{"format":1,"more":1}"#, r#"{"format":2,"state":1}"#] {
+    for value in [
+        "",
+        "{}",
+        "[null,[],1,1]",
+        r#"{"format":1,"more":1}"#,
+        r#"{"format":2,"state":1}"#,
+    ] {
         let mut stored = Some(value.into());
-        std::assert_matches!(turn(&mut stored, call(Some(1)), Ok(Change::default()), 0), (false, Some(_)), "{value}");
+        std::assert_matches!(
+            turn(&mut stored, call(Some(1)), Ok(Change::default()), 0),
+            (false, Some(_)),
+            "{value}"
+        );
         assert_eq!(stored, Some(value.into()));
     }
 }
@@ -52,12 +73,16 @@ fn a_foreign_value_or_a_later_format_is_never_overwritten() {
 #[test]
 fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_after_its_removal() {
     let mut stored = None;
-    let mut runs = |once, now_ms| turn(&mut stored, call(Some(once)), Ok(Change::default()), now_ms).0;
+    let mut runs =
+        |once, now_ms| turn(&mut stored, call(Some(once)), Ok(Change::default()), now_ms).0;
     assert!((0..100).all(|once| runs(once, 0)) && !runs(0, 0));
     assert!((1..=5).all(|step| runs(99 + step, step * 120_000)));
     assert!(!runs(89, 600_000) && runs(88, 600_000));
     for (now_ms, is_kept) in [(86_999_999, true), (87_000_000, false)] {
-        assert_eq!(turn(&mut stored, Trigger::Timer, Ok(Change::default()), now_ms), (false, None));
+        assert_eq!(
+            turn(&mut stored, Trigger::Timer, Ok(Change::default()), now_ms),
+            (false, None)
+        );
         assert_eq!(stored.is_some(), is_kept);
     }
 }
@@ -70,10 +95,22 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
         assert!(turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0);
         let row = Row::decode(stored.as_ref().unwrap()).unwrap();
         now_ms += if tries < 10 { 1000 << tries } else { 600_000 };
-        assert_eq!((row.due, row.alarms.contains(STUCK_ALARM)), (Some(now_ms), tries >= 3));
+        assert_eq!(
+            (row.due, row.alarms.contains(STUCK_ALARM)),
+            (Some(now_ms), tries >= 3)
+        );
     }
     let state = serde_json::from_str::<Json>("1").ok();
-    turn(&mut stored, Trigger::Wake, Ok(Change { state, alarms: [STUCK_ALARM.into()].into(), ..Change::default() }), 0);
+    turn(
+        &mut stored,
+        Trigger::Wake,
+        Ok(Change {
+            state,
+            alarms: [STUCK_ALARM.into()].into(),
+            ..Change::default()
+        }),
+        0,
+    );
     assert_eq!(stored.unwrap(), br#"{"format":1,"state":1}"#);
 }
 
@@ -87,14 +124,22 @@ fn a_retry_that_a_wrong_clock_has_put_off_runs_at_the_next_look() {
 }
 
 fn enqueueing(group: &str, text: &str) -> Change {
-    let put = format!(r#"{{"bucket":"q","key":"random","value":{{"text":"{text}"}},"job":{{"group":"{group}"}}}}"#);
-    serde_json::from_str(&format!(r#"{{"state":1,"wake_at":5,"alarms":[],"out":[{put}],"result":null}}"#)).unwrap()
+    let put = format!(
+        r#"{{"bucket":"q","key":"random","value":{{"text":"{text}"}},"job":{{"group":"{group}"}}}}"#
+    );
+    serde_json::from_str(&format!(
+        r#"{{"state":1,"wake_at":5,"alarms":[],"out":[{put}],"result":null}}"#
+    ))
+    .unwrap()
 }
 
 #[test]
 fn a_long_outage_makes_an_object_forget_no_recent_call() {
     let mut stored = None;
-    let change = || Change { state: serde_json::from_str("1").ok(), ..Change::default() };
+    let change = || Change {
+        state: serde_json::from_str("1").ok(),
+        ..Change::default()
+    };
     let mut runs = |once, now_ms| turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
     assert!(runs(0, 0) && (1..50).all(|once| runs(once, 1 << 40)));
     assert!(!runs(0, 1 << 40));
@@ -103,8 +148,17 @@ fn a_long_outage_makes_an_object_forget_no_recent_call() {
 #[test]
 fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
     let refusal = |waiting_bytes, group, job: Option<&str>| {
-        let row = Row { out: enqueueing("full", &"x".repeat(waiting_bytes)).out, ..Row::default() };
-        let job = job.map(|key| RunningJob { queue: None, id: JobId { job: Tag(1), key: key.to_owned() } });
+        let row = Row {
+            out: enqueueing("full", &"x".repeat(waiting_bytes)).out,
+            ..Row::default()
+        };
+        let job = job.map(|key| RunningJob {
+            queue: None,
+            id: JobId {
+                job: Tag(1),
+                key: key.to_owned(),
+            },
+        });
         let mut turn = Turn::new(call(None), 1).with_calling_job(job);
         turn.on_read(Some((&row.encode().unwrap(), String::new())), 0);
         std::assert_matches!(turn.on_delivered(Err(String::new()), 0), Step::Run { .. });
@@ -113,17 +167,35 @@ fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
         assert_eq!(turn.row().out[0].text().len(), waiting_bytes);
         turn.take_response().and_then(Result::err)
     };
-    assert_eq!([refusal(1, "other", None), refusal(1, "full", Some("full"))], [None, None]);
+    assert_eq!(
+        [refusal(1, "other", None), refusal(1, "full", Some("full"))],
+        [None, None]
+    );
     std::assert_matches!(refusal(1, "full", None), Some(Refusal::Undelivered(_)));
-    assert_eq!([refusal(1, "full", Some("other")), refusal(300 << 10, "full", Some("full"))], [None, None]);
-    std::assert_matches!(refusal(300 << 10, "full", Some("other")), Some(Refusal::Undelivered(_)));
-    std::assert_matches!(refusal(600 << 10, "full", Some("full")), Some(Refusal::Threw(_)));
+    assert_eq!(
+        [
+            refusal(1, "full", Some("other")),
+            refusal(300 << 10, "full", Some("full"))
+        ],
+        [None, None]
+    );
+    std::assert_matches!(
+        refusal(300 << 10, "full", Some("other")),
+        Some(Refusal::Undelivered(_))
+    );
+    std::assert_matches!(
+        refusal(600 << 10, "full", Some("full")),
+        Some(Refusal::Threw(_))
+    );
 }
 
 #[test]
 fn a_repeated_timer_names_its_jobs_alike_and_the_next_one_does_not() {
     let fire = |seed: Tag, text, now_ms| {
-        let stored = format!(r#"{{"due":5,"format":1,"state":1,"wake_at":5,"seed":"{}"}}"#, String::from(seed));
+        let stored = format!(
+            r#"{{"due":5,"format":1,"state":1,"wake_at":5,"seed":"{}"}}"#,
+            String::from(seed)
+        );
         let mut turn = Turn::new(Trigger::Timer, 1);
         turn.on_read(Some((stored.as_bytes(), String::new())), now_ms);
         turn.on_method_result(Ok(enqueueing("g", text)), now_ms);
@@ -137,8 +209,16 @@ fn a_repeated_timer_names_its_jobs_alike_and_the_next_one_does_not() {
 
 #[test]
 fn an_old_backlog_is_tried_twice_a_minute() {
-    let failure = Some(super::TimerFailure { at: 0, tries: 100, error: String::new() });
-    let mut row = Row { out: enqueueing("full", "job").out, failure, ..Row::default() };
+    let failure = Some(super::TimerFailure {
+        at: 0,
+        tries: 100,
+        error: String::new(),
+    });
+    let mut row = Row {
+        out: enqueueing("full", "job").out,
+        failure,
+        ..Row::default()
+    };
     row.prune_and_reschedule(0, None);
     assert_eq!(row.due, Some(30_000));
 }
@@ -146,7 +226,15 @@ fn an_old_backlog_is_tried_twice_a_minute() {
 #[test]
 fn a_slow_clock_makes_a_removed_object_forget_no_call() {
     let mut stored = None;
-    turn(&mut stored, call(Some(0)), Ok(Change { doubt_ms: 1 << 40, ..Change::default() }), 0);
+    turn(
+        &mut stored,
+        call(Some(0)),
+        Ok(Change {
+            doubt_ms: 1 << 40,
+            ..Change::default()
+        }),
+        0,
+    );
     turn(&mut stored, Trigger::Timer, Ok(Change::default()), 1 << 40);
     assert!(!turn(&mut stored, call(Some(0)), Ok(Change::default()), 1 << 40).0);
 }
@@ -164,7 +252,10 @@ fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
 
     let mut current = after_an_error();
     std::assert_matches!(current.on_read(row("local"), 0), Step::End);
-    assert_eq!(current.take_response().unwrap().err(), Some(Refusal::Threw("empty".into())));
+    assert_eq!(
+        current.take_response().unwrap().err(),
+        Some(Refusal::Threw("empty".into()))
+    );
 
     let mut stale = after_an_error();
     std::assert_matches!(stale.on_read(row("newer"), 0), Step::Run { .. });
@@ -185,7 +276,12 @@ fn a_delivered_put_stays_while_a_later_one_for_its_key_waits() {
     turn.on_method_result(Ok(serde_json::from_str(&change).unwrap()), 0);
 
     turn.remove_delivered(&[0, 1].into());
-    let waiting: Vec<_> = turn.row().out.iter().map(|put| put.committed.unwrap().stamp.0).collect();
+    let waiting: Vec<_> = turn
+        .row()
+        .out
+        .iter()
+        .map(|put| put.committed.unwrap().stamp.0)
+        .collect();
     assert_eq!(waiting, [2, 3]);
     assert_eq!([0, 1].map(|index| turn.earlier_puts(index).count()), [0, 1]);
 }

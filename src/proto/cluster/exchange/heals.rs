@@ -9,8 +9,8 @@
 
 use crate::cluster::exchange::LOOK_AGAIN_MS;
 use ringfort_base::limits::{
-    COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, HANDOFF_BYTES_PER_SECOND, ROOTS_EVERY, SEARCH_BYTES_PER_SECOND,
-    SETTLED_AFTER,
+    COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, HANDOFF_BYTES_PER_SECOND, ROOTS_EVERY,
+    SEARCH_BYTES_PER_SECOND, SETTLED_AFTER,
 };
 use ringfort_base::time::millis;
 
@@ -66,31 +66,72 @@ mod tests {
     use super::Backlog;
     use ringfort_base::limits::{HANDOFF_BYTES_PER_SECOND, SEARCH_BYTES_PER_SECOND};
 
-    const LITTLE: Backlog = Backlog { pairs: 1, pair_bytes: 0, bytes: 0, since_ms: 1_000 };
+    const LITTLE: Backlog = Backlog {
+        pairs: 1,
+        pair_bytes: 0,
+        bytes: 0,
+        since_ms: 1_000,
+    };
 
     #[test]
     fn a_small_difference_is_healed_at_the_first_round_after_its_repair() {
-        assert_eq!(LITTLE.heals_in_ms(1_000, 5_000), 5_000, "2 s and 1 s fit before it");
+        assert_eq!(
+            LITTLE.heals_in_ms(1_000, 5_000),
+            5_000,
+            "2 s and 1 s fit before it"
+        );
         assert_eq!(LITTLE.heals_in_ms(1_000, 2_500), 7_500);
-        assert_eq!(LITTLE.heals_in_ms(3_000, 3_000), 3_000, "part of it is done");
+        assert_eq!(
+            LITTLE.heals_in_ms(3_000, 3_000),
+            3_000,
+            "part of it is done"
+        );
     }
 
     #[test]
     fn more_bytes_and_more_pairs_take_longer() {
         let bytes = 10 * SEARCH_BYTES_PER_SECOND;
-        let large = Backlog { pair_bytes: 10 * HANDOFF_BYTES_PER_SECOND, bytes, ..LITTLE };
-        assert_eq!(large.heals_in_ms(1_000, 5_000), 25_000, "23 s, and up to a round");
+        let large = Backlog {
+            pair_bytes: 10 * HANDOFF_BYTES_PER_SECOND,
+            bytes,
+            ..LITTLE
+        };
+        assert_eq!(
+            large.heals_in_ms(1_000, 5_000),
+            25_000,
+            "23 s, and up to a round"
+        );
         let four = Backlog { pairs: 4, ..large };
-        assert_eq!(four.heals_in_ms(1_000, 5_000), 20_000, "four work at a time");
-        let many = Backlog { pairs: 512, ..LITTLE };
-        assert_eq!(many.heals_in_ms(1_000, 5_000), 40_000, "eight times as many as have a place at a time");
-        let most = Backlog { pairs: usize::MAX, pair_bytes: u64::MAX, bytes: u64::MAX, since_ms: 0 };
+        assert_eq!(
+            four.heals_in_ms(1_000, 5_000),
+            20_000,
+            "four work at a time"
+        );
+        let many = Backlog {
+            pairs: 512,
+            ..LITTLE
+        };
+        assert_eq!(
+            many.heals_in_ms(1_000, 5_000),
+            40_000,
+            "eight times as many as have a place at a time"
+        );
+        let most = Backlog {
+            pairs: usize::MAX,
+            pair_bytes: u64::MAX,
+            bytes: u64::MAX,
+            since_ms: 0,
+        };
         assert!(most.heals_in_ms(0, 0) > 0);
     }
 
     #[test]
     fn what_takes_longer_than_it_should_begins_anew() {
         assert_eq!(LITTLE.heals_in_ms(4_000, 2_000), 2_000, "now it should be");
-        assert_eq!(LITTLE.heals_in_ms(60_000, 2_000), 7_000, "the next round begins, the one behind it finds it done");
+        assert_eq!(
+            LITTLE.heals_in_ms(60_000, 2_000),
+            7_000,
+            "the next round begins, the one behind it finds it done"
+        );
     }
 }

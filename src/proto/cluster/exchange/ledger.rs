@@ -57,7 +57,11 @@ impl Ledger {
             if let Some(since_ms) = copy.differs_since_ms {
                 self.healed_ms = Some(now_ms.saturating_sub(since_ms));
             }
-            *copy = CopyState { same_ms: Some(now_ms), comparing: copy.comparing, ..CopyState::default() };
+            *copy = CopyState {
+                same_ms: Some(now_ms),
+                comparing: copy.comparing,
+                ..CopyState::default()
+            };
             return None;
         }
 
@@ -71,7 +75,11 @@ impl Ledger {
             copy.differs_since_ms.get_or_insert(now_ms);
         }
 
-        let is_due = settled || copy.compared_ms.max(copy.same_ms).is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
+        let is_due = settled
+            || copy
+                .compared_ms
+                .max(copy.same_ms)
+                .is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
         if !is_due || now_ms < copy.not_before_ms || copy.comparing || !asks(me, other, partition) {
             return None;
         }
@@ -92,8 +100,17 @@ impl Ledger {
     }
 
     /// Records the end of a comparison that has read so many pages. `ended` is `None` if it was aborted.
-    pub fn ended(&mut self, other: NodeId, partition: PartitionId, ended: Option<Ended>, pages: u32, now_ms: u64) {
-        let Some(copy) = self.pairs.get_mut(&(partition, other)) else { return };
+    pub fn ended(
+        &mut self,
+        other: NodeId,
+        partition: PartitionId,
+        ended: Option<Ended>,
+        pages: u32,
+        now_ms: u64,
+    ) {
+        let Some(copy) = self.pairs.get_mut(&(partition, other)) else {
+            return;
+        };
         copy.comparing = false;
 
         if pages >= LONG_SEARCH_PAGES && ended.is_none_or(|ended| ended.differing == 0) {
@@ -114,18 +131,23 @@ impl Ledger {
 
     /// Forgets the idle pairs that `still` rejects.
     pub fn keep(&mut self, mut still: impl FnMut(PartitionId, NodeId) -> bool) {
-        self.pairs.retain(|(partition, other), copy| copy.comparing || still(*partition, *other));
+        self.pairs
+            .retain(|(partition, other), copy| copy.comparing || still(*partition, *other));
     }
 
     pub fn copies(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {
-        self.pairs.iter().map(|((partition, other), copy)| (*partition, *other, copy))
+        self.pairs
+            .iter()
+            .map(|((partition, other), copy)| (*partition, *other, copy))
     }
 
     /// The pairs that have differed for at least this long while both owners took part in comparisons.
     pub fn differing_for(&self, ms: u64, now_ms: u64) -> Vec<(PartitionId, NodeId)> {
         let lasting = self.pairs.iter().filter(|(_, copy)| {
             now_ms < copy.roots_ms + UNCOMPARED_AFTER_MS
-                && copy.differs_since_ms.is_some_and(|at| now_ms >= at.max(copy.resumed_ms) + ms)
+                && copy
+                    .differs_since_ms
+                    .is_some_and(|at| now_ms >= at.max(copy.resumed_ms) + ms)
         });
         lasting.map(|(pair, _)| *pair).collect()
     }

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::ledger::{BUSY_ROOT_MS, LONG_SEARCH_PAGES, Ledger, THOROUGH_EVERY};
-use super::{Compare, Effect, Ended, LOOK_AGAIN_MS, Mode, PAGES_PER_SAMPLE, Pair, Root, SAMPLE_AGAIN_MS, asks};
+use super::{
+    Compare, Effect, Ended, LOOK_AGAIN_MS, Mode, PAGES_PER_SAMPLE, Pair, Root, SAMPLE_AGAIN_MS,
+    asks,
+};
 use crate::cluster::merkle::{Difference, Leaves, Tree};
 use ringfort_base::id::{NodeId, PartitionId};
 
@@ -22,8 +25,11 @@ fn of_two_owners_one_asks_and_each_for_half_of_the_partitions() {
     for (one, two) in [(1, 2), (1, 3), (7, 4)] {
         let one = NodeId(one);
         let two = NodeId(two);
-        let by_one = PartitionId::all().filter(|partition| asks(one, two, *partition)).count();
-        let both = PartitionId::all().filter(|partition| asks(one, two, *partition) == asks(two, one, *partition));
+        let by_one = PartitionId::all()
+            .filter(|partition| asks(one, two, *partition))
+            .count();
+        let both = PartitionId::all()
+            .filter(|partition| asks(one, two, *partition) == asks(two, one, *partition));
         assert_eq!((by_one, both.count()), (128, 0));
         assert!(PartitionId::all().all(|partition| !asks(one, one, partition)));
     }
@@ -31,28 +37,58 @@ fn of_two_owners_one_asks_and_each_for_half_of_the_partitions() {
 
 /// A partition for which `ME` asks.
 fn mine_to_ask() -> PartitionId {
-    PartitionId::all().find(|partition| asks(ME, OTHER, *partition)).unwrap()
+    PartitionId::all()
+        .find(|partition| asks(ME, OTHER, *partition))
+        .unwrap()
 }
 
 #[test]
 fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
     let mut ledger = Ledger::default();
     let partition = mine_to_ask();
-    let mut roots = |mine, theirs, now_ms| ledger.roots(ME, OTHER, partition, (mine, theirs), now_ms).is_some();
+    let mut roots = |mine, theirs, now_ms| {
+        ledger
+            .roots(ME, OTHER, partition, (mine, theirs), now_ms)
+            .is_some()
+    };
     assert!(!roots(root(1, true), root(1, false), 5), "the same");
-    assert!(!roots(root(1, true), root(2, false), 6), "perhaps under way");
+    assert!(
+        !roots(root(1, true), root(2, false), 6),
+        "perhaps under way"
+    );
     assert!(roots(root(1, true), root(2, true), 7));
     assert!(!roots(root(1, true), root(3, true), 8), "it is under way");
     ledger.ended(OTHER, partition, None, 0, 9);
     let copy = *ledger.copies().next().unwrap().2;
     assert_eq!((copy.same_ms, copy.differs_since_ms), (Some(5), Some(7)));
-    let mut roots = |mine, theirs, now_ms| ledger.roots(ME, OTHER, partition, (mine, theirs), now_ms).is_some();
+    let mut roots = |mine, theirs, now_ms| {
+        ledger
+            .roots(ME, OTHER, partition, (mine, theirs), now_ms)
+            .is_some()
+    };
     assert!(!roots(root(1, false), root(2, false), 4 + BUSY_ROOT_MS));
     assert!(roots(root(1, false), root(2, false), 5 + BUSY_ROOT_MS));
-    ledger.ended(OTHER, partition, Some(Ended::default()), 0, 6 + BUSY_ROOT_MS);
-    assert_eq!(ledger.copies().next().unwrap().2.differs_since_ms, None, "it was under way");
-    let other = PartitionId::all().find(|partition| asks(OTHER, ME, *partition)).unwrap();
-    assert!(ledger.roots(ME, OTHER, other, (root(1, true), root(2, true)), 7).is_none(), "the other one asks");
+    ledger.ended(
+        OTHER,
+        partition,
+        Some(Ended::default()),
+        0,
+        6 + BUSY_ROOT_MS,
+    );
+    assert_eq!(
+        ledger.copies().next().unwrap().2.differs_since_ms,
+        None,
+        "it was under way"
+    );
+    let other = PartitionId::all()
+        .find(|partition| asks(OTHER, ME, *partition))
+        .unwrap();
+    assert!(
+        ledger
+            .roots(ME, OTHER, other, (root(1, true), root(2, true)), 7)
+            .is_none(),
+        "the other one asks"
+    );
     assert_eq!(ledger.copies().count(), 2, "but it is known here too");
     ledger.keep(|_, _| false);
     assert_eq!(ledger.copies().count(), 0);
@@ -63,8 +99,21 @@ fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
     let mut ledger = Ledger::default();
     for number in 1..=THOROUGH_EVERY {
         let now_ms = u64::from(number) * BUSY_ROOT_MS;
-        let mode = ledger.roots(ME, OTHER, mine_to_ask(), (root(1, false), root(2, true)), now_ms);
-        assert_eq!(mode, Some(if number < THOROUGH_EVERY { Mode::Busy } else { Mode::Thorough }));
+        let mode = ledger.roots(
+            ME,
+            OTHER,
+            mine_to_ask(),
+            (root(1, false), root(2, true)),
+            now_ms,
+        );
+        assert_eq!(
+            mode,
+            Some(if number < THOROUGH_EVERY {
+                Mode::Busy
+            } else {
+                Mode::Thorough
+            })
+        );
         ledger.ended(OTHER, mine_to_ask(), Some(Ended::default()), 0, now_ms);
     }
 }
@@ -75,13 +124,31 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
         let mut ledger = Ledger::default();
         let mut starts = Vec::new();
         for second in 0..200 {
-            if ledger.roots(ME, OTHER, mine_to_ask(), (root(1, true), root(2, true)), second * 1000).is_some() {
-                ledger.ended(OTHER, mine_to_ask(), outcome, LONG_SEARCH_PAGES, second * 1000);
+            if ledger
+                .roots(
+                    ME,
+                    OTHER,
+                    mine_to_ask(),
+                    (root(1, true), root(2, true)),
+                    second * 1000,
+                )
+                .is_some()
+            {
+                ledger.ended(
+                    OTHER,
+                    mine_to_ask(),
+                    outcome,
+                    LONG_SEARCH_PAGES,
+                    second * 1000,
+                );
                 starts.push(second);
             }
         }
         assert_eq!(starts, [0, 10, 30, 70, 150]);
-        assert_eq!(ledger.differing_for(200_000, 200_000), [(mine_to_ask(), OTHER)]);
+        assert_eq!(
+            ledger.differing_for(200_000, 200_000),
+            [(mine_to_ask(), OTHER)]
+        );
     }
 }
 
@@ -90,16 +157,27 @@ fn the_absence_of_the_other_owner_does_not_count_as_failed_repair() {
     let mut ledger = Ledger::default();
     for second in 0..1000 {
         if !(5..600).contains(&second) {
-            ledger.roots(ME, OTHER, mine_to_ask(), (root(1, true), root(2, true)), second * 1000);
+            ledger.roots(
+                ME,
+                OTHER,
+                mine_to_ask(),
+                (root(1, true), root(2, true)),
+                second * 1000,
+            );
         }
-        assert_eq!(ledger.differing_for(120_000, second * 1000).is_empty(), second < 720, "{second}");
+        assert_eq!(
+            ledger.differing_for(120_000, second * 1000).is_empty(),
+            second < 720,
+            "{second}"
+        );
     }
 }
 
 /// The other owner lacks these keys, each with its fingerprint.
 fn lacking(keys: &[(&str, u64)]) -> Difference {
     let mut tree = Tree::default();
-    keys.iter().for_each(|(key, fingerprint)| tree.add(key.as_bytes(), *fingerprint));
+    keys.iter()
+        .for_each(|(key, fingerprint)| tree.add(key.as_bytes(), *fingerprint));
     tree.difference(&Tree::default())
 }
 
@@ -109,16 +187,30 @@ fn some() -> Difference {
 
 #[test]
 fn writes_in_flight_are_not_searched_for() {
-    for (mode, searched) in [(Mode::Busy, some()), (Mode::Thorough, lacking(&[("lost", 1), ("hot", 1)]))] {
+    for (mode, searched) in [
+        (Mode::Busy, some()),
+        (Mode::Thorough, lacking(&[("lost", 1), ("hot", 1)])),
+    ] {
         let mut compare = Compare::<u8>::begin(mode, 0);
         compare.leaves(1, lacking(&[("lost", 1), ("hot", 1), ("earlier", 1)]), 0);
         compare.handle_timeout(SAMPLE_AGAIN_MS);
-        assert_eq!(compare.poll_effect(), Some(Effect::AskLeaves { question: 2 }));
-
-        compare.leaves(2, lacking(&[("lost", 1), ("hot", 2), ("later", 1)]), SAMPLE_AGAIN_MS);
         assert_eq!(
             compare.poll_effect(),
-            Some(Effect::AskDigests { question: 3, scope: searched.scope(), after: None })
+            Some(Effect::AskLeaves { question: 2 })
+        );
+
+        compare.leaves(
+            2,
+            lacking(&[("lost", 1), ("hot", 2), ("later", 1)]),
+            SAMPLE_AGAIN_MS,
+        );
+        assert_eq!(
+            compare.poll_effect(),
+            Some(Effect::AskDigests {
+                question: 3,
+                scope: searched.scope(),
+                after: None
+            })
         );
     }
 }
@@ -132,21 +224,56 @@ fn a_search_ends_when_a_hint_has_closed_the_difference() {
     }
 
     compare.leaves(u64::from(PAGES_PER_SAMPLE) + 2, Difference::default(), 0);
-    assert_eq!((compare.outcome(), compare.pages()), (Some(Ended::default()), PAGES_PER_SAMPLE));
+    assert_eq!(
+        (compare.outcome(), compare.pages()),
+        (Some(Ended::default()), PAGES_PER_SAMPLE)
+    );
 }
 
 #[test]
 fn what_differs_twice_is_brought_and_sent() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
-    assert_eq!(compare.poll_effect(), Some(Effect::AskLeaves { question: 1 }));
+    assert_eq!(
+        compare.poll_effect(),
+        Some(Effect::AskLeaves { question: 1 })
+    );
     compare.leaves(1, some(), 1);
-    assert_eq!(compare.poll_effect(), Some(Effect::AskDigests { question: 2, scope: some().scope(), after: None }));
-    compare.digests(2, [(1, 10), (2, 20), (3, 30)], [(1, 10), (2, 21), (4, 40)], Some(4), 2);
-    assert_eq!(compare.poll_effect(), Some(Effect::AskDigests { question: 3, scope: some().scope(), after: Some(4) }));
+    assert_eq!(
+        compare.poll_effect(),
+        Some(Effect::AskDigests {
+            question: 2,
+            scope: some().scope(),
+            after: None
+        })
+    );
+    compare.digests(
+        2,
+        [(1, 10), (2, 20), (3, 30)],
+        [(1, 10), (2, 21), (4, 40)],
+        Some(4),
+        2,
+    );
+    assert_eq!(
+        compare.poll_effect(),
+        Some(Effect::AskDigests {
+            question: 3,
+            scope: some().scope(),
+            after: Some(4)
+        })
+    );
     compare.digests(3, [(5, 50)], [], None, 3);
-    assert_eq!((compare.poll_effect(), compare.poll_timeout()), (None, 3 + LOOK_AGAIN_MS));
+    assert_eq!(
+        (compare.poll_effect(), compare.poll_timeout()),
+        (None, 3 + LOOK_AGAIN_MS)
+    );
     compare.handle_timeout(3 + LOOK_AGAIN_MS);
-    assert_eq!(compare.poll_effect(), Some(Effect::LookAgain { question: 4, keys: vec![2, 3, 4, 5] }));
+    assert_eq!(
+        compare.poll_effect(),
+        Some(Effect::LookAgain {
+            question: 4,
+            keys: vec![2, 3, 4, 5]
+        })
+    );
     let pair = |mine, theirs| Pair { mine, theirs };
     let now = BTreeMap::from([
         (2, pair(Some(20), Some(21))),
@@ -155,11 +282,30 @@ fn what_differs_twice_is_brought_and_sent() {
         (5, pair(Some(50), None)),
     ]);
     compare.looked_again(4, &now, 9);
-    assert_eq!(compare.poll_effect(), Some(Effect::Bring { question: 5, keys: vec![2, 4] }));
+    assert_eq!(
+        compare.poll_effect(),
+        Some(Effect::Bring {
+            question: 5,
+            keys: vec![2, 4]
+        })
+    );
     compare.brought(5, 2, 10);
-    assert_eq!(compare.poll_effect(), Some(Effect::Send { question: 6, keys: vec![(2, Some(21)), (5, None)] }));
+    assert_eq!(
+        compare.poll_effect(),
+        Some(Effect::Send {
+            question: 6,
+            keys: vec![(2, Some(21)), (5, None)]
+        })
+    );
     compare.sent(6, 2, 11);
-    assert_eq!(compare.outcome(), Some(Ended { differing: 3, brought: 2, sent: 2 }));
+    assert_eq!(
+        compare.outcome(),
+        Some(Ended {
+            differing: 3,
+            brought: 2,
+            sent: 2
+        })
+    );
 }
 
 #[test]
@@ -172,9 +318,19 @@ fn what_changes_between_two_looks_is_left_alone() {
         compare.digests(3, [(1, 10)], [(1, 11)], None, SAMPLE_AGAIN_MS);
         compare.handle_timeout(SAMPLE_AGAIN_MS + LOOK_AGAIN_MS);
 
-        let now = BTreeMap::from([(1, Pair { mine: Some(10), theirs: Some(12) })]);
+        let now = BTreeMap::from([(
+            1,
+            Pair {
+                mine: Some(10),
+                theirs: Some(12),
+            },
+        )]);
         compare.looked_again(4, &now, SAMPLE_AGAIN_MS + LOOK_AGAIN_MS);
-        assert_eq!(compare.outcome(), Some(Ended::default()), "a write is under way");
+        assert_eq!(
+            compare.outcome(),
+            Some(Ended::default()),
+            "a write is under way"
+        );
     }
 }
 
@@ -185,12 +341,31 @@ fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
     compare.digests(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
     compare.handle_timeout(LOOK_AGAIN_MS);
 
-    let pair = |mine, theirs| Pair { mine: Some(mine), theirs: Some(theirs) };
-    compare.looked_again(3, &BTreeMap::from([(1, pair(10, 12)), (2, pair(22, 22))]), LOOK_AGAIN_MS);
-    assert_eq!(compare.poll_effect(), Some(Effect::Bring { question: 4, keys: vec![1] }));
+    let pair = |mine, theirs| Pair {
+        mine: Some(mine),
+        theirs: Some(theirs),
+    };
+    compare.looked_again(
+        3,
+        &BTreeMap::from([(1, pair(10, 12)), (2, pair(22, 22))]),
+        LOOK_AGAIN_MS,
+    );
+    assert_eq!(
+        compare.poll_effect(),
+        Some(Effect::Bring {
+            question: 4,
+            keys: vec![1]
+        })
+    );
 
     compare.brought(4, 1, LOOK_AGAIN_MS);
-    assert_eq!(compare.poll_effect(), Some(Effect::Send { question: 5, keys: vec![(1, Some(12))] }));
+    assert_eq!(
+        compare.poll_effect(),
+        Some(Effect::Send {
+            question: 5,
+            keys: vec![(1, Some(12))]
+        })
+    );
 }
 
 #[test]
@@ -201,7 +376,14 @@ fn a_comparison_whose_other_side_falls_silent_breaks_off() {
     compare.handle_timeout(super::ANSWER_MS - 1);
     assert!(!compare.has_ended());
     compare.handle_timeout(super::ANSWER_MS);
-    assert_eq!((compare.has_ended(), compare.outcome(), compare.poll_effect()), (true, None, None));
+    assert_eq!(
+        (
+            compare.has_ended(),
+            compare.outcome(),
+            compare.poll_effect()
+        ),
+        (true, None, None)
+    );
     compare.leaves(1, some(), 9000);
     assert_eq!(compare.poll_effect(), None);
 }
@@ -212,13 +394,16 @@ struct Two([BTreeMap<u8, u64>; 2]);
 impl Two {
     fn tree(&self, side: usize) -> Tree {
         let mut tree = Tree::default();
-        self.0[side].iter().for_each(|(key, what)| tree.add(&[*key], *what));
+        self.0[side]
+            .iter()
+            .for_each(|(key, what)| tree.add(&[*key], *what));
         tree
     }
 
     fn page(&self, side: usize, leaves: Leaves, after: Option<u8>) -> Vec<(u8, u64)> {
         let of = |(key, what): (&u8, &u64)| (*key, *what);
-        let behind = |(key, _): &(u8, u64)| after.is_none_or(|after| *key > after) && leaves.has(&[*key]);
+        let behind =
+            |(key, _): &(u8, u64)| after.is_none_or(|after| *key > after) && leaves.has(&[*key]);
         self.0[side].iter().map(of).filter(behind).collect()
     }
 
@@ -234,7 +419,11 @@ impl Two {
                 Some(Effect::AskLeaves { question }) => {
                     compare.leaves(question, self.tree(0).difference(&self.tree(1)), now_ms);
                 }
-                Some(Effect::AskDigests { question, scope, after }) => {
+                Some(Effect::AskDigests {
+                    question,
+                    scope,
+                    after,
+                }) => {
                     let leaves = scope.leaves;
                     let mut theirs = self.page(1, leaves, after);
                     let last = (theirs.len() > page).then(|| theirs[page - 1].0);
@@ -244,8 +433,10 @@ impl Two {
                     compare.digests(question, mine, theirs, last, now_ms);
                 }
                 Some(Effect::LookAgain { question, keys }) => {
-                    let pair =
-                        |key: &u8| Pair { mine: self.0[0].get(key).copied(), theirs: self.0[1].get(key).copied() };
+                    let pair = |key: &u8| Pair {
+                        mine: self.0[0].get(key).copied(),
+                        theirs: self.0[1].get(key).copied(),
+                    };
                     let now = keys.iter().map(|key| (*key, pair(key))).collect();
                     compare.looked_again(question, &now, now_ms);
                 }
@@ -308,12 +499,30 @@ fn roots_of_what_was_never_compared_are_compared() {
 fn how_long_the_last_difference_lasted_is_known_once_both_are_the_same() {
     let mut ledger = Ledger::default();
     let mut roots = |mine, theirs, now_ms| {
-        ledger.roots(ME, OTHER, SLOT, (root(mine, true), root(theirs, true)), now_ms);
+        ledger.roots(
+            ME,
+            OTHER,
+            SLOT,
+            (root(mine, true), root(theirs, true)),
+            now_ms,
+        );
         ledger.healed_ms()
     };
-    assert_eq!([roots(1, 1, 5), roots(1, 2, 10), roots(3, 2, 4_000)], [None; 3], "nothing was healed yet");
-    assert_eq!([roots(3, 3, 9_010), roots(3, 3, 20_000)], [Some(9_000); 2], "since it was found first");
+    assert_eq!(
+        [roots(1, 1, 5), roots(1, 2, 10), roots(3, 2, 4_000)],
+        [None; 3],
+        "nothing was healed yet"
+    );
+    assert_eq!(
+        [roots(3, 3, 9_010), roots(3, 3, 20_000)],
+        [Some(9_000); 2],
+        "since it was found first"
+    );
     roots(4, 3, 30_000);
     ledger.ended(OTHER, SLOT, Some(Ended::default()), 0, 31_000);
-    assert_eq!(ledger.healed_ms(), Some(9_000), "what was under way was no difference");
+    assert_eq!(
+        ledger.healed_ms(),
+        Some(9_000),
+        "what was under way was no difference"
+    );
 }

@@ -31,7 +31,9 @@ impl Timers {
     }
 
     pub(super) fn next_ms(&self) -> Option<u64> {
-        self.due.first_key_value().map(|((due_ms, _, _), _)| *due_ms)
+        self.due
+            .first_key_value()
+            .map(|((due_ms, _, _), _)| *due_ms)
     }
 
     pub(super) fn pop(&mut self, now_ms: u64) -> Option<Timer<Id>> {
@@ -42,8 +44,10 @@ impl Timers {
     /// Postpones all timers after this node was paused.
     pub(super) fn put_off(&mut self, by_ms: u64) {
         let due = std::mem::take(&mut self.due);
-        self.due =
-            due.into_iter().map(|((due, rank, n), timer)| ((due.saturating_add(by_ms), rank, n), timer)).collect();
+        self.due = due
+            .into_iter()
+            .map(|((due, rank, n), timer)| ((due.saturating_add(by_ms), rank, n), timer))
+            .collect();
     }
 }
 

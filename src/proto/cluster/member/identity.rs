@@ -18,7 +18,11 @@ pub(super) struct Id {
 impl Id {
     /// Addresses a node that has not been heard yet. Any of its runs accepts messages for this identity.
     pub(super) fn unheard(node: NodeId) -> Self {
-        Self { node, start: 0, bump: 0 }
+        Self {
+            node,
+            start: 0,
+            bump: 0,
+        }
     }
 }
 
@@ -26,7 +30,10 @@ impl Identity for Id {
     type Addr = NodeId;
 
     fn renew(&self) -> Option<Self> {
-        Some(Self { bump: self.bump.checked_add(1)?, ..*self })
+        Some(Self {
+            bump: self.bump.checked_add(1)?,
+            ..*self
+        })
     }
 
     fn addr(&self) -> NodeId {
@@ -47,11 +54,30 @@ mod tests {
 
     #[test]
     fn a_later_life_wins_and_one_that_was_taken_for_dead_wins_over_itself() {
-        let id = Id { node: NodeId(1), start: 5, bump: 9 };
+        let id = Id {
+            node: NodeId(1),
+            start: 5,
+            bump: 9,
+        };
         let renewed = id.renew().unwrap();
-        assert!(renewed.win_addr_conflict(&id) && !id.win_addr_conflict(&renewed) && !id.win_addr_conflict(&id));
-        let restarted = Id { start: 6, bump: 0, ..id };
+        assert!(
+            renewed.win_addr_conflict(&id)
+                && !id.win_addr_conflict(&renewed)
+                && !id.win_addr_conflict(&id)
+        );
+        let restarted = Id {
+            start: 6,
+            bump: 0,
+            ..id
+        };
         assert!(restarted.win_addr_conflict(&renewed));
-        assert_eq!(Id { bump: u32::MAX, ..id }.renew(), None);
+        assert_eq!(
+            Id {
+                bump: u32::MAX,
+                ..id
+            }
+            .renew(),
+            None
+        );
     }
 }

@@ -162,8 +162,12 @@ pub fn stamp(stamp: u64, message: &[u8]) -> Vec<u8> {
 
 /// Reverses [`stamp`]. A message from an earlier release has no stamp and gets 0.
 pub fn stamped(bytes: &[u8]) -> (u64, &[u8]) {
-    let rest = bytes.strip_prefix(&[STAMPED]).and_then(<[u8]>::split_first_chunk::<8>);
-    rest.map_or((0, bytes), |(stamp, message)| (u64::from_le_bytes(*stamp), message))
+    let rest = bytes
+        .strip_prefix(&[STAMPED])
+        .and_then(<[u8]>::split_first_chunk::<8>);
+    rest.map_or((0, bytes), |(stamp, message)| {
+        (u64::from_le_bytes(*stamp), message)
+    })
 }
 
 pub(super) fn encode(cluster: ClusterId, record: &Record, packet: &[u8]) -> Vec<u8> {
@@ -175,7 +179,11 @@ pub(super) fn encode(cluster: ClusterId, record: &Record, packet: &[u8]) -> Vec<
 }
 
 /// Returns the sender's record and the SWIM packet.
-pub(super) fn decode(cluster: ClusterId, from: NodeId, bytes: &[u8]) -> Result<(Record, &[u8]), Ignored> {
+pub(super) fn decode(
+    cluster: ClusterId,
+    from: NodeId,
+    bytes: &[u8],
+) -> Result<(Record, &[u8]), Ignored> {
     if bytes.len() > MEMBER_MESSAGE_BYTES_MAX {
         return Err(Ignored::Size);
     }
@@ -187,7 +195,9 @@ pub(super) fn decode(cluster: ClusterId, from: NodeId, bytes: &[u8]) -> Result<(
     if u128::from_le_bytes(*theirs) != cluster.0 {
         return Err(Ignored::Foreign);
     }
-    let Ok((record, packet)) = postcard::take_from_bytes::<Record>(rest) else { return Err(Ignored::Malformed) };
+    let Ok((record, packet)) = postcard::take_from_bytes::<Record>(rest) else {
+        return Err(Ignored::Malformed);
+    };
     let named = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
     if record.news.release.len() > RELEASE_BYTES_MAX || !record.news.release.chars().all(named) {
         return Err(Ignored::Malformed);
@@ -196,7 +206,9 @@ pub(super) fn decode(cluster: ClusterId, from: NodeId, bytes: &[u8]) -> Result<(
         return Err(Ignored::Size);
     }
     if !packet.is_empty() {
-        let Ok((header, _)) = postcard::take_from_bytes::<Header<Id>>(packet) else { return Err(Ignored::Malformed) };
+        let Ok((header, _)) = postcard::take_from_bytes::<Header<Id>>(packet) else {
+            return Err(Ignored::Malformed);
+        };
         if header.src.node != from {
             return Err(Ignored::Impostor);
         }
@@ -207,7 +219,8 @@ pub(super) fn decode(cluster: ClusterId, from: NodeId, bytes: &[u8]) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::{
-        Digests, DiskNews, Goodbye, HandoffNews, MEMBER_MESSAGE_BYTES_MAX, News, Record, Serving, decode, encode,
+        Digests, DiskNews, Goodbye, HandoffNews, MEMBER_MESSAGE_BYTES_MAX, News, Record, Serving,
+        decode, encode,
     };
     use crate::cluster::durability::{DurablePositions, Reach};
     use crate::diagnostics::alarm_code::{CODES, CodeSet};
@@ -216,7 +229,11 @@ mod tests {
 
     #[test]
     fn the_longest_record_and_the_longest_packet_are_one_message() {
-        let reach = Reach { journal: u64::MAX, opened: u64::MAX, group: u64::MAX };
+        let reach = Reach {
+            journal: u64::MAX,
+            opened: u64::MAX,
+            group: u64::MAX,
+        };
         let news = News {
             serving: Serving::Recovering,
             release: "9".repeat(RELEASE_BYTES_MAX),
@@ -224,9 +241,21 @@ mod tests {
             applied: u64::MAX,
             load: u8::MAX,
             requests_per_s: u32::MAX,
-            disk: DiskNews { free: u64::MAX, total: u64::MAX, stored: u64::MAX },
-            handoff: HandoffNews { bytes: u64::MAX, bytes_per_s: u64::MAX, eta_s: Some(u64::MAX) },
-            durable_positions: Some(DurablePositions { start: u64::MAX, data: Some(reach), control: Some(reach) }),
+            disk: DiskNews {
+                free: u64::MAX,
+                total: u64::MAX,
+                stored: u64::MAX,
+            },
+            handoff: HandoffNews {
+                bytes: u64::MAX,
+                bytes_per_s: u64::MAX,
+                eta_s: Some(u64::MAX),
+            },
+            durable_positions: Some(DurablePositions {
+                start: u64::MAX,
+                data: Some(reach),
+                control: Some(reach),
+            }),
             digests: Some(Digests {
                 applied: u64::MAX,
                 control: u64::MAX,
@@ -241,9 +270,21 @@ mod tests {
             wall_ms: u64::MAX,
             alarms: CodeSet::from_iter(CODES),
         };
-        let record = Record { start: u64::MAX, seq: u64::MAX, goodbye: Some(Goodbye::Stop), news };
+        let record = Record {
+            start: u64::MAX,
+            seq: u64::MAX,
+            goodbye: Some(Goodbye::Stop),
+            news,
+        };
         let said = encode(ClusterId(u128::MAX), &record, &[]);
-        assert!(said.len() + SWIM_PACKET_BYTES <= MEMBER_MESSAGE_BYTES_MAX, "{} bytes", said.len());
-        assert_eq!(decode(ClusterId(u128::MAX), NodeId(1), &said), Ok((record, &[][..])));
+        assert!(
+            said.len() + SWIM_PACKET_BYTES <= MEMBER_MESSAGE_BYTES_MAX,
+            "{} bytes",
+            said.len()
+        );
+        assert_eq!(
+            decode(ClusterId(u128::MAX), NodeId(1), &said),
+            Ok((record, &[][..]))
+        );
     }
 }

@@ -38,7 +38,15 @@ impl World {
         let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         let mut world = Self::empty(seed);
         for id in &ids {
-            world.nodes.insert(*id, Node { cluster: ClusterId(1), starts: 0, member: None, paused: None });
+            world.nodes.insert(
+                *id,
+                Node {
+                    cluster: ClusterId(1),
+                    starts: 0,
+                    member: None,
+                    paused: None,
+                },
+            );
         }
         ids.iter().for_each(|id| world.start(*id));
         world
@@ -49,7 +57,16 @@ impl World {
         let wire = BTreeMap::new();
         let cut = BTreeSet::new();
         let rng = SplitMix64::seed_from_u64(seed);
-        Self { now: 1000, sent: 0, rng, nodes, wire, loss_percent: 0, cut, changes: Vec::new() }
+        Self {
+            now: 1000,
+            sent: 0,
+            rng,
+            nodes,
+            wire,
+            loss_percent: 0,
+            cut,
+            changes: Vec::new(),
+        }
     }
 
     fn start(&mut self, id: NodeId) {
@@ -58,16 +75,26 @@ impl World {
         let now = self.now;
         let node = self.nodes.get_mut(&id).unwrap();
         node.starts += 1;
-        let setup = Setup { cluster: node.cluster, node: id, start: node.starts, seed };
+        let setup = Setup {
+            cluster: node.cluster,
+            node: id,
+            start: node.starts,
+            seed,
+        };
         let mut member = Membership::new(setup, now);
-        everyone.into_iter().for_each(|other| member.know(other, now));
+        everyone
+            .into_iter()
+            .for_each(|other| member.know(other, now));
         node.member = Some(member);
     }
 
     fn on(&mut self, id: NodeId, act: impl FnOnce(&mut Membership, u64)) {
         let now = self.now;
         let member = self.nodes.get_mut(&id).unwrap().member.as_mut().unwrap();
-        let before: Vec<_> = member.view().map(|(node, seen)| (node, seen.status)).collect();
+        let before: Vec<_> = member
+            .view()
+            .map(|(node, seen)| (node, seen.status))
+            .collect();
         act(member, now);
         for ((node, was), (_, seen)) in before.into_iter().zip(member.view()) {
             if was != seen.status {
@@ -109,7 +136,9 @@ impl World {
     }
 
     fn deliver(&mut self, from: NodeId, to: NodeId, bytes: Vec<u8>) {
-        let Some(node) = self.nodes.get_mut(&to) else { return };
+        let Some(node) = self.nodes.get_mut(&to) else {
+            return;
+        };
         if let Some(held) = &mut node.paused {
             held.push((from, bytes));
         } else if node.member.is_some() {
@@ -130,7 +159,11 @@ impl World {
     fn until(&mut self, at_most_ms: u64, so: impl Fn(&Self) -> bool) -> u64 {
         let began = self.now;
         while !so(self) {
-            assert!(self.now < began + at_most_ms, "it is not so after {at_most_ms} ms: {:?}", self.statuses());
+            assert!(
+                self.now < began + at_most_ms,
+                "it is not so after {at_most_ms} ms: {:?}",
+                self.statuses()
+            );
             self.step();
         }
         self.now - began
@@ -146,24 +179,44 @@ impl World {
     }
 
     fn status(&self, of: u64, at: u64) -> Option<Status> {
-        self.nodes[&NodeId(at)].member.as_ref()?.seen(NodeId(of)).map(|seen| seen.status)
+        self.nodes[&NodeId(at)]
+            .member
+            .as_ref()?
+            .seen(NodeId(of))
+            .map(|seen| seen.status)
     }
 
     fn statuses(&self) -> Vec<(NodeId, Vec<(NodeId, Status)>)> {
-        let views = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.member.as_ref()?)));
-        views.map(|(id, member)| (id, member.view().map(|(node, seen)| (node, seen.status)).collect())).collect()
+        let views = self
+            .nodes
+            .iter()
+            .filter_map(|(id, node)| Some((*id, node.member.as_ref()?)));
+        views
+            .map(|(id, member)| {
+                (
+                    id,
+                    member
+                        .view()
+                        .map(|(node, seen)| (node, seen.status))
+                        .collect(),
+                )
+            })
+            .collect()
     }
 
     fn all_up(&self) -> bool {
         self.statuses().iter().all(|(_, view)| {
-            view.iter().all(|(node, status)| *status == Status::Up || self.nodes[node].member.is_none())
+            view.iter()
+                .all(|(node, status)| *status == Status::Up || self.nodes[node].member.is_none())
         })
     }
 
     /// Everybody alive sees it so.
     fn all_see(&self, of: u64, status: Status) -> bool {
         let others = self.nodes.keys().filter(|id| **id != NodeId(of));
-        others.filter_map(|id| self.status(of, id.0)).all(|seen| seen == status)
+        others
+            .filter_map(|id| self.status(of, id.0))
+            .all(|seen| seen == status)
     }
 }
 
@@ -172,11 +225,17 @@ fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
     let mut world = World::new(3, 1);
     world.until(10_000, World::all_up);
 
-    let runs = |release: &str| News { release: release.to_owned(), ..News::default() };
+    let runs = |release: &str| News {
+        release: release.to_owned(),
+        ..News::default()
+    };
     world.on(NodeId(3), |member, now| member.tell(runs("0.0.1"), now));
     world.run(60_000);
     assert!(world.all_see(3, Status::Down));
-    assert_eq!([world.status(1, 3), world.status(1, 2)], [Some(Status::Down), Some(Status::Up)]);
+    assert_eq!(
+        [world.status(1, 3), world.status(1, 2)],
+        [Some(Status::Down), Some(Status::Up)]
+    );
 
     world.start(NodeId(3));
     world.on(NodeId(3), |member, now| member.tell(runs("0.6.0"), now));
@@ -207,7 +266,14 @@ fn kills(nodes: u64, kills: u64, loss_percent: u64) -> Vec<u64> {
                 (*by, *of, *status) == (NodeId(observer), NodeId(victim), Status::Down)
             };
             took.push(world.changes.iter().rfind(seen).unwrap().0 - killed);
-            assert_eq!(world.nodes[&NodeId(observer)].member.as_ref().unwrap().score(), 0);
+            assert_eq!(
+                world.nodes[&NodeId(observer)]
+                    .member
+                    .as_ref()
+                    .unwrap()
+                    .score(),
+                0
+            );
         }
         world.start(NodeId(victim));
         world.until(60_000, World::all_up);
@@ -234,7 +300,14 @@ fn nobody_is_falsely_called_dead_over_a_lossy_network() {
     world.until(20_000, World::all_up);
     world.changes.clear();
     world.run(1_800_000);
-    assert!(world.changes.iter().all(|(_, _, _, status)| *status != Status::Down), "{:?}", world.changes);
+    assert!(
+        world
+            .changes
+            .iter()
+            .all(|(_, _, _, status)| *status != Status::Down),
+        "{:?}",
+        world.changes
+    );
 }
 
 #[test]
@@ -251,10 +324,21 @@ fn who_was_not_run_accuses_nobody() {
         assert!(score > 0 && score <= HEALTH_SCORE_MAX);
         world.until(15_000, World::all_up);
         world.run(20_000);
-        let accused = world.changes.iter().filter(|(_, _, of, status)| *of != NodeId(2) && *status != Status::Up);
-        assert_eq!(accused.collect::<Vec<_>>(), Vec::<&(u64, NodeId, NodeId, Status)>::new(), "seed {seed}");
+        let accused = world
+            .changes
+            .iter()
+            .filter(|(_, _, of, status)| *of != NodeId(2) && *status != Status::Up);
+        assert_eq!(
+            accused.collect::<Vec<_>>(),
+            Vec::<&(u64, NodeId, NodeId, Status)>::new(),
+            "seed {seed}"
+        );
         world.run(30_000);
-        assert_eq!(world.nodes[&NodeId(2)].member.as_ref().unwrap().score(), 0, "health comes back");
+        assert_eq!(
+            world.nodes[&NodeId(2)].member.as_ref().unwrap().score(),
+            0,
+            "health comes back"
+        );
     }
 }
 
@@ -273,10 +357,9 @@ fn a_suspicion_from_before_a_pause_is_no_verdict_after_it() {
         world.changes.clear();
         world.thaw(NodeId(2));
         world.until(10_000, World::all_up);
-        let called = world
-            .changes
-            .iter()
-            .find(|(_, by, of, status)| (*by, *of, *status) == (NodeId(2), NodeId(3), Status::Down));
+        let called = world.changes.iter().find(|(_, by, of, status)| {
+            (*by, *of, *status) == (NodeId(2), NodeId(3), Status::Down)
+        });
         assert_eq!(called, None, "seed {seed}");
     }
 }
@@ -297,8 +380,14 @@ fn in_bad_health_a_node_asks_less_and_gives_more_time() {
         *sent = world.sent - before;
     }
     let [good, bad] = sent;
-    assert!(bad * 3 < good * 2, "{good} messages in good health, {bad} in bad");
-    assert_eq!(world.nodes[&NodeId(1)].member.as_ref().unwrap().score(), HEALTH_SCORE_MAX);
+    assert!(
+        bad * 3 < good * 2,
+        "{good} messages in good health, {bad} in bad"
+    );
+    assert_eq!(
+        world.nodes[&NodeId(1)].member.as_ref().unwrap().score(),
+        HEALTH_SCORE_MAX
+    );
     world.nodes.get_mut(&NodeId(2)).unwrap().member = None;
     let killed = world.now;
     while world.status(2, 1) != Some(Status::Down) {
@@ -306,7 +395,11 @@ fn in_bad_health_a_node_asks_less_and_gives_more_time() {
         world.on(NodeId(1), |member, now| member.health(1000, now));
         assert!(world.now < killed + 60_000);
     }
-    assert!(world.now - killed > 24_000, "after {} ms", world.now - killed);
+    assert!(
+        world.now - killed > 24_000,
+        "after {} ms",
+        world.now - killed
+    );
 }
 
 #[test]
@@ -320,7 +413,14 @@ fn a_short_pause_is_slow_and_not_dead() {
         world.thaw(NodeId(3));
         world.run(6000);
     }
-    assert!(world.changes.iter().all(|(_, _, _, status)| *status != Status::Down), "{:?}", world.changes);
+    assert!(
+        world
+            .changes
+            .iter()
+            .all(|(_, _, _, status)| *status != Status::Down),
+        "{:?}",
+        world.changes
+    );
 }
 
 #[test]
@@ -339,8 +439,15 @@ fn a_restart_is_up_again_within_seconds_whether_it_said_goodbye_or_not() {
         world.run(700);
         world.start(restart);
         let took = world.until(5000, World::all_up);
-        let called_dead = world.changes.iter().any(|change| change.2 == restart && change.3 == Status::Down);
-        assert!(!called_dead, "round {round} took {took} ms: {:?}", world.changes);
+        let called_dead = world
+            .changes
+            .iter()
+            .any(|change| change.2 == restart && change.3 == Status::Down);
+        assert!(
+            !called_dead,
+            "round {round} took {took} ms: {:?}",
+            world.changes
+        );
         world.run(5000);
         assert!(world.all_up());
     }
@@ -350,7 +457,15 @@ fn a_restart_is_up_again_within_seconds_whether_it_said_goodbye_or_not() {
 fn a_goodbye_is_told_apart_from_a_failure() {
     let mut world = World::new(3, 5);
     world.until(20_000, World::all_up);
-    let reason = |world: &World| world.nodes[&NodeId(1)].member.as_ref().unwrap().seen(NodeId(3)).unwrap().reason;
+    let reason = |world: &World| {
+        world.nodes[&NodeId(1)]
+            .member
+            .as_ref()
+            .unwrap()
+            .seen(NodeId(3))
+            .unwrap()
+            .reason
+    };
     world.on(NodeId(3), |member, now| member.leave(Goodbye::Stop, now));
     world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
     world.until(1000, |world| world.all_see(3, Status::Gone));
@@ -364,7 +479,10 @@ fn a_goodbye_is_told_apart_from_a_failure() {
     world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
     world.until(1000, |world| world.all_see(3, Status::Leaving));
     let took = world.until(70_000, |world| world.all_see(3, Status::Down));
-    assert!(took >= 50_000 && reason(&world) == Reason::RestartedNot, "{took}");
+    assert!(
+        took >= 50_000 && reason(&world) == Reason::RestartedNot,
+        "{took}"
+    );
     world.start(NodeId(3));
     world.until(15_000, World::all_up);
     world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
@@ -418,7 +536,9 @@ fn who_lost_all_members_finds_them_again() {
         world.cut.insert((NodeId(1), NodeId(other)));
         world.cut.insert((NodeId(other), NodeId(1)));
     }
-    world.until(20_000, |world| (2..=4).all(|other| world.status(other, 1) == Some(Status::Down)));
+    world.until(20_000, |world| {
+        (2..=4).all(|other| world.status(other, 1) == Some(Status::Down))
+    });
     // A night: it knocks all the time, and not too often.
     let before = world.sent;
     let began = world.now;
@@ -429,12 +549,18 @@ fn who_lost_all_members_finds_them_again() {
     world.cut.clear();
     world.until(15_000, World::all_up);
     // A connection that stands again is a reason to knock at once.
-    world.cut = (2..=4).flat_map(|other| [(NodeId(1), NodeId(other)), (NodeId(other), NodeId(1))]).collect();
-    world.until(20_000, |world| (2..=4).all(|other| world.status(other, 1) == Some(Status::Down)));
+    world.cut = (2..=4)
+        .flat_map(|other| [(NodeId(1), NodeId(other)), (NodeId(other), NodeId(1))])
+        .collect();
+    world.until(20_000, |world| {
+        (2..=4).all(|other| world.status(other, 1) == Some(Status::Down))
+    });
     world.run(60_000);
     world.cut.clear();
     for other in 2..=4 {
-        world.on(NodeId(1), |member, now| member.link(NodeId(other), Link::Good, now));
+        world.on(NodeId(1), |member, now| {
+            member.link(NodeId(other), Link::Good, now)
+        });
     }
     world.until(3000, World::all_up);
 }
@@ -445,7 +571,10 @@ fn nobody_stays_suspected_for_ever_who_is_heard() {
         let mut world = World::new(3, seed);
         world.until(20_000, World::all_up);
         let others = [NodeId(2), NodeId(3)];
-        world.cut = others.iter().flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))]).collect();
+        world.cut = others
+            .iter()
+            .flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))])
+            .collect();
         // Up to a moment after the first of them is called dead: the protocol forgets the time of the other.
         let cut_ms = 1_000 + world.rng.next_u64() % 9_000;
         world.run(cut_ms);
@@ -459,11 +588,22 @@ fn two_full_clusters_do_not_merge() {
     let mut world = World::empty(41);
     for id in 1..=6 {
         let cluster = ClusterId(if id <= 3 { 1 } else { 2 });
-        world.nodes.insert(NodeId(id), Node { cluster, starts: 0, member: None, paused: None });
+        world.nodes.insert(
+            NodeId(id),
+            Node {
+                cluster,
+                starts: 0,
+                member: None,
+                paused: None,
+            },
+        );
     }
     (1..=6).for_each(|id| world.start(NodeId(id)));
     world.run(120_000);
-    for (a, b) in (1..=6).flat_map(|a| (1..=6).map(move |b| (a, b))).filter(|(a, b)| a != b) {
+    for (a, b) in (1..=6)
+        .flat_map(|a| (1..=6).map(move |b| (a, b)))
+        .filter(|(a, b)| a != b)
+    {
         let same = (a <= 3) == (b <= 3);
         assert_eq!(world.status(a, b) == Some(Status::Up), same, "{a} at {b}");
     }
@@ -480,21 +620,51 @@ fn a_message_is_checked_before_anything_is_handled() {
         }
     };
     let (from, to, bytes) = message;
-    let other = (1..=3).map(NodeId).find(|id| *id != from && *id != to).unwrap();
+    let other = (1..=3)
+        .map(NodeId)
+        .find(|id| *id != from && *id != to)
+        .unwrap();
     let member = world.nodes.get_mut(&to).unwrap().member.as_mut().unwrap();
     let now = world.now;
-    let before: Vec<_> = member.view().map(|(node, seen)| (node, seen.clone())).collect();
+    let before: Vec<_> = member
+        .view()
+        .map(|(node, seen)| (node, seen.clone()))
+        .collect();
     assert_eq!(member.handle_message(to, &bytes, now), Err(Ignored::Twin));
-    assert_eq!(member.handle_message(NodeId(9), &bytes, now), Err(Ignored::Stranger));
-    assert_eq!(member.handle_message(other, &bytes, now), Err(Ignored::Impostor));
+    assert_eq!(
+        member.handle_message(NodeId(9), &bytes, now),
+        Err(Ignored::Stranger)
+    );
+    assert_eq!(
+        member.handle_message(other, &bytes, now),
+        Err(Ignored::Impostor)
+    );
     let mut foreign = bytes.clone();
     foreign[1] ^= 1;
-    assert_eq!(member.handle_message(from, &foreign, now), Err(Ignored::Foreign));
-    assert_eq!(member.handle_message(from, &[&[bytes[0] + 1][..], &bytes[1..]].concat(), now), Err(Ignored::Version));
-    assert_eq!(member.handle_message(from, &bytes[..10], now), Err(Ignored::Size));
-    assert_eq!(member.handle_message(from, &bytes[..18], now), Err(Ignored::Malformed));
-    assert_eq!(member.handle_message(from, &vec![1; MEMBER_MESSAGE_BYTES_MAX + 1], now), Err(Ignored::Size));
-    let after: Vec<_> = member.view().map(|(node, seen)| (node, seen.clone())).collect();
+    assert_eq!(
+        member.handle_message(from, &foreign, now),
+        Err(Ignored::Foreign)
+    );
+    assert_eq!(
+        member.handle_message(from, &[&[bytes[0] + 1][..], &bytes[1..]].concat(), now),
+        Err(Ignored::Version)
+    );
+    assert_eq!(
+        member.handle_message(from, &bytes[..10], now),
+        Err(Ignored::Size)
+    );
+    assert_eq!(
+        member.handle_message(from, &bytes[..18], now),
+        Err(Ignored::Malformed)
+    );
+    assert_eq!(
+        member.handle_message(from, &vec![1; MEMBER_MESSAGE_BYTES_MAX + 1], now),
+        Err(Ignored::Size)
+    );
+    let after: Vec<_> = member
+        .view()
+        .map(|(node, seen)| (node, seen.clone()))
+        .collect();
     assert_eq!((after, member.poll_effect()), (before, None));
     // Any bytes behind a good head do no more harm than none.
     for _ in 0..20_000 {
@@ -514,36 +684,89 @@ fn a_message_is_checked_before_anything_is_handled() {
 fn what_a_node_says_of_itself_reaches_everybody() {
     let mut world = World::new(5, 61);
     world.until(20_000, World::all_up);
-    let disk = DiskNews { free: 5, total: 9, stored: 2 };
-    let handoff = HandoffNews { bytes: 70, bytes_per_s: 7, eta_s: Some(3) };
+    let disk = DiskNews {
+        free: 5,
+        total: 9,
+        stored: 2,
+    };
+    let handoff = HandoffNews {
+        bytes: 70,
+        bytes_per_s: 7,
+        eta_s: Some(3),
+    };
     let release = "1.2.0".into();
     let serving = Serving::Yes;
     let load = 3;
     let requests_per_s = 11;
-    let digests = Some(Digests { applied: 9, control: 1 << 60, differing: 2, heals_s: Some(9), ..Digests::default() });
+    let digests = Some(Digests {
+        applied: 9,
+        control: 1 << 60,
+        differing: 2,
+        heals_s: Some(9),
+        ..Digests::default()
+    });
     let layout = 7;
     let applied = 9;
     let durable_positions = None;
     let wall_ms = 1_700_000_000_000;
-    let digests_and_clock = News { digests, wall_ms, durable_positions, ..News::default() };
-    let news = News { serving, release, layout, applied, load, requests_per_s, disk, handoff, ..digests_and_clock };
+    let digests_and_clock = News {
+        digests,
+        wall_ms,
+        durable_positions,
+        ..News::default()
+    };
+    let news = News {
+        serving,
+        release,
+        layout,
+        applied,
+        load,
+        requests_per_s,
+        disk,
+        handoff,
+        ..digests_and_clock
+    };
     let told_ms = world.now;
     world.on(NodeId(4), |member, now| member.tell(news.clone(), now));
     let told = |news: News| {
         move |world: &World| {
             let mut others = world.nodes.iter().filter(|(id, _)| **id != NodeId(4));
             // A peer lets the clock run on when a later record repeats its report.
-            let is_it = |seen: &News| seen.wall_ms >= wall_ms && News { wall_ms, ..seen.clone() } == news;
+            let is_it = |seen: &News| {
+                seen.wall_ms >= wall_ms
+                    && News {
+                        wall_ms,
+                        ..seen.clone()
+                    } == news
+            };
             others.all(|(_, node)| {
-                node.member.as_ref().unwrap().seen(NodeId(4)).unwrap().news.as_ref().is_some_and(is_it)
+                node.member
+                    .as_ref()
+                    .unwrap()
+                    .seen(NodeId(4))
+                    .unwrap()
+                    .news
+                    .as_ref()
+                    .is_some_and(is_it)
             })
         }
     };
     world.until(100, told(news.clone()));
     // What nobody acts on goes with what is sent anyway.
     let sent = world.sent;
-    let later = News { applied: 10, ..news };
-    world.on(NodeId(4), |member, now| member.tell(News { wall_ms: wall_ms + now - told_ms, ..later.clone() }, now));
+    let later = News {
+        applied: 10,
+        ..news
+    };
+    world.on(NodeId(4), |member, now| {
+        member.tell(
+            News {
+                wall_ms: wall_ms + now - told_ms,
+                ..later.clone()
+            },
+            now,
+        )
+    });
     assert_eq!(world.sent, sent);
     world.until(10_000, told(later));
 }
@@ -555,16 +778,30 @@ fn a_clock_report_is_current_when_it_is_sent_and_only_a_step_is_sent_at_once() {
     world.until(20_000, World::all_up);
     let report = |world: &mut World, applied, offset_ms: u64| {
         let sent = world.sent;
-        let news = |now| News { applied, wall_ms: EPOCH_MS + offset_ms + now, ..News::default() };
+        let news = |now| News {
+            applied,
+            wall_ms: EPOCH_MS + offset_ms + now,
+            ..News::default()
+        };
         world.on(NodeId(3), |member, now| member.tell(news(now), now));
         world.sent > sent
     };
-    let seen = |world: &World| world.nodes[&NodeId(1)].member.as_ref().unwrap().seen(NodeId(3)).unwrap().clone();
+    let seen = |world: &World| {
+        world.nodes[&NodeId(1)]
+            .member
+            .as_ref()
+            .unwrap()
+            .seen(NodeId(3))
+            .unwrap()
+            .clone()
+    };
 
     assert!(report(&mut world, 0, 0), "the first reading");
     for applied in 1..20 {
         assert!(!report(&mut world, applied, 0), "the clock only ran on");
-        world.until(10_000, |world| seen(world).news.is_some_and(|news| news.applied == applied));
+        world.until(10_000, |world| {
+            seen(world).news.is_some_and(|news| news.applied == applied)
+        });
         let behind_ms = EPOCH_MS + world.now - seen(&world).wall_ms(world.now).unwrap();
         assert!(behind_ms <= 20, "{behind_ms} ms");
     }
@@ -581,11 +818,21 @@ fn who_was_removed_is_not_seen_or_asked_any_more() {
     world.wire.clear();
     for _ in 0..5000 {
         world.step();
-        assert!(world.wire.values().all(|(from, to, _)| *to != NodeId(4) || *from == NodeId(4)));
+        assert!(
+            world
+                .wire
+                .values()
+                .all(|(from, to, _)| *to != NodeId(4) || *from == NodeId(4))
+        );
     }
     assert!((1..=3).all(|at| world.status(4, at).is_none()));
-    let rest = (1..=3).flat_map(|a| (1..=3).map(move |b| (a, b))).filter(|(a, b)| a != b);
-    assert!(rest.into_iter().all(|(a, b)| world.status(a, b) == Some(Status::Up)));
+    let rest = (1..=3)
+        .flat_map(|a| (1..=3).map(move |b| (a, b)))
+        .filter(|(a, b)| a != b);
+    assert!(
+        rest.into_iter()
+            .all(|(a, b)| world.status(a, b) == Some(Status::Up))
+    );
 }
 
 #[test]
@@ -602,12 +849,19 @@ fn the_same_seed_is_the_same_history() {
 
 #[test]
 fn gossip_pauses_without_updates_and_resumes_with_the_next_one() {
-    let paused =
-        |world: &World| world.nodes.values().filter_map(|node| node.member.as_ref()?.paused_gossip.as_ref()).count();
+    let paused = |world: &World| {
+        world
+            .nodes
+            .values()
+            .filter_map(|node| node.member.as_ref()?.paused_gossip.as_ref())
+            .count()
+    };
     let mut world = World::new(3, 1);
     world.until(20_000, World::all_up);
     world.until(20_000, |world| paused(world) == 3);
     world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
     world.until(3_000, |world| paused(world) == 0);
-    world.until(20_000, |world| world.all_see(3, Status::Down) && paused(world) == 2);
+    world.until(20_000, |world| {
+        world.all_see(3, Status::Down) && paused(world) == 2
+    });
 }

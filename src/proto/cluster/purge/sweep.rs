@@ -50,16 +50,25 @@ impl DueRow {
         let offset = u64::from(key.partition().0) * SLOT_SECONDS / 256;
         let (lane, second) = match due {
             Due::Deleted { written_ms } => (Lane::Deleted, written_ms / 1000),
-            Due::Expires { at_ms } => {
-                (Lane::Expiring, (at_ms.div_ceil(1000) + offset).next_multiple_of(SLOT_SECONDS) - offset)
-            }
+            Due::Expires { at_ms } => (
+                Lane::Expiring,
+                (at_ms.div_ceil(1000) + offset).next_multiple_of(SLOT_SECONDS) - offset,
+            ),
         };
-        Self { lane, second, key: key.clone() }
+        Self {
+            lane,
+            second,
+            key: key.clone(),
+        }
     }
 
     /// The position before all rows of this second.
     pub fn first(partition: PartitionId, lane: Lane, second: u64) -> Self {
-        Self { lane, second, key: IndexKey::in_partition(partition, BucketId(0), &[]) }
+        Self {
+            lane,
+            second,
+            key: IndexKey::in_partition(partition, BucketId(0), &[]),
+        }
     }
 }
 
@@ -96,7 +105,9 @@ impl Sweep {
     }
 
     pub fn is_due(&self, wall_ms: u64, now_ms: u64) -> bool {
-        let has_due_rows = self.from_second.is_some_and(|second| second <= self.lane.due_until(wall_ms));
+        let has_due_rows = self
+            .from_second
+            .is_some_and(|second| second <= self.lane.due_until(wall_ms));
         now_ms >= self.not_before_ms && (self.cursor.is_some() || has_due_rows)
     }
 
@@ -105,17 +116,32 @@ impl Sweep {
         if self.cursor.is_none() && now_ms >= self.not_before_ms + IDLE_MS {
             self.busy_since_ms = None;
         }
-        let first = || DueRow::first(self.partition, self.lane, self.from_second.take().unwrap_or(0));
+        let first = || {
+            DueRow::first(
+                self.partition,
+                self.lane,
+                self.from_second.take().unwrap_or(0),
+            )
+        };
         self.cursor.get_or_insert_with(first).clone()
     }
 
     /// Takes the number of rows in the page, those that were not purged, and the row after it.
-    pub fn page_done(&mut self, rows: usize, kept: &[DueRow], next: Option<DueRow>, wall_ms: u64, now_ms: u64) {
+    pub fn page_done(
+        &mut self,
+        rows: usize,
+        kept: &[DueRow],
+        next: Option<DueRow>,
+        wall_ms: u64,
+        now_ms: u64,
+    ) {
         self.include(kept.first().map(|row| row.second));
         self.kept_rows += kept.len() as u64;
 
         self.cursor = next;
-        let later = self.cursor.take_if(|next| next.second > self.lane.due_until(wall_ms));
+        let later = self
+            .cursor
+            .take_if(|next| next.second > self.lane.due_until(wall_ms));
         self.include(later.map(|row| row.second));
 
         if self.cursor.is_none() && (rows > 0 || self.kept_rows > 0) {
@@ -180,7 +206,8 @@ mod tests {
     #[test]
     fn an_expiring_row_is_never_early_and_at_most_one_slot_late() {
         for at_ms in (0..2_000_000).step_by(999).chain([u64::MAX]) {
-            let late = DueRow::new(&row(0).key, Due::Expires { at_ms }).second - at_ms.div_ceil(1000);
+            let late =
+                DueRow::new(&row(0).key, Due::Expires { at_ms }).second - at_ms.div_ceil(1000);
             assert!(late < SLOT_SECONDS);
         }
     }

@@ -40,17 +40,40 @@ pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<V
         .filter(|(_, candidate)| candidate.weight > 0)
         .map(|(node, candidate)| (*node, candidate))
         .collect();
-    let zones: BTreeSet<&str> = nodes.iter().map(|(_, candidate)| candidate.zone.as_str()).collect();
-    let zone = |candidate: &Candidate| zones.iter().position(|zone| *zone == candidate.zone).unwrap_or_default();
-    let members = nodes.iter().map(|(_, node)| Member { zone: zone(node), weight: node.weight.into() }).collect();
+    let zones: BTreeSet<&str> = nodes
+        .iter()
+        .map(|(_, candidate)| candidate.zone.as_str())
+        .collect();
+    let zone = |candidate: &Candidate| {
+        zones
+            .iter()
+            .position(|zone| *zone == candidate.zone)
+            .unwrap_or_default()
+    };
+    let members = nodes
+        .iter()
+        .map(|(_, node)| Member {
+            zone: zone(node),
+            weight: node.weight.into(),
+        })
+        .collect();
     let place = |node: &NodeId| nodes.binary_search_by_key(node, |(id, _)| *id).ok();
     let before = (0..PARTITIONS).map(|assignment| {
         // A node that left keeps its position, so that the nodes after it keep theirs.
-        before.get(assignment).map_or_else(Vec::new, |list| list.iter().map(place).collect())
+        before
+            .get(assignment)
+            .map_or_else(Vec::new, |list| list.iter().map(place).collect())
     });
-    let claimed = Claim { shares: Shares::new(members), before: before.collect() }.lists();
+    let claimed = Claim {
+        shares: Shares::new(members),
+        before: before.collect(),
+    }
+    .lists();
     let id = |place: &usize| nodes.get(*place).map(|(id, _)| *id);
-    claimed.iter().map(|list| list.iter().filter_map(id).collect()).collect()
+    claimed
+        .iter()
+        .map(|list| list.iter().filter_map(id).collect())
+        .collect()
 }
 
 /// Nodes and zones as indexes.
@@ -67,12 +90,21 @@ impl Claim {
         let nodes = self.shares.members.len();
         let first = self.first(FIRST.min(nodes));
         let mut lists = self.in_order(&first);
-        for len in lists.iter().map(Vec::len).max().unwrap_or_default()..nodes.min(REPLICAS_MAX.into()) {
-            let added = self.place(&lists, len + 1, &self.shares.of(len + 1), |assignment, node| {
-                let stays = self.was_within(assignment, len + 1, node);
-                let free = lists.get(assignment).is_some_and(|list| !list.contains(&node));
-                free.then_some(if stays { 0 } else { MOVED })
-            });
+        for len in
+            lists.iter().map(Vec::len).max().unwrap_or_default()..nodes.min(REPLICAS_MAX.into())
+        {
+            let added = self.place(
+                &lists,
+                len + 1,
+                &self.shares.of(len + 1),
+                |assignment, node| {
+                    let stays = self.was_within(assignment, len + 1, node);
+                    let free = lists
+                        .get(assignment)
+                        .is_some_and(|list| !list.contains(&node));
+                    free.then_some(if stays { 0 } else { MOVED })
+                },
+            );
             append(&mut lists, added);
         }
         lists
@@ -81,7 +113,13 @@ impl Claim {
     /// Chooses the first `len` owners of each partition, without an order.
     fn first(&self, len: usize) -> Lists {
         let empty = vec![Vec::new(); PARTITIONS];
-        let cost = |assignment, node| Some(if self.was_within(assignment, len, node) { 0 } else { MOVED });
+        let cost = |assignment, node| {
+            Some(if self.was_within(assignment, len, node) {
+                0
+            } else {
+                MOVED
+            })
+        };
         self.place(&empty, len, &self.shares.of(len), cost)
     }
 
@@ -96,18 +134,26 @@ impl Claim {
         }
         let mut lists: Lists = vec![Vec::new(); PARTITIONS];
         for len in 0..FIRST.min(nodes) {
-            let added = self.place(&lists, len + 1, &self.shares.within(len + 1, &held), |assignment, node| {
-                let free = sets.get(assignment)?.contains(&node) && !lists.get(assignment)?.contains(&node);
-                let stays = self.before.get(assignment)?.get(len) == Some(&Some(node));
-                free.then_some(if stays { 0 } else { MOVED })
-            });
+            let added = self.place(
+                &lists,
+                len + 1,
+                &self.shares.within(len + 1, &held),
+                |assignment, node| {
+                    let free = sets.get(assignment)?.contains(&node)
+                        && !lists.get(assignment)?.contains(&node);
+                    let stays = self.before.get(assignment)?.get(len) == Some(&Some(node));
+                    free.then_some(if stays { 0 } else { MOVED })
+                },
+            );
             append(&mut lists, added);
         }
         lists
     }
 
     fn was_within(&self, assignment: usize, len: usize, node: usize) -> bool {
-        self.before.get(assignment).is_some_and(|list| list.iter().take(len).any(|place| *place == Some(node)))
+        self.before
+            .get(assignment)
+            .is_some_and(|list| list.iter().take(len).any(|place| *place == Some(node)))
     }
 
     /// Fills all lists up to `len` positions at the least cost. Returns the additions to each.
@@ -141,8 +187,12 @@ impl Claim {
             for (zone, room) in rotated(&zones, assignment) {
                 let inner = flow.vertex();
                 let enters = flow.edge(vertex, inner, *room, 0);
-                for (node, to) in rotated(&nodes, assignment).filter(|(node, _)| self.shares.zone(*node) == zone) {
-                    let Some(cost) = cost(assignment, node) else { continue };
+                for (node, to) in
+                    rotated(&nodes, assignment).filter(|(node, _)| self.shares.zone(*node) == zone)
+                {
+                    let Some(cost) = cost(assignment, node) else {
+                        continue;
+                    };
                     let membership = flow.edge(inner, *to, 1, cost);
                     memberships.push((assignment, node, membership));
                     if let (0, Some(fair)) = (cost, fair.get(node)) {
@@ -171,5 +221,9 @@ fn append(lists: &mut Lists, added: Vec<Vec<usize>>) {
 /// All items with their indexes, starting at index `by` and wrapping around.
 fn rotated<T>(items: &[T], by: usize) -> impl Iterator<Item = (usize, &T)> {
     let skip = by.checked_rem(items.len()).unwrap_or_default();
-    items.iter().enumerate().skip(skip).chain(items.iter().enumerate().take(skip))
+    items
+        .iter()
+        .enumerate()
+        .skip(skip)
+        .chain(items.iter().enumerate().take(skip))
 }

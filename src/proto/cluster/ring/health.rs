@@ -28,10 +28,18 @@ pub struct PartitionHealth {
     pub weak: Option<Health>,
 }
 
-pub fn health_of(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionHealth> {
-    let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers).into_iter().partition(|numbers| numbers.now.is_weak());
+pub fn health_of(
+    layout: &Layout,
+    live: &BTreeSet<NodeId>,
+    numbers: &[BucketNumbers],
+) -> Vec<PartitionHealth> {
+    let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers)
+        .into_iter()
+        .partition(|numbers| numbers.now.is_weak());
     let worst = |assignment: &Assignment, of: &[BucketNumbers]| {
-        of.iter().map(|&numbers| of_partition(assignment, live, numbers)).max()
+        of.iter()
+            .map(|&numbers| of_partition(assignment, live, numbers))
+            .max()
     };
     let stands = |(partition, assignment)| PartitionHealth {
         partition,
@@ -41,7 +49,11 @@ pub fn health_of(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumb
     layout.assignments().map(stands).collect()
 }
 
-fn of_partition(assignment: &Assignment, live: &BTreeSet<NodeId>, numbers: BucketNumbers) -> Health {
+fn of_partition(
+    assignment: &Assignment,
+    live: &BTreeSet<NodeId>,
+    numbers: BucketNumbers,
+) -> Health {
     let of_list = |list| {
         let (there, need) = counted(list, Part::of(assignment, list), live, numbers);
         match there.len() {
@@ -50,7 +62,11 @@ fn of_partition(assignment: &Assignment, live: &BTreeSet<NodeId>, numbers: Bucke
             _ => Health::Whole,
         }
     };
-    assignment.lists().map(of_list).max().unwrap_or(Health::Whole)
+    assignment
+        .lists()
+        .map(of_list)
+        .max()
+        .unwrap_or(Health::Whole)
 }
 
 #[cfg(test)]
@@ -66,10 +82,22 @@ mod tests {
 
     /// Three owners of everything, all synced.
     fn of_three() -> Layout {
-        let candidate = |node: u64| (NodeId(node), Candidate { zone: node.to_string(), weight: 1 });
+        let candidate = |node: u64| {
+            (
+                NodeId(node),
+                Candidate {
+                    zone: node.to_string(),
+                    weight: 1,
+                },
+            )
+        };
         let mut layout = Layout::first(NodeId(1), candidate(1).1);
         let lists = vec![vec![NodeId(1), NodeId(2), NodeId(3)]; PARTITIONS];
-        let plan = Plan { base: layout.planned, nodes: BTreeMap::from([1, 2, 3].map(candidate)), lists };
+        let plan = Plan {
+            base: layout.planned,
+            nodes: BTreeMap::from([1, 2, 3].map(candidate)),
+            lists,
+        };
         layout.commit(plan, &[]).unwrap();
         for node in [1, 2, 3, 1, 2, 3] {
             let synced: Vec<_> = layout
@@ -86,7 +114,12 @@ mod tests {
     #[test]
     fn a_partition_is_whole_below_or_lost_by_the_numbers_of_the_buckets() {
         let layout = of_three();
-        let live = |nodes: &[u64]| nodes.iter().map(|node| NodeId(*node)).collect::<BTreeSet<_>>();
+        let live = |nodes: &[u64]| {
+            nodes
+                .iter()
+                .map(|node| NodeId(*node))
+                .collect::<BTreeSet<_>>()
+        };
         let weak = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
         let all = |nodes: &[u64], numbers: &[BucketNumbers]| {
             let all = health_of(&layout, &live(nodes), numbers);
@@ -97,8 +130,14 @@ mod tests {
         };
         let strict = BucketNumbers::default();
         assert_eq!(all(&[1, 2, 3], &[]), (Some(Health::Whole), None));
-        assert_eq!(all(&[1, 3], &[strict, weak]), (Some(Health::Below), Some(Health::Below)));
-        assert_eq!(all(&[3], &[strict, weak]), (Some(Health::Lost), Some(Health::Below)));
+        assert_eq!(
+            all(&[1, 3], &[strict, weak]),
+            (Some(Health::Below), Some(Health::Below))
+        );
+        assert_eq!(
+            all(&[3], &[strict, weak]),
+            (Some(Health::Lost), Some(Health::Below))
+        );
         assert_eq!(all(&[], &[weak]), (None, Some(Health::Lost)));
     }
 }

@@ -100,14 +100,27 @@ pub(super) struct Rule<'a> {
 impl Rule<'_> {
     /// Whether both have the same owners, in any order, and the same quorum sizes.
     pub(super) fn is_like(self, other: Rule<'_>) -> bool {
-        let counts = |rule: Rule<'_>| (rule.owners.len(), rule.read, rule.write, rule.merge, rule.least_read);
+        let counts = |rule: Rule<'_>| {
+            (
+                rule.owners.len(),
+                rule.read,
+                rule.write,
+                rule.merge,
+                rule.least_read,
+            )
+        };
         counts(self) == counts(other) && self.owners.iter().all(|node| other.owners.contains(node))
     }
 }
 
 impl List {
     pub(super) fn new(since: u64, owners: Vec<NodeId>) -> Self {
-        Self { since, owners, synced: Vec::new(), struck: false }
+        Self {
+            since,
+            owners,
+            synced: Vec::new(),
+            struck: false,
+        }
     }
 
     pub(super) fn rule(&self, numbers: BucketNumbers) -> Rule<'_> {
@@ -115,14 +128,26 @@ impl List {
             // A node that has not learned of the strike may use the old quorums. A quorum of all owners intersects
             // them.
             let all = self.owners.len();
-            return Rule { owners: &self.owners, read: all, write: all, merge: all, least_read: 1 };
+            return Rule {
+                owners: &self.owners,
+                read: all,
+                write: all,
+                merge: all,
+                least_read: 1,
+            };
         }
         let numbers = numbers.on(self.since).effective(self.owners.len());
         let n = usize::from(numbers.n);
         let read = usize::from(numbers.r);
         let write = usize::from(numbers.w);
         let owners = self.owners.get(..n).unwrap_or(&self.owners);
-        Rule { owners, read, write, merge: (n + 1).saturating_sub(write), least_read: read }
+        Rule {
+            owners,
+            read,
+            write,
+            merge: (n + 1).saturating_sub(write),
+            least_read: read,
+        }
     }
 
     /// Whether this node holds everything acked before the list was introduced.
@@ -149,19 +174,32 @@ impl List {
         let owners = if self.synced.len() == self.owners.len() {
             Cow::Borrowed(rule.owners)
         } else {
-            rule.owners.iter().copied().filter(|&node| self.is_synced(node)).collect()
+            rule.owners
+                .iter()
+                .copied()
+                .filter(|&node| self.is_synced(node))
+                .collect()
         };
-        Quorum { owners, need: rule.read }
+        Quorum {
+            owners,
+            need: rule.read,
+        }
     }
 
     fn settlers(&self, numbers: BucketNumbers) -> Quorum<'_> {
         let rule = self.rule(numbers);
-        Quorum { owners: Cow::Borrowed(rule.owners), need: rule.read.min(rule.write) }
+        Quorum {
+            owners: Cow::Borrowed(rule.owners),
+            need: rule.read.min(rule.write),
+        }
     }
 
     fn writers(&self, numbers: BucketNumbers) -> Quorum<'_> {
         let rule = self.rule(numbers);
-        Quorum { owners: Cow::Borrowed(rule.owners), need: rule.write }
+        Quorum {
+            owners: Cow::Borrowed(rule.owners),
+            need: rule.write,
+        }
     }
 }
 
@@ -183,7 +221,10 @@ impl Assignment {
             && let Some(next) = &self.next
         {
             let rule = next.list.rule(numbers);
-            return Quorum { owners: Cow::Borrowed(rule.owners), need: rule.read };
+            return Quorum {
+                owners: Cow::Borrowed(rule.owners),
+                need: rule.read,
+            };
         }
         self.read_from().readers(numbers)
     }
@@ -196,14 +237,20 @@ impl Assignment {
     /// The distinct nodes that a write is sent to, in order of preference.
     pub fn write_owners(&self, numbers: BucketNumbers) -> impl Iterator<Item = NodeId> {
         let now = self.now.rule(numbers).owners;
-        let next = self.next.as_ref().map_or(&[][..], |next| next.list.rule(numbers).owners);
-        now.iter().copied().chain(next.iter().copied().filter(move |node| !now.contains(node)))
+        let next = self
+            .next
+            .as_ref()
+            .map_or(&[][..], |next| next.list.rule(numbers).owners);
+        now.iter()
+            .copied()
+            .chain(next.iter().copied().filter(move |node| !now.contains(node)))
     }
 
     /// Whether the node stores the bucket's part of the partition, in either list. Only such a node mints, and only in
     /// the current epoch.
     pub fn is_owner(&self, node: NodeId, numbers: BucketNumbers) -> bool {
-        self.lists().any(|list| list.rule(numbers).owners.contains(&node))
+        self.lists()
+            .any(|list| list.rule(numbers).owners.contains(&node))
     }
 
     /// Whether a request with this epoch is stale and must be refused.
@@ -251,7 +298,11 @@ impl Default for Layout {
             nodes: BTreeMap::new(),
             leaving: BTreeMap::new(),
             adopted: BTreeMap::new(),
-            assignments: PerPartition::all(|| Assignment { epoch: 0, now: List::new(0, Vec::new()), next: None }),
+            assignments: PerPartition::all(|| Assignment {
+                epoch: 0,
+                now: List::new(0, Vec::new()),
+                next: None,
+            }),
         }
     }
 }
@@ -260,14 +311,21 @@ impl Layout {
     /// The layout of a cluster of one.
     pub fn first(node: NodeId, candidate: Candidate) -> Self {
         let version = 1;
-        let now = List { synced: vec![node], ..List::new(version, vec![node]) };
+        let now = List {
+            synced: vec![node],
+            ..List::new(version, vec![node])
+        };
         Self {
             version,
             planned: version,
             nodes: BTreeMap::from([(node, candidate)]),
             leaving: BTreeMap::new(),
             adopted: BTreeMap::from([(node, version)]),
-            assignments: PerPartition::all(|| Assignment { epoch: version, now: now.clone(), next: None }),
+            assignments: PerPartition::all(|| Assignment {
+                epoch: version,
+                now: now.clone(),
+                next: None,
+            }),
         }
     }
 
@@ -278,9 +336,12 @@ impl Layout {
 
     /// All other nodes that share a partition with this one, and so rely on its acks.
     pub fn shares_with(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let its =
-            self.assignments().filter(|(_, assignment)| assignment.lists().any(|list| list.owners.contains(&node)));
-        let owners = its.flat_map(|(_, assignment)| assignment.lists()).flat_map(|list| list.owners.iter().copied());
+        let its = self
+            .assignments()
+            .filter(|(_, assignment)| assignment.lists().any(|list| list.owners.contains(&node)));
+        let owners = its
+            .flat_map(|(_, assignment)| assignment.lists())
+            .flat_map(|list| list.owners.iter().copied());
         owners.filter(|owner| *owner != node).collect()
     }
 
@@ -293,7 +354,10 @@ impl Layout {
     /// Whether the node is marked [`lost`](Self::lost) and has not recovered, or never owned anything.
     pub fn is_lost(&self, node: NodeId) -> bool {
         !self.adopted.contains_key(&node)
-            && !self.assignments().flat_map(|(_, assignment)| assignment.lists()).any(|list| list.is_synced(node))
+            && !self
+                .assignments()
+                .flat_map(|(_, assignment)| assignment.lists())
+                .any(|list| list.is_synced(node))
     }
 
     pub fn assignment(&self, partition: PartitionId) -> &Assignment {
@@ -306,7 +370,8 @@ impl Layout {
 
     /// Whether no partition is in a transition.
     pub fn is_at_rest(&self) -> bool {
-        self.assignments().all(|(_, assignment)| assignment.next.is_none())
+        self.assignments()
+            .all(|(_, assignment)| assignment.next.is_none())
     }
 
     /// Whether a node may remove its data of a bucket in a partition: it is not an owner, no transition could need it

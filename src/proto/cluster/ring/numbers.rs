@@ -23,7 +23,11 @@ impl Default for Numbers {
 
 impl From<&Definition> for Numbers {
     fn from(definition: &Definition) -> Self {
-        Self { n: definition.n, r: definition.r, w: definition.w }
+        Self {
+            n: definition.n,
+            r: definition.r,
+            w: definition.w,
+        }
     }
 }
 
@@ -35,7 +39,11 @@ impl Numbers {
         match u8::try_from(owners) {
             Ok(owners) if owners < self.n => {
                 let majority = owners / 2 + 1;
-                Self { n: owners, r: majority, w: majority }
+                Self {
+                    n: owners,
+                    r: majority,
+                    w: majority,
+                }
             }
             Ok(_) | Err(_) => self,
         }
@@ -82,7 +90,11 @@ impl BucketNumbers {
 /// The distinct combinations, of which even a thousand buckets have few. Without buckets, the default.
 pub(super) fn distinct(numbers: &[BucketNumbers]) -> Vec<BucketNumbers> {
     let distinct: BTreeSet<_> = numbers.iter().copied().collect();
-    if distinct.is_empty() { vec![BucketNumbers::default()] } else { distinct.into_iter().collect() }
+    if distinct.is_empty() {
+        vec![BucketNumbers::default()]
+    } else {
+        distinct.into_iter().collect()
+    }
 }
 
 #[cfg(test)]
@@ -96,7 +108,10 @@ mod tests {
             let Numbers { n, r, w } = wanted.effective(owners);
             (n, r, w)
         };
-        assert_eq!([on(1), on(2), on(3), on(4)], [(1, 1, 1), (2, 2, 2), (3, 2, 2), (4, 3, 3)]);
+        assert_eq!(
+            [on(1), on(2), on(3), on(4)],
+            [(1, 1, 1), (2, 2, 2), (3, 2, 2), (4, 3, 3)]
+        );
         assert_eq!([on(5), on(9), on(usize::MAX)], [(5, 1, 5); 3]);
     }
 
@@ -104,8 +119,17 @@ mod tests {
     fn old_numbers_hold_on_lists_from_before_the_change() {
         let old = Numbers { n: 3, r: 2, w: 2 };
         let now = Numbers { n: 5, r: 3, w: 3 };
-        let changing = BucketNumbers { now, old: Some(Old { numbers: old, before: 7 }) };
-        assert_eq!([changing.on(6), changing.on(7), changing.on(8)], [old, now, now]);
+        let changing = BucketNumbers {
+            now,
+            old: Some(Old {
+                numbers: old,
+                before: 7,
+            }),
+        };
+        assert_eq!(
+            [changing.on(6), changing.on(7), changing.on(8)],
+            [old, now, now]
+        );
         assert_eq!(BucketNumbers::from(now).on(0), now);
     }
 }

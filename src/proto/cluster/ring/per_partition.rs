@@ -19,7 +19,13 @@ impl<T> TryFrom<Vec<T>> for PerPartition<T> {
     type Error = WrongCount;
 
     fn try_from(partitions: Vec<T>) -> Result<Self, WrongCount> {
-        if partitions.len() == PARTITIONS { Ok(Self(partitions)) } else { Err(WrongCount { given: partitions.len() }) }
+        if partitions.len() == PARTITIONS {
+            Ok(Self(partitions))
+        } else {
+            Err(WrongCount {
+                given: partitions.len(),
+            })
+        }
     }
 }
 
@@ -29,12 +35,18 @@ impl<T> PerPartition<T> {
     }
 
     pub(super) fn at(&self, partition: PartitionId) -> &T {
-        #[expect(clippy::indexing_slicing, reason = "there are as many as a byte has values")]
+        #[expect(
+            clippy::indexing_slicing,
+            reason = "there are as many as a byte has values"
+        )]
         &self.0[usize::from(partition.0)]
     }
 
     pub(super) fn at_mut(&mut self, partition: PartitionId) -> &mut T {
-        #[expect(clippy::indexing_slicing, reason = "there are as many as a byte has values")]
+        #[expect(
+            clippy::indexing_slicing,
+            reason = "there are as many as a byte has values"
+        )]
         &mut self.0[usize::from(partition.0)]
     }
 

@@ -52,14 +52,25 @@ impl Plan {
     /// Transitions in progress count as done, so that they are not restarted. If no candidate has a weight, the lists
     /// are empty and every layout rejects the plan.
     pub fn new(layout: &Layout, nodes: BTreeMap<NodeId, Candidate>) -> Self {
-        let before: Vec<_> =
-            layout.assignments().map(|(_, assignment)| assignment.target().owners.as_slice()).collect();
+        let before: Vec<_> = layout
+            .assignments()
+            .map(|(_, assignment)| assignment.target().owners.as_slice())
+            .collect();
         let lists = claim(&nodes, &before);
-        Self { base: layout.planned, nodes, lists }
+        Self {
+            base: layout.planned,
+            nodes,
+            lists,
+        }
     }
 
     /// Compares the plan with the owners that reads currently ask.
-    pub fn preview(&self, layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Preview {
+    pub fn preview(
+        &self,
+        layout: &Layout,
+        live: &BTreeSet<NodeId>,
+        numbers: &[BucketNumbers],
+    ) -> Preview {
         let done = self.done(layout);
         Preview {
             nodes: held(layout, &done),
@@ -82,8 +93,11 @@ impl Plan {
     /// The layout once the plan is done.
     fn done(&self, layout: &Layout) -> Layout {
         let since = layout.version + 1;
-        let mut assignments =
-            PerPartition::all(|| Assignment { epoch: since, now: List::new(since, Vec::new()), next: None });
+        let mut assignments = PerPartition::all(|| Assignment {
+            epoch: since,
+            now: List::new(since, Vec::new()),
+            next: None,
+        });
         for ((_, assignment), owners) in assignments.iter_mut().zip(&self.lists) {
             assignment.now.owners.clone_from(owners);
             assignment.now.synced.clone_from(owners);
@@ -92,20 +106,38 @@ impl Plan {
         let nodes = self.nodes.clone();
         let leaving = BTreeMap::new();
         let adopted = BTreeMap::new();
-        Layout { version: since, planned: since, nodes, leaving, adopted, assignments }
+        Layout {
+            version: since,
+            planned: since,
+            nodes,
+            leaving,
+            adopted,
+            assignments,
+        }
     }
 }
 
 impl Layout {
     /// The layout once all transitions have ended.
     pub fn when_done(&self) -> Self {
-        let lists = self.assignments().map(|(_, assignment)| assignment.target().owners.clone()).collect();
-        Plan { base: self.planned, nodes: self.nodes.clone(), lists }.done(self)
+        let lists = self
+            .assignments()
+            .map(|(_, assignment)| assignment.target().owners.clone())
+            .collect();
+        Plan {
+            base: self.planned,
+            nodes: self.nodes.clone(),
+            lists,
+        }
+        .done(self)
     }
 }
 
 /// Each partition with its list before and after.
-fn pairs<'a>(before: &'a Layout, after: &'a Layout) -> impl Iterator<Item = (PartitionId, &'a List, &'a List)> {
+fn pairs<'a>(
+    before: &'a Layout,
+    after: &'a Layout,
+) -> impl Iterator<Item = (PartitionId, &'a List, &'a List)> {
     before
         .assignments()
         .zip(after.assignments())
@@ -138,7 +170,12 @@ fn moves(before: &Layout, after: &Layout, numbers: &[BucketNumbers]) -> Vec<(Par
     for (partition, before, after) in pairs(before, after) {
         let new = |&numbers: &BucketNumbers| {
             let had = before.rule(numbers).owners;
-            after.rule(numbers).owners.iter().copied().filter(|node| !had.contains(node))
+            after
+                .rule(numbers)
+                .owners
+                .iter()
+                .copied()
+                .filter(|node| !had.contains(node))
         };
         let new: BTreeSet<_> = numbers.iter().flat_map(new).collect();
         moves.extend(new.into_iter().map(|node| (partition, node)));

@@ -34,7 +34,9 @@ pub struct Need {
 impl Sources {
     /// Whether having merged from these makes the node synced.
     pub fn enough(&self, merged: &BTreeSet<NodeId>) -> bool {
-        self.needs.iter().all(|need| need.of.iter().filter(|node| merged.contains(node)).count() >= need.count)
+        self.needs
+            .iter()
+            .all(|need| need.of.iter().filter(|node| merged.contains(node)).count() >= need.count)
     }
 
     /// The distinct sources, in order of preference.
@@ -58,7 +60,10 @@ impl Assignment {
     /// and each of those took it before it adopted the transition.
     pub fn sources(&self, node: NodeId, numbers: &[BucketNumbers]) -> Vec<Sources> {
         let missing = |list: &&List| list.owners.contains(&node) && !list.is_synced(node);
-        self.lists().filter(missing).map(|list| self.sources_for(list, node, &distinct(numbers))).collect()
+        self.lists()
+            .filter(missing)
+            .map(|list| self.sources_for(list, node, &distinct(numbers)))
+            .collect()
     }
 
     /// What a node that lost acked data must merge before it serves again: N-W+1 *other* owners, after the layout has
@@ -67,16 +72,29 @@ impl Assignment {
     /// that one owner acked alone can be lost with that owner.
     pub fn refill(&self, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
         let numbers = distinct(numbers);
-        let concerned = numbers.into_iter().filter(|&numbers| self.is_owner(node, numbers));
+        let concerned = numbers
+            .into_iter()
+            .filter(|&numbers| self.is_owner(node, numbers));
         let needs = concerned.map(|numbers| {
             let rule = self.now.rule(numbers);
             let others = rule.owners.iter().filter(|&&owner| owner != node).count();
-            let mut need =
-                self.need(numbers, if Mutant::RefillFromOneOwner.is_on() { 1 } else { rule.merge }.min(others));
+            let mut need = self.need(
+                numbers,
+                if Mutant::RefillFromOneOwner.is_on() {
+                    1
+                } else {
+                    rule.merge
+                }
+                .min(others),
+            );
             need.of.retain(|&owner| owner != node);
             need
         });
-        let list = if self.now.owners.contains(&node) { &self.now } else { self.target() };
+        let list = if self.now.owners.contains(&node) {
+            &self.now
+        } else {
+            self.target()
+        };
         self.sources_with(list, needs.collect())
     }
 
@@ -92,27 +110,44 @@ impl Assignment {
         let mut is_blocked = false;
         let mut needs = BTreeSet::new();
 
-        for numbers in distinct(numbers).into_iter().filter(|&numbers| self.is_owner(node, numbers)) {
+        for numbers in distinct(numbers)
+            .into_iter()
+            .filter(|&numbers| self.is_owner(node, numbers))
+        {
             let rule = self.now.rule(numbers);
             let others = || rule.owners.iter().copied().filter(|&owner| owner != node);
             let members = || others().filter(|&owner| is_member(owner));
 
             // One synced owner can sync all that are not lost.
             let has_synced = members().any(|owner| self.now.is_synced(owner));
-            let can_sync = members().filter(|&owner| has_synced && !is_lost(owner)).count();
+            let can_sync = members()
+                .filter(|&owner| has_synced && !is_lost(owner))
+                .count();
             is_blocked |= can_sync < rule.merge.min(others().count());
 
-            let of: Vec<_> = members().filter(|&owner| self.now.is_synced(owner) || is_lost(owner)).collect();
-            needs.insert(Need { count: of.len(), of });
+            let of: Vec<_> = members()
+                .filter(|&owner| self.now.is_synced(owner) || is_lost(owner))
+                .collect();
+            needs.insert(Need {
+                count: of.len(),
+                of,
+            });
         }
-        is_blocked.then(|| Sources { needs: needs.into_iter().collect(), ..self.refill(node, numbers) })
+        is_blocked.then(|| Sources {
+            needs: needs.into_iter().collect(),
+            ..self.refill(node, numbers)
+        })
     }
 
     /// Whether the sources of [`refill`](Self::refill) hold every acked write of a bucket, so that the node can drop
     /// its own copy first without loss.
     pub fn is_elsewhere(&self, node: NodeId, numbers: BucketNumbers) -> bool {
         let rule = self.now.rule(numbers);
-        rule.owners.iter().filter(|&&owner| owner != node && self.now.is_synced(owner)).count() >= rule.merge
+        rule.owners
+            .iter()
+            .filter(|&&owner| owner != node && self.now.is_synced(owner))
+            .count()
+            >= rule.merge
     }
 
     /// Whether a source sends a bucket's data to a node: the node owns the bucket in either list, and the source owns
@@ -129,20 +164,40 @@ impl Assignment {
 
     fn sources_for(&self, list: &List, node: NodeId, numbers: &[BucketNumbers]) -> Sources {
         let joins = list.since != self.now.since;
-        let concerned = numbers.iter().copied().filter(|&numbers| list.rule(numbers).owners.contains(&node));
+        let concerned = numbers
+            .iter()
+            .copied()
+            .filter(|&numbers| list.rule(numbers).owners.contains(&node));
         // A list becomes current only when each bucket can be read from it. So a bucket that has no other owner there is
         // younger than the list, and nobody could ever be its source.
         let concerned = concerned.filter(|&numbers| joins || list.rule(numbers).owners.len() > 1);
-        let needs = concerned.map(|numbers| self.need(numbers, if joins { self.now.rule(numbers).merge } else { 1 }));
+        let needs = concerned.map(|numbers| {
+            self.need(
+                numbers,
+                if joins {
+                    self.now.rule(numbers).merge
+                } else {
+                    1
+                },
+            )
+        });
         self.sources_with(list, needs.collect())
     }
 
     fn need(&self, numbers: BucketNumbers, count: usize) -> Need {
         let owners = self.now.rule(numbers).owners.iter().copied();
-        Need { of: owners.filter(|&owner| self.now.is_synced(owner)).collect(), count }
+        Need {
+            of: owners.filter(|&owner| self.now.is_synced(owner)).collect(),
+            count,
+        }
     }
 
     fn sources_with(&self, list: &List, needs: BTreeSet<Need>) -> Sources {
-        Sources { since: list.since, from_list: self.now.since, epoch: self.epoch, needs: needs.into_iter().collect() }
+        Sources {
+            since: list.since,
+            from_list: self.now.since,
+            epoch: self.epoch,
+            needs: needs.into_iter().collect(),
+        }
     }
 }

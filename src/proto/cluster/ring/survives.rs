@@ -58,7 +58,11 @@ pub enum Part {
 
 impl Part {
     pub(super) fn of(assignment: &Assignment, list: &List) -> Self {
-        if list.since == assignment.read_from().since { Self::Read } else { Self::Written }
+        if list.since == assignment.read_from().since {
+            Self::Read
+        } else {
+            Self::Written
+        }
     }
 }
 
@@ -71,40 +75,73 @@ pub fn survives(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbe
         buckets.insert(BucketNumbers::default(), 0);
     }
     let least = |weak: bool| {
-        let buckets = buckets.iter().filter(|(numbers, _)| numbers.now.is_weak() == weak);
-        let of_bucket = |(numbers, bucket): (&BucketNumbers, &usize)| least_of_bucket(layout, live, *numbers, *bucket);
+        let buckets = buckets
+            .iter()
+            .filter(|(numbers, _)| numbers.now.is_weak() == weak);
+        let of_bucket = |(numbers, bucket): (&BucketNumbers, &usize)| {
+            least_of_bucket(layout, live, *numbers, *bucket)
+        };
         buckets.filter_map(of_bucket).reduce(Margins::least)
     };
-    Survives { strict: least(false), weak: least(true) }
+    Survives {
+        strict: least(false),
+        weak: least(true),
+    }
 }
 
 impl Margins {
     fn least(self, other: Self) -> Self {
-        Self { machines: self.machines.min(other.machines), zones: self.zones.min(other.zones) }
+        Self {
+            machines: self.machines.min(other.machines),
+            zones: self.zones.min(other.zones),
+        }
     }
 }
 
-fn least_of_bucket(layout: &Layout, live: &BTreeSet<NodeId>, numbers: BucketNumbers, bucket: usize) -> Option<Margins> {
+fn least_of_bucket(
+    layout: &Layout,
+    live: &BTreeSet<NodeId>,
+    numbers: BucketNumbers,
+    bucket: usize,
+) -> Option<Margins> {
     let of_partition = |(partition, assignment): (PartitionId, &Assignment)| {
         let of_list = |list: &List| {
             let part = Part::of(assignment, list);
             let (owners, need) = counted(list, part, live, numbers);
-            let cause = Cause { partition, bucket, list: part, owners: owners.len(), need };
+            let cause = Cause {
+                partition,
+                bucket,
+                list: part,
+                owners: owners.len(),
+                need,
+            };
             let zones = zones_left(layout, &owners, need);
             Margins {
-                machines: Margin { left: owners.len().checked_sub(need), cause },
+                machines: Margin {
+                    left: owners.len().checked_sub(need),
+                    cause,
+                },
                 zones: Margin { left: zones, cause },
             }
         };
         assignment.lists().map(of_list).reduce(Margins::least)
     };
-    layout.assignments().filter_map(of_partition).reduce(Margins::least)
+    layout
+        .assignments()
+        .filter_map(of_partition)
+        .reduce(Margins::least)
 }
 
 /// The owners that count, and how many are needed.
-pub(super) fn counted(list: &List, part: Part, live: &BTreeSet<NodeId>, numbers: BucketNumbers) -> (Owners, usize) {
+pub(super) fn counted(
+    list: &List,
+    part: Part,
+    live: &BTreeSet<NodeId>,
+    numbers: BucketNumbers,
+) -> (Owners, usize) {
     let rule = list.rule(numbers);
-    let counts = |node: &NodeId| live.contains(node) && (part == Part::Written || list.is_synced(*node));
+    let counts =
+        |node: &NodeId| live.contains(node) && (part == Part::Written || list.is_synced(*node));
     let owners = rule.owners.iter().copied().filter(counts).collect();
     match part {
         Part::Read => (owners, rule.read.max(rule.write)),
@@ -117,7 +154,11 @@ fn zones_left(layout: &Layout, owners: &[NodeId], need: usize) -> Option<usize> 
     // Each status runs this for every partition, so it does not allocate.
     let mut zones = SmallVec::<_, 8>::new();
     for node in owners {
-        let zone = layout.nodes.get(node).map(|candidate| &candidate.zone).or_else(|| layout.leaving.get(node));
+        let zone = layout
+            .nodes
+            .get(node)
+            .map(|candidate| &candidate.zone)
+            .or_else(|| layout.leaving.get(node));
         zones.push(zone.ok_or(node));
     }
     zones.sort_unstable();

@@ -30,7 +30,9 @@ pub enum Refused {
          `ringfort ring` says that nothing moves"
     )]
     Busy(PartitionId),
-    #[error("an earlier change of this bucket's n, r or w is not finished; nothing was changed; try again when it is")]
+    #[error(
+        "an earlier change of this bucket's n, r or w is not finished; nothing was changed; try again when it is"
+    )]
     Changing,
     /// A list is missing, empty or too long, repeats a node, or names one without weight.
     #[error("this plan is not whole; nothing was changed; make it again")]
@@ -47,13 +49,19 @@ impl Layout {
         let version = self.version + 1;
         let mut assignments = self.assignments.clone();
         for ((partition, assignment), owners) in assignments.iter_mut().zip(plan.lists) {
-            assignment.aim(owners, version, &numbers).map_err(|Reading| Refused::Busy(partition))?;
+            assignment
+                .aim(owners, version, &numbers)
+                .map_err(|Reading| Refused::Busy(partition))?;
         }
         self.assignments = assignments;
         self.version = version;
         self.planned = version;
         let before = std::mem::replace(&mut self.nodes, plan.nodes);
-        self.leaving.extend(before.into_iter().map(|(node, candidate)| (node, candidate.zone)));
+        self.leaving.extend(
+            before
+                .into_iter()
+                .map(|(node, candidate)| (node, candidate.zone)),
+        );
         self.tidy();
         Ok(())
     }
@@ -62,33 +70,58 @@ impl Layout {
         if plan.base != self.planned {
             return Err(Refused::Stale);
         }
-        let may_own = |node: &NodeId| plan.nodes.get(node).is_some_and(|candidate| candidate.weight > 0);
+        let may_own = |node: &NodeId| {
+            plan.nodes
+                .get(node)
+                .is_some_and(|candidate| candidate.weight > 0)
+        };
         let good = |owners: &Vec<NodeId>| {
             let distinct: BTreeSet<_> = owners.iter().collect();
             let len = owners.len();
-            (1..=usize::from(REPLICAS_MAX)).contains(&len) && distinct.len() == len && owners.iter().all(may_own)
+            (1..=usize::from(REPLICAS_MAX)).contains(&len)
+                && distinct.len() == len
+                && owners.iter().all(may_own)
         };
         let whole = plan.lists.len() == PARTITIONS && plan.lists.iter().all(good);
-        if whole { Ok(()) } else { Err(Refused::Malformed) }
+        if whole {
+            Ok(())
+        } else {
+            Err(Refused::Malformed)
+        }
     }
 
     /// Starts a change of one bucket's numbers, and returns the numbers to store. If no list's rule changes, the change
     /// is complete at once. An error leaves the layout unchanged.
-    pub fn change_numbers(&mut self, bucket: BucketNumbers, to: Numbers) -> Result<BucketNumbers, Refused> {
+    pub fn change_numbers(
+        &mut self,
+        bucket: BucketNumbers,
+        to: Numbers,
+    ) -> Result<BucketNumbers, Refused> {
         if bucket.old.is_some() {
             return Err(Refused::Changing);
         }
         let version = self.version + 1;
-        let changing = BucketNumbers { now: to, old: Some(Old { numbers: bucket.now, before: version }) };
+        let changing = BucketNumbers {
+            now: to,
+            old: Some(Old {
+                numbers: bucket.now,
+                before: version,
+            }),
+        };
         if self.is_settled(changing) {
             return Ok(to.into());
         }
         let mut assignments = self.assignments.clone();
         for (partition, assignment) in assignments.iter_mut() {
             let present = BucketNumbers::from(to);
-            if assignment.lists().any(|list| list.rule(changing) != list.rule(present)) {
+            if assignment
+                .lists()
+                .any(|list| list.rule(changing) != list.rule(present))
+            {
                 let owners = assignment.target().owners.clone();
-                assignment.begin(owners, version).map_err(|Reading| Refused::Busy(partition))?;
+                assignment
+                    .begin(owners, version)
+                    .map_err(|Reading| Refused::Busy(partition))?;
             }
         }
         self.assignments = assignments;
@@ -134,7 +167,11 @@ impl Layout {
         let version = self.version + 1;
         let mut moved = false;
         for (_, assignment) in self.assignments.iter_mut() {
-            let adopted = |node: NodeId, epoch| self.adopted.get(&node).is_some_and(|adopted| *adopted >= epoch);
+            let adopted = |node: NodeId, epoch| {
+                self.adopted
+                    .get(&node)
+                    .is_some_and(|adopted| *adopted >= epoch)
+            };
             moved |= assignment.advance(version, &numbers, adopted);
         }
         if moved {
@@ -151,8 +188,10 @@ impl Layout {
             .flat_map(|(_, assignment)| assignment.lists())
             .flat_map(|list| list.owners.iter().copied())
             .collect();
-        self.leaving.retain(|node, _| listed.contains(node) && !self.nodes.contains_key(node));
-        self.adopted.retain(|node, _| self.nodes.contains_key(node) || self.leaving.contains_key(node));
+        self.leaving
+            .retain(|node, _| listed.contains(node) && !self.nodes.contains_key(node));
+        self.adopted
+            .retain(|node, _| self.nodes.contains_key(node) || self.leaving.contains_key(node));
     }
 
     /// Marks a node that has or may have lost acked data. It does not count until it has merged what
@@ -193,7 +232,11 @@ impl Layout {
     /// acked writes.
     ///
     /// A partition whose owners in both lists are all gone needs another plan first.
-    pub fn force(&mut self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionId> {
+    pub fn force(
+        &mut self,
+        gone: &BTreeSet<NodeId>,
+        numbers: &[BucketNumbers],
+    ) -> Vec<PartitionId> {
         let version = self.version + 1;
         let rules = distinct(numbers);
         let mut forced = Vec::new();
@@ -217,7 +260,12 @@ impl Layout {
 struct Reading;
 
 impl Assignment {
-    fn aim(&mut self, owners: Vec<NodeId>, version: u64, numbers: &[BucketNumbers]) -> Result<(), Reading> {
+    fn aim(
+        &mut self,
+        owners: Vec<NodeId>,
+        version: u64,
+        numbers: &[BucketNumbers],
+    ) -> Result<(), Reading> {
         if self.target().owners == owners {
             return Ok(());
         }
@@ -245,24 +293,43 @@ impl Assignment {
             return Err(Reading);
         }
         self.epoch = version;
-        self.next = Some(Next { list: List::new(version, owners), reads: None });
+        self.next = Some(Next {
+            list: List::new(version, owners),
+            reads: None,
+        });
         Ok(())
     }
 
     fn synced(&mut self, node: NodeId, since: u64) {
         let next = self.next.as_mut().map(|next| &mut next.list);
-        if let Some(list) = std::iter::once(&mut self.now).chain(next).find(|list| list.since == since) {
+        if let Some(list) = std::iter::once(&mut self.now)
+            .chain(next)
+            .find(|list| list.since == since)
+        {
             list.sync(node);
         }
     }
 
-    fn advance(&mut self, version: u64, numbers: &[BucketNumbers], adopted: impl Fn(NodeId, u64) -> bool) -> bool {
-        let Some(next) = &mut self.next else { return false };
-        if !numbers.iter().all(|&numbers| next.list.can_be_read(numbers)) {
+    fn advance(
+        &mut self,
+        version: u64,
+        numbers: &[BucketNumbers],
+        adopted: impl Fn(NodeId, u64) -> bool,
+    ) -> bool {
+        let Some(next) = &mut self.next else {
+            return false;
+        };
+        if !numbers
+            .iter()
+            .all(|&numbers| next.list.can_be_read(numbers))
+        {
             return false;
         }
         if let Some(reads) = next.reads {
-            if !numbers.iter().all(|&numbers| self.now.is_unreadable(numbers, |node| adopted(node, reads))) {
+            if !numbers
+                .iter()
+                .all(|&numbers| self.now.is_unreadable(numbers, |node| adopted(node, reads)))
+            {
                 return false;
             }
             self.now = next.list.clone();
@@ -285,8 +352,16 @@ impl Assignment {
     fn is_stuck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         match &self.next {
             None => !numbers.iter().all(|&numbers| self.now.has_synced(numbers)),
-            Some(next) if numbers.iter().all(|&numbers| next.list.can_be_read(numbers)) => false,
-            Some(next) => next.is_read_in_vain(gone, numbers) || !self.now.can_be_merged(gone, numbers),
+            Some(next)
+                if numbers
+                    .iter()
+                    .all(|&numbers| next.list.can_be_read(numbers)) =>
+            {
+                false
+            }
+            Some(next) => {
+                next.is_read_in_vain(gone, numbers) || !self.now.can_be_merged(gone, numbers)
+            }
         }
     }
 
@@ -294,7 +369,10 @@ impl Assignment {
     fn strike(&mut self, gone: &BTreeSet<NodeId>, version: u64, numbers: &[BucketNumbers]) -> bool {
         let mut next = match &self.next {
             Some(next) => next.clone(),
-            None => Next { list: List::new(version, self.now.owners.clone()), reads: None },
+            None => Next {
+                list: List::new(version, self.now.owners.clone()),
+                reads: None,
+            },
         };
         if next.is_read_in_vain(gone, numbers) {
             // Acked writes are on W owners of the current list too, so reads can return to it until another plan comes.
@@ -304,7 +382,10 @@ impl Assignment {
             let mut left = self.now.struck(gone, numbers);
             if left.owners.is_empty() {
                 // Writes acked since the transition began are on some next owners, so each must merge all of them.
-                left = List { since: version, ..next.list.struck(gone, numbers) };
+                left = List {
+                    since: version,
+                    ..next.list.struck(gone, numbers)
+                };
                 next.reads = None;
             }
             if left.owners.is_empty() {
@@ -322,7 +403,11 @@ impl Assignment {
     /// When all owners of both lists are gone, stops reads from the next list so that another plan can replace it.
     /// Returns whether reads used it.
     fn make_room(&mut self, version: u64) -> bool {
-        let asked = self.next.as_mut().and_then(|next| next.reads.take()).is_some();
+        let asked = self
+            .next
+            .as_mut()
+            .and_then(|next| next.reads.take())
+            .is_some();
         if asked {
             self.epoch = version;
         }
@@ -345,7 +430,9 @@ impl List {
     fn can_become(&self, owners: &[NodeId], version: u64, numbers: &[BucketNumbers]) -> bool {
         let is_same = |since| {
             let wanted = Self::new(since, owners.to_vec());
-            numbers.iter().all(|&numbers| self.rule(numbers).is_like(wanted.rule(numbers)))
+            numbers
+                .iter()
+                .all(|&numbers| self.rule(numbers).is_like(wanted.rule(numbers)))
         };
         !self.struck && is_same(self.since) && is_same(version)
     }
@@ -355,8 +442,15 @@ impl List {
     fn reorder(&mut self, owners: Vec<NodeId>, numbers: &[BucketNumbers]) {
         self.owners = owners;
         let counted = self.counted(numbers);
-        let (head, tail) = self.owners.split_at_checked(counted).unwrap_or((&self.owners, &[]));
-        let mut synced: Vec<_> = head.iter().copied().filter(|&node| self.is_synced(node)).collect();
+        let (head, tail) = self
+            .owners
+            .split_at_checked(counted)
+            .unwrap_or((&self.owners, &[]));
+        let mut synced: Vec<_> = head
+            .iter()
+            .copied()
+            .filter(|&node| self.is_synced(node))
+            .collect();
         synced.extend(tail);
         synced.sort_unstable();
         self.synced = synced;
@@ -364,19 +458,31 @@ impl List {
 
     /// How many of its first owners some bucket uses.
     fn counted(&self, numbers: &[BucketNumbers]) -> usize {
-        numbers.iter().map(|&numbers| self.rule(numbers).owners.len()).max().unwrap_or(self.owners.len())
+        numbers
+            .iter()
+            .map(|&numbers| self.rule(numbers).owners.len())
+            .max()
+            .unwrap_or(self.owners.len())
     }
 
     /// Whether enough are synced to read it.
     fn can_be_read(&self, numbers: BucketNumbers) -> bool {
         let rule = self.rule(numbers);
-        rule.owners.iter().filter(|&&node| self.is_synced(node)).count() >= rule.read
+        rule.owners
+            .iter()
+            .filter(|&&node| self.is_synced(node))
+            .count()
+            >= rule.read
     }
 
     /// Whether too few owners remain that would answer a read under this list.
     fn is_unreadable(&self, numbers: BucketNumbers, refuses: impl Fn(NodeId) -> bool) -> bool {
         let rule = self.rule(numbers);
-        let answering = rule.owners.iter().filter(|&&node| self.is_synced(node) && !refuses(node)).count();
+        let answering = rule
+            .owners
+            .iter()
+            .filter(|&&node| self.is_synced(node) && !refuses(node))
+            .count();
         answering < rule.least_read
     }
 
@@ -384,13 +490,20 @@ impl List {
     fn can_be_merged(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         numbers.iter().all(|&numbers| {
             let rule = self.rule(numbers);
-            let left = rule.owners.iter().filter(|node| !gone.contains(node)).count();
+            let left = rule
+                .owners
+                .iter()
+                .filter(|node| !gone.contains(node))
+                .count();
             left >= rule.merge && self.has_synced(numbers)
         })
     }
 
     fn has_synced(&self, numbers: BucketNumbers) -> bool {
-        self.rule(numbers).owners.iter().any(|node| self.is_synced(*node))
+        self.rule(numbers)
+            .owners
+            .iter()
+            .any(|node| self.is_synced(*node))
     }
 
     /// The list without the nodes in `gone`. If no remaining owner is synced, all count as synced, for lack of a better
@@ -398,11 +511,20 @@ impl List {
     fn struck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Self {
         let counted = self.owners.iter().copied().take(self.counted(numbers));
         let owners: Vec<_> = counted.filter(|node| !gone.contains(node)).collect();
-        let mut synced: Vec<_> = owners.iter().copied().filter(|&node| self.is_synced(node)).collect();
+        let mut synced: Vec<_> = owners
+            .iter()
+            .copied()
+            .filter(|&node| self.is_synced(node))
+            .collect();
         if synced.is_empty() {
             synced.clone_from(&owners);
         }
         synced.sort_unstable();
-        Self { since: self.since, owners, synced, struck: true }
+        Self {
+            since: self.since,
+            owners,
+            synced,
+            struck: true,
+        }
     }
 }

@@ -40,7 +40,16 @@ pub fn attempt(
     let mut live = live.clone();
     match change {
         Change::Join(candidate) => {
-            let new = NodeId(layout.nodes.keys().chain(live.iter()).map(|node| node.0).max().unwrap_or(0) + 1);
+            let new = NodeId(
+                layout
+                    .nodes
+                    .keys()
+                    .chain(live.iter())
+                    .map(|node| node.0)
+                    .max()
+                    .unwrap_or(0)
+                    + 1,
+            );
             nodes.insert(new, candidate.clone());
             live.insert(new);
         }
@@ -50,13 +59,19 @@ pub fn attempt(
         }
         Change::Weigh(node, weight) => nodes.get_mut(node)?.weight = *weight,
     }
-    let owners = |nodes: &BTreeMap<NodeId, Candidate>| nodes.values().filter(|node| node.weight > 0).count();
+    let owners =
+        |nodes: &BTreeMap<NodeId, Candidate>| nodes.values().filter(|node| node.weight > 0).count();
     let owners = [owners(&layout.nodes), owners(&nodes)];
     if owners.contains(&0) {
         return None;
     }
     let preview = Plan::new(layout, nodes).preview(layout, &live, numbers);
-    Some(Outcome { nodes: owners, copies: preview.moves.len(), before: preview.before, after: preview.after })
+    Some(Outcome {
+        nodes: owners,
+        copies: preview.moves.len(),
+        before: preview.before,
+        after: preview.after,
+    })
 }
 
 #[cfg(test)]
@@ -71,17 +86,45 @@ mod tests {
 
     #[test]
     fn a_join_moves_a_fair_share_and_who_is_not_there_cannot_go() {
-        let candidate = || Candidate { zone: "a".to_owned(), weight: 100 };
+        let candidate = || Candidate {
+            zone: "a".to_owned(),
+            weight: 100,
+        };
         let alone = Layout::first(NodeId(1), candidate());
-        let all: BTreeMap<NodeId, Candidate> = (1..=4).map(|node| (NodeId(node), candidate())).collect();
+        let all: BTreeMap<NodeId, Candidate> =
+            (1..=4).map(|node| (NodeId(node), candidate())).collect();
         let live: BTreeSet<NodeId> = all.keys().copied().collect();
         let mut four = alone.clone();
-        four.commit(Plan::new(&alone, all), &[BucketNumbers::default()]).unwrap();
-        let outcome = attempt(&four, &live, &[BucketNumbers::default()], &Change::Join(candidate())).unwrap();
+        four.commit(Plan::new(&alone, all), &[BucketNumbers::default()])
+            .unwrap();
+        let outcome = attempt(
+            &four,
+            &live,
+            &[BucketNumbers::default()],
+            &Change::Join(candidate()),
+        )
+        .unwrap();
         assert_eq!(outcome.nodes, [4, 5]);
-        assert!((150..=160).contains(&outcome.copies), "256 × 3 / 5 of them: {}", outcome.copies);
-        assert_eq!(attempt(&four, &live, &[], &Change::Weigh(NodeId(2), 100)).unwrap().copies, 0);
+        assert!(
+            (150..=160).contains(&outcome.copies),
+            "256 × 3 / 5 of them: {}",
+            outcome.copies
+        );
+        assert_eq!(
+            attempt(&four, &live, &[], &Change::Weigh(NodeId(2), 100))
+                .unwrap()
+                .copies,
+            0
+        );
         assert_eq!(attempt(&four, &live, &[], &Change::Lose(NodeId(9))), None);
-        assert_eq!(attempt(&alone, &BTreeSet::from([NodeId(1)]), &[], &Change::Lose(NodeId(1))), None);
+        assert_eq!(
+            attempt(
+                &alone,
+                &BTreeSet::from([NodeId(1)]),
+                &[],
+                &Change::Lose(NodeId(1))
+            ),
+            None
+        );
     }
 }

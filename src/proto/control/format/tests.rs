@@ -13,24 +13,48 @@ fn raise(state: &mut State) -> Result<Applied, Refused> {
 }
 
 fn all_run(state: &mut State, release: &str) {
-    state.members.values_mut().for_each(|member| member.release = release.to_owned());
+    state
+        .members
+        .values_mut()
+        .for_each(|member| member.release = release.to_owned());
 }
 
 fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
-    let _made_before =
-        state.apply(Command::Cluster(Change::Invite { hash: [1; 32], made_ms: 1, expires_ms: 100, replaces: None }));
-    let admission = Admission { release: release.to_owned(), ..admission(1, 2) };
+    let _made_before = state.apply(Command::Cluster(Change::Invite {
+        hash: [1; 32],
+        made_ms: 1,
+        expires_ms: 100,
+        replaces: None,
+    }));
+    let admission = Admission {
+        release: release.to_owned(),
+        ..admission(1, 2)
+    };
     state.apply(Command::Cluster(Change::Admit(Box::new(admission))))
 }
 
 /// One machine that was updated from 0.5.0, and can go back.
 fn updated() -> State {
     let mut state = begun();
-    let file = ReleaseFile { bytes: 9, sha256: [1; 32] };
+    let file = ReleaseFile {
+        bytes: 9,
+        sha256: [1; 32],
+    };
     all_run(&mut state, "0.5.0");
-    let offer = UpdateCommand::Offer { release: "0.6.0".to_owned(), file, at_ms: 5, waits: false };
-    let report =
-        UpdateCommand::Report { node: NodeId(1), of_ms: 5, progress: Progress::Updated { away_ms: 0, failed: 0 } };
+    let offer = UpdateCommand::Offer {
+        release: "0.6.0".to_owned(),
+        file,
+        at_ms: 5,
+        waits: false,
+    };
+    let report = UpdateCommand::Report {
+        node: NodeId(1),
+        of_ms: 5,
+        progress: Progress::Updated {
+            away_ms: 0,
+            failed: 0,
+        },
+    };
     for command in [offer, report] {
         state.apply(Command::Update(command)).unwrap();
     }
@@ -40,26 +64,39 @@ fn updated() -> State {
 
 #[test]
 fn a_release_reads_the_levels_up_to_its_own() {
-    let levels = ["", "0.5.0-rc.1", "0.5.0", "0.6.0-rc.1", "0.6.0", "7.0.0"].map(|name| Level::of(name).0);
+    let levels =
+        ["", "0.5.0-rc.1", "0.5.0", "0.6.0-rc.1", "0.6.0", "7.0.0"].map(|name| Level::of(name).0);
     assert_eq!(levels, [0, 0, 3, 3, 4, 4]);
-    assert_eq!(Level::of(env!("CARGO_PKG_VERSION")), Level::NEWEST, "a new level needs a new release");
+    assert_eq!(
+        Level::of(env!("CARGO_PKG_VERSION")),
+        Level::NEWEST,
+        "a new level needs a new release"
+    );
 }
 
 #[test]
 fn the_level_waits_until_the_way_back_is_closed() {
     let mut state = updated();
     let refused = raise(&mut state).unwrap_err().to_string();
-    assert!(refused.contains("go back to 0.5.0") && refused.contains("`ringfort update finish`"), "{refused}");
+    assert!(
+        refused.contains("go back to 0.5.0") && refused.contains("`ringfort update finish`"),
+        "{refused}"
+    );
     assert_eq!(state, updated());
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
-    assert_eq!([raise(&mut state), raise(&mut state)], [Ok(Applied::Changed), Ok(Applied::Unchanged)]);
+    assert_eq!(
+        [raise(&mut state), raise(&mut state)],
+        [Ok(Applied::Changed), Ok(Applied::Unchanged)]
+    );
     assert_eq!(state.level(), Level::FOUR);
 }
 
 #[test]
 fn a_rollback_that_has_restarted_nobody_yet_holds_the_level_down() {
     let mut state = updated();
-    state.apply(Command::Update(UpdateCommand::RollBack { at_ms: 6 })).unwrap();
+    state
+        .apply(Command::Update(UpdateCommand::RollBack { at_ms: 6 }))
+        .unwrap();
     std::assert_matches!(raise(&mut state), Err(Refused::Level(_)));
     assert_eq!(state.agreed_release(), "0.5.0");
 }
@@ -69,7 +106,12 @@ fn a_cluster_that_is_upgraded_by_hand_gets_there_with_its_last_machine() {
     let mut state = begun();
     all_run(&mut state, "0.6.0");
     admit(&mut state, "0.5.0").unwrap();
-    assert!(raise(&mut state).unwrap_err().to_string().contains("still runs 0.5.0"));
+    assert!(
+        raise(&mut state)
+            .unwrap_err()
+            .to_string()
+            .contains("still runs 0.5.0")
+    );
     all_run(&mut state, "0.6.0");
     assert_eq!(raise(&mut state), Ok(Applied::Changed));
 }
@@ -78,7 +120,12 @@ fn a_cluster_that_is_upgraded_by_hand_gets_there_with_its_last_machine() {
 fn an_older_program_cannot_join_and_its_invite_stays_good() {
     let mut state = begun();
     raise(&mut state).unwrap();
-    assert!(admit(&mut state, "0.5.0").unwrap_err().to_string().contains("needs release 0.6.0"));
+    assert!(
+        admit(&mut state, "0.5.0")
+            .unwrap_err()
+            .to_string()
+            .contains("needs release 0.6.0")
+    );
     assert_eq!(admit(&mut state, "0.6.0"), Ok(Applied::Admitted(NodeId(2))));
 }
 
@@ -96,10 +143,20 @@ fn a_broken_end_of_the_state_is_an_error_and_never_an_unused_part() {
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
     raise(&mut state).unwrap();
     let bytes = postcard::to_vec(&state).unwrap();
-    let head = postcard::to_vec(&State { update: Default::default(), sections: Default::default(), ..state }).unwrap();
+    let head = postcard::to_vec(&State {
+        update: Default::default(),
+        sections: Default::default(),
+        ..state
+    })
+    .unwrap();
     let reads = |bytes: &[u8]| postcard::from_bytes::<State>(bytes).is_ok();
     // It may end after the head, the update, the tasks and the sections.
-    assert_eq!((head.len()..=bytes.len()).filter(|end| reads(&bytes[..*end])).count(), 4);
+    assert_eq!(
+        (head.len()..=bytes.len())
+            .filter(|end| reads(&bytes[..*end]))
+            .count(),
+        4
+    );
     assert!(!reads(&[&bytes[..], &[0]].concat()));
     let mut unknown = bytes.clone();
     let tag = unknown.len() - 3;
@@ -112,13 +169,27 @@ fn prefix_buckets_and_staged_restores_have_these_bytes() {
     use crate::control::restore::Unfinished;
     use crate::control::schemas::SchemaCommand::PutByPrefix;
 
-    let put = PutByPrefix { name: "b".to_owned(), definition: Default::default(), strong: Default::default() };
-    let old = Unfinished { marker: "m".to_owned(), attempt: None, closed: ["b".to_owned()].into(), opened_from: None };
-    let update = Unfinished { opened_from: Some("t".to_owned()), ..old.clone() }.replacing(&old);
+    let put = PutByPrefix {
+        name: "b".to_owned(),
+        definition: Default::default(),
+        strong: Default::default(),
+    };
+    let old = Unfinished {
+        marker: "m".to_owned(),
+        attempt: None,
+        closed: ["b".to_owned()].into(),
+        opened_from: None,
+    };
+    let update = Unfinished {
+        opened_from: Some("t".to_owned()),
+        ..old.clone()
+    }
+    .replacing(&old);
 
-    for (command, golden) in
-        [(Command::Schema(put), "1d03016201030202000100"), (update, "26016d0001016200016d00010162010174")]
-    {
+    for (command, golden) in [
+        (Command::Schema(put), "1d03016201030202000100"),
+        (update, "26016d0001016200016d00010162010174"),
+    ] {
         assert_eq!(codec::hex(&postcard::to_vec(&command).unwrap()), golden);
     }
 }
@@ -131,19 +202,39 @@ fn secrets_groups_and_the_scopes_for_pages_have_these_bytes() {
 
     let secret = || Secret::new("s".to_owned());
     let commands = [
-        Command::App(SetSecret { name: "a".to_owned(), value: Some(secret()) }),
-        Command::SetGroups { name: "u".to_owned(), groups: ["g".to_owned()].into() },
-        Command::SetScopes { name: "u".to_owned(), scopes: vec![Scope::App, Scope::AppRead] },
-        Command::RestoreUserId { name: "u".to_owned(), made_ms: 7 },
+        Command::App(SetSecret {
+            name: "a".to_owned(),
+            value: Some(secret()),
+        }),
+        Command::SetGroups {
+            name: "u".to_owned(),
+            groups: ["g".to_owned()].into(),
+        },
+        Command::SetScopes {
+            name: "u".to_owned(),
+            scopes: vec![Scope::App, Scope::AppRead],
+        },
+        Command::RestoreUserId {
+            name: "u".to_owned(),
+            made_ms: 7,
+        },
     ];
-    let expected = [35, 8, 1, b'a', 1, 1, b's', 40, 1, b'u', 1, 1, b'g', 9, 1, b'u', 2, 8, 9, 41, 1, b'u', 7];
+    let expected = [
+        35, 8, 1, b'a', 1, 1, b's', 40, 1, b'u', 1, 1, b'g', 9, 1, b'u', 2, 8, 9, 41, 1, b'u', 7,
+    ];
     assert_eq!(postcard::to_vec(&commands).unwrap(), expected);
 
     let mut state = State::default();
     state.sections.app_secrets.insert("a".to_owned(), secret());
-    state.sections.user_groups.insert("u".to_owned(), ["g".to_owned()].into());
+    state
+        .sections
+        .user_groups
+        .insert("u".to_owned(), ["g".to_owned()].into());
     let bytes = postcard::to_vec(&state).unwrap();
-    assert!(bytes.ends_with(&[22, 5, 1, 1, b'a', 1, b's', 23, 6, 1, 1, b'u', 1, 1, b'g']), "{bytes:?}");
+    assert!(
+        bytes.ends_with(&[22, 5, 1, 1, b'a', 1, b's', 23, 6, 1, 1, b'u', 1, 1, b'g']),
+        "{bytes:?}"
+    );
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
@@ -153,18 +244,37 @@ fn a_restored_copy_and_the_buckets_of_an_app_have_these_bytes_and_need_level_fou
     use crate::control::copy::RestoredCopy;
     use crate::control::restore::{RestoreCommand, Unfinished};
 
-    let copy = RestoredCopy { cluster: "c".to_owned(), made: "t".to_owned() };
-    let buckets = DeclaredBuckets { all: ["b".to_owned()].into(), of_objects: ["b".to_owned()].into() };
-    let restore =
-        Unfinished { marker: "m".to_owned(), attempt: None, closed: ["b".to_owned()].into(), opened_from: None };
+    let copy = RestoredCopy {
+        cluster: "c".to_owned(),
+        made: "t".to_owned(),
+    };
+    let buckets = DeclaredBuckets {
+        all: ["b".to_owned()].into(),
+        of_objects: ["b".to_owned()].into(),
+    };
+    let restore = Unfinished {
+        marker: "m".to_owned(),
+        attempt: None,
+        closed: ["b".to_owned()].into(),
+        opened_from: None,
+    };
     let package = "07".repeat(32);
 
     for (command, golden) in [
-        (Command::Restore(RestoreCommand::MarkCopy(copy.clone())), "2b0001630174".to_owned()),
-        (Command::Restore(RestoreCommand::Promote), "2b01".to_owned()),
-        (Command::Restore(RestoreCommand::ReplaceBucket(Box::new(restore))), "2b02016d0001016200".to_owned()),
         (
-            Command::App(AppCommand::Declare { package: [7; 32], buckets: buckets.clone() }),
+            Command::Restore(RestoreCommand::MarkCopy(copy.clone())),
+            "2b0001630174".to_owned(),
+        ),
+        (Command::Restore(RestoreCommand::Promote), "2b01".to_owned()),
+        (
+            Command::Restore(RestoreCommand::ReplaceBucket(Box::new(restore))),
+            "2b02016d0001016200".to_owned(),
+        ),
+        (
+            Command::App(AppCommand::Declare {
+                package: [7; 32],
+                buckets: buckets.clone(),
+            }),
             format!("2309{package}010162010162"),
         ),
     ] {
@@ -187,12 +297,29 @@ fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes(
     use crate::sources::definition::Document;
     use crate::sources::state::{Put, SourceCommand};
 
-    let source = r#"{"from": "a.csv", "bucket": "b", "every": "1h", "no_header": "id", "skip_footer": 2}"#;
+    let source =
+        r#"{"from": "a.csv", "bucket": "b", "every": "1h", "no_header": "id", "skip_footer": 2}"#;
     let source: Document = serde_json::from_str(source).unwrap();
     let (definition, task) = (source.parse().unwrap(), source.task("s").unwrap());
-    let put = SourceCommand::put("s".to_owned(), Put { definition, task, secret: None, paused: false, at_ms: 1 });
-    let commands = [Command::Source(put), Command::Site(FollowClock { offset_ms: -3 })];
-    assert!(commands.iter().all(|command| command.level() == Level::FOUR));
+    let put = SourceCommand::put(
+        "s".to_owned(),
+        Put {
+            definition,
+            task,
+            secret: None,
+            paused: false,
+            at_ms: 1,
+        },
+    );
+    let commands = [
+        Command::Source(put),
+        Command::Site(FollowClock { offset_ms: -3 }),
+    ];
+    assert!(
+        commands
+            .iter()
+            .all(|command| command.level() == Level::FOUR)
+    );
     let stored = postcard::to_vec(&commands).unwrap();
 
     let mut state = begun();
@@ -201,8 +328,16 @@ fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes(
     state.apply(put).unwrap();
     state.sections.site.clock_offset_ms = -3;
     state.sections.rolled_back_package = Some([7; 32]);
-    let by = Attribution { name: "u".to_owned(), via: Via::Session, from: None, at_ms: 1 };
-    state.sections.session_audit.push(by, "signs in".to_owned(), None, Outcome::Made);
+    let by = Attribution {
+        name: "u".to_owned(),
+        via: Via::Session,
+        from: None,
+        at_ms: 1,
+    };
+    state
+        .sections
+        .session_audit
+        .push(by, "signs in".to_owned(), None, Outcome::Made);
     let bytes = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 

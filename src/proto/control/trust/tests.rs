@@ -22,7 +22,10 @@ impl Voucher for Signed {
 }
 
 fn pin(node: u8) -> Command {
-    Command::Trust(TrustCommand::Pin { node: NodeId(node.into()), key: vec![node] })
+    Command::Trust(TrustCommand::Pin {
+        node: NodeId(node.into()),
+        key: vec![node],
+    })
 }
 
 fn three(pinned: u8) -> State {
@@ -35,9 +38,13 @@ fn three(pinned: u8) -> State {
             context_secret: [0; 32],
         }))
         .unwrap();
-    state.apply(Command::RaiseLevel(Level::OLDEST.format().unwrap())).unwrap();
+    state
+        .apply(Command::RaiseLevel(Level::OLDEST.format().unwrap()))
+        .unwrap();
     let member = state.members[&NodeId(1)].clone();
-    state.members.extend([2, 3].map(|node| (NodeId(node), member.clone())));
+    state
+        .members
+        .extend([2, 3].map(|node| (NodeId(node), member.clone())));
     state.next_node = 4;
     (1..=pinned).for_each(|node| assert!(state.apply(pin(node)).is_ok()));
     state
@@ -59,18 +66,41 @@ fn a_removed_machine_can_neither_pose_nor_vouch() {
     remove_third(&mut state);
     assert!(!accepts(&state, 9, 9, &by_third) && !accepts(&state, 9, 9, &[]));
     assert!(accepts(&state, 2, 2, &[]) && !accepts(&state, 2, 9, &[Signed(2, [9], 1)]));
-    assert!(state.apply(Command::Trust(TrustCommand::Pin { node: NodeId(2), key: vec![9] })).is_err());
+    assert!(
+        state
+            .apply(Command::Trust(TrustCommand::Pin {
+                node: NodeId(2),
+                key: vec![9]
+            }))
+            .is_err()
+    );
     state.members.remove(&NodeId(3));
     state.apply(pin(1)).unwrap();
-    assert!(!accepts(&state, 9, 9, &by_third), "also after its name is forgotten");
+    assert!(
+        !accepts(&state, 9, 9, &by_third),
+        "also after its name is forgotten"
+    );
 }
 
 #[test]
 fn a_member_that_was_away_accepts_only_an_unbroken_line_of_admitters() {
     let state = three(3);
-    assert!(accepts(&state, 5, 5, &[Signed(5, [5], 4), Signed(4, [4], 1)]));
-    assert!(!accepts(&state, 5, 9, &[Signed(5, [9], 9), Signed(4, [4], 1)]));
-    assert!(!accepts(&state, 4, 9, &[Signed(4, [4], 1)]) && !accepts(&state, 5, 4, &[Signed(4, [4], 1)]));
+    assert!(accepts(
+        &state,
+        5,
+        5,
+        &[Signed(5, [5], 4), Signed(4, [4], 1)]
+    ));
+    assert!(!accepts(
+        &state,
+        5,
+        9,
+        &[Signed(5, [9], 9), Signed(4, [4], 1)]
+    ));
+    assert!(
+        !accepts(&state, 4, 9, &[Signed(4, [4], 1)])
+            && !accepts(&state, 5, 4, &[Signed(4, [4], 1)])
+    );
 }
 
 #[test]
@@ -96,7 +126,9 @@ fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
             continue;
         }
         assert!(
-            files.iter().all(|(shown, _)| files.iter().all(|it| it.0 == *shown || it.1 == Some(*shown))),
+            files.iter().all(|(shown, _)| files
+                .iter()
+                .all(|it| it.0 == *shown || it.1 == Some(*shown))),
             "{files:?}"
         );
         let mut then = |command, files| {
@@ -104,10 +136,24 @@ fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
             assert!(next.apply(Command::Trust(command)).is_ok() || next == state);
             open.push((next, files));
         };
-        for (step, new) in Step::ALL.into_iter().flat_map(|step| [(step, 1), (step, 2)]) {
-            then(TrustCommand::Begin { authority: [new; 32], step }, files);
+        for (step, new) in Step::ALL
+            .into_iter()
+            .flat_map(|step| [(step, 1), (step, 2)])
+        {
+            then(
+                TrustCommand::Begin {
+                    authority: [new; 32],
+                    step,
+                },
+                files,
+            );
         }
-        let Some(Replacement { authority, step, .. }) = state.sections.trust.replacement else { continue };
+        let Some(Replacement {
+            authority, step, ..
+        }) = state.sections.trust.replacement
+        else {
+            continue;
+        };
         for (at, (shown, other)) in files.into_iter().enumerate() {
             let mut files = files;
             files[at] = match step {
@@ -116,7 +162,14 @@ fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
                 Step::Switch => (authority[0], Some(shown)),
                 Step::Finish | Step::Cancel => (shown, None),
             };
-            then(TrustCommand::Done { node: NodeId(at as u64 + 1), authority, step }, files);
+            then(
+                TrustCommand::Done {
+                    node: NodeId(at as u64 + 1),
+                    authority,
+                    step,
+                },
+                files,
+            );
         }
     }
     assert!(seen.iter().any(|(_, files)| *files == [(2, None); 3]));
@@ -126,18 +179,34 @@ fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
 fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
     let hex = |command: &Command| codec::hex(&postcard::to_vec(command).unwrap());
     let sha = "07".repeat(32);
-    let begin = Command::Trust(TrustCommand::Begin { authority: [7; 32], step: Step::Prepare });
-    let done = Command::Trust(TrustCommand::Done { node: NodeId(2), authority: [7; 32], step: Step::Prepare });
+    let begin = Command::Trust(TrustCommand::Begin {
+        authority: [7; 32],
+        step: Step::Prepare,
+    });
+    let done = Command::Trust(TrustCommand::Done {
+        node: NodeId(2),
+        authority: [7; 32],
+        step: Step::Prepare,
+    });
     assert_eq!(
         [&pin(1), &begin, &done].map(hex),
-        ["2400010101".to_owned(), format!("2401{sha}00"), format!("240202{sha}00")]
+        [
+            "2400010101".to_owned(),
+            format!("2401{sha}00"),
+            format!("240202{sha}00")
+        ]
     );
     assert_eq!(postcard::to_vec(&Step::ALL).unwrap(), [0, 1, 2, 3]);
     let secret = Secret::new("a".to_owned());
     let put = SinkCommand::PutAuthorized {
         name: "s".to_owned(),
         buckets: Vec::new(),
-        definition: Definition { url: None, single: false, keep_ms: 1, behind_ms: 2 },
+        definition: Definition {
+            url: None,
+            single: false,
+            keep_ms: 1,
+            behind_ms: 2,
+        },
         secret: None,
         authorization: Some(secret.clone()),
     };
@@ -146,8 +215,13 @@ fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
     let mut state = three(3);
     state.apply(begin).unwrap();
     state.apply(done).unwrap();
-    state.sections.sink_authorizations.insert("s".to_owned(), secret);
+    state
+        .sections
+        .sink_authorizations
+        .insert("s".to_owned(), secret);
     let bytes = postcard::to_vec(&state).unwrap();
-    assert!(codec::hex(&bytes).ends_with(&format!("11050101730161122f030101010201020301030101{sha}000102")));
+    assert!(codec::hex(&bytes).ends_with(&format!(
+        "11050101730161122f030101010201020301030101{sha}000102"
+    )));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }

@@ -30,7 +30,10 @@ pub enum Unsupported {
 pub fn check(state: &State, launcher: Option<&str>) -> Result<(), Unsupported> {
     let mut members = state.members.keys().filter_map(|node| state.member(*node));
     if let Some(older) = members.find(|member| !release::is_supported(&member.release)) {
-        return Err(Unsupported::Peer { name: older.name.clone(), release: older.release.clone() });
+        return Err(Unsupported::Peer {
+            name: older.name.clone(),
+            release: older.release.clone(),
+        });
     }
 
     if let Some(launcher) = launcher.filter(|launcher| !release::is_supported(launcher)) {

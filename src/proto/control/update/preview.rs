@@ -32,7 +32,12 @@ const NO_DIGEST: [u8; 32] = [0; 32];
 impl Preview {
     /// The audit text that records the preview.
     pub fn in_words(&self) -> String {
-        format!("checks release {}: {} bytes, SHA-256 {}", self.release, self.file.bytes, codec::hex(&self.file.sha256))
+        format!(
+            "checks release {}: {} bytes, SHA-256 {}",
+            self.release,
+            self.file.bytes,
+            codec::hex(&self.file.sha256)
+        )
     }
 
     /// The audit text that cancels the preview.
@@ -50,7 +55,10 @@ impl Preview {
             Origin::List => NO_DIGEST,
             Origin::Hub(sha256) => sha256,
         };
-        let detail = Detail::OfferedRelease { preview: Box::new(self.clone()), sha256 };
+        let detail = Detail::OfferedRelease {
+            preview: Box::new(self.clone()),
+            sha256,
+        };
         AuditRecord::from(AuditAction::CheckRelease).with_detail(detail)
     }
 }
@@ -58,7 +66,9 @@ impl Preview {
 impl State {
     /// The verified release that awaits its rollout, the release that it would replace, and when it was verified.
     pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
-        let (Detail::Release(preview) | Detail::OfferedRelease { preview, .. }, at_ms) = self.open_check()? else {
+        let (Detail::Release(preview) | Detail::OfferedRelease { preview, .. }, at_ms) =
+            self.open_check()?
+        else {
             return None;
         };
 
@@ -72,14 +82,32 @@ impl State {
         let (Detail::OfferedRelease { sha256, .. }, _) = self.open_check()? else {
             return Some((preview.release, Origin::Upload));
         };
-        Some((preview.release, if *sha256 == NO_DIGEST { Origin::List } else { Origin::Hub(*sha256) }))
+        Some((
+            preview.release,
+            if *sha256 == NO_DIGEST {
+                Origin::List
+            } else {
+                Origin::Hub(*sha256)
+            },
+        ))
     }
 
     /// The last check of a release and its time, unless an admin has since cancelled it or begun an update.
     fn open_check(&self) -> Option<(&Detail, u64)> {
-        let actions = [AuditAction::CheckRelease, AuditAction::CancelRelease, AuditAction::BeginUpdate];
-        let entry = self.audit.entries().rfind(|entry| actions.contains(&entry.record.action))?;
-        let detail = entry.record.detail.as_ref().filter(|_| entry.record.action == AuditAction::CheckRelease)?;
+        let actions = [
+            AuditAction::CheckRelease,
+            AuditAction::CancelRelease,
+            AuditAction::BeginUpdate,
+        ];
+        let entry = self
+            .audit
+            .entries()
+            .rfind(|entry| actions.contains(&entry.record.action))?;
+        let detail = entry
+            .record
+            .detail
+            .as_ref()
+            .filter(|_| entry.record.action == AuditAction::CheckRelease)?;
         Some((detail, entry.by.at_ms))
     }
 }

@@ -8,12 +8,17 @@ use crate::control::format::Level;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Announcement, Change};
 use crate::control::update::preview::Preview;
-use crate::control::update::{Action, CRASH_LOOP, Local, Progress, ReleaseFile, Stage, Update, UpdateCommand};
+use crate::control::update::{
+    Action, CRASH_LOOP, Local, Progress, ReleaseFile, Stage, Update, UpdateCommand,
+};
 use crate::control::{Applied, Command, Refused, State};
 use ringfort_base::id::NodeId;
 use ringfort_test_deps::rounds;
 
-const FILE: ReleaseFile = ReleaseFile { bytes: 9, sha256: [1; 32] };
+const FILE: ReleaseFile = ReleaseFile {
+    bytes: 9,
+    sha256: [1; 32],
+};
 
 /// A machine besides what the cluster knows of it.
 #[derive(Clone, Default)]
@@ -37,7 +42,12 @@ fn apply(state: &mut State, command: UpdateCommand) -> Result<Applied, Refused> 
 }
 
 fn offer(release: &str) -> UpdateCommand {
-    UpdateCommand::Offer { release: release.to_owned(), file: FILE, at_ms: 5, waits: false }
+    UpdateCommand::Offer {
+        release: release.to_owned(),
+        file: FILE,
+        at_ms: 5,
+        waits: false,
+    }
 }
 
 impl Site {
@@ -45,13 +55,32 @@ impl Site {
         let mut state = begun();
         state.sections.format = Level::OLDEST.format();
         for (secret, key) in [(1, 2), (2, 3)] {
-            let invite = Change::Invite { hash: [secret; 32], made_ms: 1, expires_ms: 100, replaces: None };
+            let invite = Change::Invite {
+                hash: [secret; 32],
+                made_ms: 1,
+                expires_ms: 100,
+                replaces: None,
+            };
             state.apply(Command::Cluster(invite)).unwrap();
-            state.apply(Command::Cluster(Change::Admit(Box::new(admission(secret, key))))).unwrap();
+            state
+                .apply(Command::Cluster(Change::Admit(Box::new(admission(
+                    secret, key,
+                )))))
+                .unwrap();
         }
-        let machine = Machine { running: "1.2.0".to_owned(), has: vec!["1.2.0".to_owned()], refused: None };
+        let machine = Machine {
+            running: "1.2.0".to_owned(),
+            has: vec!["1.2.0".to_owned()],
+            refused: None,
+        };
         let machines = [1, 2, 3].map(|node| (NodeId(node), machine.clone())).into();
-        let mut site = Self { state, machines, bad: None, away_at_most: 0, down: BTreeSet::new() };
+        let mut site = Self {
+            state,
+            machines,
+            bad: None,
+            away_at_most: 0,
+            down: BTreeSet::new(),
+        };
         site.announce();
         site
     }
@@ -62,16 +91,38 @@ impl Site {
             let addresses = known.addresses.clone();
             let url = known.url.clone();
             let release = machine.running.clone();
-            let announcement = Announcement { addresses, url, release, name: None };
-            self.state.apply(Command::Cluster(Change::Announce { node: *node, announcement })).unwrap();
+            let announcement = Announcement {
+                addresses,
+                url,
+                release,
+                name: None,
+            };
+            self.state
+                .apply(Command::Cluster(Change::Announce {
+                    node: *node,
+                    announcement,
+                }))
+                .unwrap();
         }
     }
 
     /// One machine does what comes next for it, unless it loses power before it is done.
     fn step(&mut self, node: NodeId, loses_power: bool) {
-        let Some(rollout) = self.state.update.rollout.clone().filter(|_| !self.down.contains(&node)) else { return };
+        let Some(rollout) = self
+            .state
+            .update
+            .rollout
+            .clone()
+            .filter(|_| !self.down.contains(&node))
+        else {
+            return;
+        };
         let away = |of: &NodeId| matches!(rollout.machines.get(of), Some(Progress::Away));
-        let others_are_well = self.down.is_empty() && !self.machines.keys().any(|other| *other != node && away(other));
+        let others_are_well = self.down.is_empty()
+            && !self
+                .machines
+                .keys()
+                .any(|other| *other != node && away(other));
         let machine = self.machines.get_mut(&node).unwrap();
         let local = Local {
             running: &machine.running,
@@ -94,31 +145,52 @@ impl Site {
             // Refused where another one was faster.
             Action::Report(progress) => {
                 machine.refused.take_if(|_| progress == Progress::Ready);
-                drop(apply(&mut self.state, UpdateCommand::Report { node, of_ms: rollout.begun_ms, progress }))
+                drop(apply(
+                    &mut self.state,
+                    UpdateCommand::Report {
+                        node,
+                        of_ms: rollout.begun_ms,
+                        progress,
+                    },
+                ))
             }
             Action::Switch if self.bad == Some((node, rollout.release.as_str())) => {
                 machine.refused = Some("bad".to_owned())
             }
             Action::Switch => machine.running.clone_from(&rollout.release),
             Action::FallBack { .. } => {
-                (machine.running, machine.refused) = (rollout.before.clone(), Some("with another".to_owned()))
+                (machine.running, machine.refused) =
+                    (rollout.before.clone(), Some("with another".to_owned()))
             }
         }
-        let away = self.state.update.rollout.iter().flat_map(|rollout| rollout.machines.values());
-        self.away_at_most = self.away_at_most.max(away.filter(|progress| **progress == Progress::Away).count());
+        let away = self
+            .state
+            .update
+            .rollout
+            .iter()
+            .flat_map(|rollout| rollout.machines.values());
+        self.away_at_most = self
+            .away_at_most
+            .max(away.filter(|progress| **progress == Progress::Away).count());
     }
 
     /// In an order that this number draws, with a machine that loses power in between.
     fn run(&mut self, draw: u64) {
         for step in 0..80_u64 {
-            let mixed = draw.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(u32::try_from(step % 64).unwrap()) ^ step;
+            let mixed = draw
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .rotate_left(u32::try_from(step % 64).unwrap())
+                ^ step;
             self.step(NodeId(1 + mixed % 3), mixed % 5 == 0);
         }
         self.announce();
     }
 
     fn running(&self) -> Vec<&str> {
-        self.machines.values().map(|machine| machine.running.as_str()).collect()
+        self.machines
+            .values()
+            .map(|machine| machine.running.as_str())
+            .collect()
     }
 }
 
@@ -129,7 +201,11 @@ fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look()
         assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made));
         assert_eq!(site.state.agreed_release(), "1.2.0");
         site.run(draw);
-        assert_eq!((site.running(), site.away_at_most), (vec!["1.3.0"; 3], 1), "{draw}");
+        assert_eq!(
+            (site.running(), site.away_at_most),
+            (vec!["1.3.0"; 3], 1),
+            "{draw}"
+        );
         assert_eq!(site.state.agreed_release(), "1.2.0", "there is a way back");
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
         assert_eq!(
@@ -138,8 +214,16 @@ fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look()
             "a second press"
         );
         site.run(draw);
-        assert_eq!((site.running(), site.away_at_most), (vec!["1.2.0"; 3], 1), "{draw}");
-        assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made), "once more");
+        assert_eq!(
+            (site.running(), site.away_at_most),
+            (vec!["1.2.0"; 3], 1),
+            "{draw}"
+        );
+        assert_eq!(
+            apply(&mut site.state, offer("1.3.0")),
+            Ok(Applied::Made),
+            "once more"
+        );
         site.run(draw);
         apply(&mut site.state, UpdateCommand::Finish).unwrap();
         assert_eq!(site.state.agreed_release(), "1.3.0");
@@ -155,11 +239,17 @@ fn the_first_failure_stops_all_until_somebody_says_otherwise() {
         apply(&mut site.state, offer("1.3.0")).unwrap();
         site.run(draw);
         assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.2.0"], "{draw}");
-        assert!(apply(&mut site.state, offer("1.3.1")).is_err(), "the one before is not over");
+        assert!(
+            apply(&mut site.state, offer("1.3.1")).is_err(),
+            "the one before is not over"
+        );
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
         site.run(draw);
         assert_eq!(site.running(), ["1.2.0"; 3], "{draw}");
-        assert_eq!(site.state.update.rollout.as_ref().unwrap().stage, Stage::Finished);
+        assert_eq!(
+            site.state.update.rollout.as_ref().unwrap().stage,
+            Stage::Finished
+        );
         assert_eq!(apply(&mut site.state, offer("1.3.1")), Ok(Applied::Made));
     }
 }
@@ -177,7 +267,11 @@ fn nothing_older_than_the_running_release_is_taken() {
     site.run(3);
     apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
     site.run(3);
-    assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made), "a fix to the old line");
+    assert_eq!(
+        apply(&mut site.state, offer("1.3.0")),
+        Ok(Applied::Made),
+        "a fix to the old line"
+    );
 }
 
 #[test]
@@ -187,7 +281,14 @@ fn a_machine_that_was_installed_anew_by_hand_is_left_alone_and_an_old_one_is_upd
     site.run(3);
     apply(&mut site.state, UpdateCommand::Finish).unwrap();
     site.machines.get_mut(&NodeId(1)).unwrap().running = "1.4.0".to_owned();
-    site.machines.insert(NodeId(2), Machine { running: "1.2.0".to_owned(), has: Vec::new(), refused: None });
+    site.machines.insert(
+        NodeId(2),
+        Machine {
+            running: "1.2.0".to_owned(),
+            has: Vec::new(),
+            refused: None,
+        },
+    );
     site.announce();
     site.run(3);
     assert_eq!(site.running(), ["1.4.0", "1.3.0", "1.3.0"]);
@@ -198,7 +299,10 @@ fn a_state_without_updates_is_stored_as_before_there_were_any() {
     let mut state = begun();
     let before = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&before).unwrap(), state);
-    state.update = Update { newest: "1.3.0".to_owned(), rollout: None };
+    state.update = Update {
+        newest: "1.3.0".to_owned(),
+        rollout: None,
+    };
     let with = postcard::to_vec(&state).unwrap();
     assert_eq!(with.get(..before.len()), Some(&before[..]));
     assert_eq!(postcard::from_bytes::<State>(&with).unwrap(), state);
@@ -222,11 +326,20 @@ fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
         for node in [2, 3, 1, 3] {
             site.step(NodeId(node), false);
         }
-        assert_eq!(site.running(), ["1.2.0", "1.2.0", "1.3.0"], "n3 waits until the cluster hears from n1 again");
+        assert_eq!(
+            site.running(),
+            ["1.2.0", "1.2.0", "1.3.0"],
+            "n3 waits until the cluster hears from n1 again"
+        );
         site.run(draw);
         assert_eq!(site.running(), ["1.2.0"; 3]);
         let rollout = site.state.update.rollout.as_ref().unwrap();
-        assert!(rollout.machines.values().all(|progress| matches!(progress, Progress::Failed { .. })));
+        assert!(
+            rollout
+                .machines
+                .values()
+                .all(|progress| matches!(progress, Progress::Failed { .. }))
+        );
         apply(&mut site.state, UpdateCommand::Resume).unwrap();
         site.run(draw);
         assert_eq!(site.running(), ["1.3.0"; 3]);
@@ -252,27 +365,45 @@ fn a_rollback_goes_on_without_a_machine_that_is_down_and_takes_it_when_it_return
 
 #[test]
 fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
-    let preview = Preview { release: "1.5.0".to_owned(), file: FILE };
+    let preview = Preview {
+        release: "1.5.0".to_owned(),
+        file: FILE,
+    };
     let order = |state: &mut State, action, command: Command| {
-        let by = Attribution { name: "admin".into(), via: Via::Local, from: None, at_ms: 7 };
-        state.apply(command.with_audit(by, "any text".to_owned(), preview.audit_record(action))).unwrap();
+        let by = Attribution {
+            name: "admin".into(),
+            via: Via::Local,
+            from: None,
+            at_ms: 7,
+        };
+        state
+            .apply(command.with_audit(by, "any text".to_owned(), preview.audit_record(action)))
+            .unwrap();
     };
 
     let mut state = updated_site().state;
     let update = state.update.clone();
 
     order(&mut state, AuditAction::CheckRelease, Command::Note);
-    assert_eq!(state.waiting_release(), Some((preview.clone(), "1.3.0".to_owned(), 7)));
+    assert_eq!(
+        state.waiting_release(),
+        Some((preview.clone(), "1.3.0".to_owned(), 7))
+    );
     order(&mut state, AuditAction::CancelRelease, Command::Note);
     assert_eq!((state.waiting_release(), &state.update), (None, &update));
     order(&mut state, AuditAction::CheckRelease, Command::Note);
-    order(&mut state, AuditAction::BeginUpdate, Command::Update(offer("1.5.0")));
+    order(
+        &mut state,
+        AuditAction::BeginUpdate,
+        Command::Update(offer("1.5.0")),
+    );
     assert_eq!(state.waiting_release(), None);
 }
 
 #[test]
 fn a_release_settles_only_when_the_way_back_from_it_closes() {
-    let settled = |site: &Site| ["1.2.0", "1.3.0", "1.4.0"].map(|name| site.state.update.has_settled(name));
+    let settled =
+        |site: &Site| ["1.2.0", "1.3.0", "1.4.0"].map(|name| site.state.update.has_settled(name));
     assert_eq!(settled(&updated_site()), [true, false, false]);
 
     for (command, expected) in [

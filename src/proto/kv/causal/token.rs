@@ -34,7 +34,11 @@ pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> 
 }
 
 /// Rejects any token that this cluster did not issue for this key.
-pub fn decode(secret: &Redacted<HmacKey>, key: &IndexKey, text: &str) -> Result<Context, BadContext> {
+pub fn decode(
+    secret: &Redacted<HmacKey>,
+    key: &IndexKey,
+    text: &str,
+) -> Result<Context, BadContext> {
     if text == NOTHING_READ {
         return Ok(Context::new());
     }
@@ -45,7 +49,10 @@ pub fn decode(secret: &Redacted<HmacKey>, key: &IndexKey, text: &str) -> Result<
     let (signed, mac) = bytes.split_last_chunk::<MAC_BYTES>().ok_or(BadContext)?;
     let expected = secret.reveal().mac_16(&[key.as_bytes(), signed]);
     // Compared without an early exit, so that a forger learns nothing from the time it takes.
-    let differs = expected.iter().zip(mac).fold(0, |differs, (a, b)| differs | (a ^ b));
+    let differs = expected
+        .iter()
+        .zip(mac)
+        .fold(0, |differs, (a, b)| differs | (a ^ b));
     let (version, body) = signed.split_first().ok_or(BadContext)?;
     if differs != 0 || *version != VERSION {
         return Err(BadContext);
@@ -71,13 +78,29 @@ mod tests {
         let other = IndexKey::new(BucketId(1), &Key::new(b"b".to_vec()).unwrap());
         let secret = Redacted::new(HmacKey::new(&[7; 32]));
         let mut context = Context::new();
-        context.add_run(Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(9) }, counter: 3 });
+        context.add_run(Dot {
+            actor: Actor {
+                node: NodeId(1),
+                incarnation: Incarnation(9),
+            },
+            counter: 3,
+        });
         let text = encode(&secret, &key, &context);
         assert_eq!(decode(&secret, &key, &text), Ok(context));
         assert_eq!(decode(&secret, &key, "none"), Ok(Context::new()));
         assert_eq!(decode(&secret, &other, &text), Err(BadContext));
-        assert_eq!(decode(&Redacted::new(HmacKey::new(&[8; 32])), &key, &text), Err(BadContext));
-        for bad in ["", "x", "AAAA", &text[1..], &format!("{text}AA"), &"A".repeat(20_000)] {
+        assert_eq!(
+            decode(&Redacted::new(HmacKey::new(&[8; 32])), &key, &text),
+            Err(BadContext)
+        );
+        for bad in [
+            "",
+            "x",
+            "AAAA",
+            &text[1..],
+            &format!("{text}AA"),
+            &"A".repeat(20_000),
+        ] {
             assert_eq!(decode(&secret, &key, bad), Err(BadContext));
         }
     }

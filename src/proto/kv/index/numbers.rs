@@ -26,7 +26,10 @@ pub fn from_decimal_comma(text: &str) -> Option<String> {
 /// Parses a text that is unambiguously a number.
 pub fn amount(text: &str) -> Option<f64> {
     // Most texts fail here, without an allocation.
-    if !text.trim_start().starts_with(|first: char| first.is_ascii_digit() || first == '-') {
+    if !text
+        .trim_start()
+        .starts_with(|first: char| first.is_ascii_digit() || first == '-')
+    {
         return None;
     }
     with_point(text)?.parse().ok()
@@ -36,18 +39,29 @@ fn ungrouped(text: &str, decimal_mark: char, group_mark: char) -> Option<String>
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let sign = if text.starts_with('-') { "-" } else { "" };
-    let (whole, fraction) =
-        unsigned.split_once(decimal_mark).map_or((unsigned, None), |(whole, rest)| (whole, Some(rest)));
+    let (whole, fraction) = unsigned
+        .split_once(decimal_mark)
+        .map_or((unsigned, None), |(whole, rest)| (whole, Some(rest)));
     // One number has one kind of mark.
-    let mark = whole.chars().find(|letter| GROUP_MARKS.contains(letter)).unwrap_or(group_mark);
+    let mark = whole
+        .chars()
+        .find(|letter| GROUP_MARKS.contains(letter))
+        .unwrap_or(group_mark);
     let groups: Vec<_> = whole.split(mark).collect();
     let (first, thousands) = groups.split_first()?;
-    let is_grouped = first.len() <= 3 && !first.starts_with('0') && thousands.iter().all(|group| group.len() == 3);
-    if !groups.iter().copied().chain(fraction).all(is_digits) || !thousands.is_empty() && !is_grouped {
+    let is_grouped = first.len() <= 3
+        && !first.starts_with('0')
+        && thousands.iter().all(|group| group.len() == 3);
+    if !groups.iter().copied().chain(fraction).all(is_digits)
+        || !thousands.is_empty() && !is_grouped
+    {
         return None;
     }
     let whole = groups.concat();
-    Some(fraction.map_or_else(|| format!("{sign}{whole}"), |fraction| format!("{sign}{whole}.{fraction}")))
+    Some(fraction.map_or_else(
+        || format!("{sign}{whole}"),
+        |fraction| format!("{sign}{whole}.{fraction}"),
+    ))
 }
 
 #[cfg(test)]

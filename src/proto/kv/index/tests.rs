@@ -11,13 +11,26 @@ use crate::kv::object::{Content, Sibling, Stamp};
 use crate::kv::strong::cell::{self, Ballot};
 
 fn object(json: &Value) -> Object {
-    let content =
-        Content::Value { content_type: map::JSON.to_owned(), body: Blob(json.to_string().into_bytes().into()) };
-    cell::plain(Sibling { dot: Ballot::ZERO.dot, stamp: Stamp(1), expires_ms: Some(10), content })
+    let content = Content::Value {
+        content_type: map::JSON.to_owned(),
+        body: Blob(json.to_string().into_bytes().into()),
+    };
+    cell::plain(Sibling {
+        dot: Ballot::ZERO.dot,
+        stamp: Stamp(1),
+        expires_ms: Some(10),
+        content,
+    })
 }
 
 fn index(of_type: Type) -> Index {
-    Index::new(BucketId(7), &Definition { field: "/f".to_owned(), of_type })
+    Index::new(
+        BucketId(7),
+        &Definition {
+            field: "/f".to_owned(),
+            of_type,
+        },
+    )
 }
 
 #[test]
@@ -38,19 +51,44 @@ fn numbers_sort_by_their_value() {
         "18446744073709551615",
         "1e300",
     ];
-    assert!(rising.map(|text| number(text.trim()).unwrap()).is_sorted_by(|one, next| one < next));
-    assert!([("-0", "0"), ("1e3", "1000"), ("+007", "7.0")].iter().all(|(one, same)| number(one) == number(same)));
-    assert_eq!(["", "NaN", "inf", "1,5", "1e999"].map(number), [None, None, None, None, None]);
+    assert!(
+        rising
+            .map(|text| number(text.trim()).unwrap())
+            .is_sorted_by(|one, next| one < next)
+    );
+    assert!(
+        [("-0", "0"), ("1e3", "1000"), ("+007", "7.0")]
+            .iter()
+            .all(|(one, same)| number(one) == number(same))
+    );
+    assert_eq!(
+        ["", "NaN", "inf", "1,5", "1e999"].map(number),
+        [None, None, None, None, None]
+    );
 }
 
 #[test]
 fn rows_are_the_same_as_ever() {
     let rows = |of_type| {
-        index(of_type).positions(b"k", &object(&json!({ "f": ["a\0", 1, "1", true, null, [2], { "f": 3 }] })))
+        index(of_type).positions(
+            b"k",
+            &object(&json!({ "f": ["a\0", 1, "1", true, null, [2], { "f": 3 }] })),
+        )
     };
-    let hex = |of_type| rows(of_type).iter().map(|row| codec::hex(row)).collect::<Vec<_>>();
-    assert_eq!(hex(Type::Text), ["3100006b", "6100ff00006b", "7472756500006b"]);
-    assert_eq!(hex(Type::Number), ["bff000ff00ff00ff00ff00ff00ff8000ff00006b"]);
+    let hex = |of_type| {
+        rows(of_type)
+            .iter()
+            .map(|row| codec::hex(row))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        hex(Type::Text),
+        ["3100006b", "6100ff00006b", "7472756500006b"]
+    );
+    assert_eq!(
+        hex(Type::Number),
+        ["bff000ff00ff00ff00ff00ff00ff8000ff00006b"]
+    );
     assert_eq!(index(Type::Text).id(), 5_967_801_072_771_043_468);
 }
 
@@ -61,9 +99,19 @@ fn joined_candidates_end_where_the_first_owner_stopped() {
         positions: bytes.iter().copied().map(blob).collect(),
         reached: reached.map(blob),
     };
-    let joined = Candidates::join(vec![of(&[1, 3], Some(4)), of(&[1, 2, 4, 5], Some(5)), of(&[9], None)], Way::Forward);
+    let joined = Candidates::join(
+        vec![
+            of(&[1, 3], Some(4)),
+            of(&[1, 2, 4, 5], Some(5)),
+            of(&[9], None),
+        ],
+        Way::Forward,
+    );
     assert_eq!(joined, of(&[1, 2, 3, 4], Some(4)));
-    assert_eq!(Candidates::join(vec![of(&[9, 5], Some(5)), of(&[7, 2], None)], Way::Back), of(&[9, 7, 5], Some(5)));
+    assert_eq!(
+        Candidates::join(vec![of(&[9, 5], Some(5)), of(&[7, 2], None)], Way::Back),
+        of(&[9, 7, 5], Some(5))
+    );
 }
 
 /// Short and long ones, with zeros, and with a common start that is longer than a term.
@@ -107,6 +155,9 @@ let object = object(&json!({ "f": list }));
 #[test]
 fn the_position_of_a_time_gives_it_back() {
     for time_ms in [0, 1, 256, 1 << 40, 1_798_500_000_123] {
-        assert_eq!(super::time_and_key_of(&super::position_of_time(time_ms, b"k")), Some((time_ms, Blob("k".into()))));
+        assert_eq!(
+            super::time_and_key_of(&super::position_of_time(time_ms, b"k")),
+            Some((time_ms, Blob("k".into())))
+        );
     }
 }

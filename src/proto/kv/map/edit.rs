@@ -29,7 +29,11 @@ pub(super) struct Write<'w> {
 
 impl Write<'_> {
     fn item(&self, part: Part) -> Item {
-        Item { stamp: self.stamp, dot: self.dot, part }
+        Item {
+            stamp: self.stamp,
+            dot: self.dot,
+            part,
+        }
     }
 
     fn has_seen(&self, dot: Dot) -> bool {
@@ -46,30 +50,48 @@ impl Field {
 
     /// Removes the items that `goes` selects. Each total leaves a reset behind.
     fn remove_items(&mut self, write: &Write<'_>, goes: impl Fn(&Item) -> bool) {
-        let gone: Vec<Item> = self.items.extract_if(.., |item| item.shape().is_some() && goes(item)).collect();
+        let gone: Vec<Item> = self
+            .items
+            .extract_if(.., |item| item.shape().is_some() && goes(item))
+            .collect();
         for item in gone {
             if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.run()) {
                 // No other owner has seen a total of this very write, and the write may begin another.
                 if first == write.dot {
-                    self.items.retain(|other| other.dot != write.dot || !matches!(other.part, Part::Added { .. }));
+                    self.items.retain(|other| {
+                        other.dot != write.dot || !matches!(other.part, Part::Added { .. })
+                    });
                 } else {
-                    self.push(write.item(Part::Reset { first, last: item.dot.counter, sum: *sum }));
+                    self.push(write.item(Part::Reset {
+                        first,
+                        last: item.dot.counter,
+                        sum: *sum,
+                    }));
                 }
             }
         }
-        let bases: Vec<Dot> =
-            self.items.iter().filter(|item| matches!(item.part, Part::Value(_))).map(|item| item.dot).collect();
-        self.items.retain(|item| !matches!(&item.part, Part::Taken { of, .. } if !bases.contains(of)));
+        let bases: Vec<Dot> = self
+            .items
+            .iter()
+            .filter(|item| matches!(item.part, Part::Value(_)))
+            .map(|item| item.dot)
+            .collect();
+        self.items
+            .retain(|item| !matches!(&item.part, Part::Taken { of, .. } if !bases.contains(of)));
     }
 
     fn clear_children(&mut self, write: &Write<'_>) {
-        self.children.values_mut().for_each(|child| child.clear(write));
+        self.children
+            .values_mut()
+            .for_each(|child| child.clear(write));
         self.children.retain(|_, child| !child.is_empty());
     }
 
     /// Removes what the write has seen. A context cannot express part of a total, so totals are always removed.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
-        self.remove_items(write, |item| item.run().is_some() || write.has_seen(item.dot));
+        self.remove_items(write, |item| {
+            item.run().is_some() || write.has_seen(item.dot)
+        });
         self.clear_children(write);
     }
 
@@ -84,7 +106,10 @@ impl Field {
             item.shape() != Some(shape) || !has_base && matches!(item.part, Part::Value(_))
         });
         if shape != Shape::Map {
-            self.clear_children(&Write { seen: None, ..*write });
+            self.clear_children(&Write {
+                seen: None,
+                ..*write
+            });
         }
         Ok(())
     }
@@ -92,7 +117,10 @@ impl Field {
     /// Keeps a field that has lost its last element or child. Any value that is set elsewhere wins over this one.
     fn keep(&mut self, empty: &str, write: &Write<'_>) {
         if !self.is_there() {
-            self.push(Item { stamp: Stamp(0), ..write.item(Part::Value(empty.to_owned())) });
+            self.push(Item {
+                stamp: Stamp(0),
+                ..write.item(Part::Value(empty.to_owned()))
+            });
         }
     }
 
@@ -105,7 +133,9 @@ impl Field {
         }
         let members: BTreeMap<String, &RawValue> =
             serde_json::from_str(json).map_err(|_lone_surrogate| Fault::NoObject)?;
-        members.into_iter().try_for_each(|(name, value)| self.child(name, depth)?.set(value.get(), depth + 1, write))
+        members.into_iter().try_for_each(|(name, value)| {
+            self.child(name, depth)?.set(value.get(), depth + 1, write)
+        })
     }
 
     fn child(&mut self, name: String, depth: usize) -> Result<&mut Self, Fault> {
@@ -117,14 +147,26 @@ impl Field {
 
     pub(super) fn patch(&mut self, patch: &Patch, write: &Write<'_>) -> Result<(), Refusal> {
         for (nth, (path, change)) in (0..=u16::MAX).zip(&patch.edits) {
-            self.edit(path, 0, change, write).map_err(|fault| Refusal::Field { edit: Some(nth), fault })?;
+            self.edit(path, 0, change, write)
+                .map_err(|fault| Refusal::Field {
+                    edit: Some(nth),
+                    fault,
+                })?;
         }
         self.keep("{}", write);
         Ok(())
     }
 
-    fn edit(&mut self, path: &[String], depth: usize, change: &Change, write: &Write<'_>) -> Result<(), Fault> {
-        let Some((name, rest)) = path.split_first() else { return self.change(change, depth, write) };
+    fn edit(
+        &mut self,
+        path: &[String],
+        depth: usize,
+        change: &Change,
+        write: &Write<'_>,
+    ) -> Result<(), Fault> {
+        let Some((name, rest)) = path.split_first() else {
+            return self.change(change, depth, write);
+        };
         self.demand(Shape::Map, Fault::NoMap, write)?;
         let child = self.child(name.clone(), depth)?;
         // Only the last field of a path can disappear. Keeping its parent keeps all ancestors.
@@ -142,7 +184,11 @@ impl Field {
 
     fn change(&mut self, change: &Change, depth: usize, write: &Write<'_>) -> Result<(), Fault> {
         match change {
-            Change::Add { amount, least, most } => return self.add(*amount, (*least, *most), write),
+            Change::Add {
+                amount,
+                least,
+                most,
+            } => return self.add(*amount, (*least, *most), write),
             Change::Set(json) => return self.set(json, depth, write),
             Change::Remove => self.clear(write),
             Change::Enter if self.shape() == Some(Shape::Map) => {}
@@ -150,8 +196,12 @@ impl Field {
             Change::Put(elements) => {
                 self.demand(Shape::Set, Fault::NoSet, write)?;
                 let all: BTreeSet<&String> = elements.iter().collect();
-                self.items.retain(|item| !matches!(&item.part, Part::Element(there) if all.contains(there)));
-                elements.iter().for_each(|element| self.push(write.item(Part::Element(element.clone()))));
+                self.items.retain(
+                    |item| !matches!(&item.part, Part::Element(there) if all.contains(there)),
+                );
+                elements
+                    .iter()
+                    .for_each(|element| self.push(write.item(Part::Element(element.clone()))));
                 self.keep("[]", write);
             }
             Change::Take(_) if !self.is_there() => {}
@@ -164,7 +214,12 @@ impl Field {
         Ok(())
     }
 
-    fn add(&mut self, amount: i64, (least, most): (Option<i64>, Option<i64>), write: &Write<'_>) -> Result<(), Fault> {
+    fn add(
+        &mut self,
+        amount: i64,
+        (least, most): (Option<i64>, Option<i64>),
+        write: &Write<'_>,
+    ) -> Result<(), Fault> {
         self.demand(Shape::Counter, Fault::NoCounter, write)?;
         let old = self.sum();
         match old.saturating_add(amount.into()) {
@@ -172,20 +227,32 @@ impl Field {
             new if i64::try_from(new).is_err() && new.unsigned_abs() > old.unsigned_abs() => {
                 return Err(Fault::Overflow);
             }
-            new if least.is_some_and(|least| new < least.into()) && !Mutant::IgnoreABound.is_on() => {
+            new if least.is_some_and(|least| new < least.into())
+                && !Mutant::IgnoreABound.is_on() =>
+            {
                 return Err(Fault::TooLow);
             }
             new if most.is_some_and(|most| new > most.into()) => return Err(Fault::TooHigh),
             _ => {}
         }
-        let own = self.items.iter().position(|item| item.run().is_some() && item.dot.actor == write.dot.actor);
+        let own = self
+            .items
+            .iter()
+            .position(|item| item.run().is_some() && item.dot.actor == write.dot.actor);
         let (first, sum) = match own.map(|at| self.items.remove(at).part) {
             Some(Part::Total { first, sum }) => (first, sum),
             Some(_) | None => (write.dot.counter, 0),
         };
-        self.push(write.item(Part::Total { first, sum: sum.saturating_add(amount.into()) }));
+        self.push(write.item(Part::Total {
+            first,
+            sum: sum.saturating_add(amount.into()),
+        }));
         if let Some(request) = write.request {
-            self.push(write.item(Part::Added { request: self.unused_request(request), first, amount }));
+            self.push(write.item(Part::Added {
+                request: self.unused_request(request),
+                first,
+                amount,
+            }));
         }
         Ok(())
     }
@@ -194,24 +261,45 @@ impl Field {
         self.items.retain(|item| {
             !matches!(&item.part, Part::Element(there) if elements.contains(there.as_str()) && write.has_seen(item.dot))
         });
-        let Some((of, list)) = self.base(Shape::Set).filter(|(dot, _)| write.has_seen(*dot)) else { return };
-        let listed = elements_of(list).into_iter().map(patch::canonical).filter(|listed| elements.contains(&**listed));
-        let taken: BTreeSet<Part> = listed.map(|element| Part::Taken { of, element: element.into_owned() }).collect();
+        let Some((of, list)) = self
+            .base(Shape::Set)
+            .filter(|(dot, _)| write.has_seen(*dot))
+        else {
+            return;
+        };
+        let listed = elements_of(list)
+            .into_iter()
+            .map(patch::canonical)
+            .filter(|listed| elements.contains(&**listed));
+        let taken: BTreeSet<Part> = listed
+            .map(|element| Part::Taken {
+                of,
+                element: element.into_owned(),
+            })
+            .collect();
         self.items.retain(|item| !taken.contains(&item.part));
-        taken.into_iter().for_each(|part| self.push(write.item(part)));
+        taken
+            .into_iter()
+            .for_each(|part| self.push(write.item(part)));
     }
 
     /// Forgets resets that exceed the limits on age, count or name bytes, unless their actor has continued the total.
     pub(super) fn forget_resets(&mut self, now: Stamp) {
         let mut stamps = Vec::new();
-        self.visit(&mut |item| stamps.extend(matches!(item.part, Part::Reset { .. }).then_some(item.stamp)));
+        self.visit(&mut |item| {
+            stamps.extend(matches!(item.part, Part::Reset { .. }).then_some(item.stamp))
+        });
         if stamps.is_empty() {
             return;
         }
         stamps.sort_unstable();
         let too_many = stamps.iter().rev().nth(RESETS_MAX).copied();
         let too_old = Stamp(now.0.saturating_sub(RESET_KEPT_MS << 16));
-        self.forget_resets_before(too_many.max(self.last_too_heavy()).map_or(too_old, |stamp| stamp.max(too_old)));
+        self.forget_resets_before(
+            too_many
+                .max(self.last_too_heavy())
+                .map_or(too_old, |stamp| stamp.max(too_old)),
+        );
     }
 
     /// The removal at which the names of removed fields pass their limit, counted from the latest.
@@ -224,7 +312,11 @@ impl Field {
             sum += bytes;
             sum > REMOVED_NAMES_BYTES_MAX
         };
-        names.into_iter().rev().find(passes_limit).map(|(stamp, _)| stamp)
+        names
+            .into_iter()
+            .rev()
+            .find(passes_limit)
+            .map(|(stamp, _)| stamp)
     }
 
     /// Lists the latest stamp and the name length of each removed field. Returns the latest stamp under this field.
@@ -241,9 +333,12 @@ impl Field {
     fn forget_resets_before(&mut self, stamp: Stamp) {
         let runs: BTreeSet<Dot> = self.items.iter().filter_map(Item::run).collect();
         self.items.retain(|item| {
-            item.stamp >= stamp || !matches!(&item.part, Part::Reset { first, .. } if !runs.contains(first))
+            item.stamp >= stamp
+                || !matches!(&item.part, Part::Reset { first, .. } if !runs.contains(first))
         });
-        self.children.values_mut().for_each(|child| child.forget_resets_before(stamp));
+        self.children
+            .values_mut()
+            .for_each(|child| child.forget_resets_before(stamp));
         self.children.retain(|_, child| !child.is_empty());
     }
 }

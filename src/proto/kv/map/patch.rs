@@ -43,7 +43,9 @@ pub struct Patch {
 pub enum Fault {
     #[error("a value of a map bucket is a JSON object, in UTF-8 and not compressed")]
     NoObject,
-    #[error("`add` needs a whole number, and the field holds something else; `set` or remove it first")]
+    #[error(
+        "`add` needs a whole number, and the field holds something else; `set` or remove it first"
+    )]
     NoCounter,
     #[error("the field holds no list, so it has no elements; `set` or remove it first")]
     NoSet,
@@ -55,18 +57,34 @@ pub enum Fault {
     TooLow,
     #[error("the counter would rise above `most`")]
     TooHigh,
-    #[error("the record would have more than {ITEMS_MAX} fields and elements; spread them over several keys")]
+    #[error(
+        "the record would have more than {ITEMS_MAX} fields and elements; spread them over several keys"
+    )]
     TooManyItems,
-    #[error("the record would have more than {BYTES_MAX} bytes as JSON; spread it over several keys")]
+    #[error(
+        "the record would have more than {BYTES_MAX} bytes as JSON; spread it over several keys"
+    )]
     TooLarge,
-    #[error("a record has at most {DEPTH_MAX} levels of fields, and a name at most {NAME_BYTES_MAX} bytes")]
+    #[error(
+        "a record has at most {DEPTH_MAX} levels of fields, and a name at most {NAME_BYTES_MAX} bytes"
+    )]
     TooDeep,
 }
 
 /// A field's name in a message.
 pub fn named(path: &[String]) -> String {
-    let name = if let [only] = path { only.clone() } else { pointer::join(path) };
-    format!("field `{}`", name.chars().take(NAME_BYTES_MAX).collect::<String>().escape_debug())
+    let name = if let [only] = path {
+        only.clone()
+    } else {
+        pointer::join(path)
+    };
+    format!(
+        "field `{}`",
+        name.chars()
+            .take(NAME_BYTES_MAX)
+            .collect::<String>()
+            .escape_debug()
+    )
 }
 
 /// Valid JSON without the spaces between its tokens. Numbers keep their digits.
@@ -98,8 +116,11 @@ pub(super) fn object(body: &[u8]) -> Result<String, Fault> {
 
 /// One spelling for each element: `"\u00e4"` is `"ä"`.
 pub(super) fn canonical(element: &str) -> Cow<'_, str> {
-    let text = Some(element).filter(|it| it.contains('\\')).and_then(|it| serde_json::from_str::<String>(it).ok());
-    text.and_then(|text| serde_json::to_string(&text).ok()).map_or(Cow::Borrowed(element), Cow::Owned)
+    let text = Some(element)
+        .filter(|it| it.contains('\\'))
+        .and_then(|it| serde_json::from_str::<String>(it).ok());
+    text.and_then(|text| serde_json::to_string(&text).ok())
+        .map_or(Cow::Borrowed(element), Cow::Owned)
 }
 
 fn members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
@@ -108,18 +129,27 @@ fn members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
 
 fn elements(word: &str, list: &RawValue) -> Result<Vec<String>, String> {
     let all = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
-    let all = all.filter(|all| all.iter().all(|one| !one.get().starts_with(['[', '{', 'n'])));
+    let all = all.filter(|all| {
+        all.iter()
+            .all(|one| !one.get().starts_with(['[', '{', 'n']))
+    });
     let all = all.ok_or_else(|| format!("`{word}` takes a list of texts, numbers or booleans"))?;
     if all.len() > ITEMS_MAX {
         return Err(Fault::TooManyItems.to_string());
     }
-    Ok(all.into_iter().map(|one| canonical(one.get()).into_owned()).collect())
+    Ok(all
+        .into_iter()
+        .map(|one| canonical(one.get()).into_owned())
+        .collect())
 }
 
 /// The changes of one object of operations.
 fn changes(words: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, String> {
     let number = |word: &str| {
-        let parsed = words.get(word).map(|json| json.get().parse::<i64>()).transpose();
+        let parsed = words
+            .get(word)
+            .map(|json| json.get().parse::<i64>())
+            .transpose();
         parsed.map_err(|_no_integer| format!("`{word}` takes a whole number that fits 64 bits"))
     };
     let has_only = |allowed: &[&str]| words.keys().all(|word| allowed.contains(&word.as_str()));
@@ -155,11 +185,15 @@ impl Patch {
         match members(json).filter(|members| !members.is_empty()) {
             Some(words) if words.keys().any(|word| WORDS.contains(&word.as_str())) => {
                 let changes = changes(&words).map_err(|why| format!("{}: {why}", named(&path)))?;
-                changes.into_iter().try_for_each(|change| self.push(path.clone(), change))
+                changes
+                    .into_iter()
+                    .try_for_each(|change| self.push(path.clone(), change))
             }
-            Some(fields) if path.len() < DEPTH_MAX => fields
-                .into_iter()
-                .try_for_each(|(name, value)| self.read_operations([path.clone(), vec![name]].concat(), value.get())),
+            Some(fields) if path.len() < DEPTH_MAX => {
+                fields.into_iter().try_for_each(|(name, value)| {
+                    self.read_operations([path.clone(), vec![name]].concat(), value.get())
+                })
+            }
             Some(_) => Err(format!("{}: {}", named(&path), Fault::TooDeep)),
             None => Err(format!(
                 "{} needs an operation: {{\"add\":1}}, {{\"put\":[…]}}, {{\"remove\":[…]}}, {{\"set\":…}} or {{\"remove\":true}}; \
@@ -179,7 +213,9 @@ impl Patch {
     /// Parses a JSON merge patch. The error names the field.
     pub fn of_merge_patch(body: &[u8]) -> Result<Self, String> {
         let mut patch = Self::default();
-        patch.read_merge_patch(&[], &read_object(body)?).map(|()| patch)
+        patch
+            .read_merge_patch(&[], &read_object(body)?)
+            .map(|()| patch)
     }
 
     fn read_merge_patch(&mut self, parent: &[String], json: &str) -> Result<(), String> {
@@ -190,7 +226,14 @@ impl Patch {
                 self.push(path.clone(), Change::Enter)?;
                 self.read_merge_patch(&path, json)?;
             } else {
-                self.push(path, if json == "null" { Change::Remove } else { Change::Set(json.to_owned()) })?;
+                self.push(
+                    path,
+                    if json == "null" {
+                        Change::Remove
+                    } else {
+                        Change::Set(json.to_owned())
+                    },
+                )?;
             }
         }
         Ok(())

@@ -89,12 +89,23 @@ impl Item {
 
     /// The first write of a total.
     pub(super) fn run(&self) -> Option<Dot> {
-        if let Part::Total { first, .. } = self.part { Some(Dot { counter: first, ..self.dot }) } else { None }
+        if let Part::Total { first, .. } = self.part {
+            Some(Dot {
+                counter: first,
+                ..self.dot
+            })
+        } else {
+            None
+        }
     }
 }
 
 pub(super) fn elements_of(list: &str) -> Vec<&str> {
-    serde_json::from_str::<Vec<&RawValue>>(list).unwrap_or_default().into_iter().map(RawValue::get).collect()
+    serde_json::from_str::<Vec<&RawValue>>(list)
+        .unwrap_or_default()
+        .into_iter()
+        .map(RawValue::get)
+        .collect()
 }
 
 impl Field {
@@ -105,12 +116,16 @@ impl Field {
     fn latest_item(&self) -> Option<(Stamp, Dot, Shape)> {
         #[cfg(test)]
         super::tests::count_visit();
-        self.items.iter().rev().find_map(|item| Some((item.stamp, item.dot, item.shape()?)))
+        self.items
+            .iter()
+            .rev()
+            .find_map(|item| Some((item.stamp, item.dot, item.shape()?)))
     }
 
     fn latest(&self) -> Option<(Stamp, Dot, Shape)> {
         let below = self.children.values().filter_map(Self::latest).max();
-        self.latest_item().max(below.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
+        self.latest_item()
+            .max(below.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
     }
 
     /// Whether it has a shape. A patch removes fields in the order of their names, so the search begins at the end.
@@ -131,17 +146,23 @@ impl Field {
 
     /// The latest value that was set, if it has this shape.
     pub(super) fn base(&self, shape: Shape) -> Option<(Dot, &str)> {
-        let (item, json) = self
-            .items
-            .iter()
-            .rev()
-            .find_map(|item| if let Part::Value(json) = &item.part { Some((item, json.as_str())) } else { None })?;
+        let (item, json) = self.items.iter().rev().find_map(|item| {
+            if let Part::Value(json) = &item.part {
+                Some((item, json.as_str()))
+            } else {
+                None
+            }
+        })?;
         (item.shape() == Some(shape)).then_some((item.dot, json))
     }
 
     pub(super) fn sum(&self) -> i128 {
         let mut resets = BTreeMap::new();
-        for item in self.items.iter().filter(|_| !Mutant::ForgetARemovedTotal.is_on()) {
+        for item in self
+            .items
+            .iter()
+            .filter(|_| !Mutant::ForgetARemovedTotal.is_on())
+        {
             if let Part::Reset { first, last, sum } = item.part {
                 resets
                     .entry(first)
@@ -149,12 +170,21 @@ impl Field {
                     .or_insert((last, sum));
             }
         }
-        let base = self.base(Shape::Counter).and_then(|(_, json)| json.parse().ok()).unwrap_or(0);
+        let base = self
+            .base(Shape::Counter)
+            .and_then(|(_, json)| json.parse().ok())
+            .unwrap_or(0);
         let counted = |item: &Item| {
-            let Part::Total { sum, .. } = item.part else { return None };
+            let Part::Total { sum, .. } = item.part else {
+                return None;
+            };
             Some(sum.saturating_sub(resets.get(&item.run()?).map_or(0, |(_, sum)| *sum)))
         };
-        self.items.iter().filter_map(counted).fold(base, i128::saturating_add).saturating_sub(self.counted_twice())
+        self.items
+            .iter()
+            .filter_map(counted)
+            .fold(base, i128::saturating_add)
+            .saturating_sub(self.counted_twice())
     }
 
     /// The elements of the base in their order, then the others sorted.
@@ -168,7 +198,11 @@ impl Field {
                 Part::Taken { of, element } if Some(*of) == base.map(|(dot, _)| dot) => {
                     taken.extend([element.as_str()])
                 }
-                Part::Value(_) | Part::Taken { .. } | Part::Total { .. } | Part::Reset { .. } | Part::Added { .. } => {}
+                Part::Value(_)
+                | Part::Taken { .. }
+                | Part::Total { .. }
+                | Part::Reset { .. }
+                | Part::Added { .. } => {}
             }
         }
         let mut all = base.map(|(_, list)| elements_of(list)).unwrap_or_default();
@@ -187,7 +221,15 @@ impl Field {
     pub(super) fn json(&self) -> Option<String> {
         let shape = self.shape()?;
         Some(match (shape, self.items.as_slice()) {
-            (Shape::Plain | Shape::Counter | Shape::Set, [Item { part: Part::Value(json), .. }]) => json.clone(),
+            (
+                Shape::Plain | Shape::Counter | Shape::Set,
+                [
+                    Item {
+                        part: Part::Value(json),
+                        ..
+                    },
+                ],
+            ) => json.clone(),
             (Shape::Plain, _) => self.base(shape)?.1.to_owned(),
             (Shape::Counter, _) => self.sum().to_string(),
             (Shape::Set, _) => format!("[{}]", self.elements().join(",")),
@@ -195,15 +237,32 @@ impl Field {
                 let member = |(name, child): (&String, &Self)| {
                     Some([serde_json::to_string(name).ok()?, child.json()?].join(":"))
                 };
-                format!("{{{}}}", self.children.iter().filter_map(member).collect::<Vec<_>>().join(","))
+                format!(
+                    "{{{}}}",
+                    self.children
+                        .iter()
+                        .filter_map(member)
+                        .collect::<Vec<_>>()
+                        .join(",")
+                )
             }
         })
     }
 
     /// Counts the fields below this one and all elements that were put.
     pub(super) fn count(&self) -> usize {
-        let elements = self.items.iter().filter(|item| matches!(item.part, Part::Element(_))).count();
-        elements + self.children.values().filter(|child| child.is_there()).map(|child| 1 + child.count()).sum::<usize>()
+        let elements = self
+            .items
+            .iter()
+            .filter(|item| matches!(item.part, Part::Element(_)))
+            .count();
+        elements
+            + self
+                .children
+                .values()
+                .filter(|child| child.is_there())
+                .map(|child| 1 + child.count())
+                .sum::<usize>()
     }
 
     pub(super) fn visit(&self, visit: &mut impl FnMut(&Item)) {
@@ -220,28 +279,60 @@ impl Field {
                 context.add_run(all.run_of(item.dot.actor));
             }
         });
-        if context.parts() <= CONTEXT_ACTORS_MAX { context } else { Context::new() }
+        if context.parts() <= CONTEXT_ACTORS_MAX {
+            context
+        } else {
+            Context::new()
+        }
     }
 
-    pub(super) fn merge((one, seen): (Self, Side<'_>), (mut other, seen_there): (Self, Side<'_>)) -> Self {
-        let kept = one.items.iter().filter(|item| !seen_there.has_removed(item, &other.items));
-        let added = other.items.iter().filter(|item| !seen.has_removed(item, &one.items));
+    pub(super) fn merge(
+        (one, seen): (Self, Side<'_>),
+        (mut other, seen_there): (Self, Side<'_>),
+    ) -> Self {
+        let kept = one
+            .items
+            .iter()
+            .filter(|item| !seen_there.has_removed(item, &other.items));
+        let added = other
+            .items
+            .iter()
+            .filter(|item| !seen.has_removed(item, &one.items));
         let mut items: Vec<Item> = kept.chain(added).cloned().collect();
         items.sort();
         items.dedup();
         let mut pairs: Vec<_> = one
             .children
             .into_iter()
-            .map(|(name, child)| (child, other.children.remove(&name).unwrap_or_default(), name))
+            .map(|(name, child)| {
+                (
+                    child,
+                    other.children.remove(&name).unwrap_or_default(),
+                    name,
+                )
+            })
             .collect();
-        pairs.extend(other.children.into_iter().map(|(name, child)| (Self::default(), child, name)));
-        let merged = pairs.into_iter().map(|(one, other, name)| (name, Self::merge((one, seen), (other, seen_there))));
-        Self { items, children: merged.filter(|(_, child)| !child.is_empty()).collect() }
+        pairs.extend(
+            other
+                .children
+                .into_iter()
+                .map(|(name, child)| (Self::default(), child, name)),
+        );
+        let merged = pairs
+            .into_iter()
+            .map(|(one, other, name)| (name, Self::merge((one, seen), (other, seen_there))));
+        Self {
+            items,
+            children: merged.filter(|(_, child)| !child.is_empty()).collect(),
+        }
     }
 
     pub(super) fn is_sound(&self, context: &Context) -> bool {
         self.items.is_sorted()
-            && self.items.iter().all(|item| item.dot.counter > 0 && context.covers(item.dot))
+            && self
+                .items
+                .iter()
+                .all(|item| item.dot.counter > 0 && context.covers(item.dot))
             && self.children.values().all(|child| child.is_sound(context))
     }
 }
@@ -253,28 +344,50 @@ pub(super) mod flat {
 
     use super::{DEPTH_MAX, Field, Item};
 
-    fn list<'f>(field: &'f Field, depth: usize, name: &'f str, all: &mut Vec<(usize, &'f str, &'f [Item])>) {
+    fn list<'f>(
+        field: &'f Field,
+        depth: usize,
+        name: &'f str,
+        all: &mut Vec<(usize, &'f str, &'f [Item])>,
+    ) {
         all.push((depth, name, &field.items));
-        field.children.iter().for_each(|(name, child)| list(child, depth + 1, name, all));
+        field
+            .children
+            .iter()
+            .for_each(|(name, child)| list(child, depth + 1, name, all));
     }
 
-    pub(in crate::kv::map) fn serialize<S: Serializer>(root: &Field, to: S) -> Result<S::Ok, S::Error> {
+    pub(in crate::kv::map) fn serialize<S: Serializer>(
+        root: &Field,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         let mut all = Vec::new();
         list(root, 0, "", &mut all);
         all.serialize(to)
     }
 
-    pub(in crate::kv::map) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Field, D::Error> {
+    pub(in crate::kv::map) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Field, D::Error> {
         let mut root = Field::default();
         for (depth, name, items) in Vec::<(usize, String, Vec<Item>)>::deserialize(from)? {
             if depth == 0 {
                 root.items = items;
                 continue;
             }
-            let parent = (1..depth).try_fold(&mut root, |field, _| field.children.values_mut().next_back());
-            let parent =
-                parent.filter(|_| depth <= DEPTH_MAX).ok_or_else(|| D::Error::custom("a field has no parent"))?;
-            parent.children.insert(name, Field { items, ..Field::default() });
+            let parent = (1..depth).try_fold(&mut root, |field, _| {
+                field.children.values_mut().next_back()
+            });
+            let parent = parent
+                .filter(|_| depth <= DEPTH_MAX)
+                .ok_or_else(|| D::Error::custom("a field has no parent"))?;
+            parent.children.insert(
+                name,
+                Field {
+                    items,
+                    ..Field::default()
+                },
+            );
         }
         Ok(root)
     }

@@ -42,13 +42,19 @@ pub(super) fn mark(is_noted: bool) -> Context {
 pub(super) fn copies(ops: &[SeenOp]) -> Vec<(Dot, Dot)> {
     let window = (time::millis(KEYED_OP_TTL) - STAMP_ERROR_MS) << 16;
     let mut by_request = BTreeMap::<_, Vec<&SeenOp>>::new();
-    for op in ops.iter().filter(|op| op.answer.as_ref().is_some_and(|mark| mark.parts() > 0)) {
+    for op in ops
+        .iter()
+        .filter(|op| op.answer.as_ref().is_some_and(|mark| mark.parts() > 0))
+    {
         by_request.entry((op.id, op.digest)).or_default().push(op);
     }
 
     let mut pairs = Vec::new();
     for tries in by_request.values() {
-        for (one, other) in tries.iter().flat_map(|one| tries.iter().map(move |other| (one, other))) {
+        for (one, other) in tries
+            .iter()
+            .flat_map(|one| tries.iter().map(move |other| (one, other)))
+        {
             if one.dot.actor != other.dot.actor && one.stamp.0.abs_diff(other.stamp.0) < window {
                 pairs.push((one.dot, other.dot));
             }
@@ -74,10 +80,17 @@ impl Side<'_> {
             return true;
         }
 
-        let is_removed =
-            |copy: Dot| self.context.covers(copy) && held.iter().all(|own| own.dot != copy || own.part != item.part);
+        let is_removed = |copy: Dot| {
+            self.context.covers(copy)
+                && held
+                    .iter()
+                    .all(|own| own.dot != copy || own.part != item.part)
+        };
         matches!(item.part, Part::Value(_) | Part::Element(_))
-            && self.copies.iter().any(|(dot, copy)| *dot == item.dot && is_removed(*copy))
+            && self
+                .copies
+                .iter()
+                .any(|(dot, copy)| *dot == item.dot && is_removed(*copy))
     }
 }
 
@@ -86,34 +99,66 @@ impl Field {
     fn repeated_adds(&self) -> BTreeMap<u64, Vec<&Item>> {
         let mut requests: Vec<u64> = self.items.iter().filter_map(request_of).collect();
         requests.sort_unstable();
-        let repeated: BTreeSet<u64> = requests.chunk_by(u64::eq).filter_map(|same| same.get(1).copied()).collect();
+        let repeated: BTreeSet<u64> = requests
+            .chunk_by(u64::eq)
+            .filter_map(|same| same.get(1).copied())
+            .collect();
 
-        let notes_of = |request| self.items.iter().filter(|item| request_of(item) == Some(request)).collect();
-        repeated.into_iter().map(|request| (request, notes_of(request))).collect()
+        let notes_of = |request| {
+            self.items
+                .iter()
+                .filter(|item| request_of(item) == Some(request))
+                .collect()
+        };
+        repeated
+            .into_iter()
+            .map(|request| (request, notes_of(request)))
+            .collect()
     }
 
     /// The amount of a note, if the sum still includes it.
     fn counted_amount(&self, note: &Item) -> Option<i64> {
-        let Part::Added { first, amount, .. } = note.part else { return None };
-        let run = Dot { counter: first, ..note.dot };
+        let Part::Added { first, amount, .. } = note.part else {
+            return None;
+        };
+        let run = Dot {
+            counter: first,
+            ..note.dot
+        };
         let is_reset = |item: &Item| matches!(item.part, Part::Reset { first, last, .. } if first == run && last >= note.dot.counter);
-        (self.items.iter().any(|item| item.run() == Some(run)) && !self.items.iter().any(is_reset)).then_some(amount)
+        (self.items.iter().any(|item| item.run() == Some(run)) && !self.items.iter().any(is_reset))
+            .then_some(amount)
     }
 
     /// What the totals have in excess. A removal that has seen one copy of an add has removed the add.
     pub(super) fn counted_twice(&self) -> i128 {
         let mut excess = 0;
-        for notes in self.repeated_adds().values().filter(|_| !Mutant::CountBothCopies.is_on()) {
-            let counted: Vec<i64> = notes.iter().filter_map(|note| self.counted_amount(note)).collect();
+        for notes in self
+            .repeated_adds()
+            .values()
+            .filter(|_| !Mutant::CountBothCopies.is_on())
+        {
+            let counted: Vec<i64> = notes
+                .iter()
+                .filter_map(|note| self.counted_amount(note))
+                .collect();
             let rightful = usize::from(counted.len() == notes.len());
-            excess += counted.into_iter().skip(rightful).map(i128::from).sum::<i128>();
+            excess += counted
+                .into_iter()
+                .skip(rightful)
+                .map(i128::from)
+                .sum::<i128>();
         }
         excess
     }
 
     /// Tells a new request from an earlier one with the same key and body, whose notes are still here.
     pub(super) fn unused_request(&self, mut request: u64) -> u64 {
-        while self.items.iter().any(|item| request_of(item) == Some(request)) {
+        while self
+            .items
+            .iter()
+            .any(|item| request_of(item) == Some(request))
+        {
             request = request.wrapping_add(1);
         }
         request
@@ -131,23 +176,38 @@ impl Field {
         let too_many = notes.iter().rev().nth(NOTES_MAX).copied();
         let remembered: BTreeSet<Dot> = ops.iter().map(|op| op.dot).collect();
         let stays = |note: &Item| {
-            Some((note.stamp, note.dot)) > too_many && (policy == KeyedAdds::Retained || remembered.contains(&note.dot))
+            Some((note.stamp, note.dot)) > too_many
+                && (policy == KeyedAdds::Retained || remembered.contains(&note.dot))
         };
         self.retain_adds(&stays, true);
     }
 
     /// Keeps the notes for which `stays` holds. With `keeps_sums`, it also keeps those that correct a sum.
     pub(super) fn retain_adds(&mut self, stays: &dyn Fn(&Item) -> bool, keeps_sums: bool) {
-        let corrects = |notes: &[&Item]| keeps_sums && notes.iter().any(|note| self.counted_amount(note).is_some());
-        let needed: BTreeSet<u64> =
-            self.repeated_adds().into_iter().filter(|(_, notes)| corrects(notes)).map(|(request, _)| request).collect();
-        self.items.retain(|item| request_of(item).is_none_or(|request| needed.contains(&request) || stays(item)));
+        let corrects = |notes: &[&Item]| {
+            keeps_sums && notes.iter().any(|note| self.counted_amount(note).is_some())
+        };
+        let needed: BTreeSet<u64> = self
+            .repeated_adds()
+            .into_iter()
+            .filter(|(_, notes)| corrects(notes))
+            .map(|(request, _)| request)
+            .collect();
+        self.items.retain(|item| {
+            request_of(item).is_none_or(|request| needed.contains(&request) || stays(item))
+        });
 
-        self.children.values_mut().for_each(|child| child.retain_adds(stays, keeps_sums));
+        self.children
+            .values_mut()
+            .for_each(|child| child.retain_adds(stays, keeps_sums));
         self.children.retain(|_, child| !child.is_empty());
     }
 }
 
 fn request_of(item: &Item) -> Option<u64> {
-    if let Part::Added { request, .. } = item.part { Some(request) } else { None }
+    if let Part::Added { request, .. } = item.part {
+        Some(request)
+    } else {
+        None
+    }
 }

@@ -37,24 +37,47 @@ fn operations(json: &Value) -> Action {
 }
 
 fn put(json: &str) -> Action {
-    Action::Put { content_type: String::new(), body: Blob(json.as_bytes().to_vec().into()), ttl_ms: None }
+    Action::Put {
+        content_type: String::new(),
+        body: Blob(json.as_bytes().to_vec().into()),
+        ttl_ms: None,
+    }
 }
 
 fn update(action: Action) -> Update {
     let basis = Basis::Current;
     let condition = Condition::None;
-    Update { kind: Kind::Map, action, basis, condition, op: OpId(u128::MAX), keyed: false, op_until_ms: None }
+    Update {
+        kind: Kind::Map,
+        action,
+        basis,
+        condition,
+        op: OpId(u128::MAX),
+        keyed: false,
+        op_until_ms: None,
+    }
 }
 
 impl Owner {
     fn new(node: u64) -> Self {
-        let actor = Actor { node: NodeId(node), incarnation: Incarnation(u64::MAX - node) };
-        Self { actor, counter: 0, now_ms: 20_000 * DAY_MS, object: Object::default() }
+        let actor = Actor {
+            node: NodeId(node),
+            incarnation: Incarnation(u64::MAX - node),
+        };
+        Self {
+            actor,
+            counter: 0,
+            now_ms: 20_000 * DAY_MS,
+            object: Object::default(),
+        }
     }
 
     fn apply(&mut self, update: &Update) -> Result<(), Refusal> {
         self.counter += 1;
-        let memory = Memory { now_ms: 0, just_begun: false };
+        let memory = Memory {
+            now_ms: 0,
+            just_begun: false,
+        };
         let mint = NewVersion {
             actor: self.actor,
             counter: self.counter,
@@ -84,7 +107,9 @@ impl Owner {
     }
 
     fn fault(&mut self, action: Action) -> Fault {
-        let Err(Refusal::Field { fault, .. }) = self.apply(&update(action)) else { panic!("it is not refused") };
+        let Err(Refusal::Field { fault, .. }) = self.apply(&update(action)) else {
+            panic!("it is not refused")
+        };
         fault
     }
 
@@ -112,22 +137,74 @@ fn after_a_split(start: Value, one: Action, other: Action) -> Value {
 
 #[test]
 fn a_write_wins_over_a_concurrent_removal_and_what_the_removal_saw_stays_gone() {
-    let start = json!({ "n": { "add": 10 }, "tags": { "put": ["a", "b"] }, "in": { "x": { "set": 1 } } });
+    let start =
+        json!({ "n": { "add": 10 }, "tags": { "put": ["a", "b"] }, "in": { "x": { "set": 1 } } });
     let cases = [
-        (json!({ "n": { "add": 1 } }), json!({ "n": { "add": 2 } }), "/n", json!(13)),
-        (json!({ "n": { "add": 1 } }), json!({ "n": { "remove": true } }), "/n", json!(1)),
-        (json!({ "n": { "add": 1 } }), json!({ "n": { "set": 100 } }), "/n", json!(101)),
-        (json!({ "n": { "set": 1 } }), json!({ "n": { "set": "later" } }), "/n", json!("later")),
-        (json!({ "tags": { "put": ["a"] } }), json!({ "tags": { "remove": ["a", "b"] } }), "/tags", json!(["a"])),
-        (json!({ "tags": { "put": ["c"] } }), json!({ "tags": { "remove": true } }), "/tags", json!(["c"])),
-        (json!({ "in": { "y": { "add": 2 } } }), json!({ "in": { "remove": true } }), "/in", json!({ "y": 2 })),
-        (json!({ "new": { "add": 1 } }), json!({ "new": { "put": [1] } }), "/new", json!([1])),
+        (
+            json!({ "n": { "add": 1 } }),
+            json!({ "n": { "add": 2 } }),
+            "/n",
+            json!(13),
+        ),
+        (
+            json!({ "n": { "add": 1 } }),
+            json!({ "n": { "remove": true } }),
+            "/n",
+            json!(1),
+        ),
+        (
+            json!({ "n": { "add": 1 } }),
+            json!({ "n": { "set": 100 } }),
+            "/n",
+            json!(101),
+        ),
+        (
+            json!({ "n": { "set": 1 } }),
+            json!({ "n": { "set": "later" } }),
+            "/n",
+            json!("later"),
+        ),
+        (
+            json!({ "tags": { "put": ["a"] } }),
+            json!({ "tags": { "remove": ["a", "b"] } }),
+            "/tags",
+            json!(["a"]),
+        ),
+        (
+            json!({ "tags": { "put": ["c"] } }),
+            json!({ "tags": { "remove": true } }),
+            "/tags",
+            json!(["c"]),
+        ),
+        (
+            json!({ "in": { "y": { "add": 2 } } }),
+            json!({ "in": { "remove": true } }),
+            "/in",
+            json!({ "y": 2 }),
+        ),
+        (
+            json!({ "new": { "add": 1 } }),
+            json!({ "new": { "put": [1] } }),
+            "/new",
+            json!([1]),
+        ),
     ];
     for (one, other, field, expected) in cases {
         let shown = after_a_split(start.clone(), operations(&one), operations(&other));
-        assert_eq!(shown.pointer(field), Some(&expected), "{one} beside {other}");
+        assert_eq!(
+            shown.pointer(field),
+            Some(&expected),
+            "{one} beside {other}"
+        );
     }
-    assert_eq!(after_a_split(start, operations(&json!({ "n": { "add": 1 } })), Action::Delete), json!({ "n": 1 }));
+    assert_eq!(
+        after_a_split(
+            start,
+            operations(&json!({ "n": { "add": 1 } })),
+            Action::Delete
+        ),
+        json!({ "n": 1 })
+    );
 }
 
 #[test]
@@ -135,15 +212,19 @@ fn plain_json_goes_on_as_counters_and_sets() {
     let start = json!({ "n": { "set": 3 }, "tags": { "set": ["z", "y", "x"] } });
     let one = json!({ "n": { "add": 1 }, "tags": { "remove": ["z"] } });
     let other = json!({ "n": { "add": 1 }, "tags": { "remove": ["y"], "put": ["a"] } });
-    assert_eq!(after_a_split(start, operations(&one), operations(&other)), json!({ "n": 5, "tags": ["x", "a"] }));
-    let written =
-        "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
+    assert_eq!(
+        after_a_split(start, operations(&one), operations(&other)),
+        json!({ "n": 5, "tags": ["x", "a"] })
+    );
+    let written = "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
     let mut owner = Owner::new(1);
     assert_eq!(
         owner.does(put(written)).text(),
         r#"{"big":1.10e400,"none":{},"text":"a \" \\","z":[2,1,2,{"a b":null}]}"#
     );
-    owner.does(put(r#"{"tags":["\u00e4","b"]}"#)).patch(json!({ "tags": { "remove": ["ä", "b"] } }));
+    owner
+        .does(put(r#"{"tags":["\u00e4","b"]}"#))
+        .patch(json!({ "tags": { "remove": ["ä", "b"] } }));
     assert_eq!(owner.shows(), json!({ "tags": [] }));
 }
 
@@ -152,7 +233,12 @@ fn a_removal_with_a_context_leaves_what_came_after_that_read() {
     let mut owner = Owner::new(1);
     let read = client_context(&owner.patch(json!({ "tags": { "put": ["a", "b"] } })).object);
     owner.patch(json!({ "tags": { "put": ["a"] }, "name": { "set": "Ann" } }));
-    owner.apply(&Update { basis: Basis::Read(Some(read)), ..update(Action::Delete) }).unwrap();
+    owner
+        .apply(&Update {
+            basis: Basis::Read(Some(read)),
+            ..update(Action::Delete)
+        })
+        .unwrap();
     assert_eq!(owner.shows(), json!({ "tags": ["a"], "name": "Ann" }));
 }
 
@@ -163,11 +249,19 @@ fn a_merge_patch_follows_the_examples_of_the_rfc() {
         (r#"{"a":"b"}"#, r#"{"a":null}"#, "{}"),
         (r#"{"a":["b"]}"#, r#"{"a":"c"}"#, r#"{"a":"c"}"#),
         (r#"{"a":"c"}"#, r#"{"a":["b"]}"#, r#"{"a":["b"]}"#),
-        (r#"{"a":{"b":"c"}}"#, r#"{"a":{"b":"d","c":null}}"#, r#"{"a":{"b":"d"}}"#),
+        (
+            r#"{"a":{"b":"c"}}"#,
+            r#"{"a":{"b":"d","c":null}}"#,
+            r#"{"a":{"b":"d"}}"#,
+        ),
         (r#"{"a":[{"b":"c"}]}"#, r#"{"a":[1]}"#, r#"{"a":[1]}"#),
         (r#"{"e":null}"#, r#"{"a":1}"#, r#"{"a":1,"e":null}"#),
         ("{}", r#"{"a":{"bb":{"ccc":null}}}"#, r#"{"a":{"bb":{}}}"#),
-        (r#"{"a":5,"b":{"c":1}}"#, r#"{"a":{"x":1},"b":{"c":null}}"#, r#"{"a":{"x":1},"b":{}}"#),
+        (
+            r#"{"a":5,"b":{"c":1}}"#,
+            r#"{"a":{"x":1},"b":{"c":null}}"#,
+            r#"{"a":{"x":1},"b":{}}"#,
+        ),
     ];
     for (old, patch, new) in examples {
         let patch = Action::Patch(Patch::of_merge_patch(patch.as_bytes()).unwrap());
@@ -179,23 +273,41 @@ fn a_merge_patch_follows_the_examples_of_the_rfc() {
 fn what_does_not_fit_is_refused_whole() {
     let mut owner = Owner::new(1);
     let before = owner
-        .patch(json!({ "name": { "set": "Ann" }, "n": { "add": i64::MAX }, "half": { "set": 0.5 } }))
+        .patch(
+            json!({ "name": { "set": "Ann" }, "n": { "add": i64::MAX }, "half": { "set": 0.5 } }),
+        )
         .object
         .clone();
     let cases = [
-        (json!({ "a": { "add": 1 }, "name": { "add": 1 } }), Fault::NoCounter),
+        (
+            json!({ "a": { "add": 1 }, "name": { "add": 1 } }),
+            Fault::NoCounter,
+        ),
         (json!({ "half": { "add": 1 } }), Fault::NoCounter),
         (json!({ "n": { "put": [1] } }), Fault::NoSet),
         (json!({ "name": { "first": { "set": 1 } } }), Fault::NoMap),
         (json!({ "n": { "add": 1 } }), Fault::Overflow),
         (json!({ "new": { "add": -1, "least": 0 } }), Fault::TooLow),
         (json!({ "new": { "add": 2, "most": 1 } }), Fault::TooHigh),
-        (json!({ "tags": { "put": (3..ITEMS_MAX).collect::<Vec<_>>() } }), Fault::TooManyItems),
-        (json!({ "long": { "set": "x".repeat(BYTES_MAX) } }), Fault::TooLarge),
-        (json!({ "/1/2/3/4/5/6/7/8": { "set": { "9": 1 } } }), Fault::TooDeep),
+        (
+            json!({ "tags": { "put": (3..ITEMS_MAX).collect::<Vec<_>>() } }),
+            Fault::TooManyItems,
+        ),
+        (
+            json!({ "long": { "set": "x".repeat(BYTES_MAX) } }),
+            Fault::TooLarge,
+        ),
+        (
+            json!({ "/1/2/3/4/5/6/7/8": { "set": { "9": 1 } } }),
+            Fault::TooDeep,
+        ),
     ];
     for (patch, fault) in cases {
-        assert_eq!((owner.fault(operations(&patch)), &owner.object), (fault, &before), "{patch:.80}");
+        assert_eq!(
+            (owner.fault(operations(&patch)), &owner.object),
+            (fault, &before),
+            "{patch:.80}"
+        );
     }
     assert_eq!(owner.fault(put("[1]")), Fault::NoObject);
     let no_patches = [
@@ -208,7 +320,12 @@ fn what_does_not_fit_is_refused_whole() {
         r#"{"a":{"put":[[1]]}}"#,
         r#"{"a":{"remove":false}}"#,
     ];
-    assert_eq!(no_patches.iter().find(|text| Patch::of_operations(text.as_bytes()).is_ok()), None);
+    assert_eq!(
+        no_patches
+            .iter()
+            .find(|text| Patch::of_operations(text.as_bytes()).is_ok()),
+        None
+    );
 }
 
 #[test]
@@ -216,9 +333,14 @@ fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
     a.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (0..900).collect::<Vec<_>>() } }));
-    a.hear(b.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (900..1800).collect::<Vec<_>>() } })));
+    a.hear(b.patch(
+        json!({ "n": { "add": i64::MAX }, "tags": { "put": (900..1800).collect::<Vec<_>>() } }),
+    ));
     assert!(a.text().starts_with(r#"{"n":18446744073709551614,"#));
-    assert_eq!(a.fault(operations(&json!({ "tags": { "put": ["more"] } }))), Fault::TooManyItems);
+    assert_eq!(
+        a.fault(operations(&json!({ "tags": { "put": ["more"] } }))),
+        Fault::TooManyItems
+    );
     a.patch(json!({ "n": { "add": -1 }, "tags": { "remove": [0] } }));
 }
 
@@ -226,11 +348,20 @@ fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
 fn the_work_of_a_patch_grows_with_its_fields_and_not_with_their_square() {
     const FIELDS: usize = ITEMS_MAX - patch::DEPTH_MAX;
     let mut owner = Owner::new(1);
-    for operation in [json!({ "add": 1 }), json!({ "remove": true }), json!({ "add": 2 })] {
-        let edits = (0..FIELDS).map(|number| (format!("/a/b/c/d/e/f/g/{number}"), operation.clone()));
+    for operation in [
+        json!({ "add": 1 }),
+        json!({ "remove": true }),
+        json!({ "add": 2 }),
+    ] {
+        let edits =
+            (0..FIELDS).map(|number| (format!("/a/b/c/d/e/f/g/{number}"), operation.clone()));
         VISITS.set(0);
         owner.patch(edits.collect());
-        assert!(VISITS.get() < 50 * FIELDS, "{operation}: {} visits", VISITS.get());
+        assert!(
+            VISITS.get() < 50 * FIELDS,
+            "{operation}: {} visits",
+            VISITS.get()
+        );
     }
     assert_eq!(owner.shows().pointer("/a/b/c/d/e/f/g/7"), Some(&json!(2)));
 }
@@ -239,7 +370,10 @@ fn the_work_of_a_patch_grows_with_its_fields_and_not_with_their_square() {
 fn ten_years_of_weekly_restarts_reach_no_limit() {
     let mut owner = Owner::new(1);
     for life in 0..3 * 520 {
-        owner.actor = Actor { node: NodeId(life % 3), incarnation: Incarnation(u64::MAX - life) };
+        owner.actor = Actor {
+            node: NodeId(life % 3),
+            incarnation: Incarnation(u64::MAX - life),
+        };
         owner.patch(json!({ "visits": { "add": 1 }, "name": { "set": life } }));
     }
     assert_eq!(owner.shows(), json!({ "visits": 1560, "name": 1559 }));
@@ -266,17 +400,28 @@ fn the_names_of_removed_counters_have_a_bounded_weight() {
     let mut owner = Owner::new(1);
     for round in 0..20 {
         let path = |number| format!("/{round}-{number:0>240}").repeat(patch::DEPTH_MAX);
-        owner.patch((0..100).map(|number| (path(number), json!({ "add": 1 }))).collect());
+        owner.patch(
+            (0..100)
+                .map(|number| (path(number), json!({ "add": 1 })))
+                .collect(),
+        );
         owner.does(Action::Delete);
     }
-    assert!(owner.object.approx_size() < 3 * BYTES_MAX, "{} bytes", owner.object.approx_size());
+    assert!(
+        owner.object.approx_size() < 3 * BYTES_MAX,
+        "{} bytes",
+        owner.object.approx_size()
+    );
 }
 
 #[test]
 fn an_expired_record_begins_again() {
     let mut owner = Owner::new(1);
     let add = operations(&json!({ "n": { "add": 1 } })).living(Some(1000));
-    assert_eq!(owner.does(add.clone()).does(add.clone()).shows(), json!({ "n": 2 }));
+    assert_eq!(
+        owner.does(add.clone()).does(add.clone()).shows(),
+        json!({ "n": 2 })
+    );
     owner.now_ms += 1000;
     assert_eq!(owner.shows(), Value::Null);
     assert_eq!(owner.does(add).shows(), json!({ "n": 1 }));
@@ -291,13 +436,23 @@ fn the_latest_named_operations_count_once_and_none_is_refused_for_their_number()
         op_until_ms: Some(1000),
         ..update(operations(&json!({ "n": { "add": amount } })))
     };
-    (0..300).chain(300 - 256..300).for_each(|name| owner.apply(&named(name, 1)).unwrap());
-    assert_eq!((owner.shows(), owner.apply(&named(299, 2))), (json!({ "n": 300 }), Err(Refusal::OpReused)));
+    (0..300)
+        .chain(300 - 256..300)
+        .for_each(|name| owner.apply(&named(name, 1)).unwrap());
+    assert_eq!(
+        (owner.shows(), owner.apply(&named(299, 2))),
+        (json!({ "n": 300 }), Err(Refusal::OpReused))
+    );
 }
 
 /// Two owners that have each applied this request.
 fn applied_twice(json: &Value) -> [Owner; 2] {
-    let request = Update { op: OpId(1), keyed: true, op_until_ms: Some(1000), ..update(operations(json)) };
+    let request = Update {
+        op: OpId(1),
+        keyed: true,
+        op_until_ms: Some(1000),
+        ..update(operations(json))
+    };
     [1, 2].map(|node| {
         let mut owner = Owner::new(node);
         owner.apply(&request).unwrap();
@@ -314,17 +469,33 @@ fn an_add_that_two_owners_applied_counts_once_for_ever() {
     a.object.ops.clear();
     a.patch(json!({ "n": { "add": 1 } }));
     let again = update(operations(&json!({ "n": { "add": 5 } })));
-    a.apply(&Update { op: OpId(1), keyed: true, op_until_ms: Some(1000), ..again }).unwrap();
+    a.apply(&Update {
+        op: OpId(1),
+        keyed: true,
+        op_until_ms: Some(1000),
+        ..again
+    })
+    .unwrap();
     assert_eq!(a.hear(&b).shows(), json!({ "n": 11 }));
 }
 
 #[test]
 fn the_other_copy_of_a_write_does_not_undo_a_later_one() {
-    let [mut a, mut b] = applied_twice(&json!({ "n": { "add": 5 }, "name": { "set": 1 }, "tags": { "put": [7] } }));
+    let [mut a, mut b] =
+        applied_twice(&json!({ "n": { "add": 5 }, "name": { "set": 1 }, "tags": { "put": [7] } }));
     a.now_ms -= 900;
-    a.patch(json!({ "n": { "remove": true }, "name": { "remove": true }, "tags": { "remove": [7] } }));
+    a.patch(
+        json!({ "n": { "remove": true }, "name": { "remove": true }, "tags": { "remove": [7] } }),
+    );
     let shown = b.hear(&a).shows();
-    assert_eq!((shown["n"].as_i64().unwrap_or(0), &shown["name"], &shown["tags"]), (0, &Value::Null, &json!([])));
+    assert_eq!(
+        (
+            shown["n"].as_i64().unwrap_or(0),
+            &shown["name"],
+            &shown["tags"]
+        ),
+        (0, &Value::Null, &json!([]))
+    );
 }
 
 #[test]
@@ -339,7 +510,10 @@ fn a_note_is_stored_in_these_bytes_and_an_older_site_gets_none() {
          8080b89a95c90101feffffffffffffffff010103010a80808080b89a95c90101feffffffffffffffff010105d4dd908487cbfe941e01\
          0a0180808080b89a95c90100010101feffffffffffffffff010180808080b89a95c9019acbfbd7b89da88de901e807010100000100"
     );
-    assert_eq!(super::without_notes(noted.object).siblings, plain.object.siblings);
+    assert_eq!(
+        super::without_notes(noted.object).siblings,
+        plain.object.siblings
+    );
 }
 
 #[test]
@@ -372,8 +546,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         (-3..4_i64).prop_map(|amount| json!({ "add": amount })),
         (0..3_u8).prop_map(|tag| json!({ "put": [tag] })),
         (0..3_u8).prop_map(|tag| json!({ "remove": [tag] })),
-        prop::sample::select(vec![json!(5), json!("text"), json!([2, 0]), json!({ "x": 1 }), json!({})])
-            .prop_map(|it| json!({ "set": it })),
+        prop::sample::select(vec![
+            json!(5),
+            json!("text"),
+            json!([2, 0]),
+            json!({ "x": 1 }),
+            json!({})
+        ])
+        .prop_map(|it| json!({ "set": it })),
         Just(json!({ "remove": true })),
     ];
     let action = prop_oneof![
@@ -393,7 +573,12 @@ fn play(steps: Vec<Step>) -> [Owner; 3] {
     for (op, step) in (0..).zip(steps) {
         match step {
             Step::Write(at, action) => {
-                let update = Update { op: OpId(op), keyed: op % 3 == 0, op_until_ms: Some(1000), ..update(action) };
+                let update = Update {
+                    op: OpId(op),
+                    keyed: op % 3 == 0,
+                    op_until_ms: Some(1000),
+                    ..update(action)
+                };
                 let _may_not_fit = owners[at].apply(&update);
             }
             Step::Hear(at, from) => {

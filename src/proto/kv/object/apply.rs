@@ -44,7 +44,9 @@ pub enum Refusal {
     #[error("the condition does not hold for what is stored now")]
     ConditionFailed,
     /// An `lww` bucket cannot guarantee a condition.
-    #[error("an lww bucket cannot keep a condition, as two writers could both succeed; use a bucket of kind `strong`")]
+    #[error(
+        "an lww bucket cannot keep a condition, as two writers could both succeed; use a bucket of kind `strong`"
+    )]
     ConditionOnLww,
     /// No node sends this. It stays to keep the variant numbers on the wire.
     #[error("a deletion needs the context of the read that it is based on")]
@@ -52,11 +54,17 @@ pub enum Refusal {
     /// The operation id was used for another request.
     #[error("this idempotency key was used for another request")]
     OpReused,
-    #[error("this key got {KEYED_OPS_MAX} writes with an idempotency key in 30 s; wait, or write without one")]
+    #[error(
+        "this key got {KEYED_OPS_MAX} writes with an idempotency key in 30 s; wait, or write without one"
+    )]
     TooManyOps,
-    #[error("this key has {SIBLINGS_MAX} concurrent values; read them, merge them, and write with their context")]
+    #[error(
+        "this key has {SIBLINGS_MAX} concurrent values; read them, merge them, and write with their context"
+    )]
     TooManySiblings,
-    #[error("a map bucket takes no condition, because its writes merge; use `least` or `most` on a strong field")]
+    #[error(
+        "a map bucket takes no condition, because its writes merge; use `least` or `most` on a strong field"
+    )]
     ConditionOnMap,
     /// `edit` is the index of the failed edit, if a single one is to blame.
     #[error("{fault}")]
@@ -70,13 +78,20 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
         return map::apply(old, update, mint);
     }
     let digest = digest(update);
-    if let Some(seen) = old.ops.iter().find(|seen| seen.id == update.op && mint.memory.holds(seen)) {
+    if let Some(seen) = old
+        .ops
+        .iter()
+        .find(|seen| seen.id == update.op && mint.memory.holds(seen))
+    {
         return repeat(seen, digest);
     }
     if let Some(refusal) = refuse(old, update, mint) {
         return Outcome::Refused(refusal);
     }
-    let dot = Dot { actor: mint.actor, counter: mint.counter };
+    let dot = Dot {
+        actor: mint.actor,
+        counter: mint.counter,
+    };
     let stamp = stamp_of(old, update, mint);
     let read = match &update.basis {
         Basis::Read(Some(read)) => read.clone(),
@@ -91,20 +106,42 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
     if update.kind == Kind::Lww && old.top() > Some((stamp, dot)) {
         siblings.clone_from(&old.siblings);
     } else {
-        siblings.push(written(update, dot, stamp, mint.now_ms.saturating_add(mint.behind_ms)));
+        siblings.push(written(
+            update,
+            dot,
+            stamp,
+            mint.now_ms.saturating_add(mint.behind_ms),
+        ));
     }
     siblings.sort_by_key(|sibling| sibling.dot);
     let mut context = old.context.clone();
     context.merge(&read);
     context.add_run(dot);
     let answer = answer_context(&siblings, &context, &read, dot);
-    let ops = remembered(old, update, mint.memory, seen_op(update, dot, stamp, digest, &answer));
-    Outcome::Applied { object: Object { context, siblings, ops }, context: answer, stamp }
+    let ops = remembered(
+        old,
+        update,
+        mint.memory,
+        seen_op(update, dot, stamp, digest, &answer),
+    );
+    Outcome::Applied {
+        object: Object {
+            context,
+            siblings,
+            ops,
+        },
+        context: answer,
+        stamp,
+    }
 }
 
 fn stamp_of(old: &Object, update: &Update, mint: NewVersion) -> Stamp {
     let highest = old.top().map(|(stamp, _)| stamp);
-    let fixed = if let Condition::OlderThan(stamp) = update.condition { Some(stamp) } else { mint.fixed };
+    let fixed = if let Condition::OlderThan(stamp) = update.condition {
+        Some(stamp)
+    } else {
+        mint.fixed
+    };
     match fixed {
         Some(stamp) if highest.is_some() => stamp,
         Some(stamp) => stamp.max(Stamp::after(0, mint.above)),
@@ -114,16 +151,37 @@ fn stamp_of(old: &Object, update: &Update, mint: NewVersion) -> Stamp {
 
 /// Mints an `lww` write again under a new dot, above both `above` and the local winner. The local winner may have
 /// replaced the write already, but the write is still in flight, so it may be ordered later.
-pub fn remint(old: &Object, update: &Update, above: Stamp, mint: NewVersion) -> (Object, Context, Stamp) {
-    let dot = Dot { actor: mint.actor, counter: mint.counter };
+pub fn remint(
+    old: &Object,
+    update: &Update,
+    above: Stamp,
+    mint: NewVersion,
+) -> (Object, Context, Stamp) {
+    let dot = Dot {
+        actor: mint.actor,
+        counter: mint.counter,
+    };
     let highest = old.top().map_or(above, |(stamp, _)| stamp.max(above));
     let stamp = Stamp::after(mint.stamp_ms, Some(highest));
     let mut context = old.context.clone();
     context.add_run(dot);
     let seen = seen_op(update, dot, stamp, digest(update), &context);
     let ops = remembered(old, update, mint.memory, seen);
-    let siblings = vec![written(update, dot, stamp, mint.now_ms.saturating_add(mint.behind_ms))];
-    (Object { context: context.clone(), siblings, ops }, context, stamp)
+    let siblings = vec![written(
+        update,
+        dot,
+        stamp,
+        mint.now_ms.saturating_add(mint.behind_ms),
+    )];
+    (
+        Object {
+            context: context.clone(),
+            siblings,
+            ops,
+        },
+        context,
+        stamp,
+    )
 }
 
 /// Whether a repeated operation may be minted again above a higher stamp. A keyed one may have been acked long ago, so
@@ -142,7 +200,10 @@ fn repeat(seen: &SeenOp, digest: u64) -> Outcome {
         context.add(seen.dot);
         context
     };
-    Outcome::Duplicate { context: seen.answer.clone().unwrap_or_else(alone), stamp: seen.stamp }
+    Outcome::Duplicate {
+        context: seen.answer.clone().unwrap_or_else(alone),
+        stamp: seen.stamp,
+    }
 }
 
 fn refuse(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
@@ -150,25 +211,37 @@ fn refuse(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
     let lww = update.kind == Kind::Lww;
     let condition = match &update.condition {
         Condition::None => None,
-        Condition::OlderThan(limit) => {
-            old.top().is_some_and(|(stamp, _)| stamp >= *limit).then_some(Refusal::ConditionFailed)
-        }
+        Condition::OlderThan(limit) => old
+            .top()
+            .is_some_and(|(stamp, _)| stamp >= *limit)
+            .then_some(Refusal::ConditionFailed),
         Condition::Absent | Condition::Matches(_) if lww => Some(Refusal::ConditionOnLww),
-        Condition::Absent => old.live(now_ms).next().is_some().then_some(Refusal::ConditionFailed),
+        Condition::Absent => old
+            .live(now_ms)
+            .next()
+            .is_some()
+            .then_some(Refusal::ConditionFailed),
         Condition::Matches(etags) => {
             let named = |etag: &String| etag == "*" || *etag == old.etag(now_ms);
             let fits = old.live(now_ms).next().is_some() && etags.iter().any(named);
             (!fits).then_some(Refusal::ConditionFailed)
         }
     };
-    condition.or_else(|| (update.keyed && is_flooded(old, mint.memory)).then_some(Refusal::TooManyOps))
+    condition
+        .or_else(|| (update.keyed && is_flooded(old, mint.memory)).then_some(Refusal::TooManyOps))
 }
 
 /// Whether one more `Idempotency-Key` would evict one that a client may still retry.
 fn is_flooded(old: &Object, memory: Memory) -> bool {
-    let young_above = memory.now_ms.saturating_add(time::millis(KEYED_OP_TTL) - RETRY_WINDOW_MS);
-    let young = old.ops.iter().filter(|seen| is_keyed(seen) && memory.is_fresh(seen) && seen.until_ms >= young_above);
-    old.ops.len() >= KEYED_OPS_MAX && young.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
+    let young_above = memory
+        .now_ms
+        .saturating_add(time::millis(KEYED_OP_TTL) - RETRY_WINDOW_MS);
+    let young = old
+        .ops
+        .iter()
+        .filter(|seen| is_keyed(seen) && memory.is_fresh(seen) && seen.until_ms >= young_above);
+    old.ops.len() >= KEYED_OPS_MAX
+        && young.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
 }
 
 /// The old siblings that stay: those that the writer has not read under any of their dots. None stay in an `lww`
@@ -176,22 +249,45 @@ fn is_flooded(old: &Object, memory: Memory) -> bool {
 /// anyway.
 fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     match kind {
-        Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => Vec::new(),
+        Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
+            Vec::new()
+        }
         Kind::Siblings => {
-            let is_read = |sibling: &&Sibling| copies(&old.ops, sibling.dot).iter().any(|dot| read.covers(*dot));
-            old.siblings.iter().filter(|sibling| !is_read(sibling)).cloned().collect()
+            let is_read = |sibling: &&Sibling| {
+                copies(&old.ops, sibling.dot)
+                    .iter()
+                    .any(|dot| read.covers(*dot))
+            };
+            old.siblings
+                .iter()
+                .filter(|sibling| !is_read(sibling))
+                .cloned()
+                .collect()
         }
     }
 }
 
 pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling {
     let (content, ttl_ms) = match &update.action {
-        Action::Put { content_type, body, ttl_ms } => {
-            (Content::Value { content_type: content_type.clone(), body: body.clone() }, *ttl_ms)
-        }
+        Action::Put {
+            content_type,
+            body,
+            ttl_ms,
+        } => (
+            Content::Value {
+                content_type: content_type.clone(),
+                body: body.clone(),
+            },
+            *ttl_ms,
+        ),
         Action::Delete | Action::Patch(_) => (Content::Tombstone, None),
     };
-    Sibling { dot, stamp, expires_ms: ttl_ms.map(|ttl| now_ms.saturating_add(ttl)), content }
+    Sibling {
+        dot,
+        stamp,
+        expires_ms: ttl_ms.map(|ttl| now_ms.saturating_add(ttl)),
+        content,
+    }
 }
 
 /// The context to return to the writer. It is the object's whole context if no unread sibling remains. Otherwise it
@@ -205,18 +301,42 @@ fn answer_context(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot)
 }
 
 /// `None` if the operation need not be remembered.
-fn seen_op(update: &Update, dot: Dot, stamp: Stamp, digest: u64, answer: &Context) -> Option<SeenOp> {
+fn seen_op(
+    update: &Update,
+    dot: Dot,
+    stamp: Stamp,
+    digest: u64,
+    answer: &Context,
+) -> Option<SeenOp> {
     let until_ms = update.op_until_ms?;
-    Some(SeenOp { id: update.op, dot, stamp, digest, until_ms, answer: update.keyed.then(|| answer.clone()) })
+    Some(SeenOp {
+        id: update.op,
+        dot,
+        stamp,
+        digest,
+        until_ms,
+        answer: update.keyed.then(|| answer.clone()),
+    })
 }
 
 /// The operations that are still remembered, with the new one.
 fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>) -> Vec<SeenOp> {
     let fresh = |seen: &&SeenOp| memory.holds(seen);
-    let kept = |seen: &&SeenOp| seen.id != update.op && old.ops.iter().filter(fresh).any(|other| other.id == seen.id);
+    let kept = |seen: &&SeenOp| {
+        seen.id != update.op
+            && old
+                .ops
+                .iter()
+                .filter(fresh)
+                .any(|other| other.id == seen.id)
+    };
     let mut ops: Vec<SeenOp> = old.ops.iter().filter(kept).cloned().collect();
     // Under heavy load the oldest random ids are dropped. They only guard against forwards of the last seconds.
-    keep_latest(&mut ops, is_random, RANDOM_OPS_MAX - usize::from(new.is_some()));
+    keep_latest(
+        &mut ops,
+        is_random,
+        RANDOM_OPS_MAX - usize::from(new.is_some()),
+    );
     if update.keyed {
         keep_latest(&mut ops, is_keyed, KEYED_OPS_MAX - 1);
     }
@@ -236,12 +356,20 @@ pub(crate) fn digest(update: &Update) -> u64 {
 
 pub(crate) fn digest_of(action: &Action) -> u64 {
     match action {
-        Action::Put { content_type, body, ttl_ms } => {
+        Action::Put {
+            content_type,
+            body,
+            ttl_ms,
+        } => {
             let ttl = ttl_ms.unwrap_or(0).to_le_bytes();
-            let len = u64::try_from(content_type.len()).unwrap_or(u64::MAX).to_le_bytes();
+            let len = u64::try_from(content_type.len())
+                .unwrap_or(u64::MAX)
+                .to_le_bytes();
             checksum::sha256_u64(&[b"put", &ttl, &len, content_type.as_bytes(), &body.0])
         }
         Action::Delete => checksum::sha256_u64(&[b"delete"]),
-        Action::Patch(patch) => checksum::sha256_u64(&[b"patch", &postcard::to_vec(patch).unwrap_or_default()]),
+        Action::Patch(patch) => {
+            checksum::sha256_u64(&[b"patch", &postcard::to_vec(patch).unwrap_or_default()])
+        }
     }
 }

@@ -18,14 +18,24 @@ pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
         return Err(BadCoding);
     }
     let plain = coding.is_empty() || coding.eq_ignore_ascii_case("identity");
-    Ok(if plain { content_type.to_owned() } else { format!("{content_type}\n{coding}") })
+    Ok(if plain {
+        content_type.to_owned()
+    } else {
+        format!("{content_type}\n{coding}")
+    })
 }
 
 /// Returns the content type and the coding, which may be empty.
 pub fn split(stored: &str) -> (&str, &str) {
     // Each read calls this several times, and `split_once` takes longer to set up than this search takes.
-    let end = stored.bytes().position(|byte| byte == b'\n').unwrap_or(stored.len());
-    (stored.get(..end).unwrap_or_default(), stored.get(end + 1..).unwrap_or_default())
+    let end = stored
+        .bytes()
+        .position(|byte| byte == b'\n')
+        .unwrap_or(stored.len());
+    (
+        stored.get(..end).unwrap_or_default(),
+        stored.get(end + 1..).unwrap_or_default(),
+    )
 }
 
 /// Whether a value of this type is shown as JSON if it parses. `curl -d` labels JSON as a form.

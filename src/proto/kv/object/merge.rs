@@ -35,7 +35,10 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
         // Stamps are the simplest order to agree on.
         Kind::Lww => {
             let both = a.siblings.iter().chain(&b.siblings);
-            both.max_by_key(|sibling| (sibling.stamp, sibling.dot)).cloned().into_iter().collect()
+            both.max_by_key(|sibling| (sibling.stamp, sibling.dot))
+                .cloned()
+                .into_iter()
+                .collect()
         }
         Kind::Strong | Kind::Register | Kind::File | Kind::Queue => return cell::merge(a, b),
         Kind::Siblings | Kind::Map => concurrent(a, b, &ops),
@@ -43,7 +46,11 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if Mutant::MergeDropsASibling.is_on() {
         siblings.truncate(1);
     }
-    Object { context, siblings, ops }
+    Object {
+        context,
+        siblings,
+        ops,
+    }
 }
 
 /// The values that neither side has seen replaced.
@@ -71,20 +78,32 @@ fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
     // If one copy is gone and another stays, there are two cases. If both are remembered, they were merged. Otherwise a
     // client read the missing copy elsewhere and replaced it, which replaces the whole operation.
     let elsewhere = |dot: &&Dot| heard(dot) && !knows(dot) && dots.iter().any(knows);
-    if holds { dots.iter().any(|dot| elsewhere(&dot)) } else { dots.iter().any(|dot| heard(&dot)) }
+    if holds {
+        dots.iter().any(|dot| elsewhere(&dot))
+    } else {
+        dots.iter().any(|dot| heard(&dot))
+    }
 }
 
 /// All dots of the operation that `dot` belongs to, including `dot`.
 pub(super) fn copies(ops: &[SeenOp], dot: Dot) -> Vec<Dot> {
-    let Some(op) = ops.iter().find(|op| op.dot == dot) else { return vec![dot] };
-    ops.iter().filter(|other| other.id == op.id).map(|other| other.dot).collect()
+    let Some(op) = ops.iter().find(|op| op.dot == dot) else {
+        return vec![dot];
+    };
+    ops.iter()
+        .filter(|other| other.id == op.id)
+        .map(|other| other.dot)
+        .collect()
 }
 
 /// The operations that either side remembers, once for each actor that applied them. An actor's later entry wins.
 fn operations(a: &Object, b: &Object) -> Vec<SeenOp> {
     let mut ops: Vec<SeenOp> = Vec::with_capacity(a.ops.len() + b.ops.len());
     for op in a.ops.iter().chain(&b.ops) {
-        match ops.iter_mut().find(|known| known.id == op.id && known.dot.actor == op.dot.actor) {
+        match ops
+            .iter_mut()
+            .find(|known| known.id == op.id && known.dot.actor == op.dot.actor)
+        {
             Some(known) if (known.stamp, known.dot) < (op.stamp, op.dot) => *known = op.clone(),
             Some(_) => {}
             None => ops.push(op.clone()),

@@ -8,18 +8,43 @@ use crate::kv::object::{Action, Content, Object, Sibling, Stamp};
 
 /// Builds an object with these values as siblings, or with this record. `actor` must write nothing else to the key.
 /// Fails if the value of a map is not a record.
-pub fn object(kind: Kind, values: &[Action], actor: Actor, stamp: Stamp, now_ms: u64) -> Result<Object, Refusal> {
-    let mut object = Object { context: Context::new(), siblings: Vec::new(), ops: Vec::new() };
+pub fn object(
+    kind: Kind,
+    values: &[Action],
+    actor: Actor,
+    stamp: Stamp,
+    now_ms: u64,
+) -> Result<Object, Refusal> {
+    let mut object = Object {
+        context: Context::new(),
+        siblings: Vec::new(),
+        ops: Vec::new(),
+    };
     for (counter, value) in (1..).zip(values) {
-        let Action::Put { content_type, body, ttl_ms } = value else { continue };
+        let Action::Put {
+            content_type,
+            body,
+            ttl_ms,
+        } = value
+        else {
+            continue;
+        };
         let dot = Dot { actor, counter };
         let expires_ms = ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms));
         object.context.add_run(dot);
         if kind == Kind::Map {
             object.siblings = map::restored(&body.0, (stamp, dot), expires_ms)?;
         } else {
-            let content = Content::Value { content_type: content_type.clone(), body: body.clone() };
-            object.siblings.push(Sibling { dot, stamp, expires_ms, content });
+            let content = Content::Value {
+                content_type: content_type.clone(),
+                body: body.clone(),
+            };
+            object.siblings.push(Sibling {
+                dot,
+                stamp,
+                expires_ms,
+                content,
+            });
         }
     }
     Ok(object)

@@ -7,7 +7,9 @@ use crate::kv::causal::{Actor, Context};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::apply::{Outcome, Refusal, apply, remint};
 use crate::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
-use crate::kv::object::{Action, Basis, Condition, Content, Memory, NewVersion, Object, Stamp, Update};
+use crate::kv::object::{
+    Action, Basis, Condition, Content, Memory, NewVersion, Object, Stamp, Update,
+};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId};
 use ringfort_base::limits::RANDOM_OPS_MAX;
@@ -15,7 +17,11 @@ use ringfort_base::limits::RANDOM_OPS_MAX;
 fn put(kind: Kind, text: &str, op: u128) -> Update {
     Update {
         kind,
-        action: Action::Put { content_type: String::new(), body: Blob(text.to_owned().into()), ttl_ms: None },
+        action: Action::Put {
+            content_type: String::new(),
+            body: Blob(text.to_owned().into()),
+            ttl_ms: None,
+        },
         basis: Basis::Read(Some(Context::new())),
         condition: Condition::None,
         op: OpId(op),
@@ -25,11 +31,17 @@ fn put(kind: Kind, text: &str, op: u128) -> Update {
 }
 
 /// The operations of these tests are remembered until 1,000,000.
-const MEMORY: Memory = Memory { now_ms: 900_000, just_begun: false };
+const MEMORY: Memory = Memory {
+    now_ms: 900_000,
+    just_begun: false,
+};
 
 fn mint(node: u64, counter: u64) -> NewVersion {
     NewVersion {
-        actor: Actor { node: NodeId(node), incarnation: Incarnation(node * 7) },
+        actor: Actor {
+            node: NodeId(node),
+            incarnation: Incarnation(node * 7),
+        },
         counter,
         stamp_ms: 1000 + counter,
         fixed: None,
@@ -43,8 +55,12 @@ fn mint(node: u64, counter: u64) -> NewVersion {
 
 fn applied(old: Option<&Object>, update: &Update, mint: NewVersion) -> (Object, Context) {
     match apply(old, update, mint) {
-        Outcome::Applied { object, context, .. } => (object, context),
-        other @ (Outcome::Duplicate { .. } | Outcome::Refused(_)) => panic!("not applied: {other:?}"),
+        Outcome::Applied {
+            object, context, ..
+        } => (object, context),
+        other @ (Outcome::Duplicate { .. } | Outcome::Refused(_)) => {
+            panic!("not applied: {other:?}")
+        }
     }
 }
 
@@ -53,7 +69,11 @@ fn texts(object: &Object) -> Vec<String> {
         Content::Value { body, .. } => String::from_utf8(body.0.to_vec()).unwrap(),
         Content::Tombstone => "†".to_owned(),
     };
-    object.siblings.iter().map(|sibling| text(&sibling.content)).collect()
+    object
+        .siblings
+        .iter()
+        .map(|sibling| text(&sibling.content))
+        .collect()
 }
 
 #[test]
@@ -61,10 +81,23 @@ fn writers_that_did_not_read_become_siblings_and_one_that_read_replaces_them() {
     let (one, first) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
     let (two, second) = applied(Some(&one), &put(Kind::Siblings, "b", 2), mint(1, 2));
     assert_eq!(texts(&two), ["a", "b"]);
-    assert!(first.covers(two.siblings[0].dot) && !second.covers(two.siblings[0].dot), "the second writer read nothing");
-    let again = Update { basis: Basis::Read(Some(second)), ..put(Kind::Siblings, "c", 4) };
-    assert_eq!(texts(&applied(Some(&two), &again, mint(1, 3)).0), ["a", "c"], "it replaces its own value only");
-    let merged = Update { basis: Basis::Read(Some(two.context.clone())), ..put(Kind::Siblings, "ab", 3) };
+    assert!(
+        first.covers(two.siblings[0].dot) && !second.covers(two.siblings[0].dot),
+        "the second writer read nothing"
+    );
+    let again = Update {
+        basis: Basis::Read(Some(second)),
+        ..put(Kind::Siblings, "c", 4)
+    };
+    assert_eq!(
+        texts(&applied(Some(&two), &again, mint(1, 3)).0),
+        ["a", "c"],
+        "it replaces its own value only"
+    );
+    let merged = Update {
+        basis: Basis::Read(Some(two.context.clone())),
+        ..put(Kind::Siblings, "ab", 3)
+    };
     assert_eq!(texts(&applied(Some(&two), &merged, mint(1, 3)).0), ["ab"]);
 }
 
@@ -78,9 +111,21 @@ fn writes_that_never_repeat_leave_no_id_and_push_out_none() {
         object = applied(Some(&object), &update, mint(1, counter)).0;
     }
     assert_eq!(object.ops.len(), 1);
-    std::assert_matches!(apply(Some(&object), &forwarded, mint(1, 100)), Outcome::Duplicate { .. });
+    std::assert_matches!(
+        apply(Some(&object), &forwarded, mint(1, 100)),
+        Outcome::Duplicate { .. }
+    );
     let other = put(Kind::Lww, "other", 100);
-    for mut kept in [Update { keyed: true, ..other.clone() }, Update { action: Action::Delete, ..other }] {
+    for mut kept in [
+        Update {
+            keyed: true,
+            ..other.clone()
+        },
+        Update {
+            action: Action::Delete,
+            ..other
+        },
+    ] {
         kept.never_repeats();
         assert_eq!(applied(Some(&object), &kept, mint(1, 100)).0.ops.len(), 2);
     }
@@ -106,8 +151,22 @@ fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
 
 #[test]
 fn the_last_writer_wins_whatever_the_clock_says() {
-    let (one, _) = applied(None, &put(Kind::Lww, "a", 1), NewVersion { stamp_ms: 9_000_000, ..mint(1, 1) });
-    let (two, _) = applied(Some(&one), &put(Kind::Lww, "b", 2), NewVersion { stamp_ms: 5, ..mint(1, 2) });
+    let (one, _) = applied(
+        None,
+        &put(Kind::Lww, "a", 1),
+        NewVersion {
+            stamp_ms: 9_000_000,
+            ..mint(1, 1)
+        },
+    );
+    let (two, _) = applied(
+        Some(&one),
+        &put(Kind::Lww, "b", 2),
+        NewVersion {
+            stamp_ms: 5,
+            ..mint(1, 2)
+        },
+    );
     assert_eq!(texts(&two), ["b"]);
     assert!(two.siblings[0].stamp > one.siblings[0].stamp);
 }
@@ -116,7 +175,11 @@ fn the_last_writer_wins_whatever_the_clock_says() {
 fn a_deletion_removes_what_its_writer_read_and_keeps_what_it_did_not() {
     let (one, first) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
     let (two, _) = applied(Some(&one), &put(Kind::Siblings, "b", 2), mint(1, 2));
-    let delete = Update { basis: Basis::Read(Some(first)), action: Action::Delete, ..put(Kind::Siblings, "", 3) };
+    let delete = Update {
+        basis: Basis::Read(Some(first)),
+        action: Action::Delete,
+        ..put(Kind::Siblings, "", 3)
+    };
     let (three, _) = applied(Some(&two), &delete, mint(1, 3));
     assert_eq!(texts(&three), ["b", "†"]);
     assert_eq!(three.live(0).count(), 1);
@@ -127,11 +190,20 @@ fn a_write_that_names_no_read_replaces_what_is_there_now() {
     let (one, _) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
     let (two, _) = applied(Some(&one), &put(Kind::Siblings, "b", 2), mint(1, 2));
     for basis in [Basis::Current, Basis::Read(None)] {
-        let plain = Update { basis, ..put(Kind::Siblings, "c", 3) };
+        let plain = Update {
+            basis,
+            ..put(Kind::Siblings, "c", 3)
+        };
         assert_eq!(texts(&applied(Some(&two), &plain, mint(1, 3)).0), ["c"]);
-        let matching = Update { condition: Condition::Matches(vec![two.etag(0)]), ..plain.clone() };
+        let matching = Update {
+            condition: Condition::Matches(vec![two.etag(0)]),
+            ..plain.clone()
+        };
         assert_eq!(texts(&applied(Some(&two), &matching, mint(1, 3)).0), ["c"]);
-        let delete = Update { action: Action::Delete, ..plain };
+        let delete = Update {
+            action: Action::Delete,
+            ..plain
+        };
         assert_eq!(texts(&applied(Some(&two), &delete, mint(1, 3)).0), ["†"]);
     }
 }
@@ -155,81 +227,183 @@ fn an_expired_value_is_not_there() {
         *ttl_ms = Some(50);
     }
     let (object, _) = applied(None, &update, mint(1, 1));
-    assert_eq!((object.live(1050).count(), object.live(1051).count()), (1, 0));
-    let (slow, _) = applied(None, &update, NewVersion { behind_ms: 5000, ..mint(1, 1) });
-    assert_eq!((slow.live(6050).count(), slow.live(6051).count()), (1, 0), "it ends by the clocks of the others");
-    let absent = Update { condition: Condition::Absent, ..put(Kind::Siblings, "b", 2) };
-    let early = NewVersion { now_ms: 1040, ..mint(1, 2) };
-    assert_eq!(apply(Some(&object), &absent, early), Outcome::Refused(Refusal::ConditionFailed));
-    let late = NewVersion { now_ms: 1051, ..mint(1, 2) };
+    assert_eq!(
+        (object.live(1050).count(), object.live(1051).count()),
+        (1, 0)
+    );
+    let (slow, _) = applied(
+        None,
+        &update,
+        NewVersion {
+            behind_ms: 5000,
+            ..mint(1, 1)
+        },
+    );
+    assert_eq!(
+        (slow.live(6050).count(), slow.live(6051).count()),
+        (1, 0),
+        "it ends by the clocks of the others"
+    );
+    let absent = Update {
+        condition: Condition::Absent,
+        ..put(Kind::Siblings, "b", 2)
+    };
+    let early = NewVersion {
+        now_ms: 1040,
+        ..mint(1, 2)
+    };
+    assert_eq!(
+        apply(Some(&object), &absent, early),
+        Outcome::Refused(Refusal::ConditionFailed)
+    );
+    let late = NewVersion {
+        now_ms: 1051,
+        ..mint(1, 2)
+    };
     std::assert_matches!(apply(Some(&object), &absent, late), Outcome::Applied { .. });
 }
 
 #[test]
 fn conditions_hold_or_refuse_and_an_lww_bucket_takes_none() {
     let (one, _) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
-    let when = |etag: String| Update { condition: Condition::Matches(vec![etag]), ..put(Kind::Siblings, "b", 2) };
-    std::assert_matches!(apply(Some(&one), &when(one.etag(1)), mint(1, 2)), Outcome::Applied { .. });
-    std::assert_matches!(apply(Some(&one), &when("*".into()), mint(1, 2)), Outcome::Applied { .. });
-    assert_eq!(apply(None, &when("*".into()), mint(1, 2)), Outcome::Refused(Refusal::ConditionFailed));
-    assert_eq!(apply(Some(&one), &when("\"x\"".into()), mint(1, 2)), Outcome::Refused(Refusal::ConditionFailed));
-    assert_eq!(apply(None, &when(one.etag(1)), mint(1, 2)), Outcome::Refused(Refusal::ConditionFailed));
-    let lww = Update { condition: Condition::Absent, ..put(Kind::Lww, "b", 2) };
-    assert_eq!(apply(None, &lww, mint(1, 2)), Outcome::Refused(Refusal::ConditionOnLww));
+    let when = |etag: String| Update {
+        condition: Condition::Matches(vec![etag]),
+        ..put(Kind::Siblings, "b", 2)
+    };
+    std::assert_matches!(
+        apply(Some(&one), &when(one.etag(1)), mint(1, 2)),
+        Outcome::Applied { .. }
+    );
+    std::assert_matches!(
+        apply(Some(&one), &when("*".into()), mint(1, 2)),
+        Outcome::Applied { .. }
+    );
+    assert_eq!(
+        apply(None, &when("*".into()), mint(1, 2)),
+        Outcome::Refused(Refusal::ConditionFailed)
+    );
+    assert_eq!(
+        apply(Some(&one), &when("\"x\"".into()), mint(1, 2)),
+        Outcome::Refused(Refusal::ConditionFailed)
+    );
+    assert_eq!(
+        apply(None, &when(one.etag(1)), mint(1, 2)),
+        Outcome::Refused(Refusal::ConditionFailed)
+    );
+    let lww = Update {
+        condition: Condition::Absent,
+        ..put(Kind::Lww, "b", 2)
+    };
+    assert_eq!(
+        apply(None, &lww, mint(1, 2)),
+        Outcome::Refused(Refusal::ConditionOnLww)
+    );
 }
 
 #[test]
 fn an_operation_is_applied_once_and_answers_twice_the_same() {
-    let keyed = Update { keyed: true, ..put(Kind::Siblings, "a", 1) };
+    let keyed = Update {
+        keyed: true,
+        ..put(Kind::Siblings, "a", 1)
+    };
     let (one, context) = applied(None, &keyed, mint(1, 1));
     // Also after its value was overwritten.
-    let over = Update { basis: Basis::Current, ..put(Kind::Siblings, "b", 2) };
+    let over = Update {
+        basis: Basis::Current,
+        ..put(Kind::Siblings, "b", 2)
+    };
     let (two, _) = applied(Some(&one), &over, mint(1, 2));
     let again = apply(Some(&two), &keyed, mint(1, 3));
     std::assert_matches!(again, Outcome::Duplicate { context: ref then, .. } if *then == context, "{again:?}");
-    let other = Update { keyed: true, ..put(Kind::Siblings, "c", 1) };
-    assert_eq!(apply(Some(&two), &other, mint(1, 3)), Outcome::Refused(Refusal::OpReused));
-    let later = NewVersion { memory: Memory { now_ms: 1_000_000, ..MEMORY }, ..mint(1, 3) };
-    std::assert_matches!(apply(Some(&two), &other, later), Outcome::Applied { .. }, "forgotten after its time");
+    let other = Update {
+        keyed: true,
+        ..put(Kind::Siblings, "c", 1)
+    };
+    assert_eq!(
+        apply(Some(&two), &other, mint(1, 3)),
+        Outcome::Refused(Refusal::OpReused)
+    );
+    let later = NewVersion {
+        memory: Memory {
+            now_ms: 1_000_000,
+            ..MEMORY
+        },
+        ..mint(1, 3)
+    };
+    std::assert_matches!(
+        apply(Some(&two), &other, later),
+        Outcome::Applied { .. },
+        "forgotten after its time"
+    );
 }
 
 #[test]
 fn siblings_and_remembered_operations_are_bounded() {
     let mut object = Object::default();
     for i in 1..=64 {
-        object = applied(Some(&object), &put(Kind::Siblings, "x", i.into()), mint(1, i)).0;
+        object = applied(
+            Some(&object),
+            &put(Kind::Siblings, "x", i.into()),
+            mint(1, i),
+        )
+        .0;
     }
     let more = put(Kind::Siblings, "x", 99);
-    assert_eq!(apply(Some(&object), &more, mint(1, 65)), Outcome::Refused(Refusal::TooManySiblings));
+    assert_eq!(
+        apply(Some(&object), &more, mint(1, 65)),
+        Outcome::Refused(Refusal::TooManySiblings)
+    );
     assert_eq!(object.ops.len(), RANDOM_OPS_MAX);
 }
 
 /// Write `number` of a device with idempotency keys, sent at this time.
 fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> Outcome {
     let op_until_ms = Some(now_ms + 600_000);
-    let update = Update { keyed: true, basis: Basis::Current, op_until_ms, ..put(kind, "x", number.into()) };
+    let update = Update {
+        keyed: true,
+        basis: Basis::Current,
+        op_until_ms,
+        ..put(kind, "x", number.into())
+    };
     apply(
         Some(object),
         &update,
-        NewVersion { now_ms, stamp_ms: now_ms, memory: Memory { now_ms, ..MEMORY }, ..mint(1, number) },
+        NewVersion {
+            now_ms,
+            stamp_ms: now_ms,
+            memory: Memory { now_ms, ..MEMORY },
+            ..mint(1, number)
+        },
     )
 }
 
 #[test]
 fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_replica() {
-    for (kind, every_ms, retry_after) in [(Kind::Lww, 1000, 30), (Kind::Siblings, 500, 60), (Kind::Lww, 10_000, 59)] {
+    for (kind, every_ms, retry_after) in [
+        (Kind::Lww, 1000, 30),
+        (Kind::Siblings, 500, 60),
+        (Kind::Lww, 10_000, 59),
+    ] {
         let mut coordinator = Object::default();
         let mut replica = Object::default();
         for number in 1..700 {
             let now_ms = number * every_ms;
-            let Outcome::Applied { object, .. } = keyed_at(&coordinator, kind, number, now_ms) else {
+            let Outcome::Applied { object, .. } = keyed_at(&coordinator, kind, number, now_ms)
+            else {
                 panic!("write {number} of one every {every_ms} ms");
             };
             replica = merge(&replica, &object, kind);
             coordinator = object;
-            assert!(coordinator.ops.len() <= KEYED_OPS_MAX && replica.ops.len() <= KEYED_OPS_MERGED_MAX);
+            assert!(
+                coordinator.ops.len() <= KEYED_OPS_MAX && replica.ops.len() <= KEYED_OPS_MERGED_MAX
+            );
             for holder in [&coordinator, &replica] {
-                let retry = keyed_at(holder, kind, number.saturating_sub(retry_after).max(1), now_ms);
+                let retry = keyed_at(
+                    holder,
+                    kind,
+                    number.saturating_sub(retry_after).max(1),
+                    now_ms,
+                );
                 std::assert_matches!(retry, Outcome::Duplicate { .. }, "at write {number}");
             }
         }
@@ -240,42 +414,104 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
 fn a_burst_is_refused_before_it_pushes_out_a_young_idempotency_key() {
     let mut stored = Object::default();
     for number in 1..=64 {
-        let Outcome::Applied { object, .. } = keyed_at(&stored, Kind::Lww, number, number) else { panic!("{number}") };
+        let Outcome::Applied { object, .. } = keyed_at(&stored, Kind::Lww, number, number) else {
+            panic!("{number}")
+        };
         stored = object;
     }
-    assert_eq!(keyed_at(&stored, Kind::Lww, 65, 30_001), Outcome::Refused(Refusal::TooManyOps));
-    std::assert_matches!(keyed_at(&stored, Kind::Lww, 1, 30_001), Outcome::Duplicate { .. });
-    std::assert_matches!(keyed_at(&stored, Kind::Lww, 65, 30_002), Outcome::Applied { .. });
+    assert_eq!(
+        keyed_at(&stored, Kind::Lww, 65, 30_001),
+        Outcome::Refused(Refusal::TooManyOps)
+    );
+    std::assert_matches!(
+        keyed_at(&stored, Kind::Lww, 1, 30_001),
+        Outcome::Duplicate { .. }
+    );
+    std::assert_matches!(
+        keyed_at(&stored, Kind::Lww, 65, 30_002),
+        Outcome::Applied { .. }
+    );
 }
 
 #[test]
 fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit() {
-    let keyed = |op: u128| Update { keyed: true, basis: Basis::Current, ..put(Kind::Siblings, "x", op) };
+    let keyed = |op: u128| Update {
+        keyed: true,
+        basis: Basis::Current,
+        ..put(Kind::Siblings, "x", op)
+    };
     let mut object = Object::default();
     for i in 1..=64 {
         object = applied(Some(&object), &keyed(i.into()), mint(1, i)).0;
     }
     // Long after their time by the clock of the new life, which may be another one.
-    let begun = NewVersion { memory: Memory { now_ms: 9_000_000, just_begun: true }, ..mint(1, 65) };
-    std::assert_matches!(apply(Some(&object), &keyed(7), begun), Outcome::Duplicate { .. });
-    std::assert_matches!(apply(Some(&object), &keyed(99), begun), Outcome::Applied { .. });
-    let later = NewVersion { memory: Memory { now_ms: 9_000_000, just_begun: false }, ..mint(1, 65) };
-    std::assert_matches!(apply(Some(&object), &keyed(7), later), Outcome::Applied { .. });
+    let begun = NewVersion {
+        memory: Memory {
+            now_ms: 9_000_000,
+            just_begun: true,
+        },
+        ..mint(1, 65)
+    };
+    std::assert_matches!(
+        apply(Some(&object), &keyed(7), begun),
+        Outcome::Duplicate { .. }
+    );
+    std::assert_matches!(
+        apply(Some(&object), &keyed(99), begun),
+        Outcome::Applied { .. }
+    );
+    let later = NewVersion {
+        memory: Memory {
+            now_ms: 9_000_000,
+            just_begun: false,
+        },
+        ..mint(1, 65)
+    };
+    std::assert_matches!(
+        apply(Some(&object), &keyed(7), later),
+        Outcome::Applied { .. }
+    );
     // Noted while the clock was far ahead: nothing is remembered for so long.
-    let behind = NewVersion { memory: Memory { now_ms: 5, just_begun: false }, ..mint(1, 65) };
-    std::assert_matches!(apply(Some(&object), &keyed(99), behind), Outcome::Applied { .. });
+    let behind = NewVersion {
+        memory: Memory {
+            now_ms: 5,
+            just_begun: false,
+        },
+        ..mint(1, 65)
+    };
+    std::assert_matches!(
+        apply(Some(&object), &keyed(99), behind),
+        Outcome::Applied { .. }
+    );
 }
 
 #[test]
 fn decoding_without_a_copy_gives_the_same_object() {
     let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-    let (mut object, _) = applied(None, &Update { keyed: true, ..put(Kind::Siblings, "hi", 5) }, mint(1, 1));
-    let empty = super::Content::Value { content_type: "text/plain".to_owned(), body: Default::default() };
+    let (mut object, _) = applied(
+        None,
+        &Update {
+            keyed: true,
+            ..put(Kind::Siblings, "hi", 5)
+        },
+        mint(1, 1),
+    );
+    let empty = super::Content::Value {
+        content_type: "text/plain".to_owned(),
+        body: Default::default(),
+    };
     for content in [super::Content::Tombstone, empty] {
-        object.siblings.push(super::Sibling { content, expires_ms: Some(7), ..object.siblings[0].clone() });
+        object.siblings.push(super::Sibling {
+            content,
+            expires_ms: Some(7),
+            ..object.siblings[0].clone()
+        });
     }
     let bytes = bytes::Bytes::from(object.encode(&key));
-    assert_eq!(super::verified::context(&bytes).as_ref(), Ok(&object.context));
+    assert_eq!(
+        super::verified::context(&bytes).as_ref(),
+        Ok(&object.context)
+    );
     assert_eq!(super::verified::object(&bytes), Ok(object));
     assert!((0..bytes.len()).all(|cut| super::verified::object(&bytes.slice(..cut)).is_err()));
 }
@@ -284,10 +520,20 @@ fn decoding_without_a_copy_gives_the_same_object() {
 fn the_stored_format_is_frozen() {
     // Golden: data on customers' disks. A change here needs a new version and a migration.
     let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-    let (object, _) = applied(None, &Update { keyed: true, ..put(Kind::Siblings, "hi", 5) }, mint(1, 1));
+    let (object, _) = applied(
+        None,
+        &Update {
+            keyed: true,
+            ..put(Kind::Siblings, "hi", 5)
+        },
+        mint(1, 1),
+    );
     let bytes = object.encode(&key);
     assert_eq!(Object::decode(&key, &bytes), Ok(object));
-    assert_eq!(ringfort_base::codec::hex(&bytes), include_str!("golden_v1.hex").trim());
+    assert_eq!(
+        ringfort_base::codec::hex(&bytes),
+        include_str!("golden_v1.hex").trim()
+    );
 }
 
 proptest! {
@@ -326,10 +572,31 @@ proptest! {
 
 #[test]
 fn what_is_minted_on_nothing_stands_above_what_was_purged_there() {
-    let above = |stamp| NewVersion { stamp_ms: 5, above: Some(Stamp(stamp)), ..mint(1, 1) };
-    let stamp_of = |old: Option<&Object>, mint| applied(old, &put(Kind::Lww, "a", 1), mint).0.siblings[0].stamp;
-    assert_eq!(stamp_of(None, above(9 << 16)), Stamp((9 << 16) + 1), "the clock is behind");
+    let above = |stamp| NewVersion {
+        stamp_ms: 5,
+        above: Some(Stamp(stamp)),
+        ..mint(1, 1)
+    };
+    let stamp_of = |old: Option<&Object>, mint| {
+        applied(old, &put(Kind::Lww, "a", 1), mint).0.siblings[0].stamp
+    };
+    assert_eq!(
+        stamp_of(None, above(9 << 16)),
+        Stamp((9 << 16) + 1),
+        "the clock is behind"
+    );
     assert_eq!(stamp_of(None, above(3 << 16)), Stamp(5 << 16));
-    let (old, _) = applied(None, &put(Kind::Lww, "b", 2), NewVersion { stamp_ms: 4, ..mint(1, 1) });
-    assert_eq!(stamp_of(Some(&old), above(9 << 16)), Stamp(5 << 16), "of what is there all is known");
+    let (old, _) = applied(
+        None,
+        &put(Kind::Lww, "b", 2),
+        NewVersion {
+            stamp_ms: 4,
+            ..mint(1, 1)
+        },
+    );
+    assert_eq!(
+        stamp_of(Some(&old), above(9 << 16)),
+        Stamp(5 << 16),
+        "of what is there all is known"
+    );
 }

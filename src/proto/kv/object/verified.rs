@@ -28,40 +28,75 @@ struct SiblingRef<'b> {
 
 #[derive(Deserialize)]
 enum ContentRef<'b> {
-    Value { content_type: &'b str, body: &'b [u8] },
+    Value {
+        content_type: &'b str,
+        body: &'b [u8],
+    },
     Tombstone,
 }
 
 /// Its values are parts of `sealed`, and keep all of it in memory.
 pub fn object(sealed: &Bytes) -> Result<Object, DecodeError> {
-    let ObjectRef { context, siblings, ops } = codec::parse_verified(VERSION, sealed)?;
+    let ObjectRef {
+        context,
+        siblings,
+        ops,
+    } = codec::parse_verified(VERSION, sealed)?;
     let sibling = |one: &SiblingRef<'_>| {
         let content = match one.content {
-            ContentRef::Value { content_type, body } => {
-                Content::Value { content_type: content_type.to_owned(), body: Blob(sealed.slice_ref(body)) }
-            }
+            ContentRef::Value { content_type, body } => Content::Value {
+                content_type: content_type.to_owned(),
+                body: Blob(sealed.slice_ref(body)),
+            },
             ContentRef::Tombstone => Content::Tombstone,
         };
-        Sibling { dot: one.dot, stamp: one.stamp, expires_ms: one.expires_ms, content }
+        Sibling {
+            dot: one.dot,
+            stamp: one.stamp,
+            expires_ms: one.expires_ms,
+            content,
+        }
     };
-    Ok(Object { context, siblings: siblings.iter().map(sibling).collect(), ops })
+    Ok(Object {
+        context,
+        siblings: siblings.iter().map(sibling).collect(),
+        ops,
+    })
 }
 
 /// The object with empty values, and the bytes of those that were ever readable.
 pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
-    let ObjectRef { context, siblings, ops } = codec::parse_verified(VERSION, sealed)?;
+    let ObjectRef {
+        context,
+        siblings,
+        ops,
+    } = codec::parse_verified(VERSION, sealed)?;
 
     let mut value_bytes = 0;
     let emptied = |one: &SiblingRef<'_>| {
-        let mut sibling =
-            Sibling { dot: one.dot, stamp: one.stamp, expires_ms: one.expires_ms, content: Content::Tombstone };
+        let mut sibling = Sibling {
+            dot: one.dot,
+            stamp: one.stamp,
+            expires_ms: one.expires_ms,
+            content: Content::Tombstone,
+        };
         if let ContentRef::Value { body, .. } = one.content {
-            sibling.content = Content::Value { content_type: String::new(), body: Blob::default() };
+            sibling.content = Content::Value {
+                content_type: String::new(),
+                body: Blob::default(),
+            };
             value_bytes += sibling.live(0).map_or(0, |_| body.len() as u64);
         }
         sibling
     };
-    Ok((Object { context, siblings: siblings.iter().map(emptied).collect(), ops }, value_bytes))
+    Ok((
+        Object {
+            context,
+            siblings: siblings.iter().map(emptied).collect(),
+            ops,
+        },
+        value_bytes,
+    ))
 }
 
 pub fn context(sealed: &[u8]) -> Result<Context, DecodeError> {

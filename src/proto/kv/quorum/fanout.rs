@@ -35,7 +35,12 @@ impl Sampler {
             self.due_ms = self.due_ms.max(now_ms.saturating_sub(BURST * SAMPLE_MS)) + SAMPLE_MS;
             return Fanout::All;
         }
-        let rank = |owner: &NodeId| self.fastest.iter().position(|peer| peer == owner).unwrap_or(usize::MAX);
+        let rank = |owner: &NodeId| {
+            self.fastest
+                .iter()
+                .position(|peer| peer == owner)
+                .unwrap_or(usize::MAX)
+        };
         owners.sort_unstable_by_key(|owner| (*owner != me, rank(owner)));
         Fanout::Quorum
     }
@@ -53,13 +58,21 @@ mod tests {
     use super::*;
 
     fn sampled(sampler: &mut Sampler, times: impl Iterator<Item = u64>) -> usize {
-        times.filter(|now_ms| sampler.choose(NodeId(1), &mut [], 1_000 + now_ms) == Fanout::All).count()
+        times
+            .filter(|now_ms| sampler.choose(NodeId(1), &mut [], 1_000 + now_ms) == Fanout::All)
+            .count()
     }
 
     #[test]
     fn a_quiet_node_asks_all_owners_and_a_busy_one_samples() {
-        assert_eq!(sampled(&mut Sampler::default(), (0..400).map(|read| read * 5 / 2)), 400);
-        assert_eq!(sampled(&mut Sampler::default(), (0..20_000).map(|read| read / 20)), 600);
+        assert_eq!(
+            sampled(&mut Sampler::default(), (0..400).map(|read| read * 5 / 2)),
+            400
+        );
+        assert_eq!(
+            sampled(&mut Sampler::default(), (0..20_000).map(|read| read / 20)),
+            600
+        );
     }
 
     #[test]
@@ -69,7 +82,10 @@ mod tests {
         sampled(&mut sampler, std::iter::repeat_n(0, 100));
         sampler.was_fast(NodeId(2));
         sampler.was_fast(NodeId(3));
-        assert_eq!(sampler.choose(NodeId(1), &mut owners, 1_000), Fanout::Quorum);
+        assert_eq!(
+            sampler.choose(NodeId(1), &mut owners, 1_000),
+            Fanout::Quorum
+        );
         assert_eq!(owners, [1, 3, 2].map(NodeId));
     }
 }

@@ -134,14 +134,26 @@ pub struct Read {
 impl Read {
     /// The owners of `read` are asked in order. `settle` holds the key's write rules, each with the number of owners
     /// that settles a value: the smaller of R and W.
-    pub fn new(kind: Kind, read: Quorum, settle: Vec<Quorum>, fanout: Fanout, now_ms: u64, deadline_ms: u64) -> Self {
+    pub fn new(
+        kind: Kind,
+        read: Quorum,
+        settle: Vec<Quorum>,
+        fanout: Fanout,
+        now_ms: u64,
+        deadline_ms: u64,
+    ) -> Self {
         let mut all = Owners::from(read.owners.as_slice());
         for owner in owners_of(&settle) {
             if !all.contains(&owner) {
                 all.push(owner);
             }
         }
-        let owner = |id| Owner { id, known: OwnerState::Nothing, asked_object: false, written_back: None };
+        let owner = |id| Owner {
+            id,
+            known: OwnerState::Nothing,
+            asked_object: false,
+            written_back: None,
+        };
         let mut this = Self {
             kind,
             read,
@@ -158,7 +170,11 @@ impl Read {
             todo: VecDeque::new(),
         };
         let _first = this.ask_object();
-        this.ask_digests(if fanout == Fanout::All { usize::MAX } else { this.read.need });
+        this.ask_digests(if fanout == Fanout::All {
+            usize::MAX
+        } else {
+            this.read.need
+        });
         this.decide(now_ms);
         this
     }
@@ -166,12 +182,21 @@ impl Read {
     /// Makes the read fail unless it includes this owner's copy. The owner must be the first owner of the read.
     #[must_use]
     pub fn including(self, owner: NodeId) -> Self {
-        Self { included: Some(owner), ..self }
+        Self {
+            included: Some(owner),
+            ..self
+        }
     }
 
     /// Makes sure that the first `count` owners are asked.
     fn ask_digests(&mut self, count: usize) {
-        for owner in self.owners.iter().take(count).skip(self.asked).filter(|owner| !owner.asked_object) {
+        for owner in self
+            .owners
+            .iter()
+            .take(count)
+            .skip(self.asked)
+            .filter(|owner| !owner.asked_object)
+        {
             self.todo.push_back(Effect::AskDigest { to: owner.id });
         }
         self.asked = self.asked.max(count);
@@ -190,7 +215,9 @@ impl Read {
     }
 
     pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
-        let Some(at) = self.owners.iter().position(|owner| owner.id == from) else { return };
+        let Some(at) = self.owners.iter().position(|owner| owner.id == from) else {
+            return;
+        };
         let known = match input {
             Input::Digest(context) => OwnerState::Digest(context),
             Input::Object(object) => {
@@ -200,7 +227,11 @@ impl Read {
             }
             // An ack of an earlier write-back does not cover the current merge.
             Input::Held { round } if round != self.round => return,
-            Input::Held { .. } => OwnerState::Object(self.owners.get(at).and_then(|owner| owner.written_back.clone())),
+            Input::Held { .. } => OwnerState::Object(
+                self.owners
+                    .get(at)
+                    .and_then(|owner| owner.written_back.clone()),
+            ),
             Input::Stale if self.answered => OwnerState::Gone,
             Input::Stale => {
                 self.answered = true;
@@ -236,17 +267,29 @@ impl Read {
 
     /// The owners of the read that have answered.
     fn answered_by(&self) -> impl Iterator<Item = &Owner> {
-        let said = |owner: &&Owner| matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_));
-        self.owners.iter().filter(said).filter(|owner| self.read.owners.contains(&owner.id))
+        let said =
+            |owner: &&Owner| matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_));
+        self.owners
+            .iter()
+            .filter(said)
+            .filter(|owner| self.read.owners.contains(&owner.id))
     }
 
     fn decide(&mut self, now_ms: u64) {
         if self.answered {
             return self.repair();
         }
-        let need = self.read.need.saturating_sub(usize::from(Mutant::ReadAtRMinusOne.is_on()));
+        let need = self
+            .read
+            .need
+            .saturating_sub(usize::from(Mutant::ReadAtRMinusOne.is_on()));
         let answered = self.answered_by().count();
-        match self.owners.iter().find(|owner| Some(owner.id) == self.included).map(|owner| &owner.known) {
+        match self
+            .owners
+            .iter()
+            .find(|owner| Some(owner.id) == self.included)
+            .map(|owner| &owner.known)
+        {
             Some(OwnerState::Nothing) => return,
             Some(OwnerState::Gone) => return self.answer(Answer::NotSettled, now_ms),
             Some(_) if Mutant::AnnounceBeforeItIsSettled.is_on() => {
@@ -255,8 +298,13 @@ impl Read {
             Some(_) | None => {}
         }
         if answered < need {
-            let open = self.owners.iter().filter(|owner| owner.known == OwnerState::Nothing);
-            let open = open.filter(|owner| self.read.owners.contains(&owner.id)).count();
+            let open = self
+                .owners
+                .iter()
+                .filter(|owner| owner.known == OwnerState::Nothing);
+            let open = open
+                .filter(|owner| self.read.owners.contains(&owner.id))
+                .count();
             if answered + open < need {
                 self.answer(Answer::NoQuorum { answered, need }, now_ms);
             }
@@ -271,8 +319,12 @@ impl Read {
             return self.repair();
         }
         self.ask_digests(usize::MAX);
-        let silent: Vec<_> =
-            self.owners.iter().filter(|owner| owner.known == OwnerState::Gone).map(|owner| owner.id).collect();
+        let silent: Vec<_> = self
+            .owners
+            .iter()
+            .filter(|owner| owner.known == OwnerState::Gone)
+            .map(|owner| owner.id)
+            .collect();
         if !self.settle.iter().all(|rule| rule.can_be_met(&silent)) {
             return self.answer(Answer::NotSettled, now_ms);
         }
@@ -282,9 +334,16 @@ impl Read {
     /// Whether a digest covers writes that are not merged yet. Also requests those objects.
     fn is_missing_objects(&mut self) -> bool {
         let empty = Context::new();
-        let merged = self.merged.as_ref().map_or(&empty, |merged| &merged.context);
+        let merged = self
+            .merged
+            .as_ref()
+            .map_or(&empty, |merged| &merged.context);
         let mut missing = false;
-        for owner in self.owners.iter_mut().filter(|owner| self.read.owners.contains(&owner.id)) {
+        for owner in self
+            .owners
+            .iter_mut()
+            .filter(|owner| self.read.owners.contains(&owner.id))
+        {
             if let OwnerState::Digest(Some(context)) = &owner.known
                 && !merged.includes(context)
             {
@@ -300,12 +359,23 @@ impl Read {
 
     /// The owners that hold all that was read.
     fn holders(&self) -> Owners {
-        let Some(merged) = &self.merged else { return self.owners.iter().map(|owner| owner.id).collect() };
-        let holds = |owner: &&Owner| match &owner.known {
-            OwnerState::Digest(Some(context)) | OwnerState::Object(Some(context)) => context.includes(&merged.context),
-            OwnerState::Digest(None) | OwnerState::Object(None) | OwnerState::Nothing | OwnerState::Gone => false,
+        let Some(merged) = &self.merged else {
+            return self.owners.iter().map(|owner| owner.id).collect();
         };
-        self.owners.iter().filter(holds).map(|owner| owner.id).collect()
+        let holds = |owner: &&Owner| match &owner.known {
+            OwnerState::Digest(Some(context)) | OwnerState::Object(Some(context)) => {
+                context.includes(&merged.context)
+            }
+            OwnerState::Digest(None)
+            | OwnerState::Object(None)
+            | OwnerState::Nothing
+            | OwnerState::Gone => false,
+        };
+        self.owners
+            .iter()
+            .filter(holds)
+            .map(|owner| owner.id)
+            .collect()
     }
 
     fn write_back(&mut self, whom: impl Fn(&Owner) -> bool) {
@@ -313,16 +383,26 @@ impl Read {
         let Some(merged) = &self.merged else { return };
         for owner in &mut self.owners {
             let sent = owner.written_back.as_ref() == Some(&merged.context);
-            if !sent && owner.known != OwnerState::Gone && !holders.contains(&owner.id) && whom(owner) {
+            if !sent
+                && owner.known != OwnerState::Gone
+                && !holders.contains(&owner.id)
+                && whom(owner)
+            {
                 owner.written_back = Some(merged.context.clone());
-                self.todo.push_back(Effect::WriteBack { to: owner.id, object: Arc::clone(merged), round: self.round });
+                self.todo.push_back(Effect::WriteBack {
+                    to: owner.id,
+                    object: Arc::clone(merged),
+                    round: self.round,
+                });
             }
         }
     }
 
     /// Updates the owners that have responded and are behind.
     fn repair(&mut self) {
-        self.write_back(|owner| matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_)));
+        self.write_back(|owner| {
+            matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_))
+        });
     }
 
     fn answer(&mut self, answer: Answer, now_ms: u64) {
@@ -339,12 +419,18 @@ impl Read {
         if self.is_done() {
             return None;
         }
-        Some(if self.answered { self.open_until_ms } else { self.deadline_ms.min(self.hedge_at_ms) })
+        Some(if self.answered {
+            self.open_until_ms
+        } else {
+            self.deadline_ms.min(self.hedge_at_ms)
+        })
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if !self.answered && now_ms >= self.hedge_at_ms {
-            let has_object = self.answered_by().any(|owner| matches!(owner.known, OwnerState::Object(_)));
+            let has_object = self
+                .answered_by()
+                .any(|owner| matches!(owner.known, OwnerState::Object(_)));
             let more = now_ms < self.deadline_ms && !has_object && self.ask_object();
             self.hedge_at_ms = if more { now_ms + HEDGE_MS } else { u64::MAX };
             self.ask_digests(usize::MAX);
@@ -352,11 +438,19 @@ impl Read {
         if !self.answered && now_ms >= self.deadline_ms {
             let answered = self.answered_by().count();
             let need = self.read.need;
-            let why = if answered < need { Answer::NoQuorum { answered, need } } else { Answer::NotSettled };
+            let why = if answered < need {
+                Answer::NoQuorum { answered, need }
+            } else {
+                Answer::NotSettled
+            };
             self.answer(why, now_ms);
         }
         if self.answered && now_ms >= self.open_until_ms {
-            for owner in self.owners.iter_mut().filter(|owner| owner.known == OwnerState::Nothing) {
+            for owner in self
+                .owners
+                .iter_mut()
+                .filter(|owner| owner.known == OwnerState::Nothing)
+            {
                 owner.known = OwnerState::Gone;
             }
         }
@@ -365,6 +459,10 @@ impl Read {
     pub fn is_done(&self) -> bool {
         self.answered
             && self.todo.is_empty()
-            && self.owners.iter().take(self.asked).all(|owner| owner.known != OwnerState::Nothing)
+            && self
+                .owners
+                .iter()
+                .take(self.asked)
+                .all(|owner| owner.known != OwnerState::Nothing)
     }
 }

@@ -48,7 +48,8 @@ impl ReadFirst {
     /// The write's stamp. `None` if the bucket's reads can miss an acked write, or the bucket is no `lww` bucket.
     pub fn stamp(self, kind: Kind, is_weak: bool, found: Option<&Object>) -> Option<Stamp> {
         let highest = found.and_then(Object::top).map(|(stamp, _)| stamp);
-        (kind == Kind::Lww && !is_weak && !Mutant::RaiseALateCopy.is_on()).then(|| Stamp::after(self.began_ms, highest))
+        (kind == Kind::Lww && !is_weak && !Mutant::RaiseALateCopy.is_on())
+            .then(|| Stamp::after(self.began_ms, highest))
     }
 }
 
@@ -169,9 +170,16 @@ impl Write {
         self.refused_as_stale.clear();
         let owners = owners_of(&self.rules);
         let held = &self.held;
-        self.asked = owners.into_iter().filter(|owner| !held.contains(owner)).collect();
+        self.asked = owners
+            .into_iter()
+            .filter(|owner| !held.contains(owner))
+            .collect();
         for to in self.asked.iter().filter(|to| **to != self.me) {
-            self.todo.push_back(Effect::Send { to: *to, object: Arc::clone(&self.object), round: self.round });
+            self.todo.push_back(Effect::Send {
+                to: *to,
+                object: Arc::clone(&self.object),
+                round: self.round,
+            });
         }
     }
 
@@ -208,7 +216,9 @@ impl Write {
     }
 
     fn owner_state(&self, from: NodeId, top: Option<(Stamp, Dot)>) -> OwnerState {
-        let Some(((stamp, dot), (top, by))) = self.wins.zip(top) else { return OwnerState::Here };
+        let Some(((stamp, dot), (top, by))) = self.wins.zip(top) else {
+            return OwnerState::Here;
+        };
         // A write that this node minted later is later in every respect. Once this write has been minted again above
         // all earlier acked writes, any higher stamp may count as later too.
         let mine_and_later = by.actor == dot.actor && by.counter > dot.counter;
@@ -240,7 +250,9 @@ impl Write {
         }
         let less = usize::from(Mutant::AckAtWMinusOne.is_on());
         if self.rules.iter().all(|rule| rule.is_met(&self.held, less)) {
-            return self.answer(Answer::Ok { acked_by: self.held.to_vec() });
+            return self.answer(Answer::Ok {
+                acked_by: self.held.to_vec(),
+            });
         }
         let told: Owners = self.held.iter().chain(&self.beaten_at).copied().collect();
         if let Some(above) = self.above
@@ -254,7 +266,9 @@ impl Write {
         }
         // The write waits only for an answer, or for the newer rules under which an owner that is ahead will take it.
         if self.asked.is_empty() && self.refused_as_stale.is_empty() {
-            self.answer(Answer::Unknown { acked_by: self.held.to_vec() });
+            self.answer(Answer::Unknown {
+                acked_by: self.held.to_vec(),
+            });
         }
     }
 
@@ -318,12 +332,22 @@ impl Write {
 
     /// `None` once the write is done.
     pub fn poll_timeout(&self) -> Option<u64> {
-        (!self.is_done())
-            .then(|| if self.answered { self.silent_at_ms() } else { self.silent_at_ms().min(self.deadline_ms) })
+        (!self.is_done()).then(|| {
+            if self.answered {
+                self.silent_at_ms()
+            } else {
+                self.silent_at_ms().min(self.deadline_ms)
+            }
+        })
     }
 
     fn silent_at_ms(&self) -> u64 {
-        self.waiting_since_ms + if self.answered { SILENT_MS } else { QUORUM_WAIT_MS }
+        self.waiting_since_ms
+            + if self.answered {
+                SILENT_MS
+            } else {
+                QUORUM_WAIT_MS
+            }
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
@@ -341,7 +365,9 @@ impl Write {
             for owner in self.asked.clone() {
                 self.miss(owner);
             }
-            self.answer(Answer::Unknown { acked_by: self.held.to_vec() });
+            self.answer(Answer::Unknown {
+                acked_by: self.held.to_vec(),
+            });
         }
         self.decide();
     }

@@ -19,7 +19,13 @@ const BUCKET: BucketId = BucketId(7);
 const NOW: u64 = 1_000;
 
 fn dot(counter: u64) -> Dot {
-    Dot { actor: Actor { node: A, incarnation: Incarnation(1) }, counter }
+    Dot {
+        actor: Actor {
+            node: A,
+            incarnation: Incarnation(1),
+        },
+        counter,
+    }
 }
 
 /// The object after the writes up to this one, of which only the last one stays; of no bytes: deleted.
@@ -28,9 +34,17 @@ fn after_write(counter: u64, bytes: usize) -> Object {
     object.context.add_run(dot(counter));
     let content = match bytes {
         0 => Content::Tombstone,
-        _ => Content::Value { content_type: "text/plain".into(), body: Blob(vec![7; bytes].into()) },
+        _ => Content::Value {
+            content_type: "text/plain".into(),
+            body: Blob(vec![7; bytes].into()),
+        },
     };
-    object.siblings.push(Sibling { dot: dot(counter), stamp: Stamp(counter << 16), expires_ms: None, content });
+    object.siblings.push(Sibling {
+        dot: dot(counter),
+        stamp: Stamp(counter << 16),
+        expires_ms: None,
+        content,
+    });
     object
 }
 
@@ -40,7 +54,9 @@ fn place(key: &str) -> IndexKey {
 
 /// A row as it comes from a node.
 fn row(key: &str, object: Object, kind: Kind) -> Entry {
-    Row::of(&Entry::brief(place(key), object, kind), Depth::Brief).open(BUCKET).unwrap()
+    Row::of(&Entry::brief(place(key), object, kind), Depth::Brief)
+        .open(BUCKET)
+        .unwrap()
 }
 
 fn both() -> BTreeMap<NodeId, Partitions> {
@@ -53,7 +69,9 @@ fn said(merging: &mut Merging) -> (Vec<(String, u64)>, Step) {
     loop {
         match merging.step() {
             Step::Entry(entry) => {
-                let live = entry.live(NOW).map(|(size, _)| (String::from_utf8(entry.key().to_vec()).unwrap(), size));
+                let live = entry
+                    .live(NOW)
+                    .map(|(size, _)| (String::from_utf8(entry.key().to_vec()).unwrap(), size));
                 keys.extend(live);
             }
             end @ (Step::Wanting | Step::End) => return (keys, end),
@@ -61,10 +79,19 @@ fn said(merging: &mut Merging) -> (Vec<(String, u64)>, Step) {
     }
 }
 
-fn merged(kind: Kind, way: Way, after: &str, a: &[(&str, Object)], b: &[(&str, Object)]) -> Vec<(String, u64)> {
+fn merged(
+    kind: Kind,
+    way: Way,
+    after: &str,
+    a: &[(&str, Object)],
+    b: &[(&str, Object)],
+) -> Vec<(String, u64)> {
     let mut merging = Merging::new(both(), way, kind, after.as_bytes());
     for (node, rows) in [(A, a), (B, b)] {
-        let rows = rows.iter().map(|(key, object)| row(key, object.clone(), kind)).collect();
+        let rows = rows
+            .iter()
+            .map(|(key, object)| row(key, object.clone(), kind))
+            .collect();
         merging.take(node, rows, false).unwrap();
     }
     let (keys, end) = said(&mut merging);
@@ -73,7 +100,9 @@ fn merged(kind: Kind, way: Way, after: &str, a: &[(&str, Object)], b: &[(&str, O
 }
 
 fn named(rows: &[(&str, u64)]) -> Vec<(String, u64)> {
-    rows.iter().map(|(key, size)| ((*key).to_owned(), *size)).collect()
+    rows.iter()
+        .map(|(key, size)| ((*key).to_owned(), *size))
+        .collect()
 }
 
 #[test]
@@ -83,18 +112,40 @@ fn what_one_owner_missed_the_other_tells_and_each_key_comes_once() {
         let two = after_write(2, 20);
         let new = after_write(5, 50);
         // A lacks `b` and `d`, holds an old `c`, and a `e` that was deleted behind its back.
-        let stale = [("a", one.clone()), ("c", after_write(3, 3)), ("e", after_write(4, 4))];
-        let fresh = [("a", one.clone()), ("b", two.clone()), ("c", new), ("d", two.clone()), ("e", after_write(6, 0))];
+        let stale = [
+            ("a", one.clone()),
+            ("c", after_write(3, 3)),
+            ("e", after_write(4, 4)),
+        ];
+        let fresh = [
+            ("a", one.clone()),
+            ("b", two.clone()),
+            ("c", new),
+            ("d", two.clone()),
+            ("e", after_write(6, 0)),
+        ];
         let whole = named(&[("a", 10), ("b", 20), ("c", 50), ("d", 20)]);
-        assert_eq!(merged(kind, Way::Forward, "", &stale, &fresh), whole, "{kind:?}");
-        assert_eq!(merged(kind, Way::Forward, "", &fresh, &stale), whole, "{kind:?}");
+        assert_eq!(
+            merged(kind, Way::Forward, "", &stale, &fresh),
+            whole,
+            "{kind:?}"
+        );
+        assert_eq!(
+            merged(kind, Way::Forward, "", &fresh, &stale),
+            whole,
+            "{kind:?}"
+        );
         let mut back_stale = stale.to_vec();
         let mut back_fresh = fresh.to_vec();
         let mut back = whole;
         back_stale.reverse();
         back_fresh.reverse();
         back.reverse();
-        assert_eq!(merged(kind, Way::Back, "f", &back_stale, &back_fresh), back, "{kind:?}");
+        assert_eq!(
+            merged(kind, Way::Back, "f", &back_stale, &back_fresh),
+            back,
+            "{kind:?}"
+        );
     }
 }
 
@@ -106,7 +157,13 @@ fn values_that_nobody_replaced_count_together_and_expired_ones_not_at_all() {
     other.context.add_run(other.siblings[0].dot);
     let mut over = after_write(3, 9);
     over.siblings[0].expires_ms = Some(NOW);
-    let keys = merged(Kind::Siblings, Way::Forward, "", &[("k", after_write(1, 10)), ("x", over)], &[("k", other)]);
+    let keys = merged(
+        Kind::Siblings,
+        Way::Forward,
+        "",
+        &[("k", after_write(1, 10)), ("x", over)],
+        &[("k", other)],
+    );
     assert_eq!(keys, named(&[("k", 15)]));
 }
 
@@ -115,11 +172,26 @@ fn a_key_waits_until_everybody_is_past_it() {
     let mut merging = Merging::new(both(), Way::Forward, Kind::Lww, b"");
     let of = |key, counter, bytes| row(key, after_write(counter, bytes), Kind::Lww);
     assert_eq!(merging.step(), Step::Wanting);
-    assert_eq!(merging.wanted().map(|(node, _, _)| node).collect::<Vec<_>>(), [A, B]);
-    merging.take(A, vec![of("a", 1, 1), of("b", 2, 2), of("c", 3, 3)], false).unwrap();
+    assert_eq!(
+        merging
+            .wanted()
+            .map(|(node, _, _)| node)
+            .collect::<Vec<_>>(),
+        [A, B]
+    );
+    merging
+        .take(A, vec![of("a", 1, 1), of("b", 2, 2), of("c", 3, 3)], false)
+        .unwrap();
     merging.take(B, vec![of("a", 4, 0)], true).unwrap();
-    assert_eq!(said(&mut merging), (Vec::new(), Step::Wanting), "B may know that `b` was deleted");
-    let wanted: Vec<_> = merging.wanted().map(|(node, _, after)| (node, after.to_vec())).collect();
+    assert_eq!(
+        said(&mut merging),
+        (Vec::new(), Step::Wanting),
+        "B may know that `b` was deleted"
+    );
+    let wanted: Vec<_> = merging
+        .wanted()
+        .map(|(node, _, after)| (node, after.to_vec()))
+        .collect();
     assert_eq!(wanted, [(B, b"a".to_vec())]);
     merging.take(B, vec![of("b", 5, 0)], true).unwrap();
     assert_eq!(said(&mut merging), (Vec::new(), Step::Wanting));
@@ -133,24 +205,55 @@ fn rows_out_of_order_of_other_partitions_or_without_an_end_are_refused() {
     let refused = |way, rows: Vec<Entry>, more| {
         let mut merging = Merging::new(both(), way, Kind::Lww, b"b");
         let refused = merging.take(A, rows, more) == Err(Disorder);
-        assert_eq!(merging.wanted().count(), if refused { 2 } else { 1 }, "nothing of it counts");
+        assert_eq!(
+            merging.wanted().count(),
+            if refused { 2 } else { 1 },
+            "nothing of it counts"
+        );
         refused
     };
     assert!(!refused(Way::Forward, vec![of("c"), of("d")], true));
     assert!(!refused(Way::Back, vec![of("az"), of("a")], true));
     assert!(refused(Way::Forward, vec![of("d"), of("c")], false));
-    assert!(refused(Way::Forward, vec![of("c"), of("c")], false), "twice");
-    assert!(refused(Way::Forward, vec![of("b")], false), "not beyond where it began");
+    assert!(
+        refused(Way::Forward, vec![of("c"), of("c")], false),
+        "twice"
+    );
+    assert!(
+        refused(Way::Forward, vec![of("b")], false),
+        "not beyond where it began"
+    );
     assert!(refused(Way::Back, vec![of("c")], false));
-    assert!(refused(Way::Forward, Vec::new(), true), "it would be asked for ever");
-    let other = Partitions::from_iter(Partitions::ALL.iter().filter(|one| *one != place("c").partition()));
+    assert!(
+        refused(Way::Forward, Vec::new(), true),
+        "it would be asked for ever"
+    );
+    let other = Partitions::from_iter(
+        Partitions::ALL
+            .iter()
+            .filter(|one| *one != place("c").partition()),
+    );
     let mut merging = Merging::new(BTreeMap::from([(A, other)]), Way::Forward, Kind::Lww, b"");
     assert_eq!(merging.take(A, vec![of("c")], false), Err(Disorder));
-    assert_eq!(merging.take(B, Vec::new(), false), Err(Disorder), "nobody asked it");
+    assert_eq!(
+        merging.take(B, Vec::new(), false),
+        Err(Disorder),
+        "nobody asked it"
+    );
 }
 
 fn rules(owners: &[NodeId], need: usize) -> Vec<(PartitionId, Quorum)> {
-    PartitionId::all().map(|partition| (partition, Quorum { owners: owners.to_vec(), need })).collect()
+    PartitionId::all()
+        .map(|partition| {
+            (
+                partition,
+                Quorum {
+                    owners: owners.to_vec(),
+                    need,
+                },
+            )
+        })
+        .collect()
 }
 
 #[test]
@@ -160,15 +263,27 @@ fn of_three_owners_one_beside_this_node_is_asked_for_everything() {
         rule.owners.rotate_left(1);
     }
     let asked = plan(&rules, &[vec![A], vec![C, B], vec![]], &BTreeMap::new()).unwrap();
-    assert_eq!(asked, BTreeMap::from([(A, Partitions::ALL), (C, Partitions::ALL)]));
+    assert_eq!(
+        asked,
+        BTreeMap::from([(A, Partitions::ALL), (C, Partitions::ALL)])
+    );
     let asked = plan(&rules, &[vec![A], vec![B], vec![C]], &BTreeMap::new()).unwrap();
-    assert_eq!(asked, BTreeMap::from([(A, Partitions::ALL), (B, Partitions::ALL)]), "the silent one is left alone");
+    assert_eq!(
+        asked,
+        BTreeMap::from([(A, Partitions::ALL), (B, Partitions::ALL)]),
+        "the silent one is left alone"
+    );
 }
 
 #[test]
 fn what_a_node_cannot_tell_another_one_does_and_only_that() {
     let lost = Partitions::from_iter([PartitionId(0), PartitionId(255)]);
-    let asked = plan(&rules(&[A, B, C], 2), &[vec![A], vec![B, C]], &BTreeMap::from([(A, lost)])).unwrap();
+    let asked = plan(
+        &rules(&[A, B, C], 2),
+        &[vec![A], vec![B, C]],
+        &BTreeMap::from([(A, lost)]),
+    )
+    .unwrap();
     assert_eq!(asked[&B], Partitions::ALL);
     assert_eq!(asked[&C], lost);
     assert_eq!(asked[&A].len(), 254);
@@ -181,9 +296,15 @@ fn with_too_few_owners_of_one_partition_there_is_no_list() {
     let classes = [vec![A, B, C]];
     assert!(plan(&rules, &classes, &BTreeMap::new()).is_ok());
     let lost = BTreeMap::from([(B, Partitions::from_iter([PartitionId(9)]))]);
-    assert_eq!(plan(&rules, &classes, &lost), Err(TooFew { there: 1, need: 2 }));
+    assert_eq!(
+        plan(&rules, &classes, &lost),
+        Err(TooFew { there: 1, need: 2 })
+    );
     rules[77].1.owners.clear();
-    assert_eq!(plan(&rules, &classes, &BTreeMap::new()), Err(TooFew { there: 0, need: 2 }));
+    assert_eq!(
+        plan(&rules, &classes, &BTreeMap::new()),
+        Err(TooFew { there: 0, need: 2 })
+    );
 }
 
 #[test]
@@ -191,26 +312,47 @@ fn a_row_tells_as_much_as_was_asked_for_and_its_weight_is_enough() {
     let mut object = after_write(u64::MAX, 300);
     for more in 1..40 {
         let mut sibling = object.siblings[0].clone();
-        sibling.dot =
-            Dot { actor: Actor { node: NodeId(u64::MAX), incarnation: Incarnation(u64::MAX - more) }, counter: 9 };
+        sibling.dot = Dot {
+            actor: Actor {
+                node: NodeId(u64::MAX),
+                incarnation: Incarnation(u64::MAX - more),
+            },
+            counter: 9,
+        };
         sibling.expires_ms = Some(u64::MAX);
         object.context.add_run(sibling.dot);
         object.siblings.push(sibling);
     }
     let whole = Entry::whole(place("k"), object.clone());
-    assert_eq!(Row::of(&whole, Depth::Whole).open(BUCKET).unwrap().object, object);
-    assert_eq!(Row::of(&whole, Depth::Whole).open(BucketId(8)), None, "sealed for its place");
+    assert_eq!(
+        Row::of(&whole, Depth::Whole).open(BUCKET).unwrap().object,
+        object
+    );
+    assert_eq!(
+        Row::of(&whole, Depth::Whole).open(BucketId(8)),
+        None,
+        "sealed for its place"
+    );
     let brief = Entry::brief(place("k"), object, Kind::Siblings);
     assert_eq!(brief.live(NOW).map(|(size, _)| size), Some(40 * 300));
     for (entry, depth) in [(brief, Depth::Brief), (whole, Depth::Whole)] {
         let bytes = postcard::to_vec(&Row::of(&entry, depth)).unwrap();
-        assert!(entry.weight() >= bytes.len(), "{depth:?}: {} for {}", entry.weight(), bytes.len());
+        assert!(
+            entry.weight() >= bytes.len(),
+            "{depth:?}: {} for {}",
+            entry.weight(),
+            bytes.len()
+        );
     }
 }
 
 #[test]
-fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promised_nothing_since() {
-    let ballot = |counter| Ballot { stamp: Stamp(counter), dot: dot(counter) };
+fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promised_nothing_since()
+{
+    let ballot = |counter| Ballot {
+        stamp: Stamp(counter),
+        dot: dot(counter),
+    };
     let is_doubtful = |of_a: Option<(u64, u64)>, of_b| {
         let mut merging = Merging::new(both(), Way::Forward, Kind::Strong, b"");
         for (owner, ballots) in [(A, of_a), (B, of_b)] {
@@ -220,14 +362,23 @@ fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promi
                 ..Cell::of(None)
             });
             merging
-                .take(owner, cell.map(|cell| row("k", cell.into_object(), Kind::Strong)).into_iter().collect(), false)
+                .take(
+                    owner,
+                    cell.map(|cell| row("k", cell.into_object(), Kind::Strong))
+                        .into_iter()
+                        .collect(),
+                    false,
+                )
                 .unwrap();
         }
         matches!(merging.step(), Step::Entry(entry) if entry.is_doubtful)
     };
     assert!(!is_doubtful(Some((2, 2)), Some((2, 2))));
     for other in [None, Some((1, 1)), Some((2, 1)), Some((3, 2)), Some((3, 3))] {
-        assert!(is_doubtful(Some((2, 2)), other) && is_doubtful(other, Some((2, 2))), "{other:?}");
+        assert!(
+            is_doubtful(Some((2, 2)), other) && is_doubtful(other, Some((2, 2))),
+            "{other:?}"
+        );
     }
     assert!(is_doubtful(Some((3, 2)), Some((3, 2))));
 }

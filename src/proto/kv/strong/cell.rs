@@ -24,15 +24,29 @@ pub struct Ballot {
 impl Ballot {
     pub const ZERO: Self = Self {
         stamp: Stamp(0),
-        dot: Dot { actor: Actor { node: NodeId(0), incarnation: Incarnation(0) }, counter: 0 },
+        dot: Dot {
+            actor: Actor {
+                node: NodeId(0),
+                incarnation: Incarnation(0),
+            },
+            counter: 0,
+        },
     };
 
     fn of(sibling: Option<&Sibling>) -> Self {
-        sibling.map_or(Self::ZERO, |sibling| Self { stamp: sibling.stamp, dot: sibling.dot })
+        sibling.map_or(Self::ZERO, |sibling| Self {
+            stamp: sibling.stamp,
+            dot: sibling.dot,
+        })
     }
 
     pub(super) fn as_sibling(self, expires_ms: Option<u64>) -> Sibling {
-        Sibling { dot: self.dot, stamp: self.stamp, expires_ms, content: Content::Tombstone }
+        Sibling {
+            dot: self.dot,
+            stamp: self.stamp,
+            expires_ms,
+            content: Content::Tombstone,
+        }
     }
 }
 
@@ -64,29 +78,62 @@ pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
 /// Whether an object is a cell. The context of any other object covers its versions.
 pub fn is_cell(object: &Object) -> bool {
     let is_ballot = |sibling: &Sibling| sibling.content == Content::Tombstone;
-    object.context == Context::new() && object.siblings.get(..2).is_some_and(|ballots| ballots.iter().all(is_ballot))
+    object.context == Context::new()
+        && object
+            .siblings
+            .get(..2)
+            .is_some_and(|ballots| ballots.iter().all(is_ballot))
 }
 
 pub fn value(object: &Object) -> Option<&Sibling> {
-    object.siblings.get(2).filter(|third| !outbox::is_stored(third))
+    object
+        .siblings
+        .get(2)
+        .filter(|third| !outbox::is_stored(third))
 }
 
 impl Cell {
     pub fn of(object: Option<&Object>) -> Self {
         let (promised, accepted) = ballots(object);
         let siblings = object.map_or(&[][..], |object| &object.siblings);
-        let forgotten = Stamp(siblings.get(1).and_then(|accepted| accepted.expires_ms).unwrap_or(0));
+        let forgotten = Stamp(
+            siblings
+                .get(1)
+                .and_then(|accepted| accepted.expires_ms)
+                .unwrap_or(0),
+        );
         let ops = object.map(|object| object.ops.clone()).unwrap_or_default();
         let value = object.and_then(value);
         let outbox = Outbox::of(siblings.get(2..).unwrap_or_default(), value);
-        Self { promised, accepted, state: State { value: value.cloned(), ops, forgotten, outbox } }
+        Self {
+            promised,
+            accepted,
+            state: State {
+                value: value.cloned(),
+                ops,
+                forgotten,
+                outbox,
+            },
+        }
     }
 
     pub fn into_object(self) -> Object {
-        let State { value, ops, forgotten, outbox } = self.state;
+        let State {
+            value,
+            ops,
+            forgotten,
+            outbox,
+        } = self.state;
         let outbox = outbox.into_stored(value.as_ref().map(|value| value.dot));
-        let ballots = [self.promised.as_sibling(None), self.accepted.as_sibling(Some(forgotten.0))];
-        Object { context: Context::new(), siblings: ballots.into_iter().chain(value).chain(outbox).collect(), ops }
+        let ballots = [
+            self.promised.as_sibling(None),
+            self.accepted.as_sibling(Some(forgotten.0)),
+        ];
+        Object {
+            context: Context::new(),
+            siblings: ballots.into_iter().chain(value).chain(outbox).collect(),
+            ops,
+        }
     }
 }
 
@@ -98,7 +145,11 @@ pub fn settled(object: Option<&Object>) -> Option<Ballot> {
 
 /// A value as other kinds of buckets hold it. Its context is its dot.
 pub fn plain(value: Sibling) -> Object {
-    Object { context: context_of(value.dot), siblings: vec![value], ops: Vec::new() }
+    Object {
+        context: context_of(value.dot),
+        siblings: vec![value],
+        ops: Vec::new(),
+    }
 }
 
 /// The context that an owner reports to a watch; `None` for a key that was never written. A value has the context that
@@ -106,7 +157,10 @@ pub fn plain(value: Sibling) -> Object {
 /// own context, or the watch would mistake it for the previous one.
 pub fn report(object: &Object) -> Option<Context> {
     // The last operation is the last proposal that changed the value, so a trim repeats no deletion.
-    value(object).map(|value| value.dot).or(object.ops.last().map(|seen| seen.dot)).map(context_of)
+    value(object)
+        .map(|value| value.dot)
+        .or(object.ops.last().map(|seen| seen.dot))
+        .map(context_of)
 }
 
 fn context_of(dot: Dot) -> Context {
@@ -124,13 +178,21 @@ pub fn merge(a: &Object, b: &Object) -> Object {
     if accepted_a == accepted_b {
         cell.state.forgotten = cell.state.forgotten.max(Cell::of(Some(b)).state.forgotten);
     }
-    Cell { promised: promised_a.max(promised_b), ..cell }.into_object()
+    Cell {
+        promised: promised_a.max(promised_b),
+        ..cell
+    }
+    .into_object()
 }
 
 /// The owner's part of the first round. Returns the object to store and to send back, or the stamp that a ballot must
 /// exceed. `purged` is the highest stamp of the cells purged in the partition. Their promises still bind, because
 /// another owner may not have removed its copy yet.
-pub fn promise(held: Option<&Object>, ballot: Ballot, purged: Option<Stamp>) -> Result<Object, Stamp> {
+pub fn promise(
+    held: Option<&Object>,
+    ballot: Ballot,
+    purged: Option<Stamp>,
+) -> Result<Object, Stamp> {
     let mut cell = Cell::of(held);
     let binding = purged.filter(|_| !Mutant::PurgeForgetsPromise.is_on());
     if ballot < cell.promised || Some(ballot.stamp) <= binding {
@@ -139,12 +201,20 @@ pub fn promise(held: Option<&Object>, ballot: Ballot, purged: Option<Stamp>) -> 
     if cell.accepted == Ballot::ZERO {
         cell.state.forgotten = cell.state.forgotten.max(purged.unwrap_or(Stamp(0)));
     }
-    Ok(Cell { promised: ballot, ..cell }.into_object())
+    Ok(Cell {
+        promised: ballot,
+        ..cell
+    }
+    .into_object())
 }
 
 /// The owner's part of the second round. `Ok` means to store the proposal; the error is the stamp that a ballot must
 /// exceed.
 pub fn accept(held: Option<&Object>, proposal: &Object) -> Result<(), Stamp> {
     let (promised, _) = ballots(held);
-    if ballots(Some(proposal)).1 < promised { Err(promised.stamp) } else { Ok(()) }
+    if ballots(Some(proposal)).1 < promised {
+        Err(promised.stamp)
+    } else {
+        Ok(())
+    }
 }

@@ -43,29 +43,53 @@ impl Outbox {
     pub(super) fn of(siblings: &[Sibling], value: Option<&Sibling>) -> Self {
         let version = |stored: &Sibling| Sibling {
             expires_ms: None,
-            ..value.filter(|value| value.dot == stored.dot).unwrap_or(stored).clone()
+            ..value
+                .filter(|value| value.dot == stored.dot)
+                .unwrap_or(stored)
+                .clone()
         };
-        Self(siblings.iter().filter(|it| is_stored(it)).map(version).collect())
+        Self(
+            siblings
+                .iter()
+                .filter(|it| is_stored(it))
+                .map(version)
+                .collect(),
+        )
     }
 
     /// The body of the cell's `value` is not stored twice.
     pub(super) fn into_stored(self, value: Option<Dot>) -> impl Iterator<Item = Sibling> {
         self.0.into_iter().map(move |version| {
-            let content = if Some(version.dot) == value { Content::Tombstone } else { version.content };
-            Sibling { expires_ms: STORED, content, ..version }
+            let content = if Some(version.dot) == value {
+                Content::Tombstone
+            } else {
+                version.content
+            };
+            Sibling {
+                expires_ms: STORED,
+                content,
+                ..version
+            }
         })
     }
 
     /// With one more version of any size, the cell must still fit into a record of the journal.
     pub(super) fn is_full(&self) -> bool {
-        let bytes: usize = self.0.iter().filter_map(|version| version.live(0)).map(|(_, body)| body.0.len()).sum();
+        let bytes: usize = self
+            .0
+            .iter()
+            .filter_map(|version| version.live(0))
+            .map(|(_, body)| body.0.len())
+            .sum();
         self.0.len() >= VERSIONS_MAX || bytes > VALUE_BYTES_MAX
     }
 
     /// `sink` is the newest that the proposal knows. A node that did not know it yet has logged in vain.
     pub(super) fn trim(&mut self, trim: &Trim, sink: Option<SinkId>) {
         if trim.sink >= sink {
-            self.0.retain(|version| !trim.logged.contains(&version.dot) && !Mutant::TrimWhatIsNotLogged.is_on());
+            self.0.retain(|version| {
+                !trim.logged.contains(&version.dot) && !Mutant::TrimWhatIsNotLogged.is_on()
+            });
         }
     }
 }

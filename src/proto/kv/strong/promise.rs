@@ -26,14 +26,23 @@ impl Promise {
     /// A first round serves to find what lower ballots have chosen. Here they can only have confirmed that the key is
     /// absent: an owner that holds its value rejects them.
     pub fn of_unused_key((epoch, floor): (u64, u64)) -> Self {
-        Self { ballot: Ballot::ZERO, epoch, floor }
+        Self {
+            ballot: Ballot::ZERO,
+            epoch,
+            floor,
+        }
     }
 
     /// Returns the cell on which a proposal may build without a first round. `held` is this node's copy of the key.
     ///
     /// A purge removes the ballots that would reject a stale proposal. Only the floor stops it then, and the owners of a
     /// later epoch do not know that floor.
-    pub fn redeem(self, held: Option<&Object>, actor: Actor, (epoch, floor): (u64, u64)) -> Option<Cell> {
+    pub fn redeem(
+        self,
+        held: Option<&Object>,
+        actor: Actor,
+        (epoch, floor): (u64, u64),
+    ) -> Option<Cell> {
         let is_own = self.ballot == Ballot::ZERO || actor == self.ballot.dot.actor;
         let is_valid = cell::settled(held) == Some(self.ballot)
             && (is_own || Mutant::PromiseOutlivesARestart.is_on())

@@ -132,13 +132,27 @@ impl<T> Default for Proposer<T> {
     fn default() -> Self {
         let queue = Default::default();
         let effects = Default::default();
-        Self { queue, proposal: None, until_ms: None, is_starting: false, highest: Stamp(0), failures: 0, effects }
+        Self {
+            queue,
+            proposal: None,
+            until_ms: None,
+            is_starting: false,
+            highest: Stamp(0),
+            failures: 0,
+            effects,
+        }
     }
 }
 
 impl<T> Proposer<T> {
     pub fn push(&mut self, ticket: T, request: Request, deadline_ms: u64, stays: bool) {
-        self.queue.push_back(Waiting { ticket, request, deadline_ms, stays, proposed: None });
+        self.queue.push_back(Waiting {
+            ticket,
+            request,
+            deadline_ms,
+            stays,
+            proposed: None,
+        });
         self.go_on();
     }
 
@@ -149,7 +163,9 @@ impl<T> Proposer<T> {
     /// The operations of the proposal that is in its second round, each with its end if that is chosen.
     #[cfg(feature = "mutants")]
     pub fn proposed(&self) -> impl Iterator<Item = (&Operation, &End)> {
-        self.queue.iter().filter_map(|it| Some((&it.request.operation, it.proposed.as_ref()?)))
+        self.queue
+            .iter()
+            .filter_map(|it| Some((&it.request.operation, it.proposed.as_ref()?)))
     }
 
     fn go_on(&mut self) {
@@ -162,18 +178,40 @@ impl<T> Proposer<T> {
     /// Begins a proposal. All of its messages must carry the epoch of these rules, and the floor of this moment.
     pub fn start(&mut self, mut start: Start, now_ms: u64) {
         // Only a higher ballot keeps an earlier try from taking effect later.
-        let all_are_untried = self.queue.iter().all(|waiting| waiting.request.is_untried());
+        let all_are_untried = self
+            .queue
+            .iter()
+            .all(|waiting| waiting.request.is_untried());
         let chosen = start.chosen.take().filter(|_| all_are_untried);
-        if let Some(Cell { accepted, state, .. }) = &chosen {
-            self.highest = self.highest.max(accepted.stamp).max(state.ops.last().map_or(Stamp(0), |op| op.stamp));
+        if let Some(Cell {
+            accepted, state, ..
+        }) = &chosen
+        {
+            self.highest = self
+                .highest
+                .max(accepted.stamp)
+                .max(state.ops.last().map_or(Stamp(0), |op| op.stamp));
         }
 
-        let tried = self.queue.iter().flat_map(|waiting| &waiting.request.tried).map(|(ballot, _)| ballot.stamp);
-        self.highest = Stamp::after(start.wall_ms, tried.chain(start.above).chain([self.highest]).max());
+        let tried = self
+            .queue
+            .iter()
+            .flat_map(|waiting| &waiting.request.tried)
+            .map(|(ballot, _)| ballot.stamp);
+        self.highest = Stamp::after(
+            start.wall_ms,
+            tried.chain(start.above).chain([self.highest]).max(),
+        );
         let ballot = match chosen.as_ref().filter(|cell| cell.accepted != Ballot::ZERO) {
             Some(cell) if Mutant::ReuseABallot.is_on() => cell.accepted,
-            Some(cell) => Ballot { stamp: cell.accepted.stamp, dot: start.dot },
-            None => Ballot { stamp: self.highest, dot: start.dot },
+            Some(cell) => Ballot {
+                stamp: cell.accepted.stamp,
+                dot: start.dot,
+            },
+            None => Ballot {
+                stamp: self.highest,
+                dot: start.dot,
+            },
         };
 
         let to = start.rules.owners();
@@ -204,7 +242,13 @@ impl<T> Proposer<T> {
 
     /// Takes an owner's answer to a message of this ballot.
     pub fn handle(&mut self, from: NodeId, ballot: Ballot, input: Input, now_ms: u64) {
-        let Some(proposal) = self.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else { return };
+        let Some(proposal) = self
+            .proposal
+            .as_mut()
+            .filter(|proposal| proposal.ballot == ballot)
+        else {
+            return;
+        };
         match (input, &mut proposal.best) {
             (Input::Promised(object), Some(best)) => {
                 let cell = Cell::of(Some(&object));
@@ -217,7 +261,9 @@ impl<T> Proposer<T> {
                 proposal.agreed.push(from);
             }
             (Input::Accepted, None) => proposal.agreed.push(from),
-            (Input::Rejected(_), None) if Mutant::CountAnyAccept.is_on() => proposal.agreed.push(from),
+            (Input::Rejected(_), None) if Mutant::CountAnyAccept.is_on() => {
+                proposal.agreed.push(from)
+            }
             (Input::Promised(_), None) | (Input::Accepted, Some(_)) => return,
             (Input::Rejected(stamp), _) => return self.meet_rival(stamp, now_ms),
             (Input::Outdated, _) => return self.give_up(1, now_ms),
@@ -225,8 +271,17 @@ impl<T> Proposer<T> {
         }
         let rules = &proposal.start.rules;
         let is_first = proposal.best.is_some();
-        let is_enough = |owners: &[NodeId]| if is_first { rules.can_read(owners) } else { rules.can_accept(owners) };
-        match (is_enough(&proposal.agreed), is_enough(&rules.without(&proposal.failed))) {
+        let is_enough = |owners: &[NodeId]| {
+            if is_first {
+                rules.can_read(owners)
+            } else {
+                rules.can_accept(owners)
+            }
+        };
+        match (
+            is_enough(&proposal.agreed),
+            is_enough(&rules.without(&proposal.failed)),
+        ) {
             (true, _) if is_first => self.propose(now_ms),
             (true, _) => {
                 self.effects.push_back(Effect::Chosen(ballot));
@@ -240,32 +295,65 @@ impl<T> Proposer<T> {
     /// Applies the waiting requests to the newest known state, and begins the second round. That round also runs if
     /// nothing has changed, because it proves that the state was current.
     fn propose(&mut self, now_ms: u64) {
-        let Some(Proposal { start, ballot, version_stamp, skips_prepare, best, agreed, began_ms, .. }) =
-            &mut self.proposal
+        let Some(Proposal {
+            start,
+            ballot,
+            version_stamp,
+            skips_prepare,
+            best,
+            agreed,
+            began_ms,
+            ..
+        }) = &mut self.proposal
         else {
             return;
         };
-        let Some(Cell { mut state, .. }) = best.take() else { return };
+        let Some(Cell { mut state, .. }) = best.take() else {
+            return;
+        };
         let ballot = *ballot;
         let version = if Mutant::VersionFromTheBallot.is_on() && !*skips_prepare {
             ballot
         } else {
-            state.next_version(Ballot { stamp: *version_stamp, dot: start.dot })
+            state.next_version(Ballot {
+                stamp: *version_stamp,
+                dot: start.dot,
+            })
         };
-        let has_retries = self.queue.iter().any(|waiting| !waiting.request.is_untried());
+        let has_retries = self
+            .queue
+            .iter()
+            .any(|waiting| !waiting.request.is_untried());
         let found = has_retries.then(|| state.clone());
         let mut is_changed = false;
 
         // A request that came with a higher ballot waits: that one could still take effect after this proposal.
-        let ready =
-            self.queue.iter_mut().filter(|waiting| waiting.request.tried.iter().all(|(tried, _)| *tried < ballot));
+        let ready = self.queue.iter_mut().filter(|waiting| {
+            waiting
+                .request
+                .tried
+                .iter()
+                .all(|(tried, _)| *tried < ballot)
+        });
         let mut batch: Vec<_> = (0..BATCH_MAX).zip(ready).collect();
         // None has been answered, so every order is linearizable. In the order of arrival the nearest client would win every
         // compare-and-set. Reads come last, so that their clients get the newest value.
         // An undone take comes first, before any other step can judge its lease.
-        batch.sort_by_cached_key(|(nth, Waiting { request: Request { operation, .. }, .. })| {
-            (*operation == Operation::Read, !operation.undoes_a_take(), draw(ballot, *nth))
-        });
+        batch.sort_by_cached_key(
+            |(
+                nth,
+                Waiting {
+                    request: Request { operation, .. },
+                    ..
+                },
+            )| {
+                (
+                    *operation == Operation::Read,
+                    !operation.undoes_a_take(),
+                    draw(ballot, *nth),
+                )
+            },
+        );
 
         // Both clocks were read before the first round. By that time, an idempotency key that a rival has stored since
         // would seem to come from a clock that was far ahead, and be forgotten.
@@ -274,10 +362,30 @@ impl<T> Proposer<T> {
         keeping.memory.now_ms += now_ms.saturating_sub(*began_ms);
 
         // Versions rise in the order in which they take effect, because a sink's receiver keeps the highest.
-        for (nth, (_, Waiting { request, proposed, .. })) in (0..).zip(batch) {
-            let dot = Dot { counter: version.dot.counter + nth, ..version.dot };
-            let (outcome, changes) = match found.as_ref().map_or(Past::NoEffect, |found| found.past_of(request)) {
-                Past::NoEffect => state.apply(&request.operation, Ballot { dot, ..version }, keeping, around),
+        for (
+            nth,
+            (
+                _,
+                Waiting {
+                    request, proposed, ..
+                },
+            ),
+        ) in (0..).zip(batch)
+        {
+            let dot = Dot {
+                counter: version.dot.counter + nth,
+                ..version.dot
+            };
+            let (outcome, changes) = match found
+                .as_ref()
+                .map_or(Past::NoEffect, |found| found.past_of(request))
+            {
+                Past::NoEffect => state.apply(
+                    &request.operation,
+                    Ballot { dot, ..version },
+                    keeping,
+                    around,
+                ),
                 Past::TookEffect(outcome) => (outcome, true),
                 Past::Unknown => {
                     *proposed = Some(End::Unknown);
@@ -294,47 +402,84 @@ impl<T> Proposer<T> {
 
         if is_changed {
             state.note(version, keeping);
-        } else if (if *skips_prepare { Mutant::AnswerFromTheCache } else { Mutant::RefuseWithoutAccept }).is_on() {
+        } else if (if *skips_prepare {
+            Mutant::AnswerFromTheCache
+        } else {
+            Mutant::RefuseWithoutAccept
+        })
+        .is_on()
+        {
             return self.finish();
         }
 
         agreed.clear();
         let mut promised = ballot;
         promised.dot.counter += u64::from(Mutant::StoreTheNextPromise.is_on());
-        let proposal = Arc::new(Cell { promised, accepted: ballot, state }.into_object());
-        self.effects.push_back(Effect::Accept { to: start.rules.owners(), ballot, proposal });
+        let proposal = Arc::new(
+            Cell {
+                promised,
+                accepted: ballot,
+                state,
+            }
+            .into_object(),
+        );
+        self.effects.push_back(Effect::Accept {
+            to: start.rules.owners(),
+            ballot,
+            proposal,
+        });
         self.begin_round(now_ms);
     }
 
-    fn take_out(&mut self, leaves: impl Fn(&Waiting<T>) -> bool, effect: impl Fn(Waiting<T>) -> Effect<T>) {
+    fn take_out(
+        &mut self,
+        leaves: impl Fn(&Waiting<T>) -> bool,
+        effect: impl Fn(Waiting<T>) -> Effect<T>,
+    ) {
         if self.queue.iter().any(&leaves) {
-            let (gone, left): (VecDeque<_>, _) = std::mem::take(&mut self.queue).into_iter().partition(leaves);
+            let (gone, left): (VecDeque<_>, _) = std::mem::take(&mut self.queue)
+                .into_iter()
+                .partition(leaves);
             self.queue = left;
             self.effects.extend(gone.into_iter().map(effect));
         }
     }
 
     fn finish(&mut self) {
-        self.take_out(|it| it.proposed.is_some(), |it| Effect::End(it.ticket, it.proposed.unwrap_or(End::Unknown)));
+        self.take_out(
+            |it| it.proposed.is_some(),
+            |it| Effect::End(it.ticket, it.proposed.unwrap_or(End::Unknown)),
+        );
         (self.proposal, self.until_ms, self.failures) = (None, None, 0);
         self.go_on();
     }
 
     fn meet_rival(&mut self, stamp: Stamp, now_ms: u64) {
         self.highest = self.highest.max(stamp);
-        let took_ms = self.proposal.as_ref().map_or(0, |proposal| now_ms.saturating_sub(proposal.began_ms));
+        let took_ms = self
+            .proposal
+            .as_ref()
+            .map_or(0, |proposal| now_ms.saturating_sub(proposal.began_ms));
         // The rival needs about as long as this proposal took. At first it may be only an old promise.
         self.give_up(if self.failures == 0 { 0 } else { took_ms + 1 }, now_ms);
         self.take_out(
             |it| !it.stays,
-            |it| Effect::HandOver { ticket: it.ticket, request: it.request, deadline_ms: it.deadline_ms },
+            |it| Effect::HandOver {
+                ticket: it.ticket,
+                request: it.request,
+                deadline_ms: it.deadline_ms,
+            },
         );
     }
 
     /// Ends the proposal. The next one follows after a random pause, which grows with the failures.
     fn give_up(&mut self, pause_ms: u64, now_ms: u64) {
-        let Some(Proposal { ballot, .. }) = self.proposal.take() else { return };
-        self.queue.iter_mut().for_each(|waiting| waiting.proposed = None);
+        let Some(Proposal { ballot, .. }) = self.proposal.take() else {
+            return;
+        };
+        self.queue
+            .iter_mut()
+            .for_each(|waiting| waiting.proposed = None);
         let most_ms = (pause_ms << self.failures.min(6)).min(PAUSE_MS_MAX);
         self.until_ms = Some(now_ms + draw(ballot, BATCH_MAX) % (most_ms + 1));
         self.failures += 1;
@@ -343,12 +488,18 @@ impl<T> Proposer<T> {
     /// None while it has nothing to wait for. With no effect left, the driver may then drop it.
     pub fn poll_timeout(&self) -> Option<u64> {
         let first_deadline = self.queue.iter().map(|waiting| waiting.deadline_ms).min()?;
-        Some(self.until_ms.map_or(first_deadline, |until| until.min(first_deadline)))
+        Some(
+            self.until_ms
+                .map_or(first_deadline, |until| until.min(first_deadline)),
+        )
     }
 
     /// Gives each expired request the deadline that `later` returns. Call it before [`Self::handle_timeout`].
     pub fn postpone(&mut self, now_ms: u64, later: impl Fn(&T) -> u64) {
-        self.queue.iter_mut().filter(|it| it.deadline_ms <= now_ms).for_each(|it| it.deadline_ms = later(&it.ticket));
+        self.queue
+            .iter_mut()
+            .filter(|it| it.deadline_ms <= now_ms)
+            .for_each(|it| it.deadline_ms = later(&it.ticket));
     }
 
     /// Extends the current round. A new proposal would only add to the load of slow owners.
@@ -360,12 +511,23 @@ impl<T> Proposer<T> {
 
     /// The requests that [`Self::handle_timeout`] ends at this time.
     pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Request> {
-        self.queue.iter().filter(move |it| it.deadline_ms <= now_ms).map(|it| &it.request)
+        self.queue
+            .iter()
+            .filter(move |it| it.deadline_ms <= now_ms)
+            .map(|it| &it.request)
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        let end =
-            |it: Waiting<T>| Effect::End(it.ticket, if it.request.is_untried() { End::Failed } else { End::Unknown });
+        let end = |it: Waiting<T>| {
+            Effect::End(
+                it.ticket,
+                if it.request.is_untried() {
+                    End::Failed
+                } else {
+                    End::Unknown
+                },
+            )
+        };
         self.take_out(|it| it.deadline_ms <= now_ms, end);
         if self.until_ms.is_some_and(|until| until <= now_ms) {
             self.give_up(0, now_ms);
@@ -381,7 +543,13 @@ impl<T> Proposer<T> {
 
 /// A number that looks random, and that a simulation repeats.
 fn draw(ballot: Ballot, nth: u64) -> u64 {
-    let seed = [ballot.stamp.0, ballot.dot.actor.node.0, ballot.dot.counter, nth].map(u64::to_le_bytes);
+    let seed = [
+        ballot.stamp.0,
+        ballot.dot.actor.node.0,
+        ballot.dot.counter,
+        nth,
+    ]
+    .map(u64::to_le_bytes);
     xxhash_rust::xxh3::xxh3_64(seed.as_flattened())
 }
 
@@ -399,8 +567,17 @@ mod tests {
     const OWNER: NodeId = NodeId(9);
 
     fn create() -> Request {
-        let action = Action::Put { content_type: String::new(), body: Default::default(), ttl_ms: None };
-        Operation::Write { action, condition: Condition::Absent, name: None }.into()
+        let action = Action::Put {
+            content_type: String::new(),
+            body: Default::default(),
+            ttl_ms: None,
+        };
+        Operation::Write {
+            action,
+            condition: Condition::Absent,
+            name: None,
+        }
+        .into()
     }
 
     fn effects(proposer: &mut Proposer<char>) -> Vec<Effect<char>> {
@@ -409,21 +586,55 @@ mod tests {
 
     /// Runs a proposal of `node` whose first round finds `held`, and whose second gets `vote`. Returns the proposed cell.
     /// The first round takes 10 ms.
-    fn propose(proposer: &mut Proposer<char>, node: u64, now_ms: u64, held: &Arc<Object>, vote: Input) -> Arc<Object> {
-        let quorum = Quorum { owners: vec![OWNER], need: 1 };
+    fn propose(
+        proposer: &mut Proposer<char>,
+        node: u64,
+        now_ms: u64,
+        held: &Arc<Object>,
+        vote: Input,
+    ) -> Arc<Object> {
+        let quorum = Quorum {
+            owners: vec![OWNER],
+            need: 1,
+        };
         let start = Start {
-            rules: Rules { writes: vec![quorum.clone()], reads: quorum },
-            dot: Dot { actor: Actor { node: NodeId(node), incarnation: Incarnation(1) }, counter: now_ms },
+            rules: Rules {
+                writes: vec![quorum.clone()],
+                reads: quorum,
+            },
+            dot: Dot {
+                actor: Actor {
+                    node: NodeId(node),
+                    incarnation: Incarnation(1),
+                },
+                counter: now_ms,
+            },
             wall_ms: now_ms,
             above: None,
-            keeping: Keeping { memory: Memory { now_ms, just_begun: false }, proposal_ms: 60_000, name_ms: 0 },
+            keeping: Keeping {
+                memory: Memory {
+                    now_ms,
+                    just_begun: false,
+                },
+                proposal_ms: 60_000,
+                name_ms: 0,
+            },
             around: Surroundings::default(),
             chosen: None,
         };
         proposer.start(start, now_ms);
-        let Some(Effect::Prepare { ballot, .. }) = effects(proposer).pop() else { panic!("no first round") };
-        proposer.handle(OWNER, ballot, Input::Promised(Arc::clone(held)), now_ms + 10);
-        let Some(Effect::Accept { proposal, .. }) = effects(proposer).pop() else { panic!("no second round") };
+        let Some(Effect::Prepare { ballot, .. }) = effects(proposer).pop() else {
+            panic!("no first round")
+        };
+        proposer.handle(
+            OWNER,
+            ballot,
+            Input::Promised(Arc::clone(held)),
+            now_ms + 10,
+        );
+        let Some(Effect::Accept { proposal, .. }) = effects(proposer).pop() else {
+            panic!("no second round")
+        };
         proposer.handle(OWNER, ballot, vote, now_ms + 10);
         proposal
     }
@@ -437,13 +648,28 @@ mod tests {
 
         // The next proposal reads its clock at 200, and this key is stored 5 ms later.
         let until_ms = 205 + time::millis(KEYED_OP_TTL);
-        let stored = SeenOp { id: OpId(7), until_ms, answer: Some(Context::new()), ..cell.state.ops[0].clone() };
+        let stored = SeenOp {
+            id: OpId(7),
+            until_ms,
+            answer: Some(Context::new()),
+            ..cell.state.ops[0].clone()
+        };
         cell.state.ops.insert(0, stored);
 
         let mut next = Proposer::default();
-        let delete = Operation::Write { action: Action::Delete, condition: Condition::None, name: None };
+        let delete = Operation::Write {
+            action: Action::Delete,
+            condition: Condition::None,
+            name: None,
+        };
         next.push('b', delete.into(), u64::MAX, true);
-        let proposed = Cell::of(Some(&propose(&mut next, 2, 200, &Arc::new(cell.into_object()), Input::Accepted)));
+        let proposed = Cell::of(Some(&propose(
+            &mut next,
+            2,
+            200,
+            &Arc::new(cell.into_object()),
+            Input::Accepted,
+        )));
         assert!(proposed.state.ops.iter().any(|seen| seen.id == OpId(7)));
     }
 
@@ -458,16 +684,27 @@ mod tests {
         let mut rival = Proposer::default();
         rival.push('b', create(), u64::MAX, false);
         let of_the_rival = propose(&mut rival, 2, 200, &empty, defeat());
-        let Some(Effect::HandOver { request, .. }) = effects(&mut rival).pop() else { panic!("no hand-over") };
+        let Some(Effect::HandOver { request, .. }) = effects(&mut rival).pop() else {
+            panic!("no hand-over")
+        };
         first_owner.push('b', request, u64::MAX, true);
 
         let with_both = propose(&mut first_owner, 1, 300, &of_the_rival, defeat());
         propose(&mut first_owner, 1, 400, &with_both, Input::Accepted);
         let ends = effects(&mut first_owner);
-        let [Effect::Chosen(_), Effect::End('a', loser), Effect::End('b', winner)] = &ends[..] else {
+        let [
+            Effect::Chosen(_),
+            Effect::End('a', loser),
+            Effect::End('b', winner),
+        ] = &ends[..]
+        else {
             panic!("{ends:?}")
         };
-        std::assert_matches!(loser, End::Done(Outcome::Refused(Refusal::ConditionFailed, _)), "{loser:?}");
+        std::assert_matches!(
+            loser,
+            End::Done(Outcome::Refused(Refusal::ConditionFailed, _)),
+            "{loser:?}"
+        );
         std::assert_matches!(winner, End::Done(Outcome::Written { .. }), "{winner:?}");
     }
 }

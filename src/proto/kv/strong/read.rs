@@ -54,19 +54,31 @@ impl FastRead {
         Self { included, ..self }
     }
 
-    pub fn holds(&mut self, from: NodeId, object: Option<Arc<Object>>, now_ms: u64) -> Option<Verdict> {
+    pub fn holds(
+        &mut self,
+        from: NodeId,
+        object: Option<Arc<Object>>,
+        now_ms: u64,
+    ) -> Option<Verdict> {
         let (promised, accepted) = ballots(object.as_deref());
-        let settled = (promised == accepted || Mutant::ReadIgnoresPromise.is_on()).then_some(accepted);
+        let settled =
+            (promised == accepted || Mutant::ReadIgnoresPromise.is_on()).then_some(accepted);
         self.heard.push((from, settled));
-        let agreeing: Owners =
-            self.heard.iter().filter(|(_, it)| *it == Some(accepted)).map(|(owner, _)| *owner).collect();
+        let agreeing: Owners = self
+            .heard
+            .iter()
+            .filter(|(_, it)| *it == Some(accepted))
+            .map(|(owner, _)| *owner)
+            .collect();
         if settled.is_some() && self.rules.can_read(&agreeing) {
             self.chosen = Some((accepted, object));
         }
 
         let covers_included = |chosen: Ballot| {
             self.included.iter().all(|included| {
-                self.heard.iter().any(|(owner, held)| owner == included && held.is_some_and(|held| held <= chosen))
+                self.heard.iter().any(|(owner, held)| {
+                    owner == included && held.is_some_and(|held| held <= chosen)
+                })
             })
         };
         match self.chosen.take_if(|(ballot, _)| covers_included(*ballot)) {
@@ -87,7 +99,8 @@ impl FastRead {
             self.until_ms = self.until_ms.min(now_ms + GRACE_MS);
         }
         let left = self.rules.without(&self.failed);
-        (left.iter().all(|owner| heard.contains(owner)) || !self.rules.can_read(&left)).then_some(Verdict::Doubt)
+        (left.iter().all(|owner| heard.contains(owner)) || !self.rules.can_read(&left))
+            .then_some(Verdict::Doubt)
     }
 
     /// The deadline, after which the verdict is [`Verdict::Doubt`].
@@ -104,15 +117,35 @@ mod tests {
     use crate::kv::strong::cell::Cell;
 
     fn cell(stamp: u64) -> Option<Arc<Object>> {
-        let ballot = Ballot { stamp: Stamp(stamp), ..Ballot::ZERO };
-        Some(Arc::new(Cell { promised: ballot, accepted: ballot, ..Cell::of(None) }.into_object()))
+        let ballot = Ballot {
+            stamp: Stamp(stamp),
+            ..Ballot::ZERO
+        };
+        Some(Arc::new(
+            Cell {
+                promised: ballot,
+                accepted: ballot,
+                ..Cell::of(None)
+            }
+            .into_object(),
+        ))
     }
 
     #[test]
     fn a_read_for_a_watch_is_doubtful_while_its_reporter_is_ahead() {
-        for (reported, verdict) in [(4, Verdict::Chosen(cell(5))), (5, Verdict::Chosen(cell(5))), (6, Verdict::Doubt)] {
-            let quorum = Quorum { owners: [1, 2, 3].map(NodeId).into(), need: 2 };
-            let rules = Rules { writes: vec![quorum.clone()], reads: quorum };
+        for (reported, verdict) in [
+            (4, Verdict::Chosen(cell(5))),
+            (5, Verdict::Chosen(cell(5))),
+            (6, Verdict::Doubt),
+        ] {
+            let quorum = Quorum {
+                owners: [1, 2, 3].map(NodeId).into(),
+                need: 2,
+            };
+            let rules = Rules {
+                writes: vec![quorum.clone()],
+                reads: quorum,
+            };
             let mut read = FastRead::new(rules, 0).including(Owners::from_iter([NodeId(3)]));
 
             assert_eq!(read.holds(NodeId(1), cell(5), 0), None);

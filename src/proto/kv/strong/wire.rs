@@ -20,8 +20,13 @@ pub struct Question {
 /// `known` is a ballot whose state the sender holds, so that the answer need not carry it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    Look { known: Option<Ballot> },
-    Prepare { ballot: Ballot, known: Option<Ballot> },
+    Look {
+        known: Option<Ballot>,
+    },
+    Prepare {
+        ballot: Ballot,
+        known: Option<Ballot>,
+    },
     Accept(Object),
 }
 
@@ -50,7 +55,11 @@ pub struct Decided {
 
 impl Question {
     pub fn approx_size(&self) -> usize {
-        let proposal = if let Step::Accept(proposal) = &self.step { proposal.approx_size() } else { 0 };
+        let proposal = if let Step::Accept(proposal) = &self.step {
+            proposal.approx_size()
+        } else {
+            0
+        };
         self.key.len() + 96 + proposal
     }
 }
@@ -69,18 +78,41 @@ mod tests {
 
     #[test]
     fn an_outbox_keeps_its_bytes_and_shows_no_value() {
-        let keeping = Keeping { memory: Memory { now_ms: 0, just_begun: false }, proposal_ms: 0, name_ms: 0 };
-        let put =
-            |body: &'static str| Action::Put { content_type: String::new(), body: Blob(body.into()), ttl_ms: None };
+        let keeping = Keeping {
+            memory: Memory {
+                now_ms: 0,
+                just_begun: false,
+            },
+            proposal_ms: 0,
+            name_ms: 0,
+        };
+        let put = |body: &'static str| Action::Put {
+            content_type: String::new(),
+            body: Blob(body.into()),
+            ttl_ms: None,
+        };
         let mut cell = Cell::of(None);
         for (counter, action) in (1..).zip([put("a"), Action::Delete, put("b")]) {
-            let version = Ballot { stamp: Stamp(9), dot: Dot { counter, ..Ballot::ZERO.dot } };
-            let write = Operation::Write { action, condition: Condition::None, name: None };
+            let version = Ballot {
+                stamp: Stamp(9),
+                dot: Dot {
+                    counter,
+                    ..Ballot::ZERO.dot
+                },
+            };
+            let write = Operation::Write {
+                action,
+                condition: Condition::None,
+                name: None,
+            };
             cell.state.apply(
                 &write,
                 version,
                 keeping,
-                Surroundings { sink: Some(SinkId(1)), time: Default::default() },
+                Surroundings {
+                    sink: Some(SinkId(1)),
+                    time: Default::default(),
+                },
             );
             let object = cell.clone().into_object();
             assert_eq!(Cell::of(Some(&object)), cell);
@@ -88,32 +120,76 @@ mod tests {
         }
         let stored = cell.into_object().siblings.split_off(2);
         assert_eq!(
-            stored.iter().map(|it| codec::hex(&postcard::to_vec(it).unwrap())).collect::<Vec<_>>(),
-            ["000003090000000162", "00000109010000000161", "00000209010001", "00000309010001"]
+            stored
+                .iter()
+                .map(|it| codec::hex(&postcard::to_vec(it).unwrap()))
+                .collect::<Vec<_>>(),
+            [
+                "000003090000000162",
+                "00000109010000000161",
+                "00000209010001",
+                "00000309010001"
+            ]
         );
     }
 
     #[test]
     fn a_stored_cell_and_the_messages_keep_their_bytes() {
-        let dot = Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(2) }, counter: 3 };
-        let ballot = Ballot { stamp: Stamp(4), dot };
+        let dot = Dot {
+            actor: Actor {
+                node: NodeId(1),
+                incarnation: Incarnation(2),
+            },
+            counter: 3,
+        };
+        let ballot = Ballot {
+            stamp: Stamp(4),
+            dot,
+        };
         let key = IndexKey::new(BucketId(5), &Key::new(vec![b'k']).unwrap());
-        let action = Action::Put { content_type: "t".to_owned(), body: Blob(b"v"[..].into()), ttl_ms: None };
-        let operation = Operation::Write { action, condition: Condition::Absent, name: Some(OpId(6)) };
-        let keeping = Keeping { memory: Memory { now_ms: 7, just_begun: false }, proposal_ms: 8, name_ms: 9 };
-        let mut cell = Cell { promised: ballot, accepted: ballot, ..Cell::of(None) };
-        let (outcome, _) = cell.state.apply(&operation, ballot, keeping, Surroundings::default());
+        let action = Action::Put {
+            content_type: "t".to_owned(),
+            body: Blob(b"v"[..].into()),
+            ttl_ms: None,
+        };
+        let operation = Operation::Write {
+            action,
+            condition: Condition::Absent,
+            name: Some(OpId(6)),
+        };
+        let keeping = Keeping {
+            memory: Memory {
+                now_ms: 7,
+                just_begun: false,
+            },
+            proposal_ms: 8,
+            name_ms: 9,
+        };
+        let mut cell = Cell {
+            promised: ballot,
+            accepted: ballot,
+            ..Cell::of(None)
+        };
+        let (outcome, _) = cell
+            .state
+            .apply(&operation, ballot, keeping, Surroundings::default());
         cell.state.note(ballot, keeping);
         let stored = cell.clone().into_object().encode(&key);
         assert_eq!(
             codec::hex(&stored),
             "010000030102030400010102030401000101020304000001740176020601020304fdfaa891ffb7dab8e701100100000001020304000f004225c870"
         );
-        assert_eq!(Cell::of(Some(&Object::decode(&key, &stored).unwrap())), cell);
+        assert_eq!(
+            Cell::of(Some(&Object::decode(&key, &stored).unwrap())),
+            cell
+        );
 
         let steps = [
             Step::Look { known: None },
-            Step::Prepare { ballot, known: Some(ballot) },
+            Step::Prepare {
+                ballot,
+                known: Some(ballot),
+            },
             Step::Accept(Object::default()),
         ];
         let answers = [
@@ -124,9 +200,21 @@ mod tests {
             Answer::Failed,
             Answer::Outdated { floor: 1 },
         ];
-        let request = Request { operation, tried: vec![(ballot, outcome.clone())] };
-        let decided = Decided { end: End::Done(outcome), accepted_by: vec![NodeId(1)], was_crowded: true };
-        let questions = steps.map(|step| Question { key: WireKey::from(&key), epoch: 1, floor: 2, step });
+        let request = Request {
+            operation,
+            tried: vec![(ballot, outcome.clone())],
+        };
+        let decided = Decided {
+            end: End::Done(outcome),
+            accepted_by: vec![NodeId(1)],
+            was_crowded: true,
+        };
+        let questions = steps.map(|step| Question {
+            key: WireKey::from(&key),
+            epoch: 1,
+            floor: 2,
+            step,
+        });
         assert_eq!(
             codec::hex(&postcard::to_vec(&(questions, answers, request, decided)).unwrap()),
             "062b000000056b01020000062b000000056b010201040102030104010203062b000000056b010202000000000000010203040405010100017401760001010601040102030101020304000101020304010101"

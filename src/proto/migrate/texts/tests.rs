@@ -9,15 +9,36 @@ use ringfort_base::id::NodeId;
 fn an_old_audit_text_gets_its_action_and_subject() {
     for (text, record) in [
         ("removes token 7, `d`", Action::Remove.on(Token, "d")),
-        ("changes bucket `b`: ttl from none to 1h", Action::ChangeTtl.on(Bucket, "b")),
-        ("changes bucket `b`: ttl from 1h to none", Action::Change.on(Bucket, "b")),
-        ("sets the 3 columns of bucket `b` for CSV", Action::Internal.on(Bucket, "b")),
-        ("sets document `d` from 2027-01-01T00:00:00Z: 2 bytes", Action::Create.on(Document, "d")),
-        ("replaces node 12 by node 4", Action::ReplaceNode.on_node(NodeId(12))),
-        ("runs `ca switch` for the new certificate authority 00ab", Action::ChangeCertificate.into()),
+        (
+            "changes bucket `b`: ttl from none to 1h",
+            Action::ChangeTtl.on(Bucket, "b"),
+        ),
+        (
+            "changes bucket `b`: ttl from 1h to none",
+            Action::Change.on(Bucket, "b"),
+        ),
+        (
+            "sets the 3 columns of bucket `b` for CSV",
+            Action::Internal.on(Bucket, "b"),
+        ),
+        (
+            "sets document `d` from 2027-01-01T00:00:00Z: 2 bytes",
+            Action::Create.on(Document, "d"),
+        ),
+        (
+            "replaces node 12 by node 4",
+            Action::ReplaceNode.on_node(NodeId(12)),
+        ),
+        (
+            "runs `ca switch` for the new certificate authority 00ab",
+            Action::ChangeCertificate.into(),
+        ),
         ("downloads diagnostics bundle 1", Action::ShareBundle.into()),
     ] {
         assert_eq!(audit::record(text), record, "{text}");
-        assert_eq!(event_facts("ordered", &format!("admin: {text}")), record.into());
+        assert_eq!(
+            event_facts("ordered", &format!("admin: {text}")),
+            record.into()
+        );
     }
 }

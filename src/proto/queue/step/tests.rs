@@ -31,9 +31,18 @@ fn at(row: &mut Row, now_ms: u64, step: &Step) -> Reply {
 }
 
 fn fail_next(row: &mut Row, now_ms: u64, error: &str, retry: bool) {
-    let Reply::Taken(LeasedJob { job, take, .. }) = at(row, now_ms, &TAKE) else { panic!("{row:?}") };
-    let report = Report::Fail { error: error.to_owned(), delay_ms: None, retry };
-    assert_eq!(at(row, now_ms, &Step::Report { job, take, report }), Reply::Noted);
+    let Reply::Taken(LeasedJob { job, take, .. }) = at(row, now_ms, &TAKE) else {
+        panic!("{row:?}")
+    };
+    let report = Report::Fail {
+        error: error.to_owned(),
+        delay_ms: None,
+        retry,
+    };
+    assert_eq!(
+        at(row, now_ms, &Step::Report { job, take, report }),
+        Reply::Noted
+    );
 }
 
 #[test]
@@ -41,17 +50,44 @@ fn a_row_and_a_receipt_keep_their_bytes() {
     let mut row = Row::default();
     at(&mut row, 1, &Step::Put(job(&[255])));
     fail_next(&mut row, 2, "no", false);
-    let typed = NewJob { content_type: "text/plain".to_owned(), name: Some(OpId(0)), ..job(b"a") };
-    at(&mut row, 9000, &Step::Put(NewJob { delay_ms: 5, ttl_ms: Some(90_000), ..typed }));
+    let typed = NewJob {
+        content_type: "text/plain".to_owned(),
+        name: Some(OpId(0)),
+        ..job(b"a")
+    };
+    at(
+        &mut row,
+        9000,
+        &Step::Put(NewJob {
+            delay_ms: 5,
+            ttl_ms: Some(90_000),
+            ..typed
+        }),
+    );
     row.advance(4);
     row.displaced = 3;
     let golden = include_str!("golden_v1.json").trim_end();
     assert_eq!(String::from_utf8(row.encode().unwrap()).unwrap(), golden);
     assert_eq!(Row::decode(golden.as_bytes()), Some(row));
-    assert_eq!(Head::decode(golden.as_bytes()), Some(Head { ready: Some(9), at: 4 }));
+    assert_eq!(
+        Head::decode(golden.as_bytes()),
+        Some(Head {
+            ready: Some(9),
+            at: 4
+        })
+    );
 
-    let receipt = Receipt { take: Tag(2), id: JobId { job: Tag(1), key: "door.7".to_owned() } };
-    assert_eq!(receipt.to_string(), "0000000000000001.ZG9vci43.0000000000000002");
+    let receipt = Receipt {
+        take: Tag(2),
+        id: JobId {
+            job: Tag(1),
+            key: "door.7".to_owned(),
+        },
+    };
+    assert_eq!(
+        receipt.to_string(),
+        "0000000000000001.ZG9vci43.0000000000000002"
+    );
     assert_eq!(Receipt::parse(&receipt.id.to_string()), None);
     assert_eq!(JobId::parse(&receipt.to_string()), None);
     assert_eq!(Receipt::parse(&receipt.to_string()), Some(receipt));
@@ -60,17 +96,33 @@ fn a_row_and_a_receipt_keep_their_bytes() {
 #[test]
 fn the_back_off_doubles_up_to_an_hour() {
     let mut row = Row::default();
-    at(&mut row, 0, &Step::Put(NewJob { tries: 100, backoff_ms: 1000, ..job(b"") }));
+    at(
+        &mut row,
+        0,
+        &Step::Put(NewJob {
+            tries: 100,
+            backoff_ms: 1000,
+            ..job(b"")
+        }),
+    );
     for nth in 0..99 {
         let now_ms = row.ready.unwrap();
         fail_next(&mut row, now_ms, "", true);
-        assert_eq!(row.ready.unwrap() - now_ms, if nth < 12 { 1000 << nth } else { 3_600_000 });
+        assert_eq!(
+            row.ready.unwrap() - now_ms,
+            if nth < 12 { 1000 << nth } else { 3_600_000 }
+        );
     }
 }
 
 #[test]
 fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
-    for (byte, bytes) in [(b'"', JOB_BYTES_MAX), (0, JOB_BYTES_MAX), (b'a', 1000), (b'a', 0)] {
+    for (byte, bytes) in [
+        (b'"', JOB_BYTES_MAX),
+        (0, JOB_BYTES_MAX),
+        (b'a', 1000),
+        (b'a', 0),
+    ] {
         let put = Step::Put(job(&vec![byte; bytes]));
         let mut row = Row::default();
         let mut archived = 0;
@@ -84,11 +136,18 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
         }
         assert!((1..=GROUP_DEAD_JOBS_MAX).contains(&row.dead.len()));
         assert_eq!(row.dead.len() + archived, 40);
-        assert!((40..=40 + GROUP_JOBS_MAX as u64).any(|now_ms| at(&mut row, now_ms, &put) == Reply::Full));
+        assert!(
+            (40..=40 + GROUP_JOBS_MAX as u64)
+                .any(|now_ms| at(&mut row, now_ms, &put) == Reply::Full)
+        );
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX * 3 / 4);
         let left = row.dead.len();
         assert_eq!(
-            at(&mut row, 999, &Step::Order(JobCommand::Retry, TargetJobs::All)),
+            at(
+                &mut row,
+                999,
+                &Step::Order(JobCommand::Retry, TargetJobs::All)
+            ),
             Reply::Ordered { jobs: 0, left }
         );
     }
@@ -99,8 +158,20 @@ fn a_clock_that_was_ahead_parks_no_job_and_revives_none() {
     let mut row = Row::default();
     at(&mut row, 0, &Step::Put(job(b"leased")));
     at(&mut row, YEAR, &TAKE);
-    at(&mut row, YEAR + 1, &Step::Put(NewJob { ttl_ms: Some(60_000), ..job(b"of unknown age") }));
-    assert_eq!(Head::decode(&row.encode().unwrap()).unwrap().ready_in_ms(50), Some(0));
+    at(
+        &mut row,
+        YEAR + 1,
+        &Step::Put(NewJob {
+            ttl_ms: Some(60_000),
+            ..job(b"of unknown age")
+        }),
+    );
+    assert_eq!(
+        Head::decode(&row.encode().unwrap())
+            .unwrap()
+            .ready_in_ms(50),
+        Some(0)
+    );
     assert_eq!(at(&mut row, 50, &TAKE), Reply::Nothing);
     assert_eq!((row.ready, row.dead.len()), (Some(150), 1));
 }
@@ -108,7 +179,14 @@ fn a_clock_that_was_ahead_parks_no_job_and_revives_none() {
 #[test]
 fn a_clock_that_was_behind_shortens_no_delay() {
     let mut row = Row::default();
-    at(&mut row, YEAR, &Step::Put(NewJob { delay_ms: 86_400_000, ..job(b"tomorrow") }));
+    at(
+        &mut row,
+        YEAR,
+        &Step::Put(NewJob {
+            delay_ms: 86_400_000,
+            ..job(b"tomorrow")
+        }),
+    );
     assert!(row.advance(0));
     assert!(row.advance(YEAR + 60_000));
     assert_eq!(row.ready, Some(YEAR + 86_400_000));
@@ -118,26 +196,66 @@ fn a_clock_that_was_behind_shortens_no_delay() {
 fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl() {
     let mut row = Row::default();
     assert!((0..999).any(|now_ms| at(&mut row, now_ms, &Step::Put(job(b""))) == Reply::Full));
-    at(&mut row, 5000, &Step::Put(NewJob { since_ms: Some(0), ttl_ms: Some(3000), ..job(b"late") }));
-    at(&mut row, 6000, &Step::Order(JobCommand::Cancel, TargetJobs::All));
-    at(&mut row, 6000, &Step::Order(JobCommand::Retry, TargetJobs::All));
+    at(
+        &mut row,
+        5000,
+        &Step::Put(NewJob {
+            since_ms: Some(0),
+            ttl_ms: Some(3000),
+            ..job(b"late")
+        }),
+    );
+    at(
+        &mut row,
+        6000,
+        &Step::Order(JobCommand::Cancel, TargetJobs::All),
+    );
+    at(
+        &mut row,
+        6000,
+        &Step::Order(JobCommand::Retry, TargetJobs::All),
+    );
     assert_eq!(row.due, Some(9000));
 }
 
 #[test]
 fn a_release_gives_the_try_back_once() {
     let mut row = Row::default();
-    at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
+    at(
+        &mut row,
+        1,
+        &Step::Put(NewJob {
+            tries: 1,
+            ..job(b"")
+        }),
+    );
     at(&mut row, 2, &TAKE);
-    let release = Step::Report { job: Tag(1), take: Tag(2), report: Report::Release };
-    assert_eq!([3, 4].map(|now_ms| at(&mut row, now_ms, &release)), [Reply::Noted, Reply::Nothing]);
-    std::assert_matches!(at(&mut row, 2000, &TAKE), Reply::Taken(LeasedJob { nth_try: 1, .. }));
+    let release = Step::Report {
+        job: Tag(1),
+        take: Tag(2),
+        report: Report::Release,
+    };
+    assert_eq!(
+        [3, 4].map(|now_ms| at(&mut row, now_ms, &release)),
+        [Reply::Noted, Reply::Nothing]
+    );
+    std::assert_matches!(
+        at(&mut row, 2000, &TAKE),
+        Reply::Taken(LeasedJob { nth_try: 1, .. })
+    );
 }
 
 #[test]
 fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
     let mut row = Row::default();
-    at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
+    at(
+        &mut row,
+        1,
+        &Step::Put(NewJob {
+            tries: 1,
+            ..job(b"")
+        }),
+    );
     let undo = TAKE.release(&at(&mut row, 2, &TAKE)).unwrap();
 
     let mut advanced = row.clone();
@@ -145,13 +263,19 @@ fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
     assert!(!advanced.undo_take(&undo));
 
     assert!(row.undo_take(&undo) && !row.undo_take(&undo));
-    std::assert_matches!(at(&mut row, 9000, &TAKE), Reply::Taken(LeasedJob { nth_try: 1, .. }));
+    std::assert_matches!(
+        at(&mut row, 9000, &TAKE),
+        Reply::Taken(LeasedJob { nth_try: 1, .. })
+    );
 }
 
 #[test]
 fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
     for bytes in [8 << 10, JOB_BYTES_MAX] {
-        let put = Step::Put(NewJob { ttl_ms: Some(YEAR), ..job(&vec![b'a'; bytes]) });
+        let put = Step::Put(NewJob {
+            ttl_ms: Some(YEAR),
+            ..job(&vec![b'a'; bytes])
+        });
         let mut row = Row::default();
         let mut puts = 0;
         while row.apply(&put, Tag(puts)) != Reply::Full || !row.jobs.is_empty() {
@@ -172,14 +296,23 @@ fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
     at(&mut row, 1, &Step::Put(job(b"")));
     fail_next(&mut row, 2, "", false);
     let copy = archive::row_of(row.dead[0].clone()).dead.remove(0);
-    assert_eq!(archive::key_of(&JobId { job: copy.id, key: "a/b".into() }), "~dead/a/b/0000000000000001");
+    assert_eq!(
+        archive::key_of(&JobId {
+            job: copy.id,
+            key: "a/b".into()
+        }),
+        "~dead/a/b/0000000000000001"
+    );
 
     for now_ms in [3, 4] {
         at(&mut row, now_ms, &Step::Revive(copy.to_json()));
         assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
     }
     fail_next(&mut row, 5, "", false);
-    assert_eq!(at(&mut row, 6, &Step::Evict(vec![copy.fingerprint()])), Reply::Ordered { jobs: 0, left: 0 });
+    assert_eq!(
+        at(&mut row, 6, &Step::Evict(vec![copy.fingerprint()])),
+        Reply::Ordered { jobs: 0, left: 0 }
+    );
 }
 
 #[test]
@@ -195,7 +328,14 @@ fn each_reserve_makes_a_full_group_longer() {
 #[test]
 fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
     let mut row = Row::default();
-    at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
+    at(
+        &mut row,
+        1,
+        &Step::Put(NewJob {
+            tries: 1,
+            ..job(b"")
+        }),
+    );
     for now_ms in [1000, 2000] {
         std::assert_matches!(
             at(&mut row, now_ms, &Step::Lease { lease_ms: 100 }),
@@ -203,20 +343,40 @@ fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
         );
     }
 
-    let charge = Step::Report { job: Tag(1), take: Tag(2000), report: Report::Charge { error: String::new() } };
-    assert_eq!([2001, 2002].map(|now_ms| at(&mut row, now_ms, &charge)), [Reply::Noted, Reply::Nothing]);
+    let charge = Step::Report {
+        job: Tag(1),
+        take: Tag(2000),
+        report: Report::Charge {
+            error: String::new(),
+        },
+    };
+    assert_eq!(
+        [2001, 2002].map(|now_ms| at(&mut row, now_ms, &charge)),
+        [Reply::Noted, Reply::Nothing]
+    );
     assert_eq!(row.dead[0].taken, 1);
 }
 
 #[test]
 fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
     let mut fresh = Row::default();
-    at(&mut fresh, YEAR, &Step::Put(NewJob { ttl_ms: Some(60_000), tries: 1, ..job(b"") }));
+    at(
+        &mut fresh,
+        YEAR,
+        &Step::Put(NewJob {
+            ttl_ms: Some(60_000),
+            tries: 1,
+            ..job(b"")
+        }),
+    );
 
     // The wrong clock is a year behind, and then a year ahead. By the second the job has expired, so it must not start.
     for (now_ms, starts) in [(0, true), (YEAR, false)] {
         let mut row = fresh.clone();
-        row.advance_to(ClusterTime { now_ms, doubt_ms: YEAR });
+        row.advance_to(ClusterTime {
+            now_ms,
+            doubt_ms: YEAR,
+        });
         assert_eq!(matches!(row.apply(&TAKE, Tag(1)), Reply::Taken(_)), starts);
         row.advance_to(ClusterTime::agreed(YEAR + 50));
         assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
@@ -227,11 +387,25 @@ fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
 fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
     let mut row = Row::default();
     at(&mut row, YEAR, &Step::Put(job(b"")));
-    row.advance_to(ClusterTime { now_ms: 0, doubt_ms: YEAR });
+    row.advance_to(ClusterTime {
+        now_ms: 0,
+        doubt_ms: YEAR,
+    });
     row.apply(&TAKE, Tag(1));
 
-    let report = Report::Fail { error: String::new(), delay_ms: None, retry: false };
-    row.apply(&Step::Report { job: Tag(YEAR), take: Tag(1), report }, Tag(2));
+    let report = Report::Fail {
+        error: String::new(),
+        delay_ms: None,
+        retry: false,
+    };
+    row.apply(
+        &Step::Report {
+            job: Tag(YEAR),
+            take: Tag(1),
+            report,
+        },
+        Tag(2),
+    );
     assert_eq!(row.died, Some(YEAR));
 }
 
@@ -242,15 +416,37 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
     progress.add(Tag(8), &"x".repeat(32 << 10));
 
     let mut row = Row::default();
-    at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
+    at(
+        &mut row,
+        1,
+        &Step::Put(NewJob {
+            tries: 1,
+            ..job(b"")
+        }),
+    );
     at(&mut row, 2, &TAKE);
-    at(&mut row, 3, &Step::Report { job: Tag(1), take: Tag(2), report: Report::Save(progress.clone()) });
+    at(
+        &mut row,
+        3,
+        &Step::Report {
+            job: Tag(1),
+            take: Tag(2),
+            report: Report::Save(progress.clone()),
+        },
+    );
     let stored = String::from_utf8(row.encode().unwrap()).unwrap();
-    assert!(stored.contains(r#""progress":{"0000000000000007":"42"}"#), "{stored}");
+    assert!(
+        stored.contains(r#""progress":{"0000000000000007":"42"}"#),
+        "{stored}"
+    );
 
     let mut row = Row::decode(stored.as_bytes()).unwrap();
     assert_eq!(
-        at(&mut row, YEAR, &Step::Order(JobCommand::Retry, TargetJobs::All)),
+        at(
+            &mut row,
+            YEAR,
+            &Step::Order(JobCommand::Retry, TargetJobs::All)
+        ),
         Reply::Ordered { jobs: 1, left: 0 }
     );
     std::assert_matches!(at(&mut row, YEAR, &TAKE), Reply::TakenWith { progress: saved, .. } if saved == progress);
@@ -262,8 +458,18 @@ fn a_group_goes_behind_the_others_after_each_job() {
     for now_ms in [1, 2] {
         at(&mut row, now_ms, &Step::Put(job(b"")));
     }
-    let Reply::Taken(LeasedJob { job, take, .. }) = at(&mut row, 50, &TAKE) else { panic!("{row:?}") };
-    at(&mut row, 60, &Step::Report { job, take, report: Report::Done });
+    let Reply::Taken(LeasedJob { job, take, .. }) = at(&mut row, 50, &TAKE) else {
+        panic!("{row:?}")
+    };
+    at(
+        &mut row,
+        60,
+        &Step::Report {
+            job,
+            take,
+            report: Report::Done,
+        },
+    );
 
     assert_eq!(row.ready, Some(60));
     std::assert_matches!(at(&mut row, 60, &TAKE), Reply::Taken(_));
@@ -274,8 +480,22 @@ fn a_job_keeps_its_device_in_the_stored_row() {
     let mut row = Row::default();
     at(&mut row, 1, &Step::PutByDevice(job(b""), Tag(0xab)));
     let stored = String::from_utf8(row.encode().unwrap()).unwrap();
-    assert!(stored.contains(r#""device":"00000000000000ab""#), "{stored}");
+    assert!(
+        stored.contains(r#""device":"00000000000000ab""#),
+        "{stored}"
+    );
 
-    let reply = at(&mut Row::decode(stored.as_bytes()).unwrap(), 2, &Step::Lease { lease_ms: 1000 });
-    std::assert_matches!(reply, Reply::TakenWith { device: Some(Tag(0xab)), .. }, "{reply:?}");
+    let reply = at(
+        &mut Row::decode(stored.as_bytes()).unwrap(),
+        2,
+        &Step::Lease { lease_ms: 1000 },
+    );
+    std::assert_matches!(
+        reply,
+        Reply::TakenWith {
+            device: Some(Tag(0xab)),
+            ..
+        },
+        "{reply:?}"
+    );
 }

@@ -41,14 +41,22 @@ pub struct ChunkCheck {
 
 impl ChunkedIndex {
     pub(crate) fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
-        let tables = self.tree.table_checks(&[partition.0], &end_of_partition(partition));
+        let tables = self
+            .tree
+            .table_checks(&[partition.0], &end_of_partition(partition));
         let mut checks: Vec<_> = tables.into_iter().map(DiskCheck::Table).collect();
 
-        let (pointers, files) = self.files.while_unchanged(|all| (self.tree.freeze(Vec::new()), Arc::clone(all)));
+        let (pointers, files) = self
+            .files
+            .while_unchanged(|all| (self.tree.freeze(Vec::new()), Arc::clone(all)));
         let pointers = Arc::new(pointers);
         for bucket in self.writer.lock().buckets.keys() {
             let cursor = IndexKey::in_partition(partition, *bucket, &[]);
-            checks.push(DiskCheck::Chunks(ChunkCheck { pointers: pointers.clone(), files: files.clone(), cursor }));
+            checks.push(DiskCheck::Chunks(ChunkCheck {
+                pointers: pointers.clone(),
+                files: files.clone(),
+                cursor,
+            }));
         }
         checks
     }
@@ -65,11 +73,20 @@ impl DiskCheck {
 
     /// Verifies the next page, and adds the keys of damaged chunks to `damaged`. Returns the bytes read, and the remaining
     /// check if there are more pages. Fails with `Corrupt` if a table is damaged.
-    pub(crate) fn read_page(self, damaged: &mut Vec<Vec<u8>>) -> Result<(u64, Option<Self>), IndexError> {
+    pub(crate) fn read_page(
+        self,
+        damaged: &mut Vec<Vec<u8>>,
+    ) -> Result<(u64, Option<Self>), IndexError> {
         match self {
-            Self::Table(check) => check.read_page().map(|(bytes, rest)| (bytes, rest.map(Self::Table))),
-            Self::FieldTable(check) => check.read_page().map(|(bytes, rest)| (bytes, rest.map(Self::FieldTable))),
-            Self::Chunks(check) => check.read_page(damaged).map(|(bytes, rest)| (bytes, rest.map(Self::Chunks))),
+            Self::Table(check) => check
+                .read_page()
+                .map(|(bytes, rest)| (bytes, rest.map(Self::Table))),
+            Self::FieldTable(check) => check
+                .read_page()
+                .map(|(bytes, rest)| (bytes, rest.map(Self::FieldTable))),
+            Self::Chunks(check) => check
+                .read_page(damaged)
+                .map(|(bytes, rest)| (bytes, rest.map(Self::Chunks))),
         }
     }
 }
@@ -101,7 +118,9 @@ impl ChunkCheck {
 
 /// Whether the disk has the object at `pointer`, with a matching checksum.
 fn is_intact(files: &PinnedFiles, key: &[u8], pointer: Pointer) -> Result<bool, IndexError> {
-    let Some(file) = files.get(&pointer.file) else { return Ok(false) };
+    let Some(file) = files.get(&pointer.file) else {
+        return Ok(false);
+    };
     match read_uncached(&file.path, pointer.offset, pointer.len as usize) {
         Ok(object) => Ok(codec::verify(key, &object).is_ok()),
         Err(error) if files::is_damage(&error) => Ok(false),

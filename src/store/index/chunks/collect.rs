@@ -89,19 +89,27 @@ impl Collection {
 }
 
 fn start_of_bucket(partition: u8, bucket: BucketId) -> Vec<u8> {
-    IndexKey::in_partition(PartitionId(partition), bucket, &[]).as_bytes().to_vec()
+    IndexKey::in_partition(PartitionId(partition), bucket, &[])
+        .as_bytes()
+        .to_vec()
 }
 
 impl ChunkedIndex {
     /// Sends the large objects of these buckets to files from now on. Returns the buckets that need a collection.
-    pub(crate) fn set_chunk_buckets(&self, chunk_buckets: &BTreeSet<BucketId>, is_low_on_space: bool) -> Vec<BucketId> {
+    pub(crate) fn set_chunk_buckets(
+        &self,
+        chunk_buckets: &BTreeSet<BucketId>,
+        is_low_on_space: bool,
+    ) -> Vec<BucketId> {
         let writer = &mut *self.writer.lock();
         let mut sizes = BTreeMap::<BucketId, u64>::new();
         for (id, file) in self.files.pin().iter() {
             *sizes.entry(id.bucket).or_default() += file.bytes();
         }
 
-        writer.buckets.retain(|bucket, _| chunk_buckets.contains(bucket) || sizes.contains_key(bucket));
+        writer
+            .buckets
+            .retain(|bucket, _| chunk_buckets.contains(bucket) || sizes.contains_key(bucket));
         for bucket in chunk_buckets {
             writer.buckets.entry(*bucket).or_default();
         }
@@ -109,22 +117,50 @@ impl ChunkedIndex {
         let is_due = |(bucket, backlog): &(&BucketId, &Backlog)| {
             let threshold = match sizes.get(*bucket) {
                 _ if !chunk_buckets.contains(*bucket) => 1,
-                Some(bytes) if !is_low_on_space => GARBAGE_BYTES_MIN.max(bytes / MEASURE_GARBAGE_DIVISOR),
+                Some(bytes) if !is_low_on_space => {
+                    GARBAGE_BYTES_MIN.max(bytes / MEASURE_GARBAGE_DIVISOR)
+                }
                 Some(_) | None => GARBAGE_BYTES_MIN,
             };
             !backlog.is_measured || backlog.garbage_bytes >= threshold
         };
-        writer.buckets.iter().filter(is_due).map(|(bucket, _)| *bucket).collect()
+        writer
+            .buckets
+            .iter()
+            .filter(is_due)
+            .map(|(bucket, _)| *bucket)
+            .collect()
     }
 
-    pub(crate) fn begin_collection(&self, bucket: BucketId, chunk_buckets: &BTreeSet<BucketId>) -> Collection {
+    pub(crate) fn begin_collection(
+        &self,
+        bucket: BucketId,
+        chunk_buckets: &BTreeSet<BucketId>,
+    ) -> Collection {
         let writer = &mut *self.writer.lock();
-        writer.buckets.insert(bucket, Backlog { garbage_bytes: 0, is_measured: true });
+        writer.buckets.insert(
+            bucket,
+            Backlog {
+                garbage_bytes: 0,
+                is_measured: true,
+            },
+        );
 
         let mut usage = BTreeMap::new();
-        for (id, file) in self.files.pin().iter().filter(|(id, _)| id.bucket == bucket) {
+        for (id, file) in self
+            .files
+            .pin()
+            .iter()
+            .filter(|(id, _)| id.bucket == bucket)
+        {
             if !writer.obsolete.contains(id) && !writer.sealed_obsolete.contains(id) {
-                usage.insert(*id, Usage { bytes: file.bytes(), live_bytes: 0 });
+                usage.insert(
+                    *id,
+                    Usage {
+                        bytes: file.bytes(),
+                        live_bytes: 0,
+                    },
+                );
             }
         }
 
@@ -139,7 +175,11 @@ impl ChunkedIndex {
     }
 
     /// Runs the next step of a collection. After an error the collection must be dropped.
-    pub(crate) fn collect_page(&self, collection: &mut Collection, room: DiskSpace) -> Result<Step, IndexError> {
+    pub(crate) fn collect_page(
+        &self,
+        collection: &mut Collection,
+        room: DiskSpace,
+    ) -> Result<Step, IndexError> {
         if collection.cursor.is_some() {
             return self.scan_page(collection, room).map(Step::Moves);
         }
@@ -150,21 +190,35 @@ impl ChunkedIndex {
                 let (chosen, all_fit) = choose_files(usage, room, collection.is_removed);
                 chosen.iter().for_each(|file| writer.appender.close(*file));
                 collection.is_incomplete |= !all_fit;
-                collection.cursor = (!chosen.is_empty()).then(|| start_of_bucket(0, collection.bucket));
+                collection.cursor =
+                    (!chosen.is_empty()).then(|| start_of_bucket(0, collection.bucket));
                 collection.phase = Phase::Emptying(chosen);
                 Ok(Step::Moves(Vec::new()))
             }
             Phase::Emptying(chosen) => {
                 writer.obsolete.extend(chosen);
-                Ok(Step::Ended { needs_checkpoint: !chosen.is_empty() })
+                Ok(Step::Ended {
+                    needs_checkpoint: !chosen.is_empty(),
+                })
             }
         }
     }
 
     /// Scans the next page of keys, and returns the objects to move. While measuring, these are the large objects still
     /// in the tree. While emptying, they are the live objects of the chosen files.
-    fn scan_page(&self, collection: &mut Collection, room: DiskSpace) -> Result<Vec<Move>, IndexError> {
-        let Collection { bucket, is_removed, cursor, phase, is_incomplete, damage } = collection;
+    fn scan_page(
+        &self,
+        collection: &mut Collection,
+        room: DiskSpace,
+    ) -> Result<Vec<Move>, IndexError> {
+        let Collection {
+            bucket,
+            is_removed,
+            cursor,
+            phase,
+            is_incomplete,
+            damage,
+        } = collection;
         let may_leave_tree = room.free > 2 * room.reserve + PAGE_BYTES
             && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES_MAX.max(self.tree.bytes() / 10);
         let mut found = Vec::new();
@@ -172,34 +226,47 @@ impl ChunkedIndex {
 
         while let Some(from) = cursor.take_if(|_| weight < PAGE_BYTES) {
             let partition = IndexKey::of_record(&from).partition();
-            *cursor = partition.0.checked_add(1).map(|next| start_of_bucket(next, *bucket));
+            *cursor = partition
+                .0
+                .checked_add(1)
+                .map(|next| start_of_bucket(next, *bucket));
 
-            self.tree.scan(&from, &end_of_bucket(partition, *bucket), &mut |key, stored| {
-                if weight >= PAGE_BYTES {
-                    *cursor = Some(key.to_vec());
-                    return ControlFlow::Break(());
-                }
-                weight += KEY_WEIGHT + stored.len() as u64;
+            self.tree.scan(
+                &from,
+                &end_of_bucket(partition, *bucket),
+                &mut |key, stored| {
+                    if weight >= PAGE_BYTES {
+                        *cursor = Some(key.to_vec());
+                        return ControlFlow::Break(());
+                    }
+                    weight += KEY_WEIGHT + stored.len() as u64;
 
-                match (Pointer::decode(key, stored), &mut *phase) {
-                    (Some(pointer), Phase::Measuring(usage)) => {
-                        usage.entry(pointer.file).and_modify(|usage| usage.live_bytes += pointer.bytes());
-                    }
-                    (Some(pointer), Phase::Emptying(chosen)) if chosen.contains(&pointer.file) => {
-                        weight += pointer.bytes();
-                        found.push((key.to_vec(), RecordBytes::new(stored)));
-                    }
-                    (None, Phase::Measuring(_)) if stored.len() >= LARGE_OBJECT_BYTES_MIN && !*is_removed => {
-                        if may_leave_tree {
-                            found.push((key.to_vec(), RecordBytes::new(stored)));
-                        } else {
-                            *is_incomplete = true;
+                    match (Pointer::decode(key, stored), &mut *phase) {
+                        (Some(pointer), Phase::Measuring(usage)) => {
+                            usage
+                                .entry(pointer.file)
+                                .and_modify(|usage| usage.live_bytes += pointer.bytes());
                         }
+                        (Some(pointer), Phase::Emptying(chosen))
+                            if chosen.contains(&pointer.file) =>
+                        {
+                            weight += pointer.bytes();
+                            found.push((key.to_vec(), RecordBytes::new(stored)));
+                        }
+                        (None, Phase::Measuring(_))
+                            if stored.len() >= LARGE_OBJECT_BYTES_MIN && !*is_removed =>
+                        {
+                            if may_leave_tree {
+                                found.push((key.to_vec(), RecordBytes::new(stored)));
+                            } else {
+                                *is_incomplete = true;
+                            }
+                        }
+                        (_, Phase::Measuring(_) | Phase::Emptying(_)) => {}
                     }
-                    (_, Phase::Measuring(_) | Phase::Emptying(_)) => {}
-                }
-                ControlFlow::Continue(())
-            })?;
+                    ControlFlow::Continue(())
+                },
+            )?;
         }
 
         let mut moves = Vec::new();
@@ -226,8 +293,14 @@ impl ChunkedIndex {
             Some(pointer) => files::read(&self.files.pin(), pointer)?,
             None => stored.clone(),
         };
-        codec::verify(&key, &object).map_err(|error| IndexError::Corrupt { detail: format!("a chunk: {error}") })?;
-        Ok(Move { key, stored, object })
+        codec::verify(&key, &object).map_err(|error| IndexError::Corrupt {
+            detail: format!("a chunk: {error}"),
+        })?;
+        Ok(Move {
+            key,
+            stored,
+            object,
+        })
     }
 
     /// Appends the objects to chunk files and updates their pointers. Returns the size of the replaced tree entries.
@@ -236,14 +309,22 @@ impl ChunkedIndex {
         writer.check_not_failed()?;
 
         let mut freed_bytes = 0;
-        for Move { key, stored, object } in moves {
+        for Move {
+            key,
+            stored,
+            object,
+        } in moves
+        {
             if self.tree.get_shared(key)?.as_ref() != Some(stored) {
                 continue;
             }
 
-            let appended = writer.appender.append(&self.files, IndexKey::bucket_of(key), object);
+            let appended = writer
+                .appender
+                .append(&self.files, IndexKey::bucket_of(key), object);
             let pointer = appended.map_err(|error| from_io(&error))?;
-            self.tree.apply_shared(&[(key, Some(pointer.encode(key)))])?;
+            self.tree
+                .apply_shared(&[(key, Some(pointer.encode(key)))])?;
             self.tree.add_garbage(stored.len() as u64);
             freed_bytes += stored.len() as u64;
         }
@@ -252,21 +333,34 @@ impl ChunkedIndex {
 }
 
 /// Returns the files to empty, and whether there is enough disk space for every file that is worth emptying.
-fn choose_files(usage: &BTreeMap<FileId, Usage>, room: DiskSpace, is_removed: bool) -> (BTreeSet<FileId>, bool) {
+fn choose_files(
+    usage: &BTreeMap<FileId, Usage>,
+    room: DiskSpace,
+    is_removed: bool,
+) -> (BTreeSet<FileId>, bool) {
     let is_low_on_space = room.free < room.reserve;
     let is_worthwhile = |&(_, &Usage { bytes, live_bytes }): &(&FileId, &Usage)| {
-        let threshold =
-            if is_low_on_space { GARBAGE_BYTES_MIN } else { GARBAGE_BYTES_MIN.max(bytes / COPY_GARBAGE_DIVISOR) };
+        let threshold = if is_low_on_space {
+            GARBAGE_BYTES_MIN
+        } else {
+            GARBAGE_BYTES_MIN.max(bytes / COPY_GARBAGE_DIVISOR)
+        };
         live_bytes == 0 || (!is_removed && bytes.saturating_sub(live_bytes) >= threshold)
     };
     let mut candidates: Vec<_> = usage.iter().filter(is_worthwhile).collect();
     candidates.sort_by_key(|(_, usage)| usage.live_bytes);
 
     // Use only half of the available space, so that the copies do not make the node reject writes.
-    let mut budget = if is_low_on_space { room.free / 2 } else { (room.free - room.reserve) / 2 };
+    let mut budget = if is_low_on_space {
+        room.free / 2
+    } else {
+        (room.free - room.reserve) / 2
+    };
     let mut chosen = BTreeSet::new();
     for (file, usage) in candidates {
-        let Some(rest) = budget.checked_sub(usage.live_bytes) else { return (chosen, false) };
+        let Some(rest) = budget.checked_sub(usage.live_bytes) else {
+            return (chosen, false);
+        };
         budget = rest;
         chosen.insert(*file);
     }

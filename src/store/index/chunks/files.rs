@@ -50,7 +50,10 @@ impl FileId {
 
     fn parse(name: &str) -> Option<Self> {
         let (bucket, number) = name.split_once('-')?;
-        Some(Self { bucket: BucketId(bucket.parse().ok()?), number: number.parse().ok()? })
+        Some(Self {
+            bucket: BucketId(bucket.parse().ok()?),
+            number: number.parse().ok()?,
+        })
     }
 }
 
@@ -69,7 +72,11 @@ impl Pointer {
     /// Returns `None` if `stored` is an inline object. A damaged pointer is treated as an object, and then fails the
     /// object's checksum.
     pub fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
-        if stored.first() == Some(&POINTER_TAG) { codec::unseal(POINTER_TAG, key, stored).ok() } else { None }
+        if stored.first() == Some(&POINTER_TAG) {
+            codec::unseal(POINTER_TAG, key, stored).ok()
+        } else {
+            None
+        }
     }
 
     pub fn bytes(self) -> u64 {
@@ -85,7 +92,11 @@ pub struct ChunkFile {
 
 impl ChunkFile {
     fn new(path: PathBuf, bytes: u64) -> Arc<Self> {
-        Arc::new(Self { path, bytes: AtomicU64::new(bytes), is_removed: AtomicBool::new(false) })
+        Arc::new(Self {
+            path,
+            bytes: AtomicU64::new(bytes),
+            is_removed: AtomicBool::new(false),
+        })
     }
 
     pub fn bytes(&self) -> u64 {
@@ -99,7 +110,13 @@ impl ChunkFile {
             file.seek(SeekFrom::Start(pointer.offset))?;
             RecordBytes::from_reader(&mut file, pointer.len as usize)
         });
-        read.or_else(|error| if is_damage(&error) { Ok(lost_object_placeholder()) } else { Err(from_io(&error)) })
+        read.or_else(|error| {
+            if is_damage(&error) {
+                Ok(lost_object_placeholder())
+            } else {
+                Err(from_io(&error))
+            }
+        })
     }
 }
 
@@ -115,8 +132,10 @@ impl Drop for ChunkFile {
 
 /// Whether a read error means that data is lost: the file is missing or truncated, or the device reports `EIO`.
 pub fn is_damage(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
-        || Errno::from_io_error(error) == Some(Errno::IO)
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
+    ) || Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 /// A placeholder for an object whose bytes are lost. It fails every checksum, so its key is reported as damaged and can
@@ -129,7 +148,9 @@ pub fn lost_object_placeholder() -> RecordBytes {
 pub type PinnedFiles = Arc<BTreeMap<FileId, Arc<ChunkFile>>>;
 
 pub fn read(files: &PinnedFiles, pointer: Pointer) -> Result<RecordBytes, IndexError> {
-    files.get(&pointer.file).map_or_else(|| Ok(lost_object_placeholder()), |file| file.read(pointer))
+    files
+        .get(&pointer.file)
+        .map_or_else(|| Ok(lost_object_placeholder()), |file| file.read(pointer))
 }
 
 pub struct ChunkFiles {
@@ -141,9 +162,20 @@ pub struct ChunkFiles {
 
 impl ChunkFiles {
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
-        let all = list(dir).map_err(|error| IndexError::Io { detail: format!("{}: {error}", dir.display()) })?;
-        let next_number = all.keys().map(|file| file.number.saturating_add(1)).max().unwrap_or(1).into();
-        Ok(Self { dir: dir.to_owned(), all: RwLock::new(Arc::new(all)), next_number })
+        let all = list(dir).map_err(|error| IndexError::Io {
+            detail: format!("{}: {error}", dir.display()),
+        })?;
+        let next_number = all
+            .keys()
+            .map(|file| file.number.saturating_add(1))
+            .max()
+            .unwrap_or(1)
+            .into();
+        Ok(Self {
+            dir: dir.to_owned(),
+            all: RwLock::new(Arc::new(all)),
+            next_number,
+        })
     }
 
     pub fn pin(&self) -> PinnedFiles {
@@ -168,14 +200,27 @@ impl ChunkFiles {
     /// Creates an empty file, and syncs its directory entry.
     fn create(&self, bucket: BucketId) -> io::Result<(FileId, Arc<ChunkFile>)> {
         if self.pin().is_empty() {
-            fs::create_dir(&self.dir).or_else(|error| if self.dir.is_dir() { Ok(()) } else { Err(error) })?;
+            fs::create_dir(&self.dir).or_else(|error| {
+                if self.dir.is_dir() {
+                    Ok(())
+                } else {
+                    Err(error)
+                }
+            })?;
             File::open(self.dir.join(".."))?.sync_all()?;
         }
 
         let dir = File::open(&self.dir)?;
-        let id = FileId { bucket, number: self.next_number.fetch_add(1, Ordering::Relaxed) };
+        let id = FileId {
+            bucket,
+            number: self.next_number.fetch_add(1, Ordering::Relaxed),
+        };
         let path = self.dir.join(id.name());
-        File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
 
         let file = ChunkFile::new(path, 0);
         Arc::make_mut(&mut self.all.write()).insert(id, Arc::clone(&file));
@@ -207,18 +252,30 @@ pub struct Appender {
 }
 
 impl Appender {
-    pub fn append(&mut self, files: &ChunkFiles, bucket: BucketId, object: &[u8]) -> io::Result<Pointer> {
+    pub fn append(
+        &mut self,
+        files: &ChunkFiles,
+        bucket: BucketId,
+        object: &[u8],
+    ) -> io::Result<Pointer> {
         let (id, file) = match self.active.entry(bucket) {
-            Entry::Occupied(active) if active.get().1.bytes() < FILE_ROTATION_BYTES => active.into_mut(),
-            entry @ (Entry::Occupied(_) | Entry::Vacant(_)) => entry.insert_entry(files.create(bucket)?).into_mut(),
+            Entry::Occupied(active) if active.get().1.bytes() < FILE_ROTATION_BYTES => {
+                active.into_mut()
+            }
+            entry @ (Entry::Occupied(_) | Entry::Vacant(_)) => {
+                entry.insert_entry(files.create(bucket)?).into_mut()
+            }
         };
         let handle = match self.unsynced.entry(*id) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(closed) => closed.insert(File::options().write(true).open(&file.path)?),
         };
 
-        let pointer =
-            Pointer { file: *id, offset: file.bytes(), len: object.len().try_into().map_err(io::Error::other)? };
+        let pointer = Pointer {
+            file: *id,
+            offset: file.bytes(),
+            len: object.len().try_into().map_err(io::Error::other)?,
+        };
         handle.write_all_at(object, pointer.offset)?;
         let end = pointer.offset + pointer.bytes();
         file.bytes.store(end, Ordering::Release);
@@ -226,7 +283,12 @@ impl Appender {
         // For dirty pages this advice only starts the writeback.
         let range_start = pointer.offset / WRITEBACK_BYTES * WRITEBACK_BYTES;
         if end >= range_start + WRITEBACK_BYTES {
-            let _best_effort = fadvise(&*handle, range_start, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed);
+            let _best_effort = fadvise(
+                &*handle,
+                range_start,
+                NonZeroU64::new(WRITEBACK_BYTES),
+                Advice::DontNeed,
+            );
         }
         Ok(pointer)
     }
@@ -241,6 +303,8 @@ impl Appender {
     }
 
     pub fn sync(&mut self) -> io::Result<()> {
-        std::mem::take(&mut self.unsynced).values().try_for_each(File::sync_data)
+        std::mem::take(&mut self.unsynced)
+            .values()
+            .try_for_each(File::sync_data)
     }
 }

@@ -17,22 +17,37 @@ use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
 
 const BUCKET: BucketId = BucketId(3);
-const ROOM: DiskSpace = DiskSpace { free: 1 << 40, reserve: 0 };
+const ROOM: DiskSpace = DiskSpace {
+    free: 1 << 40,
+    reserve: 0,
+};
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn key(number: u8) -> Vec<u8> {
-    IndexKey::in_partition(PartitionId(number % 4 * 85), BUCKET, &[number]).as_bytes().to_vec()
+    IndexKey::in_partition(PartitionId(number % 4 * 85), BUCKET, &[number])
+        .as_bytes()
+        .to_vec()
 }
 
 fn put(index: &ChunkedIndex, model: &mut Model, number: u8, fill: u8) {
     let object = codec::seal(1, &key(number), &Blob(vec![fill; 60_000].into()));
-    index.apply(&[Change { key: &key(number), object: Some(&object) }]).unwrap();
+    index
+        .apply(&[Change {
+            key: &key(number),
+            object: Some(&object),
+        }])
+        .unwrap();
     model.insert(key(number), object);
 }
 
 fn remove(index: &ChunkedIndex, model: &mut Model, number: u8) {
-    index.apply(&[Change { key: &key(number), object: None }]).unwrap();
+    index
+        .apply(&[Change {
+            key: &key(number),
+            object: None,
+        }])
+        .unwrap();
     model.remove(&key(number));
 }
 
@@ -47,7 +62,9 @@ fn contents(scan: &FrozenScan) -> Model {
 }
 
 fn settle(index: &ChunkedIndex) {
-    index.settle(time::mono() + Duration::from_secs(60)).unwrap();
+    index
+        .settle(time::mono() + Duration::from_secs(60))
+        .unwrap();
 }
 
 fn begin(index: &ChunkedIndex) -> Collection {
@@ -74,8 +91,18 @@ fn filled(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
 
 #[test]
 fn a_pointer_keeps_its_bytes_and_is_bound_to_its_key() {
-    let pointer = Pointer { file: FileId { bucket: BUCKET, number: 2 }, offset: 300, len: 65_600 };
-    assert_eq!(codec::hex(&pointer.encode(b"k")), "b10302ac02c080040cb67a29");
+    let pointer = Pointer {
+        file: FileId {
+            bucket: BUCKET,
+            number: 2,
+        },
+        offset: 300,
+        len: 65_600,
+    };
+    assert_eq!(
+        codec::hex(&pointer.encode(b"k")),
+        "b10302ac02c080040cb67a29"
+    );
     assert_eq!(Pointer::decode(b"k", &pointer.encode(b"k")), Some(pointer));
     assert_eq!(Pointer::decode(b"other", &pointer.encode(b"k")), None);
 }
@@ -90,13 +117,17 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
         let mut snapshot = None;
 
         for step in 0..600_u32 {
-            let [action, number, fill, ..] = xxh3_64_with_seed(&step.to_le_bytes(), seed).to_le_bytes();
+            let [action, number, fill, ..] =
+                xxh3_64_with_seed(&step.to_le_bytes(), seed).to_le_bytes();
             match action % 50 {
                 0 => {
                     drop((running.take(), snapshot.take(), index));
                     index = directory::open(dir.path(), None).unwrap().index;
                     model.clone_from(&durable);
-                    assert!(contents(&index.freeze(Vec::new())) == model, "seed {seed}, step {step}");
+                    assert!(
+                        contents(&index.freeze(Vec::new())) == model,
+                        "seed {seed}, step {step}"
+                    );
                 }
                 1..4 => {
                     settle(&index);
@@ -104,20 +135,28 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                 }
                 4 => {
                     let earlier = snapshot.replace((index.freeze(Vec::new()), model.clone()));
-                    assert!(earlier.is_none_or(|(scan, then)| contents(&scan) == then), "seed {seed}, step {step}");
+                    assert!(
+                        earlier.is_none_or(|(scan, then)| contents(&scan) == then),
+                        "seed {seed}, step {step}"
+                    );
                 }
                 5..22 => put(&index, &mut model, number % 50, fill),
                 22..30 => remove(&index, &mut model, number % 50),
                 // Writes come between the read of a page and its move.
                 _ => {
-                    let (mut collection, moves) = running.take().unwrap_or_else(|| (begin(&index), Vec::new()));
+                    let (mut collection, moves) = running
+                        .take()
+                        .unwrap_or_else(|| (begin(&index), Vec::new()));
                     index.relocate(&moves).unwrap();
                     if let Step::Moves(moves) = index.collect_page(&mut collection, ROOM).unwrap() {
                         running = Some((collection, moves));
                     }
                 }
             }
-            assert!(index.get(&key(fill % 50)).unwrap().as_ref() == model.get(&key(fill % 50)), "{seed}, {step}");
+            assert!(
+                index.get(&key(fill % 50)).unwrap().as_ref() == model.get(&key(fill % 50)),
+                "{seed}, {step}"
+            );
         }
 
         drop(snapshot);
@@ -131,8 +170,16 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
 fn a_collection_copies_nothing_into_the_reserve() {
     let dir = tempfile::tempdir().unwrap();
     let (index, mut model) = filled(&dir);
-    let live_bytes = |model: &Model| model.values().map(|object| object.len() as u64).sum::<u64>();
-    let tight = DiskSpace { free: 101 << 20, reserve: 100 << 20 };
+    let live_bytes = |model: &Model| {
+        model
+            .values()
+            .map(|object| object.len() as u64)
+            .sum::<u64>()
+    };
+    let tight = DiskSpace {
+        free: 101 << 20,
+        reserve: 100 << 20,
+    };
 
     assert!(collect(&index, tight).is_incomplete() && index.chunk_bytes() == 0);
     assert!(!collect(&index, ROOM).is_incomplete() && index.chunk_bytes() == live_bytes(&model));
@@ -140,7 +187,9 @@ fn a_collection_copies_nothing_into_the_reserve() {
 
     (0..25).for_each(|number| remove(&index, &mut model, number));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), [BUCKET]);
-    assert!(collect(&index, tight).is_incomplete() && index.chunk_bytes() == 2 * live_bytes(&model));
+    assert!(
+        collect(&index, tight).is_incomplete() && index.chunk_bytes() == 2 * live_bytes(&model)
+    );
     assert!(!collect(&index, ROOM).is_incomplete() && index.chunk_bytes() == live_bytes(&model));
 }
 
@@ -151,7 +200,12 @@ fn a_flipped_bit_fails_the_check_and_a_rebuild_loses_only_that_chunk() {
     collect(&index, ROOM);
     let damaged_keys = || {
         let mut damaged = Vec::new();
-        index.disk_checks(PartitionId(0)).pop().unwrap().read_page(&mut damaged).unwrap();
+        index
+            .disk_checks(PartitionId(0))
+            .pop()
+            .unwrap()
+            .read_page(&mut damaged)
+            .unwrap();
         damaged
     };
     assert!(damaged_keys().is_empty());
@@ -168,7 +222,10 @@ fn a_damaged_chunk_keeps_only_its_own_file() {
     let dir = tempfile::tempdir().unwrap();
     let (index, mut model) = filled(&dir);
     collect(&index, ROOM);
-    index.writer.lock().appender.close(FileId { bucket: BUCKET, number: 1 });
+    index.writer.lock().appender.close(FileId {
+        bucket: BUCKET,
+        number: 1,
+    });
     (1..50).for_each(|number| put(&index, &mut model, number, 7));
     (1..50).for_each(|number| remove(&index, &mut model, number));
 

@@ -30,7 +30,12 @@ fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
     for n in 0..WRITES {
         // Unordered keys give the compactions work.
         let key = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
-        index.apply(&[Change { key: key.as_bytes(), object: Some(&[7; 100]) }]).unwrap();
+        index
+            .apply(&[Change {
+                key: key.as_bytes(),
+                object: Some(&[7; 100]),
+            }])
+            .unwrap();
         largest = largest.max(index.views.current().active.size());
     }
     assert!(largest < INDEX_MEMTABLE_BYTES + 1024, "{largest}");
@@ -40,11 +45,26 @@ fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
 fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
     let parent = tempfile::tempdir().unwrap();
     let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-    assert!(index.views.current().tree.tree_config().descriptor_table.is_some());
+    assert!(
+        index
+            .views
+            .current()
+            .tree
+            .tree_config()
+            .descriptor_table
+            .is_some()
+    );
     for object in [Some(vec![1; 70_000]), Some(vec![2; 70_000]), None] {
-        index.apply(&[Change { key: b"k", object: object.as_deref() }]).unwrap();
+        index
+            .apply(&[Change {
+                key: b"k",
+                object: object.as_deref(),
+            }])
+            .unwrap();
         assert!(index.get_bulk(b"k").unwrap().is_none());
-        index.settle(time::mono() + Duration::from_secs(60)).unwrap();
+        index
+            .settle(time::mono() + Duration::from_secs(60))
+            .unwrap();
         assert!(index.get_bulk(b"k").unwrap().as_deref() == object.as_deref());
         assert!(object.is_none() || index.views.current().tree.tree_config().cache.size() < 70_000);
     }
@@ -55,13 +75,27 @@ fn a_frozen_scan_outlasts_later_writes_and_compactions() {
     let parent = tempfile::tempdir().unwrap();
     let index = FjallIndex::create(&parent.path().join("db")).unwrap();
     let put = |keys: &[u8], value: u8| {
-        keys.chunks(1).for_each(|key| index.apply(&[Change { key, object: Some(&[value]) }]).unwrap());
+        keys.chunks(1).for_each(|key| {
+            index
+                .apply(&[Change {
+                    key,
+                    object: Some(&[value]),
+                }])
+                .unwrap()
+        });
     };
-    let settle = || index.settle(time::mono() + Duration::from_secs(60)).unwrap();
+    let settle = || {
+        index
+            .settle(time::mono() + Duration::from_secs(60))
+            .unwrap()
+    };
     put(b"abcd", b'1');
     settle();
     put(b"b", b'2');
-    let frozen = index.freeze(vec![(b"c".into(), Some(b"3".to_vec().into())), (b"d".into(), None)]);
+    let frozen = index.freeze(vec![
+        (b"c".into(), Some(b"3".to_vec().into())),
+        (b"d".into(), None),
+    ]);
 
     for _ in 0..10 {
         put(b"abcde", b'9');
@@ -81,12 +115,24 @@ fn a_frozen_scan_outlasts_later_writes_and_compactions() {
 fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
     let parent = tempfile::tempdir().unwrap();
     let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-    index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
-    index.settle(time::mono() + Duration::from_secs(60)).unwrap();
+    index
+        .apply(&[Change {
+            key: b"a",
+            object: Some(b"1"),
+        }])
+        .unwrap();
+    index
+        .settle(time::mono() + Duration::from_secs(60))
+        .unwrap();
 
     let tree = index.views.current().tree.clone();
     let _as_while_a_merge_syncs = tree.get_version_history_lock();
-    index.apply(&[Change { key: b"b", object: Some(b"2") }]).unwrap();
+    index
+        .apply(&[Change {
+            key: b"b",
+            object: Some(b"2"),
+        }])
+        .unwrap();
 
     assert_eq!(index.get(b"a").unwrap().unwrap(), b"1");
     assert_eq!(index.get_bulk(b"a").unwrap().as_deref(), Some(&b"1"[..]));
@@ -99,7 +145,12 @@ fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
 fn a_settled_index_keeps_no_memtable_in_memory() {
     let parent = tempfile::tempdir().unwrap();
     let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-    index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
+    index
+        .apply(&[Change {
+            key: b"a",
+            object: Some(b"1"),
+        }])
+        .unwrap();
     let memtable = std::sync::Arc::downgrade(&index.views.current().active);
     let deadline = time::mono() + Duration::from_secs(10);
     index.settle(deadline).unwrap();
@@ -117,8 +168,15 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();
-    index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
-    index.settle(time::mono() + Duration::from_secs(10)).unwrap();
+    index
+        .apply(&[Change {
+            key: b"a",
+            object: Some(b"1"),
+        }])
+        .unwrap();
+    index
+        .settle(time::mono() + Duration::from_secs(10))
+        .unwrap();
     drop(index);
     let keyspace = dir.join(super::KEYSPACE_DIR);
     let refused_when_flipped = |name: &str, byte: usize, bit: u8| {
@@ -133,12 +191,18 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
     let current = std::fs::read(keyspace.join("current")).unwrap();
     let list = format!("v{}", u64::from_le_bytes(*current.first_chunk().unwrap()));
     for byte in 0..std::fs::read(keyspace.join(&list)).unwrap().len() {
-        assert!((0..8).all(|bit| refused_when_flipped(&list, byte, bit)), "{list} byte {byte}");
+        assert!(
+            (0..8).all(|bit| refused_when_flipped(&list, byte, bit)),
+            "{list} byte {byte}"
+        );
     }
     for byte in 0..current.len() {
         // Bytes 8 to 23 are the checksum. One flipped bit there does not mean that the list is damaged.
         let checksum = (8..24).contains(&byte);
-        assert!((0..8).all(|bit| refused_when_flipped("current", byte, bit) != checksum), "current byte {byte}");
+        assert!(
+            (0..8).all(|bit| refused_when_flipped("current", byte, bit) != checksum),
+            "current byte {byte}"
+        );
     }
     manifest::read_checked(&keyspace).unwrap();
 }
@@ -149,9 +213,25 @@ fn a_removal_that_a_compaction_drops_at_once_is_settled_all_the_same() {
     let index = FjallIndex::create(&parent.path().join("db")).unwrap();
     // Every fourth table triggers a compaction, which ends long before the next poll.
     for _ in 0..5 {
-        index.apply(&[Change { key: b"a", object: Some(b"1") }, Change { key: b"a", object: None }]).unwrap();
+        index
+            .apply(&[
+                Change {
+                    key: b"a",
+                    object: Some(b"1"),
+                },
+                Change {
+                    key: b"a",
+                    object: None,
+                },
+            ])
+            .unwrap();
         index.seal();
-        index.poll_for_flush(Duration::from_millis(100), time::mono() + Duration::from_secs(10)).unwrap();
+        index
+            .poll_for_flush(
+                Duration::from_millis(100),
+                time::mono() + Duration::from_secs(10),
+            )
+            .unwrap();
     }
 }
 
@@ -161,8 +241,16 @@ fn an_engine_that_can_write_no_more_tables_is_noticed_at_once_and_says_why() {
     let dir = parent.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();
     std::fs::remove_dir_all(dir.join(super::KEYSPACE_DIR).join("tables")).unwrap();
-    index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
-    let error = index.settle(time::mono() + Duration::from_secs(10)).unwrap_err().to_string();
+    index
+        .apply(&[Change {
+            key: b"a",
+            object: Some(b"1"),
+        }])
+        .unwrap();
+    let error = index
+        .settle(time::mono() + Duration::from_secs(10))
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("No such file"), "{error}");
 }
 
@@ -179,17 +267,31 @@ fn what_is_settled_survives_the_loss_of_fjalls_journal_and_later_writes_win() {
     let dir = parent.path().join("db");
     drop(FjallIndex::create(&dir).unwrap());
     let put = |index: &FjallIndex, key: &[u8], object: &[u8]| {
-        index.apply(&[Change { key, object: Some(object) }]).unwrap();
+        index
+            .apply(&[Change {
+                key,
+                object: Some(object),
+            }])
+            .unwrap();
     };
     for round in 0..4_u8 {
         let index = FjallIndex::open(&dir).unwrap();
         let before = all(&index);
-        assert_eq!(before.len(), if round == 0 { 0 } else { 2 }, "round {round}: {before:?}");
-        assert_eq!(index.get(b"a").unwrap(), (round > 0).then(|| vec![round - 1]));
+        assert_eq!(
+            before.len(),
+            if round == 0 { 0 } else { 2 },
+            "round {round}: {before:?}"
+        );
+        assert_eq!(
+            index.get(b"a").unwrap(),
+            (round > 0).then(|| vec![round - 1])
+        );
         put(&index, b"a", &[round]);
         put(&index, b"b", &[round]);
         assert_eq!(index.get(b"a").unwrap(), Some(vec![round]));
-        index.settle(time::mono() + Duration::from_secs(10)).unwrap();
+        index
+            .settle(time::mono() + Duration::from_secs(10))
+            .unwrap();
         put(&index, b"lost", b"never settled");
     }
 }

@@ -32,9 +32,21 @@ impl Rig {
     }
 
     fn with_filter(dir: &Path, filter: Arc<dyn Factory>, guard: Arc<Guard>) -> Self {
-        let config = Config::new(dir, SequenceNumberCounter::default(), SequenceNumberCounter::default());
-        let tree = config.with_compaction_filter_factory(Some(filter)).open().unwrap();
-        Self { levels: Levels::new(Arc::new(Views::new(&tree)), guard), tree, model: BTreeMap::new(), written: 0 }
+        let config = Config::new(
+            dir,
+            SequenceNumberCounter::default(),
+            SequenceNumberCounter::default(),
+        );
+        let tree = config
+            .with_compaction_filter_factory(Some(filter))
+            .open()
+            .unwrap();
+        Self {
+            levels: Levels::new(Arc::new(Views::new(&tree)), guard),
+            tree,
+            model: BTreeMap::new(),
+            written: 0,
+        }
     }
 
     /// Stores `words` random words, or removes the key if that is 0.
@@ -45,7 +57,9 @@ impl Rig {
             self.model.remove(&key);
             self.tree.remove(key, self.written);
         } else {
-            let value: Vec<u8> = (0..words).flat_map(|n| random(self.written, n).to_le_bytes()).collect();
+            let value: Vec<u8> = (0..words)
+                .flat_map(|n| random(self.written, n).to_le_bytes())
+                .collect();
             self.model.insert(key.clone(), value.clone());
             self.tree.insert(key, value, self.written);
         }
@@ -55,25 +69,44 @@ impl Rig {
         self.tree.rotate_memtable();
         self.levels.flush().unwrap();
         if level > 0 {
-            self.tree.compact(Arc::new(PullDown(0, level)), SeqNo::MAX).unwrap();
+            self.tree
+                .compact(Arc::new(PullDown(0, level)), SeqNo::MAX)
+                .unwrap();
         }
     }
 
     fn check(&self) {
-        let all = self.tree.iter(SeqNo::MAX, None).map(|entry| entry.into_inner().unwrap());
-        assert!(all.map(|(key, value)| (key.to_vec(), value.to_vec())).eq(self.model.clone()));
+        let all = self
+            .tree
+            .iter(SeqNo::MAX, None)
+            .map(|entry| entry.into_inner().unwrap());
+        assert!(
+            all.map(|(key, value)| (key.to_vec(), value.to_vec()))
+                .eq(self.model.clone())
+        );
         for key in (0..KEYS).map(u64::to_be_bytes) {
-            assert_eq!(self.tree.get(key, SeqNo::MAX).unwrap().as_deref(), self.model.get(&key[..]).map(Vec::as_slice));
+            assert_eq!(
+                self.tree.get(key, SeqNo::MAX).unwrap().as_deref(),
+                self.model.get(&key[..]).map(Vec::as_slice)
+            );
         }
     }
 
     fn pass(&self, is_short: bool) -> Outcome {
         let mut pass = Pass::begin(&self.levels, is_short);
-        (0..100).find_map(|_| pass.step(&self.levels).unwrap()).unwrap()
+        (0..100)
+            .find_map(|_| pass.step(&self.levels).unwrap())
+            .unwrap()
     }
 
     fn rewrite_all(&self) {
-        let ids = || self.levels.tables().iter().map(Table::id).collect::<Vec<_>>();
+        let ids = || {
+            self.levels
+                .tables()
+                .iter()
+                .map(Table::id)
+                .collect::<Vec<_>>()
+        };
         for id in ids() {
             self.levels.rewrite(id, 0).unwrap();
             self.check();
@@ -95,7 +128,10 @@ fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
     for seed in 1..16 {
         let dir = tempfile::tempdir().unwrap();
         let mut rig = Rig::open(dir.path());
-        for level in (2..=6).rev().filter(|level| (seed | 16) >> (level - 2) & 1 == 1) {
+        for level in (2..=6)
+            .rev()
+            .filter(|level| (seed | 16) >> (level - 2) & 1 == 1)
+        {
             for _ in 0..KEYS {
                 let dice = random(seed, rig.written);
                 rig.set(dice % KEYS, (dice >> 32) % 3 * 20);
@@ -109,7 +145,11 @@ fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
         rig.rewrite_all();
         let model = std::mem::take(&mut rig.model);
         drop(rig);
-        Rig { model, ..Rig::open(dir.path()) }.check();
+        Rig {
+            model,
+            ..Rig::open(dir.path())
+        }
+        .check();
     }
 }
 
@@ -169,7 +209,9 @@ fn a_pass_reports_a_table_that_cannot_be_read() {
         (0..KEYS).for_each(|key| rig.set(key, words));
         rig.flush_to(level);
     }
-    let path = dir.path().join(format!("tables/{}", rig.levels.level(6)[0].id()));
+    let path = dir
+        .path()
+        .join(format!("tables/{}", rig.levels.level(6)[0].id()));
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[50_000] ^= 1;
     std::fs::write(&path, bytes).unwrap();
@@ -205,7 +247,11 @@ impl CompactionFilter for Gate {
 
 #[test]
 fn a_flush_does_not_wait_for_a_long_merge() {
-    let merges: [fn(&Levels) -> _; 3] = [Levels::compact, |it| it.empty_level_0(0), |it| it.merge_all(0)];
+    let merges: [fn(&Levels) -> _; 3] = [
+        Levels::compact,
+        |it| it.empty_level_0(0),
+        |it| it.merge_all(0),
+    ];
     for merge in merges {
         let dir = tempfile::tempdir().unwrap();
         let gate = Gate::default();
@@ -217,7 +263,9 @@ fn a_flush_does_not_wait_for_a_long_merge() {
         }
 
         let levels = Levels::new(Arc::new(Views::new(&rig.tree)), guard);
-        let merging = thread::Builder::new().spawn(move || merge(&levels).unwrap()).unwrap();
+        let merging = thread::Builder::new()
+            .spawn(move || merge(&levels).unwrap())
+            .unwrap();
         gate.reached.wait();
         (0..KEYS / 2).for_each(|key| rig.set(key, key % 2));
         rig.tree.rotate_memtable();

@@ -6,7 +6,10 @@ use crate::journal::tests::{Opened, Records, XorShift, commit, open};
 use crate::journal::{Position, Sizes, log};
 use ringfort_test_deps::rounds;
 
-const SIZES: Sizes = Sizes { first_segment: 4096, segment: 8192 };
+const SIZES: Sizes = Sizes {
+    first_segment: 4096,
+    segment: 8192,
+};
 
 /// Steps of the script.
 const STEPS: usize = 200;
@@ -33,18 +36,28 @@ impl Model {
         let opened = open(disk, SIZES).map_err(|error| error.to_string())?;
         let first = opened.log.superblock().proven.group;
         if !self.proven.contains(&first) {
-            return Err(format!("replay began at group {first}, not at one of {:?}", self.proven));
+            return Err(format!(
+                "replay began at group {first}, not at one of {:?}",
+                self.proven
+            ));
         }
         let skipped = usize::try_from(first).unwrap() - 1;
         let end = skipped + opened.groups.len();
         if end < self.acked {
-            return Err(format!("group {} was acked, only {end} are there", self.acked));
+            return Err(format!(
+                "group {} was acked, only {end} are there",
+                self.acked
+            ));
         }
         if self.groups.get(skipped..end) != Some(&opened.groups[..]) {
             return Err(format!("groups {first} to {end} are not what was appended"));
         }
         let next = usize::try_from(opened.log.position().group).unwrap();
-        if next != end + 1 { Err(format!("group {next} would follow group {end}")) } else { Ok(opened) }
+        if next != end + 1 {
+            Err(format!("group {next} would follow group {end}"))
+        } else {
+            Ok(opened)
+        }
     }
 }
 
@@ -95,7 +108,11 @@ impl Run {
             disk,
             begins: vec![log.position()],
             log: Some(log),
-            model: Model { groups: Vec::new(), acked: 0, proven: [1, 1] },
+            model: Model {
+                groups: Vec::new(),
+                acked: 0,
+                proven: [1, 1],
+            },
             unsynced: false,
             random: XorShift(0x0dd_ba11),
             depth,
@@ -108,7 +125,8 @@ impl Run {
     fn script(&mut self, steps: usize) -> Result<(), String> {
         for number in 0..steps {
             let step = self.choose();
-            self.step(step).map_err(|error| format!("step {number} ({step:?}): {error}"))?;
+            self.step(step)
+                .map_err(|error| format!("step {number} ({step:?}): {error}"))?;
         }
         Ok(())
     }
@@ -148,7 +166,10 @@ impl Run {
             Step::Append => {
                 let count = 1 + self.random.below(5);
                 let records: Records = (0..count).map(|_| self.record()).collect();
-                let behind = self.log().append(records.iter().map(Vec::as_slice)).unwrap();
+                let behind = self
+                    .log()
+                    .append(records.iter().map(Vec::as_slice))
+                    .unwrap();
                 self.begins.push(behind);
                 self.model.groups.push(records);
                 self.unsynced = true;
@@ -159,13 +180,19 @@ impl Run {
                 self.group_syncs.push(group_sync);
                 self.log().sync().unwrap();
                 self.unsynced = false;
-                Ok(Model { acked: self.model.groups.len(), ..self.model.clone() })
+                Ok(Model {
+                    acked: self.model.groups.len(),
+                    ..self.model.clone()
+                })
             }
             Step::Mark => {
                 let behind = self.log().mark().unwrap();
                 self.begins.push(behind);
                 self.model.groups.push(Records::new());
-                Ok(Model { acked: self.model.groups.len(), ..self.model.clone() })
+                Ok(Model {
+                    acked: self.model.groups.len(),
+                    ..self.model.clone()
+                })
             }
             Step::Prove => {
                 let old = self.log().superblock().proven.group;
@@ -173,7 +200,10 @@ impl Run {
                 let proven = self.begins[self.begins.len() - 1 - self.random.below(range)];
                 self.log().prove(proven).unwrap();
                 self.model.proven = [old, proven.group];
-                Ok(Model { proven: [proven.group; 2], ..self.model.clone() })
+                Ok(Model {
+                    proven: [proven.group; 2],
+                    ..self.model.clone()
+                })
             }
             Step::Prepare => {
                 let (disk, tag, number, size) = self.log().wants_next().unwrap();
@@ -187,7 +217,9 @@ impl Run {
             }
             Step::CutPower => {
                 let mut images = Vec::new();
-                self.disk.platter().for_each_image(&mut |image| images.push(image));
+                self.disk
+                    .platter()
+                    .for_each_image(&mut |image| images.push(image));
                 let image = images.swap_remove(self.random.below(images.len()));
                 self.disk = MemoryDisk::holding(image);
                 self.disk.record();
@@ -212,12 +244,19 @@ impl Run {
         let proven = [opened.log.superblock().proven.group; 2];
         self.log = Some(opened.log);
         let groups = self.model.groups[..known - 1].to_vec();
-        Ok(Model { acked: groups.len(), groups, proven })
+        Ok(Model {
+            acked: groups.len(),
+            groups,
+            proven,
+        })
     }
 
     fn examine(&mut self, platter: &Platter) -> Result<(), String> {
         if self.depth == Depth::Strict {
-            return self.model.check(&MemoryDisk::holding(platter.after_cut())).map(|_| ());
+            return self
+                .model
+                .check(&MemoryDisk::holding(platter.after_cut()))
+                .map(|_| ());
         }
         // A kill: the machine stays up, the cache stays.
         self.examine_image(platter.clone(), true)?;
@@ -237,7 +276,9 @@ impl Run {
             self.cut_again(image.clone())?;
         }
         if killed || self.images.is_multiple_of(AFTERCARE_EVERY) {
-            return self.write_on(image).map_err(|error| format!("writing on: {error}"));
+            return self
+                .write_on(image)
+                .map_err(|error| format!("writing on: {error}"));
         }
         self.model.check(&MemoryDisk::holding(image)).map(|_| ())
     }
@@ -267,18 +308,31 @@ impl Run {
         let disk = MemoryDisk::holding(image);
         let mut expected = self.model.check(&disk)?.groups;
         same(&disk, &expected, "opened twice")?;
-        let mut log = same(&MemoryDisk::holding(disk.platter().after_cut()), &expected, "power cut")?.log;
+        let mut log = same(
+            &MemoryDisk::holding(disk.platter().after_cut()),
+            &expected,
+            "power cut",
+        )?
+        .log;
         drop(log);
         log = same(&disk, &expected, "opened again")?.log;
         if let Some((_, tag, number, size)) = log.wants_next() {
             log.give_next(log::prepare(&disk, tag, number, size).unwrap());
         }
-        same(&MemoryDisk::holding(disk.platter().after_cut()), &expected, "spare prepared")?;
+        same(
+            &MemoryDisk::holding(disk.platter().after_cut()),
+            &expected,
+            "spare prepared",
+        )?;
         // The second one never fits behind the first: the spare segment comes into use.
         for records in [vec![b"one".to_vec()], vec![vec![2; 5000], vec![3; 3000]]] {
             commit(&mut log, &records);
             expected.push(records);
-            same(&MemoryDisk::holding(disk.platter().after_cut()), &expected, "group appended")?;
+            same(
+                &MemoryDisk::holding(disk.platter().after_cut()),
+                &expected,
+                "group appended",
+            )?;
         }
         Ok(())
     }
@@ -288,16 +342,20 @@ fn same(disk: &MemoryDisk, expected: &[Records], when: &str) -> Result<Opened, S
     let opened = open(disk, SIZES).map_err(|error| format!("{when}: {error}"))?;
     let found = opened.groups.len();
     let wanted = expected.len();
-    (opened.groups == expected)
-        .then_some(opened)
-        .ok_or(format!("{when}: {found} groups instead of {wanted}, or others"))
+    (opened.groups == expected).then_some(opened).ok_or(format!(
+        "{when}: {found} groups instead of {wanted}, or others"
+    ))
 }
 
 #[test]
 fn every_power_cut_keeps_what_was_acked() {
     let mut run = Run::start(Depth::Everything, Faults::default());
     run.script(STEPS).unwrap();
-    assert!(run.log().position().segment >= 8, "the script rotates often, not to {:?}", run.log().position());
+    assert!(
+        run.log().position().segment >= 8,
+        "the script rotates often, not to {:?}",
+        run.log().position()
+    );
     println!("{} images", run.images);
     assert!((rounds(2_000, 30_000)..=120_000).contains(&run.images));
 }
@@ -309,7 +367,10 @@ fn a_sync_that_lies_is_noticed() {
     let group_syncs = honest.group_syncs;
     assert!(group_syncs.len() > 40);
     for sync in group_syncs.into_iter().step_by(rounds(8, 1)) {
-        let faults = Faults { lying_sync: Some(sync), ..Faults::default() };
+        let faults = Faults {
+            lying_sync: Some(sync),
+            ..Faults::default()
+        };
         let noticed = Run::start(Depth::Strict, faults).script(STEPS);
         let error = noticed.expect_err("an acked group that was not durable was not missed");
         assert!(error.contains("acked"), "{error}");
@@ -318,12 +379,18 @@ fn a_sync_that_lies_is_noticed() {
 
 #[test]
 fn a_power_cut_while_the_journal_is_made_leaves_nothing_in_the_way() {
-    let nothing = Model { groups: Vec::new(), acked: 0, proven: [1, 1] };
+    let nothing = Model {
+        groups: Vec::new(),
+        acked: 0,
+        proven: [1, 1],
+    };
     let cut_while_opening = |disk: &MemoryDisk| {
         disk.record();
         nothing.check(disk).unwrap();
         let mut images = Vec::new();
-        disk.take_history().iter().for_each(|platter| platter.for_each_image(&mut |image| images.push(image)));
+        disk.take_history()
+            .iter()
+            .for_each(|platter| platter.for_each_image(&mut |image| images.push(image)));
         images
     };
     let images = cut_while_opening(&MemoryDisk::default());

@@ -12,12 +12,17 @@ use tokio::sync::oneshot;
 use crate::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
 use crate::journal::tests::{Records, XorShift, commit, open};
 use crate::journal::writer::RecordBytes;
-use crate::journal::writer::{Follower, JOURNAL_MARK_IDLE, Journal, NotCommitted, NotSubmitted, Sequence};
+use crate::journal::writer::{
+    Follower, JOURNAL_MARK_IDLE, Journal, NotCommitted, NotSubmitted, Sequence,
+};
 use crate::journal::{JournalError, Position, Sizes, format};
 use ringfort_base::limits::RECORD_BYTES_MAX;
 use ringfort_base::time;
 
-const SIZES: Sizes = Sizes { first_segment: 2048, segment: 4096 };
+const SIZES: Sizes = Sizes {
+    first_segment: 2048,
+    segment: 4096,
+};
 
 type Ack = oneshot::Receiver<Result<(), NotCommitted>>;
 
@@ -33,14 +38,22 @@ struct Notes(Arc<Mutex<Notifications>>);
 impl Follower for Notes {
     fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, _: Position) {
         let mut told = self.0.lock();
-        told.committed.extend(records.iter().map(|record| record.to_vec()));
-        assert_eq!(told.committed.len() + told.refused.len(), usize::try_from(last).unwrap());
+        told.committed
+            .extend(records.iter().map(|record| record.to_vec()));
+        assert_eq!(
+            told.committed.len() + told.refused.len(),
+            usize::try_from(last).unwrap()
+        );
     }
 
     fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
         let mut told = self.0.lock();
-        told.refused.extend(records.iter().map(|record| record.to_vec()));
-        assert_eq!(told.committed.len() + told.refused.len(), usize::try_from(last).unwrap());
+        told.refused
+            .extend(records.iter().map(|record| record.to_vec()));
+        assert_eq!(
+            told.committed.len() + told.refused.len(),
+            usize::try_from(last).unwrap()
+        );
     }
 }
 
@@ -64,7 +77,12 @@ impl Rig {
             count.fetch_add(1, Ordering::SeqCst);
         });
         let journal = Journal::spawn("test", log, Notes(Arc::clone(&told)), on_poison).unwrap();
-        Self { disk, journal, told, poisoned }
+        Self {
+            disk,
+            journal,
+            told,
+            poisoned,
+        }
     }
 
     fn submit(&self, record: &[u8]) -> Result<Ack, NotSubmitted> {
@@ -84,19 +102,30 @@ impl Rig {
 
 /// What a start finds on such a disk.
 fn records_on(platter: Platter) -> Records {
-    open(&MemoryDisk::holding(platter), SIZES).unwrap().records()
+    open(&MemoryDisk::holding(platter), SIZES)
+        .unwrap()
+        .records()
 }
 
 fn assert_holds(found: &Records, acked: &Records) {
     // Both are in the order of submission.
     let mut rest = found.iter();
-    assert!(acked.iter().all(|record| rest.any(|known| known == record)), "an acked record is missing");
+    assert!(
+        acked.iter().all(|record| rest.any(|known| known == record)),
+        "an acked record is missing"
+    );
 }
 
 #[test]
 fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
     for sync in 1..=20 {
-        let rig = Rig::new(SIZES, Faults { failing_sync: Some(sync), ..Faults::default() });
+        let rig = Rig::new(
+            SIZES,
+            Faults {
+                failing_sync: Some(sync),
+                ..Faults::default()
+            },
+        );
         let mut random = XorShift(sync);
         let mut acked = Records::new();
         let mut failed = false;
@@ -124,7 +153,11 @@ fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
         disk.record();
         let replayed = open(&disk, SIZES).unwrap().records();
         assert_holds(&replayed, &acked);
-        assert_eq!(records_on(disk.platter().after_cut()), replayed, "sync {sync}");
+        assert_eq!(
+            records_on(disk.platter().after_cut()),
+            replayed,
+            "sync {sync}"
+        );
         for platter in disk.take_history() {
             platter.for_each_image(&mut |image| assert_holds(&records_on(image), &acked));
         }
@@ -133,12 +166,26 @@ fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
 
 #[test]
 fn what_waits_when_the_journal_is_poisoned_is_told_so() {
-    let sizes = Sizes { first_segment: 8 << 20, segment: 8 << 20 };
-    let rig = Rig::new(sizes, Faults { failing_sync: Some(1), ..Faults::default() });
+    let sizes = Sizes {
+        first_segment: 8 << 20,
+        segment: 8 << 20,
+    };
+    let rig = Rig::new(
+        sizes,
+        Faults {
+            failing_sync: Some(1),
+            ..Faults::default()
+        },
+    );
     // Two of these make two groups: those behind the failing one are still in the queue.
-    let acks: Vec<_> = (0..4).map_while(|_| rig.submit(&vec![1; RECORD_BYTES_MAX]).ok()).collect();
+    let acks: Vec<_> = (0..4)
+        .map_while(|_| rig.submit(&vec![1; RECORD_BYTES_MAX]).ok())
+        .collect();
     assert!(!acks.is_empty());
-    assert!(acks.into_iter().all(|ack| !matches!(ack.blocking_recv(), Ok(Ok(())))));
+    assert!(
+        acks.into_iter()
+            .all(|ack| !matches!(ack.blocking_recv(), Ok(Ok(()))))
+    );
     rig.journal.close();
     assert_eq!(rig.poisoned(), 1);
 }
@@ -146,7 +193,13 @@ fn what_waits_when_the_journal_is_poisoned_is_told_so() {
 #[test]
 fn short_writes_lose_nothing() {
     for most in [7, 100, 513] {
-        let rig = Rig::new(SIZES, Faults { write_bytes_max: Some(most), ..Faults::default() });
+        let rig = Rig::new(
+            SIZES,
+            Faults {
+                write_bytes_max: Some(most),
+                ..Faults::default()
+            },
+        );
         let mut random = XorShift(1);
         let records: Records = (0..40).map(|_| random.bytes(150)).collect();
         for record in &records {
@@ -164,12 +217,18 @@ fn a_full_disk_refuses_until_there_is_room_again() {
     let mut random = XorShift(2);
     let mut acked = Records::new();
     for round in 0..4 {
-        rig.disk.plan(Faults { full: true, ..Faults::default() });
+        rig.disk.plan(Faults {
+            full: true,
+            ..Faults::default()
+        });
         let mut refused = 0;
         // A spare segment may be there already: two of them fill up.
         for _ in 0..60 {
             let batch: Records = (0..3).map(|_| random.bytes(100)).collect();
-            let acks: Vec<_> = batch.iter().map(|record| rig.submit(record).unwrap()).collect();
+            let acks: Vec<_> = batch
+                .iter()
+                .map(|record| rig.submit(record).unwrap())
+                .collect();
             for (record, ack) in batch.into_iter().zip(acks) {
                 match ack.blocking_recv().unwrap() {
                     Ok(()) => acked.push(record),
@@ -183,11 +242,18 @@ fn a_full_disk_refuses_until_there_is_room_again() {
         assert!(refused > 0, "round {round}");
         rig.disk.plan(Faults::default());
         let record = random.bytes(100);
-        assert_eq!(rig.write(&record), Some(Ok(())), "round {round}: there is room again");
+        assert_eq!(
+            rig.write(&record),
+            Some(Ok(())),
+            "round {round}: there is room again"
+        );
         acked.push(record);
         let told = rig.told.lock();
         assert_eq!(told.committed, acked);
-        assert!(told.refused.len() >= refused && told.refused.iter().all(|record| !acked.contains(record)));
+        assert!(
+            told.refused.len() >= refused
+                && told.refused.iter().all(|record| !acked.contains(record))
+        );
     }
     rig.journal.close();
     assert_eq!(rig.poisoned(), 0);
@@ -197,7 +263,8 @@ fn a_full_disk_refuses_until_there_is_room_again() {
 /// Every state that a kill or a power cut may leave now holds these records and no others, and needs no mending.
 fn assert_keeps(disk: &MemoryDisk, acked: &Records) {
     assert_eq!(records_on(disk.platter()), *acked);
-    disk.platter().for_each_image(&mut |image| assert_eq!(records_on(image), *acked));
+    disk.platter()
+        .for_each_image(&mut |image| assert_eq!(records_on(image), *acked));
 }
 
 #[test]
@@ -210,7 +277,10 @@ fn a_group_that_finds_room_for_a_part_of_it_is_refused_and_never_comes_back() {
         let mut log = open(&disk, SIZES).unwrap().log;
         let mut acked = vec![vec![1; 50]];
         commit(&mut log, &acked);
-        disk.plan(Faults { room: Some(room), ..Faults::default() });
+        disk.plan(Faults {
+            room: Some(room),
+            ..Faults::default()
+        });
         match log.append([half_zeros.as_slice()]) {
             Err(JournalError::NoSpace { .. }) => refused += 1,
             written => {
@@ -233,7 +303,10 @@ fn a_group_that_finds_room_for_a_part_of_it_is_refused_and_never_comes_back() {
             assert_keeps(&disk, &acked);
         }
         let report = open(&disk, SIZES).unwrap().report;
-        assert!(report.cut.is_none() && report.mended.is_empty(), "{report:?}");
+        assert!(
+            report.cut.is_none() && report.mended.is_empty(),
+            "{report:?}"
+        );
     }
     assert!(refused > 100, "{refused}");
 }
@@ -248,10 +321,16 @@ fn a_start_without_room_reads_everything_and_writes_as_soon_as_there_is_some() {
         let mut log = open(&disk, SIZES).unwrap().log;
         commit(&mut log, std::slice::from_ref(&first));
         // The process ends in the middle of a write.
-        disk.plan(Faults { room: Some(80), ..Faults::default() });
+        disk.plan(Faults {
+            room: Some(80),
+            ..Faults::default()
+        });
         log.append([[9; 200].as_slice()]).unwrap_err();
         drop(log);
-        disk.plan(Faults { room: Some(room), ..Faults::default() });
+        disk.plan(Faults {
+            room: Some(room),
+            ..Faults::default()
+        });
         let opened = open(&disk, SIZES).unwrap();
         assert_eq!(opened.records(), std::slice::from_ref(&first));
         assert_keeps(&disk, &vec![first.clone()]);
@@ -278,7 +357,10 @@ fn a_superblock_that_finds_no_room_leaves_the_journal_whole() {
             commit(&mut log, std::slice::from_ref(record));
         }
         let proven = log.position();
-        disk.plan(Faults { room: Some(room), ..Faults::default() });
+        disk.plan(Faults {
+            room: Some(room),
+            ..Faults::default()
+        });
         match log.prove(proven) {
             Err(JournalError::NoSpace { .. }) => refused += 1,
             noted => {
@@ -286,8 +368,10 @@ fn a_superblock_that_finds_no_room_leaves_the_journal_whole() {
                 break;
             }
         }
-        let all_or_proven = |found: Records| assert!(found == records || found.is_empty(), "{}", found.len());
-        disk.platter().for_each_image(&mut |image| all_or_proven(records_on(image)));
+        let all_or_proven =
+            |found: Records| assert!(found == records || found.is_empty(), "{}", found.len());
+        disk.platter()
+            .for_each_image(&mut |image| all_or_proven(records_on(image)));
         disk.plan(Faults::default());
         disk.record();
         log.prove(proven).unwrap();
@@ -303,36 +387,63 @@ fn a_superblock_that_finds_no_room_leaves_the_journal_whole() {
 fn a_copy_on_write_disk_without_room_refuses_writes_and_the_journal_goes_on() {
     let rig = Rig::new(SIZES, Faults::default());
     assert_eq!(rig.write(b"before"), Some(Ok(())));
-    rig.disk.plan(Faults { room: Some(0), ..Faults::default() });
+    rig.disk.plan(Faults {
+        room: Some(0),
+        ..Faults::default()
+    });
     assert_eq!(rig.journal.reserve(10).blocking_recv(), Ok(false));
     assert_eq!(rig.write(b"refused"), Some(Err(NotCommitted::NoSpace)));
     rig.disk.plan(Faults::default());
     assert_eq!(rig.journal.reserve(10).blocking_recv(), Ok(true));
     assert_eq!(rig.write(b"after"), Some(Ok(())));
-    rig.disk.plan(Faults { room: Some(0), ..Faults::default() });
+    rig.disk.plan(Faults {
+        room: Some(0),
+        ..Faults::default()
+    });
     rig.journal.close();
     assert_eq!(rig.poisoned(), 0);
-    assert_eq!(records_on(rig.disk.platter().after_cut()), [b"before".to_vec(), b"after".to_vec()]);
+    assert_eq!(
+        records_on(rig.disk.platter().after_cut()),
+        [b"before".to_vec(), b"after".to_vec()]
+    );
 }
 
 #[test]
 fn room_that_was_made_is_still_there_when_the_disk_is_full() {
-    let rig = Rig::new(SIZES, Faults { full: true, ..Faults::default() });
+    let rig = Rig::new(
+        SIZES,
+        Faults {
+            full: true,
+            ..Faults::default()
+        },
+    );
     let record = [7; 100];
     while rig.write(&record) != Some(Err(NotCommitted::NoSpace)) {}
     let room = |len| rig.journal.reserve(len).blocking_recv();
     assert_eq!(room(record.len()), Ok(false));
     rig.disk.plan(Faults::default());
     assert_eq!(room(record.len()), Ok(true));
-    rig.disk.plan(Faults { full: true, ..Faults::default() });
+    rig.disk.plan(Faults {
+        full: true,
+        ..Faults::default()
+    });
     assert_eq!(rig.write(&record), Some(Ok(())));
     rig.journal.close();
-    assert!(room(record.len()).is_err(), "nothing is promised of a journal that ended");
+    assert!(
+        room(record.len()).is_err(),
+        "nothing is promised of a journal that ended"
+    );
 }
 
 #[test]
 fn writes_with_pauses_get_at_most_one_mark_a_second() {
-    let rig = Rig::new(Sizes { first_segment: 64 * 1024, ..SIZES }, Faults::default());
+    let rig = Rig::new(
+        Sizes {
+            first_segment: 64 * 1024,
+            ..SIZES
+        },
+        Faults::default(),
+    );
     let began = time::mono();
     let first = rig.journal.durable_group();
     for _ in 0..20 {
@@ -351,7 +462,16 @@ fn an_idle_journal_on_a_full_disk_tries_its_mark_once() {
     // Exactly one group: neither another nor its mark fits behind it.
     let group = format::group_bytes(format::record_bytes(record.len()));
     let first_segment = u64::try_from(format::SEGMENT_HEADER_BYTES + group).unwrap();
-    let rig = Rig::new(Sizes { first_segment, ..SIZES }, Faults { full: true, ..Faults::default() });
+    let rig = Rig::new(
+        Sizes {
+            first_segment,
+            ..SIZES
+        },
+        Faults {
+            full: true,
+            ..Faults::default()
+        },
+    );
     assert_eq!(rig.write(&record), Some(Ok(())));
     let tries = |count, within| {
         let until = time::mono() + within;
@@ -362,7 +482,10 @@ fn an_idle_journal_on_a_full_disk_tries_its_mark_once() {
     };
     // One for the spare segment, one for the mark.
     assert!(tries(2, Duration::from_secs(10)));
-    assert!(!tries(3, 5 * JOURNAL_MARK_IDLE), "the mark is tried again and again");
+    assert!(
+        !tries(3, 5 * JOURNAL_MARK_IDLE),
+        "the mark is tried again and again"
+    );
     assert_eq!(rig.write(&record), Some(Err(NotCommitted::NoSpace)));
     rig.disk.plan(Faults::default());
     assert_eq!(rig.write(&record), Some(Ok(())));
@@ -388,14 +511,26 @@ fn a_mark_that_hangs_is_timed_like_a_write() {
     let frozen = rig.disk.freeze();
     drop(follower);
     assert_eq!(ack.blocking_recv(), Ok(Ok(())));
-    assert!(comes_true(&|| stats.began_ms.load(Ordering::Relaxed) > 0), "the journal passes for idle");
+    assert!(
+        comes_true(&|| stats.began_ms.load(Ordering::Relaxed) > 0),
+        "the journal passes for idle"
+    );
     drop(frozen);
-    assert!(comes_true(&|| stats.began_ms.load(Ordering::Relaxed) == 0), "the journal passes for busy");
+    assert!(
+        comes_true(&|| stats.began_ms.load(Ordering::Relaxed) == 0),
+        "the journal passes for busy"
+    );
 }
 
 #[test]
 fn a_segment_that_cannot_be_synced_is_not_used() {
-    let rig = Rig::new(SIZES, Faults { failing_new: true, ..Faults::default() });
+    let rig = Rig::new(
+        SIZES,
+        Faults {
+            failing_new: true,
+            ..Faults::default()
+        },
+    );
     let mut random = XorShift(3);
     let mut acked = Records::new();
     for _ in 0..60 {
@@ -429,7 +564,10 @@ fn rotating_faster_than_segments_are_prepared_loses_nothing() {
 fn a_record_that_no_segment_holds_is_refused_and_the_largest_that_fits_is_written() {
     let rig = Rig::new(SIZES, Faults::default());
     let segment = usize::try_from(SIZES.segment).unwrap();
-    let largest = (0..segment).rev().find(|len| rig.write(&vec![7; *len]) == Some(Ok(()))).unwrap();
+    let largest = (0..segment)
+        .rev()
+        .find(|len| rig.write(&vec![7; *len]) == Some(Ok(())))
+        .unwrap();
     assert!(largest > segment - 256, "{largest}");
     assert_eq!(rig.write(b"next"), Some(Ok(())));
     rig.journal.close();
@@ -468,7 +606,9 @@ fn a_panic_in_the_writer_ends_the_process_and_nobody_waits() {
 #[test]
 fn records_that_are_queued_together_are_written_even_after_a_panic() {
     let rig = Rig::new(SIZES, Faults::default());
-    let mut acks = rig.journal.together(|| vec![rig.submit(b"a").unwrap(), rig.submit(b"b").unwrap()]);
+    let mut acks = rig
+        .journal
+        .together(|| vec![rig.submit(b"a").unwrap(), rig.submit(b"b").unwrap()]);
     let fails = || {
         rig.journal.together(|| {
             acks.push(rig.submit(b"c").unwrap());
@@ -476,9 +616,15 @@ fn records_that_are_queued_together_are_written_even_after_a_panic() {
         })
     };
     assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(fails)).is_err());
-    assert!(acks.into_iter().all(|ack| ack.blocking_recv() == Ok(Ok(()))));
+    assert!(
+        acks.into_iter()
+            .all(|ack| ack.blocking_recv() == Ok(Ok(())))
+    );
     assert_eq!(rig.write(b"d"), Some(Ok(())));
-    assert_eq!(records_on(rig.disk.platter().after_cut()), [b"a", b"b", b"c", b"d"]);
+    assert_eq!(
+        records_on(rig.disk.platter().after_cut()),
+        [b"a", b"b", b"c", b"d"]
+    );
 }
 
 #[test]
@@ -486,9 +632,15 @@ fn closing_writes_what_waits() {
     let rig = Rig::new(SIZES, Faults::default());
     let mut random = XorShift(5);
     let records: Records = (0..30).map(|_| random.bytes(50)).collect();
-    let acks: Vec<_> = records.iter().map(|record| rig.submit(record).unwrap()).collect();
+    let acks: Vec<_> = records
+        .iter()
+        .map(|record| rig.submit(record).unwrap())
+        .collect();
     rig.journal.close();
-    assert!(acks.into_iter().all(|ack| ack.blocking_recv() == Ok(Ok(()))));
+    assert!(
+        acks.into_iter()
+            .all(|ack| ack.blocking_recv() == Ok(Ok(())))
+    );
     assert_eq!(records_on(rig.disk.platter().after_cut()), records);
     assert_eq!(rig.poisoned(), 0);
 }
@@ -497,7 +649,13 @@ fn closing_writes_what_waits() {
 fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
     const WRITERS: u64 = 64;
     const EACH: usize = 10;
-    let rig = Rig::new(Sizes { first_segment: 4096, segment: 16384 }, Faults::default());
+    let rig = Rig::new(
+        Sizes {
+            first_segment: 4096,
+            segment: 16384,
+        },
+        Faults::default(),
+    );
     let mut acked: Records = thread::scope(|scope| {
         let writers = (1..=WRITERS).map(|seed| {
             scope.spawn({
@@ -506,7 +664,10 @@ fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
             })
         });
         let writers: Vec<_> = writers.collect();
-        writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
+        writers
+            .into_iter()
+            .flat_map(|writer| writer.join().unwrap())
+            .collect()
     });
     rig.journal.close();
     let mut found = records_on(rig.disk.platter().after_cut());
@@ -515,8 +676,14 @@ fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
     acked.sort();
     assert_eq!(found, acked);
     let stats = rig.journal.stats();
-    assert_eq!(stats.records.load(Ordering::Relaxed), WRITERS * u64::try_from(EACH).unwrap());
-    assert!(stats.groups.load(Ordering::Relaxed) < stats.records.load(Ordering::Relaxed), "no two shared a sync");
+    assert_eq!(
+        stats.records.load(Ordering::Relaxed),
+        WRITERS * u64::try_from(EACH).unwrap()
+    );
+    assert!(
+        stats.groups.load(Ordering::Relaxed) < stats.records.load(Ordering::Relaxed),
+        "no two shared a sync"
+    );
 }
 
 fn write_and_look(rig: &Rig, mut random: XorShift, count: usize) -> Records {

@@ -9,7 +9,10 @@ use crate::journal::tests::{Records, XorShift, birth, commit, open};
 use crate::journal::{JournalError, Sizes, format, log, recovery, salvage, superblock};
 use ringfort_test_deps::rounds;
 
-const SIZES: Sizes = Sizes { first_segment: 4096, segment: 8192 };
+const SIZES: Sizes = Sizes {
+    first_segment: 4096,
+    segment: 8192,
+};
 
 /// A journal at rest, never closed in order.
 struct Built {
@@ -33,11 +36,18 @@ impl Built {
     fn new(marked: bool) -> Self {
         let disk = MemoryDisk::default();
         let mut random = XorShift(0xf11b);
-        let mut built = Self { platter: Platter::default(), groups: Vec::new(), used: Vec::new(), marked };
+        let mut built = Self {
+            platter: Platter::default(),
+            groups: Vec::new(),
+            used: Vec::new(),
+            marked,
+        };
         let mut log = open(&disk, SIZES).unwrap().log;
         while log.position().segment < 4 || log.position().offset < 5000 {
             let before = log.position();
-            let records: Records = (0..1 + random.below(4)).map(|len| random.bytes(5 + 100 * len)).collect();
+            let records: Records = (0..1 + random.below(4))
+                .map(|len| random.bytes(5 + 100 * len))
+                .collect();
             commit(&mut log, &records);
             built.groups.push(records);
             if log.position().segment > before.segment {
@@ -53,7 +63,9 @@ impl Built {
             log.mark().unwrap();
             built.groups.push(Records::new());
         }
-        built.used.push(usize::try_from(log.position().offset).unwrap());
+        built
+            .used
+            .push(usize::try_from(log.position().offset).unwrap());
         let (_, tag, number, size) = log.wants_next().unwrap();
         log::prepare(&disk, tag, number, size).unwrap();
         built.platter = disk.platter();
@@ -86,7 +98,10 @@ impl Built {
         };
         let report = opened.report;
         assert!(report.cut.is_some() || !report.mended.is_empty(), "silent");
-        assert!(self.groups.starts_with(&opened.groups), "a replayed record is not what was written");
+        assert!(
+            self.groups.starts_with(&opened.groups),
+            "a replayed record is not what was written"
+        );
         match self.groups.len() - opened.groups.len() {
             0 => Verdict::Reported,
             1 => {
@@ -101,23 +116,37 @@ impl Built {
     /// Names and lengths of all files.
     fn files(&self) -> Vec<(String, usize)> {
         let disk = self.disk();
-        disk.list().unwrap().into_iter().map(|name| (name.clone(), disk.bytes(&name).len())).collect()
+        disk.list()
+            .unwrap()
+            .into_iter()
+            .map(|name| (name.clone(), disk.bytes(&name).len()))
+            .collect()
     }
 
     /// The end of a file's used part, 0 for the spare.
     fn used(&self, name: &str) -> usize {
-        let Some(number) = format::parse_segment_name(name) else { return usize::MAX };
-        self.used.get(usize::try_from(number).unwrap() - 1).copied().unwrap_or(0)
+        let Some(number) = format::parse_segment_name(name) else {
+            return usize::MAX;
+        };
+        self.used
+            .get(usize::try_from(number).unwrap() - 1)
+            .copied()
+            .unwrap_or(0)
     }
 
     fn flip_every_byte(&self) {
         let last = format::segment_name(4);
         // Where the last group begins: 64 bytes for a mark.
-        let last_group = self.used(&last) - format::group_bytes(body_bytes(self.groups.last().unwrap()));
+        let last_group =
+            self.used(&last) - format::group_bytes(body_bytes(self.groups.last().unwrap()));
         for (name, len) in self.files() {
             // An odd stride reaches every position within an aligned header.
             for offset in (0..len).step_by(rounds(23, 1)) {
-                let bits = if offset % 16 == 0 { 0..8 } else { offset % 8..offset % 8 + 1 };
+                let bits = if offset % 16 == 0 {
+                    0..8
+                } else {
+                    offset % 8..offset % 8 + 1
+                };
                 for verdict in bits.map(|bit| self.flip(&name, offset, 1 << bit)) {
                     let expected = if offset >= self.used(&name) || name == superblock::NAME {
                         Verdict::Reported
@@ -126,7 +155,11 @@ impl Built {
                     } else {
                         Verdict::Refused
                     };
-                    assert_eq!(verdict, expected, "{name} byte {offset}, marked: {}", self.marked);
+                    assert_eq!(
+                        verdict, expected,
+                        "{name} byte {offset}, marked: {}",
+                        self.marked
+                    );
                 }
             }
         }
@@ -134,7 +167,10 @@ impl Built {
 }
 
 fn body_bytes(records: &Records) -> usize {
-    records.iter().map(|record| format::record_bytes(record.len())).sum()
+    records
+        .iter()
+        .map(|record| format::record_bytes(record.len()))
+        .sum()
 }
 
 #[test]
@@ -149,7 +185,10 @@ fn without_a_mark_a_flip_in_the_last_group_is_reported_as_its_cut() {
 
 #[test]
 fn random_flips_in_a_full_segment_are_never_silent() {
-    let sizes = Sizes { first_segment: 256 * 1024, segment: 8192 };
+    let sizes = Sizes {
+        first_segment: 256 * 1024,
+        segment: 8192,
+    };
     let disk = MemoryDisk::default();
     let mut random = XorShift(0x5eed);
     let mut log = open(&disk, sizes).unwrap().log;
@@ -162,7 +201,12 @@ fn random_flips_in_a_full_segment_are_never_silent() {
     log.mark().unwrap();
     groups.push(Records::new());
     let used = vec![usize::try_from(log.position().offset).unwrap()];
-    let built = Built { platter: disk.platter(), groups, used, marked: true };
+    let built = Built {
+        platter: disk.platter(),
+        groups,
+        used,
+        marked: true,
+    };
     let name = format::segment_name(1);
     for _ in 0..rounds(300, 10_000) {
         let offset = random.below(256 * 1024);
@@ -191,7 +235,11 @@ fn a_segment_that_is_missing_or_short_is_refused() {
         for len in [0, 10, 64, 1000, whole.len() - 1] {
             let disk = built.disk();
             disk.put(&name, whole[..len].to_vec());
-            assert_eq!(built.judge(&disk), Verdict::Refused, "{name} with {len} bytes");
+            assert_eq!(
+                built.judge(&disk),
+                Verdict::Refused,
+                "{name} with {len} bytes"
+            );
         }
     }
 }
@@ -241,11 +289,21 @@ fn exchanged_segments_are_refused() {
 fn a_segment_or_superblock_of_another_journal_is_refused() {
     let built = Built::new(true);
     let other = MemoryDisk::default();
-    let (mut log, _) = recovery::open(Arc::new(other.clone()), SIZES, Some(birth(0x07e4)), &mut |_, _| Ok(())).unwrap();
+    let (mut log, _) = recovery::open(
+        Arc::new(other.clone()),
+        SIZES,
+        Some(birth(0x07e4)),
+        &mut |_, _| Ok(()),
+    )
+    .unwrap();
     for group in &built.groups {
         commit(&mut log, group);
     }
-    for name in [format::segment_name(1), format::segment_name(3), superblock::NAME.to_owned()] {
+    for name in [
+        format::segment_name(1),
+        format::segment_name(3),
+        superblock::NAME.to_owned(),
+    ] {
         let disk = built.disk();
         disk.put(&name, other.bytes(&name));
         assert_eq!(built.judge(&disk), Verdict::Refused, "{name}");
@@ -255,12 +313,23 @@ fn a_segment_or_superblock_of_another_journal_is_refused() {
 #[test]
 fn salvage_reads_all_but_the_damaged_group_and_names_it() {
     let built = Built::new(true);
-    let bad = built.groups.iter().position(|records| records.len() == 4).unwrap();
+    let bad = built
+        .groups
+        .iter()
+        .position(|records| records.len() == 4)
+        .unwrap();
     let disk = built.disk();
-    let name =
-        disk.list().unwrap().into_iter().find(|name| contains(&disk.bytes(name), &built.groups[bad][2])).unwrap();
+    let name = disk
+        .list()
+        .unwrap()
+        .into_iter()
+        .find(|name| contains(&disk.bytes(name), &built.groups[bad][2]))
+        .unwrap();
     let mut bytes = disk.bytes(&name);
-    let at = bytes.windows(50).position(|window| window == &built.groups[bad][2][..50]).unwrap();
+    let at = bytes
+        .windows(50)
+        .position(|window| window == &built.groups[bad][2][..50])
+        .unwrap();
     bytes[at] ^= 1;
     disk.put(&name, bytes);
     assert_eq!(built.judge(&disk), Verdict::Refused);
@@ -281,7 +350,10 @@ fn salvage_does_without_a_superblock() {
     disk.remove(superblock::NAME).unwrap();
     let salvage = salvage::read(&Arc::new(disk)).unwrap();
     assert!(salvage.superblock.is_none() && salvage.missing.is_empty());
-    assert_eq!(salvage.groups.into_values().collect::<Vec<_>>(), built.groups);
+    assert_eq!(
+        salvage.groups.into_values().collect::<Vec<_>>(),
+        built.groups
+    );
 }
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
@@ -302,5 +374,8 @@ fn an_older_segment_that_ends_before_the_checkpoint_is_refused() {
     drop(log);
 
     disk.put(&name, older);
-    assert!(matches!(open(&disk, SIZES), Err(JournalError::Corrupt { .. })));
+    assert!(matches!(
+        open(&disk, SIZES),
+        Err(JournalError::Corrupt { .. })
+    ));
 }

@@ -105,7 +105,10 @@ impl State {
     }
 
     fn is_new(&self, inode: usize) -> bool {
-        self.platter.names.iter().any(|(name, known)| *known == inode && name.ends_with(".new"))
+        self.platter
+            .names
+            .iter()
+            .any(|(name, known)| *known == inode && name.ends_with(".new"))
     }
 }
 
@@ -123,7 +126,10 @@ pub struct MemoryFile {
 impl MemoryDisk {
     /// A disk in this state, without faults.
     pub fn holding(platter: Platter) -> Self {
-        Self(Arc::new(Mutex::new(State { platter, ..State::default() })))
+        Self(Arc::new(Mutex::new(State {
+            platter,
+            ..State::default()
+        })))
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -178,16 +184,25 @@ impl MemoryDisk {
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
         let platter = &mut self.lock().platter;
         let bytes = Arc::new(bytes);
-        let inode = Inode { cache: Arc::clone(&bytes), durable: bytes, outstanding: Vec::new() };
+        let inode = Inode {
+            cache: Arc::clone(&bytes),
+            durable: bytes,
+            outstanding: Vec::new(),
+        };
         platter.names.insert(name.to_owned(), platter.inodes.len());
-        platter.durable_names.insert(name.to_owned(), platter.inodes.len());
+        platter
+            .durable_names
+            .insert(name.to_owned(), platter.inodes.len());
         platter.inodes.push(inode);
     }
 
     /// Whether the bytes are somewhere in a file that would be there after a power cut.
     pub fn keeps(&self, bytes: &[u8]) -> bool {
         let platter = self.platter();
-        let mut files = platter.durable_names.values().map(|inode| &platter.inodes[*inode].durable);
+        let mut files = platter
+            .durable_names
+            .values()
+            .map(|inode| &platter.inodes[*inode].durable);
         files.any(|durable| durable.windows(bytes.len()).any(|window| window == bytes))
     }
 }
@@ -212,13 +227,22 @@ impl Disk for MemoryDisk {
         let inode = state.platter.inodes.len();
         state.platter.inodes.push(Inode::default());
         state.platter.names.insert(name.to_owned(), inode);
-        state.platter.changes.push(NameChange::Create(name.to_owned(), inode));
-        Ok(MemoryFile { disk: self.clone(), inode })
+        state
+            .platter
+            .changes
+            .push(NameChange::Create(name.to_owned(), inode));
+        Ok(MemoryFile {
+            disk: self.clone(),
+            inode,
+        })
     }
 
     fn open(&self, name: &str) -> io::Result<MemoryFile> {
         let inode = self.lock().platter.names.get(name).copied();
-        Ok(MemoryFile { disk: self.clone(), inode: inode.ok_or(io::ErrorKind::NotFound)? })
+        Ok(MemoryFile {
+            disk: self.clone(),
+            inode: inode.ok_or(io::ErrorKind::NotFound)?,
+        })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -258,7 +282,9 @@ impl DiskFile for MemoryFile {
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
         let cache = Arc::clone(&self.disk.lock().platter.inodes[self.inode].cache);
-        let from = cache.get(usize::try_from(offset).unwrap()..).unwrap_or_default();
+        let from = cache
+            .get(usize::try_from(offset).unwrap()..)
+            .unwrap_or_default();
         let len = from.len().min(bytes.len());
         bytes[..len].copy_from_slice(&from[..len]);
         Ok(len)
@@ -268,7 +294,10 @@ impl DiskFile for MemoryFile {
         let mut state = self.disk.lock();
         state.remember();
         let offset = usize::try_from(offset).unwrap();
-        let mut len = state.faults.write_bytes_max.map_or(bytes.len(), |max| max.min(bytes.len()));
+        let mut len = state
+            .faults
+            .write_bytes_max
+            .map_or(bytes.len(), |max| max.min(bytes.len()));
         if let Some(room) = &mut state.faults.room {
             if *room == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
@@ -283,7 +312,10 @@ impl DiskFile for MemoryFile {
         }
         let bytes = &bytes[..len];
         put(&mut inode.cache, offset, bytes);
-        inode.outstanding.push(Write { offset, bytes: Arc::new(bytes.to_vec()) });
+        inode.outstanding.push(Write {
+            offset,
+            bytes: Arc::new(bytes.to_vec()),
+        });
         Ok(len)
     }
 
@@ -321,7 +353,11 @@ fn put(file: &mut Bytes, offset: usize, bytes: &[u8]) {
 impl Platter {
     /// What a power cut leaves that keeps nothing but what was synced.
     pub fn after_cut(&self) -> Self {
-        let nothing: Vec<_> = self.outstanding().into_iter().map(|(inode, _)| (inode, Vec::new())).collect();
+        let nothing: Vec<_> = self
+            .outstanding()
+            .into_iter()
+            .map(|(inode, _)| (inode, Vec::new()))
+            .collect();
         self.image(&self.durable_names, &nothing)
     }
 
@@ -333,18 +369,30 @@ impl Platter {
             if let Some(last) = kept.checked_sub(1) {
                 self.changes[last].apply(&mut names);
             }
-            let named = |inode| names.iter().find(|(_, known)| **known == inode).map(|(name, _)| name.as_str());
-            let variants = outstanding.iter().map(|(inode, write)| match named(*inode) {
-                // Nobody can see it, so it makes no difference.
-                None => vec![Vec::new()],
-                // Recovery removes these unread; without and with the bytes is enough.
-                Some(name) if name.ends_with(".new") => vec![Vec::new(), vec![write.clone()]],
-                Some(_) => self.torn(*inode, write),
-            });
+            let named = |inode| {
+                names
+                    .iter()
+                    .find(|(_, known)| **known == inode)
+                    .map(|(name, _)| name.as_str())
+            };
+            let variants = outstanding
+                .iter()
+                .map(|(inode, write)| match named(*inode) {
+                    // Nobody can see it, so it makes no difference.
+                    None => vec![Vec::new()],
+                    // Recovery removes these unread; without and with the bytes is enough.
+                    Some(name) if name.ends_with(".new") => vec![Vec::new(), vec![write.clone()]],
+                    Some(_) => self.torn(*inode, write),
+                });
             let variants: Vec<_> = variants.collect();
-            let visible = outstanding.iter().filter(|(inode, _)| named(*inode).is_some()).count();
+            let visible = outstanding
+                .iter()
+                .filter(|(inode, _)| named(*inode).is_some())
+                .count();
             assert!(visible <= OUTSTANDING_MAX, "{visible} outstanding writes");
-            for_each_choice(&variants, &mut Vec::new(), &mut |choice: &[Vec<Write>]| {
+            for_each_choice(&variants, &mut Vec::new(), &mut |choice: &[Vec<
+                Write,
+            >]| {
                 let inodes = outstanding.iter().map(|(inode, _)| *inode);
                 let kept: Vec<_> = inodes.zip(choice.iter().cloned()).collect();
                 each(self.image(&names, &kept));
@@ -354,7 +402,14 @@ impl Platter {
 
     fn outstanding(&self) -> Vec<(usize, Write)> {
         let inodes = self.inodes.iter().enumerate();
-        inodes.flat_map(|(at, inode)| inode.outstanding.iter().map(move |write| (at, write.clone()))).collect()
+        inodes
+            .flat_map(|(at, inode)| {
+                inode
+                    .outstanding
+                    .iter()
+                    .map(move |write| (at, write.clone()))
+            })
+            .collect()
     }
 
     /// The ways in which one write may be there: not at all, any first and any last sectors, all but one, whole.
@@ -368,7 +423,10 @@ impl Platter {
             let to = ((from / SECTOR_BYTES + 1) * SECTOR_BYTES).min(end);
             let bytes = &write.bytes[from - write.offset..to - write.offset];
             if durable.get(from..to) != Some(bytes) {
-                sectors.push(Write { offset: from, bytes: Arc::new(bytes.to_vec()) });
+                sectors.push(Write {
+                    offset: from,
+                    bytes: Arc::new(bytes.to_vec()),
+                });
             }
             from = to;
         }
@@ -379,8 +437,14 @@ impl Platter {
             masks.insert((0..count).map(|sector| sector >= at).collect());
             masks.insert((0..count).map(|sector| sector != at).collect());
         }
-        let keep =
-            |mask: Vec<bool>| sectors.iter().zip(mask).filter(|(_, kept)| *kept).map(|(w, _)| w.clone()).collect();
+        let keep = |mask: Vec<bool>| {
+            sectors
+                .iter()
+                .zip(mask)
+                .filter(|(_, kept)| *kept)
+                .map(|(w, _)| w.clone())
+                .collect()
+        };
         masks.into_iter().map(keep).collect()
     }
 
@@ -391,17 +455,34 @@ impl Platter {
         for (name, inode) in names {
             let mut durable = Arc::clone(&self.inodes[*inode].durable);
             for (_, writes) in kept.iter().filter(|(of, _)| of == inode) {
-                writes.iter().for_each(|write| put(&mut durable, write.offset, &write.bytes));
+                writes
+                    .iter()
+                    .for_each(|write| put(&mut durable, write.offset, &write.bytes));
             }
             renumbered.insert(name.clone(), inodes.len());
-            inodes.push(Inode { cache: Arc::clone(&durable), durable, outstanding: Vec::new() });
+            inodes.push(Inode {
+                cache: Arc::clone(&durable),
+                durable,
+                outstanding: Vec::new(),
+            });
         }
-        Self { inodes, names: renumbered.clone(), durable_names: renumbered, changes: Vec::new() }
+        Self {
+            inodes,
+            names: renumbered.clone(),
+            durable_names: renumbered,
+            changes: Vec::new(),
+        }
     }
 }
 
-fn for_each_choice<T: Clone>(variants: &[Vec<T>], chosen: &mut Vec<T>, each: &mut impl FnMut(&[T])) {
-    let Some((first, rest)) = variants.split_first() else { return each(chosen) };
+fn for_each_choice<T: Clone>(
+    variants: &[Vec<T>],
+    chosen: &mut Vec<T>,
+    each: &mut impl FnMut(&[T]),
+) {
+    let Some((first, rest)) = variants.split_first() else {
+        return each(chosen);
+    };
     for variant in first {
         chosen.push(variant.clone());
         for_each_choice(rest, chosen, each);

@@ -14,7 +14,8 @@ use parking_lot::{Condvar, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
-    Follower, JOURNAL_MARK_IDLE, JOURNAL_MARKS_APART, NotCommitted, OnPoison, Pending, Queue, Sequence, Shared,
+    Follower, JOURNAL_MARK_IDLE, JOURNAL_MARKS_APART, NotCommitted, OnPoison, Pending, Queue,
+    Sequence, Shared,
 };
 use crate::disk::Disk;
 use crate::journal::log::{Fill, LARGE_GROUP_BYTES, Log, Segment};
@@ -40,7 +41,9 @@ pub(super) fn spawn<D: Disk>(
 ) -> io::Result<thread::JoinHandle<()>> {
     let (ask, asked) = mpsc::sync_channel(1);
     let preparer = Arc::clone(shared);
-    thread::Builder::new().name(format!("{name}-segments")).spawn(move || prepare_segments::<D>(&asked, &preparer))?;
+    thread::Builder::new()
+        .name(format!("{name}-segments"))
+        .spawn(move || prepare_segments::<D>(&asked, &preparer))?;
     let writer = Writer {
         log,
         shared: Arc::clone(shared),
@@ -54,7 +57,9 @@ pub(super) fn spawn<D: Disk>(
         writers: 0,
         committed: 0,
     };
-    thread::Builder::new().name(name.to_owned()).spawn(move || writer.run(on_poison))
+    thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(move || writer.run(on_poison))
 }
 
 /// What to prepare: disk, tag, number, size, and how.
@@ -69,7 +74,11 @@ struct Traffic {
 
 impl Traffic {
     fn new() -> Self {
-        Self { since: time::mono(), bytes: 0, large_group_bytes: 0 }
+        Self {
+            since: time::mono(),
+            bytes: 0,
+            large_group_bytes: 0,
+        }
     }
 
     fn count(&mut self, group_bytes: u64) {
@@ -140,7 +149,9 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         let error = match ended {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error,
-            Err(_panic) => JournalError::Poisoned { source: io::Error::other("its thread panicked") },
+            Err(_panic) => JournalError::Poisoned {
+                source: io::Error::other("its thread panicked"),
+            },
         };
         drop(shared.abandon());
         on_poison(&error);
@@ -151,7 +162,10 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             self.ask_for_next();
             let work = self.next_work();
             // Any step can hang on the disk, and every write then waits behind it.
-            self.shared.stats.began_ms.store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
+            self.shared
+                .stats
+                .began_ms
+                .store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
             match work {
                 Work::Group(group) => self.commit(group)?,
                 Work::Mark => self.mark()?,
@@ -171,7 +185,11 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
     fn take_prepared(&mut self, segment: Segment<D::File>) {
         // The segment is stale if the writer had to create it itself.
-        if self.log.wants_next().is_some_and(|(_, _, number, _)| number == segment.number) {
+        if self
+            .log
+            .wants_next()
+            .is_some_and(|(_, _, number, _)| number == segment.number)
+        {
             self.log.give_next(segment);
         }
     }
@@ -240,7 +258,11 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             if queue.closed {
                 return Work::Close;
             }
-            let until_mark = || self.next_mark.saturating_duration_since(time::mono()).max(JOURNAL_MARK_IDLE);
+            let until_mark = || {
+                self.next_mark
+                    .saturating_duration_since(time::mono())
+                    .max(JOURNAL_MARK_IDLE)
+            };
             let idle = (self.log.wants_mark() && !self.unmarkable).then(until_mark);
             wait(&self.shared.wake, &mut queue, idle);
             if idle.is_some()
@@ -254,8 +276,15 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         }
     }
 
-    fn make_room(&mut self, asked: Vec<(usize, oneshot::Sender<bool>)>) -> Result<(), JournalError> {
-        let largest = asked.iter().map(|(len, _)| format::record_bytes(*len)).max().unwrap_or_default();
+    fn make_room(
+        &mut self,
+        asked: Vec<(usize, oneshot::Sender<bool>)>,
+    ) -> Result<(), JournalError> {
+        let largest = asked
+            .iter()
+            .map(|(len, _)| format::record_bytes(*len))
+            .max()
+            .unwrap_or_default();
         self.await_next(largest);
         let made = match self.log.make_room(largest) {
             Err(JournalError::NoSpace { .. }) => false,
@@ -293,13 +322,22 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     /// Must run before the group is acked.
     fn note_group(&self) {
         self.shared.needed.note(&self.log.needed());
-        self.shared.durable_group.store(self.log.position().group - 1, Ordering::Release);
+        self.shared
+            .durable_group
+            .store(self.log.position().group - 1, Ordering::Release);
     }
 
     fn commit(&mut self, group: Vec<Pending>) -> Result<(), JournalError> {
         let started = time::mono();
-        self.await_next(group.iter().map(|pending| format::record_bytes(pending.record.len())).sum());
-        let written = self.log.append(group.iter().map(|pending| &*pending.record));
+        self.await_next(
+            group
+                .iter()
+                .map(|pending| format::record_bytes(pending.record.len()))
+                .sum(),
+        );
+        let written = self
+            .log
+            .append(group.iter().map(|pending| &*pending.record));
         let behind = match written {
             Ok(behind) => behind,
             Err(JournalError::NoSpace { source }) => {
@@ -318,14 +356,21 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         self.committed += group.len() as u64;
         let stats = &self.shared.stats;
         stats.groups.fetch_add(1, Ordering::Relaxed);
-        stats.records.fetch_add(group.len() as u64, Ordering::Relaxed);
-        stats.busy_ns.fetch_add(nanos(started.elapsed()), Ordering::Relaxed);
+        stats
+            .records
+            .fetch_add(group.len() as u64, Ordering::Relaxed);
+        stats
+            .busy_ns
+            .fetch_add(nanos(started.elapsed()), Ordering::Relaxed);
         // The time that the follower takes is not the disk's.
         stats.began_ms.store(0, Ordering::Relaxed);
         if let Some(bucket) = stats.took.get(sync_bucket(time::millis(started.elapsed()))) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
-        let (records, acks): (Vec<_>, Vec<_>) = group.into_iter().map(|pending| (pending.record, pending.ack)).unzip();
+        let (records, acks): (Vec<_>, Vec<_>) = group
+            .into_iter()
+            .map(|pending| (pending.record, pending.ack))
+            .unzip();
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         stats.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.traffic.count(bytes);
@@ -344,7 +389,9 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         let mut queue = self.shared.lock();
         while let Some(&(_, deadline)) = queue.pauses.first() {
             self.shared.wake.wait_until(&mut queue, deadline);
-            queue.pauses.retain(|(_, deadline)| time::mono() < *deadline);
+            queue
+                .pauses
+                .retain(|(_, deadline)| time::mono() < *deadline);
         }
         self.shared.durable.store(self.committed, Ordering::Release);
     }
@@ -362,8 +409,10 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         let mut refused = Vec::new();
         while !group.is_empty() {
             self.committed += group.len() as u64;
-            let (records, acks): (Vec<_>, Vec<_>) =
-                group.into_iter().map(|pending| (pending.record, pending.ack)).unzip();
+            let (records, acks): (Vec<_>, Vec<_>) = group
+                .into_iter()
+                .map(|pending| (pending.record, pending.ack))
+                .unzip();
             self.follower.refused(&records, self.committed);
             refused.extend(acks);
             group = take_group(&mut self.shared.lock());

@@ -26,18 +26,34 @@ pub(in crate::partition) struct RowCheck<'a> {
 
 impl Fields {
     pub(in crate::partition) fn begin_check(&self, partition: PartitionId) -> RowCheck<'_> {
-        RowCheck { fields: self, indexes: self.built_in(partition), suspects: Vec::new(), has_failed: false }
+        RowCheck {
+            fields: self,
+            indexes: self.built_in(partition),
+            suspects: Vec::new(),
+            has_failed: false,
+        }
     }
 
     pub(super) fn built_in(&self, partition: PartitionId) -> Vec<index::Index> {
         let built = self.built.lock();
-        built.values().filter(|(_, built)| built.contains(partition)).map(|(index, _)| index.clone()).collect()
+        built
+            .values()
+            .filter(|(_, built)| built.contains(partition))
+            .map(|(index, _)| index.clone())
+            .collect()
     }
 
     /// Whether the index has all rows of a stored object. A damaged object has none.
-    pub(super) fn has_rows(&self, index: &index::Index, key: &IndexKey, sealed: &[u8]) -> Result<bool, IndexError> {
+    pub(super) fn has_rows(
+        &self,
+        index: &index::Index,
+        key: &IndexKey,
+        sealed: &[u8],
+    ) -> Result<bool, IndexError> {
         let tree = self.tree.read();
-        let (Some(tree), Ok(object)) = (tree.as_ref(), Object::decode(key, sealed)) else { return Ok(true) };
+        let (Some(tree), Ok(object)) = (tree.as_ref(), Object::decode(key, sealed)) else {
+            return Ok(true);
+        };
 
         let id = index.id();
         for position in index.positions(key.user_key(), &object) {
@@ -51,7 +67,11 @@ impl Fields {
 
 impl RowCheck<'_> {
     pub fn check(&mut self, key: &IndexKey, sealed: &[u8]) {
-        for index in self.indexes.iter().filter(|index| index.bucket == key.bucket()) {
+        for index in self
+            .indexes
+            .iter()
+            .filter(|index| index.bucket == key.bucket())
+        {
             if self.has_failed || self.suspects.len() >= SUSPECTS_MAX {
                 return;
             }

@@ -60,7 +60,13 @@ fn read_list(tree: &FjallIndex) -> Option<Built> {
 }
 
 fn remove_dir(dir: &Path) -> io::Result<()> {
-    fs::remove_dir_all(dir).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    fs::remove_dir_all(dir).or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 /// Removes a closed tree durably, if there is one.
@@ -71,8 +77,13 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
 
     let aside = dir.with_extension("old");
     let removed = remove_dir(&aside).and_then(|()| fs::rename(dir, &aside));
-    let synced = removed.and_then(|()| dir.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all()));
-    synced.and_then(|()| remove_dir(&aside)).map_err(|error| from_io(&error))
+    let synced = removed.and_then(|()| {
+        dir.parent()
+            .map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
+    });
+    synced
+        .and_then(|()| remove_dir(&aside))
+        .map_err(|error| from_io(&error))
 }
 
 impl Indexer {
@@ -85,10 +96,23 @@ impl Indexer {
         let cursor = Default::default();
         let skipped = Default::default();
         let sweep_from = Default::default();
-        let mut indexer =
-            Self { shared, dir, wanted, kept, cursor, skipped, sweep_from, retry_at: None, unflushed_bytes: 0 };
-        let Some(dir) = indexer.dir.clone().filter(|dir| dir.exists()) else { return Ok(indexer) };
-        let tree = std::panic::catch_unwind(|| FjallIndex::open(&dir)).ok().and_then(Result::ok);
+        let mut indexer = Self {
+            shared,
+            dir,
+            wanted,
+            kept,
+            cursor,
+            skipped,
+            sweep_from,
+            retry_at: None,
+            unflushed_bytes: 0,
+        };
+        let Some(dir) = indexer.dir.clone().filter(|dir| dir.exists()) else {
+            return Ok(indexer);
+        };
+        let tree = std::panic::catch_unwind(|| FjallIndex::open(&dir))
+            .ok()
+            .and_then(Result::ok);
         let tree = tree.filter(|tree| tree.list_number() >= list_number_min);
         match tree.and_then(|tree| Some((read_list(&tree)?, tree))) {
             Some((built, tree)) => {
@@ -104,7 +128,10 @@ impl Indexer {
     fn publish(&mut self, built: Built) {
         self.kept.clear();
         for (id, (index, _)) in &built {
-            self.kept.entry(index.bucket).or_default().push((*id, index.clone()));
+            self.kept
+                .entry(index.bucket)
+                .or_default()
+                .push((*id, index.clone()));
         }
         *self.shared.buckets.write() = self.kept.keys().copied().collect();
         self.sweep_from = (!built.is_empty()).then(|| row(1, &[]));
@@ -124,27 +151,38 @@ impl Indexer {
     fn or_discard(&mut self, result: Result<(), IndexError>) -> Result<(), IndexError> {
         let Err(error) = result else { return Ok(()) };
         tracing::warn!(%error, "the indexes on fields cannot be written; they are built again");
-        (*self.shared.failure.lock(), self.retry_at) = (Some(error.to_string()), Some(time::mono() + RETRY_AFTER));
+        (*self.shared.failure.lock(), self.retry_at) =
+            (Some(error.to_string()), Some(time::mono() + RETRY_AFTER));
         self.discard()
     }
 
     fn write(&mut self, rows: &Rows) -> Result<(), IndexError> {
-        let mut changes: Vec<Change<'_>> =
-            rows.iter().map(|(key, value)| Change { key, object: value.as_ref().map(<[u8; 1]>::as_slice) }).collect();
+        let mut changes: Vec<Change<'_>> = rows
+            .iter()
+            .map(|(key, value)| Change {
+                key,
+                object: value.as_ref().map(<[u8; 1]>::as_slice),
+            })
+            .collect();
         // Add before removing, so that a concurrent search finds a changed key under one of its values.
         changes.sort_by_key(|change| change.object.is_none());
         self.unflushed_bytes += rows.keys().map(|row| row.len() as u64).sum::<u64>();
-        self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.apply(&changes))
+        self.shared
+            .tree
+            .read()
+            .as_ref()
+            .map_or(Ok(()), |tree| tree.apply(&changes))
     }
 
     fn write_list(&mut self) -> Result<(), IndexError> {
         let list = codec::seal(VERSION, &LIST, &*self.shared.built.lock());
         self.unflushed_bytes += list.len() as u64;
-        self.shared
-            .tree
-            .read()
-            .as_ref()
-            .map_or(Ok(()), |tree| tree.apply(&[Change { key: &LIST, object: Some(&list) }]))
+        self.shared.tree.read().as_ref().map_or(Ok(()), |tree| {
+            tree.apply(&[Change {
+                key: &LIST,
+                object: Some(&list),
+            }])
+        })
     }
 
     /// Updates the rows for changes that `objects` is about to receive. Their keys must be distinct. The rows are written in
@@ -174,23 +212,39 @@ impl Indexer {
     }
 
     /// Adds the rows that one change causes, and returns their size in memory.
-    fn add_rows(&self, rows: &mut Rows, objects: &impl Index, change: &Change<'_>, is_replay: bool) -> usize {
+    fn add_rows(
+        &self,
+        rows: &mut Rows,
+        objects: &impl Index,
+        change: &Change<'_>,
+        is_replay: bool,
+    ) -> usize {
         let key = IndexKey::of_record(change.key);
-        let Some(indexes) = self.kept.get(&key.bucket()) else { return 0 };
+        let Some(indexes) = self.kept.get(&key.bucket()) else {
+            return 0;
+        };
 
         // An unreadable old version leaves stale rows. They are harmless, because a query reads each key again.
         let old = objects.get(change.key).ok().flatten();
-        let [old, new] = [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
+        let [old, new] =
+            [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
 
         let mut bytes = 0;
         for (id, index) in indexes {
-            let [old, new] =
-                [&old, &new].map(|it| it.as_ref().map(|it| index.positions(key.user_key(), it)).unwrap_or_default());
+            let [old, new] = [&old, &new].map(|it| {
+                it.as_ref()
+                    .map(|it| index.positions(key.user_key(), it))
+                    .unwrap_or_default()
+            });
             let removed = old.difference(&new).map(|position| (position, None));
             // In a replay, the main index may have got further than this tree.
-            let added = new.iter().filter(|position| is_replay || !old.contains(*position));
+            let added = new
+                .iter()
+                .filter(|position| is_replay || !old.contains(*position));
 
-            for (position, value) in removed.chain(added.map(|position| (position, Some([key.partition().0])))) {
+            for (position, value) in
+                removed.chain(added.map(|position| (position, Some([key.partition().0]))))
+            {
                 bytes += position.len() + ROW_OVERHEAD_BYTES;
                 rows.insert(row(*id, position), value);
             }
@@ -200,7 +254,11 @@ impl Indexer {
 
     /// See [`Self::open`].
     pub(crate) fn list_number(&self) -> u64 {
-        self.shared.tree.read().as_ref().map_or(0, FjallIndex::list_number)
+        self.shared
+            .tree
+            .read()
+            .as_ref()
+            .map_or(0, FjallIndex::list_number)
     }
 
     pub(crate) fn unflushed_bytes(&self) -> u64 {
@@ -210,25 +268,38 @@ impl Indexer {
     /// Waits until all rows are durable, or discards the tree.
     pub(crate) fn settle(&mut self) -> Result<(), IndexError> {
         let deadline = time::mono() + INDEX_STALL_EXIT / 2;
-        let settled = self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.settle(deadline));
+        let settled = self
+            .shared
+            .tree
+            .read()
+            .as_ref()
+            .map_or(Ok(()), |tree| tree.settle(deadline));
         self.unflushed_bytes = 0;
         self.or_discard(settled)
     }
 
     fn next_unbuilt(&self) -> Option<(u64, index::Index, PartitionId)> {
-        self.shared.built.lock().iter().filter(|(_, (_, built))| *built != Partitions::ALL).find_map(
-            |(id, (index, built))| {
-                let is_open = |it: &PartitionId| !built.contains(*it) && !self.skipped.contains(&(*id, *it));
+        self.shared
+            .built
+            .lock()
+            .iter()
+            .filter(|(_, (_, built))| *built != Partitions::ALL)
+            .find_map(|(id, (index, built))| {
+                let is_open =
+                    |it: &PartitionId| !built.contains(*it) && !self.skipped.contains(&(*id, *it));
                 Some((*id, index.clone(), PartitionId::all().find(is_open)?))
-            },
-        )
+            })
     }
 
     /// When [`Self::step`] next has work. Without disk space it neither builds nor sweeps.
     pub(crate) fn due(&self, has_room: bool) -> Option<Instant> {
-        let is_told = self.shared.wanted.lock().is_some() || self.shared.is_damaged.load(Ordering::Acquire);
+        let is_told =
+            self.shared.wanted.lock().is_some() || self.shared.is_damaged.load(Ordering::Acquire);
         let has_suspects = !self.shared.suspects.lock().is_empty();
-        if is_told || has_suspects || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some()) {
+        if is_told
+            || has_suspects
+            || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some())
+        {
             return Some(time::mono());
         }
         self.retry_at.filter(|_| has_room)
@@ -243,7 +314,10 @@ impl Indexer {
 
         let wanted = self.shared.wanted.lock().take();
         let done = if self.shared.is_damaged.load(Ordering::Acquire) {
-            tracing::warn!(error = self.shared.failure(), "the indexes on fields are damaged; they are built again");
+            tracing::warn!(
+                error = self.shared.failure(),
+                "the indexes on fields are damaged; they are built again"
+            );
             self.wanted = wanted.unwrap_or_else(|| self.wanted.clone());
             self.discard()?;
             self.adopt()
@@ -265,17 +339,32 @@ impl Indexer {
     fn check_again(&mut self, objects: &impl Index, keys: &[IndexKey]) -> Result<(), IndexError> {
         for key in keys {
             // The scrub reports an unreadable object itself.
-            let Ok(Some(sealed)) = objects.get_shared(key.as_bytes()) else { continue };
+            let Ok(Some(sealed)) = objects.get_shared(key.as_bytes()) else {
+                continue;
+            };
 
-            for index in self.shared.built_in(key.partition()).iter().filter(|index| index.bucket == key.bucket()) {
+            for index in self
+                .shared
+                .built_in(key.partition())
+                .iter()
+                .filter(|index| index.bucket == key.bucket())
+            {
                 if self.shared.has_rows(index, key, &sealed)? {
                     continue;
                 }
 
-                tracing::error!(bucket = key.bucket().0, "an index on a field lacks rows; it is built again");
+                tracing::error!(
+                    bucket = key.bucket().0,
+                    "an index on a field lacks rows; it is built again"
+                );
                 self.shared.mismatches.fetch_add(1, Ordering::Relaxed);
-                *self.shared.failure.lock() = Some("the scrub has found that an index lacks rows".to_owned());
-                self.shared.built.lock().entry(index.id()).and_modify(|(_, built)| *built = Partitions::default());
+                *self.shared.failure.lock() =
+                    Some("the scrub has found that an index lacks rows".to_owned());
+                self.shared
+                    .built
+                    .lock()
+                    .entry(index.id())
+                    .and_modify(|(_, built)| *built = Partitions::default());
                 self.write_list()?;
             }
         }
@@ -291,8 +380,11 @@ impl Indexer {
             let tree = FjallIndex::create(dir)?;
             *self.shared.tree.write() = Some(tree);
         }
-        let built: Built =
-            self.wanted.iter().map(|index| (index.id(), (index.clone(), self.shared.built(index)))).collect();
+        let built: Built = self
+            .wanted
+            .iter()
+            .map(|index| (index.id(), (index.clone(), self.shared.built(index))))
+            .collect();
         if built == *self.shared.built.lock() {
             return Ok(());
         }
@@ -308,7 +400,9 @@ impl Indexer {
         index: &index::Index,
         partition: PartitionId,
     ) -> Result<(), IndexError> {
-        let start = IndexKey::in_partition(partition, index.bucket, &[]).as_bytes().to_vec();
+        let start = IndexKey::in_partition(partition, index.bucket, &[])
+            .as_bytes()
+            .to_vec();
         let from = match self.cursor.take() {
             Some((of, last)) if of == id && last.starts_with(&start) => [last, vec![0]].concat(),
             Some(_) | None => start,
@@ -318,28 +412,46 @@ impl Indexer {
         let mut bytes = 0;
         let mut last = None;
         let mut is_readable = true;
-        let scanned = objects.scan(&from, &end_of_bucket(partition, index.bucket), &mut |stored, sealed| {
-            let key = IndexKey::of_record(stored);
-            let Ok(object) = Object::decode(&key, sealed) else {
-                is_readable = false;
-                return ControlFlow::Break(());
-            };
-            rows.extend(index.positions(key.user_key(), &object).iter().map(|it| (row(id, it), Some([partition.0]))));
-            (count, bytes) = (count + 1, bytes + sealed.len());
-            last = (count.max(rows.len()) >= STEP || bytes >= STEP_BYTES).then(|| stored.to_vec());
-            if last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        });
+        let scanned = objects.scan(
+            &from,
+            &end_of_bucket(partition, index.bucket),
+            &mut |stored, sealed| {
+                let key = IndexKey::of_record(stored);
+                let Ok(object) = Object::decode(&key, sealed) else {
+                    is_readable = false;
+                    return ControlFlow::Break(());
+                };
+                rows.extend(
+                    index
+                        .positions(key.user_key(), &object)
+                        .iter()
+                        .map(|it| (row(id, it), Some([partition.0]))),
+                );
+                (count, bytes) = (count + 1, bytes + sealed.len());
+                last =
+                    (count.max(rows.len()) >= STEP || bytes >= STEP_BYTES).then(|| stored.to_vec());
+                if last.is_some() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            },
+        );
         self.write(&rows)?;
         if scanned.is_err() || !is_readable {
             self.skipped.insert((id, partition));
             self.retry_at.get_or_insert(time::mono() + RETRY_AFTER);
-            *self.shared.failure.lock() = Some(format!("a value in partition {partition} is damaged"));
+            *self.shared.failure.lock() =
+                Some(format!("a value in partition {partition} is damaged"));
         } else if let Some(last) = last {
             self.cursor = Some((id, last));
         } else {
             let mut all = self.shared.built.lock();
-            all.entry(id).and_modify(|(_, built)| built.insert(partition));
-            let is_built = all.get(&id).is_some_and(|(_, built)| *built == Partitions::ALL);
+            all.entry(id)
+                .and_modify(|(_, built)| built.insert(partition));
+            let is_built = all
+                .get(&id)
+                .is_some_and(|(_, built)| *built == Partitions::ALL);
             if all.values().all(|(_, built)| *built == Partitions::ALL) {
                 *self.shared.failure.lock() = None;
             }
@@ -354,20 +466,28 @@ impl Indexer {
 
     /// Removes the next rows of a removed index, or skips over a live one.
     fn sweep(&mut self) -> Result<(), IndexError> {
-        let Some(from) = self.sweep_from.take() else { return Ok(()) };
+        let Some(from) = self.sweep_from.take() else {
+            return Ok(());
+        };
         let mut rows = Rows::new();
         let mut next = None;
         let kept: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
         let mut visit = |key: &[u8], _: &[u8]| {
             let id = key.first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
             if kept.contains(&id) || rows.len() >= STEP {
-                next = if kept.contains(&id) { id.checked_add(1).map(|id| row(id, &[])) } else { Some(key.to_vec()) };
+                next = if kept.contains(&id) {
+                    id.checked_add(1).map(|id| row(id, &[]))
+                } else {
+                    Some(key.to_vec())
+                };
                 return ControlFlow::Break(());
             }
             rows.insert(key.to_vec(), None);
             ControlFlow::Continue(())
         };
-        self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.scan(&from, &[u8::MAX; 4096], &mut visit))?;
+        self.shared.tree.read().as_ref().map_or(Ok(()), |tree| {
+            tree.scan(&from, &[u8::MAX; 4096], &mut visit)
+        })?;
         self.sweep_from = next;
         self.write(&rows)
     }

@@ -18,7 +18,13 @@ use crate::index::memory::MemoryIndex;
 const BUCKET: BucketId = BucketId(3);
 
 fn index_of(field: &str) -> index::Index {
-    index::Index::new(BUCKET, &Definition { field: field.to_owned(), of_type: Type::Text })
+    index::Index::new(
+        BUCKET,
+        &Definition {
+            field: field.to_owned(),
+            of_type: Type::Text,
+        },
+    )
 }
 
 struct Bench {
@@ -28,30 +34,56 @@ struct Bench {
 
 impl Bench {
     fn open(dir: &Path, objects: &Arc<MemoryIndex>) -> Self {
-        Self { indexer: Indexer::open(Some(dir.join("fields")), 0).unwrap(), objects: Arc::clone(objects) }
+        Self {
+            indexer: Indexer::open(Some(dir.join("fields")), 0).unwrap(),
+            objects: Arc::clone(objects),
+        }
     }
 
     fn write(&mut self, key: &str, value: Option<&str>, is_replay: bool) {
         let index_key = IndexKey::new(BUCKET, &Key::new(key.into()).unwrap());
         let object = value.map(|value| {
-            let body = Blob(format!(r#"{{"a":"{value}","b":"{value}"}}"#).into_bytes().into());
-            let content = Content::Value { content_type: String::new(), body };
-            cell::plain(Sibling { dot: Ballot::ZERO.dot, stamp: Stamp(1), expires_ms: None, content })
-                .encode(&index_key)
+            let body = Blob(
+                format!(r#"{{"a":"{value}","b":"{value}"}}"#)
+                    .into_bytes()
+                    .into(),
+            );
+            let content = Content::Value {
+                content_type: String::new(),
+                body,
+            };
+            cell::plain(Sibling {
+                dot: Ballot::ZERO.dot,
+                stamp: Stamp(1),
+                expires_ms: None,
+                content,
+            })
+            .encode(&index_key)
         });
-        let changes = [Change { key: index_key.as_bytes(), object: object.as_deref() }];
-        self.indexer.follow(&*self.objects, &changes, is_replay, &|| ()).unwrap();
+        let changes = [Change {
+            key: index_key.as_bytes(),
+            object: object.as_deref(),
+        }];
+        self.indexer
+            .follow(&*self.objects, &changes, is_replay, &|| ())
+            .unwrap();
         self.objects.apply(&changes).unwrap();
     }
 
     fn want(&self, fields: &[&str]) {
-        *self.indexer.shared.wanted.lock() = Some(fields.iter().map(|field| index_of(field)).collect());
+        *self.indexer.shared.wanted.lock() =
+            Some(fields.iter().map(|field| index_of(field)).collect());
     }
 
     /// Whether there was work.
     fn step(&mut self) -> bool {
-        let is_due = self.indexer.due(true).is_some_and(|due| due <= ringfort_base::time::mono());
-        is_due.then(|| self.indexer.step(&*self.objects).unwrap()).is_some()
+        let is_due = self
+            .indexer
+            .due(true)
+            .is_some_and(|due| due <= ringfort_base::time::mono());
+        is_due
+            .then(|| self.indexer.step(&*self.objects).unwrap())
+            .is_some()
     }
 
     fn work(&mut self, fields: &[&str]) {
@@ -69,7 +101,11 @@ impl Bench {
             limit: u32::MAX,
         };
         let found = scan(self.indexer.shared.tree.read().as_ref().unwrap(), &search).unwrap();
-        found.positions.iter().map(|position| String::from_utf8_lossy(&position.0).replace("\0\0", " ")).collect()
+        found
+            .positions
+            .iter()
+            .map(|position| String::from_utf8_lossy(&position.0).replace("\0\0", " "))
+            .collect()
     }
 }
 
@@ -77,9 +113,16 @@ impl Bench {
 fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
     let dir = tempfile::tempdir().unwrap();
     let mut bench = Bench::open(dir.path(), &Arc::default());
-    let mut model: BTreeMap<String, String> = (0..600).map(|number| (format!("k{number}"), "old".to_owned())).collect();
-    model.iter().for_each(|(key, value)| bench.write(key, Some(value), false));
-    assert!(!dir.path().join("fields").exists(), "a store without an index has no tree");
+    let mut model: BTreeMap<String, String> = (0..600)
+        .map(|number| (format!("k{number}"), "old".to_owned()))
+        .collect();
+    model
+        .iter()
+        .for_each(|(key, value)| bench.write(key, Some(value), false));
+    assert!(
+        !dir.path().join("fields").exists(),
+        "a store without an index has no tree"
+    );
     bench.want(&["a", "b"]);
     for number in 0.. {
         let key = format!("k{}", number * 7 % 700);
@@ -91,10 +134,19 @@ fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
             break;
         }
     }
-    let expected: BTreeSet<String> = model.iter().map(|(key, value)| format!("{value} {key}")).collect();
-    assert_eq!((bench.rows("a"), bench.rows("b")), (expected.clone(), expected.clone()));
+    let expected: BTreeSet<String> = model
+        .iter()
+        .map(|(key, value)| format!("{value} {key}"))
+        .collect();
+    assert_eq!(
+        (bench.rows("a"), bench.rows("b")),
+        (expected.clone(), expected.clone())
+    );
     bench.work(&["b"]);
-    assert_eq!((bench.rows("a"), bench.rows("b")), (BTreeSet::new(), expected));
+    assert_eq!(
+        (bench.rows("a"), bench.rows("b")),
+        (BTreeSet::new(), expected)
+    );
     bench.work(&[]);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
@@ -110,7 +162,13 @@ fn a_replay_brings_back_the_rows_that_a_crash_took_although_the_main_index_kept_
     bench.write("late", Some("y"), false);
     drop(bench);
     let mut bench = Bench::open(dir.path(), &objects);
-    assert_eq!((bench.indexer.shared.built(&index_of("a")), bench.rows("a").len()), (Partitions::ALL, 1));
+    assert_eq!(
+        (
+            bench.indexer.shared.built(&index_of("a")),
+            bench.rows("a").len()
+        ),
+        (Partitions::ALL, 1)
+    );
     bench.write("late", Some("y"), true);
     assert_eq!(Vec::from_iter(bench.rows("a")), ["x proven", "y late"]);
 }
@@ -126,13 +184,22 @@ fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuil
     drop(bench);
     std::fs::write(dir.path().join("fields/keyspaces/1/current"), "damaged").unwrap();
     let bad = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
-    objects.apply(&[Change { key: bad.as_bytes(), object: Some(b"no object") }]).unwrap();
+    objects
+        .apply(&[Change {
+            key: bad.as_bytes(),
+            object: Some(b"no object"),
+        }])
+        .unwrap();
     let mut bench = Bench::open(dir.path(), &objects);
     assert!(bench.indexer.shared.built(&index_of("a")).is_empty());
     bench.work(&["a"]);
     let built = bench.indexer.shared.built(&index_of("a"));
     assert_eq!(
-        (built.len(), built.contains(bad.partition()), Vec::from_iter(bench.rows("a"))),
+        (
+            built.len(),
+            built.contains(bad.partition()),
+            Vec::from_iter(bench.rows("a"))
+        ),
         (255, false, vec!["x k".to_owned()])
     );
     assert!(bench.indexer.shared.failure().unwrap().contains("damaged"));

@@ -45,14 +45,16 @@ pub(super) struct Rows(Vec<(DueRow, bool)>);
 
 impl Rows {
     pub(super) fn follow(&mut self, delta: &Delta) {
-        let [old, new] = [delta.old, delta.new].map(|footprint| Some(DueRow::new(&delta.key, footprint?.due?)));
+        let [old, new] =
+            [delta.old, delta.new].map(|footprint| Some(DueRow::new(&delta.key, footprint?.due?)));
         if old != new {
             self.0.extend(old.map(|row| (row, false)));
             self.0.extend(new.map(|row| (row, true)));
         } else {
             // A purge may have just failed on this change, so the next sweep must see the row again.
             self.0.extend(
-                new.filter(|row| row.second <= row.lane.due_until(WallTime::now().as_millis())).map(|row| (row, true)),
+                new.filter(|row| row.second <= row.lane.due_until(WallTime::now().as_millis()))
+                    .map(|row| (row, true)),
             );
         }
     }
@@ -60,13 +62,22 @@ impl Rows {
 
 pub(super) fn encode(row: &DueRow) -> Vec<u8> {
     let rest = row.key.as_bytes().get(1..).unwrap_or_default();
-    [&[row.key.partition().0, row.lane as u8][..], &row.second.to_be_bytes(), rest].concat()
+    [
+        &[row.key.partition().0, row.lane as u8][..],
+        &row.second.to_be_bytes(),
+        rest,
+    ]
+    .concat()
 }
 
 fn decode(lane: Lane, bytes: &[u8]) -> Option<DueRow> {
     let ([partition, _lane, second @ ..], rest) = bytes.split_first_chunk::<10>()?;
     let key = IndexKey::of_record(&[&[*partition], rest].concat());
-    Some(DueRow { lane, second: u64::from_be_bytes(*second), key })
+    Some(DueRow {
+        lane,
+        second: u64::from_be_bytes(*second),
+        key,
+    })
 }
 
 /// The changes that the tree's tables may lack, in order. Applying them again is harmless.
@@ -92,7 +103,12 @@ impl Unflushed {
     }
 
     /// Starts a flush of at least `bytes_min`, unless one is under way.
-    fn flush(&mut self, tree: &FjallIndex, bytes_min: usize, wait: Duration) -> Result<(), IndexError> {
+    fn flush(
+        &mut self,
+        tree: &FjallIndex,
+        bytes_min: usize,
+        wait: Duration,
+    ) -> Result<(), IndexError> {
         if self.confirm(tree, Duration::ZERO)? && self.bytes.len() >= bytes_min {
             tree.seal();
             self.sealed = self.bytes.len();
@@ -105,8 +121,12 @@ impl Unflushed {
         let mut changes = Vec::new();
         let mut rest = encoded;
         while !rest.is_empty() {
-            let ((key, is_added), tail) = postcard::take_from_bytes::<(&[u8], bool)>(rest).map_err(malformed)?;
-            changes.push(Change { key, object: is_added.then_some(&[]) });
+            let ((key, is_added), tail) =
+                postcard::take_from_bytes::<(&[u8], bool)>(rest).map_err(malformed)?;
+            changes.push(Change {
+                key,
+                object: is_added.then_some(&[]),
+            });
             rest = tail;
         }
 
@@ -117,7 +137,9 @@ impl Unflushed {
 }
 
 fn malformed(error: impl std::fmt::Display) -> IndexError {
-    IndexError::Corrupt { detail: format!("a change of the due index: {error}") }
+    IndexError::Corrupt {
+        detail: format!("a change of the due index: {error}"),
+    }
 }
 
 pub struct DueIndex {
@@ -130,7 +152,9 @@ pub struct DueIndex {
 
 impl DueIndex {
     pub(super) fn new(parent: Option<&Path>) -> Self {
-        let earliest = (0..PARTITIONS).map(|_| [u64::MAX; 2].map(AtomicU64::new)).collect();
+        let earliest = (0..PARTITIONS)
+            .map(|_| [u64::MAX; 2].map(AtomicU64::new))
+            .collect();
         Self {
             dir: parent.map(|parent| parent.join(DIR)),
             tree: Mutex::default(),
@@ -142,9 +166,13 @@ impl DueIndex {
     /// Takes [`Self::garbage_bytes`] and [`Self::unflushed`] as they were saved. Returns whether the index is usable.
     pub(super) fn open(&self, garbage_bytes: Option<u64>, unflushed: &[u8]) -> bool {
         // A tree that is younger than the saved summaries gets all its rows from the replay.
-        let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else { return self.remove().is_ok() };
+        let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else {
+            return self.remove().is_ok();
+        };
 
-        let Ok(Ok(tree)) = std::panic::catch_unwind(|| FjallIndex::open_with_cache(dir, CACHE_BYTES)) else {
+        let Ok(Ok(tree)) =
+            std::panic::catch_unwind(|| FjallIndex::open_with_cache(dir, CACHE_BYTES))
+        else {
             return false;
         };
         tree.restore_garbage(garbage_bytes);
@@ -158,12 +186,18 @@ impl DueIndex {
     }
 
     fn earliest(&self, partition: PartitionId, lane: Lane) -> Option<&AtomicU64> {
-        self.earliest.get(usize::from(partition.0))?.get(lane as usize)
+        self.earliest
+            .get(usize::from(partition.0))?
+            .get(lane as usize)
     }
 
     /// The earliest second among the rows that were added since the last call.
     pub fn take_earliest(&self, partition: PartitionId, lane: Lane) -> Option<u64> {
-        Some(self.earliest(partition, lane)?.swap(u64::MAX, Ordering::AcqRel)).filter(|second| *second < u64::MAX)
+        Some(
+            self.earliest(partition, lane)?
+                .swap(u64::MAX, Ordering::AcqRel),
+        )
+        .filter(|second| *second < u64::MAX)
     }
 
     pub(super) fn write(&self, Rows(rows): &Rows) -> Result<(), IndexError> {
@@ -191,24 +225,45 @@ impl DueIndex {
         Ok(())
     }
 
-    fn read(&self, from: &DueRow, until_second: u64, limit: usize) -> Result<Vec<DueRow>, IndexError> {
-        let Some(tree) = self.tree() else { return Ok(Vec::new()) };
+    fn read(
+        &self,
+        from: &DueRow,
+        until_second: u64,
+        limit: usize,
+    ) -> Result<Vec<DueRow>, IndexError> {
+        let Some(tree) = self.tree() else {
+            return Ok(Vec::new());
+        };
 
         let mut rows = Vec::new();
-        tree.scan(&encode(from), &[from.key.partition().0, from.lane as u8 + 1], &mut |bytes, _| {
-            let row = decode(from.lane, bytes);
-            let is_due = row.as_ref().is_some_and(|row| row.second <= until_second);
-            rows.push(row);
-            if is_due && rows.len() <= limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
+        tree.scan(
+            &encode(from),
+            &[from.key.partition().0, from.lane as u8 + 1],
+            &mut |bytes, _| {
+                let row = decode(from.lane, bytes);
+                let is_due = row.as_ref().is_some_and(|row| row.second <= until_second);
+                rows.push(row);
+                if is_due && rows.len() <= limit {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            },
+        )?;
 
         let rows: Option<_> = rows.into_iter().collect();
-        rows.ok_or_else(|| IndexError::Corrupt { detail: "a row of the due index is too short".to_owned() })
+        rows.ok_or_else(|| IndexError::Corrupt {
+            detail: "a row of the due index is too short".to_owned(),
+        })
     }
 
     /// Tries to shorten [`Self::unflushed`].
     pub(super) fn flush(&self) -> Result<(), IndexError> {
-        self.tree().map_or(Ok(()), |tree| self.unflushed.lock().flush(&tree, FLUSH_BYTES_MIN, FLUSH_WAIT))
+        self.tree().map_or(Ok(()), |tree| {
+            self.unflushed
+                .lock()
+                .flush(&tree, FLUSH_BYTES_MIN, FLUSH_WAIT)
+        })
     }
 
     pub(super) fn unflushed(&self) -> Blob {
@@ -239,7 +294,12 @@ impl DueIndex {
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Up to `limit` rows of a lane that begin at `from` and are due by `until_second`, and then the next row if there is one.
-    pub fn due_rows(&self, from: &DueRow, until_second: u64, limit: usize) -> Result<Vec<DueRow>, StoreError> {
+    pub fn due_rows(
+        &self,
+        from: &DueRow,
+        until_second: u64,
+        limit: usize,
+    ) -> Result<Vec<DueRow>, StoreError> {
         let summaries = &self.shared.summaries;
         let rows = summaries.due.read(from, until_second, limit);
         if let Err(error @ IndexError::Corrupt { .. }) = &rows {
@@ -258,8 +318,13 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         let summaries = &self.shared.summaries;
         let mut writer = summaries.writer.lock();
-        if !matches(read_footprint(&self.shared.index, &row.key)?.and_then(|footprint| footprint.due)) {
-            summaries.or_discard(&mut writer, summaries.due.write(&Rows(vec![(row.clone(), false)])))?;
+        if !matches(
+            read_footprint(&self.shared.index, &row.key)?.and_then(|footprint| footprint.due),
+        ) {
+            summaries.or_discard(
+                &mut writer,
+                summaries.due.write(&Rows(vec![(row.clone(), false)])),
+            )?;
         }
         Ok(None)
     }

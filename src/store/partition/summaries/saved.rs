@@ -48,12 +48,16 @@ pub(super) struct SummaryFile {
 impl SummaryFile {
     pub fn new(dir: Option<&Path>) -> Result<Self, IndexError> {
         let dir = dir.map(|path| fs::File::open(path).map(|handle| (path.to_owned(), handle)));
-        Ok(Self { dir: dir.transpose().map_err(|error| from_io(&error))? })
+        Ok(Self {
+            dir: dir.transpose().map_err(|error| from_io(&error))?,
+        })
     }
 
     /// `None` if the summaries must be rebuilt.
     pub fn read(&self) -> Option<Saved<'static>> {
-        let decode = |bytes: Vec<u8>| codec::unseal(VERSION, NAME.as_bytes(), &bytes).map_err(io::Error::other);
+        let decode = |bytes: Vec<u8>| {
+            codec::unseal(VERSION, NAME.as_bytes(), &bytes).map_err(io::Error::other)
+        };
         match fs::read(self.dir.as_ref()?.0.join(NAME)).and_then(decode) {
             Ok(saved) => Some(saved),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -66,7 +70,9 @@ impl SummaryFile {
 
     /// Replaces the file durably, or else removes it.
     pub fn write(&self, bytes: &[u8]) -> Result<(), IndexError> {
-        let Some((dir, _)) = &self.dir else { return Ok(()) };
+        let Some((dir, _)) = &self.dir else {
+            return Ok(());
+        };
         data_dir::write_whole(&dir.join(NAME), bytes).or_else(|error| {
             tracing::warn!(%error, "the Merkle trees cannot be saved; a restart would rebuild them");
             self.remove()
@@ -74,10 +80,14 @@ impl SummaryFile {
     }
 
     pub fn remove(&self) -> Result<(), IndexError> {
-        let Some((dir, handle)) = &self.dir else { return Ok(()) };
+        let Some((dir, handle)) = &self.dir else {
+            return Ok(());
+        };
         match fs::remove_file(dir.join(NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| handle.sync_all()).map_err(|error| from_io(&error)),
+            removed => removed
+                .and_then(|()| handle.sync_all())
+                .map_err(|error| from_io(&error)),
         }
     }
 }

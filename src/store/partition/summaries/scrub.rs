@@ -112,12 +112,20 @@ impl Summaries {
     /// The partitions that have no summary.
     pub fn missing(&self) -> Partitions {
         let mut missing = Partitions::ALL;
-        self.published.read().summaries.keys().for_each(|partition| missing.remove(*partition));
+        self.published
+            .read()
+            .summaries
+            .keys()
+            .for_each(|partition| missing.remove(*partition));
         missing
     }
 
     /// Drops what is left of removed buckets. A crash during a removal makes their sums inexact.
-    pub(crate) fn forget_buckets(&self, partition: PartitionId, is_removed: &dyn Fn(BucketId) -> bool) {
+    pub(crate) fn forget_buckets(
+        &self,
+        partition: PartitionId,
+        is_removed: &dyn Fn(BucketId) -> bool,
+    ) {
         let _no_save_is_reading = self.writer.lock();
         if let Some(summary) = self.published.write().summaries.get_mut(&partition) {
             summary.retain(|bucket| !is_removed(bucket));
@@ -140,11 +148,17 @@ impl Summaries {
         exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<Outcome, IndexError> {
         // A write has met damage meanwhile, so the scan starts over.
-        let Some(mut scan) = writer.scan.take() else { return Ok(Outcome::Unfinished) };
+        let Some(mut scan) = writer.scan.take() else {
+            return Ok(Outcome::Unfinished);
+        };
 
         let is_rebuild = self.read(scan.partition, |_| ()).is_none();
         let mut changes = scan.during_page.take().unwrap_or_default();
-        changes.retain(|delta| page.next.as_deref().is_none_or(|next| delta.key.as_bytes() < next));
+        changes.retain(|delta| {
+            page.next
+                .as_deref()
+                .is_none_or(|next| delta.key.as_bytes() < next)
+        });
 
         scan.has_skipped |= !page.damaged.is_empty();
 
@@ -160,13 +174,25 @@ impl Summaries {
             return Err(error);
         }
 
-        let Some(cursor) = page.next else { return self.end_scan(scan, gaps, exists) };
+        let Some(cursor) = page.next else {
+            return self.end_scan(scan, gaps, exists);
+        };
         writer.scan = Some(Scan { cursor, ..scan });
         Ok(Outcome::Unfinished)
     }
 
-    fn end_scan(&self, scan: Scan, gaps: &Gaps, exists: &dyn Fn(BucketId) -> bool) -> Result<Outcome, IndexError> {
-        let Scan { partition, summary, has_skipped, .. } = scan;
+    fn end_scan(
+        &self,
+        scan: Scan,
+        gaps: &Gaps,
+        exists: &dyn Fn(BucketId) -> bool,
+    ) -> Result<Outcome, IndexError> {
+        let Scan {
+            partition,
+            summary,
+            has_skipped,
+            ..
+        } = scan;
         if !gaps.unverified().contains(partition) {
             return Ok(self.compare(partition, summary, exists));
         }
@@ -184,7 +210,12 @@ impl Summaries {
         Ok(Outcome::Narrowed)
     }
 
-    fn compare(&self, partition: PartitionId, summary: Summary, exists: &dyn Fn(BucketId) -> bool) -> Outcome {
+    fn compare(
+        &self,
+        partition: PartitionId,
+        summary: Summary,
+        exists: &dyn Fn(BucketId) -> bool,
+    ) -> Outcome {
         let mut published = self.published.write();
         let outcome = match published.summaries.remove(&partition) {
             None => Outcome::Rebuilt,
@@ -223,22 +254,38 @@ impl<I: Index> Shared<I> {
         })?;
         let bytes = page.bytes;
 
-        let newly_damaged: Vec<_> = page.damaged.iter().filter(|key| !self.gaps.contains(key)).cloned().collect();
+        let newly_damaged: Vec<_> = page
+            .damaged
+            .iter()
+            .filter(|key| !self.gaps.contains(key))
+            .cloned()
+            .collect();
         if !newly_damaged.is_empty() {
             // The next call reads the page again.
             self.repair_objects(disk, &newly_damaged)?;
             return Ok((Outcome::Unfinished, bytes));
         }
-        Ok((self.summaries.end_page(&mut self.summaries.writer.lock(), page, &self.gaps, exists)?, bytes))
+        Ok((
+            self.summaries
+                .end_page(&mut self.summaries.writer.lock(), page, &self.gaps, exists)?,
+            bytes,
+        ))
     }
 
     /// Narrows all unverified gaps without a pause. The index must hold what the summaries describe.
-    pub(in crate::partition) fn verify_gaps<D: Disk>(&self, disk: &Arc<D>) -> Result<(), IndexError> {
+    pub(in crate::partition) fn verify_gaps<D: Disk>(
+        &self,
+        disk: &Arc<D>,
+    ) -> Result<(), IndexError> {
         self.summaries.writer.lock().scan = None;
         self.gaps.give_up_verifying(self.summaries.missing())?;
 
         for partition in self.gaps.unverified().iter() {
-            while self.scrub_page(disk, partition, &|_| true, &mut |_, _| ())?.0 == Outcome::Unfinished {}
+            while self
+                .scrub_page(disk, partition, &|_| true, &mut |_, _| ())?
+                .0
+                == Outcome::Unfinished
+            {}
         }
         Ok(())
     }
@@ -253,8 +300,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<(Outcome, u64), StoreError> {
         let mut rows = self.shared.fields.begin_check(partition);
-        let scrubbed =
-            self.shared.scrub_page(&self.disk, partition, exists, &mut |key, sealed| rows.check(key, sealed));
+        let scrubbed = self
+            .shared
+            .scrub_page(&self.disk, partition, exists, &mut |key, sealed| {
+                rows.check(key, sealed)
+            });
 
         if rows.finish() {
             self.progress.wake();
@@ -287,7 +337,11 @@ fn read_page(
         match (IndexKey::parse(stored), footprint(stored, sealed)) {
             (Some(key), Ok(footprint)) => {
                 on_object(&key, sealed);
-                page.objects.push(Delta { key, old: None, new: Some(footprint) });
+                page.objects.push(Delta {
+                    key,
+                    old: None,
+                    new: Some(footprint),
+                });
             }
             (None, _) | (_, Err(_)) => page.damaged.push(stored.to_vec()),
         }

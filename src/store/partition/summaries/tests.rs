@@ -34,21 +34,48 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keys of ten buckets, which is more than keep their leaves.
 fn keys() -> Vec<IndexKey> {
-    let key = |n: u32| IndexKey::new(BucketId(1 + n % 10), &Key::new(n.to_string().into()).unwrap());
-    (0..u32::MAX).map(key).filter(|key| key.partition() == PARTITION).take(60).collect()
+    let key = |n: u32| {
+        IndexKey::new(
+            BucketId(1 + n % 10),
+            &Key::new(n.to_string().into()).unwrap(),
+        )
+    };
+    (0..u32::MAX)
+        .map(key)
+        .filter(|key| key.partition() == PARTITION)
+        .take(60)
+        .collect()
 }
 
 /// A tombstone, a lasting value or one that expires. A few values fill a page of the scrub.
 fn object(counter: u64, dice: u64) -> Object {
-    let dot = Dot { actor: Actor { node: NodeId(2), incarnation: Incarnation(1) }, counter };
+    let dot = Dot {
+        actor: Actor {
+            node: NodeId(2),
+            incarnation: Incarnation(1),
+        },
+        counter,
+    };
     let body = Blob(vec![7; (dice % 60_000) as usize].into());
-    let value = Content::Value { content_type: String::new(), body };
-    let content = if dice % 4 == 1 { Content::Tombstone } else { value };
+    let value = Content::Value {
+        content_type: String::new(),
+        body,
+    };
+    let content = if dice % 4 == 1 {
+        Content::Tombstone
+    } else {
+        value
+    };
     let expires_ms = (dice % 3 == 1).then_some(dice % 10_000_000);
 
     let mut object = Object::default();
     object.context.add_run(dot);
-    object.siblings.push(Sibling { dot, stamp: Stamp(counter << 24), expires_ms, content });
+    object.siblings.push(Sibling {
+        dot,
+        stamp: Stamp(counter << 24),
+        expires_ms,
+        content,
+    });
     object
 }
 
@@ -58,7 +85,11 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             copy(&entry.path(), &to.join(entry.file_name()))?;
-        } else if entry.path().extension().is_none_or(|it| it != "jnl" && it != "new") {
+        } else if entry
+            .path()
+            .extension()
+            .is_none_or(|it| it != "jnl" && it != "new")
+        {
             fs::copy(entry.path(), to.join(entry.file_name()))?;
         }
     }
@@ -73,7 +104,9 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        ["journal", "index"].iter().for_each(|name| fs::create_dir(dir.path().join(name)).unwrap());
+        ["journal", "index"]
+            .iter()
+            .for_each(|name| fs::create_dir(dir.path().join(name)).unwrap());
         let rig = Self::open(dir, true);
         assert_eq!(rig.scrub(), Outcome::Rebuilt);
         rig.store.save_summaries().unwrap();
@@ -81,9 +114,19 @@ impl Rig {
     }
 
     fn open(dir: tempfile::TempDir, newborn: bool) -> Self {
-        let owner = Owner { cluster: ClusterId(1), node: NodeId(1), newborn };
+        let owner = Owner {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            newborn,
+        };
         let on_poison = Box::new(|error: &_| panic!("{error}"));
-        let (store, _) = open_dir(&dir.path().join("journal"), &dir.path().join("index"), owner, on_poison).unwrap();
+        let (store, _) = open_dir(
+            &dir.path().join("journal"),
+            &dir.path().join("index"),
+            owner,
+            on_poison,
+        )
+        .unwrap();
         Self { store, dir }
     }
 
@@ -109,21 +152,42 @@ impl Rig {
         let key = &keys[(dice >> 40) as usize % keys.len()];
         let object = object(counter, dice);
         match (dice >> 32) % 8 {
-            0 => self.store.update(key, |_, _| Decision::Remove(())).unwrap().0,
+            0 => {
+                self.store
+                    .update(key, |_, _| Decision::Remove(()))
+                    .unwrap()
+                    .0
+            }
             1 => Some(self.store.remove_entry(key).unwrap()),
             2..5 => self.store.merge(key, &object, Kind::Lww, 0).unwrap(),
-            _ => self.store.update(key, |_, _| Decision::Store(Arc::new(object), ())).unwrap().0,
+            _ => {
+                self.store
+                    .update(key, |_, _| Decision::Store(Arc::new(object), ()))
+                    .unwrap()
+                    .0
+            }
         }
     }
 
     fn write(&self, keys: &[IndexKey], seed: u64, counters: std::ops::Range<u64>) {
-        let change = |counter: u64| self.change(keys, counter + 1, xxh3_64_with_seed(&counter.to_le_bytes(), seed));
+        let change = |counter: u64| {
+            self.change(
+                keys,
+                counter + 1,
+                xxh3_64_with_seed(&counter.to_le_bytes(), seed),
+            )
+        };
         let pending: Vec<_> = counters.filter_map(change).collect();
-        pending.into_iter().for_each(|it| it.durable_blocking().unwrap());
+        pending
+            .into_iter()
+            .for_each(|it| it.durable_blocking().unwrap());
     }
 
     fn catch_up(&self) {
-        self.store.progress().wait_for(self.store.journal().durable(), time::mono() + TIMEOUT).unwrap();
+        self.store
+            .progress()
+            .wait_for(self.store.journal().durable(), time::mono() + TIMEOUT)
+            .unwrap();
     }
 
     fn scrub_page(&self) -> Outcome {
@@ -131,7 +195,9 @@ impl Rig {
     }
 
     fn scrub(&self) -> Outcome {
-        std::iter::repeat_with(|| self.scrub_page()).find(|it| *it != Outcome::Unfinished).unwrap()
+        std::iter::repeat_with(|| self.scrub_page())
+            .find(|it| *it != Outcome::Unfinished)
+            .unwrap()
     }
 
     /// `None` if there is no summary.
@@ -148,11 +214,14 @@ impl Rig {
         };
         self.store.scan_raw(PARTITION, &mut visit).unwrap();
 
-        let rows =
-            Lane::ALL.map(|lane| self.store.due_rows(&DueRow::first(PARTITION, lane, 0), u64::MAX, 999).unwrap());
-        self.store
-            .summaries()
-            .read(PARTITION, |kept| kept.agrees_with(&scanned, |_| true) && rows.iter().flatten().eq(&due))
+        let rows = Lane::ALL.map(|lane| {
+            self.store
+                .due_rows(&DueRow::first(PARTITION, lane, 0), u64::MAX, 999)
+                .unwrap()
+        });
+        self.store.summaries().read(PARTITION, |kept| {
+            kept.agrees_with(&scanned, |_| true) && rows.iter().flatten().eq(&due)
+        })
     }
 }
 
@@ -176,7 +245,12 @@ fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
                     .unwrap(),
                 // The file gets ahead of the tables, or the due index ahead of the file.
                 4 => rig.store.save_summaries().unwrap(),
-                5 => shared.summaries.due.tree().iter().for_each(|it| it.settle(time::mono() + TIMEOUT).unwrap()),
+                5 => shared
+                    .summaries
+                    .due
+                    .tree()
+                    .iter()
+                    .for_each(|it| it.settle(time::mono() + TIMEOUT).unwrap()),
                 _ => assert_ne!(rig.scrub_page(), Outcome::Mismatch),
             }
             assert_eq!(rig.matches_a_scan(), Some(true), "seed {seed}, step {step}");
@@ -202,7 +276,10 @@ fn writes_during_a_rebuild_or_a_check_are_counted_once() {
         while !is_done.load(Ordering::Relaxed) {
             let summaries = rig.store.summaries();
             summaries.invalidate(&mut summaries.writer.lock(), PARTITION);
-            assert_eq!([rig.scrub(), rig.scrub()], [Outcome::Rebuilt, Outcome::Verified]);
+            assert_eq!(
+                [rig.scrub(), rig.scrub()],
+                [Outcome::Rebuilt, Outcome::Verified]
+            );
         }
     });
     assert_eq!(rig.matches_a_scan(), Some(true));
@@ -217,10 +294,20 @@ fn the_mutant_that_forgets_an_update_is_caught_and_the_scrub_corrects_it() {
     rig.catch_up();
 
     let uncounted = object(99, 1).encode(&keys[0]);
-    rig.store.shared.index.apply(&[Change { key: keys[0].as_bytes(), object: Some(&uncounted) }]).unwrap();
+    rig.store
+        .shared
+        .index
+        .apply(&[Change {
+            key: keys[0].as_bytes(),
+            object: Some(&uncounted),
+        }])
+        .unwrap();
     assert_eq!(rig.matches_a_scan(), Some(false));
 
-    assert_eq!([rig.scrub(), rig.scrub()], [Outcome::Mismatch, Outcome::Rebuilt]);
+    assert_eq!(
+        [rig.scrub(), rig.scrub()],
+        [Outcome::Mismatch, Outcome::Rebuilt]
+    );
     assert_eq!(rig.matches_a_scan(), Some(true));
     assert_eq!(rig.store.summaries().pass().mismatch.unwrap().0, PARTITION);
     rig.store.close();
@@ -229,7 +316,11 @@ fn the_mutant_that_forgets_an_update_is_caught_and_the_scrub_corrects_it() {
 #[test]
 fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
     let long = |n: u32| IndexKey::new(BucketId(1), &Key::new(format!("{n:01000}").into()).unwrap());
-    let keys: Vec<_> = (0..u32::MAX).map(long).filter(|key| key.partition() == PARTITION).take(20).collect();
+    let keys: Vec<_> = (0..u32::MAX)
+        .map(long)
+        .filter(|key| key.partition() == PARTITION)
+        .take(20)
+        .collect();
     let mut rig = Rig::new();
     for round in 1..=20 {
         for key in &keys {
@@ -247,7 +338,10 @@ fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
 
         rig = rig.crash();
         assert_eq!(rig.matches_a_scan(), Some(true), "round {round}");
-        assert!(round > 1 || rig.store.summaries().due().bytes() == 0, "a save has waited for a flush");
+        assert!(
+            round > 1 || rig.store.summaries().due().bytes() == 0,
+            "a save has waited for a flush"
+        );
     }
     assert!(rig.store.summaries().due().bytes() > 0);
     rig.store.close();
@@ -258,7 +352,11 @@ fn the_scrub_resumes_at_its_cursor_after_a_restart() {
     let rig = Rig::new();
     rig.write(&keys(), 0, 0..300);
     rig.catch_up();
-    let pages = |rig: &Rig| (1..99).find(|_| rig.scrub_page() == Outcome::Verified).unwrap();
+    let pages = |rig: &Rig| {
+        (1..99)
+            .find(|_| rig.scrub_page() == Outcome::Verified)
+            .unwrap()
+    };
     let all = pages(&rig);
 
     assert_eq!(rig.scrub_page(), Outcome::Unfinished);
@@ -283,8 +381,16 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
                 fs::rename(dir.join("earlier"), dir.join("journal")).unwrap();
 
                 let (journal, index) = (dir.join("journal"), dir.join("index"));
-                let owner = Owner { cluster: ClusterId(1), node: NodeId(1), newborn: false };
-                JournalRepair::plan(&journal, &index).unwrap().unwrap().install(&journal, &index, owner).unwrap();
+                let owner = Owner {
+                    cluster: ClusterId(1),
+                    node: NodeId(1),
+                    newborn: false,
+                };
+                JournalRepair::plan(&journal, &index)
+                    .unwrap()
+                    .unwrap()
+                    .install(&journal, &index, owner)
+                    .unwrap();
             }
             1 => fs::write(&file, outdated).unwrap(),
             2 => fs::write(&file, "damaged").unwrap(),
@@ -293,12 +399,17 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
                 // A release without summaries starts, and is killed before its first checkpoint.
                 let disk = Arc::new(FsDisk::new(dir.join("journal")));
                 let (mut log, _) = recovery::open(disk, SIZES, None, &mut |_, _| Ok(())).unwrap();
-                log.append([record::encode_incarnation(Incarnation(1)).as_slice()]).unwrap();
+                log.append([record::encode_incarnation(Incarnation(1)).as_slice()])
+                    .unwrap();
                 log.sync().unwrap();
             }
         });
 
-        assert_eq!((rig.matches_a_scan(), rig.scrub()), (None, Outcome::Rebuilt), "fault {fault}");
+        assert_eq!(
+            (rig.matches_a_scan(), rig.scrub()),
+            (None, Outcome::Rebuilt),
+            "fault {fault}"
+        );
         assert_eq!(rig.matches_a_scan(), Some(true), "fault {fault}");
         rig.store.save_summaries().unwrap();
     }
@@ -309,14 +420,24 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
 fn the_file_and_the_due_rows_keep_their_format() {
     let key = IndexKey::in_partition(PARTITION, BucketId(1), b"key");
     let mut summary = Summary::default();
-    summary.replace(key.bucket(), key.as_bytes(), None, Some(Footprint::of(&object(1, 4))));
+    summary.replace(
+        key.bucket(),
+        key.as_bytes(),
+        None,
+        Some(Footprint::of(&object(1, 4))),
+    );
     let saved = Saved {
         next_group: 1,
         last_change: Some(2),
         garbage_bytes: 3,
         due_garbage_bytes: Some(4),
         due_unflushed: Blob(vec![1, 9, 1].into()),
-        pass: Pass { began_ms: 5, completed_ms: Some(6), mismatch: Some((PARTITION, 8)), ..Pass::default() },
+        pass: Pass {
+            began_ms: 5,
+            completed_ms: Some(6),
+            mismatch: Some((PARTITION, 8)),
+            ..Pass::default()
+        },
         scan: Some(Scan::new(PARTITION)),
         summaries: std::borrow::Cow::Owned([(PARTITION, summary)].into()),
     };

@@ -15,50 +15,94 @@ const HEX_ID_BYTES_MIN: usize = 8;
 
 /// Whether the row's numbers count up by one, as years or hours do in a header.
 pub(super) fn has_series(row: &Record) -> bool {
-    let fields = (0..row.width()).map(|index| row.field(index)).filter(|field| is_number(field));
-    let Some(numbers) = fields.map(|field| field.parse().ok()).collect::<Option<Vec<i64>>>() else { return false };
-    let is_long = numbers.len() >= SERIES_MIN || (numbers.len() > 1 && numbers.iter().all(|it| YEARS.contains(it)));
+    let fields = (0..row.width())
+        .map(|index| row.field(index))
+        .filter(|field| is_number(field));
+    let Some(numbers) = fields
+        .map(|field| field.parse().ok())
+        .collect::<Option<Vec<i64>>>()
+    else {
+        return false;
+    };
+    let is_long = numbers.len() >= SERIES_MIN
+        || (numbers.len() > 1 && numbers.iter().all(|it| YEARS.contains(it)));
     is_long && numbers.is_sorted_by(|a, b| a.checked_add(1) == Some(*b))
 }
 
 /// What the values of one column have in common. `None` for a word, which says nothing.
 fn pattern(field: &str) -> Option<String> {
-    if let Some(mark) = ["://", "@"].into_iter().find(|mark| field.find(mark).is_some_and(|at| at > 0)) {
+    if let Some(mark) = ["://", "@"]
+        .into_iter()
+        .find(|mark| field.find(mark).is_some_and(|at| at > 0))
+    {
         return Some(mark.to_owned());
     }
     if !field.contains(|c: char| c.is_ascii_digit()) {
         return None;
     }
-    if field.trim_start_matches(['+', '-']).bytes().all(|byte| byte.is_ascii_digit() || b".,".contains(&byte)) {
+    if field
+        .trim_start_matches(['+', '-'])
+        .bytes()
+        .all(|byte| byte.is_ascii_digit() || b".,".contains(&byte))
+    {
         return Some("9".to_owned());
     }
 
-    let is_hex =
-        field.len() >= HEX_ID_BYTES_MIN && field.bytes().all(|byte| byte.is_ascii_hexdigit() || b"-:".contains(&byte));
-    let is_variable = |c: char| if is_hex { c.is_ascii_hexdigit() } else { c.is_ascii_digit() };
-    let mut pattern: Vec<char> = field.chars().map(|c| if is_variable(c) { '9' } else { c }).collect();
+    let is_hex = field.len() >= HEX_ID_BYTES_MIN
+        && field
+            .bytes()
+            .all(|byte| byte.is_ascii_hexdigit() || b"-:".contains(&byte));
+    let is_variable = |c: char| {
+        if is_hex {
+            c.is_ascii_hexdigit()
+        } else {
+            c.is_ascii_digit()
+        }
+    };
+    let mut pattern: Vec<char> = field
+        .chars()
+        .map(|c| if is_variable(c) { '9' } else { c })
+        .collect();
     pattern.dedup_by(|a, b| a == b && *a == '9');
     Some(String::from_iter(pattern))
 }
 
 /// `records` begins with the supposed header.
 pub(super) fn check(records: &[Record]) -> io::Result<()> {
-    let Some((header, rows)) = records.split_first() else { return Ok(()) };
-    let rows: Vec<&Record> = rows.iter().filter(|row| row.fields != header.fields).collect();
+    let Some((header, rows)) = records.split_first() else {
+        return Ok(());
+    };
+    let rows: Vec<&Record> = rows
+        .iter()
+        .filter(|row| row.fields != header.fields)
+        .collect();
     if has_series(header) && !rows.iter().any(|row| has_series(row)) {
         return Ok(());
     }
 
     let is_like_its_values = |column: &usize| {
         let name = header.field(*column);
-        let values: Vec<&str> = rows.iter().map(|row| row.field(*column)).filter(|it| !is_missing(it)).collect();
+        let values: Vec<&str> = rows
+            .iter()
+            .map(|row| row.field(*column))
+            .filter(|it| !is_missing(it))
+            .collect();
         let Some(own) = pattern(name) else {
             return values.iter().filter(|value| **value == name).count() >= RECURRENCES_MIN;
         };
-        let alike = values.iter().filter(|value| pattern(value).as_ref() == Some(&own)).count();
-        if rows.is_empty() { is_number(name) } else { alike * 2 > values.len() }
+        let alike = values
+            .iter()
+            .filter(|value| pattern(value).as_ref() == Some(&own))
+            .count();
+        if rows.is_empty() {
+            is_number(name)
+        } else {
+            alike * 2 > values.len()
+        }
     };
-    let Some(column) = (0..header.width()).find(is_like_its_values) else { return Ok(()) };
+    let Some(column) = (0..header.width()).find(is_like_its_values) else {
+        return Ok(());
+    };
 
     Err(content_error(format!(
         "line {} looks like data, because its field {} has the form of a value; name the columns if the file has no \

@@ -27,16 +27,26 @@ fn is_word(field: &str) -> bool {
 impl Subheads {
     /// Finds the subheadings in `records`, whose first row is the header. Fails if a later row may be the real header.
     pub(super) fn find(records: &[Record], may_guess: bool) -> io::Result<Self> {
-        let Some((header, rows)) = records.split_first() else { return Ok(Self::default()) };
-        let (top, body) = rows.split_at(SUBHEAD_ROWS_MAX.min(rows.len().saturating_sub(BODY_ROWS_MIN)));
+        let Some((header, rows)) = records.split_first() else {
+            return Ok(Self::default());
+        };
+        let (top, body) =
+            rows.split_at(SUBHEAD_ROWS_MAX.min(rows.len().saturating_sub(BODY_ROWS_MIN)));
         let has_numbers = |column: &usize| {
-            body.iter().any(|row| is_number(row.field(*column))) && !body.iter().any(|row| is_word(row.field(*column)))
+            body.iter().any(|row| is_number(row.field(*column)))
+                && !body.iter().any(|row| is_word(row.field(*column)))
         };
         let numeric: Vec<_> = (0..header.width()).filter(has_numbers).collect();
 
-        let words = |row: &Record| numeric.iter().filter(|column| is_word(row.field(**column))).count();
+        let words = |row: &Record| {
+            numeric
+                .iter()
+                .filter(|column| is_word(row.field(**column)))
+                .count()
+        };
         let is_heading = |row: &Record| {
-            words(row) * 2 > numeric.len() && !numeric.iter().any(|column| is_number(row.field(*column)))
+            words(row) * 2 > numeric.len()
+                && !numeric.iter().any(|column| is_number(row.field(*column)))
         };
         let Some((index, first)) = top.iter().enumerate().find(|(_, row)| is_heading(row)) else {
             return Ok(Self::default());
@@ -57,20 +67,36 @@ impl Subheads {
 
         // Require both the label and several words. A table of settings may have a key `unit`, and a data row may have
         // words such as "offline" in place of its readings.
-        let is_units = UNIT_LABELS.contains(&first.field(0).to_lowercase().as_str()) && words(first) > 2;
+        let is_units =
+            UNIT_LABELS.contains(&first.field(0).to_lowercase().as_str()) && words(first) > 2;
         let has_no_key = |row: &Record| matches!(row.field(0), "" | "[0]");
 
         let mut rows = 0;
         if index == 0 && is_units {
-            rows = 1 + top.iter().skip(1).take_while(|row| is_heading(row) && has_no_key(row)).count();
+            rows = 1 + top
+                .iter()
+                .skip(1)
+                .take_while(|row| is_heading(row) && has_no_key(row))
+                .count();
         }
-        let doubtful_lines = top.iter().skip(rows).filter(|row| is_heading(row)).map(|row| row.line).collect();
-        Ok(Self { rows, doubtful_lines })
+        let doubtful_lines = top
+            .iter()
+            .skip(rows)
+            .filter(|row| is_heading(row))
+            .map(|row| row.line)
+            .collect();
+        Ok(Self {
+            rows,
+            doubtful_lines,
+        })
     }
 
     pub fn note(&self) -> Option<String> {
         (self.rows > 0).then(|| {
-            format!("the header has {} rows with that of the units, and only the first was read", self.rows + 1)
+            format!(
+                "the header has {} rows with that of the units, and only the first was read",
+                self.rows + 1
+            )
         })
     }
 }

@@ -6,11 +6,16 @@ use crate::import::rows::{Format, ParseOptions, Rows, too_few_valid_message};
 use ringfort_proto::sources::definition::TableOptions;
 
 fn skipping(lines: u32) -> ParseOptions {
-    ParseOptions { skip_lines: Some(lines), ..shape(Format::Csv, None) }
+    ParseOptions {
+        skip_lines: Some(lines),
+        ..shape(Format::Csv, None)
+    }
 }
 
 fn notes(file: &str) -> Vec<String> {
-    Rows::open(file.as_bytes(), &shape(Format::Csv, None), 0).unwrap().notes()
+    Rows::open(file.as_bytes(), &shape(Format::Csv, None), 0)
+        .unwrap()
+        .notes()
 }
 
 #[test]
@@ -28,18 +33,35 @@ fn title_lines_are_skipped_where_the_header_is_certain() {
     ];
     for title in titles {
         for (separator, end) in [(",", "\n"), (";", "\r\n"), ("\t", "\r")] {
-            let file = format!("{title}id,celsius,site\n1,20.5,a\n2,NA,b").replace(',', separator).replace('\n', end);
+            let file = format!("{title}id,celsius,site\n1,20.5,a\n2,NA,b")
+                .replace(',', separator)
+                .replace('\n', end);
             let line = title.lines().count() + 1;
             let expected = [
                 format!(r#"{} 1={{"id":"1","celsius":"20.5","site":"a"}}"#, line + 1),
                 format!(r#"{} 2={{"id":"2","celsius":"NA","site":"b"}}"#, line + 2),
             ];
-            assert_eq!(csv(file.as_bytes()).as_deref(), Ok(&expected[..]), "{file:?}");
-            assert_eq!(notes(&file), [format!("line {line} is the header; the text above it was skipped")]);
+            assert_eq!(
+                csv(file.as_bytes()).as_deref(),
+                Ok(&expected[..]),
+                "{file:?}"
+            );
+            assert_eq!(
+                notes(&file),
+                [format!(
+                    "line {line} is the header; the text above it was skipped"
+                )]
+            );
         }
     }
-    assert_eq!(csv(b"Sites\nid,site,area\na,north,x\n").unwrap(), [r#"3 a={"id":"a","site":"north","area":"x"}"#]);
-    assert_eq!(csv(b"Sites\n\nid;site\na;north\n").unwrap(), [r#"4 a={"id":"a","site":"north"}"#]);
+    assert_eq!(
+        csv(b"Sites\nid,site,area\na,north,x\n").unwrap(),
+        [r#"3 a={"id":"a","site":"north","area":"x"}"#]
+    );
+    assert_eq!(
+        csv(b"Sites\n\nid;site\na;north\n").unwrap(),
+        [r#"4 a={"id":"a","site":"north"}"#]
+    );
 }
 
 #[test]
@@ -47,54 +69,107 @@ fn an_uncertain_header_is_refused_and_skip_lines_settles_it() {
     let files = [
         ("Sites\nid,site\na,north\nb,south\n", 1),
         ("Sites\nof March\nid;site\na;north\nb;south\n", 2),
-        ("Logger,L-7\nInterval,60\nid,site,area\na,north,x\nb,south,y\n", 2),
+        (
+            "Logger,L-7\nInterval,60\nid,site,area\na,north,x\nb,south,y\n",
+            2,
+        ),
         ("Log\nLogger,L-7\nid,celsius\na,1\nb,2\n", 2),
     ];
     for (file, lines) in files {
         let refused = csv(file.as_bytes()).unwrap_err();
         assert!(refused.contains("`--skip-lines"), "{file:?}: {refused}");
         let rows = read(file.as_bytes(), &skipping(lines)).unwrap();
-        assert!(rows.len() == 2 && rows[0].starts_with(&format!(r#"{} a={{"id":"a","#, lines + 2)), "{rows:?}");
+        assert!(
+            rows.len() == 2 && rows[0].starts_with(&format!(r#"{} a={{"id":"a","#, lines + 2)),
+            "{rows:?}"
+        );
     }
-    let first = read(b"Logger,L-7\nInterval,60\nn,celsius,rh\n1,2,3\n2,3,4\n", &skipping(0)).unwrap();
+    let first = read(
+        b"Logger,L-7\nInterval,60\nn,celsius,rh\n1,2,3\n2,3,4\n",
+        &skipping(0),
+    )
+    .unwrap();
     assert_eq!(first[0], r#"2 Interval={"Logger":"Interval","L-7":"60"}"#);
-    assert!(read(b"a,b\n1,2\n", &skipping(u32::MAX)).unwrap_err().contains("there is none"));
+    assert!(
+        read(b"a,b\n1,2\n", &skipping(u32::MAX))
+            .unwrap_err()
+            .contains("there is none")
+    );
     // The header begins three bytes before the end of the first piece.
     let long = format!("{}\nid;n\n1;a\n", "x".repeat(64 * 1024 - 3));
-    assert_eq!(read(long.as_bytes(), &skipping(1)).unwrap(), [r#"3 1={"id":"1","n":"a"}"#]);
-    let json = ParseOptions { skip_lines: Some(1), ..shape(Format::Ndjson, Some("id")) };
-    assert_eq!(read(b"# export\n{\"id\":1}\n", &json).unwrap(), [r#"2 1={"id":1}"#]);
+    assert_eq!(
+        read(long.as_bytes(), &skipping(1)).unwrap(),
+        [r#"3 1={"id":"1","n":"a"}"#]
+    );
+    let json = ParseOptions {
+        skip_lines: Some(1),
+        ..shape(Format::Ndjson, Some("id"))
+    };
+    assert_eq!(
+        read(b"# export\n{\"id\":1}\n", &json).unwrap(),
+        [r#"2 1={"id":1}"#]
+    );
 }
 
 #[test]
 fn a_first_row_that_fits_stays_the_header() {
     let files = [
-        ("Logger,L-7\nn,celsius\n1,20\n", r#"2 n={"Logger":"n","L-7":"celsius"}"#),
-        ("id,site\na,north,\nb,south,\n", r#"2 a={"id":"a","site":"north"}"#),
-        ("note\nplain\na; b\nc; d\ne; f\n", r#"2 plain={"note":"plain"}"#),
+        (
+            "Logger,L-7\nn,celsius\n1,20\n",
+            r#"2 n={"Logger":"n","L-7":"celsius"}"#,
+        ),
+        (
+            "id,site\na,north,\nb,south,\n",
+            r#"2 a={"id":"a","site":"north"}"#,
+        ),
+        (
+            "note\nplain\na; b\nc; d\ne; f\n",
+            r#"2 plain={"note":"plain"}"#,
+        ),
         (",a,b\n0,x,y\n1,z,w\n", r#"2 0={"":"0","a":"x","b":"y"}"#),
     ];
     for (file, first) in files {
-        assert_eq!((csv(file.as_bytes()).unwrap()[0].as_str(), notes(file)), (first, Vec::new()));
+        assert_eq!(
+            (csv(file.as_bytes()).unwrap()[0].as_str(), notes(file)),
+            (first, Vec::new())
+        );
     }
     let keyed = shape(Format::Csv, Some("id"));
-    assert_eq!(read(b",id\n,1\n", &keyed).unwrap(), [r#"2 1={"":"","id":"1"}"#]);
+    assert_eq!(
+        read(b",id\n,1\n", &keyed).unwrap(),
+        [r#"2 1={"":"","id":"1"}"#]
+    );
 }
 
 #[test]
 fn empty_columns_left_of_a_table_are_dropped_but_never_their_data() {
     let file = format!("Title,,\n,id,n\n{},x,1\nstray,y,2\n", ",a,1\n".repeat(60));
     let rows = csv(file.as_bytes()).unwrap();
-    assert_eq!(rows[60..], [r#"63 x={"id":"x","n":"1"}"#, "64 1: the header has no name for this column"]);
+    assert_eq!(
+        rows[60..],
+        [
+            r#"63 x={"id":"x","n":"1"}"#,
+            "64 1: the header has no name for this column"
+        ]
+    );
 }
 
 #[test]
 fn a_missing_first_name_is_added_only_where_it_is_certain() {
     let certain = [
-        ("\"a\",\"b\"\n\"1\",3,4\n\"2\",5,6\n", r#"2 1={"":"1","a":"3","b":"4"}"#),
-        ("\"a\";\"b\"\n\"p\";3,5;4\n\"o\";5,5;6\n", r#"2 p={"":"p","a":"3,5","b":"4"}"#),
+        (
+            "\"a\",\"b\"\n\"1\",3,4\n\"2\",5,6\n",
+            r#"2 1={"":"1","a":"3","b":"4"}"#,
+        ),
+        (
+            "\"a\";\"b\"\n\"p\";3,5;4\n\"o\";5,5;6\n",
+            r#"2 p={"":"p","a":"3,5","b":"4"}"#,
+        ),
         ("\"a\"\n\"1\",3\n\"2\",5\n", r#"2 1={"":"1","a":"3"}"#),
-        ("a,b\n1,x,4.5\n2,y,6.5\n", r#"2 1={"":"1","a":"x","b":"4.5"}"#),
+        (
+            "a,b\n1,x,4.5\n2,y,6.5\n",
+            r#"2 1={"":"1","a":"x","b":"4.5"}"#,
+        ),
     ];
     for (file, first) in certain {
         assert_eq!(csv(file.as_bytes()).unwrap()[0], first);
@@ -109,20 +184,39 @@ fn a_missing_first_name_is_added_only_where_it_is_certain() {
     ];
     for file in doubtful {
         let refused = csv(file.as_bytes()).unwrap_err();
-        assert!(refused.starts_with("line 1 has 2 names, and the rows below it have 3 fields"), "{refused}");
+        assert!(
+            refused.starts_with("line 1 has 2 names, and the rows below it have 3 fields"),
+            "{refused}"
+        );
     }
 }
 
 #[test]
 fn a_web_page_is_named_as_one() {
-    let wide: Vec<u8> = "\u{feff}<html>".encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for page in [&b"<!DOCTYPE html><p>K\xf6ln"[..], b"\xef\xbb\xbf\r\n <HTML lang=en>", b"<?xml version=", &wide] {
+    let wide: Vec<u8> = "\u{feff}<html>"
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
+    for page in [
+        &b"<!DOCTYPE html><p>K\xf6ln"[..],
+        b"\xef\xbb\xbf\r\n <HTML lang=en>",
+        b"<?xml version=",
+        &wide,
+    ] {
         assert!(is_web_page(page));
         for format in [Format::Csv, Format::Ndjson] {
-            assert!(read(page, &shape(format, None)).unwrap_err().starts_with("this is a web page"));
+            assert!(
+                read(page, &shape(format, None))
+                    .unwrap_err()
+                    .starts_with("this is a web page")
+            );
         }
     }
-    for table in ["<TICKER>,<DATE>\nA,1\n", "<title>,<year>\nA,1\n", "html,n\n<html>,1\n"] {
+    for table in [
+        "<TICKER>,<DATE>\nA,1\n",
+        "<title>,<year>\nA,1\n",
+        "html,n\n<html>,1\n",
+    ] {
         assert_eq!(csv(table.as_bytes()).unwrap().len(), 1);
     }
 }
@@ -130,8 +224,24 @@ fn a_web_page_is_named_as_one() {
 #[test]
 fn one_row_in_ten_must_fit() {
     let refused = |rows, rejected| too_few_valid_message(rows, rejected, Format::Csv).is_some();
-    assert_eq!([refused(9, 8), refused(10, 9), refused(100, 90), refused(0, 0)], [false; 4]);
-    assert_eq!([refused(1, 1), refused(9, 9), refused(11, 10), refused(100, 91)], [true; 4]);
+    assert_eq!(
+        [
+            refused(9, 8),
+            refused(10, 9),
+            refused(100, 90),
+            refused(0, 0)
+        ],
+        [false; 4]
+    );
+    assert_eq!(
+        [
+            refused(1, 1),
+            refused(9, 9),
+            refused(11, 10),
+            refused(100, 91)
+        ],
+        [true; 4]
+    );
 }
 
 const READINGS: &str = "1,2,3,4\n2,2,3,4\n3,2,3,4\n4,2,3,4\n5,2,3,4\n";
@@ -144,24 +254,32 @@ fn words_above_numbers_are_left_out_named_or_refused() {
 
     let offline = format!("name,vac,pac,pdc\nm0,off,off,off\n{READINGS}");
     assert_eq!(csv(offline.as_bytes()).unwrap().len(), 6);
-    assert!(csv(offline.as_bytes()).unwrap()[0].starts_with("2 1: this row may be a part of the header"));
+    assert!(
+        csv(offline.as_bytes()).unwrap()[0]
+            .starts_with("2 1: this row may be a part of the header")
+    );
 
     let site = format!(
         "Source,Place,Latitude,Longitude,Version\nSurvey,7,40.5,-108.5,v3\nYear,Month,Day,Watts,\n{}",
         READINGS.replace('\n', ",\n")
     );
-    assert!(csv(site.as_bytes()).unwrap_err().contains("`--skip-lines 2`"));
+    assert!(
+        csv(site.as_bytes())
+            .unwrap_err()
+            .contains("`--skip-lines 2`")
+    );
 }
 
 #[test]
 fn a_short_table_is_found_between_its_title_and_its_legend() {
     let title = "Latitude (degrees):\t45.0\nLongitude (degrees):\t8.0\nHeight (m):\t250\nDatabase:\tNorth\n\n\nSlope: 30 deg.\n";
-    let legend =
-        "\ng: the light on the plane\nh: the sun, in degrees\nt: the air at 2 m\n\nMade by a survey, 2001-2021\n";
+    let legend = "\ng: the light on the plane\nh: the sun, in degrees\nt: the air at 2 m\n\nMade by a survey, 2001-2021\n";
     let rows = csv(format!("{title}time,g,h,t\n{READINGS}{READINGS}{legend}").as_bytes()).unwrap();
 
     assert_eq!(
-        rows.iter().map(|row| row.contains("may be a footer")).collect::<Vec<_>>(),
+        rows.iter()
+            .map(|row| row.contains("may be a footer"))
+            .collect::<Vec<_>>(),
         [[false; 10].as_slice(), &[true; 4]].concat()
     );
     assert_eq!(rows[0], r#"9 1={"time":"1","g":"2","h":"3","t":"4"}"#);
@@ -170,10 +288,19 @@ fn a_short_table_is_found_between_its_title_and_its_legend() {
 #[test]
 fn rows_that_resemble_a_legend_or_units_are_stored_or_rejected() {
     for (text, rows) in [
-        (format!("time,g,h,t\n{READINGS}\nPump no 1;1;Wien\nPump three south\n{READINGS}"), 12),
+        (
+            format!("time,g,h,t\n{READINGS}\nPump no 1;1;Wien\nPump three south\n{READINGS}"),
+            12,
+        ),
         (format!("time,g,h,t\n{READINGS}\nPump three south, 7\n"), 6),
-        (format!("name,v,a,w\nUnits,V,A,W\nm1,offline,error,unknown\n{READINGS}"), 6),
-        ("setting,value\nunit,kWh\ninterval,15\nmax,100\nmin,0\n".to_owned(), 4),
+        (
+            format!("name,v,a,w\nUnits,V,A,W\nm1,offline,error,unknown\n{READINGS}"),
+            6,
+        ),
+        (
+            "setting,value\nunit,kWh\ninterval,15\nmax,100\nmin,0\n".to_owned(),
+            4,
+        ),
     ] {
         assert_eq!(csv(text.as_bytes()).unwrap().len(), rows, "{text}");
     }
@@ -181,17 +308,28 @@ fn rows_that_resemble_a_legend_or_units_are_stored_or_rejected() {
 
 #[test]
 fn the_second_header_of_two_joined_files_is_left_out() {
-    assert_eq!(csv("id,v\na,1\nb,2\n\u{feff}id,v\nc,3\n".as_bytes()).unwrap().len(), 3);
+    assert_eq!(
+        csv("id,v\na,1\nb,2\n\u{feff}id,v\nc,3\n".as_bytes())
+            .unwrap()
+            .len(),
+        3
+    );
     assert_eq!(csv(b"id,v\na,1\nb,2\nID,V\nc,3\n").unwrap().len(), 3);
 
     let reordered = csv(b"id,v\na,1\nb,2\nv,id\n3,c\n").unwrap_err();
-    assert!(reordered.starts_with("line 4 repeats the header in another order"), "{reordered}");
+    assert!(
+        reordered.starts_with("line 4 repeats the header in another order"),
+        "{reordered}"
+    );
 }
 
 #[test]
 fn a_full_last_row_that_names_a_total_is_rejected() {
     for last in ["Total,6,kWh", "Total (all),6,kWh", "Average,2,"] {
-        let rows = csv(format!("site,n,unit\nNorth East,1,kWh\nSouth,2,kWh\nWest,3,kWh\n{last}\n").as_bytes()).unwrap();
+        let rows = csv(
+            format!("site,n,unit\nNorth East,1,kWh\nSouth,2,kWh\nWest,3,kWh\n{last}\n").as_bytes(),
+        )
+        .unwrap();
         assert!(rows[3].contains("this row may be"), "{rows:?}");
     }
 }
@@ -199,49 +337,109 @@ fn a_full_last_row_that_names_a_total_is_rejected() {
 #[test]
 fn a_note_names_the_first_line_of_a_skipped_footer() {
     for (skip_footer, line) in [(1, 4), (2, 3)] {
-        let table = TableOptions { no_header: None, skip_footer: Some(skip_footer) };
-        let options = ParseOptions { table, ..shape(Format::Csv, None) };
+        let table = TableOptions {
+            no_header: None,
+            skip_footer: Some(skip_footer),
+        };
+        let options = ParseOptions {
+            table,
+            ..shape(Format::Csv, None)
+        };
         let mut rows = Rows::open(&b"id,v\na,1\nb,2\nc,3\n"[..], &options, 0).unwrap();
         while rows.next_row().unwrap().is_some() {}
 
-        assert_eq!(rows.notes(), [format!("the footer was left out, from line {line}")]);
+        assert_eq!(
+            rows.notes(),
+            [format!("the footer was left out, from line {line}")]
+        );
     }
 }
 
 #[test]
 fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
     let hex = "9f3ac01e-aa,x\nb7c9e2f0-1c,y\n";
-    for file in ["1001,Berlin\n1002,Bonn\n", "M-0001,Works\nM-0002,Plant 2\n", "a,2026-12-01\nb,2026-12-02\n", hex] {
-        assert!(csv(file.as_bytes()).unwrap_err().starts_with("line 1 looks like data"), "{file}");
+    for file in [
+        "1001,Berlin\n1002,Bonn\n",
+        "M-0001,Works\nM-0002,Plant 2\n",
+        "a,2026-12-01\nb,2026-12-02\n",
+        hex,
+    ] {
+        assert!(
+            csv(file.as_bytes())
+                .unwrap_err()
+                .starts_with("line 1 looks like data"),
+            "{file}"
+        );
 
-        let table = TableOptions { no_header: Some("id, name".to_owned()), skip_footer: None };
-        let rows = read(file.as_bytes(), &ParseOptions { table, ..shape(Format::Csv, None) }).unwrap();
-        assert!(rows.len() == 2 && rows[0].starts_with("1 ") && rows[0].contains(r#","name":"#), "{rows:?}");
+        let table = TableOptions {
+            no_header: Some("id, name".to_owned()),
+            skip_footer: None,
+        };
+        let rows = read(
+            file.as_bytes(),
+            &ParseOptions {
+                table,
+                ..shape(Format::Csv, None)
+            },
+        )
+        .unwrap();
+        assert!(
+            rows.len() == 2 && rows[0].starts_with("1 ") && rows[0].contains(r#","name":"#),
+            "{rows:?}"
+        );
     }
-    for words in ["pump,DE\nfan,DE\nvalve,DE\n", "a@example.org,north\nb@example.org,south\n"] {
-        assert!(csv(words.as_bytes()).unwrap_err().starts_with("line 1 looks like data"), "{words}");
+    for words in [
+        "pump,DE\nfan,DE\nvalve,DE\n",
+        "a@example.org,north\nb@example.org,south\n",
+    ] {
+        assert!(
+            csv(words.as_bytes())
+                .unwrap_err()
+                .starts_with("line 1 looks like data"),
+            "{words}"
+        );
     }
     assert!(csv(b"4711\n4712\n").is_err() && csv(b"4711,7\n").is_err());
-    assert_eq!(read(b"site,7\na,1\n", &skipping(0)).unwrap(), [r#"2 a={"site":"a","7":"1"}"#]);
+    assert_eq!(
+        read(b"site,7\na,1\n", &skipping(0)).unwrap(),
+        [r#"2 a={"site":"a","7":"1"}"#]
+    );
     assert_eq!(csv(b"site,1/22/20,pm2.5\na,1,2\n").unwrap().len(), 1);
 }
 
 #[test]
 fn a_header_of_hours_is_found_below_a_title() {
     let prices = |zone| format!("Zone {zone};  91,01;  92,02;  90,03;  94,04;  95,05;\n");
-    let file = format!("Operator;Issued;;Prices\n\n;1;2;3;4;5;\n{}{}{}", prices("A"), prices("B"), prices("C"));
+    let file = format!(
+        "Operator;Issued;;Prices\n\n;1;2;3;4;5;\n{}{}{}",
+        prices("A"),
+        prices("B"),
+        prices("C")
+    );
     let rows = csv(file.as_bytes()).unwrap();
-    assert!(rows.len() == 3 && rows[0].starts_with(r#"4 Zone A={"":"Zone A","1":"#), "{rows:?}");
+    assert!(
+        rows.len() == 3 && rows[0].starts_with(r#"4 Zone A={"":"Zone A","1":"#),
+        "{rows:?}"
+    );
 }
 
 #[test]
 fn a_key_finds_its_column_despite_a_space() {
-    assert!(Rows::open(&b"id ,town \nm1,Linz\n"[..], &shape(Format::Csv, Some("id")), 0).is_ok());
+    assert!(
+        Rows::open(
+            &b"id ,town \nm1,Linz\n"[..],
+            &shape(Format::Csv, Some("id")),
+            0
+        )
+        .is_ok()
+    );
 }
 
 #[test]
 fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
-    let with = |row: &str| csv(format!("id,name,price\nA1,a,1\nA2,b,2\nA3,c,3\n{row}\nA4,d,4\n").as_bytes()).unwrap();
+    let with = |row: &str| {
+        csv(format!("id,name,price\nA1,a,1\nA2,b,2\nA3,c,3\n{row}\nA4,d,4\n").as_bytes()).unwrap()
+    };
 
     for row in [
         "A Total,,6",
@@ -255,7 +453,10 @@ fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
         "Total 2026,all,6",
     ] {
         let rows = with(row);
-        assert!(rows[3].contains("this row may be") && rows[4].starts_with("6 A4="), "{rows:?}");
+        assert!(
+            rows[3].contains("this row may be") && rows[4].starts_with("6 A4="),
+            "{rows:?}"
+        );
     }
     for row in ["B7,,6", "AAXX,,6", "B7,Total Energies,6", "Spare parts,d,6"] {
         assert!(!with(row)[3].contains("this row may be"), "{row}");
@@ -267,5 +468,9 @@ fn a_json_array_that_is_cut_between_its_rows_is_refused() {
     let json = |text: &str| read(text.as_bytes(), &shape(Format::Ndjson, Some("id")));
 
     assert_eq!(json(r#"[{"id":1},{"id":2}]"#).unwrap().len(), 2);
-    assert!(json(r#"[{"id":1},{"id":2}"#).unwrap_err().contains("cut off"));
+    assert!(
+        json(r#"[{"id":1},{"id":2}"#)
+            .unwrap_err()
+            .contains("cut off")
+    );
 }

@@ -15,7 +15,8 @@ fn keyed(key: &str) -> ParseOptions {
 fn imported(text: &str, shape: ParseOptions) -> Result<(Vec<String>, String), String> {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(text.as_bytes()).unwrap();
-    let (shape, survey) = Survey::scan_any_layout(&file, shape).map_err(|it| it.error.to_string())?;
+    let (shape, survey) =
+        Survey::scan_any_layout(&file, shape).map_err(|it| it.error.to_string())?;
     survey.check(&shape).map_err(|it| it.error.to_string())?;
     Ok((read(text.as_bytes(), &shape)?, survey.notes().join("; ")))
 }
@@ -23,9 +24,12 @@ fn imported(text: &str, shape: ParseOptions) -> Result<(Vec<String>, String), St
 #[test]
 fn comment_lines_are_skipped_however_many_and_however_padded() {
     let table = "id,site\na,north\nb,south\n";
-    for comments in
-        ["# Sites\n", "# Sites,\n#,\n,\n", "\"# of March, 2026\",\n# in a, b, c\n\n", &"# a note\n".repeat(60)]
-    {
+    for comments in [
+        "# Sites\n",
+        "# Sites,\n#,\n,\n",
+        "\"# of March, 2026\",\n# in a, b, c\n\n",
+        &"# a note\n".repeat(60),
+    ] {
         let line = comments.lines().count() + 2;
         let rows = csv(format!("{comments}{table}").as_bytes()).unwrap();
         assert_eq!(
@@ -34,14 +38,30 @@ fn comment_lines_are_skipped_however_many_and_however_padded() {
             "{comments}"
         );
     }
-    assert_eq!(csv(b"# made today\n# x,y\n1,2\n").unwrap(), [r##"3 1={"# x":"1","y":"2"}"##]);
-    assert_eq!(csv(b"# Sites, all\nid,n\na,1\n").unwrap(), [r#"3 a={"id":"a","n":"1"}"#]);
+    assert_eq!(
+        csv(b"# made today\n# x,y\n1,2\n").unwrap(),
+        [r##"3 1={"# x":"1","y":"2"}"##]
+    );
+    assert_eq!(
+        csv(b"# Sites, all\nid,n\na,1\n").unwrap(),
+        [r#"3 a={"id":"a","n":"1"}"#]
+    );
     assert_eq!(csv(b"# made by hand, v2\nid,name\na,x\n").unwrap().len(), 1);
     let list = b"# blocked\nserial\nA1\n";
-    assert!(csv(list).unwrap_err().contains("`--skip-lines 0` or `--skip-lines 1`"));
-    assert_eq!(read(list, &keyed("serial")).unwrap(), [r#"3 A1={"serial":"A1"}"#]);
+    assert!(
+        csv(list)
+            .unwrap_err()
+            .contains("`--skip-lines 0` or `--skip-lines 1`")
+    );
+    assert_eq!(
+        read(list, &keyed("serial")).unwrap(),
+        [r#"3 A1={"serial":"A1"}"#]
+    );
     let unclear = csv(format!("# Sites\n# north,south\n{table}").as_bytes()).unwrap_err();
-    assert!(unclear.contains("`--skip-lines 1` or `--skip-lines 2`"), "{unclear}");
+    assert!(
+        unclear.contains("`--skip-lines 1` or `--skip-lines 2`"),
+        "{unclear}"
+    );
 }
 
 #[test]
@@ -58,14 +78,20 @@ fn a_header_or_a_key_may_begin_with_a_hash() {
         ("# of items,name\nmany,clear\n", 1),
     ] {
         let read = csv(file.as_bytes()).unwrap();
-        assert!(read.len() == rows && read[0].starts_with("2 "), "{file}: {read:?}");
+        assert!(
+            read.len() == rows && read[0].starts_with("2 "),
+            "{file}: {read:?}"
+        );
     }
 }
 
 #[test]
 fn a_column_without_a_name_of_its_own_gets_one() {
     let (rows, notes) = imported("id,name,name,name_3\n1,a,b,c\n", keyed("id")).unwrap();
-    assert_eq!(rows, [r#"2 1={"id":"1","name":"a","name_3_":"b","name_3":"c"}"#]);
+    assert_eq!(
+        rows,
+        [r#"2 1={"id":"1","name":"a","name_3_":"b","name_3":"c"}"#]
+    );
     assert_eq!(
         notes,
         "column 3 repeats the name `name`, so it is stored as `name_3_`; if these are values, the file lacks a \
@@ -73,12 +99,27 @@ fn a_column_without_a_name_of_its_own_gets_one() {
     );
 
     let remark = csv(b"id,n,\na,1,late\nb,2,\nc,3,\n").unwrap();
-    assert_eq!(remark[..2], [r#"2 a={"id":"a","n":"1","column_3":"late"}"#, r#"3 b={"id":"b","n":"2"}"#]);
+    assert_eq!(
+        remark[..2],
+        [
+            r#"2 a={"id":"a","n":"1","column_3":"late"}"#,
+            r#"3 b={"id":"b","n":"2"}"#
+        ]
+    );
 
-    let file = format!("{}year,month,mean,\n1958,3,315.7,-1\n1958,4,317.4,-1\n", "# note,,,\n".repeat(51));
+    let file = format!(
+        "{}year,month,mean,\n1958,3,315.7,-1\n1958,4,317.4,-1\n",
+        "# note,,,\n".repeat(51)
+    );
     let (rows, notes) = imported(&file, keyed("year,month")).unwrap();
-    assert_eq!(rows[1], r#"54 1958/4={"year":"1958","month":"4","mean":"317.4","column_4":"-1"}"#);
-    assert!(notes.contains("line 52 is the header") && notes.contains("no name for column 4"), "{notes}");
+    assert_eq!(
+        rows[1],
+        r#"54 1958/4={"year":"1958","month":"4","mean":"317.4","column_4":"-1"}"#
+    );
+    assert!(
+        notes.contains("line 52 is the header") && notes.contains("no name for column 4"),
+        "{notes}"
+    );
 }
 
 #[test]
@@ -86,13 +127,23 @@ fn a_key_is_several_columns_or_the_number_of_the_row() {
     let file = "site,\"a,b\",n\nx,p,1\n\nx,q,2\n";
     let keys = |key| {
         let (rows, _) = imported(file, keyed(key)).unwrap();
-        rows.iter().map(|row| row.split('=').next().unwrap().to_owned()).collect::<Vec<_>>()
+        rows.iter()
+            .map(|row| row.split('=').next().unwrap().to_owned())
+            .collect::<Vec<_>>()
     };
     assert_eq!(keys("site, n"), ["2 x/1", "4 x/2"]);
     assert_eq!(keys(":row"), ["2 1", "4 2"]);
     assert_eq!(keys("a,b"), ["2 p", "4 q"]);
-    assert!(imported(file, keyed("site,m")).unwrap_err().contains("there is no column `m`"));
-    assert!(imported(file, shape(Format::Csv, None)).unwrap_err().contains("`--key :row`"));
+    assert!(
+        imported(file, keyed("site,m"))
+            .unwrap_err()
+            .contains("there is no column `m`")
+    );
+    assert!(
+        imported(file, shape(Format::Csv, None))
+            .unwrap_err()
+            .contains("`--key :row`")
+    );
 }
 
 #[test]
@@ -106,35 +157,70 @@ fn a_row_that_may_be_no_data_is_rejected_until_the_footer_is_named() {
     ] {
         let file = format!("id;kg;site\na;1,5;x\nb;2,25;y\n{last}\n");
         let rows = csv(file.as_bytes()).unwrap();
-        assert!(rows.len() == 3 && rows[2].contains(&format!("1: this row may be {what};")), "{rows:?}");
+        assert!(
+            rows.len() == 3 && rows[2].contains(&format!("1: this row may be {what};")),
+            "{rows:?}"
+        );
 
         for (skip_footer, stored) in [(0, 3), (1, 2), (9, 0)] {
-            let table = TableOptions { no_header: None, skip_footer: Some(skip_footer) };
-            let rows = read(file.as_bytes(), &ParseOptions { table, ..shape(Format::Csv, None) }).unwrap();
-            assert!(rows.len() == stored && rows.iter().all(|row| row.contains("={")), "{rows:?}");
+            let table = TableOptions {
+                no_header: None,
+                skip_footer: Some(skip_footer),
+            };
+            let rows = read(
+                file.as_bytes(),
+                &ParseOptions {
+                    table,
+                    ..shape(Format::Csv, None)
+                },
+            )
+            .unwrap();
+            assert!(
+                rows.len() == stored && rows.iter().all(|row| row.contains("={")),
+                "{rows:?}"
+            );
         }
     }
 
-    for data in ["brand,n,city\na,4,Bonn\nTotal,10,Essen\n", "name,phone\nA B,1\nC D,\nE F,2\nG H,\n"] {
-        assert!(csv(data.as_bytes()).unwrap().iter().all(|row| row.contains("={")), "{data}");
+    for data in [
+        "brand,n,city\na,4,Bonn\nTotal,10,Essen\n",
+        "name,phone\nA B,1\nC D,\nE F,2\nG H,\n",
+    ] {
+        assert!(
+            csv(data.as_bytes())
+                .unwrap()
+                .iter()
+                .all(|row| row.contains("={")),
+            "{data}"
+        );
     }
 }
 
 #[test]
 fn a_footer_below_one_column_is_rejected() {
-    for (values, last) in [("Bonn\nEssen\nUlm", "(3 rows affected)"), ("a1\na2\na3", "3 rows selected.")] {
+    for (values, last) in [
+        ("Bonn\nEssen\nUlm", "(3 rows affected)"),
+        ("a1\na2\na3", "3 rows selected."),
+    ] {
         let rows = csv(format!("id\n{values}\n\n{last}\n").as_bytes()).unwrap();
         assert!(rows.len() == 4 && rows[3].contains("a footer;"), "{rows:?}");
     }
 
     for (text, stored) in [
         ("name\nBonn\nEssen\nUlm\n\n3 rows selected.\n", 3),
-        ("id\n1\n2\n3\n\n3 rows selected.\n\nElapsed: 00:00:00.01\n", 3),
+        (
+            "id\n1\n2\n3\n\n3 rows selected.\n\nElapsed: 00:00:00.01\n",
+            3,
+        ),
         ("name\nAnna\nBert\nCarl\nEnd of report\n", 3),
         ("name\napple\n(12 pack)\nbeer\nwine\ncider\n", 4),
     ] {
         let rows = csv(text.as_bytes()).unwrap();
-        assert_eq!(rows.iter().filter(|row| row.contains("={")).count(), stored, "{rows:?}");
+        assert_eq!(
+            rows.iter().filter(|row| row.contains("={")).count(),
+            stored,
+            "{rows:?}"
+        );
     }
 
     let rows = csv(b"city\nBonn\nEssen\nUlm\nNew York\n").unwrap();
@@ -149,20 +235,56 @@ fn rows_are_found_inside_an_object() {
     assert_eq!(rows, [r#"3 1={"id":1}"#, r#"4 2={"id":2}"#]);
     assert!(notes.contains("`--key 'data.results[].id'`"), "{notes}");
     assert_eq!(json(answer, Some(":row")).unwrap().0, rows);
-    assert!(json(answer, None).unwrap_err().contains("the rows in `data.results` have: id"));
-    assert!(json(answer, Some("serial")).unwrap_err().contains("there is no field `serial`"));
-    assert_eq!(json(r#"{"parts":[{"id":1}],"id":7}"#, Some("id")).unwrap().0.len(), 1, "one row with a list");
+    assert!(
+        json(answer, None)
+            .unwrap_err()
+            .contains("the rows in `data.results` have: id")
+    );
+    assert!(
+        json(answer, Some("serial"))
+            .unwrap_err()
+            .contains("there is no field `serial`")
+    );
+    assert_eq!(
+        json(r#"{"parts":[{"id":1}],"id":7}"#, Some("id"))
+            .unwrap()
+            .0
+            .len(),
+        1,
+        "one row with a list"
+    );
 
     assert!(json(r#"{"data":[],"errors":[{"id":"e1"}]}"#, Some("id")).is_err());
     let two = r#"{"new":[{"id":1}],"old":[{"id":2}]}"#;
-    assert!(json(two, Some("id")).unwrap_err().contains("`--key 'new[].id'` or `--key 'old[].id'`"));
-    assert_eq!(json(&format!("{two}\n{two}"), Some("old[].id")).unwrap().0.len(), 2, "pages");
-    assert!(json(two, Some("all[].id")).unwrap_err().contains("no array `all`"));
+    assert!(
+        json(two, Some("id"))
+            .unwrap_err()
+            .contains("`--key 'new[].id'` or `--key 'old[].id'`")
+    );
+    assert_eq!(
+        json(&format!("{two}\n{two}"), Some("old[].id"))
+            .unwrap()
+            .0
+            .len(),
+        2,
+        "pages"
+    );
+    assert!(
+        json(two, Some("all[].id"))
+            .unwrap_err()
+            .contains("no array `all`")
+    );
 
-    let large =
-        format!(r#"{{"rows":[{}{{"id":0}}]}}"#, format!(r#"{{"id":1,"text":"{}"}},"#, "x".repeat(500_000)).repeat(5));
+    let large = format!(
+        r#"{{"rows":[{}{{"id":0}}]}}"#,
+        format!(r#"{{"id":1,"text":"{}"}},"#, "x".repeat(500_000)).repeat(5)
+    );
     assert_eq!(json(&large, Some("id")).unwrap().0.len(), 6);
     for cut in 1..answer.len() {
-        assert!(json(&answer[..cut], Some("data.results[].id")).is_err(), "{}", &answer[..cut]);
+        assert!(
+            json(&answer[..cut], Some("data.results[].id")).is_err(),
+            "{}",
+            &answer[..cut]
+        );
     }
 }

@@ -21,7 +21,9 @@ fn zipped(parts: &[(&str, &str)]) -> Vec<u8> {
 /// A workbook of one sheet, which is the last part of the archive.
 fn workbook(rows: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let link = |kind: &str, to: &str| {
-        format!(r#"<Relationships><Relationship Id="r" Type="/relationships/{kind}" Target="{to}"/></Relationships>"#)
+        format!(
+            r#"<Relationships><Relationship Id="r" Type="/relationships/{kind}" Target="{to}"/></Relationships>"#
+        )
     };
     let root = link("officeDocument", "xl/workbook.xml");
     let links = link("worksheet", "sheet.xml");
@@ -29,7 +31,10 @@ fn workbook(rows: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let parts = [
         ("_rels/.rels", root.as_str()),
         ("xl/_rels/workbook.xml.rels", &links),
-        ("xl/workbook.xml", r#"<workbook><sheets><sheet name="One" r:id="r"/></sheets></workbook>"#),
+        (
+            "xl/workbook.xml",
+            r#"<workbook><sheets><sheet name="One" r:id="r"/></sheets></workbook>"#,
+        ),
         ("xl/sheet.xml", &sheet),
     ];
     zipped(&[more, &parts].concat())
@@ -41,12 +46,21 @@ fn link(id: &str, kind: &str, to: &str) -> String {
 
 /// A workbook whose main part is `xl/NAME`.
 fn linked(name: &str, sheets: &str, links: &str, more: &[(&str, &str)]) -> Vec<u8> {
-    let root = format!("<Relationships>{}</Relationships>", link("r", "officeDocument", &format!("xl/{name}")));
+    let root = format!(
+        "<Relationships>{}</Relationships>",
+        link("r", "officeDocument", &format!("xl/{name}"))
+    );
     let parts = [
         ("_rels/.rels", root.as_str()),
         ("unused/workbook.xml", "<workbook/>"),
-        (&format!("xl/_rels/{name}.rels"), &format!("<Relationships>{links}</Relationships>")),
-        (&format!("xl/{name}"), &format!("<workbook><sheets>{sheets}</sheets></workbook>")),
+        (
+            &format!("xl/_rels/{name}.rels"),
+            &format!("<Relationships>{links}</Relationships>"),
+        ),
+        (
+            &format!("xl/{name}"),
+            &format!("<workbook><sheets>{sheets}</sheets></workbook>"),
+        ),
     ];
     zipped(&[more, &parts].concat())
 }
@@ -62,7 +76,11 @@ fn rows_by(bytes: &[u8], shape: ParseOptions) -> Result<Vec<String>, String> {
     file.write_all(bytes).unwrap();
     let mut unpacked = unpack(file, shape, &disk).map_err(|error| error.to_string())?;
     let mut text = Vec::new();
-    unpacked.file.rewind().and_then(|()| unpacked.file.read_to_end(&mut text)).unwrap();
+    unpacked
+        .file
+        .rewind()
+        .and_then(|()| unpacked.file.read_to_end(&mut text))
+        .unwrap();
     read(&text, &unpacked.shape)
 }
 
@@ -72,7 +90,10 @@ fn text(text: &str) -> String {
 
 /// Changes the unpacked size that the directory of an archive declares for its last part.
 fn declaring(mut zip: Vec<u8>, size: u32) -> Vec<u8> {
-    let entry = zip.windows(4).rposition(|bytes| bytes == b"PK\x01\x02").unwrap();
+    let entry = zip
+        .windows(4)
+        .rposition(|bytes| bytes == b"PK\x01\x02")
+        .unwrap();
     zip[entry + 24..entry + 28].copy_from_slice(&size.to_le_bytes());
     zip
 }
@@ -102,7 +123,10 @@ fn other_archives_and_damaged_workbooks_get_advice() {
     let backwards = r#"<row r="2"><c><v>1</v></c></row><row r="1"><c><v>1</v></c></row>"#;
     let files = [
         (zipped(&[("a.csv", "id\n1\n")]), "`unzip`"),
-        (zipped(&[("mimetype", "x"), ("content.xml", "x")]), "does not read .ods"),
+        (
+            zipped(&[("mimetype", "x"), ("content.xml", "x")]),
+            "does not read .ods",
+        ),
         (whole[..whole.len() / 2].to_vec(), "cut off"),
         (workbook("<row><c>", &[]), "damaged"),
         (workbook(backwards, &[]), "row 1 is out of place"),
@@ -110,7 +134,10 @@ fn other_archives_and_damaged_workbooks_get_advice() {
     ];
     for (file, advice) in files {
         let refused = rows_of(&file).unwrap_err();
-        assert!(refused.contains(advice) && refused.ends_with("nothing was stored"), "{refused}");
+        assert!(
+            refused.contains(advice) && refused.ends_with("nothing was stored"),
+            "{refused}"
+        );
     }
 }
 
@@ -119,17 +146,37 @@ fn a_workbook_that_unpacks_too_far_is_refused() {
     let small = workbook(&format!("<row>{}</row>", text("id")), &[]);
     let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(1 << 20));
     let repeated = r#"<row><c t="s"><v>0</v></c></row>"#.repeat(70);
-    let styles = format!(r#"<styleSheet><name val="{}"/>{}</styleSheet>"#, "x".repeat(1 << 20), "<xf/>".repeat(300));
-    let padding: String =
-        (0..200_000_u64).map(|n| format!("{:x}", xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()) >> 40)).collect();
+    let styles = format!(
+        r#"<styleSheet><name val="{}"/>{}</styleSheet>"#,
+        "x".repeat(1 << 20),
+        "<xf/>".repeat(300)
+    );
+    let padding: String = (0..200_000_u64)
+        .map(|n| format!("{:x}", xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()) >> 40))
+        .collect();
     let large_strings = zipped(&[("xl/workbook.xml", &padding), ("xl/sharedStrings.xml", "x")]);
     let files = [
-        (declaring(small.clone(), 65 << 20), "expands to more than 64 MiB and more than 250 times its size"),
+        (
+            declaring(small.clone(), 65 << 20),
+            "expands to more than 64 MiB and more than 250 times its size",
+        ),
         (declaring(small, 10), "damaged"),
-        (declaring(large_strings, 65 << 20), "sharedstrings.xml has more than 64 MiB"),
-        (workbook(&repeated, &[("xl/sharedStrings.xml", &strings)]), "expands to more than 64 MiB"),
-        (workbook(&text(&"x".repeat(5 << 20)), &[]), "has a text of more than 4 MiB"),
-        (workbook("", &[("xl/styles.xml", &styles)]), "too many styles"),
+        (
+            declaring(large_strings, 65 << 20),
+            "sharedstrings.xml has more than 64 MiB",
+        ),
+        (
+            workbook(&repeated, &[("xl/sharedStrings.xml", &strings)]),
+            "expands to more than 64 MiB",
+        ),
+        (
+            workbook(&text(&"x".repeat(5 << 20)), &[]),
+            "has a text of more than 4 MiB",
+        ),
+        (
+            workbook("", &[("xl/styles.xml", &styles)]),
+            "too many styles",
+        ),
     ];
     for (file, cause) in files {
         let refused = rows_of(&file).unwrap_err();
@@ -141,27 +188,72 @@ fn a_workbook_that_unpacks_too_far_is_refused() {
 fn a_small_workbook_cannot_fill_the_memory_under_any_names() {
     let sheet = r#"<sheet name="s" r:id="a"/>"#;
     let to = |target: &str| link("a", "worksheet", target);
-    let of_sheet = |xml: &str| linked("main", sheet, &to("picture.png"), &[("xl/picture.png", xml)]);
+    let of_sheet = |xml: &str| {
+        linked(
+            "main",
+            sheet,
+            &to("picture.png"),
+            &[("xl/picture.png", xml)],
+        )
+    };
     let run = format!("<r><t>{}</t></r>", "x".repeat(1 << 20));
     let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(3 << 20));
     let parts: Vec<String> = (0..150).map(|number| format!("{number:060000}")).collect();
     let files = [
-        (linked("workbook.xml", &sheet.repeat(300), &to(&"a".repeat(1 << 20)), &[]), "a path of more than 1024 bytes"),
-        (linked("main", &sheet.repeat(300), &to(&"a<".repeat(1 << 19)), &[]), "a path of more than 1024 bytes"),
-        (linked(&"a/".repeat(20_000), sheet, &to("s"), &[]), "a path of more than 1024 bytes"),
-        (linked("main", &sheet.repeat(10_001), &to("s"), &[]), "more than 10000 sheets"),
+        (
+            linked(
+                "workbook.xml",
+                &sheet.repeat(300),
+                &to(&"a".repeat(1 << 20)),
+                &[],
+            ),
+            "a path of more than 1024 bytes",
+        ),
+        (
+            linked("main", &sheet.repeat(300), &to(&"a<".repeat(1 << 19)), &[]),
+            "a path of more than 1024 bytes",
+        ),
+        (
+            linked(&"a/".repeat(20_000), sheet, &to("s"), &[]),
+            "a path of more than 1024 bytes",
+        ),
+        (
+            linked("main", &sheet.repeat(10_001), &to("s"), &[]),
+            "more than 10000 sheets",
+        ),
         (linked("main", sheet, &to("s&#46;xml"), &[]), "an entity"),
-        (linked("main", sheet, &link("a", "chartsheet", "c"), &[("xl/c", &"<a>".repeat(100))]), "nested too deeply"),
+        (
+            linked(
+                "main",
+                sheet,
+                &link("a", "chartsheet", "c"),
+                &[("xl/c", &"<a>".repeat(100))],
+            ),
+            "nested too deeply",
+        ),
         (
             workbook(
                 "",
-                &[("xl/styles.xml", &format!(r#"<name val="{}"/>{}"#, "x".repeat(1 << 20), "<xf/>".repeat(50)))],
+                &[(
+                    "xl/styles.xml",
+                    &format!(
+                        r#"<name val="{}"/>{}"#,
+                        "x".repeat(1 << 20),
+                        "<xf/>".repeat(50)
+                    ),
+                )],
             ),
             "too many styles",
         ),
         (of_sheet(&"<a>".repeat(100)), "nested too deeply"),
-        (of_sheet(&format!("<c><is>{}</is></c>", run.repeat(5))), "a text of more than 4 MiB"),
-        (of_sheet(&format!("<c><is></c>{}</is>", run.repeat(5))), "damaged"),
+        (
+            of_sheet(&format!("<c><is>{}</is></c>", run.repeat(5))),
+            "a text of more than 4 MiB",
+        ),
+        (
+            of_sheet(&format!("<c><is></c>{}</is>", run.repeat(5))),
+            "damaged",
+        ),
         (
             workbook(
                 &format!("<row>{}</row>", r#"<c t="s"><v>0</v></c>"#.repeat(6)),
@@ -170,19 +262,32 @@ fn a_small_workbook_cannot_fill_the_memory_under_any_names() {
             "row 1 has more than 16 MiB",
         ),
         (
-            workbook("", &parts.iter().map(|name| (name.as_str(), "")).collect::<Vec<_>>()),
+            workbook(
+                "",
+                &parts
+                    .iter()
+                    .map(|name| (name.as_str(), ""))
+                    .collect::<Vec<_>>(),
+            ),
             "no list of parts ends within 8 MiB",
         ),
     ];
     for (file, cause) in files {
         let refused = rows_of(&file).unwrap_err();
-        assert!(refused.contains(cause), "{cause}: {}", &refused[..refused.len().min(300)]);
+        assert!(
+            refused.contains(cause),
+            "{cause}: {}",
+            &refused[..refused.len().min(300)]
+        );
     }
 }
 
 #[test]
 fn the_two_times_of_a_part_may_differ() {
-    let mut file = workbook(&format!("<row>{}</row><row>{}</row>", text("id"), text("a")), &[]);
+    let mut file = workbook(
+        &format!("<row>{}</row><row>{}</row>", text("id"), text("a")),
+        &[],
+    );
     file[10] ^= 1;
     assert_eq!(rows_of(&file).unwrap(), [r#"2 a={"id":"a"}"#]);
 }
@@ -190,49 +295,105 @@ fn the_two_times_of_a_part_may_differ() {
 #[test]
 fn a_cover_sheet_is_not_taken_for_the_table() {
     let sheet = |rows: &[&[&str]]| {
-        let rows =
-            rows.iter().map(|cells| format!("<row>{}</row>", cells.iter().map(|it| text(it)).collect::<String>()));
-        format!("<worksheet><sheetData>{}</sheetData></worksheet>", rows.collect::<String>())
+        let rows = rows.iter().map(|cells| {
+            format!(
+                "<row>{}</row>",
+                cells.iter().map(|it| text(it)).collect::<String>()
+            )
+        });
+        format!(
+            "<worksheet><sheetData>{}</sheetData></worksheet>",
+            rows.collect::<String>()
+        )
     };
     let table = sheet(&[&["id", "site"], &["a", "north"]]);
     let with_first = |first: &str| {
         let sheets = r#"<sheet name="Front" r:id="a"/><sheet name="Data" r:id="b"/>"#;
         let links = link("a", "worksheet", "a.xml") + &link("b", "worksheet", "b.xml");
-        linked("workbook.xml", sheets, &links, &[("xl/a.xml", first), ("xl/b.xml", &table)])
+        linked(
+            "workbook.xml",
+            sheets,
+            &links,
+            &[("xl/a.xml", first), ("xl/b.xml", &table)],
+        )
     };
     let covered = with_first(&sheet(&[&["Sites"], &["Date", "March"]]));
     let refused = rows_of(&covered).unwrap_err();
-    assert!(refused.contains("`Front`, looks like a cover page, and sheet `Data` has a table"), "{refused}");
-    let named = ParseOptions { sheet: Some("Data".to_owned()), ..shape(Format::Csv, None) };
-    assert_eq!(rows_by(&covered, named).unwrap(), [r#"2 a={"id":"a","site":"north"}"#]);
+    assert!(
+        refused.contains("`Front`, looks like a cover page, and sheet `Data` has a table"),
+        "{refused}"
+    );
+    let named = ParseOptions {
+        sheet: Some("Data".to_owned()),
+        ..shape(Format::Csv, None)
+    };
+    assert_eq!(
+        rows_by(&covered, named).unwrap(),
+        [r#"2 a={"id":"a","site":"north"}"#]
+    );
     let continued = rows_of(&with_first(&sheet(&[&["id", "site"], &["b", "south"]]))).unwrap_err();
-    assert!(continued.contains("`Front` and `Data` have the same columns"), "{continued}");
+    assert!(
+        continued.contains("`Front` and `Data` have the same columns"),
+        "{continued}"
+    );
     let list = with_first(&sheet(&[&["serial"], &["s1"]]));
-    assert_eq!(rows_by(&list, shape(Format::Csv, Some("serial"))).unwrap(), [r#"2 s1={"serial":"s1"}"#]);
+    assert_eq!(
+        rows_by(&list, shape(Format::Csv, Some("serial"))).unwrap(),
+        [r#"2 s1={"serial":"s1"}"#]
+    );
 }
 
 #[test]
 fn a_formula_without_a_saved_result_is_refused() {
     let with = |formula: &str| {
-        let rows = format!("<row>{}{}</row><row>{}{formula}</row>", text("id"), text("price"), text("a"));
+        let rows = format!(
+            "<row>{}{}</row><row>{}{formula}</row>",
+            text("id"),
+            text("price"),
+            text("a")
+        );
         rows_of(&workbook(&rows, &[]))
     };
 
-    assert!(with("<c><f>2*3</f><v></v></c>").unwrap_err().contains("row 2, column 2 has no saved result"));
-    assert_eq!(with(r#"<c t="str"><f>""</f><v></v></c>"#).unwrap(), [r#"2 a={"id":"a","price":""}"#]);
+    assert!(
+        with("<c><f>2*3</f><v></v></c>")
+            .unwrap_err()
+            .contains("row 2, column 2 has no saved result")
+    );
+    assert_eq!(
+        with(r#"<c t="str"><f>""</f><v></v></c>"#).unwrap(),
+        [r#"2 a={"id":"a","price":""}"#]
+    );
 }
 
 #[test]
 fn formulas_with_placeholders_are_refused_and_calculated_zeros_are_not() {
     let with = |calculation: &str| {
-        let rows = format!("<row>{}{}</row><row>{}<c><f>2*3</f><v>0</v></c></row>", text("id"), text("n"), text("a"));
+        let rows = format!(
+            "<row>{}{}</row><row>{}<c><f>2*3</f><v>0</v></c></row>",
+            text("id"),
+            text("n"),
+            text("a")
+        );
         let sheet = format!("<worksheet><sheetData>{rows}</sheetData></worksheet>");
         let sheets = format!(r#"<sheet name="One" r:id="a"/></sheets>{calculation}<sheets>"#);
-        rows_of(&linked("workbook.xml", &sheets, &link("a", "worksheet", "a.xml"), &[("xl/a.xml", &sheet)]))
+        rows_of(&linked(
+            "workbook.xml",
+            &sheets,
+            &link("a", "worksheet", "a.xml"),
+            &[("xl/a.xml", &sheet)],
+        ))
     };
 
-    assert!(with(r#"<calcPr fullCalcOnLoad="1"/>"#).unwrap_err().contains("has no saved result"));
-    assert_eq!(with(r#"<calcPr calcId="1"/>"#).unwrap(), [r#"2 a={"id":"a","n":"0"}"#]);
+    assert!(
+        with(r#"<calcPr fullCalcOnLoad="1"/>"#)
+            .unwrap_err()
+            .contains("has no saved result")
+    );
+    assert_eq!(
+        with(r#"<calcPr calcId="1"/>"#).unwrap(),
+        [r#"2 a={"id":"a","n":"0"}"#]
+    );
 }
 
 /// Some report generators write such archives.

@@ -20,12 +20,19 @@ pub async fn too_large(bench: &Bench) {
         .unharmed("too large", async |bench| {
             let before = bench.resident().await;
             for (method, path, max) in ROUTES {
-                let head =
-                    format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n", bench.token);
+                let head = format!(
+                    "{method} {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}\r\n",
+                    bench.token
+                );
                 for length in [max + 1, 2 << 30, u64::MAX / 2] {
                     announced(bench, &format!("{head}content-length: {length}\r\n\r\n")).await;
                 }
-                endless(bench, &format!("{head}transfer-encoding: chunked\r\n\r\n"), max).await;
+                endless(
+                    bench,
+                    &format!("{head}transfer-encoding: chunked\r\n\r\n"),
+                    max,
+                )
+                .await;
             }
             let grown = bench.resident().await.saturating_sub(before);
             eprintln!("too large: resident memory grew by {} MiB", grown / MIB);
@@ -40,7 +47,11 @@ pub async fn huge_batch(bench: &Bench) {
     bench
         .unharmed("huge batch", async |bench| {
             let count = 8 * MIB as usize / SMALLEST.len() - 1;
-            let body = format!(r#"{{"ops":[{}{}]}}"#, SMALLEST.repeat(count - 1), SMALLEST.trim_end_matches(','));
+            let body = format!(
+                r#"{{"ops":[{}{}]}}"#,
+                SMALLEST.repeat(count - 1),
+                SMALLEST.trim_end_matches(',')
+            );
             let before = bench.peak().await;
             let reply = call(&bench.client, "POST", "/v1/batch", &[], body).await;
             let grown = bench.peak().await.saturating_sub(before);
@@ -62,8 +73,14 @@ async fn announced(bench: &Bench, head: &str) {
     let len = stream.read(&mut answer).await.unwrap();
     let answer = String::from_utf8_lossy(&answer[..len]);
     assert!(answer.starts_with("HTTP/1.1 413 "), "{head}: {answer}");
-    assert!(answer.contains("\"code\":\"too_large\"") && answer.contains("nothing was changed"), "{answer}");
-    assert!(answer.to_lowercase().contains("\r\nconnection: close\r\n"), "{answer}");
+    assert!(
+        answer.contains("\"code\":\"too_large\"") && answer.contains("nothing was changed"),
+        "{answer}"
+    );
+    assert!(
+        answer.to_lowercase().contains("\r\nconnection: close\r\n"),
+        "{answer}"
+    );
 }
 
 /// Sends chunks until the node has had enough, and counts them.

@@ -55,7 +55,11 @@ fn block(fields: &[(&str, &str)]) -> Vec<u8> {
 }
 
 fn preface() -> Vec<u8> {
-    [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat()
+    [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+        frame(SETTINGS, 0, 0, &[]),
+    ]
+    .concat()
 }
 
 fn request<'a>(method: &'a str, path: &'a str, authorization: &'a str) -> Vec<(&'a str, &'a str)> {
@@ -85,14 +89,19 @@ async fn exchange(bench: &Bench, bytes: &[u8]) -> Vec<(u8, Vec<u8>)> {
         if stream.read_exact(&mut payload).await.is_err() {
             return frames;
         }
-        let answered = frames.iter().any(|(kind, _)| [HEADERS, RST_STREAM, GOAWAY].contains(kind));
+        let answered = frames
+            .iter()
+            .any(|(kind, _)| [HEADERS, RST_STREAM, GOAWAY].contains(kind));
         let last = head[3] == PING && head[4] == 1;
         if !last {
             frames.push((head[3], payload));
         } else if answered {
             return frames;
         }
-        if frames.last().is_some_and(|(kind, _)| [HEADERS, RST_STREAM, GOAWAY].contains(kind)) {
+        if frames
+            .last()
+            .is_some_and(|(kind, _)| [HEADERS, RST_STREAM, GOAWAY].contains(kind))
+        {
             return frames;
         }
     }
@@ -117,23 +126,47 @@ pub async fn malformed(bench: &Bench) {
         .unharmed("malformed", async |bench| {
             let authorization = format!("Bearer {}", bench.token);
             let base = request("PUT", "/v1/kv/l/k", &authorization);
-            let with = |more: &[(&'static str, &'static str)]| [base.clone(), more.to_vec()].concat();
-            let without = |name: &str| base.iter().copied().filter(|(known, _)| *known != name).collect::<Vec<_>>();
+            let with =
+                |more: &[(&'static str, &'static str)]| [base.clone(), more.to_vec()].concat();
+            let without = |name: &str| {
+                base.iter()
+                    .copied()
+                    .filter(|(known, _)| *known != name)
+                    .collect::<Vec<_>>()
+            };
             let long = "x".repeat(20 * 1024);
             let malformed = [
-                ("a length that is less than what comes", with(&[("content-length", "2")])),
-                ("a length that is more than what comes", with(&[("content-length", "9")])),
+                (
+                    "a length that is less than what comes",
+                    with(&[("content-length", "2")]),
+                ),
+                (
+                    "a length that is more than what comes",
+                    with(&[("content-length", "9")]),
+                ),
                 ("a length with a sign", with(&[("content-length", "+5")])),
-                ("two lengths", with(&[("content-length", "5"), ("content-length", "6")])),
-                ("a transfer coding", with(&[("transfer-encoding", "chunked")])),
+                (
+                    "two lengths",
+                    with(&[("content-length", "5"), ("content-length", "6")]),
+                ),
+                (
+                    "a transfer coding",
+                    with(&[("transfer-encoding", "chunked")]),
+                ),
                 ("a connection field", with(&[("connection", "close")])),
                 ("a name in capitals", with(&[("X-A", "b")])),
                 ("a NUL", with(&[("x-a", "b\0c")])),
                 ("a line end", with(&[("x-a", "b\r\nc: d")])),
-                ("a pseudo field behind others", with(&[(":path", "/v1/kv/l/k")])),
+                (
+                    "a pseudo field behind others",
+                    with(&[(":path", "/v1/kv/l/k")]),
+                ),
                 ("no path", without(":path")),
                 ("no method", without(":method")),
-                ("a field of 20 KiB", [base.clone(), vec![("x-a", long.as_str())]].concat()),
+                (
+                    "a field of 20 KiB",
+                    [base.clone(), vec![("x-a", long.as_str())]].concat(),
+                ),
             ];
             for (what, fields) in malformed {
                 let block = block(&fields);
@@ -180,7 +213,14 @@ const FLOODS: [Flood; 9] = [
 
 impl Flood {
     fn begins(self, authorization: &str) -> Vec<u8> {
-        let open = |method, path: &str, flags| frame(HEADERS, flags, 1, &block(&request(method, path, authorization)));
+        let open = |method, path: &str, flags| {
+            frame(
+                HEADERS,
+                flags,
+                1,
+                &block(&request(method, path, authorization)),
+            )
+        };
         let first = match self {
             Self::Continuations | Self::EmptyContinuations => open("GET", "/healthz", 0),
             Self::EmptyData => open("PUT", "/v1/kv/l/flood", END_HEADERS),
@@ -193,7 +233,11 @@ impl Flood {
                 }
                 bytes
             }
-            Self::RapidReset | Self::Pings | Self::PingAnswers | Self::Settings | Self::WindowUpdates => Vec::new(),
+            Self::RapidReset
+            | Self::Pings
+            | Self::PingAnswers
+            | Self::Settings
+            | Self::WindowUpdates => Vec::new(),
         };
         [preface(), first].concat()
     }
@@ -212,14 +256,18 @@ impl Flood {
                     ]
                     .concat()
                 }
-                Self::Continuations => frame(CONTINUATION, 0, 1, &block(&[("x-a", &"y".repeat(1000))])),
+                Self::Continuations => {
+                    frame(CONTINUATION, 0, 1, &block(&[("x-a", &"y".repeat(1000))]))
+                }
                 Self::EmptyContinuations => frame(CONTINUATION, 0, 1, &[]),
                 Self::EmptyData => frame(DATA, 0, 1, &[]),
                 Self::Pings => frame(PING, 0, 0, b"a flood!"),
                 Self::PingAnswers => frame(PING, ACK, 0, b"unasked!"),
                 Self::Settings => frame(SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 100]),
                 Self::WindowUpdates => frame(WINDOW_UPDATE, 0, 0, &[0, 0, 0, 0]),
-                Self::ClosedWindows => frame(WINDOW_UPDATE, 0, (number % 128) * 2 + 1, &[0, 0, 0, 1]),
+                Self::ClosedWindows => {
+                    frame(WINDOW_UPDATE, 0, (number % 128) * 2 + 1, &[0, 0, 0, 1])
+                }
             };
             bytes.extend(one);
         }
@@ -234,7 +282,9 @@ impl Flood {
     /// One connection after another, as fast as they are let.
     async fn pour(self, address: String, authorization: String, cut: Arc<AtomicUsize>) {
         loop {
-            let Ok(stream) = TcpStream::connect(&address).await else { continue };
+            let Ok(stream) = TcpStream::connect(&address).await else {
+                continue;
+            };
             let (mut from, mut to) = stream.into_split();
             let pouring = async {
                 to.write_all(&self.begins(&authorization)).await?;
@@ -258,12 +308,28 @@ impl Flood {
 
 /// Lines of the log, but for those on requests of callers who are known.
 fn lines_that_anybody_causes(bench: &Bench) -> usize {
-    bench.node.log().lines().filter(|line| !line.contains("a request was not served")).count()
+    bench
+        .node
+        .log()
+        .lines()
+        .filter(|line| !line.contains("a request was not served"))
+        .count()
 }
 
 pub async fn floods(bench: &Bench) {
     const SOURCES: usize = 3;
-    assert_eq!(call(&bench.client, "PUT", "/v1/kv/good/large", &[], vec![7; MIB as usize]).await.status, 200);
+    assert_eq!(
+        call(
+            &bench.client,
+            "PUT",
+            "/v1/kv/good/large",
+            &[],
+            vec![7; MIB as usize]
+        )
+        .await
+        .status,
+        200
+    );
     let authorization = format!("Bearer {}", bench.token);
     bench
         .unharmed("floods", async |bench| {
@@ -271,15 +337,27 @@ pub async fn floods(bench: &Bench) {
                 let before = bench.resident().await;
                 let logged = lines_that_anybody_causes(bench);
                 let cut = Arc::new(AtomicUsize::new(0));
-                let pour = || tokio::spawn(flood.pour(bench.address.clone(), authorization.clone(), Arc::clone(&cut)));
+                let pour = || {
+                    tokio::spawn(flood.pour(
+                        bench.address.clone(),
+                        authorization.clone(),
+                        Arc::clone(&cut),
+                    ))
+                };
                 let sources: Vec<_> = (0..SOURCES).map(|_| pour()).collect();
                 WellBehaved::during(bench, tokio::time::sleep(Duration::from_secs(3)))
                     .await
                     .check(&format!("floods, {flood:?}"));
                 let grown = bench.resident().await.saturating_sub(before);
                 let cut = cut.load(Ordering::Relaxed);
-                eprintln!("floods, {flood:?}: {cut} connections cut, {} MiB more", grown / MIB);
-                assert!(cut > 0 || !flood.is_cut(), "{flood:?} is answered for as long as it lasts");
+                eprintln!(
+                    "floods, {flood:?}: {cut} connections cut, {} MiB more",
+                    grown / MIB
+                );
+                assert!(
+                    cut > 0 || !flood.is_cut(),
+                    "{flood:?} is answered for as long as it lasts"
+                );
                 sources.iter().for_each(tokio::task::JoinHandle::abort);
                 let logged = lines_that_anybody_causes(bench) - logged;
                 assert!(logged < 100, "{flood:?}: {logged} lines of the log");
@@ -317,19 +395,35 @@ impl Line {
 /// What still comes of uploads that were refused is no attack: others on the same connection are served.
 pub async fn refused_uploads(bench: &Bench) {
     let authorization = format!("Bearer {}", bench.token);
-    let put = [request("PUT", "/v1/kv/l/k", &authorization), vec![("content-length", "99999999")]].concat();
+    let put = [
+        request("PUT", "/v1/kv/l/k", &authorization),
+        vec![("content-length", "99999999")],
+    ]
+    .concat();
     let mut line = Line::open(bench).await;
     let uploads = (1..100).step_by(2);
     for stream in uploads.clone() {
-        line.0.write_all(&frame(HEADERS, END_HEADERS, stream, &block(&put))).await.unwrap();
+        line.0
+            .write_all(&frame(HEADERS, END_HEADERS, stream, &block(&put)))
+            .await
+            .unwrap();
         assert!(line.next(&[HEADERS]).await.is_some());
     }
     for stream in uploads {
-        line.0.write_all(&frame(DATA, 0, stream, b"on its way")).await.unwrap();
+        line.0
+            .write_all(&frame(DATA, 0, stream, b"on its way"))
+            .await
+            .unwrap();
     }
     let get = block(&request("GET", "/healthz", &authorization));
-    line.0.write_all(&frame(HEADERS, END_HEADERS | END_STREAM, 101, &get)).await.unwrap();
-    assert_eq!(line.next(&[HEADERS, GOAWAY]).await.map(|(kind, _)| kind), Some(HEADERS));
+    line.0
+        .write_all(&frame(HEADERS, END_HEADERS | END_STREAM, 101, &get))
+        .await
+        .unwrap();
+    assert_eq!(
+        line.next(&[HEADERS, GOAWAY]).await.map(|(kind, _)| kind),
+        Some(HEADERS)
+    );
 }
 
 /// Pings that wait for their answers are answered up to the limit, requests among them too; then the connection ends.
@@ -341,8 +435,17 @@ pub async fn pings(bench: &Bench) {
         if sent == answered {
             // The limit is for ten seconds, and on a busy machine so many round trips take longer. The last pings go
             // alone, because a connection that is closed with unread bytes loses its GOAWAY.
-            let count = if sent + 50 < H2_CONTROL_FRAMES_MAX { 50 } else { 1 };
-            if line.0.write_all(&frame(PING, 0, 0, b"answer!!").repeat(count as usize)).await.is_err() {
+            let count = if sent + 50 < H2_CONTROL_FRAMES_MAX {
+                50
+            } else {
+                1
+            };
+            if line
+                .0
+                .write_all(&frame(PING, 0, 0, b"answer!!").repeat(count as usize))
+                .await
+                .is_err()
+            {
                 break None;
             }
             sent += count;
@@ -354,7 +457,10 @@ pub async fn pings(bench: &Bench) {
         assert!(answered < 3 * H2_CONTROL_FRAMES_MAX, "it goes on for ever");
         if answered == H2_CONTROL_FRAMES_MAX / 2 {
             let ask = block(&request("GET", "/healthz", "Bearer none"));
-            line.0.write_all(&frame(HEADERS, END_HEADERS | END_STREAM, 1, &ask)).await.unwrap();
+            line.0
+                .write_all(&frame(HEADERS, END_HEADERS | END_STREAM, 1, &ask))
+                .await
+                .unwrap();
             assert!(line.next(&[HEADERS]).await.is_some());
         }
     };

@@ -29,7 +29,13 @@ enum Stops {
 
 impl Stops {
     /// Those that the node cuts soonest come last, so that all are there at once on a slow machine too.
-    const ALL: [Self; 5] = [Self::Between, Self::Reading, Self::InTheBody, Self::InTheHead, Self::Silent];
+    const ALL: [Self; 5] = [
+        Self::Between,
+        Self::Reading,
+        Self::InTheBody,
+        Self::InTheHead,
+        Self::Silent,
+    ];
 
     fn begins(self, token: &str) -> String {
         let authorization = format!("host: localhost\r\nauthorization: Bearer {token}\r\n");
@@ -37,7 +43,9 @@ impl Stops {
             Self::Silent => String::new(),
             Self::InTheHead => "PUT /v1/kv/l/slow HTTP/1.1\r\nho".to_owned(),
             Self::InTheBody => {
-                format!("PUT /v1/kv/l/slow HTTP/1.1\r\n{authorization}content-length: 1000000\r\n\r\nbegins")
+                format!(
+                    "PUT /v1/kv/l/slow HTTP/1.1\r\n{authorization}content-length: 1000000\r\n\r\nbegins"
+                )
             }
             Self::Between => "GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n".to_owned(),
             Self::Reading => format!("GET /v1/kv/good/large HTTP/1.1\r\n{authorization}\r\n"),
@@ -49,14 +57,19 @@ impl Stops {
 async fn connect(bench: &Bench) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
-    socket.connect(bench.address.parse().unwrap()).await.unwrap()
+    socket
+        .connect(bench.address.parse().unwrap())
+        .await
+        .unwrap()
 }
 
 /// Sockets that the process that serves has open now.
 pub async fn connections(bench: &Bench) -> usize {
     let files = std::fs::read_dir(format!("/proc/{}/fd", bench.worker().await)).unwrap();
     let sockets = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
-    sockets.filter(|link| link.to_string_lossy().starts_with("socket:")).count()
+    sockets
+        .filter(|link| link.to_string_lossy().starts_with("socket:"))
+        .count()
 }
 
 /// One slow client: begins, then a byte every ten seconds, until it is cut. Returns how long it was let be.
@@ -66,14 +79,20 @@ async fn dawdle(mut stream: TcpStream, stops: Stops, begins: String) -> Duration
     let trickles = [Stops::InTheHead, Stops::InTheBody].contains(&stops);
     if stops == Stops::Reading {
         // Never reads: only an end that the kernel reports is noticed.
-        while stream.ready(tokio::io::Interest::ERROR).await.is_ok_and(|ready| !ready.is_error()) {
+        while stream
+            .ready(tokio::io::Interest::ERROR)
+            .await
+            .is_ok_and(|ready| !ready.is_error())
+        {
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
         return began.elapsed();
     }
     let mut answer = [0; 4096];
-    let mut next_byte =
-        tokio::time::interval_at(tokio::time::Instant::now() + Duration::from_secs(9), Duration::from_secs(9));
+    let mut next_byte = tokio::time::interval_at(
+        tokio::time::Instant::now() + Duration::from_secs(9),
+        Duration::from_secs(9),
+    );
     loop {
         tokio::select! {
             read = stream.read(&mut answer) => {
@@ -90,7 +109,18 @@ async fn dawdle(mut stream: TcpStream, stops: Stops, begins: String) -> Duration
 
 pub async fn slow_clients(bench: &Bench) {
     ringfort::base::open_files::raise_limit().unwrap();
-    assert_eq!(call(&bench.client, "PUT", "/v1/kv/good/large", &[], vec![7; MIB as usize]).await.status, 200);
+    assert_eq!(
+        call(
+            &bench.client,
+            "PUT",
+            "/v1/kv/good/large",
+            &[],
+            vec![7; MIB as usize]
+        )
+        .await
+        .status,
+        200
+    );
     bench
         .unharmed("slow clients", async |bench| {
             let mut slow = Vec::new();
@@ -99,24 +129,43 @@ pub async fn slow_clients(bench: &Bench) {
                 for number in (0..EACH * Stops::ALL.len()).step_by(AT_ONCE) {
                     let stops = Stops::ALL[number / EACH];
                     for stream in join_all((0..AT_ONCE).map(|_| connect(bench))).await {
-                        slow.push((stops, tokio::spawn(dawdle(stream, stops, stops.begins(&bench.token)))));
+                        slow.push((
+                            stops,
+                            tokio::spawn(dawdle(stream, stops, stops.begins(&bench.token))),
+                        ));
                     }
                     // The node's timeouts begin when it accepts a client, so none may wait long in the kernel's queue.
                     call(&bench.client, "GET", "/healthz", &[], "").await;
                 }
-                eprintln!("slow clients: {} slow clients after {:.1} s", slow.len(), began.elapsed().as_secs_f32());
-                until("they are there", async || connections(bench).await > EACH * 4).await;
+                eprintln!(
+                    "slow clients: {} slow clients after {:.1} s",
+                    slow.len(),
+                    began.elapsed().as_secs_f32()
+                );
+                until("they are there", async || {
+                    connections(bench).await > EACH * 4
+                })
+                .await;
                 tokio::time::sleep(Duration::from_secs(25)).await;
             };
-            WellBehaved::during(bench, attack).await.check("slow clients, 5,000 slow clients");
-            eprintln!("slow clients: resident {} MiB at the end", bench.resident().await / MIB);
+            WellBehaved::during(bench, attack)
+                .await
+                .check("slow clients, 5,000 slow clients");
+            eprintln!(
+                "slow clients: resident {} MiB at the end",
+                bench.resident().await / MIB
+            );
             // Silent, in the head and in the body: cut after at most twenty seconds, whatever trickles.
             for (stops, client) in slow {
                 if [Stops::Silent, Stops::InTheHead, Stops::InTheBody].contains(&stops) {
                     let closed = tokio::time::timeout(TIMEOUT, client).await;
-                    let lasted =
-                        closed.unwrap_or_else(|_| panic!("a client that stops {stops:?} is still there")).unwrap();
-                    assert_speed(lasted < Duration::from_secs(25), format!("{stops:?} for {lasted:?}"));
+                    let lasted = closed
+                        .unwrap_or_else(|_| panic!("a client that stops {stops:?} is still there"))
+                        .unwrap();
+                    assert_speed(
+                        lasted < Duration::from_secs(25),
+                        format!("{stops:?} for {lasted:?}"),
+                    );
                 } else {
                     client.abort();
                 }
@@ -131,7 +180,12 @@ pub async fn stalled_exports(bench: &Bench) {
     ringfort::base::open_files::raise_limit().unwrap();
     for number in 0..8 {
         let path = format!("/v1/kv/good/export{number}");
-        assert_eq!(call(&bench.client, "PUT", &path, &[], vec![number; MIB as usize]).await.status, 200);
+        assert_eq!(
+            call(&bench.client, "PUT", &path, &[], vec![number; MIB as usize])
+                .await
+                .status,
+            200
+        );
     }
     bench
         .unharmed("stalled exports", async |bench| {

@@ -69,13 +69,17 @@ pub fn artefacts() -> PathBuf {
 /// What is behind scheme and host.
 fn path_of(url: &str) -> String {
     let rest = url.split_once("//").map_or("", |(_, rest)| rest);
-    rest.split_once('/').map_or_else(|| "/".to_owned(), |(_, path)| format!("/{path}"))
+    rest.split_once('/')
+        .map_or_else(|| "/".to_owned(), |(_, path)| format!("/{path}"))
 }
 
 fn wait_until_listening(output: &mut impl BufRead) {
     let mut text = String::new();
     while !text.contains("started successfully") {
-        assert!(output.read_line(&mut text).unwrap() > 0, "chromedriver ended at its start:\n{text}");
+        assert!(
+            output.read_line(&mut text).unwrap() > 0,
+            "chromedriver ended at its start:\n{text}"
+        );
     }
 }
 
@@ -83,8 +87,16 @@ fn wait_until_listening(output: &mut impl BufRead) {
 fn digest_of_key(certificate: &Path) -> String {
     const SCRIPT: &str = "set -eo pipefail; openssl x509 -in \"$0\" -noout -pubkey | openssl pkey -pubin -outform der |\
         openssl dgst -sha256 -binary | base64";
-    let made = Command::new("bash").args(["-c", SCRIPT]).arg(certificate).output().unwrap();
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let made = Command::new("bash")
+        .args(["-c", SCRIPT])
+        .arg(certificate)
+        .output()
+        .unwrap();
+    assert!(
+        made.status.success(),
+        "{}",
+        String::from_utf8_lossy(&made.stderr)
+    );
     String::from_utf8(made.stdout).unwrap().trim().to_owned()
 }
 
@@ -136,11 +148,22 @@ impl Browser {
             profile,
         };
         let mut flags: Vec<String> = FLAGS.map(str::to_owned).to_vec();
-        flags.push(format!("--user-data-dir={}", browser.profile.path().display()));
-        flags.extend(certificate.map(|file| format!("--ignore-certificate-errors-spki-list={}", digest_of_key(file))));
+        flags.push(format!(
+            "--user-data-dir={}",
+            browser.profile.path().display()
+        ));
+        flags.extend(certificate.map(|file| {
+            format!(
+                "--ignore-certificate-errors-spki-list={}",
+                digest_of_key(file)
+            )
+        }));
 
         let (name, options) = if Path::new(HEADLESS_SHELL).exists() && !all_views() {
-            ("chrome-headless-shell", json!({ "args": flags, "binary": HEADLESS_SHELL }))
+            (
+                "chrome-headless-shell",
+                json!({ "args": flags, "binary": HEADLESS_SHELL }),
+            )
         } else {
             ("chrome", json!({ "args": flags }))
         };
@@ -150,19 +173,32 @@ impl Browser {
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" },
             "timeouts": { "script": 60_000, "pageLoad": 60_000 },
         }}});
-        let made = browser.request(Method::POST, "/session", &capabilities).await;
+        let made = browser
+            .request(Method::POST, "/session", &capabilities)
+            .await;
         browser.session = made["sessionId"].as_str().unwrap().to_owned();
-        let pid = made["capabilities"]["goog:processID"].as_i64().and_then(|pid| i32::try_from(pid).ok());
+        let pid = made["capabilities"]["goog:processID"]
+            .as_i64()
+            .and_then(|pid| i32::try_from(pid).ok());
         browser.chromium = pid.and_then(Pid::from_raw);
         browser.cdp("Page.enable", json!({})).await;
-        browser.cdp("Page.addScriptToEvaluateOnNewDocument", json!({ "source": WITNESS })).await;
+        browser
+            .cdp(
+                "Page.addScriptToEvaluateOnNewDocument",
+                json!({ "source": WITNESS }),
+            )
+            .await;
         browser
     }
 
     /// One request to chromedriver; its refusal is the test's failure.
     async fn request(&self, method: Method, path: &str, body: &Value) -> Value {
         let (failed, value) = self.try_request(method, path, body).await;
-        assert!(!failed, "{path} {body:.200}: {} {}", value["error"], value["message"]);
+        assert!(
+            !failed,
+            "{path} {body:.200}: {} {}",
+            value["error"], value["message"]
+        );
         value
     }
 
@@ -172,7 +208,11 @@ impl Browser {
             let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
             tokio::spawn(connection);
             // Chromedriver has no body for GET and DELETE.
-            let text = if method == Method::POST { body.to_string() } else { String::new() };
+            let text = if method == Method::POST {
+                body.to_string()
+            } else {
+                String::new()
+            };
             let request = Request::builder()
                 .method(method)
                 .uri(path)
@@ -186,20 +226,36 @@ impl Browser {
             let mut document: Value = serde_json::from_slice(&bytes).unwrap();
             (failed, document["value"].take())
         };
-        tokio::time::timeout(TIMEOUT * 2, asking).await.unwrap_or_else(|_| panic!("{path}: the browser hangs"))
+        tokio::time::timeout(TIMEOUT * 2, asking)
+            .await
+            .unwrap_or_else(|_| panic!("{path}: the browser hangs"))
     }
 
     async fn post(&self, what: &str, body: Value) -> Value {
-        self.request(Method::POST, &format!("/session/{}/{what}", self.session), &body).await
+        self.request(
+            Method::POST,
+            &format!("/session/{}/{what}", self.session),
+            &body,
+        )
+        .await
     }
 
     async fn get(&self, what: &str) -> Value {
-        self.request(Method::GET, &format!("/session/{}/{what}", self.session), &Value::Null).await
+        self.request(
+            Method::GET,
+            &format!("/session/{}/{what}", self.session),
+            &Value::Null,
+        )
+        .await
     }
 
     /// A command of the browser's own protocol.
     pub async fn cdp(&self, command: &str, parameters: Value) -> Value {
-        self.post("goog/cdp/execute", json!({ "cmd": command, "params": parameters })).await
+        self.post(
+            "goog/cdp/execute",
+            json!({ "cmd": command, "params": parameters }),
+        )
+        .await
     }
 
     /// Opens a page and returns when it is loaded.
@@ -214,22 +270,34 @@ impl Browser {
 
     /// Runs the body of a function in the page and returns what it returns.
     pub async fn run(&self, script: &str, arguments: &[Value]) -> Value {
-        self.post("execute/sync", json!({ "script": script, "args": arguments })).await
+        self.post(
+            "execute/sync",
+            json!({ "script": script, "args": arguments }),
+        )
+        .await
     }
 
     /// The same for a function whose last argument takes the result.
     pub async fn run_async(&self, script: &str) -> Value {
-        self.post("execute/async", json!({ "script": script, "args": [] })).await
+        self.post("execute/async", json!({ "script": script, "args": [] }))
+            .await
     }
 
     /// Waits until a script returns something true, and returns that.
     pub async fn until(&self, what: &str, script: &str) -> Value {
-        let is_true = |value: &Value| !value.is_null() && *value != false && *value != 0 && *value != "";
+        let is_true =
+            |value: &Value| !value.is_null() && *value != false && *value != 0 && *value != "";
         self.wait(what, script, &[], is_true).await
     }
 
     /// Asks a script until its answer will do. Where it never does, what the page shows is the failure's reason.
-    async fn wait(&self, what: &str, script: &str, arguments: &[Value], will_do: impl Fn(&Value) -> bool) -> Value {
+    async fn wait(
+        &self,
+        what: &str,
+        script: &str,
+        arguments: &[Value],
+        will_do: impl Fn(&Value) -> bool,
+    ) -> Value {
         let body = json!({ "script": script, "args": arguments });
         let path = format!("/session/{}/execute/sync", self.session);
         let began = Instant::now();
@@ -242,26 +310,45 @@ impl Browser {
             tokio::time::sleep(backoff(began.elapsed()).max(Duration::from_millis(20))).await;
         }
         let picture = self.shot(&format!("failed-{}", std::process::id())).await;
-        panic!("waited in vain for {what}; {} and {}:\n{}", self.here().await, picture.display(), self.text().await);
+        panic!(
+            "waited in vain for {what}; {} and {}:\n{}",
+            self.here().await,
+            picture.display(),
+            self.text().await
+        );
     }
 
     /// Waits until the page shows a text.
     pub async fn shows(&self, text: &str) {
-        let script = format!("return document.body && document.body.innerText.includes({})", Value::from(text));
+        let script = format!(
+            "return document.body && document.body.innerText.includes({})",
+            Value::from(text)
+        );
         self.until(&format!("{text:?} on the page"), &script).await;
     }
 
     /// The text that the page shows.
     pub async fn text(&self) -> String {
-        self.run("return document.body.innerText", &[]).await.as_str().unwrap().to_owned()
+        self.run("return document.body.innerText", &[])
+            .await
+            .as_str()
+            .unwrap()
+            .to_owned()
     }
 
     /// Waits for an element that is shown. `css` may end in `:text(words)`: the first one whose text contains them.
     async fn element(&self, css: &str) -> String {
-        let (selector, words) = css.strip_suffix(')').and_then(|css| css.split_once(":text(")).unwrap_or((css, ""));
+        let (selector, words) = css
+            .strip_suffix(')')
+            .and_then(|css| css.split_once(":text("))
+            .unwrap_or((css, ""));
         let script = "return [...document.querySelectorAll(arguments[0])].find((element) =>\
             element.checkVisibility() && element.textContent.includes(arguments[1])) || null";
-        let found = self.wait(css, script, &[selector.into(), words.into()], |found| found[ELEMENT].is_string()).await;
+        let found = self
+            .wait(css, script, &[selector.into(), words.into()], |found| {
+                found[ELEMENT].is_string()
+            })
+            .await;
         found[ELEMENT].as_str().unwrap().to_owned()
     }
 
@@ -315,20 +402,35 @@ impl Browser {
     /// Chooses a file in a field for files.
     pub async fn upload(&self, css: &str, file: &Path) {
         let element = self.element(css).await;
-        self.post(&format!("element/{element}/value"), json!({ "text": file.to_str().unwrap() })).await;
+        self.post(
+            &format!("element/{element}/value"),
+            json!({ "text": file.to_str().unwrap() }),
+        )
+        .await;
     }
 
     /// Types at the place where the focus is.
     pub async fn keys(&self, keys: &str) {
-        let press = |key: char| [json!({ "type": "keyDown", "value": key }), json!({ "type": "keyUp", "value": key })];
+        let press = |key: char| {
+            [
+                json!({ "type": "keyDown", "value": key }),
+                json!({ "type": "keyUp", "value": key }),
+            ]
+        };
         let actions: Vec<Value> = keys.chars().flat_map(press).collect();
-        self.post("actions", json!({ "actions": [{ "type": "key", "id": "keyboard", "actions": actions }] })).await;
+        self.post(
+            "actions",
+            json!({ "actions": [{ "type": "key", "id": "keyboard", "actions": actions }] }),
+        )
+        .await;
     }
 
     /// A window of this size in CSS pixels.
     pub async fn size(&self, width: u32, height: u32) {
-        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-        self.cdp("Emulation.setDeviceMetricsOverride", metrics).await;
+        let metrics =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.cdp("Emulation.setDeviceMetricsOverride", metrics)
+            .await;
     }
 
     /// What the system is said to prefer: `light` or `dark`.
@@ -342,12 +444,17 @@ impl Browser {
 
     /// Whether pages may run script from their next load on.
     pub async fn script(&self, allowed: bool) {
-        self.cdp("Emulation.setScriptExecutionDisabled", json!({ "value": !allowed })).await;
+        self.cdp(
+            "Emulation.setScriptExecutionDisabled",
+            json!({ "value": !allowed }),
+        )
+        .await;
     }
 
     /// Keeps a picture of the whole page as an artefact.
     pub async fn shot(&self, name: &str) -> PathBuf {
-        let wish = json!({ "format": "png", "captureBeyondViewport": true, "optimizeForSpeed": true });
+        let wish =
+            json!({ "format": "png", "captureBeyondViewport": true, "optimizeForSpeed": true });
         let taken = self.cdp("Page.captureScreenshot", wish).await;
         let png = codec::from_base64(taken["data"].as_str().unwrap()).unwrap();
         let path = artefacts().join(format!("{name}.png"));
@@ -358,24 +465,45 @@ impl Browser {
     /// The paths of every POST since the last call, without their queries: what was done, as the browser sent it.
     pub async fn posts(&self) -> Vec<String> {
         let log = self.post("se/log", json!({ "type": "performance" })).await;
-        let events = log.as_array().unwrap().iter().map(|entry| entry["message"].as_str().unwrap_or_default());
+        let events = log
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|entry| entry["message"].as_str().unwrap_or_default());
         let posts = events.filter_map(|text| {
             let event: Value = serde_json::from_str(text).unwrap();
             let request = &event["message"]["params"]["request"];
-            let posts = event["message"]["method"] == "Network.requestWillBeSent" && request["method"] == "POST";
-            posts.then(|| path_of(request["url"].as_str().unwrap()).split(['?', '#']).next().unwrap().to_owned())
+            let posts = event["message"]["method"] == "Network.requestWillBeSent"
+                && request["method"] == "POST";
+            posts.then(|| {
+                path_of(request["url"].as_str().unwrap())
+                    .split(['?', '#'])
+                    .next()
+                    .unwrap()
+                    .to_owned()
+            })
         });
         posts.collect()
     }
 
     /// Every complaint since the last call: of the page's policy, of its scripts, of the browser's console.
     pub async fn complaints(&self) -> Vec<String> {
-        let witness = self.run("return (window.__witness || ['no witness']).splice(0)", &[]).await;
-        let seen = witness.as_array().unwrap().iter().map(|text| text.as_str().unwrap_or("?").to_owned());
+        let witness = self
+            .run("return (window.__witness || ['no witness']).splice(0)", &[])
+            .await;
+        let seen = witness
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|text| text.as_str().unwrap_or("?").to_owned());
         let log = self.post("se/log", json!({ "type": "browser" })).await;
-        let logged =
-            log.as_array().unwrap().iter().filter(|entry| entry["level"] != "DEBUG" && entry["level"] != "INFO");
-        seen.chain(logged.map(|entry| format!("{} {}", entry["level"], entry["message"]))).collect()
+        let logged = log
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|entry| entry["level"] != "DEBUG" && entry["level"] != "INFO");
+        seen.chain(logged.map(|entry| format!("{} {}", entry["level"], entry["message"])))
+            .collect()
     }
 }
 

@@ -33,7 +33,13 @@ impl House {
         node.get_ready().await;
         let url = node.url().await;
         let token = node.token("tests", &["admin", "data"]).await;
-        Self { browser: Browser::start().await, node, url, token, dir }
+        Self {
+            browser: Browser::start().await,
+            node,
+            url,
+            token,
+            dir,
+        }
     }
 
     /// A report as a bad night leaves it: long lines, deep calls, and what a stranger might have put into them.
@@ -42,10 +48,17 @@ impl House {
         let reason = "panic: index out of bounds: the len is 3 but the index is 7 <b>at</b> src/node/repair.rs:41:9";
         let at = "1970-01-01T00:00:00.001Z".to_owned();
         let frame = |number: usize| {
-            format!("{number}: ringfort::node::cluster::repair::{}::h0123456789abcdef", "deeper::".repeat(12))
+            format!(
+                "{number}: ringfort::node::cluster::repair::{}::h0123456789abcdef",
+                "deeper::".repeat(12)
+            )
         };
-        let line =
-            |number: usize| format!("{at} ERROR ringfort::node: <script>alert({number})</script> {}", "x".repeat(300));
+        let line = |number: usize| {
+            format!(
+                "{at} ERROR ringfort::node: <script>alert({number})</script> {}",
+                "x".repeat(300)
+            )
+        };
         let report = Report {
             name: "n1".to_owned(),
             thread: Some("worker".to_owned()),
@@ -55,7 +68,9 @@ impl House {
             members: vec!["machine `n2`: up, answers".to_owned()],
             ..Report::new(id, at.clone(), 1, Kind::Panic, reason.to_owned())
         };
-        Crashes::of(&self.dir.path().join("data")).keep(&report.finish()).unwrap();
+        Crashes::of(&self.dir.path().join("data"))
+            .keep(&report.finish())
+            .unwrap();
     }
 
     /// Stops the node as a power cut would.
@@ -73,17 +88,31 @@ impl House {
     /// A user who may do everything.
     pub async fn make_keeper(&self) {
         let document = json!({ "password": PASSWORD, "scopes": ["admin"] });
-        let made = self.node.owner().tell(Method::PUT, &format!("/v1/users/{KEEPER}"), &document).await;
+        let made = self
+            .node
+            .owner()
+            .tell(Method::PUT, &format!("/v1/users/{KEEPER}"), &document)
+            .await;
         made.map_err(|failure| failure.message).unwrap();
     }
 
     /// Lets the browser in as the keeper, by a one-time link.
     pub async fn sign_in(&self) {
         self.make_keeper().await;
-        let made = self.node.owner().tell(Method::POST, "/v1/sign-in-links", &json!({ "user": KEEPER })).await;
+        let made = self
+            .node
+            .owner()
+            .tell(
+                Method::POST,
+                "/v1/sign-in-links",
+                &json!({ "user": KEEPER }),
+            )
+            .await;
         let link = made.map_err(|failure| failure.message).unwrap();
         self.go(link["path"].as_str().unwrap()).await;
-        self.browser.until("inside", "return location.pathname === '/'").await;
+        self.browser
+            .until("inside", "return location.pathname === '/'")
+            .await;
     }
 
     /// An address of a page.
@@ -98,7 +127,15 @@ impl House {
 
     /// Makes a bucket.
     pub async fn bucket(&self, name: &str, kind: &str) {
-        let made = self.node.owner().tell(Method::PUT, &format!("/v1/buckets/{name}"), &json!({ "kind": kind })).await;
+        let made = self
+            .node
+            .owner()
+            .tell(
+                Method::PUT,
+                &format!("/v1/buckets/{name}"),
+                &json!({ "kind": kind }),
+            )
+            .await;
         made.map_err(|failure| failure.message).unwrap();
     }
 
@@ -137,54 +174,144 @@ impl House {
             ("POST", "/take?as=1.3600000.worker&wait=9s", json!({})),
             ("POST", "/done", report),
         ] {
-            let answer = call(&client, method, &format!("/v1/tasks/nightly{rest}"), &[], document.to_string()).await;
+            let answer = call(
+                &client,
+                method,
+                &format!("/v1/tasks/nightly{rest}"),
+                &[],
+                document.to_string(),
+            )
+            .await;
             assert!(answer.status < 300, "{answer:?}");
         }
         for (path, document) in [
-            ("presence/airports/EDDF?ttl=1h", json!({ "note": "<script>alert(1)</script>".repeat(9) })),
+            (
+                "presence/airports/EDDF?ttl=1h",
+                json!({ "note": "<script>alert(1)</script>".repeat(9) }),
+            ),
             ("presence/types/meter-1?ttl=1h", json!(1)),
-            ("documents/tariff", json!({ "cents": 29, "note": "<script>alert(1)</script>" })),
+            (
+                "documents/tariff",
+                json!({ "cents": 29, "note": "<script>alert(1)</script>" }),
+            ),
             ("documents/tariff", json!({ "cents": 31 })),
-            ("documents/tariff?from=2099-01-04T01:00:00Z", json!({ "cents": 34, "night": [22, 6] })),
-            ("routes", json!({ "rules": [{ "path": "/stations/*", "to": "bucket:airports" }] })),
+            (
+                "documents/tariff?from=2099-01-04T01:00:00Z",
+                json!({ "cents": 34, "night": [22, 6] }),
+            ),
+            (
+                "routes",
+                json!({ "rules": [{ "path": "/stations/*", "to": "bucket:airports" }] }),
+            ),
         ] {
-            let answer = call(&client, "PUT", &format!("/v1/{path}"), &[], document.to_string()).await;
+            let answer = call(
+                &client,
+                "PUT",
+                &format!("/v1/{path}"),
+                &[],
+                document.to_string(),
+            )
+            .await;
             assert!(answer.status < 300, "{answer:?}");
         }
         // A paused source raises no alarm on the other pages.
         let source = json!({ "from": self.at("/sign-in"), "bucket": "feed", "every": "400d", "mode": "mirror" });
-        assert_eq!(call(&client, "PUT", "/v1/sources/feed", &[], source.to_string()).await.status, 201);
-        assert_eq!(call(&client, "POST", "/v1/sources/feed/pause", &[], "").await.status, 200);
+        assert_eq!(
+            call(&client, "PUT", "/v1/sources/feed", &[], source.to_string())
+                .await
+                .status,
+            201
+        );
+        assert_eq!(
+            call(&client, "POST", "/v1/sources/feed/pause", &[], "")
+                .await
+                .status,
+            200
+        );
         for writer in ["one", "two"] {
-            self.put("shared/argued", "application/json", json!({ "by": writer, "n": [1, 2, 3] }).to_string()).await;
+            self.put(
+                "shared/argued",
+                "application/json",
+                json!({ "by": writer, "n": [1, 2, 3] }).to_string(),
+            )
+            .await;
         }
         self.put("shared/single", "text/plain", "only one").await;
-        self.put("types/json", "application/json", r#"{"name":"Frankfurt","runways":[1,2],"open":true}"#).await;
-        self.put("types/text", "text/plain", "a line\nanother line\n".repeat(40)).await;
+        self.put(
+            "types/json",
+            "application/json",
+            r#"{"name":"Frankfurt","runways":[1,2],"open":true}"#,
+        )
+        .await;
+        self.put(
+            "types/text",
+            "text/plain",
+            "a line\nanother line\n".repeat(40),
+        )
+        .await;
         self.put("types/wide", "text/plain", "x".repeat(3000)).await;
-        self.put("types/bytes", "application/octet-stream", (0..=255).cycle().take(2000).collect::<Vec<u8>>()).await;
-        self.put("types/html", "text/html", "<script>alert(1)</script>").await;
+        self.put(
+            "types/bytes",
+            "application/octet-stream",
+            (0..=255).cycle().take(2000).collect::<Vec<u8>>(),
+        )
+        .await;
+        self.put("types/html", "text/html", "<script>alert(1)</script>")
+            .await;
         self.put("types/nothing", "text/plain", "").await;
         let picture = self.browser.shot("a-picture-to-store").await;
-        self.put("types/picture", "image/png", std::fs::read(picture).unwrap()).await;
+        self.put(
+            "types/picture",
+            "image/png",
+            std::fs::read(picture).unwrap(),
+        )
+        .await;
         let long = "k".repeat(1000);
-        for key in [long.as_str(), "%FF%FE", "%3Cscript%3E", "a%20b%0Ac", "%E2%80%AEgpj.exe"] {
-            self.put(&format!("types/{key}"), "text/plain", "hard to show").await;
+        for key in [
+            long.as_str(),
+            "%FF%FE",
+            "%3Cscript%3E",
+            "a%20b%0Ac",
+            "%E2%80%AEgpj.exe",
+        ] {
+            self.put(&format!("types/{key}"), "text/plain", "hard to show")
+                .await;
         }
     }
 }
 
 /// A port that is free now: for a node that must come back where it was.
 fn free_port() -> u16 {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port()
 }
 
 /// Lets the browser in as somebody who may do everything.
 pub async fn sign_in(browser: &Browser, node: &Node) {
     let user = json!({ "password": PASSWORD, "scopes": ["admin"] });
-    node.owner().tell(Method::PUT, &format!("/v1/users/{KEEPER}"), &user).await.map_err(|f| f.message).unwrap();
+    node.owner()
+        .tell(Method::PUT, &format!("/v1/users/{KEEPER}"), &user)
+        .await
+        .map_err(|f| f.message)
+        .unwrap();
     let wish = json!({ "user": KEEPER });
-    let link = node.owner().tell(Method::POST, "/v1/sign-in-links", &wish).await.map_err(|f| f.message).unwrap();
-    browser.go(&format!("{}{}", node.url().await, link["path"].as_str().unwrap())).await;
-    browser.until("inside", "return location.pathname === '/'").await;
+    let link = node
+        .owner()
+        .tell(Method::POST, "/v1/sign-in-links", &wish)
+        .await
+        .map_err(|f| f.message)
+        .unwrap();
+    browser
+        .go(&format!(
+            "{}{}",
+            node.url().await,
+            link["path"].as_str().unwrap()
+        ))
+        .await;
+    browser
+        .until("inside", "return location.pathname === '/'")
+        .await;
 }

@@ -18,7 +18,8 @@ pub const THEMES: [&str; 2] = ["light", "dark"];
 const PAGE_BYTES_MAX: u64 = 150 * 1024;
 
 /// The page is loaded, and script has done its part.
-const SETTLED: &str = "return document.readyState === 'complete' && document.fonts.status === 'loaded'";
+const SETTLED: &str =
+    "return document.readyState === 'complete' && document.fonts.status === 'loaded'";
 
 /// Elements that reach over the window's edge and are not inside something that scrolls by itself.
 const TOO_WIDE: &str = "\
@@ -63,10 +64,15 @@ const AXE: &str = "\
 
 /// axe-core's source, fetched by `tests/browser-tools`.
 fn axe() -> String {
-    let fallback = || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("target/browser/axe-core-4.14.2.min.js");
+    let fallback =
+        || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("target/browser/axe-core-4.14.2.min.js");
     let path = std::env::var_os("RINGFORT_AXE").map_or_else(fallback, PathBuf::from);
-    std::fs::read_to_string(&path)
-        .unwrap_or_else(|error| panic!("{}: {error}; run tests/browser-tools, which fetches axe-core", path.display()))
+    std::fs::read_to_string(&path).unwrap_or_else(|error| {
+        panic!(
+            "{}: {error}; run tests/browser-tools, which fetches axe-core",
+            path.display()
+        )
+    })
 }
 
 /// Whether this run inspects every view in full.
@@ -86,7 +92,13 @@ pub struct Inspector {
 
 impl Inspector {
     pub fn new() -> Self {
-        Self { pages: 0, axe: axe(), wrong: Vec::new(), minor: Vec::new(), seen: Vec::new() }
+        Self {
+            pages: 0,
+            axe: axe(),
+            wrong: Vec::new(),
+            minor: Vec::new(),
+            seen: Vec::new(),
+        }
     }
 
     /// A page that is refused with this status, which the browser's console always mentions.
@@ -102,7 +114,9 @@ impl Inspector {
         });
         self.wrong.extend(kept.collect::<Vec<_>>());
         if mentions != 1 {
-            self.wrong.push(format!("{name}: the load was refused {mentions} times with {status}"));
+            self.wrong.push(format!(
+                "{name}: the load was refused {mentions} times with {status}"
+            ));
         }
     }
 
@@ -146,7 +160,9 @@ impl Inspector {
     pub async fn shown_refusal(&mut self, browser: &Browser, name: &str) {
         let complaints = browser.complaints().await;
         if complaints.len() != 1
-            || !complaints.iter().all(|line| line.contains("the server responded with a status of 4"))
+            || !complaints
+                .iter()
+                .all(|line| line.contains("the server responded with a status of 4"))
         {
             self.wrong.push(format!("{name}: {complaints:?}"));
         }
@@ -156,18 +172,22 @@ impl Inspector {
     async fn view(&mut self, browser: &Browser, view: &str) {
         browser.until("a loaded page", SETTLED).await;
         // Resize handlers run with the next frame.
-        browser.run_async("requestAnimationFrame(arguments[0])").await;
+        browser
+            .run_async("requestAnimationFrame(arguments[0])")
+            .await;
         self.seen.push(view.to_owned());
         for complaint in browser.complaints().await {
             self.wrong.push(format!("{view}: {complaint}"));
         }
         let wide = browser.run(TOO_WIDE, &[]).await;
         if wide.as_array().is_some_and(|wide| !wide.is_empty()) {
-            self.wrong.push(format!("{view}: wider than the window: {wide}"));
+            self.wrong
+                .push(format!("{view}: wider than the window: {wide}"));
         }
         let spills = browser.run(SPILLS, &[]).await;
         if spills.as_array().is_some_and(|spills| !spills.is_empty()) {
-            self.wrong.push(format!("{view}: text runs out of its box: {spills}"));
+            self.wrong
+                .push(format!("{view}: text runs out of its box: {spills}"));
         }
         let bytes = browser.run(BYTES, &[]).await.as_u64().unwrap_or(u64::MAX);
         if !(1..=PAGE_BYTES_MAX).contains(&bytes) {
@@ -178,13 +198,23 @@ impl Inspector {
     async fn audit(&mut self, browser: &Browser, view: &str) {
         if browser.run("return typeof axe", &[]).await == "undefined" {
             // Through WebDriver so large a script costs half as much again.
-            browser.cdp("Runtime.evaluate", serde_json::json!({ "expression": self.axe })).await;
+            browser
+                .cdp(
+                    "Runtime.evaluate",
+                    serde_json::json!({ "expression": self.axe }),
+                )
+                .await;
         }
         let found = browser.run_async(AXE).await;
         for violation in found.as_array().expect("axe answers with a list") {
             let text = |name: &str| violation[name].as_str().unwrap_or("?");
-            let line =
-                format!("{view}: axe {} {}: {} at {}", text("impact"), text("id"), text("help"), violation["at"]);
+            let line = format!(
+                "{view}: axe {} {}: {} at {}",
+                text("impact"),
+                text("id"),
+                text("help"),
+                violation["at"]
+            );
             match violation["impact"].as_str() {
                 Some("minor" | "moderate") => self.minor.push(line),
                 _ => self.wrong.push(line),
@@ -197,8 +227,13 @@ impl Inspector {
     /// Fails where anything was wrong; keeps the whole list as an artefact.
     pub fn done(self, name: &str) {
         let mut report = String::new();
-        let _written =
-            writeln!(report, "{} views, {} wrong, {} minor", self.seen.len(), self.wrong.len(), self.minor.len());
+        let _written = writeln!(
+            report,
+            "{} views, {} wrong, {} minor",
+            self.seen.len(),
+            self.wrong.len(),
+            self.minor.len()
+        );
         for line in self.wrong.iter().chain(&self.minor) {
             let _written = writeln!(report, "{line}");
         }

@@ -60,7 +60,10 @@ impl Specification for Key {
                     Condition::Absent => held.is_none(),
                     Condition::Matches(value) => *held == Some(value),
                 };
-                (answer == Answer::Unknown || holds == (answer == Answer::Done), if holds { new } else { *held })
+                (
+                    answer == Answer::Unknown || holds == (answer == Answer::Done),
+                    if holds { new } else { *held },
+                )
             }
         }
     }
@@ -71,10 +74,17 @@ pub fn is_linearizable(entries: &[Entry]) -> bool {
     let mut actions = Vec::new();
     for (number, entry) in entries.iter().enumerate() {
         actions.push((entry.began, number, Action::Call(entry.operation)));
-        let ended = if entry.is_unknown() { u64::MAX } else { entry.ended };
+        let ended = if entry.is_unknown() {
+            u64::MAX
+        } else {
+            entry.ended
+        };
         actions.push((ended, number, Action::Response(entry.operation)));
     }
     actions.sort_by_key(|(tick, ..)| *tick);
-    let actions = actions.into_iter().map(|(_, number, action)| (number, action)).collect();
+    let actions = actions
+        .into_iter()
+        .map(|(_, number, action)| (number, action))
+        .collect();
     entries.is_empty() || WGLChecker::<Key>::is_linearizable(History::from_actions(actions))
 }

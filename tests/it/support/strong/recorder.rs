@@ -35,7 +35,11 @@ pub struct KeyLog {
 
 impl KeyLog {
     fn takes_writes(&self) -> bool {
-        self.entries.iter().filter(|entry| entry.is_unknown()).count() < UNKNOWN_OF_A_KEY
+        self.entries
+            .iter()
+            .filter(|entry| entry.is_unknown())
+            .count()
+            < UNKNOWN_OF_A_KEY
     }
 }
 
@@ -72,17 +76,28 @@ impl Recording {
     /// Mostly the hot key. Older ones show what faults, moves and purges have done to them since.
     fn key_for(&self, crew: usize, random: &mut Random) -> SharedLog {
         let mut keys = self.keys[crew].lock();
-        let is_hot = |log: &KeyLog| log.entries.len() < OPERATIONS_OF_A_HOT_KEY && log.takes_writes();
+        let is_hot =
+            |log: &KeyLog| log.entries.len() < OPERATIONS_OF_A_HOT_KEY && log.takes_writes();
         if !keys.last().is_some_and(|last| is_hot(&last.lock())) {
             let path = format!("{}/{crew}-{}", self.base, keys.len());
-            keys.push(Arc::new(Mutex::new(KeyLog { path, ..KeyLog::default() })));
+            keys.push(Arc::new(Mutex::new(KeyLog {
+                path,
+                ..KeyLog::default()
+            })));
         }
-        let at = if random.below(5) == 0 { random.below(keys.len() as u64) as usize } else { keys.len() - 1 };
+        let at = if random.below(5) == 0 {
+            random.below(keys.len() as u64) as usize
+        } else {
+            keys.len() - 1
+        };
         Arc::clone(&keys[at])
     }
 
     pub fn logs(&self) -> Vec<SharedLog> {
-        self.keys.iter().flat_map(|keys| keys.lock().clone()).collect()
+        self.keys
+            .iter()
+            .flat_map(|keys| keys.lock().clone())
+            .collect()
     }
 }
 
@@ -107,7 +122,13 @@ impl Device {
         let crew = number % CREWS;
         let place = number / CREWS;
         let home = (place > 0).then_some(place + crew);
-        Self { recording: Arc::clone(recording), crew, home, random, connections: BTreeMap::new() }
+        Self {
+            recording: Arc::clone(recording),
+            crew,
+            home,
+            random,
+            connections: BTreeMap::new(),
+        }
     }
 
     async fn exchange(
@@ -123,7 +144,10 @@ impl Device {
             Some(connection) => connection,
             None => nodes[node].open().await.map_err(|_refused| "not sent")?,
         };
-        let mut answer = connection.send(method, path, headers, full_body(body)).await.map_err(|_broke| "broken")?;
+        let mut answer = connection
+            .send(method, path, headers, full_body(body))
+            .await
+            .map_err(|_broke| "broken")?;
         let mut body = Vec::new();
         while let Some(piece) = answer.piece().await.map_err(|_broke| "broken")? {
             body.extend_from_slice(&piece);
@@ -131,12 +155,25 @@ impl Device {
         if answer.header("connection") != Some("close") {
             self.connections.insert(node, connection);
         }
-        Ok(Reply { status: answer.head.status.as_u16(), headers: answer.head.headers.clone(), body })
+        Ok(Reply {
+            status: answer.head.status.as_u16(),
+            headers: answer.head.headers.clone(),
+            body,
+        })
     }
 
     /// Asks once.
-    async fn send(&mut self, method: Method, path: &str, headers: &[(&str, &str)], body: String) -> Sent {
-        let exchange = timeout(GIVES_UP_AFTER, self.exchange(method.clone(), path, headers, body));
+    async fn send(
+        &mut self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: String,
+    ) -> Sent {
+        let exchange = timeout(
+            GIVES_UP_AFTER,
+            self.exchange(method.clone(), path, headers, body),
+        );
         let (result, sent) = match exchange.await.unwrap_or(Err("timeout")) {
             Ok(reply) => (
                 format!("{} {}", reply.status, code(&reply.body)),
@@ -149,7 +186,14 @@ impl Device {
                     _ => panic!("{method} {path}: {reply:?}"),
                 },
             ),
-            Err(why) => (why.to_owned(), if why == "not sent" { Sent::NoEffect } else { Sent::Unknown }),
+            Err(why) => (
+                why.to_owned(),
+                if why == "not sent" {
+                    Sent::NoEffect
+                } else {
+                    Sent::Unknown
+                },
+            ),
         };
         self.recording.count(format!("{method} {}", result.trim()));
         if !matches!(sent, Sent::Answered(_)) {
@@ -159,31 +203,55 @@ impl Device {
     }
 
     fn note(&self, log: &SharedLog, began: u64, operation: Operation, seen: Option<(u64, &str)>) {
-        let entry = Entry { began, ended: self.recording.tick(), operation };
-        self.recording.completed.fetch_add(u64::from(!entry.is_unknown()), Ordering::SeqCst);
+        let entry = Entry {
+            began,
+            ended: self.recording.tick(),
+            operation,
+        };
+        self.recording
+            .completed
+            .fetch_add(u64::from(!entry.is_unknown()), Ordering::SeqCst);
         let mut log = log.lock();
         log.entries.push(entry);
-        log.seen.extend(seen.map(|(value, etag)| (value, etag.to_owned())));
+        log.seen
+            .extend(seen.map(|(value, etag)| (value, etag.to_owned())));
     }
 
     async fn read(&mut self, log: &SharedLog) -> Option<()> {
         let path = log.lock().path.clone();
         let began = self.recording.tick();
-        let Sent::Answered(reply) = self.send(Method::GET, &path, &[], String::new()).await else { return None };
+        let Sent::Answered(reply) = self.send(Method::GET, &path, &[], String::new()).await else {
+            return None;
+        };
         let held: Held = (reply.status == 200).then(|| reply.text().parse().unwrap());
-        self.note(log, began, Operation::Read(held), held.zip(reply.header("etag")));
+        self.note(
+            log,
+            began,
+            Operation::Read(held),
+            held.zip(reply.header("etag")),
+        );
         Some(())
     }
 
     async fn write(&mut self, log: &SharedLog) {
         let (path, seen) = {
             let log = log.lock();
-            (log.path.clone(), log.seen.iter().rev().nth(usize::from(self.random.below(5) == 0)).cloned())
+            (
+                log.path.clone(),
+                log.seen
+                    .iter()
+                    .rev()
+                    .nth(usize::from(self.random.below(5) == 0))
+                    .cloned(),
+            )
         };
         let began = self.recording.tick();
         let new: Held = (self.random.below(4) != 0).then_some(began);
         let (condition, mut headers) = match (self.random.below(4), &seen) {
-            (0 | 1, Some((value, etag))) => (Condition::Matches(*value), vec![("if-match", etag.as_str())]),
+            (0 | 1, Some((value, etag))) => (
+                Condition::Matches(*value),
+                vec![("if-match", etag.as_str())],
+            ),
             (0..=2, _) if new.is_some() => (Condition::Absent, vec![("if-none-match", "*")]),
             _ => (Condition::None, Vec::new()),
         };
@@ -191,10 +259,15 @@ impl Device {
         let name = began.to_string();
         let repeats = self.crew == 0;
         headers.extend(repeats.then_some(("idempotency-key", name.as_str())));
-        let (method, body) = new.map_or((Method::DELETE, String::new()), |value| (Method::PUT, value.to_string()));
+        let (method, body) = new.map_or((Method::DELETE, String::new()), |value| {
+            (Method::PUT, value.to_string())
+        });
         let mut answer = None;
         for _ in 0..if repeats { 3 } else { 1 } {
-            match self.send(method.clone(), &path, &headers, body.clone()).await {
+            match self
+                .send(method.clone(), &path, &headers, body.clone())
+                .await
+            {
                 Sent::Answered(reply) if reply.status == 200 => {
                     let done = Operation::Write(new, condition, Answer::Done);
                     return self.note(log, began, done, new.zip(reply.header("etag")));
@@ -239,15 +312,26 @@ pub struct Recorder {
 
 impl Recorder {
     pub fn begin(base: &'static str, nodes: Vec<Client>) -> Self {
-        let recording = Arc::new(Recording { base, nodes: Mutex::new(nodes), ..Recording::default() });
-        let devices = (0..CREWS * CLIENTS_OF_A_CREW).map(|number| tokio::spawn(Device::new(&recording, number).work()));
-        Self { devices: devices.collect(), recording }
+        let recording = Arc::new(Recording {
+            base,
+            nodes: Mutex::new(nodes),
+            ..Recording::default()
+        });
+        let devices = (0..CREWS * CLIENTS_OF_A_CREW)
+            .map(|number| tokio::spawn(Device::new(&recording, number).work()));
+        Self {
+            devices: devices.collect(),
+            recording,
+        }
     }
 
     /// Waits for so many more completed operations.
     pub async fn after(&self, operations: u64) {
         let wanted = self.recording.completed() + operations;
-        eventually("completed operations", async || (self.recording.completed() >= wanted).then_some(())).await;
+        eventually("completed operations", async || {
+            (self.recording.completed() >= wanted).then_some(())
+        })
+        .await;
     }
 
     pub async fn end(self) -> Arc<Recording> {

@@ -43,7 +43,10 @@ pub struct Writers {
 
 impl Writers {
     pub async fn have_written(&self, count: usize) {
-        eventually("writes", async || (self.acked.load(Ordering::Relaxed) >= count).then_some(())).await;
+        eventually("writes", async || {
+            (self.acked.load(Ordering::Relaxed) >= count).then_some(())
+        })
+        .await;
     }
 }
 
@@ -52,9 +55,19 @@ impl Site {
         let in_front = in_front.iter().map(ToString::to_string).collect();
         let dir = tempfile::tempdir().unwrap();
         let ports = free_ports(8);
-        let mut site = Self { nodes: Vec::new(), dir, in_front, ports, token: String::new() };
+        let mut site = Self {
+            nodes: Vec::new(),
+            dir,
+            in_front,
+            ports,
+            token: String::new(),
+        };
         for at in 0..3 {
-            let join = if at == 0 { vec![] } else { vec!["--join".to_owned(), site.invite().await] };
+            let join = if at == 0 {
+                vec![]
+            } else {
+                vec!["--join".to_owned(), site.invite().await]
+            };
             let mut node = site.spawn(at, &join);
             node.get_ready().await;
             site.nodes.push(node);
@@ -62,7 +75,11 @@ impl Site {
         site.token = prepare(&site.nodes[0], BUCKET).await;
         eventually("all own their data", async || {
             let members = site.ask(0, "/v1/members").await?;
-            members["members"].as_array()?.iter().all(|member| member["part"] == "member").then_some(())
+            members["members"]
+                .as_array()?
+                .iter()
+                .all(|member| member["part"] == "member")
+                .then_some(())
         })
         .await;
         site
@@ -74,10 +91,21 @@ impl Site {
         let url = self.url(at);
         let peers = format!("127.0.0.1:{}", self.ports + 4 + at as u16);
         let words = ["--name", &name, "--listen", &url, "--peer-listen", &peers];
-        let words: Vec<&str> = words.into_iter().chain(more.iter().map(String::as_str)).collect();
-        let environment = [("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()), ("RINGFORT_TEST_PROBATION", "5")];
+        let words: Vec<&str> = words
+            .into_iter()
+            .chain(more.iter().map(String::as_str))
+            .collect();
+        let environment = [
+            ("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()),
+            ("RINGFORT_TEST_PROBATION", "5"),
+        ];
         let in_front: Vec<&str> = self.in_front.iter().map(String::as_str).collect();
-        Node::spawn_saying(&self.dir.path().join(&name), &in_front, &environment, &words)
+        Node::spawn_saying(
+            &self.dir.path().join(&name),
+            &in_front,
+            &environment,
+            &words,
+        )
     }
 
     fn url(&self, at: usize) -> String {
@@ -96,26 +124,44 @@ impl Site {
     pub async fn ask(&self, at: usize, path: &str) -> Option<Value> {
         tokio::time::sleep(Duration::from_millis(100)).await;
         let owner = self.nodes[at].owner();
-        tokio::time::timeout(Duration::from_secs(5), owner.ask(Method::GET, path)).await.ok()?.ok()
+        tokio::time::timeout(Duration::from_secs(5), owner.ask(Method::GET, path))
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Gives the first machine an order about the update. It waits for a leader, as an operator would.
     pub async fn order(&self, order: &str) -> Reply {
         let path = format!("/v1/update/{order}");
         let given = async || Some(call(&self.nodes[0].owner(), "POST", &path, &[], "").await);
-        eventually("a leader", async || given().await.filter(|reply| reply.status < 500)).await
+        eventually("a leader", async || {
+            given().await.filter(|reply| reply.status < 500)
+        })
+        .await
     }
 
     /// Updates all machines to this program under that name. It fails at every start once [`Self::break_on`] says so.
     pub async fn update(&self, name: &str) {
         let lines = r#"for data; do :; done
 [ ! -e "$data.whole" ] || { echo out of luck >&2; kill -SEGV $$; }"#;
-        let sent = call(&self.nodes[0].owner(), "POST", "/v1/update", &[], release(self.dir.path(), name, lines)).await;
+        let sent = call(
+            &self.nodes[0].owner(),
+            "POST",
+            "/v1/update",
+            &[],
+            release(self.dir.path(), name, lines),
+        )
+        .await;
         assert_eq!(sent.status, 202, "{sent:?}");
         self.until_they_run(&[0, 1, 2], name).await;
         for node in &self.nodes {
             let view = ends(node, &["complete", "stopped"]).await;
-            assert_eq!(view["update"]["state"], "complete", "{view}\n{}", node.log());
+            assert_eq!(
+                view["update"]["state"],
+                "complete",
+                "{view}\n{}",
+                node.log()
+            );
         }
     }
 
@@ -184,7 +230,11 @@ impl Site {
                 (acked, failed)
             })
         };
-        Writers { tasks: (0..3).map(writer).collect(), stop: Arc::clone(&stop), acked: Arc::clone(&count) }
+        Writers {
+            tasks: (0..3).map(writer).collect(),
+            stop: Arc::clone(&stop),
+            acked: Arc::clone(&count),
+        }
     }
 
     /// Stops them, and reads every acknowledged key back. Returns the writes that failed.
@@ -197,7 +247,11 @@ impl Site {
             acked.extend(good);
             failed.extend(bad);
         }
-        eprintln!("{} writes acknowledged, {} failed", acked.len(), failed.len());
+        eprintln!(
+            "{} writes acknowledged, {} failed",
+            acked.len(),
+            failed.len()
+        );
         assert!(acked.len() > 30, "{failed:?}");
         eventually("every key is read", async || {
             let read = read_all(&self.nodes[0], &self.token, BUCKET, &acked).await;

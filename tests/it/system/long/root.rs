@@ -97,22 +97,37 @@ impl Site {
         let space = self.net.space(number);
         let url = self.url(number);
         let words = [&["--name", &name, "--listen", &url], more].concat();
-        let mut node =
-            Node::spawn_saying(&self.dir().join(&name), &["ip", "netns", "exec", &space], &environment, &words);
+        let mut node = Node::spawn_saying(
+            &self.dir().join(&name),
+            &["ip", "netns", "exec", &space],
+            &environment,
+            &words,
+        );
         node.get_ready().await;
         node
     }
 
     async fn join(&mut self) {
-        let invite = call(&self.nodes[0].owner(), "POST", "/v1/invites", &[], "{}").await.json();
-        let node = self.node(self.nodes.len() + 1, &["--join", invite["token"].as_str().unwrap()]).await;
+        let invite = call(&self.nodes[0].owner(), "POST", "/v1/invites", &[], "{}")
+            .await
+            .json();
+        let node = self
+            .node(
+                self.nodes.len() + 1,
+                &["--join", invite["token"].as_str().unwrap()],
+            )
+            .await;
         self.nodes.push(node);
     }
 
     async fn until(&self, path: &str, holds: impl Fn(&Value) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(400);
         loop {
-            let answer = self.nodes[0].owner().ask(Method::GET, path).await.unwrap_or_default();
+            let answer = self.nodes[0]
+                .owner()
+                .ask(Method::GET, path)
+                .await
+                .unwrap_or_default();
             if holds(&answer) {
                 return;
             }
@@ -122,18 +137,35 @@ impl Site {
     }
 
     async fn until_all_own_data(&self) {
-        let are_members = |all: &Vec<Value>| all.iter().filter(|it| it["part"] == "member").count() == self.nodes.len();
-        self.until("/v1/members", |answer| answer["members"].as_array().is_some_and(are_members)).await;
+        let are_members = |all: &Vec<Value>| {
+            all.iter().filter(|it| it["part"] == "member").count() == self.nodes.len()
+        };
+        self.until("/v1/members", |answer| {
+            answer["members"].as_array().is_some_and(are_members)
+        })
+        .await;
     }
 
     fn role(&self, words: &[&str]) -> Command {
-        let mut command = program(self.dir(), "python3", &[&["-m", "metering"], words].concat());
-        command.env("RINGFORT_URL", [1, 2].map(|number| self.url(number)).join(",")).env("RINGFORT_CA", "ca.pem");
+        let mut command = program(
+            self.dir(),
+            "python3",
+            &[&["-m", "metering"], words].concat(),
+        );
+        command
+            .env(
+                "RINGFORT_URL",
+                [1, 2].map(|number| self.url(number)).join(","),
+            )
+            .env("RINGFORT_CA", "ca.pem");
         command
     }
 
     fn start(&mut self, name: &'static str) {
-        self.programs.insert(name, spawn_logged(self.role(&[name]), &self.dir().join(format!("{name}.log"))));
+        self.programs.insert(
+            name,
+            spawn_logged(self.role(&[name]), &self.dir().join(format!("{name}.log"))),
+        );
     }
 
     /// The new tariff takes effect in the middle of the next fault.
@@ -142,7 +174,10 @@ impl Site {
         let path = format!("/v1/documents/tariff?from={from}");
         let body = json!({ "cents_per_kwh": cents }).to_string();
         let put = async || call(&self.nodes[0].owner(), "PUT", &path, &[], body.clone()).await;
-        eventually("a staged tariff", async || Some(put().await).filter(|reply| reply.status < 300)).await;
+        eventually("a staged tariff", async || {
+            Some(put().await).filter(|reply| reply.status < 300)
+        })
+        .await;
     }
 
     fn as_owner(&self, script: &str) -> Command {
@@ -155,9 +190,20 @@ impl Site {
     async fn engines(&self, number: usize) -> Vec<u64> {
         let name = format!("n{number}");
         eventually("the app runs", async || {
-            let app = self.nodes[0].owner().ask(Method::GET, "/v1/app").await.ok()?;
-            let machine = app["machines"].as_array()?.iter().find(|it| it["machine"] == name.as_str())?;
-            let pids: Vec<u64> = machine["pids"].as_array()?.iter().filter_map(Value::as_u64).collect();
+            let app = self.nodes[0]
+                .owner()
+                .ask(Method::GET, "/v1/app")
+                .await
+                .ok()?;
+            let machine = app["machines"]
+                .as_array()?
+                .iter()
+                .find(|it| it["machine"] == name.as_str())?;
+            let pids: Vec<u64> = machine["pids"]
+                .as_array()?
+                .iter()
+                .filter_map(Value::as_u64)
+                .collect();
             (!pids.is_empty()).then_some(pids)
         })
         .await
@@ -176,18 +222,36 @@ impl Site {
         let log = self.dir().join("upgrade.log");
         let mut upgrade = spawn_logged(self.as_owner(&format!("{edit}{APPLY}")), &log);
         self.suffer(fault, number).await;
-        let when = if upgrade.try_wait().unwrap().is_some() { "during" } else { "after" };
-        assert!(upgrade.wait().unwrap().success(), "{}", fs::read_to_string(&log).unwrap());
+        let when = if upgrade.try_wait().unwrap().is_some() {
+            "during"
+        } else {
+            "after"
+        };
+        assert!(
+            upgrade.wait().unwrap().success(),
+            "{}",
+            fs::read_to_string(&log).unwrap()
+        );
         eprintln!("  an upgrade of the app ended {when} the fault");
     }
 
     async fn assert_upgraded(&self) {
         let owner = self.nodes[0].owner();
         let app = call(&owner, "GET", "/v1/app", &[], "").await.json();
-        let upgraded = app["machines"].as_array().unwrap().iter().filter(|it| it["version"] == "2.1.0").count();
+        let upgraded = app["machines"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|it| it["version"] == "2.1.0")
+            .count();
         assert_eq!(upgraded, self.nodes.len(), "{app}");
-        let meter = call(&owner, "GET", "/v1/kv/meters/hills-1", &[], "").await.json();
-        assert!(meter["format"] == 2 && meter["state"]["unbilled"].is_array(), "{meter}");
+        let meter = call(&owner, "GET", "/v1/kv/meters/hills-1", &[], "")
+            .await
+            .json();
+        assert!(
+            meter["format"] == 2 && meter["state"]["unbilled"].is_array(),
+            "{meter}"
+        );
     }
 
     async fn suffer(&mut self, fault: Fault, number: usize) {
@@ -228,7 +292,11 @@ impl Site {
                 self.net.heal();
             }
             Fault::Clock(seconds) => {
-                fs::write(self.dir().join("drill"), format!("clock={seconds}@{number}")).unwrap();
+                fs::write(
+                    self.dir().join("drill"),
+                    format!("clock={seconds}@{number}"),
+                )
+                .unwrap();
                 sleep(FAULT).await;
                 fs::write(self.dir().join("drill"), "").unwrap();
             }
@@ -238,7 +306,9 @@ impl Site {
     /// Every meter must get a new reading confirmed, and no program may have ended.
     async fn recovers(&mut self) {
         let since = WallTime::now().rfc3339();
-        let count = format!("SELECT count(DISTINCT meter) FROM readings WHERE confirmed AND at > '{since}'");
+        let count = format!(
+            "SELECT count(DISTINCT meter) FROM readings WHERE confirmed AND at > '{since}'"
+        );
         eventually("all meters report", async || {
             sleep(Duration::from_secs(2)).await;
             (sql(self.dir(), "meters.db", &count) == 12).then_some(())
@@ -246,7 +316,13 @@ impl Site {
         .await;
         for name in PROGRAMS {
             let log = fs::read_to_string(self.dir().join(format!("{name}.log"))).unwrap();
-            let is_up = self.programs.get_mut(name).unwrap().try_wait().unwrap().is_none();
+            let is_up = self
+                .programs
+                .get_mut(name)
+                .unwrap()
+                .try_wait()
+                .unwrap()
+                .is_none();
             assert!(is_up && !log.contains("Traceback"), "{name}: {log}");
         }
         eventually("the nodes are ready", async || {
@@ -263,29 +339,51 @@ impl Site {
     async fn memory_mib(&self, field: &str) -> [(&'static str, f64); 3] {
         let mib = |pid: u64| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            status.split_once(field).unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
+            status
+                .split_once(field)
+                .unwrap()
+                .1
+                .split_whitespace()
+                .next()
+                .unwrap()
+                .parse::<f64>()
+                .unwrap()
+                / 1024.0
         };
         let engines: f64 = self.engines(1).await.into_iter().map(mib).sum();
         let worker = self.nodes[0].status().await["worker_pid"].as_u64().unwrap();
-        [("n1", mib(worker)), ("the app on n1", engines), ("meters", mib(self.programs["meters"].id().into()))]
+        [
+            ("n1", mib(worker)),
+            ("the app on n1", engines),
+            ("meters", mib(self.programs["meters"].id().into())),
+        ]
     }
 }
 
 /// Needs root: it makes network namespaces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_memory_levels_off_in_an_hour() {
+async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_memory_levels_off_in_an_hour()
+ {
     /// In a shorter run, a slow leak looks like caches that are still filling.
     const LEVEL_MINUTES: u64 = 60;
     let minutes = std::env::var("RINGFORT_MINUTES").map_or(20, |text| text.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
-    let mut site = Site { programs: BTreeMap::new(), nodes: Vec::new(), net: Machines::beside_host(4), dir };
+    let mut site = Site {
+        programs: BTreeMap::new(),
+        nodes: Vec::new(),
+        net: Machines::beside_host(4),
+        dir,
+    };
     let first = site.node(1, &[]).await;
     site.nodes.push(first);
     site.join().await;
     site.join().await;
     site.until_all_own_data().await;
     output_of(site.as_owner(&format!("ringfort ca >ca.pem; {EXAMPLES}/metering/setup")));
-    output_of(site.as_owner(&format!("ringfort config set update_keys app.pub,{}", trusted(site.dir()).display())));
+    output_of(site.as_owner(&format!(
+        "ringfort config set update_keys app.pub,{}",
+        trusted(site.dir()).display()
+    )));
     let began = Instant::now();
     for name in PROGRAMS {
         site.start(name);
@@ -294,10 +392,21 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
 
     site.join().await;
     site.until_all_own_data().await;
-    let sent = call(&site.nodes[0].owner(), "POST", "/v1/update", &[], release(site.dir(), "9.0.0", "")).await;
+    let sent = call(
+        &site.nodes[0].owner(),
+        "POST",
+        "/v1/update",
+        &[],
+        release(site.dir(), "9.0.0", ""),
+    )
+    .await;
     assert_eq!(sent.status, 202, "{sent:?}");
-    site.until("/v1/update", |view| view["update"]["state"] == "complete").await;
-    eprintln!("{:.0?}: n4 has joined, and all four run the next release", began.elapsed());
+    site.until("/v1/update", |view| view["update"]["state"] == "complete")
+        .await;
+    eprintln!(
+        "{:.0?}: n4 has joined, and all four run the next release",
+        began.elapsed()
+    );
 
     let mut resident = Vec::new();
     let mut memory = Vec::new();
@@ -314,28 +423,49 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
         // The pages of the program's file hide a part of the growth.
         memory.push(site.memory_mib("RssAnon:").await);
         resident.push(site.memory_mib("VmRSS:").await);
-        eprintln!("{:.0?}: {fault:?}, machine {}; MiB: {:.1?}", began.elapsed(), step % 4 + 1, memory[step]);
+        eprintln!(
+            "{:.0?}: {fault:?}, machine {}; MiB: {:.1?}",
+            began.elapsed(),
+            step % 4 + 1,
+            memory[step]
+        );
     }
     let checked = ended(site.role(&["check"]));
     eprintln!("{} faults. {}", memory.len(), checked.out);
     assert_eq!(checked.code, 0, "{checked:?}");
     site.assert_upgraded().await;
     // Each staged tariff was in force, so the check has seen readings on both sides of each change.
-    assert!(sql(site.dir(), "office.db", "SELECT count(DISTINCT tariff) FROM lines") >= memory.len() as u64);
+    assert!(
+        sql(
+            site.dir(),
+            "office.db",
+            "SELECT count(DISTINCT tariff) FROM lines"
+        ) >= memory.len() as u64
+    );
 
     let third = memory.len() / 3;
     let (middle, last) = memory[memory.len() - 2 * third..].split_at(third);
     for (at, (name, _)) in memory[0].iter().enumerate() {
-        let [before, after] = [middle, last].map(|all| all.iter().map(|one| one[at].1).fold(0.0, f64::max));
+        let [before, after] =
+            [middle, last].map(|all| all.iter().map(|one| one[at].1).fold(0.0, f64::max));
         eprintln!(
             "{name}: at most {before:.1} MiB of anonymous memory in the middle third, and {after:.1} in the last"
         );
-        assert!(minutes < LEVEL_MINUTES || after <= before * 1.03, "the memory of {name} still grows");
+        assert!(
+            minutes < LEVEL_MINUTES || after <= before * 1.03,
+            "the memory of {name} still grows"
+        );
         let (earlier, last_quarter) = resident.split_at(resident.len() * 3 / 4);
-        let [before, after] = [earlier, last_quarter].map(|all| all.iter().map(|one| one[at].1).fold(0.0, f64::max));
-        assert!(after <= before * 1.05, "the memory of {name} grows fast: from {before:.1} to {after:.1} MiB");
+        let [before, after] =
+            [earlier, last_quarter].map(|all| all.iter().map(|one| one[at].1).fold(0.0, f64::max));
+        assert!(
+            after <= before * 1.05,
+            "the memory of {name} grows fast: from {before:.1} to {after:.1} MiB"
+        );
     }
     if minutes < LEVEL_MINUTES {
-        eprintln!("Only fast growth of memory was ruled out. A slow leak takes a run of {LEVEL_MINUTES} minutes.");
+        eprintln!(
+            "Only fast growth of memory was ruled out. A slow leak takes a run of {LEVEL_MINUTES} minutes."
+        );
     }
 }

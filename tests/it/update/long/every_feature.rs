@@ -40,8 +40,12 @@ const READS: [&str; 16] = [
 ];
 
 /// The reads that return a user's bytes.
-const STORED_VALUES: [&str; 4] =
-    ["kv/accounts/balance", "kv/visitors/ann", "documents/tariff", "cache/quotes/a?of=prices/a"];
+const STORED_VALUES: [&str; 4] = [
+    "kv/accounts/balance",
+    "kv/visitors/ann",
+    "documents/tariff",
+    "cache/quotes/a?of=prices/a",
+];
 
 async fn done(client: &Client, method: &str, path: &str, document: Value) -> Reply {
     let reply = ask(client, method, path, document).await;
@@ -62,42 +66,96 @@ async fn furnish(client: &Client, url: &str) -> Held {
         ("presence/prices/a?ttl=1h", json!(1)),
         ("documents/tariff", json!({ "cents": 29 })),
         ("documents/tariff", json!({ "cents": 31 })),
-        ("routes", json!({ "rules": [{ "path": "/prices/*", "to": "bucket:prices" }] })),
+        (
+            "routes",
+            json!({ "rules": [{ "path": "/prices/*", "to": "bucket:prices" }] }),
+        ),
         ("tasks/nightly", json!({ "every": RARELY })),
-        ("sources/feed", json!({ "from": url, "bucket": "feed", "every": RARELY })),
+        (
+            "sources/feed",
+            json!({ "from": url, "bucket": "feed", "every": RARELY }),
+        ),
         ("sinks/erp", json!({ "buckets": ["prices"], "to": "pull" })),
         ("settings/backup_keep", json!({ "value": 3 })),
-        ("users/ann", json!({ "password": "correct horse battery", "scopes": ["data:read"] })),
+        (
+            "users/ann",
+            json!({ "password": "correct horse battery", "scopes": ["data:read"] }),
+        ),
     ] {
         done(client, "PUT", path, document).await;
     }
     for (path, document) in [
         ("tasks/nightly/run", Value::Null),
-        ("tasks/nightly/take?as=1.3600000.worker&wait=9s", Value::Null),
+        (
+            "tasks/nightly/take?as=1.3600000.worker&wait=9s",
+            Value::Null,
+        ),
         ("tasks/nightly/done", json!({ "fence": 1, "outcome": "ok" })),
     ] {
         done(client, "POST", path, document).await;
     }
     for value in ["1", "2"] {
-        assert_eq!(call(client, "PUT", "/v1/kv/notes/both", &[("ringfort-context", "none")], value).await.status, 200);
+        assert_eq!(
+            call(
+                client,
+                "PUT",
+                "/v1/kv/notes/both",
+                &[("ringfort-context", "none")],
+                value
+            )
+            .await
+            .status,
+            200
+        );
     }
     let miss = ask(client, "GET", "cache/quotes/a?of=prices/a", Value::Null).await;
     let ticket = [("ringfort-ticket", miss.header("ringfort-ticket").unwrap())];
-    assert_eq!(call(client, "PUT", "/v1/cache/quotes/a?of=prices/a", &ticket, "62").await.status, 200);
+    assert_eq!(
+        call(
+            client,
+            "PUT",
+            "/v1/cache/quotes/a?of=prices/a",
+            &ticket,
+            "62"
+        )
+        .await
+        .status,
+        200
+    );
     sources::settled(client, "feed", 1).await;
     sinks::park_one(client, "erp").await;
     maps::furnish(client).await;
     fleets::furnish(client).await;
-    done(client, "PUT", "sinks/queue", json!({ "buckets": ["tries"], "to": "pull" })).await;
+    done(
+        client,
+        "PUT",
+        "sinks/queue",
+        json!({ "buckets": ["tries"], "to": "pull" }),
+    )
+    .await;
     let ready = async || ask(client, "GET", READS[1], Value::Null).await.status == 200;
     eventually("the index", async || ready().await.then_some(())).await;
     register::furnish(client, "a").await.0
 }
 
 async fn link(caller: &Client, inviter: &Client, buckets: &[&str]) -> Reply {
-    let line = done(inviter, "POST", "site/invite", json!({ "buckets": buckets })).await.json()["line"].take();
+    let line = done(
+        inviter,
+        "POST",
+        "site/invite",
+        json!({ "buckets": buckets }),
+    )
+    .await
+    .json()["line"]
+        .take();
     let (buckets, direction, code) = invite::split_line(line.as_str().unwrap()).unwrap();
-    ask(caller, "POST", "site/link", json!({ "invite": code, "buckets": buckets, "direction": direction })).await
+    ask(
+        caller,
+        "POST",
+        "site/link",
+        json!({ "invite": code, "buckets": buckets, "direction": direction }),
+    )
+    .await
 }
 
 async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String>, String)> {
@@ -107,8 +165,15 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
         assert!(reply.status <= 300, "{path}: {reply:?}");
 
         // Releases write the fields of their own JSON objects in different orders.
-        let text = if STORED_VALUES.contains(&path) { reply.text().to_owned() } else { reply.json().to_string() };
-        all.insert(path, (reply.status, reply.header("etag").map(str::to_owned), text));
+        let text = if STORED_VALUES.contains(&path) {
+            reply.text().to_owned()
+        } else {
+            reply.json().to_string()
+        };
+        all.insert(
+            path,
+            (reply.status, reply.header("etag").map(str::to_owned), text),
+        );
     }
     all
 }
@@ -120,7 +185,9 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
     let other = Node::start_with(&dir.path().join("plant"), &as_old(), &[]).await;
     let office = site.nodes[0].owner();
     let plant = other.owner();
-    let feed = sources::server_that_says("HTTP/1.1 200 OK\r\ncontent-length: 14\r\n\r\nid,name\nk,row\n".to_owned());
+    let feed = sources::server_that_says(
+        "HTTP/1.1 200 OK\r\ncontent-length: 14\r\n\r\nid,name\nk,row\n".to_owned(),
+    );
     let mut held = furnish(&office, &feed.await).await;
     assert_eq!(link(&office, &plant, &["tries"]).await.status, 201);
     furnish_app_and_jobs(&office).await;
@@ -132,8 +199,20 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
         for (path, now) in read_all(&office).await {
             assert_eq!(now, before[path], "{path} {when}");
         }
-        assert_eq!(ask(&office, "GET", "presence/prices/a", Value::Null).await.status, 200, "{when}");
-        assert!(get(&office, "settings").await.to_string().contains("backup_keep"), "{when}");
+        assert_eq!(
+            ask(&office, "GET", "presence/prices/a", Value::Null)
+                .await
+                .status,
+            200,
+            "{when}"
+        );
+        assert!(
+            get(&office, "settings")
+                .await
+                .to_string()
+                .contains("backup_keep"),
+            "{when}"
+        );
         held.save(&office, &json!(when).to_string()).await;
         for client in [&office, &plant] {
             patch(client, "tries/ann", json!({ "n": { "add": 1 } })).await;
@@ -142,9 +221,15 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
         count += 2;
         let sum = json!({ "n": count });
         for client in [&office, &plant] {
-            eventually(when, async || (get(client, "kv/tries/ann").await == sum).then_some(())).await;
+            eventually(when, async || {
+                (get(client, "kv/tries/ann").await == sum).then_some(())
+            })
+            .await;
         }
-        eventually(when, async || (drain(&office, "queue", &mut table).await["ann"] == sum).then_some(())).await;
+        eventually(when, async || {
+            (drain(&office, "queue", &mut table).await["ann"] == sum).then_some(())
+        })
+        .await;
     };
     all_works("before the update").await;
     let writers = site.write();
@@ -168,7 +253,13 @@ async fn old_release_restores_a_backup(source: &Client, data: &Path) {
     let backup = ask(source, "GET", "backup", Value::Null).await.body;
     let node = Node::start_with(data, &as_old(), &[]).await;
     // The backup contains an unsigned app.
-    done(&node.owner(), "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
+    done(
+        &node.owner(),
+        "PUT",
+        "settings/app_unsigned",
+        json!({ "value": "true" }),
+    )
+    .await;
 
     let restored = call(&node.owner(), "POST", "/v1/restore", &[], backup).await;
     assert_eq!(restored.status, 200, "{restored:?}");
@@ -186,9 +277,18 @@ async fn furnish_app_and_jobs(owner: &Client) {
         export const note = ({ value }, ctx) => ctx.put('noted', String(value), value);
         export default { fetch() {} };";
     vendor.write("app.js", code);
-    vendor.pack_setup("1", "buckets.noted = {}\nobjects.Tally.bucket = 'tallies'\nqueues.work.to = 'app:note'");
+    vendor.pack_setup(
+        "1",
+        "buckets.noted = {}\nobjects.Tally.bucket = 'tallies'\nqueues.work.to = 'app:note'",
+    );
     // The machines' own files name the key of releases, which would override that of this vendor.
-    done(owner, "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
+    done(
+        owner,
+        "PUT",
+        "settings/app_unsigned",
+        json!({ "value": "true" }),
+    )
+    .await;
     apply(owner, vendor.pack_with(&["--unsigned"])).await;
 }
 
@@ -198,15 +298,28 @@ async fn app_and_jobs_work(site: &Site, round: usize) {
     assert_eq!(get(&owner, "files/firmware/a.img").await, "image");
 
     // Each round completes the previous round's job, so that one is waiting during every update.
-    let job =
-        eventually("the waiting job", async || Some(queues::take(&owner, "").await).filter(Value::is_object)).await;
+    let job = eventually("the waiting job", async || {
+        Some(queues::take(&owner, "").await).filter(Value::is_object)
+    })
+    .await;
     assert!(queues::report(&owner, "done", &job, json!({})).await < 300);
     queues::put(&owner, "", "waiting").await;
 
     // The object counts its calls through each machine, and the app works on its jobs.
     for (count, node) in (round * site.nodes.len() + 1..).zip(&site.nodes) {
-        done(&node.owner(), "POST", "app/call", json!({ "class": "Tally", "id": "a", "method": "add" })).await;
-        let is_noted = async || ask(&owner, "GET", &format!("kv/noted/{count}"), Value::Null).await.status == 200;
+        done(
+            &node.owner(),
+            "POST",
+            "app/call",
+            json!({ "class": "Tally", "id": "a", "method": "add" }),
+        )
+        .await;
+        let is_noted = async || {
+            ask(&owner, "GET", &format!("kv/noted/{count}"), Value::Null)
+                .await
+                .status
+                == 200
+        };
         eventually("the job", async || is_noted().await.then_some(())).await;
     }
 }

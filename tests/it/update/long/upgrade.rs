@@ -13,7 +13,14 @@ use crate::support::{Node, call, eventually};
 async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     let mut site = Site::start(&as_old()).await;
     // The old program tests the new one by listing the first bucket, which must not be one of files.
-    let created = call(&site.nodes[0].owner(), "PUT", "/v1/buckets/archive", &[], r#"{"kind":"file"}"#).await;
+    let created = call(
+        &site.nodes[0].owner(),
+        "PUT",
+        "/v1/buckets/archive",
+        &[],
+        r#"{"kind":"file"}"#,
+    )
+    .await;
     assert_eq!(created.status, 201);
     let writers = site.write();
     site.update(OWN).await;
@@ -22,7 +29,10 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     ends(&site.nodes[0], &["finished"]).await;
     for at in 0..3 {
         let examined = site.ask(at, "/v1/doctor").await.unwrap();
-        assert!(examined["checks"].is_array() && !examined.to_string().contains(r#""verdict":"fail""#), "{examined}");
+        assert!(
+            examined["checks"].is_array() && !examined.to_string().contains(r#""verdict":"fail""#),
+            "{examined}"
+        );
     }
     site.update(OWN).await;
     level_waits_for_finish(&site).await;
@@ -33,7 +43,10 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
 
     let mut joiner = site.spawn(3, &["--join".to_owned(), site.invite().await]);
     assert!(
-        !joiner.wait().success() && joiner.log().contains(&format!("needs release {}", required_release())),
+        !joiner.wait().success()
+            && joiner
+                .log()
+                .contains(&format!("needs release {}", required_release())),
         "{}",
         joiner.log()
     );
@@ -42,13 +55,21 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     std::fs::remove_file(site.nodes[2].data.join("slots/state.json")).unwrap();
     let mut old = site.spawn(2, &[]);
     assert!(!old.wait().success());
-    let is_advice =
-        |line: &str| line.contains("is intact") && line.contains(&format!("release {}", required_release()));
+    let is_advice = |line: &str| {
+        line.contains("is intact") && line.contains(&format!("release {}", required_release()))
+    };
     assert!(old.log().lines().any(is_advice), "{}", old.log());
     Node::start_saying(
         &old.data,
         &[],
-        &["--name", "n3", "--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0"],
+        &[
+            "--name",
+            "n3",
+            "--listen",
+            "http://127.0.0.1:0",
+            "--peer-listen",
+            "127.0.0.1:0",
+        ],
     )
     .await;
 }
@@ -73,9 +94,17 @@ async fn a_cluster_that_is_upgraded_by_hand_reaches_the_level() {
         site.nodes[at] = site.spawn(at, &[]);
         site.until_they_run(&[at], OWN).await;
         if at < 2 {
-            assert!(site.order("raise").await.text().contains(&format!("still runs {OLDEST_PEER}")));
+            assert!(
+                site.order("raise")
+                    .await
+                    .text()
+                    .contains(&format!("still runs {OLDEST_PEER}"))
+            );
         }
     }
-    eventually("the level", async || (site.order("raise").await.status == 200).then_some(())).await;
+    eventually("the level", async || {
+        (site.order("raise").await.status == 200).then_some(())
+    })
+    .await;
     site.none_is_lost(writers).await;
 }

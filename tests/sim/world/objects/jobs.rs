@@ -30,7 +30,12 @@ pub(super) struct Jobs {
 }
 
 pub(super) fn options() -> JobOptions {
-    JobOptions { group: Some(GROUP.to_owned()), tries: Some(1), since: Some(0), ..JobOptions::default() }
+    JobOptions {
+        group: Some(GROUP.to_owned()),
+        tries: Some(1),
+        since: Some(0),
+        ..JobOptions::default()
+    }
 }
 
 /// The object that has put a job, and the number of that put.
@@ -49,14 +54,29 @@ impl Jobs {
     }
 
     pub(super) fn end(&mut self, job: &LeasedJob, has_succeeded: bool) {
-        self.worked.extend(has_succeeded.then_some(origin_of(job).1));
-        let report = if has_succeeded { Report::Done } else { Report::Defer { reason: String::new(), delay_ms: 20 } };
-        self.reports.push(Step::Report { job: job.job, take: job.take, report });
+        self.worked
+            .extend(has_succeeded.then_some(origin_of(job).1));
+        let report = if has_succeeded {
+            Report::Done
+        } else {
+            Report::Defer {
+                reason: String::new(),
+                delay_ms: 20,
+            }
+        };
+        self.reports.push(Step::Report {
+            job: job.job,
+            take: job.take,
+            report,
+        });
     }
 
     pub(super) fn check(&self) -> Result<(), Violation> {
         match self.acked.difference(&self.worked).next() {
-            Some(put) => Err(Violation(Promise::Delivered, format!("the job of put {put} is not done"))),
+            Some(put) => Err(Violation(
+                Promise::Delivered,
+                format!("the job of put {put} is not done"),
+            )),
             None => Ok(()),
         }
     }
@@ -65,16 +85,24 @@ impl Jobs {
 impl World {
     pub(super) fn send_job(&mut self, client: usize, object: usize, put: &Put) {
         let body = format!("[{object},{}]", put.text());
-        let job = options().build_job(String::new(), body.as_bytes()).unwrap_or_else(|unfit| unreachable!("{unfit}"));
+        let job = options()
+            .build_job(String::new(), body.as_bytes())
+            .unwrap_or_else(|unfit| unreachable!("{unfit}"));
         let name = Some(OpId(checksum::sha256_u64(&[put.key.as_bytes()]).into()));
-        self.send_strong(client, GROUP_KEY, Operation::Queue(Box::new(Step::Put(NewJob { name, ..job }))));
+        self.send_strong(
+            client,
+            GROUP_KEY,
+            Operation::Queue(Box::new(Step::Put(NewJob { name, ..job }))),
+        );
     }
 
     /// Lets an idle client report or take a job. Returns whether it has sent a request.
     pub(super) fn act_as_worker(&mut self, client: usize) -> bool {
         let step = match self.objects.jobs.reports.pop() {
             Some(report) => report,
-            None if self.objects.jobs.check().is_err() && self.io.rng.chance(300_000) => Step::Lease { lease_ms: 1000 },
+            None if self.objects.jobs.check().is_err() && self.io.rng.chance(300_000) => {
+                Step::Lease { lease_ms: 1000 }
+            }
             None => return false,
         };
         self.send_strong(client, GROUP_KEY, Operation::Queue(Box::new(step)));
@@ -86,11 +114,22 @@ impl World {
             && let Reply::Taken(job) = *reply
         {
             self.objects.counts.jobs += 1;
-            let running = RunningJob { queue: None, id: JobId { job: job.job, key: GROUP.to_owned() } };
+            let running = RunningJob {
+                queue: None,
+                id: JobId {
+                    job: job.job,
+                    key: GROUP.to_owned(),
+                },
+            };
             let actor = self.new_call(origin_of(&job).0);
-            self.objects
-                .actors
-                .insert(client, Actor { turn: actor.turn.with_calling_job(Some(running)), job: Some(job), ..actor });
+            self.objects.actors.insert(
+                client,
+                Actor {
+                    turn: actor.turn.with_calling_job(Some(running)),
+                    job: Some(job),
+                    ..actor
+                },
+            );
         }
         self.done(client);
     }

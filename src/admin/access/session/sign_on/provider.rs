@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use openidconnect::core::{
-    CoreAuthDisplay, CoreAuthPrompt, CoreAuthenticationFlow, CoreClientAuthMethod, CoreErrorResponseType,
-    CoreGenderClaim, CoreJsonWebKey, CoreJweContentEncryptionAlgorithm, CoreProviderMetadata, CoreRevocableToken,
-    CoreRevocationErrorResponse, CoreTokenIntrospectionResponse,
+    CoreAuthDisplay, CoreAuthPrompt, CoreAuthenticationFlow, CoreClientAuthMethod,
+    CoreErrorResponseType, CoreGenderClaim, CoreJsonWebKey, CoreJweContentEncryptionAlgorithm,
+    CoreProviderMetadata, CoreRevocableToken, CoreRevocationErrorResponse,
+    CoreTokenIntrospectionResponse,
 };
 use openidconnect::{
-    AsyncHttpClient, AuthType, AuthorizationCode, ClientId, ClientSecret, CsrfToken, DiscoveryError,
-    EmptyAdditionalClaims, EndpointMaybeSet, EndpointNotSet, EndpointSet, HttpRequest, HttpResponse, IssuerUrl,
-    JwsSigningAlgorithm, Nonce, PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope,
-    StandardErrorResponse, http,
+    AsyncHttpClient, AuthType, AuthorizationCode, ClientId, ClientSecret, CsrfToken,
+    DiscoveryError, EmptyAdditionalClaims, EndpointMaybeSet, EndpointNotSet, EndpointSet,
+    HttpRequest, HttpResponse, IssuerUrl, JwsSigningAlgorithm, Nonce, PkceCodeChallenge,
+    PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, StandardErrorResponse, http,
 };
 use serde_json::Value;
 use tokio::time::timeout;
@@ -94,9 +95,13 @@ impl Network {
         let mut endpoint = self.endpoint(&head.uri.to_string())?;
         let stream = self.0.configured().calls.connect(&mut endpoint).await?;
         let headers = Vec::from_iter(
-            head.headers.iter().map(|(name, it)| (name.as_str(), String::from_utf8_lossy(it.as_bytes()).into())),
+            head.headers
+                .iter()
+                .map(|(name, it)| (name.as_str(), String::from_utf8_lossy(it.as_bytes()).into())),
         );
-        let mut response = endpoint.request(stream, head.method, &headers, body.into()).await?;
+        let mut response = endpoint
+            .request(stream, head.method, &headers, body.into())
+            .await?;
         let mut body = Vec::new();
         while let Some(piece) = response.next_chunk().await? {
             body.extend_from_slice(&piece);
@@ -115,17 +120,26 @@ impl<'c> AsyncHttpClient<'c> for Network {
     fn call(&'c self, request: HttpRequest) -> Self::Future {
         let late = |_| Err(format!("it does not answer in {} s", TIMEOUT.as_secs()));
         Box::pin(async move {
-            timeout(TIMEOUT, self.exchange(request)).await.unwrap_or_else(late).map_err(io::Error::other)
+            timeout(TIMEOUT, self.exchange(request))
+                .await
+                .unwrap_or_else(late)
+                .map_err(io::Error::other)
         })
     }
 }
 
 impl Provider {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the library may add variants")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the library may add variants"
+    )]
     pub(super) async fn discover(settings: Arc<Settings>) -> Result<Self, String> {
-        let options =
-            settings.sign_on.clone().ok_or("`oidc_issuer`, `oidc_client` and `oidc_scopes` are not all set")?;
-        let issuer = IssuerUrl::new(options.issuer.clone()).map_err(|error| format!("`oidc_issuer`: {error}"))?;
+        let options = settings
+            .sign_on
+            .clone()
+            .ok_or("`oidc_issuer`, `oidc_client` and `oidc_scopes` are not all set")?;
+        let issuer = IssuerUrl::new(options.issuer.clone())
+            .map_err(|error| format!("`oidc_issuer`: {error}"))?;
         let network = Network(settings);
         let metadata = CoreProviderMetadata::discover_async(issuer, &network).await.map_err(|error| match error {
             DiscoveryError::Request(error) => error.to_string(),
@@ -142,28 +156,52 @@ impl Provider {
                 .to_owned(),
         })?;
 
-        let uses_secret = metadata.id_token_signing_alg_values_supported().iter().any(|alg| alg.uses_shared_secret());
+        let uses_secret = metadata
+            .id_token_signing_alg_values_supported()
+            .iter()
+            .any(|alg| alg.uses_shared_secret());
         if metadata.jwks().keys().is_empty() && !uses_secret {
-            return Err("it publishes no signing key; give this client one at the provider".to_owned());
+            return Err(
+                "it publishes no signing key; give this client one at the provider".to_owned(),
+            );
         }
-        Ok(Self { network, metadata, options })
+        Ok(Self {
+            network,
+            metadata,
+            options,
+        })
     }
 
     /// What a sign-in calls besides the issuer.
     pub(super) fn urls(&self) -> Vec<String> {
         let Self { metadata, .. } = self;
-        let optional =
-            [metadata.token_endpoint().map(|it| it.to_string()), metadata.userinfo_endpoint().map(|it| it.to_string())];
-        optional.into_iter().flatten().chain([metadata.jwks_uri().to_string()]).collect()
+        let optional = [
+            metadata.token_endpoint().map(|it| it.to_string()),
+            metadata.userinfo_endpoint().map(|it| it.to_string()),
+        ];
+        optional
+            .into_iter()
+            .flatten()
+            .chain([metadata.jwks_uri().to_string()])
+            .collect()
     }
 
     fn client(&self, flow: &Flow) -> Result<Client, Failure> {
-        let back = RedirectUrl::new(flow.callback.clone()).map_err(|error| Failure::Refused(error.to_string()))?;
-        let secret = self.options.secret.as_ref().map(|secret| ClientSecret::new(secret.reveal().to_owned()));
+        let back = RedirectUrl::new(flow.callback.clone())
+            .map_err(|error| Failure::Refused(error.to_string()))?;
+        let secret = self
+            .options
+            .secret
+            .as_ref()
+            .map(|secret| ClientSecret::new(secret.reveal().to_owned()));
         let methods = self.metadata.token_endpoint_auth_methods_supported();
-        let has_basic = methods.is_none_or(|all| all.contains(&CoreClientAuthMethod::ClientSecretBasic));
-        let client =
-            Client::from_provider_metadata(self.metadata.clone(), ClientId::new(self.options.client.clone()), secret);
+        let has_basic =
+            methods.is_none_or(|all| all.contains(&CoreClientAuthMethod::ClientSecretBasic));
+        let client = Client::from_provider_metadata(
+            self.metadata.clone(),
+            ClientId::new(self.options.client.clone()),
+            secret,
+        );
         Ok(client.set_redirect_uri(back).set_auth_type(if has_basic {
             AuthType::BasicAuth
         } else {
@@ -175,11 +213,20 @@ impl Provider {
     pub(super) fn sign_in_url(&self, flow: &Flow) -> Result<String, Failure> {
         // Some providers tell the groups only for a scope of that name, and others refuse a scope that they do not know.
         let is_offered = |name: &&str| {
-            self.metadata.scopes_supported().map_or(*name == "profile", |all| all.iter().any(|it| it.as_str() == *name))
+            self.metadata
+                .scopes_supported()
+                .map_or(*name == "profile", |all| {
+                    all.iter().any(|it| it.as_str() == *name)
+                })
         };
-        let mut scopes = BTreeSet::from_iter(self.options.request_scopes.iter().map(String::as_str));
+        let mut scopes =
+            BTreeSet::from_iter(self.options.request_scopes.iter().map(String::as_str));
         if scopes.is_empty() {
-            scopes.extend(["profile", "email", &self.options.claim].into_iter().filter(is_offered));
+            scopes.extend(
+                ["profile", "email", &self.options.claim]
+                    .into_iter()
+                    .filter(is_offered),
+            );
         }
         // The library adds it.
         scopes.remove("openid");
@@ -187,9 +234,15 @@ impl Provider {
         let [state, nonce, verifier] = flow.proofs();
         let (url, ..) = self
             .client(flow)?
-            .authorize_url(CoreAuthenticationFlow::AuthorizationCode, || CsrfToken::new(state), || Nonce::new(nonce))
+            .authorize_url(
+                CoreAuthenticationFlow::AuthorizationCode,
+                || CsrfToken::new(state),
+                || Nonce::new(nonce),
+            )
             .add_scopes(scopes.into_iter().map(|name| Scope::new(name.to_owned())))
-            .set_pkce_challenge(PkceCodeChallenge::from_code_verifier_sha256(&PkceCodeVerifier::new(verifier)))
+            .set_pkce_challenge(PkceCodeChallenge::from_code_verifier_sha256(
+                &PkceCodeVerifier::new(verifier),
+            ))
             .url();
         Ok(url.into())
     }
@@ -199,12 +252,19 @@ impl Provider {
         let [.., verifier] = flow.proofs();
         let request = client.exchange_code(AuthorizationCode::new(code.to_owned()));
         let request = request.map_err(|error| Failure::Provider(error.to_string()))?;
-        let answer = request.set_pkce_verifier(PkceCodeVerifier::new(verifier)).request_async(&self.network).await;
+        let answer = request
+            .set_pkce_verifier(PkceCodeVerifier::new(verifier))
+            .request_async(&self.network)
+            .await;
 
         // It names the cause, such as an expired secret. It may also quote the request.
         let description = |error: &StandardErrorResponse<CoreErrorResponseType>| {
             let text = error.error_description()?;
-            let is_safe = self.options.secret.as_ref().is_none_or(|secret| !text.contains(secret.reveal()));
+            let is_safe = self
+                .options
+                .secret
+                .as_ref()
+                .is_none_or(|secret| !text.contains(secret.reveal()));
             is_safe.then(|| format!("; it says {}", private(&one_line(&format!("{text:.300}")))))
         };
         answer.map_err(|error| match error {
@@ -241,11 +301,16 @@ impl Provider {
 
     pub(super) async fn identify(&self, flow: &Flow, code: &str) -> Result<Person, Failure> {
         let tokens = self.redeem(flow, code).await?;
-        let refused = |why: String| Failure::Refused(format!("the provider's ID token is refused: {why:.400}"));
-        let token = tokens.id_token.as_deref().ok_or_else(|| refused("there is none".to_owned()))?;
+        let refused = |why: String| {
+            Failure::Refused(format!("the provider's ID token is refused: {why:.400}"))
+        };
+        let token = tokens
+            .id_token
+            .as_deref()
+            .ok_or_else(|| refused("there is none".to_owned()))?;
         let [_, nonce, _] = flow.proofs();
-        let verified =
-            IdToken::parse(token).and_then(|it| it.verify(&self.metadata, &self.options, &Nonce::new(nonce)));
+        let verified = IdToken::parse(token)
+            .and_then(|it| it.verify(&self.metadata, &self.options, &Nonce::new(nonce)));
         let (subject, claims) = verified.map_err(refused)?;
 
         let claim = &self.options.claim;
@@ -256,29 +321,48 @@ impl Provider {
             match self.user_info(&tokens, &subject).await {
                 Ok(claims) => all.extend(claims),
                 Err(why) if lacks_groups || may_be_unverified => {
-                    let claim = if lacks_groups { claim } else { "email_verified" };
+                    let claim = if lacks_groups {
+                        claim
+                    } else {
+                        "email_verified"
+                    };
                     return Err(Failure::Refused(format!(
                         "the provider's user info fails: {why:.400}; it is asked because the ID token has no claim `{claim}`"
                     )));
                 }
-                Err(why) => tracing::info!(why, "a user is named after its subject, because the user info fails"),
+                Err(why) => tracing::info!(
+                    why,
+                    "a user is named after its subject, because the user info fails"
+                ),
             }
         }
 
         let name = sign_on::name_among(&all).unwrap_or(&subject).to_owned();
-        Ok(Person { name, groups: sign_on::groups_among(&all, claim), subject })
+        Ok(Person {
+            name,
+            groups: sign_on::groups_among(&all, claim),
+            subject,
+        })
     }
 
     /// By the standard, the code flow gives most claims only here (Core, 5.4). `None` if the provider has no such endpoint.
     async fn user_info(&self, tokens: &Tokens, subject: &str) -> Result<Option<Value>, String> {
-        let Some(url) = self.metadata.userinfo_endpoint() else { return Ok(None) };
+        let Some(url) = self.metadata.userinfo_endpoint() else {
+            return Ok(None);
+        };
         let request = http::Request::get(url.as_str())
             .header("accept", "application/json")
-            .header("authorization", format!("Bearer {}", tokens.access_token.secret()))
+            .header(
+                "authorization",
+                format!("Bearer {}", tokens.access_token.secret()),
+            )
             .body(Vec::new());
 
-        let response =
-            self.network.call(request.map_err(|error| error.to_string())?).await.map_err(|error| error.to_string())?;
+        let response = self
+            .network
+            .call(request.map_err(|error| error.to_string())?)
+            .await
+            .map_err(|error| error.to_string())?;
         if response.status() != http::StatusCode::OK {
             return Err(format!("it responds with {}", response.status()));
         }

@@ -4,12 +4,14 @@
 use std::time::Duration;
 
 use openidconnect::core::{
-    CoreGenderClaim, CoreIdToken, CoreIdTokenVerifier, CoreJsonWebKey, CoreJweContentEncryptionAlgorithm,
-    CoreJwsSigningAlgorithm, CoreProviderMetadata, CoreTokenType,
+    CoreGenderClaim, CoreIdToken, CoreIdTokenVerifier, CoreJsonWebKey,
+    CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm, CoreProviderMetadata,
+    CoreTokenType,
 };
 use openidconnect::{
-    AccessToken, ClaimsVerificationError, ClientId, EmptyAdditionalClaims, JsonWebKey, JsonWebKeyId, JsonWebKeySet,
-    JwsSigningAlgorithm, Nonce, OAuth2TokenResponse, RefreshToken, Scope, TokenResponse,
+    AccessToken, ClaimsVerificationError, ClientId, EmptyAdditionalClaims, JsonWebKey,
+    JsonWebKeyId, JsonWebKeySet, JwsSigningAlgorithm, Nonce, OAuth2TokenResponse, RefreshToken,
+    Scope, TokenResponse,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -51,8 +53,13 @@ impl OAuth2TokenResponse for Tokens {
     }
 }
 
-impl TokenResponse<EmptyAdditionalClaims, CoreGenderClaim, CoreJweContentEncryptionAlgorithm, CoreJwsSigningAlgorithm>
-    for Tokens
+impl
+    TokenResponse<
+        EmptyAdditionalClaims,
+        CoreGenderClaim,
+        CoreJweContentEncryptionAlgorithm,
+        CoreJwsSigningAlgorithm,
+    > for Tokens
 {
     fn id_token(&self) -> Option<&CoreIdToken> {
         None
@@ -86,15 +93,23 @@ impl<'t> IdToken<'t> {
         let (header, payload) = signed.split_once('.').ok_or(MALFORMED)?;
         let claims: Map<String, Value> = decode(payload).ok_or(MALFORMED)?;
 
-        let kept =
-            Value::from_iter(PROOF_CLAIMS.into_iter().filter_map(|name| Some((name, claims.get(name)?.clone()))));
-        let proof = format!("{header}.{}.{signature}", codec::base64url(kept.to_string().as_bytes())).parse();
+        let kept = Value::from_iter(
+            PROOF_CLAIMS
+                .into_iter()
+                .filter_map(|name| Some((name, claims.get(name)?.clone()))),
+        );
+        let proof = format!(
+            "{header}.{}.{signature}",
+            codec::base64url(kept.to_string().as_bytes())
+        )
+        .parse();
         Ok(Self {
             header: decode(header).ok_or("its header names no known algorithm")?,
             signed,
             signature: codec::from_base64url(signature).ok_or(MALFORMED)?,
             claims,
-            proof: proof.map_err(|error| format!("a required claim is missing or malformed; {error}"))?,
+            proof: proof
+                .map_err(|error| format!("a required claim is missing or malformed; {error}"))?,
         })
     }
 
@@ -108,20 +123,30 @@ impl<'t> IdToken<'t> {
         self.verify_signature(provider, options)?;
 
         let client = ClientId::new(options.client.clone());
-        let verifier =
-            CoreIdTokenVerifier::new_public_client(client, provider.issuer().clone(), JsonWebKeySet::default())
-                .insecure_disable_signature_check()
-                .set_other_audience_verifier_fn(|audience| options.audiences.contains(audience));
+        let verifier = CoreIdTokenVerifier::new_public_client(
+            client,
+            provider.issuer().clone(),
+            JsonWebKeySet::default(),
+        )
+        .insecure_disable_signature_check()
+        .set_other_audience_verifier_fn(|audience| options.audiences.contains(audience));
         let proof = self.proof.claims(&verifier, nonce).map_err(|error| {
             let is_audience = matches!(error, ClaimsVerificationError::InvalidAudience(_));
             format!(
                 "{error}{}",
-                if is_audience { "; `oidc_audiences` lists those that may stand beside the client" } else { "" }
+                if is_audience {
+                    "; `oidc_audiences` lists those that may stand beside the client"
+                } else {
+                    ""
+                }
             )
         })?;
 
         // The library leaves this check to its caller.
-        if proof.authorized_party().is_some_and(|party| **party != options.client) {
+        if proof
+            .authorized_party()
+            .is_some_and(|party| **party != options.client)
+        {
             return Err("it was issued to another client".to_owned());
         }
         if proof.subject().is_empty() {
@@ -130,19 +155,42 @@ impl<'t> IdToken<'t> {
         Ok((proof.subject().to_string(), self.claims.into()))
     }
 
-    fn verify_signature(&self, provider: &CoreProviderMetadata, options: &SignOnOptions) -> Result<(), &'static str> {
+    fn verify_signature(
+        &self,
+        provider: &CoreProviderMetadata,
+        options: &SignOnOptions,
+    ) -> Result<(), &'static str> {
         let Header { alg, kid } = &self.header;
-        if *alg == CoreJwsSigningAlgorithm::None || !provider.id_token_signing_alg_values_supported().contains(alg) {
+        if *alg == CoreJwsSigningAlgorithm::None
+            || !provider
+                .id_token_signing_alg_values_supported()
+                .contains(alg)
+        {
             return Err("it is unsigned, or the provider does not list its algorithm");
         }
 
-        let fits = |key: &CoreJsonWebKey| key.verify_signature(alg, self.signed.as_bytes(), &self.signature).is_ok();
-        let is_valid = if alg.uses_shared_secret() {
-            options.secret.as_ref().is_some_and(|secret| fits(&CoreJsonWebKey::new_symmetric(secret.reveal().into())))
-        } else {
-            provider.jwks().keys().iter().filter(|key| kid.is_none() || key.key_id() == kid.as_ref()).any(fits)
+        let fits = |key: &CoreJsonWebKey| {
+            key.verify_signature(alg, self.signed.as_bytes(), &self.signature)
+                .is_ok()
         };
-        if is_valid { Ok(()) } else { Err("Signature verification failed") }
+        let is_valid = if alg.uses_shared_secret() {
+            options
+                .secret
+                .as_ref()
+                .is_some_and(|secret| fits(&CoreJsonWebKey::new_symmetric(secret.reveal().into())))
+        } else {
+            provider
+                .jwks()
+                .keys()
+                .iter()
+                .filter(|key| kid.is_none() || key.key_id() == kid.as_ref())
+                .any(fits)
+        };
+        if is_valid {
+            Ok(())
+        } else {
+            Err("Signature verification failed")
+        }
     }
 }
 

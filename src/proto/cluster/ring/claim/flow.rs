@@ -2,7 +2,10 @@
 //! one length at a time. Costs are not negative; ties go to what was added first.
 //!
 //! Source: Ahuja, Magnanti, Orlin, Network Flows (1993) §9.7 and §9.8.
-#![expect(clippy::indexing_slicing, reason = "every index is one that the graph gave out itself")]
+#![expect(
+    clippy::indexing_slicing,
+    reason = "every index is one that the graph gave out itself"
+)]
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -30,8 +33,16 @@ impl Flow {
     pub(super) fn edge(&mut self, from: usize, to: usize, room: usize, cost: u64) -> usize {
         let edge = self.edges.len();
         let cost = i64::try_from(cost).unwrap_or(i64::MAX);
-        self.edges.push(Edge { to, left: room, cost });
-        self.edges.push(Edge { to: from, left: 0, cost: -cost });
+        self.edges.push(Edge {
+            to,
+            left: room,
+            cost,
+        });
+        self.edges.push(Edge {
+            to: from,
+            left: 0,
+            cost: -cost,
+        });
         self.leaving[from].push(edge);
         self.leaving[to].push(edge + 1);
         edge
@@ -40,7 +51,10 @@ impl Flow {
     /// Sends one unit along a path from source to sink, if it costs nothing and has room. This leaves less work for
     /// [`run`](Self::run).
     pub(super) fn push(&mut self, path: &[usize]) {
-        if path.iter().all(|&edge| self.edges[edge].left > 0 && self.edges[edge].cost == 0) {
+        if path
+            .iter()
+            .all(|&edge| self.edges[edge].left > 0 && self.edges[edge].cost == 0)
+        {
             path.iter().for_each(|&edge| self.send(edge));
         }
     }

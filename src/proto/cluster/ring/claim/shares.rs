@@ -25,26 +25,45 @@ impl Shares {
         for member in &members {
             *sizes.entry(member.zone).or_default() += 1;
         }
-        Self { members, sizes: sizes.into_values().collect() }
+        Self {
+            members,
+            sizes: sizes.into_values().collect(),
+        }
     }
 
     pub(super) fn zone(&self, node: usize) -> usize {
-        self.members.get(node).map(|member| member.zone).unwrap_or_default()
+        self.members
+            .get(node)
+            .map(|member| member.zone)
+            .unwrap_or_default()
     }
 
     /// The minimum and maximum owners of each zone among the first `len` of a list: as even as the zones' sizes allow.
     fn bounds(&self, len: usize) -> Vec<(usize, usize)> {
-        let holds = |most: usize| self.sizes.iter().map(|size| most.min(*size)).sum::<usize>() >= len;
+        let holds =
+            |most: usize| self.sizes.iter().map(|size| most.min(*size)).sum::<usize>() >= len;
         let most = (1..len).find(|&most| holds(most)).unwrap_or(len);
-        self.sizes.iter().map(|&size| (size.min(most.saturating_sub(1)), size.min(most))).collect()
+        self.sizes
+            .iter()
+            .map(|&size| (size.min(most.saturating_sub(1)), size.min(most)))
+            .collect()
     }
 
     /// How many more owners each zone may add to `owners` in a list of `len`. Checking the maximum is enough. Single
     /// positions fill the zones level by level, and when three are taken at once, two zones that may have two each get
     /// at least one.
     pub(super) fn room(&self, len: usize, owners: &[usize]) -> Vec<usize> {
-        let has = |zone| owners.iter().filter(|&&owner| self.zone(owner) == zone).count();
-        self.bounds(len).into_iter().enumerate().map(|(zone, (_, most))| most.saturating_sub(has(zone))).collect()
+        let has = |zone| {
+            owners
+                .iter()
+                .filter(|&&owner| self.zone(owner) == zone)
+                .count()
+        };
+        self.bounds(len)
+            .into_iter()
+            .enumerate()
+            .map(|(zone, (_, most))| most.saturating_sub(has(zone)))
+            .collect()
     }
 
     /// Each node's share of the first `len` positions.
@@ -71,14 +90,26 @@ impl Shares {
                     && (!owed_only || owed(zone) > 0)
             };
             let all = self.members.iter().zip(&seats).enumerate();
-            let next = all.filter(|(node, (member, _))| may(*node, member.zone)).max_by(|(a, left), (b, right)| {
-                // The first node wins a tie, regardless of the other nodes.
-                deserves(*left, *right).then(b.cmp(a))
-            });
-            let Some((node, (member, _))) = next else { break };
+            let next = all
+                .filter(|(node, (member, _))| may(*node, member.zone))
+                .max_by(|(a, left), (b, right)| {
+                    // The first node wins a tie, regardless of the other nodes.
+                    deserves(*left, *right).then(b.cmp(a))
+                });
+            let Some((node, (member, _))) = next else {
+                break;
+            };
             let zone = member.zone;
-            zones.iter_mut().skip(zone).take(1).for_each(|has| *has += 1);
-            seats.iter_mut().skip(node).take(1).for_each(|has| *has += 1);
+            zones
+                .iter_mut()
+                .skip(zone)
+                .take(1)
+                .for_each(|has| *has += 1);
+            seats
+                .iter_mut()
+                .skip(node)
+                .take(1)
+                .for_each(|has| *has += 1);
         }
         seats
     }
@@ -87,7 +118,9 @@ impl Shares {
 /// Webster's quotient: the weight divided by the seats plus one half.
 fn deserves((a, has): (&Member, &usize), (b, other): (&Member, &usize)) -> Ordering {
     let seats = |has: usize| u64::try_from(2 * has + 1).unwrap_or(u64::MAX);
-    a.weight.saturating_mul(seats(*other)).cmp(&b.weight.saturating_mul(seats(*has)))
+    a.weight
+        .saturating_mul(seats(*other))
+        .cmp(&b.weight.saturating_mul(seats(*has)))
 }
 
 #[cfg(test)]
@@ -95,18 +128,38 @@ mod tests {
     use super::{Member, Shares};
 
     fn shares(members: &[(usize, u64)]) -> Shares {
-        Shares::new(members.iter().map(|&(zone, weight)| Member { zone, weight }).collect())
+        Shares::new(
+            members
+                .iter()
+                .map(|&(zone, weight)| Member { zone, weight })
+                .collect(),
+        )
     }
 
     #[test]
     fn seats_follow_weights_within_what_one_node_and_one_zone_can_have() {
-        assert_eq!(shares(&[(0, 1), (0, 1), (0, 1), (0, 1), (0, 2)]).of(3), [128, 128, 128, 128, 256]);
-        assert_eq!(shares(&[(0, 9), (0, 1), (0, 1), (0, 1)]).of(3), [256, 171, 171, 170]);
+        assert_eq!(
+            shares(&[(0, 1), (0, 1), (0, 1), (0, 1), (0, 2)]).of(3),
+            [128, 128, 128, 128, 256]
+        );
+        assert_eq!(
+            shares(&[(0, 9), (0, 1), (0, 1), (0, 1)]).of(3),
+            [256, 171, 171, 170]
+        );
         // Three zones: each has one owner of every partition, whatever it weighs.
-        assert_eq!(shares(&[(0, 1), (1, 1), (2, 1), (2, 3)]).of(3), [256, 256, 64, 192]);
+        assert_eq!(
+            shares(&[(0, 1), (1, 1), (2, 1), (2, 3)]).of(3),
+            [256, 256, 64, 192]
+        );
         // Two zones: each has at least one owner of every partition, and one of them has two.
-        assert_eq!(shares(&[(0, 1), (1, 9), (1, 9), (1, 9)]).of(3), [256, 171, 171, 170]);
-        assert_eq!(shares(&[(0, 1), (0, 1), (1, 1), (1, 1)]).of(3), [192, 192, 192, 192]);
+        assert_eq!(
+            shares(&[(0, 1), (1, 9), (1, 9), (1, 9)]).of(3),
+            [256, 171, 171, 170]
+        );
+        assert_eq!(
+            shares(&[(0, 1), (0, 1), (1, 1), (1, 1)]).of(3),
+            [192, 192, 192, 192]
+        );
     }
 
     #[test]

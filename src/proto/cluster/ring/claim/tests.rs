@@ -17,7 +17,15 @@ type Nodes = BTreeMap<NodeId, Candidate>;
 type Lists = Vec<Vec<NodeId>>;
 
 fn nodes(given: &[(u64, u64, u32)]) -> Nodes {
-    let candidate = |&(id, zone, weight)| (NodeId(id), Candidate { zone: format!("z{zone}"), weight });
+    let candidate = |&(id, zone, weight)| {
+        (
+            NodeId(id),
+            Candidate {
+                zone: format!("z{zone}"),
+                weight,
+            },
+        )
+    };
     given.iter().map(candidate).collect()
 }
 
@@ -42,7 +50,11 @@ fn counts(lists: &Lists, len: usize) -> BTreeMap<NodeId, usize> {
 fn moved(before: &Lists, after: &Lists, len: usize) -> usize {
     let new = |(before, after): (&Vec<NodeId>, &Vec<NodeId>)| {
         let old: BTreeSet<_> = before.iter().take(len).collect();
-        after.iter().take(len).filter(|node| !old.contains(node)).count()
+        after
+            .iter()
+            .take(len)
+            .filter(|node| !old.contains(node))
+            .count()
     };
     before.iter().zip(after).map(new).sum()
 }
@@ -60,18 +72,28 @@ fn assert_apart(nodes: &Nodes, lists: &Lists) {
             *has.get_mut(nodes[node].zone.as_str()).unwrap() += 1;
             let fullest = *has.values().max().unwrap();
             for (zone, count) in &has {
-                assert!(count + 1 >= fullest || *count == sizes[zone], "{list:?}: {has:?}");
+                assert!(
+                    count + 1 >= fullest || *count == sizes[zone],
+                    "{list:?}: {has:?}"
+                );
             }
         }
     }
 }
 
 fn assert_whole(nodes: &Nodes, lists: &Lists) {
-    let owning: BTreeSet<_> = nodes.iter().filter(|(_, node)| node.weight > 0).map(|(id, _)| *id).collect();
+    let owning: BTreeSet<_> = nodes
+        .iter()
+        .filter(|(_, node)| node.weight > 0)
+        .map(|(id, _)| *id)
+        .collect();
     assert_eq!(lists.len(), PARTITIONS);
     for list in lists {
         let distinct: BTreeSet<_> = list.iter().copied().collect();
-        assert_eq!((list.len(), distinct.len()), (owning.len().min(9), list.len()));
+        assert_eq!(
+            (list.len(), distinct.len()),
+            (owning.len().min(9), list.len())
+        );
         assert!(distinct.is_subset(&owning));
     }
 }
@@ -79,13 +101,21 @@ fn assert_whole(nodes: &Nodes, lists: &Lists) {
 #[test]
 fn one_two_and_three_own_everything() {
     assert_eq!(claim(&Nodes::new(), &[]), vec![Vec::new(); PARTITIONS]);
-    assert_eq!(claim(&nodes(&[(1, 0, 5), (2, 0, 0)]), &[]), vec![vec![NodeId(1)]; PARTITIONS]);
+    assert_eq!(
+        claim(&nodes(&[(1, 0, 5), (2, 0, 0)]), &[]),
+        vec![vec![NodeId(1)]; PARTITIONS]
+    );
     for len in 2..=3_u64 {
         let nodes = equal(1..=len);
         let lists = claim(&nodes, &[]);
         assert_whole(&nodes, &lists);
         let ideal = PARTITIONS / usize::try_from(len).unwrap();
-        assert!(counts(&lists, 1).values().all(|count| (ideal..=ideal + 1).contains(count)), "primaries");
+        assert!(
+            counts(&lists, 1)
+                .values()
+                .all(|count| (ideal..=ideal + 1).contains(count)),
+            "primaries"
+        );
     }
 }
 
@@ -98,7 +128,10 @@ fn every_prefix_of_an_equal_cluster_is_even() {
             let counts = counts(&lists, prefix);
             let least = counts.values().min().unwrap();
             let most = counts.values().max().unwrap();
-            assert!(counts.len() == nodes.len() && most - least <= 2, "{len} nodes, first {prefix}: {counts:?}");
+            assert!(
+                counts.len() == nodes.len() && most - least <= 2,
+                "{len} nodes, first {prefix}: {counts:?}"
+            );
         }
     }
 }
@@ -112,20 +145,38 @@ fn a_cluster_that_grows_and_shrinks_moves_no_more_than_it_must() {
         let len = usize::try_from(len).unwrap();
         let first = 3.min(len);
         let fair = (PARTITIONS * first).div_ceil(len);
-        assert!(count <= fair, "the {len}th moved {count}, its share is {fair}");
+        assert!(
+            count <= fair,
+            "the {len}th moved {count}, its share is {fair}"
+        );
         lists = after;
     }
     for gone in 1..=8_u64 {
         let after = again(&equal(gone + 1..=12), &lists);
-        let own = lists.iter().filter(|list| list.iter().take(3).any(|node| *node == NodeId(gone))).count();
-        assert_eq!(moved(&lists, &after, 3), own, "{gone} takes only what it had");
+        let own = lists
+            .iter()
+            .filter(|list| list.iter().take(3).any(|node| *node == NodeId(gone)))
+            .count();
+        assert_eq!(
+            moved(&lists, &after, 3),
+            own,
+            "{gone} takes only what it had"
+        );
         lists = after;
     }
 }
 
 #[test]
 fn what_stays_the_same_moves_nothing_at_all() {
-    let nodes = nodes(&[(1, 0, 3), (2, 0, 2), (3, 1, 2), (4, 1, 1), (5, 2, 4), (6, 2, 1), (7, 2, 2)]);
+    let nodes = nodes(&[
+        (1, 0, 3),
+        (2, 0, 2),
+        (3, 1, 2),
+        (4, 1, 1),
+        (5, 2, 4),
+        (6, 2, 1),
+        (7, 2, 2),
+    ]);
     let lists = claim(&nodes, &[]);
     assert_eq!(again(&nodes, &lists), lists);
 }
@@ -136,15 +187,25 @@ fn a_replaced_node_hands_its_places_to_the_new_one() {
     let lists = claim(&nodes, &[]);
     let own = counts(&lists, 3)[&NodeId(4)];
     nodes.remove(&NodeId(4));
-    nodes.insert(NodeId(7), Candidate { zone: "z4".to_owned(), weight: 1 });
+    nodes.insert(
+        NodeId(7),
+        Candidate {
+            zone: "z4".to_owned(),
+            weight: 1,
+        },
+    );
     assert_eq!(moved(&lists, &again(&nodes, &lists), 3), own);
 }
 
 fn cluster() -> impl Strategy<Value = Vec<(u64, u64, u32)>> {
-    (1..=5_u64).prop_flat_map(|zones| prop::collection::vec((0..zones, 0..=4_u32), 1..=12)).prop_map(|given| {
-        let node = |(id, (zone, weight)): (usize, (u64, u32))| (u64::try_from(id).unwrap() + 1, zone, weight);
-        given.into_iter().enumerate().map(node).collect()
-    })
+    (1..=5_u64)
+        .prop_flat_map(|zones| prop::collection::vec((0..zones, 0..=4_u32), 1..=12))
+        .prop_map(|given| {
+            let node = |(id, (zone, weight)): (usize, (u64, u32))| {
+                (u64::try_from(id).unwrap() + 1, zone, weight)
+            };
+            given.into_iter().enumerate().map(node).collect()
+        })
 }
 
 proptest! {

@@ -9,7 +9,10 @@ fn nodes(ids: &[u64]) -> Vec<NodeId> {
 }
 
 fn list(since: u64, owners: &[u64], synced: &[u64]) -> List {
-    List { synced: nodes(synced), ..List::new(since, nodes(owners)) }
+    List {
+        synced: nodes(synced),
+        ..List::new(since, nodes(owners))
+    }
 }
 
 fn numbers(n: u8, r: u8, w: u8) -> BucketNumbers {
@@ -17,7 +20,10 @@ fn numbers(n: u8, r: u8, w: u8) -> BucketNumbers {
 }
 
 fn writes(assignment: &Assignment, numbers: BucketNumbers) -> Vec<(Vec<NodeId>, usize)> {
-    assignment.writes(numbers).map(|quorum| (quorum.owners.into_owned(), quorum.need)).collect()
+    assignment
+        .writes(numbers)
+        .map(|quorum| (quorum.owners.into_owned(), quorum.need))
+        .collect()
 }
 
 fn reads(assignment: &Assignment, numbers: BucketNumbers) -> (Vec<NodeId>, usize) {
@@ -27,7 +33,13 @@ fn reads(assignment: &Assignment, numbers: BucketNumbers) -> (Vec<NodeId>, usize
 
 #[test]
 fn a_cluster_of_one_answers_alone() {
-    let layout = Layout::first(NodeId(1), Candidate { zone: "a".to_owned(), weight: 1 });
+    let layout = Layout::first(
+        NodeId(1),
+        Candidate {
+            zone: "a".to_owned(),
+            weight: 1,
+        },
+    );
     assert_eq!(layout.assignments().count(), 256);
     for (_, assignment) in layout.assignments() {
         assert_eq!(writes(assignment, numbers(3, 2, 2)), [(nodes(&[1]), 1)]);
@@ -38,44 +50,96 @@ fn a_cluster_of_one_answers_alone() {
 
 #[test]
 fn a_bucket_counts_within_its_first_n_and_reads_only_the_synced() {
-    let assignment = Assignment { epoch: 4, now: list(4, &[5, 3, 1, 2], &[1, 2, 5]), next: None };
-    assert_eq!(writes(&assignment, numbers(3, 1, 3)), [(nodes(&[5, 3, 1]), 3)]);
+    let assignment = Assignment {
+        epoch: 4,
+        now: list(4, &[5, 3, 1, 2], &[1, 2, 5]),
+        next: None,
+    };
+    assert_eq!(
+        writes(&assignment, numbers(3, 1, 3)),
+        [(nodes(&[5, 3, 1]), 3)]
+    );
     assert_eq!(reads(&assignment, numbers(3, 1, 3)), (nodes(&[5, 1]), 1));
     assert_eq!(reads(&assignment, numbers(1, 1, 1)), (nodes(&[5]), 1));
     // A list that is shorter than n: all of it, and its majority.
-    assert_eq!(writes(&assignment, numbers(5, 1, 5)), [(nodes(&[5, 3, 1, 2]), 3)]);
+    assert_eq!(
+        writes(&assignment, numbers(5, 1, 5)),
+        [(nodes(&[5, 3, 1, 2]), 3)]
+    );
     assert_eq!(reads(&assignment, numbers(5, 1, 5)), (nodes(&[5, 1, 2]), 3));
-    assert!(assignment.is_owner(NodeId(1), numbers(3, 1, 3)) && !assignment.is_owner(NodeId(2), numbers(3, 1, 3)));
+    assert!(
+        assignment.is_owner(NodeId(1), numbers(3, 1, 3))
+            && !assignment.is_owner(NodeId(2), numbers(3, 1, 3))
+    );
 }
 
 #[test]
 fn in_a_transition_writes_need_both_lists_and_reads_one() {
-    let next = Next { list: list(6, &[4, 2, 3], &[2, 4]), reads: None };
-    let mut assignment = Assignment { epoch: 6, now: list(4, &[1, 2, 3], &[1, 2, 3]), next: Some(next) };
+    let next = Next {
+        list: list(6, &[4, 2, 3], &[2, 4]),
+        reads: None,
+    };
+    let mut assignment = Assignment {
+        epoch: 6,
+        now: list(4, &[1, 2, 3], &[1, 2, 3]),
+        next: Some(next),
+    };
     let bucket = BucketNumbers {
         now: Numbers { n: 2, r: 1, w: 2 },
-        old: Some(Old { numbers: Numbers { n: 3, r: 2, w: 2 }, before: 6 }),
+        old: Some(Old {
+            numbers: Numbers { n: 3, r: 2, w: 2 },
+            before: 6,
+        }),
     };
     let both = [(nodes(&[1, 2, 3]), 2), (nodes(&[4, 2]), 2)];
-    assert_eq!((writes(&assignment, bucket), reads(&assignment, bucket)), (both.to_vec(), (nodes(&[1, 2, 3]), 2)));
-    assert_eq!(assignment.write_owners(bucket).collect::<Vec<_>>(), nodes(&[1, 2, 3, 4]));
+    assert_eq!(
+        (writes(&assignment, bucket), reads(&assignment, bucket)),
+        (both.to_vec(), (nodes(&[1, 2, 3]), 2))
+    );
+    assert_eq!(
+        assignment.write_owners(bucket).collect::<Vec<_>>(),
+        nodes(&[1, 2, 3, 4])
+    );
     assignment.next.as_mut().unwrap().reads = Some(7);
-    assert_eq!((writes(&assignment, bucket), reads(&assignment, bucket)), (both.to_vec(), (nodes(&[4, 2]), 1)));
-    let owners: Vec<u64> = (1..=5).filter(|&id| assignment.is_owner(NodeId(id), bucket)).collect();
+    assert_eq!(
+        (writes(&assignment, bucket), reads(&assignment, bucket)),
+        (both.to_vec(), (nodes(&[4, 2]), 1))
+    );
+    let owners: Vec<u64> = (1..=5)
+        .filter(|&id| assignment.is_owner(NodeId(id), bucket))
+        .collect();
     assert_eq!(owners, [1, 2, 3, 4]);
 }
 
 #[test]
 fn the_stored_form_is_small_and_has_an_entry_for_every_partition() {
-    let mut layout = Layout::first(NodeId(1), Candidate { zone: "a".to_owned(), weight: 1 });
+    let mut layout = Layout::first(
+        NodeId(1),
+        Candidate {
+            zone: "a".to_owned(),
+            weight: 1,
+        },
+    );
     for partition in PartitionId::all() {
-        layout.assignments.at_mut(partition).now =
-            list(300, &[1, 2, 3, 4, 5, 6, 7, 8, 9], &[1, 2, 3, 4, 5, 6, 7, 8, 9]);
+        layout.assignments.at_mut(partition).now = list(
+            300,
+            &[1, 2, 3, 4, 5, 6, 7, 8, 9],
+            &[1, 2, 3, 4, 5, 6, 7, 8, 9],
+        );
     }
     let bytes = postcard::to_vec(&layout).unwrap();
     assert!(bytes.len() < 8 * 1024, "{}", bytes.len());
     assert_eq!(postcard::from_bytes::<Layout>(&bytes).unwrap(), layout);
-    let five: Vec<Assignment> = layout.assignments().take(5).map(|(_, assignment)| assignment.clone()).collect();
+    let five: Vec<Assignment> = layout
+        .assignments()
+        .take(5)
+        .map(|(_, assignment)| assignment.clone())
+        .collect();
     let bytes = postcard::to_vec(&five).unwrap();
-    assert!(postcard::from_bytes::<crate::cluster::ring::per_partition::PerPartition<Assignment>>(&bytes).is_err());
+    assert!(
+        postcard::from_bytes::<crate::cluster::ring::per_partition::PerPartition<Assignment>>(
+            &bytes
+        )
+        .is_err()
+    );
 }

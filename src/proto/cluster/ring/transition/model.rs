@@ -20,8 +20,16 @@ const P: PartitionId = PartitionId(3);
 const NODES: u64 = 7;
 
 /// Only strict numbers, because a weak bucket does not give this guarantee.
-const NUMBERS: [(u8, u8, u8); 8] =
-    [(3, 2, 2), (3, 1, 3), (3, 3, 1), (5, 3, 3), (5, 2, 4), (4, 3, 2), (2, 1, 2), (1, 1, 1)];
+const NUMBERS: [(u8, u8, u8); 8] = [
+    (3, 2, 2),
+    (3, 1, 3),
+    (3, 3, 1),
+    (5, 3, 3),
+    (5, 2, 4),
+    (4, 3, 2),
+    (2, 1, 2),
+    (1, 1, 1),
+];
 
 fn numbers(pick: u8) -> Numbers {
     let (n, r, w) = NUMBERS[usize::from(pick) % NUMBERS.len()];
@@ -78,11 +86,22 @@ type Step = (u8, u8, u8, u8);
 
 impl World {
     fn new() -> Self {
-        let layout = Layout::first(NodeId(1), Candidate { zone: String::new(), weight: 1 });
-        let control = Control { layout, buckets: vec![numbers(0).into(), numbers(3).into()] };
+        let layout = Layout::first(
+            NodeId(1),
+            Candidate {
+                zone: String::new(),
+                weight: 1,
+            },
+        );
+        let control = Control {
+            layout,
+            buckets: vec![numbers(0).into(), numbers(3).into()],
+        };
         Self {
             log: vec![control],
-            nodes: (1..=NODES).map(|id| (NodeId(id), Node::default())).collect(),
+            nodes: (1..=NODES)
+                .map(|id| (NodeId(id), Node::default()))
+                .collect(),
             gone: BTreeSet::new(),
             writes: Vec::new(),
             acked: BTreeSet::new(),
@@ -123,13 +142,21 @@ impl World {
 
     /// The log index that a possibly stale coordinator knows.
     fn view(&self, pick: u8) -> usize {
-        let age = if pick < 128 { 0 } else { usize::from(pick - 128) / 16 };
+        let age = if pick < 128 {
+            0
+        } else {
+            usize::from(pick - 128) / 16
+        };
         self.log.len().saturating_sub(1 + age)
     }
 
     fn request(&self, view: u8, bucket: u8) -> Request {
         let knows = self.view(view);
-        Request { knows, bucket: usize::from(bucket) % self.log[knows].buckets.len(), answered: BTreeSet::new() }
+        Request {
+            knows,
+            bucket: usize::from(bucket) % self.log[knows].buckets.len(),
+            answered: BTreeSet::new(),
+        }
     }
 
     /// Whether a node accepts a request made at log index `knows`. A node that is behind catches up first.
@@ -158,26 +185,44 @@ impl World {
 
     fn write_owners(&self, write: usize) -> Vec<NodeId> {
         let Request { knows, bucket, .. } = self.writes[write];
-        self.log[knows].assignment().write_owners(self.log[knows].buckets[bucket]).collect()
+        self.log[knows]
+            .assignment()
+            .write_owners(self.log[knows].buckets[bucket])
+            .collect()
     }
 
     /// Delivers one of the last writes to one owner.
     fn deliver_write(&mut self, back: u8, owner: u8) {
-        let Some(write) = self.writes.len().checked_sub(1 + usize::from(back) % 4) else { return };
+        let Some(write) = self.writes.len().checked_sub(1 + usize::from(back) % 4) else {
+            return;
+        };
         let owners = self.write_owners(write);
         let to = owners[usize::from(owner) % owners.len()];
         let Request { knows, bucket, .. } = self.writes[write];
         if !self.takes(to, knows) {
             return;
         }
-        self.nodes.get_mut(&to).unwrap().data.entry(bucket).or_default().insert(write);
+        self.nodes
+            .get_mut(&to)
+            .unwrap()
+            .data
+            .entry(bucket)
+            .or_default()
+            .insert(write);
         let answered = &mut self.writes[write].answered;
         answered.insert(to);
         let control = &self.log[knows];
         let reached = control
             .assignment()
             .writes(control.buckets[bucket])
-            .all(|quorum| quorum.owners.iter().filter(|node| answered.contains(node)).count() >= quorum.need);
+            .all(|quorum| {
+                quorum
+                    .owners
+                    .iter()
+                    .filter(|node| answered.contains(node))
+                    .count()
+                    >= quorum.need
+            });
         if reached {
             self.acked.insert(write);
         }
@@ -185,26 +230,48 @@ impl World {
 
     fn begin_read(&mut self, view: u8, bucket: u8) {
         let request = self.request(view, bucket);
-        let must = self.acked.iter().copied().filter(|write| self.writes[*write].bucket == request.bucket).collect();
+        let must = self
+            .acked
+            .iter()
+            .copied()
+            .filter(|write| self.writes[*write].bucket == request.bucket)
+            .collect();
         self.reads.push((request, must, BTreeSet::new()));
     }
 
     fn deliver_read(&mut self, pick: u8, owner: u8) {
-        let Some(read) = usize::from(pick).checked_rem(self.reads.len()) else { return };
+        let Some(read) = usize::from(pick).checked_rem(self.reads.len()) else {
+            return;
+        };
         let Request { knows, bucket, .. } = self.reads[read].0;
-        let quorum = self.log[knows].assignment().reads(self.log[knows].buckets[bucket]);
+        let quorum = self.log[knows]
+            .assignment()
+            .reads(self.log[knows].buckets[bucket]);
         let need = quorum.need;
         let owners = quorum.owners.into_owned();
-        let Some(at) = usize::from(owner).checked_rem(owners.len()) else { return };
+        let Some(at) = usize::from(owner).checked_rem(owners.len()) else {
+            return;
+        };
         if !self.takes(owners[at], knows) {
             return;
         }
         let (request, _, found) = &mut self.reads[read];
         request.answered.insert(owners[at]);
-        found.extend(self.nodes[&owners[at]].data.get(&bucket).into_iter().flatten());
+        found.extend(
+            self.nodes[&owners[at]]
+                .data
+                .get(&bucket)
+                .into_iter()
+                .flatten(),
+        );
         if request.answered.len() >= need {
             let (request, must, found) = self.reads.swap_remove(read);
-            assert!(must.is_subset(&found), "{:?} of {knows} missed {:?}", request.answered, &must - &found);
+            assert!(
+                must.is_subset(&found),
+                "{:?} of {knows} missed {:?}",
+                request.answered,
+                &must - &found
+            );
             self.answered += 1;
         }
     }
@@ -227,7 +294,9 @@ impl World {
         } else {
             self.sources(node)
         };
-        let Some(at) = usize::from(which).checked_rem(sources.len()) else { return };
+        let Some(at) = usize::from(which).checked_rem(sources.len()) else {
+            return;
+        };
         let sources = &sources[at];
         let others = sources.from();
         if let Some(at) = usize::from(from).checked_rem(others.len())
@@ -238,22 +307,33 @@ impl World {
             let giver = self.log[self.nodes[&other].knows].clone();
             // For a bucket that the source does not know yet, it has only other nodes' copies.
             let numbers = |bucket: usize| giver.buckets.get(bucket).copied();
-            let gives =
-                |bucket: usize| numbers(bucket).is_some_and(|numbers| giver.assignment().gives(other, node, numbers));
+            let gives = |bucket: usize| {
+                numbers(bucket)
+                    .is_some_and(|numbers| giver.assignment().gives(other, node, numbers))
+            };
             let node = self.nodes.get_mut(&node).unwrap();
-            node.merged.entry((sources.since, sources.from_list)).or_default().insert(other);
+            node.merged
+                .entry((sources.since, sources.from_list))
+                .or_default()
+                .insert(other);
             for (bucket, writes) in data.into_iter().filter(|(bucket, _)| gives(*bucket)) {
                 node.data.entry(bucket).or_default().extend(writes);
             }
         }
-        let mut merged = self.nodes[&node].merged.get(&(sources.since, sources.from_list)).cloned().unwrap_or_default();
+        let mut merged = self.nodes[&node]
+            .merged
+            .get(&(sources.since, sources.from_list))
+            .cloned()
+            .unwrap_or_default();
         if !wiped {
             merged.insert(node);
         }
         // With W = 1 no set of other owners is enough, unless the operator knows that nothing was lost because that
         // bucket was created later.
         let Control { layout, buckets } = &self.log[knows];
-        let mut all = buckets.iter().flat_map(|numbers| layout.assignment(P).now.rule(*numbers).owners);
+        let mut all = buckets
+            .iter()
+            .flat_map(|numbers| layout.assignment(P).now.rule(*numbers).owners);
         let accepted = wiped && all.all(|other| *other == node || merged.contains(other));
         if accepted || sources.enough(&merged) {
             let node = self.nodes.get_mut(&node).unwrap();
@@ -267,11 +347,17 @@ impl World {
     }
 
     fn report(&mut self, node: NodeId, late: u8) {
-        let Node { knows, synced, refills, .. } = &self.nodes[&node];
+        let Node {
+            knows,
+            synced,
+            refills,
+            ..
+        } = &self.nodes[&node];
         if self.gone.contains(&node) || *refills {
             return;
         }
-        self.mail.push((node, self.log[*knows].layout.version, synced.clone()));
+        self.mail
+            .push((node, self.log[*knows].layout.version, synced.clone()));
         if !late.is_multiple_of(4) {
             self.deliver_report(self.mail.len() - 1);
         }
@@ -280,9 +366,13 @@ impl World {
     fn deliver_report(&mut self, at: usize) {
         let (node, adopted, synced) = self.mail.swap_remove(at);
         // All partitions have the same history.
-        let synced: Vec<_> = PartitionId::all().flat_map(|p| synced.iter().map(move |since| (p, *since))).collect();
+        let synced: Vec<_> = PartitionId::all()
+            .flat_map(|p| synced.iter().map(move |since| (p, *since)))
+            .collect();
         self.command(|control| {
-            control.layout.report(node, adopted, &synced, &control.buckets);
+            control
+                .layout
+                .report(node, adopted, &synced, &control.buckets);
         });
     }
 
@@ -300,9 +390,13 @@ impl World {
         apply(&mut control);
         for list in control.assignment().lists() {
             let owners: BTreeSet<_> = list.owners.iter().collect();
-            assert!(owners.len() == list.owners.len() && (1..=9).contains(&owners.len()), "{list:?}");
             assert!(
-                list.synced.is_sorted_by(|a, b| a < b) && list.synced.iter().all(|node| owners.contains(node)),
+                owners.len() == list.owners.len() && (1..=9).contains(&owners.len()),
+                "{list:?}"
+            );
+            assert!(
+                list.synced.is_sorted_by(|a, b| a < b)
+                    && list.synced.iter().all(|node| owners.contains(node)),
                 "{list:?}"
             );
         }
@@ -312,7 +406,10 @@ impl World {
     }
 
     fn commit(&mut self, first: u8, len: u8) {
-        let mut ids: Vec<_> = (1..=NODES).map(NodeId).filter(|node| !self.gone.contains(node)).collect();
+        let mut ids: Vec<_> = (1..=NODES)
+            .map(NodeId)
+            .filter(|node| !self.gone.contains(node))
+            .collect();
         let by = usize::from(first) % ids.len();
         ids.rotate_left(by);
         if first.is_multiple_of(2) {
@@ -324,8 +421,23 @@ impl World {
     }
 
     fn commit_list(&mut self, owners: &[NodeId]) {
-        let nodes = owners.iter().map(|id| (*id, Candidate { zone: String::new(), weight: 1 })).collect();
-        let plan = Plan { base: self.newest().layout.planned, nodes, lists: vec![owners.to_vec(); PARTITIONS] };
+        let nodes = owners
+            .iter()
+            .map(|id| {
+                (
+                    *id,
+                    Candidate {
+                        zone: String::new(),
+                        weight: 1,
+                    },
+                )
+            })
+            .collect();
+        let plan = Plan {
+            base: self.newest().layout.planned,
+            nodes,
+            lists: vec![owners.to_vec(); PARTITIONS],
+        };
         self.command(|control| {
             let _: Result<(), _> = control.layout.commit(plan, &control.buckets);
         });
@@ -334,7 +446,10 @@ impl World {
     fn change_numbers(&mut self, bucket: u8, to: u8) {
         self.command(|control| {
             let bucket = usize::from(bucket) % control.buckets.len();
-            if let Ok(changed) = control.layout.change_numbers(control.buckets[bucket], numbers(to)) {
+            if let Ok(changed) = control
+                .layout
+                .change_numbers(control.buckets[bucket], numbers(to))
+            {
                 control.buckets[bucket] = changed;
             }
         });
@@ -366,23 +481,38 @@ impl World {
 
     /// Wipes one node at a time, and only if the numbers tolerate that.
     fn wipe(&mut self, id: NodeId, luck: u8) {
-        if !luck.is_multiple_of(4) || !self.gone.is_empty() || self.nodes.values().any(|node| node.refills) {
+        if !luck.is_multiple_of(4)
+            || !self.gone.is_empty()
+            || self.nodes.values().any(|node| node.refills)
+        {
             return;
         }
         // A write that one owner acked alone would be lost for good.
         let Control { layout, buckets } = self.newest();
         let assignment = layout.assignment(P);
-        if buckets.iter().any(|numbers| assignment.is_owner(id, *numbers) && !assignment.is_elsewhere(id, *numbers)) {
+        if buckets.iter().any(|numbers| {
+            assignment.is_owner(id, *numbers) && !assignment.is_elsewhere(id, *numbers)
+        }) {
             return;
         }
         self.command(|control| control.layout.lost(id));
         let knows = self.log.len() - 1;
-        self.nodes.insert(id, Node { knows, refills: true, ..Node::default() });
+        self.nodes.insert(
+            id,
+            Node {
+                knows,
+                refills: true,
+                ..Node::default()
+            },
+        );
     }
 
     /// A node is gone for good and the operator accepts the loss of what no other owner held.
     fn kill(&mut self, id: NodeId, luck: u8) {
-        if !luck.is_multiple_of(4) || self.gone.len() > 2 || self.nodes.values().any(|node| node.refills) {
+        if !luck.is_multiple_of(4)
+            || self.gone.len() > 2
+            || self.nodes.values().any(|node| node.refills)
+        {
             return;
         }
         self.gone.insert(id);
@@ -411,7 +541,10 @@ impl World {
                 // A former owner that is an owner again may not know that yet, and may drop its data.
                 let Node { knows, data, .. } = &self.nodes[node];
                 let Control { layout, buckets } = &self.log[*knows];
-                if !buckets.get(bucket).is_some_and(|numbers| layout.may_forget(*node, P, *numbers)) {
+                if !buckets
+                    .get(bucket)
+                    .is_some_and(|numbers| layout.may_forget(*node, P, *numbers))
+                {
                     held.extend(data.get(&bucket).into_iter().flatten().copied());
                 }
             }
@@ -424,7 +557,12 @@ impl World {
 
     /// Lets all live nodes finish their work, and replaces the dead ones.
     fn heal(&mut self) {
-        let living: Vec<_> = self.nodes.keys().copied().filter(|node| !self.gone.contains(node)).collect();
+        let living: Vec<_> = self
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| !self.gone.contains(node))
+            .collect();
         for _ in 0..12 {
             self.round(&living);
         }
@@ -438,16 +576,39 @@ impl World {
             }
         }
         let control = self.newest().clone();
-        assert!(control.layout.is_at_rest(), "{:?} without {:?}", control.assignment(), self.gone);
-        assert_eq!((&control.assignment().now.owners, &control.assignment().now.synced), (&owners, &owners));
+        assert!(
+            control.layout.is_at_rest(),
+            "{:?} without {:?}",
+            control.assignment(),
+            self.gone
+        );
+        assert_eq!(
+            (
+                &control.assignment().now.owners,
+                &control.assignment().now.synced
+            ),
+            (&owners, &owners)
+        );
         for (bucket, numbers) in control.buckets.iter().enumerate() {
-            let acked = self.acked.iter().filter(|write| self.writes[**write].bucket == bucket).count();
+            let acked = self
+                .acked
+                .iter()
+                .filter(|write| self.writes[**write].bucket == bucket)
+                .count();
             let quorum = control.assignment().reads(*numbers);
             for skip in 0..=quorum.owners.len() - quorum.need {
                 let asked = quorum.owners.iter().skip(skip).take(quorum.need);
-                let found: BTreeSet<_> =
-                    asked.filter_map(|node| self.nodes[node].data.get(&bucket)).flatten().collect();
-                assert!(found.iter().filter(|write| self.acked.contains(write)).count() == acked);
+                let found: BTreeSet<_> = asked
+                    .filter_map(|node| self.nodes[node].data.get(&bucket))
+                    .flatten()
+                    .collect();
+                assert!(
+                    found
+                        .iter()
+                        .filter(|write| self.acked.contains(write))
+                        .count()
+                        == acked
+                );
             }
         }
     }

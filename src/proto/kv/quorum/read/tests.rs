@@ -13,7 +13,10 @@ use ringfort_base::id::{Incarnation, NodeId};
 const DEADLINE: u64 = 2_000;
 
 fn rule(owners: impl IntoIterator<Item = u64>, need: usize) -> Quorum {
-    Quorum { owners: owners.into_iter().map(NodeId).collect(), need }
+    Quorum {
+        owners: owners.into_iter().map(NodeId).collect(),
+        need,
+    }
 }
 
 fn begun(read: Quorum, settle: Vec<Quorum>) -> Read {
@@ -27,13 +30,27 @@ fn usual() -> Read {
 
 /// One value by this node.
 fn value(node: u64) -> Arc<Object> {
-    let dot = Dot { actor: Actor { node: NodeId(node), incarnation: Incarnation(7) }, counter: 1 };
+    let dot = Dot {
+        actor: Actor {
+            node: NodeId(node),
+            incarnation: Incarnation(7),
+        },
+        counter: 1,
+    };
     let mut context = Context::new();
     context.add_run(dot);
-    let content = Content::Value { content_type: String::new(), body: Blob::default() };
+    let content = Content::Value {
+        content_type: String::new(),
+        body: Blob::default(),
+    };
     Arc::new(Object {
         context,
-        siblings: vec![Sibling { dot, stamp: Stamp(node), expires_ms: None, content }],
+        siblings: vec![Sibling {
+            dot,
+            stamp: Stamp(node),
+            expires_ms: None,
+            content,
+        }],
         ops: vec![],
     })
 }
@@ -59,14 +76,24 @@ fn one_owner_is_asked_for_the_object_the_others_in_short_and_r_that_agree_are_en
     let mut read = usual();
     let value = value(1);
     let ask = |id| Effect::AskDigest { to: NodeId(id) };
-    assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(1) }, ask(2), ask(3)]);
+    assert_eq!(
+        effects(&mut read),
+        [Effect::AskObject { to: NodeId(1) }, ask(2), ask(3)]
+    );
     read.handle(NodeId(1), object(&value), 1);
     assert_eq!(effects(&mut read), [], "one is not enough");
     read.handle(NodeId(3), digest(&value), 2);
     assert_eq!(effects(&mut read), [found(&value)]);
     // Whoever is behind is brought up to date afterwards.
     read.handle(NodeId(2), Input::Digest(None), 3);
-    assert_eq!(effects(&mut read), [Effect::WriteBack { to: NodeId(2), object: value, round: 1 }]);
+    assert_eq!(
+        effects(&mut read),
+        [Effect::WriteBack {
+            to: NodeId(2),
+            object: value,
+            round: 1
+        }]
+    );
     assert!(read.is_done());
 }
 
@@ -88,7 +115,11 @@ fn a_value_that_only_one_owner_has_is_written_back_before_it_is_told() {
     read.handle(NodeId(2), digest(&value), 1);
     assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(2) }]);
     read.handle(NodeId(2), object(&value), 2);
-    let back = |to| Effect::WriteBack { to: NodeId(to), object: Arc::clone(&value), round: 1 };
+    let back = |to| Effect::WriteBack {
+        to: NodeId(to),
+        object: Arc::clone(&value),
+        round: 1,
+    };
     assert_eq!(effects(&mut read), [back(1), back(3)]);
     read.handle(NodeId(1), Input::Held { round: 1 }, 3);
     assert_eq!(effects(&mut read), [found(&value)]);
@@ -115,7 +146,9 @@ fn concurrent_values_are_merged_and_settled_together() {
     // An older answer that comes late takes nothing back.
     read.handle(NodeId(1), digest(&one), 3);
     let last = effects(&mut read);
-    let Some(Effect::Answer(Answer::Found(Some(both)))) = last.first() else { panic!("{last:?}") };
+    let Some(Effect::Answer(Answer::Found(Some(both)))) = last.first() else {
+        panic!("{last:?}")
+    };
     assert_eq!(both.siblings.len(), 2);
 }
 
@@ -127,7 +160,10 @@ fn while_owners_change_a_value_is_told_only_when_the_next_list_has_it_too() {
     read.handle(NodeId(1), object(&value), 1);
     read.handle(NodeId(2), digest(&value), 1);
     let sent = effects(&mut read);
-    assert!(!sent.contains(&found(&value)), "two of the old list agree, but no read of the next one would see it");
+    assert!(
+        !sent.contains(&found(&value)),
+        "two of the old list agree, but no read of the next one would see it"
+    );
     read.handle(NodeId(4), digest(&value), 2);
     read.handle(NodeId(5), Input::Held { round: 1 }, 2);
     assert_eq!(effects(&mut read), [found(&value)]);
@@ -157,7 +193,13 @@ fn too_few_owners_and_a_value_that_cannot_be_settled_are_said_honestly() {
     let _asked = effects(&mut read);
     read.handle(NodeId(1), Input::Refused, 1);
     read.handle(NodeId(2), Input::Refused, 1);
-    assert_eq!(effects(&mut read), [Effect::Answer(Answer::NoQuorum { answered: 0, need: 2 })]);
+    assert_eq!(
+        effects(&mut read),
+        [Effect::Answer(Answer::NoQuorum {
+            answered: 0,
+            need: 2
+        })]
+    );
     // One of two synced owners has it, the third is away: it is not told before the other holds it.
     let value = value(1);
     let mut read = usual();
@@ -165,7 +207,14 @@ fn too_few_owners_and_a_value_that_cannot_be_settled_are_said_honestly() {
     read.handle(NodeId(3), Input::Refused, 1);
     read.handle(NodeId(1), object(&value), 1);
     read.handle(NodeId(2), Input::Digest(None), 1);
-    assert_eq!(effects(&mut read), [Effect::WriteBack { to: NodeId(2), object: Arc::clone(&value), round: 1 }]);
+    assert_eq!(
+        effects(&mut read),
+        [Effect::WriteBack {
+            to: NodeId(2),
+            object: Arc::clone(&value),
+            round: 1
+        }]
+    );
     read.handle_timeout(DEADLINE);
     assert_eq!(effects(&mut read), [Effect::Answer(Answer::NotSettled)]);
 }
@@ -178,14 +227,31 @@ fn a_read_of_an_older_epoch_begins_again_and_says_nothing() {
     read.handle(NodeId(2), Input::Stale, 1);
     assert_eq!(effects(&mut read), [Effect::Refresh]);
     read.handle(NodeId(3), digest(&value(1)), 2);
-    assert!(!effects(&mut read).iter().any(|effect| matches!(effect, Effect::Answer(_))));
+    assert!(
+        !effects(&mut read)
+            .iter()
+            .any(|effect| matches!(effect, Effect::Answer(_)))
+    );
 }
 
 /// A read of a busy node, after the first owner's answer.
 fn narrow(value: &Arc<Object>) -> Read {
-    let mut read = Read::new(Kind::Siblings, rule(1..=3, 2), vec![rule(1..=3, 2)], Fanout::Quorum, 0, DEADLINE);
+    let mut read = Read::new(
+        Kind::Siblings,
+        rule(1..=3, 2),
+        vec![rule(1..=3, 2)],
+        Fanout::Quorum,
+        0,
+        DEADLINE,
+    );
     read.handle(NodeId(1), object(value), 0);
-    assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(1) }, Effect::AskDigest { to: NodeId(2) }]);
+    assert_eq!(
+        effects(&mut read),
+        [
+            Effect::AskObject { to: NodeId(1) },
+            Effect::AskDigest { to: NodeId(2) }
+        ]
+    );
     read
 }
 
@@ -199,12 +265,20 @@ fn a_narrow_read_ends_when_r_owners_agree() {
 
 #[test]
 fn a_narrow_read_asks_the_rest_when_an_owner_refuses_differs_or_is_late() {
-    for input in [Some(Input::Refused), Some(Input::Digest(None)), Some(digest(&value(2))), None] {
+    for input in [
+        Some(Input::Refused),
+        Some(Input::Digest(None)),
+        Some(digest(&value(2))),
+        None,
+    ] {
         let mut read = narrow(&value(1));
         match input.clone() {
             Some(input) => read.handle(NodeId(2), input, 1),
             None => read.handle_timeout(HEDGE_MS),
         }
-        assert!(effects(&mut read).contains(&Effect::AskDigest { to: NodeId(3) }), "{input:?}");
+        assert!(
+            effects(&mut read).contains(&Effect::AskDigest { to: NodeId(3) }),
+            "{input:?}"
+        );
     }
 }

@@ -20,15 +20,31 @@ fn nodes(ids: impl IntoIterator<Item = u64>) -> Vec<NodeId> {
 }
 
 fn rule(owners: impl IntoIterator<Item = u64>, need: usize) -> Quorum {
-    Quorum { owners: nodes(owners), need }
+    Quorum {
+        owners: nodes(owners),
+        need,
+    }
 }
 
 fn dot(node: u64, counter: u64) -> Dot {
-    Dot { actor: Actor { node: NodeId(node), incarnation: Incarnation(7) }, counter }
+    Dot {
+        actor: Actor {
+            node: NodeId(node),
+            incarnation: Incarnation(7),
+        },
+        counter,
+    }
 }
 
 fn begun(rules: Vec<Quorum>, wins: Option<(Stamp, Dot)>) -> Write {
-    Write::new(NodeId(1), rules, Arc::new(Object::default()), wins, 0, DEADLINE)
+    Write::new(
+        NodeId(1),
+        rules,
+        Arc::new(Object::default()),
+        wins,
+        0,
+        DEADLINE,
+    )
 }
 
 fn effects(write: &mut Write) -> Vec<Effect> {
@@ -36,11 +52,20 @@ fn effects(write: &mut Write) -> Vec<Effect> {
 }
 
 fn asked(effects: &[Effect]) -> Vec<u64> {
-    let to = |effect: &Effect| if let Effect::Send { to, .. } = effect { Some(to.0) } else { None };
+    let to = |effect: &Effect| {
+        if let Effect::Send { to, .. } = effect {
+            Some(to.0)
+        } else {
+            None
+        }
+    };
     effects.iter().filter_map(to).collect()
 }
 
-const HELD: Input = Input::Held { round: 0, top: None };
+const HELD: Input = Input::Held {
+    round: 0,
+    top: None,
+};
 
 #[test]
 fn everyone_is_asked_at_once_and_w_of_them_are_enough() {
@@ -49,7 +74,12 @@ fn everyone_is_asked_at_once_and_w_of_them_are_enough() {
     write.handle(NodeId(1), HELD, 1);
     assert_eq!(effects(&mut write), [], "one is not enough");
     write.handle(NodeId(3), HELD, 2);
-    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 3]) })]);
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Answer(Answer::Ok {
+            acked_by: nodes([1, 3])
+        })]
+    );
     assert!(!write.is_done(), "the third may still answer");
     write.handle(NodeId(2), HELD, 3);
     assert!(write.is_done() && effects(&mut write).is_empty());
@@ -72,10 +102,16 @@ fn an_owner_that_says_nothing_gets_a_hint_and_no_part_in_the_count() {
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), Input::Refused, 1);
     write.handle(NodeId(3), Input::Refused, 1);
-    let unknown = Answer::Unknown { acked_by: nodes([1]) };
+    let unknown = Answer::Unknown {
+        acked_by: nodes([1]),
+    };
     assert_eq!(
         effects(&mut write),
-        [Effect::Hint { to: NodeId(2) }, Effect::Hint { to: NodeId(3) }, Effect::Answer(unknown)]
+        [
+            Effect::Hint { to: NodeId(2) },
+            Effect::Hint { to: NodeId(3) },
+            Effect::Answer(unknown)
+        ]
     );
 }
 
@@ -88,7 +124,12 @@ fn a_transition_needs_enough_of_both_lists_and_an_owner_in_both_counts_in_both()
     assert_eq!(effects(&mut write), [], "none of the next list");
     write.handle(NodeId(3), HELD, 1);
     write.handle(NodeId(4), HELD, 1);
-    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 2, 3, 4]) })]);
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Answer(Answer::Ok {
+            acked_by: nodes([1, 2, 3, 4])
+        })]
+    );
 }
 
 #[test]
@@ -101,7 +142,12 @@ fn a_stale_write_begins_again_under_the_newer_rules_and_keeps_what_is_held() {
     write.restart(vec![rule([1, 4, 5], 2)], Arc::default(), 2);
     assert_eq!(asked(&effects(&mut write)), [4, 5]);
     write.handle(NodeId(4), HELD, 3);
-    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 4]) })]);
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Answer(Answer::Ok {
+            acked_by: nodes([1, 4])
+        })]
+    );
 }
 
 #[test]
@@ -120,14 +166,24 @@ fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answer
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(asked(&effects(&mut write)), [2, 3]);
     write.handle(NodeId(2), HELD, 4);
-    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 2]) })]);
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Answer(Answer::Ok {
+            acked_by: nodes([1, 2])
+        })]
+    );
 
     let mut write = waiting();
     write.handle_timeout(QUORUM_WAIT_MS);
     assert_eq!(effects(&mut write), []);
     write.handle_timeout(DEADLINE);
-    let answer = Effect::Answer(Answer::Unknown { acked_by: nodes([1, 3]) });
-    assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(2) }, answer]);
+    let answer = Effect::Answer(Answer::Unknown {
+        acked_by: nodes([1, 3]),
+    });
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Hint { to: NodeId(2) }, answer]
+    );
     assert!(write.is_done());
 }
 
@@ -162,7 +218,10 @@ fn whoever_was_asked_and_does_not_hold_it_gets_a_hint() {
     write.restart(vec![rule(1..=3, 3)], Arc::default(), DEADLINE - 1);
     let _asked = effects(&mut write);
     write.handle_timeout(DEADLINE);
-    let hints = effects(&mut write).into_iter().filter(|effect| matches!(effect, Effect::Hint { .. })).count();
+    let hints = effects(&mut write)
+        .into_iter()
+        .filter(|effect| matches!(effect, Effect::Hint { .. }))
+        .count();
     assert_eq!(hints, 2);
 }
 
@@ -174,8 +233,13 @@ fn who_was_ahead_before_there_were_enough_is_told_later() {
     assert_eq!(effects(&mut write), [Effect::Refresh]);
     write.handle(NodeId(1), HELD, 2);
     write.handle(NodeId(2), HELD, 2);
-    let answer = Effect::Answer(Answer::Ok { acked_by: nodes([1, 2]) });
-    assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(3) }, answer]);
+    let answer = Effect::Answer(Answer::Ok {
+        acked_by: nodes([1, 2]),
+    });
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Hint { to: NodeId(3) }, answer]
+    );
     // The rules of the newer epoch come too late to ask it again; where they come in time it is asked.
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(effects(&mut write), []);
@@ -187,7 +251,12 @@ fn who_was_ahead_before_there_were_enough_is_told_later() {
     assert_eq!(asked(&effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), HELD, 3);
     write.handle(NodeId(3), HELD, 3);
-    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 3]) })]);
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Answer(Answer::Ok {
+            acked_by: nodes([1, 3])
+        })]
+    );
 }
 
 #[test]
@@ -196,24 +265,75 @@ fn an_lww_write_that_meets_a_higher_stamp_is_minted_above_it_before_anybody_is_t
     let high = (Stamp(9), dot(2, 4));
     let mut write = begun(vec![rule(1..=3, 2)], Some(low));
     let _asked = effects(&mut write);
-    write.handle(NodeId(2), Input::Held { round: 0, top: Some(high) }, 1);
+    write.handle(
+        NodeId(2),
+        Input::Held {
+            round: 0,
+            top: Some(high),
+        },
+        1,
+    );
     assert_eq!(
         effects(&mut write),
         [],
         "a write that was answered before may be at the others only, with a higher stamp"
     );
-    write.handle(NodeId(3), Input::Held { round: 0, top: Some((Stamp(8), dot(3, 1))) }, 1);
+    write.handle(
+        NodeId(3),
+        Input::Held {
+            round: 0,
+            top: Some((Stamp(8), dot(3, 1))),
+        },
+        1,
+    );
     assert_eq!(effects(&mut write), [Effect::Remint { above: Stamp(9) }]);
     let again = (Stamp(10), dot(1, 2));
     write.resend(Arc::new(Object::default()), again, 2);
     assert_eq!(asked(&effects(&mut write)), [2, 3], "all of them once more");
     // An answer to what was sent before says nothing of what was sent now.
-    write.handle(NodeId(3), Input::Held { round: 0, top: Some(low) }, 3);
-    write.handle(NodeId(1), Input::Held { round: 0, top: None }, 3);
-    write.handle(NodeId(2), Input::Held { round: 1, top: Some(again) }, 3);
-    assert_eq!(effects(&mut write), [], "the own journal has synced the first minting only");
-    write.handle(NodeId(3), Input::Held { round: 1, top: Some((Stamp(11), dot(1, 3))) }, 4);
-    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([2, 3]) })]);
+    write.handle(
+        NodeId(3),
+        Input::Held {
+            round: 0,
+            top: Some(low),
+        },
+        3,
+    );
+    write.handle(
+        NodeId(1),
+        Input::Held {
+            round: 0,
+            top: None,
+        },
+        3,
+    );
+    write.handle(
+        NodeId(2),
+        Input::Held {
+            round: 1,
+            top: Some(again),
+        },
+        3,
+    );
+    assert_eq!(
+        effects(&mut write),
+        [],
+        "the own journal has synced the first minting only"
+    );
+    write.handle(
+        NodeId(3),
+        Input::Held {
+            round: 1,
+            top: Some((Stamp(11), dot(1, 3))),
+        },
+        4,
+    );
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Answer(Answer::Ok {
+            acked_by: nodes([2, 3])
+        })]
+    );
 }
 
 #[test]
@@ -221,14 +341,40 @@ fn an_lww_write_is_minted_again_once_however_many_write_the_key() {
     let mut write = begun(vec![rule(1..=3, 2)], Some((Stamp(5), dot(1, 1))));
     let _asked = effects(&mut write);
     write.handle(NodeId(1), HELD, 1);
-    write.handle(NodeId(2), Input::Held { round: 0, top: Some((Stamp(9), dot(2, 4))) }, 1);
+    write.handle(
+        NodeId(2),
+        Input::Held {
+            round: 0,
+            top: Some((Stamp(9), dot(2, 4))),
+        },
+        1,
+    );
     assert_eq!(effects(&mut write), [Effect::Remint { above: Stamp(9) }]);
     write.resend(Arc::new(Object::default()), (Stamp(10), dot(1, 2)), 2);
     let _asked = effects(&mut write);
     // Others have written meanwhile: they were under way when this one was, and may count as later.
-    write.handle(NodeId(1), Input::Held { round: 1, top: None }, 3);
-    write.handle(NodeId(3), Input::Held { round: 1, top: Some((Stamp(12), dot(3, 7))) }, 3);
-    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 3]) })]);
+    write.handle(
+        NodeId(1),
+        Input::Held {
+            round: 1,
+            top: None,
+        },
+        3,
+    );
+    write.handle(
+        NodeId(3),
+        Input::Held {
+            round: 1,
+            top: Some((Stamp(12), dot(3, 7))),
+        },
+        3,
+    );
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Answer(Answer::Ok {
+            acked_by: nodes([1, 3])
+        })]
+    );
 }
 
 #[test]
@@ -245,7 +391,12 @@ fn a_write_without_a_quorum_waits_out_an_election() {
     assert_eq!(effects(&mut write), []);
 
     write.handle(NodeId(3), HELD, elected_ms);
-    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 3]) })]);
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Answer(Answer::Ok {
+            acked_by: nodes([1, 3])
+        })]
+    );
     assert!(write.is_done());
 }
 
@@ -256,8 +407,13 @@ fn what_is_not_held_in_time_is_unknown() {
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
     write.handle_timeout(QUORUM_WAIT_MS);
-    let expected = Effect::Answer(Answer::Unknown { acked_by: nodes([1, 2]) });
-    assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(3) }, expected]);
+    let expected = Effect::Answer(Answer::Unknown {
+        acked_by: nodes([1, 2]),
+    });
+    assert_eq!(
+        effects(&mut write),
+        [Effect::Hint { to: NodeId(3) }, expected]
+    );
 }
 
 proptest! {
